@@ -3,6 +3,9 @@ import sys
 
 # Ranks of one machine share its cores.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+# torch comes without byte code, and where none may be written each rank compiles what it imports anew: for seconds.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
 sys.path.insert(0, os.path.dirname(__file__))
 
 
