@@ -86,3 +86,26 @@ def test_hosts_find_each_other(spaces: list[str], tmp_path: Path, addresses: lis
         return tensor[-1].item()
 
     assert run(2, body, init=False) == [2.0, 2.0]
+
+
+def test_the_family_of_addresses_can_be_chosen_and_tcp_beside_adapters_is_told(spaces: list[str], tmp_path: Path) -> None:
+    for number, space in enumerate(spaces):
+        ip("-n", space, "addr", "add", OWN_NAME_IS_LOOPBACK[0][number], "dev", space)
+        ip("-n", space, "addr", "add", IPV6_ALONE[0][number], "dev", space, "nodad")
+        ip("-n", space, "link", "set", space, "up")
+    (tmp_path / "hosts").write_text("127.0.0.1 localhost\n10.9.0.1 node0\n10.9.0.2 node1\n")
+
+    def body(rank: int) -> tuple[bool, str]:
+        enter(spaces[rank], f"node{rank}", tmp_path / "hosts")
+        # As a container has it that sees its host's adapter and may not use it.
+        assert ctypes.CDLL(None).mount(b"none", b"/sys/class", b"tmpfs", 0, None) == 0
+        os.makedirs("/sys/class/infiniband/mlx5_0")
+        os.environ.update(MASTER_ADDR="node0", MASTER_PORT="29500", NCCL_SOCKET_FAMILY="AF_INET6")
+        dist.init_process_group("ffreduce", timeout=timedelta(seconds=20))
+        connections = Path("/proc/self/net/tcp6").read_text()
+        dist.barrier(dist.new_group([0, 1]))
+        return " 090000FD" in connections, Path("/proc/self/fd/2").read_text()  # fd00:9::, as the kernel writes it
+
+    for by_ipv6, log in run(2, body, init=False):
+        assert by_ipv6
+        assert log.count("ffreduce: other nodes are reached by TCP, though this machine has RDMA adapters: ") == 1, log

@@ -103,20 +103,23 @@ fn default_address(master: Option<&str>) -> IpAddr {
         Some(socket.local_addr().ok()?.ip())
     };
     let targets = (master, 9).to_socket_addrs().into_iter().flatten();
-    let routes: Vec<IpAddr> = targets.filter_map(route).collect();
+    let routes: Vec<IpAddr> = targets.filter_map(route).filter(environment::is_of_family).collect();
     if let Some(ip) = routes.iter().find(|ip| !ip.is_loopback()) {
         return *ip;
     }
-    let is_local = master == "localhost" || master.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
     // Many hosts call themselves 127.0.1.1 in /etc/hosts, which leads no other host here.
-    let outside = if is_local { None } else { environment::first_outside() };
+    let outside = if environment::means_loopback(master) { None } else { environment::first_outside() };
     outside.or(routes.first().copied()).unwrap_or(here)
 }
 
-/// Makes room for a socket to each rank, and some more: launchers leave the usual limit of 1,024 as it is.
+/// Makes room for sockets to each rank, beside all that is open, as those of earlier groups: launchers leave the usual
+/// limit of 1,024 as it is.
 pub(crate) fn allow_descriptors(ranks: u32) {
     let limit = getrlimit(Resource::Nofile);
-    let wanted = 1024 + 4 * u64::from(ranks);
+    // To count them takes one, too.
+    let open =
+        std::fs::read_dir("/proc/self/fd").map_or(limit.current.unwrap_or(0), |all| all.count() as u64);
+    let wanted = open + 1024 + 4 * u64::from(ranks);
     if limit.current.is_some_and(|now| now < wanted) {
         let current = Some(limit.maximum.map_or(wanted, |most| wanted.min(most)));
         // Where it cannot be had, the group may still form.
@@ -147,6 +150,9 @@ pub(crate) fn form(config: &Config, store: &dyn Store) -> Result<Parts, ReduceEr
             "rank {rank} of {size}: the group has 1 to {MOST_RANKS} ranks, numbered from 0"
         )));
     }
+    if size > 1 {
+        allow_descriptors(size);
+    }
     let address = match &config.bind_address {
         Some(address) => address
             .parse()
@@ -167,7 +173,6 @@ pub(crate) fn form(config: &Config, store: &dyn Store) -> Result<Parts, ReduceEr
         let placement = Placement::new(&[0]);
         return Ok(Parts { engine, doorbell, timeout: config.timeout, placement, options, crowded: false });
     }
-    allow_descriptors(size);
     let us = names.us();
     let fail = |detail: String| ReduceError::bootstrap(format!("{us} cannot be formed: {detail}"));
     let key = |what: &str| format!("ffr/{group:016x}/{what}");

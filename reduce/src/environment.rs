@@ -21,30 +21,39 @@ pub fn bind_address_from_env() -> Result<Option<String>, ReduceError> {
     if let Some(address) = set("FIREFLY_BIND_ADDR") {
         return Ok(Some(address));
     }
-    let v4 = set("NCCL_SOCKET_FAMILY").as_deref() == Some("AF_INET");
-    let v6 = set("NCCL_SOCKET_FAMILY").as_deref() == Some("AF_INET6");
     for name in ["FIREFLY_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME"] {
-        let Some(mut pattern) = set(name) else { continue };
-        if name == "GLOO_SOCKET_IFNAME" {
-            // Gloo takes whole names.
-            pattern.insert(0, '=');
-        }
+        let Some(given) = set(name) else { continue };
+        // Gloo takes whole names.
+        let pattern = if name == "GLOO_SOCKET_IFNAME" { format!("={given}") } else { given.clone() };
         let addresses = addresses()?;
-        let family = |a: &&Address| (!v4 || a.ip.is_ipv4()) && (!v6 || a.ip.is_ipv6());
-        return match choose(&pattern, addresses.iter().filter(family)) {
+        return match choose(&pattern, addresses.iter().filter(|a| is_of_family(&a.ip))) {
             Some(address) => Ok(Some(address.ip.to_string())),
             None => {
                 let mut there: Vec<String> =
                     addresses.iter().map(|a| format!("{} ({})", a.interface, a.ip)).collect();
                 there.dedup();
                 Err(ReduceError::invalid(format!(
-                    "{name}={pattern} names no interface that is up and has an address; there are {}",
+                    "{name}={given} names no interface that is up and has an address; there are {}",
                     there.join(", ")
                 )))
             }
         };
     }
     Ok(None)
+}
+
+/// Whether `NCCL_SOCKET_FAMILY` allows an address.
+pub(crate) fn is_of_family(ip: &IpAddr) -> bool {
+    match std::env::var("NCCL_SOCKET_FAMILY").as_deref() {
+        Ok("AF_INET") => ip.is_ipv4(),
+        Ok("AF_INET6") => ip.is_ipv6(),
+        _ => true,
+    }
+}
+
+/// Whether who says `host` means this machine alone, unlike a host's own name that only here leads to 127.0.1.1.
+pub(crate) fn means_loopback(host: &str) -> bool {
+    host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
 /// The node key where `NCCL_SHM_DISABLE=1` forbids shared memory: one for each rank.
@@ -55,7 +64,7 @@ pub fn node_key_from_env(rank: u32) -> Option<String> {
 
 /// The first address that other hosts may reach, of the interfaces that NCCL would take by itself.
 pub(crate) fn first_outside() -> Option<IpAddr> {
-    Some(choose("^lo,docker", addresses().ok()?.iter())?.ip)
+    Some(choose("^lo,docker", addresses().ok()?.iter().filter(|a| is_of_family(&a.ip)))?.ip)
 }
 
 /// The interface with this address, if it can be told.

@@ -235,8 +235,21 @@ fn pidfd_of_peer(stream: &UnixStream) -> std::io::Result<OwnedFd> {
         return Ok(unsafe { OwnedFd::from_raw_fd(fd) });
     }
     // Older kernels: by number. The peer has just spoken, so the number is still its own.
-    let credentials = rustix::net::sockopt::socket_peercred(stream)?;
-    Ok(rustix::process::pidfd_open(credentials.pid, rustix::process::PidfdFlags::empty())?)
+    let mut peer = libc::ucred { pid: 0, uid: 0, gid: 0 };
+    let mut len = size_of_val(&peer) as libc::socklen_t;
+    // SAFETY: peer and len are valid for the kernel to write credentials and their length to.
+    unsafe {
+        libc::getsockopt(
+            stream.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_PEERCRED,
+            (&raw mut peer).cast(),
+            &raw mut len,
+        )
+    };
+    // A process of another pod has the number 0 here, which rustix's credentials cannot hold.
+    let pid = rustix::process::Pid::from_raw(peer.pid).ok_or(std::io::ErrorKind::NotFound)?;
+    Ok(rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty())?)
 }
 
 #[cfg(test)]

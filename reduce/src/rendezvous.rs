@@ -4,13 +4,14 @@
 //! Frames (little-endian): a request is `op u8, timeout ms u64, key length u16, value length u32,
 //! key, value`; an answer is `status u8, value length u32, value`.
 
+use crate::environment;
 use crate::fork::{self, Guarded};
 use crate::store::{MemoryStore, Store, StoreError};
 use firefly_types::lock;
 use firefly_types::{Backoff, ClusterSecret};
 use std::collections::HashMap;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::os::fd::AsFd;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
@@ -47,7 +48,7 @@ impl Rendezvous {
     ) -> Result<Self, StoreError> {
         let start = Instant::now();
         if rank == 0 {
-            serve(resolve(address)?, secret)?;
+            serve(listening(address, resolve(address)?), secret)?;
         }
         let mut attempt = 0;
         loop {
@@ -134,6 +135,17 @@ fn resolve(address: &str) -> Result<SocketAddr, StoreError> {
     let mut addresses =
         address.to_socket_addrs().map_err(|e| failed(format!("{address} is no address to meet at: {e}")))?;
     addresses.next().ok_or_else(|| failed(format!("{address} has no address")))
+}
+
+/// Where to listen for those who are told `address`. Many hosts call themselves 127.0.1.1 in /etc/hosts, while others
+/// know them by an address that cannot be told here.
+fn listening(address: &str, resolved: SocketAddr) -> SocketAddr {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    match resolved {
+        _ if !resolved.ip().is_loopback() || environment::means_loopback(host) => resolved,
+        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, resolved.port()).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, resolved.port()).into(),
+    }
 }
 
 /// Serves at `address` for the rest of the process's life, once.
@@ -223,5 +235,25 @@ fn talk(stream: &mut TcpStream, store: &MemoryStore, secret: &ClusterSecret) -> 
         frame.extend_from_slice(&(value.len() as u32).to_le_bytes());
         frame.extend_from_slice(&value);
         stream.write_all(&frame)?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_that_calls_itself_loopback_listens_for_others() {
+        for (address, resolved, wanted) in [
+            ("node0:7", "127.0.1.1:7", "0.0.0.0:7"),
+            ("node0:7", "[::1]:7", "[::]:7"),
+            ("node0:7", "10.0.0.1:7", "10.0.0.1:7"),
+            ("localhost:7", "127.0.0.1:7", "127.0.0.1:7"),
+            ("127.0.0.1:7", "127.0.0.1:7", "127.0.0.1:7"),
+            ("::1:7", "[::1]:7", "[::1]:7"),
+            ("[::1]:7", "[::1]:7", "[::1]:7"),
+        ] {
+            assert_eq!(listening(address, resolved.parse().unwrap()).to_string(), wanted, "{address}");
+        }
     }
 }

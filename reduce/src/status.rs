@@ -3,9 +3,10 @@
 
 use crate::ReduceError;
 use crate::fork::{self, Guarded};
+use crate::shm::segment::memory_file;
 use firefly_types::RankStatus;
 use firefly_types::rank_status::{PAGE_BYTES, PAGE_NAME};
-use rustix::fs::{MemfdFlags, SealFlags};
+use rustix::fs::SealFlags;
 use rustix::mm::{MapFlags, ProtFlags};
 use std::os::fd::{AsFd, OwnedFd};
 use std::ptr::NonNull;
@@ -27,8 +28,8 @@ unsafe impl Send for Page {}
 
 impl Page {
     pub(crate) fn create() -> Result<Self, ReduceError> {
-        let file = rustix::fs::memfd_create(PAGE_NAME, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)
-            .map_err(|e| ReduceError::system("memfd_create of the status page", e))?;
+        let file =
+            memory_file(PAGE_NAME).map_err(|e| ReduceError::system("memfd_create of the status page", e))?;
         rustix::fs::ftruncate(&file, MAPPED_BYTES as u64)
             .map_err(|e| ReduceError::system("ftruncate of the status page", e))?;
         rustix::fs::fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)

@@ -205,6 +205,13 @@ pub(crate) fn mapped_segments() -> usize {
     MAPPED.load(Ordering::Relaxed)
 }
 
+/// A file in memory that can be sealed.
+pub(crate) fn memory_file(name: &str) -> rustix::io::Result<OwnedFd> {
+    let make = |more| rustix::fs::memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING | more);
+    // Some hosts allow only memory that can never be run; older kernels do not know that flag.
+    make(MemfdFlags::NOEXEC_SEAL).or_else(|_| make(MemfdFlags::empty()))
+}
+
 /// A mapped segment, one's own or a peer's.
 pub(crate) struct Segment {
     base: NonNull<u8>,
@@ -233,14 +240,7 @@ impl Segment {
     pub(crate) fn create(rank: u32, group: u32, local_size: usize) -> Result<(Self, OwnedFd), ReduceError> {
         const { assert!(size_of::<Control>() <= PAGE && ISSUED * size_of::<Issued>() <= PAGE) };
         const { assert!(size_of::<DeviceControl>() <= PAGE && 2 * SLOT_BYTES <= ROOT_SLOT_BYTES) };
-        // Some hosts allow only memory that can never be run; older kernels do not know that flag.
-        let make = |more| {
-            let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING | more;
-            rustix::fs::memfd_create("firefly-reduce", flags)
-        };
-        let fd = make(MemfdFlags::NOEXEC_SEAL)
-            .or_else(|_| make(MemfdFlags::empty()))
-            .map_err(|e| ReduceError::system("memfd_create", e))?;
+        let fd = memory_file("firefly-reduce").map_err(|e| ReduceError::system("memfd_create", e))?;
         rustix::fs::ftruncate(&fd, segment_bytes(local_size) as u64)
             .map_err(|e| ReduceError::system("ftruncate of a shared memory segment", e))?;
         // Sealed, so that no peer can shrink it under another's feet (SIGBUS).

@@ -7,6 +7,7 @@ mod determinism;
 mod devices;
 mod doctor;
 mod failures;
+mod forming;
 mod kill_matrix;
 mod large;
 mod passes;

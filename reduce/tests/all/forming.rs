@@ -1,0 +1,100 @@
+//! Groups form within what launchers, stores and kernels allow.
+
+use crate::common::{FileStore, launch, world};
+use firefly_reduce::{Communicator, ReduceError, ReduceOp, Store, StoreError};
+use firefly_types::rank_status;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::cell::Cell;
+use std::time::Duration;
+
+struct Counting {
+    store: FileStore,
+    requests: Cell<u32>,
+}
+
+impl Store for Counting {
+    fn set(&self, key: &str, value: &[u8]) -> Result<(), StoreError> {
+        self.requests.set(self.requests.get() + 1);
+        self.store.set(key, value)
+    }
+
+    fn get(&self, key: &str, timeout: Duration) -> Result<Vec<u8>, StoreError> {
+        self.requests.set(self.requests.get() + 1);
+        self.store.get(key, timeout)
+    }
+}
+
+#[test]
+fn many_nodes_need_no_higher_limit_of_descriptors_and_few_requests_to_the_store() {
+    const TEST: &str = "many_nodes_need_no_higher_limit_of_descriptors_and_few_requests_to_the_store";
+    world(TEST, "abcdefghijkl", |rank| {
+        let allow = |most| {
+            setrlimit(Resource::Nofile, Rlimit { current: Some(most), ..getrlimit(Resource::Nofile) })
+                .unwrap();
+        };
+        // As the sockets of an earlier group of a thousand ranks.
+        allow(1200);
+        let _earlier: Vec<_> = (0..1100).map(|_| std::fs::File::open("/dev/null").unwrap()).collect();
+        allow(1110);
+        let store = Counting { store: FileStore(rank.dir.clone()), requests: Cell::new(0) };
+        let group = Communicator::create(&rank.config("g"), &store).unwrap();
+        let mut data = [1.0f32];
+        group.allreduce_f32(&mut data, ReduceOp::Sum).unwrap();
+        assert_eq!(data, [12.0]);
+        let most = if rank.rank == 0 { rank.size + 4 } else { 4 };
+        assert!(store.requests.get() <= most, "{} requests", store.requests.get());
+    });
+}
+
+/// From now on a system call of this thread, and of those that it starts, fails if its argument number `argument` has the
+/// value, or the bits, of `test`; or unless it has.
+fn refuse(call: libc::c_long, argument: u32, test: (u32, u32), unless: bool, error: i32) {
+    let step = |code: u32, k, jt, jf| libc::sock_filter { code: code as u16, jt, jf, k };
+    let load = |at| step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, at, 0, 0);
+    let mut steps = [
+        load(0),
+        step(libc::BPF_JMP | libc::BPF_JEQ, call as u32, 0, 3),
+        load(16 + 8 * argument),
+        step(libc::BPF_JMP | test.0, test.1, u8::from(unless), u8::from(!unless)),
+        step(libc::BPF_RET, libc::SECCOMP_RET_ERRNO | error as u32, 0, 0),
+        step(libc::BPF_RET, libc::SECCOMP_RET_ALLOW, 0, 0),
+    ];
+    let program = libc::sock_fprog { len: steps.len() as u16, filter: steps.as_mut_ptr() };
+    rustix::thread::set_no_new_privs(true).unwrap();
+    // SAFETY: the kernel copies the program, which lives until then.
+    let result = unsafe { libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program) };
+    assert_eq!(result, 0);
+}
+
+#[test]
+fn old_and_hardened_kernels_form_groups_and_name_a_death() {
+    const SO_PEERPIDFD: u32 = 77;
+    let outcome = launch(
+        "old_and_hardened_kernels_form_groups_and_name_a_death",
+        "aa",
+        |rank| {
+            // Rank 0's kernel knows neither pidfds nor that seal; rank 1's insists on the seal.
+            let seal = (libc::BPF_JSET, libc::MFD_NOEXEC_SEAL);
+            if rank.rank == 0 {
+                refuse(libc::SYS_getsockopt, 2, (libc::BPF_JEQ, SO_PEERPIDFD), false, libc::ENOPROTOOPT);
+                refuse(libc::SYS_pidfd_open, 1, (libc::BPF_JEQ, 0), false, libc::ENOSYS);
+                refuse(libc::SYS_memfd_create, 1, seal, false, libc::EINVAL);
+            } else if rustix::fs::memfd_create("known", rustix::fs::MemfdFlags::NOEXEC_SEAL).is_ok() {
+                refuse(libc::SYS_memfd_create, 1, seal, true, libc::EACCES);
+            }
+            let group = rank.group("g");
+            assert_eq!(rank_status::of_process(std::process::id()).unwrap().len(), 1);
+            group.barrier().unwrap();
+            if rank.rank == 1 {
+                std::process::exit(7);
+            }
+            let error = group.barrier().unwrap_err();
+            assert!(matches!(error, ReduceError::PeerDied { rank: 1, .. }), "{error:?}");
+        },
+        |_, _| {},
+    );
+    if let Some(outcome) = outcome {
+        let codes: Vec<_> = outcome.iter().map(|(status, _)| status.code()).collect();
+        assert_eq!(codes, [Some(0), Some(7)], "{outcome:?}");
+    }
+}
