@@ -150,6 +150,8 @@ impl Communicator {
         });
         let address = format!("{}:{}", meeting.host, meeting.port);
         let limit = config.form_timeout.unwrap_or(config.timeout);
+        // The others may be at the door already.
+        bootstrap::allow_descriptors(config.size);
         let store = Rendezvous::join(&address, config.rank, &secret, limit)
             .map_err(|e| ReduceError::bootstrap(format!("rank {}: {e}", config.rank)))?;
         Self::create(&config, &store)
@@ -229,8 +231,8 @@ impl Communicator {
         self.group.abort(reason);
     }
 
-    /// Waits until all that was submitted is complete, the group is broken, or `limit` has passed; default: the group's
-    /// timeout.
+    /// After the last submission: waits until all is complete, the group is broken, or `limit` has passed; default: the
+    /// group's timeout. A receive whose senders have all left or called this ends with [`ReduceError::Aborted`].
     pub fn finish(&self, limit: Option<Duration>) {
         self.group.finish(limit);
     }

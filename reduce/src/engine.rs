@@ -136,6 +136,10 @@ pub(crate) struct Engine {
     last_look: Instant,
     /// When all ranks were asked what they wait for, because an operation's time was up.
     asked: Option<Instant>,
+    /// Nothing more will be submitted.
+    ending: bool,
+    /// The others know that.
+    told_ending: bool,
     pub(crate) failure: Option<ReduceError>,
     reduced_bytes: u64,
     /// Passes over memory so far.
@@ -186,6 +190,8 @@ impl Engine {
             last_tick: now,
             last_look: now,
             asked: None,
+            ending: false,
+            told_ending: false,
             failure: None,
             reduced_bytes: 0,
             traffic: Traffic::default(),
@@ -522,6 +528,7 @@ impl Engine {
         tracing::info!(group = %self.names.group, rank = self.names.rank, %error, "group is broken");
         let dead = match &error {
             ReduceError::PeerDied { rank, .. } => *rank,
+            ReduceError::Timeout { missing, .. } => missing.first().copied().unwrap_or(u32::MAX),
             _ => u32::MAX,
         };
         if let Some(segment) = &self.segment {

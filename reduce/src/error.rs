@@ -36,7 +36,7 @@ pub enum ReduceError {
     /// An operation did not complete within its time.
     #[error("{detail}")]
     Timeout {
-        /// Ranks that had not done their part.
+        /// Ranks that had not done their part; the first of them where another rank's time was up before this one's.
         missing: Vec<u32>,
         /// The operation and the ranks.
         detail: String,
@@ -141,9 +141,10 @@ impl ReduceError {
         let detail = format!("rank {from} reported: {text}");
         match code {
             4 => Self::PeerDied { rank: dead, detail },
+            5 => Self::Timeout { missing: (dead != u32::MAX).then_some(dead).into_iter().collect(), detail },
             6 => Self::Mismatch { detail },
             7 => Self::Protocol { detail },
-            // A peer's own timeout or abort ends this rank's operations because the peer left.
+            // A peer's own abort ends this rank's operations because the peer left.
             _ => Self::Aborted { detail },
         }
     }

@@ -415,17 +415,21 @@ impl Group {
         }
     }
 
-    /// Waits until nothing is under way any more, the group is broken, or `limit` has passed.
+    /// After the last submission: waits until nothing is under way any more, the group is broken, or `limit` has passed.
     pub(crate) fn finish(&self, limit: Option<Duration>) {
         let limit = limit.unwrap_or_else(|| Duration::from_millis(self.timeout_ms.load(Ordering::Relaxed)));
         let (until, mut pause) = (Instant::now() + limit, Duration::from_micros(50));
         while !self.forked() && self.failure.get().is_none() && Instant::now() < until {
-            let engine = lock(&self.engine);
-            if !engine.busy() && lock(&self.queue).items.is_empty() {
+            let mut engine = lock(&self.engine);
+            self.step(&mut engine, Instant::now());
+            engine.wind_up();
+            let busy = engine.busy();
+            self.deliver(engine);
+            if !busy {
                 return;
             }
-            drop(engine);
             // The progress thread does the rest.
+            self.waker.wake();
             std::thread::sleep(pause);
             pause = (2 * pause).min(Duration::from_millis(10));
         }
@@ -592,7 +596,8 @@ impl Group {
                 self.part(engine);
                 return;
             }
-            let may_look = engine.busy() && !engine.has_remote_peers() && !self.crowded;
+            // What comes by RDMA shows in memory, too, and to sleep for each piece costs an interrupt.
+            let may_look = engine.busy() && !engine.asks_kernel() && !self.crowded;
             if may_look && rounds < 64 && eagerness.looks() {
                 self.deliver(engine);
                 let paid = self.look_around();

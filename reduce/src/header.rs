@@ -43,6 +43,8 @@ pub(crate) enum MessageKind {
     Ask = 14,
     /// Answer to [`MessageKind::Ask`]; the payload has the ranks of point-to-point messages.
     Answer = 15,
+    /// The sender is about to leave, and will begin no message any more.
+    Ending = 16,
 }
 
 impl MessageKind {
@@ -63,6 +65,7 @@ impl MessageKind {
             13 => Self::Taken,
             14 => Self::Ask,
             15 => Self::Answer,
+            16 => Self::Ending,
             _ => return None,
         })
     }

@@ -113,6 +113,8 @@ struct Peer {
     said: Option<Waits>,
     lost_at: Option<Instant>,
     bye_seen: bool,
+    /// It has said that it will begin no message any more.
+    ending: bool,
 }
 
 impl Peer {
@@ -212,6 +214,7 @@ impl Wire {
                 said: None,
                 lost_at: None,
                 bye_seen: false,
+                ending: false,
             })
         };
         let peers: Vec<_> = links.into_iter().map(|link| link.map(peer)).collect();
@@ -635,6 +638,10 @@ impl Wire {
             MessageKind::Bye => {
                 self.post_control(rank, control(MessageKind::ByeSeen, self.group, 0, 0));
                 self.mark(rank, Standing::Left);
+                (InFlight::Nothing, std::ptr::null_mut())
+            }
+            MessageKind::Ending => {
+                self.peer(rank).ending = true;
                 (InFlight::Nothing, std::ptr::null_mut())
             }
             MessageKind::ByeSeen => {

@@ -240,8 +240,9 @@ ffr_status ffr_comm_error(const ffr_comm *comm, char *buf, size_t len);
  * reason: for the messages, may be NULL. The handle stays valid. */
 void ffr_comm_abort(ffr_comm *comm, const char *reason);
 
-/* Returns when all that was submitted is complete, when the group is broken, or after timeout_ms
- * (0: the group's default timeout). */
+/* After the last submission: returns when all is complete, when the group is broken, or after timeout_ms
+ * (0: the group's default timeout). A receive whose senders have all left or called this ends with
+ * FFR_ERR_ABORTED. */
 void ffr_comm_finish(const ffr_comm *comm, uint64_t timeout_ms);
 
 /* Ends and frees the group; NULL is nothing. Operations still pending end with FFR_ERR_ABORTED,

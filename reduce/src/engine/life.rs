@@ -3,6 +3,7 @@
 use super::{Active, Engine};
 use crate::ReduceError;
 use crate::blame::{Waits, culprits};
+use crate::header::MessageKind;
 use crate::wire::{Standing, Wire};
 use std::time::{Duration, Instant};
 
@@ -47,6 +48,7 @@ impl Engine {
             self.judge_lost(now)?;
         }
         self.compare_issued()?;
+        self.give_up_receives();
         self.check_left(now)?;
         if self.failure.is_some() {
             return Ok(());
@@ -72,6 +74,32 @@ impl Engine {
             }
         }
         Ok(())
+    }
+
+    /// Nothing more will be submitted.
+    pub(crate) fn wind_up(&mut self) {
+        self.ending = true;
+        self.give_up_receives();
+    }
+
+    /// At the end: ranks that listen to each other would wait until their time is up. So who has only receives left says
+    /// that nothing more will come from him, and gives up those that nobody can serve any more.
+    fn give_up_receives(&mut self) {
+        if !self.ending || self.p2p.is_empty() {
+            return;
+        }
+        let Some(wire) = &mut self.wire else { return };
+        let listens = self.collectives.is_empty() && self.p2p.values().all(|p| p.receive);
+        if listens && !std::mem::replace(&mut self.told_ending, true) {
+            wire.tell_all(MessageKind::Ending, 0);
+        }
+        let in_vain = self.p2p.extract_if(|&id, active| {
+            !active.peers(&self.names).any(|rank| wire.may_send(rank)) && wire.cancel_p2p(id)
+        });
+        for (_, active) in in_vain {
+            let detail = format!("{} was closed, and nobody has served its {}", self.names.us(), active.what);
+            self.finished.push((active.op, Err(ReduceError::Aborted { detail })));
+        }
     }
 
     /// Compares what this rank has issued last with the same of its node's ranks. Headers and labels tell only

@@ -162,6 +162,11 @@ impl Wire {
         self.peers[rank as usize].as_ref().map(|p| &p.standing)
     }
 
+    /// Whether `rank` is another rank, of which a new message may come.
+    pub(crate) fn may_send(&self, rank: u32) -> bool {
+        self.peers[rank as usize].as_ref().is_some_and(|p| !p.ending && p.standing != Standing::Left)
+    }
+
     /// The peer whose link ended first without a word, when, and what the link said.
     pub(crate) fn first_lost(&self) -> Option<(u32, Instant, &str)> {
         let lost = self.peers.iter().enumerate().filter_map(|(rank, peer)| {

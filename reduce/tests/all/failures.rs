@@ -138,7 +138,6 @@ fn without_the_watch_a_death_is_only_a_timeout() {
             // Whoever runs into its timeout second has been told by the first.
             match error {
                 ReduceError::Timeout { missing, .. } => assert_eq!(missing, &[VICTIM], "{error}"),
-                ReduceError::Aborted { detail } => assert!(detail.contains("missing ranks: 2"), "{error}"),
                 other => panic!("{other:?}"),
             }
         });
@@ -197,12 +196,7 @@ fn a_stopped_rank_is_a_timeout_and_gets_an_error_when_it_goes_on() {
                     rank.await_note("stopped");
                 }
                 let error = until_error(&group, operation, 1000);
-                let fits = match &error {
-                    ReduceError::Timeout { missing, .. } => missing == &[VICTIM],
-                    // Told by the first to run into it.
-                    ReduceError::Aborted { detail } => detail.contains("missing ranks: 2"),
-                    _ => false,
-                };
+                let fits = matches!(&error, ReduceError::Timeout { missing, .. } if missing == &[VICTIM]);
                 // The stopped one may also find the others' connections closed.
                 assert!(fits || rank.rank == VICTIM, "{error:?}");
                 rank.note(&format!("failed {}", rank.rank));
@@ -426,6 +420,42 @@ fn a_receive_that_nobody_serves_times_out_alone() {
             assert_eq!(group.failure(), None);
         });
     }
+}
+
+#[test]
+fn at_the_end_a_receive_waits_for_a_late_sender_and_not_for_those_who_end_too() {
+    world("at_the_end_a_receive_waits_for_a_late_sender_and_not_for_those_who_end_too", "aab", |rank| {
+        let group = rank.group("g");
+        let mut memory = [Memory::zeroed(8), Memory::zeroed(8), Memory::zeroed(8)];
+        let peer = (rank.rank + 1) % 3;
+        let operations = [
+            Operation::Recv { peer, tag: 1 },
+            Operation::RecvAny { tag: 2 },
+            Operation::Recv { peer, tag: 3 },
+        ];
+        let receives: Vec<_> = (operations.into_iter().zip(&mut memory))
+            .map(|(operation, memory)| {
+                start(&group, operation, DType::U8, &[], &[memory.buf(DType::U8)], None).unwrap()
+            })
+            .collect();
+        if rank.rank == 2 {
+            rank.await_note("ending 1");
+            std::thread::sleep(Duration::from_millis(100));
+            group.send(&[7u8; 8], 1, 3).unwrap();
+        }
+        rank.note(&format!("ending {}", rank.rank));
+        group.finish(None);
+        for (nth, receive) in receives.iter().enumerate() {
+            match receive.wait() {
+                Ok(()) if (rank.rank, nth) == (1, 2) => assert_eq!(memory[2].bytes(), [7; 8]),
+                Err(ReduceError::Aborted { detail }) if (rank.rank, nth) != (1, 2) => {
+                    assert!(detail.contains("nobody has served"), "{detail}");
+                }
+                other => panic!("receive {nth}: {other:?}"),
+            }
+        }
+        assert_eq!(group.failure(), None);
+    });
 }
 
 #[test]

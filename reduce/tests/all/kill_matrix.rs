@@ -184,8 +184,9 @@ fn names(error: &ReduceError, case: &Case) -> bool {
     };
     match (case.signal, error) {
         (_, ReduceError::PeerDied { rank, .. }) => *rank == victim,
-        (Signal::Stop, ReduceError::Timeout { missing: ranks, .. }) => ranks.contains(&victim),
-        (Signal::Stop, ReduceError::Aborted { detail }) => missing(detail),
+        (Signal::Stop, ReduceError::Timeout { missing: ranks, detail }) => {
+            ranks.contains(&victim) || missing(detail)
+        }
         _ => false,
     }
 }

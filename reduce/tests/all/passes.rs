@@ -64,7 +64,13 @@ fn an_all_reduce_on_devices_passes_over_memory_at_most_32_times() {
         let before = group.stats();
         let sum = Operation::AllReduce(ReduceOp::Sum);
         start_on(&device, &group, sum, DType::F32, &buffer, &buffer).unwrap().wait().unwrap();
-        let (memory, wire) = passes(rank, &before, &group.stats(), nodes);
+        let after = group.stats();
+        // Nine passes of sums and 1.5 between the nodes are more than a core carries at the wire's speed: the threads of all
+        // ranks share them.
+        let own = after.memory_read + after.memory_written - before.memory_read - before.memory_written;
+        let by_thread = own as f64 / (COUNT * 4) as f64 - 2.0;
+        assert!(by_thread < 1.4, "{by_thread}");
+        let (memory, wire) = passes(rank, &before, &after, nodes);
         println!("{memory:.2} by processors and devices, {wire:.2} by the wire");
         assert!((26.0..27.0).contains(&memory), "{memory}");
         assert!(memory + wire <= 32.0, "{memory} and {wire}");

@@ -3,6 +3,7 @@
 //! packets cross the wire between neighbours.
 
 use crate::common::{Memory, Rank, await_note, launch, run, world};
+use crate::devices::{Late, start_on};
 use firefly_net::{ChannelOptions, Fabric, NetOptions, Transport};
 use firefly_reduce::doctor::{Effort, examine};
 use firefly_reduce::{Communicator, DType, Operation, ReduceError, ReduceOp};
@@ -120,6 +121,32 @@ fn a_large_allreduce_copies_at_most_once_on_each_side() {
             assert!(copied >= 2 * share, "the control: what leaves the caller's memory is counted");
         });
     }
+}
+
+/// With several ranks a node the slots, partial results (those of bf16 are f32) and the memory that others' land in are
+/// all registered.
+#[test]
+#[ignore = "needs RDMA devices: tests/rdma-vm/run.sh reduce"]
+fn a_large_allreduce_on_devices_copies_nothing() {
+    world("a_large_allreduce_on_devices_copies_nothing", "aabb", |rank| {
+        let (group, device) = (group(rank, "g", Transport::Rdma), Late::new(0));
+        for (dtype, [one, four]) in
+            [(DType::F32, [0x3f80_0000u32, 0x4080_0000]), (DType::BF16, [0x3f80_3f80, 0x4080_4080])]
+        {
+            let mut data = Memory::new(&one.to_le_bytes().repeat(1 << 18));
+            let (buffer, before) = ([data.buf(dtype)], group.stats());
+            let sum = Operation::AllReduce(ReduceOp::Sum);
+            start_on(&device, &group, sum, dtype, &buffer, &buffer).unwrap().wait().unwrap();
+            device.synchronize();
+            let after = group.stats();
+            let (sent, copied) =
+                (after.rdma_bytes_sent - before.rdma_bytes_sent, after.copied_bytes - before.copied_bytes);
+            println!("{dtype}: {sent} bytes sent, {copied} copied");
+            assert!(sent >= 1 << 19 && copied < 4096, "{dtype}: {copied} bytes copied, {sent} sent");
+            assert!(data.bytes().chunks(4).all(|word| word == four.to_le_bytes()));
+        }
+        group.barrier().unwrap();
+    });
 }
 
 const VICTIM: u32 = 1;
