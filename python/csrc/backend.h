@@ -25,9 +25,15 @@ inline const char* interned(const std::string& text) { // profiler titles must o
 class FireflyBackend : public c10d::Backend {
  public:
   // Forms the group: blocks until all ranks are there. `name` is what the group was asked for by.
+  // `sharesStore`: the store is given no connection besides the one that it has.
   FireflyBackend(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, milliseconds timeout,
-                 std::string name, const std::string& group)
-      : FireflyBackend(form(store, group, rank, size, timeout), rank, size, timeout, std::move(name)) {}
+                 std::string name, const std::string& group, bool sharesStore)
+      : FireflyBackend(form(store, group, rank, size, timeout, sharesStore), rank, size, timeout, std::move(name)) {}
+
+  // The group was asked for by two names, as in "cpu:gloo,cuda:nccl": this is the second.
+  void serveAlso(const std::string& name) {
+    ncclOnDevices_ = isNccl(name);
+  }
 
   bool supportsSplitting() const override {
     return true;
@@ -58,7 +64,9 @@ class FireflyBackend : public c10d::Backend {
         this->comm().get(), group.c_str(), members.data(), members.size(), timeout.count(), &comm);
     if (status != FFR_OK) throwLast(status);
     if (!comm) return nullptr;
-    return c10::make_intrusive<FireflyBackend>(comm, ffr_comm_rank(comm), ffr_comm_size(comm), timeout, name);
+    auto part = c10::make_intrusive<FireflyBackend>(comm, ffr_comm_rank(comm), ffr_comm_size(comm), timeout, name);
+    if (name == name_) part->ncclOnDevices_ = ncclOnDevices_;
+    return part;
   }
 
   // A rank that takes no part in a split of this group must still be there for it.
@@ -72,7 +80,7 @@ class FireflyBackend : public c10d::Backend {
   // Takes over a formed group.
   FireflyBackend(ffr_comm* comm, int rank, int size, milliseconds timeout, std::string name)
       : Backend(rank, size), name_(std::move(name)), timeoutMs_(timeout.count()),
-        shared_(std::make_shared<Shared>()), holder_(std::make_shared<Holder>(comm)) {
+        shared_(std::make_shared<Shared>()), holder_(std::make_shared<Holder>(comm, shared_)) {
     for (int kind = 0; kind < kKinds; kind++) titles_[kind] = interned(name_ + ":" + kKindNames[kind]);
     init();
     Live::add(holder_);
@@ -160,7 +168,7 @@ class FireflyBackend : public c10d::Backend {
 
   // torch asks whether batch_isend_irecv() shall return one Work for all, as NCCL does, or one for each, as Gloo does.
   bool supportsCoalescing() const override {
-    return isNccl();
+    return isNccl(name_);
   }
   void startCoalescing() override {
     coalescing_ = true;
@@ -361,6 +369,8 @@ class FireflyBackend : public c10d::Backend {
     std::optional<c10::Device> device = opts.device;
     if (!device && !opts.device_ids.empty())
       if (const auto type = at::accelerator::getAccelerator()) device = {*type, c10::DeviceIndex(opts.device_ids[0])};
+    if (!device) device = getBoundDeviceId();
+    if ((!device || device->is_cpu()) && usedDevice_ >= 0) device = {*at::accelerator::getAccelerator(), usedDevice_.load()};
     if (device && !device->is_cpu()) {
       // What was enqueued before is done, too, when the others go on.
       const c10::impl::VirtualGuardImpl guard(device->type());
@@ -382,23 +392,23 @@ class FireflyBackend : public c10d::Backend {
   c10::intrusive_ptr<c10d::Work> send(Tensors& tensors, int destination, int tag) override {
     Call call(FFR_SEND, "send");
     call.args.peer = checkRank(destination, "send", "destination");
-    call.args.tag = checkTag(tag, "send");
     call.reads(single(tensors, "send"));
+    setTag(call, tag);
     return start(OpType::SEND, std::move(call), Plain{}, tensors);
   }
 
   c10::intrusive_ptr<c10d::Work> recv(Tensors& tensors, int source, int tag) override {
     Call call(FFR_RECV, "recv");
     call.args.peer = checkRank(source, "recv", "source");
-    call.args.tag = checkTag(tag, "recv");
     call.writes(single(tensors, "recv"));
+    setTag(call, tag);
     return start(OpType::RECV, std::move(call), Plain{}, tensors);
   }
 
   c10::intrusive_ptr<c10d::Work> recvAnysource(Tensors& tensors, int tag) override {
     Call call(FFR_RECV_ANY, "recv");
-    call.args.tag = checkTag(tag, "recv");
     call.writes(single(tensors, "recv"));
+    setTag(call, tag);
     return start(OpType::RECVANYSOURCE, std::move(call), Plain{}, tensors);
   }
 
@@ -446,9 +456,9 @@ class FireflyBackend : public c10d::Backend {
 
  private:
   static ffr_comm* form(const c10::intrusive_ptr<c10d::Store>& store, const std::string& group, int rank, int size,
-                        milliseconds timeout) {
+                        milliseconds timeout, bool sharesStore) {
     if (size == 1) return Meeting(store, group, rank, size, timeout).form();
-    Connections::Lease connection(store, group, timeout);
+    Connections::Lease connection(store, group, timeout, sharesStore);
     ffr_comm* const comm = Meeting(connection.store, group, rank, size, timeout).form();
     connection.keep();
     return comm;
@@ -500,13 +510,23 @@ class FireflyBackend : public c10d::Backend {
   }
 
   // Whether the trainer was written for NCCL.
-  bool isNccl() const {
-    return name_.rfind("nccl", 0) == 0;
+  static bool isNccl(const std::string& name) {
+    return name.rfind("nccl", 0) == 0;
   }
 
-  uint32_t checkTag(int tag, const char* op) const {
-    TORCH_CHECK_VALUE(tag >= 0, "ffreduce ", op, ": the tag must not be negative, got ", tag);
-    return isNccl() ? 0 : uint32_t(tag); // NCCL has no tags
+  void setTag(Call& call, int tag) const {
+    TORCH_CHECK_VALUE(tag >= 0, "ffreduce ", call.name, ": the tag must not be negative, got ", tag);
+    const bool hasTags = !isNccl(name_) && (call.device.is_cpu() || !ncclOnDevices_);
+    call.args.tag = hasTags ? uint32_t(tag) : 0;
+  }
+
+  template <typename O>
+  static void warnOfConfig(const O& opts) {
+    if constexpr (requires { opts.config; }) // since torch 2.16, and not of every operation
+      if (opts.config && !opts.config->empty()) warnOfConfig();
+  }
+  static void warnOfConfig() {
+    TORCH_WARN_ONCE("`config=` of a collective has no effect on ffreduce, which FIREFLY_REDUCE_TUNING tunes");
   }
 
   static void setOp(Call& call, const c10d::ReduceOp& op) {
@@ -578,6 +598,7 @@ class FireflyBackend : public c10d::Backend {
 
   template <typename O>
   c10::intrusive_ptr<c10d::Work> start(OpType type, Call&& call, const O& opts, const Tensors& inputs) {
+    warnOfConfig(opts);
     return submit(type, &call, 1, opts.timeout, opts.asyncOp, inputs);
   }
 
@@ -585,6 +606,7 @@ class FireflyBackend : public c10d::Backend {
   c10::intrusive_ptr<c10d::Work> startAll(
       OpType type, std::vector<Call>&& calls, const O& opts, const Tensors& inputs) {
     TORCH_CHECK_VALUE(!calls.empty(), "ffreduce: a coalesced operation needs at least one tensor");
+    warnOfConfig(opts);
     return submit(type, calls.data(), calls.size(), opts.timeout, opts.asyncOp, inputs);
   }
 
@@ -634,6 +656,7 @@ class FireflyBackend : public c10d::Backend {
           !guard.isStreamCapturing(guard.getStream(device)), "ffreduce ", calls[0].name,
           ": cannot be captured into a graph, because the CPU's part would not be replayed; keep collectives out "
           "of the captured region, or use NCCL for this group");
+      usedDevice_ = device.index();
     }
     std::vector<Cut> cuts;
     size_t pieces = 0;
@@ -681,6 +704,8 @@ class FireflyBackend : public c10d::Backend {
   }
 
   const std::string name_;
+  bool ncclOnDevices_ = false;
+  std::atomic<c10::DeviceIndex> usedDevice_{-1}; // by the last operation on one
   std::atomic<int64_t> timeoutMs_;
   std::shared_ptr<Shared> shared_;
   const char* titles_[kKinds];

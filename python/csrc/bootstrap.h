@@ -90,15 +90,18 @@ class Connections {
   // One connection, while a group forms.
   class Lease {
    public:
-    Lease(const c10::intrusive_ptr<c10d::Store>& given, const std::string& group, milliseconds timeout) : base_(given) {
+    // `shares`: the given connection is used.
+    Lease(const c10::intrusive_ptr<c10d::Store>& given, const std::string& group, milliseconds timeout, bool shares)
+        : base_(given) {
       const auto prefixed = c10::dynamic_intrusive_pointer_cast<c10d::PrefixStore>(given);
       if (prefixed) base_ = prefixed->getUnderlyingNonPrefixStore();
-      own_ = take(base_);
+      own_ = shares ? base_ : take(base_);
       if (!own_) own_ = newConnection(*base_, timeout);
       store = c10::make_intrusive<c10d::PrefixStore>("ffreduce/" + group, own_);
     }
     // It works, and nothing is on its way.
     void keep() {
+      if (own_ == base_) return;
       std::lock_guard<std::mutex> guard(mutex());
       idle().emplace_back(base_, own_);
     }

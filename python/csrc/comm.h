@@ -31,7 +31,7 @@ inline void destroyComm(ffr_comm* comm) {
 // only after it.
 class Holder : public std::enable_shared_from_this<Holder> {
  public:
-  explicit Holder(ffr_comm* comm) : comm_(comm, destroyComm) {}
+  Holder(ffr_comm* comm, std::shared_ptr<Shared> shared) : shared_(std::move(shared)), comm_(comm, destroyComm) {}
 
   ~Holder() {
     if (stager_) stager_->stop(false);
@@ -55,16 +55,20 @@ class Holder : public std::enable_shared_from_this<Holder> {
     return stager_;
   }
 
-  // Returns when all that was submitted is complete, the group is broken, or `limit` has passed.
+  // Before the end: returns when all that was submitted is complete, the group is broken, or `limit` has passed.
   void finish(milliseconds limit) {
     const auto comm = get();
     if (!comm) return;
     std::optional<py::gil_scoped_release> noGil; // which callbacks may need
     if (Py_IsInitialized() && PyGILState_Check()) noGil.emplace();
     const auto until = steady_clock::now() + limit;
-    if (const auto stager = this->stager(false))
-      while (stager->busy() && ffr_comm_error(comm.get(), nullptr, 0) == FFR_OK && steady_clock::now() < until)
-        std::this_thread::sleep_for(milliseconds(1));
+    // The core does not know of steps that are still to come: of pieces on a device, of a sparse sum.
+    const auto stager = this->stager(false);
+    const auto busy = [&] { return shared_->counters.givesMore() || (stager && stager->busy()); };
+    while (busy() && ffr_comm_error(comm.get(), nullptr, 0) == FFR_OK && steady_clock::now() < until)
+      std::this_thread::sleep_for(milliseconds(1));
+    // A receive that nobody serves is no fault now.
+    if (ffr_comm_error(comm.get(), nullptr, 0) == FFR_OK) shared_->hooks.ending();
     const auto left = std::chrono::duration_cast<milliseconds>(until - steady_clock::now());
     ffr_comm_finish(comm.get(), std::max<int64_t>(1, left.count()));
   }
@@ -81,6 +85,7 @@ class Holder : public std::enable_shared_from_this<Holder> {
   }
 
  private:
+  const std::shared_ptr<Shared> shared_;
   std::mutex dropMutex_, mutex_;
   std::shared_ptr<ffr_comm> comm_;
   std::shared_ptr<Stager> stager_;

@@ -2,6 +2,7 @@
 // other operations, take long, or need Python's lock, so it must not run on a group's progress thread.
 #pragma once
 
+#include <Python.h>
 #include <unistd.h>
 
 #include <atomic>
@@ -10,8 +11,11 @@
 #include <cstdio>
 #include <deque>
 #include <functional>
+#include <memory>
 #include <mutex>
 #include <thread>
+#include <utility>
+#include <vector>
 
 namespace firefly {
 
@@ -28,6 +32,20 @@ class Completions {
       return;
     }
     std::thread([&all] { all.work(); }).detach();
+  }
+
+  // Lets go of tensors, or of what holds some. Who lets go of one that Python knows takes Python's lock, which threads that
+  // move a group must not wait for.
+  template <typename Held>
+  static void discard(Held held) {
+    if (isOurs_ || !Py_IsInitialized() || PyGILState_GetThisThreadState()) return;
+    Completions& all = ofThisProcess();
+    {
+      std::lock_guard<std::mutex> lock(all.mutex_);
+      all.discarded_.push_back(std::make_shared<Held>(std::move(held)));
+      if (std::exchange(all.clearing_, true)) return;
+    }
+    run([&all] { all.clear(); });
   }
 
   // Before the interpreter goes: returns when all that was begun has ended, or after `limit`.
@@ -49,7 +67,18 @@ class Completions {
     return *known;
   }
 
+  void clear() {
+    while (true) {
+      std::vector<std::shared_ptr<void>> some; // goes after the lock
+      std::lock_guard<std::mutex> lock(mutex_);
+      some.swap(discarded_);
+      clearing_ = !some.empty();
+      if (!clearing_) return;
+    }
+  }
+
   void work() {
+    isOurs_ = true;
     std::unique_lock<std::mutex> lock(mutex_);
     while (true) {
       if (tasks_.empty()) {
@@ -59,7 +88,7 @@ class Completions {
         idle_ = false;
         if (!asked) return;
       }
-      const auto task = std::move(tasks_.front());
+      auto task = std::move(tasks_.front());
       tasks_.pop_front();
       lock.unlock();
       try {
@@ -70,16 +99,19 @@ class Completions {
       } catch (...) {
         fprintf(stderr, "ffreduce: a completion callback failed\n");
       }
+      task = nullptr; // not under the lock: what it holds may need Python's
       lock.lock();
       if (--unfinished_ == 0) ended_.notify_all();
     }
   }
 
+  static inline thread_local bool isOurs_ = false;
   const pid_t process_ = getpid();
   std::mutex mutex_;
   std::condition_variable news_, ended_;
   std::deque<std::function<void()>> tasks_;
-  bool idle_ = false;
+  std::vector<std::shared_ptr<void>> discarded_;
+  bool idle_ = false, clearing_ = false;
   size_t unfinished_ = 0;
 };
 

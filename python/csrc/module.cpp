@@ -44,9 +44,11 @@ PYBIND11_MODULE(_C, m) {
   m.def("version", [] { return std::string(ffr_version()); }, "Version of libffreduce.");
   m.def("shutdown_all", &firefly::Live::shutdown, py::call_guard<py::gil_scoped_release>(), "Shuts every group down.");
   py::class_<FireflyBackend, c10::intrusive_ptr<FireflyBackend>, c10d::Backend>(m, "FireflyBackend")
-      .def(py::init<const c10::intrusive_ptr<c10d::Store>&, int, int, milliseconds, std::string, const std::string&>(),
+      .def(py::init<const c10::intrusive_ptr<c10d::Store>&, int, int, milliseconds, std::string, const std::string&,
+                    bool>(),
            py::arg("store"), py::arg("rank"), py::arg("size"), py::arg("timeout"), py::arg("name") = "ffreduce",
-           py::arg("group_name") = "default", py::call_guard<py::gil_scoped_release>())
+           py::arg("group_name") = "default", py::arg("shares_store") = false, py::call_guard<py::gil_scoped_release>())
+      .def("_serve_also", &FireflyBackend::serveAlso, py::arg("name"), "The second name that the group was asked for by.")
       .def("_split", &FireflyBackend::splitOff, py::arg("ranks"), py::arg("timeout"), py::arg("name"),
            py::arg("group_name"), py::call_guard<py::gil_scoped_release>(),
            "A group of some ranks of this one; collective over this one.")

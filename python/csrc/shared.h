@@ -44,6 +44,13 @@ class Counters {
     if (--c.inFlight == 0)
       c.seconds += std::chrono::duration<double>(steady_clock::now() - c.since).count();
   }
+  // Whether anything but receives is in flight.
+  bool givesMore() {
+    std::lock_guard<std::mutex> guard(mutex_);
+    for (int kind = 0; kind < kKinds; kind++)
+      if (kind != FFR_RECV && kind != FFR_RECV_ANY && counters_[kind].inFlight) return true;
+    return false;
+  }
   Counter read(int kind) {
     std::lock_guard<std::mutex> guard(mutex_);
     return counters_[kind];

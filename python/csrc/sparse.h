@@ -153,6 +153,11 @@ class SparseWork : public BaseWork {
     }
     if (pending_.fetch_sub(1) != 1) return;
     if (firstError_) return end(firstError_);
+    // torch's sums take long, and what they replace may be known to Python.
+    Completions::run([self = c10::intrusive_ptr<SparseWork>::reclaim_copy(this)] { self->add(); });
+  }
+
+  void add() {
     try {
       at::NoGradGuard noGrad;
       tensor_.copy_(sum(0, size_));

@@ -55,6 +55,7 @@ class StagedWork : public PartedWork {
     if (!asyncOp_ && timeout == kNoTimeout && letStreamWait()) return true;
     waitForCompletion(timeout, kKindNames[kind_]);
     synchronize();
+    letGo();
     return true;
   }
 
@@ -135,10 +136,10 @@ class Stager : public std::enable_shared_from_this<Stager> {
     return lanes_[lane(kind)].waiting > 0;
   }
 
-  // Whether anything is issued and not back yet.
+  // Whether a collective is issued and not back yet, or a message that the core does not have yet.
   bool busy() {
     std::lock_guard<std::mutex> lock(mutex_);
-    return lanes_[0].busy() || lanes_[1].busy();
+    return lanes_[0].busy() || lanes_[1].waiting > 0;
   }
 
   // Until the core has all collectives issued so far.

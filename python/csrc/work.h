@@ -8,6 +8,7 @@
 #include <atomic>
 #include <cstdio>
 #include <memory>
+#include <tuple>
 
 #include "completions.h"
 #include "errors.h"
@@ -32,6 +33,10 @@ class BaseWork : public c10d::Work {
   BaseWork(int rank, c10d::OpType type, const char* title, const std::optional<Tensors>& inputs,
            std::shared_ptr<Shared> shared)
       : Work(rank, type, title, inputs), shared_(std::move(shared)), started_(steady_clock::now()) {}
+
+  ~BaseWork() override {
+    Completions::discard(std::make_tuple(std::move(results_), std::move(future_), std::move(outcome_)));
+  }
 
   std::exception_ptr exception() const override {
     std::lock_guard<std::mutex> lock(mutex_);
@@ -65,7 +70,10 @@ class BaseWork : public c10d::Work {
   }
 
   FuturePtr getFutureResult() override {
-    return futureIn(outcome_, [] { return c10::make_intrusive<Future>(c10::AnyEnumType::get()); }, &BaseWork::report);
+    // torch's flight recorder asks for every operation, without Python's lock, and is quick: small operations would feel a
+    // thread for it. What a Python program hangs on its future may do anything.
+    FuturePtr& slot = Py_IsInitialized() && PyGILState_Check() ? outcome_ : recorded_;
+    return futureIn(slot, [] { return c10::make_intrusive<Future>(c10::AnyEnumType::get()); }, &BaseWork::report);
   }
 
  protected:
@@ -76,25 +84,28 @@ class BaseWork : public c10d::Work {
     if (!error) shared_->hooks.completed(key_, duration_);
 #endif
     finish(error);
-    FuturePtr future, outcome;
+    FuturePtr future, outcome, recorded;
     {
       std::lock_guard<std::mutex> lock(futureMutex_);
       complete_ = true;
       future = future_;
       outcome = outcome_;
+      recorded = recorded_;
     }
-    // torch asks those who hang something on this one to be quick, and its flight recorder does so with every operation.
-    if (outcome && !error) report(*outcome);
-    if (!future && !error) return;
+    if (recorded && !error) report(*recorded);
+    if (!future && !outcome && !error) return;
     std::optional<c10::Stream> stream; // which the future notes
     if (!devices_.empty()) stream = c10::impl::VirtualGuardImpl(devices_[0].type()).getStream(devices_[0]);
     const auto self = c10::intrusive_ptr<BaseWork>::reclaim_copy(this);
-    Completions::run([self, future, outcome, stream] {
+    // A callback of one future may wait for the other.
+    if (outcome) Completions::run([self, outcome] { self->report(*outcome); });
+    if (!future && !error) return;
+    Completions::run([self, future, recorded, stream] {
       c10::OptionalStreamGuard guard;
       if (stream) guard.reset_stream(*stream);
       if (future) self->settle(*future);
       if (!self->error_) return;
-      if (outcome) self->report(*outcome);
+      if (recorded) self->report(*recorded);
       // Wrong arguments harm nobody.
       if (is<c10::DistBackendError>(self->error_)) self->shared_->hooks.failed();
     });
@@ -161,9 +172,9 @@ class BaseWork : public c10d::Work {
   const steady_clock::time_point started_;
   std::exception_ptr error_; // this and the duration are written before complete_
   float duration_ = 0;       // in ms
-  std::mutex futureMutex_;   // complete_, future_, outcome_
+  std::mutex futureMutex_;   // complete_ and the futures
   bool complete_ = false;
-  FuturePtr future_, outcome_;
+  FuturePtr future_, outcome_, recorded_;
 };
 
 // Runs `body` as the core's callback: nothing may be thrown into the core.
@@ -188,8 +199,21 @@ class PartedWork : public BaseWork {
              size_t parts, std::shared_ptr<Shared> shared)
       : BaseWork(rank, type, title, inputs, std::move(shared)), kind_(kind), pending_(parts) {}
 
+  ~PartedWork() override {
+    letGo();
+  }
+
  protected:
   friend class FireflyBackend;
+
+  // Of inputs, once all is over. Who waits does it, so that he has their memory back when he goes on.
+  void letGo() {
+    std::unique_lock<std::mutex> lock(errorMutex_);
+    if (keep_.empty() && back_.empty()) return;
+    auto held = std::make_pair(std::exchange(keep_, {}), std::exchange(back_, {}));
+    lock.unlock();
+    Completions::discard(std::move(held));
+  }
 
   void endParts(size_t parts, std::exception_ptr error) {
     if (error) {
@@ -199,7 +223,6 @@ class PartedWork : public BaseWork {
     if (pending_.fetch_sub(parts) != parts) return;
     shared_->counters.ended(kind_);
     if (!extensions_.empty()) shared_->extensions.drop(extensions_);
-    keep_.clear();
     std::exception_ptr end = firstError_;
     try {
       if (!end) copyBack();
@@ -225,11 +248,10 @@ class PartedWork : public BaseWork {
     if (back_.empty()) return;
     const at::AutoDispatchBelowADInplaceOrView notForAutograd; // as with what the core writes in place
     for (auto& [to, from] : back_) to.copy_(from);
-    back_.clear();
   }
 
   std::atomic<size_t> pending_;
-  std::mutex errorMutex_; // firstError_ until the last part
+  std::mutex errorMutex_; // firstError_ until the last part; then keep_ and back_
   std::exception_ptr firstError_;
 };
 
@@ -261,7 +283,9 @@ class FireflyWork : public PartedWork {
       }
     }
     // The core's `done` has returned for every part, so this does not wait long.
-    return waitForCompletion(kNoTimeout, kKindNames[kind_]);
+    waitForCompletion(kNoTimeout, kKindNames[kind_]);
+    letGo();
+    return true;
   }
 
   int sourceRank() const override {

@@ -11,6 +11,9 @@ from torch.distributed import distributed_c10d
 from . import _environment, _nearness
 
 NAME = "ffreduce"
+# Ranks of a job in which each has a connection of its own to the store, besides torch's. The store's server may be in
+# torchrun, with a limit of 1,024 descriptors that no rank can raise.
+_MOST_WITH_TWO_CONNECTIONS = 256
 
 
 def _native():
@@ -55,6 +58,8 @@ def _serving(group, native):
 
 def _creator(name: str):
     def create(options, backend_options):
+        if getattr(backend_options, "encryption_psk", None) is not None:
+            raise NotImplementedError("ffreduce cannot encrypt what it sends: use NCCL where encryption_psk is needed")
         if backend_options is not None:
             _environment.warn_of_options(backend_options)
         if options.enable_reconfigure:
@@ -67,6 +72,7 @@ def _creator(name: str):
         native = _native()
         backend = _serving(options.process_group, native)
         if backend is not None:
+            backend._serve_also(name)
             return backend
         # torch numbers the groups that all ranks make. With use_local_synchronization only the members come.
         by_all = options.group_id.isdecimal()
@@ -75,9 +81,11 @@ def _creator(name: str):
             ranks = [int(rank) for rank in options.global_ranks_in_group]
             backend = options.split_from._split(ranks, timeout, name, options.group_id)
         else:
+            world = dist.get_world_size() if dist.is_initialized() else options.group_size
+            shares = world > _MOST_WITH_TWO_CONNECTIONS
             with _nearness.told(options.process_group):
                 backend = native.FireflyBackend(
-                    options.store, options.group_rank, options.group_size, timeout, name, options.group_id
+                    options.store, options.group_rank, options.group_size, timeout, name, options.group_id, shares
                 )
         _environment.announce(backend, name, options.group_id, time.monotonic() - started)
         return backend
@@ -126,8 +134,7 @@ def stats(group: dist.ProcessGroup | None = None) -> dict:
     group = group or dist.group.WORLD
     if group is None:
         raise ValueError("no process group: call torch.distributed.init_process_group first")
-    backend = group._get_backend(torch.device("cpu"))
-    backend = getattr(backend, "wrapped_pg", backend)  # TORCH_DISTRIBUTED_DEBUG=DETAIL
-    if not isinstance(backend, _native().FireflyBackend):
-        raise ValueError(f"the group's backend is {backend.name()!r}, not ffreduce, which alone has these counters")
+    backend = _serving(group, _native())
+    if backend is None:
+        raise ValueError(f"the group's backend is {group.name()!r}, not ffreduce, which alone has these counters")
     return backend.stats()

@@ -27,6 +27,7 @@ import time
 import warnings
 
 from firefly import _trace
+from firefly._groups import device_of
 
 __all__ = [
     "leave",
@@ -181,8 +182,7 @@ def _largest_by_torch(number: int) -> int:
         return number
     import torch
 
-    device = "cuda" if dist.get_backend().startswith("nccl") else "cpu"
-    tensor = torch.tensor([number], dtype=torch.int32, device=device)
+    tensor = torch.tensor([number], dtype=torch.int32, device=device_of(None))
     dist.all_reduce(tensor, op=dist.ReduceOp.MAX)
     return int(tensor.item())
 

@@ -1,28 +1,55 @@
 """What happens when operations end: callbacks that take their time, groups that end or stand still meanwhile."""
 
+import ctypes
 import os
 import subprocess
+import threading
 import time
 from datetime import timedelta
 
 import pytest
 import torch
 import torch.distributed as dist
-from harness import run
+from harness import OURS, error_of, kill_self, run
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 
 
-def test_a_callback_may_wait_for_another_operation():
+@pytest.mark.parametrize("future", ["get_future", "get_future_result"])
+def test_a_callback_may_wait_for_another_operation(future):
     def body(rank):
-        second = torch.ones(3)
+        second = torch.ones(1 << 20)  # too large to be done while it is submitted
 
         def again(_):
             dist.all_reduce(second, async_op=True).get_future().wait()
             return second
 
-        return dist.all_reduce(torch.ones(3), async_op=True).get_future().then(again).wait()[0].item()
+        if rank == 1:
+            time.sleep(0.2)  # the other one's callback is there before the operation ends
+        return getattr(dist.all_reduce(torch.ones(3), async_op=True), future)().then(again).wait()[0].item()
 
     assert run(2, body) == [2.0] * 2
+
+
+def test_operations_go_on_while_python_holds_its_lock():
+    """As a long call into a library does. Whoever lets go of a tensor that Python knows needs that lock, too."""
+
+    def body(rank):
+        gathered, summed, sparse = torch.zeros(2), torch.ones(3), torch.ones(3).to_sparse()
+        dist.all_reduce(sparse)  # what is done once is behind both
+        if rank == 1:
+            time.sleep(0.2)
+        began = time.monotonic()
+        dist.all_gather_single(gathered, torch.ones(1), async_op=True)
+        dist.all_reduce(summed, async_op=True)
+        dist.all_reduce(sparse, async_op=True)
+        dist.all_reduce(torch.ones(1 << 20), async_op=True)
+        last = dist.all_reduce(torch.ones(1 << 20), async_op=True)
+        if rank == 0:
+            ctypes.PyDLL(None).sleep(2)
+        last.wait()
+        return time.monotonic() - began
+
+    assert run(2, body)[1] < 1.5
 
 
 def test_a_callback_may_take_long():
@@ -58,23 +85,59 @@ def test_power_sgd_trains():
     assert one == other
 
 
-@pytest.mark.parametrize("how", ["all_reduce", "isend"])
+@pytest.mark.parametrize("how", ["all_reduce", "isend", "irecv", "sparse"])
 def test_the_end_of_a_group_waits_for_what_was_submitted(how):
     def body(rank):
         data = torch.full((1 << 20,), 1.0 + rank)
+        if how == "sparse":
+            data = data.to_sparse()
         if rank == 1:
             time.sleep(0.3)
-        if how == "all_reduce":
+        if how in ("all_reduce", "sparse"):
             dist.all_reduce(data, async_op=True)
         elif rank == 0:
-            dist.isend(data, 1)
+            getattr(dist, how)(data, 1)
         else:
-            dist.recv(data, 0)
+            (dist.recv if how == "isend" else dist.send)(data, 0)
         dist.destroy_process_group()
-        return [data[0].item(), data[-1].item()]
+        return data.to_dense()[[0, -1]].tolist()
 
-    wanted = [[3.0, 3.0]] * 2 if how == "all_reduce" else [[1.0, 1.0]] * 2
-    assert run(2, body) == wanted
+    assert run(2, body) == [[{"isend": 1.0, "irecv": 2.0}.get(how, 3.0)] * 2] * 2
+
+
+@pytest.mark.skipif(not OURS, reason="Gloo has no such hooks")
+def test_wrong_arguments_and_an_end_with_receives_that_nobody_serves_are_no_faults():
+    def body(rank):
+        hook = threading.Event()
+        dist.group.WORLD.register_abort_hook(1 << 40, hook.set)  # as the flight recorder does, to write its trace
+        error_of(lambda: dist.all_reduce(torch.ones(2), dist.ReduceOp.BAND))
+        # As of threads that listen for a word to stop.
+        works = [dist.irecv(torch.zeros(1), 1 - rank), dist.irecv(torch.zeros(1), tag=1)]
+        began = time.monotonic()
+        dist.destroy_process_group()
+        took = time.monotonic() - began
+        return took < 10, [error_of(work.wait)[0] for work in works], hook.wait(0.2)
+
+    assert run(2, body, timeout=30) == [(True, ["DistBackendError"] * 2, False)] * 2
+
+
+@pytest.mark.skipif(not OURS, reason="Gloo has no such hooks")
+def test_a_death_is_named_within_a_second_and_before_hooks_have_run(tmp_path):
+    def body(rank):
+        named, after = threading.Event(), threading.Event()
+        dist.group.WORLD.register_abort_hook(1 << 40, lambda: named.wait(10) and after.set())
+        dist.barrier()
+        if rank == 1:
+            time.sleep(0.2)
+            (tmp_path / "death").write_text(str(time.monotonic()))
+            kill_self()
+        _, message, _ = error_of(lambda: dist.all_reduce(torch.ones(3)))
+        took = time.monotonic() - float((tmp_path / "death").read_text())
+        named.set()
+        assert "rank 1" in message and took < 1, (message, took)
+        assert after.wait(30)
+
+    run(2, body, expect_killed=[1])
 
 
 def test_a_job_that_stood_still_goes_on():

@@ -75,9 +75,29 @@ def test_new_group_of_a_bound_device_needs_no_store():
             tensor = torch.ones(3)
             dist.all_reduce(tensor, group=group)
             assert tensor.tolist() == [2.0] * 3
+        if rank != 0:  # who need not know of this one
+            dist.barrier(dist.new_group([1, 2], use_local_synchronization=True))
         dist.barrier()
 
     run(3, body, init=False)
+
+
+def test_ranks_of_a_large_job_make_no_second_connection_to_the_store():
+    def body(rank, most):
+        import firefly
+
+        firefly.backend._MOST_WITH_TWO_CONNECTIONS = most
+        dist.init_process_group("ffreduce", store=store_client(store.port), rank=rank, world_size=2)
+        dist.barrier(dist.new_group([0, 1]))
+        with open("/proc/self/net/tcp") as four, open("/proc/self/net/tcp6") as six:
+            lines = [line.split() for line in (*four, *six)]
+        dist.barrier()
+        return sum(line[2].endswith(f":{store.port:04X}") and line[3] == "01" for line in lines)
+
+    for most, connections in [(2, 4), (1, 2)]:
+        store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+        # And that of the server's own process.
+        assert run(2, lambda rank: body(rank, most), init=False) == [connections + 1] * 2
 
 
 def test_ranks_that_split_differently_are_told_so():
@@ -448,6 +468,69 @@ def test_what_trainers_ask_for(asked):
     run(2, body, init=False)
 
 
+def test_under_any_name_of_nccl_tags_count_for_nothing_and_a_batch_is_one_work():
+    def body(rank):
+        import firefly
+        from firefly import job
+
+        names, client = ["nccl", "nccl-lazy"], store_client(store.port)
+        firefly.install_as(*names)
+        for name in names:
+            dist.init_process_group(name, store=client, rank=rank, world_size=2, timeout=timedelta(seconds=LONG))
+            received = torch.zeros(1)
+            mine = torch.ones(1) + rank
+            (work,) = dist.batch_isend_irecv(
+                [dist.P2POp(dist.isend, mine, 1 - rank, tag=1), dist.P2POp(dist.irecv, received, 1 - rank, tag=2)]
+            )
+            work.wait()
+            assert received.item() == 2 - rank
+            assert not job.should_suspend_together()  # which must not take the name for a GPU
+            dist.destroy_process_group()
+
+    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    run(2, body, init=False)
+
+
+def test_calls_that_are_not_there_are_refused_in_a_sentence():
+    def body(rank):
+        group, ours = dist.group.WORLD, backend()
+        for word, call in {
+            "shrink": lambda: dist.shrink_group([1]),
+            "suspend": ours.suspend,
+            "resume": ours.resume,
+            "memory": ours.memory_stats,
+            "allocator": lambda: ours.mem_allocator,
+            "estimat": lambda: distributed_c10d._time_estimator(group, torch.device("cpu")).__enter__(),
+            "reconfigure": distributed_c10d._get_reconfigure_handle,
+            "window": distributed_c10d._new_window,
+            "merge": lambda: group.merge_remote_group(dist.HashStore(), 2, timedelta(seconds=1), "merged"),
+            "pendingworks": group._wait_for_pending_works,
+        }.items():
+            message = error_of(call)[1]
+            assert word in message.lower() and ("support" in message or "missing" in message), message
+        dist.barrier()  # and the group is whole
+
+    run(2, body)
+
+
+def test_what_has_no_effect_on_the_native_part_reaches_the_log_once():
+    def body(rank):
+        import warnings
+
+        os.environ.update(NCCL_SHM_DISABLE="1", NCCL_IB_HCA="=nosuch", NCCL_IB_SL="many")
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            for _ in range(2):
+                group = dist.new_group([0, 1])
+                dist.all_reduce(torch.ones(1), group=group, config={"max_ctas": 4})
+        with open("/proc/self/fd/2") as log:
+            return log.read() + "".join(str(warning.message) for warning in caught)
+
+    for log in run(2, body):
+        for text in ["ffreduce: NCCL_IB_HCA=nosuch names no adapter", "ffreduce: NCCL_IB_SL=many has no", "`config=`"]:
+            assert log.count(text) == 1, log
+
+
 def test_settings_without_effect_are_named_once():
     def body(rank):
         import warnings
@@ -516,6 +599,12 @@ def test_options_without_effect_are_named():
                 dist.init_process_group("ffreduce", store=dist.HashStore(), rank=0, world_size=1, pg_options=options)
             dist.destroy_process_group()
             texts.append([str(w.message) for w in caught if "no effect on ffreduce" in str(w.message)])
+        if hasattr(options, "encryption_psk"):  # since torch 2.16
+            options.encryption_psk = "k" * 32
+            refused = error_of(
+                lambda: dist.init_process_group("ffreduce", store=dist.HashStore(), rank=0, world_size=1, pg_options=options)
+            )
+            assert refused[0] == "NotImplementedError" and "cannot encrypt" in refused[1], refused
         return texts
 
     usual, changed = run(1, body, init=False)[0]
@@ -549,6 +638,10 @@ def test_settings_with_effect():
 
     for kind, message, _ in run(2, refused, init=False):
         assert kind == "ValueError" and "NCCL_SOCKET_IFNAME=nosuch" in message and "lo (127.0.0.1)" in message
+    # To NCCL a name is a beginning, to Gloo it is whole.
+    assert transports("f", NCCL_SOCKET_IFNAME="l") == ["shm", "shm"]
+    for kind, message, _ in run(2, lambda rank: error_of(lambda: body(rank, "g", GLOO_SOCKET_IFNAME="l")), init=False):
+        assert kind == "ValueError" and "GLOO_SOCKET_IFNAME=l " in message, message
 
 
 # ---- the negative control of the whole file: signals do arrive ------------------------------------------------

@@ -1,6 +1,7 @@
 """Device tensors, on a device that does nothing before somebody waits for it (late/device.cpp): a missing
 dependency between streams, or between a stream and the host, shows in the data every time."""
 
+import ctypes
 import os
 import time
 from datetime import timedelta
@@ -12,6 +13,8 @@ import torch.distributed as dist
 from harness import OURS, error_of, kill_self, run, store_client
 
 import firefly
+from firefly import job
+from firefly.checkpoint.ranks import Ranks
 
 pytestmark = pytest.mark.skipif(not OURS, reason="these are ffreduce's promises")
 
@@ -24,14 +27,15 @@ def device():
     late.build()
 
 
-def on_late(world, body, timeout=20.0, **options):
+def on_late(world, body, timeout=20.0, backend="cpu:ffreduce,late:ffreduce", **options):
     """`body(rank, native)` on ranks that share one device."""
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
 
     def rank_body(rank):
         native = late.load()
+        firefly.install_as("gloo", "nccl")
         dist.init_process_group(
-            "cpu:ffreduce,late:ffreduce",
+            backend,
             store=store_client(store.port),
             rank=rank,
             world_size=world,
@@ -372,3 +376,55 @@ def test_what_streams_wait_for_may_be_of_any_kind():
         return tensor.cpu().unique().tolist(), results.cpu()[[0, -1]].tolist(), moved.cpu().unique().tolist()
 
     assert on_late(2, body) == [([4.0], [3.0, 3.0], [6.0])] * 2
+
+
+def test_a_device_that_refuses_to_say_has_not_copied():
+    """As CUDA refuses while another thread captures a graph."""
+
+    def body(rank, native):
+        tensor, moved = filled(SIZES[1], rank + 1.0), filled(2, 0.0)
+        native.refuse(3)
+        dist.all_reduce(tensor, async_op=True).wait()  # through shared memory
+        left = native.refuse(3)
+        dist.all_to_all_single(moved, filled(2, rank + 1.0), async_op=True).wait()  # through pinned memory
+        return left, native.refuse(0), tensor.cpu().unique().tolist(), moved.tolist()
+
+    assert on_late(2, body) == [(0, 0, [3.0], [1.0, 2.0])] * 2
+
+
+def test_a_barrier_waits_for_the_device_that_is_given_or_was_used():
+    def body(rank, native):
+        def done_after_barrier(**options):
+            tensor = filled(1, 7.0)
+            dist.barrier(**options)
+            return ctypes.c_float.from_address(tensor.data_ptr()).value == 7.0  # as another process would look
+
+        unknown, given = done_after_barrier(), done_after_barrier(device_ids=[0])
+        bound = done_after_barrier(group=dist.new_group([0, 1], device_id=torch.device("late:0")))
+        dist.all_reduce(filled(1, 1.0))
+        return unknown, given, bound, done_after_barrier()
+
+    # The first is the control: this device does nothing by itself.
+    assert on_late(2, body) == [(False, True, True, True)] * 2
+
+
+def test_of_two_names_each_says_whether_tags_count():
+    def body(rank, native):
+        if rank == 0:
+            works = [dist.isend(torch.full((1,), float(tag)), 1, tag=tag) for tag in (1, 2)]
+            works += [dist.isend(filled(1, float(tag)), 1, tag=tag) for tag in (3, 4)]
+            return [work.wait() for work in works]
+        received = [torch.zeros(1), torch.zeros(1), filled(1, 0.0), filled(1, 0.0)]
+        for tensor, tag in zip(received, (2, 1, 4, 3), strict=True):
+            dist.recv(tensor, 0, tag=tag)
+        return [tensor.item() for tensor in received]
+
+    assert on_late(2, body, backend="cpu:gloo,late:nccl")[1] == [2.0, 1.0, 3.0, 4.0]
+
+
+def test_the_rest_of_the_package_asks_a_group_for_its_devices():
+    def body(rank, native):
+        largest = Ranks(None).largest(torch.tensor([rank])).item()
+        return job.should_suspend_together(), largest, firefly.stats()["operations"]["allreduce"]["calls"]
+
+    assert on_late(2, body, backend="late:ffreduce") == [(False, 1, 2)] * 2

@@ -11,6 +11,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from harness import OURS, error_of, kill_self, run, store_client
+from torch._C._distributed_c10d import WorkResult
 
 pytestmark = pytest.mark.skipif(not OURS, reason="these are ffreduce's promises")
 
@@ -80,6 +81,7 @@ def test_a_killed_peer_is_seen_while_waiting():
         assert work.is_completed() and not work.is_success()
         second = error_of(future.wait)
         assert second[0] == "DistBackendError", second
+        assert work.get_future_result().wait() == int(WorkResult.COMM_ERROR)
         return first
 
     died(run(2, body, timeout=LONG, expect_killed=[1])[0], 1)
@@ -125,7 +127,11 @@ def test_a_missing_rank_is_named_after_the_timeout():
         if rank == 2:
             time.sleep(5)
             return None
-        return error_of(lambda: dist.all_reduce(torch.ones(10)))
+        time.sleep(0.2 * rank)  # rank 1 is told by rank 0, before its own time is up
+        work = dist.all_reduce(torch.ones(10), async_op=True)
+        error = error_of(work.wait)
+        assert work.get_future_result().wait() == int(WorkResult.TIMEOUT)
+        return error
 
     results = run(3, body, timeout=2.0)
     for kind, message, seconds in results[:2]:

@@ -82,6 +82,41 @@ def test_ddp_options_and_hooks():
     run(2, body)
 
 
+@pytest.mark.skipif(not OURS, reason="compares with gloo")
+def test_ddp_hooks_that_wait_or_average_later_train_as_on_gloo():
+    from torch.distributed.algorithms.ddp_comm_hooks import post_localSGD_hook, powerSGD_hook, quantization_hooks
+
+    def power(group):
+        return powerSGD_hook.PowerSGDState(group, start_powerSGD_iter=2, min_compression_rate=1)
+
+    hooks = [
+        (power, powerSGD_hook.powerSGD_hook),
+        (lambda group: group, quantization_hooks.quantization_pertensor_hook),
+        (lambda group: group, quantization_hooks.quantization_perchannel_hook),
+        (lambda group: post_localSGD_hook.PostLocalSGDState(group, group, 2), post_localSGD_hook.post_localSGD_hook),
+    ]
+
+    def trained(rank, group, state, hook):
+        torch.manual_seed(0)
+        ddp = nn.parallel.DistributedDataParallel(nn.Linear(32, 32), process_group=group)
+        ddp.register_comm_hook(state(group), hook)
+        optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
+        torch.manual_seed(rank + 1)
+        for _ in range(5):
+            optimizer.zero_grad()
+            ddp(torch.randn(4, 32)).square().mean().backward()
+            optimizer.step()
+        return ddp.module.weight.tolist()
+
+    def body(rank):
+        groups = dist.group.WORLD, dist.new_group(backend="gloo")
+        for state, hook in hooks:
+            ours, theirs = (trained(rank, group, state, hook) for group in groups)
+            assert ours == theirs, hook.__name__
+
+    run(2, body)
+
+
 def test_zero_redundancy_optimizer():
     def body(rank):
         from torch.distributed.optim import ZeroRedundancyOptimizer
@@ -185,7 +220,7 @@ for name in names.split(","):
 
 
 @pytest.mark.skipif(not OURS, reason="about ffreduce's names")
-@pytest.mark.parametrize("names, install_as", [("ffreduce", ""), ("nccl,gloo", "nccl, gloo")])
+@pytest.mark.parametrize("names, install_as", [("ffreduce", ""), ("nccl,nccl-lazy,gloo", "nccl, nccl-lazy, gloo")])
 def test_backend_names_without_an_import(tmp_path, names, install_as):
     environment = dict(os.environ, FIREFLY_INSTALL_AS=install_as)
     ranks = [

@@ -6,6 +6,7 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as dist
 
+from .._groups import device_of
 from .layout import CheckpointError
 
 __all__ = ["Ranks"]
@@ -33,23 +34,18 @@ class Ranks:
         """The largest of all ranks, number by number."""
         if self.size == 1:
             return numbers
-        there = numbers.to(self._device())
+        there = numbers.to(device_of(self._group))
         dist.all_reduce(there, dist.ReduceOp.MAX, group=self._group)
         return there.cpu()
-
-    def _device(self) -> torch.device | str:
-        """Where the group can move tensors from."""
-        device = torch.accelerator.current_accelerator() if dist.get_backend(self._group) == "nccl" else None
-        return device or "cpu"
 
     def send(self, content: torch.Tensor, to: int) -> None:
         """Gives another rank what it waits for with `receive`."""
         for piece in content.split(_PIECE):
-            dist.send(piece.to(self._device()), group=self._group, group_dst=to)
+            dist.send(piece.to(device_of(self._group)), group=self._group, group_dst=to)
 
     def receive(self, into: torch.Tensor, giver: int) -> None:
         for piece in into.split(_PIECE):
-            there = piece.to(self._device())
+            there = piece.to(device_of(self._group))
             dist.recv(there, group=self._group, group_src=giver)
             if there is not piece:
                 piece.copy_(there)

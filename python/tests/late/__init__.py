@@ -40,7 +40,8 @@ def load():
     """Makes the device known to torch. The result has `violations()`: copies that touched memory which had been
     freed; `capture(on)`: whether streams claim to be captured into a graph; `hang(on)`: whether events never come;
     `register(on)`: whether memory can be registered; `registered()`: bytes that have been; `waits(on)`: whether streams
-    can wait for numbers in memory."""
+    can wait for numbers in memory;
+    `refuse(times)`: so many questions about events fail; returns how many were left."""
     ctypes.CDLL(str(build()), mode=ctypes.RTLD_GLOBAL)  # as torch loads the libraries of its devices
     spec = importlib.util.spec_from_file_location("late_device", build())
     native = importlib.util.module_from_spec(spec)

@@ -179,6 +179,7 @@ std::map<uint64_t, Event>& writes() {
 
 struct Guard final : c10::impl::DeviceGuardImplInterface {
   bool capturing = false, hangs = false;
+  mutable int refusals = 0; // of questions about events that have not come
 
   c10::DeviceType type() const override {
     return kLate;
@@ -231,6 +232,10 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
     Lock lock(everything);
     if (!event) return true;
     const Event e = *static_cast<Event*>(event);
+    if (refusals > 0 && e.queue->done < e.place) {
+      refusals--;
+      TORCH_CHECK(false, "operation not permitted when stream is capturing");
+    }
     if (hangs && e.queue->done < e.place) return false;
     if (e.queue->done < e.queue->lastUp && e.queue->lastUp <= e.place) return false;
     return e.queue->runTo(e.place);
@@ -436,6 +441,10 @@ PYBIND11_MODULE(late_device, m) {
   at::RegisterPrivateUse1HooksInterface(new Hooks);
   m.def("capture", [](bool on) { guard->capturing = on; });
   m.def("hang", [](bool on) { guard->hangs = on; });
+  m.def("refuse", [](int times) {
+    Lock lock(everything);
+    return std::exchange(guard->refusals, times);
+  });
   m.def("violations", [] { return violations; });
   m.def("register", [](bool on) { registers = on; });
   m.def("registered", [] { return registered; });
