@@ -82,7 +82,8 @@ def test_equal_to_one_process(ranks):
             assert len(layer.experts) < EXPERTS
             mine = steps(layer, [batch.chunk(ranks)[rank] for batch in batches], everyone)
             for (loss, grads), (wanted, all_grads) in zip(mine, steps(whole, batches), strict=True):
-                assert loss == pytest.approx(wanted, rel=1e-5)
+                # Its terms have either sign, and round by their own size, however near to 0 their sum is.
+                assert loss == pytest.approx(wanted, rel=1e-5, abs=1e-7)
                 for name, grad in grads.items():
                     torch.testing.assert_close(
                         grad, all_grads[name], rtol=1e-4, atol=1e-6, msg=lambda t, n=name: f"{n}: {t}"
