@@ -127,11 +127,14 @@ def test_a_missing_rank_is_named_after_the_timeout():
         if rank == 2:
             time.sleep(5)
             return None
-        time.sleep(0.2 * rank)  # rank 1 is told by rank 0, before its own time is up
-        work = dist.all_reduce(torch.ones(10), async_op=True)
-        error = error_of(work.wait)
-        assert work.get_future_result().wait() == int(WorkResult.TIMEOUT)
-        return error
+
+        def reduce():
+            time.sleep(0.2 * rank)  # rank 1 is told by rank 0, before its own time is up
+            work = dist.all_reduce(torch.ones(10), async_op=True)
+            assert work.get_future_result().wait() == int(WorkResult.TIMEOUT)
+            work.wait()
+
+        return error_of(reduce)
 
     results = run(3, body, timeout=2.0)
     for kind, message, seconds in results[:2]:
