@@ -3,13 +3,14 @@
 use crate::budget::MOST_AT_ONCE;
 use crate::hold::{Hold, SharedHold};
 use crate::inode::{Access, OpenInode, Source};
+use crate::pattern::Pattern;
 use crate::{Credentials, FsError};
 use firefly_net::Buf;
 use firefly_proto::meta::{CloseReply, CloseRequest, HoldRequest, Inode, InodeReply};
 use firefly_proto::methods::meta as method;
 use firefly_types::ErrorKind;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use tokio::sync::RwLockReadGuard;
 
 /// How far a write has got when it returns.
@@ -34,8 +35,7 @@ pub struct File {
     seen_error: AtomicU64,
     wrote: AtomicBool,
     closed: AtomicBool,
-    /// Where the last read ended.
-    pub(crate) next_read: AtomicU64,
+    pub(crate) pattern: Mutex<Pattern>,
 }
 
 impl File {
@@ -50,7 +50,7 @@ impl File {
             seen_error,
             wrote: AtomicBool::new(false),
             closed: AtomicBool::new(false),
-            next_read: AtomicU64::new(0),
+            pattern: Mutex::default(),
         }
     }
 
@@ -67,6 +67,11 @@ impl File {
     /// Attributes as this client sees them now, without asking anybody.
     pub fn attributes(&self) -> Inode {
         self.inode.state().view()
+    }
+
+    /// The mode among them.
+    pub fn mode(&self) -> u32 {
+        self.inode.state().attr.mode
     }
 
     /// Whether any handle of this client is open for writing.

@@ -33,6 +33,9 @@ use tokio::sync::{Notify, RwLock, RwLockReadGuard};
 /// A range of this many bytes is written in the background without waiting for more.
 const WRITE_UNIT: usize = 1 << 20;
 
+/// Chunks of a hole whose requests are made at a time: a terabyte has a million.
+const PUNCHED_AT_ONCE: usize = 1024;
+
 pub(crate) struct OpenInode {
     pub(crate) id: u64,
     pub(crate) shared: Arc<Shared>,
@@ -839,7 +842,7 @@ impl OpenInode {
 
     /// Zeros a range on storage. The caller holds the gate exclusively and has flushed.
     pub(crate) async fn punch(&self, offset: u64, len: u64) -> Result<(), FsError> {
-        let (pieces, chunk_bytes) = {
+        let (layout, end) = {
             let state = self.state();
             let (length, chunk_bytes) = (state.length(), state.layout.chunk_bytes());
             if offset >= length {
@@ -848,31 +851,33 @@ impl OpenInode {
             // To the end of the last chunk: another node may be making the file longer, and its write is zeroed as a whole or
             // not at all.
             let most = length.next_multiple_of(chunk_bytes.into()).min(state.layout.max_length());
-            let end = offset.saturating_add(len).min(most);
-            (state.layout.pieces(offset, end - offset)?.collect::<Vec<Piece>>(), chunk_bytes)
+            (state.layout.clone(), offset.saturating_add(len).min(most))
         };
-        let mut sends: Vec<BoxFuture<'_, _>> = Vec::with_capacity(pieces.len());
-        for piece in &pieces {
-            let whole = piece.len == chunk_bytes;
-            let (chunk, era) = {
-                let state = self.state();
-                (state.chunk(piece.index), state.era)
-            };
-            let update = Update {
-                chunk,
-                chain: piece.chain,
-                kind: if whole { UpdateKind::Remove } else { UpdateKind::Punch },
-                offset: piece.chunk_offset,
-                length: piece.len,
-                chunk_bytes,
-            };
-            sends.push(Box::pin(self.update(update, None, era)));
-        }
-        for result in all(sends).await {
-            match result {
-                // Nothing there is as good as zeros.
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                other => other?,
+        let (mut pieces, chunk_bytes) =
+            (layout.pieces(offset, end - offset)?.peekable(), layout.chunk_bytes());
+        while pieces.peek().is_some() {
+            let mut sends: Vec<BoxFuture<'_, _>> = Vec::new();
+            for piece in pieces.by_ref().take(PUNCHED_AT_ONCE) {
+                let (chunk, era) = {
+                    let state = self.state();
+                    (state.chunk(piece.index), state.era)
+                };
+                let update = Update {
+                    chunk,
+                    chain: piece.chain,
+                    kind: if piece.len == chunk_bytes { UpdateKind::Remove } else { UpdateKind::Punch },
+                    offset: piece.chunk_offset,
+                    length: piece.len,
+                    chunk_bytes,
+                };
+                sends.push(Box::pin(self.update(update, None, era)));
+            }
+            for result in all(sends).await {
+                match result {
+                    // Nothing there is as good as zeros.
+                    Err(error) if error.kind() == ErrorKind::NotFound => {}
+                    other => other?,
+                }
             }
         }
         let mut state = self.state();

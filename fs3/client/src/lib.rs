@@ -49,6 +49,7 @@ mod options;
 mod orphans;
 mod parallel;
 pub mod path;
+mod pattern;
 mod quota;
 mod read;
 mod retry;

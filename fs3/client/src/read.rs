@@ -1,29 +1,22 @@
 //! Reading open files: what comes from the write buffer, from read-ahead and from storage.
 
 use crate::beside::{AGAIN, Reading};
-use crate::blocks::{Cell, block_bytes};
+use crate::blocks::{Blocks, Cell, Part, block_bytes};
 use crate::chunkio::{ChunkIo, Wanted};
 use crate::file::File;
 use crate::inode::{Access, OpenInode};
+use crate::pattern::{Next, SEQUENTIAL_SLACK};
 use crate::state::Patches;
 use crate::stats::add;
 use crate::{Fs3, FsError};
 use firefly_net::Buf;
-use firefly_types::{ChainId, ChunkId, ErrorKind};
+use firefly_types::{ChainId, ChunkId, ErrorKind, lock};
 use fs3_core::coding::Codings;
 use fs3_core::layout::{Layout, Piece};
 use fs3_core::shares::Shares;
 use std::collections::BTreeMap;
-use std::ops::Deref;
+use std::ops::{Deref, Range};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-
-/// A read that begins so many times its own length from where the last one ended still counts as sequential: the kernel
-/// sends the reads of one stream in parallel. Small samples that are picked in order are further apart.
-const PARALLEL: u64 = 8;
-
-/// The same in bytes, at most.
-const SEQUENTIAL_SLACK: u64 = 1 << 20;
 
 /// Where a program reads in order so many bytes at a time past its caches, it waits for each: the next ones are fetched meanwhile.
 const LARGE: usize = 128 << 10;
@@ -102,7 +95,6 @@ impl File {
     /// What a read will take from where, decided in one moment: which is what makes laying the
     /// buffered bytes over the fetched ones right.
     fn plan(&self, offset: u64, len: usize, direct: bool) -> Result<Option<(Plan, Reading<'_>)>, FsError> {
-        let expected = self.next_read.load(Ordering::Relaxed);
         let mut state = self.inode.state();
         let length = state.length();
         if offset >= length || len == 0 {
@@ -110,7 +102,6 @@ impl File {
         }
         let len = (len.min(MOST_READ) as u64).min(length - offset) as usize;
         let end = offset + len as u64;
-        self.next_read.store(end, Ordering::Relaxed);
         let pieces: Vec<Piece> = state.layout().pieces(offset, len as u64)?.collect();
         let mut patches = state.patches(&pieces);
         let place = match state.published() {
@@ -134,40 +125,59 @@ impl File {
             codings: state.codings.clone(),
             layout: state.layout().clone(),
             blocks: Vec::new(),
+            ahead: Vec::new(),
             place,
         };
-        if place != Place::Chains {
-            return Ok(Some((plan, reading)));
-        }
-        // A fresh handle's first read at 0 counts as sequential, a jump does not.
-        let sequential = offset.abs_diff(expected) <= SEQUENTIAL_SLACK.min(PARALLEL * len as u64);
-        if direct || !sequential {
-            return Ok(Some((plan, reading)));
-        }
-        let block = u64::from(block_bytes(plan.layout.chunk_bytes()));
-        let options = &self.inode.shared.options;
-        let (first, last) = (offset / block, (end - 1) / block);
-        state.blocks.passed(first.saturating_sub(SEQUENTIAL_SLACK.div_ceil(block)));
-        // Nothing is read ahead for the first read of a file: most small files are read once.
-        let ahead = if offset == 0 { 0 } else { (options.readahead_per_file as u64 / block).max(1) };
-        let end_of_file = (length - 1) / block;
-        for number in first..=(last + ahead).min(end_of_file) {
-            match state.blocks.get(number, block as u32, &self.inode.shared.readahead) {
-                Some((cell, new)) => {
-                    if number > last && !new {
-                        continue;
-                    }
-                    plan.blocks.push((number, cell, number > last));
-                }
-                // No room: those asked for are read directly, those ahead are left out.
-                None => break,
+        if place == Place::Chains && !direct {
+            let most = self.inode.shared.options.readahead_per_file as u64;
+            match lock(&self.pattern).after(offset..end, most) {
+                Next::Unknown => {}
+                Next::InOrder => self.plan_in_order(&mut plan, &mut state.blocks, length),
+                Next::Steps(next) => self.plan_steps(&mut plan, &mut state.blocks, length, next)?,
             }
         }
-        let wanted = plan.blocks.iter().filter(|(_, _, ahead)| !ahead).count() as u64;
-        if wanted != last - first + 1 {
-            plan.blocks.clear();
-        }
         Ok(Some((plan, reading)))
+    }
+
+    fn plan_in_order(&self, plan: &mut Plan, blocks: &mut Blocks, length: u64) {
+        let (shared, bytes) = (&self.inode.shared, block_bytes(plan.layout.chunk_bytes()));
+        let block = u64::from(bytes);
+        let (first, last) = (plan.offset / block, (plan.offset + plan.len as u64 - 1) / block);
+        blocks.passed((first * block).saturating_sub(SEQUENTIAL_SLACK));
+        // Nothing is read ahead for the first read of a file: most small files are read once.
+        let ahead =
+            if plan.offset == 0 { 0 } else { (shared.options.readahead_per_file as u64 / block).max(1) };
+        for number in first..=(last + ahead).min((length - 1) / block) {
+            let part = Part { start: number * block, bytes };
+            match blocks.get(part, &shared.readahead) {
+                Some((cell, _)) if number <= last => plan.blocks.push((part, cell)),
+                Some((cell, true)) => plan.ahead.push((part, cell)),
+                Some(_) => {}
+                // No room: those asked for are read directly, those ahead are left out.
+                None if number <= last => return plan.blocks.clear(),
+                None => return,
+            }
+        }
+    }
+
+    fn plan_steps(
+        &self,
+        plan: &mut Plan,
+        blocks: &mut Blocks,
+        length: u64,
+        next: Vec<Range<u64>>,
+    ) -> Result<(), FsError> {
+        let parts = plan.pieces.iter().map(Part::from);
+        plan.blocks = parts.map(|part| blocks.take(part).unwrap_or((part, Cell::default()))).collect();
+        for range in next.into_iter().filter(|range| range.start < length) {
+            for piece in plan.layout.pieces(range.start, range.end.min(length) - range.start)? {
+                let part = Part::from(&piece);
+                if let Some((cell, true)) = blocks.get(part, &self.inode.shared.readahead) {
+                    plan.ahead.push((part, cell));
+                }
+            }
+        }
+        Ok(())
     }
 
     async fn fetch(&self, plan: Plan) -> Result<Data, FsError> {
@@ -189,17 +199,15 @@ impl File {
     }
 
     async fn fetch_blocks(&self, mut plan: Plan) -> Result<Data, FsError> {
-        let block = u64::from(block_bytes(plan.layout.chunk_bytes()));
         let shared = &self.inode.shared;
-        let blocks = std::mem::take(&mut plan.blocks);
-        let place = |number: u64| -> Result<Wanted, FsError> {
-            let (index, offset) = plan.layout.locate(number * block)?;
-            Ok(plan.wanted(index, plan.layout.chain_of(index), (offset, block as u32)))
+        let place = |part: Part| -> Result<Wanted, FsError> {
+            let (index, offset) = plan.layout.locate(part.start)?;
+            Ok(plan.wanted(index, plan.layout.chain_of(index), (offset, part.bytes)))
         };
-        // All but the first in the background: those ahead, and the rest of a long read.
-        for (number, cell, _) in blocks.iter().skip(1) {
+        // All but the first in the background: the rest of a long read, and those ahead.
+        for (part, cell) in plan.blocks.iter().skip(1).chain(&plan.ahead) {
             if !cell.initialized() {
-                let wanted = place(*number)?;
+                let wanted = place(*part)?;
                 let (cell, shared) = (cell.clone(), shared.clone());
                 shared.runtime.clone().spawn(async move {
                     // A failure is met again, and reported, by the reader who gets there.
@@ -208,15 +216,15 @@ impl File {
             }
         }
         let mut out = None;
-        for (number, cell, _) in blocks.iter().filter(|(_, _, ahead)| !ahead) {
-            let wanted = place(*number)?;
+        for (part, cell) in &plan.blocks {
+            let wanted = place(*part)?;
             if cell.initialized() {
                 add(&shared.stats.readahead_hits, 1);
             }
             let data = cell.get_or_try_init(|| shared.io.read(&wanted)).await?;
-            let start = number * block;
+            let start = part.start;
             let from = plan.offset.max(start);
-            let to = (plan.offset + plan.len as u64).min(start + block);
+            let to = (plan.offset + plan.len as u64).min(part.end());
             let held_to = to.min(start + data.len() as u64);
             if plan.patches.is_empty() && (to - from) as usize == plan.len && held_to == to {
                 return Ok(Data::Shared(data.slice((from - start) as usize..(to - start) as usize)));
@@ -340,7 +348,9 @@ struct Plan {
     shares: Arc<Shares>,
     codings: Arc<Codings>,
     layout: Layout,
-    blocks: Vec<(u64, Cell, bool)>,
+    /// Of read-ahead: those that hold what is read, or none; and those that are to be fetched for later reads.
+    blocks: Vec<(Part, Cell)>,
+    ahead: Vec<(Part, Cell)>,
     place: Place,
 }
 

@@ -2,7 +2,7 @@
 
 use crate::FsError;
 use crate::beside::Reads;
-use crate::blocks::{Blocks, block_bytes};
+use crate::blocks::Blocks;
 use crate::coding::codings_of;
 use crate::extents::Extents;
 use crate::lease::{self, Asked, Lease};
@@ -435,16 +435,13 @@ impl State {
     }
 
     pub(crate) fn forget_blocks(&mut self, piece: &Piece) {
-        let block = u64::from(block_bytes(self.layout.chunk_bytes()));
-        let last = piece.file_offset + u64::from(piece.len) - 1;
-        self.blocks.forget(piece.file_offset / block, last / block);
+        self.blocks.forget(piece.file_offset..piece.file_offset + u64::from(piece.len));
     }
 
     pub(crate) fn forget_chunk(&mut self, index: u32) {
         let chunk = u64::from(self.layout.chunk_bytes());
-        let block = u64::from(block_bytes(self.layout.chunk_bytes()));
         let start = u64::from(index) * chunk;
-        self.blocks.forget(start / block, (start + chunk - 1) / block);
+        self.blocks.forget(start..start + chunk);
     }
 
     /// What the write buffer holds of the pieces, older first.

@@ -311,7 +311,7 @@ async fn reading_opens_a_session_only_if_it_takes_long() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_what_is_read_in_sequence_is_read_ahead() {
+async fn whole_blocks_are_read_ahead_only_of_what_is_read_in_sequence() {
     let cluster = Cluster::start().await;
     let fs = cluster.connect().await;
     let file = new_file(&fs, "f").await;
@@ -330,6 +330,33 @@ async fn only_what_is_read_in_sequence_is_read_ahead() {
         }
     }
     assert!(fs.stats().readahead_hits >= 20, "{}", fs.stats().readahead_hits);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn equal_steps_are_read_ahead_and_show_what_is_written_meanwhile() {
+    let cluster = Cluster::start().await;
+    let fs = cluster.connect().await;
+    let file = new_file(&fs, "f").await;
+    let mut data: Vec<u8> = (0..4_000_000u32).map(|nth| (nth % 251) as u8).collect();
+    file.write_at(0, &data, Durability::Synced).await.unwrap();
+    let (step, len) = (CHUNK as usize / 2 + 30_000, 5000);
+    for nth in 1..data.len() / step {
+        let (at, next) = (nth * step, (nth + 1) * step);
+        assert!(*file.read_at(at as u64, len, false).await.unwrap() == data[at..at + len], "step {nth}");
+        if nth == 10 {
+            let (read, began) = (fs.stats().bytes_read, std::time::Instant::now());
+            while fs.stats().bytes_read < 15 * len as u64 {
+                assert!(began.elapsed().as_secs() < 20, "{read} bytes were read, and none ahead");
+                tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+            }
+        }
+        // Into what is fetched already: once it stays in the buffer, once it does not.
+        if nth > 10 && nth % 2 == 0 && next + len <= data.len() {
+            let durability = if nth % 4 == 0 { Durability::Buffered } else { Durability::Direct };
+            data[next + 100..next + 200].fill(nth as u8);
+            file.write_at(next as u64 + 100, &data[next + 100..next + 200], durability).await.unwrap();
+        }
+    }
 }
 
 // More threads than questions that the meta server leaves without an answer here.
