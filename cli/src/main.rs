@@ -110,6 +110,7 @@ impl Command {
             Self::Fs(command) => matches!(
                 command,
                 FsCommand::Ls { .. }
+                    | FsCommand::Cat { .. }
                     | FsCommand::Stat { .. }
                     | FsCommand::Stats { .. }
                     | FsCommand::Profile { .. }

@@ -29,6 +29,36 @@ pub struct How {
     /// Keep access times: a file's first read after a change counts, and one a day
     #[arg(long)]
     pub relatime: bool,
+    /// Take requests from /dev/fuse also where the kernel offers io_uring
+    #[arg(long)]
+    pub no_io_uring: bool,
+    /// Take the place of the mount that is there, as `ff fs remount` does it
+    #[arg(long, hide = true, requires = "foreground")]
+    pub replace: bool,
+}
+
+impl How {
+    fn flags(&mut self) -> [(&'static str, &mut bool); 5] {
+        let Self { read_only, no_exec, relatime, no_io_uring, replace } = self;
+        [
+            ("--read-only", read_only),
+            ("--no-exec", no_exec),
+            ("--relatime", relatime),
+            ("--no-io-uring", no_io_uring),
+            ("--replace", replace),
+        ]
+    }
+
+    /// What a process that serves a mount was started with.
+    fn of(process: &ProcessRecord) -> Result<Self> {
+        let line = fs::read(format!("/proc/{}/cmdline", process.pid))
+            .with_context(|| format!("the mount on {} has just ended", process.address))?;
+        let mut how = Self::default();
+        for (flag, is_set) in how.flags() {
+            *is_set = line.split(|byte| *byte == 0).any(|word| word == flag.as_bytes());
+        }
+        Ok(how)
+    }
 }
 
 /// A mounted file system and the process that serves it.
@@ -45,7 +75,7 @@ impl MountProcess {
         Self::start_as(ff, state, mountpoint, How::default())
     }
 
-    pub(crate) fn start_as(ff: &Path, state: &Path, mountpoint: &Path, how: How) -> Result<Self> {
+    pub(crate) fn start_as(ff: &Path, state: &Path, mountpoint: &Path, mut how: How) -> Result<Self> {
         make_folder(mountpoint)?;
         let mountpoint = &real_path(mountpoint)?;
         let logs = LocalCluster::at(state).logs();
@@ -53,9 +83,7 @@ impl MountProcess {
         let log_path = logs.join("mount.log");
         let mut command = detached(ff, &log_path)?;
         command.arg("--state").arg(state).args(["fs", "mount", "--foreground"]).arg(mountpoint);
-        let flags =
-            [("--read-only", how.read_only), ("--no-exec", how.no_exec), ("--relatime", how.relatime)];
-        command.args(flags.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag));
+        command.args(how.flags().into_iter().filter(|(_, is_set)| **is_set).map(|(flag, _)| flag));
         let mut child = command.spawn().with_context(|| format!("cannot start {}", ff.display()))?;
         let started = Instant::now();
         let record = Recorded::name(child.id() as i32);
@@ -137,7 +165,6 @@ impl Drop for MountProcess {
 /// One line of the table of mounts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MountEntry {
-    /// Where.
     pub mountpoint: PathBuf,
     /// `fs3:` and the cluster's identity.
     pub source: String,
@@ -247,6 +274,8 @@ pub struct MountStats {
     pub retries: u64,
     /// Longest time that one retried call took, milliseconds.
     pub longest_pause_ms: u64,
+    /// Requests come by io_uring, and not by /dev/fuse.
+    pub io_uring: bool,
     /// What programs asked for.
     pub operations: Vec<Operation>,
 }
@@ -255,7 +284,6 @@ pub struct MountStats {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Operation {
-    /// Its name.
     pub operation: String,
     /// How long they waited.
     #[serde(flatten)]
@@ -326,7 +354,6 @@ impl Drop for Recorded {
 /// A mount that was taken down with its cluster.
 #[derive(Clone, Debug, Serialize)]
 pub struct Unmounted {
-    /// Where it was.
     pub mountpoint: PathBuf,
     /// Who used it, and has lost it.
     pub users: Vec<User>,
@@ -362,11 +389,24 @@ impl LocalCluster {
 
     /// Whether a process serves a mount of this cluster at `mountpoint`.
     pub(crate) fn is_mounted(&self, mountpoint: &Path) -> Result<bool> {
-        let Ok(mountpoint) = real_path(mountpoint) else { return Ok(false) };
+        Ok(self.mount_process(mountpoint)?.is_some())
+    }
+
+    /// How that mount was made. None: there is none, or it is of the first release, which left no record.
+    pub(crate) fn how_mounted(&self, mountpoint: &Path) -> Result<Option<How>> {
+        self.mount_process(mountpoint)?.as_ref().map(How::of).transpose()
+    }
+
+    fn mount_process(&self, mountpoint: &Path) -> Result<Option<ProcessRecord>> {
+        let Ok(mountpoint) = real_path(mountpoint) else { return Ok(None) };
         let source = self.context()?.cluster.mount_source();
+        if !mounts()?.iter().any(|m| m.mountpoint == mountpoint && m.source == source) {
+            return Ok(None);
+        }
         let address = mountpoint.display().to_string();
-        Ok(mounts()?.iter().any(|m| m.mountpoint == mountpoint && m.source == source)
-            && self.mount_processes().iter().any(|process| process.address == address))
+        // Earlier ones serve mounts that were taken from the folder and are still used.
+        let there = self.mount_processes().into_iter().filter(|process| process.address == address);
+        Ok(there.max_by_key(|process| process.start_ticks))
     }
 
     /// The processes that serve mounts of this cluster. Records of others are removed.

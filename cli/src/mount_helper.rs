@@ -49,6 +49,7 @@ impl Request {
                             ("exec", _) => how.no_exec = false,
                             ("relatime", _) => how.relatime = true,
                             ("noatime", _) => how.relatime = false,
+                            ("no_io_uring", _) => how.no_io_uring = true,
                             ("retry", minutes) => {
                                 let minutes: u64 = minutes.parse().map_err(|_| {
                                     Usage(format!("retry={minutes}: not a number of minutes"))
@@ -61,7 +62,7 @@ impl Request {
                             (own, _) if own.starts_with("x-") || own.starts_with("comment") => {}
                             (other, _) => {
                                 return Err(Usage(format!(
-                                    "fs3 has no mount option {other:?}: ro, noexec, relatime and retry=MINUTES are there"
+                                    "fs3 has no mount option {other:?}: ro, noexec, relatime, no_io_uring and retry=MINUTES are there"
                                 )));
                             }
                         }
@@ -80,7 +81,6 @@ impl Request {
         Ok(Self { state, dir, how, patience, fake })
     }
 
-    /// Mounts.
     pub async fn run(self) -> Result<()> {
         if self.fake {
             return Ok(());
@@ -130,8 +130,10 @@ mod tests {
         assert_eq!(request, expected);
         let request = called("mount.fs3 -v /etc/firefly /data -n -o ro,retry=0").unwrap().unwrap();
         assert!(request.how.read_only && request.patience.is_zero());
-        let request = called("mount.fs3 /etc/firefly /data -o relatime,noexec,allow_other,nosuid");
-        assert_eq!(request.unwrap().unwrap().how, How { read_only: false, no_exec: true, relatime: true });
+        let request =
+            called("mount.fs3 /etc/firefly /data -o relatime,noexec,no_io_uring,allow_other,nosuid");
+        let expected = How { no_exec: true, relatime: true, no_io_uring: true, ..How::default() };
+        assert_eq!(request.unwrap().unwrap().how, expected);
         for wrong in ["mount.fs3 /data", "mount.fs3 a b -o quota", "mount.fs3 a b -o retry=x"] {
             assert!(called(wrong).unwrap().is_err(), "{wrong}");
         }

@@ -242,8 +242,11 @@ impl Filesystem for MountFs {
         });
     }
 
-    // Inode numbers are the cluster's own and are never reused: there is nothing to forget.
-    fn forget(&self, _request: &Request, _ino: INodeNo, _nlookup: u64) {}
+    // Lookups are not counted: inode numbers are the cluster's own and are never reused, and where the kernel forgets only some
+    // of them, which is rare, a file is read once more.
+    fn forget(&self, _request: &Request, ino: INodeNo, _nlookup: u64) {
+        self.0.known.has_no_pages(ino.0);
+    }
 
     fn getattr(&self, request: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
         let (core, caller) = (self.core(), Caller::of(request));
@@ -400,7 +403,7 @@ impl Filesystem for MountFs {
         let Some(file) = self.0.files.get(fh.0) else { return reply.error(Errno::EBADF) };
         let direct = flags.0 & libc::O_DIRECT != 0;
         let core = self.core();
-        self.0.run(async move {
+        self.0.run_here(async move {
             if !core.may_use(ino.0, fh.0).await {
                 return reply.error(Errno::EIO);
             }
@@ -424,7 +427,9 @@ impl Filesystem for MountFs {
         // Pages of shared mappings come with whatever handle the kernel found.
         let from_mapping = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let flags = if from_mapping { 0 } else { flags.0 };
-        let kill = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
+        // The kernel says so with every write of an ordinary user.
+        let kill = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID)
+            && crate::io::without_privilege(file.mode()).is_some();
         let durability = crate::io::durability(flags);
         // The kernel's offset is the end that it knows of; the file's may have moved.
         let append = flags & libc::O_APPEND != 0;
@@ -469,7 +474,7 @@ impl Filesystem for MountFs {
     ) {
         let Some(file) = self.0.files.remove(fh.0) else { return reply.error(Errno::EBADF) };
         let core = self.core();
-        self.0.run(async move { core.release(fh, &file, reply).await });
+        self.0.run_here(async move { core.release(fh, &file, reply).await });
     }
 
     fn fsync(&self, _request: &Request, _ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {

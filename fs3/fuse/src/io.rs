@@ -262,7 +262,7 @@ impl Core {
     }
 
     pub(crate) async fn drop_privilege(&self, id: u64, file: &File) {
-        if let Some(mode) = without_privilege(file.attributes().mode) {
+        if let Some(mode) = without_privilege(file.mode()) {
             let change = SetAttr { mode: Some(mode), ..SetAttr::default() };
             match self.fs.setattr(&Credentials::ROOT, id, &change).await {
                 Ok(_) => self.drop_attributes(id),

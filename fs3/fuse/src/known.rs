@@ -68,13 +68,14 @@ struct Entry {
     names: Vec<(u64, Instant)>,
     /// Of a directory: what the kernel was told.
     directory: Option<Box<Inode>>,
-    /// State of the file when it was last opened: that of the kernel's pages.
-    pages: Option<Seen>,
 }
 
 #[derive(Default)]
 pub(crate) struct Known {
     entries: Mutex<HashMap<u64, Entry>>,
+    /// State of each file when it was last opened: that of the kernel's pages. Kept for as long as the kernel has the inode, so
+    /// that a data set of any number of files stays in memory where it fits.
+    pages: Mutex<HashMap<u64, Seen>>,
     /// Inodes that are being changed, and how many times over.
     changing: Mutex<HashMap<u64, u32>>,
 }
@@ -216,21 +217,26 @@ impl Known {
         self.with(id, |entry| {
             entry.lists = None;
             entry.recalled = true;
-            entry.pages = None;
         });
+        self.has_no_pages(id);
+    }
+
+    /// The kernel has dropped the inode, or is to drop its pages at the next open.
+    pub(crate) fn has_no_pages(&self, id: u64) {
+        let mut pages = lock(&self.pages);
+        pages.remove(&id);
+        if pages.capacity() > MOST.max(4 * pages.len()) {
+            pages.shrink_to_fit();
+        }
     }
 
     /// A file is being opened and was found as `inode`.
     pub(crate) fn opening(&self, inode: &Inode) -> AtOpen {
         let seen = Seen::of(inode);
-        self.with(inode.inode_id, |entry| {
-            let answer = AtOpen {
-                keep_pages: entry.pages == Some(seen),
-                drop_attributes: entry.attributes.is_none_or(|(told, _)| told != seen),
-            };
-            entry.pages = Some(seen);
-            answer
-        })
+        let keep_pages = lock(&self.pages).insert(inode.inode_id, seen) == Some(seen);
+        let drop_attributes =
+            self.with(inode.inode_id, |entry| entry.attributes.is_none_or(|(told, _)| told != seen));
+        AtOpen { keep_pages, drop_attributes }
     }
 
     /// This mount changed the file: the next open starts anew.
@@ -238,6 +244,7 @@ impl Known {
         self.with(id, |entry| {
             *entry = Entry { names: std::mem::take(&mut entry.names), ..Entry::default() };
         });
+        self.has_no_pages(id);
     }
 }
 
@@ -257,6 +264,21 @@ mod tests {
         assert_eq!(known.opening(&at(2)), AtOpen { keep_pages: true, drop_attributes: false });
         known.changed(5);
         assert_eq!(known.opening(&at(2)), AtOpen { keep_pages: false, drop_attributes: true });
+    }
+
+    #[test]
+    fn pages_are_kept_however_many_files_are_listed_and_read_until_the_kernel_forgets() {
+        let known = Known::default();
+        let file = |inode_id| Inode { inode_id, data_id: 1, ..Inode::default() };
+        let files = 2 * MOST as u64;
+        for id in 0..files {
+            known.told(&file(id));
+            known.opening(&file(id));
+        }
+        assert!((0..files).all(|id| known.opening(&file(id)).keep_pages));
+        (0..files).for_each(|id| known.has_no_pages(id));
+        assert!(lock(&known.pages).capacity() <= MOST);
+        assert!(!known.opening(&file(5)).keep_pages);
     }
 
     #[test]

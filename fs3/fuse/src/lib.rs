@@ -14,7 +14,7 @@
 //! * Locks (flock, fcntl) of files are the meta server's and hold on all mounts. Those of directories are
 //!   the kernel's own.
 //! * Programs can read and write through memory that they share with the mount, without a system call for each (`rings`).
-//! * Not offered: file capabilities, POSIX ACLs, reservation of space by fallocate.
+//! * Not offered: file capabilities, reservation of space by fallocate.
 
 mod again;
 mod attr;
@@ -31,6 +31,8 @@ mod moving;
 mod names;
 mod ring;
 mod rings;
+#[doc(hidden)]
+pub mod testing;
 mod told;
 
 pub use kernel::Taker;

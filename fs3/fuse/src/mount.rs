@@ -27,7 +27,11 @@ pub struct MountOptions {
     /// Honour set-user-id bits and device nodes. Default no, as for every mount that other
     /// machines write to.
     pub suid_and_devices: bool,
-    /// Threads that read requests. Default 2: they only hand over.
+    /// Take requests by io_uring where the kernel offers that. Default yes.
+    pub io_uring: bool,
+    /// Take the place of the mount that is on the folder, which goes on for the programs that use it. Default no.
+    pub replaces: bool,
+    /// Threads that read requests from /dev/fuse. Default 2: they only hand over.
     pub threads: usize,
     /// How long the kernel may believe names. Default 1 s.
     pub entry_ttl: Duration,
@@ -45,6 +49,8 @@ impl Default for MountOptions {
             relatime: false,
             allow_other: true,
             suid_and_devices: false,
+            io_uring: true,
+            replaces: false,
             threads: 2,
             entry_ttl: Duration::from_secs(1),
             attr_ttl: Duration::from_secs(1),
@@ -68,12 +74,7 @@ pub enum MountError {
     NoFuse(io::Error),
     /// The mount point does not exist or cannot be looked at.
     #[error("cannot mount on {}: {source}; make the directory first", path.display())]
-    Missing {
-        /// The mount point.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
+    Missing { path: PathBuf, source: io::Error },
     /// A mount whose server is gone lies there.
     #[error("{} is a mount whose server is gone: run `ff fs umount {}` first", .0.display(), .0.display())]
     Dead(PathBuf),
@@ -94,12 +95,7 @@ pub enum MountError {
     NoRuntime,
     /// The kernel refused.
     #[error("mounting on {} failed: {source}", path.display())]
-    Kernel {
-        /// The mount point.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
+    Kernel { path: PathBuf, source: io::Error },
 }
 
 /// Checks that the mount point can be used, so that the error says what is wrong with it.
@@ -132,7 +128,10 @@ fn check(path: &Path) -> Result<(), MountError> {
 /// Mounts `fs` on `mountpoint`. Returns once the mount answers; operations run on the tokio
 /// runtime that is current at the call.
 pub fn mount(fs: Arc<Fs3>, mountpoint: &Path, options: MountOptions) -> Result<Mounted, MountError> {
-    check(mountpoint)?;
+    let replaces = match check(mountpoint) {
+        Err(MountError::Busy(_)) if options.replaces => true,
+        checked => checked.map(|()| false)?,
+    };
     let path = mountpoint
         .canonicalize()
         .map_err(|source| MountError::Missing { path: mountpoint.to_owned(), source })?;
@@ -145,6 +144,8 @@ pub fn mount(fs: Arc<Fs3>, mountpoint: &Path, options: MountOptions) -> Result<M
         relatime: options.relatime,
         allow_other: options.allow_other,
         suid_and_devices: options.suid_and_devices,
+        io_uring: options.io_uring,
+        replaces,
     };
     let threads = options.threads.max(1);
     let has_locks = crate::locks::are_offered(&fs, &runtime);
@@ -201,7 +202,7 @@ impl Mounted {
 
     fn end(&mut self) -> io::Result<()> {
         let Some(session) = self.session.take() else { return Ok(()) };
-        let result = session.detach();
+        let result = session.detach().and(session.outcome());
         // The kernel ends the session once the last user is gone; releases follow in its wake.
         let deadline = Instant::now() + CLOSING;
         while Instant::now() < deadline && !(session.ended() && self.core.is_idle()) {

@@ -37,18 +37,19 @@ const LIST: &[u8] = b"system.posix_acl_";
 /// the mount, not to the file system: each mount answers with its own.
 const STATS_XATTR: &[u8] = b"user.firefly.stats";
 
-fn stats_json(stats: &fs3_client::ClientStats, calls: Option<&Calls>) -> String {
+fn stats_json(stats: &fs3_client::ClientStats, kernel: Option<&Notifier>) -> String {
     let operation = |(name, spread, [failed, received, sent]): (&str, Spread, [u64; 3])| {
         format!(
             "{{\"operation\":\"{name}\",\"seconds\":{},\"counts\":{:?},\"failed\":{failed},\"received\":{received},\"sent\":{sent}}}",
             spread.seconds, spread.counts,
         )
     };
-    let operations: Vec<String> = calls.into_iter().flat_map(Calls::all).map(operation).collect();
+    let operations: Vec<String> =
+        kernel.map(Notifier::calls).into_iter().flat_map(Calls::all).map(operation).collect();
     format!(
         "{{\"bytes_read\":{},\"bytes_written\":{},\"reads\":{},\"writes\":{},\"meta_calls\":{},\"retries\":{},\
          \"replica_switches\":{},\"checksum_mismatches\":{},\"longest_pause_ms\":{},\"dirty_bytes\":{},\
-         \"readahead_hits\":{},\"routing_updates\":{},\"operations\":[{}]}}",
+         \"readahead_hits\":{},\"routing_updates\":{},\"io_uring\":{},\"operations\":[{}]}}",
         stats.bytes_read,
         stats.bytes_written,
         stats.reads,
@@ -61,6 +62,7 @@ fn stats_json(stats: &fs3_client::ClientStats, calls: Option<&Calls>) -> String 
         stats.dirty_bytes,
         stats.readahead_hits,
         stats.routing_updates,
+        kernel.is_some_and(Notifier::has_queues),
         operations.join(","),
     )
 }
@@ -438,8 +440,7 @@ impl Core {
 
     pub(crate) async fn getxattr(&self, caller: Caller, id: u64, name: &[u8], size: u32, reply: ReplyXattr) {
         if id == fs3_client::ROOT && name == STATS_XATTR {
-            let calls = self.notifier().map(Notifier::calls);
-            return reply_bytes(stats_json(&self.fs.stats(), calls).as_bytes(), size, reply);
+            return reply_bytes(stats_json(&self.fs.stats(), self.notifier()).as_bytes(), size, reply);
         }
         match self.fs.getxattr(&caller.credentials(), id, name).await {
             Ok(value) => reply_bytes(&value, size, reply),

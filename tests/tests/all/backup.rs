@@ -67,11 +67,14 @@ fn files_come_back_from_storage_alone_when_the_names_are_lost() {
     std::fs::write(mount.join("small"), &small).unwrap();
     let said = cluster.ff(&["fs", "fsck"]).ok();
     assert!(said.contains("belong to files"), "{said}");
-    cluster.unmount();
-    cluster.local.stop(Duration::from_secs(10), |_| ()).unwrap();
-    std::fs::remove_dir_all(cluster.local.state().join("meta")).unwrap();
-    cluster.up();
-    eventually("every chain serves", || cluster.is_whole());
+    let lose_names = |cluster: &mut Cluster| {
+        cluster.unmount();
+        cluster.local.stop(Duration::from_secs(10), |_| ()).unwrap();
+        std::fs::remove_dir_all(cluster.local.state().join("meta")).unwrap();
+        cluster.up();
+        eventually("every chain serves", || cluster.is_whole());
+    };
+    lose_names(&mut cluster);
 
     // A new file has nothing of theirs, wherever it is read.
     let mount = cluster.mount();
@@ -89,5 +92,18 @@ fn files_come_back_from_storage_alone_when_the_names_are_lost() {
     // They are files as others are.
     let said = cluster.ff(&["fs", "fsck"]).ok();
     assert!(said.contains("belong to files"), "{said}");
-    std::fs::remove_dir_all(mount.join("lost+found")).unwrap();
+    std::fs::remove_file(
+        std::fs::read_dir(mount.join("lost+found")).unwrap().next().unwrap().unwrap().path(),
+    )
+    .unwrap();
+
+    // Nothing goes without consent.
+    lose_names(&mut cluster);
+    for command in ["gc", "fsck"] {
+        let said = cluster.ff(&["fs", command]).ok();
+        assert!(said.contains("without a file") && said.contains("gc --yes"), "{said}");
+    }
+    cluster.ff(&["fs", "gc", "--yes"]).ok();
+    let said = cluster.ff(&["fs", "fsck"]).ok();
+    assert!(said.contains("belong to files"), "{said}");
 }

@@ -3,10 +3,13 @@
 use firefly_cli::local::Shape;
 use firefly_cli::mount::mounts;
 use firefly_tests::{Cluster, eventually};
+use fs3_fuse::testing::IoUringOffered;
 use std::fs::{self, File};
+use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -113,6 +116,54 @@ fn a_mount_stays_until_somebody_unmounts_it() {
     eventually("the mount ends", || mount_processes(&cluster).is_empty());
     assert!(at.join("kept").exists());
     run("umount", &[], &at);
+}
+
+#[test]
+fn a_new_mount_takes_the_place_of_one_that_is_in_use() {
+    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let cluster = cluster();
+    let at = cluster.dir().join("mnt");
+    let place = at.to_str().unwrap();
+    assert!(cluster.ff(&["fs", "remount"]).ok().contains("no mount of this cluster"));
+    cluster.ff(&["fs", "remount", place]).fails(1, "is not a mount of this cluster");
+    let offered = IoUringOffered::now();
+    cluster.ff(&["fs", "mount", "--no-exec", "--no-io-uring", place]).ok();
+    let before = mount_processes(&cluster);
+    let mut log = File::create(at.join("log")).unwrap();
+    log.write_all(b"before ").unwrap();
+    log.lock().unwrap();
+
+    let (is_done, device) = (AtomicBool::new(false), fs::metadata(&at).unwrap().dev());
+    let (said, missed) = std::thread::scope(|scope| {
+        let looking = scope.spawn(|| {
+            let looks = std::iter::repeat_with(|| at.join("log").exists());
+            looks.take_while(|_| !is_done.load(Ordering::Relaxed)).filter(|is_there| !is_there).count()
+        });
+        let said = cluster.ff(&["fs", "remount"]);
+        is_done.store(true, Ordering::Relaxed);
+        (said.ok(), looking.join().unwrap())
+    });
+    assert!(said.contains(&format!("(pid {})", std::process::id())), "{said}");
+    // Kernels that offer io_uring can also put a mount beneath another.
+    assert!(missed == 0 || offered.is_none(), "the folder below showed {missed} times");
+    assert_ne!(fs::metadata(&at).unwrap().dev(), device);
+    let there: Vec<_> = mounts().unwrap().into_iter().filter(|mount| mount.mountpoint == at).collect();
+    assert!(there.len() == 1 && there[0].options.contains("noexec"), "{there:?}");
+    assert!(!firefly_cli::mount::stats(&at).unwrap().io_uring);
+    drop(offered);
+
+    // The file is still open and locked, and what was not synced is there.
+    log.write_all(b"after").unwrap();
+    assert_eq!(fs::read_to_string(at.join("log")).unwrap(), "before after");
+    assert!(File::open(at.join("log")).unwrap().try_lock().is_err());
+    drop(log);
+    eventually("the mount before ends", || !mount_processes(&cluster).contains(&before[0]));
+    assert!(is_mounted(&at));
+    assert_eq!(cluster.ff(&["fs", "cat", "/log", "log"]).ok(), "before afterbefore after");
+    cluster.ff(&["fs", "cat", "/"]).fails(1, "is a directory");
+    cluster.ff(&["fs", "cat", "/nothing"]).fails(1, "/nothing");
+    cluster.ff(&["fs", "umount", place]).ok();
+    assert!(!is_mounted(&at));
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod programs;
 mod writers;
 
 use firefly_tests::{Cluster, Ran, ran};
+use fs3_fuse::testing::IoUringOffered;
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -18,7 +19,6 @@ use std::sync::{Mutex, PoisonError};
 
 /// The cluster that all tests here share.
 pub struct Nodes {
-    /// It.
     pub cluster: Cluster,
     mounts: [PathBuf; 2],
     folders: u32,
@@ -31,7 +31,11 @@ impl Nodes {
         let mut cluster = Cluster::start();
         // Users who are not root go through it to the mounts.
         fs::set_permissions(cluster.dir(), fs::Permissions::from_mode(0o711)).unwrap();
-        let mounts = [cluster.mount(), cluster.mount()];
+        // Tests run in both directions, so each meets both ways from the kernel.
+        let first = cluster.mount();
+        let offered = IoUringOffered::now();
+        let mounts = [first, cluster.mount()];
+        assert_eq!(firefly_cli::mount::stats(&mounts[1]).unwrap().io_uring, offered.is_some());
         // SAFETY: the handler takes nothing and does not unwind.
         assert_eq!(unsafe { libc::atexit(end) }, 0);
         Self { cluster, mounts, folders: 0 }

@@ -1,4 +1,4 @@
-//! `ff fs fsck`.
+//! `ff fs fsck` and `gc`.
 
 use super::super::status::table;
 use super::{connect, print};
@@ -9,6 +9,7 @@ use fs3_client::path::join;
 use fs3_client::{Credentials, Fs3, InodeKind, NewNode, Orphan};
 use fs3_core::coding::CODED;
 use serde_json::json;
+use std::io::{IsTerminal, Write};
 
 /// Where files come whose names are lost.
 const FOUND: &str = "/lost+found";
@@ -24,6 +25,8 @@ pub(super) enum Fate {
     Return,
     /// They are removed for good.
     Go,
+    /// The same, if a person at the terminal says so.
+    Ask,
 }
 
 fn name(orphan: &Orphan) -> String {
@@ -51,6 +54,39 @@ async fn salvage(fs: &Fs3, who: &Credentials, orphans: &[Orphan]) -> Result<()> 
     Ok(())
 }
 
+fn show(orphans: &[Orphan], bytes: u64, odd: usize) {
+    if odd > 0 {
+        println!(
+            "{odd} pieces of data are on storage that cannot be those of one file: they stay as they are"
+        );
+    }
+    if orphans.is_empty() {
+        println!("all data on the storage servers belong to files");
+        return;
+    }
+    let mut out = table(&["DATA", "LENGTH", "STORED"]);
+    for orphan in orphans.iter().take(SHOWN) {
+        out.add_row([name(orphan), ByteSize(orphan.length).to_string(), ByteSize(orphan.bytes).to_string()]);
+    }
+    println!("{out}");
+    let count = orphans.len();
+    if count > SHOWN {
+        println!("and {} more", count - SHOWN);
+    }
+    println!("{count} without a file, {}", ByteSize(bytes));
+}
+
+/// Asks the person at the terminal, if there is one.
+async fn agrees() -> Result<bool> {
+    if !std::io::stdin().is_terminal() {
+        return Ok(false);
+    }
+    print!("remove them for good? [y/N] ");
+    crate::out::Out.flush()?;
+    let line = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await?.transpose()?;
+    Ok(line.is_some_and(|line| ["y", "yes"].contains(&line.trim().to_lowercase().as_str())))
+}
+
 pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
     let (_, fs) = connect(global, "fsck").await?;
     let who = super::myself()?;
@@ -59,8 +95,13 @@ pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
     }
     let (orphans, odd) = fs.orphans(&who).await?;
     let bytes: u64 = orphans.iter().map(|orphan| orphan.bytes).sum();
+    if !global.json {
+        show(&orphans, bytes, odd);
+    }
+    let is_agreed = fate == Fate::Ask && !orphans.is_empty() && !global.json && agrees().await?;
+    let fate = if is_agreed { Fate::Go } else { fate };
     let removed = match fate {
-        Fate::Stay => 0,
+        Fate::Stay | Fate::Ask => 0,
         Fate::Return => {
             if !orphans.is_empty() {
                 salvage(&fs, &who, &orphans).await?;
@@ -78,28 +119,13 @@ pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
         let all: Vec<_> = orphans.iter().map(one).collect();
         return print(&json!({ "without_file": all, "bytes": bytes, "odd": odd, "chunks_removed": removed }));
     }
-    if odd > 0 {
-        println!(
-            "{odd} pieces of data are on storage that cannot be those of one file: they stay as they are"
-        );
-    }
-    if orphans.is_empty() {
-        println!("all data on the storage servers belong to files");
-        return Ok(());
-    }
-    let mut out = table(&["DATA", "LENGTH", "STORED"]);
-    for orphan in orphans.iter().take(SHOWN) {
-        out.add_row([name(orphan), ByteSize(orphan.length).to_string(), ByteSize(orphan.bytes).to_string()]);
-    }
-    println!("{out}");
     let count = orphans.len();
-    if count > SHOWN {
-        println!("and {} more", count - SHOWN);
-    }
-    println!("{count} without a file, {}", ByteSize(bytes));
     match fate {
-        Fate::Stay => {
-            println!("ff fs fsck --salvage gives them names in {FOUND}; --remove frees their room for good")
+        _ if orphans.is_empty() => {}
+        Fate::Stay | Fate::Ask => {
+            println!(
+                "`ff fs fsck --salvage` gives them names in {FOUND}; `ff fs gc --yes` frees their room for good"
+            )
         }
         Fate::Return => {
             let coded = orphans.iter().filter(|orphan| orphan.generation == CODED).count();

@@ -1,8 +1,9 @@
-//! `ff fs put`, `get` and `clone`.
+//! `ff fs put`, `get`, `cat` and `clone`.
 
 use super::looking::kind_name;
 use super::{connect, myself, print};
 use crate::context::{Global, Usage};
+use crate::out::Out;
 use anyhow::{Context as _, Result, bail};
 use firefly_types::ByteSize;
 use fs3_client::path::{COPY_BYTES, join};
@@ -263,18 +264,11 @@ async fn get_one(fs: &Fs3, who: &Credentials, job: &Job, bar: &ProgressBar) -> R
             .mode(job.mode & 0o777)
             .open(&part)
             .with_context(writing)?;
-        let file = fs.open_path(who, text(&job.from)?).await?;
-        let mut offset = 0;
-        loop {
-            let data = file.read_at(offset, COPY_BYTES, false).await?;
-            if data.is_empty() {
-                break;
-            }
-            out.write_all(&data).with_context(writing)?;
-            offset += data.len() as u64;
+        let take = |data: &[u8]| {
             bar.inc(data.len() as u64);
-        }
-        file.close().await?;
+            out.write_all(data).with_context(writing)
+        };
+        read_whole(fs, who, text(&job.from)?, take).await?;
         std::fs::rename(&part, &job.to).with_context(writing)
     }
     .await;
@@ -282,6 +276,37 @@ async fn get_one(fs: &Fs3, who: &Credentials, job: &Job, bar: &ProgressBar) -> R
         let _ = std::fs::remove_file(&part);
     }
     result
+}
+
+async fn read_whole(
+    fs: &Fs3,
+    who: &Credentials,
+    path: &str,
+    mut take: impl FnMut(&[u8]) -> Result<()>,
+) -> Result<()> {
+    let file = fs.open_path(who, path).await?;
+    let mut offset = 0;
+    loop {
+        let data = file.read_at(offset, COPY_BYTES, false).await?;
+        if data.is_empty() {
+            return Ok(file.close().await?);
+        }
+        take(&data)?;
+        offset += data.len() as u64;
+    }
+}
+
+pub(super) async fn cat(paths: &[String], global: &Global) -> Result<()> {
+    if global.json {
+        bail!(Usage("`ff fs cat` writes files as they are, and no JSON".into()));
+    }
+    let (_, fs) = connect(global, "cat").await?;
+    let who = myself()?;
+    for path in paths {
+        read_whole(&fs, &who, path, |data| Ok(Out.write_all(data)?)).await?;
+    }
+    Out.flush()?;
+    Ok(fs.shutdown().await?)
 }
 
 pub(super) async fn clone(from: &str, to: &str, global: &Global) -> Result<()> {

@@ -51,6 +51,14 @@ pub enum FsCommand {
         #[command(flatten)]
         how: How,
     },
+    /// Have this program serve the mounts of this machine, after an upgrade, while they are used
+    ///
+    /// A new mount with the same options takes the place of each. Programs keep their open files, locks and working directory on the
+    /// one before, which ends when the last of them has done.
+    Remount {
+        /// Only the mount on this directory
+        dir: Option<PathBuf>,
+    },
     /// Unmount the file system from a directory
     ///
     /// What programs have written is published first. A mount that is in use is taken out of the
@@ -70,18 +78,18 @@ pub enum FsCommand {
     },
     /// Show everything about one file or directory, and where its data is
     Stat {
-        /// Which
+        /// The file or directory
         path: String,
     },
     /// Count the files, directories and bytes below a directory
     Summary {
-        /// Which
+        /// The directory
         #[arg(default_value = "/")]
         path: String,
     },
     /// Show on which servers the chunks of a file lie
     Info {
-        /// Which
+        /// The file
         path: String,
     },
     /// Copy local files into the file system
@@ -101,6 +109,12 @@ pub enum FsCommand {
         /// Paths in the file system, then the local path to copy to
         #[arg(required = true, num_args = 2.., value_names = ["PATH", "LOCAL"])]
         paths: Vec<PathBuf>,
+    },
+    /// Write files to the standard output, one after the other
+    Cat {
+        /// The files
+        #[arg(required = true, value_name = "PATH")]
+        paths: Vec<String>,
     },
     /// Copy a file or a directory at once, however large: the copy shares the data
     ///
@@ -171,10 +185,18 @@ pub enum FsCommand {
         /// Make a file of each in /lost+found, for root
         #[arg(long, conflicts_with = "remove")]
         salvage: bool,
-        /// Remove them for good
-        #[arg(long, requires = "yes")]
+        /// As `ff fs gc --yes`
+        #[arg(long, hide = true, requires = "yes")]
         remove: bool,
-        /// Nobody needs them any more
+        #[arg(long, hide = true)]
+        yes: bool,
+    },
+    /// Free the room of data that no file has, for good
+    ///
+    /// Shows them as `ff fs fsck` does, and asks. The room of removed files comes back by itself: `ff fs workers` shows how far that
+    /// is, and `ff fs trash empty` gives up what is kept.
+    Gc {
+        /// Do not ask: nobody needs them any more
         #[arg(long)]
         yes: bool,
     },
@@ -215,6 +237,7 @@ pub async fn run(command: FsCommand, global: &Global) -> Result<()> {
     match command {
         FsCommand::Mount { dir, foreground: true, how } => mounting::serve_mount(&dir, how, global).await,
         FsCommand::Mount { dir, foreground: false, how } => mounting::start_mount(&dir, how, global),
+        FsCommand::Remount { dir } => mounting::remount(dir.as_deref(), global),
         FsCommand::Umount { dir } => mounting::umount(&dir, global),
         FsCommand::Ls { path, long } => looking::ls(&path, long, global).await,
         FsCommand::Stat { path } => looking::stat(&path, global).await,
@@ -222,6 +245,7 @@ pub async fn run(command: FsCommand, global: &Global) -> Result<()> {
         FsCommand::Info { path } => counting::info(&path, global).await,
         FsCommand::Put { recursive, paths } => copying::put(paths, recursive, global).await,
         FsCommand::Get { recursive, paths } => copying::get(paths, recursive, global).await,
+        FsCommand::Cat { paths } => copying::cat(&paths, global).await,
         FsCommand::Clone { from, to } => copying::clone(&from, &to, global).await,
         FsCommand::Rm { recursive, paths } => looking::rm(&paths, recursive, global).await,
         FsCommand::Trash(command) => trash::run(command, global).await,
@@ -241,6 +265,9 @@ pub async fn run(command: FsCommand, global: &Global) -> Result<()> {
                 _ => checking::Fate::Stay,
             };
             checking::fsck(fate, global).await
+        }
+        FsCommand::Gc { yes } => {
+            checking::fsck(if yes { checking::Fate::Go } else { checking::Fate::Ask }, global).await
         }
         FsCommand::Scrub(command) => workers::scrub(command, global).await,
         FsCommand::Workers { counters } => workers::list(counters, global).await,

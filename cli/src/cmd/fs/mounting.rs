@@ -1,4 +1,4 @@
-//! `ff fs mount`, `umount` and `stats`.
+//! `ff fs mount`, `remount`, `umount` and `stats`.
 
 use super::super::status::table;
 use super::{connect, print};
@@ -32,6 +32,42 @@ pub(super) fn start_mount(dir: &Path, how: How, global: &Global) -> Result<()> {
     Ok(())
 }
 
+pub(super) fn remount(only: Option<&Path>, global: &Global) -> Result<()> {
+    let context = global.open()?;
+    if !rustix::process::geteuid().is_root() {
+        bail!(fs3_fuse::MountError::NotRoot);
+    }
+    let ff = std::env::current_exe().context("cannot find this program's own file")?;
+    let mut done = Vec::new();
+    for dir in my_mounts(only, global)? {
+        let shown = dir.display();
+        // The first release's process would take the new mount away when it ends.
+        let Some(how) = LocalCluster::at(&context.state).how_mounted(&dir)? else {
+            bail!(
+                "the process of {shown} is dead or of the first release: when no program uses it any more, \
+                 `ff fs umount {shown}` and `ff fs mount {shown}`"
+            );
+        };
+        let in_use = users::users(&dir);
+        MountProcess::start_as(&ff, &context.state, &dir, How { replace: true, ..how })?.leave_running();
+        if !global.json && in_use.is_empty() {
+            println!("{shown} is mounted anew");
+        } else if !global.json {
+            println!("{shown} is mounted anew; the mount before goes on for {}", users::named(&in_use));
+        }
+        done.push(json!({ "mounted": dir, "users": in_use }));
+    }
+    if global.json {
+        return print(&json!(done));
+    }
+    if done.is_empty() {
+        println!("{NO_MOUNT}");
+    }
+    Ok(())
+}
+
+const NO_MOUNT: &str = "no mount of this cluster on this machine; `ff fs mount DIR` makes one";
+
 /// How long a mount that is asked to end tries to publish what programs wrote.
 const PUBLISHING: Duration = Duration::from_secs(30);
 
@@ -40,8 +76,17 @@ pub(super) async fn serve_mount(dir: &Path, how: How, global: &Global) -> Result
     let dir = place(dir)?;
     let (context, fs) = connect(global, &format!("mount {}", dir.display())).await?;
     let source = context.cluster.mount_source();
-    let How { read_only, no_exec, relatime } = how;
-    let options = fs3_fuse::MountOptions { source, read_only, no_exec, relatime, ..Default::default() };
+    let How { read_only, no_exec, relatime, no_io_uring, replace: replaces } = how;
+    let io_uring = !no_io_uring;
+    let options = fs3_fuse::MountOptions {
+        source,
+        read_only,
+        no_exec,
+        relatime,
+        io_uring,
+        replaces,
+        ..Default::default()
+    };
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let mut asked = async || tokio::select! { _ = terminate.recv() => (), _ = interrupt.recv() => () };
     mount::make_folder(&dir)?;
@@ -122,10 +167,10 @@ pub(super) fn stats(only: Option<&Path>, global: &Global) -> Result<()> {
         return print(&json!(all));
     }
     if found.is_empty() {
-        println!("no mount of this cluster on this machine; `ff fs mount DIR` makes one");
+        println!("{NO_MOUNT}");
         return Ok(());
     }
-    let mut out = table(&["MOUNT", "READ", "WRITTEN", "RETRIES", "LONGEST PAUSE"]);
+    let mut out = table(&["MOUNT", "READ", "WRITTEN", "RETRIES", "LONGEST PAUSE", "REQUESTS BY"]);
     for (dir, s) in found {
         out.add_row([
             dir.display().to_string(),
@@ -133,6 +178,7 @@ pub(super) fn stats(only: Option<&Path>, global: &Global) -> Result<()> {
             ByteSize(s.bytes_written).to_string(),
             s.retries.to_string(),
             format!("{} ms", s.longest_pause_ms),
+            if s.io_uring { "io_uring" } else { "/dev/fuse" }.to_owned(),
         ]);
     }
     println!("{out}");

@@ -4,6 +4,7 @@ use super::decode::Header;
 use super::encode::Message;
 use super::signals::{self, Fate};
 use super::types::Errno;
+use super::uring::Answers;
 use super::waiting::{Suspect, Waiting, Wish};
 use firefly_metrics::Calls;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -95,12 +96,19 @@ pub(super) static OPERATIONS: [&str; 54] = [
     "copy_file_range_64",
 ];
 
-/// One descriptor of /dev/fuse. The kernel takes an answer only from the descriptor that the request
-/// was read from.
-pub(crate) struct Channel {
-    device: File,
+/// How answers reach the kernel.
+enum Way {
+    Device,
+    /// By the queue of one processor; notifications go by the device.
+    Queue(Arc<Answers>),
     /// In place of the device.
-    simulated: Option<Taker>,
+    Simulated(Taker),
+}
+
+/// One descriptor of /dev/fuse, or one queue. The kernel takes an answer only by the way that the request came.
+pub(crate) struct Channel {
+    device: Arc<File>,
+    way: Way,
     waiting: Mutex<Waiting>,
     ticks: Arc<AtomicU32>,
     /// What was answered, of all descriptors.
@@ -122,22 +130,28 @@ impl AsFd for Channel {
 impl Channel {
     pub(crate) fn open() -> io::Result<Self> {
         let device = File::options().read(true).write(true).open("/dev/fuse")?;
-        Ok(Self::of(device, None))
+        Ok(Self::of(device, Way::Device))
     }
 
     /// One to a simulated kernel, whose requests come by another way.
     pub(crate) fn simulated(kernel: Taker) -> io::Result<Self> {
         let device = File::open("/dev/null")?;
-        Ok(Self::of(device, Some(kernel)))
+        Ok(Self::of(device, Way::Simulated(kernel)))
     }
 
-    fn of(device: File, simulated: Option<Taker>) -> Self {
+    fn of(device: File, way: Way) -> Self {
         let calls = Arc::new(Calls::new(&OPERATIONS));
-        Self { device, simulated, waiting: Mutex::default(), ticks: Arc::default(), calls }
+        Self { device: Arc::new(device), way, waiting: Mutex::default(), ticks: Arc::default(), calls }
     }
 
     pub(crate) fn is_simulated(&self) -> bool {
-        self.simulated.is_some()
+        matches!(self.way, Way::Simulated(_))
+    }
+
+    /// For the requests of a queue of the same connection.
+    pub(super) fn of_queue(&self, answers: Arc<Answers>) -> Self {
+        let (device, ticks, calls) = (self.device.clone(), self.ticks.clone(), self.calls.clone());
+        Self { device, way: Way::Queue(answers), waiting: Mutex::default(), ticks, calls }
     }
 
     /// Another descriptor of the same connection, so that two threads do not share a lock.
@@ -191,9 +205,9 @@ impl Channel {
     }
 
     /// Sends an answer. False: nobody waits for it any more.
-    pub(crate) fn answer(&self, unique: u64, mut message: Message, data: &[u8]) -> bool {
+    pub(crate) fn answer(&self, unique: u64, message: Message, data: &[u8]) -> bool {
         let Some(wish) = self.waiting().end(unique) else { return false };
-        let is_there = self.delivered(self.send(unique, 0, &mut message, data));
+        let is_there = self.delivered(self.send(unique, 0, message, data));
         self.calls.ended(wish.opcode as usize, wish.ended(false, data.len()));
         is_there
     }
@@ -201,7 +215,7 @@ impl Channel {
     /// Sends an error as the answer. False: nobody waits for it any more.
     pub(crate) fn fail(&self, unique: u64, errno: Errno) -> bool {
         let Some(wish) = self.waiting().end(unique) else { return false };
-        let is_there = self.delivered(self.send(unique, -errno.code(), &mut Message::new(), &[]));
+        let is_there = self.delivered(self.send(unique, -errno.code(), Message::new(), &[]));
         self.calls.ended(wish.opcode as usize, wish.ended(errno.is_fault(), 0));
         is_there
     }
@@ -220,15 +234,18 @@ impl Channel {
     }
 
     /// Tells the kernel something that it did not ask for.
-    pub(crate) fn notify(&self, code: i32, mut message: Message, data: &[u8]) -> io::Result<()> {
-        self.send(0, code, &mut message, data)
+    pub(crate) fn notify(&self, code: i32, message: Message, data: &[u8]) -> io::Result<()> {
+        self.send(0, code, message, data)
     }
 
-    fn send(&self, unique: u64, error: i32, message: &mut Message, data: &[u8]) -> io::Result<()> {
+    fn send(&self, unique: u64, error: i32, message: Message, data: &[u8]) -> io::Result<()> {
         let message = message.finish(unique, error, data.len());
-        if let Some(kernel) = &self.simulated {
-            return kernel(&[message, data].concat());
+        match &self.way {
+            Way::Simulated(kernel) => return kernel(&[message.bytes(), data].concat()),
+            Way::Queue(answers) if unique != 0 => return answers.give(unique, message, data),
+            Way::Queue(_) | Way::Device => {}
         }
+        let message = message.bytes();
         // The kernel takes a message whole or not at all.
         if data.is_empty() {
             rustix::io::write(&self.device, message)?;
@@ -243,6 +260,7 @@ impl Channel {
         let Suspect { unique, pid, age } = suspect;
         match signals::fate(pid) {
             Fate::Lives => {}
+            Fate::Interrupted => drop(self.waiting().interrupt(unique, self.now())),
             Fate::Ended if age < LAST_CLOSE => {}
             Fate::Killed | Fate::Ended => {
                 self.fail(unique, Errno::EINTR);
@@ -267,10 +285,10 @@ impl Connection {
         // Either the answer is on its way, or this overtook the request, which another thread has
         // read and not noted yet. Asked to try again, the kernel repeats the interrupt as long as
         // the request is there; it looks for it only among those of the descriptor that it is asked
-        // by, and reports ENOENT for the others.
+        // by, and reports ENOENT for the others. Those of queues it does not find: `tick` does, a second later.
         std::thread::yield_now();
-        for channel in &self.0 {
-            let _ = channel.send(unique | INTERRUPT, -libc::EAGAIN, &mut Message::new(), &[]);
+        for channel in self.0.iter().filter(|channel| !matches!(channel.way, Way::Queue(_))) {
+            let _ = channel.send(unique | INTERRUPT, -libc::EAGAIN, Message::new(), &[]);
         }
     }
 

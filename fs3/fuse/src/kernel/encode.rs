@@ -99,8 +99,12 @@ impl Message {
     }
 
     /// The message for the kernel, if `more` bytes follow it.
-    pub(crate) fn finish(&mut self, unique: u64, error: i32, more: usize) -> &[u8] {
+    pub(crate) fn finish(mut self, unique: u64, error: i32, more: usize) -> Self {
         self.bytes[..HEADER].copy_from_slice(&header(unique, error, self.length + more));
+        self
+    }
+
+    pub(crate) fn bytes(&self) -> &[u8] {
         &self.bytes[..self.length]
     }
 
@@ -198,21 +202,24 @@ mod tests {
     #[test]
     fn answers_have_the_form_of_the_protocol() {
         let (second, minute) = (Duration::from_millis(1500), Duration::from_secs(60));
-        let mut message = Message::new()
+        let message = Message::new()
             .entry(attr().ino, 0, &second, &minute, &attr())
             .opened(FileHandle(3), FopenFlags::FOPEN_KEEP_CACHE);
         let (head, entry) = ([160, 0, 6, 0], [5, 0, 0, 0, 60, 0, 1, 0, 0, 500_000_000]);
-        assert_eq!(words(message.finish(6, 0, 0)), [&head[..], &entry, &ATTR, &[3, 0, 2, 0]].concat());
-
-        let mut message = Message::new().attributes(&second, &attr());
         assert_eq!(
-            words(message.finish(6, 0, 0)),
+            words(message.finish(6, 0, 0).bytes()),
+            [&head[..], &entry, &ATTR, &[3, 0, 2, 0]].concat()
+        );
+
+        let message = Message::new().attributes(&second, &attr());
+        assert_eq!(
+            words(message.finish(6, 0, 0).bytes()),
             [&[120, 0, 6, 0, 1, 0, 500_000_000, 0][..], &ATTR].concat()
         );
 
         // An error, and a header whose data are sent beside it.
-        assert_eq!(words(Message::new().finish(6, -5, 0)), [16, -5i32 as u32, 6, 0]);
-        assert_eq!(words(Message::new().finish(6, 0, 4096)), [4112, 0, 6, 0]);
+        assert_eq!(words(Message::new().finish(6, -5, 0).bytes()), [16, -5i32 as u32, 6, 0]);
+        assert_eq!(words(Message::new().finish(6, 0, 4096).bytes()), [4112, 0, 6, 0]);
 
         let lock =
             Lock { owner: LockOwner(1), start: 10, end: 19, kind: LockKind::Read, pid: 7, flock: false };

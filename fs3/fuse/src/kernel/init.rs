@@ -30,10 +30,11 @@ pub(crate) struct KernelConfig {
     max_background: u16,
 }
 
-/// What notifications this kernel understands.
+/// What this kernel understands and was asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Understood {
     pub(crate) epochs: bool,
+    pub(crate) io_uring: bool,
 }
 
 impl KernelConfig {
@@ -63,8 +64,9 @@ impl KernelConfig {
         self.max_write = bytes;
     }
 
-    pub(crate) fn max_write(&self) -> u32 {
-        self.max_write
+    /// Bytes of data that a request or an answer has at most.
+    pub(crate) fn longest(&self) -> usize {
+        self.max_write.max(self.max_readahead) as usize
     }
 
     /// Read-ahead in bytes; the kernel's own limit holds as well.
@@ -78,7 +80,8 @@ impl KernelConfig {
     }
 
     pub(crate) fn understood(&self) -> Understood {
-        Understood { epochs: self.offered.minor >= EPOCHS }
+        let io_uring = self.wanted.contains(InitFlags::FUSE_OVER_IO_URING);
+        Understood { epochs: self.offered.minor >= EPOCHS, io_uring }
     }
 
     /// `fuse_init_out`.

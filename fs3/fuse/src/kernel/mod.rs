@@ -1,6 +1,7 @@
 //! The mount's side of the kernel's FUSE protocol (`include/uapi/linux/fuse.h`).
 //!
-//! Threads of the [`Session`] read requests from /dev/fuse, each from a descriptor of its own.
+//! Threads of the [`Session`] read requests from /dev/fuse, each from a descriptor of its own, or take them from the
+//! kernel's queues of each processor (`uring`).
 //! `decode` makes an operation of the bytes, `dispatch` calls the [`Filesystem`], and that answers
 //! through a reply, at once or later from any thread.
 //!
@@ -20,6 +21,7 @@ mod reply;
 mod session;
 mod signals;
 mod types;
+mod uring;
 mod waiting;
 
 #[cfg(test)]
@@ -43,3 +45,4 @@ pub(crate) use types::{
     Errno, FileAttr, FileHandle, FileType, Generation, INodeNo, LockOwner, OpenFlags, TimeOrNow, Timestamp,
 };
 pub(crate) use types::{Lock, LockKind};
+pub(crate) use uring::try_queues;

@@ -21,6 +21,10 @@ pub(crate) struct MountConfig {
     /// Users other than the one who mounts are let in.
     pub(crate) allow_other: bool,
     pub(crate) suid_and_devices: bool,
+    /// Requests come by io_uring if the kernel offers that.
+    pub(crate) io_uring: bool,
+    /// It takes the place of the mount that is on the folder.
+    pub(crate) replaces: bool,
 }
 
 /// Number of a file system in this kernel. It is given to another one after this one has ended.
@@ -81,11 +85,35 @@ pub(crate) fn attach(mount: &OwnedFd, path: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// As [`attach`], in place of the mount that is there. Programs that use that one keep it.
+pub(crate) fn replace(mount: &OwnedFd, path: &Path) -> io::Result<()> {
+    let before = root_at(path)?;
+    let beneath = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_BENEATH;
+    match move_mount(mount, "", CWD, path, beneath) {
+        Ok(()) => take_away(&before),
+        // Before Linux 6.5 the folder below shows between two system calls.
+        Err(rustix::io::Errno::INVAL) => take_away(&before).and_then(|()| attach(mount, path)),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn root_at(path: &Path) -> rustix::io::Result<OwnedFd> {
+    rustix::fs::open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())
+}
+
+/// By the descriptor: a path may lead elsewhere from one call to the next.
+fn take_away(root: &OwnedFd) -> io::Result<()> {
+    match unmount(format!("/proc/self/fd/{}", root.as_raw_fd()), UnmountFlags::DETACH) {
+        // EINVAL: somebody else was faster.
+        Ok(()) | Err(rustix::io::Errno::INVAL) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
 /// Takes the file system `device`, which `channel` belongs to, from the folder `path`; programs that
 /// use it keep it. Whatever else stands there by now stays.
 pub(crate) fn detach(path: &Path, device: Device, channel: &Channel) -> io::Result<()> {
-    let root = match rustix::fs::open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())
-    {
+    let root = match root_at(path) {
         Ok(root) => root,
         Err(rustix::io::Errno::NOENT) => return Ok(()),
         Err(error) => return Err(error.into()),
@@ -94,10 +122,5 @@ pub(crate) fn detach(path: &Path, device: Device, channel: &Channel) -> io::Resu
     if Device::of(&root)? != device || !channel.is_connected() {
         return Ok(());
     }
-    // By the descriptor: the path may lead elsewhere from one call to the next.
-    match unmount(format!("/proc/self/fd/{}", root.as_raw_fd()), UnmountFlags::DETACH) {
-        // EINVAL: somebody else was faster.
-        Ok(()) | Err(rustix::io::Errno::INVAL) => Ok(()),
-        Err(error) => Err(error.into()),
-    }
+    take_away(&root)
 }

@@ -36,6 +36,11 @@ impl Notifier {
         &self.channel.calls
     }
 
+    /// Whether requests come by io_uring.
+    pub(crate) fn has_queues(&self) -> bool {
+        self.understood.io_uring
+    }
+
     /// Sends what the kernel may make us wait for, without keeping the runtime's threads.
     pub(crate) async fn patiently(
         self,

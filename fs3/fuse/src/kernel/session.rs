@@ -4,15 +4,17 @@ use super::channel::{Channel, Connection, Request, TICK, Taker};
 use super::decode::{self, Header, Operation};
 use super::dispatch::dispatch;
 use super::filesystem::Filesystem;
+use super::flags::InitFlags;
 use super::init::KernelConfig;
 use super::mounting::{self, Device, MountConfig};
 use super::notify::Notifier;
 use super::reply::ReplyEmpty;
 use super::types::Errno;
+use super::uring::{self, Queue};
 use super::waiting::Wish;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread::{Builder, JoinHandle};
 
 /// Room for a request without the data of a write; names and values of attributes are the longest.
@@ -27,6 +29,8 @@ pub(crate) struct Session {
     connection: Arc<Connection>,
     device: Device,
     readers: Vec<JoinHandle<()>>,
+    /// Why the thread of a queue has ended: some programs get no answers until this process ends, too.
+    failure: Arc<OnceLock<io::Error>>,
     path: PathBuf,
 }
 
@@ -48,13 +52,26 @@ impl Session {
         }
         let mut buffer = vec![0; HEAD_BYTES];
         let request = first.read(&mut buffer)?.ok_or_else(|| other("gave the mount up"))?;
-        let agreed = handshake(&mut fs, &first, request)?;
+        let (agreed, queues) = handshake(&mut fs, &first, request, config.io_uring)?;
+        let of_devices = channels.len();
+        channels.extend(queues.iter().map(|queue| Arc::new(first.of_queue(queue.answers()))));
         ready(Notifier::new(first, agreed.understood()));
         let fs: Arc<dyn Filesystem> = Arc::new(fs);
         let connection = Arc::new(Connection(channels));
-        let longest = HEAD_BYTES + agreed.max_write() as usize;
+        let failure = Arc::new(OnceLock::new());
+        for (queue, channel) in queues.into_iter().zip(&connection.0[of_devices..]) {
+            let (fs, connection, channel) = (fs.clone(), connection.clone(), channel.clone());
+            let (name, failure) = (format!("mount-cpu{}", queue.processor()), failure.clone());
+            Builder::new().name(name).spawn(move || {
+                let served = queue.serve(&channel, |request| accept(&fs, &connection, &channel, request));
+                if let Err(error) = served {
+                    let _ = failure.set(error);
+                }
+            })?;
+        }
+        let longest = HEAD_BYTES + agreed.longest();
         let mut readers = Vec::new();
-        for (index, channel) in connection.0.iter().enumerate() {
+        for (index, channel) in connection.0[..of_devices].iter().enumerate() {
             let (fs, connection, channel) = (fs.clone(), connection.clone(), channel.clone());
             let serve = move || serve(&fs, &connection, &channel, longest);
             readers.push(Builder::new().name(format!("mount-{index}")).spawn(serve)?);
@@ -66,8 +83,11 @@ impl Session {
             // In containers, /sys is mostly read-only.
             tracing::info!(%error, "files are read in order more slowly than they could be: /sys cannot be written");
         }
-        mounting::attach(&mount, path)?;
-        Ok(Self { connection, device, readers, path: path.to_owned() })
+        match config.replaces {
+            true => mounting::replace(&mount, path)?,
+            false => mounting::attach(&mount, path)?,
+        }
+        Ok(Self { connection, device, readers, failure, path: path.to_owned() })
     }
 
     /// Where it was mounted.
@@ -75,9 +95,19 @@ impl Session {
         &self.path
     }
 
-    /// Nobody uses the file system any more, and it is unmounted.
+    /// Nobody uses the file system any more, and it is unmounted; or it cannot be served.
     pub(crate) fn ended(&self) -> bool {
-        self.readers.iter().all(JoinHandle::is_finished)
+        self.readers.iter().all(JoinHandle::is_finished) || self.failure.get().is_some()
+    }
+
+    /// An error if it has ended because it cannot be served.
+    pub(crate) fn outcome(&self) -> io::Result<()> {
+        match self.failure.get() {
+            Some(error) => {
+                Err(other(&format!("failed over io_uring ({error}); `--no-io-uring` does without")))
+            }
+            None => Ok(()),
+        }
     }
 
     /// Takes the mount from its folder, if it is still there and not another one. Programs that use it
@@ -105,7 +135,7 @@ impl Simulated {
         ready: impl FnOnce(Notifier),
     ) -> io::Result<Self> {
         let channel = Arc::new(Channel::simulated(kernel)?);
-        let agreed = handshake(&mut fs, &channel, request)?;
+        let (agreed, _) = handshake(&mut fs, &channel, request, false)?;
         ready(Notifier::new(channel.clone(), agreed.understood()));
         Ok(Self { fs: Arc::new(fs), connection: Connection(vec![channel]) })
     }
@@ -120,8 +150,13 @@ fn other(why: &str) -> io::Error {
     io::Error::other(format!("the kernel's FUSE module {why}"))
 }
 
-/// Answers the kernel's first request, with what `fs` wants.
-fn handshake(fs: &mut impl Filesystem, channel: &Arc<Channel>, request: &[u8]) -> io::Result<KernelConfig> {
+/// Answers the kernel's first request, with what `fs` wants. The kernel counts on all queues that are returned.
+fn handshake(
+    fs: &mut impl Filesystem,
+    channel: &Arc<Channel>,
+    request: &[u8],
+    io_uring: bool,
+) -> io::Result<(KernelConfig, Vec<Queue>)> {
     let (header, opcode, body) = decode::header(request).map_err(io::Error::other)?;
     let Ok(Operation::Init(offered)) = decode::operation(opcode, body) else {
         return Err(other("does not begin with a handshake"));
@@ -133,8 +168,16 @@ fn handshake(fs: &mut impl Filesystem, channel: &Arc<Channel>, request: &[u8]) -
         return Err(other(&format!("speaks version {}.{}, not 7.31 or later", offered.major, offered.minor)));
     };
     fs.init(&request, &mut config)?;
+    let mut queues = Vec::new();
+    let mut with_queues = config;
+    if io_uring && with_queues.add_capabilities(InitFlags::FUSE_OVER_IO_URING).is_ok() {
+        match uring::queues(config.longest()) {
+            Ok(made) => (config, queues) = (with_queues, made),
+            Err(error) => tracing::info!(%error, "requests come by /dev/fuse and not by io_uring"),
+        }
+    }
     channel.answer(header.unique, config.answer(page_bytes()), &[]);
-    Ok(config)
+    Ok((config, queues))
 }
 
 fn page_bytes() -> u32 {
@@ -192,7 +235,7 @@ fn take(
 
 /// Looks after requests of killed programs until the mount ends.
 fn watch(connection: &Connection) {
-    while connection.0.iter().all(|channel| channel.is_connected()) {
+    while connection.0.first().is_some_and(|channel| channel.is_connected()) {
         std::thread::sleep(TICK);
         connection.tick();
     }

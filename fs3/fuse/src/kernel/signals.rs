@@ -21,22 +21,34 @@ const fn bit(signal: i32) -> u64 {
     1 << (signal - 1)
 }
 
+fn field<'a>(status: &'a str, name: &str) -> &'a str {
+    status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map_or("0", str::trim)
+}
+
+fn mask(status: &str, name: &str) -> u64 {
+    u64::from_str_radix(field(status, name), 16).unwrap_or(0)
+}
+
+/// Whether any signal has reached the waiting thread whose /proc/TID/status this is. From then on the kernel lets only fatal
+/// ones wake it, which shows as state D. Over io_uring it does not tell of a signal that came before it handed the request over.
+fn is_interrupted(status: &str) -> bool {
+    let pending = mask(status, "SigPnd") | mask(status, "ShdPnd");
+    field(status, "State").starts_with('D') && pending & !mask(status, "SigBlk") != 0
+}
+
 /// Whether a signal ends the thread whose /proc/TID/status this is.
 ///
 /// A fatal signal shows as a pending SIGKILL in every thread of the program; one that also dumps core
 /// shows as itself.
 fn is_killed(status: &str) -> bool {
-    let field = |name| {
-        status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map_or("0", str::trim)
-    };
-    let mask = |name| u64::from_str_radix(field(name), 16).unwrap_or(0);
+    let mask = |name| mask(status, name);
     let pending = mask("SigPnd") | mask("ShdPnd");
     if pending & bit(libc::SIGKILL) != 0 {
         return true;
     }
     let harmless = HARMLESS.iter().fold(0, |all, signal| all | bit(*signal));
     // A debugger decides on every other signal itself.
-    let traced = field("TracerPid") != "0";
+    let traced = field(status, "TracerPid") != "0";
     !traced && pending & !(harmless | mask("SigBlk") | mask("SigIgn") | mask("SigCgt")) != 0
 }
 
@@ -53,6 +65,8 @@ fn exit_status(stat: &str) -> Option<i32> {
 pub(crate) enum Fate {
     /// It will look at the answer.
     Lives,
+    /// The same, and then at a signal.
+    Interrupted,
     /// A signal is ending it, or has ended it and its files are being closed.
     Killed,
     /// It has ended by itself, and its files are being closed.
@@ -65,8 +79,12 @@ pub(crate) fn fate(thread: u32) -> Fate {
     match exit_status(&if thread == 0 { String::new() } else { read("stat") }) {
         Some(status) if libc::WIFSIGNALED(status) => Fate::Killed,
         Some(_) => Fate::Ended,
-        None if thread != 0 && is_killed(&read("status")) => Fate::Killed,
-        None => Fate::Lives,
+        None if thread == 0 => Fate::Lives,
+        None => match read("status") {
+            status if is_killed(&status) => Fate::Killed,
+            status if is_interrupted(&status) => Fate::Interrupted,
+            _ => Fate::Lives,
+        },
     }
 }
 
@@ -95,6 +113,17 @@ mod tests {
         assert!(!is_killed(&status(0, [0, chld, 0, 0, 0])));
         assert!(!is_killed(&status(7, [0, int, 0, 0, 0])));
         assert!(!is_killed(""));
+    }
+
+    #[test]
+    fn a_thread_is_interrupted_only_once_the_signal_has_reached_it() {
+        let alarm = bit(libc::SIGALRM);
+        let reached = status(0, [0, alarm, 0, 0, alarm]);
+        assert!(is_interrupted(&reached));
+        // Another thread is about to take it.
+        assert!(!is_interrupted(&reached.replace("D (disk sleep)", "S (sleeping)")));
+        assert!(!is_interrupted(&status(0, [0, alarm, alarm, 0, alarm])));
+        assert!(!is_interrupted(&status(0, [0; 5])));
     }
 
     #[test]

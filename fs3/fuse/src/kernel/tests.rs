@@ -1,8 +1,9 @@
 //! Real mounts of a file system that answers when the test wants it to.
 
 use super::*;
+use crate::testing::IoUringOffered;
 use std::ffi::OsStr;
-use std::io;
+use std::io::{self, BufRead};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -20,6 +21,8 @@ struct Held {
     /// Handles that were given back.
     released: Vec<u64>,
     locks: Vec<(Lock, bool)>,
+    /// A lookup of "stall" keeps the thread that took it, until the test clears this.
+    stalls: bool,
 }
 
 /// Files whose one operation waits: the file "read" when it is read, and so on.
@@ -60,6 +63,12 @@ impl Filesystem for Slow {
     }
 
     fn lookup(&self, _: &Request, _: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        if name == "stall" {
+            self.held.lock().unwrap().stalls = true;
+            while self.held.lock().unwrap().stalls {
+                std::thread::sleep(Duration::from_millis(2));
+            }
+        }
         match FILES.iter().position(|file| *file == name) {
             Some(at) => {
                 let attr = attributes(INodeNo(at as u64 + FREE));
@@ -147,12 +156,19 @@ struct World {
 }
 
 impl World {
-    /// None: this machine cannot mount.
-    fn new() -> Option<Self> {
+    /// One by /dev/fuse, then one by io_uring.
+    fn both() -> impl Iterator<Item = Self> {
+        [false, true].into_iter().filter_map(Self::new)
+    }
+
+    /// None: this machine cannot mount so.
+    fn new(io_uring: bool) -> Option<Self> {
         if !rustix::process::geteuid().is_root() || !Path::new("/dev/fuse").exists() {
             eprintln!("SKIPPED: mounting needs root and /dev/fuse");
             return None;
         }
+        let _offered = if io_uring { Some(IoUringOffered::now()?) } else { None };
+        eprintln!("io_uring: {io_uring}");
         let dir = tempfile::tempdir().unwrap();
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
         let held = Arc::new(Mutex::new(Held::default()));
@@ -164,10 +180,14 @@ impl World {
             relatime: false,
             allow_other: true,
             suid_and_devices: false,
+            io_uring,
+            replaces: false,
         };
         let notifier = OnceLock::new();
         let session = Session::mount(fs, dir.path(), &config, 2, |n| notifier.set(n).unwrap()).unwrap();
-        Some(Self { dir, held, session, notifier: notifier.into_inner().unwrap(), _runtime: runtime })
+        let notifier = notifier.into_inner().unwrap();
+        assert_eq!(notifier.has_queues(), io_uring);
+        Some(Self { dir, held, session, notifier, _runtime: runtime })
     }
 
     fn shell(&self, script: &str) -> Child {
@@ -191,6 +211,7 @@ impl World {
         command
             .args(["-I", "-c", script])
             .current_dir(self.dir.path())
+            .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .unwrap()
@@ -237,75 +258,80 @@ fn ends(child: &mut Child, within: Duration) -> ExitStatus {
 #[test]
 fn whoever_waits_for_the_mount_can_be_killed() {
     use std::os::unix::process::ExitStatusExt;
-    let Some(world) = World::new() else { return };
-    for number in [libc::SIGKILL, libc::SIGINT, libc::SIGQUIT] {
-        let mut reader = world.shell("ulimit -c 0; exec cat read");
-        world.until(|held| !held.data.is_empty());
-        signal(&reader, number);
-        assert_eq!(ends(&mut reader, 5 * SECOND).signal(), Some(number));
-        // The answer comes too late, and harms nobody.
-        world.held.lock().unwrap().data.drain(..).for_each(|reply| reply.data(b"late"));
-    }
-    // Killed elsewhere: it waits when the kernel closes its files.
-    for number in [libc::SIGTERM, libc::SIGQUIT] {
-        let mut closer = world.shell("ulimit -c 0; exec 3< close; exec cat read");
-        world.until(|held| !held.data.is_empty());
-        signal(&closer, number);
-        world.until(|held| !held.closes.is_empty());
-        assert_eq!(ends(&mut closer, 5 * SECOND).signal(), Some(number));
-        *world.held.lock().unwrap() = Held::default();
+    for world in World::both() {
+        for number in [libc::SIGKILL, libc::SIGINT, libc::SIGQUIT] {
+            let mut reader = world.shell("ulimit -c 0; exec cat read");
+            world.until(|held| !held.data.is_empty());
+            signal(&reader, number);
+            assert_eq!(ends(&mut reader, 5 * SECOND).signal(), Some(number));
+            // The answer comes too late, and harms nobody.
+            world.held.lock().unwrap().data.drain(..).for_each(|reply| reply.data(b"late"));
+        }
+        // Killed elsewhere: it waits when the kernel closes its files.
+        for number in [libc::SIGTERM, libc::SIGQUIT] {
+            let mut closer = world.shell("ulimit -c 0; exec 3< close; exec cat read");
+            world.until(|held| !held.data.is_empty());
+            signal(&closer, number);
+            world.until(|held| !held.closes.is_empty());
+            assert_eq!(ends(&mut closer, 5 * SECOND).signal(), Some(number));
+            *world.held.lock().unwrap() = Held::default();
+        }
     }
 }
 
 #[test]
 fn a_second_signal_kills_as_well() {
-    let Some(world) = World::new() else { return };
-    // The kernel reports the first signal only.
-    let script =
-        "import signal; signal.signal(signal.SIGUSR1, lambda *_: None); open('read', 'rb', 0).read(5)";
-    let mut reader = world.python(script);
-    world.until(|held| !held.data.is_empty());
-    signal(&reader, libc::SIGUSR1);
-    std::thread::sleep(SECOND);
-    assert!(reader.try_wait().unwrap().is_none(), "a signal that is handled ended the read");
-    signal(&reader, libc::SIGKILL);
-    ends(&mut reader, 5 * SECOND);
+    for world in World::both() {
+        // The kernel reports the first signal only.
+        let script =
+            "import signal; signal.signal(signal.SIGUSR1, lambda *_: None); open('read', 'rb', 0).read(5)";
+        let mut reader = world.python(script);
+        world.until(|held| !held.data.is_empty());
+        signal(&reader, libc::SIGUSR1);
+        std::thread::sleep(SECOND);
+        assert!(reader.try_wait().unwrap().is_none(), "a signal that is handled ended the read");
+        signal(&reader, libc::SIGKILL);
+        ends(&mut reader, 5 * SECOND);
+    }
 }
 
 #[test]
 fn handled_signals_do_not_disturb_reads() {
-    let Some(world) = World::new() else { return };
-    let script = "import os, signal; signal.signal(signal.SIGUSR1, lambda *_: print('signal', flush=True))
+    for world in World::both() {
+        let script =
+            "import os, signal; signal.signal(signal.SIGUSR1, lambda *_: print('signal', flush=True))
 fd = os.open('read', os.O_RDONLY); print(os.pread(fd, 5, 0))";
-    let reader = world.python(script);
-    world.until(|held| !held.data.is_empty());
-    signal(&reader, libc::SIGUSR1);
-    std::thread::sleep(SECOND / 2);
-    let reply = world.held.lock().unwrap().data.pop().unwrap();
-    reply.data(b"hello");
-    let said = reader.wait_with_output().unwrap().stdout;
-    let mut lines: Vec<_> = std::str::from_utf8(&said).unwrap().lines().collect();
-    lines.sort_unstable();
-    assert_eq!(lines, ["b'hello'", "signal"]);
-    assert!(world.held.lock().unwrap().data.is_empty(), "the read was repeated");
+        let reader = world.python(script);
+        world.until(|held| !held.data.is_empty());
+        signal(&reader, libc::SIGUSR1);
+        std::thread::sleep(SECOND / 2);
+        let reply = world.held.lock().unwrap().data.pop().unwrap();
+        reply.data(b"hello");
+        let said = reader.wait_with_output().unwrap().stdout;
+        let mut lines: Vec<_> = std::str::from_utf8(&said).unwrap().lines().collect();
+        lines.sort_unstable();
+        assert_eq!(lines, ["b'hello'", "signal"]);
+        assert!(world.held.lock().unwrap().data.is_empty(), "the read was repeated");
+    }
 }
 
 #[test]
 fn a_file_opened_for_a_dead_program_is_closed() {
-    let Some(world) = World::new() else { return };
-    let mut opener = world.shell("exec cat open");
-    world.until(|held| !held.opens.is_empty());
-    signal(&opener, libc::SIGKILL);
-    ends(&mut opener, 5 * SECOND);
-    let reply = world.held.lock().unwrap().opens.pop().unwrap();
-    reply.opened(FileHandle(77), FopenFlags::empty());
-    assert_eq!(world.held.lock().unwrap().released, [77]);
+    for world in World::both() {
+        let mut opener = world.shell("exec cat open");
+        world.until(|held| !held.opens.is_empty());
+        signal(&opener, libc::SIGKILL);
+        ends(&mut opener, 5 * SECOND);
+        let reply = world.held.lock().unwrap().opens.pop().unwrap();
+        reply.opened(FileHandle(77), FopenFlags::empty());
+        assert_eq!(world.held.lock().unwrap().released, [77]);
+    }
 }
 
 #[test]
 fn locks_come_with_all_that_tells_them_apart() {
-    let Some(world) = World::new() else { return };
-    let script = "import fcntl, os, signal, struct
+    for world in World::both() {
+        let script = "import fcntl, os, signal, struct
 f = open('lock'); g = open('lock', 'r+')
 fcntl.flock(f, fcntl.LOCK_SH | fcntl.LOCK_NB)
 fcntl.lockf(g, fcntl.LOCK_EX | fcntl.LOCK_NB, 10, 5)
@@ -318,66 +344,130 @@ for wait in (lambda: fcntl.flock(f, fcntl.LOCK_EX), lambda: fcntl.lockf(g, fcntl
     try: wait(); print('locked')
     except Stop: print('stopped')
 ";
-    let mut program = world.python(script);
-    let pid = program.id();
-    ends(&mut program, 10 * SECOND);
-    let said = program.wait_with_output().unwrap().stdout;
-    assert_eq!(std::str::from_utf8(&said).unwrap(), "(1, 0, 3, 5)\nstopped\nstopped\n");
-    let held = world.held.lock().unwrap();
-    let seen: Vec<_> = held.locks.iter().map(|(l, wait)| (l.kind, l.start, l.end, l.flock, *wait)).collect();
-    let all = i64::MAX as u64;
-    assert_eq!(
-        seen[..4],
-        [
-            (LockKind::Read, 0, all, true, false),
-            (LockKind::Write, 5, 14, false, false),
-            (LockKind::Write, 0, all, true, true),
-            (LockKind::Write, 0, all, false, true),
-        ]
-    );
-    assert!(held.locks[0].0.pid == pid && held.locks[0].0.owner != held.locks[1].0.owner);
-    assert_eq!(held.locks[0].0.owner, held.locks[2].0.owner);
+        let mut program = world.python(script);
+        let pid = program.id();
+        ends(&mut program, 10 * SECOND);
+        let said = program.wait_with_output().unwrap().stdout;
+        assert_eq!(std::str::from_utf8(&said).unwrap(), "(1, 0, 3, 5)\nstopped\nstopped\n");
+        let held = world.held.lock().unwrap();
+        let seen: Vec<_> =
+            held.locks.iter().map(|(l, wait)| (l.kind, l.start, l.end, l.flock, *wait)).collect();
+        let all = i64::MAX as u64;
+        assert_eq!(
+            seen[..4],
+            [
+                (LockKind::Read, 0, all, true, false),
+                (LockKind::Write, 5, 14, false, false),
+                (LockKind::Write, 0, all, true, true),
+                (LockKind::Write, 0, all, false, true),
+            ]
+        );
+        assert!(held.locks[0].0.pid == pid && held.locks[0].0.owner != held.locks[1].0.owner);
+        assert_eq!(held.locks[0].0.owner, held.locks[2].0.owner);
+    }
+}
+
+/// Python that runs on one processor, and has `stall()`, after which the mount's thread for that processor stands still.
+const STALLS: &str = "import fcntl, os, signal, sys, threading, time
+os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
+def stall():
+    threading.Thread(target=os.path.exists, args=['stall'], daemon=True).start()
+    sys.stdin.readline()
+";
+
+impl World {
+    /// Runs a script that calls `stall()` and then prints a line, after which the mount goes on.
+    fn stalled(&self, script: &str) -> (Child, impl FnMut() -> String + use<>) {
+        let mut program = self.python(&format!("{STALLS}{script}"));
+        let mut said = io::BufReader::new(program.stdout.take().unwrap()).lines();
+        self.until(|held| held.stalls);
+        drop(program.stdin.take());
+        assert_eq!(said.next().unwrap().unwrap(), "all wait");
+        self.held.lock().unwrap().stalls = false;
+        (program, move || said.next().unwrap().unwrap())
+    }
+}
+
+#[test]
+fn a_crowd_that_waits_for_locks_keeps_no_request_from_the_mount() {
+    let script = "files = [open('lock') for _ in range(100)]
+stall()
+for file in files:
+    threading.Thread(target=fcntl.flock, args=[file, fcntl.LOCK_EX]).start()
+time.sleep(0.3)
+print('all wait', flush=True)
+time.sleep(100)";
+    for world in World::both() {
+        let (mut program, _) = world.stalled(script);
+        world.until(|held| held.locks.len() == 100);
+        signal(&program, libc::SIGKILL);
+        ends(&mut program, 10 * SECOND);
+    }
+}
+
+#[test]
+fn a_signal_that_comes_before_the_mount_has_the_request_ends_the_wait_for_a_lock() {
+    let script = "file = open('lock')
+class Stop(Exception): pass
+def stop(*_): raise Stop
+signal.signal(signal.SIGUSR1, stop)
+stall()
+def disturb():
+    time.sleep(0.3)
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+    time.sleep(0.1)
+    print('all wait', flush=True)
+threading.Thread(target=disturb).start()
+try: fcntl.flock(file, fcntl.LOCK_EX)
+except Stop: print('stopped', flush=True)";
+    // By /dev/fuse the other thread would take the request at once.
+    let Some(world) = World::new(true) else { return };
+    let (mut program, mut said) = world.stalled(script);
+    assert!(ends(&mut program, 10 * SECOND).success());
+    assert_eq!(said(), "stopped");
 }
 
 #[test]
 fn the_kernel_forgets_what_it_is_told_to_forget() {
-    let Some(world) = World::new() else { return };
-    let (notifier, root) = (&world.notifier, INodeNo(1));
-    let missing = |result: io::Result<()>| result.unwrap_err().raw_os_error() == Some(libc::ENOENT);
-    assert!(missing(notifier.inval_inode(INodeNo(99), -1, 0)));
-    assert!(missing(notifier.inval_entry(root, OsStr::new("free"))));
-    std::fs::metadata(world.dir.path().join("free")).unwrap();
-    notifier.inval_inode(INodeNo(FREE), 0, 0).unwrap();
-    notifier.inval_entry(root, OsStr::new("free")).unwrap();
-    match notifier.inc_epoch() {
-        Err(error) if error.kind() == io::ErrorKind::Unsupported => {}
-        result => result.unwrap(),
+    for world in World::both() {
+        let (notifier, root) = (&world.notifier, INodeNo(1));
+        let missing = |result: io::Result<()>| result.unwrap_err().raw_os_error() == Some(libc::ENOENT);
+        assert!(missing(notifier.inval_inode(INodeNo(99), -1, 0)));
+        assert!(missing(notifier.inval_entry(root, OsStr::new("free"))));
+        std::fs::metadata(world.dir.path().join("free")).unwrap();
+        notifier.inval_inode(INodeNo(FREE), 0, 0).unwrap();
+        notifier.inval_entry(root, OsStr::new("free")).unwrap();
+        match notifier.inc_epoch() {
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {}
+            result => result.unwrap(),
+        }
     }
 }
 
 #[test]
 fn an_ended_mount_leaves_alone_what_stands_on_its_folder() {
-    let Some(world) = World::new() else { return };
-    let path = world.dir.path();
-    let run = |program: &str, arguments: &[&str]| {
-        assert!(Command::new(program).args(arguments).arg(path).status().unwrap().success());
-    };
-    let times = std::fs::metadata(path.join("free")).unwrap();
-    assert_eq!((std::os::unix::fs::MetadataExt::mtime(&times), times.len()), (-2, 5));
-    // Still used, so that its session lives on.
-    let file = std::fs::File::open(path.join("free")).unwrap();
-    run("umount", &["-l"]);
-    run("mount", &["-t", "tmpfs", "none"]);
-    std::fs::write(path.join("kept"), "").unwrap();
-    world.session.detach().unwrap();
-    assert!(path.join("kept").exists());
-    drop(file);
-    let started = Instant::now();
-    while !world.session.ended() {
-        assert!(started.elapsed() < 10 * SECOND);
-        std::thread::sleep(Duration::from_millis(2));
+    for world in World::both() {
+        let path = world.dir.path();
+        let run = |program: &str, arguments: &[&str]| {
+            assert!(Command::new(program).args(arguments).arg(path).status().unwrap().success());
+        };
+        let times = std::fs::metadata(path.join("free")).unwrap();
+        assert_eq!((std::os::unix::fs::MetadataExt::mtime(&times), times.len()), (-2, 5));
+        // Still used, so that its session lives on.
+        let file = std::fs::File::open(path.join("free")).unwrap();
+        run("umount", &["-l"]);
+        run("mount", &["-t", "tmpfs", "none"]);
+        std::fs::write(path.join("kept"), "").unwrap();
+        world.session.detach().unwrap();
+        assert!(path.join("kept").exists());
+        drop(file);
+        let started = Instant::now();
+        while !world.session.ended() {
+            assert!(started.elapsed() < 10 * SECOND);
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        world.session.detach().unwrap();
+        assert!(path.join("kept").exists());
+        run("umount", &[]);
     }
-    world.session.detach().unwrap();
-    assert!(path.join("kept").exists());
-    run("umount", &[]);
 }
