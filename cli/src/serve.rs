@@ -15,6 +15,7 @@ use firefly_control::{Link, Manager};
 use firefly_net::Fabric;
 use firefly_proto::mgmtd::{CloseSessionRequest, OpenSessionRequest};
 use firefly_types::{ClusterId, ClusterSecret};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -37,6 +38,9 @@ pub struct ServeArgs {
 /// Runs `ff serve`.
 pub async fn run(args: &ServeArgs) -> Result<()> {
     let config: NodeConfig = firefly_types::config::load(&args.config)?;
+    // Each mount takes three of a storage server's descriptors, and a shell's soft limit is 1,024.
+    let descriptors = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: descriptors.maximum, ..descriptors });
     let stop = CancellationToken::new();
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let metrics = args.ready_file.as_deref().map(crate::local::metrics_beside);

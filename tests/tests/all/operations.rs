@@ -106,3 +106,20 @@ fn a_cluster_grows_changes_a_disk_and_shrinks_while_its_files_are_used() {
     let fresh = cluster.mount();
     check(&fresh);
 }
+
+#[test]
+fn servers_that_are_started_from_a_shell_have_descriptors_for_many_mounts() {
+    let cluster =
+        Cluster::laid_out(&Shape { port_base: 0, storage_servers: 2, agents: 1, ..Shape::default() });
+    let mut shell = std::process::Command::new("bash");
+    shell
+        .args(["-c", r#"ulimit -Sn 256; "$0" --state "$1" up"#])
+        .arg(firefly_tests::ff())
+        .arg(cluster.local.state());
+    firefly_tests::ran(shell).ok();
+    let server = cluster.local.running("storage-3").unwrap();
+    let limits = std::fs::read_to_string(format!("/proc/{}/limits", server.pid)).unwrap();
+    let line = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
+    let numbers: Vec<&str> = line.split_whitespace().collect();
+    assert_eq!(numbers[0], numbers[1], "soft and hard limit");
+}

@@ -65,6 +65,13 @@ pub(super) fn outcome(result: i32, wanted: usize) -> Option<io::Result<()>> {
     }
 }
 
+/// Of `io_uring_enter`. A kernel that is short of memory, or wants completions taken first, keeps the requests in the queue for the
+/// next call: that is no lost disk.
+fn entered(result: io::Result<usize>) -> io::Result<()> {
+    let passes = [libc::ETIME, libc::EINTR, libc::EAGAIN, libc::EBUSY].map(Some);
+    result.map(drop).or_else(|error| if passes.contains(&error.raw_os_error()) { Ok(()) } else { Err(error) })
+}
+
 /// A ring of one thread.
 pub(super) struct Ring {
     /// Dropped first: then the kernel has no request and no buffer any more.
@@ -122,15 +129,14 @@ impl Ring {
             self.push(entry.user_data(io.id))?;
             self.in_flight.insert(io.id, io);
         }
-        self.ring.submit()?;
-        Ok(())
+        entered(self.ring.submit())
     }
 
     fn push(&mut self, entry: squeue::Entry) -> io::Result<()> {
         // SAFETY: the buffer of the request is kept in `in_flight` until its completion has come,
         // or for good if the ring goes first; an eventfd poll has none.
         while unsafe { self.ring.submission().push(&entry) }.is_err() {
-            self.ring.submit()?;
+            entered(self.ring.submit())?;
         }
         Ok(())
     }
@@ -158,11 +164,7 @@ impl Ring {
                 self.ring.submitter().submit_with_args(1, &types::SubmitArgs::new().timespec(&time))
             }
         };
-        match waited {
-            Ok(_) => {}
-            Err(error) if [libc::ETIME, libc::EINTR].contains(&error.raw_os_error().unwrap_or(0)) => {}
-            Err(error) => return Err(error),
-        }
+        entered(waited)?;
         let ended: Vec<(u64, i32)> = self.ring.completion().map(|c| (c.user_data(), c.result())).collect();
         let mut completions = Vec::with_capacity(ended.len());
         for (id, result) in ended {
@@ -207,5 +209,19 @@ impl Drop for Ring {
                 std::mem::forget(buf);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kernel_that_asks_for_another_try_has_not_lost_the_disk() {
+        let passes = |errno| entered(Err(io::Error::from_raw_os_error(errno))).is_ok();
+        assert_eq!(
+            [libc::EAGAIN, libc::EBUSY, libc::EIO, libc::EBADF].map(passes),
+            [true, true, false, false]
+        );
     }
 }
