@@ -4,6 +4,9 @@ SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
 
+# Without its byte code, each process that imports torch would compile it anew: 9.5 instead of 3.8 s.
+unexport PYTHONDONTWRITEBYTECODE
+
 FF := target/release/ff
 PYTHON := .venv/bin/python
 # Arguments for quickstart, sim, ...: make quickstart ARGS=--keep

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# `make test`: every check that must pass, in the order of what fails fastest, with the time that
-# each part took at the end. Installs what it needs.
+# `make test`: every check that must pass, with the time that each part took at the end. Installs what it needs.
+#
+# End-to-end tests mostly wait. So they come first, and the compiler and the simulations get the processor meanwhile.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . tests/parts.sh
@@ -28,23 +29,32 @@ python_package() {
 
 # The linters look at what came after the first release.
 python_tests() {
-    local typed=(python/firefly/{_address.py,_native.py,_nearness.py,_trace.py,names,data*.py,ring.py,scale,checkpoint,examples/{trainer,language,gpt,moe,digits}.py} tests/bench/{checkpoint,creates,nodes,page_log,records,replicas,shadow,survive,survivor,trainers,transformer}.py tests/upgrade/*.py deploy/image/build.py)
+    local typed=(python/firefly/{_address.py,_groups.py,_native.py,_nearness.py,_trace.py,names,data*.py,ring.py,scale,checkpoint,examples/{trainer,language,gpt,moe,digits}.py} tests/bench/{checkpoint,creates,fs,nodes,page_log,records,replicas,shadow,survive,survivor,trainers,transformer}.py tests/upgrade/*.py deploy/image/build.py)
     .venv/bin/ruff check --config python/pyproject.toml "${typed[@]}" python/tests/*{checkpoint,completions,data,examples,install,networks,ring,scale,shadow}*.py
     .venv/bin/mypy --config-file python/pyproject.toml "${typed[@]}"
     .venv/bin/python -m pytest -q --durations=8 python/tests
 }
 
-# One test at a time in each program, and most of that is waiting: two programs run beside each other.
-end_to_end() {
-    FIREFLY_REQUIRE_TORCH=1 cargo test --no-fail-fast -p firefly-tests "$@"
+# With these packages together cargo gives the libraries the features that the whole workspace does, and builds none twice.
+first=(--package={firefly-tests,firefly-cli,firefly-reduce-ffi,firefly-checkpoint,fs3-ring} --lib --bins --test={all,coherence})
+
+build_first() {
+    cargo build "${first[@]}" --message-format=json-render-diagnostics >"$kept/built"
+}
+
+# One test at a time in each program; two programs run beside each other. Not by cargo, which would wait for the other build.
+end_to_end() { # PROGRAM ARGUMENTS...
+    local program
+    program=$(grep -F "\"src_path\":\"$(pwd -P)/tests/tests/$1/main.rs\"" "$kept/built" | grep -oP '"executable":"\K[^"]+')
+    (cd tests && FIREFLY_REQUIRE_TORCH=1 "$program" --test-threads=1 "${@:2}")
 }
 
 # These go to the second one, so that both take about as long.
 second=(coding:: faults:: file_locks:: nemesis:: several_machines:: space:: state_folder:: stored::)
 
 shared_files_and_faults() {
-    end_to_end --test coherence -- --test-threads=1
-    end_to_end --test all -- --test-threads=1 "${second[@]}"
+    end_to_end coherence
+    end_to_end all "${second[@]}"
 }
 
 # Their tests only compute, whatever the time is: they get the processor while nobody else wants it.
@@ -53,6 +63,11 @@ computing=(firefly-sim fs3-core scheduler-core scheduler-sim)
 simulation() {
     # Without firefly-cli cargo would build what they depend on once more, with fewer features.
     chrt --idle 0 cargo test --no-fail-fast --package=firefly-cli "${computing[@]/#/--package=}" --tests
+}
+
+unit_tests() {
+    cargo test --no-fail-fast --workspace "${computing[@]/#/--exclude=}" --exclude firefly-tests --tests
+    cargo test --package=firefly-tests --lib
 }
 
 rdma() {
@@ -64,19 +79,20 @@ rdma() {
 part "system packages" deploy/setup.sh build test
 beside "downloads, once" downloads
 part "format" cargo fmt --all --check
-# All that the parts below run, in one go: asked for in pieces, libraries would be built more than once.
-part "lint and build" cargo build --workspace --all-targets
+part "lint and build ff" build_first
+beside "lint and build the rest" chrt --idle 0 cargo build --workspace --all-targets
 beside "simulation" simulation
-part "unit, integration" cargo test --no-fail-fast --workspace "${computing[@]/#/--exclude=}" --exclude firefly-tests --tests
 join "downloads, once"
 part "python package" python_package
-part "RDMA in a virtual machine" rdma
 beside "python tests" python_tests
 beside "shared files, faults" shared_files_and_faults
-part "end to end" end_to_end --lib --test all -- --test-threads=1 "${second[@]/#/--skip=}"
-join "simulation"
+part "end to end" end_to_end all "${second[@]/#/--skip=}"
 join "shared files, faults"
 join "python tests"
+join "lint and build the rest"
+part "unit, integration" unit_tests
+part "RDMA in a virtual machine" rdma
+join "simulation"
 
 printf '\n==== all parts passed\n'
 print_times

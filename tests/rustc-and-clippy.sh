@@ -6,7 +6,7 @@ set -euo pipefail
 
 # Where tests compute for long. Elsewhere only what they test is optimised, and not their own code or that of the library that is
 # compiled with them: it takes the compiler a sixth of the time.
-slow=(fs3/storage/src reduce scheduler/core scheduler/sim sim store/src)
+slow=(fs3/storage/src reduce scheduler/core scheduler/sim sim/tests store/src)
 
 out=
 name=
