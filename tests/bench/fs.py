@@ -1,129 +1,252 @@
-"""fs3 through its mount against the local disk below it: the same fio jobs, in turn.
+"""fs3 through its mount against the local disk below it, by turns.
 
-    fs.py --mount DIR --local DIR [--ff ff] [--rounds 3] [--seconds 4] [--json FILE]
+    fs.py --mount DIR --local DIR [--rounds 5] [--seconds 3] [--mib 512] [--files 200000] [--only WORD] [--json FILE]
 
-Both folders must be on the same disk in the end (fs3's storage servers keep their data there), or
-the ratio says nothing. Client side direct=1 on both, so no page cache of the client is measured;
-caches are dropped before every job when root. Writes end with fsync. fs3 writes every byte to
-`--copies` targets of the one disk, so its writes cannot pass 1/copies of the disk's rate.
+Both folders must be on the same disk in the end (fs3's storage servers keep their data there), or the ratio says nothing.
+fs3 writes every byte to two targets of that disk, so its writes cannot pass one half. Needs root: caches are dropped before
+every job.
 """
 
 import argparse
 import json
+import mmap
+import multiprocessing
 import os
+import random
+import shutil
 import subprocess
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from common import drop_caches, spread, table, text, write
+from firefly.ring import Ring
 
-JOBS = {
-    # name: (fio arguments, the figure, its unit)
-    "sequential write 1 MiB": (["--rw=write", "--bs=1m", "--numjobs=1", "--end_fsync=1"], "bw", "MB/s"),
-    "sequential read 1 MiB": (["--rw=read", "--bs=1m", "--numjobs=1"], "bw", "MB/s"),
-    "sequential write 1 MiB x 4": (["--rw=write", "--bs=1m", "--numjobs=4", "--end_fsync=1"], "bw", "MB/s"),
-    "sequential read 1 MiB x 4": (["--rw=read", "--bs=1m", "--numjobs=4"], "bw", "MB/s"),
-    "random read 4 KiB x 4": (["--rw=randread", "--bs=4k", "--numjobs=4"], "iops", "IOPS"),
-    "random write 4 KiB x 4": (["--rw=randwrite", "--bs=4k", "--numjobs=4", "--end_fsync=1"], "iops", "IOPS"),
-}
+MIB = 1 << 20
+BLOCK = 4096
+AT_ONCE = 32
+PROCESSES = 8
+SMALL = bytes(10_000)
+LEASE_SECONDS = 1.5
+"""For so long a mount believes what it has heard of a file."""
 
 
-def fio(folder: Path, arguments: list[str], size: str, seconds: float) -> dict:
+@dataclass
+class Row:
+    name: str
+    unit: str
+    bar: str
+    ours: Callable[[], float]
+    peer: Callable[[], float] | None
+
+
+def fio(file: Path, mib: int, seconds: float, *arguments: str) -> float:
+    """Accesses a second. A final fsync counts."""
     command = [
-        *["fio", "--name=bench", f"--directory={folder}", "--filename_format=bench.$jobnum", f"--size={size}"],
-        *["--ioengine=psync", "--direct=1", "--group_reporting", "--output-format=json", "--time_based=0"],
-        *[f"--runtime={seconds:g}", "--randrepeat=1", "--fallocate=none", *arguments],
+        "fio",
+        "--name=bench",
+        f"--filename={file}",
+        f"--size={mib}m",
+        "--output-format=json",
+        "--fallocate=none",
     ]
-    done = subprocess.run(command, capture_output=True, text=True)
+    done = subprocess.run([*command, f"--runtime={seconds:g}", *arguments], capture_output=True, text=True, check=False)
     if done.returncode != 0:
-        raise SystemExit(f"fio failed in {folder}:\n{done.stdout}{done.stderr}")
-    report = json.loads(done.stdout[done.stdout.index("{") :])["jobs"][0]
-    side = report["write" if "write" in arguments[0] else "read"]
-    if report["error"]:
-        raise SystemExit(f"fio reports error {report['error']} in {folder}")
-    # Of a write, the final fsync counts: bytes over the whole run time of the job.
-    elapsed = max(side["runtime"], report["job_runtime"] / max(1, int(arguments[2].split("=")[1]))) / 1000
-    return {
-        "bw": side["io_bytes"] / elapsed / 1e6,
-        "iops": side["total_ios"] / elapsed,
-        "bytes": side["io_bytes"],
-        "p99_us": side["clat_ns"].get("percentile", {}).get("99.000000", 0) / 1000,
-    }
+        raise SystemExit(f"fio failed on {file}:\n{done.stdout}{done.stderr}")
+    job = json.loads(done.stdout[done.stdout.index("{") :])["jobs"][0]
+    side = max(job["read"], job["write"], key=lambda side: side["total_ios"])
+    return float(side["total_ios"] / max(side["runtime"], job["job_runtime"]) * 1000)
 
 
-def counters(ff: str | None, mount: Path) -> dict:
-    """fs3's own counters of this mount, to show that the bytes went that way."""
-    if ff is None:
-        return {}
-    done = subprocess.run([ff, "--json", "fs", "stats"], capture_output=True, text=True)
-    if done.returncode != 0:
-        raise SystemExit(f"ff fs stats failed:\n{done.stderr}")
-    for one in json.loads(done.stdout):
-        if Path(one["mountpoint"]) == mount:
-            return one["stats"]
-    raise SystemExit(f"ff fs stats knows no mount at {mount}")
+def write_anew(file: Path, mib: int) -> float:
+    file.unlink(missing_ok=True)
+    return fio(file, mib, 600, "--rw=write", "--bs=1m", "--end_fsync=1")
+
+
+def ring_reads(file: Path, seconds: float) -> float:
+    blocks, done = file.stat().st_size // BLOCK, 0
+    with file.open("rb") as opened:
+        ring = Ring(opened, entries=AT_ONCE, size=AT_ONCE * BLOCK)
+        name, free, began = ring.add(opened), list(range(AT_ONCE)), time.perf_counter()
+        while (took := time.perf_counter() - began) < seconds:
+            for place in free:
+                ring.read(name, random.randrange(blocks) * BLOCK, place * BLOCK, BLOCK, place)
+            results = ring.wait(least=1)
+            if any(size != BLOCK for _, size in results):
+                raise SystemExit(f"reads through the ring failed: {results}")
+            free, done = [place for place, _ in results], done + len(results)
+        ring.close()
+    return done / took
+
+
+def syncs(folder: Path, seconds: float) -> float:
+    """Overwrites with fdatasync a second, one at a time."""
+    return fio(folder / "large", 4, seconds, "--rw=write", "--bs=4k", "--fdatasync=1", "--time_based")
+
+
+def create(path: str) -> None:
+    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
+    os.write(file, SMALL)
+    os.close(file)
+
+
+def _each(work: Callable[[str], object], files: range, folder: Path) -> None:
+    for number in files:
+        work(f"{folder}/{number:07}")
+
+
+def small_files(work: Callable[[str], object], top: Path, processes: int, files: range) -> float:
+    """Files a second, where each process has a folder of its own."""
+    folders = [top / str(number) for number in range(processes)]
+    for folder in folders:
+        folder.mkdir(parents=True, exist_ok=True)
+    with multiprocessing.Pool(processes) as pool:
+        began = time.perf_counter()
+        pool.map(partial(_each, work, files), folders, chunksize=1)
+        return processes * len(files) / (time.perf_counter() - began)
+
+
+def new_files(top: Path, processes: int) -> float:
+    rate = small_files(create, top / "new", processes, range(4000 // processes))
+    shutil.rmtree(top / "new")
+    return rate
+
+
+def process_of(*words: str) -> Path:
+    """The newest process that has all these arguments."""
+
+    def has(process: Path) -> bool:
+        try:
+            return set(words) <= set(os.fsdecode((process / "cmdline").read_bytes()).split("\0"))
+        except OSError:
+            return False
+
+    return max(filter(has, Path("/proc").glob("[0-9]*")), key=lambda process: int(stat_of(process)[19]))
+
+
+def stat_of(process: Path) -> list[str]:
+    """The fields after its name."""
+    return (process / "stat").read_text().rsplit(")", 1)[1].split()
+
+
+def read_cost(file: Path, mount: Path | None, flags: int = 0) -> float:
+    """Processor time of this program and of the mount for a read of 1 MiB, in us. Without a mount: from the page cache."""
+
+    def used() -> float:
+        ticks = sum(map(int, stat_of(mount)[11:13])) if mount else 0
+        return time.process_time() + ticks / os.sysconf("SC_CLK_TCK")
+
+    buffer, places = mmap.mmap(-1, MIB), range(0, file.stat().st_size, MIB)
+    with open(os.open(file, os.O_RDONLY | flags), "rb") as opened:
+        for _ in range(1 if mount else 2):
+            began = used()
+            for place in places:
+                os.preadv(opened.fileno(), [buffer], place)
+        return (used() - began) / len(places) * 1e6
+
+
+def rows_of(options: argparse.Namespace, here: Path, there: Path) -> list[Row]:
+    def both(name: str, unit: str, bar: str, *arguments: str) -> Row:
+        ours, peer = (partial(fio, top / "large", options.mib, options.seconds, *arguments) for top in (here, there))
+        return Row(name, unit, bar, ours, peer)
+
+    many = ["--bs=4k", "--direct=1", "--ioengine=libaio", f"--iodepth={AT_ONCE}", "--time_based"]
+    random_reads = both("random read 4 KiB, 32 on the way", "/s", ">= 0.4", "--rw=randread", *many)
+    mount = process_of("--foreground", str(options.mount.resolve()))
+    disk = partial(syncs, there, options.seconds)
+    writes = [partial(write_anew, top / "written", options.mib) for top in (here, there)]
+    cost, cached = partial(read_cost, here / "large", mount), partial(read_cost, there / "large", None)
+    ring = partial(ring_reads, here / "large", options.seconds)
+    return [
+        both("sequential read 1 MiB, direct", "MiB/s", ">= 0.8", "--rw=read", "--bs=1m", "--direct=1"),
+        both("sequential read 1 MiB, buffered", "MiB/s", ">= 0.9", "--rw=read", "--bs=1m"),
+        Row(
+            "processor time of a direct 1 MiB read, to the page cache", "us", "<= 3", partial(cost, os.O_DIRECT), cached
+        ),
+        Row("processor time of a buffered one", "us", "<= 3", cost, cached),
+        random_reads,
+        Row("random read 4 KiB, 32 on the way, ring", "/s", ">= 0.7", ring, random_reads.peer),
+        Row("sequential write 1 MiB, then fsync", "MiB/s", ">= 0.4", writes[0], writes[1]),
+        both("random write 4 KiB, 32 on the way, durable", "/s", ">= 0.15", "--rw=randwrite", "--sync=dsync", *many),
+        Row("create + 10 KB + close, 1 process, to fdatasyncs", "/s", ">= 0.7", partial(new_files, here, 1), disk),
+        Row("create + 10 KB + close, 8 processes, to fdatasyncs", "/s", ">= 3", partial(new_files, here, 8), disk),
+    ]
+
+
+def by_turns(row: Row, rounds: int) -> dict[str, dict]:
+    ways = {name: way for name, way in (("fs3", row.ours), ("local", row.peer)) if way}
+    samples: dict[str, list[float]] = {name: [] for name in ways}
+    for number in range(rounds):
+        # ABBA, so that a drift of the machine meets both.
+        for name in list(ways) if number % 2 == 0 else reversed(list(ways)):
+            drop_caches()
+            samples[name].append(ways[name]())
+    if row.peer:
+        samples["ratio"] = [ours / peer for ours, peer in zip(samples["fs3"], samples["local"], strict=True)]
+    return {name: spread(some) for name, some in samples.items()}
+
+
+def many_files(top: Path, files: int) -> list[tuple[Row, bool]]:
+    """Makes the files. Each row with whether it can be repeated."""
+    each = range(files // PROCESSES)
+    small_files(create, top, PROCESSES, each)
+
+    def look() -> float:
+        time.sleep(2 * LEASE_SECONDS)
+        return small_files(os.stat, top, PROCESSES, each)
+
+    def remove() -> float:
+        began = time.perf_counter()
+        subprocess.run(["rm", "-r", top], check=True)
+        return time.perf_counter() - began
+
+    return [
+        (Row("stat of files that the mount does not know, 8 processes", "/s", ">= 50000", look, None), True),
+        (Row(f"rm -r of {files} files", "s", "<= 20", remove, None), False),
+    ]
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--mount", required=True, type=Path)
     parser.add_argument("--local", required=True, type=Path)
-    parser.add_argument("--ff", help="the ff binary, to read fs3's counters with")
-    parser.add_argument("--copies", type=int, default=2)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=4, help="limit of one job")
-    parser.add_argument("--size", default="128m", help="of each file")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=3, help="limit of one job")
+    parser.add_argument("--mib", type=int, default=512, help="of the large file")
+    parser.add_argument("--files", type=int, default=200_000, help="small ones to look at and to remove; 0: none")
+    parser.add_argument("--only", default="", help="of the other rows, those that have this in their names")
     parser.add_argument("--json", type=Path)
-    args = parser.parse_args()
+    options = parser.parse_args()
+    if not os.path.ismount(options.mount):
+        raise SystemExit(f"{options.mount} is no mount point: run `ff fs mount {options.mount}` first")
+    if not drop_caches():
+        raise SystemExit("caches cannot be dropped: run it as root")
 
-    paths = {"local": args.local.resolve(), "fs3": args.mount.resolve()}
-    if not os.path.ismount(paths["fs3"]):
-        raise SystemExit(f"{args.mount} is no mount point: run `ff fs mount {args.mount}` first")
-    folders = {name: path / "fio-bench" for name, path in paths.items()}
-    before = counters(args.ff, paths["fs3"])
-    samples = {job: {name: [] for name in folders} for job in JOBS}
-    moved = {"read": 0, "write": 0}
-    dropped = drop_caches()
+    here, there = (path.resolve() / "fs-bench" for path in (options.mount, options.local))
+    measured = []
     try:
-        for folder in folders.values():
-            folder.mkdir(parents=True, exist_ok=True)
-            # Every file is whole before it is measured: no job reads holes or allocates.
-            done = fio(folder, ["--rw=write", "--bs=1m", "--numjobs=4", "--end_fsync=1"], args.size, 600)
-            if folder is folders["fs3"]:
-                moved["write"] += done["bytes"]
-        for number in range(args.rounds):
-            for job, (arguments, _, _) in JOBS.items():
-                # ABBA, so that a drift of the machine meets both.
-                for name in list(folders) if number % 2 == 0 else reversed(list(folders)):
-                    drop_caches()
-                    result = fio(folders[name], arguments, args.size, args.seconds)
-                    samples[job][name].append(result)
-                    if name == "fs3":
-                        moved["write" if "write" in job else "read"] += result["bytes"]
-        after = counters(args.ff, paths["fs3"])
+        for top in (here, there):
+            top.mkdir()
+            write_anew(top / "large", options.mib)
+        rows = [row for row in rows_of(options, here, there) if options.only in row.name]
+        measured += [(row, by_turns(row, options.rounds)) for row in rows]
+        for row, repeats in many_files(here / "many", options.files) if options.files else []:
+            measured.append((row, by_turns(row, options.rounds if repeats else 1)))
     finally:
-        for folder in folders.values():
-            subprocess.run(["rm", "-rf", str(folder)], check=False)
+        for top in (here, there):
+            shutil.rmtree(top, ignore_errors=True)
 
-    rows, figures = [], {}
-    for job, (_, figure, unit) in JOBS.items():
-        local, fs3 = (spread([s[figure] for s in samples[job][name]]) for name in ("local", "fs3"))
-        ratio = spread([f[figure] / d[figure] for f, d in zip(samples[job]["fs3"], samples[job]["local"])])
-        p99 = {name: spread([s["p99_us"] for s in samples[job][name]])["median"] for name in folders}
-        rows.append([job, unit, text(fs3, 0), text(local, 0), text(ratio), f"{p99['fs3']:.0f}", f"{p99['local']:.0f}"])
-        figures[job] = {"unit": unit, "fs3": fs3, "local": local, "ratio": ratio, "p99_us": p99}
-    table(
-        f"fs3 through {paths['fs3']} against {paths['local']} (fio psync, direct=1, caches "
-        f"{'dropped' if dropped else 'NOT dropped: not root'}; fs3 keeps {args.copies} copies, all on the same disk)",
-        ["job", "unit", "fs3", "local disk", "fs3/local", "fs3 p99 us", "local p99 us"],
-        rows,
-    )
-    seen = {key: after[key] - before[key] for key in ("bytes_read", "bytes_written")} if args.ff else {}
-    print(f"  through the mount by fio: {moved['write'] / 1e6:.0f} MB written, {moved['read'] / 1e6:.0f} MB read")
-    if seen:
-        print(
-            f"  fs3's counters of it:     {seen['bytes_written'] / 1e6:.0f} MB written, {seen['bytes_read'] / 1e6:.0f} MB read"
-        )
-    write(args.json, {"bench": "fs", "copies": args.copies, "figures": figures, "fio_bytes": moved, "fs3_bytes": seen})
+    def cells(row: Row, figures: dict[str, dict]) -> list[str]:
+        peer = [text(figures["local"], 0), text(figures["ratio"])] if row.peer else ["", ""]
+        return [row.name, row.unit, text(figures["fs3"], 1 if row.unit == "s" else 0), *peer, row.bar]
+
+    way = "io_uring" if json.loads(os.getxattr(options.mount, "user.firefly.stats"))["io_uring"] else "/dev/fuse"
+    head = ["what", "unit", "fs3", "local disk", "ratio", "bar"]
+    table(f"fs3 through {options.mount}, by {way}, against {options.local}", head, [cells(*one) for one in measured])
+    figures = {row.name: {"unit": row.unit, **figures} for row, figures in measured}
+    write(options.json, {"bench": "fs", "requests_by": way, "figures": figures})
 
 
 if __name__ == "__main__":

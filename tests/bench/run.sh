@@ -64,7 +64,7 @@ fi
 cargo bench --workspace --bench crowd -- --dir "$work" | tee "$out/crowd.txt"
 if "$ff" fs mount "$work/mnt" >/dev/null; then
     mkdir "$work/local"
-    "$python" "$here/fs.py" --mount "$work/mnt" --local "$work/local" --ff "$ff" --json "$out/fs.json"
+    "$python" "$here/fs.py" --mount "$work/mnt" --local "$work/local" --json "$out/fs.json"
     "$python" "$here/records.py" --mount "$work/mnt" --json "$out/records.json"
     "$ff" fs mount "$work/second" >/dev/null
     "$python" "$here/nodes.py" --of "fs3=$work/mnt" --against "local=$work/local" --second "$work/second" \
