@@ -34,7 +34,7 @@ class Completions {
     std::thread([&all] { all.work(); }).detach();
   }
 
-  // Lets go of tensors, or of what holds some. Who lets go of one that Python knows takes Python's lock, which threads that
+  // Lets go of tensors, or of what holds some. To free one that Python knows takes Python's lock, which threads that
   // move a group must not wait for.
   template <typename Held>
   static void discard(Held held) {

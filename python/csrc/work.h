@@ -206,7 +206,7 @@ class PartedWork : public BaseWork {
  protected:
   friend class FireflyBackend;
 
-  // Of inputs, once all is over. Who waits does it, so that he has their memory back when he goes on.
+  // Of inputs, once all is over. The thread that waits does it, so that their memory is free when it goes on.
   void letGo() {
     std::unique_lock<std::mutex> lock(errorMutex_);
     if (keep_.empty() && back_.empty()) return;

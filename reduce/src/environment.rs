@@ -51,7 +51,7 @@ pub(crate) fn is_of_family(ip: &IpAddr) -> bool {
     }
 }
 
-/// Whether who says `host` means this machine alone, unlike a host's own name that only here leads to 127.0.1.1.
+/// Whether `host` means this machine alone, unlike a host's own name that only here leads to 127.0.1.1.
 pub(crate) fn means_loopback(host: &str) -> bool {
     host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }

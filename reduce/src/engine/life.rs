@@ -82,8 +82,8 @@ impl Engine {
         self.give_up_receives();
     }
 
-    /// At the end: ranks that listen to each other would wait until their time is up. So who has only receives left says
-    /// that nothing more will come from him, and gives up those that nobody can serve any more.
+    /// At the end: ranks that listen to each other would wait until their time is up. So a rank that has only receives left
+    /// says that it will send nothing more, and gives up those that no rank can serve any more.
     fn give_up_receives(&mut self) {
         if !self.ending || self.p2p.is_empty() {
             return;
