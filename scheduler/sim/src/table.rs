@@ -167,16 +167,19 @@ impl<'a> Table<'a> {
             let csv::ErrorKind::Deserialize { err, .. } = error.kind() else {
                 return Err(self.whole(error.to_string()));
             };
-            let Some(at) = err.field().and_then(|at| usize::try_from(at).ok()).filter(|at| *at < cells.len())
-            else {
+            let what = err.kind().to_string();
+            let at = err.field().and_then(|at| usize::try_from(at).ok()).filter(|at| *at < cells.len());
+            let Some(at) = at.or_else(|| unknown_word::<T>(&header, &cells, &what)) else {
                 // A column is missing, or empty in this row.
-                let what = err.kind().to_string();
                 return Err(TraceError::File { file: self.file.into(), line: Some(line), what });
             };
-            let other = self.other_spelling(&cells[at]).filter(|_| !tried[at]);
-            let Some(other) = other else {
-                let value = cell(columns[at].0);
-                return Err(self.wrong(line, columns[at].1, format!("{value:?}: {}", err.kind())));
+            let value = cell(columns[at].0);
+            let wrong = |what: &str| self.wrong(line, columns[at].1, format!("{value:?}: {what}"));
+            if self.separator != b',' && may_be_thousands(value) {
+                return Err(wrong("these may be thousands or decimals: write the number with digits alone"));
+            }
+            let Some(other) = self.other_spelling(&cells[at]).filter(|_| !tried[at]) else {
+                return Err(wrong(&what));
             };
             (cells[at], tried[at]) = (other, true);
         }
@@ -206,6 +209,21 @@ impl<'a> Table<'a> {
     fn whole(&self, what: String) -> TraceError {
         TraceError::File { file: self.file.into(), line: None, what }
     }
+}
+
+/// The cell with a word that is none of its column's. The reader's error names the word but not the column, and another
+/// column may hold the same: it is the one with which the error comes again by itself.
+fn unknown_word<T: DeserializeOwned>(header: &StringRecord, cells: &[String], what: &str) -> Option<usize> {
+    header.iter().zip(cells).position(|(name, cell)| {
+        let alone = StringRecord::from(vec![cell]).deserialize::<T>(Some(&StringRecord::from(vec![name])));
+        what.contains(&format!("`{cell}`")) && alone.is_err_and(|e| e.to_string().ends_with(what))
+    })
+}
+
+/// `512.000` is 512 in one country and 512,000 in the next.
+fn may_be_thousands(cell: &str) -> bool {
+    let Some((whole, "000")) = cell.split_once(['.', ',']) else { return false };
+    whole.parse::<i16>().is_ok_and(|n| (1..1_000).contains(&n.unsigned_abs()))
 }
 
 /// The known name that a column's title means.
@@ -304,6 +322,7 @@ mod tests {
             format!("sep=;\n{german}"),
             plain.replace(',', "\t"),
             plain.replace("120", "120.0"),
+            plain.replace("120", "120.000"),
             plain.replace("120", "1.2e+02"),
             plain.replace(',', " , "),
             "Nodes,remark,USER,Hours\n2,x,änn,1.5\n120,,7.0,\n".to_owned(),
@@ -320,6 +339,18 @@ mod tests {
     }
 
     #[test]
+    fn words_are_read_in_any_letter_case_and_names_keep_theirs() {
+        let read = |end: &str| {
+            let text = format!("submit_s,user,nodes,gpus,run_s,end\n0,{end},1,1,60,{end}\n");
+            rows::<crate::Task>(text.as_bytes(), "f.csv", |_| Ok(())).map_err(|e| e.to_string())
+        };
+        let task = &read("FAILED").unwrap()[0];
+        assert_eq!((task.user.as_str(), task.end), ("FAILED", crate::End::Failed));
+        let error = read("Lost").unwrap_err();
+        assert!(error.contains("line 2, column 6 (end): \"Lost\"") && error.contains("`failed`"), "{error}");
+    }
+
+    #[test]
     fn what_cannot_be_meant_is_named_and_nothing_is_dropped() {
         for (text, told) in [
             ("nodes,user\n1,a\n#REF!,b\n", "f.csv, line 3: #REF!"),
@@ -329,6 +360,8 @@ mod tests {
             ("nodes,user\n1.5,a\n", "line 2, column 1 (nodes): \"1.5\""),
             ("nodes,user\n\"1,000\",a\n", "\"1,000\""),
             ("nodes;user\n1.234;a\n", "\"1.234\""),
+            ("nodes;user\n512.000;a\n", "column 1 (nodes): \"512.000\": these may be thousands"),
+            ("nodes\tuser\n512,000\ta\n", "\"512,000\": these may be thousands"),
             ("nodes,user\n,a\n", "line 2: missing field `nodes`"),
             ("nodes,user\n1\n", "line 2: 1 columns, the header has 2"),
             ("nodes,user\n1,a,b\n", "line 2: 3 columns, the header has 2"),
