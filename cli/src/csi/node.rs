@@ -7,7 +7,7 @@ use super::contract::{Abilities, Empty, NodeInfo, PublishRequest, PublishedVolum
 use super::{abilities, logged};
 use crate::mount::{MountEntry, mounts, place, unmount};
 use firefly_types::lock;
-use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat, openat2, statvfs};
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, fstatvfs, openat, openat2, statvfs};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount_bind, mount_remount};
 use std::collections::HashSet;
@@ -152,10 +152,12 @@ fn open_folder(mount: &Path, id: &str) -> Result<OwnedFd, Status> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let inside = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
     let opened = openat(CWD, mount, flags, Mode::empty())
+        // The kernel believes names for a second, also those of a dead mount. For this it always asks.
+        .and_then(|root| fstatvfs(&root).map(|_| root))
         .and_then(|root| openat2(root, path, flags, Mode::empty(), inside));
     opened.map_err(|error| match error {
         Errno::NOENT | Errno::NOTDIR | Errno::LOOP => none(),
-        Errno::NOTCONN => {
+        Errno::NOTCONN | Errno::CONNABORTED => {
             Status::unavailable(format!("the process that served {} has ended", mount.display()))
         }
         error => failed("open", &mount.join(path), error),
