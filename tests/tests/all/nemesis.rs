@@ -400,7 +400,8 @@ fn full_copies_that_writes_need_stay_and_say_so() {
 #[test]
 fn a_broken_promise_is_found() {
     let cases = [
-        ("FIREFLY_PLANTED_BUG=commit-before-successor", vec![Fault::KillServer]),
+        // A kill alone shows it only if it falls between an answer and its copy; where copies cannot follow, every answer does.
+        ("FIREFLY_PLANTED_BUG=commit-before-successor", vec![Fault::PartServers, Fault::KillServer]),
         // Long past the lease: the others must have gone on before the one that is cut off is asked.
         ("FIREFLY_PLANTED_BUG=ignore-lease", vec![Fault::CutServer; 2]),
         ("FIREFLY_PLANTED_BUG=no-checksums", vec![Fault::DamageBlocks]),
