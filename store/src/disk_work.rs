@@ -123,7 +123,7 @@ pub(crate) fn work(ledger: &mut Ledger, jobs: Vec<Job>) -> Result<Vec<Done>, Sto
                 done.push(Done::Applied(outcomes));
                 done.extend(checkpoint.map(Done::Checkpoint));
             }
-            Job::Picture => done.push(Done::Picture(Arc::new(ledger.picture()?))),
+            Job::Picture => done.push(Done::Picture(Arc::new(ledger.picture()))),
             // Whoever sent it may have given up.
             Job::Stage(None, _, reply) if !ledger.takes_in() => _ = reply.send(Err(begin_again())),
             Job::Stage(head, pairs, reply) => {

@@ -10,6 +10,7 @@ use crate::txn::Pairs;
 use crate::wire::{PIECE_BYTES, Said};
 use raft::eraftpb::{ConfChangeType, Message, MessageType};
 use std::collections::HashMap;
+use std::ops::Bound;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -329,16 +330,16 @@ fn deliver(
 ) -> Result<(), StoreError> {
     let send = |said: Said| own.peers.deliver(address, said.encode((group, &own.address)));
     send(Said::Head(picture.head.clone()))?;
-    let (mut pairs, mut bytes) = (Pairs::new(), 0);
-    for pair in picture.data.range::<&[u8]>(..).map_err(|e| StoreError::engine("reading", e))? {
-        let (key, value) = pair.map_err(|e| StoreError::engine("reading", e))?;
-        bytes += key.value().len() + value.value().len() + 8;
-        pairs.push((key.value().to_vec(), value.value().to_vec()));
+    let (mut pairs, mut bytes, mut sent) = (Pairs::new(), 0, Ok(()));
+    picture.data.each((Bound::Unbounded, Bound::Unbounded), |key, value| {
+        bytes += key.len() + value.len() + 8;
+        pairs.push((key.to_vec(), value.to_vec()));
         if bytes >= PIECE_BYTES {
-            send(Said::Pairs(std::mem::take(&mut pairs)))?;
-            bytes = 0;
+            (bytes, sent) = (0, send(Said::Pairs(std::mem::take(&mut pairs))));
         }
-    }
+        sent.is_ok()
+    })?;
+    sent?;
     send(Said::Pairs(pairs))?;
     send(Said::Message(message))
 }

@@ -8,7 +8,7 @@ use crate::disk_work::{Done, Job, work};
 use crate::group::{Action, Committed, Group, TICK};
 use crate::ledger::Ledger;
 use crate::lossy::LossyDisk;
-use crate::machine::{self, Founding, Picture, Position};
+use crate::machine::{Founding, Picture, Position};
 use crate::members::{FIRST, Members};
 use crate::record::TxnRecord;
 use crate::txn::{Pairs, Snapshot};
@@ -415,7 +415,7 @@ impl World {
         if leader.group.status().iter().filter(|m| m.votes && m.lacks < Some(20)).count() != MEMBERS.len() {
             return Err(format!("not all are there: {:?}", leader.group.status()));
         }
-        let (data, _) = machine::snapshot(&leader.ledger.machine().database()).map_err(|e| e.to_string())?;
+        let data = leader.ledger.machine().data.snapshot();
         for number in &self.acknowledged {
             if Snapshot::get(&data, &key(*number)).map_err(|e| e.to_string())?.is_none() {
                 return Err(format!("commit {number} was acknowledged and is lost"));

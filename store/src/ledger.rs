@@ -127,7 +127,7 @@ impl Ledger {
         Ok(others)
     }
 
-    pub(crate) fn picture(&self) -> Result<Picture, StoreError> {
+    pub(crate) fn picture(&self) -> Picture {
         self.machine.picture()
     }
 

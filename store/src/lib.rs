@@ -3,8 +3,9 @@
 //!
 //! ```text
 //! Txn (snapshot, read set, writes) ──commit──▶ queue ──▶ store thread:
-//!     batch ─▶ raft ─▶ one frame + one fdatasync ─▶ conflict check ─▶ redb (not synced) ─▶ answers
-//!                └──▶ other members: the same     every 4 MiB of log: redb synced (checkpoint), older log segments removed
+//!     batch ─▶ raft ─▶ one frame + one fdatasync ─▶ conflict check ─▶ memory ─▶ answers
+//!                └──▶ other members: the same     every 1,024 writes: from memory into redb, not synced
+//!                                                 every 4 MiB of log: redb synced (checkpoint), older log segments removed
 //! ```
 //!
 //! [`group`] decides, [`ledger`] keeps; [`driver`] is the thread that moves things between them, the callers and the
@@ -28,6 +29,7 @@
 //! * Who belongs to the group is durable before it counts: a member that forgot the others could lead without them.
 
 mod backup;
+mod data;
 mod disk_work;
 mod driver;
 mod error;

@@ -36,6 +36,8 @@ struct Content {
     synced: Vec<u8>,
     /// Since the last sync, in order.
     pending: Vec<Change>,
+    /// A log file that is not finished: a power cut may leave zeros behind its end.
+    grows: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -95,7 +97,10 @@ impl Content {
         if rng.random_bool(0.3) && left.len() < self.now.len() {
             left.resize(self.now.len(), 0);
         }
-        Content { now: left.clone(), synced: left, pending: Vec::new() }
+        if self.grows && rng.random_bool(0.7) {
+            left.resize(left.len() + rng.random_range(1..4 * SECTOR), 0);
+        }
+        Content { now: left.clone(), synced: left, ..Content::default() }
     }
 }
 
@@ -239,7 +244,7 @@ impl Disk for LossyDisk {
                 if world.files.contains_key(name) {
                     return Err(io::ErrorKind::AlreadyExists.into());
                 }
-                world.files.insert(name.to_owned(), Content::default());
+                world.files.insert(name.to_owned(), Content { grows: true, ..Content::default() });
                 Ok(())
             },
             false,
@@ -315,6 +320,14 @@ impl DiskFile for LossyFile {
 
     fn sync(&mut self) -> io::Result<()> {
         self.disk.sync(&self.name)
+    }
+
+    fn finish(&mut self) -> io::Result<()> {
+        let finish = |world: &mut World| {
+            world.files.get_mut(&self.name).ok_or_else(not_found)?.grows = false;
+            Ok(())
+        };
+        self.disk.change(finish, true)
     }
 }
 

@@ -1,9 +1,10 @@
-//! The replicated state machine: a redb table of keys and values, how far the log has been
-//! applied to it, and the window of recent writes.
+//! The replicated state machine: keys and values ([`Data`]), how far the log has been applied to them, and the window of
+//! recent writes.
 //!
-//! redb commits without syncing after each batch; only a checkpoint syncs. A crash therefore
-//! takes the machine back to its last checkpoint as a whole, and the log brings it forward again.
+//! Only a checkpoint syncs the database, and only a checkpoint writes down where the machine stands. After a crash the log brings
+//! it forward from there. The tree may have later writes already, since redb syncs when it is closed: the log repeats them.
 
+use crate::data::{Data, Frozen, TREE};
 use crate::group::{Change, Committed};
 use crate::members::{FIRST, Members};
 use crate::record::TxnRecord;
@@ -11,10 +12,9 @@ use crate::txn::Pairs;
 use crate::window::Window;
 use crate::writes::Writes;
 use crate::{StoreError, log::disk::Disk};
-use redb::{Database, Durability, ReadOnlyTable, ReadableDatabase, TableDefinition, WriteTransaction};
+use redb::{Database, Durability, ReadableDatabase, TableDefinition, WriteTransaction};
 use std::sync::Arc;
 
-const DATA: TableDefinition<&[u8], &[u8]> = TableDefinition::new("kv");
 const NUMBERS: TableDefinition<&str, u64> = TableDefinition::new("numbers");
 const BLOBS: TableDefinition<&str, &[u8]> = TableDefinition::new("blobs");
 /// Data of a picture that is on its way here.
@@ -53,7 +53,7 @@ pub(crate) struct Founding {
 pub(crate) type Outcomes = Vec<(Position, Applied)>;
 
 pub(crate) struct Machine {
-    db: Arc<Database>,
+    pub data: Arc<Data>,
     pub store_id: u64,
     /// Which member of its group the store is.
     pub member: u64,
@@ -68,7 +68,7 @@ pub(crate) struct Machine {
 
 /// The state machine as it stood at one entry, for a member that lags behind.
 pub(crate) struct Picture {
-    pub data: DataTable,
+    pub data: Frozen,
     pub head: PictureHead,
 }
 
@@ -79,8 +79,6 @@ pub(crate) struct PictureHead {
     pub members: Members,
     pub window: Window,
 }
-
-pub(crate) type DataTable = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 impl Machine {
     /// The last argument is for a store that is made now.
@@ -93,8 +91,9 @@ impl Machine {
             redb::DatabaseError::DatabaseAlreadyOpen => StoreError::InUse(disk.describe()),
             other => StoreError::engine("opening", other),
         })?;
+        have_tree(&db).map_err(|e| StoreError::engine("opening", e))?;
         let mut machine = Self {
-            db: Arc::new(db),
+            data: Arc::new(Data::new(db, 0)?),
             store_id,
             member,
             first_segment: 0,
@@ -106,17 +105,14 @@ impl Machine {
         if !machine.load()? {
             machine.checkpoint(0)?;
         }
+        machine.data.show(machine.position.applied);
         Ok(machine)
-    }
-
-    pub(crate) fn database(&self) -> Arc<Database> {
-        self.db.clone()
     }
 
     /// False if the database is new.
     fn load(&mut self) -> Result<bool, StoreError> {
         let wrong = |e| StoreError::engine("reading", redb::Error::from(e));
-        let txn = self.db.begin_read().map_err(|e| StoreError::engine("reading", e))?;
+        let txn = self.data.database.begin_read().map_err(|e| StoreError::engine("reading", e))?;
         let numbers = match txn.open_table(NUMBERS) {
             Ok(table) => table,
             Err(redb::TableError::TableDoesNotExist(_)) => return Ok(false),
@@ -157,74 +153,66 @@ impl Machine {
     /// Applies a batch of committed entries in one step. Readers see all of it or nothing.
     pub(crate) fn apply(&mut self, entries: &[Committed]) -> Result<Outcomes, StoreError> {
         let Some(last) = entries.last().map(|e| e.position) else { return Ok(Vec::new()) };
-        let doing = "applying";
-        let wrong = |e| StoreError::engine(doing, redb::Error::from(e));
-        let writes = self.writes.clone();
-        let mut kept = writes.hold();
-        let txn = self.unsynced(doing)?;
+        let mut kept = self.writes.hold();
         let mut outcomes = Vec::with_capacity(entries.len());
-        {
-            let mut data = txn.open_table(DATA).map_err(|e| StoreError::engine(doing, e))?;
-            for Committed { position, change } in entries {
-                let payload = match change {
-                    Change::Nothing => {
-                        outcomes.push((*position, Applied::Nothing));
-                        continue;
-                    }
-                    Change::Members(members) => {
-                        self.members = members.clone();
-                        outcomes.push((*position, Applied::Nothing));
-                        continue;
-                    }
-                    Change::Transaction(payload) => payload,
-                };
-                let record = TxnRecord::decode(payload).ok_or_else(|| {
-                    StoreError::Corrupt(format!(
-                        "log entry {} passes its checksum but is no transaction of this release",
-                        position.applied
-                    ))
-                })?;
-                if !self.window.admits(&record) {
-                    outcomes.push((*position, Applied::Conflict));
+        for Committed { position, change } in entries {
+            let payload = match change {
+                Change::Nothing => {
+                    outcomes.push((*position, Applied::Nothing));
                     continue;
                 }
-                for (key, value) in &record.writes {
-                    match value {
-                        Some(value) => drop(data.insert(key.as_slice(), value.as_slice()).map_err(wrong)?),
-                        None => drop(data.remove(key.as_slice()).map_err(wrong)?),
-                    }
+                Change::Members(members) => {
+                    self.members = members.clone();
+                    outcomes.push((*position, Applied::Nothing));
+                    continue;
                 }
-                self.window.record(position.applied, record.writes.keys().map(Vec::as_slice));
-                if let Some(kept) = kept.as_mut() {
-                    kept.add(record);
-                }
-                outcomes.push((*position, Applied::Committed));
+                Change::Transaction(payload) => payload,
+            };
+            let record = TxnRecord::decode(payload).ok_or_else(|| {
+                StoreError::Corrupt(format!(
+                    "log entry {} passes its checksum but is no transaction of this release",
+                    position.applied
+                ))
+            })?;
+            if !self.window.admits(&record) {
+                outcomes.push((*position, Applied::Conflict));
+                continue;
             }
-            let mut numbers = txn.open_table(NUMBERS).map_err(|e| StoreError::engine(doing, e))?;
-            numbers.insert("applied", last.applied).map_err(wrong)?;
-            numbers.insert("term", last.term).map_err(wrong)?;
+            self.window.record(position.applied, record.writes.keys().map(Vec::as_slice));
+            if let Some(kept) = kept.as_mut() {
+                kept.add(&record.writes);
+            }
+            self.data.write(position.applied, record.writes);
+            outcomes.push((*position, Applied::Committed));
         }
-        txn.commit().map_err(|e| StoreError::engine(doing, e))?;
+        self.data.show(last.applied);
+        drop(kept);
         self.position = last;
+        if self.data.is_full() {
+            let doing = "applying";
+            let txn = self.unsynced(doing)?;
+            self.data.put_recent(&txn).map_err(|e| StoreError::engine(doing, e))?;
+            txn.commit().map_err(|e| StoreError::engine(doing, e))?;
+            self.data.renew(last.applied)?;
+        }
         Ok(outcomes)
     }
 
     /// Changes that the next checkpoint makes durable.
     fn unsynced(&self, doing: &str) -> Result<WriteTransaction, StoreError> {
-        let mut txn = self.db.begin_write().map_err(|e| StoreError::engine(doing, e))?;
+        let mut txn = self.data.database.begin_write().map_err(|e| StoreError::engine(doing, e))?;
         txn.set_durability(Durability::None).map_err(|e| StoreError::engine(doing, e))?;
         Ok(txn)
     }
 
     /// As the machine stands now, whatever is applied later.
-    pub(crate) fn picture(&self) -> Result<Picture, StoreError> {
-        let (data, _) = snapshot(&self.db)?;
+    pub(crate) fn picture(&self) -> Picture {
         let head = PictureHead {
             position: self.position,
             members: self.members.clone(),
             window: self.window.clone(),
         };
-        Ok(Picture { data, head })
+        Picture { data: self.data.snapshot(), head }
     }
 
     /// Takes in a piece of a picture. `first`: what came before is of another one.
@@ -251,23 +239,28 @@ impl Machine {
         if let Some(kept) = self.writes.hold().as_mut() {
             kept.lose();
         }
-        txn.delete_table(DATA).map_err(|e| StoreError::engine(doing, e))?;
-        txn.rename_table(COMING, DATA).map_err(|e| StoreError::engine(doing, e))?;
-        txn.commit().map_err(|e| StoreError::engine(doing, e))?;
+        txn.delete_table(TREE).map_err(|e| StoreError::engine(doing, e))?;
+        txn.rename_table(COMING, TREE).map_err(|e| StoreError::engine(doing, e))?;
         (self.position, self.members, self.window) = (head.position, head.members, head.window);
-        self.checkpoint(first_segment)
+        self.make_durable(txn, first_segment)
     }
 
     /// Makes the machine durable as it stands. Replay will start after it, from `first_segment`.
     pub(crate) fn checkpoint(&mut self, first_segment: u64) -> Result<(), StoreError> {
         let doing = "writing a checkpoint";
+        let txn = self.unsynced(doing)?;
+        self.data.put_recent(&txn).map_err(|e| StoreError::engine(doing, e))?;
+        self.make_durable(txn, first_segment)
+    }
+
+    /// Commits `txn`, after which the tree has all data, together with where the machine stands.
+    fn make_durable(&mut self, mut txn: WriteTransaction, first_segment: u64) -> Result<(), StoreError> {
+        let doing = "writing a checkpoint";
         let wrong = |e| StoreError::engine(doing, redb::Error::from(e));
-        let mut txn = self.db.begin_write().map_err(|e| StoreError::engine(doing, e))?;
         txn.set_durability(Durability::Immediate).map_err(|e| StoreError::engine(doing, e))?;
         // Opening after a crash must not walk the whole database.
         txn.set_quick_repair(true);
         {
-            txn.open_table(DATA).map_err(|e| StoreError::engine(doing, e))?;
             let mut numbers = txn.open_table(NUMBERS).map_err(|e| StoreError::engine(doing, e))?;
             for (name, value) in [
                 ("version", MACHINE_VERSION),
@@ -290,18 +283,47 @@ impl Machine {
         }
         txn.commit().map_err(|e| StoreError::engine(doing, e))?;
         self.first_segment = first_segment;
-        Ok(())
+        self.data.renew(self.position.applied)
     }
 }
 
-/// A consistent view of the data and the log index it stands at.
-pub(crate) fn snapshot(db: &Database) -> Result<(DataTable, u64), StoreError> {
-    let doing = "taking a snapshot";
-    let txn = db.begin_read().map_err(|e| StoreError::engine(doing, e))?;
-    let numbers = txn.open_table(NUMBERS).map_err(|e| StoreError::engine(doing, e))?;
-    let applied = numbers.get("applied").map_err(|e| StoreError::engine(doing, e))?;
-    let applied =
-        applied.ok_or_else(|| StoreError::Corrupt("state machine: number \"applied\" is missing".into()))?;
-    let data = txn.open_table(DATA).map_err(|e| StoreError::engine(doing, e))?;
-    Ok((data, applied.value()))
+/// Gives a new database an empty tree.
+fn have_tree(db: &Database) -> Result<(), redb::Error> {
+    if let Err(redb::TableError::TableDoesNotExist(_)) = db.begin_read()?.open_table(TREE) {
+        let mut txn = db.begin_write()?;
+        txn.set_durability(Durability::None)?;
+        txn.open_table(TREE)?;
+        txn.commit()?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lossy::LossyDisk;
+
+    /// As when the log has failed: the store stops, and redb syncs what it has.
+    #[test]
+    fn a_machine_that_ends_without_a_checkpoint_stands_at_the_last_one() {
+        let disk = LossyDisk::new();
+        let open = || {
+            let founding = Founding { store_id: 7, member: FIRST, members: Members::alone(7) };
+            Machine::open(&disk, 1 << 20, founding).unwrap()
+        };
+        let entry = |applied, record: TxnRecord| Committed {
+            position: Position { applied, term: 1 },
+            change: Change::Transaction(record.encode()),
+        };
+        let writes = |value| [(b"key".to_vec(), Some(vec![value; crate::MAX_VALUE_BYTES]))].into();
+        let entries = [
+            entry(1, TxnRecord { writes: writes(1), ..TxnRecord::default() }),
+            entry(2, TxnRecord { keys: [b"key".to_vec()].into(), writes: writes(2), ..TxnRecord::default() }),
+        ];
+        open().apply(&entries[..1]).unwrap();
+
+        let mut machine = open();
+        let outcomes = machine.apply(&entries[machine.position.applied as usize..]).unwrap();
+        assert_eq!(outcomes.last().unwrap().1, Applied::Conflict, "it has read what the first one wrote");
+    }
 }

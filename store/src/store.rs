@@ -1,12 +1,13 @@
 //! The store as a handle: a thread owns the raft group; transactions reach it through a queue.
 
 use crate::backup::{BackupPlace, BackupStatus, Keeper, Source};
+use crate::data::Data;
 use crate::disk_work::Worker;
 use crate::driver::{Command, Driver, MAX_BATCH, MAX_BATCH_BYTES, now};
 use crate::group::{Group, MemberStatus};
 use crate::ledger::Ledger;
 use crate::log::disk::{Disk, RealDisk};
-use crate::machine::{self, DataTable, Founding};
+use crate::machine::Founding;
 use crate::members::{FIRST, Members};
 use crate::peers::Membership;
 use crate::record::TxnRecord;
@@ -17,7 +18,6 @@ use crate::wire::Said;
 use crate::{Kv, MAX_TXN_BYTES, StoreError, Txn};
 use firefly_metrics::{Sample, Timing, names};
 use raft::eraftpb::ConfChangeType;
-use redb::Database;
 use std::future::Future;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -125,7 +125,7 @@ struct Queue {
 /// An open store. Dropping it writes a checkpoint and waits for its thread; transactions that
 /// are still open then fail with [`StoreError::Closed`].
 pub struct Store {
-    database: Arc<Database>,
+    data: Arc<Data>,
     queue: Arc<Queue>,
     thread: Option<JoinHandle<()>>,
     disk: Arc<dyn Disk>,
@@ -234,7 +234,7 @@ impl Store {
                 "{place} belongs to member {is} of its group, not to {member}"
             )));
         }
-        let (members, position, database) = (machine.members.clone(), machine.position, machine.database());
+        let (members, position, data) = (machine.members.clone(), machine.position, machine.data.clone());
         let writes = machine.writes.clone();
         if !members.is_alone(member) && membership.is_none() {
             return Err(StoreError::Member(format!(
@@ -260,10 +260,10 @@ impl Store {
             .map_err(|e| StoreError::io("starting the store's thread", e))?;
         #[cfg(test)]
         let kept = writes.clone();
-        let source = Source { database: database.clone(), writes, shared };
+        let source = Source { data: data.clone(), writes, shared };
         let keeper = options.backup.map(|place| Keeper::start(source, &place)).transpose()?;
         Ok(Arc::new(Self {
-            database,
+            data,
             queue,
             thread: Some(thread),
             disk,
@@ -277,9 +277,8 @@ impl Store {
     /// What a backup is made of.
     #[cfg(test)]
     pub(crate) fn source(&self) -> Source {
-        let (database, writes, shared) =
-            (self.database.clone(), self.writes.clone(), self.queue.shared.clone());
-        Source { database, writes, shared }
+        let (data, writes, shared) = (self.data.clone(), self.writes.clone(), self.queue.shared.clone());
+        Source { data, writes, shared }
     }
 
     /// Resolves when this member leads its group. A store that is alone always does.
@@ -481,8 +480,11 @@ impl Store {
 impl Kv for Store {
     fn begin(&self) -> Txn {
         let snapshot = match self.leads() {
-            true => machine::snapshot(&self.database)
-                .map(|(table, version)| (Box::new(table) as Box<dyn Snapshot>, version)),
+            true => {
+                let snapshot = self.data.snapshot();
+                let version = snapshot.version;
+                Ok((Box::new(snapshot) as Box<dyn Snapshot>, version))
+            }
             false => Err(self.queue.shared.refusal().unwrap_or(StoreError::NotLeading)),
         };
         Txn::new(snapshot, self.queue.clone())
@@ -544,27 +546,5 @@ impl Committer for Queue {
 
     fn leads(&self) -> bool {
         self.shared.is_sure()
-    }
-}
-
-impl Snapshot for DataTable {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        let value = DataTable::get(self, key).map_err(|e| StoreError::engine("reading", e))?;
-        Ok(value.map(|v| v.value().to_vec()))
-    }
-
-    fn scan(
-        &self,
-        from: &[u8],
-        to: &[u8],
-        take: &mut dyn FnMut(&[u8], &[u8]) -> bool,
-    ) -> Result<(), StoreError> {
-        for pair in self.range(from..to).map_err(|e| StoreError::engine("reading", e))? {
-            let (key, value) = pair.map_err(|e| StoreError::engine("reading", e))?;
-            if !take(key.value(), value.value()) {
-                break;
-            }
-        }
-        Ok(())
     }
 }

@@ -82,6 +82,10 @@ impl DiskFile for VolatileFile {
         self.held.clear();
         self.file.sync()
     }
+
+    fn finish(&mut self) -> io::Result<()> {
+        self.file.finish()
+    }
 }
 
 #[derive(Debug)]

@@ -1,6 +1,5 @@
 //! What has been written since somebody last asked, for whoever keeps a copy of the store elsewhere.
 
-use crate::record::TxnRecord;
 use firefly_types::lock;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -47,13 +46,13 @@ impl Writes {
 }
 
 impl Kept {
-    pub(crate) fn add(&mut self, record: TxnRecord) {
+    pub(crate) fn add(&mut self, written: &Written) {
         if !self.is_whole {
             return;
         }
-        for (key, value) in record.writes {
+        for (key, value) in written {
             self.bytes += key.len() + value.as_ref().map_or(0, Vec::len);
-            self.written.insert(key, value);
+            self.written.insert(key.clone(), value.clone());
         }
         if self.bytes > MOST {
             self.lose();
@@ -74,8 +73,7 @@ mod tests {
     fn the_last_value_of_each_key_is_kept_and_too_much_is_said() {
         let writes = Writes::default();
         let write = |key: &[u8], value: Option<Vec<u8>>| {
-            let record = TxnRecord { writes: [(key.to_vec(), value)].into(), ..TxnRecord::default() };
-            writes.hold().as_mut().map(|kept| kept.add(record))
+            writes.hold().as_mut().map(|kept| kept.add(&[(key.to_vec(), value)].into()))
         };
         assert_eq!((write(b"a", None), writes.take()), (None, None), "nobody listens");
         writes.listen();

@@ -4,10 +4,10 @@ use super::place::Files;
 use super::run::{Progress, Run};
 use super::{Backup, BackupPlace, Name, now};
 use crate::StoreError;
+use crate::data::Data;
 use crate::store::Shared;
 use crate::writes::Writes;
 use firefly_types::lock;
-use redb::Database;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -24,7 +24,7 @@ const SWEEP: usize = 10;
 
 /// What the thread looks at.
 pub(crate) struct Source {
-    pub(crate) database: Arc<Database>,
+    pub(crate) data: Arc<Data>,
     pub(crate) writes: Arc<Writes>,
     pub(crate) shared: Arc<Shared>,
 }

@@ -5,7 +5,6 @@ use super::keep::Source;
 use super::place::Files;
 use super::{Name, now};
 use crate::StoreError;
-use crate::machine::snapshot;
 use crate::writes::Written;
 use std::ops::Bound;
 use std::time::{Duration, Instant};
@@ -146,18 +145,17 @@ impl Run {
     fn copy(&mut self, source: &Source, file: &mut Writer) -> Result<(), StoreError> {
         let Some(behind) = &self.behind else { return Ok(()) };
         let before = file.len();
-        let (data, _) = snapshot(&source.database)?;
-        let wrong = |error: redb::StorageError| StoreError::engine("reading for the backup", error);
         let mut last = None;
-        let from = (behind.as_ref().map(Vec::as_slice), Bound::Unbounded);
-        for pair in data.range::<&[u8]>(from).map_err(wrong)? {
-            let (key, value) = pair.map_err(wrong)?;
-            file.put(key.value(), Some(value.value()));
-            if file.len() >= self.most {
-                last = Some(Bound::Excluded(key.value().to_vec()));
-                break;
-            }
-        }
+        source.data.snapshot().each(
+            (behind.as_ref().map(Vec::as_slice), Bound::Unbounded),
+            |key, value| {
+                file.put(key, Some(value));
+                if file.len() >= self.most {
+                    last = Some(Bound::Excluded(key.to_vec()));
+                }
+                last.is_none()
+            },
+        )?;
         self.behind = last;
         self.data += (file.len() - before) as u64;
         Ok(())

@@ -5,9 +5,16 @@
 use crate::room::{self, Room};
 use redb::Database;
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::io::{self, Read};
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// Bytes of zeros that are written behind the end of a log file when it has reached those before. Where frames replace them,
+/// fdatasync has no new length and no new blocks to record, and takes half the time.
+const AHEAD: usize = 256 << 10;
+/// A frame of more bytes would use them up too soon.
+const SHORT_FRAME: usize = AHEAD / 4;
 
 /// A folder of log files plus the state machine's database.
 pub trait Disk: Send + Sync + 'static {
@@ -39,18 +46,20 @@ pub trait Disk: Send + Sync + 'static {
     fn describe(&self) -> String;
 }
 
-/// A log file that grows.
+/// A log file that grows. Until it is finished, zeros may follow what was appended.
 pub trait DiskFile: Send {
     /// Adds at the end.
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
     /// Makes everything appended durable (fdatasync).
     fn sync(&mut self) -> io::Result<()>;
+    /// Nothing more is appended: the file ends where that does, durably.
+    fn finish(&mut self) -> io::Result<()>;
 }
 
 /// A folder of a real file system.
 pub struct RealDisk {
     dir: PathBuf,
-    room: Room,
+    room: Arc<Room>,
 }
 
 impl RealDisk {
@@ -58,7 +67,7 @@ impl RealDisk {
     pub fn open(dir: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(dir.join("log"))?;
         keep_private(dir)?;
-        let room = Room::of(dir);
+        let room = Arc::new(Room::of(dir));
         room.release();
         room::keep(dir)?;
         // The folders' own names must survive too.
@@ -96,8 +105,8 @@ impl Disk for RealDisk {
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        let file = OpenOptions::new().append(true).create_new(true).open(self.log_path(name))?;
-        Ok(Box::new(RealFile(file)))
+        let file = OpenOptions::new().write(true).create_new(true).open(self.log_path(name))?;
+        Ok(Box::new(RealFile { file, end: 0, written: 0, room: self.room.clone() }))
     }
 
     fn truncate(&self, name: &str, len: u64) -> io::Result<()> {
@@ -162,14 +171,46 @@ fn keep_private(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-struct RealFile(File);
+struct RealFile {
+    file: File,
+    /// Of what was appended.
+    end: u64,
+    /// Of the zeros behind that.
+    written: u64,
+    room: Arc<Room>,
+}
 
 impl DiskFile for RealFile {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.0.write_all(bytes)
+        self.file.write_all_at(bytes, self.end)?;
+        self.end += bytes.len() as u64;
+        if self.end > self.written && bytes.len() <= SHORT_FRAME && self.room.has_plenty() {
+            self.written = self.end + AHEAD as u64;
+            if let Err(error) = self.file.write_all_at(&vec![0; AHEAD], self.end) {
+                tracing::debug!(%error, "the log grows with each frame");
+            }
+        }
+        Ok(())
     }
 
     fn sync(&mut self) -> io::Result<()> {
-        self.0.sync_data()
+        self.file.sync_data()
+    }
+
+    fn finish(&mut self) -> io::Result<()> {
+        if self.written <= self.end {
+            return Ok(());
+        }
+        self.file.set_len(self.end)?;
+        self.file.sync_all()
+    }
+}
+
+impl Drop for RealFile {
+    fn drop(&mut self) {
+        if self.written > self.end {
+            // Otherwise the next start cuts the zeros off.
+            let _ = self.file.set_len(self.end);
+        }
     }
 }

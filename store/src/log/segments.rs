@@ -159,6 +159,9 @@ impl SegmentLog {
             segment: self.segment + 1,
             first_frame: self.next_frame,
         };
+        // First, since only the last segment may end in anything but a frame.
+        let name = file_name(self.segment);
+        self.file.finish().map_err(|e| StoreError::io(format!("finishing {name}"), e))?;
         let file = new_segment(&*self.disk, header)?;
         self.closed.push(Closed { segment: self.segment, last_index: self.last_index });
         self.file = file;
@@ -215,6 +218,11 @@ fn new_segment(disk: &dyn Disk, header: SegmentHeader) -> Result<Box<dyn DiskFil
     Ok(file)
 }
 
+/// Bytes of a tail that is cut off, without the zeros that were written ahead.
+fn torn(tail: &[u8]) -> u64 {
+    tail.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1)
+}
+
 struct Replay {
     recovered: Recovered,
     /// Known once the first header has been read.
@@ -241,7 +249,7 @@ impl Replay {
                     return Err(corrupt(what));
                 }
                 // Its creation was cut short, before anything was acknowledged in it.
-                self.recovered.torn_bytes += bytes.len() as u64;
+                self.recovered.torn_bytes += torn(&bytes);
                 disk.remove(&name).map_err(|e| StoreError::io(format!("removing {name}"), e))?;
                 disk.sync_dir().map_err(|e| StoreError::io("syncing the log folder", e))?;
                 return Ok(false);
@@ -283,7 +291,7 @@ impl Replay {
                             "{what} at byte {at}, and a valid frame follows at {next}: acknowledged data is lost"
                         )));
                     }
-                    self.recovered.torn_bytes += (bytes.len() - at) as u64;
+                    self.recovered.torn_bytes += torn(&bytes[at..]);
                     disk.truncate(&name, at as u64)
                         .map_err(|e| StoreError::io(format!("cutting the torn tail off {name}"), e))?;
                     break;

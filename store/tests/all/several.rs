@@ -65,6 +65,10 @@ impl DiskFile for SlowFile {
         }
         self.0.sync()
     }
+
+    fn finish(&mut self) -> io::Result<()> {
+        self.0.finish()
+    }
 }
 
 impl Disk for SlowDisk {

@@ -308,3 +308,30 @@ fn other_users_of_the_machine_cannot_look_into_a_store() {
     drop(open(&place));
     assert_eq!(std::fs::metadata(&place).unwrap().permissions().mode() & 0o777, 0o700);
 }
+
+#[tokio::test]
+async fn frames_replace_zeros_and_a_crash_leaves_nothing_torn() {
+    let (dir, crashed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let store = open(dir.path());
+    let put = async |key: u32| {
+        let mut txn = store.begin();
+        txn.put(&key.to_be_bytes(), &[7; 100]);
+        txn.commit().await.unwrap();
+    };
+    let log_bytes = || -> Vec<u64> {
+        let files = std::fs::read_dir(dir.path().join("log")).unwrap();
+        files.map(|file| file.unwrap().metadata().unwrap().len()).collect()
+    };
+    put(0).await;
+    store.checkpoint().await.unwrap();
+    let before = log_bytes();
+    for key in 1..50 {
+        put(key).await;
+    }
+    assert_eq!(log_bytes(), before, "no fdatasync had a new length to record");
+
+    let copy = std::process::Command::new("cp").arg("-rT").args([dir.path(), crashed.path()]).status();
+    assert!(copy.unwrap().success());
+    let again = open(crashed.path());
+    assert_eq!((again.begin().range(&[0], &[1], 99).unwrap().len(), again.stats().torn_bytes), (50, 0));
+}
