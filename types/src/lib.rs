@@ -7,7 +7,7 @@
 //! * an identifier of one sort can never be passed where another is wanted;
 //! * a secret never appears in `Debug` or `Display` output;
 //! * nothing in this crate reads a clock, a socket or the file system, except [`clock`], [`config`] and
-//!   [`secret`], which load one named file, [`left`], which asks how full a disk is, [`rank_status`], which
+//!   [`secret`], which load one named file, [`left`], which asks how full a disk is, [`listen`], [`rank_status`], which
 //!   reads pages of processes, and [`trace`], which keeps what they did.
 
 pub mod backoff;
@@ -16,6 +16,7 @@ pub mod config;
 pub mod error;
 pub mod ids;
 pub mod left;
+pub mod listen;
 pub mod rank_status;
 pub mod secret;
 pub mod sync;

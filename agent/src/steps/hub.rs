@@ -141,6 +141,7 @@ async fn listen(hub: &str) -> io::Result<TcpListener> {
         }
         other => other,
     }
+    .and_then(firefly_types::listen::for_many)
     .map_err(|e| io::Error::new(e.kind(), format!("cannot listen at {hub} for the job's `srun`: {e}")))
 }
 

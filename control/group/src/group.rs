@@ -66,7 +66,10 @@ pub async fn open(
     let MemberSettings { id, listen, advertise } = group.clone();
     let is_new = !dir.join("state.redb").exists();
     let is_founded = std::fs::remove_file(dir.join(FOUNDS)).is_ok();
-    let listener = TcpListener::bind(listen).await.map_err(|error| GroupError::Listen(listen, error))?;
+    let listener = TcpListener::bind(listen)
+        .await
+        .and_then(firefly_types::listen::for_many)
+        .map_err(|error| GroupError::Listen(listen, error))?;
     let address = match advertise {
         Some(address) => address,
         None => listener.local_addr().map_err(|error| GroupError::Listen(listen, error))?.to_string(),

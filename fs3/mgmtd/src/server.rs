@@ -77,6 +77,7 @@ pub async fn serve_on(
 
     let listener = tokio::net::TcpListener::bind(listen)
         .await
+        .and_then(firefly_types::listen::for_many)
         .map_err(|source| MgmtdError::Listen { addr: listen, source })?;
     let addr = listener.local_addr().map_err(|source| MgmtdError::Listen { addr: listen, source })?;
 

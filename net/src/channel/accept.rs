@@ -21,9 +21,6 @@ const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
 /// Handshakes at one time; beyond it new connections wait in the kernel.
 const MAX_HANDSHAKES: usize = 256;
 
-/// Connections that the kernel keeps for this side to accept; it may keep fewer.
-const BACKLOG: i32 = 4096;
-
 /// How far a connection is.
 enum Stage {
     /// Nobody is known yet: no verbs object is made for a stranger.
@@ -253,10 +250,8 @@ pub struct ChannelListener {
 impl ChannelListener {
     /// Listens on `addr`; port 0 takes a free one.
     pub fn bind(addr: SocketAddr) -> io::Result<ChannelListener> {
-        let listener = TcpListener::bind(addr)?;
+        let listener = TcpListener::bind(addr).and_then(firefly_types::listen::for_many)?;
         listener.set_nonblocking(true)?;
-        // The ranks of a large group dial at the same time; who does not fit waits for a second.
-        rustix::net::listen(&listener, BACKLOG)?;
         Ok(ChannelListener { listener, making: Mutex::default() })
     }
 

@@ -83,7 +83,8 @@ pub async fn serve_on(
     events.begin(now, config.policy.clone(), loaded.records.clone());
     let core = Core::restore(config.policy.clone(), loaded.records, now);
     let listen = |source| SchedulerError::Listen { address: config.listen, source };
-    let listener = TcpListener::bind(config.listen).await.map_err(listen)?;
+    let listener =
+        TcpListener::bind(config.listen).await.and_then(firefly_types::listen::for_many).map_err(listen)?;
     let addr = listener.local_addr().map_err(listen)?;
 
     let counts = Arc::new(Counts::new(&core));
