@@ -23,7 +23,8 @@ pub(super) struct Fill {
     to: TargetId,
     /// What is compared now, or next: then only `after` is set. `None` when everything has been.
     comparing: Option<ComparePage>,
-    /// Chunks that the target does not have yet, as far as is known.
+    /// Chunks that the target does not have yet, as far as is known. Most get here when they are compared: a list of all, made at
+    /// the start, would keep a target of millions from answering for as long as its lease lasts.
     todo: BTreeSet<ChunkId>,
     copying: usize,
     /// Pages still to be sent, and the message in flight.
@@ -34,11 +35,11 @@ pub(super) struct Fill {
 }
 
 impl Fill {
-    pub(super) fn new(to: TargetId, chunks: impl Iterator<Item = ChunkId>) -> Self {
+    pub(super) fn new(to: TargetId, pending: impl Iterator<Item = ChunkId>) -> Self {
         Self {
             to,
             comparing: Some(ComparePage::default()),
-            todo: chunks.collect(),
+            todo: pending.collect(),
             copying: 0,
             pages: None,
             message: None,
@@ -167,6 +168,8 @@ impl<B: Clone> Target<B> {
             let is_same = !differ.contains(&(place as u32)) && self.committed.get(chunk) == Some(meta);
             if is_same && is_settled {
                 fill.todo.remove(chunk);
+            } else {
+                fill.todo.insert(*chunk);
             }
         }
         if !page.is_last {

@@ -682,12 +682,11 @@ impl<B: Clone> Target<B> {
             }
         }
         if let Role::Serving { successor: Successor::Syncing(to), .. } = role {
-            // What is pending counts too: it may turn out to be committed without passing through
+            // What is pending is copied: it may turn out to be committed without passing through
             // here again (a copy that was still being written, an answer from the predecessor).
             let counts = self.options.mutation != Some(Mutation::FillOmitsPending);
             let pending = self.active.iter().filter(|(_, a)| a.pending.is_some() && counts);
-            let chunks = self.committed.keys().chain(pending.map(|(chunk, _)| chunk));
-            self.fill = Some(Fill::new(to, chunks.copied()));
+            self.fill = Some(Fill::new(to, pending.map(|(chunk, _)| *chunk)));
         }
         for chunk in chunks {
             self.advance(chunk);
