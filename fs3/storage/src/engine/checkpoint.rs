@@ -125,11 +125,13 @@ impl<B: Payload> Writer<B> {
             && (self.log.used() > self.log.bytes / 2
                 || self.generation == 0
                 || self.next_log.is_some()
+                || (self.is_cramped && self.has_written)
                 || lock(&core.shared).state.dirty_bytes() > cache)
     }
 
     /// Freezes the state and prepares all pages. False if there is no room for them.
     pub(super) fn begin_checkpoint(&mut self, core: &Core<B>) -> bool {
+        self.has_written = false;
         let mut shared = lock(&core.shared);
         let end = self.free_end(&mut shared);
         let Shared { state, queue, .. } = &mut *shared;

@@ -181,6 +181,13 @@ fn find_sector(volume: &File, device: bool, dev: u64) -> Result<u32, EngineError
         }
         sector = sector.max(physical_sector(dev).unwrap_or(super::BLOCK_BYTES as u32));
     }
+    if sector > super::BLOCK_BYTES as u32 {
+        tracing::warn!(
+            sector,
+            "the drive's sectors are larger than a block: unless it finishes its writes when the power fails, a power cut \
+             can damage acknowledged blocks beside those that are being written"
+        );
+    }
     Ok(if sector <= 512 { 512 } else { 4096 })
 }
 

@@ -198,6 +198,11 @@ pub(super) struct Composed {
 }
 
 impl Plan {
+    /// Whether it writes blocks that replace none.
+    pub(super) fn adds(&self, base: &Base) -> bool {
+        self.edits.iter().any(|edit| base.get(edit.index).is_none())
+    }
+
     /// Whether the old content of a block is wanted only because the others have lost it.
     pub(super) fn is_lost(&self, index: u32) -> bool {
         self.edits.iter().any(|edit| edit.index == index && edit.lost.is_some())

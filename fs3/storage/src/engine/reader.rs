@@ -285,9 +285,7 @@ impl Shared {
             // The attendant may take the last one first: so not for ever.
             let time = types::Timespec::from(Duration::from_millis(5));
             let waited = self.ring.submitter().submit_with_args(1, &types::SubmitArgs::new().timespec(&time));
-            if let Err(error) = waited
-                && ![libc::ETIME, libc::EINTR].contains(&error.raw_os_error().unwrap_or(0))
-            {
+            if let Err(error) = ring::entered(waited) {
                 tracing::error!(%error, "io_uring failed");
             }
             self.take_completions();

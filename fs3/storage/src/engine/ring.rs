@@ -67,7 +67,7 @@ pub(super) fn outcome(result: i32, wanted: usize) -> Option<io::Result<()>> {
 
 /// Of `io_uring_enter`. A kernel that is short of memory, or wants completions taken first, keeps the requests in the queue for the
 /// next call: that is no lost disk.
-fn entered(result: io::Result<usize>) -> io::Result<()> {
+pub(super) fn entered(result: io::Result<usize>) -> io::Result<()> {
     let passes = [libc::ETIME, libc::EINTR, libc::EAGAIN, libc::EBUSY].map(Some);
     result.map(drop).or_else(|error| if passes.contains(&error.raw_os_error()) { Ok(()) } else { Err(error) })
 }

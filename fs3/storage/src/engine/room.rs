@@ -28,6 +28,12 @@ const WORTH: u32 = 256;
 /// Free blocks that a checkpoint may need beyond what is counted.
 const SPARE_BLOCKS: u32 = 16;
 
+/// Free blocks that only overwrites may take, which give as many back once they are committed: so they go on when the disk is
+/// full, and room that `fallocate` has kept can be written. A sixteenth of what is used, 16 MiB at most.
+pub(super) fn headroom<B>(shared: &Shared<B>) -> u32 {
+    (shared.state.alloc.used() / 16).min(4096)
+}
+
 /// Whether so many free blocks are too many. By a good part, so that a volume that has just grown does not shrink.
 fn is_excess(free: u32, kept: u32) -> bool {
     free >= kept + kept / 2 + WORTH
@@ -133,14 +139,14 @@ impl<B: Payload> Writer<B> {
         }
     }
 
-    /// Free blocks that keep their room: what checkpoints may need, and a step for the next writes.
+    /// Free blocks that keep their room: what checkpoints may need, and a step for the next writes or overwrites.
     fn kept_free(&self, core: &Core<B>, shared: &Shared<B>) -> u32 {
-        self.reserve(shared) + core.step(shared.state.alloc.used())
+        self.reserve(shared) + core.step(shared.state.alloc.used()).max(headroom(shared))
     }
 
     /// Blocks at the end of the volume that the next checkpoint can do without.
     pub(super) fn free_end(&self, shared: &mut Shared<B>) -> u32 {
-        let reserve = self.reserve(shared);
+        let reserve = self.reserve(shared) + headroom(shared);
         let alloc = &mut shared.state.alloc;
         let spare = alloc.available().saturating_sub(reserve);
         alloc.free_end(spare)

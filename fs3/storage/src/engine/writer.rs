@@ -19,7 +19,7 @@ use super::format::{self, LogRecord, MAX_VERSION, PageKind, PagePtr, page_crc};
 use super::leaf::Leaf;
 use super::log::Log;
 use super::plan::{Base, Plan, WriteOp, is_intact, plan};
-use super::room::RoomAsked;
+use super::room::{RoomAsked, headroom};
 use super::state::{LeafAt, Next};
 use super::{BLOCK_BYTES, Extent};
 use firefly_types::{ChunkId, lock};
@@ -114,6 +114,10 @@ pub(super) struct Writer<B> {
     pub(super) full: bool,
     /// The group frees blocks once it is durable.
     frees: bool,
+    /// An overwrite waits for a checkpoint, after which the next one needs less room.
+    pub(super) is_cramped: bool,
+    /// Blocks were written since the last checkpoint began.
+    pub(super) has_written: bool,
 }
 
 impl<B: Payload> Writer<B> {
@@ -138,6 +142,8 @@ impl<B: Payload> Writer<B> {
             spare: Spare::default(),
             full: false,
             frees: false,
+            is_cramped: false,
+            has_written: true,
         }
     }
 
@@ -285,11 +291,14 @@ impl<B: Payload> Writer<B> {
         // A frame takes less than this, so that a checkpoint finds the log half free.
         let frame_limit = self.log.bytes / 8;
         if let Some(checkpoint) = &self.checkpoint
-            && (checkpoint.moves_log() || self.log.place(frame_limit, frame_limit).is_none())
+            && (self.is_cramped
+                || checkpoint.moves_log()
+                || self.log.place(frame_limit, frame_limit).is_none())
         {
             // The checkpoint that runs makes room.
             return false;
         }
+        self.is_cramped = false;
         let mut shared = lock(&core.shared);
         let urgent = shared.queue.iter().any(|op| !matches!(op, Op::Record(..)));
         if shared.queue.is_empty() || !(urgent || eager) {
@@ -452,15 +461,17 @@ impl<B: Payload> Writer<B> {
             _ => false,
         };
         self.frees = self.items.iter().any(frees);
-        let (mut wanted, mut pages) = (0, 0);
+        let (mut wanted, mut pages, mut adds) = (0, 0, false);
         for item in &self.items {
             let Item::Write(work) = item else { continue };
             let Some(plan) = &work.plan else { continue };
             wanted += plan.edits.len() as u64;
             pages += plan.leaves_changed(&work.base) as u64 + 1;
+            adds |= plan.adds(&work.base);
         }
         if wanted > 0 {
-            self.find_room(core, wanted, pages);
+            let headroom = if adds { headroom(&lock(&core.shared)) } else { 0 };
+            self.find_room(core, wanted + u64::from(headroom), pages);
         }
     }
 
@@ -520,9 +531,11 @@ impl<B: Payload> Writer<B> {
             }
         };
         let (Fate::Open, Some(plan)) = (&work.fate, &work.plan) else { return 0 };
-        let count = plan.edits.len() as u32;
+        let (count, adds) = (plan.edits.len() as u32, plan.adds(&work.base));
         let taken = {
             let mut shared = lock(&core.shared);
+            // A target that is being filled must take what the others hold.
+            let reserve = reserve + if adds && !work.op.at_once { headroom(&shared) } else { 0 };
             let alloc = &mut shared.state.alloc;
             // Removals must go through on a full disk: they need no block and give some back.
             if count > 0 && alloc.available() < count + reserve {
@@ -532,9 +545,13 @@ impl<B: Payload> Writer<B> {
             }
         };
         let Some(taken) = taken else {
-            work.fate = if self.frees { Fate::Postponed } else { Fate::Refused(WriteError::NoSpace) };
+            let is_cramped = !adds && (self.has_written || self.checkpoint.is_some());
+            self.is_cramped |= is_cramped && !self.frees;
+            work.fate =
+                if self.frees || is_cramped { Fate::Postponed } else { Fate::Refused(WriteError::NoSpace) };
             return 0;
         };
+        self.has_written |= count > 0;
         let spare = &mut self.spare;
         let composed = plan.compose(&work.base, &work.op, &taken, &work.old, |len| spare.take(len));
         LogRecord::Pending(composed.record.clone()).encode(&mut self.body);

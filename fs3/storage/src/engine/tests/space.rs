@@ -130,6 +130,33 @@ fn a_full_disk_and_a_quota_refuse_writes_and_nothing_else() {
 }
 
 #[test]
+fn what_a_full_disk_holds_can_be_overwritten_any_number_of_times() {
+    let disk = MemDisk::with_limit(40 * MIB);
+    let (engine, _) = open(&disk, EngineOptions::default());
+    assert_eq!(fill(&engine, &disk, 0..100), Err(WriteError::NoSpace));
+    let held = engine.chunks() as u32;
+    let block = |index, at, byte| update(chunk(index), Kind::Write, at, 0, Some(vec![byte; 4096]));
+    for index in 100.. {
+        if apply(&engine, &disk, 0, block(index, 0, 1)).is_err() {
+            break;
+        }
+    }
+    disk.set_limit(Some(disk.taken()));
+    // So many that the log alone would use up what is free.
+    for nth in 0..3000 {
+        apply(&engine, &disk, u64::from(1 + nth / held), block(nth % held, nth / held * 4096, 0)).unwrap();
+        if nth % 500 == 0 {
+            settle(&engine, &disk);
+        }
+    }
+    let whole = update(chunk(held - 1), Kind::Write, 0, 0, Some(vec![9; 1 << 20]));
+    apply(&engine, &disk, u64::from(1 + 3000 / held), whole).unwrap();
+    assert_eq!(fill(&engine, &disk, held..held + 1), Err(WriteError::NoSpace));
+    engine.run(&disk);
+    engine.audit(&disk).unwrap();
+}
+
+#[test]
 fn disks_leave_an_eighth_and_a_gibibyte_at_most() {
     let gib = 1u64 << 30;
     for (total, reserve) in [(0, 0), (2 * gib, gib / 4), (8 * gib, gib), (40 * gib, gib), (5000 * gib, gib)] {
