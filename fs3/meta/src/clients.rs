@@ -15,6 +15,7 @@ use crate::schema::{ClientRecord, InodeRecord, Kind, LaneRecord, SessionRecord, 
 use firefly_store::{Txn, transact};
 use firefly_types::{ClientId, InodeId, Nanos, SessionEpoch};
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use std::time::Duration;
 const STEP: usize = 8;
 
 /// The last that was heard of a client.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 struct Heard {
     at: Nanos,
     /// It was that it ends.
@@ -34,12 +35,14 @@ struct Heard {
 pub(crate) struct LastSeen {
     opened: Nanos,
     by_client: Mutex<HashMap<ClientId, Heard>>,
+    /// It has every client that has something left to be given up.
+    is_whole: AtomicBool,
 }
 
 impl LastSeen {
     /// A server that starts at `now`.
     pub(crate) fn new(now: Nanos) -> Self {
-        Self { opened: now, by_client: Mutex::default() }
+        Self { opened: now, by_client: Mutex::default(), is_whole: AtomicBool::new(false) }
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<ClientId, Heard>> {
@@ -56,12 +59,12 @@ impl LastSeen {
         self.lock().insert(client, Heard { at: now, left: true });
     }
 
-    fn get(&self, client: ClientId) -> Heard {
-        self.lock().get(&client).copied().unwrap_or(Heard { at: self.opened, left: false })
-    }
-
-    fn forget(&self, client: ClientId) {
-        self.lock().remove(&client);
+    /// Unless the client has been heard of since.
+    fn forget(&self, client: ClientId, heard: Heard) {
+        let mut all = self.lock();
+        if all.get(&client) == Some(&heard) {
+            all.remove(&client);
+        }
     }
 }
 
@@ -73,30 +76,50 @@ impl Meta {
         timeout: Duration,
         has_ended: impl Fn(ClientId, SessionEpoch) -> bool,
     ) -> Result<usize, MetaError> {
-        let now = self.clock.monotonic();
-        let mut expired = 0;
-        let (mut from, to) = keys::clients();
-        loop {
-            let page = self.kv.begin().range(&from, &to, PAGE)?;
-            let Some((last, _)) = page.last() else { return Ok(expired) };
-            from = keys::after(last);
-            for (key, value) in &page {
-                let (client, record) = (keys::client_id(key)?, ClientRecord::decode(value)?);
-                let alive = record.epoch > record.expired_through;
-                let heard = self.seen.get(client);
-                let is_silent = now.since(heard.at) >= timeout;
-                let is_gone = is_silent && has_ended(client, SessionEpoch(record.epoch));
-                if alive && (heard.left || is_gone) {
-                    if !heard.left {
-                        tracing::info!(%client, "giving up a client that was not heard of");
-                    }
-                    self.expire(client, record.epoch).await?;
-                    expired += 1;
-                } else if record.drained_through < record.expired_through {
-                    self.drain(client, record.expired_through).await?;
+        if !self.seen.is_whole.load(Ordering::Acquire) {
+            self.find_clients().await?;
+        }
+        let (now, mut expired) = (self.clock.monotonic(), 0);
+        let all = self.seen.lock().clone();
+        for (client, heard) in all {
+            let record = read_client(&mut self.kv.begin(), client)?;
+            let alive = record.epoch > record.expired_through;
+            let is_silent = now.since(heard.at) >= timeout;
+            if alive && (heard.left || is_silent && has_ended(client, SessionEpoch(record.epoch))) {
+                if !heard.left {
+                    tracing::info!(%client, "giving up a client that was not heard of");
                 }
+                self.expire(client, record.epoch).await?;
+                self.seen.forget(client, heard);
+                expired += 1;
+            } else if record.drained_through < record.expired_through {
+                self.drain(client, record.expired_through).await?;
+            } else if !alive && (heard.left || is_silent) {
+                self.seen.forget(client, heard);
             }
         }
+        Ok(expired)
+    }
+
+    /// Finds those that servers before this one have left. Done once: every command that ever changed something has a record,
+    /// which stays so that its requests are refused.
+    async fn find_clients(&self) -> Result<(), MetaError> {
+        let (mut from, to) = keys::clients();
+        loop {
+            let page = self.kv.begin().snapshot_range(&from, &to, PAGE)?;
+            let Some((last, _)) = page.last() else { break };
+            from = keys::after(last);
+            for (key, value) in &page {
+                let record = ClientRecord::decode(value)?;
+                if record.drained_through < record.epoch.max(record.expired_through) {
+                    let at_start = Heard { at: self.seen.opened, left: false };
+                    self.seen.lock().entry(keys::client_id(key)?).or_insert(at_start);
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+        self.seen.is_whole.store(true, Ordering::Release);
+        Ok(())
     }
 
     /// Gives `client` up: requests under `epoch` and older ones are refused from now on.
@@ -108,7 +131,6 @@ impl Meta {
             Ok::<_, MetaError>(())
         })
         .await?;
-        self.seen.forget(client);
         self.drain(client, epoch).await
     }
 

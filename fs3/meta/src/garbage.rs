@@ -34,6 +34,10 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 /// As [`AT_ONCE`], where each file takes a call of its own.
 const CALLS_AT_ONCE: usize = 8;
 
+/// Small files whose data are removed in one transaction, and before the worker looks at its other work.
+const SMALL_AT_ONCE: usize = 64;
+const MOST_SMALL: u64 = 16_384;
+
 /// Data that nothing refers to.
 #[derive(Clone, Debug)]
 pub struct Garbage {
@@ -358,6 +362,32 @@ impl Meta {
         .await
     }
 
+    /// Removes the data that removed small files have left in the store. Returns of how many files.
+    pub async fn collect_small(&self) -> Result<u64, MetaError> {
+        let ((mut from, to), mut removed) = (keys::small_garbages(), 0);
+        while removed < MOST_SMALL {
+            let (began, mut gone) = (Instant::now(), Vec::new());
+            let tx = self.kv.begin();
+            for (key, _) in tx.snapshot_range(&from, &to, SMALL_AT_ONCE)? {
+                let data = keys::small(keys::inode_number(&key)?);
+                // The store's thread then finds them in memory.
+                tx.snapshot_get(&data)?;
+                // That may have waited for the disk, and so have requests.
+                tokio::task::yield_now().await;
+                from = keys::after(&key);
+                gone.extend([key, data]);
+            }
+            drop(tx);
+            if gone.is_empty() {
+                break;
+            }
+            self.forget_garbage(&gone).await?;
+            removed += gone.len() as u64 / 2;
+            tokio::time::sleep(began.elapsed().min(LONGEST_PAUSE)).await;
+        }
+        Ok(removed)
+    }
+
     /// How many entries the queue has, up to `most`.
     pub fn garbage_length(&self, most: usize) -> Result<usize, MetaError> {
         let (from, to) = keys::garbages();
@@ -407,12 +437,16 @@ pub async fn run(
     let [files, removed] = ["removed files without data", "chunks removed"].map(|name| report.counter(name));
     let (mut failures, mut failing_since) = (0, Instant::now());
     loop {
+        let mut has_more = false;
         let work = async {
             meta.end_brief_sessions().await?;
             meta.forget_absent().await?;
             meta.cut_tails().await?;
             meta.remove_dropped(chunks.as_ref(), min_age).await?;
-            meta.collect_garbage(chunks.as_ref(), min_age).await
+            let pass = meta.collect_garbage(chunks.as_ref(), min_age).await?;
+            let small = meta.collect_small().await?;
+            has_more = small >= MOST_SMALL;
+            Ok::<_, MetaError>(Pass { removed: pass.removed + small, ..pass })
         };
         let pass = tokio::select! {
             pass = work => pass,
@@ -445,6 +479,9 @@ pub async fn run(
             continue;
         }
         failures = 0;
+        if has_more {
+            continue;
+        }
         tokio::select! {
             () = meta.garbage.notified(), if min_age.is_zero() => {}
             () = tokio::time::sleep(interval) => {}

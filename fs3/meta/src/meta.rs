@@ -431,6 +431,8 @@ impl Meta {
     /// Runs a change once, however often it is asked for.
     async fn change(&self, number: u16, caller: &Caller, change: &Change) -> Result<Vec<u8>, MetaError> {
         self.hear(caller);
+        // Before its record is written, whatever becomes of this call.
+        self.seen.note(caller.client, self.clock.monotonic());
         if caller.answers {
             self.presence.settled().await;
         }

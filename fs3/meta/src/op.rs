@@ -376,6 +376,11 @@ impl Op<'_> {
                 let chunks = inode.length.div_ceil(layout.chunk_bytes.max(1).into()).max(1);
                 layout.chains.truncate(usize::try_from(chunks).unwrap_or(usize::MAX));
             }
+            if inode.is_small() {
+                // To remove them the store has to read them, mostly from its disk, while all commits wait.
+                self.tx.put(&keys::small_garbage(inode.id), &[]);
+                self.made_garbage = true;
+            }
             self.discard(inode, layout, has_tail);
             if !inode.shares.is_empty() {
                 sharing::refer(self, &mut inode.clone(), Shares::default())?;
@@ -432,17 +437,17 @@ impl Op<'_> {
     /// The present generation of the file's data has no reference any more.
     pub(crate) fn discard_data(&mut self, inode: &mut InodeRecord) -> Result<(), MetaError> {
         let has_tail = self.forget_tail(inode)?;
+        if inode.is_small() {
+            self.tx.delete(&keys::small(inode.id));
+        }
         self.discard(inode, inode.layout.clone(), has_tail);
         sharing::refer(self, inode, Shares::default())
     }
 
     /// `layout` names the chains that may have chunks of it.
     fn discard(&mut self, inode: &InodeRecord, layout: FileLayout, has_tail: bool) {
-        if inode.is_small() {
-            self.tx.delete(&keys::small(inode.id));
-            if !has_tail {
-                return;
-            }
+        if inode.is_small() && !has_tail {
+            return;
         }
         let record = GarbageRecord { since: self.now, layout };
         self.tx.put(&keys::garbage(inode.data, inode.generation), &record.encode());

@@ -28,6 +28,7 @@ mod tag {
     pub(super) const KEPT: u8 = b'U';
     pub(super) const KEPT_UNTIL: u8 = b'V';
     pub(super) const SMALL: u8 = b'E';
+    pub(super) const SMALL_GARBAGE: u8 = b'M';
     pub(super) const HOLDER: u8 = b'H';
     pub(super) const DROPPED: u8 = b'Y';
     pub(super) const CODED: u8 = b'O';
@@ -76,7 +77,7 @@ pub fn inodes() -> KeyRange {
     under(key(tag::INODE, &[]))
 }
 
-/// The inode in a key of [`inodes`].
+/// The inode in a key of [`inodes`] or [`small_garbages`].
 pub fn inode_number(key: &[u8]) -> Result<InodeId, MetaError> {
     number(key, 2, "inode's key").map(InodeId)
 }
@@ -157,6 +158,16 @@ pub fn tail_inode(key: &[u8]) -> Result<InodeId, MetaError> {
 /// The data of a small file. Apart from the inode, so that who looks at attributes or changes them does not read or write it.
 pub fn small(id: InodeId) -> Vec<u8> {
     key(tag::SMALL, &[&id.0.to_be_bytes()])
+}
+
+/// A small file is removed, and its data are still to go.
+pub fn small_garbage(id: InodeId) -> Vec<u8> {
+    key(tag::SMALL_GARBAGE, &[&id.0.to_be_bytes()])
+}
+
+/// All such files.
+pub fn small_garbages() -> KeyRange {
+    under(key(tag::SMALL_GARBAGE, &[]))
 }
 
 /// The same session by client; the value is the inode's number, big-endian.

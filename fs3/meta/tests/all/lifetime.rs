@@ -410,6 +410,13 @@ async fn what_a_client_forgot_to_close_goes_when_it_leaves() {
     assert_eq!(meta.expire_clients(hour, alive).await.unwrap(), 1);
     assert_eq!(garbage(kv.as_ref()), BTreeSet::from([(file.data_id, 0)]));
     assert_eq!(meta.expire_clients(hour, alive).await.unwrap(), 0);
+
+    // Its record stays, as that of every command that ever ran, and is not read again.
+    let mut tx = kv.begin();
+    let (key, _) = tx.range(b"mC", b"mD", 1).unwrap().remove(0);
+    tx.put(&key, b"no record");
+    tx.commit().await.unwrap();
+    assert_eq!(meta.expire_clients(hour, alive).await.unwrap(), 0);
 }
 
 #[tokio::test]

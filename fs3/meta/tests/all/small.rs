@@ -170,6 +170,8 @@ async fn data_come_with_the_inode_to_who_uses_them() {
     }
     world.small(b"b", b"more").await;
     world.client.unlink(&meta, ROOT, b"b", false).await.unwrap();
+    assert_eq!(stored_small(&*world.kv).len(), 2, "the removal has not waited for them");
+    assert_eq!((meta.collect_small().await.unwrap(), meta.collect_small().await.unwrap()), (1, 0));
     assert_eq!(stored_small(&*world.kv), [(id, b"text".to_vec())].into());
     assert!(garbage(&*world.kv).is_empty(), "it had nothing on its chains");
 }
@@ -300,8 +302,10 @@ async fn a_file_that_its_client_has_made_comes_with_what_it_holds() {
     assert_eq!((totals.inodes, totals.logical_bytes), (3, 4));
     // Its maker has it open: it stays when its name goes.
     world.client.unlink(&meta, ROOT, b"a", false).await.unwrap();
+    meta.collect_small().await.unwrap();
     assert_eq!(stored_small(&*world.kv).len(), 1);
     world.client.close(&meta, made.inode_id, some.session, None).await.unwrap();
+    meta.collect_small().await.unwrap();
     assert!(stored_small(&*world.kv).is_empty());
 }
 

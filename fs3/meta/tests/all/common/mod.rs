@@ -75,6 +75,7 @@ impl Target for Meta {
 
     async fn work(&self) -> Result<(), MetaError> {
         self.dismantle().await?;
+        self.collect_small().await?;
         self.count_for_quotas().await
     }
 }
