@@ -252,7 +252,7 @@ impl Fs3 {
         if *who == Credentials::ROOT
             && let Some(known) = self.lookup_listed(parent, name).await?
         {
-            return Ok(self.with_room(self.view(known)).await);
+            return Ok(self.found_early(known).await);
         }
         if *who == Credentials::ROOT
             && let Some(found) = self.lookup_held(parent, name).await?
@@ -279,7 +279,16 @@ impl Fs3 {
         unreachable!("it is asked until there is an answer")
     }
 
-    /// As [`Fs3::lookup`], where this client answers for new names: those need not be made first.
+    /// What a lookup has found that did not wait for this client's removals. Where one of them may have been another name of the
+    /// file, it comes without a lease: whoever wants to know its attributes asks for them, and that waits.
+    async fn found_early(&self, mut attr: Inode) -> Inode {
+        if self.shared.meta.names.may_lack_removals(&attr) {
+            attr.lease_ms = 0;
+        }
+        self.with_room(self.view(attr)).await
+    }
+
+    /// As [`Fs3::lookup`], where this client answers for names: new ones need not be made first, nor others removed.
     async fn lookup_held(&self, parent: u64, name: &[u8]) -> Result<Option<Inode>, FsError> {
         let Shared { meta, .. } = &*self.shared;
         if let Some(open) =
@@ -289,13 +298,20 @@ impl Fs3 {
         }
         let Some(since) = meta.names.may_look(&self.shared, parent) else { return Ok(None) };
         let (what, asked) = (format!("looking up {:?}", shown(name)), self.asking());
+        let is_settled = meta.names.is_settled();
         let request = |caller| LookupRequest { caller: Some(caller), parent, name: name.to_vec() };
         let limit = self.shared.options.call_timeout;
         match meta.ask_within(limit, &what, method::LOOKUP, &Credentials::ROOT, request).await {
+            // Its times may lack removals.
+            Ok(InodeReply { inode: Some(attr), .. })
+                if attr.kind() == InodeKind::Directory && !is_settled =>
+            {
+                Ok(None)
+            }
             Ok(InodeReply { inode: Some(attr), .. })
                 if !self.is_outdated(attr.inode_id, asked) && !self.is_mixed(&attr, asked, 0) =>
             {
-                Ok(Some(self.with_room(self.view(attr)).await))
+                Ok(Some(self.found_early(attr).await))
             }
             Ok(_) => Ok(None),
             Err(error) => {

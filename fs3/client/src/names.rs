@@ -71,6 +71,8 @@ pub(crate) struct Names {
     taken: AtomicU64,
     /// When the last one was answered for.
     last: AtomicU64,
+    /// When removals were last carried out.
+    removed: AtomicU64,
     /// Somebody waits for them.
     hurry: Notify,
     done: Notify,
@@ -187,6 +189,11 @@ impl Held {
         self.gone.iter().any(|half| half.contains(name))
     }
 
+    /// Names that are removed and that the server may still have.
+    fn pending(&self) -> HashSet<Vec<u8>> {
+        self.waiting.iter().chain(self.sent.iter()).cloned().collect()
+    }
+
     /// Whether the server counts on this client still: only then nobody else has changed the directory.
     fn is_ours(&self, shared: &Shared) -> bool {
         !self.ends && shared.leases.has_stayed(self.lapses)
@@ -221,8 +228,17 @@ impl Names {
     }
 
     /// Whether there is anything that a request of this client must come after.
-    fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         self.waiting.load(Ordering::Acquire) == 0
+    }
+
+    /// Whether removals of this client may be missing in the number of links that the server has told within a lease's time.
+    pub(crate) fn may_lack_removals(&self, attr: &Inode) -> bool {
+        let is_recent = || match Nanos(self.removed.load(Ordering::Acquire)) {
+            Nanos::ZERO => false,
+            removed => lease::now().since(removed) < 2 * LEASE,
+        };
+        attr.nlink > 1 && attr.kind() != InodeKind::Directory && (!self.is_settled() || is_recent())
     }
 
     /// Waits until all that was answered for by now is carried out.
@@ -370,9 +386,7 @@ impl Names {
     pub(crate) fn may_look(&self, shared: &Shared, parent: u64) -> Option<u64> {
         let named = self.named.load(Ordering::Acquire);
         match self.lock().get(&parent) {
-            Some(Dir::Held(held)) if self.is_settled() && held.may_answer(shared, lease::now()) => {
-                Some(named)
-            }
+            Some(Dir::Held(held)) if held.may_answer(shared, lease::now()) => Some(named),
             _ => None,
         }
     }
@@ -437,8 +451,7 @@ impl Names {
         for dir in self.lock().values_mut() {
             if let Dir::Held(held) = dir {
                 held.attr = None;
-                let pending = held.waiting.iter().chain(held.sent.iter()).cloned();
-                held.gone = [pending.collect(), HashSet::new()];
+                held.gone = [held.pending(), HashSet::new()];
             }
         }
     }
@@ -488,7 +501,7 @@ impl Names {
                     return false;
                 }
                 if now.since(held.turned) >= 2 * LEASE {
-                    held.gone = [HashSet::new(), std::mem::take(&mut held.gone[0])];
+                    held.gone = [held.pending(), std::mem::take(&mut held.gone[0])];
                     held.turned = now;
                 }
                 self.waiting.fetch_add(1, Ordering::AcqRel);
@@ -702,6 +715,7 @@ async fn send(shared: Arc<Shared>, id: u64) {
             }
             _ => true,
         };
+        all.removed.store(lease::now().0, Ordering::Release);
         all.waiting.fetch_sub(names.len(), Ordering::AcqRel);
         all.done.notify_waiters();
         if is_over {

@@ -197,6 +197,32 @@ fn links_are_counted_alike_on_both_nodes() {
 
 /// A shell that stands in a folder which is taken away, watchers, file managers.
 #[test]
+fn links_are_counted_right_while_a_program_removes_many_names() {
+    on_two_nodes(|here, there| {
+        // Made there, so that this kernel has to look each name up: in the order of names, and in another.
+        for stride in [1, 77] {
+            let dir = format!("by {stride}");
+            fs::create_dir(there.join(&dir)).unwrap();
+            let name = |top: &std::path::Path, nth: u32, end| top.join(&dir).join(format!("{nth:03}{end}"));
+            for nth in 0..200 {
+                fs::write(name(there, nth, 'a'), "").unwrap();
+                fs::hard_link(name(there, nth, 'a'), name(there, nth, 'b')).unwrap();
+            }
+            let began = std::time::Instant::now();
+            for nth in (0..200).map(|nth| nth * stride % 200) {
+                fs::remove_file(name(here, nth, 'a')).unwrap();
+                assert_eq!(fs::metadata(name(here, nth, 'b')).unwrap().nlink(), 1, "{nth} by {stride}");
+                assert!(!name(here, nth, 'a').exists());
+                // A mount answers for removals once what the other was told has expired.
+                if began.elapsed().as_secs() < 2 {
+                    std::thread::sleep(std::time::Duration::from_millis(20));
+                }
+            }
+        }
+    });
+}
+
+#[test]
 fn an_open_folder_that_was_removed_or_replaced_is_empty_and_has_no_links() {
     on_two_nodes(|here, there| {
         for remover in [here, there] {
