@@ -6,7 +6,7 @@ use crate::inode::{Access, OpenInode, Source};
 use crate::pattern::Pattern;
 use crate::{Credentials, FsError};
 use firefly_net::Buf;
-use firefly_proto::meta::{CloseReply, CloseRequest, HoldRequest, Inode, InodeReply};
+use firefly_proto::meta::{CloseReply, CloseRequest, Inode};
 use firefly_proto::methods::meta as method;
 use firefly_types::ErrorKind;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -108,6 +108,7 @@ impl File {
             ));
         }
         self.wrote.store(true, Ordering::Release);
+        self.inode.owed.wrote(len);
         if offset > self.length() {
             self.inode.made_holes.store(true, Ordering::Relaxed);
         }
@@ -210,26 +211,11 @@ impl File {
     /// An append to a file that others write, too: the meta server keeps them away meanwhile. The caller holds the
     /// gate exclusively.
     async fn append_held(&self, data: &[u8], durability: Durability) -> Result<u64, FsError> {
-        let inode = &self.inode;
-        inode.flush().await?;
-        let meta = &inode.shared.meta;
-        let (what, root) = ("holding a file to append to it", Credentials::ROOT);
-        let ask = |caller| HoldRequest { caller: Some(caller), inode_id: inode.id };
-        let reply: InodeReply = inode.quietly(meta.ask(what, method::HOLD, &root, ask)).await?;
         let appended = async {
-            let attr =
-                reply.inode.ok_or_else(|| FsError::protocol(&"holding a file", "no inode in the answer"))?;
-            inode.learn(&attr);
-            // As whoever holds a file finds it.
-            inode.state().goes_to_chains = true;
             let offset = self.length();
-            self.write_gated(offset, Source::Lent(data), durability, Access::Direct).await?;
-            Ok(offset)
+            self.write_gated(offset, Source::Lent(data), durability, Access::Direct).await.map(|()| offset)
         };
-        let offset: Result<u64, FsError> = appended.await;
-        let released = inode.publish_and(true).await;
-        let offset = offset?;
-        released?;
+        let offset = self.inode.held(appended).await?;
         self.report()?;
         Ok(offset)
     }
@@ -298,18 +284,21 @@ impl File {
         self.report()
     }
 
-    /// Everything written by this client to the file is on storage, its length published.
+    /// Everything written by this client to the file is on storage, its length published, and room is kept where that was
+    /// asked for.
     pub async fn fsync(&self) -> Result<(), FsError> {
         let flushed = self.inode.flush().await;
         self.report()?;
-        flushed
+        flushed?;
+        self.inode.write_zeros().await
     }
 
     /// As [`File::fsync`], but for the time of the last change, which nobody needs to find the data.
     pub async fn fdatasync(&self) -> Result<(), FsError> {
         let flushed = self.inode.flush_content().await;
         self.report()?;
-        flushed
+        flushed?;
+        self.inode.write_zeros().await
     }
 
     /// What close(2) does: as [`File::fsync`] if this handle wrote, nothing otherwise.
@@ -351,7 +340,7 @@ impl File {
         Ok(())
     }
 
-    /// Makes sure that the file is at least `end` bytes long. Space is not reserved.
+    /// Makes sure that the file is at least `end` bytes long. No room is kept for that: see [`Fs3::allocate`](crate::Fs3::allocate).
     pub async fn extend(&self, end: u64) -> Result<(), FsError> {
         self.find_end().await?;
         let _alone = self.inode.gate.write().await;

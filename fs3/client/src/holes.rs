@@ -1,17 +1,17 @@
-//! Where a file has content and where holes: SEEK_DATA and SEEK_HOLE, and what it takes.
+//! Where a file has content and where holes: making them, SEEK_DATA and SEEK_HOLE, and what the file takes.
 //!
 //! The storage servers are asked, stripe by stripe: a few chunks of each chain at first, so that who looks for
 //! something near gets it soon, then more and more. A hole is a chunk or a block that was never written or was
 //! punched out; zeros that a program wrote are content.
 
-use crate::chunkio::{ChunkIo, decode};
+use crate::chunkio::{ChunkIo, Update, decode};
 use crate::inode::OpenInode;
 use crate::parallel::all;
 use crate::state::layout_of;
 use crate::{File, Fs3, FsError, Inode};
 use firefly_proto::meta::Share;
 use firefly_proto::methods::storage as method;
-use firefly_proto::storage::{MapReply, MapRequest, QueryLastChunkReply, QueryLastChunkRequest};
+use firefly_proto::storage::{MapReply, MapRequest, QueryLastChunkReply, QueryLastChunkRequest, UpdateKind};
 use firefly_types::{ChainId, ErrorKind, TargetId};
 use fs3_core::coding::{CODED, is_coded};
 use futures::future::BoxFuture;
@@ -23,6 +23,9 @@ use std::ops::Range;
 const FIRST: u32 = 16;
 /// And the later ones at most.
 const MOST: u32 = 4096;
+
+/// Chunks of a hole whose requests are made at a time: a terabyte has a million.
+const PUNCHED_AT_ONCE: usize = 1024;
 
 /// Chunks of a file on one chain.
 #[derive(Clone, Copy, Debug)]
@@ -81,7 +84,11 @@ fn find(mut at: u64, end: u64, content: bool, stretches: &[Range<u64>]) -> Optio
 
 impl OpenInode {
     /// Content between the chunk `first` and the end that is returned, which is at most so many stripes away.
-    async fn stretches(&self, first: u32, stripes: u32) -> Result<(u64, Vec<Range<u64>>), FsError> {
+    pub(crate) async fn stretches(
+        &self,
+        first: u32,
+        stripes: u32,
+    ) -> Result<(u64, Vec<Range<u64>>), FsError> {
         let (layout, shared, own, length, last) = {
             let state = self.state();
             let (shared, last) = (state.shares.find(first), state.shares.end_of_part(first));
@@ -123,6 +130,85 @@ impl OpenInode {
         }
         found.sort_unstable_by_key(|stretch| stretch.start);
         Ok((end, found))
+    }
+
+    /// As [`File::seek`].
+    pub(crate) async fn seek(&self, offset: u64, content: bool) -> Result<Option<u64>, FsError> {
+        // As before a read: what others have written is on storage, and nobody cuts the file meanwhile. So is what
+        // waits here, since the servers know only what they have.
+        let (_gate, _) = self.enter(false).await?;
+        if !self.state().is_on_chains() {
+            // Small files have no holes.
+            let length = self.state().length();
+            return Ok((offset < length).then_some(if content { offset } else { length }));
+        }
+        self.flush_data().await;
+        let (mut at, mut stripes) = (offset, FIRST);
+        loop {
+            let length = self.state().length();
+            if at >= length {
+                return Ok((!content && offset < length).then_some(length));
+            }
+            let (first, _) = self.state().layout().locate(at)?;
+            let (end, stretches) = match self.stretches(first, stripes).await {
+                // Servers of the release before know no holes.
+                Err(error) if error.kind() == ErrorKind::Unsupported => {
+                    return Ok(Some(if content { at } else { length }));
+                }
+                answer => answer?,
+            };
+            if let Some(found) = find(at, end, content, &stretches) {
+                return Ok(Some(found));
+            }
+            (at, stripes) = (end, (stripes * 4).min(MOST));
+        }
+    }
+
+    /// Zeros a range on storage. The caller holds the gate exclusively and has flushed.
+    pub(crate) async fn punch(&self, offset: u64, len: u64) -> Result<(), FsError> {
+        self.owed.remove(&(offset..offset.saturating_add(len)));
+        let (layout, end) = {
+            let state = self.state();
+            let (length, chunk_bytes) = (state.length(), state.layout.chunk_bytes());
+            if offset >= length {
+                return Ok(());
+            }
+            // To the end of the last chunk: another node may be making the file longer, and its write is zeroed as a whole or
+            // not at all.
+            let most = length.next_multiple_of(chunk_bytes.into()).min(state.layout.max_length());
+            (state.layout.clone(), offset.saturating_add(len).min(most))
+        };
+        let (mut pieces, chunk_bytes) =
+            (layout.pieces(offset, end - offset)?.peekable(), layout.chunk_bytes());
+        while pieces.peek().is_some() {
+            let mut sends: Vec<BoxFuture<'_, _>> = Vec::new();
+            for piece in pieces.by_ref().take(PUNCHED_AT_ONCE) {
+                let (chunk, era) = {
+                    let state = self.state();
+                    (state.chunk(piece.index), state.era)
+                };
+                let update = Update {
+                    chunk,
+                    chain: piece.chain,
+                    kind: if piece.len == chunk_bytes { UpdateKind::Remove } else { UpdateKind::Punch },
+                    offset: piece.chunk_offset,
+                    length: piece.len,
+                    chunk_bytes,
+                };
+                sends.push(Box::pin(self.update(update, None, era)));
+            }
+            for result in all(sends).await {
+                match result {
+                    // Nothing there is as good as zeros.
+                    Err(error) if error.kind() == ErrorKind::NotFound => {}
+                    other => other?,
+                }
+            }
+        }
+        let mut state = self.state();
+        state.blocks.clear();
+        state.touched();
+        Ok(())
     }
 }
 
@@ -181,35 +267,9 @@ impl File {
     /// The first place from `offset` on with content, or without. `None` if there is no content any more;
     /// behind its end every file is a hole.
     pub async fn seek(&self, offset: u64, content: bool) -> Result<Option<u64>, FsError> {
-        // As before a read: what others have written is on storage, and nobody cuts the file meanwhile. So is what
-        // waits here, since the servers know only what they have.
-        let (_gate, _) = self.inode.enter(false).await?;
-        if !self.inode.state().is_on_chains() {
-            // Small files have no holes.
-            let length = self.length();
-            return Ok((offset < length).then_some(if content { offset } else { length }));
-        }
-        self.inode.flush_data().await;
+        let found = self.inode.seek(offset, content).await?;
         self.report()?;
-        let (mut at, mut stripes) = (offset, FIRST);
-        loop {
-            let length = self.length();
-            if at >= length {
-                return Ok((!content && offset < length).then_some(length));
-            }
-            let (first, _) = self.inode.state().layout().locate(at)?;
-            let (end, stretches) = match self.inode.stretches(first, stripes).await {
-                // Servers of the release before know no holes.
-                Err(error) if error.kind() == ErrorKind::Unsupported => {
-                    return Ok(Some(if content { at } else { length }));
-                }
-                answer => answer?,
-            };
-            if let Some(found) = find(at, end, content, &stretches) {
-                return Ok(Some(found));
-            }
-            (at, stripes) = (end, (stripes * 4).min(MOST));
-        }
+        Ok(found)
     }
 }
 

@@ -11,13 +11,14 @@ use crate::extents::Extents;
 use crate::lease::{Answer, Asked, Lease};
 use crate::names::Birth;
 use crate::parallel::all;
+use crate::reserve::Owed;
 use crate::shared::Shared;
 use crate::state::{News, State};
 use crate::{Credentials, FsError};
 use firefly_net::Buf;
 use firefly_proto::meta::{
-    Chunks, CreateReply, GetAttrRequest, Inode, InodeReply, NewFileRequest, RoomReply, RoomRequest,
-    SyncRequest,
+    Chunks, CreateReply, GetAttrRequest, HoldRequest, Inode, InodeReply, NewFileRequest, RoomReply,
+    RoomRequest, SyncRequest,
 };
 use firefly_proto::methods::meta as method;
 use firefly_proto::storage::UpdateKind;
@@ -33,8 +34,8 @@ use tokio::sync::{Notify, RwLock, RwLockReadGuard};
 /// A range of this many bytes is written in the background without waiting for more.
 const WRITE_UNIT: usize = 1 << 20;
 
-/// Chunks of a hole whose requests are made at a time: a terabyte has a million.
-const PUNCHED_AT_ONCE: usize = 1024;
+/// A block of the storage servers.
+const LEAST_PIECE: u32 = 4096;
 
 pub(crate) struct OpenInode {
     pub(crate) id: u64,
@@ -49,6 +50,9 @@ pub(crate) struct OpenInode {
     quieted: Notify,
     /// Handles that are open for writing.
     pub(crate) writers: AtomicUsize,
+    pub(crate) owed: Owed,
+    /// It is among those that [`Shared::flush_in_background`] looks at.
+    pub(crate) is_buffering: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -99,6 +103,8 @@ impl OpenInode {
             quiet: AtomicBool::new(false),
             quieted: Notify::new(),
             writers: AtomicUsize::new(0),
+            owed: Owed::default(),
+            is_buffering: AtomicBool::new(false),
             state: Mutex::new(State::new(attr)?),
         })
     }
@@ -242,6 +248,23 @@ impl OpenInode {
         waiting.await
     }
 
+    /// Does `work` on a file that others write, too, while the meta server keeps them away. The caller holds the gate exclusively.
+    pub(crate) async fn held<T>(&self, work: impl Future<Output = Result<T, FsError>>) -> Result<T, FsError> {
+        self.flush().await?;
+        let (what, root) = ("holding a file", Credentials::ROOT);
+        let ask = |caller| HoldRequest { caller: Some(caller), inode_id: self.id };
+        let reply: InodeReply = self.quietly(self.shared.meta.ask(what, method::HOLD, &root, ask)).await?;
+        let done = async {
+            self.learn(&reply.inode.ok_or_else(|| FsError::protocol(&what, "no inode in the answer"))?);
+            // As whoever holds a file finds it.
+            self.state().goes_to_chains = true;
+            work.await
+        };
+        let done = done.await;
+        let released = self.publish_and(true).await;
+        done.and_then(|done| released.map(|()| done))
+    }
+
     /// Others have changed the file while this client did not answer: what was written here and not published is void.
     /// `attr`: what the file is now, if it still is.
     pub(crate) fn give_up(&self, attr: Option<&Inode>) {
@@ -254,6 +277,7 @@ impl OpenInode {
     /// The file was cut or has other data: nothing counts that was known of the old ones, or written to them.
     pub(crate) fn reset(&self, attr: &Inode) {
         let dropped = self.state().reset(attr);
+        self.owed.remove(&(attr.length..u64::MAX));
         self.shared.budget.give(dropped);
     }
 
@@ -266,7 +290,7 @@ impl OpenInode {
         self.state().error.as_ref().map_or(0, |(count, _)| *count)
     }
 
-    fn record(&self, error: FsError) {
+    pub(crate) fn record(&self, error: FsError) {
         tracing::warn!(inode = self.id, %error, "a background write failed; the next write, fsync or close reports it");
         let mut state = self.state();
         let count = state.error.as_ref().map_or(0, |(count, _)| *count);
@@ -305,6 +329,9 @@ impl OpenInode {
             }
             self.shared.budget.give(data.len() - grown);
             state.touched();
+        }
+        if !self.is_buffering.swap(true, Ordering::AcqRel) {
+            self.shared.buffers(self.id);
         }
         for index in ready {
             let inode = self.clone();
@@ -382,7 +409,7 @@ impl OpenInode {
 
     /// Changes the file's data on storage, as long as the server counts on this client. Whoever falls silent stops: others
     /// may change the file next. If they have not done so by the time that the server hears of us again, we go on.
-    async fn update(&self, update: Update, payload: Option<Buf>, era: u64) -> Result<(), FsError> {
+    pub(crate) async fn update(&self, update: Update, payload: Option<Buf>, era: u64) -> Result<(), FsError> {
         let leases = &self.shared.leases;
         loop {
             leases.present().await?;
@@ -400,6 +427,31 @@ impl OpenInode {
                 () = leases.lapsed() => {}
             }
         }
+    }
+
+    /// As [`OpenInode::update`], for data. A full disk still takes what replaces other data, but only so much at a time: so
+    /// what is refused within the file is sent again alone, in ever smaller pieces.
+    async fn write(&self, update: Update, payload: Buf, era: u64) -> Result<(), FsError> {
+        let is_full =
+            |result: &Result<(), FsError>| result.as_ref().is_err_and(|e| e.kind() == ErrorKind::NoSpace);
+        let result = self.update(update, Some(payload.clone()), era).await;
+        let start = u64::from(update.chunk.index) * u64::from(update.chunk_bytes) + u64::from(update.offset);
+        if !is_full(&result) || start >= self.state().attr.length {
+            return result;
+        }
+        let _alone = self.shared.overwriting.lock().await;
+        let (mut done, mut most) = (0, update.length);
+        while done < update.length {
+            let piece =
+                Update { offset: update.offset + done, length: most.min(update.length - done), ..update };
+            let bytes = payload.slice(done as usize..(done + piece.length) as usize);
+            match self.update(piece, Some(bytes), era).await {
+                Ok(()) => done += piece.length,
+                refused if is_full(&refused) && most > LEAST_PIECE => most = (most / 2).max(LEAST_PIECE),
+                failed => return failed,
+            }
+        }
+        Ok(())
     }
 
     fn lost_to_others(&self) -> FsError {
@@ -420,7 +472,7 @@ impl OpenInode {
             sends.push(Box::pin(async move {
                 let payload = io.payload(bytes).await;
                 let update = Update { offset, length: bytes.len() as u32, ..template };
-                let result = self.update(update, Some(payload), era).await;
+                let result = self.write(update, payload, era).await;
                 let (start, end) =
                     (start + u64::from(offset), start + u64::from(offset) + bytes.len() as u64);
                 (start, end, result)
@@ -801,7 +853,12 @@ impl OpenInode {
         Ok(())
     }
 
-    async fn write_piece(&self, piece: &Piece, data: Source<'_>, from: usize) -> Result<(), FsError> {
+    pub(crate) async fn write_piece(
+        &self,
+        piece: &Piece,
+        data: Source<'_>,
+        from: usize,
+    ) -> Result<(), FsError> {
         // Older bytes of this chunk must not land on these later.
         self.flush_chunk(piece.index).await;
         let io = &self.shared.io;
@@ -824,7 +881,7 @@ impl OpenInode {
             };
             (update, state.era)
         };
-        let result = self.update(update, Some(payload), era).await;
+        let result = self.write(update, payload, era).await;
         self.state().forget_blocks(piece);
         result
     }
@@ -838,52 +895,6 @@ impl OpenInode {
             (state.layout.clone(), (first.data, first.generation))
         };
         self.shared.io.cut(data, &layout, length, from).await
-    }
-
-    /// Zeros a range on storage. The caller holds the gate exclusively and has flushed.
-    pub(crate) async fn punch(&self, offset: u64, len: u64) -> Result<(), FsError> {
-        let (layout, end) = {
-            let state = self.state();
-            let (length, chunk_bytes) = (state.length(), state.layout.chunk_bytes());
-            if offset >= length {
-                return Ok(());
-            }
-            // To the end of the last chunk: another node may be making the file longer, and its write is zeroed as a whole or
-            // not at all.
-            let most = length.next_multiple_of(chunk_bytes.into()).min(state.layout.max_length());
-            (state.layout.clone(), offset.saturating_add(len).min(most))
-        };
-        let (mut pieces, chunk_bytes) =
-            (layout.pieces(offset, end - offset)?.peekable(), layout.chunk_bytes());
-        while pieces.peek().is_some() {
-            let mut sends: Vec<BoxFuture<'_, _>> = Vec::new();
-            for piece in pieces.by_ref().take(PUNCHED_AT_ONCE) {
-                let (chunk, era) = {
-                    let state = self.state();
-                    (state.chunk(piece.index), state.era)
-                };
-                let update = Update {
-                    chunk,
-                    chain: piece.chain,
-                    kind: if piece.len == chunk_bytes { UpdateKind::Remove } else { UpdateKind::Punch },
-                    offset: piece.chunk_offset,
-                    length: piece.len,
-                    chunk_bytes,
-                };
-                sends.push(Box::pin(self.update(update, None, era)));
-            }
-            for result in all(sends).await {
-                match result {
-                    // Nothing there is as good as zeros.
-                    Err(error) if error.kind() == ErrorKind::NotFound => {}
-                    other => other?,
-                }
-            }
-        }
-        let mut state = self.state();
-        state.blocks.clear();
-        state.touched();
-        Ok(())
     }
 }
 

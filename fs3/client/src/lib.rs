@@ -52,6 +52,7 @@ pub mod path;
 mod pattern;
 mod quota;
 mod read;
+mod reserve;
 mod retry;
 pub mod routing;
 mod shared;

@@ -14,7 +14,9 @@ use crate::space::SpaceCache;
 use crate::stats::Stats;
 use firefly_control::Session;
 use firefly_proto::meta::Inode;
-use std::collections::HashMap;
+use firefly_types::lock;
+use std::collections::{HashMap, HashSet};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -28,6 +30,8 @@ pub(crate) struct Shared {
     pub(crate) stats: Arc<Stats>,
     pub(crate) budget: Budget,
     pub(crate) readahead: Arc<Semaphore>,
+    /// Held by the one write that tries again where a disk is full.
+    pub(crate) overwriting: tokio::sync::Mutex<()>,
     pub(crate) readers: Readers,
     pub(crate) space: SpaceCache,
     pub(crate) leases: Leases,
@@ -37,6 +41,8 @@ pub(crate) struct Shared {
     pub(crate) listens: CancellationToken,
     pub(crate) stop: CancellationToken,
     open: Mutex<HashMap<u64, Weak<OpenInode>>>,
+    /// Those of them that were written to since a writer last found no room.
+    buffering: Mutex<HashSet<u64>>,
 }
 
 impl Shared {
@@ -51,6 +57,7 @@ impl Shared {
         Self {
             budget: Budget::new(options.dirty_bytes),
             readahead: Arc::new(Semaphore::new(options.readahead_bytes)),
+            overwriting: tokio::sync::Mutex::default(),
             readers: Readers::default(),
             space: SpaceCache::default(),
             leases: Leases::default(),
@@ -64,6 +71,7 @@ impl Shared {
             listens: stop.child_token(),
             stop,
             open: Mutex::default(),
+            buffering: Mutex::default(),
         }
     }
 
@@ -95,6 +103,7 @@ impl Shared {
         // Another thread may have opened it anew since.
         if table.get(&id).is_some_and(|inode| inode.strong_count() == 0) {
             table.remove(&id);
+            lock(&self.buffering).remove(&id);
         }
     }
 
@@ -102,9 +111,15 @@ impl Shared {
         self.table().values().filter_map(Weak::upgrade).collect()
     }
 
-    /// Starts sending everything that waits, to make room for a writer.
+    pub(crate) fn buffers(&self, id: u64) {
+        lock(&self.buffering).insert(id);
+    }
+
+    /// Starts sending everything that waits, to make room for a writer. Files that are only open cost nothing.
     pub(crate) fn flush_in_background(&self) {
-        for inode in self.all_open() {
+        let buffering = std::mem::take(&mut *lock(&self.buffering));
+        for inode in buffering.into_iter().filter_map(|id| self.find(id)) {
+            inode.is_buffering.store(false, Ordering::Release);
             if inode.has_dirty() {
                 self.runtime.spawn(async move {
                     // What cannot be published stays, and is tried again.

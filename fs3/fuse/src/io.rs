@@ -10,7 +10,6 @@ use crate::kernel::{
     ReplyEmpty, ReplyLseek, ReplyOpen, ReplyWrite,
 };
 use crate::known::{Name, hash};
-use firefly_types::ErrorKind;
 use fs3_client::{Credentials, Durability, File, FsError, Inode, SetAttr};
 use std::time::Duration;
 
@@ -246,21 +245,6 @@ impl Core {
         }
     }
 
-    /// Refuses what cannot fit now, so that programs which ask before they write learn that in time.
-    async fn need_room(&self, file: &File, end: u64) -> Result<(), FsError> {
-        let missing = end.saturating_sub(file.length());
-        if missing == 0 {
-            return Ok(());
-        }
-        let space = self.fs.statfs(file.inode_id()).await?;
-        // Nothing at all means that the servers have not told yet.
-        if missing <= space.free_bytes || space.total_bytes == 0 {
-            return Ok(());
-        }
-        let message = format!("{missing} more bytes do not fit: {} are free", space.free_bytes);
-        Err(FsError::Invalid { kind: ErrorKind::NoSpace, message })
-    }
-
     pub(crate) async fn drop_privilege(&self, id: u64, file: &File) {
         if let Some(mode) = without_privilege(file.mode()) {
             let change = SetAttr { mode: Some(mode), ..SetAttr::default() };
@@ -289,17 +273,16 @@ impl Core {
         }
         let keep_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
         let changing = (!keep_size).then(|| self.changing(id));
-        let result = if mode & (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) != 0 {
-            file.zero_range(offset, length, keep_size).await
-        } else {
-            let end = offset.saturating_add(length);
-            match self.need_room(file, end).await {
-                // Room is not kept, so there is nothing else to do.
-                Ok(()) if keep_size => Ok(()),
-                Ok(()) => file.extend(end).await,
-                refused => refused,
+        let done = async {
+            if mode & (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) != 0 {
+                file.zero_range(offset, length, keep_size).await?;
+            }
+            match mode & libc::FALLOC_FL_PUNCH_HOLE {
+                0 => self.fs.allocate(file, offset, length, keep_size).await,
+                _ => Ok(()),
             }
         };
+        let result = done.await;
         drop(changing);
         self.changed_here();
         self.known.changed(id);

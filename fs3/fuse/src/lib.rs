@@ -14,7 +14,7 @@
 //! * Locks (flock, fcntl) of files are the meta server's and hold on all mounts. Those of directories are
 //!   the kernel's own.
 //! * Programs can read and write through memory that they share with the mount, without a system call for each (`rings`).
-//! * Not offered: file capabilities, reservation of space by fallocate.
+//! * Not offered: file capabilities.
 
 mod again;
 mod attr;

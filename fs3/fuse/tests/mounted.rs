@@ -356,7 +356,7 @@ def told(f):
     except OSError as e: return errno.errorcode[e.errno]
 fd = os.open('f', os.O_RDWR | os.O_CREAT); os.write(fd, b'1234')
 v = os.fstatvfs(fd); size = v.f_frsize * (v.f_bavail + v.f_blocks)
-# More than there is: refused, and the file stays as it is. What fits is promised to nobody.
+# More than there is: refused, and the file stays as it is.
 print(told(lambda: os.posix_fallocate(fd, 0, size)), os.fstat(fd).st_size, told(lambda: os.posix_fallocate(fd, 0, 5000)), os.fstat(fd).st_size)
 # What the mode says, as an access list; and a program that may do everything.
 acl = struct.pack('<I', 2) + b''.join(struct.pack('<HHI', tag, 4, 2**32 - 1) for tag in (1, 4, 32))

@@ -6,6 +6,7 @@ use firefly_tests::eventually;
 use firefly_tests::space::{MIB, Up, df, fill, seek};
 use std::fs::{self, File};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
@@ -55,6 +56,60 @@ fn a_full_disk_refuses_writers_and_lets_them_remove_and_restart() {
 
     fs::remove_file(rest).unwrap();
     eventually("files can be written again", || fs::write(up.at().join("next"), vec![1; 50 << 20]).is_ok());
+}
+
+fn allocate(file: &File, at: u64, len: u64) -> io::Result<()> {
+    // SAFETY: the call takes no pointer; the descriptor is open.
+    match unsafe { libc::posix_fallocate(file.as_raw_fd(), at as i64, len as i64) } {
+        0 => Ok(()),
+        code => Err(io::Error::from_raw_os_error(code)),
+    }
+}
+
+#[test]
+fn room_that_was_allocated_is_there_when_others_have_filled_the_disks() {
+    let up = Up::new(500 * MIB);
+    let new =
+        |name| File::options().read(true).write(true).create_new(true).open(up.at().join(name)).unwrap();
+    let sent = || {
+        let stats = up.ff(&["fs", "stats", "--json", up.at().to_str().unwrap()]).ok();
+        serde_json::from_str::<serde_json::Value>(&stats).unwrap()[0]["stats"]["bytes_written"]
+            .as_u64()
+            .unwrap()
+    };
+    eventually("df knows the room", || df(&up.at()).1 > 100 * MIB);
+
+    // A program that fills what it has asked for writes it once.
+    let (filled, before) = (new("filled"), sent());
+    allocate(&filled, 0, 4 * MIB).unwrap();
+    filled.write_all_at(&vec![1; 4 << 20], 0).unwrap();
+    filled.sync_all().unwrap();
+    assert_eq!(sent() - before, 4 * MIB);
+
+    // Much is kept at once. A little is kept when the file is synced, or when nobody writes to it.
+    let (large, synced, idle) = (new("large"), new("synced"), new("idle"));
+    large.write_all_at(b"stays", 20 * MIB).unwrap();
+    allocate(&large, 0, 40 * MIB).unwrap();
+    assert_eq!(seek(&large, 0, libc::SEEK_HOLE), Ok(40 * MIB));
+    allocate(&synced, MIB, 3 * MIB).unwrap();
+    synced.sync_data().unwrap();
+    assert_eq!(
+        (seek(&synced, 0, libc::SEEK_DATA), seek(&synced, MIB, libc::SEEK_HOLE)),
+        (Ok(MIB), Ok(4 * MIB))
+    );
+    allocate(&idle, 0, 2 * MIB).unwrap();
+    eventually("room is kept for a file that stays open", || seek(&idle, 0, libc::SEEK_HOLE) == Ok(2 * MIB));
+    let mut expected = vec![0; 40 << 20];
+    expected[20 << 20..][..5].copy_from_slice(b"stays");
+    assert!(fs::read(up.at().join("large")).unwrap() == expected);
+
+    fill(&up.at().join("rest"));
+    assert_eq!(allocate(&new("late"), 0, 40 * MIB).unwrap_err().kind(), io::ErrorKind::StorageFull);
+    for (file, from, to) in [(large, 0, 40), (synced, 1, 4), (idle, 0, 2)] {
+        file.write_all_at(&vec![2; (to - from) << 20], from as u64 * MIB).unwrap();
+        file.sync_all().unwrap();
+    }
+    assert!(fs::read(up.at().join("large")).unwrap() == vec![2; 40 << 20]);
 }
 
 #[test]

@@ -230,3 +230,28 @@ fn what_lies_between_an_old_end_and_a_new_one_reads_as_zeros_on_both_nodes() {
         }
     });
 }
+
+/// As ranks do that each allocate the whole of one file and then write their parts.
+#[test]
+fn zeros_that_keep_room_never_land_on_what_another_node_writes() {
+    const BLOCK: usize = 64 << 10;
+    on_two_nodes(|here, there| {
+        for round in 0..4 {
+            let name = format!("parts {round}");
+            let mut expected = vec![0; 384 * BLOCK];
+            let asks = File::create(here.join(&name)).unwrap();
+            let writes = OpenOptions::new().write(true).open(there.join(&name)).unwrap();
+            // SAFETY: the call takes no pointer; the descriptor is open.
+            assert_eq!(unsafe { libc::posix_fallocate(asks.as_raw_fd(), 0, expected.len() as i64) }, 0);
+            std::thread::scope(|scope| {
+                let zeros = scope.spawn(|| asks.sync_all().unwrap());
+                for at in (0..384).map(|nth| nth * 37 % 384 * BLOCK).take_while(|_| !zeros.is_finished()) {
+                    expected[at..at + BLOCK].fill(7);
+                    writes.write_all_at(&expected[at..at + BLOCK], at as u64).unwrap();
+                }
+            });
+            drop((asks, writes));
+            assert_holds(&here.join(&name), &expected);
+        }
+    });
+}
