@@ -35,12 +35,16 @@ pub struct ServeArgs {
     pub ready_file: Option<PathBuf>,
 }
 
+/// A shell's soft limit is 1,024. Each mount takes three of a storage server's descriptors, and each ring two of a mount's.
+pub(crate) fn raise_descriptor_limit() {
+    let descriptors = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: descriptors.maximum, ..descriptors });
+}
+
 /// Runs `ff serve`.
 pub async fn run(args: &ServeArgs) -> Result<()> {
     let config: NodeConfig = firefly_types::config::load(&args.config)?;
-    // Each mount takes three of a storage server's descriptors, and a shell's soft limit is 1,024.
-    let descriptors = getrlimit(Resource::Nofile);
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: descriptors.maximum, ..descriptors });
+    raise_descriptor_limit();
     let stop = CancellationToken::new();
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let metrics = args.ready_file.as_deref().map(crate::local::metrics_beside);

@@ -47,9 +47,6 @@ struct Limits {
 impl Limits {
     fn find() -> Self {
         // Each ring takes two descriptors, and the client's connections to its servers must not be short of them.
-        let mut descriptors = rustix::process::getrlimit(Resource::Nofile);
-        descriptors.current = descriptors.maximum;
-        let _ = rustix::process::setrlimit(Resource::Nofile, descriptors);
         let descriptors = rustix::process::getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         // SAFETY: sysconf takes no pointers.
         let [pages, page] =

@@ -13,18 +13,23 @@ use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-pub(super) fn start_mount(dir: &Path, how: How, global: &Global) -> Result<()> {
+/// The state folder, and the program that serves new mounts. An error unless this process may mount.
+fn state_and_program(global: &Global) -> Result<(PathBuf, PathBuf)> {
     let context = global.open()?;
     if !rustix::process::geteuid().is_root() {
         bail!(fs3_fuse::MountError::NotRoot);
     }
+    Ok((context.state, std::env::current_exe().context("cannot find this program's own file")?))
+}
+
+pub(super) fn start_mount(dir: &Path, how: How, global: &Global) -> Result<()> {
+    let (state, ff) = state_and_program(global)?;
     let dir = place(dir)?;
     // One whose process was killed is mounted anew.
-    if LocalCluster::at(&context.state).is_mounted(&dir)? {
+    if LocalCluster::at(&state).is_mounted(&dir)? {
         bail!("{} is mounted already: unmount it first with `ff fs umount {}`", dir.display(), dir.display());
     }
-    let ff = std::env::current_exe().context("cannot find this program's own file")?;
-    MountProcess::start_as(&ff, &context.state, &dir, how)?.leave_running();
+    MountProcess::start_as(&ff, &state, &dir, how)?.leave_running();
     if global.json {
         return print(&json!({ "mounted": dir }));
     }
@@ -33,23 +38,19 @@ pub(super) fn start_mount(dir: &Path, how: How, global: &Global) -> Result<()> {
 }
 
 pub(super) fn remount(only: Option<&Path>, global: &Global) -> Result<()> {
-    let context = global.open()?;
-    if !rustix::process::geteuid().is_root() {
-        bail!(fs3_fuse::MountError::NotRoot);
-    }
-    let ff = std::env::current_exe().context("cannot find this program's own file")?;
+    let (state, ff) = state_and_program(global)?;
     let mut done = Vec::new();
     for dir in my_mounts(only, global)? {
         let shown = dir.display();
         // The first release's process would take the new mount away when it ends.
-        let Some(how) = LocalCluster::at(&context.state).how_mounted(&dir)? else {
+        let Some(how) = LocalCluster::at(&state).how_mounted(&dir)? else {
             bail!(
                 "the process of {shown} is dead or of the first release: when no program uses it any more, \
                  `ff fs umount {shown}` and `ff fs mount {shown}`"
             );
         };
         let in_use = users::users(&dir);
-        MountProcess::start_as(&ff, &context.state, &dir, How { replace: true, ..how })?.leave_running();
+        MountProcess::start_as(&ff, &state, &dir, How { replace: true, ..how })?.leave_running();
         if !global.json && in_use.is_empty() {
             println!("{shown} is mounted anew");
         } else if !global.json {
@@ -74,6 +75,7 @@ const PUBLISHING: Duration = Duration::from_secs(30);
 pub(super) async fn serve_mount(dir: &Path, how: How, global: &Global) -> Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let dir = place(dir)?;
+    crate::serve::raise_descriptor_limit();
     let (context, fs) = connect(global, &format!("mount {}", dir.display())).await?;
     let source = context.cluster.mount_source();
     let How { read_only, no_exec, relatime, no_io_uring, replace: replaces } = how;

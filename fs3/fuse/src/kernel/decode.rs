@@ -5,6 +5,26 @@ use super::types::{FileHandle, INodeNo, Lock, LockKind, LockOwner, OpenFlags, Ti
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
+/// Of `enum fuse_opcode`, those that other modules tell apart before a request is decoded.
+pub(super) mod code {
+    pub(super) const OPEN: u32 = 14;
+    pub(super) const READ: u32 = 15;
+    pub(crate) const WRITE: u32 = 16;
+    pub(super) const RELEASE: u32 = 18;
+    pub(super) const FSYNC: u32 = 20;
+    pub(super) const FLUSH: u32 = 25;
+    pub(super) const GETLK: u32 = 31;
+    pub(super) const SETLK: u32 = 32;
+    pub(super) const SETLKW: u32 = 33;
+    pub(crate) const NOTIFY_REPLY: u32 = 41;
+    pub(super) const FALLOCATE: u32 = 43;
+
+    /// Whether the request's inode is a regular file.
+    pub(crate) fn is_about_file(opcode: u32) -> bool {
+        matches!(opcode, OPEN | READ | WRITE | RELEASE | FSYNC | FLUSH | GETLK | SETLK | SETLKW | FALLOCATE)
+    }
+}
+
 /// Bits of `fuse_setattr_in.valid`.
 mod set {
     pub(super) const MODE: u32 = 1 << 0;
@@ -434,12 +454,12 @@ pub(crate) fn operation(opcode: u32, body: &[u8]) -> Result<Operation<'_>, Malfo
             Operation::Rename { name: f.name()?, parent, newname: f.name()?, flags: RenameFlags::empty() }
         }
         13 => Operation::Link { node: INodeNo(f.u64()?), name: f.name()? },
-        14 => Operation::Open { flags: f.open_flags()? },
-        15 => Operation::Read(f.read()?),
-        16 => Operation::Write(f.write()?),
+        code::OPEN => Operation::Open { flags: f.open_flags()? },
+        code::READ => Operation::Read(f.read()?),
+        code::WRITE => Operation::Write(f.write()?),
         17 => Operation::StatFs,
-        18 => Operation::Release(f.release()?),
-        20 => Operation::FSync { fh: f.handle()?, datasync: f.u32()? & FSYNC_FDATASYNC != 0 },
+        code::RELEASE => Operation::Release(f.release()?),
+        code::FSYNC => Operation::FSync { fh: f.handle()?, datasync: f.u32()? & FSYNC_FDATASYNC != 0 },
         21 => {
             let (size, flags) = (f.u32()?, f.u32()? as i32);
             Operation::SetXAttr { name: f.name()?, value: f.bytes(size as usize)?, flags }
@@ -451,7 +471,7 @@ pub(crate) fn operation(opcode: u32, body: &[u8]) -> Result<Operation<'_>, Malfo
         }
         23 => Operation::ListXAttr { size: f.u32()? },
         24 => Operation::RemoveXAttr { name: f.name()? },
-        25 => {
+        code::FLUSH => {
             let fh = f.handle()?;
             f.u64()?;
             Operation::Flush { fh, owner: f.owner()? }
@@ -461,13 +481,13 @@ pub(crate) fn operation(opcode: u32, body: &[u8]) -> Result<Operation<'_>, Malfo
         28 => Operation::ReadDir(f.read_dir()?),
         29 => Operation::ReleaseDir(f.release()?),
         30 => Operation::FSyncDir { fh: f.handle()?, datasync: f.u32()? & FSYNC_FDATASYNC != 0 },
-        31 => {
+        code::GETLK => {
             let (fh, lock) = f.lock()?;
             Operation::GetLk { fh, lock }
         }
-        32 | 33 => {
+        code::SETLK | code::SETLKW => {
             let (fh, lock) = f.lock()?;
-            Operation::SetLk { fh, lock, wait: opcode == 33 }
+            Operation::SetLk { fh, lock, wait: opcode == code::SETLKW }
         }
         35 => {
             let (flags, mode, umask) = (f.open_flags()?, f.u32()?, f.u32()?);
@@ -487,7 +507,7 @@ pub(crate) fn operation(opcode: u32, body: &[u8]) -> Result<Operation<'_>, Malfo
             f.u32()?;
             Operation::BatchForget { nodes: f.bytes(count.checked_mul(16).ok_or(Malformed)?)? }
         }
-        43 => {
+        code::FALLOCATE => {
             let (fh, offset, length) = (f.handle()?, f.u64()?, f.u64()?);
             Operation::FAllocate { fh, offset, length, mode: f.u32()? as i32 }
         }

@@ -8,7 +8,7 @@
 use super::answers::{Answer, Answers};
 use super::entry::Entry;
 use crate::kernel::channel::Channel;
-use crate::kernel::decode;
+use crate::kernel::decode::{self, code};
 use crate::kernel::encode::Message;
 use crate::kernel::types::INodeNo;
 use io_uring::types::{Fd, SubmitArgs, Timespec};
@@ -26,12 +26,8 @@ const COMMIT_AND_FETCH: u32 = 2;
 /// Place of `len` in `io_uring_sqe`, which the crate's commands cannot set.
 const SQE_LEN: usize = 24;
 
-const WRITE: u32 = 16;
-/// `FUSE_NOTIFY_RETRIEVE`, and the request that follows it.
+/// `FUSE_NOTIFY_RETRIEVE`, which the kernel follows with [`code::NOTIFY_REPLY`].
 const RETRIEVE: i32 = 5;
-const NOTIFY_REPLY: u32 = 41;
-/// Requests that are about a regular file, as a probe must be: open, read, write, release, fsync, flush, locks, fallocate.
-const ABOUT_FILES: [u32; 10] = [14, 15, 16, 18, 20, 25, 31, 32, 33, 43];
 /// Probes have even names from here on, which the kernel's own never reach.
 const FIRST_PROBE: u64 = 1 << 62;
 
@@ -254,13 +250,14 @@ impl Queue {
         // SAFETY: the kernel has handed it over. The answer to a write has no data; all others are copied before anybody can answer.
         let request = unsafe { entry.request() };
         let refusal = match request.and_then(|request| Ok((request, decode::header(request)?))) {
-            Ok((_, (_, NOTIFY_REPLY, _))) => {
+            Ok((_, (_, code::NOTIFY_REPLY, _))) => {
                 self.probed.push(place);
                 libc::ENODATA
             }
             Ok((request, (header, opcode, _))) => {
-                *usage = Use::Taken(ABOUT_FILES.contains(&opcode).then_some(header.node));
-                if opcode == WRITE {
+                // A probe must be about a regular file.
+                *usage = Use::Taken(code::is_about_file(opcode).then_some(header.node));
+                if opcode == code::WRITE {
                     return accept(request);
                 }
                 request.clone_into(&mut self.copy);
