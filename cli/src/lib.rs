@@ -27,6 +27,7 @@ pub mod person;
 pub mod probe;
 #[cfg(test)]
 mod reference;
+mod remount;
 pub mod serve;
 mod site;
 pub mod slurm;

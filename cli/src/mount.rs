@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 use std::ffi::CString;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Child;
+use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 /// What a mount calls itself in the table of mounts, before the cluster's identity.
@@ -35,22 +36,26 @@ pub struct How {
     /// Take the place of the mount that is there, as `ff fs remount` does it
     #[arg(long, hide = true, requires = "foreground")]
     pub replace: bool,
+    /// Have the process of that mount hand it over, if it can
+    #[arg(long, hide = true, requires = "replace")]
+    pub take_over: bool,
 }
 
 impl How {
-    fn flags(&mut self) -> [(&'static str, &mut bool); 5] {
-        let Self { read_only, no_exec, relatime, no_io_uring, replace } = self;
+    fn flags(&mut self) -> [(&'static str, &mut bool); 6] {
+        let Self { read_only, no_exec, relatime, no_io_uring, replace, take_over } = self;
         [
             ("--read-only", read_only),
             ("--no-exec", no_exec),
             ("--relatime", relatime),
             ("--no-io-uring", no_io_uring),
             ("--replace", replace),
+            ("--take-over", take_over),
         ]
     }
 
     /// What a process that serves a mount was started with.
-    fn of(process: &ProcessRecord) -> Result<Self> {
+    pub(crate) fn of(process: &ProcessRecord) -> Result<Self> {
         let line = fs::read(format!("/proc/{}/cmdline", process.pid))
             .with_context(|| format!("the mount on {} has just ended", process.address))?;
         let mut how = Self::default();
@@ -59,6 +64,35 @@ impl How {
         }
         Ok(how)
     }
+}
+
+/// What starts the process of a mount, and where that logs.
+pub(crate) fn mount_command(
+    ff: &Path,
+    state: &Path,
+    mountpoint: &Path,
+    mut how: How,
+) -> Result<(Command, PathBuf)> {
+    let logs = LocalCluster::at(state).logs();
+    fs::create_dir_all(&logs).with_context(|| format!("cannot make {}", logs.display()))?;
+    let log = logs.join("mount.log");
+    let mut command = detached(ff, &log)?;
+    // The folder and the files of whoever typed the command may be on the very mount, which would then be in use for ever.
+    command.current_dir("/");
+    // SAFETY: a system call without pointers. Kernels before 5.11 refuse it, and leave the files open.
+    unsafe {
+        command.pre_exec(|| {
+            libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC);
+            Ok(())
+        });
+    }
+    command
+        .arg("--state")
+        .arg(std::path::absolute(state)?)
+        .args(["fs", "mount", "--foreground"])
+        .arg(mountpoint);
+    command.args(how.flags().into_iter().filter(|(_, is_set)| **is_set).map(|(flag, _)| flag));
+    Ok((command, log))
 }
 
 /// A mounted file system and the process that serves it.
@@ -75,15 +109,10 @@ impl MountProcess {
         Self::start_as(ff, state, mountpoint, How::default())
     }
 
-    pub(crate) fn start_as(ff: &Path, state: &Path, mountpoint: &Path, mut how: How) -> Result<Self> {
+    pub(crate) fn start_as(ff: &Path, state: &Path, mountpoint: &Path, how: How) -> Result<Self> {
         make_folder(mountpoint)?;
         let mountpoint = &real_path(mountpoint)?;
-        let logs = LocalCluster::at(state).logs();
-        fs::create_dir_all(&logs).with_context(|| format!("cannot make {}", logs.display()))?;
-        let log_path = logs.join("mount.log");
-        let mut command = detached(ff, &log_path)?;
-        command.arg("--state").arg(state).args(["fs", "mount", "--foreground"]).arg(mountpoint);
-        command.args(how.flags().into_iter().filter(|(_, is_set)| **is_set).map(|(flag, _)| flag));
+        let (mut command, log_path) = mount_command(ff, state, mountpoint, how)?;
         let mut child = command.spawn().with_context(|| format!("cannot start {}", ff.display()))?;
         let started = Instant::now();
         let record = Recorded::name(child.id() as i32);
@@ -262,7 +291,7 @@ pub fn unmount(mountpoint: &Path) -> Result<Vec<User>> {
     Ok(in_use)
 }
 
-/// Counters of a mount since it started.
+/// Counters of a mount since its process started.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MountStats {
@@ -392,12 +421,8 @@ impl LocalCluster {
         Ok(self.mount_process(mountpoint)?.is_some())
     }
 
-    /// How that mount was made. None: there is none, or it is of the first release, which left no record.
-    pub(crate) fn how_mounted(&self, mountpoint: &Path) -> Result<Option<How>> {
-        self.mount_process(mountpoint)?.as_ref().map(How::of).transpose()
-    }
-
-    fn mount_process(&self, mountpoint: &Path) -> Result<Option<ProcessRecord>> {
+    /// That process. None: there is none, or it is of the first release, which left no record.
+    pub(crate) fn mount_process(&self, mountpoint: &Path) -> Result<Option<ProcessRecord>> {
         let Ok(mountpoint) = real_path(mountpoint) else { return Ok(None) };
         let source = self.context()?.cluster.mount_source();
         if !mounts()?.iter().any(|m| m.mountpoint == mountpoint && m.source == source) {

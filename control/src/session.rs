@@ -58,6 +58,21 @@ impl Session {
         }))
     }
 
+    /// The session of another process of the same cluster, for this one to go on with. Nobody knows when it was renewed last, so
+    /// [`Session::keep`] does that soon.
+    pub fn of_other(&self, client_id: u64, epoch: u64) -> Arc<Self> {
+        Arc::new(Self {
+            manager: self.manager.clone(),
+            client_id,
+            attempt: self.attempt,
+            cluster_id: self.cluster_id.clone(),
+            epoch: AtomicU64::new(epoch),
+            lease: lease(0),
+            description: self.description.clone(),
+            over: OnceLock::new(),
+        })
+    }
+
     /// Who gave it.
     pub fn manager(&self) -> &dyn Manager {
         &*self.manager

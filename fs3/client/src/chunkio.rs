@@ -43,7 +43,7 @@ pub(crate) struct ChunkIo {
     net: Arc<dyn World>,
     routing: RoutingCache,
     pub(crate) session: Arc<Session>,
-    lanes: Lanes,
+    pub(crate) lanes: Lanes,
     pub(crate) reads: Semaphore,
     suspects: Mutex<HashMap<TargetId, Instant>>,
     spread: AtomicUsize,

@@ -92,6 +92,18 @@ impl File {
         }
     }
 
+    /// The file's last failure in the background, and whether this handle has reported it.
+    pub(crate) fn failure(&self) -> Option<(FsError, bool)> {
+        let (count, error) = self.inode.unseen_error(0)?;
+        Some((error, self.seen_error.load(Ordering::Acquire) >= count))
+    }
+
+    /// The handle comes from another process, where the file's last failure was this one.
+    pub(crate) fn inherit(&self, failure: FsError, is_told: bool) {
+        self.inode.state().error = Some((1, failure));
+        self.seen_error.store(is_told.into(), Ordering::Release);
+    }
+
     fn check_write(&self, offset: u64, len: usize) -> Result<(), FsError> {
         if !self.writes {
             return Err(FsError::invalid(

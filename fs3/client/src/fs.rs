@@ -598,6 +598,10 @@ impl Fs3 {
         mode: u32,
         open: OpenMode,
     ) -> Option<(Inode, File)> {
+        // O_TMPFILE: only the meta server makes a file without a name.
+        if name.is_empty() {
+            return None;
+        }
         let names = &self.shared.meta.names;
         let (attr, birth) = names.make(&self.shared, who, (parent, name), mode)?;
         let session = Hold::Session(birth.session);

@@ -1,6 +1,8 @@
 //! Exactly-once lanes: a server keeps one record per (client, channel), so a channel carries one
 //! update at a time, and a retry repeats channel and sequence.
 
+use crate::FsError;
+use crate::handover::malformed;
 use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -31,6 +33,17 @@ struct Pool {
 struct State {
     channel: u32,
     sequence: u64,
+}
+
+/// A channel, for another process that goes on with it.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct LaneState {
+    #[prost(uint32, tag = "1")]
+    channel: u32,
+    #[prost(uint64, tag = "2")]
+    sequence: u64,
+    #[prost(bool, tag = "3")]
+    rests: bool,
 }
 
 /// One update's right to a channel. Dropped without [`Lane::answered`], the channel rests: its last
@@ -73,6 +86,33 @@ impl Lanes {
             return state;
         }
         State { channel: self.next_channel.fetch_add(1, Ordering::Relaxed), sequence: 0 }
+    }
+
+    /// All channels, in order. `None`: one is in use.
+    pub(crate) fn state(&self) -> Option<Vec<LaneState>> {
+        let pool = self.lock();
+        let lane =
+            |state: &State, rests| LaneState { channel: state.channel, sequence: state.sequence, rests };
+        let resting = pool.resting.iter().map(|(state, _)| lane(state, true));
+        let mut all: Vec<LaneState> =
+            pool.free.iter().map(|state| lane(state, false)).chain(resting).collect();
+        all.sort_unstable_by_key(|lane| lane.channel);
+        (all.len() + 1 == self.next_channel.load(Ordering::Relaxed) as usize).then_some(all)
+    }
+
+    /// Goes on with the channels of another process, before any is taken here.
+    pub(crate) fn continue_from(&self, before: &[LaneState]) -> Result<(), FsError> {
+        let mut pool = self.lock();
+        for &LaneState { channel, sequence, rests } in before {
+            if channel != self.next_channel.fetch_add(1, Ordering::Relaxed) || sequence > u64::MAX / 2 {
+                return Err(malformed("channels that no client can have had"));
+            }
+            match rests {
+                true => pool.resting.push_back((State { channel, sequence }, Instant::now())),
+                false => pool.free.push(State { channel, sequence }),
+            }
+        }
+        Ok(())
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Pool> {
@@ -123,6 +163,23 @@ mod tests {
         drop(again);
         let fresh = lanes.take().await;
         assert_eq!((fresh.channel(), fresh.sequence()), (3, 1));
+    }
+
+    #[tokio::test]
+    async fn another_process_goes_on_with_the_channels() {
+        let lanes = Lanes::new(2);
+        let (given_up, answered) = (lanes.take().await, lanes.take().await);
+        answered.answered();
+        assert_eq!(lanes.state(), None);
+        drop(given_up);
+        let (state, next) = (lanes.state().unwrap(), Lanes::new(2));
+        next.continue_from(&state).unwrap();
+        let taken = [next.take().await, next.take().await];
+        assert_eq!(taken.map(|lane| (lane.channel(), lane.sequence())), [(2, 2), (3, 1)]);
+        let last = LaneState { sequence: u64::MAX, ..state[0] };
+        for wrong in [vec![state[1].clone()], vec![state[0].clone(); 2], vec![last]] {
+            assert!(Lanes::new(2).continue_from(&wrong).is_err(), "{wrong:?}");
+        }
     }
 
     #[tokio::test]

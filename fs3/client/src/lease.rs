@@ -190,12 +190,18 @@ impl Leases {
     }
 
     /// Inodes that there may be leases on. What was asked before and is answered later brings none.
-    fn all_held(&self) -> Vec<u64> {
+    pub(crate) fn all_held(&self) -> Vec<u64> {
         let mut recalled = self.recalled.write().unwrap_or_else(PoisonError::into_inner);
         recalled.count += 1;
         recalled.all = recalled.count;
         let held = lock(&self.held);
         held.young.union(&held.old).copied().collect()
+    }
+
+    /// The process before this one may have had leases on these inodes.
+    pub(crate) fn inherit(&self, inodes: &[u64]) {
+        let (mut held, now) = (lock(&self.held), now());
+        inodes.iter().for_each(|inode| held.note(*inode, now));
     }
 
     pub(crate) fn telling(&self) -> Telling<'_> {
@@ -367,6 +373,7 @@ impl Shared {
     }
 
     async fn carry_out(self: &Arc<Self>, recall: &Recall) {
+        let _awake = self.meta.gate.read().await;
         if recall.look {
             self.meta.names.finish(recall.inode_id).await;
             self.meta.closings.finish(recall.inode_id).await;

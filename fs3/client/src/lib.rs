@@ -18,7 +18,7 @@
 //!
 //! Layers, lower ones first: [`world`] (servers and the manager), [`attempt`], `lanes`, `retry`, `routing` → `chunkio`, `metaio`
 //! (one request with its retries) → `discard` (chunks of many files), `listings`, `names`, `closings` and `accesses` (names), `batch` (many reads) → `extents`, `blocks`, `beside`, `state`, `inode` (buffers of one
-//! file) → `file`, `read`, `fs`, `path`.
+//! file) → `file`, `read`, `fs`, `path`, `handover`.
 
 mod accesses;
 pub mod attempt;
@@ -36,6 +36,7 @@ mod error;
 mod extents;
 mod file;
 mod fs;
+mod handover;
 mod hold;
 mod holes;
 mod inode;
@@ -69,6 +70,7 @@ pub use error::FsError;
 pub use file::{Durability, File};
 pub use firefly_proto::meta::{Entry, Inode, InodeKind, Name, Quota, Time};
 pub use fs::{Fs3, NAME_MAX, NewNode, OpenMode, Page, ROOT, SetAttr, SetTime, symlink_target};
+pub use handover::{ClientState, FileState, Resting, Successor};
 pub use lease::{Asked, Cache, Telling};
 pub use locks::{FileLock, LockError, LockFamily, LockMode, LockOwner, LockRange, Tenure};
 pub use metaio::Credentials;

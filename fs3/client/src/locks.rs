@@ -8,6 +8,7 @@
 //! * While this client has locks it says every second that it lives. If it cannot, the server gives its locks on after
 //!   a while; before that the [`Tenure`] of each is in doubt, and whoever writes under it must wait.
 
+mod handover;
 mod keeper;
 
 use crate::lanes::Lanes;
@@ -18,6 +19,7 @@ use firefly_proto::methods::locks as method;
 use firefly_types::ErrorKind;
 pub use fs3_core::locks::{Family as LockFamily, Mode as LockMode, Range as LockRange};
 use fs3_core::locks::{MOST_LOCKS, Ranges};
+pub(crate) use handover::LocksState;
 pub use keeper::Tenure;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -94,11 +96,16 @@ pub(crate) struct Locks {
     wanted: Notify,
 }
 
+#[derive(Default)]
 struct State {
     held: HashMap<LockOwner, Held>,
     /// Of everything in `held`.
     tenure: Arc<Tenure>,
     is_kept: bool,
+    /// How often this client has tried to join, and what the server answered last.
+    joins: u64,
+    last_tenure: u64,
+    lapse_ms: u32,
 }
 
 #[derive(Default)]
@@ -125,7 +132,7 @@ impl Default for Locks {
         Self {
             // Never the limit: the server refuses more waiting requests than this.
             lanes: Lanes::new(2 * MOST_LOCKS),
-            state: Mutex::new(State { held: HashMap::new(), tenure: Arc::default(), is_kept: false }),
+            state: Mutex::default(),
             tenure: watch::Sender::new(0),
             wanted: Notify::new(),
         }
@@ -184,6 +191,16 @@ fn on_wire(of: LockOwner, range: LockRange, mode: Option<LockMode>, pid: u32) ->
     }
 }
 
+impl State {
+    /// Every lock that is held.
+    fn on_wire(&self) -> Vec<wire::FileLock> {
+        let of_owner = self.held.iter().flat_map(|(of, held)| {
+            held.ranges.iter().map(|(range, mode)| on_wire(*of, range, Some(mode), held.pid))
+        });
+        of_owner.collect()
+    }
+}
+
 impl Change {
     /// The change takes something from what the owner has, whatever comes of it.
     fn loses(&self, held: Option<&Held>) -> bool {
@@ -214,7 +231,15 @@ impl Shared {
     /// Has a change made; what comes of it is sent back.
     fn start_change(self: &Arc<Self>, change: Change, unwanted: CancellationToken) -> Told {
         let (told, hears) = oneshot::channel();
-        self.runtime.spawn(self.clone().change_lock(change, unwanted, told));
+        // Taken here, so that the client does not rest between a change and the one that undoes it.
+        let (shared, awake) = (self.clone(), self.meta.gate.clone().try_read_owned());
+        self.runtime.spawn(async move {
+            let _awake = match awake {
+                Ok(awake) => awake,
+                Err(_) => shared.meta.gate.clone().read_owned().await,
+            };
+            shared.change_lock(change, unwanted, told).await;
+        });
         hears
     }
 

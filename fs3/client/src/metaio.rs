@@ -21,6 +21,7 @@ use prost::Message;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tokio::sync::RwLock;
 
 /// On whose behalf an operation runs.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -46,10 +47,13 @@ impl Credentials {
 }
 
 pub(crate) struct MetaIo {
-    net: Arc<dyn World>,
+    pub(crate) net: Arc<dyn World>,
     routing: RoutingCache,
     session: Arc<Session>,
-    lanes: Lanes,
+    pub(crate) lanes: Lanes,
+    /// Shared by all that changes what `handover` tells another process; exclusive while the client rests. Nobody waits for
+    /// it exclusively, so who shares it may take it again.
+    pub(crate) gate: Arc<RwLock<()>>,
     fixed: Option<String>,
     /// The server that answered last, and the one that the routing table named first then.
     answered: Mutex<(String, String)>,
@@ -116,6 +120,7 @@ impl MetaIo {
             routing,
             session,
             lanes: Lanes::new(options.meta_lanes),
+            gate: Arc::default(),
             fixed: options.meta.clone(),
             answered: Mutex::default(),
             timeout: options.call_timeout,
@@ -220,6 +225,7 @@ impl MetaIo {
         if brings_names(method) {
             self.names.named();
         }
+        let _awake = self.gate.read().await;
         let lane = self.lanes.take().await;
         let result = self
             .call(limit, what, method, |session| {

@@ -572,6 +572,11 @@ impl Names {
         }
     }
 
+    /// Whether this client answers for no directory, and is not about to.
+    pub(crate) fn is_given_back(&self) -> bool {
+        !self.lock().values().any(|dir| matches!(dir, Dir::Held(_) | Dir::Opening(_)))
+    }
+
     /// Gives back what is not used any more.
     pub(crate) async fn rest(&self, shared: &Arc<Shared>, idle: Duration) {
         let now = lease::now();

@@ -180,14 +180,18 @@ pub(crate) async fn open_session(
 ) -> Result<Arc<Session>, FsError> {
     let opened = Session::open(manager, description, attempt).await;
     let session = opened.map_err(|error| FsError::Remote { what: "session".into(), error })?;
-    let (kept, routing) = (session.clone(), routing.clone());
+    keep_session(session.clone(), routing.clone(), stop);
+    Ok(session)
+}
+
+/// Renews a session until `stop`.
+pub(crate) fn keep_session(kept: Arc<Session>, routing: RoutingCache, stop: CancellationToken) {
     tokio::spawn(async move {
         tokio::select! {
             () = stop.cancelled() => {}
             () = kept.keep(|epoch| routing.session_ended(kept.client_id, epoch)) => {}
         }
     });
-    Ok(session)
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use crate::mount::MountOptions;
 use crate::moving::Moving;
 use crate::rings::Rings;
 use fs3_client::{Fs3, OpenMode};
+use fs3ring::layout::Address;
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -45,6 +46,8 @@ pub(crate) struct Core {
     pub(crate) moving: Moving,
     pub(crate) again: Again,
     pub(crate) rings: Rings,
+    /// Where a new process asks for this mount.
+    pub(crate) door: OnceLock<Address>,
     runtime: tokio::runtime::Handle,
     notifier: OnceLock<Notifier>,
     running: AtomicUsize,
@@ -71,6 +74,7 @@ impl Core {
             moving: Moving::default(),
             again: Again::default(),
             rings: Rings::default(),
+            door: OnceLock::new(),
             runtime,
             notifier: OnceLock::new(),
             running: AtomicUsize::new(0),
@@ -81,7 +85,7 @@ impl Core {
     }
 
     pub(crate) fn set_notifier(&self, notifier: Notifier) {
-        // Set once, by the one call of `mount`.
+        // Set once, when the mount begins in this process.
         let _ = self.notifier.set(notifier);
     }
 
@@ -108,6 +112,11 @@ impl Core {
     /// No operation runs.
     pub(crate) fn is_idle(&self) -> bool {
         self.running.load(Ordering::Acquire) == 0
+    }
+
+    /// No operation runs but those that stand by for a lock ([`Locked::stand_by`]).
+    pub(crate) fn only_stands_by(&self) -> bool {
+        self.locked.standing_by() == self.running.load(Ordering::SeqCst)
     }
 
     /// Runs an operation on the runtime.
@@ -188,7 +197,7 @@ impl MountFs {
 }
 
 impl Filesystem for MountFs {
-    fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
+    fn init(&mut self, config: &mut KernelConfig) -> io::Result<()> {
         let wanted = [
             // One request fewer for each open with O_TRUNC, and no moment between.
             InitFlags::FUSE_ATOMIC_O_TRUNC,
@@ -616,7 +625,11 @@ impl Filesystem for MountFs {
         data: &[u8],
         reply: ReplyIoctl,
     ) {
-        match self.0.ring_question(fh, command, data) {
+        let answer = match self.0.door.get() {
+            Some(door) if command == crate::handover::WHERE => Ok(door.encode().to_vec()),
+            _ => self.0.ring_question(fh, command, data),
+        };
+        match answer {
             Ok(answer) => reply.data(&answer),
             Err(errno) => reply.error(errno),
         }

@@ -26,6 +26,17 @@ impl<T> Handles<T> {
         number
     }
 
+    /// Under the number that the process before has given it.
+    pub(crate) fn put(&self, number: u64, value: T) {
+        self.next.fetch_max(number.saturating_add(1), Ordering::Relaxed);
+        self.held.write().unwrap_or_else(PoisonError::into_inner).insert(number, Arc::new(value));
+    }
+
+    pub(crate) fn all(&self) -> Vec<(u64, Arc<T>)> {
+        let held = self.held.read().unwrap_or_else(PoisonError::into_inner);
+        held.iter().map(|(number, value)| (*number, value.clone())).collect()
+    }
+
     pub(crate) fn get(&self, number: u64) -> Option<Arc<T>> {
         self.held.read().unwrap_or_else(PoisonError::into_inner).get(&number).cloned()
     }
@@ -39,7 +50,7 @@ pub(crate) type Files = Handles<Opened>;
 
 /// An open file.
 pub(crate) struct Opened {
-    file: File,
+    pub(crate) file: File,
     /// The kernel sees to that for its own reads.
     pub(crate) may_read: bool,
     /// O_APPEND, which the kernel repeats with each of its own writes.
@@ -86,6 +97,31 @@ pub(crate) struct Listed {
     pub(crate) fetched: Option<Fetched>,
 }
 
+/// [`Listed`] for another process, without attributes: that one has no leases on them.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct ListedState {
+    #[prost(uint64, tag = "1")]
+    first: u64,
+    #[prost(message, repeated, tag = "2")]
+    entries: Vec<Entry>,
+    #[prost(bytes, tag = "3")]
+    before: Vec<u8>,
+    #[prost(message, repeated, tag = "4")]
+    begun: Vec<Begun>,
+    #[prost(bool, tag = "5")]
+    end: bool,
+    #[prost(uint64, tag = "6")]
+    parent: u64,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Begun {
+    #[prost(uint64, tag = "1")]
+    first: u64,
+    #[prost(bytes, tag = "2")]
+    cursor: Vec<u8>,
+}
+
 /// When a page was fetched, in time, in changes made through this mount, and for its leases.
 #[derive(Clone, Copy)]
 pub(crate) struct Fetched {
@@ -104,6 +140,28 @@ pub(crate) struct Listing<'a> {
 }
 
 impl Listed {
+    pub(crate) fn state(&self) -> ListedState {
+        let begun =
+            |(first, cursor): &(usize, Vec<u8>)| Begun { first: *first as u64, cursor: cursor.clone() };
+        ListedState {
+            first: self.first as u64,
+            entries: self.entries.iter().map(|entry| Entry { inode: None, ..entry.clone() }).collect(),
+            before: self.before.clone(),
+            begun: self.begun.iter().map(begun).collect(),
+            end: self.end,
+            parent: self.parent,
+        }
+    }
+
+    /// None: no directory has so many names.
+    pub(crate) fn from_state(state: ListedState) -> Option<Self> {
+        let ListedState { first, entries, before, begun, end, parent } = state;
+        let index = |first| isize::try_from(first).ok().map(isize::unsigned_abs);
+        let begun =
+            begun.into_iter().map(|page| Some((index(page.first)?, page.cursor))).collect::<Option<_>>()?;
+        Some(Self { first: index(first)?, entries, before, begun, end, parent, fetched: None })
+    }
+
     /// Index after the last entry of the page.
     pub(crate) fn next(&self) -> usize {
         self.first + self.entries.len()
@@ -188,6 +246,10 @@ mod tests {
         assert_eq!(offsets(&listed, 3), [(11, 4), (12, 5)]);
         turn(&mut listed, page(13..15, true));
         assert_eq!((listed.first, listed.before.as_slice()), (3, &[12][..]));
+        assert_eq!(offsets(&listed, 5), [(13, 6), (14, 7)]);
+        // The rest in another process.
+        assert!(Listed::from_state(ListedState { first: u64::MAX, ..listed.state() }).is_none());
+        listed = Listed::from_state(listed.state()).unwrap();
         assert_eq!(offsets(&listed, 5), [(13, 6), (14, 7)]);
         listed.forget_from(4);
         assert_eq!((listed.cursor(), listed.next(), listed.end), (&[13][..], 4, false));

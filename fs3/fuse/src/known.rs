@@ -6,7 +6,7 @@
 
 use firefly_types::lock;
 use fs3_client::{Inode, InodeKind, Time};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -78,6 +78,45 @@ pub(crate) struct Known {
     pages: Mutex<HashMap<u64, Seen>>,
     /// Inodes that are being changed, and how many times over.
     changing: Mutex<HashMap<u64, u32>>,
+}
+
+/// What another process must know of an inode. Without the version of the kernel's pages it has them dropped at the next open.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct KnownState {
+    #[prost(uint64, tag = "1")]
+    inode: u64,
+    #[prost(message, optional, tag = "2")]
+    attributes: Option<Told>,
+    #[prost(bool, tag = "3")]
+    recalled: bool,
+    #[prost(message, repeated, tag = "4")]
+    names: Vec<Believed>,
+    #[prost(message, optional, boxed, tag = "5")]
+    directory: Option<Box<Inode>>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Told {
+    #[prost(uint64, tag = "1")]
+    data: u64,
+    #[prost(uint32, tag = "2")]
+    generation: u32,
+    #[prost(uint64, tag = "3")]
+    version: u64,
+    #[prost(uint64, tag = "4")]
+    length: u64,
+    #[prost(message, optional, tag = "5")]
+    mtime: Option<Time>,
+}
+
+/// A name. A release that hashes differently takes it for another name of the inode, which only makes it more careful.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Believed {
+    #[prost(uint64, tag = "1")]
+    hash: u64,
+    /// For how much longer.
+    #[prost(uint32, tag = "2")]
+    millis: u32,
 }
 
 /// A change that is on its way.
@@ -239,6 +278,47 @@ impl Known {
         AtOpen { keep_pages, drop_attributes }
     }
 
+    /// Of what the kernel can use without a lookup or an open: files that are `open`, directories, names that it believes.
+    pub(crate) fn state(&self, open: &HashSet<u64>) -> Vec<KnownState> {
+        let now = Instant::now();
+        let believed = |(hash, until): &(u64, Instant)| {
+            Some(Believed { hash: *hash, millis: until.checked_duration_since(now)?.as_millis() as u32 + 1 })
+        };
+        let told = |(Seen { data, generation, version }, (length, mtime))| Told {
+            data,
+            generation,
+            version,
+            length,
+            mtime,
+        };
+        let of = |(inode, entry): (&u64, &Entry)| {
+            let names: Vec<Believed> = entry.names.iter().filter_map(believed).collect();
+            (open.contains(inode) || entry.directory.is_some() || !names.is_empty()).then(|| KnownState {
+                inode: *inode,
+                attributes: entry.attributes.map(told),
+                recalled: entry.recalled,
+                names,
+                directory: entry.directory.clone(),
+            })
+        };
+        lock(&self.entries).iter().filter_map(of).collect()
+    }
+
+    /// The process before has told the kernel this.
+    pub(crate) fn inherit(&self, known: Vec<KnownState>) {
+        let now = Instant::now();
+        let until = |name: &Believed| (name.hash, now + Duration::from_millis(name.millis.into()));
+        let seen = |Told { data, generation, version, length, mtime }| {
+            (Seen { data, generation, version }, (length, mtime))
+        };
+        for KnownState { inode, attributes, recalled, names, directory } in known {
+            let (attributes, names) = (attributes.map(seen), names.iter().take(NAMES).map(until).collect());
+            self.with(inode, |entry| {
+                *entry = Entry { attributes, recalled, names, directory, ..Entry::default() }
+            });
+        }
+    }
+
     /// This mount changed the file: the next open starts anew.
     pub(crate) fn changed(&self, id: u64) {
         self.with(id, |entry| {
@@ -290,6 +370,29 @@ mod tests {
         assert_eq!(doubts(), [true, false]);
         known.changed(5);
         assert_eq!(doubts(), [true, false]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn another_process_learns_what_the_kernel_can_still_use() {
+        let (known, next, second) = (Known::default(), Known::default(), Duration::from_secs(1));
+        let file = |inode_id, version| Inode {
+            inode_id,
+            version,
+            kind: InodeKind::File.into(),
+            lease_ms: 1,
+            ..Inode::default()
+        };
+        for id in [5, 6, 7] {
+            known.told(&file(id, 1));
+            known.recalled(id);
+        }
+        known.named(6, Name { parent: 1, name: b"name" }, second);
+        known.told(&Inode { inode_id: 8, kind: InodeKind::Directory.into(), ..Inode::default() });
+        next.inherit(known.state(&[5].into()));
+        assert_eq!([5, 6, 7].map(|id| next.hides_change(&file(id, 2))), [true, true, false]);
+        assert!(next.is_believed(6) && next.removed_directory(8).is_some());
+        tokio::time::advance(2 * second).await;
+        assert!(!next.is_believed(6));
     }
 
     #[tokio::test(start_paused = true)]

@@ -14,6 +14,7 @@
 //! * Locks (flock, fcntl) of files are the meta server's and hold on all mounts. Those of directories are
 //!   the kernel's own.
 //! * Programs can read and write through memory that they share with the mount, without a system call for each (`rings`).
+//! * A new process can take a mount over while programs use it (`handover`).
 //! * Not offered: file capabilities.
 
 mod again;
@@ -22,6 +23,7 @@ mod caller;
 mod coherence;
 mod fs;
 mod handles;
+mod handover;
 mod io;
 mod kernel;
 mod known;
@@ -35,5 +37,6 @@ mod rings;
 pub mod testing;
 mod told;
 
+pub use handover::{TakeOverError, take_over};
 pub use kernel::Taker;
 pub use mount::{MountError, MountOptions, Mounted, SimulatedMount, mount};

@@ -11,6 +11,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use tokio::sync::watch;
 
 /// Longest wait for the server's answer whether there are locks.
 const ANSWER: Duration = Duration::from_secs(5);
@@ -25,12 +26,39 @@ struct Taken {
     tenure: Arc<Tenure>,
 }
 
+/// [`Taken`] for another process.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct TakenState {
+    #[prost(uint64, tag = "1")]
+    file: u64,
+    #[prost(uint64, tag = "2")]
+    inode: u64,
+    #[prost(bool, tag = "3")]
+    whole: bool,
+    #[prost(uint64, tag = "4")]
+    owner: u64,
+    #[prost(bool, tag = "5")]
+    is_lost: bool,
+}
+
+/// While this is there, requests that wait for a lock do not ask the server for it.
+pub(crate) struct StandBy<'a>(&'a Locked);
+
+impl Drop for StandBy<'_> {
+    fn drop(&mut self) {
+        self.0.stands_by.send_replace(false);
+    }
+}
+
 /// The open files of this mount that locks were taken with.
 pub(crate) struct Locked {
     by_inode: Mutex<HashMap<u64, Vec<Taken>>>,
     /// Inodes in there: most mounts have none, and their reads and writes need not look.
     count: AtomicUsize,
     is_everywhere: bool,
+    stands_by: watch::Sender<bool>,
+    /// Requests that do.
+    standing_by: AtomicUsize,
 }
 
 /// Whether the cluster has locks. Its servers may be of the first release, which leaves them to each node's kernel.
@@ -41,9 +69,12 @@ pub(crate) fn are_offered(fs: &Arc<Fs3>, runtime: &tokio::runtime::Handle) -> bo
     hear.recv_timeout(ANSWER).unwrap_or(true)
 }
 
+fn family(flock: bool) -> LockFamily {
+    if flock { LockFamily::Whole } else { LockFamily::Records }
+}
+
 fn owner(ino: INodeNo, lock: &Lock) -> LockOwner {
-    let family = if lock.flock { LockFamily::Whole } else { LockFamily::Records };
-    LockOwner { inode: ino.0, family, owner: lock.owner.0 }
+    LockOwner { inode: ino.0, family: family(lock.flock), owner: lock.owner.0 }
 }
 
 fn range(lock: &Lock) -> Option<LockRange> {
@@ -59,7 +90,47 @@ fn errno(error: &LockError) -> Errno {
 
 impl Locked {
     pub(crate) fn new(is_everywhere: bool) -> Self {
-        Self { by_inode: Mutex::default(), count: AtomicUsize::new(0), is_everywhere }
+        Self {
+            by_inode: Mutex::default(),
+            count: AtomicUsize::new(0),
+            is_everywhere,
+            stands_by: watch::Sender::new(false),
+            standing_by: AtomicUsize::new(0),
+        }
+    }
+
+    /// Takes the requests that wait for a lock out of the server's queues, and leaves them unanswered.
+    pub(crate) fn stand_by(&self) -> StandBy<'_> {
+        self.stands_by.send_replace(true);
+        StandBy(self)
+    }
+
+    pub(crate) fn standing_by(&self) -> usize {
+        self.standing_by.load(Ordering::SeqCst)
+    }
+
+    async fn until_stands_by(&self, is_so: bool) {
+        // The sender is ours, so there is no error.
+        let _ = self.stands_by.subscribe().wait_for(|stands_by| *stands_by == is_so).await;
+    }
+
+    pub(crate) fn state(&self) -> Vec<TakenState> {
+        let state = |Taken { file, of, tenure }: &Taken| TakenState {
+            file: *file,
+            inode: of.inode,
+            whole: of.family == LockFamily::Whole,
+            owner: of.owner,
+            is_lost: tenure.is_over(),
+        };
+        self.lock().values().flatten().map(state).collect()
+    }
+
+    /// `tenure`: of those that are not lost.
+    pub(crate) fn inherit(&self, taken: &[TakenState], tenure: &Arc<Tenure>) {
+        for &TakenState { file, inode, whole, owner, is_lost } in taken {
+            let tenure = if is_lost { Arc::new(Tenure::lost()) } else { tenure.clone() };
+            self.note(file, LockOwner { inode, family: family(whole), owner }, tenure);
+        }
     }
 
     /// Whether locks hold on all nodes: the kernel passes them on.
@@ -156,13 +227,10 @@ impl Core {
         };
         let wanted = FileLock { range, mode, pid: lock.pid };
         // Only waiting is interrupted: a lock that is free, or not, is not worth asking for twice.
-        let interrupted = async {
-            if !waits {
-                std::future::pending::<()>().await;
-            }
-            request.interrupted().await;
+        let mut result = match waits {
+            true => self.wait_for_lock(&request, of, wanted).await,
+            false => self.fs.lock(of, wanted, false, std::future::pending()).await,
         };
-        let mut result = self.fs.lock(of, wanted, waits, interrupted).await;
         if lock.flock && matches!(result, Err(LockError::Taken)) {
             // The kernel does not wait for the mount when a file is closed: its lock may be about to go.
             let closing = tokio::time::sleep(CLOSING);
@@ -179,6 +247,33 @@ impl Core {
                 }
             }
             Err(error) => reply.error(errno(&error)),
+        }
+    }
+
+    async fn wait_for_lock(
+        &self,
+        request: &Request,
+        of: LockOwner,
+        wanted: FileLock,
+    ) -> Result<Arc<Tenure>, LockError> {
+        let locked = &self.locked;
+        loop {
+            while *locked.stands_by.borrow() {
+                locked.standing_by.fetch_add(1, Ordering::SeqCst);
+                locked.until_stands_by(false).await;
+                locked.standing_by.fetch_sub(1, Ordering::SeqCst);
+            }
+            let mut stands_by = false;
+            let interrupted = async {
+                tokio::select! {
+                    () = request.interrupted() => {}
+                    () = locked.until_stands_by(true) => stands_by = true,
+                }
+            };
+            match self.fs.lock(of, wanted, true, interrupted).await {
+                Err(LockError::Interrupted) if stands_by && !request.is_interrupted() => {}
+                result => return result,
+            }
         }
     }
 

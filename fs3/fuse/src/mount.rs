@@ -1,11 +1,14 @@
 //! Mounting, and unmounting without losing what programs wrote.
 
 use crate::fs::{Core, MountFs};
+use crate::handover::{Door, give};
 use crate::kernel::{MountConfig, Session, Simulated, Taker};
 use firefly_metrics::Offer;
 use fs3_client::Fs3;
+use fs3ring::layout::Address;
 use std::io;
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -151,14 +154,22 @@ pub fn mount(fs: Arc<Fs3>, mountpoint: &Path, options: MountOptions) -> Result<M
     let has_locks = crate::locks::are_offered(&fs, &runtime);
     let core = Arc::new(Core::new(fs, runtime, options, has_locks));
     crate::coherence::connect(&core);
-    if let Err(error) = core.listen() {
-        tracing::warn!(%error, "programs get no rings on this mount");
-    }
+    let door = core.open_doors(None);
     let ready = |notifier| core.set_notifier(notifier);
     let session = Session::mount(MountFs(core.clone()), &path, &config, threads, ready);
     let session = session.inspect_err(|_| core.rings.stop()).map_err(kernel)?;
-    let offers = crate::told::offer(&core, &path);
-    Ok(Mounted { core, session: Some(session), _offers: offers })
+    Ok(Mounted::new(core, session, door))
+}
+
+impl Core {
+    /// Listens for programs that want rings, at `rings` if the process before did, and for the next process. A mount can do
+    /// without either.
+    pub(crate) fn open_doors(self: &Arc<Self>, rings: Option<(UnixListener, Address)>) -> Option<Door> {
+        if let Err(error) = self.listen(rings) {
+            tracing::warn!(%error, "programs get no rings on this mount");
+        }
+        Door::open(self).inspect_err(|error| tracing::warn!(%error, "this mount cannot be handed over")).ok()
+    }
 }
 
 /// A mount whose kernel is a simulated one.
@@ -184,12 +195,47 @@ impl SimulatedMount {
 pub struct Mounted {
     core: Arc<Core>,
     session: Option<Session>,
+    door: Option<Door>,
     _offers: (Offer, Offer),
 }
 
 impl Mounted {
+    pub(crate) fn new(core: Arc<Core>, session: Session, door: Option<Door>) -> Self {
+        let offers = crate::told::offer(&core, session.path());
+        Self { core, session: Some(session), door, _offers: offers }
+    }
+
+    /// The mount's client.
+    pub fn fs(&self) -> Arc<Fs3> {
+        self.core.fs.clone()
+    }
+
+    /// Serves the mount until it is unmounted and no program uses it, or until another process has taken it over
+    /// ([`take_over`](crate::take_over)). True in that case: this process must end, and not use [`Mounted::fs`] again.
+    /// If this is dropped, the mount goes on.
+    pub async fn handed_over(&mut self) -> bool {
+        let given = async {
+            match (&self.door, &self.session) {
+                (Some(door), Some(session)) => give(door, &self.core, session).await,
+                _ => std::future::pending().await,
+            }
+        };
+        // umount(8) ends the mount from outside and tells nobody.
+        let ended = async {
+            while !self.ended() {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        tokio::select! {
+            () = given => {}
+            () = ended => return false,
+        }
+        self.session = None;
+        true
+    }
+
     /// Whether the file system is unmounted, for example by umount(8), and no program uses it.
-    pub fn ended(&self) -> bool {
+    fn ended(&self) -> bool {
         self.session.as_ref().is_none_or(Session::ended)
     }
 

@@ -87,6 +87,10 @@ impl Moving {
         self.forgotten.notify_waiters();
     }
 
+    pub(crate) fn has_forgotten_all(&self) -> bool {
+        lock(&self.state).forgetting.is_empty()
+    }
+
     /// Whether the program that asked may be using another name, which led to the inode a moment ago.
     /// `lapsed`: the kernel believed one when it asked, and does not any more.
     pub(crate) fn is_doubtful(&self, looked: Looked<'_>, lapsed: bool) -> bool {

@@ -16,11 +16,13 @@ use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::SocketAddr;
+use std::os::unix::net::{SocketAddr, UnixListener};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
-use tokio::net::{UnixListener, UnixStream};
+use tokio::io::unix::AsyncFd;
+use tokio::net::UnixStream;
+use tokio::sync::{OwnedRwLockReadGuard, RwLock, RwLockWriteGuard};
 use tokio::task::{AbortHandle, JoinSet};
 
 /// How long a program may take for its greeting.
@@ -34,8 +36,12 @@ const AGAIN: Duration = Duration::from_millis(100);
 pub(crate) struct Rings {
     address: OnceLock<Address>,
     open: Mutex<HashMap<Secret, Arc<Ring>>>,
-    listening: OnceLock<AbortHandle>,
+    listening: OnceLock<(AbortHandle, Weak<Listener>)>,
+    /// Shared for each program that is connected; exclusive while none is let in.
+    connected: Arc<RwLock<()>>,
 }
+
+type Listener = AsyncFd<UnixListener>;
 
 /// What there may be at once. One user gets at most half of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,10 +82,28 @@ impl Rings {
 
     /// Ends all rings, and lets nobody in any more.
     pub(crate) fn stop(&self) {
-        if let Some(listening) = self.listening.get() {
+        if let Some((listening, _)) = self.listening.get() {
             listening.abort();
         }
     }
+
+    /// Programs that want a ring wait as long as this is kept. None: there is one that has a ring, or is getting it.
+    pub(crate) fn close(&self) -> Option<RwLockWriteGuard<'_, ()>> {
+        self.connected.try_write().ok()
+    }
+
+    /// For another process: programs may have the address already.
+    pub(crate) fn listener(&self) -> Option<(Arc<Listener>, &Address)> {
+        Some((self.listening.get()?.1.upgrade()?, self.address.get()?))
+    }
+}
+
+/// Listens under a new name that begins with `prefix`.
+pub(crate) fn bind(prefix: &str) -> io::Result<(UnixListener, Address)> {
+    let name = format!("{prefix}-{:032x}", rand::random::<u128>());
+    let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
+    listener.set_nonblocking(true)?;
+    Ok((listener, Address::new(name.as_bytes()).ok_or(io::ErrorKind::InvalidInput)?))
 }
 
 impl Core {
@@ -103,40 +127,60 @@ impl Core {
         }
     }
 
-    /// Begins to let programs in. Without it they read as ever.
-    pub(crate) fn listen(self: &Arc<Self>) -> io::Result<()> {
+    /// Begins to let programs in, where the process before did if there was one. Without it they read as ever.
+    pub(crate) fn listen(self: &Arc<Self>, before: Option<(UnixListener, Address)>) -> io::Result<()> {
         // Any name will do that is new: who knows it gets a ring, but no file.
-        let name = format!("fs3-ring-{:032x}", rand::random::<u128>());
-        let listener = std::os::unix::net::UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
-        listener.set_nonblocking(true)?;
-        let listener = UnixListener::from_std(listener)?;
-        let listening = tokio::spawn(accept(Arc::downgrade(self), listener, Limits::find()));
-        // Set once, by the one call of `mount`.
-        let _ = self.rings.listening.set(listening.abort_handle());
-        let _ = Address::new(name.as_bytes()).map(|address| self.rings.address.set(address));
+        let (listener, address) = before.map_or_else(|| bind("fs3-ring"), Ok)?;
+        // SAFETY: the descriptor is open, and `AsyncFd` owns it.
+        let listener = Arc::new(unsafe { AsyncFd::register(listener) }?);
+        let connected = self.rings.connected.clone();
+        let kept = Arc::downgrade(&listener);
+        let listening = tokio::spawn(accept(Arc::downgrade(self), listener, connected, Limits::find()));
+        // Set once, when the mount begins in this process.
+        let _ = self.rings.listening.set((listening.abort_handle(), kept));
+        let _ = self.rings.address.set(address);
         Ok(())
     }
 }
 
-async fn accept(core: Weak<Core>, listener: UnixListener, limits: Limits) {
+/// The next program. It is taken from the listener only when it can be counted: until then another process may take it.
+async fn next(
+    listener: &Listener,
+    connected: &Arc<RwLock<()>>,
+) -> io::Result<(UnixStream, OwnedRwLockReadGuard<()>)> {
+    loop {
+        let mut ready = listener.readable().await?;
+        let counted = connected.clone().read_owned().await;
+        if let Ok(accepted) = ready.try_io(|listener| listener.get_ref().accept()) {
+            let (stream, _) = accepted?;
+            stream.set_nonblocking(true)?;
+            return Ok((UnixStream::from_std(stream)?, counted));
+        }
+    }
+}
+
+async fn accept(core: Weak<Core>, listener: Arc<Listener>, connected: Arc<RwLock<()>>, limits: Limits) {
     // Ends with this task, and all programs' connections with it.
     let mut served = JoinSet::new();
     loop {
         tokio::select! {
-            accepted = listener.accept() => match accepted {
-                // Those that say nothing count, too.
-                Ok((stream, _)) if served.len() < limits.rings => {
-                    let Some(core) = core.upgrade() else { return };
-                    served.spawn(serve(core, stream, limits));
+                    accepted = next(&listener, &connected) => match accepted {
+                        // Those that say nothing count, too.
+                        Ok((stream, counted)) if served.len() < limits.rings => {
+                            let Some(core) = core.upgrade() else { return };
+                            served.spawn(async move {
+        serve(core, stream, limits).await;
+        drop(counted);
+        });
+                        }
+                        Ok(_) => tracing::warn!(rings = limits.rings, "a program gets no ring: there are too many"),
+                        Err(error) => {
+                            tracing::warn!(%error, "a program gets no ring");
+                            tokio::time::sleep(AGAIN).await;
+                        }
+                    },
+                    Some(_) = served.join_next() => {}
                 }
-                Ok(_) => tracing::warn!(rings = limits.rings, "a program gets no ring: there are too many"),
-                Err(error) => {
-                    tracing::warn!(%error, "a program gets no ring");
-                    tokio::time::sleep(AGAIN).await;
-                }
-            },
-            Some(_) = served.join_next() => {}
-        }
     }
 }
 

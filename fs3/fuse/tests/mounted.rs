@@ -1,5 +1,6 @@
 //! Programs on a mount of a real cluster, compared with the same programs on the local disk.
 
+mod resting;
 mod ring;
 
 use firefly_net::Identity;
@@ -386,7 +387,7 @@ async fn a_file_without_a_name_can_get_one_as_long_as_it_is_open() {
     let world = World::start().await;
     let mount = world.mount().await;
     let script = r#"
-import os
+import os, time
 here = os.open('.', 0)
 def name(fd, name):
     try: os.link(f'/proc/self/fd/{fd}', name, dst_dir_fd=here, follow_symlinks=True)
@@ -400,6 +401,13 @@ print(open('named').read(), os.listdir('.'))
 gone = os.open('named', os.O_RDWR)
 os.unlink('named')
 print(name(gone, 'back'), name(os.open('.', os.O_TMPFILE | os.O_EXCL | os.O_RDWR), 'private'))
+# Also where so many names are made that the mount answers for them.
+until = time.time() + 2.5
+while time.time() < until:
+    open(f'new{time.time()}', 'w').close()
+    fd = os.open('.', os.O_TMPFILE | os.O_RDWR)
+    os.write(fd, b'data')
+    os.close(fd)
 "#;
     let told = run(&mount.path(), &format!("python3 - <<'E'\n{script}\nE"));
     let refused = "No such file or directory No such file or directory";

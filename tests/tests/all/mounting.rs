@@ -1,5 +1,7 @@
 //! The life of a mount: what people and scripts do to it from outside.
 
+mod handover;
+
 use firefly_cli::local::Shape;
 use firefly_cli::mount::mounts;
 use firefly_tests::{Cluster, eventually};
@@ -139,7 +141,7 @@ fn a_new_mount_takes_the_place_of_one_that_is_in_use() {
             let looks = std::iter::repeat_with(|| at.join("log").exists());
             looks.take_while(|_| !is_done.load(Ordering::Relaxed)).filter(|is_there| !is_there).count()
         });
-        let said = cluster.ff(&["fs", "remount"]);
+        let said = cluster.ff(&["fs", "remount", "--anew"]);
         is_done.store(true, Ordering::Relaxed);
         (said.ok(), looking.join().unwrap())
     });

@@ -53,11 +53,15 @@ pub enum FsCommand {
     },
     /// Have this program serve the mounts of this machine, after an upgrade, while they are used
     ///
-    /// A new mount with the same options takes the place of each. Programs keep their open files, locks and working directory on the
+    /// The process of each hands it over and ends; programs notice only a pause. Where that cannot be, the command says why, and
+    /// a new mount with the same options takes its place: programs then keep their open files, locks and working directory on the
     /// one before, which ends when the last of them has done.
     Remount {
         /// Only the mount on this directory
         dir: Option<PathBuf>,
+        /// Put a new mount in its place, without trying a handover
+        #[arg(long)]
+        anew: bool,
     },
     /// Unmount the file system from a directory
     ///
@@ -237,7 +241,7 @@ pub async fn run(command: FsCommand, global: &Global) -> Result<()> {
     match command {
         FsCommand::Mount { dir, foreground: true, how } => mounting::serve_mount(&dir, how, global).await,
         FsCommand::Mount { dir, foreground: false, how } => mounting::start_mount(&dir, how, global),
-        FsCommand::Remount { dir } => mounting::remount(dir.as_deref(), global),
+        FsCommand::Remount { dir, anew } => mounting::remount(dir.as_deref(), anew, global),
         FsCommand::Umount { dir } => mounting::umount(&dir, global),
         FsCommand::Ls { path, long } => looking::ls(&path, long, global).await,
         FsCommand::Stat { path } => looking::stat(&path, global).await,

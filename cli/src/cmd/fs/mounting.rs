@@ -5,13 +5,18 @@ use super::{connect, print};
 use crate::context::Global;
 use crate::endpoint::{self, Endpoint};
 use crate::local::LocalCluster;
-use crate::mount::{self, How, MountEntry, MountProcess, place};
+use crate::mount::{self, How, MountEntry, MountProcess, Recorded, place};
+use crate::remount::{self, Way};
 use crate::users;
 use anyhow::{Context as _, Result, bail};
 use firefly_types::ByteSize;
+use fs3_client::Fs3;
+use fs3_fuse::{MountOptions, Mounted, TakeOverError};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// The state folder, and the program that serves new mounts. An error unless this process may mount.
 fn state_and_program(global: &Global) -> Result<(PathBuf, PathBuf)> {
@@ -37,26 +42,29 @@ pub(super) fn start_mount(dir: &Path, how: How, global: &Global) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn remount(only: Option<&Path>, global: &Global) -> Result<()> {
+pub(super) fn remount(only: Option<&Path>, anew: bool, global: &Global) -> Result<()> {
     let (state, ff) = state_and_program(global)?;
     let mut done = Vec::new();
     for dir in my_mounts(only, global)? {
         let shown = dir.display();
         // The first release's process would take the new mount away when it ends.
-        let Some(how) = LocalCluster::at(&state).how_mounted(&dir)? else {
+        let Some(before) = LocalCluster::at(&state).mount_process(&dir)? else {
             bail!(
                 "the process of {shown} is dead or of the first release: when no program uses it any more, \
                  `ff fs umount {shown}` and `ff fs mount {shown}`"
             );
         };
         let in_use = users::users(&dir);
-        MountProcess::start_as(&ff, &state, &dir, How { replace: true, ..how })?.leave_running();
-        if !global.json && in_use.is_empty() {
-            println!("{shown} is mounted anew");
+        let (said, why, staying) = match remount::replace(&ff, &state, &before, anew)? {
+            Way::HandedOver => ("is handed over to a new process".to_owned(), None, Vec::new()),
+            Way::Anew(why) => (format!("is mounted anew, since {why}"), Some(why), in_use),
+        };
+        if !global.json && staying.is_empty() {
+            println!("{shown} {said}");
         } else if !global.json {
-            println!("{shown} is mounted anew; the mount before goes on for {}", users::named(&in_use));
+            println!("{shown} {said}; the mount before goes on for {}", users::named(&staying));
         }
-        done.push(json!({ "mounted": dir, "users": in_use }));
+        done.push(json!({ "mounted": dir, "users": staying, "handed_over": why.is_none(), "why_anew": why }));
     }
     if global.json {
         return print(&json!(done));
@@ -72,46 +80,73 @@ const NO_MOUNT: &str = "no mount of this cluster on this machine; `ff fs mount D
 /// How long a mount that is asked to end tries to publish what programs wrote.
 const PUBLISHING: Duration = Duration::from_secs(30);
 
-pub(super) async fn serve_mount(dir: &Path, how: How, global: &Global) -> Result<()> {
-    use tokio::signal::unix::{SignalKind, signal};
-    let dir = place(dir)?;
+/// A mount that this process has begun to serve.
+struct Serving {
+    mounted: Mounted,
+    way: Way,
+    endpoint: Endpoint,
+    _recorded: Recorded,
+    /// SIGTERM and SIGINT.
+    signals: [Signal; 2],
+}
+
+async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
     crate::serve::raise_descriptor_limit();
     let (context, fs) = connect(global, &format!("mount {}", dir.display())).await?;
     let source = context.cluster.mount_source();
-    let How { read_only, no_exec, relatime, no_io_uring, replace: replaces } = how;
+    let How { read_only, no_exec, relatime, no_io_uring, replace: replaces, take_over } = how;
     let io_uring = !no_io_uring;
-    let options = fs3_fuse::MountOptions {
-        source,
-        read_only,
-        no_exec,
-        relatime,
-        io_uring,
-        replaces,
-        ..Default::default()
+    let options =
+        MountOptions { source, read_only, no_exec, relatime, io_uring, replaces, ..Default::default() };
+    let signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
+    mount::make_folder(dir)?;
+    // Before the other process ends, so that `ff down` finds one of the two at any moment.
+    let early = take_over.then(|| Recorded::new(&context.state, dir)).transpose()?;
+    let taken = match take_over {
+        true => fs3_fuse::take_over(&fs, dir, options.clone()).await,
+        false => Err(TakeOverError::Impossible("that was asked for".into())),
     };
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let mut asked = async || tokio::select! { _ = terminate.recv() => (), _ = interrupt.recv() => () };
-    mount::make_folder(&dir)?;
-    let mounted = match fs3_fuse::mount(fs.clone(), &dir, options.clone()) {
-        // What a killed process has left. Nobody can use it, and nobody may be there to unmount it.
-        Err(fs3_fuse::MountError::Dead(_)) => {
-            mount::unmount(&dir)?;
-            fs3_fuse::mount(fs.clone(), &dir, options)
+    let (mounted, way) = match taken {
+        Ok(mounted) => {
+            // The mount has brought its own client, and this one has nothing to publish.
+            let _ = tokio::time::timeout(PUBLISHING, fs.shutdown()).await;
+            (mounted, Way::HandedOver)
         }
-        mounted => mounted,
-    }?;
+        Err(TakeOverError::Impossible(why)) => (mount_anew(fs, dir, options)?, Way::Anew(why)),
+        Err(error) => bail!("{error}; `ff fs remount --anew` puts a new mount in its place"),
+    };
     let told_in = endpoint::file_of_mount(&context.state);
     let endpoint = Endpoint::open(&context.cluster.metrics, Some(told_in)).await?;
     endpoint.has_begun();
-    let _recorded = mount::Recorded::new(&context.state, &dir)?;
-    // umount(8) ends the mount from outside and tells nobody.
-    let ended = async {
-        while !mounted.ended() {
-            tokio::time::sleep(Duration::from_millis(100)).await;
+    let _recorded = early.map_or_else(|| Recorded::new(&context.state, dir), Ok)?;
+    Ok(Serving { mounted, way, endpoint, _recorded, signals })
+}
+
+fn mount_anew(fs: Arc<Fs3>, dir: &Path, options: MountOptions) -> Result<Mounted> {
+    match fs3_fuse::mount(fs.clone(), dir, options.clone()) {
+        // What a killed process has left. Nobody can use it, and nobody may be there to unmount it.
+        Err(fs3_fuse::MountError::Dead(_)) => {
+            mount::unmount(dir)?;
+            Ok(fs3_fuse::mount(fs, dir, options)?)
         }
-    };
-    tokio::select! { () = asked() => (), () = ended => () }
+        mounted => Ok(mounted?),
+    }
+}
+
+pub(super) async fn serve_mount(dir: &Path, how: How, global: &Global) -> Result<()> {
+    let dir = place(dir)?;
+    let serving = begin_mount(&dir, how, global).await;
+    if how.replace {
+        remount::tell(serving.as_ref().map(|serving| &serving.way));
+    }
+    let Serving { mut mounted, endpoint, _recorded, signals: [mut terminate, mut interrupt], .. } = serving?;
+    let mut asked = async || tokio::select! { _ = terminate.recv() => (), _ = interrupt.recv() => () };
+    let is_handed_over = tokio::select! { () = asked() => false, is_so = mounted.handed_over() => is_so };
     endpoint.ends();
+    if is_handed_over {
+        return Ok(());
+    }
+    let fs = mounted.fs();
     let end = async {
         let ended = tokio::task::spawn_blocking(move || mounted.unmount()).await?;
         let published = tokio::time::timeout(PUBLISHING, fs.shutdown()).await;

@@ -1,12 +1,12 @@
 //! This client's standing with the server that has the locks: joins it, says that it lives, claims what is held when
 //! the server has restarted, and knows when all is lost.
 
-use super::{Shared, State, on_wire};
+use super::{Shared, State};
 use crate::lease::now;
 use crate::{Credentials, FsError};
 use firefly_proto::meta::{
-    FileLock, LockClaimReply, LockClaimRequest, LockJoinReply, LockJoinRequest, LockLeaveReply,
-    LockLeaveRequest, LockRenewReply, LockRenewRequest,
+    LockClaimReply, LockClaimRequest, LockJoinReply, LockJoinRequest, LockLeaveReply, LockLeaveRequest,
+    LockRenewReply, LockRenewRequest,
 };
 use firefly_proto::methods::locks as method;
 use firefly_types::{Backoff, Nanos};
@@ -31,6 +31,11 @@ pub struct Tenure {
 }
 
 impl Tenure {
+    /// One whose locks are lost.
+    pub fn lost() -> Self {
+        Self { over: AtomicBool::new(true), ..Self::default() }
+    }
+
     /// Whether the locks are lost for good.
     pub fn is_over(&self) -> bool {
         self.over.load(Ordering::Acquire)
@@ -74,12 +79,16 @@ impl State {
 }
 
 impl Shared {
-    /// The number under which the server knows us, once it does. `None`: it does not answer.
-    pub(super) async fn tenure_number(self: &Arc<Self>) -> Option<u64> {
+    pub(super) fn start_keeper(self: &Arc<Self>) {
         let starts = !std::mem::replace(&mut self.locks.state().is_kept, true);
         if starts {
             self.runtime.spawn(keep(Arc::downgrade(self)));
         }
+    }
+
+    /// The number under which the server knows us, once it does. `None`: it does not answer.
+    pub(super) async fn tenure_number(self: &Arc<Self>) -> Option<u64> {
+        self.start_keeper();
         self.locks.wanted.notify_one();
         let mut tenure = self.locks.tenure.subscribe();
         let known =
@@ -118,7 +127,13 @@ impl Shared {
     }
 
     /// Joins the server, with what is held from before if it lets us.
-    async fn join_locks(&self, number: u64, before: u64) -> Result<(u64, u32), FsError> {
+    async fn join_locks(&self) -> Result<(), FsError> {
+        let _awake = self.meta.gate.read().await;
+        let (number, before) = {
+            let mut state = self.locks.state();
+            state.joins = state.joins.saturating_add(1);
+            (state.joins, state.last_tenure)
+        };
         let sent = now();
         let joined: LockJoinReply = self
             .meta
@@ -129,14 +144,7 @@ impl Shared {
             })
             .await?;
         // While there is no tenure, nothing is added or taken away.
-        let held: Vec<FileLock> = {
-            let state = self.locks.state();
-            let of = state.held.iter();
-            of.flat_map(|(of, held)| {
-                held.ranges.iter().map(|(range, mode)| on_wire(*of, range, Some(mode), held.pid))
-            })
-            .collect()
-        };
+        let held = self.locks.state().on_wire();
         let mut keeps = joined.keeps || held.is_empty();
         for page in held.chunks(CLAIMS) {
             if !keeps {
@@ -158,10 +166,11 @@ impl Shared {
         }
         state.tenure.heard(sent, joined.lapse_ms);
         self.locks.tenure.send_replace(joined.tenure);
-        Ok((joined.tenure, joined.lapse_ms))
+        (state.last_tenure, state.lapse_ms) = (joined.tenure, joined.lapse_ms);
+        Ok(())
     }
 
-    async fn renew_locks(&self, tenure: u64, lapse_ms: u32) -> Result<(), FsError> {
+    async fn renew_locks(&self, tenure: u64) -> Result<(), FsError> {
         let sent = now();
         let reply: LockRenewReply = self
             .meta
@@ -171,7 +180,8 @@ impl Shared {
             })
             .await?;
         if reply.known {
-            self.locks.state().tenure.heard(sent, lapse_ms);
+            let state = self.locks.state();
+            state.tenure.heard(sent, state.lapse_ms);
         } else {
             self.tenure_over(tenure);
         }
@@ -185,25 +195,21 @@ async fn keep(client: Weak<Shared>) {
     else {
         return;
     };
-    let (mut joins, mut known, mut lapse_ms, mut idle) = (0, 0, 0, 0);
+    let mut idle = 0;
     let mut tenure = locks.tenure.subscribe();
     let work = async {
         loop {
             let current = *tenure.borrow_and_update();
             let Some(shared) = client.upgrade() else { return };
             if current == 0 {
-                joins += 1;
-                match shared.join_locks(joins, known).await {
-                    Ok(joined) => (known, lapse_ms) = joined,
-                    Err(error) => {
-                        tracing::warn!(%error, "the meta server does not answer: no file locks; trying on");
-                        drop(shared);
-                        tokio::time::sleep(RENEW).await;
-                    }
+                if let Err(error) = shared.join_locks().await {
+                    tracing::warn!(%error, "the meta server does not answer: no file locks; trying on");
+                    drop(shared);
+                    tokio::time::sleep(RENEW).await;
                 }
                 continue;
             }
-            if let Err(error) = shared.renew_locks(current, lapse_ms).await {
+            if let Err(error) = shared.renew_locks(current).await {
                 tracing::warn!(%error, "the meta server does not answer: file locks are in doubt");
             }
             drop(shared);

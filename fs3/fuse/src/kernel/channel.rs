@@ -11,7 +11,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::fmt;
 use std::fs::File;
 use std::io::{self, IoSlice};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -165,6 +165,17 @@ impl Channel {
         Ok(other)
     }
 
+    /// Those of a connection that another process has served.
+    pub(super) fn inherited(devices: Vec<OwnedFd>) -> Vec<Arc<Self>> {
+        let (ticks, calls) = (Arc::<AtomicU32>::default(), Arc::new(Calls::new(&OPERATIONS)));
+        let of = |device: OwnedFd| Self {
+            ticks: ticks.clone(),
+            calls: calls.clone(),
+            ..Self::of(device.into(), Way::Device)
+        };
+        devices.into_iter().map(of).map(Arc::new).collect()
+    }
+
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -173,9 +184,10 @@ impl Channel {
         self.ticks.load(Ordering::Relaxed)
     }
 
-    /// Waits for one request. None: the mount has ended.
-    pub(crate) fn read<'a>(&self, buffer: &'a mut [u8]) -> io::Result<Option<&'a [u8]>> {
+    /// Waits for one request. None: the mount has ended. `before` is called before each try; a signal ends one.
+    pub(crate) fn read<'a>(&self, buffer: &'a mut [u8], before: impl Fn()) -> io::Result<Option<&'a [u8]>> {
         loop {
+            before();
             match rustix::io::read(&self.device, &mut *buffer) {
                 Ok(length) => return Ok(Some(&buffer[..length])),
                 // ENOENT: the request was taken back while it was being copied.
@@ -202,6 +214,21 @@ impl Channel {
     /// Someone waits for the answer to this request.
     pub(crate) fn begin(&self, header: &Header, wish: Wish) {
         self.waiting().begin(header.unique, header.pid, self.now(), wish);
+    }
+
+    /// Keeps a request that has begun, for [`Channel::unanswered`].
+    pub(super) fn keep(&self, unique: u64, request: &[u8]) {
+        self.waiting().keep(unique, request);
+    }
+
+    /// None: one of them was not kept.
+    pub(super) fn unanswered(&self) -> Option<Vec<Vec<u8>>> {
+        self.waiting().kept()
+    }
+
+    /// Another process answers them.
+    pub(super) fn forget_unanswered(&self) {
+        *self.waiting() = Waiting::default();
     }
 
     /// Sends an answer. False: nobody waits for it any more.
@@ -328,6 +355,11 @@ impl Request {
     /// The kernel takes the inode for another one than the file's: what it keeps of that one it must be told.
     pub(crate) fn is_apart(&self) -> bool {
         self.header.node.own().is_some()
+    }
+
+    /// Whether [`Request::interrupted`] would resolve at once.
+    pub(crate) fn is_interrupted(&self) -> bool {
+        self.channel.waiting().is_interrupted(self.header.unique)
     }
 
     /// Resolves when any signal has reached the waiting thread, or the request was answered. For

@@ -15,7 +15,7 @@ pub(super) mod code {
     pub(super) const FLUSH: u32 = 25;
     pub(super) const GETLK: u32 = 31;
     pub(super) const SETLK: u32 = 32;
-    pub(super) const SETLKW: u32 = 33;
+    pub(crate) const SETLKW: u32 = 33;
     pub(crate) const NOTIFY_REPLY: u32 = 41;
     pub(super) const FALLOCATE: u32 = 43;
 

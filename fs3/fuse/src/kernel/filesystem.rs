@@ -20,7 +20,7 @@ use std::path::Path;
 #[allow(unused_variables, reason = "the names are the documentation")]
 pub(crate) trait Filesystem: Send + Sync + 'static {
     /// Before any other operation.
-    fn init(&mut self, request: &Request, config: &mut KernelConfig) -> io::Result<()> {
+    fn init(&mut self, config: &mut KernelConfig) -> io::Result<()> {
         Ok(())
     }
 

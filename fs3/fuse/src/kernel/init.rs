@@ -79,6 +79,10 @@ impl KernelConfig {
         self.max_background = requests;
     }
 
+    pub(crate) fn offered(&self) -> Init {
+        self.offered
+    }
+
     pub(crate) fn understood(&self) -> Understood {
         let io_uring = self.wanted.contains(InitFlags::FUSE_OVER_IO_URING);
         Understood { epochs: self.offered.minor >= EPOCHS, io_uring }

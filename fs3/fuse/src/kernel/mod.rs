@@ -17,6 +17,7 @@ mod flags;
 mod init;
 mod mounting;
 mod notify;
+mod pause;
 mod reply;
 mod session;
 mod signals;
@@ -40,7 +41,7 @@ pub(crate) use reply::{
     ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr,
 };
 pub(crate) use reply::{ReplyGetLk, ReplySetLk};
-pub(crate) use session::{Session, Simulated};
+pub(crate) use session::{Paused, Session, SessionState, Simulated};
 pub(crate) use types::{
     Errno, FileAttr, FileHandle, FileType, Generation, INodeNo, LockOwner, OpenFlags, TimeOrNow, Timestamp,
 };

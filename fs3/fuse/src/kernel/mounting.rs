@@ -29,7 +29,7 @@ pub(crate) struct MountConfig {
 
 /// Number of a file system in this kernel. It is given to another one after this one has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Device(u32, u32);
+pub(crate) struct Device(pub(super) u32, pub(super) u32);
 
 impl Device {
     /// Asks the kernel only, and not whoever serves the file system.

@@ -1,13 +1,18 @@
 //! The life of a mount: handshake, threads that read requests, end.
 
+mod handover;
+
+pub(crate) use handover::{Paused, SessionState};
+
 use super::channel::{Channel, Connection, Request, TICK, Taker};
-use super::decode::{self, Header, Operation};
+use super::decode::{self, Operation};
 use super::dispatch::dispatch;
 use super::filesystem::Filesystem;
 use super::flags::InitFlags;
 use super::init::KernelConfig;
 use super::mounting::{self, Device, MountConfig};
 use super::notify::Notifier;
+use super::pause::Pause;
 use super::reply::ReplyEmpty;
 use super::types::Errno;
 use super::uring::{self, Queue};
@@ -28,7 +33,9 @@ const READ_AHEAD: u32 = 1024;
 pub(crate) struct Session {
     connection: Arc<Connection>,
     device: Device,
+    agreed: KernelConfig,
     readers: Vec<JoinHandle<()>>,
+    pause: Arc<Pause>,
     /// Why the thread of a queue has ended: some programs get no answers until this process ends, too.
     failure: Arc<OnceLock<io::Error>>,
     path: PathBuf,
@@ -51,7 +58,7 @@ impl Session {
             channels.push(Arc::new(first.another()?));
         }
         let mut buffer = vec![0; HEAD_BYTES];
-        let request = first.read(&mut buffer)?.ok_or_else(|| other("gave the mount up"))?;
+        let request = first.read(&mut buffer, || ())?.ok_or_else(|| other("gave the mount up"))?;
         let (agreed, queues) = handshake(&mut fs, &first, request, config.io_uring)?;
         let of_devices = channels.len();
         channels.extend(queues.iter().map(|queue| Arc::new(first.of_queue(queue.answers()))));
@@ -69,15 +76,8 @@ impl Session {
                 }
             })?;
         }
-        let longest = HEAD_BYTES + agreed.longest();
-        let mut readers = Vec::new();
-        for (index, channel) in connection.0[..of_devices].iter().enumerate() {
-            let (fs, connection, channel) = (fs.clone(), connection.clone(), channel.clone());
-            let serve = move || serve(&fs, &connection, &channel, longest);
-            readers.push(Builder::new().name(format!("mount-{index}")).spawn(serve)?);
-        }
-        let watched = connection.clone();
-        Builder::new().name("mount-signals".into()).spawn(move || watch(&watched))?;
+        let pause = Arc::default();
+        let readers = start_readers(&fs, &connection, of_devices, &agreed, &pause)?;
         // Not before the handshake, which sets it, too.
         if let Err(error) = device.read_ahead(READ_AHEAD) {
             // In containers, /sys is mostly read-only.
@@ -87,7 +87,7 @@ impl Session {
             true => mounting::replace(&mount, path)?,
             false => mounting::attach(&mount, path)?,
         }
-        Ok(Self { connection, device, readers, failure, path: path.to_owned() })
+        Ok(Self { connection, device, agreed, readers, pause, failure, path: path.to_owned() })
     }
 
     /// Where it was mounted.
@@ -167,7 +167,7 @@ fn handshake(
         ReplyEmpty::to(&request).error(Errno::EPROTO);
         return Err(other(&format!("speaks version {}.{}, not 7.31 or later", offered.major, offered.minor)));
     };
-    fs.init(&request, &mut config)?;
+    fs.init(&mut config)?;
     let mut queues = Vec::new();
     let mut with_queues = config;
     if io_uring && with_queues.add_capabilities(InitFlags::FUSE_OVER_IO_URING).is_ok() {
@@ -185,11 +185,38 @@ fn page_bytes() -> u32 {
     unsafe { libc::sysconf(libc::_SC_PAGESIZE) as u32 }
 }
 
+/// Starts a thread for each of the first channels, which are `devices`, and the one that looks after killed programs.
+fn start_readers(
+    fs: &Arc<dyn Filesystem>,
+    connection: &Arc<Connection>,
+    devices: usize,
+    agreed: &KernelConfig,
+    pause: &Arc<Pause>,
+) -> io::Result<Vec<JoinHandle<()>>> {
+    let longest = HEAD_BYTES + agreed.longest();
+    let mut readers = Vec::new();
+    for (index, channel) in connection.0[..devices].iter().enumerate() {
+        let (fs, connection, channel, pause) =
+            (fs.clone(), connection.clone(), channel.clone(), pause.clone());
+        let serve = move || serve(&fs, &connection, &channel, &pause, longest);
+        readers.push(Builder::new().name(format!("mount-{index}")).spawn(serve)?);
+    }
+    let (connection, pause) = (connection.clone(), pause.clone());
+    Builder::new().name("mount-signals".into()).spawn(move || watch(&connection, &pause))?;
+    Ok(readers)
+}
+
 /// Reads requests and has them answered until the mount ends.
-fn serve(fs: &Arc<dyn Filesystem>, connection: &Connection, channel: &Arc<Channel>, longest: usize) {
+fn serve(
+    fs: &Arc<dyn Filesystem>,
+    connection: &Connection,
+    channel: &Arc<Channel>,
+    pause: &Pause,
+    longest: usize,
+) {
     let mut buffer = vec![0; longest];
     loop {
-        match channel.read(&mut buffer) {
+        match channel.read(&mut buffer, || pause.heed()) {
             Ok(Some(request)) => accept(fs, connection, channel, request),
             Ok(None) => return,
             Err(error) => {
@@ -201,26 +228,20 @@ fn serve(fs: &Arc<dyn Filesystem>, connection: &Connection, channel: &Arc<Channe
 }
 
 fn accept(fs: &Arc<dyn Filesystem>, connection: &Connection, channel: &Arc<Channel>, request: &[u8]) {
-    match decode::header(request) {
-        Ok((header, opcode, body)) => take(fs, connection, channel, header, opcode, body),
-        Err(error) => tracing::error!(%error, bytes = request.len(), "a request is lost"),
-    }
-}
-
-fn take(
-    fs: &Arc<dyn Filesystem>,
-    connection: &Connection,
-    channel: &Arc<Channel>,
-    header: Header,
-    opcode: u32,
-    body: &[u8],
-) {
+    let (header, opcode, body) = match decode::header(request) {
+        Ok(parts) => parts,
+        Err(error) => return tracing::error!(%error, bytes = request.len(), "a request is lost"),
+    };
     let operation = decode::operation(opcode, body);
     match operation {
         Ok(Operation::Interrupt { unique }) => return connection.interrupt(unique),
         // Nobody waits for an answer to these.
         Ok(Operation::Forget { .. } | Operation::BatchForget { .. }) => {}
         Ok(Operation::Write(ref write)) => channel.begin(&header, Wish::new(opcode, write.data.len())),
+        Ok(Operation::SetLk { wait: true, .. }) => {
+            channel.begin(&header, Wish::new(opcode, 0));
+            channel.keep(header.unique, request);
+        }
         _ => channel.begin(&header, Wish::new(opcode, 0)),
     }
     let request = Request { header, channel: channel.clone() };
@@ -234,9 +255,9 @@ fn take(
 }
 
 /// Looks after requests of killed programs until the mount ends.
-fn watch(connection: &Connection) {
+fn watch(connection: &Connection, pause: &Pause) {
     while connection.0.first().is_some_and(|channel| channel.is_connected()) {
         std::thread::sleep(TICK);
-        connection.tick();
+        pause.unless_on(|| connection.tick());
     }
 }

@@ -57,7 +57,7 @@ fn attributes(ino: INodeNo) -> FileAttr {
 }
 
 impl Filesystem for Slow {
-    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+    fn init(&mut self, config: &mut KernelConfig) -> io::Result<()> {
         config.add_capabilities(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS).unwrap();
         Ok(())
     }

@@ -36,6 +36,8 @@ struct Waiter {
     since: u32,
     interrupted: bool,
     listener: Option<oneshot::Sender<()>>,
+    /// As it was read, if another process may have to take it anew.
+    request: Option<Box<[u8]>>,
 }
 
 /// A request whose thread should be looked at.
@@ -53,7 +55,28 @@ pub(crate) struct Waiting(HashMap<u64, Waiter>);
 
 impl Waiting {
     pub(crate) fn begin(&mut self, unique: u64, pid: u32, now: u32, wish: Wish) {
-        self.0.insert(unique, Waiter { wish, pid, since: now, interrupted: false, listener: None });
+        self.0.insert(
+            unique,
+            Waiter { wish, pid, since: now, interrupted: false, listener: None, request: None },
+        );
+    }
+
+    pub(crate) fn keep(&mut self, unique: u64, request: &[u8]) {
+        if let Some(waiter) = self.0.get_mut(&unique) {
+            waiter.request = Some(request.into());
+        }
+    }
+
+    /// All requests, oldest first. None: one of them was not kept.
+    pub(crate) fn kept(&self) -> Option<Vec<Vec<u8>>> {
+        let mut all: Vec<&Waiter> = self.0.values().collect();
+        all.sort_by_key(|waiter| waiter.wish.since);
+        all.iter().map(|waiter| waiter.request.as_deref().map(<[u8]>::to_vec)).collect()
+    }
+
+    /// Whether a signal has reached the waiting thread, or the request is answered.
+    pub(crate) fn is_interrupted(&self, unique: u64) -> bool {
+        self.0.get(&unique).is_none_or(|waiter| waiter.interrupted)
     }
 
     /// Whoever gets it may answer the request; nobody else does.

@@ -1,0 +1,77 @@
+//! A client's locks, as another process goes on with them ([`crate::handover`]).
+
+use super::{LockFamily, LockMode, LockOwner, LockRange, Locks, Shared, Tenure};
+use crate::FsError;
+use crate::handover::malformed;
+use crate::lanes::LaneState;
+use firefly_proto::meta as wire;
+use prost::Message;
+use std::sync::Arc;
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct LocksState {
+    #[prost(message, repeated, tag = "1")]
+    held: Vec<wire::FileLock>,
+    #[prost(message, repeated, tag = "2")]
+    lanes: Vec<LaneState>,
+    /// 0: the client has to join.
+    #[prost(uint64, tag = "3")]
+    tenure: u64,
+    #[prost(uint64, tag = "4")]
+    joins: u64,
+    #[prost(uint64, tag = "5")]
+    last_tenure: u64,
+    #[prost(uint32, tag = "6")]
+    lapse_ms: u32,
+}
+
+impl Locks {
+    /// `None`: a request is on its way.
+    pub(crate) fn handed_over(&self) -> Option<LocksState> {
+        let state = self.state();
+        Some(LocksState {
+            held: state.on_wire(),
+            lanes: self.lanes.state()?,
+            tenure: *self.tenure.borrow(),
+            joins: state.joins,
+            last_tenure: state.last_tenure,
+            lapse_ms: state.lapse_ms,
+        })
+    }
+
+    pub(crate) fn continue_from(&self, before: &LocksState) -> Result<(), FsError> {
+        self.lanes.continue_from(&before.lanes)?;
+        let mut state = self.state();
+        for lock in &before.held {
+            let family = if lock.whole { LockFamily::Whole } else { LockFamily::Records };
+            let range =
+                LockRange::new(lock.first, lock.last).ok_or_else(|| malformed("a lock of no bytes"))?;
+            let mode = match lock.mode() {
+                wire::LockMode::Shared => LockMode::Shared,
+                wire::LockMode::Exclusive => LockMode::Exclusive,
+                wire::LockMode::Unspecified => return Err(malformed("a lock of no mode")),
+            };
+            let held =
+                state.held.entry(LockOwner { inode: lock.inode_id, family, owner: lock.owner }).or_default();
+            held.ranges.set(range, Some(mode));
+            held.pid = lock.pid;
+        }
+        (state.joins, state.last_tenure, state.lapse_ms) =
+            (before.joins, before.last_tenure, before.lapse_ms);
+        self.tenure.send_replace(before.tenure);
+        Ok(())
+    }
+
+    pub(crate) fn current_tenure(&self) -> Arc<Tenure> {
+        self.state().tenure.clone()
+    }
+}
+
+impl Shared {
+    /// They are in doubt until the server has answered this process.
+    pub(crate) fn keep_inherited_locks(self: &Arc<Self>) {
+        if !self.locks.state().held.is_empty() {
+            self.start_keeper();
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! What the process of a mount knows and its successor needs (docs/formats.md).
+
+use super::wire::invalid;
+use crate::fs::Core;
+use crate::handles::{Dir, Listed, ListedState, Opened};
+use crate::kernel::SessionState;
+use crate::known::KnownState;
+use crate::locks::TakenState;
+use fs3_client::{ClientState, FileState, Resting, Successor};
+use prost::Message;
+use std::collections::HashSet;
+use std::io;
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct State {
+    /// Names the cluster.
+    #[prost(string, tag = "1")]
+    pub(super) source: String,
+    #[prost(message, required, tag = "2")]
+    pub(super) session: SessionState,
+    #[prost(message, required, tag = "3")]
+    pub(super) client: ClientState,
+    /// Where programs ask for rings; the last descriptor listens there. Empty: nowhere.
+    #[prost(bytes, tag = "4")]
+    pub(super) rings: Vec<u8>,
+    #[prost(message, required, tag = "5")]
+    pub(super) open: OpenState,
+}
+
+/// What programs have open, and what the kernel was told.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct OpenState {
+    #[prost(message, repeated, tag = "1")]
+    files: Vec<OpenFile>,
+    #[prost(message, repeated, tag = "2")]
+    dirs: Vec<OpenDir>,
+    #[prost(message, repeated, tag = "3")]
+    taken: Vec<TakenState>,
+    #[prost(message, repeated, tag = "4")]
+    known: Vec<KnownState>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct OpenFile {
+    #[prost(uint64, tag = "1")]
+    handle: u64,
+    #[prost(message, required, tag = "2")]
+    file: FileState,
+    #[prost(bool, tag = "3")]
+    may_read: bool,
+    #[prost(bool, tag = "4")]
+    appends: bool,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct OpenDir {
+    #[prost(uint64, tag = "1")]
+    handle: u64,
+    #[prost(uint64, tag = "2")]
+    inode: u64,
+    #[prost(message, required, tag = "3")]
+    listed: ListedState,
+}
+
+impl OpenState {
+    /// None: something is still in use.
+    pub(super) fn of(core: &Core, client: &Resting) -> Option<Self> {
+        let (mut state, mut inodes) =
+            (Self { taken: core.locked.state(), ..Self::default() }, HashSet::new());
+        for (handle, open) in core.files.all() {
+            let (may_read, appends) = (open.may_read, open.appends);
+            state.files.push(OpenFile { handle, file: client.file(&open)?, may_read, appends });
+            inodes.insert(open.inode_id());
+        }
+        for (handle, dir) in core.dirs.all() {
+            state.dirs.push(OpenDir { handle, inode: dir.id, listed: dir.listed.try_lock().ok()?.state() });
+        }
+        state.known = core.known.state(&inodes);
+        Some(state)
+    }
+
+    /// Fills a mount that has served nothing yet.
+    pub(super) fn restore(self, core: &Core, client: &Successor) -> io::Result<()> {
+        for OpenFile { handle, file, may_read, appends } in self.files {
+            let file = client.file(&file).map_err(io::Error::other)?;
+            core.files.put(handle, Opened { file, may_read, appends });
+        }
+        for OpenDir { handle, inode, listed } in self.dirs {
+            let listed = Listed::from_state(listed).ok_or_else(|| invalid("a place in no listing"))?;
+            core.dirs.put(handle, Dir { id: inode, listed: listed.into() });
+        }
+        core.locked.inherit(&self.taken, &client.tenure());
+        core.known.inherit(self.known);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rand::{RngExt, SeedableRng};
+
+    /// A field of bytes, or of a message.
+    fn field(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
+        let (body, mut bytes) = (parts.concat(), vec![tag << 3 | 2]);
+        prost::encode_length_delimiter(body.len(), &mut bytes).unwrap();
+        [bytes, body].concat()
+    }
+
+    /// Every field of version 1.
+    fn golden() -> Vec<u8> {
+        let lane = |tag| field(tag, &[&[8, 1, 16, tag, 24, 1]]);
+        let locks = field(5, &[&field(1, &[&[8, 9]]), &lane(2), &[24, 3, 32, 4, 40, 5, 48, 6]]);
+        let failure = field(4, &[&[8, 7], &field(2, &[b"why"]), &[24, 1]]);
+        let file = field(2, &[&field(1, &[&[8, 9]]), &[16, 2, 24, 1], &failure]);
+        let begun = field(4, &[&[8, 4], &field(2, &[b"\x05"])]);
+        let listed =
+            field(3, &[&[8, 1], &field(2, &[&[16, 9]]), &field(3, &[b"\x03"]), &begun, &[40, 1, 48, 6]]);
+        let told = field(2, &[&[8, 1, 16, 2, 24, 3, 32, 4], &field(5, &[&[8, 5]])]);
+        let known =
+            field(4, &[&[8, 9], &told, &[24, 1], &field(4, &[&[8, 4, 16, 5]]), &field(5, &[&[8, 9]])]);
+        let unanswered = field(8, &[&[8, 1], &field(2, &[b"\x02"])]);
+        let open: [&[u8]; 4] = [
+            &field(1, &[&[8, 1], &file, &[24, 1, 32, 1]]),
+            &field(2, &[&[8, 1, 16, 2], &listed]),
+            &field(3, &[&[8, 1, 16, 2, 24, 1, 32, 4, 40, 1]]),
+            &known,
+        ];
+        [
+            field(1, &[b"fs3:a"]),
+            field(2, &[&[8, 7, 16, 44, 24, 3, 32, 4], &field(5, &[b"\x05"]), &[48, 6, 56, 7], &unanswered]),
+            field(3, &[&[8, 1, 16, 2], &lane(3), &lane(4), &locks, &field(6, &[&[6, 7]])]),
+            field(4, &[b"\x04"]),
+            field(5, &open),
+        ]
+        .concat()
+    }
+
+    #[test]
+    fn version_1_is_these_bytes() {
+        let state = State::decode(&golden()[..]).unwrap();
+        assert_eq!(state.encode_to_vec(), golden());
+        let read = format!("{state:?}");
+        for meant in [
+            "major: 7, minor: 44, max_readahead: 3, flags: 4, answer: [5], device_major: 6, device_minor: 7",
+            "channel: 1, request: [2]",
+            "client_id: 1, epoch: 2, meta_lanes: [LaneState { channel: 1, sequence: 3, rests: true }]",
+            "tenure: 3, joins: 4, last_tenure: 5, lapse_ms: 6 }, leased: [6, 7] }, rings: [4]",
+            "session: 2, writes: true, failure: Some(Failure { kind: 7, message: \"why\", is_told: true })",
+            "handle: 1, inode: 2, listed: ListedState { first: 1",
+            "before: [3], begun: [Begun { first: 4, cursor: [5] }], end: true, parent: 6",
+            "file: 1, inode: 2, whole: true, owner: 4, is_lost: true",
+            "data: 1, generation: 2, version: 3, length: 4",
+            "recalled: true, names: [Believed { hash: 4, millis: 5 }]",
+        ] {
+            assert!(read.contains(meant), "{meant} is not in {read}");
+        }
+    }
+
+    #[test]
+    fn damaged_states_are_read_or_refused() {
+        let mut random = rand_chacha::ChaCha8Rng::seed_from_u64(1);
+        for _ in 0..20_000 {
+            let mut bytes = golden();
+            for _ in 0..random.random_range(1..4) {
+                let at = random.random_range(0..bytes.len());
+                bytes[at] = random.random();
+            }
+            let Ok(state) = State::decode(&bytes[..]) else { continue };
+            crate::known::Known::default().inherit(state.open.known);
+            for listed in state.open.dirs.into_iter().filter_map(|dir| Listed::from_state(dir.listed)) {
+                assert!(listed.from(1, 0).count() >= 2);
+            }
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! What the two processes of a handover say to each other (docs/formats.md).
+
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags,
+};
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
+use tokio::net::UnixStream;
+
+/// The ioctl by which a mount is asked where its process listens: `_IOR(0xf3, 0x82, [u8; 64])`, answered as that of rings is.
+pub(crate) const WHERE: u32 = 0x8040_f382;
+
+/// Of the state.
+pub(super) const VERSION: u32 = 1;
+
+/// Bytes of a state at most: enough for some hundred thousand open files.
+pub(super) const MOST_BYTES: usize = 64 << 20;
+
+/// As many as the kernel passes at once.
+const MOST_DESCRIPTORS: usize = 253;
+
+const MAGIC: &[u8; 8] = b"FS3MOUNT";
+
+/// The new process is ready; and the answer: it is to go on.
+pub(super) const YES: u8 = 1;
+
+/// What the old process answers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// With the state.
+    Given = 0,
+    /// With a text: why only a new mount can take its place.
+    Impossible = 1,
+    /// With a text: why the new process is not the one for it.
+    Refused = 2,
+}
+
+pub(super) struct Answer {
+    pub(super) verdict: Verdict,
+    pub(super) body: Vec<u8>,
+    pub(super) descriptors: Vec<OwnedFd>,
+}
+
+pub(super) fn invalid(what: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what.into())
+}
+
+fn number(bytes: &[u8], at: usize) -> u32 {
+    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
+}
+
+/// The process at the other end, if it is root's. Only root mounts, so nobody else owns a mount.
+pub(super) fn peer(stream: &UnixStream) -> io::Result<Option<i32>> {
+    let peer = stream.peer_cred()?;
+    if peer.uid() != 0 {
+        let why = format!("only root hands a mount over or takes it, and not user {}", peer.uid());
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
+    }
+    Ok(peer.pid())
+}
+
+/// Says the oldest and the newest version that this process reads.
+pub(super) async fn greet(stream: &mut UnixStream) -> io::Result<()> {
+    stream.write_all(&[&MAGIC[..], &VERSION.to_le_bytes(), &VERSION.to_le_bytes()].concat()).await
+}
+
+/// An error unless the other process reads our version.
+pub(super) async fn greeted(stream: &mut UnixStream) -> io::Result<()> {
+    let mut greeting = [0; 16];
+    stream.read_exact(&mut greeting).await?;
+    let (oldest, newest) = (number(&greeting, 8), number(&greeting, 12));
+    if !greeting.starts_with(MAGIC) {
+        return Err(invalid("that is no greeting of a mount"));
+    }
+    if !(oldest..=newest).contains(&VERSION) {
+        let why = format!("its state has version {VERSION}, and the new program reads {oldest} to {newest}");
+        return Err(invalid(why));
+    }
+    Ok(())
+}
+
+pub(super) async fn send(
+    stream: &mut UnixStream,
+    verdict: Verdict,
+    body: &[u8],
+    descriptors: &[BorrowedFd<'_>],
+) -> io::Result<()> {
+    let head = [VERSION, verdict as u32, body.len() as u32].map(u32::to_le_bytes).concat();
+    let send = || {
+        let mut room = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MOST_DESCRIPTORS))];
+        let mut control = SendAncillaryBuffer::new(&mut room);
+        if !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
+            return Err(invalid("too many descriptors"));
+        }
+        Ok(rustix::net::sendmsg(&*stream, &[IoSlice::new(&head)], &mut control, SendFlags::NOSIGNAL)?)
+    };
+    let sent = stream.async_io(Interest::WRITABLE, send).await?;
+    stream.write_all(&head[sent..]).await?;
+    stream.write_all(body).await
+}
+
+pub(super) async fn receive(stream: &mut UnixStream) -> io::Result<Answer> {
+    let (mut head, mut descriptors) = ([0; 12], Vec::new());
+    let receive = || {
+        let mut room = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MOST_DESCRIPTORS))];
+        let (mut control, mut into) = (RecvAncillaryBuffer::new(&mut room), [IoSliceMut::new(&mut head)]);
+        let got = rustix::net::recvmsg(&*stream, &mut into, &mut control, RecvFlags::CMSG_CLOEXEC)?;
+        for message in control.drain() {
+            if let RecvAncillaryMessage::ScmRights(rights) = message {
+                descriptors.extend(rights);
+            }
+        }
+        // The kernel leaves out those for which this process has no room.
+        if got.flags.contains(ReturnFlags::CTRUNC) {
+            Err(invalid("descriptors are missing"))
+        } else {
+            Ok(got.bytes)
+        }
+    };
+    let got = stream.async_io(Interest::READABLE, receive).await?;
+    stream.read_exact(&mut head[got..]).await?;
+    let (version, length) = (number(&head, 0), number(&head, 8) as usize);
+    let verdict = match number(&head, 4) {
+        0 if version == VERSION => Verdict::Given,
+        0 => {
+            return Err(invalid(format!(
+                "its state has version {version}, and this program reads {VERSION}"
+            )));
+        }
+        1 => Verdict::Impossible,
+        _ => Verdict::Refused,
+    };
+    if length > MOST_BYTES {
+        return Err(invalid(format!("an answer of {length} bytes is too long")));
+    }
+    let mut body = vec![0; length];
+    stream.read_exact(&mut body).await?;
+    Ok(Answer { verdict, body, descriptors })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::fd::AsFd;
+
+    /// An end of a socket to which this was said.
+    async fn told(bytes: &[u8]) -> UnixStream {
+        let (mut one, other) = UnixStream::pair().unwrap();
+        one.write_all(bytes).await.unwrap();
+        other
+    }
+
+    #[tokio::test]
+    async fn greeting_and_answer_are_these_bytes() {
+        let (mut one, mut other) = UnixStream::pair().unwrap();
+        greet(&mut one).await.unwrap();
+        send(&mut one, Verdict::Impossible, b"why", &[]).await.unwrap();
+        let mut said = [0; 31];
+        other.read_exact(&mut said).await.unwrap();
+        assert_eq!(&said, b"FS3MOUNT\x01\0\0\0\x01\0\0\0\x01\0\0\0\x01\0\0\0\x03\0\0\0why");
+
+        let file = tempfile::tempfile().unwrap();
+        send(&mut one, Verdict::Given, b"state", &[file.as_fd(); 3]).await.unwrap();
+        let Answer { verdict, body, descriptors } = receive(&mut other).await.unwrap();
+        assert_eq!((verdict, &body[..], descriptors.len()), (Verdict::Given, &b"state"[..], 3));
+    }
+
+    #[tokio::test]
+    async fn other_versions_and_lengths_are_refused() {
+        let greets = async |bytes: &[u8]| greeted(&mut told(bytes).await).await.map_err(|e| e.to_string());
+        assert_eq!(greets(b"FS3MOUNT\x01\0\0\0\x09\0\0\0").await, Ok(()));
+        assert!(greets(b"FS3MOUNT\x02\0\0\0\x09\0\0\0").await.unwrap_err().contains("reads 2 to 9"));
+        assert!(greets(b"FS3RING1\x01\0\0\0\x01\0\0\0").await.is_err());
+        for (head, why) in
+            [([2, 0, 0], "version 2"), ([1, 0, MOST_BYTES as u32 + 1], "too long"), ([1, 0, 1], "eof")]
+        {
+            let mut stream = told(&head.map(u32::to_le_bytes).concat()).await;
+            let error = receive(&mut stream).await.err().unwrap().to_string();
+            assert!(error.contains(why), "{error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_root_is_a_peer() {
+        if !rustix::process::geteuid().is_root() {
+            return eprintln!("SKIPPED: needs root");
+        }
+        let made_by = |user| {
+            let make = move || {
+                let user = rustix::process::Uid::from_raw(user);
+                rustix::thread::set_thread_res_uid(user, user, user).unwrap();
+                std::os::unix::net::UnixStream::pair().unwrap().0
+            };
+            let stream = std::thread::spawn(make).join().unwrap();
+            stream.set_nonblocking(true).unwrap();
+            peer(&UnixStream::from_std(stream).unwrap()).map_err(|error| error.kind())
+        };
+        assert_eq!(made_by(0), Ok(Some(std::process::id() as i32)));
+        assert_eq!(made_by(1000), Err(io::ErrorKind::PermissionDenied));
+    }
+}

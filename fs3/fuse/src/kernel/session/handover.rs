@@ -1,0 +1,196 @@
+//! A session goes on in another process, with the same descriptors of /dev/fuse.
+
+use super::{Session, accept, page_bytes, start_readers};
+use crate::kernel::channel::{Channel, Connection};
+use crate::kernel::decode::{self, Init, code};
+use crate::kernel::filesystem::Filesystem;
+use crate::kernel::flags::InitFlags;
+use crate::kernel::init::KernelConfig;
+use crate::kernel::mounting::Device;
+use crate::kernel::notify::Notifier;
+use crate::kernel::pause::Pause;
+use prost::Message;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
+use std::sync::Arc;
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct SessionState {
+    /// This and the next three are what the kernel offered in its first request.
+    #[prost(uint32, tag = "1")]
+    major: u32,
+    #[prost(uint32, tag = "2")]
+    minor: u32,
+    #[prost(uint32, tag = "3")]
+    max_readahead: u32,
+    #[prost(uint64, tag = "4")]
+    flags: u64,
+    /// What it was answered.
+    #[prost(bytes, tag = "5")]
+    answer: Vec<u8>,
+    #[prost(uint32, tag = "6")]
+    device_major: u32,
+    #[prost(uint32, tag = "7")]
+    device_minor: u32,
+    #[prost(message, repeated, tag = "8")]
+    unanswered: Vec<Unanswered>,
+}
+
+/// A request that waits for a lock.
+#[derive(Clone, PartialEq, Message)]
+struct Unanswered {
+    /// Which of the descriptors it was read from.
+    #[prost(uint32, tag = "1")]
+    channel: u32,
+    #[prost(bytes, tag = "2")]
+    request: Vec<u8>,
+}
+
+/// A session that reads no requests until this is dropped.
+pub(crate) struct Paused<'a>(&'a Session);
+
+/// A session of another process, which reads no requests here yet.
+pub(crate) struct Inherited {
+    session: Session,
+    fs: Arc<dyn Filesystem>,
+    unanswered: Vec<Unanswered>,
+}
+
+fn answer(agreed: &KernelConfig) -> Vec<u8> {
+    agreed.answer(page_bytes()).bytes().to_vec()
+}
+
+impl Session {
+    /// Not for a session with queues, whose threads would go on.
+    pub(crate) fn pause(&self) -> Paused<'_> {
+        self.pause.set(true);
+        Paused(self)
+    }
+
+    /// As [`Session::mount`], for the mount of another process. None: `fs` wants other things of the kernel than were agreed,
+    /// which can be done only once.
+    pub(crate) fn inherit(
+        mut fs: impl Filesystem,
+        path: &Path,
+        state: SessionState,
+        devices: Vec<OwnedFd>,
+        ready: impl FnOnce(Notifier),
+    ) -> io::Result<Option<Inherited>> {
+        let SessionState { major, minor, max_readahead, flags, .. } = state;
+        let offered = Init { major, minor, max_readahead, flags: InitFlags::from_bits_retain(flags) };
+        let Some(mut agreed) = KernelConfig::new(offered) else { return Ok(None) };
+        fs.init(&mut agreed)?;
+        if answer(&agreed) != state.answer {
+            return Ok(None);
+        }
+        let is_lock = |request| matches!(decode::header(request), Ok((_, code::SETLKW, _)));
+        let fits = |one: &Unanswered| (one.channel as usize) < devices.len();
+        if devices.is_empty() || !state.unanswered.iter().all(|one| fits(one) && is_lock(&one.request)) {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "descriptors and requests do not fit"));
+        }
+        let connection = Arc::new(Connection(Channel::inherited(devices)));
+        ready(Notifier::new(connection.0[0].clone(), agreed.understood()));
+        let (fs, pause): (Arc<dyn Filesystem>, Arc<Pause>) = (Arc::new(fs), Arc::default());
+        pause.set(true);
+        let readers = start_readers(&fs, &connection, connection.0.len(), &agreed, &pause)?;
+        let (device, failure) = (Device(state.device_major, state.device_minor), Arc::default());
+        let session = Self { connection, device, agreed, readers, pause, failure, path: path.to_owned() };
+        Ok(Some(Inherited { session, fs, unanswered: state.unanswered }))
+    }
+}
+
+impl<'a> Paused<'a> {
+    /// Whether all threads have stopped. To be asked until they have.
+    pub(crate) fn has_stopped(&self) -> bool {
+        self.0.pause.has_stopped(&self.0.readers)
+    }
+
+    /// None: a request is not answered that another process could not take anew.
+    pub(crate) fn state(&self) -> Option<SessionState> {
+        let Session { connection, device, agreed, .. } = self.0;
+        let mut unanswered = Vec::new();
+        for (channel, of) in (0..).zip(&connection.0) {
+            unanswered.extend(of.unanswered()?.into_iter().map(|request| Unanswered { channel, request }));
+        }
+        let Init { major, minor, max_readahead, flags } = agreed.offered();
+        let (flags, answer, Device(device_major, device_minor)) = (flags.bits(), answer(agreed), *device);
+        Some(SessionState {
+            major,
+            minor,
+            max_readahead,
+            flags,
+            answer,
+            device_major,
+            device_minor,
+            unanswered,
+        })
+    }
+
+    pub(crate) fn devices(&self) -> impl Iterator<Item = BorrowedFd<'a>> {
+        self.0.connection.0.iter().map(|channel| channel.as_fd())
+    }
+
+    /// The other process goes on. This one reads no more, and its replies reach nobody, also when they are dropped.
+    pub(crate) fn leave(self) {
+        self.0.connection.0.iter().for_each(|channel| channel.forget_unanswered());
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for Paused<'_> {
+    fn drop(&mut self) {
+        self.0.pause.set(false);
+    }
+}
+
+impl Inherited {
+    /// To be called when it is certain that the process before does not go on.
+    pub(crate) fn begin(self) -> Session {
+        let Self { session, fs, unanswered } = self;
+        // Before anything is read: the kernel may hold interrupts of these.
+        for Unanswered { channel, request } in unanswered {
+            accept(&fs, &session.connection, &session.connection.0[channel as usize], &request);
+        }
+        session.pause.set(false);
+        session
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Plain;
+    impl Filesystem for Plain {}
+
+    fn request(opcode: u32) -> Vec<u8> {
+        [&40_u32.to_ne_bytes()[..], &opcode.to_ne_bytes(), &[0; 32]].concat()
+    }
+
+    fn inherits(devices: usize, change: impl FnOnce(&mut SessionState)) -> io::Result<bool> {
+        let offered = Init { major: 7, minor: 40, max_readahead: 4096, flags: InitFlags::all() };
+        let mut state = SessionState {
+            major: 7,
+            minor: 40,
+            max_readahead: 4096,
+            flags: offered.flags.bits(),
+            answer: answer(&KernelConfig::new(offered).unwrap()),
+            unanswered: vec![Unanswered { channel: 0, request: request(code::SETLKW) }],
+            ..SessionState::default()
+        };
+        change(&mut state);
+        let devices = (0..devices).map(|_| std::fs::File::open("/dev/null").unwrap().into()).collect();
+        Ok(Session::inherit(Plain, Path::new("/"), state, devices, drop)?.is_some())
+    }
+
+    #[test]
+    fn a_session_is_taken_only_as_this_release_would_have_agreed_it() {
+        assert!(inherits(1, |_| ()).unwrap());
+        assert!(!inherits(1, |state| *state.answer.last_mut().unwrap() ^= 1).unwrap());
+        assert!(!inherits(1, |state| state.flags = 0).unwrap());
+        assert!(inherits(0, |state| state.unanswered.clear()).is_err());
+        assert!(inherits(1, |state| state.unanswered[0].channel = 1).is_err());
+        assert!(inherits(1, |state| state.unanswered[0].request = request(code::WRITE)).is_err());
+    }
+}
