@@ -37,6 +37,24 @@ struct Told {
     missing: Option<u64>,
 }
 
+/// [`Told`] for another process.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct AgainState {
+    #[prost(uint32, tag = "1")]
+    thread: u32,
+    /// To give something this name; without one, to look or to use.
+    #[prost(uint64, optional, tag = "2")]
+    new_name: Option<u64>,
+    #[prost(bool, tag = "3")]
+    looks: bool,
+    #[prost(uint64, optional, tag = "4")]
+    name: Option<u64>,
+    #[prost(bool, tag = "5")]
+    is_past: bool,
+    #[prost(uint64, optional, tag = "6")]
+    missing: Option<u64>,
+}
+
 #[derive(Default)]
 pub(crate) struct Again(Mutex<HashMap<u32, Told>>);
 
@@ -77,6 +95,30 @@ impl Again {
     pub(crate) fn waited(&self, thread: u32, took: Duration) {
         if let Some(told) = lock(&self.0).get_mut(&thread) {
             told.at += took;
+        }
+    }
+
+    /// The mount has read no requests for so long.
+    pub(crate) fn paused(&self, took: Duration) {
+        lock(&self.0).values_mut().for_each(|told| told.at += took);
+    }
+
+    /// Of the threads that were still to look again when the mount `paused`.
+    pub(crate) fn state(&self, paused: Instant) -> Vec<AgainState> {
+        let state = |(thread, told): (&u32, &Told)| {
+            let Told { at, wish, name, is_past, missing } = *told;
+            let new_name = if let Wish::Name(name) = wish { Some(name) } else { None };
+            let state =
+                AgainState { thread: *thread, new_name, looks: wish == Wish::Look, name, is_past, missing };
+            (paused < at + SOON).then_some(state)
+        };
+        lock(&self.0).iter().filter_map(state).collect()
+    }
+
+    pub(crate) fn inherit(&self, threads: &[AgainState], paused: Instant) {
+        for &AgainState { thread, new_name, looks, name, is_past, missing } in threads {
+            let wish = new_name.map_or(if looks { Wish::Look } else { Wish::Use }, Wish::Name);
+            lock(&self.0).insert(thread, Told { at: paused, wish, name, is_past, missing });
         }
     }
 
@@ -156,6 +198,21 @@ mod tests {
             assert_eq!(again.gone(7, wish), errno, "{looked_up:?} {wish:?}");
             again.found(7);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_thread_looks_again_in_another_process_however_long_the_pause() {
+        let (again, next) = (Again::default(), Again::default());
+        again.apart(6);
+        tokio::time::advance(SOON).await;
+        again.gone(7, Wish::Name(5));
+        again.apart(8);
+        let paused = Instant::now();
+        tokio::time::advance(2 * SOON).await;
+        next.inherit(&again.state(paused), paused);
+        next.paused(paused.elapsed());
+        assert_eq!([6, 7].map(|thread| next.gone(thread, Wish::Name(5))), [Errno::ESTALE, Errno::ENOENT]);
+        assert!(next.must_have(8, 5));
     }
 
     #[test]

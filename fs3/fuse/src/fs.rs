@@ -119,6 +119,12 @@ impl Core {
         self.locked.standing_by() == self.running.load(Ordering::SeqCst)
     }
 
+    /// No request was read since then, and now they are again.
+    pub(crate) fn paused(&self, since: tokio::time::Instant) {
+        self.again.paused(since.elapsed());
+        self.moving.paused(since);
+    }
+
     /// Runs an operation on the runtime.
     pub(crate) fn run(self: &Arc<Self>, operation: impl Future<Output = ()> + Send + 'static) {
         struct Running(Arc<Core>);

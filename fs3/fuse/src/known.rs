@@ -8,6 +8,7 @@ use firefly_types::lock;
 use fs3_client::{Inode, InodeKind, Time};
 use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -42,6 +43,7 @@ pub(crate) struct Name<'a> {
     pub(crate) name: &'a [u8],
 }
 
+/// Handed over to other processes, which must come to the same.
 pub(crate) fn hash(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
@@ -109,7 +111,7 @@ struct Told {
     mtime: Option<Time>,
 }
 
-/// A name. A release that hashes differently takes it for another name of the inode, which only makes it more careful.
+/// A name that the kernel believed when the mount paused.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Believed {
     #[prost(uint64, tag = "1")]
@@ -201,8 +203,13 @@ impl Known {
 
     /// Whether the kernel believed another name of the inode then, and does not any more.
     pub(crate) fn lapsed_since(&self, id: u64, then: Instant, name: Name<'_>) -> bool {
-        let (hash, now) = (name.hash(), Instant::now());
-        self.has_name(id, |(other, until)| *other != hash && then < *until && *until <= now)
+        self.lapsed_within(id, then..Instant::now(), name)
+    }
+
+    /// Whether it stopped believing one in that time.
+    pub(crate) fn lapsed_within(&self, id: u64, time: Range<Instant>, name: Name<'_>) -> bool {
+        let hash = name.hash();
+        self.has_name(id, |(other, until)| *other != hash && time.start < *until && *until <= time.end)
     }
 
     /// Whether `inode` does not show the kernel that its pages are old: another node has changed the data and left
@@ -278,11 +285,14 @@ impl Known {
         AtOpen { keep_pages, drop_attributes }
     }
 
-    /// Of what the kernel can use without a lookup or an open: files that are `open`, directories, names that it believes.
-    pub(crate) fn state(&self, open: &HashSet<u64>) -> Vec<KnownState> {
-        let now = Instant::now();
+    /// Of what the kernel can use without a lookup or an open: files that are `open`, directories, names that it believed when the
+    /// mount `paused`.
+    pub(crate) fn state(&self, open: &HashSet<u64>, paused: Instant) -> Vec<KnownState> {
         let believed = |(hash, until): &(u64, Instant)| {
-            Some(Believed { hash: *hash, millis: until.checked_duration_since(now)?.as_millis() as u32 + 1 })
+            Some(Believed {
+                hash: *hash,
+                millis: until.checked_duration_since(paused)?.as_millis() as u32 + 1,
+            })
         };
         let told = |(Seen { data, generation, version }, (length, mtime))| Told {
             data,
@@ -305,9 +315,8 @@ impl Known {
     }
 
     /// The process before has told the kernel this.
-    pub(crate) fn inherit(&self, known: Vec<KnownState>) {
-        let now = Instant::now();
-        let until = |name: &Believed| (name.hash, now + Duration::from_millis(name.millis.into()));
+    pub(crate) fn inherit(&self, known: Vec<KnownState>, paused: Instant) {
+        let until = |name: &Believed| (name.hash, paused + Duration::from_millis(name.millis.into()));
         let seen = |Told { data, generation, version, length, mtime }| {
             (Seen { data, generation, version }, (length, mtime))
         };
@@ -361,6 +370,15 @@ mod tests {
         assert!(!known.opening(&file(5)).keep_pages);
     }
 
+    /// If the standard library changes these, the state of a handover needs a new version.
+    #[test]
+    fn hashes_are_those_of_the_release_before() {
+        assert_eq!(
+            [hash(&b"name"[..]), Name { parent: 1, name: b"name" }.hash()],
+            [0xd4302729ff3bcace, 0xf29e47f61dd2749f]
+        );
+    }
+
     #[test]
     fn the_kernel_hears_once_that_what_it_was_told_is_in_doubt() {
         let known = Known::default();
@@ -388,11 +406,14 @@ mod tests {
         }
         known.named(6, Name { parent: 1, name: b"name" }, second);
         known.told(&Inode { inode_id: 8, kind: InodeKind::Directory.into(), ..Inode::default() });
-        next.inherit(known.state(&[5].into()));
+        let paused = Instant::now();
+        next.inherit(known.state(&[5].into(), paused), paused);
         assert_eq!([5, 6, 7].map(|id| next.hides_change(&file(id, 2))), [true, true, false]);
         assert!(next.is_believed(6) && next.removed_directory(8).is_some());
         tokio::time::advance(2 * second).await;
         assert!(!next.is_believed(6));
+        let lapsed = |name| next.lapsed_within(6, paused..Instant::now(), Name { parent: 1, name });
+        assert!(lapsed(b"other") && !lapsed(b"name"));
     }
 
     #[tokio::test(start_paused = true)]

@@ -13,16 +13,21 @@
 
 use crate::known::Name;
 use firefly_types::lock;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 use std::sync::Mutex;
 use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// Threads remembered. Forgetting one costs nothing unless another node renames the same file at that moment.
 const MOST: usize = 4096;
 
 /// Longest wait for the kernel to forget a name. Whoever renames a directory may hold what the waiting program needs.
 const SETTLES: Duration = Duration::from_secs(5);
+
+/// So long after a pause, all requests are read that have waited for its end.
+const CATCHES_UP: Duration = Duration::from_secs(1);
 
 /// The answer to a lookup.
 #[derive(Clone, Copy)]
@@ -34,21 +39,39 @@ pub(crate) struct Looked<'a> {
 }
 
 /// What a thread was told under numbers of their own, and may be about to remove or to replace.
-#[derive(Default)]
+#[derive(Clone, PartialEq, prost::Message)]
 struct Apart {
+    #[prost(uint64, repeated, tag = "1")]
     inodes: Vec<u64>,
     /// The hash of the name that it looked up last, and which number that got.
+    #[prost(uint64, tag = "2")]
     name: u64,
-    which: u8,
+    #[prost(uint32, tag = "3")]
+    which: u32,
 }
 
 /// What a thread has looked up.
+#[derive(Clone, PartialEq, prost::Message)]
 struct Last {
+    #[prost(uint64, tag = "1")]
     inode: u64,
     /// By its hash. `None`: some other name of the inode, which the kernel had believed until then.
+    #[prost(uint64, optional, tag = "2")]
     name: Option<u64>,
     /// The kernel may believe it for a while, and is told if it changes.
+    #[prost(bool, tag = "3")]
     is_believed: bool,
+}
+
+/// What another process must know of a thread that may be in the middle of a rename.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct MovingState {
+    #[prost(uint32, tag = "1")]
+    thread: u32,
+    #[prost(message, repeated, tag = "2")]
+    last: Vec<Last>,
+    #[prost(message, optional, tag = "3")]
+    apart: Option<Apart>,
 }
 
 /// Lookups of a thread that are remembered. Before it looks a file's new name up, the kernel may ask whether that still leads
@@ -61,6 +84,8 @@ struct State {
     forgetting: HashMap<u64, u32>,
     last: HashMap<u32, Vec<Last>>,
     apart: HashMap<u32, Apart>,
+    /// When the mount read no requests a moment ago, and the threads that have looked something up since.
+    pause: Option<(Range<Instant>, HashSet<u32>)>,
 }
 
 #[derive(Default)]
@@ -89,6 +114,39 @@ impl Moving {
 
     pub(crate) fn has_forgotten_all(&self) -> bool {
         lock(&self.state).forgetting.is_empty()
+    }
+
+    /// The mount has read no requests since then, and does so again.
+    pub(crate) fn paused(&self, since: Instant) {
+        lock(&self.state).pause = Some((since..Instant::now(), HashSet::new()));
+    }
+
+    /// The pause through which the thread's lookup may have waited in the kernel. Only for its first one: a thread that is told
+    /// to look again must not be told so twice.
+    pub(crate) fn waited(&self, thread: u32) -> Option<Range<Instant>> {
+        let mut state = lock(&self.state);
+        state.pause.take_if(|(pause, _)| pause.end.elapsed() >= CATCHES_UP);
+        let (pause, threads) = state.pause.as_mut()?;
+        threads.insert(thread).then(|| pause.clone())
+    }
+
+    pub(crate) fn state(&self) -> Vec<MovingState> {
+        let State { last, apart, .. } = &*lock(&self.state);
+        let threads: HashSet<&u32> = last.keys().chain(apart.keys()).collect();
+        let of = |thread: &u32| MovingState {
+            thread: *thread,
+            last: last.get(thread).cloned().unwrap_or_default(),
+            apart: apart.get(thread).cloned(),
+        };
+        threads.into_iter().map(of).collect()
+    }
+
+    pub(crate) fn inherit(&self, threads: Vec<MovingState>) {
+        let mut state = lock(&self.state);
+        for MovingState { thread, last, apart } in threads {
+            last.into_iter().for_each(|last| state.remember(thread, last));
+            state.apart.extend(apart.map(|apart| (thread, apart)));
+        }
     }
 
     /// Whether the program that asked may be using another name, which led to the inode a moment ago.
@@ -128,7 +186,7 @@ impl Moving {
         if told.name != name {
             (told.name, told.which) = (name, told.which.wrapping_add(1));
         }
-        told.which
+        told.which as u8
     }
 
     /// A thread has changed names. What it was told apart may have lost one, and under the inode's own number the kernel does
@@ -201,6 +259,22 @@ mod tests {
         assert_ne!(old, new);
         assert_eq!([old.own(), new.own()], [Some(INodeNo(7)); 2]);
         assert_eq!(moving.has_changed_names(3), [7]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_rename_goes_on_in_another_process() {
+        let (moving, next, paused) = (Moving::default(), Moving::default(), Instant::now());
+        moving.told(looked(3, b"old"), Duration::ZERO);
+        let old = moving.told_apart(looked(4, b"old"));
+        next.inherit(moving.state());
+        assert!(next.is_doubtful(looked(3, b"new"), false));
+        assert_ne!(next.told_apart(looked(4, b"new")), old);
+
+        tokio::time::advance(CATCHES_UP).await;
+        next.paused(paused);
+        assert_eq!([3, 3].map(|thread| next.waited(thread)), [Some(paused..Instant::now()), None]);
+        tokio::time::advance(CATCHES_UP).await;
+        assert_eq!(next.waited(4), None);
     }
 
     #[tokio::test]

@@ -139,7 +139,7 @@ impl Core {
 
     // The kernel has checked the right to search: no need to know who asks.
     pub(crate) async fn lookup(&self, thread: u32, parent: u64, name: &[u8], reply: ReplyEntry) {
-        let name = Name { parent, name };
+        let (name, pause) = (Name { parent, name }, self.moving.waited(thread));
         let (asked, began, inode, must_have) = loop {
             let (asked, began) = (self.fs.asking(), Instant::now());
             let inode = match self.fs.lookup(&Credentials::ROOT, parent, name.name).await {
@@ -156,7 +156,8 @@ impl Core {
             }
         };
         let looked = Looked { thread, name, inode: inode.inode_id };
-        let lapsed = self.known.lapsed_since(inode.inode_id, began, name);
+        let lapsed = self.known.lapsed_since(inode.inode_id, began, name)
+            || pause.is_some_and(|pause| self.known.lapsed_within(inode.inode_id, pause, name));
         if self.moving.is_doubtful(looked, lapsed) && !must_have {
             return reply.apart(&attr(&inode), self.moving.told_apart(looked));
         }

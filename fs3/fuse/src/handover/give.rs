@@ -12,7 +12,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long the new process may take for its greeting, and for getting ready while programs wait.
 const READY: Duration = Duration::from_secs(5);
@@ -78,7 +78,7 @@ async fn give_to(mut stream: UnixStream, core: &Core, session: &Session) -> io::
         Ok(rest) => rest,
         Err(error) => return decline(stream, Verdict::Impossible, error).await,
     };
-    let Rest { client, locks, paused, mut state } = rest;
+    let Rest { paused, _since, locks, client, mut state } = rest;
     let listener = core.rings.listener();
     state.rings = listener.as_ref().map_or(&[][..], |(_, address)| Address::name(address)).to_vec();
     let body = state.encode_to_vec();
@@ -120,10 +120,20 @@ fn obstacle(core: &Core) -> Option<&'static str> {
     }
 }
 
-/// A mount that does nothing. It goes on when the parts are dropped, in any order.
+/// Since when a mount reads no requests. To be dropped before it does so again.
+struct Since<'a>(&'a Core, Instant);
+
+impl Drop for Since<'_> {
+    fn drop(&mut self) {
+        self.0.paused(self.1);
+    }
+}
+
+/// A mount that does nothing. It goes on when this is dropped.
 struct Rest<'a> {
     client: Resting,
     locks: crate::locks::StandBy<'a>,
+    _since: Since<'a>,
     paused: Paused<'a>,
     state: State,
 }
@@ -143,6 +153,7 @@ async fn rest<'a>(core: &'a Core, session: &'a Session) -> io::Result<Rest<'a>> 
 
 async fn try_to_rest<'a>(core: &'a Core, session: &'a Session) -> io::Result<Rest<'a>> {
     let paused = session.pause();
+    let since = Since(core, Instant::now());
     while !paused.has_stopped() {
         sleep(MOMENT).await;
     }
@@ -157,11 +168,11 @@ async fn try_to_rest<'a>(core: &'a Core, session: &'a Session) -> io::Result<Res
         if let Some(session) = paused.state()
             && let Some(client) = core.fs.rest()
             && core.moving.has_forgotten_all()
-            && let Some(open) = OpenState::of(core, &client)
+            && let Some(open) = OpenState::of(core, &client, since.1)
         {
             let source = core.options.source.clone();
             let state = State { source, session, client: client.state(), rings: Vec::new(), open };
-            return Ok(Rest { client, locks, paused, state });
+            return Ok(Rest { client, locks, _since: since, paused, state });
         }
         sleep(MOMENT).await;
     }

@@ -1,15 +1,19 @@
 //! What the process of a mount knows and its successor needs (docs/formats.md).
 
 use super::wire::invalid;
+use crate::again::AgainState;
 use crate::fs::Core;
 use crate::handles::{Dir, Listed, ListedState, Opened};
 use crate::kernel::SessionState;
 use crate::known::KnownState;
 use crate::locks::TakenState;
+use crate::moving::MovingState;
 use fs3_client::{ClientState, FileState, Resting, Successor};
 use prost::Message;
 use std::collections::HashSet;
 use std::io;
+use std::time::Duration;
+use tokio::time::Instant;
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct State {
@@ -38,6 +42,18 @@ pub(super) struct OpenState {
     taken: Vec<TakenState>,
     #[prost(message, repeated, tag = "4")]
     known: Vec<KnownState>,
+    #[prost(message, repeated, tag = "5")]
+    again: Vec<AgainState>,
+    #[prost(message, repeated, tag = "6")]
+    moving: Vec<MovingState>,
+    /// When the mount stopped reading requests, in nanoseconds of [`monotonic`].
+    #[prost(uint64, tag = "7")]
+    paused: u64,
+}
+
+/// The clock of [`Instant`], as a number that means the same to another process.
+fn monotonic() -> Duration {
+    rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).try_into().unwrap_or_default()
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -64,7 +80,7 @@ struct OpenDir {
 
 impl OpenState {
     /// None: something is still in use.
-    pub(super) fn of(core: &Core, client: &Resting) -> Option<Self> {
+    pub(super) fn of(core: &Core, client: &Resting, paused: Instant) -> Option<Self> {
         let (mut state, mut inodes) =
             (Self { taken: core.locked.state(), ..Self::default() }, HashSet::new());
         for (handle, open) in core.files.all() {
@@ -75,12 +91,14 @@ impl OpenState {
         for (handle, dir) in core.dirs.all() {
             state.dirs.push(OpenDir { handle, inode: dir.id, listed: dir.listed.try_lock().ok()?.state() });
         }
-        state.known = core.known.state(&inodes);
+        state.known = core.known.state(&inodes, paused);
+        (state.again, state.moving) = (core.again.state(paused), core.moving.state());
+        state.paused = monotonic().saturating_sub(paused.elapsed()).as_nanos() as u64;
         Some(state)
     }
 
-    /// Fills a mount that has served nothing yet.
-    pub(super) fn restore(self, core: &Core, client: &Successor) -> io::Result<()> {
+    /// Fills a mount that has served nothing yet. Returns when the pause began.
+    pub(super) fn restore(self, core: &Core, client: &Successor) -> io::Result<Instant> {
         for OpenFile { handle, file, may_read, appends } in self.files {
             let file = client.file(&file).map_err(io::Error::other)?;
             core.files.put(handle, Opened { file, may_read, appends });
@@ -90,8 +108,11 @@ impl OpenState {
             core.dirs.put(handle, Dir { id: inode, listed: listed.into() });
         }
         core.locked.inherit(&self.taken, &client.tenure());
-        core.known.inherit(self.known);
-        Ok(())
+        let paused = Instant::now() - monotonic().saturating_sub(Duration::from_nanos(self.paused));
+        core.known.inherit(self.known, paused);
+        core.again.inherit(&self.again, paused);
+        core.moving.inherit(self.moving);
+        Ok(paused)
     }
 }
 
@@ -120,11 +141,21 @@ mod tests {
         let known =
             field(4, &[&[8, 9], &told, &[24, 1], &field(4, &[&[8, 4, 16, 5]]), &field(5, &[&[8, 9]])]);
         let unanswered = field(8, &[&[8, 1], &field(2, &[b"\x02"])]);
-        let open: [&[u8]; 4] = [
+        let open: [&[u8]; 7] = [
             &field(1, &[&[8, 1], &file, &[24, 1, 32, 1]]),
             &field(2, &[&[8, 1, 16, 2], &listed]),
             &field(3, &[&[8, 1, 16, 2, 24, 1, 32, 4, 40, 1]]),
             &known,
+            &field(5, &[&[8, 1, 16, 2, 24, 1, 32, 4, 40, 1, 48, 6]]),
+            &field(
+                6,
+                &[
+                    &[8, 1],
+                    &field(2, &[&[8, 1, 16, 2, 24, 1]]),
+                    &field(3, &[&field(1, &[&[1]]), &[16, 2, 24, 3]]),
+                ],
+            ),
+            &[56, 7],
         ];
         [
             field(1, &[b"fs3:a"]),
@@ -152,6 +183,9 @@ mod tests {
             "file: 1, inode: 2, whole: true, owner: 4, is_lost: true",
             "data: 1, generation: 2, version: 3, length: 4",
             "recalled: true, names: [Believed { hash: 4, millis: 5 }]",
+            "thread: 1, new_name: Some(2), looks: true, name: Some(4), is_past: true, missing: Some(6)",
+            "thread: 1, last: [Last { inode: 1, name: Some(2), is_believed: true }]",
+            "Apart { inodes: [1], name: 2, which: 3 }) }], paused: 7",
         ] {
             assert!(read.contains(meant), "{meant} is not in {read}");
         }
@@ -167,7 +201,7 @@ mod tests {
                 bytes[at] = random.random();
             }
             let Ok(state) = State::decode(&bytes[..]) else { continue };
-            crate::known::Known::default().inherit(state.open.known);
+            crate::known::Known::default().inherit(state.open.known, Instant::now());
             for listed in state.open.dirs.into_iter().filter_map(|dir| Listed::from_state(dir.listed)) {
                 assert!(listed.from(1, 0).count() >= 2);
             }

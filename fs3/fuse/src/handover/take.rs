@@ -100,13 +100,14 @@ pub async fn take_over(fs: &Fs3, path: &Path, options: MountOptions) -> Result<M
     else {
         return Err(TakeOverError::Impossible("this release wants other things of the kernel".into()));
     };
-    state.open.restore(&core, &client)?;
+    let paused = state.open.restore(&core, &client)?;
     stream.write_u8(YES).await.map_err(gone)?;
     // Without a limit: the other process may have sent it, and then nobody else serves.
     if stream.read_u8().await.map_err(gone)? != YES {
         return Err(invalid("its process goes on").into());
     }
     client.begin();
+    core.paused(paused);
     let door = core.open_doors(rings);
     let mounted = Mounted::new(core, session.begin(), door);
     // What it has is free then, such as the port of its metrics.

@@ -385,6 +385,29 @@ fn programs_that_work_through_many_handovers_see_no_error_and_one_truth() {
     }
 }
 
+/// For rename(2) the kernel looks up both names. If it finds one file under both, it reports success and asks nobody.
+#[test]
+fn of_two_nodes_that_rename_a_file_during_a_handover_one_succeeds() {
+    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let (cluster, at, other) = two_mounts();
+    let _unmounts = Unmounts(&cluster);
+    let (door, old, new) = (address(&at, SUCCESSORS), "old", "new");
+    fs::write(at.join(old), "").unwrap();
+    // So that the kernel believes the name, and asks only for the new one.
+    sleep(Duration::from_secs(2));
+    assert!(at.metadata().is_ok() && at.join(old).exists());
+    let (pausing, ..) = ask(&door, GREETING);
+    std::thread::scope(|scope| {
+        let here = scope.spawn(|| fs::rename(at.join(old), at.join(new)).map_err(|error| error.kind()));
+        // Longer than a lease.
+        sleep(Duration::from_secs(2));
+        fs::rename(other.join(old), other.join(new)).unwrap();
+        assert!(!here.is_finished());
+        drop(pausing);
+        assert_eq!(here.join().unwrap(), Err(std::io::ErrorKind::NotFound));
+    });
+}
+
 #[test]
 fn the_old_process_goes_on_when_the_new_one_fails() {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
