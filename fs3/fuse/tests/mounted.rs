@@ -402,12 +402,13 @@ gone = os.open('named', os.O_RDWR)
 os.unlink('named')
 print(name(gone, 'back'), name(os.open('.', os.O_TMPFILE | os.O_EXCL | os.O_RDWR), 'private'))
 # Also where so many names are made that the mount answers for them.
-until = time.time() + 2.5
-while time.time() < until:
-    open(f'new{time.time()}', 'w').close()
-    fd = os.open('.', os.O_TMPFILE | os.O_RDWR)
-    os.write(fd, b'data')
-    os.close(fd)
+os.mkdir('busy')
+for nth in range(400):
+    open(f'busy/{nth}', 'w').close()
+    time.sleep(0.005)
+fd = os.open('busy', os.O_TMPFILE | os.O_RDWR)
+os.write(fd, b'data')
+os.close(fd)
 "#;
     let told = run(&mount.path(), &format!("python3 - <<'E'\n{script}\nE"));
     let refused = "No such file or directory No such file or directory";

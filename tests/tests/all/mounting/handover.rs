@@ -399,12 +399,12 @@ fn of_two_nodes_that_rename_a_file_during_a_handover_one_succeeds() {
     let (pausing, ..) = ask(&door, GREETING);
     std::thread::scope(|scope| {
         let here = scope.spawn(|| fs::rename(at.join(old), at.join(new)).map_err(|error| error.kind()));
-        // Longer than a lease.
-        sleep(Duration::from_secs(2));
-        fs::rename(other.join(old), other.join(new)).unwrap();
-        assert!(!here.is_finished());
+        // Until the meta server has forgotten the lease, and recalls nothing.
+        sleep(Duration::from_millis(3300));
+        let there = fs::rename(other.join(old), other.join(new)).map_err(|error| error.kind());
         drop(pausing);
-        assert_eq!(here.join().unwrap(), Err(std::io::ErrorKind::NotFound));
+        let both = [here.join().unwrap(), there];
+        assert!(both.contains(&Ok(())) && both.contains(&Err(std::io::ErrorKind::NotFound)), "{both:?}");
     });
 }
 

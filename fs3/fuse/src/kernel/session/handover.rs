@@ -160,17 +160,29 @@ impl Inherited {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kernel::{FileHandle, INodeNo, Lock, ReplySetLk, Request};
+    use std::io::Read;
+    use std::os::unix::net::UnixStream;
+    use std::sync::Mutex;
+    use std::time::Duration;
 
-    struct Plain;
-    impl Filesystem for Plain {}
+    /// Keeps the replies to requests for locks.
+    #[derive(Clone, Default)]
+    struct Waits(Arc<Mutex<Vec<ReplySetLk>>>);
 
-    fn request(opcode: u32) -> Vec<u8> {
-        [&40_u32.to_ne_bytes()[..], &opcode.to_ne_bytes(), &[0; 32]].concat()
+    impl Filesystem for Waits {
+        fn setlk(&self, _: &Request, _: INodeNo, _: FileHandle, _: Lock, _: bool, reply: ReplySetLk) {
+            self.0.lock().unwrap().push(reply);
+        }
     }
 
-    fn inherits(devices: usize, change: impl FnOnce(&mut SessionState)) -> io::Result<bool> {
+    fn request(opcode: u32) -> Vec<u8> {
+        [&88_u32.to_ne_bytes()[..], &opcode.to_ne_bytes(), &[0; 80]].concat()
+    }
+
+    fn state() -> SessionState {
         let offered = Init { major: 7, minor: 40, max_readahead: 4096, flags: InitFlags::all() };
-        let mut state = SessionState {
+        SessionState {
             major: 7,
             minor: 40,
             max_readahead: 4096,
@@ -178,10 +190,33 @@ mod tests {
             answer: answer(&KernelConfig::new(offered).unwrap()),
             unanswered: vec![Unanswered { channel: 0, request: request(code::SETLKW) }],
             ..SessionState::default()
-        };
+        }
+    }
+
+    fn inherits(devices: usize, change: impl FnOnce(&mut SessionState)) -> io::Result<bool> {
+        let mut state = state();
         change(&mut state);
         let devices = (0..devices).map(|_| std::fs::File::open("/dev/null").unwrap().into()).collect();
-        Ok(Session::inherit(Plain, Path::new("/"), state, devices, drop)?.is_some())
+        Ok(Session::inherit(Waits::default(), Path::new("/"), state, devices, drop)?.is_some())
+    }
+
+    #[test]
+    fn a_request_that_waits_is_answered_only_by_the_last_process() {
+        let ((device, mut kernel), fs) = (UnixStream::pair().unwrap(), Waits::default());
+        let inherited = Session::inherit(fs.clone(), Path::new("/"), state(), vec![device.into()], drop);
+        let session = inherited.unwrap().unwrap().begin();
+        // Until its thread sleeps in a read.
+        std::thread::sleep(Duration::from_millis(50));
+        let paused = session.pause();
+        assert!((0..5000).any(|_| {
+            std::thread::sleep(Duration::from_millis(1));
+            paused.has_stopped()
+        }));
+        assert_eq!(paused.state(), Some(state()));
+        paused.leave();
+        drop(fs.0.lock().unwrap().pop().unwrap());
+        kernel.set_nonblocking(true).unwrap();
+        assert_eq!(kernel.read(&mut [0; 16]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
     }
 
     #[test]
