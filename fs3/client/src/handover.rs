@@ -79,6 +79,9 @@ impl Fs3 {
     pub async fn settle(&self) -> Result<(), FsError> {
         let shared = &self.shared;
         let flushed = shared.flush_everything().await;
+        for open in shared.all_open() {
+            open.write_zeros().await.unwrap_or_else(|error| open.record(error));
+        }
         shared.meta.names.rest(shared, Duration::ZERO).await;
         shared.meta.closings.settle().await;
         shared.meta.accesses.publish(&shared.meta).await;
@@ -90,7 +93,8 @@ impl Fs3 {
     pub fn rest(&self) -> Option<Resting> {
         let shared = &self.shared;
         let gate = shared.meta.gate.clone().try_write_owned().ok()?;
-        if !shared.meta.names.is_given_back() || shared.all_open().iter().any(|open| open.has_dirty()) {
+        let is_settled = shared.all_open().iter().all(|open| !open.has_dirty() && open.owed.bytes() == 0);
+        if !shared.meta.names.is_given_back() || !is_settled {
             return None;
         }
         let state = ClientState {

@@ -75,7 +75,7 @@ impl Owed {
         lock(&self.parts).iter().any(|part| part.start <= range.start && range.end <= part.end)
     }
 
-    fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         lock(&self.parts).iter().map(|part| part.end - part.start).sum()
     }
 }

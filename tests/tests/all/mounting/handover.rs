@@ -139,6 +139,18 @@ fn lock_records(file: &File, command: i32, start: i64) -> bool {
 }
 
 #[test]
+fn room_that_was_asked_for_is_kept_before_the_mount_goes_over() {
+    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let (cluster, at, _) = two_mounts();
+    let _unmounts = Unmounts(&cluster);
+    let file = open(at.join("allocated"));
+    // SAFETY: the call takes no pointer; the descriptor is open.
+    assert_eq!(unsafe { libc::posix_fallocate(file.as_raw_fd(), 0, 1 << 20) }, 0);
+    hand_over(&cluster, &at);
+    assert_eq!(firefly_tests::space::seek(&file, 0, libc::SEEK_HOLE), Ok(1 << 20));
+}
+
+#[test]
 fn what_is_open_goes_on_in_the_new_process() {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let (cluster, at, other) = two_mounts();
