@@ -2,8 +2,9 @@
 
 use crate::budget::MOST_AT_ONCE;
 use crate::hold::{Hold, SharedHold};
-use crate::inode::{Access, OpenInode, Source};
+use crate::inode::{Access, OpenInode};
 use crate::pattern::Pattern;
+use crate::sending::Source;
 use crate::{Credentials, FsError};
 use firefly_net::Buf;
 use firefly_proto::meta::{CloseReply, CloseRequest, Inode};

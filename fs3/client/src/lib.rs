@@ -56,6 +56,7 @@ mod read;
 mod reserve;
 mod retry;
 pub mod routing;
+mod sending;
 mod shared;
 mod space;
 mod state;

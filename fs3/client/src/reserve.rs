@@ -5,8 +5,9 @@
 //! twice. So while there is plenty of room the zeros wait, as buffered data do: until the file is synced or closed, or the
 //! program turns out not to fill it soon.
 
-use crate::inode::{Access, OpenInode, Source};
+use crate::inode::{Access, OpenInode};
 use crate::parallel::all;
+use crate::sending::Source;
 use crate::{File, Fs3, FsError};
 use firefly_types::{ErrorKind, lock};
 use futures::future::BoxFuture;
