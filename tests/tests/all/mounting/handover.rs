@@ -543,14 +543,6 @@ fn a_mount_that_cannot_be_handed_over_is_mounted_anew() {
         is_mounted_anew(&cluster, &at, "its requests come by io_uring");
     }
 
-    let script = r#"(until [ -e "$1/run/mount-1.json" ]; do sleep .1; done
-        exec 9<"$2"; "$0" --state "$1" fs remount "$2") & exec "$0" --state "$1" fs mount --foreground --no-io-uring "$2""#;
-    let mut container = Command::new("unshare");
-    container.args(["--pid", "--fork", "--mount-proc", "bash", "-c", script]).arg(firefly_tests::ff());
-    container.arg(cluster.local.state()).arg(cluster.dir().join("contained"));
-    let said = ran(container).ok();
-    assert!(said.contains("is mounted anew, since its process is the first of a container"), "{said}");
-
     // Mounts of earlier releases answer the question as other file systems do.
     let earlier = cluster.dir().join("earlier");
     fs::create_dir(&earlier).unwrap();
@@ -563,6 +555,19 @@ fn a_mount_that_cannot_be_handed_over_is_mounted_anew() {
     assert!(said.contains("a release that hands nothing over") && is_mounted(&earlier), "{said}");
     run("umount", &[], &earlier);
     assert!(new.wait().unwrap().success());
+}
+
+#[test]
+fn the_first_process_of_a_container_keeps_its_mount() {
+    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let cluster = cluster();
+    let script = r#"(until [ -e "$1/run/mount-1.json" ]; do sleep .1; done
+        exec 9<"$2"; "$0" --state "$1" fs remount "$2") & exec "$0" --state "$1" fs mount --foreground --no-io-uring "$2""#;
+    let mut container = Command::new("unshare");
+    container.args(["--pid", "--fork", "--mount-proc", "bash", "-c", script]).arg(firefly_tests::ff());
+    container.arg(cluster.local.state()).arg(cluster.dir().join("contained"));
+    let said = ran(container).ok();
+    assert!(said.contains("is mounted anew, since its process is the first of a container"), "{said}");
 }
 
 #[test]
