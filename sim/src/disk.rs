@@ -375,7 +375,7 @@ impl World {
             }
             Ok(held) => self.truth.committed(target, chunk, version, held.map(|(_, tags)| tags), by),
             // It has damage to repair first.
-            Err(_) if self.damaged.contains(&target) => self.truth.committed_unseen(chunk, version),
+            Err(_) if self.damaged.contains(&target) => self.truth.committed_unseen(chunk, version, by),
             Err(why) => self.truth.fail("sound disks give what they hold", Some(chunk), why),
         }
     }

@@ -28,7 +28,7 @@ struct History {
     /// Each version that was committed anywhere: its content, `None` if it removed the chunk.
     versions: BTreeMap<u64, Option<Tags>>,
     /// Those that were committed first where damage hid their content.
-    hidden: BTreeSet<u64>,
+    hidden: BTreeMap<u64, Option<RequestId>>,
     /// Highest version that an answered operation has shown, at each moment: an operation that
     /// begins later must not see less.
     shown: u64,
@@ -183,7 +183,8 @@ impl Truth {
         let before = history.versions.range(..version).next_back().and_then(|(_, c)| c.clone());
         let is_newest = history.versions.range(version..).next().is_none();
         history.versions.insert(version, content.clone());
-        // Not every write says whose it is.
+        // Not every write says whose it is: a copy may be the first that can be looked at.
+        let by = by.or(history.hidden.get(&version).copied().flatten());
         let Some((request, operation)) = by.and_then(|r| Some((r, *self.operation(r)?))) else { return };
         let Operation { chunk: on, effect, done, .. } = operation;
         self.made(chunk, request);
@@ -210,13 +211,14 @@ impl Truth {
     }
 
     /// A replica committed a version that cannot be looked at, because its disk is damaged.
-    pub(crate) fn committed_unseen(&mut self, chunk: ChunkId, version: u64) {
-        self.chunks.entry(chunk).or_default().hidden.insert(version);
+    pub(crate) fn committed_unseen(&mut self, chunk: ChunkId, version: u64, by: Option<RequestId>) {
+        let known = self.chunks.entry(chunk).or_default().hidden.entry(version).or_default();
+        *known = known.or(by);
     }
 
     fn is_hidden(&self, chunk: ChunkId, version: u64) -> bool {
         let history = self.chunks.get(&chunk);
-        history.is_some_and(|h| h.hidden.contains(&version) && !h.versions.contains_key(&version))
+        history.is_some_and(|h| h.hidden.contains_key(&version) && !h.versions.contains_key(&version))
     }
 
     /// Whether nothing of the chunk from this version on is known.
