@@ -114,6 +114,8 @@ pub(super) struct Writer<B> {
     pub(super) full: bool,
     /// The group frees blocks once it is durable.
     frees: bool,
+    /// Blocks that the group leaves to overwrites: as many as the disk was asked for.
+    headroom: u32,
     /// An overwrite waits for a checkpoint, after which the next one needs less room.
     pub(super) is_cramped: bool,
     /// Blocks were written since the last checkpoint began.
@@ -142,6 +144,7 @@ impl<B: Payload> Writer<B> {
             spare: Spare::default(),
             full: false,
             frees: false,
+            headroom: 0,
             is_cramped: false,
             has_written: true,
         }
@@ -470,8 +473,8 @@ impl<B: Payload> Writer<B> {
             adds |= plan.adds(&work.base);
         }
         if wanted > 0 {
-            let headroom = if adds { headroom(&lock(&core.shared)) } else { 0 };
-            self.find_room(core, wanted + u64::from(headroom), pages);
+            self.headroom = if adds { headroom(&lock(&core.shared)) } else { 0 };
+            self.find_room(core, wanted + u64::from(self.headroom), pages);
         }
     }
 
@@ -532,10 +535,10 @@ impl<B: Payload> Writer<B> {
         };
         let (Fate::Open, Some(plan)) = (&work.fate, &work.plan) else { return 0 };
         let (count, adds) = (plan.edits.len() as u32, plan.adds(&work.base));
+        // A target that is being filled must take what the others hold.
+        let reserve = reserve + if adds && !work.op.at_once { self.headroom } else { 0 };
         let taken = {
             let mut shared = lock(&core.shared);
-            // A target that is being filled must take what the others hold.
-            let reserve = reserve + if adds && !work.op.at_once { headroom(&shared) } else { 0 };
             let alloc = &mut shared.state.alloc;
             // Removals must go through on a full disk: they need no block and give some back.
             if count > 0 && alloc.available() < count + reserve {

@@ -56,9 +56,20 @@ fn a_volume_takes_what_it_holds_and_some() {
 }
 
 #[test]
+fn a_disk_with_room_refuses_no_write_of_a_group() {
+    let disk = MemDisk::default();
+    let (engine, _) = open(&disk, EngineOptions { grow_bytes: 4096, ..EngineOptions::default() });
+    for index in 0..8 {
+        engine.write(1, 0, 1, update(chunk(index), Kind::Write, 0, 0, Some(vec![1; 1 << 20])), false);
+    }
+    let is_written = |done: &Done<Bytes>| matches!(done, Done::Written { result: Ok(_), .. });
+    assert_eq!(engine.run(&disk).into_iter().filter(is_written).count(), 8);
+}
+
+#[test]
 fn what_was_removed_goes_back_to_the_disk_and_the_volume_ends_earlier() {
     let disk = MemDisk::default();
-    let (engine, _) = open(&disk, EngineOptions::default());
+    let (engine, _) = open(&disk, EngineOptions { log_bytes: 16 * MIB, ..EngineOptions::default() });
     fill(&engine, &disk, 0..100).unwrap();
     settle(&engine, &disk);
     let size = disk.size().unwrap();
