@@ -52,7 +52,7 @@ pub(super) struct Allocator {
     /// A bit for each word whose blocks are free and have no room on the disk.
     away: Vec<u64>,
     away_words: u32,
-    /// Pages in which blocks were freed since somebody looked for words to give back.
+    /// Pages in which blocks were freed or got room since somebody looked for words to give back.
     loose: BTreeSet<u32>,
 }
 
@@ -116,6 +116,7 @@ impl Allocator {
             let (from, to) = (page * PAGE_BLOCKS, (page + 1) * PAGE_BLOCKS);
             self.free[page as usize] += to.min(blocks) - from.max(old).min(to);
             self.dirty.insert(page);
+            self.loose.insert(page);
         }
     }
 
@@ -317,6 +318,7 @@ impl Allocator {
             assert!(self.is_away(word), "word {word} has room already");
             self.bits[word] = 0;
             self.free[word / PAGE_WORDS] += WORD;
+            self.loose.insert((word / PAGE_WORDS) as u32);
             self.away[word / 64] &= !(1 << (word % 64));
             self.away_words -= 1;
         }
