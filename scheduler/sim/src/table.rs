@@ -34,7 +34,10 @@ pub(crate) fn rows<T: DeserializeOwned>(
     let table = Table::open::<T>(bytes, file)?;
     let mut all = Vec::new();
     table.refuse_formula_errors()?;
-    for (line, record) in table.records(usize::MAX)?.into_iter().skip(table.above) {
+    let records = table.records(usize::MAX)?;
+    let last = records.last().map(|(line, _)| *line);
+    for (line, record) in records.into_iter().skip(table.above) {
+        table.refuse_totals(line, &record, last == Some(line))?;
         let row: T = table.row(line, &record)?;
         check(&row).map_err(|(column, what)| table.wrong(line, column, what))?;
         all.push(row);
@@ -136,6 +139,20 @@ impl<'a> Table<'a> {
             }
         }
         Ok(())
+    }
+
+    /// A row of sums can be read as one huge job or node. It begins with a word for that. In a column that is read, the
+    /// word may be somebody's name, so there it counts only in the last row.
+    fn refuse_totals(&self, line: u64, record: &StringRecord, last: bool) -> Result<(), TraceError> {
+        let Some((place, cell)) = record.iter().enumerate().find(|(_, cell)| !cell.is_empty()) else {
+            return Ok(());
+        };
+        let read = self.columns.iter().any(|(at, _)| *at == place);
+        if (read && !last) || !means_total(cell) {
+            return Ok(());
+        }
+        let what = format!("{cell:?} begins a row of sums, not of data: remove the row");
+        Err(TraceError::File { file: self.file.into(), line: Some(line), what })
     }
 
     /// The line of a record. Its position is where the search for it began, before comments and empty lines.
@@ -241,6 +258,25 @@ fn is_formula_error(cell: &str) -> bool {
     ["N/A", "NV", "N/D"].contains(&rest)
         || rest.strip_suffix(['!', '?']).is_some_and(word)
         || (rest.len() > 1 && rest.bytes().all(|b| b == b'#'))
+}
+
+/// What spreadsheets and people write before a row of sums.
+fn means_total(cell: &str) -> bool {
+    const WORDS: [&str; 12] = [
+        "total",
+        "totals",
+        "grand total",
+        "subtotal",
+        "sum",
+        "summe",
+        "gesamt",
+        "ergebnis",
+        "gesamtergebnis",
+        "totale",
+        "合计",
+        "总计",
+    ];
+    WORDS.contains(&cell.trim_end_matches([':', ' ']).to_lowercase().as_str())
 }
 
 /// The text, less what tells Excel the separator.

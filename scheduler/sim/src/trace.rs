@@ -234,6 +234,25 @@ mod tests {
     }
 
     #[test]
+    fn a_row_of_sums_is_refused() {
+        let nodes = "sn,cpu_milli,memory_mib,gpu\na,64000,1024,2\nb,64000,1024,2\n";
+        let cluster = read_openb_nodes(nodes.as_bytes(), "nodes").unwrap();
+        let pods = "name,cpu_milli,memory_mib,num_gpu,creation_time,deletion_time,scheduled_time\n\
+                    p0,1000,64,1,10,100,10\np1,1000,64,1,20,200,20\nTotal,2000,128,2,30,300,30\n";
+        let bad = read_openb_jobs(pods.as_bytes(), "pods", &cluster, 1.0, 1.0, 1).unwrap_err();
+        assert_eq!(
+            bad.to_string(),
+            "pods, line 4: \"Total\" begins a row of sums, not of data: remove the row"
+        );
+        let more = format!("{nodes}SUBTOTAL:,128000,2048,4\nc,64000,1024,2\n");
+        let bad = read_openb_nodes(more.as_bytes(), "nodes").unwrap_err().to_string();
+        assert!(bad.starts_with("nodes, line 4: \"SUBTOTAL:\" begins a row of sums"), "{bad}");
+        let jobs = "user,submit_s,nodes,gpus,run_s\nsum,0,1,8,60\nann,5,1,8,60\n";
+        assert_eq!(read_jobs(jobs.as_bytes(), "x").unwrap()[0].user, "sum");
+        assert!(refused(&format!("{jobs}Total,5,2,16,120\n")).starts_with("jobs.csv, line 4: \"Total\""));
+    }
+
+    #[test]
     fn openb_copies_ask_for_the_load() {
         let nodes = "sn,cpu_milli,memory_mib,gpu,model\na,64000,262144,2,P100\nb,96000,393216,8,G2\n";
         let cluster = read_openb_nodes(nodes.as_bytes(), "nodes").unwrap();
