@@ -134,9 +134,15 @@ pub struct Job {
     /// Since when its wait has exceeded the site's bound.
     #[serde(skip)]
     pub overdue_since: Option<Nanos>,
-    /// Since when its wait has been longer than it would be if all went by age.
+    /// Of a job that cannot be suspended: since when its wait has been longer than it would be if all went by age.
     #[serde(skip)]
     pub due_since: Option<Nanos>,
+    /// Of one that can, while it waits: by how many steps all its waits are beyond what is usual for its size.
+    #[serde(skip)]
+    pub steps_late: u32,
+    /// When these steps are counted again.
+    #[serde(skip)]
+    pub next_step: Nanos,
     /// When it was suspended before the start under way: the second half of the cost is measured
     /// from placing to running.
     #[serde(skip)]

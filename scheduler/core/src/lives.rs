@@ -7,11 +7,14 @@
 //!
 //! How many run for how long is also told by those that still do (Kaplan and Meier's estimate): of jobs that are over, most
 //! were short.
+//!
+//! Jobs on parts of nodes are many. Where together they hold little, their giving way would free little, so they are
+//! spared: their slices last [`SPARED`] times as long. Where they hold much, all of a backlog would be left to the others.
 
 use crate::event::Now;
 use crate::job::Job;
 use crate::machine::Core;
-use crate::pace::{BUCKETS, SIZES, bucket, floor, size};
+use crate::pace::{BUCKETS, SIZES, WHOLE_NODE, bucket, floor, size};
 use firefly_types::{JobId, Nanos};
 use std::time::Duration;
 
@@ -19,6 +22,11 @@ use std::time::Duration;
 const HARDLY_ANY: u64 = 9;
 /// The longest time slice that goes by what a job holds, in milliseconds.
 const LONGEST: u64 = 12 * 3_600_000;
+/// How many times as long the slices of spared jobs last.
+const SPARED: u64 = 8;
+/// Thousandths of a group that jobs on parts of nodes hold: below the first they are spared, until they hold the second.
+/// Two limits, so that the order of jobs does not change with each estimate.
+const HOLD_LITTLE: (u64, u64) = (200, 300);
 /// Between two estimates.
 const LOOKS_AGAIN: Duration = Duration::from_secs(600);
 /// Jobs after which those before count half.
@@ -69,9 +77,13 @@ impl Lives {
     }
 }
 
-/// The jobs of a group, by size.
+/// The jobs of a group.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Spans([Lives; SIZES]);
+pub(crate) struct Spans {
+    by_size: [Lives; SIZES],
+    /// Jobs on parts of nodes are spared.
+    spares: bool,
+}
 
 /// The first time slices of a group's jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,13 +92,18 @@ pub(crate) struct Slices {
     pub(crate) held: u64,
     /// What hardly any job of a size runs for, in milliseconds.
     most: [u64; SIZES],
+    /// Jobs on parts of nodes are spared.
+    spares: bool,
 }
 
 impl Slices {
     /// The first slice of a job on so many nodes, in node-milliseconds.
     pub(crate) fn first(&self, size: usize, nodes: u32) -> u64 {
         let nodes = u64::from(nodes.max(1));
-        if self.held / nodes <= LONGEST { self.held } else { self.most[size].saturating_mul(nodes) }
+        if self.held / nodes > LONGEST {
+            return self.most[size].saturating_mul(nodes);
+        }
+        if self.spares && size < WHOLE_NODE { self.held * SPARED } else { self.held }
     }
 
     pub(crate) fn of(&self, job: &Job) -> u64 {
@@ -102,7 +119,8 @@ impl Core {
         let nodes = said.max(self.census.nodes(group)).max(1);
         let held = self.policy.time_slice_ms.saturating_mul(1 << nodes.ilog2()) / 20;
         let spans = self.spans.get(group);
-        Slices { held, most: std::array::from_fn(|size| spans.map_or(u64::MAX, |s| s.0[size].most)) }
+        let most = std::array::from_fn(|size| spans.map_or(u64::MAX, |s| s.by_size[size].most));
+        Slices { held, most, spares: spans.is_some_and(|s| s.spares) }
     }
 
     /// A job is over.
@@ -110,9 +128,21 @@ impl Core {
         let Some(job) = self.jobs.get(&id).filter(|j| j.ran_ms > 0) else { return };
         let (size, ran_ms) = (size(&job.spec), job.ran_ms);
         if let Some(spans) = self.spans.get_mut(&job.spec.group) {
-            spans.0[size].add(ran_ms);
+            spans.by_size[size].add(ran_ms);
         } else {
-            self.spans.entry(job.spec.group.clone()).or_default().0[size].add(ran_ms);
+            self.spans.entry(job.spec.group.clone()).or_default().by_size[size].add(ran_ms);
+        }
+    }
+
+    /// Decides whether the group's jobs on parts of nodes are spared.
+    fn weigh_parts(&mut self, group: &str, now: Now) {
+        self.jobs.settle();
+        let parts = self.jobs.holders(group).filter(|h| usize::from(h.patience.size) < WHOLE_NODE);
+        let permille = parts.map(|h| h.milli).sum::<u64>() / self.census.nodes(group).max(1) as u64;
+        let Some(spans) = self.spans.get_mut(group) else { return };
+        let spares = permille < if spans.spares { HOLD_LITTLE.1 } else { HOLD_LITTLE.0 };
+        if std::mem::replace(&mut spans.spares, spares) != spares {
+            self.line_up_again(now);
         }
     }
 
@@ -126,6 +156,7 @@ impl Core {
         for group in groups {
             let before = self.time_slices(&group);
             if before.held <= LONGEST {
+                self.weigh_parts(&group, now);
                 continue;
             }
             let mut open = vec![vec![0; BUCKETS]; SIZES];
@@ -134,7 +165,7 @@ impl Core {
                 open[size(&job.spec)][bucket(job.ran(now.mono))] += 1;
             }
             if let Some(spans) = self.spans.get_mut(&group) {
-                spans.0.iter_mut().zip(&open).for_each(|(lives, open)| lives.estimate(open));
+                spans.by_size.iter_mut().zip(&open).for_each(|(lives, open)| lives.estimate(open));
             }
             if self.time_slices(&group) != before {
                 for id in self.active.clone() {
@@ -148,6 +179,9 @@ impl Core {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::policy::Policy;
+    use crate::policy_tests::bench;
+    use crate::unit_tests::spec;
 
     const HOUR: u64 = 3_600_000;
 
@@ -170,13 +204,36 @@ mod tests {
     }
 
     #[test]
+    fn jobs_on_parts_of_nodes_are_spared_while_they_hold_little() {
+        // Eight nodes of four slots.
+        let mut b = bench(8, Policy::default());
+        let over = b.submit_spec(spec(1, 1, 0, 0));
+        b.run(over);
+        b.wait(1);
+        b.end(over, 0);
+        let mut longer_with = |more: usize| {
+            for _ in 0..more {
+                let job = b.submit_spec(spec(1, 1, 0, 0));
+                b.run(job);
+            }
+            b.wait(LOOKS_AGAIN.as_secs());
+            let slices = b.core.time_slices("");
+            assert_eq!(slices.first(WHOLE_NODE, 1), slices.held);
+            slices.first(0, 1) / slices.held
+        };
+        assert_eq!(longer_with(4), 8, "an eighth of the group");
+        assert_eq!(longer_with(4), 8, "a quarter is between the limits");
+        assert_eq!(longer_with(4), 1);
+    }
+
+    #[test]
     fn slices_go_by_what_a_job_holds_unless_that_takes_days() {
         let mut most = [u64::MAX; SIZES];
         most[2] = 100 * HOUR;
-        let slices = Slices { held: 26 * HOUR, most };
+        let slices = Slices { held: 26 * HOUR, most, spares: false };
         assert_eq!(slices.first(2, 1), 100 * HOUR);
         assert_eq!(slices.first(3, 3), 26 * HOUR, "under nine hours on each");
         assert_eq!(slices.first(0, 1), u64::MAX, "nobody knows how long they run");
-        assert_eq!(Slices { held: 6 * HOUR, most }.first(2, 1), 6 * HOUR);
+        assert_eq!(Slices { held: 6 * HOUR, ..slices }.first(2, 1), 6 * HOUR);
     }
 }

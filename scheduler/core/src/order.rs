@@ -1,15 +1,17 @@
 //! The order of waiting jobs: small rules, each of which gives a job a number. Lower goes first.
 
 use crate::job::Job;
+use crate::pace::{MANY_NODES, size};
 use crate::policy::Policy;
 use firefly_types::Nanos;
 use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
 
 /// Most rules of one order.
 pub(crate) const MOST_PIECES: usize = 8;
 
 /// Time slices that are told apart: beyond the last all jobs have had equally much.
-const MOST_SLICES: u32 = 3;
+const MOST_SLICES: u32 = 5;
 
 /// After how much running a job of so many nodes has used up each time slice, in milliseconds. The first is
 /// `first` node-milliseconds.
@@ -24,6 +26,45 @@ pub(crate) fn slices(first: u64, nodes: u32, ran_ms: u64) -> u32 {
     (0..MOST_SLICES).map(|n| u32::from(had >= first.max(1).saturating_mul(4_u64.pow(n)))).sum()
 }
 
+/// Where a job stands among its equals by [`OrderBy::Due`]; the least goes first.
+///
+/// Serving whoever has had least keeps mean waits short, and leaves all of a backlog to a few long jobs. Serving
+/// whoever has waited longest keeps the longest wait short, and lets short jobs wait. So the first rule holds while a
+/// job is young, and the second once it is not and has waited for long.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Urgency {
+    /// It is in its first time slices.
+    Young,
+    /// It is beyond them, and late by so many steps.
+    Late(Reverse<u32>),
+    /// It is beyond them, and has not waited for long.
+    Patient,
+}
+
+impl Urgency {
+    /// Of a job of this size that has used up so many time slices. `steps_late` is not asked of a young one.
+    pub(crate) fn of(size: usize, used: u32, steps_late: impl FnOnce() -> u32) -> Self {
+        // Large gangs have most of the work: with a fourth slice for them, too, little would be left for late jobs.
+        let young_for = if size < MANY_NODES { 4 } else { 3 };
+        if used < young_for {
+            return Urgency::Young;
+        }
+        match steps_late() {
+            0 => Urgency::Patient,
+            steps => Urgency::Late(Reverse(steps)),
+        }
+    }
+
+    /// As a number of the order: above every point in time, by which those go first that cannot be suspended.
+    fn number(self) -> i64 {
+        match self {
+            Urgency::Young => i64::MAX - 1 - i64::from(u32::MAX),
+            Urgency::Late(Reverse(steps)) => i64::MAX - i64::from(steps),
+            Urgency::Patient => i64::MAX,
+        }
+    }
+}
+
 /// A job's numbers by the rules of an order.
 pub(crate) type Key = [i64; MOST_PIECES];
 
@@ -35,8 +76,9 @@ pub enum OrderBy {
     Overdue,
     /// Higher priority.
     Priority,
-    /// Jobs that have waited for longer than they would if all went by age, and than hardly any of their size
-    /// would; who has been due for longest goes first.
+    /// First, jobs that cannot be suspended and have waited for longer than they would if all went by age; who has
+    /// been due for longest goes first. Then jobs in their first time slices. Then those that are late, the latest
+    /// first: their waits add up to much of what hardly any job of their size would wait by age.
     Due,
     /// Jobs that a fault of a node has ended.
     Recovering,
@@ -64,13 +106,17 @@ impl OrderBy {
     /// The job's number; `None` for the rule that belongs to users, not jobs.
     pub(crate) fn of(self, job: &Job, slice: u64) -> Option<i64> {
         let signed = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
+        let used = || slices(slice, job.nodes(), job.had_ms());
         Some(match self {
             OrderBy::FairShare => return None,
             OrderBy::Overdue => job.overdue_since.map_or(i64::MAX, |Nanos(n)| signed(n)),
-            OrderBy::Due => job.due_since.map_or(i64::MAX, |Nanos(n)| signed(n)),
+            OrderBy::Due => match job.due_since {
+                Some(Nanos(n)) => signed(n),
+                None => Urgency::of(size(&job.spec), used(), || job.steps_late).number(),
+            },
             OrderBy::Priority => -i64::from(job.priority),
             OrderBy::Recovering => i64::from(!job.recovering),
-            OrderBy::TimeSlice => i64::from(slices(slice, job.nodes(), job.had_ms())),
+            OrderBy::TimeSlice => i64::from(used()),
             OrderBy::UserRank => i64::from(job.spec.user_rank),
             OrderBy::Age => signed(job.id.0),
             OrderBy::Smallest => (i64::from(job.spec.nodes) << 16) + i64::from(job.spec.ranks_per_node),
@@ -107,6 +153,14 @@ pub(crate) fn by_user(order: &[OrderBy]) -> bool {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn young_jobs_go_first_and_then_the_latest() {
+        let line = [(0, 3, 9), (MANY_NODES, 3, 9), (0, 5, 2), (0, 4, 1), (0, 4, 0)];
+        let line = line.map(|(size, used, steps)| Urgency::of(size, used, || steps));
+        assert!(line.is_sorted_by(|a, b| a < b && a.number() < b.number()), "{line:?}");
+        assert_eq!(Urgency::of(MANY_NODES, 2, || 9), Urgency::Young);
+    }
 
     proptest! {
         #[test]

@@ -6,7 +6,8 @@
 //! in truth, from the moment at which its turn came.
 //!
 //! So each job has a wait that it can be compared with, and each size of job a wait that hardly any of its
-//! size exceeds. Whoever has waited for longer is due ([`OrderBy::Due`]).
+//! size exceeds. A job that cannot be suspended is due when it has waited for longer than the former. One that can
+//! is late when its waits add up to a part of the latter ([`OrderBy::Due`]).
 
 use crate::amount::Amount;
 use crate::event::Now;
@@ -21,6 +22,9 @@ use std::time::Duration;
 
 /// Sizes that are compared with each other: a GPU, a part of a node, a node, below 8 and 64 nodes, more.
 pub(crate) const SIZES: usize = 6;
+/// The first of these that has a node to itself, and the first with 8 nodes or more.
+pub(crate) const WHOLE_NODE: usize = 2;
+pub(crate) const MANY_NODES: usize = 4;
 /// Buckets of waits: eight to each doubling of the milliseconds.
 pub(crate) const BUCKETS: usize = 8 * 40;
 /// Waits after which those before count half.
@@ -28,9 +32,11 @@ const FORGETS: u32 = 20_000;
 
 /// Thousandths of the jobs that are hardly any.
 const HARDLY_ANY: u32 = 10;
-/// Percent of the wait that hardly any job of its size exceeds by age, after which one that can give way is due.
-/// Less helps the few that wait longest, and costs all others more: their mean waits grow by a quarter at 100.
-const PATIENCE: u64 = 250;
+/// Percent of the wait that hardly any job of its size exceeds by age, after which one that can give way is late.
+/// Far below 100: a late job still waits for young ones and for those that are later.
+const PATIENCE: u64 = 40;
+/// Milliseconds of waiting before which no job is late, however short waits are by age.
+const LEAST_PATIENCE_MS: u64 = 20 * 60_000;
 
 /// Waits are measured by the wall clock, turns by the monotonic one: so far they may differ.
 const CLOCKS_DIFFER_MS: u64 = 1_000;
@@ -447,20 +453,28 @@ impl Pace {
 pub(crate) struct Patience {
     pub(crate) size: u8,
     waited_ms: u64,
-    by_age_ms: Option<u64>,
 }
 
 impl Patience {
     pub(crate) fn of(job: &Job) -> Self {
-        Self { size: size(&job.spec) as u8, waited_ms: job.waited_ms, by_age_ms: job.by_age_ms }
+        Self { size: size(&job.spec) as u8, waited_ms: job.waited_ms }
     }
 
-    /// Whether a job that has run for so long can wait for a while without being due at once.
-    pub(crate) fn lasts(&self, bounds: &Bounds, ran_ms: u64, least_ms: u64) -> bool {
-        // If its turn has not come by age, it would have waited all the time.
-        let by_age = self.by_age_ms.unwrap_or(self.waited_ms + ran_ms);
-        bounds[usize::from(self.size)].max(by_age) >= self.waited_ms + least_ms
+    /// By how many steps the job would be late after another wait of so many milliseconds.
+    pub(crate) fn steps_late(&self, bounds: &Bounds, more_ms: u64) -> u32 {
+        lateness(bounds[usize::from(self.size)], self.waited_ms.saturating_add(more_ms)).0
     }
+}
+
+/// By how many steps a wait is late, and the wait at which the next step begins. The first begins at the bound, each
+/// further one at a quarter more: finer steps would have late jobs displace each other all the time.
+fn lateness(bound_ms: u64, waited_ms: u64) -> (u32, u64) {
+    let (mut steps, mut next) = (0, bound_ms);
+    while next <= waited_ms && next < u64::MAX {
+        steps += 1;
+        next = next.saturating_add(next / 4);
+    }
+    (steps, next)
 }
 
 /// The largest of its parts as thousandths of an average node. Accelerators alone count where there are any: they are
@@ -480,11 +494,11 @@ fn milli_of(each: &Amount, all: &Amount, nodes: u64) -> u64 {
 
 pub(crate) fn size(spec: &JobSpec) -> usize {
     match spec.nodes {
-        0 | 1 if spec.whole() => 2,
+        0 | 1 if spec.whole() => WHOLE_NODE,
         0 | 1 if spec.gpus_per_node <= 1 => 0,
         0 | 1 => 1,
         2..=7 => 3,
-        8..=63 => 4,
+        8..=63 => MANY_NODES,
         _ => 5,
     }
 }
@@ -540,6 +554,7 @@ impl Core {
         if !self.by_pace() {
             return;
         }
+        self.count_steps(id, now);
         let Some(job) = self.jobs.get(&id) else { return };
         if job.by_age_ms.is_some() {
             return self.watch_due(id, now);
@@ -566,6 +581,11 @@ impl Core {
                 continue;
             }
             job.by_age_ms.get_or_insert(job.waited_ms);
+            if job.spec.suspendable && self.queue.contains(id) {
+                // Its place in the queue goes by its steps, so the timer counts them and moves it.
+                job.next_step = now.mono;
+                self.timers.set(now.mono, Timer::Due(id));
+            }
             let want = self.jobs.get(&id).map(|job| (self.want(job), job.spec.group.clone()));
             if let Some((want, group)) = want {
                 let since = Nanos(now.mono.0.saturating_sub(ran.saturating_mul(1_000_000)));
@@ -603,32 +623,51 @@ impl Core {
         }
     }
 
-    /// By size, how long a job that can give way may wait in all; `None` where nobody is compared.
+    /// By size, after how much waiting in all a job that can give way is late; `None` where nobody is compared.
     pub(crate) fn bounds(&self, group: &str) -> Option<Bounds> {
         let pace = self.by_pace().then(|| self.paces.get(group))?;
         let most = |size| pace.map_or(0, |p| PATIENCE * p.hardly_any(size, HARDLY_ANY) / 100);
-        // Before that time slices decide, however short waits are by age.
-        let least = match self.policy.overdue_after_ms {
-            0 => u64::MAX,
-            ms => ms,
+        Some(std::array::from_fn(|size| most(size).max(LEAST_PATIENCE_MS)))
+    }
+
+    /// Notes how late a waiting job is that can give way, and sets the timer for its next step. Returns whether it is
+    /// more or less late than before. A job that has not run is young, however long it waits.
+    fn count_steps(&mut self, id: JobId, now: Now) -> bool {
+        let Some(job) = self.jobs.get(&id).filter(|j| j.spec.suspendable && j.ran_ms > 0) else {
+            return false;
         };
-        Some(std::array::from_fn(|size| most(size).max(least)))
+        let Some(bounds) = self.bounds(&job.spec.group) else { return false };
+        let waited = job.waited(now);
+        let (steps, next) = lateness(bounds[size(&job.spec)], waited);
+        let Some(job) = self.jobs.get_mut(&id) else { return false };
+        job.next_step = now.mono.after(Duration::from_millis((next - waited).max(CLOCKS_DIFFER_MS)));
+        self.timers.set(job.next_step, Timer::Due(id));
+        std::mem::replace(&mut job.steps_late, steps) != steps
     }
 
-    /// How long a job may wait in all before it is due.
-    fn bound_ms(&self, job: &Job, by_age_ms: u64) -> u64 {
-        // Who never gives way has nothing from those who do: it waits as by age.
-        let bounds = self.bounds(&job.spec.group).filter(|_| job.spec.suspendable);
-        bounds.map_or(0, |b| b[size(&job.spec)]).max(by_age_ms)
-    }
-
-    fn watch_due(&mut self, id: JobId, now: Now) {
-        let Some(job) = self.jobs.get(&id).filter(|j| j.due_since.is_none() && j.waiting_unix_ms > 0) else {
+    /// A job that can give way may be late by another step.
+    fn next_step(&mut self, id: JobId, now: Now, out: &mut Out) {
+        // Timers of its earlier waits go off, too, and must not each set another.
+        let awaited = self.jobs.get(&id).is_some_and(|job| job.next_step <= now.mono);
+        if !awaited || !self.count_steps(id, now) {
             return;
-        };
+        }
+        reached!(self, "late jobs");
+        self.enqueue(id, now, out);
+        // As a head it may now displace jobs that it had to wait for.
+        if let Some((group, reservation)) = self.reservations.iter_mut().find(|(_, r)| r.job == id) {
+            reservation.open = true;
+            let group = group.clone();
+            self.wake(&group, true);
+        }
+    }
+
+    /// Sets the timer for a job that never gives way. It has nothing from those who do, so it waits as by age.
+    fn watch_due(&mut self, id: JobId, now: Now) {
+        let waits = |j: &&Job| !j.spec.suspendable && j.due_since.is_none() && j.waiting_unix_ms > 0;
+        let Some(job) = self.jobs.get(&id).filter(waits) else { return };
         let Some(by_age) = job.by_age_ms else { return };
-        let bound = self.bound_ms(job, by_age);
-        let left = bound.saturating_sub(job.waited(now));
+        let left = by_age.saturating_sub(job.waited(now));
         self.timers.set(now.mono.after(Duration::from_millis(left)), Timer::Due(id));
     }
 
@@ -638,8 +677,11 @@ impl Core {
             return;
         }
         let Some(job) = self.jobs.get(&id).filter(|j| j.due_since.is_none()) else { return };
+        if job.spec.suspendable {
+            return self.next_step(id, now, out);
+        }
         let Some(by_age) = job.by_age_ms else { return };
-        if job.waited(now) + CLOCKS_DIFFER_MS < self.bound_ms(job, by_age) {
+        if job.waited(now) + CLOCKS_DIFFER_MS < by_age {
             return self.watch_due(id, now);
         }
         if let Some(job) = self.jobs.get_mut(&id) {

@@ -79,9 +79,10 @@ pub struct Policy {
     /// at most 1/30 of the time is lost to sharing.
     pub quantum_costs: u32,
     /// Milliseconds of running after which equals that have had less take their turn, and again after
-    /// four and sixteen times as long, for a job on a twentieth of its group's nodes; a smaller one runs
+    /// 4, 16, 64 and 256 times as long, for a job on a twentieth of its group's nodes; a smaller one runs
     /// longer and a larger one shorter, in proportion. Where that would be more than half a day, until a job has
-    /// run for longer than all but one in a hundred of its size. Default 30 min: who holds little hardly ever
+    /// run for longer than all but one in a hundred of its size. Otherwise jobs on parts of nodes run eight
+    /// times as long while together they hold little of the group. Default 30 min: who holds little hardly ever
     /// gives way, since that would help few.
     pub time_slice_ms: u64,
     /// Jobs of this priority and above are displaced by nobody. Default 50.

@@ -272,6 +272,58 @@ fn equals_take_turns_by_time_slice() {
     assert_eq!(asked_at(&mut b, 120), [second].into());
 }
 
+/// On one node slices end after 1.5, 6, 24, 96 and 384 minutes. Returns a job that has run for 100 minutes and has
+/// given way, and the new job that runs instead.
+fn after_giving_way(b: &mut Bench) -> (JobId, JobId) {
+    let old = b.submit_spec(gang(1, "a", 0));
+    b.run(old);
+    b.wait(100 * 60);
+    let new = b.submit_spec(gang(1, "b", 0));
+    b.end(old, 85);
+    b.run(new);
+    (old, new)
+}
+
+/// After how many minutes somebody is asked to give way, and who.
+fn next_asked(b: &mut Bench) -> Option<(u64, BTreeSet<JobId>)> {
+    (1..=300).map(|minutes| (minutes, asked(&b.wait(60)))).find(|(_, jobs)| !jobs.is_empty())
+}
+
+#[test]
+fn beyond_their_first_slices_jobs_go_by_how_long_they_have_waited() {
+    let mut b = bench(1, Policy::default());
+    let (old, new) = after_giving_way(&mut b);
+    let latest = b.explain(old).latest;
+    assert_eq!(next_asked(&mut b), Some((96, [new].into())), "once it is not young, though it has had less");
+    assert!(latest.is_none_or(|l| l >= Duration::from_secs(96 * 60)), "{latest:?}");
+    b.end(new, 85);
+    b.run(old);
+    // Late from 20 minutes on, and by another step with each quarter more: 95, 119. The other would have waited for
+    // 106 minutes after a quantum.
+    assert_eq!(next_asked(&mut b), Some((120, [old].into())));
+}
+
+#[test]
+fn a_late_job_gives_way_to_a_young_one() {
+    let mut b = bench(1, Policy::default());
+    let (old, new) = after_giving_way(&mut b);
+    b.wait(90 * 60);
+    b.end(new, 0);
+    b.run(old);
+    b.submit_spec(gang(1, "c", 0));
+    assert_eq!(next_asked(&mut b), Some((10, [old].into())), "after its quantum");
+}
+
+#[test]
+fn without_due_in_the_order_only_slices_decide() {
+    let mut policy = Policy::default();
+    policy.order.retain(|rule| *rule != OrderBy::Due);
+    let mut b = bench(1, policy);
+    after_giving_way(&mut b);
+    assert_eq!(next_asked(&mut b), None, "both have used up four");
+    assert!(next_asked(&mut b).is_some_and(|(minutes, _)| minutes == 384 - 300));
+}
+
 #[test]
 fn who_holds_little_runs_longer() {
     // Four hours for one node of four, so eighty minutes for three.

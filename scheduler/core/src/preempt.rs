@@ -15,8 +15,8 @@ use crate::job::{Attempt, Job, Stage, millis};
 use crate::jobs::Holder;
 use crate::lives::Slices;
 use crate::machine::{Core, planted};
-use crate::order;
-use crate::pace::Bounds;
+use crate::order::{self, Urgency};
+use crate::pace::{self, Bounds};
 use firefly_types::JobId;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -31,9 +31,11 @@ pub enum Displace {
     LowerPriority,
     /// An overdue job displaces whoever was not overdue itself.
     Overdue,
-    /// A job that is due displaces equals that can wait for longer.
+    /// A job that is due displaces equals that are not late. One that is late displaces those beyond their first
+    /// time slices that are less so ([`OrderBy::Due`](crate::OrderBy)).
     Due,
-    /// An equal that has used up more time slices ([`OrderBy::TimeSlice`](crate::OrderBy)).
+    /// An equal that has used up more time slices ([`OrderBy::TimeSlice`](crate::OrderBy)), unless that one goes
+    /// first by [`OrderBy::Due`](crate::OrderBy).
     TimeSlice,
 }
 
@@ -43,6 +45,8 @@ pub(crate) struct Sides<'a> {
     pub(crate) running: &'a Holder,
     /// Time slices that both have used up.
     pub(crate) slices: (u32, u32),
+    /// Where both stand; the running one as it would after giving way.
+    pub(crate) urgency: (Urgency, Urgency),
 }
 
 impl Displace {
@@ -52,8 +56,18 @@ impl Displace {
             Displace::Opportunistic => s.running.opportunistic,
             Displace::LowerPriority => s.running.priority < s.waiting.priority,
             Displace::Overdue => s.waiting.overdue_since.is_some() && !s.running.overdue,
-            Displace::Due => s.waiting.due_since.is_some() && s.running.priority <= s.waiting.priority,
-            Displace::TimeSlice => s.running.priority <= s.waiting.priority && s.slices.0 < s.slices.1,
+            Displace::Due | Displace::TimeSlice if s.running.priority > s.waiting.priority => false,
+            Displace::Due => match s.urgency {
+                (Urgency::Late(_), running) => s.urgency.0 < running,
+                (_, Urgency::Late(_)) => false,
+                _ => s.waiting.due_since.is_some(),
+            },
+            Displace::TimeSlice => match s.urgency {
+                (Urgency::Young, Urgency::Young) | (Urgency::Patient, Urgency::Patient) => {
+                    s.slices.0 < s.slices.1
+                }
+                (waiting, _) => waiting == Urgency::Young,
+            },
         }
     }
 }
@@ -66,7 +80,8 @@ struct Asks<'a> {
     /// The first time slices in its group, and how many it has used up.
     slices: Slices,
     used: u32,
-    /// How long jobs of each size may wait; `None` where nobody asks.
+    urgency: Urgency,
+    /// After how much waiting jobs of each size are late; `None` where the order does not ask.
     bounds: Option<Bounds>,
 }
 
@@ -131,7 +146,10 @@ impl Core {
     fn asks<'a>(&self, job: &'a Job, behind: bool) -> Asks<'a> {
         let slices = self.time_slices(&job.spec.group);
         let used = order::slices(slices.of(job), job.nodes(), job.had_ms());
-        Asks { job, behind, slices, used, bounds: self.bounds(&job.spec.group) }
+        let bounds = self.bounds(&job.spec.group);
+        let urgency =
+            bounds.map_or(Urgency::Patient, |_| Urgency::of(pace::size(&job.spec), used, || job.steps_late));
+        Asks { job, behind, slices, used, urgency, bounds }
     }
 
     fn grip(&self, asks: &Asks<'_>, running: &Holder, now: Now) -> Grip {
@@ -154,17 +172,15 @@ impl Core {
         if guarded || waiting.unstable >= policy.crash_loop {
             return Grip::Firm;
         }
-        let first = asks.slices.first(running.patience.size.into(), running.nodes);
-        let slices = (asks.used, order::slices(first, running.nodes, running.had(now.mono)));
-        let sides = Sides { waiting, running, slices };
-        let ran_ms = running.ran(now.mono);
-        let patient =
-            asks.bounds.as_ref().is_none_or(|b| running.patience.lasts(b, ran_ms, policy.quantum_ms));
-        let mut rules = policy.displace.iter().filter(|r| match r {
-            Displace::Opportunistic => !asks.behind,
-            Displace::Due | Displace::TimeSlice => patient,
-            _ => true,
+        let size = running.patience.size.into();
+        let used =
+            order::slices(asks.slices.first(size, running.nodes), running.nodes, running.had(now.mono));
+        // Who gives way waits for a quantum at least: it must not be the later of the two by then.
+        let urgency = asks.bounds.as_ref().map_or(Urgency::Patient, |bounds| {
+            Urgency::of(size, used, || running.patience.steps_late(bounds, policy.quantum_ms))
         });
+        let sides = Sides { waiting, running, slices: (asks.used, used), urgency: (asks.urgency, urgency) };
+        let mut rules = policy.displace.iter().filter(|r| **r != Displace::Opportunistic || !asks.behind);
         if !rules.any(|rule| rule.allows(&sides)) {
             return Grip::Firm;
         }
@@ -263,7 +279,8 @@ mod tests {
         let [low, high] = [one, two].map(|id| b.core.job(id).unwrap().clone());
         let held = |job: &Job| Holder::of(job, job.attempt().unwrap());
         let (holds_low, holds_high) = (held(&low), held(&high));
-        let sides = |waiting, running, used| Sides { waiting, running, slices: (1, used) };
+        let urgency = (Urgency::Young, Urgency::Young);
+        let sides = |waiting, running, used| Sides { waiting, running, slices: (1, used), urgency };
         use Displace::{LowerPriority, Opportunistic, Overdue, TimeSlice};
         assert!(LowerPriority.allows(&sides(&high, &holds_low, 0)));
         assert!(!LowerPriority.allows(&sides(&low, &holds_high, 0)));

@@ -139,6 +139,7 @@ fn durable(mut decisions: Vec<Decision>) -> Vec<Decision> {
         job.not_before = Default::default();
         job.overdue_since = None;
         job.due_since = None;
+        (job.steps_late, job.next_step) = Default::default();
         // Logs of earlier versions lack these; what follows from them is seen by itself.
         (job.waited_ms, job.by_age_ms) = (0, None);
         job.half_cost_ms = None;

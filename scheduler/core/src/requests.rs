@@ -83,6 +83,8 @@ impl Core {
                 avoid: BTreeMap::new(),
                 overdue_since: None,
                 due_since: None,
+                steps_late: 0,
+                next_step: Default::default(),
                 half_cost_ms: None,
                 spec: spec.clone(),
             });
