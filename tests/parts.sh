@@ -23,33 +23,40 @@ title() { printf '\n\033[1m==== %s\033[0m\n' "$1"; }
 
 log_of() { printf '%s/%s' "$kept" "${1//[^a-zA-Z0-9]/-}"; }
 
-# Waits until a part has ended, and judges every other one that ends meanwhile.
-await() { # PID
-    local pid code name
-    while [ -n "${name_of[$1]:-}" ]; do
-        code=0
-        wait -n -p pid "${!name_of[@]}" || code=$?
-        name=${name_of[$pid]}
-        took[$name]=$((SECONDS - began[$pid]))
-        unset "name_of[$pid]"
-        [ "$code" != 0 ] || continue
-        if [ -e "$(log_of "$name")" ]; then
-            title "$name"
-            cat "$(log_of "$name")"
-        fi
-        printf '\n==== %s FAILED (exit code %s)\n' "$name" "$code" >&2
-        exit 1
+# Notes the time of a part that has ended, and ends the run if it failed.
+judge() { # PID
+    local name=${name_of[$1]} code=0
+    wait "$1" || code=$?
+    took[$name]=$((SECONDS - began[$1]))
+    unset "name_of[$1]"
+    [ "$code" != 0 ] || return 0
+    if [ -e "$(log_of "$name")" ]; then
+        title "$name"
+        cat "$(log_of "$name")"
+    fi
+    printf '\n==== %s FAILED (exit code %s)\n' "$name" "$code" >&2
+    exit 1
+}
+
+# Waits until a part has ended, and judges every other one that ends meanwhile. Not by `wait -n`, which does not know of a
+# part that a signal ended while bash ran another command.
+await() { # NAME
+    local pid
+    until [ -n "${took[$1]:-}" ]; do
+        sleep 0.1 &
+        wait "$!"
+        for pid in "${!name_of[@]}"; do kill -0 "$pid" 2>/dev/null || judge "$pid"; done
     done
 }
 
 part() {
-    local name=$1 pid
+    local name=$1
     shift
     title "$name"
     "$@" </dev/null &
-    pid=$! name_of[$!]=$name began[$!]=$SECONDS
+    name_of[$!]=$name began[$!]=$SECONDS
     order+=("$name")
-    await "$pid"
+    await "$name"
 }
 
 beside() {
@@ -61,10 +68,7 @@ beside() {
 }
 
 join() {
-    local pid
-    for pid in "${!name_of[@]}"; do
-        [ "${name_of[$pid]}" != "$1" ] || await "$pid"
-    done
+    await "$1"
     title "$1"
     cat "$(log_of "$1")"
 }

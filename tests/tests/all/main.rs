@@ -21,6 +21,7 @@ mod nodes;
 mod operations;
 mod outages;
 mod packages;
+mod parts;
 mod people;
 mod quickstart;
 mod quotas;
