@@ -1,12 +1,10 @@
 //! The file system at inode level: what the mount calls.
 
 use crate::beside::AGAIN;
-use crate::chunkio::ChunkIo;
 use crate::file::File;
 use crate::hold::Hold;
 use crate::lease::{self, Answer, Asked, Cache, Lease, Telling};
 use crate::listings::cursor_before;
-use crate::metaio::MetaIo;
 use crate::options::ClientOptions;
 use crate::routing::{RoutingCache, open_session};
 use crate::shared::Shared;
@@ -159,11 +157,9 @@ impl Fs3 {
                 ),
             ));
         }
-        let io = ChunkIo::new(&options, net.clone(), routing.clone(), session.clone(), stats.clone());
-        let meta = MetaIo::new(&options, net, routing, session.clone(), stats.clone());
         let every = options.publish_every;
         guard.disarm();
-        let shared = Arc::new(Shared::new(options, io, meta, session, stats, stop.clone()));
+        let shared = Arc::new(Shared::new(options, net, routing, session, stats, stop.clone()));
         let received = shared.begin_watching().await?;
         tokio::spawn(Shared::watch(Arc::downgrade(&shared), received, shared.listens.clone()));
         tokio::spawn(Shared::publish_periodically(Arc::downgrade(&shared), every, stop));
@@ -173,9 +169,7 @@ impl Fs3 {
     /// Flushes what waits and ends the session. Handles that are still open fail afterwards.
     pub async fn shutdown(&self) -> Result<(), FsError> {
         let flushed = self.shared.flush_everything().await;
-        self.shared.meta.names.rest(&self.shared, Duration::ZERO).await;
-        self.shared.meta.closings.settle().await;
-        self.shared.meta.accesses.publish(&self.shared.meta).await;
+        self.shared.settle_metadata().await;
         self.shared.leave_locks().await;
         self.shared.listens.cancel();
         self.shared.stop_watching().await;

@@ -5,11 +5,9 @@
 //! out, so what it has told of itself stays true. It still polls the meta server and renews its locks, which both processes
 //! may do at once. Recalls wait at the server for whichever of the two goes on.
 
-use crate::chunkio::ChunkIo;
 use crate::hold::Hold;
 use crate::lanes::LaneState;
 use crate::locks::LocksState;
-use crate::metaio::MetaIo;
 use crate::routing::{RoutingCache, keep_session};
 use crate::shared::Shared;
 use crate::stats::Stats;
@@ -82,9 +80,7 @@ impl Fs3 {
         for open in shared.all_open() {
             open.write_zeros().await.unwrap_or_else(|error| open.record(error));
         }
-        shared.meta.names.rest(shared, Duration::ZERO).await;
-        shared.meta.closings.settle().await;
-        shared.meta.accesses.publish(&shared.meta).await;
+        shared.settle_metadata().await;
         shared.readers.hold(&shared.meta, Duration::ZERO).await;
         flushed
     }
@@ -115,10 +111,8 @@ impl Fs3 {
         let guard = stop.clone().drop_guard();
         let routing = RoutingCache::start(net.manager(), stats.clone(), stop.clone()).await?;
         let session = self.shared.session.of_other(state.client_id, state.epoch);
-        let io = ChunkIo::new(&options, net.clone(), routing.clone(), session.clone(), stats.clone());
-        let meta = MetaIo::new(&options, net, routing, session.clone(), stats.clone());
-        let gate = ManuallyDrop::new(meta.gate.clone().write_owned().await);
-        let shared = Arc::new(Shared::new(options, io, meta, session, stats, guard.disarm()));
+        let shared = Arc::new(Shared::new(options, net, routing, session, stats, guard.disarm()));
+        let gate = ManuallyDrop::new(shared.meta.gate.clone().write_owned().await);
         shared.meta.lanes.continue_from(&state.meta_lanes)?;
         shared.io.lanes.continue_from(&state.update_lanes)?;
         shared.locks.continue_from(&state.locks)?;

@@ -13,7 +13,6 @@ use fs3_core::layout::Piece;
 use futures::future::BoxFuture;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// A range of this many bytes is written in the background without waiting for more.
 const WRITE_UNIT: usize = 1 << 20;
@@ -81,9 +80,7 @@ impl OpenInode {
             self.shared.budget.give(data.len() - grown);
             state.touched();
         }
-        if !self.is_buffering.swap(true, Ordering::AcqRel) {
-            self.shared.buffers(self.id);
-        }
+        self.shared.buffers(self);
         for index in ready {
             let inode = self.clone();
             self.shared.runtime.spawn(async move { inode.send_chunk(index, true).await });

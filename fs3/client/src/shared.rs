@@ -10,8 +10,10 @@ use crate::locks::Locks;
 use crate::metaio::MetaIo;
 use crate::names::IDLE;
 use crate::options::ClientOptions;
+use crate::routing::RoutingCache;
 use crate::space::SpaceCache;
 use crate::stats::Stats;
+use crate::world::World;
 use firefly_control::Session;
 use firefly_proto::meta::Inode;
 use firefly_types::lock;
@@ -48,12 +50,14 @@ pub(crate) struct Shared {
 impl Shared {
     pub(crate) fn new(
         options: ClientOptions,
-        io: ChunkIo,
-        meta: MetaIo,
+        net: Arc<dyn World>,
+        routing: RoutingCache,
         session: Arc<Session>,
         stats: Arc<Stats>,
         stop: CancellationToken,
     ) -> Self {
+        let io = ChunkIo::new(&options, net.clone(), routing.clone(), session.clone(), stats.clone());
+        let meta = MetaIo::new(&options, net, routing, session.clone(), stats.clone());
         Self {
             budget: Budget::new(options.dirty_bytes),
             readahead: Arc::new(Semaphore::new(options.readahead_bytes)),
@@ -111,8 +115,11 @@ impl Shared {
         self.table().values().filter_map(Weak::upgrade).collect()
     }
 
-    pub(crate) fn buffers(&self, id: u64) {
-        lock(&self.buffering).insert(id);
+    /// The file holds data that [`Shared::flush_in_background`] can send.
+    pub(crate) fn buffers(&self, inode: &OpenInode) {
+        if !inode.is_buffering.swap(true, Ordering::AcqRel) {
+            lock(&self.buffering).insert(inode.id);
+        }
     }
 
     /// Starts sending everything that waits, to make room for a writer. Files that are only open cost nothing.
@@ -127,6 +134,7 @@ impl Shared {
                         && let Err(error) = inode.publish().await
                     {
                         tracing::debug!(inode = inode.id, %error, "a small file still takes room");
+                        inode.shared.buffers(&inode);
                     }
                 });
             }
@@ -145,6 +153,13 @@ impl Shared {
             }
         }
         result
+    }
+
+    /// Gives held directories back, and sends the closes and access times that wait.
+    pub(crate) async fn settle_metadata(self: &Arc<Self>) {
+        self.meta.names.rest(self, Duration::ZERO).await;
+        self.meta.closings.settle().await;
+        self.meta.accesses.publish(&self.meta).await;
     }
 
     /// The periodic publisher: bounds what a crash of this client loses, and what others miss.
