@@ -527,6 +527,7 @@ impl Meta {
                 other => break other?,
             }
         };
+        // Again: a change that waited for long must not leave a record of a client that was forgotten meanwhile.
         self.seen.note(caller.client, self.clock.monotonic());
         if made_garbage {
             self.garbage.notify_one();
