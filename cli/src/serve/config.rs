@@ -415,11 +415,18 @@ mod tests {
     fn the_examples_are_what_serve_reads() {
         let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/examples");
         let load = |path: &Path| firefly_types::config::load::<NodeConfig>(path);
-        let mut seen = 0;
+        let mut seen = [0; 5];
         for entry in std::fs::read_dir(examples).unwrap() {
             let path = entry.unwrap().path();
             let config = load(&path).unwrap();
-            assert!(config.manager.is_some() || config.storage.is_some(), "{}", path.display());
+            let roles = [
+                config.manager.is_some(),
+                config.meta.is_some(),
+                config.storage.is_some(),
+                config.scheduler.is_some(),
+                config.agent.is_some(),
+            ];
+            seen[roles.iter().position(|plays| *plays).unwrap()] += 1;
             // What an example shows commented out is right too.
             let text = std::fs::read_to_string(&path).unwrap();
             let all: Vec<&str> = text
@@ -438,9 +445,8 @@ mod tests {
                 assert_eq!(config.net.devices, ["mlx5_0"]);
                 assert_eq!((config.net.storage.service_level, config.net.storage.traffic_class), (3, 104));
             }
-            seen += 1;
         }
-        assert!(seen >= 2);
+        assert_eq!(seen, [1; 5], "one for each role");
     }
 
     #[test]

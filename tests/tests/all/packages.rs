@@ -29,6 +29,7 @@ fn the_debian_package_holds_a_program_its_services_and_its_manual() {
         assert!(root.join("usr/share/man").join(file).exists(), "{file}");
     }
     assert!(root.join("usr/share/bash-completion/completions/ff").exists());
+    assert!(root.join("usr/share/doc/firefly/examples/agent.toml").exists());
 
     let mut settings = Command::new("dpkg-deb");
     settings.arg("--info").arg(package.trim()).arg("conffiles");
