@@ -2,7 +2,8 @@
 //! anywhere; the file `home` remembers where it was last. A copy beside its original could do harm to that (same
 //! addresses, same secret, same jobs), so it is made a cluster of its own before anything of it starts.
 
-use crate::local::{LocalCluster, Ports, write_private};
+use crate::local::{LocalCluster, write_private};
+use crate::ports::Ports;
 use anyhow::{Context as _, Result, bail};
 use firefly_store::BackupPlace;
 use firefly_types::ClusterSecret;
@@ -108,7 +109,7 @@ impl LocalCluster {
         }
         let mut ports = Ports::reserve(port_base, listening.len() as u16)?;
         let moved: Vec<(String, String)> =
-            listening.iter().map(|old| (format!("\"{old}\""), format!("\"{}\"", ports.next()))).collect();
+            listening.iter().map(|old| (format!("\"{old}\""), format!("\"{}\"", ports.take()))).collect();
         let secret = self.state().join("secret");
         fs::remove_file(&secret).with_context(|| format!("cannot replace {}", secret.display()))?;
         write_private(&secret, &format!("{}\n", ClusterSecret::generate().to_hex()))?;

@@ -24,6 +24,7 @@ pub mod mount;
 pub mod mount_helper;
 pub mod native_train;
 pub mod person;
+pub mod ports;
 pub mod probe;
 #[cfg(test)]
 mod reference;

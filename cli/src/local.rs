@@ -7,6 +7,7 @@ use crate::cmd::down::STOP_GRACE;
 use crate::context::{ClusterDescription, Context, MACHINE_STATE};
 use crate::endpoint::MetricsSettings;
 use crate::home::Origin;
+use crate::ports::Ports;
 use crate::serve::NodeConfig;
 use crate::supervise::SUPERVISOR;
 use anyhow::{Context as _, Result, bail};
@@ -51,7 +52,7 @@ pub(crate) fn either<'a>(addresses: impl IntoIterator<Item = &'a SocketAddr>) ->
 /// What to start.
 #[derive(Clone, Debug)]
 pub struct Shape {
-    /// First port; the roles take the ports from here on. 0 lets the kernel choose each.
+    /// First port; the roles take the ports from here on. 0: any that are free.
     pub port_base: u16,
     /// Storage servers.
     pub storage_servers: u32,
@@ -160,13 +161,13 @@ impl LocalCluster {
         write_private(&self.state.join("secret"), &format!("{}\n", secret.to_hex()))?;
 
         let cluster_id = ClusterId(rand::random()).to_string();
-        let first = [(); 3].map(|()| ports.next());
+        let first = [(); 3].map(|()| ports.take());
         let storage_nodes: Vec<(u32, SocketAddr)> = (FIRST_STORAGE_NODE..)
             .take(shape.storage_servers as usize)
-            .map(|node| (node, ports.next()))
+            .map(|node| (node, ports.take()))
             .collect();
         let mut all = |first| -> Vec<SocketAddr> {
-            std::iter::once(first).chain((1..shape.control).map(|_| ports.next())).collect()
+            std::iter::once(first).chain((1..shape.control).map(|_| ports.take())).collect()
         };
         let [managers, schedulers, metas] = first.map(&mut all);
         let mut settings = MgmtdSettings::new(storage_nodes.iter().map(|(node, _)| NodeId(*node)).collect());
@@ -207,7 +208,7 @@ impl LocalCluster {
         if shape.control > 1 {
             for (name, config) in &mut configs {
                 let id = name.rsplit_once('-').map_or(1, |(_, number)| number.parse().unwrap_or(1));
-                config.make_member(|| MemberSettings { id, listen: ports.next(), advertise: None });
+                config.make_member(|| MemberSettings { id, listen: ports.take(), advertise: None });
             }
             for store in ["manager", "meta", "scheduler/store"] {
                 let dir = self.state.join(store);
@@ -261,8 +262,10 @@ impl LocalCluster {
         }
         let mut near = (1..=100).filter_map(|more| last.checked_add(more));
         let listener = near.find_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok());
-        let listener = listener.map_or_else(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)), Ok)?;
-        Ok(listener.local_addr()?)
+        match listener {
+            Some(listener) => Ok(listener.local_addr()?),
+            None => Ok(Ports::reserve(0, 1)?.take()),
+        }
     }
 
     /// Stops a storage server that the manager has forgotten, if it was laid out here, and removes its configuration;
@@ -508,40 +511,6 @@ impl LocalCluster {
 /// The file by which a process whose ready file is this one tells Prometheus where to ask.
 pub(crate) fn metrics_beside(ready: &Path) -> PathBuf {
     ready.with_file_name("metrics").join(ready.file_name().unwrap_or_default()).with_extension("json")
-}
-
-/// Listeners hold the ports while the layout is written, so that a port in use shows before
-/// anything else happens.
-pub(crate) struct Ports {
-    addresses: std::vec::IntoIter<SocketAddr>,
-    _held: Vec<TcpListener>,
-}
-
-impl Ports {
-    pub(crate) fn reserve(port_base: u16, count: u16) -> Result<Self> {
-        let mut held = Vec::new();
-        for i in 0..count {
-            let port = match port_base {
-                0 => 0,
-                base => base
-                    .checked_add(i)
-                    .with_context(|| format!("--port-base {base} leaves no room for {count} ports"))?,
-            };
-            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(|error| {
-                anyhow::anyhow!(
-                    "port {port} on 127.0.0.1 cannot be used ({error}): another cluster may be running \
-                     (`ff status`); choose other ports with --port-base"
-                )
-            })?;
-            held.push(listener);
-        }
-        let addresses = held.iter().map(TcpListener::local_addr).collect::<Result<Vec<_>, _>>()?;
-        Ok(Self { addresses: addresses.into_iter(), _held: held })
-    }
-
-    pub(crate) fn next(&mut self) -> SocketAddr {
-        self.addresses.next().expect("as many ports were reserved as the shape has listening roles")
-    }
 }
 
 /// A command that outlives the terminal: a session of its own, no input, and what it says appended

@@ -17,9 +17,9 @@ use firefly_cli::connect::routing;
 use firefly_cli::context::ClusterDescription;
 use firefly_cli::local::{LocalCluster, Shape};
 use firefly_cli::mount::MountProcess;
+use firefly_cli::ports::Ports;
 use firefly_cli::serve::NodeConfig;
 use firefly_control::ChainHealth;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -126,10 +126,10 @@ impl Cluster {
         while let Some(at) =
             texts.iter().find_map(|text| Some(text[text.find("@ADDRESS")?..][..11].to_owned()))
         {
-            let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-            let address = listener.local_addr().expect("its address").to_string();
+            let mut port = Ports::reserve(0, 1).expect("a free port");
+            let address = port.take().to_string();
             texts.iter_mut().for_each(|text| *text = text.replace(&at, &address));
-            held.push(listener);
+            held.push(port);
         }
         for (file, text) in files.iter().zip(texts) {
             let text = text.replace("@STATE@", state.to_str().expect("a readable path"));

@@ -1,8 +1,9 @@
 //! Servers of others that Firefly works with, started by tests on loopback: `deploy/setup.sh servers` fetches them.
 
 use crate::{Ran, eventually, project, ran};
+use firefly_cli::ports::Ports;
 use std::io::Write;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -24,8 +25,8 @@ fn program(name: &str) -> Option<PathBuf> {
 
 /// Ports of loopback that are free now.
 pub fn ports<const N: usize>() -> [u16; N] {
-    let held = [(); N].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
-    held.each_ref().map(|listener| listener.local_addr().expect("its address").port())
+    let mut held = Ports::reserve(0, N as u16).expect("free ports");
+    [(); N].map(|()| held.take().port())
 }
 
 fn answers(port: u16) -> bool {

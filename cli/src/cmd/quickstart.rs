@@ -58,7 +58,7 @@ pub struct QuickstartArgs {
     /// Do not end anything in mid-run
     #[arg(long)]
     pub no_faults: bool,
-    /// First of the ports used on 127.0.0.1; 0 lets the kernel choose
+    /// First of the ports used on 127.0.0.1; 0 takes any that are free
     #[arg(long, default_value_t = DEFAULT_PORT_BASE, value_name = "PORT")]
     pub port_base: u16,
     /// Python with torch and firefly [default: the project's .venv, then python3]

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 /// not run. A role that ends by a fault is started again by itself; `ff status` says how often and why.
 #[derive(clap::Args, Clone, Debug)]
 pub struct UpArgs {
-    /// First of the ports used on 127.0.0.1; 0 lets the kernel choose [default: 7400]
+    /// First of the ports used on 127.0.0.1; 0 takes any that are free [default: 7400]
     #[arg(long, value_name = "PORT")]
     pub port_base: Option<u16>,
     /// Storage servers [default: 3]

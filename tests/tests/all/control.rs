@@ -5,7 +5,7 @@ use firefly_cli::serve::NodeConfig;
 use firefly_group::MemberSettings;
 use firefly_tests::{Cluster, eventually, ff};
 use serde_json::Value;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 const ROLES: [&str; 3] = ["manager", "meta", "scheduler"];
@@ -108,8 +108,7 @@ fn the_last_member_goes_on_alone_and_takes_in_a_new_one() {
 
 /// Free addresses, different from each other.
 fn addresses<const N: usize>() -> [SocketAddr; N] {
-    let held = [(); N].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    held.each_ref().map(|listener| listener.local_addr().unwrap())
+    firefly_tests::servers::ports().map(|port| ([127, 0, 0, 1], port).into())
 }
 
 /// Lays a role out as member `id` of its group, in a folder of its own.

@@ -608,7 +608,7 @@ fn the_new_process_has_port_and_unit_of_the_old_one_and_nothing_of_the_shell() {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = cluster();
     let unmounts = Unmounts(&cluster);
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let port = firefly_cli::ports::Ports::reserve(0, 1).unwrap().take();
     cluster.configure_commands(|commands| commands.metrics.listen = Some(port));
     let at = cluster.dir().join("mnt");
     cluster.ff(&["fs", "mount", "--no-io-uring", at.to_str().unwrap()]).ok();
