@@ -23,7 +23,6 @@ pub use timing::{Spread, Timing, WAITS};
 /// What a metric says now.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sample {
-    /// Which.
     pub metric: &'static Metric,
     /// Values of its labels, in their order.
     pub labels: Vec<String>,

@@ -462,7 +462,6 @@ impl Drop for Pending<'_> {
 /// `DTYPE` describes exactly this type's memory, and every bit pattern that a reduction or a peer
 /// can write is a valid value.
 pub unsafe trait Scalar: Copy + Send {
-    /// Which.
     const DTYPE: DType;
 }
 

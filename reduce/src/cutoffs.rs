@@ -108,7 +108,6 @@ impl fmt::Display for Algorithm {
 pub struct Cutoff {
     /// Which collective.
     pub collective: Collective,
-    /// How.
     pub algorithm: Algorithm,
     /// Up to this many bytes of message; `usize::MAX`: all.
     pub most: usize,

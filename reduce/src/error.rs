@@ -49,10 +49,7 @@ pub enum ReduceError {
     },
     /// A peer sent or wrote something that the protocol does not allow.
     #[error("{detail}")]
-    Protocol {
-        /// What.
-        detail: String,
-    },
+    Protocol { detail: String },
     /// The group was aborted or closed, here or by a peer.
     #[error("{detail}")]
     Aborted {

@@ -115,7 +115,6 @@ impl FromStr for Collective {
 /// One measurement.
 #[derive(Clone, Copy, Debug)]
 pub struct Spec {
-    /// What.
     pub collective: Collective,
     /// Element type.
     pub dtype: DType,

@@ -51,7 +51,6 @@ pub enum Operation {
     },
     /// `root` gets the reduction of all inputs.
     Reduce {
-        /// How.
         op: ReduceOp,
         /// Who gets it.
         root: u32,
@@ -103,7 +102,6 @@ pub enum Operation {
 /// An operation with its memory. `input` and `output` are either one buffer or one per rank; see
 /// the table in `ffreduce.h`.
 pub struct Request<'a> {
-    /// Which.
     pub operation: Operation,
     /// Type of the elements.
     pub dtype: DType,

@@ -11,7 +11,6 @@ pub enum StoreError {
     /// The key did not appear in time.
     #[error("{key} was not published within {waited:?}")]
     Timeout {
-        /// Which.
         key: String,
         /// How long.
         waited: Duration,

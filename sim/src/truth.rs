@@ -9,9 +9,7 @@ use std::fmt;
 /// A promise was broken.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Which.
     pub rule: &'static str,
-    /// How.
     pub detail: String,
     /// Where, if it is about a chunk.
     pub chunk: Option<ChunkId>,

@@ -14,7 +14,6 @@ pub enum ConfigError {
     Read {
         /// Which file.
         path: String,
-        /// Why.
         source: std::io::Error,
     },
     /// The file holds something else than text.

@@ -21,7 +21,6 @@ pub enum SecretError {
     Read {
         /// Which file.
         path: String,
-        /// Why.
         source: std::io::Error,
     },
     /// The file's content is something else.

@@ -22,7 +22,6 @@ const LAGS: Duration = Duration::from_secs(15);
 pub struct RoleBackup {
     /// Of which role.
     pub role: &'static str,
-    /// Where it is.
     pub place: String,
     /// It has all that was committed so long ago; nothing: there is none yet.
     pub age_ms: Option<u64>,

@@ -46,7 +46,6 @@ pub struct LockOwner {
 pub struct FileLock {
     /// Which bytes.
     pub range: LockRange,
-    /// How.
     pub mode: LockMode,
     /// The process; 0 if it is on another node.
     pub pid: u32,

@@ -30,7 +30,6 @@ pub struct Table {
 /// A target of the node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
-    /// Which.
     pub target: TargetId,
     /// Its state in its chain.
     pub state: PublicState,
@@ -96,7 +95,6 @@ pub enum Event {
         target: TargetId,
         /// As given in [`Action::Open`].
         opening: u64,
-        /// Why.
         reason: String,
         /// For a reason that may pass, see [`target::Target::gave_way`].
         gave_way: bool,

@@ -38,7 +38,6 @@ pub struct Pass {
     pub waiting: u64,
     /// Files that could not be coded yet, and why one could not.
     pub failed: u64,
-    /// Why.
     pub why: String,
 }
 

@@ -68,7 +68,6 @@ pub enum MetaError {
     /// Too many names for one inode.
     #[error("{inode} has {most} links already, the most allowed")]
     TooManyLinks {
-        /// Which.
         inode: InodeId,
         /// The limit.
         most: u32,

@@ -115,7 +115,6 @@ pub enum ServeError {
     Store {
         /// Its folder.
         dir: String,
-        /// Why.
         source: StoreError,
     },
     /// The address cannot be listened on.
@@ -123,7 +122,6 @@ pub enum ServeError {
     Listen {
         /// Which address.
         addr: SocketAddr,
-        /// Why.
         source: std::io::Error,
     },
     /// The manager's address is none.

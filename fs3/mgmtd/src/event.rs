@@ -68,7 +68,6 @@ pub struct ScrubProgress {
 /// A node says that it lives. Validated: ids and incarnation are not zero, the address parses.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Heartbeat {
-    /// Who.
     pub node: NodeId,
     /// What it does.
     pub role: Role,
@@ -184,7 +183,6 @@ pub enum Reply {
     Session {
         /// Whose.
         client: ClientId,
-        /// Which.
         epoch: SessionEpoch,
         /// To be answered once this is in force, see [`crate::ManagerState::is_in_force`].
         fence: Option<Fence>,

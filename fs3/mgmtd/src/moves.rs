@@ -34,7 +34,6 @@ pub struct Move {
     pub to: TargetId,
     /// The old one.
     pub from: TargetId,
-    /// Why.
     pub cause: Cause,
     /// The old one has been asked to stop serving.
     pub retiring: bool,

@@ -48,7 +48,6 @@ pub enum ServeError {
     Listen {
         /// Which address.
         addr: SocketAddr,
-        /// Why.
         source: std::io::Error,
     },
     /// The data folder cannot be used.
@@ -56,7 +55,6 @@ pub enum ServeError {
     DataDir {
         /// Which folder.
         dir: String,
-        /// Why.
         source: std::io::Error,
     },
     /// The manager's address is not one.
@@ -76,7 +74,6 @@ impl ServeError {
 
 /// A node that serves.
 pub struct Running {
-    /// Where.
     pub addr: SocketAddr,
     node: Arc<Node>,
     tasks: Vec<JoinHandle<()>>,

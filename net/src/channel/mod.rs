@@ -119,7 +119,6 @@ pub enum ChannelError {
     Unreachable {
         /// Address dialled.
         peer: String,
-        /// Why.
         reason: String,
     },
     /// The peer did not prove that it holds the same secret.

@@ -57,7 +57,6 @@ pub(crate) struct AccountKey {
 pub struct Charge<'a> {
     /// Day since 1970, in UTC.
     pub day: u32,
-    /// Who.
     pub user: &'a str,
     /// Pool of nodes.
     pub group: &'a str,

@@ -57,7 +57,6 @@ impl std::fmt::Display for RankKey {
 /// What a node says about one rank.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RankReport {
-    /// Which.
     pub key: RankKey,
     /// Where it stands.
     pub state: Reported,
@@ -90,68 +89,45 @@ pub enum Reported {
 pub enum Event {
     /// Somebody wants a job.
     Submit {
-        /// What.
         spec: JobSpec,
         /// The same key gives the same job; empty for none.
         key: String,
     },
     /// Somebody wants a job to end.
     Stop {
-        /// Which.
         job: JobId,
         /// Why, for the record.
         reason: String,
     },
     /// Somebody wants a job to save, give its nodes back and wait.
-    Suspend {
-        /// Which.
-        job: JobId,
-        /// Why.
-        reason: String,
-    },
+    Suspend { job: JobId, reason: String },
     /// Somebody wants a job not to start (again).
-    Hold {
-        /// Which.
-        job: JobId,
-        /// Why.
-        reason: String,
-    },
+    Hold { job: JobId, reason: String },
     /// Somebody wants a held job to go on.
-    Resume {
-        /// Which.
-        job: JobId,
-    },
+    Resume { job: JobId },
     /// Somebody changes a job's priority.
     SetPriority {
-        /// Which.
         job: JobId,
         /// New.
         priority: i32,
     },
     /// Somebody reorders jobs of their own.
     SetUserRank {
-        /// Which.
         job: JobId,
         /// New; lower goes first.
         rank: i32,
     },
     /// A node shall (or shall again) get new ranks.
     Cordon {
-        /// Which.
         node: NodeId,
         /// True: no new ranks.
         cordon: bool,
-        /// Why.
         reason: String,
     },
     /// A node that is gone will not come back.
-    RemoveNode {
-        /// Which.
-        node: NodeId,
-    },
+    RemoveNode { node: NodeId },
     /// A node has connected.
     Hello {
-        /// Which.
         node: NodeId,
         /// What it has.
         info: NodeInfo,
@@ -172,7 +148,6 @@ pub enum Event {
     Rank {
         /// From whom.
         node: NodeId,
-        /// What.
         report: RankReport,
         /// Other reports follow at once, or a tick: who may start is decided after the last of them,
         /// when a gang's nodes are free together.
@@ -192,7 +167,6 @@ pub enum Event {
     },
     /// A check of a node has found a fault.
     Health {
-        /// Which.
         node: NodeId,
         /// What kind.
         fault: Fault,
@@ -212,19 +186,14 @@ pub enum Event {
     },
     /// A node has passed all that is asked of one after a repair.
     Validated {
-        /// Which.
         node: NodeId,
         /// Checks that fail all the same.
         still: BTreeSet<String>,
     },
     /// A node remembers jobs up to this one. A scheduler that does not has lost them, and gives later numbers from now on.
-    Remembered {
-        /// Which.
-        last: JobId,
-    },
+    Remembered { last: JobId },
     /// A node is provably off (an operator or its power supply says so): nothing on it runs.
     Fenced {
-        /// Which.
         node: NodeId,
         /// Who says so.
         by: String,
@@ -232,10 +201,7 @@ pub enum Event {
     /// Nodes are set aside for a time.
     Maintain(Maintenance),
     /// The window is dropped.
-    CancelMaintenance {
-        /// Which.
-        id: u32,
-    },
+    CancelMaintenance { id: u32 },
     /// Several wishes that take effect together, before anybody else may start: what is wanted of an array.
     /// Those that are refused are passed over, unless all are.
     Each(Vec<Event>),
@@ -269,7 +235,6 @@ pub enum Decision {
     Order {
         /// Whom.
         node: NodeId,
-        /// What.
         order: Order,
     },
     /// To whoever sent the event.
@@ -317,7 +282,6 @@ pub struct AccountRecord {
 pub enum Order {
     /// Make the rank ready and hold it at the barrier.
     Prepare {
-        /// Which.
         key: RankKey,
         /// Index of the node in the gang.
         node_rank: u32,
@@ -328,7 +292,6 @@ pub enum Order {
     },
     /// Open the barrier.
     Start {
-        /// Which.
         key: RankKey,
         /// Node of rank 0.
         master: NodeId,
@@ -337,23 +300,18 @@ pub enum Order {
     },
     /// Ask it to save and exit.
     Suspend {
-        /// Which.
         key: RankKey,
         /// Time that it has.
         grace: Duration,
     },
     /// End it: SIGTERM, then SIGKILL after the grace.
     Stop {
-        /// Which.
         key: RankKey,
         /// Time in between.
         grace: Duration,
     },
     /// Its end is recorded: its files may go.
-    Forget {
-        /// Which.
-        key: RankKey,
-    },
+    Forget { key: RankKey },
 }
 
 impl Order {

@@ -48,7 +48,6 @@ pub struct Maintenance {
     pub from_unix_ms: u64,
     /// Milliseconds since 1970.
     pub until_unix_ms: u64,
-    /// Why.
     pub reason: String,
 }
 

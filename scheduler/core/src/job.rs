@@ -411,7 +411,6 @@ pub enum EndCause {
 pub struct RankSlot {
     /// Index in the job.
     pub rank: Rank,
-    /// Where.
     pub node: NodeId,
     /// Where it stands.
     pub state: RankState,

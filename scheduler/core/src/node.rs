@@ -65,7 +65,6 @@ impl NodeInfo {
 /// What is kept of a node over restarts of the scheduler.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
-    /// Which.
     pub id: NodeId,
     /// As last told.
     pub info: NodeInfo,

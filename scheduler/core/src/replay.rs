@@ -18,7 +18,6 @@ use std::collections::BTreeMap;
 pub struct Start {
     /// Version of the log's format.
     pub version: u32,
-    /// When.
     pub now: Now,
     /// The site's policy.
     pub policy: Policy,
@@ -32,7 +31,6 @@ pub const LOG_VERSION: u32 = 1;
 /// Every further line.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
-    /// When.
     pub now: Now,
     /// What happened.
     pub event: Event,

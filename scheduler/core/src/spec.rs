@@ -55,7 +55,6 @@ pub enum After {
 /// Waits for another job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dependency {
-    /// Which.
     pub job: JobId,
     /// For what.
     pub after: After,

@@ -78,12 +78,7 @@ pub enum Change {
     /// zones).
     MoreNodes(u32),
     /// These jobs must leave these nodes.
-    Free {
-        /// Who.
-        jobs: BTreeSet<JobId>,
-        /// Where.
-        nodes: BTreeSet<NodeId>,
-    },
+    Free { jobs: BTreeSet<JobId>, nodes: BTreeSet<NodeId> },
 }
 
 /// An explanation.

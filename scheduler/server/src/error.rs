@@ -10,12 +10,7 @@ use std::net::SocketAddr;
 pub enum SchedulerError {
     /// The address cannot be served.
     #[error("cannot listen on {address}: {source}")]
-    Listen {
-        /// Which.
-        address: SocketAddr,
-        /// Why.
-        source: std::io::Error,
-    },
+    Listen { address: SocketAddr, source: std::io::Error },
     /// The state cannot be read or written.
     #[error("the scheduler's state: {0}")]
     Store(#[from] StoreError),
@@ -24,12 +19,7 @@ pub enum SchedulerError {
     Damaged(String),
     /// A folder cannot be used.
     #[error("cannot use {path}: {source}")]
-    Folder {
-        /// Which.
-        path: String,
-        /// Why.
-        source: std::io::Error,
-    },
+    Folder { path: String, source: std::io::Error },
     /// The site's policy contradicts itself.
     #[error("the configuration's [scheduler.policy]: {0}")]
     Policy(String),

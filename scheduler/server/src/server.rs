@@ -37,7 +37,6 @@ const SWEEP: Duration = Duration::from_secs(30);
 /// A scheduler that serves.
 #[derive(Debug)]
 pub struct Running {
-    /// Where.
     pub addr: SocketAddr,
     task: JoinHandle<()>,
 }

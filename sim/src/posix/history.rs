@@ -78,13 +78,9 @@ pub enum Call {
         how: How,
     },
     /// close(fd).
-    Close {
-        /// Which.
-        fd: Fd,
-    },
+    Close { fd: Fd },
     /// pread(fd, want, at).
     Read {
-        /// Which.
         fd: Fd,
         /// From this byte on.
         at: u64,
@@ -93,7 +89,6 @@ pub enum Call {
     },
     /// pwrite(fd, data, at). Of a short write, what was taken.
     Write {
-        /// Which.
         fd: Fd,
         /// From this byte on.
         at: u64,
@@ -104,7 +99,6 @@ pub enum Call {
     },
     /// write(fd, data) with O_APPEND.
     Append {
-        /// Which.
         fd: Fd,
         /// The bytes.
         data: Vec<u8>,
@@ -113,7 +107,6 @@ pub enum Call {
     },
     /// fallocate(fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, at, length).
     Punch {
-        /// Which.
         fd: Fd,
         /// From this byte on.
         at: u64,
@@ -129,16 +122,12 @@ pub enum Call {
     },
     /// ftruncate(fd, length).
     SetLength {
-        /// Which.
         fd: Fd,
         /// The file's new length.
         length: u64,
     },
     /// fsync(fd) or fdatasync(fd).
-    Sync {
-        /// Which.
-        fd: Fd,
-    },
+    Sync { fd: Fd },
     /// stat(path).
     Stat {
         /// Of what.

@@ -26,7 +26,6 @@ pub struct Lane {
 pub enum Ask {
     /// For a lock.
     Lock {
-        /// Which.
         want: Want,
         /// Until it is free.
         waits: bool,

@@ -28,7 +28,6 @@ pub struct Want {
     pub pid: u32,
     /// Which bytes.
     pub range: Range,
-    /// How.
     pub mode: Mode,
 }
 

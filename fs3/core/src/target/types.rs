@@ -476,14 +476,12 @@ pub enum Action<B> {
     Token {
         /// To whom.
         to: TargetId,
-        /// What.
         token: Token,
     },
     /// Ask up the chain.
     Resolve {
         /// To whom.
         to: TargetId,
-        /// What.
         query: Resolve,
         /// Comes back with the answer.
         touch: u64,
@@ -496,7 +494,6 @@ pub enum Action<B> {
         to: TargetId,
         /// Under which membership.
         chain_version: ChainVersion,
-        /// What.
         page: ComparePage,
     },
     /// Send to the target that is being filled.
@@ -507,7 +504,6 @@ pub enum Action<B> {
         to: TargetId,
         /// Under which membership.
         chain_version: ChainVersion,
-        /// What.
         page: RecordPage,
     },
     /// Send to the target that has been filled.
@@ -523,7 +519,6 @@ pub enum Action<B> {
     Reply {
         /// Whom.
         reply: Handle,
-        /// What.
         result: Result<Answer, WireError>,
     },
     /// Tell the manager that this target has been filled at this chain version.
