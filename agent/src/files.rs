@@ -191,6 +191,9 @@ pub(crate) struct Status {
     pub(crate) cpu_ms: u64,
     #[serde(default)]
     pub(crate) most_memory_bytes: u64,
+    /// The shim ended the rank in mid-run, and the scheduler had not asked for that.
+    #[serde(default)]
+    pub(crate) interrupted: bool,
 }
 
 /// A process that can be told from a later one with the same id.

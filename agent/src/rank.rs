@@ -154,7 +154,7 @@ impl Rank {
             },
             leaves: self.said.leaves,
             stall: self.stall.clone(),
-            node_failed: false,
+            node_failed: status.interrupted,
             used: (status.most_memory_bytes > 0).then_some(wire::Used {
                 cpu_ms: status.cpu_ms,
                 memory_bytes: 0,

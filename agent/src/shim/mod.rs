@@ -164,7 +164,7 @@ impl Shim {
             while let Some(signal) = sys::next_signal(&self.signals) {
                 // The machine goes down, or somebody means us: the rank gets its grace.
                 if signal != libc::SIGCHLD {
-                    self.stop(self.prepare.grace_ms, format!("its shim got {}", name(signal)));
+                    self.interrupt(self.prepare.grace_ms, format!("its shim got {}", name(signal)));
                 }
             }
             if let Some(stop) = files::read::<Stop>(&self.dir.join("stop.json"))? {
@@ -285,6 +285,12 @@ impl Shim {
         }
     }
 
+    /// Ends the rank for a reason of the node's. However it exits then, the job has neither failed nor finished.
+    fn interrupt(&mut self, grace_ms: u64, detail: String) {
+        self.status.interrupted |= self.status.state == State::Running && self.stop_detail.is_none();
+        self.stop(grace_ms, detail);
+    }
+
     /// Ends the rank when nobody has heard the scheduler for too long.
     fn check_lease(&mut self) {
         let lease = Duration::from_millis(self.prepare.orphan_lease_ms);
@@ -298,7 +304,7 @@ impl Shim {
         let told = if told > now { Duration::ZERO } else { told };
         if now.saturating_sub(told.max(self.born)) > lease {
             let detail = format!("no scheduler was heard for {} s (orphan lease)", lease.as_secs());
-            self.stop(0, detail);
+            self.interrupt(0, detail);
         }
     }
 

@@ -75,7 +75,7 @@ async fn a_daemon_without_a_trace_of_its_job_ends_with_it_even_if_the_shim_was_k
         std::fs::read_to_string(cluster.rank_dir(1, &format!("j{job}.a1.r0")).join("status.json")).unwrap();
     let status: serde_json::Value = serde_json::from_str(&status).unwrap();
     kill(u32::try_from(status["shim"]["pid"].as_u64().unwrap()).unwrap());
-    cluster.wait_state(job, JobState::Failed).await;
+    cluster.wait(job, "the attempt is over", |job| job.epoch == 2).await;
     until("the daemon is gone", async || (!alive(daemon)).then_some(())).await;
 }
 

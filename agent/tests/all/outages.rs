@@ -203,10 +203,31 @@ async fn a_shim_that_is_killed_takes_its_rank_along_and_is_named() {
     let shim = status.split_once("\"shim\":{\"pid\":").unwrap().1;
     let shim: u32 = shim[..shim.find(',').unwrap()].parse().unwrap();
     kill(shim);
-    let done = cluster.wait_state(job, JobState::Failed).await;
-    assert!(done.reason.contains("rank 0 on n1 ended: its shim was killed"), "{}", done.reason);
+    let again = cluster.wait(job, "it runs again, although it allows no restart", |job| job.epoch == 2).await;
+    let reason = &again.attempts[0].end_reason;
+    assert!(reason.contains("rank 0 on n1 ended: its shim was killed"), "{reason}");
     let pid = up.attempts[0].ranks[0].pid;
     until("nothing of the rank is left", async || (!alive(pid)).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shutdown_of_the_machine_is_no_end_of_the_job() {
+    let cluster = Cluster::start(quick(), &[1]).await;
+    let ready = cluster.dir.path().join("ready");
+    // As a trainer does that saves when it gets SIGTERM.
+    let text = format!(
+        "[ $FIREFLY_EPOCH = 2 ] && exit; trap 'exit 0' TERM; touch {}; sleep 1000 & wait",
+        ready.display()
+    );
+    let job = cluster.submit(script(1, 1, &text)).await;
+    until("the rank runs", async || ready.exists().then_some(())).await;
+    let status = std::fs::read_to_string(cluster.rank_dir(1, "j1.a1.r0").join("status.json")).unwrap();
+    let status: serde_json::Value = serde_json::from_str(&status).unwrap();
+    let shim = status["shim"]["pid"].to_string();
+    assert!(std::process::Command::new("sh").args(["-c", "kill $0", &shim]).status().unwrap().success());
+    let done = cluster.wait_state(job, JobState::Succeeded).await;
+    assert_eq!(done.epoch, 2, "{done:?}");
+    assert!(done.attempts[0].end_reason.contains("its shim got SIGTERM"), "{done:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

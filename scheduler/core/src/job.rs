@@ -456,7 +456,7 @@ pub struct Exit {
     pub signal: Option<i32>,
     /// What else is known.
     pub detail: String,
-    /// The node could not prepare it, whatever the job is.
+    /// The node could not prepare it, or ended it for a reason of its own, whatever the job is.
     #[serde(default)]
     pub node_failed: bool,
     /// Processor time of all its processes.

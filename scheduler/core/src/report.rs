@@ -179,6 +179,11 @@ impl Core {
             _ => format!("rank {} on {from} {exit}", key.rank.0),
         };
         self.set_state(key, RankState::Exited(exit.clone()), now, out);
+        // Without a code and a signal nobody saw its end: its shim is gone.
+        let by_node = exit.node_failed || (exit.code.is_none() && exit.signal.is_none());
+        if by_node && matches!(stage, Stage::Running | Stage::Suspending) {
+            return self.begin_end(key.job, EndCause::NodeLost, reason, now, out);
+        }
         if matches!(stage, Stage::Preparing | Stage::Running)
             && !success
             && let Some(attempt) = self.jobs.get_mut(&key.job).and_then(|j| j.attempts.last_mut())
@@ -208,6 +213,9 @@ impl Core {
                         out,
                     );
                 }
+            }
+            Stage::Ending if exit.node_failed => {
+                self.begin_end(key.job, EndCause::NodeLost, reason, now, out)
             }
             Stage::Ending => self.end_if_over(key.job, now, out),
             Stage::Ended => {}

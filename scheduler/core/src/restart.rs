@@ -37,7 +37,8 @@ pub(crate) fn verdict(cause: EndCause) -> Verdict {
 }
 
 impl Core {
-    /// Ends the newest attempt: the first cause stands, every rank that may still run is stopped.
+    /// Ends the newest attempt: every rank that may still run is stopped. The first cause stands, unless a rank failed and
+    /// the node of another turns out to be lost: ranks notice that a peer is gone long before the scheduler does.
     pub(crate) fn begin_end(&mut self, id: JobId, cause: EndCause, reason: String, now: Now, out: &mut Out) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let grace = Duration::from_millis(job.spec.grace_ms.into());
@@ -70,6 +71,12 @@ impl Core {
                 let key = RankKey { job: id, epoch, rank: slot.rank };
                 out.orders.push((slot.node, Order::Stop { key, grace }));
             }
+            out.dirty_jobs.insert(id);
+        } else if (attempt.stage, attempt.cause, cause)
+            == (Stage::Ending, Some(EndCause::RankFailed), EndCause::NodeLost)
+        {
+            (attempt.cause, attempt.end_reason, attempt.exit_code) = (Some(cause), reason, None);
+            job.version += 1;
             out.dirty_jobs.insert(id);
         }
         self.end_if_over(id, now, out);

@@ -358,6 +358,46 @@ fn a_node_that_cannot_prepare_a_rank_is_set_aside_and_the_job_goes_elsewhere() {
 }
 
 #[test]
+fn a_rank_that_its_node_ends_is_no_failure_and_no_success_of_the_job() {
+    let by_node =
+        |code, signal| Reported::Exited(Exit { code, signal, node_failed: true, ..Exit::default() });
+    let without_shim = Reported::Exited(Exit { detail: "its shim was killed".into(), ..Exit::default() });
+    for end in [by_node(None, Some(15)), by_node(Some(0), None), by_node(Some(1), None), without_shim] {
+        let mut b = Bench::new(&[4]);
+        let job = b.submit(1, 1, 0, 0);
+        b.run(job);
+        b.say(job, 0, end.clone());
+        b.pass(Duration::from_secs(2), &[1]);
+        let again = b.core.job(job).unwrap();
+        assert_eq!((again.state, again.failures, again.epoch().0), (JobState::Starting, 0, 2), "{end:?}");
+    }
+}
+
+#[test]
+fn a_rank_that_fails_because_its_peers_node_is_gone_is_no_failure_of_the_job() {
+    let lease = Duration::from_millis(Policy::default().agent_lease_ms);
+    let shut_down = Reported::Exited(Exit { signal: Some(15), node_failed: true, ..Exit::default() });
+    for news in ["shut down", "back without it", "silent", "stopped as ordered"] {
+        let mut b = Bench::new(&[4, 4]);
+        let job = b.submit(2, 1, 0, 0);
+        b.run(job);
+        let node = |b: &Bench, rank: usize| b.core.job(job).unwrap().attempt().unwrap().ranks[rank].node.0;
+        let (survivor, gone) = (node(&b, 0), node(&b, 1));
+        b.say(job, 0, exit(1));
+        match news {
+            "shut down" => b.say(job, 1, shut_down.clone()),
+            "back without it" => b.hello(gone, 4, Vec::new()),
+            "silent" => {
+                b.pass(lease + Duration::from_secs(1), &[survivor]);
+                b.hello(gone, 4, Vec::new())
+            }
+            _ => b.say(job, 1, Reported::Exited(Exit { signal: Some(15), ..Exit::default() })),
+        };
+        assert_eq!(b.state(job) == JobState::Failed, news == "stopped as ordered", "{news}");
+    }
+}
+
+#[test]
 fn what_no_node_can_ever_give_is_refused_once_nodes_have_stopped_coming() {
     let mut b = Bench::new(&[2, 4]);
     let wish = |spec: JobSpec| Event::Submit { spec, key: String::new() };
