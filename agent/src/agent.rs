@@ -1,6 +1,6 @@
 //! The agent's life: adopt, connect, serve, connect again.
 
-use crate::checks::Rounds;
+use crate::checks::{Rounds, mounted};
 use crate::config::AgentConfig;
 use crate::error::AgentError;
 use crate::rank::{Ranks, mkfifo};
@@ -65,6 +65,10 @@ pub async fn serve(config: AgentConfig, stop: CancellationToken) -> Result<Runni
     tokio::spawn(Rounds::new(&config, pulse.clone()).go(stop.clone()));
     let task = tokio::spawn(async move {
         let (_lock, _offers) = (lock, pulse.offer());
+        // Ranks that run need the scheduler, whatever is mounted.
+        if !ranks.any_runs() {
+            stop.run_until_cancelled(await_mounts(&config)).await;
+        }
         let mut tries = 0;
         while !stop.is_cancelled() {
             let mut connected = false;
@@ -86,6 +90,22 @@ pub async fn serve(config: AgentConfig, stop: CancellationToken) -> Result<Runni
         }
     });
     Ok(Running { task })
+}
+
+/// After a power cut the scheduler may be back before the file system: each job that came here meanwhile would fail.
+async fn await_mounts(config: &AgentConfig) {
+    for place in &config.boot_mounts {
+        let is_there = || mounted(&config.mount_source).contains(place);
+        if !is_there() {
+            tracing::warn!(
+                "this node takes no jobs before {} is mounted, as /etc/fstab says",
+                place.display()
+            );
+        }
+        while !is_there() {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    }
 }
 
 /// Spreads the tries of many agents after a restart of the scheduler.

@@ -112,6 +112,8 @@ pub struct AgentConfig {
     pub checks: CheckSettings,
     /// What mounts of the cluster's file system are called in the table of mounts; empty: it is not known.
     pub mount_source: String,
+    /// Where the machine mounts that file system when it starts. An agent without ranks takes none before these are there.
+    pub boot_mounts: Vec<PathBuf>,
 }
 
 impl AgentConfig {
@@ -130,6 +132,7 @@ impl AgentConfig {
             limits: JobLimits::default(),
             checks: CheckSettings::default(),
             mount_source: String::new(),
+            boot_mounts: Vec::new(),
         }
     }
 }

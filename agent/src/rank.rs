@@ -360,6 +360,10 @@ impl Ranks {
         self.sweep();
     }
 
+    pub(crate) fn any_runs(&self) -> bool {
+        self.map.values().any(|rank| !rank.is_over())
+    }
+
     /// Everything, for a hello.
     pub(crate) fn inventory(&mut self) -> Vec<wire::RankReport> {
         self.refresh();

@@ -15,6 +15,7 @@ pub mod csi;
 pub mod date;
 pub mod digits;
 pub mod endpoint;
+mod fstab;
 mod hai;
 pub mod home;
 pub mod local;

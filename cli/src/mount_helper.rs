@@ -1,12 +1,13 @@
 //! `mount.fs3`: this binary under the name by which mount(8) and /etc/fstab find it.
 //!
-//! `/etc/firefly  /data  fs3  _netdev,nofail  0 0`: the first field is the folder with `cluster.toml` and `secret`.
+//! The source of the mount is the folder with `cluster.toml` and `secret`.
 
 use crate::cmd::fs::{FsCommand, run};
 use crate::connect::routing;
 use crate::context::{Context, Global, Usage};
 use crate::local::LocalCluster;
 use crate::mount::How;
+use crate::remount::mount_unit;
 use anyhow::Result;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -18,14 +19,16 @@ pub struct Request {
     state: PathBuf,
     dir: PathBuf,
     how: How,
-    /// How long to wait for a cluster that does not answer yet.
-    patience: Duration,
+    /// How long to wait for a cluster that does not answer yet, if the options say so.
+    patience: Option<Duration>,
     /// Only look at the arguments.
     fake: bool,
 }
 
-/// As NFS has it: after a power cut everything starts at once.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// A person waits as long as for NFS. systemd has a limit of its own, and would not try a mount again that has failed.
+fn usual_patience(cgroups: &str) -> Duration {
+    if mount_unit(cgroups).is_some() { Duration::MAX } else { Duration::from_secs(120) }
+}
 
 impl Request {
     /// What the arguments ask for, if the program was called by the helper's name.
@@ -36,7 +39,7 @@ impl Request {
 
     fn parse(mut arguments: impl Iterator<Item = OsString>) -> Result<Self, Usage> {
         let mut places = Vec::new();
-        let (mut how, mut fake, mut patience) = (How::default(), false, PATIENCE);
+        let (mut how, mut fake, mut patience) = (How::default(), false, None);
         while let Some(argument) = arguments.next() {
             match argument.to_str() {
                 Some("-o") => {
@@ -54,7 +57,7 @@ impl Request {
                                 let minutes: u64 = minutes.parse().map_err(|_| {
                                     Usage(format!("retry={minutes}: not a number of minutes"))
                                 })?;
-                                patience = Duration::from_secs(minutes.saturating_mul(60));
+                                patience = Some(Duration::from_secs(minutes.saturating_mul(60)));
                             }
                             // How every mount of fs3 is, and what concerns only mount(8) and systemd.
                             ("" | "defaults" | "nosuid" | "nodev" | "async" | "auto" | "noauto", _)
@@ -91,12 +94,18 @@ impl Request {
         if LocalCluster::at(&context.state).is_mounted(&self.dir)? {
             return Ok(());
         }
-        let started = Instant::now();
+        let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        let patience = self.patience.unwrap_or_else(|| usual_patience(&groups));
+        let (started, mut said) = (Instant::now(), String::new());
         while let Err(error) = answers(&context).await {
-            if started.elapsed() >= self.patience {
+            if started.elapsed() >= patience {
                 return Err(error);
             }
-            eprintln!("mount.fs3: {error:#}; trying again");
+            let reason = format!("{error:#}");
+            if reason != said {
+                eprintln!("mount.fs3: {reason}; trying again");
+                said = reason;
+            }
             tokio::time::sleep(Duration::from_secs(2)).await;
         }
         run(FsCommand::Mount { dir: self.dir, foreground: false, how: self.how }, &global).await
@@ -124,12 +133,12 @@ mod tests {
             state: "/etc/firefly".into(),
             dir: "/data".into(),
             how: How::default(),
-            patience: PATIENCE,
+            patience: None,
             fake: false,
         };
         assert_eq!(request, expected);
         let request = called("mount.fs3 -v /etc/firefly /data -n -o ro,retry=0").unwrap().unwrap();
-        assert!(request.how.read_only && request.patience.is_zero());
+        assert!(request.how.read_only && request.patience == Some(Duration::ZERO));
         let request =
             called("mount.fs3 /etc/firefly /data -o relatime,noexec,no_io_uring,allow_other,nosuid");
         let expected = How { no_exec: true, relatime: true, no_io_uring: true, ..How::default() };
@@ -138,5 +147,11 @@ mod tests {
             assert!(called(wrong).unwrap().is_err(), "{wrong}");
         }
         assert!(called("ff fs mount /data").is_none());
+    }
+
+    #[test]
+    fn a_mount_at_boot_waits_for_a_cluster_that_comes_much_later() {
+        assert_eq!(usual_patience("0::/system.slice/data.mount\n"), Duration::MAX);
+        assert_eq!(usual_patience("0::/user.slice/session-3.scope\n"), Duration::from_secs(120));
     }
 }

@@ -84,7 +84,7 @@ fn join_unit(before: i32, new: u32) -> std::io::Result<()> {
 }
 
 /// Not a service: when its main process ends, systemd kills all others of its group.
-fn mount_unit(groups: &str) -> Option<&str> {
+pub(crate) fn mount_unit(groups: &str) -> Option<&str> {
     groups.lines().find_map(|line| line.strip_prefix("0::")).filter(|group| group.ends_with(".mount"))
 }
 

@@ -14,7 +14,7 @@ impl Trouble {
     /// It did not work; returns how long to wait.
     pub(crate) fn again(&mut self, wanted: &'static str, error: &WireError) -> Duration {
         if self.tries == 0 {
-            tracing::warn!(wanted, %error, "the manager does not answer; trying again until it does");
+            tracing::warn!(wanted, %error, "the manager does not answer or refuses; trying again");
             self.since = Some(Instant::now());
         }
         self.tries = self.tries.saturating_add(1);

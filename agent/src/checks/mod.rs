@@ -12,7 +12,7 @@ mod teller;
 
 use firefly_metrics::{Sample, names};
 use firefly_types::lock;
-pub(crate) use rounds::Rounds;
+pub(crate) use rounds::{Rounds, mounted};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -146,8 +146,7 @@ impl Rounds {
 
     /// Whether the file system answers where it is mounted.
     async fn look_at_mounts(&mut self) {
-        let table = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-        let mounted = readings::mounts(&table, &self.source);
+        let mounted = mounted(&self.source);
         let (limit, mut failed) = (Duration::from_millis(self.settings.mount_timeout_ms), BTreeMap::new());
         let mut waits = false;
         for place in mounted.iter().chain(&self.settings.mounts).cloned().collect::<BTreeSet<_>>() {
@@ -170,6 +169,11 @@ impl Rounds {
             self.tell("mount", verdict);
         }
     }
+}
+
+/// Folders on which a file system with this source is mounted now.
+pub(crate) fn mounted(source: &str) -> BTreeSet<PathBuf> {
+    readings::mounts(&fs::read_to_string("/proc/self/mounts").unwrap_or_default(), source)
 }
 
 /// What the kernel has said since the machine was started, as far as it is of interest. Kept on disk, since the kernel

@@ -202,6 +202,7 @@ impl Node {
         wanted.group = section.group;
         (wanted.limits, wanted.checks) = (section.limits, section.checks);
         wanted.mount_source = format!("{SOURCE_PREFIX}{}", self.cluster);
+        wanted.boot_mounts = crate::fstab::mounts_at_boot(&wanted.mount_source);
         wanted.place = firefly_agent::Place { zone: section.zone, spine: section.spine, leaf: section.leaf };
         let running = firefly_agent::serve(wanted, self.stop.clone()).await?;
         Ok(Box::pin(async move {

@@ -1,10 +1,11 @@
 //! Compute nodes that are looked after.
 
 use firefly_cli::local::Shape;
-use firefly_tests::{Cluster, eventually};
+use firefly_tests::{Cluster, eventually, ff, ran};
 use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
 
 fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text:?}"))
@@ -57,4 +58,40 @@ fn nodes_are_validated_and_one_whose_own_check_fails_gets_no_jobs() {
     assert_eq!(states(), ["ready", "cordoned"]);
     validate(&["n2"]).ok();
     assert_eq!(states(), ["ready", "ready"]);
+}
+
+#[test]
+fn a_node_that_has_just_started_gets_no_job_before_its_mount_is_there() {
+    let cluster = Cluster::laid_out(&Shape { port_base: 0, agents: 1, ..Shape::default() });
+    let (state, dir) = (cluster.local.state(), cluster.dir());
+    let (data, fstab, log) = (dir.join("data"), dir.join("fstab"), dir.join("agent.log"));
+    fs::create_dir(&data).unwrap();
+    fs::write(&fstab, format!("{} {} fs3 _netdev,nofail 0 0\n", state.display(), data.display())).unwrap();
+    fs::rename(state.join("conf/agent-1.toml"), state.join("conf/agent")).unwrap();
+    cluster.ff(&["up"]).ok();
+    cluster.ff(&["fs", "put", fstab.to_str().unwrap(), "/input"]).ok();
+    let job = cluster.ff(&["run", "-d", "-w", data.to_str().unwrap(), "--", "cat", "input"]).ok();
+    let job = || json(&cluster.ff(&["--json", "job", "status", job.trim()]).ok())["state"].clone();
+
+    // The agent's machine has mounts of its own, and this fstab.
+    let boot = "mount --bind \"$1\" /etc/fstab && exec timeout 300 \"$0\" serve --config conf/agent";
+    let mut agent = Command::new("unshare");
+    agent.args(["--mount", "sh", "-c", boot]).arg(ff()).arg(&fstab).current_dir(state);
+    let mut agent = agent.stderr(fs::File::create(&log).unwrap()).spawn().unwrap();
+    let waits = || fs::read_to_string(&log).unwrap().contains("takes no jobs before");
+    eventually("the agent says what it waits for", || waits() || job() != "pending");
+    assert_eq!(job(), "pending");
+    let there = |what: &str| {
+        let mut command = Command::new("nsenter");
+        command.args(["--mount", "--target", &agent.id().to_string()]).arg(ff()).arg("--state").arg(state);
+        command.args(["fs", what]).arg(&data);
+        ran(command).ok()
+    };
+    there("mount");
+    eventually("the job has ended", || job() == "succeeded" || job() == "failed");
+    there("umount");
+    // SAFETY: kill takes no pointers; the child is not reaped yet.
+    unsafe { libc::kill(agent.id() as i32, libc::SIGTERM) };
+    agent.wait().unwrap();
+    assert_eq!(job(), "succeeded");
 }
