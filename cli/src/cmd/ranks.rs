@@ -8,8 +8,7 @@ use std::process::{Command, ExitCode};
 /// waits for them. `node` names the node of a rank; `None` leaves it on this machine's own.
 pub fn start(size: u32, node: impl Fn(u32) -> Option<String>) -> Result<ExitCode> {
     let program = std::env::current_exe().context("cannot find this program's own file")?;
-    // Free when asked, and asked right before it is used.
-    let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
+    let port = crate::ports::Ports::reserve(0, 1)?.take().port();
     let secret = ClusterSecret::generate().to_hex();
     let mut children = Vec::new();
     for rank in 0..size {
