@@ -1,4 +1,4 @@
-"""The package installs from a wheel and from a git URL, into an environment that has torch, and works outside the checkout."""
+"""The package installs from a wheel, built of a source archive, and from a git URL, and works outside the checkout."""
 
 import os
 import subprocess
@@ -46,7 +46,11 @@ def test_an_installed_package_runs_the_first_example(way, tmp_path):
     if way == "wheel":
         # A copy, since building leaves files behind.
         run("cp", "-r", ROOT / "python", ROOT / "reduce", tmp_path)
-        run(*pip, "wheel", *options, "-w", tmp_path, tmp_path / "python", env=environment)
+        run(sys.executable, "setup.py", "sdist", "-d", tmp_path, cwd=tmp_path / "python")
+        source = next(tmp_path.glob("firefly-*.tar.gz"))
+        packed = {Path(name).name for name in run("tar", "-tf", source).splitlines() if "/csrc/" in name}
+        assert packed >= {"ffreduce.h", *os.listdir(ROOT / "python" / "csrc")}
+        run(*pip, "wheel", *options, "-w", tmp_path, source, env=environment)
         what = str(next(tmp_path.glob("firefly-*.whl")))
         assert "+torch{}.{}-".format(*torch.__version__.split(".")) in what
         environment |= {"CXX": "false", "FIREFLY_LIB_DIR": "nowhere"}
