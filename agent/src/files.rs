@@ -99,6 +99,9 @@ pub(crate) struct Prepare {
     /// Only rank 0 runs the command, once, and gives work to the others; see `crate::steps`.
     #[serde(default)]
     pub(crate) batch: bool,
+    /// The first attempt, too, goes on at the end of `output` and `error`.
+    #[serde(default)]
+    pub(crate) append: bool,
     /// Which start of the machine it is of; empty: an earlier release does not say.
     #[serde(default)]
     pub(crate) boot: String,

@@ -472,6 +472,7 @@ impl Ranks {
             cores: spec.cores_per_node,
             array_jobs: spec.array,
             batch: spec.batch,
+            append: spec.append,
             boot: sys::boot_id(),
             terminal: spec.terminal.filter(|_| key.rank == 0).map(|t| (t.rows, t.columns)),
             cell,

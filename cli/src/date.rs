@@ -1,5 +1,6 @@
-//! Days of the calendar, by the algorithms of Howard Hinnant's date notes.
+//! Days of the calendar.
 
+use jiff::Timestamp;
 use std::fmt;
 use std::str::FromStr;
 
@@ -7,25 +8,15 @@ use std::str::FromStr;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Date(pub i64);
 
-impl Date {
-    fn of(year: i64, month: i64, day: i64) -> Self {
-        let year = year - i64::from(month <= 2);
-        let (era, yoe) = (year.div_euclid(400), year.rem_euclid(400));
-        let doy = (153 * (month + if month > 2 { -3 } else { 9 }) + 2) / 5 + day - 1;
-        Self(era * 146_097 + yoe * 365 + yoe / 4 - yoe / 100 + doy - 719_468)
-    }
-}
+const DAY: i64 = 86_400;
 
 impl fmt::Display for Date {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let z = self.0 + 719_468;
-        let (era, doe) = (z.div_euclid(146_097), z.rem_euclid(146_097));
-        let yoe = (doe - doe / 1460 + doe / 36_524 - doe / 146_096) / 365;
-        let doy = doe - (365 * yoe + yoe / 4 - yoe / 100);
-        let mp = (5 * doy + 2) / 153;
-        let (day, month) = (doy - (153 * mp + 2) / 5 + 1, if mp < 10 { mp + 3 } else { mp - 9 });
-        let year = yoe + era * 400 + i64::from(month <= 2);
-        write!(f, "{year:04}-{month:02}-{day:02}")
+        match Timestamp::from_second(self.0.saturating_mul(DAY)) {
+            Ok(midnight) => midnight.strftime("%Y-%m-%d").fmt(f),
+            // A file's time may be any number.
+            Err(_) => write!(f, "day {}", self.0),
+        }
     }
 }
 
@@ -40,12 +31,10 @@ impl FromStr for Date {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is no date: write it as 2026-12-31");
-        let mut parts = text.splitn(3, '-').map(str::parse::<u16>);
-        let mut part = || parts.next().and_then(Result::ok).map(i64::from).ok_or_else(wrong);
-        let date = Self::of(part()?, part()?, part()?);
-        // What the calendar does not have would come out as another day.
-        if date.to_string() == text { Ok(date) } else { Err(wrong()) }
+        let midnight = format!("{text}T00:00Z").parse::<Timestamp>().ok();
+        let date = midnight.map(|midnight| Self(midnight.as_second().div_euclid(DAY)));
+        let date = date.filter(|date| date.to_string() == text);
+        date.ok_or_else(|| format!("{text:?} is no date: write it as 2026-12-31"))
     }
 }
 

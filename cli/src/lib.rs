@@ -34,5 +34,6 @@ pub mod serve;
 mod site;
 pub mod slurm;
 pub mod supervise;
+mod table;
 pub mod users;
 mod watch;

@@ -181,7 +181,12 @@ fn main() -> ExitCode {
             Ok(cli) => cli,
             // Of what cannot be parsed, whether somebody reads along is seen by the word alone.
             Err(error) if error.use_stderr() && std::env::args_os().any(|word| word == "--json") => {
-                return fail(name, true, error.to_string().trim_end(), EXIT_USAGE);
+                return fail(
+                    name,
+                    true,
+                    error.to_string().trim_start_matches("error: ").trim_end(),
+                    EXIT_USAGE,
+                );
             }
             Err(error) => error.exit(),
         };

@@ -191,7 +191,7 @@ impl Link {
 
     /// The scheduler.
     pub fn scheduler(&self) -> SchedulerClient<Authenticated> {
-        SchedulerClient::new(self.authenticated())
+        SchedulerClient::new(self.authenticated()).max_decoding_message_size(MOST_ANSWER_BYTES)
     }
 
     /// The scheduler's side for agents.

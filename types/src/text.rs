@@ -1,5 +1,7 @@
 //! Text files as people, editors and spreadsheets save them.
 
+use std::borrow::Cow;
+
 /// Why a file is no text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}{what}", line.map(|line| format!("line {line}: ")).unwrap_or_default())]
@@ -35,6 +37,19 @@ pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
         return Err(NotText { line: None, what: "this is no text" });
     }
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
+}
+
+/// Whether a character changes how the text around it is shown, instead of being shown.
+pub fn is_unseen(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Somebody's text for one line of a terminal: such characters are written as `\n` or `\u{1b}`.
+pub fn visible(text: &str) -> Cow<'_, str> {
+    if !text.contains(is_unseen) {
+        return text.into();
+    }
+    text.chars().map(|c| if is_unseen(c) { c.escape_default().to_string() } else { c.into() }).collect()
 }
 
 /// Writes a line to the standard error, and goes on where that cannot be: nobody reads it any more, or it is a file on a

@@ -204,7 +204,7 @@ impl Shim {
 
     /// Opens the files that get the output, before any rank writes: the first attempt empties them.
     fn open_copies(&mut self) -> Result<(), String> {
-        let Prepare { output, error, epoch, .. } = &self.prepare;
+        let Prepare { output, error, epoch, append, .. } = &self.prepare;
         if output.is_empty() && error.is_empty() {
             return Ok(());
         }
@@ -212,7 +212,7 @@ impl Shim {
         let who = user::credentials(&self.prepare)?;
         let open = |pattern: &str| {
             let name = copy::file_name(pattern, &self.prepare, host.trim());
-            Copy::open(name, *epoch == 1, who.clone())
+            Copy::open(name, *epoch == 1 && !append, who.clone())
         };
         let both = if output.is_empty() { None } else { Some(open(output)?) };
         let errors = if error.is_empty() || error == output { both.clone() } else { Some(open(error)?) };

@@ -1,9 +1,9 @@
 //! `ff audit`: who did what.
 
-use crate::cmd::status::table;
 use crate::connect::sentence;
 use crate::context::Global;
 use crate::date::moment;
+use crate::table::table;
 use anyhow::Result;
 use firefly_proto::scheduler::{Act, AuditRequest};
 

@@ -1,8 +1,8 @@
 //! `ff reduce doctor`: measures every pair of ranks.
 
 use crate::cmd::ranks;
-use crate::cmd::status::table;
 use crate::context::Global;
+use crate::table::table;
 use anyhow::Result;
 use firefly_net::{Fabric, FabricReport};
 use firefly_reduce::Communicator;

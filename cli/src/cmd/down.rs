@@ -46,6 +46,8 @@ pub async fn close_jobs(cluster: &LocalCluster, reason: &str) -> Result<Closed> 
         return Ok(Closed::default());
     }
     let mut scheduler = cluster.context()?.scheduler().await?;
+    // On a full disk, too, the cluster has to stop.
+    let _ = std::fs::write(closing(cluster), "");
     let request = CloseRequest { reason: reason.to_owned() };
     let reply = match scheduler.close(request).await {
         Ok(reply) => reply.into_inner(),
@@ -57,7 +59,7 @@ pub async fn close_jobs(cluster: &LocalCluster, reason: &str) -> Result<Closed> 
     };
     let started = Instant::now();
     loop {
-        let request = ListJobsRequest { all: false, user: String::new(), arrays: false };
+        let request = ListJobsRequest { all: false, user: String::new(), arrays: false, brief: true };
         let jobs = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
         let left: Vec<_> = jobs.into_iter().filter(holds_nodes).collect();
         let patience = left.iter().filter_map(|job| job.spec.as_ref()).map(patience).max();
@@ -75,6 +77,23 @@ pub async fn close_jobs(cluster: &LocalCluster, reason: &str) -> Result<Closed> 
     }
     let CloseReply { ended, saved, waiting } = reply;
     Ok(Closed { ended, saved, waiting })
+}
+
+/// A scheduler that `ff down` has closed, and has not stopped since it was interrupted, would start no job ever again. This
+/// stops it, for `ff up` to start it anew.
+pub(super) fn end_closed_scheduler(cluster: &LocalCluster) -> Result<()> {
+    if closing(cluster).exists() {
+        for name in cluster.roles()?.iter().filter(|name| name.starts_with("scheduler")) {
+            cluster.end_role(name, STOP_GRACE)?;
+        }
+        std::fs::remove_file(closing(cluster))?;
+    }
+    Ok(())
+}
+
+/// The file that says that the scheduler was closed since the last `ff up`.
+fn closing(cluster: &LocalCluster) -> std::path::PathBuf {
+    cluster.records().join("closing")
 }
 
 /// How long a job may take to be gone.
@@ -101,7 +120,7 @@ async fn close_old(scheduler: &mut SchedulerClient<Authenticated>, reason: &str)
         reason: reason.to_owned(),
     };
     scheduler.maintain(window).await.map_err(|s| sentence(&s))?;
-    let request = ListJobsRequest { all: false, user: String::new(), arrays: false };
+    let request = ListJobsRequest { all: false, user: String::new(), arrays: false, brief: true };
     let jobs = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
     let mut reply = CloseReply::default();
     for job in jobs.into_iter().filter(|job| !is_final(job)) {

@@ -17,13 +17,10 @@ use anyhow::{Context as _, Result, bail};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{GetJobRequest, Job, LogsRequest, PolicyRequest, WhyReply};
 use firefly_types::{JobId, NodeId};
-pub(crate) use show::ran;
 pub use show::{duration, label, state_word, to_json};
+pub(crate) use show::{now_ms, ran};
 use std::path::{Path, PathBuf};
 use steer::Wish;
-
-/// Largest answer of the scheduler: a job with thousands of ranks passes the default of 4 MiB.
-const MOST_ANSWER_BYTES: usize = 64 << 20;
 
 /// Work with jobs. JOB is an id (`j3` or `3`) or a name, which means the newest job of that name. An array has
 /// the id of its first job: `j12` is all of it, `j12[3]` or `j12[0-7]` are jobs in it.
@@ -186,7 +183,7 @@ pub async fn run(command: JobCommand, global: &Global) -> Result<()> {
         _ => None,
     };
     let context = global.open()?;
-    let mut scheduler = context.scheduler().await?.max_decoding_message_size(MOST_ANSWER_BYTES);
+    let mut scheduler = context.scheduler().await?;
     match command {
         JobCommand::Submit { spec, .. } => {
             let wanted = submitted.context("a submit has a description")?;
@@ -235,8 +232,8 @@ pub async fn run(command: JobCommand, global: &Global) -> Result<()> {
         }
         JobCommand::Acct { args } => acct::print(&mut scheduler, args, global.json).await,
         JobCommand::Rerun { job } => {
-            let spec = get(&mut scheduler, &job).await?.spec.context("the scheduler sent no description")?;
-            let id = run::submit(&context, scheduler_server::once_more(spec)).await?;
+            let spec = scheduler_server::once_more(get(&mut scheduler, &job).await?);
+            let id = run::submit(&context, spec.context("the scheduler sent no description")?).await?;
             run::announce(&context, id, global.json)
         }
         JobCommand::Policy { reload, .. } => policy(&mut scheduler, reload, global.json).await,

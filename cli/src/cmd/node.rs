@@ -2,10 +2,10 @@
 
 use super::job::duration;
 use super::run::Span;
-use super::status::table;
 use super::validate::{self, ValidateArgs};
 use crate::connect::{Authenticated, sentence};
 use crate::context::Global;
+use crate::table::table;
 use anyhow::{Context as _, Result};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{

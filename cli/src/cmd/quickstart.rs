@@ -7,7 +7,6 @@ mod leader;
 mod resize;
 
 use crate::cmd::page;
-use crate::cmd::status::table;
 use crate::cmd::store::complete;
 use crate::connect::{Authenticated, routing, sentence};
 use crate::context::{Context, Global};
@@ -16,6 +15,7 @@ use crate::local::{DEFAULT_PORT_BASE, LocalCluster, Shape};
 use crate::mount::MountProcess;
 use crate::native_train::{CHECKPOINT_PREFIX, RESULT_PREFIX, TrainResult};
 use crate::probe::Probe;
+use crate::table::table;
 use anyhow::{Context as _, Result, bail};
 use firefly_control::ChainHealth;
 use firefly_proto::mgmtd::manager_client::ManagerClient;

@@ -1,5 +1,6 @@
 //! `ff run`: submit a job and follow it.
 
+mod file;
 mod input;
 pub(crate) mod nodes;
 mod spec;
@@ -108,7 +109,7 @@ pub(crate) enum Wanted {
 
 impl Wanted {
     /// A file with `#SBATCH` lines is a batch script, and one of YAML a job of HAI, unless `--` stands before it.
-    pub(crate) fn read(spec: &SpecArgs, command: Vec<String>) -> Result<Self> {
+    pub(crate) fn read(spec: &SpecArgs, mut command: Vec<String>) -> Result<Self> {
         let arguments: Vec<_> = std::env::args_os().collect();
         let before = arguments.len().checked_sub(command.len() + 1).and_then(|at| arguments.get(at));
         if before.is_none_or(|before| before != "--") {
@@ -118,6 +119,8 @@ impl Wanted {
             if let Some(job) = HaiJob::find(&command)? {
                 return Ok(Self::Hai(Box::new(job)));
             }
+            let folder = spec.workdir.clone().unwrap_or_default();
+            command = file::as_command(command, &folder, &std::env::var_os("PATH").unwrap_or_default());
         }
         Ok(Self::Command(Box::new(spec.to_spec(command)?)))
     }
@@ -125,7 +128,7 @@ impl Wanted {
     pub(crate) async fn into_spec(self, spec: &SpecArgs, context: &Context) -> Result<JobSpec> {
         match self {
             Self::Command(spec) => Ok(*spec),
-            Self::Script(script) => spec.over_script(script.into_spec(context).await?),
+            Self::Script(script) => spec.over_script(script.spec(context).await?),
             Self::Hai(job) => job.into_spec(spec, context).await,
         }
     }

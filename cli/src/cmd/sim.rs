@@ -1,8 +1,8 @@
 //! `ff sim`: try the scheduler's policies on a cluster in this computer.
 
-use super::status::table;
 use crate::context::{Global, Usage};
 use crate::out::Out;
+use crate::table::table;
 use anyhow::{Context as _, Result};
 use indicatif::{ProgressBar, ProgressStyle};
 use scheduler_core::{GroupPolicy, Policy};

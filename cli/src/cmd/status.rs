@@ -6,8 +6,8 @@ use crate::context::{Context, Global};
 use crate::endpoint;
 use crate::local::LocalCluster;
 use crate::supervise::Restarts;
+use crate::table::table;
 use anyhow::Result;
-use comfy_table::{LineStyle, Table, TableStyle};
 use firefly_control::ChainHealth;
 use firefly_proto::scheduler::ListNodesRequest;
 use std::time::{Duration, Instant};
@@ -58,15 +58,6 @@ async fn await_whole(context: &Context) {
         }
         tokio::time::sleep(LOOK).await;
     }
-}
-
-const HOUSE_STYLE: TableStyle = TableStyle::new().header_separator(LineStyle::none().fill('─').junction('─'));
-
-/// A table in the house style: a line below the header and no others.
-pub fn table(header: &[&str]) -> Table {
-    let mut table = Table::new();
-    table.load_style(HOUSE_STYLE).set_header(header.to_vec());
-    table
 }
 
 /// Runs `ff status`.

@@ -1,12 +1,12 @@
 //! `ff store`: managers, meta servers and schedulers that stand in for each other.
 
 use super::backups::{self, RoleBackup};
-use super::status::table;
 use super::upgrade::need_finished;
 use crate::connect::{routing, sentence};
 use crate::context::{Context, Global};
 use crate::local::member_name;
 use crate::serve::NodeConfig;
+use crate::table::table;
 use anyhow::{Context as _, Result, bail};
 use firefly_group::Member;
 use firefly_proto::store::{
@@ -320,7 +320,7 @@ async fn status(context: &Context, roles: &[Role], at: Option<&str>, json: bool)
         println!("{}", serde_json::to_string_pretty(&list)?);
     } else {
         let mut shown = table(&["role", "member", "address", "state", "lacks", "backup"]);
-        shown.add_rows(rows);
+        rows.into_iter().for_each(|row| shown.add_row(row));
         println!("{shown}");
     }
     Ok(())

@@ -1,10 +1,10 @@
 //! `ff token`: people who do not hold the cluster's secret.
 
 use crate::cmd::run::Span;
-use crate::cmd::status::table;
 use crate::connect::sentence;
 use crate::context::Global;
 use crate::date::moment;
+use crate::table::table;
 use anyhow::{Context as _, Result};
 use firefly_proto::scheduler::{
     CreateTokenRequest, ListTokensRequest, RevokeTokenRequest, Role, RunsAs, Token,

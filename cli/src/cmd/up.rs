@@ -90,6 +90,7 @@ pub async fn up(args: &UpArgs, global: &Global) -> Result<()> {
         // Whoever brings roles back gives them the keys of its own environment: this one is newer.
         cluster.end_role(SUPERVISOR, STOP_GRACE)?;
     }
+    super::down::end_closed_scheduler(&cluster)?;
     if args.restart {
         restart(&cluster, args.with.as_deref(), global.json).await?;
         if args.with.is_some() {
@@ -245,7 +246,7 @@ pub fn start(cluster: &LocalCluster, json: bool) -> Result<()> {
 /// Asks for the end of every job that has not ended; returns how many there are.
 async fn order_stop(cluster: &LocalCluster, reason: &str) -> Result<usize> {
     let mut scheduler = cluster.context()?.scheduler().await?;
-    let request = ListJobsRequest { all: false, user: String::new(), arrays: false };
+    let request = ListJobsRequest { all: false, user: String::new(), arrays: false, brief: true };
     let jobs = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
     let live: Vec<_> = jobs.into_iter().filter(|job| !is_final(job)).collect();
     for job in &live {

@@ -3,9 +3,9 @@
 mod machine;
 
 use super::run::{is_final, plain, submit};
-use super::status::table;
 use crate::connect::sentence;
 use crate::context::{Context, Global, Usage};
+use crate::table::table;
 use anyhow::{Context as _, Result};
 use firefly_proto::scheduler::{
     CordonNodeRequest, GetJobRequest, Job, JobSpec, JobState, ListNodesRequest, LogsRequest, Node,

@@ -1,17 +1,25 @@
 //! Slurm's commands, as far as people use them most: `sbatch`, `srun`, `squeue`, `scancel`, `sinfo`, `sacct`, `scontrol`. This
 //! program answers to these names, and `ff sbatch …` is the same.
 
+mod columns;
+mod hosts;
+mod ignored;
+mod jobs;
 mod options;
+mod sacct;
+mod scancel;
 mod script;
-mod show;
+mod sinfo;
+mod squeue;
 mod submit;
+mod times;
 
 use crate::connect::{Authenticated, sentence};
 use crate::context::{Global, Usage};
 use anyhow::Result;
 use clap::Parser;
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
-use firefly_proto::scheduler::{Job, JobState, ListJobsRequest, StopJobRequest};
+use firefly_proto::scheduler::{ListNodesRequest, Node};
 use std::ffi::OsString;
 use std::process::ExitCode;
 pub(crate) use submit::BatchScript;
@@ -75,24 +83,34 @@ impl Tool {
 pub async fn run(tool: Tool, arguments: Vec<OsString>) -> Result<ExitCode> {
     // The cluster is that of $FIREFLY_STATE: the options are Slurm's.
     let global = Global { state: None, json: false }.or_from_environment();
-    match tool {
-        Tool::Sbatch => submit::sbatch(submit::Sbatch::parse_from(arguments), &global).await,
-        Tool::Srun => submit::srun(submit::Srun::parse_from(arguments), &global).await,
-        Tool::Squeue => show::squeue(show::Squeue::parse_from(arguments), &global).await,
-        Tool::Sinfo => show::sinfo(show::Sinfo::parse_from(arguments), &global).await,
-        Tool::Sacct => show::sacct(show::Sacct::parse_from(arguments), &global).await,
-        Tool::Scancel => scancel(Scancel::parse_from(arguments), &global).await,
-        Tool::Scontrol => scontrol(&Scontrol::parse_from(arguments)),
+    if matches!(tool, Tool::Squeue | Tool::Sinfo | Tool::Sacct) {
+        crate::out::only_shows();
     }
+    match tool {
+        Tool::Sbatch => submit::sbatch(arguments, &global).await,
+        Tool::Srun => submit::srun(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
+        Tool::Squeue => squeue::squeue(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
+        Tool::Sinfo => sinfo::sinfo(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
+        Tool::Sacct => sacct::sacct(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
+        Tool::Scancel => scancel::scancel(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
+        Tool::Scontrol => scontrol(&parse(arguments).unwrap_or_else(|e| e.exit())),
+    }
+}
+
+/// Reads options as Slurm does: the beginning of a name is enough, and of one that is given twice the last counts.
+fn parse<T: Parser>(arguments: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<T, clap::Error> {
+    let command =
+        T::command().version(env!("CARGO_PKG_VERSION")).infer_long_args(true).args_override_self(true);
+    T::from_arg_matches(&command.try_get_matches_from(arguments)?)
 }
 
 /// Name the hosts of a list, one in each line: `scontrol show hostnames`
 ///
 /// For the rest see `ff job` and `ff node`: `hold`, `resume`, `rerun`, `priority`, `status`, `drain`.
 #[derive(Parser, Debug)]
-#[command(name = "scontrol", disable_version_flag = true)]
+#[command(name = "scontrol")]
 struct Scontrol {
-    /// `show hostnames`, and a list with commas; without one, the job's
+    /// `show hostnames`, and a list like gpu[01-04],login; without one, the job's
     #[arg(required = true)]
     words: Vec<String>,
 }
@@ -112,87 +130,12 @@ fn scontrol(args: &Scontrol) -> Result<ExitCode> {
     };
     let own = std::env::var("SLURM_JOB_NODELIST").unwrap_or_default();
     let list = rest.first().copied().unwrap_or(&own);
-    list.split(',').filter(|host| !host.is_empty()).for_each(|host| println!("{host}"));
+    list.parse::<hosts::Hosts>().map_err(Usage)?.0.iter().for_each(|host| println!("{host}"));
     Ok(ExitCode::SUCCESS)
 }
 
-/// End jobs
-#[derive(Parser, Debug)]
-#[command(name = "scancel", disable_version_flag = true)]
-struct Scancel {
-    /// Jobs: `12`, `12_3` or `12_[0-7]`
-    jobs: Vec<String>,
-    /// All jobs of this user
-    #[arg(short = 'u', long)]
-    user: Option<String>,
-    /// All of your jobs
-    #[arg(long)]
-    me: bool,
-    /// All jobs of this name
-    #[arg(short = 'n', long, visible_alias = "jobname")]
-    name: Option<String>,
-    /// Of these only jobs in this state: PENDING, RUNNING or SUSPENDED
-    #[arg(short = 't', long, value_delimiter = ',')]
-    state: Vec<String>,
-}
-
-async fn scancel(args: Scancel, global: &Global) -> Result<ExitCode> {
-    let user = if args.me { Some(crate::cmd::run::caller()) } else { args.user.clone() };
-    if args.jobs.is_empty() && user.is_none() && args.name.is_none() {
-        return Err(Usage("say which jobs: their ids, --me, --user or --name".into()).into());
-    }
-    let mut scheduler = global.open()?.scheduler().await?;
-    let mut wanted: Vec<String> = args.jobs.clone();
-    if user.is_some() || args.name.is_some() {
-        let all = jobs(&mut scheduler, user.unwrap_or_default(), false).await?;
-        let named =
-            |job: &&Job| args.name.as_ref().is_none_or(|n| job.spec.as_ref().is_some_and(|s| s.name == *n));
-        let state = |job: &&Job| args.state.is_empty() || args.state.iter().any(|s| is_state(job, s));
-        let open = |job: &&Job| !crate::cmd::run::is_final(job);
-        wanted.extend(all.iter().filter(open).filter(named).filter(state).map(crate::cmd::job::label));
-    }
-    let mut code = ExitCode::SUCCESS;
-    for job in wanted {
-        let request = StopJobRequest { job, reason: "cancelled".into() };
-        if let Err(status) = scheduler.stop_job(request).await {
-            eprintln!("scancel: {:#}", sentence(&status));
-            code = ExitCode::FAILURE;
-        }
-    }
-    Ok(code)
-}
-
-async fn jobs(scheduler: &mut SchedulerClient<Authenticated>, user: String, all: bool) -> Result<Vec<Job>> {
-    let request = ListJobsRequest { all, user, arrays: false };
-    Ok(scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs)
-}
-
-/// The state as Slurm names it, short and long.
-fn state(job: &Job) -> (&'static str, &'static str) {
-    match job.state() {
-        JobState::Pending | JobState::Held | JobState::Unspecified => ("PD", "PENDING"),
-        JobState::Starting => ("CF", "CONFIGURING"),
-        JobState::Running => ("R", "RUNNING"),
-        JobState::Stopping | JobState::Suspending => ("CG", "COMPLETING"),
-        JobState::Succeeded => ("CD", "COMPLETED"),
-        JobState::Failed => ("F", "FAILED"),
-        JobState::Stopped => ("CA", "CANCELLED"),
-    }
-}
-
-fn is_state(job: &Job, wanted: &str) -> bool {
-    let (short, long) = state(job);
-    wanted.eq_ignore_ascii_case(short)
-        || wanted.eq_ignore_ascii_case(long)
-        || wanted.eq_ignore_ascii_case("all")
-}
-
-/// The id as Slurm writes it: `12`, or `12_3` in an array.
-fn id(job: &Job) -> String {
-    match (job.array_job_id, job.array_index) {
-        (Some(array), Some(number)) => format!("{array}_{number}"),
-        _ => job.job_id.to_string(),
-    }
+async fn all_nodes(scheduler: &mut SchedulerClient<Authenticated>) -> Result<Vec<Node>> {
+    Ok(scheduler.list_nodes(ListNodesRequest {}).await.map_err(|s| sentence(&s))?.into_inner().nodes)
 }
 
 #[cfg(test)]

@@ -1,5 +1,9 @@
 //! Options of `sbatch` and `srun`, and the job that they mean.
 
+use super::hosts::Hosts;
+use super::ignored::Ignored;
+use super::jobs::partition;
+use super::times;
 use crate::cmd::run::{Nodes, Predecessor, clock};
 use crate::context::Usage;
 use anyhow::Result;
@@ -20,22 +24,37 @@ pub(super) struct Wishes {
     /// Processes on each node
     #[arg(long, visible_alias = "tasks-per-node")]
     pub(super) ntasks_per_node: Option<u32>,
+    /// Processes for each GPU
+    #[arg(long)]
+    ntasks_per_gpu: Option<u32>,
     /// Cores for each process
     #[arg(short = 'c', long)]
     cpus_per_task: Option<u32>,
+    /// Cores for each GPU
+    #[arg(long)]
+    cpus_per_gpu: Option<u32>,
+    /// Cores on each node, at least
+    #[arg(long)]
+    mincpus: Option<u32>,
     /// Memory on each node, in MiB or with K, M, G, T
     #[arg(long)]
     mem: Option<String>,
     /// Memory for each core
     #[arg(long)]
     mem_per_cpu: Option<String>,
+    /// Memory for each GPU
+    #[arg(long)]
+    mem_per_gpu: Option<String>,
     /// Size of a /tmp on each node that only the job has, in MiB or with K, M, G, T
     #[arg(long)]
     tmp: Option<String>,
     /// Longest time: minutes, MM:SS, HH:MM:SS, D-HH, D-HH:MM:SS
     #[arg(short = 't', long)]
     time: Option<String>,
-    /// Group of nodes
+    /// Not before this time: 18:00, 2026-12-31T18:00, tomorrow, now+2hours
+    #[arg(short = 'b', long, value_name = "TIME", value_parser = times::next)]
+    begin: Option<u64>,
+    /// Group of nodes; of several with commas, the first that has nodes
     #[arg(short = 'p', long)]
     partition: Option<String>,
     /// GPUs in all
@@ -56,20 +75,23 @@ pub(super) struct Wishes {
     /// File for standard error
     #[arg(short = 'e', long)]
     pub(super) error: Option<String>,
-    /// afterok:ID[:ID…] or afterany:ID[:ID…], several with commas
+    /// Whether what is in these files stays
+    #[arg(long, value_parser = ["append", "truncate"])]
+    open_mode: Option<String>,
+    /// afterok:ID[:ID…], afterany:ID[:ID…] or singleton, several with commas
     #[arg(short = 'd', long)]
     dependency: Option<String>,
-    /// Only on these nodes
-    #[arg(short = 'w', long, value_delimiter = ',')]
-    pub(super) nodelist: Vec<String>,
+    /// Only on these nodes: gpu[01-04],gpu07
+    #[arg(short = 'w', long, default_value = "", hide_default_value = true)]
+    pub(super) nodelist: Hosts,
     /// Never on these nodes
-    #[arg(short = 'x', long, value_delimiter = ',')]
-    pub(super) exclude: Vec<String>,
+    #[arg(short = 'x', long, default_value = "", hide_default_value = true)]
+    pub(super) exclude: Hosts,
     /// Whole nodes
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "")]
     exclusive: Option<String>,
     /// Folder to run in
-    #[arg(short = 'D', long)]
+    #[arg(short = 'D', long, alias = "workdir")]
     pub(super) chdir: Option<String>,
     /// Variables for the job: ALL, NONE, or names and NAME=VALUE
     #[arg(long, default_value = "ALL")]
@@ -81,54 +103,7 @@ pub(super) struct Wishes {
     #[arg(long)]
     requeue: bool,
     #[command(flatten)]
-    without_effect: WithoutEffect,
-}
-
-macro_rules! without_effect {
-    (values: $($value:ident $value_name:literal),*; flags: $($flag:ident $flag_name:literal),* $(,)?) => {
-        /// Options that are taken and do nothing here.
-        #[derive(clap::Args, Clone, Debug, Default)]
-        struct WithoutEffect {
-            $(
-                #[arg(long = $value_name, hide = true)]
-                $value: Option<String>,
-            )*
-            $(
-                #[arg(long = $flag_name, hide = true, num_args = 0..=1, require_equals = true)]
-                $flag: Option<Option<String>>,
-            )*
-            #[arg(short = 'A', long = "account", hide = true)]
-            account: Option<String>,
-            #[arg(short = 'C', long = "constraint", hide = true)]
-            constraint: Option<String>,
-            #[arg(short = 'q', long = "qos", hide = true)]
-            qos: Option<String>,
-        }
-
-        impl WithoutEffect {
-            /// Which were given.
-            fn given(&self) -> Vec<&'static str> {
-                let all = [
-                    $((self.$value.is_some(), concat!("--", $value_name)),)*
-                    $((self.$flag.is_some(), concat!("--", $flag_name)),)*
-                    (self.account.is_some(), "--account"),
-                    (self.constraint.is_some(), "--constraint"),
-                    (self.qos.is_some(), "--qos"),
-                ];
-                all.into_iter().filter(|(given, _)| *given).map(|(_, name)| name).collect()
-            }
-        }
-    };
-}
-
-without_effect! {
-    values: mail_type "mail-type", mail_user "mail-user", comment "comment", open_mode "open-mode", signal "signal",
-        cpu_bind "cpu-bind", mem_bind "mem-bind", gpu_bind "gpu-bind", hint "hint", licenses "licenses",
-        reservation "reservation", priority "priority", time_min "time-min", distribution "distribution", mpi "mpi",
-        threads_per_core "threads-per-core", ntasks_per_core "ntasks-per-core",
-        ntasks_per_socket "ntasks-per-socket", switches "switches";
-    flags: no_requeue "no-requeue", nice "nice", unbuffered "unbuffered",
-        verbose "verbose", quiet "quiet", get_user_env "get-user-env", exact "exact",
+    pub(super) ignored: Ignored,
 }
 
 fn wrong(what: String) -> anyhow::Error {
@@ -136,82 +111,45 @@ fn wrong(what: String) -> anyhow::Error {
 }
 
 impl Wishes {
-    /// These, and for what they do not say the others: the command line goes before the script.
-    pub(super) fn or(self, script: Self) -> Self {
-        macro_rules! either {
-            ($($field:ident),*) => {
-                Self {
-                    $($field: self.$field.or(script.$field),)*
-                    nodelist: if self.nodelist.is_empty() { script.nodelist } else { self.nodelist },
-                    exclude: if self.exclude.is_empty() { script.exclude } else { self.exclude },
-                    export: if self.export == "ALL" { script.export } else { self.export },
-                    hold: self.hold || script.hold,
-                    requeue: self.requeue || script.requeue,
-                    without_effect: self.without_effect,
-                }
-            };
-        }
-        either!(
-            job_name,
-            nodes,
-            ntasks,
-            ntasks_per_node,
-            cpus_per_task,
-            mem,
-            mem_per_cpu,
-            tmp,
-            time,
-            partition,
-            gpus,
-            gpus_per_node,
-            gpus_per_task,
-            gres,
-            output,
-            error,
-            dependency,
-            exclusive,
-            chdir
-        )
-    }
-
-    /// Says which options do nothing.
-    pub(super) fn tell_without_effect(&self, tool: &str) {
-        let given = self.without_effect.given();
-        if !given.is_empty() {
-            eprintln!("{tool}: without effect here: {}", given.join(", "));
-        }
-    }
-
     /// Puts the wishes into a job. `known`: the nodes that there are.
     pub(super) fn apply(&self, spec: &mut JobSpec, known: &[Node]) -> Result<()> {
         spec.slurm = true;
-        spec.group = self.partition.clone().unwrap_or_default();
+        spec.group = group(self.partition.as_deref().unwrap_or_default(), known);
         (spec.nodes, spec.ranks_per_node) = self.shape(known, &spec.group)?;
         if let (Some(nodes), None) = (self.range()?, self.ntasks) {
             nodes.apply(spec);
         }
-        let (nodes, ranks) = (spec.nodes, spec.ranks_per_node);
         if let Some(name) = &self.job_name {
             spec.name.clone_from(name);
         }
-        spec.cores_per_node = self.cpus_per_task.map_or(0, |cores| cores.saturating_mul(ranks));
-        let memory =
-            |text: &Option<String>| text.as_deref().map(mebibytes).transpose().map(Option::unwrap_or_default);
-        let for_cores = memory(&self.mem_per_cpu)? * u64::from(spec.cores_per_node.max(ranks));
-        spec.memory_per_node_bytes = memory(&self.mem)?.max(for_cores) << 20;
-        spec.tmp_per_node_bytes = memory(&self.tmp)? << 20;
         let count =
             |text: &Option<String>| text.as_deref().map(gpus).transpose().map(Option::unwrap_or_default);
-        spec.gpus_per_node = count(&self.gpus_per_node)?
-            .max(count(&self.gres)?)
-            .max(count(&self.gpus_per_task)? * ranks)
-            .max(count(&self.gpus)?.div_ceil(nodes));
+        let gpus = count(&self.gpus_per_node)?
+            .max(self.gres.as_deref().map_or(Ok(0), gpus_among)?)
+            .max(count(&self.gpus_per_task)?.saturating_mul(spec.ranks_per_node))
+            .max(count(&self.gpus)?.div_ceil(spec.nodes));
+        spec.gpus_per_node = gpus;
+        let times = |each: Option<u32>, count: u32| each.unwrap_or(0).saturating_mul(count);
+        spec.ranks_per_node = spec.ranks_per_node.max(times(self.ntasks_per_gpu, gpus));
+        let ranks = spec.ranks_per_node;
+        spec.cores_per_node =
+            times(self.cpus_per_task, ranks).max(times(self.cpus_per_gpu, gpus)).max(times(self.mincpus, 1));
+        let bytes = |each: &Option<String>, count: u32| {
+            let each = each.as_deref().map(mebibytes).transpose()?.unwrap_or(0);
+            Ok::<_, anyhow::Error>(each.saturating_mul(u64::from(count) << 20))
+        };
+        spec.memory_per_node_bytes = bytes(&self.mem, 1)?
+            .max(bytes(&self.mem_per_cpu, spec.cores_per_node.max(ranks))?)
+            .max(bytes(&self.mem_per_gpu, gpus)?);
+        spec.tmp_per_node_bytes = bytes(&self.tmp, 1)?;
         if let Some(time) = &self.time {
-            spec.time_limit_ms = minutes(time)? * 1_000;
+            spec.time_limit_ms = minutes(time)?.saturating_mul(1_000);
         }
+        spec.begin_unix_ms = self.begin.unwrap_or(0);
         spec.after = self.dependency.as_deref().map(dependencies).transpose()?.unwrap_or_default();
-        spec.only_nodes.clone_from(&self.nodelist);
-        spec.without_nodes.clone_from(&self.exclude);
+        spec.only_nodes.clone_from(&self.nodelist.0);
+        spec.without_nodes.clone_from(&self.exclude.0);
+        spec.append = self.open_mode.as_deref() == Some("append");
         spec.exclusive = self.exclusive.is_some();
         spec.hold = self.hold;
         let place = spec.working_directory.replace('%', "%%");
@@ -220,6 +158,11 @@ impl Wishes {
         spec.output = self.output.as_deref().map(file).unwrap_or_default();
         spec.error = self.error.as_deref().map(file).unwrap_or_default();
         Ok(())
+    }
+
+    /// Whether the job is to wait for all of its name and user that were submitted before.
+    pub(super) fn is_singleton(&self) -> bool {
+        self.dependency.as_deref().is_some_and(|text| text.split(',').any(|part| part == "singleton"))
     }
 
     /// How many nodes are asked for: `2`, or `2-4` for any number from 2 to 4.
@@ -238,9 +181,14 @@ impl Wishes {
     fn shape(&self, known: &[Node], group: &str) -> Result<(u32, u32)> {
         let nodes = self.nodes()?;
         match (nodes, self.ntasks, self.ntasks_per_node) {
-            (nodes, None, each) => Ok((nodes.unwrap_or(1), each.unwrap_or(1))),
+            (nodes, None, each) => {
+                let named = u32::try_from(self.nodelist.0.len()).unwrap_or(u32::MAX);
+                Ok((nodes.unwrap_or(named.max(1)), each.unwrap_or(1)))
+            }
             (Some(nodes), Some(tasks), _) if tasks % nodes == 0 && tasks > 0 => Ok((nodes, tasks / nodes)),
-            (None, Some(tasks), Some(each)) if each > 0 && tasks % each == 0 => Ok((tasks / each, each)),
+            (None, Some(tasks), Some(each)) if each > 0 && tasks > 0 && tasks % each == 0 => {
+                Ok((tasks / each, each))
+            }
             // As few nodes as have the slots.
             (None, Some(tasks), None) if tasks > 0 => {
                 let slots =
@@ -254,6 +202,13 @@ impl Wishes {
             }
         }
     }
+}
+
+/// The first of a list of partitions that has nodes; where none has, the scheduler says what there is.
+fn group(partitions: &str, known: &[Node]) -> String {
+    let is_there =
+        |name: &str| known.iter().find(|node| partition(&node.group) == name).map(|node| node.group.clone());
+    partitions.split(',').find_map(is_there).unwrap_or_else(|| partitions.to_owned())
 }
 
 /// Slurm's sizes: MiB unless a unit is named.
@@ -278,8 +233,28 @@ fn gpus(text: &str) -> Result<u32> {
     last.parse().ok().or(one.then_some(1)).ok_or_else(|| wrong(format!("{text:?} names no number of GPUs")))
 }
 
-/// Seconds of Slurm's times: a bare number is minutes.
+/// The GPUs in a list of resources like `gpu:4,tmpfs:10G`.
+fn gpus_among(resources: &str) -> Result<u32> {
+    let mut count = 0_u32;
+    for resource in resources.split(',').filter(|resource| *resource != "none") {
+        match resource.trim_start_matches("gres:").trim_start_matches("gres/") {
+            gpu if gpu.split([':', '=']).next() == Some("gpu") => count = count.saturating_add(gpus(gpu)?),
+            _ if resources.contains("gpu") => eprintln!("ff: without effect here: --gres={resource}"),
+            _ => {
+                return Err(wrong(format!(
+                    "--gres={resource}: nodes have only GPUs here; for a disk there is --tmp"
+                )));
+            }
+        }
+    }
+    Ok(count)
+}
+
+/// Seconds of Slurm's times, 0 for no limit: a bare number is minutes.
 fn minutes(text: &str) -> Result<u64> {
+    if ["unlimited", "infinite"].contains(&text.to_ascii_lowercase().as_str()) {
+        return Ok(0);
+    }
     let seconds =
         text.parse::<u64>().ok().and_then(|minutes| minutes.checked_mul(60)).or_else(|| clock(text));
     seconds.ok_or_else(|| wrong(format!("{text:?} is no time: write minutes, 01:30:00 or 1-12:00:00")))
@@ -287,13 +262,15 @@ fn minutes(text: &str) -> Result<u64> {
 
 fn dependencies(text: &str) -> Result<Vec<firefly_proto::scheduler::Dependency>> {
     let mut all = Vec::new();
-    for part in text.split(',') {
-        let (kind, jobs) = part.split_once(':').unwrap_or((part, ""));
+    for part in text.split(',').filter(|part| *part != "singleton") {
+        let (kind, jobs) = part.split_once(':').unwrap_or(("afterany", part));
         let end = match kind {
             "afterok" => "",
-            "afterany" => ":end",
+            "afterany" if jobs.starts_with(|c: char| c.is_ascii_digit()) || part != jobs => ":end",
             _ => {
-                return Err(wrong(format!("--dependency={part}: only afterok:ID and afterany:ID are known")));
+                return Err(wrong(format!(
+                    "--dependency={part}: only afterok:ID, afterany:ID and singleton are known"
+                )));
             }
         };
         for job in jobs.split(':') {
@@ -306,7 +283,6 @@ fn dependencies(text: &str) -> Result<Vec<firefly_proto::scheduler::Dependency>>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::Parser as _;
 
     #[derive(clap::Parser)]
     struct Line {
@@ -315,7 +291,7 @@ mod tests {
     }
 
     fn spec(line: &str) -> Result<JobSpec, String> {
-        let line = Line::try_parse_from(format!("x {line}").split(' ')).map_err(|e| e.to_string())?;
+        let line = crate::slurm::parse::<Line>(format!("x {line}").split(' ')).map_err(|e| e.to_string())?;
         let mut spec = JobSpec { working_directory: "/w".into(), ..JobSpec::default() };
         let node = Node { slots: 8, ..Node::default() };
         line.wishes.apply(&mut spec, &[node]).map_err(|e| e.to_string())?;
@@ -343,12 +319,29 @@ mod tests {
         let range = |line: &str| spec(line).map(|s| (s.nodes, s.most_nodes, s.ranks_per_node));
         assert_eq!((range("-N 2-8"), range("--nodes=3-3")), (Ok((2, 8, 1)), Ok((3, 0, 1))));
         assert_eq!(range("-N 2-4 -n 8"), Ok((2, 0, 4)), "so many processes are on so many nodes");
+        let got = spec("--gres=gpu:4 --ntasks-per-gpu=1 --cpus-per-gpu=6 --mem-per-gpu=2G -w n[1-2] -p default -d 7,singleton").unwrap();
+        assert_eq!(
+            (got.nodes, got.ranks_per_node, got.cores_per_node, got.memory_per_node_bytes),
+            (2, 4, 24, 8 << 30)
+        );
+        assert_eq!((got.only_nodes.join(" "), got.group.as_str(), got.after.len()), ("n1 n2".into(), "", 1));
+        let got = spec("-t 5 --time=UNLIMITED --job=x -A me -A you -O --nice --wckey=k --open-mode=append")
+            .unwrap();
+        assert_eq!((got.time_limit_ms, got.name.as_str(), got.append), (0, "x", true));
+        let gpus = |line: &str| spec(line).map(|s| (s.gpus_per_node, s.group));
+        assert_eq!(gpus("--gres=gpu:4,tmpfs:10 -p a100,default"), Ok((4, String::new())));
+        assert_eq!(gpus("--gres=none -p a100"), Ok((0, "a100".into())));
         for (line, told) in [
             ("-N 2 -n 3", "evenly"),
             ("-N 8-2", "2-8"),
             ("-N 2-", "2-8"),
             ("-N 0-4", "2-8"),
-            ("-d singleton", "afterok"),
+            ("-d afternotok:3", "afterok"),
+            ("-d later", "afterok"),
+            ("-n 0 --ntasks-per-node=2", "evenly"),
+            ("-w n[3-1]", "gpu[01-04"),
+            ("--begin=soon", "now+2hours"),
+            ("--container=/image", "--container"),
             ("--mem=lots", "64G"),
             ("-t soon", "minutes"),
             ("--gres=fpga", "GPUs"),

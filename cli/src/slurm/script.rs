@@ -3,6 +3,8 @@
 use crate::context::Usage;
 use anyhow::{Context as _, Result};
 use firefly_types::text::decode;
+use std::fs::File;
+use std::io::Read;
 use std::path::Path;
 
 /// Larger files are no scripts: a job's command is below it by far.
@@ -19,7 +21,9 @@ pub(super) struct Script {
 
 impl Script {
     pub(super) fn read(path: &Path, arguments: &[String]) -> Result<Self> {
-        let bytes = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let mut bytes = Vec::new();
+        let read = File::open(path).and_then(|file| file.take(MOST_BYTES).read_to_end(&mut bytes));
+        read.with_context(|| format!("cannot read {}", path.display()))?;
         let shown = std::path::absolute(path)?.display().to_string();
         Self::parse(&bytes, &shown, arguments).map_err(|e| Usage(format!("{}: {e}", path.display())).into())
     }

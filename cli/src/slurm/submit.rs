@@ -2,15 +2,18 @@
 
 use super::options::Wishes;
 use super::script::Script;
+use super::{all_nodes, parse};
 use crate::cmd::job::next_change;
-use crate::cmd::run::{Array, Manner, attend, is_given, is_own, plain, submit};
+use crate::cmd::run::{Array, Manner, attend, is_final, is_given, is_own, plain, submit};
 use crate::connect::sentence;
 use crate::context::{Context, Global, Usage};
 use anyhow::{Context as _, Result};
 use clap::Parser;
 use firefly_agent::{STEPS, Step, Want};
-use firefly_proto::scheduler::{JobSpec, ListNodesRequest};
+use firefly_proto::scheduler::{Dependency, JobSpec, ListJobsRequest};
 use std::collections::HashMap;
+use std::ffi::OsString;
+use std::io::IsTerminal;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -20,7 +23,7 @@ use std::process::ExitCode;
 /// The script runs once, on the first node of the job. `srun` in it runs a command in all processes of the job, or in as
 /// many as it says.
 #[derive(Parser, Debug)]
-#[command(name = "sbatch", disable_version_flag = true)]
+#[command(name = "sbatch")]
 pub(super) struct Sbatch {
     #[command(flatten)]
     wishes: Wishes,
@@ -36,8 +39,8 @@ pub(super) struct Sbatch {
     /// Run this shell command instead of a script
     #[arg(long, conflicts_with = "script")]
     wrap: Option<String>,
-    /// The script and its arguments
-    #[arg(trailing_var_arg = true, required_unless_present = "wrap")]
+    /// The script and its arguments [default: standard input]
+    #[arg(trailing_var_arg = true)]
     script: Vec<String>,
 }
 
@@ -46,7 +49,7 @@ pub(super) struct Sbatch {
 /// In a script it goes on when all processes of the command have ended, with the highest of their exit codes. Several at a
 /// time (`&` and `wait`) get processes of their own, and wait while there are none.
 #[derive(Parser, Debug)]
-#[command(name = "srun", disable_version_flag = true)]
+#[command(name = "srun")]
 pub(super) struct Srun {
     #[command(flatten)]
     wishes: Wishes,
@@ -62,34 +65,35 @@ pub(super) struct Srun {
     /// In a script: also take processes that other commands use
     #[arg(long)]
     overlap: bool,
+    /// In a script: its own job, as without it
+    #[arg(long, hide = true)]
+    jobid: Option<String>,
+    /// Without effect
+    #[arg(short = 'W', long, hide = true)]
+    wait: Option<String>,
     /// The command
     #[arg(trailing_var_arg = true, required = true)]
     command: Vec<String>,
 }
 
-pub(super) async fn sbatch(mut args: Sbatch, global: &Global) -> Result<ExitCode> {
-    let command = match (&args.wrap, args.script.split_first()) {
-        (Some(line), _) => vec!["/bin/sh".to_owned(), "-c".to_owned(), line.clone()],
-        (None, Some((path, arguments))) => {
-            let BatchScript { script, wishes: theirs, .. } = BatchScript::read(path, arguments)?;
-            args.wishes.tell_without_effect("sbatch");
-            theirs.wishes.tell_without_effect("sbatch");
-            args.wishes = args.wishes.or(theirs.wishes);
-            args.array = args.array.or(theirs.array);
-            args.wait |= theirs.wait;
-            script.command
+pub(super) async fn sbatch(arguments: Vec<OsString>, global: &Global) -> Result<ExitCode> {
+    let args: Sbatch = parse(&arguments).unwrap_or_else(|e| e.exit());
+    let batch = match (&args.wrap, args.script.split_first()) {
+        (Some(line), _) => {
+            let command = vec!["/bin/sh".to_owned(), "-c".to_owned(), line.clone()];
+            BatchScript { name: "wrap".into(), command, args: Box::new(args) }
         }
-        (None, None) => return Err(Usage("which script?".into()).into()),
+        (None, Some((path, rest))) => BatchScript::read(path, rest, &arguments[1..])?,
+        (None, None) if std::io::stdin().is_terminal() => return Err(Usage("which script?".into()).into()),
+        (None, None) => {
+            let line = [&arguments[1..], &["/dev/stdin".into()]].concat();
+            BatchScript { name: "sbatch".into(), ..BatchScript::read("/dev/stdin", &[], &line)? }
+        }
     };
+    batch.args.wishes.ignored.tell("sbatch");
     let context = global.open()?;
-    let mut spec = wanted(&context, &args.wishes, command).await?;
-    spec.batch = true;
-    if args.wishes.job_name.is_none() {
-        spec.name = args.script.first().map_or_else(|| "wrap".into(), |path| name_of(path));
-    }
-    if let Some(text) = &args.array {
-        array(text).map_err(Usage)?.apply(&mut spec);
-    }
+    let mut spec = batch.spec(&context).await?;
+    let args = batch.args;
     if spec.output.is_empty() {
         let name = if args.array.is_some() { "slurm-%A_%a.out" } else { "slurm-%j.out" };
         spec.output = format!("{}/{name}", spec.working_directory.replace('%', "%%"));
@@ -103,57 +107,55 @@ pub(super) async fn sbatch(mut args: Sbatch, global: &Global) -> Result<ExitCode
     let mut known_version = 0;
     loop {
         let job = next_change(&mut scheduler, id.to_string(), known_version).await?;
-        if crate::cmd::run::is_final(&job) {
+        if is_final(&job) {
             return Ok(crate::cmd::run::exit_code(&job));
         }
         known_version = job.version;
     }
 }
 
-/// The name of a job whose script it is: the file's.
-fn name_of(path: &str) -> String {
-    path.rsplit('/').next().unwrap_or(path).to_owned()
-}
-
 /// A batch script with the options in it.
 pub(crate) struct BatchScript {
-    path: String,
-    script: Script,
-    wishes: Box<Sbatch>,
+    /// Of the job, unless an option says another.
+    name: String,
+    command: Vec<String>,
+    args: Box<Sbatch>,
 }
 
 impl BatchScript {
-    fn read(path: &str, arguments: &[String]) -> Result<Self> {
-        let script = Script::read(&PathBuf::from(path), arguments)?;
-        let options = ["sbatch", "--wrap", ""].map(str::to_owned).into_iter().chain(script.options.clone());
-        let wishes = Sbatch::try_parse_from(options).map_err(|e| {
-            Usage(format!("{path}: in its #SBATCH lines: {}", e.render().to_string().trim_end()))
-        })?;
-        Ok(Self { path: path.to_owned(), script, wishes: Box::new(wishes) })
+    /// `line`: what `sbatch` was given, which ends with the script. Its options come last, and so count.
+    fn read(path: &str, arguments: &[String], line: &[OsString]) -> Result<Self> {
+        let Script { options, command } = Script::read(&PathBuf::from(path), arguments)?;
+        let own = ["sbatch".to_owned()].into_iter().chain(options).map(OsString::from);
+        let wrong = |what: &str| Usage(format!("{path}: in its #SBATCH lines: {}", what.trim_end()));
+        let args: Sbatch =
+            parse(own.chain(line.iter().cloned())).map_err(|e| wrong(&e.render().to_string()))?;
+        // All behind such a word would be taken for arguments of a script.
+        if let Some(word) = args.script.first().filter(|_| args.script.len() > arguments.len() + 1) {
+            return Err(wrong(&format!("{word:?} is no option; a value with spaces needs quotes")).into());
+        }
+        Ok(Self { name: path.rsplit('/').next().unwrap_or(path).to_owned(), command, args: Box::new(args) })
     }
 
     /// The script that a command line begins with, if that is one for Slurm.
     pub(crate) fn find(command: &[String]) -> Result<Option<Self>> {
         let Some((path, arguments)) = command.split_first() else { return Ok(None) };
-        let file = PathBuf::from(path);
-        if !super::script::is_for_slurm(&file) {
+        if !super::script::is_for_slurm(&PathBuf::from(path)) {
             return Ok(None);
         }
-        let found = Self::read(path, arguments)?;
-        found.wishes.wishes.tell_without_effect("ff");
+        let line: Vec<OsString> = command.iter().map(OsString::from).collect();
+        let found = Self::read(path, arguments, &line)?;
+        found.args.wishes.ignored.tell("ff");
         Ok(Some(found))
     }
 
     /// The job that it asks for.
-    pub(crate) async fn into_spec(self, context: &Context) -> Result<JobSpec> {
-        let Sbatch { wishes, array: numbers, .. } = *self.wishes;
-        let mut spec = wanted(context, &wishes, self.script.command).await?;
+    pub(crate) async fn spec(&self, context: &Context) -> Result<JobSpec> {
+        let mut spec = wanted(context, &self.args.wishes, self.command.clone(), Some(&self.name)).await?;
         spec.batch = true;
-        if wishes.job_name.is_none() {
-            spec.name = name_of(&self.path);
-        }
-        if let Some(text) = &numbers {
+        if let Some(text) = &self.args.array {
             array(text).map_err(Usage)?.apply(&mut spec);
+            spec.array_parallel = spec.array_parallel.min(spec.array);
         }
         Ok(spec)
     }
@@ -167,8 +169,12 @@ fn array(text: &str) -> Result<Array, String> {
     format!("{numbers}{last}{most}").parse()
 }
 
-pub(super) async fn srun(args: Srun, global: &Global) -> Result<ExitCode> {
-    args.wishes.tell_without_effect("srun");
+pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
+    if args.jobid.is_some() && args.jobid != std::env::var("SLURM_JOB_ID").ok() {
+        return Err(Usage("--jobid: commands are started in a job only by its own script".into()).into());
+    }
+    args.wishes.ignored.0.extend(args.wait.as_ref().map(|_| "wait"));
+    args.wishes.ignored.tell("srun");
     if std::env::var_os(STEPS).is_some() {
         let step = in_script(&args)?;
         let code = firefly_agent::run_step(step).await.map_err(|e| match e.kind() {
@@ -183,7 +189,7 @@ pub(super) async fn srun(args: Srun, global: &Global) -> Result<ExitCode> {
         return step(&args, rank, ranks);
     }
     let context = global.open()?;
-    let spec = wanted(&context, &args.wishes, args.command).await?;
+    let spec = wanted(&context, &args.wishes, args.command, None).await?;
     let manner = Manner { json: false, quiet: true, prefix: args.label, pty: args.pty };
     attend(&context, spec, manner).await
 }
@@ -209,8 +215,8 @@ fn in_script(args: &Srun) -> Result<Step> {
         tasks: wishes.ntasks,
         nodes: wishes.nodes()?,
         tasks_per_node: wishes.ntasks_per_node,
-        only: numbers(&wishes.nodelist)?,
-        without: numbers(&wishes.exclude)?,
+        only: numbers(&wishes.nodelist.0)?,
+        without: numbers(&wishes.exclude.0)?,
         overlap: args.overlap,
     };
     // What belongs to the job goes along in any case.
@@ -265,12 +271,29 @@ fn step(args: &Srun, rank: u32, ranks: u32) -> Result<ExitCode> {
     Err(command.args(arguments).exec()).with_context(|| format!("cannot run {program}"))
 }
 
-async fn wanted(context: &Context, wishes: &Wishes, command: Vec<String>) -> Result<JobSpec> {
+/// `name`: of the job, unless the wishes say another; without one, the program's.
+async fn wanted(
+    context: &Context,
+    wishes: &Wishes,
+    command: Vec<String>,
+    name: Option<&str>,
+) -> Result<JobSpec> {
     let mut spec = plain(command, wishes.chdir.as_ref().map(PathBuf::from))?;
+    spec.name = name.map_or(spec.name, str::to_owned);
     spec.env = environment(&wishes.export)?;
     let mut scheduler = context.scheduler().await?;
-    let nodes = scheduler.list_nodes(ListNodesRequest {}).await.map_err(|s| sentence(&s))?.into_inner().nodes;
-    wishes.apply(&mut spec, &nodes)?;
+    wishes.apply(&mut spec, &all_nodes(&mut scheduler).await?)?;
+    if wishes.is_singleton() {
+        let request = ListJobsRequest { all: false, user: spec.user.clone(), arrays: true, brief: true };
+        let own = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
+        let before =
+            own.iter().filter(|job| !is_final(job) && job.spec.as_ref().is_some_and(|s| s.name == spec.name));
+        spec.after.extend(before.map(|job| Dependency {
+            job_id: job.job_id,
+            any_end: true,
+            job: String::new(),
+        }));
+    }
     Ok(spec)
 }
 

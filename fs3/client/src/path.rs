@@ -23,7 +23,11 @@ pub fn join(dir: &str, name: &str) -> String {
 }
 
 pub(crate) fn about(path: &str, error: FsError) -> FsError {
-    FsError::invalid(error.kind(), format!("{path}: {error}"))
+    match error.kind() {
+        // The server's words name the entry again, and its directory by a number.
+        ErrorKind::NotFound => FsError::invalid(error.kind(), format!("{path}: no such file or directory")),
+        kind => FsError::invalid(kind, format!("{path}: {error}")),
+    }
 }
 
 impl Fs3 {

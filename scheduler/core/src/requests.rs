@@ -63,7 +63,7 @@ impl Core {
                 hold: spec.hold.then(|| "submitted on hold".to_owned()),
                 version: 1,
                 delay_ms: 0,
-                not_before: now.mono,
+                not_before: now.mono.after(spec.too_early_by(now.unix_ms)),
                 priority: spec.priority,
                 // Those that have ended already, and ended well, need no waiting for.
                 waits_for: spec.after.iter().filter(|d| self.outcome(d).is_none()).copied().collect(),
@@ -580,7 +580,8 @@ impl Core {
             self.keys.insert(job.key.clone(), id);
         }
         let user = self.users.id(&job.spec.user, &self.policy, now.mono);
-        job.not_before = now.mono.after(Duration::from_millis(job.delay_ms));
+        job.not_before =
+            now.mono.after(Duration::from_millis(job.delay_ms).max(job.spec.too_early_by(now.unix_ms)));
         // What it remembers of nodes and of suspensions ends in time, as it would have without the
         // restart.
         let hour = crate::suspend::HOUR_MS;

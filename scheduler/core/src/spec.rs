@@ -4,8 +4,10 @@ use crate::amount::Amount;
 use crate::event::Refusal;
 use crate::node::Node;
 use firefly_types::JobId;
+use firefly_types::text::is_unseen;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// Most nodes of one job.
 pub(crate) const MOST_NODES: u32 = 16_384;
@@ -148,13 +150,12 @@ pub struct JobSpec {
     pub slurm: bool,
     /// The command is a script that runs once, in rank 0.
     pub batch: bool,
+    /// It does not start before this time, in milliseconds since 1970.
+    pub begin_unix_ms: u64,
+    /// What is in the files for its output stays when it starts.
+    pub append: bool,
     /// It looks whether its nodes are well: of those that it names it also gets what is set aside.
     pub validates: bool,
-}
-
-/// Whether a character changes how the text around it is shown, instead of being shown.
-fn is_unseen(c: char) -> bool {
-    c.is_control() || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 impl JobSpec {
@@ -183,6 +184,11 @@ impl JobSpec {
             memory_bytes: self.memory_per_node_bytes,
             tmp_bytes: self.tmp_per_node_bytes,
         }
+    }
+
+    /// How long it must not start yet.
+    pub(crate) fn too_early_by(&self, unix_ms: u64) -> Duration {
+        Duration::from_millis(self.begin_unix_ms.saturating_sub(unix_ms))
     }
 
     /// Whether it wants some nodes more than others.

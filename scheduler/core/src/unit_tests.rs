@@ -441,6 +441,18 @@ fn room_for_a_tmp_is_shared_out_like_the_rest_of_a_node() {
 }
 
 #[test]
+fn a_job_does_not_start_before_its_time_and_keeps_no_other_back() {
+    let mut b = Bench::new(&[2]);
+    let later = b.submit_spec(JobSpec { begin_unix_ms: b.now.unix_ms + 3_000, ..spec(1, 1, 0, 0) });
+    let other = b.submit(1, 1, 0, 0);
+    b.pass(Duration::from_millis(2_999), &[1]);
+    assert_eq!((b.state(later), b.state(other)), (JobState::Pending, JobState::Starting));
+    assert!(b.core.why(later, b.now).concat().contains("may start in 1 s"));
+    b.pass(Duration::from_millis(1), &[1]);
+    assert_eq!(b.state(later), JobState::Starting);
+}
+
+#[test]
 fn a_job_runs_where_it_wants_to_and_says_so_when_that_is_taken() {
     let mut b = Bench::with(Policy::default(), &[]);
     for node in 1..=3 {

@@ -237,11 +237,14 @@ impl Core {
             }
             Obstacle::Delay => {
                 let left = job.not_before.since(now.mono);
-                lines.push(format!(
-                    "restarts in {} s: {} attempts in a row ended early, and the delay grows with each",
-                    left.as_secs() + 1,
-                    job.unstable
-                ));
+                let seconds = left.as_secs() + 1;
+                lines.push(match job.attempt() {
+                    None => format!("may start in {seconds} s, as it was submitted"),
+                    Some(_) => format!(
+                        "restarts in {seconds} s: {} attempts in a row ended early, and the delay grows with each",
+                        job.unstable
+                    ),
+                });
                 (Binding::Delay, Change::Wait, Some(left))
             }
         }
@@ -253,6 +256,10 @@ impl Core {
         now: Now,
         lines: &mut Vec<String>,
     ) -> (Binding, Change, Option<Duration>) {
+        if self.closed {
+            lines.push("the cluster is being taken down: nothing starts before `ff up`".into());
+            return (Binding::Maintenance, Change::Wait, None);
+        }
         let id = job.id;
         let ahead = self.ahead_of(job);
         let is_head = self.reservations.get(&job.spec.group).is_some_and(|r| r.job == id);

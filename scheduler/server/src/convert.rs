@@ -7,7 +7,8 @@ use firefly_proto::scheduler as wire;
 use firefly_types::{AttemptEpoch, ClusterSecret, ErrorKind, JobId, Rank, WireError};
 use scheduler_core::{
     After, Attempt, Binding, Change, Core, Dependency, EndCause, Exit, Explanation, Job, JobSpec, JobState,
-    Maintenance, Node, NodeInfo, NodeState, Order, Place, RankKey, RankReport, RankState, Reported, Usage,
+    Maintenance, Node, NodeInfo, NodeState, Numbers, Order, Place, RankKey, RankReport, RankState, Reported,
+    Usage,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -91,6 +92,8 @@ macro_rules! wishes {
             without_nodes: $spec.without_nodes,
             slurm: $spec.slurm,
             batch: $spec.batch,
+            begin_unix_ms: $spec.begin_unix_ms,
+            append: $spec.append,
             validates: $spec.validates,
             $($rest)*
         }
@@ -522,20 +525,26 @@ fn job_secret(secret: &ClusterSecret, job: u64, epoch: u32) -> String {
     ClusterSecret::from_bytes(secret.prove(&parts)).to_hex()
 }
 
-/// The wishes of a job for one more run: what they waited for is past, and one job of an array is one.
-pub fn once_more(mut spec: wire::JobSpec) -> wire::JobSpec {
+/// The wishes of a job for one more run: what they waited for is past. Of an array, the jobs that `job` stands for.
+pub fn once_more(job: wire::Job) -> Option<wire::JobSpec> {
+    let mut spec = job.spec?;
+    // Programs find their work by these numbers.
+    let parts = job.parts.iter().filter_map(|part| part.numbers.parse::<Numbers>().ok());
+    let numbers: Numbers =
+        parts.flat_map(|part| part.iter().collect::<Vec<_>>()).chain(job.array_index).collect();
     // Who submits it may reach the cluster by another folder.
     spec.env.remove(firefly_types::STATE);
-    wire::JobSpec {
+    Some(wire::JobSpec {
         after: Vec::new(),
         array: 0,
-        array_numbers: String::new(),
-        array_parallel: 0,
+        array_numbers: numbers.to_string(),
+        array_parallel: spec.array_parallel.min(u32::try_from(numbers.iter().count()).unwrap_or(u32::MAX)),
         hold: false,
+        begin_unix_ms: 0,
         input: false,
         terminal: None,
         ..spec
-    }
+    })
 }
 
 #[cfg(test)]
@@ -587,6 +596,8 @@ mod tests {
             without_nodes: vec!["n2".into()],
             slurm: true,
             batch: true,
+            begin_unix_ms: 24,
+            append: true,
             validates: true,
             terminal: Some(wire::Terminal { rows: 20, columns: 21 }),
         };

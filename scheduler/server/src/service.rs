@@ -182,7 +182,7 @@ impl Scheduler for Service {
         request: Request<wire::ListJobsRequest>,
     ) -> Result<Response<wire::ListJobsReply>, Status> {
         let caller = Caller::of(&request)?;
-        let wire::ListJobsRequest { all, user, arrays } = request.into_inner();
+        let wire::ListJobsRequest { all, user, arrays, brief } = request.into_inner();
         let jobs = self
             .actor
             .query(move |view| {
@@ -194,8 +194,18 @@ impl Scheduler for Service {
                     _ => Box::new(std::iter::empty()),
                 };
                 let recent = |j: &&Job| all || j.ended_unix_ms == 0 || j.ended_unix_ms > since;
+                let short = |mut job: wire::Job| {
+                    if let Some(spec) = job.spec.as_mut().filter(|_| brief) {
+                        spec.env = Default::default();
+                        spec.command.truncate(if spec.batch { 1 } else { usize::MAX });
+                    }
+                    job
+                };
                 if !arrays {
-                    return users.filter(recent).map(|j| listed_to(j, view, false, &mut reasons)).collect();
+                    return users
+                        .filter(recent)
+                        .map(|j| short(listed_to(j, view, false, &mut reasons)))
+                        .collect();
                 }
                 let groups = arrays::grouped(users).into_iter();
                 // Of an array all is shown, or nothing.
@@ -204,7 +214,7 @@ impl Scheduler for Service {
                     Some(array) => array_to(array, &jobs, view, false, &mut reasons),
                     None => jobs.first().map(|j| listed_to(j, view, false, &mut reasons)),
                 };
-                groups.filter_map(one).collect()
+                groups.filter_map(one).map(short).collect()
             })
             .await?;
         Ok(Response::new(wire::ListJobsReply { jobs }))

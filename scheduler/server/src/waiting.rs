@@ -78,6 +78,9 @@ fn short(explanation: &Explanation, job: &Job, core: &Core) -> String {
         }
         (Binding::Unproven, _) => "proof that its last attempt is over".into(),
         (Binding::Delay, _) => match explanation.latest {
+            Some(left) if job.attempts.is_empty() => {
+                format!("its time to begin, in {} s", left.as_secs() + 1)
+            }
             Some(left) => format!("its restart in {} s", left.as_secs() + 1),
             None => "its restart".into(),
         },

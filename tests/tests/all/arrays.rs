@@ -66,4 +66,11 @@ fn an_array_is_one_thing_to_wait_for_to_list_to_read_and_to_stop() {
     let fails = ["run", "--array", "3", "--", "sh", "-c", "exit $FIREFLY_ARRAY_INDEX"];
     cluster.ff(&fails).fails(1, "2 of 3 failed: 1-2");
     cluster.ff(&["run", "--after", "j8", "--", "true"]).fails(1, "without success");
+    ff(&["run", "--after", "j1[0-4:2]", "--after", "j8[0-2:2]:end", "--", "true"]);
+    // Run again, each job has the number that it had.
+    for (again, said) in [("j1[2]", &["part 2"][..]), ("j1", &["[0] part 0", "[2] part 2", "[4] part 4"])] {
+        let new = ff(&["job", "rerun", again]);
+        eventually("it has run again", || state(new.trim()) == "succeeded");
+        assert_eq!(lines(new.trim()), said);
+    }
 }

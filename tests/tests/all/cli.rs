@@ -3,6 +3,7 @@
 
 use firefly_cli::local::{Shape, start_ticks};
 use firefly_tests::{Cluster, eventually, ff, ran};
+use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 
 fn bare(args: &[&str]) -> Command {
@@ -54,6 +55,7 @@ fn help_completion_and_man_pages_exist() {
     for command in ["quickstart", "up", "down", "status", "fs", "run", "job", "node"] {
         assert!(help.contains(command), "{command}");
     }
+    assert!(["shim", "native-train", "supervise"].iter().all(|internal| !help.contains(internal)), "{help}");
     for shell in ["bash", "zsh", "fish"] {
         assert!(ran(bare(&["completion", shell])).ok().contains("quickstart"));
     }
@@ -87,6 +89,13 @@ fn every_door_refuses_bad_input_with_a_sentence() {
         assert!(!run.err.contains("panicked"), "{args:?}: {}", run.err);
     }
     assert!(!std::path::Path::new("/tmp/never-written").exists());
+    // The path is named, and once.
+    for (run, path) in [
+        (cluster.ff(&["fs", "ls", "/missing"]), "missing"),
+        (ran(bare(&["--state", "/proc/state", "up"])), "/proc/state"),
+    ] {
+        assert_eq!(run.err.matches(path).count(), 1, "{run:?}");
+    }
     assert!(cluster.ff(&["--json", "fs", "ls", "/"]).ok().trim_start().starts_with(['[', '{']));
     // Programs are told in JSON, too.
     for (args, code, what) in [(&["job", "status", "j999"][..], 1, "j999"), (&["job", "status"], 2, "<JOB>")]
@@ -145,6 +154,38 @@ fn a_role_goes_on_though_its_log_cannot_be_written() {
     // SAFETY: kill takes no pointers; the child is not reaped yet.
     unsafe { libc::kill(agent.id() as i32, libc::SIGTERM) };
     assert!(agent.wait().unwrap().success());
+}
+
+#[test]
+fn a_closed_pipe_ends_a_command_quietly_and_never_its_work() {
+    let cluster = Cluster::laid_out(&Shape { port_base: 0, ..Shape::default() });
+    let unread = |args: &[&str]| {
+        let (_, pipe) = std::io::pipe().unwrap();
+        let ended = bare(args).env("FIREFLY_STATE", cluster.local.state()).stdout(pipe).output().unwrap();
+        (ended.status, String::from_utf8(ended.stderr).unwrap())
+    };
+    assert!(unread(&["up"]).0.success());
+    // At once, too, all is well.
+    cluster.ff(&["status"]).ok();
+    let (ended, said) = unread(&["run", "--name", "long", "--", "seq", "200000"]);
+    assert!(ended.success() && said.contains("j1 succeeded") && !said.contains("does not answer"), "{said}");
+    assert!(unread(&["fs", "put", "/etc/hostname", "/file"]).0.success());
+    for line in [
+        "status",
+        "fs ls /",
+        "fs cat /file",
+        "fs chain show 1",
+        "job logs long",
+        "--json job ls",
+        "squeue -i 1",
+    ] {
+        let (ended, said) = unread(&line.split(' ').collect::<Vec<_>>());
+        let is_about_job = |line: &str| line.starts_with("-- attempt");
+        assert!(
+            ended.signal() == Some(libc::SIGPIPE) && said.lines().all(is_about_job),
+            "{line}: {ended}, {said}"
+        );
+    }
 }
 
 #[test]

@@ -196,6 +196,24 @@ fn the_queue_lives_through_down_and_up_and_what_ends_is_named() {
 }
 
 #[test]
+fn jobs_start_again_after_a_down_that_was_interrupted() {
+    let cluster = Cluster::start();
+    let state = |job: &str| json(&cluster, &["job", "status", job])["state"].clone();
+    cluster.ff(&["run", "-d", "--suspendable=300", "--", "sleep", "600"]).ok();
+    eventually("it runs", || state("j1") == "running");
+    let mut down = std::process::Command::new(firefly_tests::ff());
+    let mut down = down.arg("--state").arg(cluster.local.state()).arg("down").spawn().unwrap();
+    eventually("it is asked to save", || state("j1") == "suspending");
+    down.kill().unwrap();
+    down.wait().unwrap();
+    cluster.ff(&["run", "-d", "--", "true"]).ok();
+    assert!(cluster.ff(&["job", "why", "j2"]).ok().contains("nothing starts before `ff up`"));
+    cluster.ff(&["up"]).ok();
+    eventually("the next one has run", || state("j2") == "succeeded");
+    cluster.ff(&["job", "stop", "--wait", "j1"]).ok();
+}
+
+#[test]
 fn a_jobs_own_file_has_all_that_it_wrote_with_its_users_rights() {
     use std::os::unix::fs::{MetadataExt, PermissionsExt};
     let cluster = Cluster::laid_out(&Shape { port_base: 0, ..Shape::default() });
@@ -272,6 +290,16 @@ fn run_says_what_it_waits_for_and_ends_as_the_program_did() {
     let line = format!("umask 027; exec \"$0\" --state \"$1\" run {} -n 2 -- x", script.display());
     masked.args(["-c", &line]).arg(firefly_tests::ff()).arg(cluster.local.state());
     assert_eq!(firefly_tests::ran(masked).ok(), "0027\njob.sh -n 2 -- x\n");
+    // The owner is who runs it, whatever the environment says; a bare time is seconds, and that is said.
+    let mut claims = std::process::Command::new(firefly_tests::ff());
+    claims.env("FIREFLY_STATE", cluster.local.state()).env("USER", "ann").current_dir(cluster.dir());
+    claims.args(["run", "--name", "whose", "-t", "600", "job.sh"]);
+    let said = firefly_tests::ran(claims);
+    assert!(said.code == 0 && said.err.contains("600 seconds"), "{said:?}");
+    assert_eq!(
+        json(&cluster, &["job", "status", "whose"])["user"],
+        json(&cluster, &["job", "status", "j1"])["user"]
+    );
     // Nodes that are taken: the answer of `why`, without being asked.
     cluster
         .ff(&[

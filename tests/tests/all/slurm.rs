@@ -67,6 +67,57 @@ fn a_script_for_slurm_is_submitted_watched_and_cancelled_as_it_is() {
     run(&["sbatch", "bad.sh"]).fails(2, "--nodse");
 }
 
+#[test]
+fn a_large_array_is_one_line_and_only_what_waits_of_it_is_cancelled() {
+    let (cluster, place) = start();
+    let run = |line: &[&str]| tool(&cluster, &place, line).ok();
+    // Each job has the whole environment: all together are more than one answer may be.
+    let export = format!("--export=ALL,LONG={}", "x".repeat(40_000));
+    run(&["sbatch", "-a", "0-1999%2", "-J", "sweep", &export, "--wrap", "sleep 600"]);
+    let queue = |more: &[&str]| run(&[&["squeue", "-h", "-o", "%i %t"], more].concat());
+    eventually("two run", || queue(&[]) == "1_0 R\n1_1 R\n1_[2-1999%2] PD\n");
+    assert_eq!(queue(&["-r", "-j", "1_[5,7]"]), "1_5 PD\n1_7 PD\n");
+    assert_eq!(run(&["sacct", "-n", "-S", "now-1day"]).lines().count(), 2_000);
+    assert_eq!(run(&["sacct", "-n", "-S", "now-2days", "-E", "now-1day"]), "");
+    assert!(cluster.ff(&["--json", "job", "ls"]).ok().contains("j1[1999]"));
+
+    run(&["scancel", "-u", "nobody", "1"]);
+    run(&["scancel", "-t", "PENDING", "1"]);
+    assert_eq!(queue(&[]), "1_0 R\n1_1 R\n");
+    run(&["scancel", "-n", "sweep"]);
+    eventually("all are gone", || queue(&[]).is_empty());
+}
+
+#[test]
+fn jobs_of_a_chain_wait_for_their_time_and_for_each_other_and_share_a_file() {
+    let (cluster, place) = start();
+    let run = |line: &[&str]| tool(&cluster, &place, line).ok();
+    let script = "#!/bin/sh\n#SBATCH -d singleton --open-mode=append -o log -t 5 -w n[1-2] -N 1\n#SBATCH --job=chain -t 10\n\
+                  echo begins $1; until [ -e go ]; do sleep 0.05; done; echo ends $1\n";
+    std::fs::write(place.join("job.sh"), script).unwrap();
+    run(&["sbatch", "-J", "later", "--begin=now+1hour", "job.sh", "never"]);
+    run(&["sbatch", "job.sh", "one"]);
+    run(&["sbatch", "-t", "20", "job.sh", "two"]);
+    let queue = || run(&["squeue", "-h", "-o", "%j %t %l %E"]);
+    eventually("one runs", || queue().contains(" R "));
+    assert_eq!(queue(), "later PD 10:00 (null)\nchain R 10:00 (null)\nchain PD 20:00 afterany:2\n");
+    // The scheduler keeps the time through its restart.
+    cluster.local.kill_role("scheduler").unwrap();
+    cluster.up();
+    std::fs::write(place.join("go"), "").unwrap();
+    eventually("both have ended", || queue().lines().count() == 1);
+    assert!(run(&["squeue", "--start"]).contains("its time to begin"));
+    let log = std::fs::read_to_string(place.join("log")).unwrap();
+    assert_eq!(log, "begins one\nends one\nbegins two\nends two\n");
+
+    std::os::unix::fs::symlink("/bin/sh", cluster.dir().join("bin/sh")).unwrap();
+    run(&["sh", "-c", "printf '#!/bin/sh\\n#SBATCH -o piped\\necho read' | sbatch --wait"]);
+    assert_eq!(std::fs::read_to_string(place.join("piped")).unwrap(), "read\n");
+
+    std::fs::write(place.join("bad.sh"), "#!/bin/sh\n#SBATCH -J my job\ntrue\n").unwrap();
+    tool(&cluster, &place, &["sbatch", "bad.sh"]).fails(2, "\"job\" is no option");
+}
+
 /// Runs once; what it starts with `srun` runs in all four processes, or in as many as it says.
 const SCRIPT: &str = r#"#!/bin/bash
 #SBATCH -N 2 --ntasks-per-node=2 --job-name=steps

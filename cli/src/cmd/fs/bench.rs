@@ -1,9 +1,9 @@
 //! `ff fs bench`: how fast large files are written and read in a folder, through a mount or on any other file system.
 
-use super::super::status::table;
 use super::print;
 use super::threads::join;
 use crate::context::Global;
+use crate::table::table;
 use anyhow::{Context as _, Result, bail};
 use firefly_types::ByteSize;
 use rustix::fs::{Advice, fadvise};

@@ -1,8 +1,8 @@
 //! `ff fs fsck` and `gc`.
 
-use super::super::status::table;
 use super::{connect, print};
 use crate::context::Global;
+use crate::table::table;
 use anyhow::{Result, bail};
 use firefly_types::ByteSize;
 use fs3_client::path::join;

@@ -1,11 +1,11 @@
 //! `ff fs chain`, `target` and `node`: the servers, what they hold, and orders about it.
 
-use super::super::status::table;
 use super::print;
 use super::workers::{order, wait_for};
 use crate::connect::routing;
 use crate::context::{Global, Usage};
 use crate::local::LocalCluster;
+use crate::table::table;
 use anyhow::{Context as _, Result, bail};
 use firefly_proto::mgmtd::administer_request::Order;
 use firefly_proto::mgmtd::{

@@ -1,10 +1,10 @@
 //! `ff fs summary` and `info`.
 
-use super::super::status::table;
 use super::cluster::state_name;
 use super::looking::kind_name;
 use super::{connect, myself, print};
 use crate::context::Global;
+use crate::table::table;
 use anyhow::{Result, bail};
 use firefly_proto::mgmtd::{PublicState, RoutingTable};
 use firefly_types::ByteSize;

@@ -1,14 +1,16 @@
 //! `ff fs ls`, `stat` and `rm`.
 
-use super::super::status::table;
 use super::{connect, myself, print};
 use crate::context::Global;
 use crate::date::Date;
+use crate::table::table;
 use anyhow::Result;
 use firefly_types::ByteSize;
+use firefly_types::text::visible;
 use fs3_client::{Entry, Inode, InodeKind};
 use fs3_core::coding::CODED;
 use serde_json::{Value, json};
+use std::io::IsTerminal;
 
 pub(super) fn kind_name(kind: InodeKind) -> &'static str {
     match kind {
@@ -101,9 +103,12 @@ pub(super) async fn ls(path: &str, long: bool, global: &Global) -> Result<()> {
         return print(&json!(all));
     }
     if !long {
+        // As `ls` does: programs get the names as they are.
+        let for_people = std::io::stdout().is_terminal();
         for entry in &entries {
             let slash = if entry.kind() == InodeKind::Directory { "/" } else { "" };
-            println!("{}{slash}", name_text(&entry.name));
+            let name = name_text(&entry.name);
+            println!("{}{slash}", if for_people { visible(&name) } else { name.as_str().into() });
         }
         return Ok(());
     }
@@ -154,7 +159,7 @@ pub(super) async fn stat(path: &str, global: &Global) -> Result<()> {
         return print(&value);
     }
     let mut rows = vec![
-        ("path", path.to_owned()),
+        ("path", visible(path).into_owned()),
         ("kind", kind_name(inode.kind()).to_owned()),
         ("inode", inode.inode_id.to_string()),
         ("mode", format!("{} ({:04o})", mode_text(&inode), inode.mode)),
@@ -165,7 +170,7 @@ pub(super) async fn stat(path: &str, global: &Global) -> Result<()> {
         ("changed", time_text(inode.ctime.as_ref())),
     ];
     if inode.kind() == InodeKind::Symlink {
-        rows.push(("target", name_text(fs3_client::symlink_target(&inode))));
+        rows.push(("target", visible(&name_text(fs3_client::symlink_target(&inode))).into_owned()));
     }
     if let Some(layout) = layout {
         rows.push(("data", format!("d{} generation {}", inode.data_id, inode.generation)));

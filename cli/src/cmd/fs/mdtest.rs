@@ -1,9 +1,9 @@
 //! `ff fs mdtest`: how many small files a second a folder takes, through a mount or on any other file system.
 
-use super::super::status::table;
 use super::print;
 use super::threads::join;
 use crate::context::Global;
+use crate::table::table;
 use anyhow::{Context as _, Result, bail};
 use firefly_types::ByteSize;
 use serde_json::{Value, json};

@@ -1,12 +1,12 @@
 //! `ff fs mount`, `remount`, `umount` and `stats`.
 
-use super::super::status::table;
 use super::{connect, print};
 use crate::context::Global;
 use crate::endpoint::{self, Endpoint};
 use crate::local::LocalCluster;
 use crate::mount::{self, How, MountEntry, MountProcess, Recorded, place};
 use crate::remount::{self, Way};
+use crate::table::table;
 use crate::users;
 use anyhow::{Context as _, Result, bail};
 use firefly_types::ByteSize;

@@ -1,12 +1,12 @@
 //! `ff fs stats --watch` and `ff fs profile`: what mounts and servers do at this moment.
 
-use super::super::status::table;
 use super::cluster::role_name;
 use super::mounting::my_mounts;
 use super::print;
 use crate::connect::sentence;
 use crate::context::Global;
 use crate::mount::{self, MountStats, Operation};
+use crate::table::table;
 use crate::watch::{Screen, curve, push};
 use anyhow::{Result, bail};
 use firefly_control::ANSWERED;

@@ -1,9 +1,9 @@
 //! `ff fs quota`: how much directories and users may use.
 
-use super::super::status::table;
 use super::{connect, myself, print};
 use crate::cmd::token::Ids;
 use crate::context::{Global, Usage};
+use crate::table::table;
 use anyhow::{Context as _, Result, bail};
 use firefly_types::{ByteSize, ErrorKind};
 use fs3_client::{Credentials, Fs3, InodeKind, Quota};

@@ -1,12 +1,12 @@
 //! `ff fs trash`: removed files that can be brought back.
 
-use super::super::status::table;
 use super::looking::kind_name;
 use super::tree::{Dir, set, told, walk};
 use super::{connect, myself, print, say};
 use crate::cmd::run::Span;
 use crate::context::Global;
 use crate::date::moment;
+use crate::table::table;
 use anyhow::{Context as _, Result, bail};
 use firefly_proto::meta::KeptName;
 use firefly_types::{ByteSize, ErrorKind};

@@ -1,10 +1,10 @@
 //! Orders to the manager, and the workers that carry them out: `ff fs rebalance`, `scrub`, `workers`.
 
-use super::super::status::table;
 use super::cluster::role_name;
 use super::print;
 use crate::connect::{Operator, routing, sentence};
 use crate::context::Global;
+use crate::table::table;
 use anyhow::{Result, bail};
 use firefly_proto::mgmtd::administer_request::Order;
 use firefly_proto::mgmtd::{
@@ -134,7 +134,7 @@ pub(super) async fn list(counters: bool, global: &Global) -> Result<()> {
             return print(&counted.map(counter).collect());
         }
         let mut out = table(&["SERVER", "COUNTER", "VALUE"]);
-        out.add_rows(counted.map(|(server, c)| [server, c.name.clone(), c.value.to_string()]));
+        counted.for_each(|(server, c)| out.add_row([server, c.name.clone(), c.value.to_string()]));
         println!("{out}");
         return Ok(());
     }

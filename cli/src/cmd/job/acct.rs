@@ -1,9 +1,9 @@
 //! `ff job acct`: who used how much.
 
 use crate::cmd::run::Span;
-use crate::cmd::status::table;
 use crate::connect::{Authenticated, sentence};
 use crate::date::Date;
+use crate::table::table;
 use anyhow::{Result, bail};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{Account, AccountsRequest};

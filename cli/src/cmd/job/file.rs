@@ -77,6 +77,10 @@ pub(super) struct JobFile {
     #[serde(default, skip_serializing_if = "is_default")]
     batch: bool,
     #[serde(default, skip_serializing_if = "is_default")]
+    begin_unix_ms: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    append: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
     output: String,
     #[serde(default, skip_serializing_if = "is_default")]
     error: String,
@@ -161,6 +165,8 @@ impl From<JobSpec> for JobFile {
             without_nodes: spec.without_nodes,
             slurm: spec.slurm,
             batch: spec.batch,
+            begin_unix_ms: spec.begin_unix_ms,
+            append: spec.append,
             output: spec.output,
             error: spec.error,
             env: spec.env.into_iter().filter(|(name, _)| name != STATE_VARIABLE).collect(),
@@ -209,6 +215,8 @@ impl JobFile {
             without_nodes: self.without_nodes,
             slurm: self.slurm,
             batch: self.batch,
+            begin_unix_ms: self.begin_unix_ms,
+            append: self.append,
             validates: false,
             error: self.error,
             // Whose it is, is known where it is submitted.
@@ -266,6 +274,8 @@ mod tests {
             without_nodes: vec!["n2".into()],
             slurm: true,
             batch: true,
+            begin_unix_ms: 11,
+            append: true,
             validates: false,
             error: "/e".into(),
             uid: 0,

@@ -1,11 +1,12 @@
 //! Jobs for people and for programs.
 
 use crate::cmd::run::{Nodes, is_final, nodes, priority_name};
-use crate::cmd::status::table;
 use crate::connect::{Authenticated, sentence};
+use crate::table::table;
 use anyhow::Result;
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{ArrayPart, Attempt, Job, JobSpec, JobState, ListJobsRequest};
+use firefly_types::text::visible;
 use firefly_types::{ByteSize, JobId};
 use std::time::Duration;
 
@@ -16,8 +17,10 @@ pub(super) async fn list(
     user: String,
     json: bool,
 ) -> Result<()> {
-    let reply =
-        scheduler.list_jobs(ListJobsRequest { all, user, arrays: !json }).await.map_err(|s| sentence(&s))?;
+    let reply = scheduler
+        .list_jobs(ListJobsRequest { all, user, arrays: !json, brief: true })
+        .await
+        .map_err(|s| sentence(&s))?;
     let jobs = reply.into_inner().jobs;
     if json {
         let jobs: Vec<_> = jobs.iter().map(to_json).collect();
@@ -210,12 +213,12 @@ pub(super) fn print_status(job: &Job) {
     let spec = job.spec.clone().unwrap_or_default();
     println!("{id} ({}): {}", spec.name, states(job));
     if !job.reason.is_empty() {
-        println!("  reason    {}", job.reason);
+        println!("  reason    {}", visible(&job.reason));
     }
     if !job.waits_for.is_empty() {
         println!("  waits for {}", job.waits_for);
     }
-    println!("  command   {}", command_line(&spec));
+    println!("  command   {}", visible(&command_line(&spec)));
     println!(
         "  size      {} nodes with {} ranks each, priority {}",
         nodes::said(job, &spec),
@@ -223,9 +226,9 @@ pub(super) fn print_status(job: &Job) {
         priority_name(job.priority)
     );
     if job.saved_step > 0 {
-        println!("  saved     step {} {}", job.saved_step, job.saved_path);
+        println!("  saved     step {} {}", job.saved_step, visible(&job.saved_path));
     }
-    println!("  user      {} in {}", spec.user, spec.working_directory);
+    println!("  user      {} in {}", spec.user, visible(&spec.working_directory));
     println!("  restarts  {} so far, {} allowed for failures of its own", job.restarts, spec.max_restarts);
     println!("  ran       {}", duration(ran(job)));
     println!("  submitted {} ago", duration(ms(now_ms().saturating_sub(job.submitted_unix_ms))));
@@ -312,7 +315,7 @@ fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-pub(super) fn now_ms() -> u64 {
+pub(crate) fn now_ms() -> u64 {
     firefly_types::clock::unix_ns() / 1_000_000
 }
 

@@ -2,8 +2,8 @@
 
 use super::show::{duration, label, ran, states};
 use crate::cmd::run::is_final;
-use crate::cmd::status::table;
 use crate::connect::{Authenticated, sentence};
+use crate::table::table;
 use crate::watch::{Screen, curve, push};
 use anyhow::Result;
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
@@ -193,7 +193,7 @@ async fn wanted(scheduler: &mut SchedulerClient<Authenticated>, job: Option<&str
     if let Some(job) = job {
         return Ok(vec![super::get(scheduler, job).await?]);
     }
-    let request = ListJobsRequest { all: false, user: String::new(), arrays: false };
+    let request = ListJobsRequest { all: false, user: String::new(), arrays: false, brief: true };
     let listed = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
     let mut jobs = Vec::new();
     for job in listed.iter().filter(|job| job.state() == JobState::Running).rev().take(JOBS) {

@@ -326,10 +326,13 @@ impl FromStr for Predecessor {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (job, any_end) = match text.split_once(':') {
-            None => (text, false),
+        // Names may have colons, and so may the numbers of an array.
+        let (job, any_end) = match text.rsplit_once(':') {
             Some((job, "end")) => (job, true),
-            Some((_, other)) => return Err(format!("{other:?} after the colon: only `end` is known")),
+            Some((job, other)) if job.parse::<JobId>().is_ok() => {
+                return Err(format!("{other:?} after the colon: only `end` is known"));
+            }
+            _ => (text, false),
         };
         if job.is_empty() {
             return Err("which job? Write its name or id: j3 or j3:end".into());
@@ -446,6 +449,8 @@ impl SpecArgs {
             validates: false,
             slurm: false,
             batch: false,
+            begin_unix_ms: 0,
+            append: false,
             output: file(&self.output),
             error: file(&self.error),
             working_directory,

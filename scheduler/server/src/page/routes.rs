@@ -214,7 +214,7 @@ async fn steer(visitor: Visitor, Path((job, wish)): Path<(String, String)>, sent
 async fn again(visitor: &Visitor, job: String, idempotency_key: String) -> Answer {
     let service = &visitor.site.service;
     let old = service.get_job(visitor.ask("GetJob", wire::GetJobRequest { job })?).await?.into_inner();
-    let request = wire::SubmitRequest { spec: old.spec.map(once_more), idempotency_key };
+    let request = wire::SubmitRequest { spec: once_more(old), idempotency_key };
     let new = service.submit(visitor.ask("Submit", request)?).await?.into_inner();
     found(&json!({ "job": JobId(new.job_id).to_string() }))
 }

@@ -1,0 +1,128 @@
+//! Options of `sbatch` and `srun` that are taken and do nothing here.
+//!
+//! Those are not among them without which a job would do other work than was meant, like `--container` and `--input`.
+
+use clap::{Arg, ArgAction, ArgMatches, Command};
+
+const WITH_VALUE: &[&str] = &[
+    "account",
+    "acctg-freq",
+    "cluster-constraint",
+    "clusters",
+    "comment",
+    "constraint",
+    "core-spec",
+    "cores-per-socket",
+    "cpu-bind",
+    "cpu_bind",
+    "cpu-freq",
+    "deadline",
+    "delay-boot",
+    "distribution",
+    "extra-node-info",
+    "gpu-bind",
+    "gpu-freq",
+    "gpus-per-socket",
+    "gres-flags",
+    "hint",
+    "kill-on-invalid-dep",
+    "licenses",
+    "mail-type",
+    "mail-user",
+    "mcs-label",
+    "mem-bind",
+    "mpi",
+    "network",
+    "ntasks-per-core",
+    "ntasks-per-socket",
+    "power",
+    "prefer",
+    "priority",
+    "profile",
+    "qos",
+    "reservation",
+    "signal",
+    "sockets-per-node",
+    "switches",
+    "thread-spec",
+    "threads-per-core",
+    "time-min",
+    "wait-all-nodes",
+    "wckey",
+];
+
+/// Some of them may have a value behind `=`.
+const FLAGS: &[&str] = &[
+    "contiguous",
+    "exact",
+    "get-user-env",
+    "ignore-pbs",
+    "nice",
+    "no-kill",
+    "no-requeue",
+    "overcommit",
+    "oversubscribe",
+    "propagate",
+    "quiet",
+    "reboot",
+    "spread-job",
+    "unbuffered",
+    "use-min-nodes",
+    "verbose",
+    "x11",
+];
+
+const SHORT: [(char, &str); 14] = [
+    ('A', "account"),
+    ('B', "extra-node-info"),
+    ('C', "constraint"),
+    ('L', "licenses"),
+    ('M', "clusters"),
+    ('O', "overcommit"),
+    ('Q', "quiet"),
+    ('S', "core-spec"),
+    ('k', "no-kill"),
+    ('m', "distribution"),
+    ('q', "qos"),
+    ('s', "oversubscribe"),
+    ('u', "unbuffered"),
+    ('v', "verbose"),
+];
+
+/// Which of them were given.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Ignored(pub(super) Vec<&'static str>);
+
+impl Ignored {
+    pub(super) fn tell(&self, tool: &str) {
+        if !self.0.is_empty() {
+            eprintln!("{tool}: without effect here: --{}", self.0.join(", --"));
+        }
+    }
+}
+
+impl clap::FromArgMatches for Ignored {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        Ok(Self(WITH_VALUE.iter().chain(FLAGS).copied().filter(|name| matches.contains_id(name)).collect()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl clap::Args for Ignored {
+    fn augment_args(command: Command) -> Command {
+        let option = |name: &&'static str| {
+            let short = SHORT.iter().find(|(_, long)| long == name).map(|(short, _)| *short);
+            Arg::new(*name).long(*name).short(short).hide(true).action(ArgAction::Append)
+        };
+        let flag = |name| option(name).num_args(0..=1).require_equals(true);
+        command.args(WITH_VALUE.iter().map(option)).args(FLAGS.iter().map(flag))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}

@@ -1,0 +1,113 @@
+//! `scancel`.
+
+use super::hosts::Hosts;
+use super::jobs::{Filter, Ids, State};
+use crate::cmd::job::label;
+use crate::cmd::run::caller;
+use crate::connect::sentence;
+use crate::context::{Global, Usage};
+use anyhow::Result;
+use clap::Parser;
+use firefly_proto::scheduler::StopJobRequest;
+use firefly_types::JobId;
+use scheduler_core::Numbers;
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+/// Numbers of an array in one request: their list must stay within what `Numbers` reads.
+const AT_ONCE: usize = 90;
+
+/// End the jobs to which all that is said applies; without ids and --user, only yours
+#[derive(Parser, Debug)]
+#[command(name = "scancel")]
+pub(super) struct Scancel {
+    /// Jobs: 12, 12_3 or 12_[0-7]
+    jobs: Vec<Ids>,
+    /// Jobs of this user
+    #[arg(short = 'u', long)]
+    user: Option<String>,
+    /// Your jobs
+    #[arg(long)]
+    me: bool,
+    /// Jobs of this name
+    #[arg(short = 'n', long, visible_alias = "jobname")]
+    name: Option<String>,
+    /// Jobs in this state: PENDING or RUNNING
+    #[arg(short = 't', long, value_delimiter = ',')]
+    state: Vec<State>,
+    /// Jobs in this group of nodes
+    #[arg(short = 'p', long)]
+    partition: Option<String>,
+    /// Jobs on these nodes
+    #[arg(short = 'w', long)]
+    nodelist: Option<Hosts>,
+    /// Refused: `ff job suspend` asks a job to save
+    #[arg(short = 's', long, hide = true)]
+    signal: Option<String>,
+}
+
+pub(super) async fn scancel(args: Scancel, global: &Global) -> Result<ExitCode> {
+    if args.signal.is_some() {
+        return Err(Usage(
+            "--signal: jobs get no signals here but at their end; `ff job suspend` asks one to save".into(),
+        )
+        .into());
+    }
+    let user = if args.me { Some(caller()) } else { args.user };
+    let narrowed = user.is_some()
+        || args.name.is_some()
+        || args.partition.is_some()
+        || args.nodelist.is_some()
+        || !args.state.is_empty();
+    if args.jobs.is_empty() && !narrowed {
+        return Err(Usage("say which jobs: their ids, --me, --user, --name or --state".into()).into());
+    }
+    let mut scheduler = global.open()?.scheduler().await?;
+    let mut wanted = Vec::new();
+    if narrowed {
+        // Members may end anybody's jobs, and a slip must not.
+        let user = user.or_else(|| args.jobs.is_empty().then(caller));
+        let filter = Filter {
+            ids: args.jobs,
+            users: user.into_iter().collect(),
+            names: args.name.into_iter().collect(),
+            partitions: args.partition.into_iter().collect(),
+            states: args.state,
+            hosts: args.nodelist,
+            ended: false,
+        };
+        let mut arrays: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
+        // The last first, so that none starts in the place of one that has just been ended.
+        for shown in filter.list(&mut scheduler).await?.into_iter().rev() {
+            match shown.job.array_job_id {
+                Some(array) => arrays.entry(array).or_default().extend(shown.numbers),
+                None => wanted.push((shown.job.job_id, label(&shown.job))),
+            }
+        }
+        for (array, numbers) in arrays {
+            wanted.extend(
+                numbers
+                    .chunks(AT_ONCE)
+                    .map(|some| (array, named(array, Some(&some.iter().copied().collect())))),
+            );
+        }
+        wanted.sort_by_key(|(id, _)| std::cmp::Reverse(*id));
+    } else {
+        wanted.extend(
+            args.jobs.iter().flat_map(|ids| &ids.0).map(|(id, numbers)| (*id, named(*id, numbers.as_ref()))),
+        );
+    }
+    let mut code = ExitCode::SUCCESS;
+    for (_, job) in wanted {
+        if let Err(status) = scheduler.stop_job(StopJobRequest { job, reason: "cancelled".into() }).await {
+            eprintln!("scancel: {:#}", sentence(&status));
+            code = ExitCode::FAILURE;
+        }
+    }
+    Ok(code)
+}
+
+/// As requests name a job, an array, or some jobs of it.
+fn named(id: u64, numbers: Option<&Numbers>) -> String {
+    format!("{}{}", JobId(id), numbers.map(|numbers| format!("[{numbers}]")).unwrap_or_default())
+}
