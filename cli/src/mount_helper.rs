@@ -8,7 +8,8 @@ use crate::context::{Context, Global, Usage};
 use crate::local::LocalCluster;
 use crate::mount::How;
 use crate::remount::mount_unit;
-use anyhow::Result;
+use anyhow::{Result, ensure};
+use firefly_proto::mgmtd::NodeRole;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -97,7 +98,16 @@ impl Request {
         let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let patience = self.patience.unwrap_or_else(|| usual_patience(&groups));
         let (started, mut said) = (Instant::now(), String::new());
-        while let Err(error) = answers(&context).await {
+        loop {
+            let mount = FsCommand::Mount { dir: self.dir.clone(), foreground: false, how: self.how };
+            let error = match answers(&context).await {
+                Err(error) => error,
+                Ok(()) => match run(mount, &global).await {
+                    // A manager that has just started believes its servers to be alive.
+                    Err(error) if answers(&context).await.is_err() => error,
+                    done => return done,
+                },
+            };
             if started.elapsed() >= patience {
                 return Err(error);
             }
@@ -108,12 +118,17 @@ impl Request {
             }
             tokio::time::sleep(Duration::from_secs(2)).await;
         }
-        run(FsCommand::Mount { dir: self.dir, foreground: false, how: self.how }, &global).await
     }
 }
 
+/// Whether the servers are there that a mount needs to begin.
 async fn answers(context: &Context) -> Result<()> {
-    routing(&mut context.manager().await?).await.map(drop)
+    let table = routing(&mut context.manager().await?).await?;
+    ensure!(
+        table.nodes.iter().any(|node| node.role() == NodeRole::Meta && node.alive),
+        "no meta server runs"
+    );
+    Ok(())
 }
 
 #[cfg(test)]

@@ -223,3 +223,24 @@ fn programs_on_a_mount_can_be_ended_whatever_the_cluster_does() {
     eventually("the mount's process ends", || !mount_processes(&cluster).contains(process));
     assert!(!is_mounted(&mounted));
 }
+
+#[test]
+fn a_mount_of_fstab_waits_for_a_meta_server_that_starts_after_the_manager() {
+    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let cluster = cluster();
+    let (helper, at, log) =
+        (cluster.dir().join("mount.fs3"), cluster.dir().join("data"), cluster.dir().join("said"));
+    std::os::unix::fs::symlink(firefly_tests::ff(), &helper).unwrap();
+    assert!(cluster.local.kill_role("meta").unwrap());
+    eventually("the manager misses it", || {
+        cluster.ff(&["--json", "fs", "node", "ls"]).ok().contains("\"alive\": false")
+    });
+    let mut mount = Command::new(helper);
+    mount.arg(cluster.local.state()).arg(&at).stdout(Stdio::null()).stderr(File::create(&log).unwrap());
+    let mut mount = mount.spawn().unwrap();
+    eventually("it says something", || fs::read_to_string(&log).unwrap().contains('\n'));
+    assert_eq!(fs::read_to_string(&log).unwrap(), "mount.fs3: no meta server runs; trying again\n");
+    cluster.up();
+    assert!(mount.wait().unwrap().success() && is_mounted(&at));
+    cluster.ff(&["fs", "umount", at.to_str().unwrap()]).ok();
+}
