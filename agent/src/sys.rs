@@ -375,3 +375,9 @@ pub(crate) fn kill_marked(marker: &str) -> usize {
     pids.filter(|pid| kill_if(*pid, || std::fs::read(format!("/proc/{pid}/environ")).is_ok_and(has_marker)))
         .count()
 }
+
+/// Whether systemd, if it runs the machine, is shutting it down.
+pub(crate) fn is_shutting_down() -> bool {
+    let asked = std::process::Command::new("systemctl").arg("is-system-running").output();
+    asked.is_ok_and(|answer| answer.stdout.trim_ascii() == b"stopping")
+}

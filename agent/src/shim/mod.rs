@@ -427,7 +427,8 @@ impl Shim {
         Ok(())
     }
 
-    fn finish(&mut self, exit: Option<(Option<i32>, Option<i32>)>, detail: String) {
+    fn finish(&mut self, exit: Option<(Option<i32>, Option<i32>)>, mut detail: String) {
+        let was_stopped = self.deadline.is_some();
         if let Some((code, signal)) = exit {
             (self.status.exit_code, self.status.signal) = (code, signal);
         }
@@ -439,6 +440,12 @@ impl Shim {
         self.prepare.cell.iter().for_each(Cell::remove);
         self.status.state = State::Exited;
         (self.status.cpu_ms, self.status.most_memory_bytes) = sys::used_by_children();
+        // Mounts and the network go before the shim gets its SIGTERM, and a rank that needs them fails first.
+        let has_failed = exit.is_some_and(|exit| exit != (Some(0), None));
+        if has_failed && !was_stopped && sys::is_shutting_down() {
+            self.status.interrupted = true;
+            detail = "its machine was being shut down".into();
+        }
         let starved = starved.filter(|_| exit != Some((Some(0), None)));
         self.status.detail = match starved.or_else(|| launch::error_file(&self.dir)) {
             Some(error) if detail.is_empty() => error,

@@ -231,6 +231,23 @@ async fn a_shutdown_of_the_machine_is_no_end_of_the_job() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rank_that_fails_while_its_machine_is_shut_down_runs_again() {
+    let cluster = Cluster::start(quick(), &[1]).await;
+    let bin = cluster.dir.path().join("bin");
+    std::fs::create_dir(&bin).unwrap();
+    // The rank writes it: a program that a thread of this test has open for writing cannot be run.
+    let text = format!(
+        "cd {}; [ $FIREFLY_EPOCH = 1 ] && state=stopping || state=running; \
+         printf '#!/bin/sh\\necho %s' $state > systemctl; chmod +x systemctl; exit 3",
+        bin.display()
+    );
+    let job = cluster.submit(script(1, 1, &text)).await;
+    let done = cluster.wait_state(job, JobState::Failed).await;
+    assert_eq!(done.epoch, 2, "{done:?}");
+    assert!(done.attempts[0].end_reason.contains("its machine was being shut down"), "{done:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_agent_per_folder() {
     let cluster = Cluster::start(quick(), &[1]).await;
     let config = firefly_agent::AgentConfig::new(

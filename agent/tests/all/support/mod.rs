@@ -100,6 +100,7 @@ impl Cluster {
             .arg(self.agent_dir(node))
             .arg(self.dir.path().join("secret"))
             .arg(slots.to_string())
+            .env("PATH", format!("{}/bin:{}", self.dir.path().display(), std::env::var("PATH").unwrap()))
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
             .stderr(log);
