@@ -96,6 +96,10 @@ pub(crate) struct Prepare {
     pub(crate) cores: u32,
     #[serde(default)]
     pub(crate) array_jobs: u32,
+    #[serde(default)]
+    pub(crate) array_numbers: String,
+    #[serde(default)]
+    pub(crate) memory_bytes: u64,
     /// Only rank 0 runs the command, once, and gives work to the others; see `crate::steps`.
     #[serde(default)]
     pub(crate) batch: bool,

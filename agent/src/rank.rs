@@ -471,6 +471,8 @@ impl Ranks {
             group: spec.group,
             cores: spec.cores_per_node,
             array_jobs: spec.array,
+            array_numbers: spec.array_numbers,
+            memory_bytes: spec.memory_per_node_bytes,
             batch: spec.batch,
             append: spec.append,
             boot: sys::boot_id(),

@@ -8,7 +8,7 @@ use super::{STEP_ID, STEPS};
 use std::collections::BTreeMap;
 
 /// What each process of the job has for itself.
-const OWN: [&str; 10] = [
+const OWN: [&str; 11] = [
     "FIREFLY_NODE_ID",
     "FIREFLY_STATUS",
     "FIREFLY_CONTROL",
@@ -18,6 +18,7 @@ const OWN: [&str; 10] = [
     "TORCHELASTIC_ERROR_FILE",
     "SLURM_GPUS_ON_NODE",
     "SLURM_CPUS_ON_NODE",
+    "SLURMD_NODENAME",
     STEPS,
 ];
 /// What the launcher gives and a script may change for all.
@@ -86,6 +87,9 @@ pub(super) fn of_task(run: &Run, own: &BTreeMap<String, String>) -> BTreeMap<Str
             _ => format!("{}(x{})", same[0].1, same.len()),
         })
         .collect();
+    let hosts: Vec<&str> =
+        own.get("SLURM_JOB_NODELIST").map(|list| list.split(',').collect()).unwrap_or_default();
+    let hosts: Vec<&str> = nodes.iter().filter_map(|(node, _)| hosts.get(*node as usize).copied()).collect();
     let (rank, size, nodes) = (run.task.to_string(), ranks.len().to_string(), nodes.len().to_string());
     let (local, here, node_rank) = (local.to_string(), here.to_string(), node_rank.to_string());
     for (names, value) in [
@@ -96,6 +100,7 @@ pub(super) fn of_task(run: &Run, own: &BTreeMap<String, String>) -> BTreeMap<Str
         (&["GROUP_RANK", "SLURM_NODEID"], &node_rank),
         (&["GROUP_WORLD_SIZE", "SLURM_NNODES", "SLURM_STEP_NUM_NODES"], &nodes),
         (&["SLURM_TASKS_PER_NODE", "SLURM_STEP_TASKS_PER_NODE"], &per_node.join(",")),
+        (&["SLURM_STEP_NODELIST"], &hosts.join(",")),
         (&[STEP_ID, "SLURM_STEPID"], &step.to_string()),
     ] {
         env.extend(names.iter().map(|name| ((*name).to_owned(), value.clone())));
@@ -148,6 +153,7 @@ mod tests {
             ("FIREFLY_STATUS", "/r3/status"),
             ("CUDA_VISIBLE_DEVICES", "2,3"),
             ("RANK", "3"),
+            ("SLURM_JOB_NODELIST", "a,b,c"),
             ("X", "not sent"),
         ]);
         let env = of_task(&run, &own);
@@ -161,6 +167,7 @@ mod tests {
             ("SLURM_PROCID", "2"),
             ("SLURM_TASKS_PER_NODE", "1,2"),
             ("SLURM_STEP_ID", "4"),
+            ("SLURM_STEP_NODELIST", "a,b"),
             ("FIREFLY_CONTROL", "/r3"),
             ("PATH", "/mine:/r3/status/bin:/bin"),
             ("MASTER_ADDR", "b"),

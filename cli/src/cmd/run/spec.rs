@@ -591,7 +591,10 @@ pub(crate) fn plain(command: Vec<String>, workdir: Option<std::path::PathBuf>) -
 
 /// Whether a variable belongs to this command, or to the job that it runs in, and not to a new job.
 pub(crate) fn is_own(name: &str) -> bool {
-    KEPT_BACK.contains(&name) || scheduler_core::RESERVED.contains(&name) || name.starts_with("SLURM_")
+    KEPT_BACK.contains(&name)
+        || scheduler_core::RESERVED.contains(&name)
+        || name.starts_with("SLURM_")
+        || name == "SLURMD_NODENAME"
 }
 
 fn is_passed(name: &str) -> bool {
