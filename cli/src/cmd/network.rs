@@ -109,7 +109,11 @@ impl Network {
     pub fn print(&self) {
         println!("{}", here_in_words(&self.here));
         let mut shown = table(&["server", "address", "from here", "its connections"]);
-        for server in &self.servers {
+        // Of several meta servers only the one that leads speaks to the manager: `ff store status` tells of the others.
+        let is_meta = |server: &ServerNetwork| server.name.starts_with("meta");
+        let one_leads = self.servers.iter().any(|server| is_meta(server) && server.alive);
+        let servers = self.servers.iter().filter(|server| server.alive || !(one_leads && is_meta(server)));
+        for server in servers.clone() {
             shown.add_row([
                 server.name.clone(),
                 server.address.clone(),
@@ -118,7 +122,7 @@ impl Network {
             ]);
         }
         println!("{shown}");
-        for server in &self.servers {
+        for server in servers {
             if let Some(note) = self.note(server) {
                 println!("{}: {note}", server.name);
             }

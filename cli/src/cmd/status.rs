@@ -60,12 +60,25 @@ async fn await_whole(context: &Context) {
     }
 }
 
+/// A manager that has just started believes for a while that all servers live of which it has ever heard.
+async fn await_answers(context: &Context) {
+    let all_answer = async || {
+        let nodes = routing(&mut context.manager().await?).await?.nodes;
+        anyhow::Ok(network::look(context, &nodes).await?.unreachable().is_empty())
+    };
+    let started = Instant::now();
+    while started.elapsed() < 3 * STEADY && !all_answer().await.unwrap_or(false) {
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
 /// Runs `ff status`.
 pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
     let context = global.open()?;
     context.only_members()?;
     if args.wait {
         await_whole(&context).await;
+        await_answers(&context).await;
     }
     let cluster = LocalCluster::at(&context.state);
     let roles = cluster.roles()?;

@@ -14,6 +14,7 @@ use firefly_proto::store::{
 };
 use firefly_store::BackupPlace;
 use serde_json::json;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -126,10 +127,17 @@ struct Members<'a> {
 
 impl<'a> Members<'a> {
     fn new(context: &'a Context, role: Role, at: Option<&str>) -> Result<Self> {
-        let addresses = match at {
+        let addresses: Vec<String> = match at {
             Some(at) => at.split(',').map(|address| address.trim().to_owned()).collect(),
             None => listed(&context.state, role)?.into_iter().map(|(_, address)| address).collect(),
         };
+        let has_several = context.cluster.manager.contains(',');
+        if addresses.is_empty() && has_several && listed(&context.state, Role::Manager)?.is_empty() {
+            bail!(
+                "{} names no member: ask on a machine that is one, or say --at HOST:PORT",
+                context.state.display()
+            );
+        }
         Ok(Self { context, role, addresses })
     }
 
@@ -151,17 +159,20 @@ impl<'a> Members<'a> {
             );
         }
         let search = async {
+            // A machine's own configuration names one member, and that one the others.
+            let mut known: BTreeSet<String> = self.addresses.iter().cloned().collect();
             loop {
-                for address in &self.addresses {
-                    let Ok((member, reply)) = self.ask(address).await else { continue };
+                for address in known.clone() {
+                    let Ok((member, reply)) = self.ask(&address).await else { continue };
                     if reply.members.iter().any(|m| m.leads && m.id == reply.own_id) {
                         return (member, reply);
                     }
+                    known.extend(reply.members.into_iter().filter(|m| m.leads).map(|m| m.address));
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
-        let found = tokio::time::timeout(LEADS, search).await;
+        let found = tokio::time::timeout(LEADS, search).await.ok();
         found.with_context(|| format!("no {name} leads: more than half of its members must run"))
     }
 }

@@ -48,9 +48,16 @@ fn whoever_leads_next_has_the_output_of_jobs_and_the_next_may_be_chosen() {
         leader(&cluster, "meta"),
         if next == "1" { "meta".to_owned() } else { format!("meta-{next}") }
     );
+    // The one that led before is no trouble, and the machine of one that stands by finds who leads.
+    let status = cluster.ff(&["status", "--wait"]).ok();
+    assert!(!status.contains("does not hear"), "{status}");
+    let metas = members(&cluster, "meta");
+    let other = metas.iter().find(|m| m["state"] == "stands by").unwrap()["address"].as_str().unwrap();
+    assert!(cluster.ff(&["store", "status", "meta", "--at", other]).ok().contains("leads"));
     cluster.unmount();
     cluster.ff(&["down"]).ok();
     cluster.ff(&["up"]).ok();
+    cluster.ff(&["status", "--wait"]).ok();
     assert!(cluster.ff(&["fs", "ls", "/"]).ok().contains("before"));
 }
 
