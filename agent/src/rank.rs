@@ -421,7 +421,10 @@ impl Ranks {
                 None
             }
             Err(e) => {
-                let report = never_ran(key, format!("n{} cannot prepare it: {e}", self.node_id.0));
+                let report = never_ran(
+                    key,
+                    format!("n{} cannot prepare it in {}: {e}", self.node_id.0, self.state_dir.display()),
+                );
                 Some(wire::RankReport { node_failed: true, ..report })
             }
         }
