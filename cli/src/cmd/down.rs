@@ -59,7 +59,7 @@ pub async fn close_jobs(cluster: &LocalCluster, reason: &str) -> Result<Closed> 
     };
     let started = Instant::now();
     loop {
-        let request = ListJobsRequest { all: false, user: String::new(), arrays: false, brief: true };
+        let request = ListJobsRequest { brief: true, ..Default::default() };
         let jobs = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
         let left: Vec<_> = jobs.into_iter().filter(holds_nodes).collect();
         let patience = left.iter().filter_map(|job| job.spec.as_ref()).map(patience).max();
@@ -120,7 +120,7 @@ async fn close_old(scheduler: &mut SchedulerClient<Authenticated>, reason: &str)
         reason: reason.to_owned(),
     };
     scheduler.maintain(window).await.map_err(|s| sentence(&s))?;
-    let request = ListJobsRequest { all: false, user: String::new(), arrays: false, brief: true };
+    let request = ListJobsRequest { brief: true, ..Default::default() };
     let jobs = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
     let mut reply = CloseReply::default();
     for job in jobs.into_iter().filter(|job| !is_final(job)) {

@@ -246,7 +246,7 @@ pub fn start(cluster: &LocalCluster, json: bool) -> Result<()> {
 /// Asks for the end of every job that has not ended; returns how many there are.
 async fn order_stop(cluster: &LocalCluster, reason: &str) -> Result<usize> {
     let mut scheduler = cluster.context()?.scheduler().await?;
-    let request = ListJobsRequest { all: false, user: String::new(), arrays: false, brief: true };
+    let request = ListJobsRequest { brief: true, ..Default::default() };
     let jobs = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
     let live: Vec<_> = jobs.into_iter().filter(|job| !is_final(job)).collect();
     for job in &live {

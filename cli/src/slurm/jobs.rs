@@ -3,7 +3,7 @@
 use super::all_nodes;
 use super::hosts::{self, Hosts, Names};
 use crate::cmd::job::ran;
-use crate::cmd::run::{is_final, nodes};
+use crate::cmd::run::{caller, is_final, nodes};
 use crate::connect::{Authenticated, sentence};
 use anyhow::Result;
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
@@ -190,6 +190,8 @@ fn places(job: &Job) -> BTreeSet<u32> {
 pub(super) struct Filter {
     pub(super) ids: Vec<Ids>,
     pub(super) users: Vec<String>,
+    /// Only those of who asks, who with a token need not be the user of this machine.
+    pub(super) own: bool,
     pub(super) names: Vec<String>,
     pub(super) partitions: Vec<String>,
     pub(super) states: Vec<State>,
@@ -201,8 +203,12 @@ pub(super) struct Filter {
 impl Filter {
     pub(super) async fn list(&self, scheduler: &mut SchedulerClient<Authenticated>) -> Result<Vec<Shown>> {
         let names = Names::new(&all_nodes(scheduler).await?);
-        let user = if let [user] = &self.users[..] { user.clone() } else { String::new() };
-        let request = ListJobsRequest { all: self.ended, user, arrays: false, brief: true };
+        let user = match &self.users[..] {
+            _ if self.own => caller(),
+            [user] => user.clone(),
+            _ => String::new(),
+        };
+        let request = ListJobsRequest { all: self.ended, user, arrays: false, brief: true, own: self.own };
         let jobs = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
         Ok(jobs
             .into_iter()

@@ -3,7 +3,6 @@
 use super::hosts::Hosts;
 use super::jobs::{Filter, Ids, Shown, State, size};
 use super::times::{self, date, full_span};
-use crate::cmd::run::caller;
 use crate::context::{Global, Usage};
 use anyhow::Result;
 use clap::Parser;
@@ -190,13 +189,14 @@ pub(super) async fn sacct(args: Sacct, global: &Global) -> Result<ExitCode> {
         USUAL
     };
     let columns = columns(args.format.as_deref().unwrap_or(usual))?;
-    let context = global.open()?;
-    // Who has a token is known by it, not by the user of this machine.
-    let everybody =
-        args.allusers || !args.jobs.is_empty() || context.is_person || rustix::process::getuid().is_root();
+    let others = args.allusers
+        || !args.user.is_empty()
+        || !args.jobs.is_empty()
+        || rustix::process::getuid().is_root();
     let filter = Filter {
         ids: args.jobs.clone(),
-        users: if args.user.is_empty() && !everybody { vec![caller()] } else { args.user.clone() },
+        users: args.user.clone(),
+        own: !others,
         names: args.name.clone(),
         partitions: args.partition.clone(),
         states: args.state.clone(),
@@ -205,7 +205,7 @@ pub(super) async fn sacct(args: Sacct, global: &Global) -> Result<ExitCode> {
     };
     let today = || times::past("today").ok().filter(|_| args.jobs.is_empty() && args.state.is_empty());
     let (from, until) = (args.starttime.or_else(today).unwrap_or(0), args.endtime.unwrap_or(u64::MAX));
-    let mut jobs = filter.list(&mut context.scheduler().await?).await?;
+    let mut jobs = filter.list(&mut global.open()?.scheduler().await?).await?;
     jobs.retain(|s| {
         s.job.submitted_unix_ms <= until && (s.job.ended_unix_ms == 0 || s.job.ended_unix_ms >= from)
     });

@@ -3,7 +3,6 @@
 use super::hosts::Hosts;
 use super::jobs::{Filter, Ids, State};
 use crate::cmd::job::label;
-use crate::cmd::run::caller;
 use crate::connect::sentence;
 use crate::context::{Global, Usage};
 use anyhow::Result;
@@ -53,8 +52,8 @@ pub(super) async fn scancel(args: Scancel, global: &Global) -> Result<ExitCode> 
         )
         .into());
     }
-    let user = if args.me { Some(caller()) } else { args.user };
-    let narrowed = user.is_some()
+    let narrowed = args.me
+        || args.user.is_some()
         || args.name.is_some()
         || args.partition.is_some()
         || args.nodelist.is_some()
@@ -65,11 +64,11 @@ pub(super) async fn scancel(args: Scancel, global: &Global) -> Result<ExitCode> 
     let mut scheduler = global.open()?.scheduler().await?;
     let mut wanted = Vec::new();
     if narrowed {
-        // Members may end anybody's jobs, and a slip must not.
-        let user = user.or_else(|| args.jobs.is_empty().then(caller));
         let filter = Filter {
+            // Members may end anybody's jobs, and a slip must not.
+            own: args.me || (args.jobs.is_empty() && args.user.is_none()),
             ids: args.jobs,
-            users: user.into_iter().collect(),
+            users: args.user.into_iter().collect(),
             names: args.name.into_iter().collect(),
             partitions: args.partition.into_iter().collect(),
             states: args.state,

@@ -4,7 +4,7 @@ use super::columns::{Columns, Field, legend};
 use super::hosts::Hosts;
 use super::jobs::{Filter, Ids, Shown, State, size};
 use super::times::{date, span};
-use crate::cmd::run::{Nodes, caller};
+use crate::cmd::run::Nodes;
 use crate::context::{Global, Usage};
 use anyhow::Result;
 use clap::Parser;
@@ -181,7 +181,8 @@ pub(super) async fn squeue(args: Squeue, global: &Global) -> Result<ExitCode> {
     };
     let filter = Filter {
         ids: args.jobs,
-        users: if args.me { vec![caller()] } else { args.user },
+        users: args.user,
+        own: args.me,
         names: args.name,
         partitions: args.partition,
         hosts: args.nodelist,

@@ -284,7 +284,8 @@ async fn wanted(
     let mut scheduler = context.scheduler().await?;
     wishes.apply(&mut spec, &all_nodes(&mut scheduler).await?)?;
     if wishes.is_singleton() {
-        let request = ListJobsRequest { all: false, user: spec.user.clone(), arrays: true, brief: true };
+        let request =
+            ListJobsRequest { all: false, user: spec.user.clone(), arrays: true, brief: true, own: true };
         let own = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
         let before =
             own.iter().filter(|job| !is_final(job) && job.spec.as_ref().is_some_and(|s| s.name == spec.name));

@@ -158,8 +158,7 @@ async fn crowd(address: &str, clients: usize, time: Duration) -> Took {
                 let mut scheduler = link.scheduler();
                 let why = scheduler.why_job(GetJobRequest { job: job.clone() });
                 timed(&mut took.why, why).await.expect("an answer");
-                let own =
-                    ListJobsRequest { user: format!("user{user}"), arrays: true, all: false, brief: true };
+                let own = ListJobsRequest { user: format!("user{user}"), arrays: true, ..Default::default() };
                 timed(&mut took.list, scheduler.list_jobs(own)).await.expect("a list");
             }
             took

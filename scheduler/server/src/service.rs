@@ -182,7 +182,8 @@ impl Scheduler for Service {
         request: Request<wire::ListJobsRequest>,
     ) -> Result<Response<wire::ListJobsReply>, Status> {
         let caller = Caller::of(&request)?;
-        let wire::ListJobsRequest { all, user, arrays, brief } = request.into_inner();
+        let wire::ListJobsRequest { all, user, arrays, brief, own } = request.into_inner();
+        let user = if own && caller.token.is_some() { caller.user.clone() } else { user };
         let jobs = self
             .actor
             .query(move |view| {

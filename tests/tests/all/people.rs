@@ -42,6 +42,8 @@ fn a_person_with_a_token_works_from_elsewhere_whichever_scheduler_leads() {
     person(&["job", "submit", "--hold", "--name", "own", "--", "true"]).ok();
     let listed = person(&["job", "ls"]).ok();
     assert!(listed.contains("own") && !listed.contains("roots"), "{listed}");
+    // "Mine" are those of the token's user, whoever uses it on this machine.
+    assert_eq!(person(&["squeue", "--me", "-h", "-o", "%j"]).ok(), "own\n");
     person(&["job", "stop", roots.trim()]).fails(1, "somebody else's job");
     person(&["node", "cordon", "n1"]).fails(1, "the role operator");
     person(&["token", "ls"]).fails(1, "the role admin");

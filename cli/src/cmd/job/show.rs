@@ -18,7 +18,7 @@ pub(super) async fn list(
     json: bool,
 ) -> Result<()> {
     let reply = scheduler
-        .list_jobs(ListJobsRequest { all, user, arrays: !json, brief: true })
+        .list_jobs(ListJobsRequest { all, user, arrays: !json, brief: true, own: false })
         .await
         .map_err(|s| sentence(&s))?;
     let jobs = reply.into_inner().jobs;

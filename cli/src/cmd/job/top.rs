@@ -193,7 +193,7 @@ async fn wanted(scheduler: &mut SchedulerClient<Authenticated>, job: Option<&str
     if let Some(job) = job {
         return Ok(vec![super::get(scheduler, job).await?]);
     }
-    let request = ListJobsRequest { all: false, user: String::new(), arrays: false, brief: true };
+    let request = ListJobsRequest { brief: true, ..Default::default() };
     let listed = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
     let mut jobs = Vec::new();
     for job in listed.iter().filter(|job| job.state() == JobState::Running).rev().take(JOBS) {
