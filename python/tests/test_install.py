@@ -1,4 +1,4 @@
-"""The package installs from a wheel, built of a source archive, and from a git URL, and works outside the checkout."""
+"""The package installs from a wheel and from a git URL, into an environment that has torch, and works outside the checkout."""
 
 import os
 import subprocess
@@ -26,14 +26,18 @@ def run(*command, **options):
     return done.stdout
 
 
-@pytest.mark.parametrize("way", ["wheel", "git"])
-def test_an_installed_package_runs_the_first_example(way, tmp_path):
+def without_compiling(tmp_path):
     compiler = tmp_path / "c++"
     compiler.write_text(COMPILER)
     compiler.chmod(0o755)
     environment = os.environ | {"FIREFLY_LIB_DIR": str(INSTALLED), "CXX": str(compiler), "TMPDIR": str(tmp_path)}
     environment.pop("PYTHONPATH", None)
+    return environment
 
+
+@pytest.mark.parametrize("way", ["wheel", "git"])
+def test_an_installed_package_runs_the_first_example(way, tmp_path):
+    environment = without_compiling(tmp_path)
     fresh = tmp_path / "venv"
     venv.create(fresh, symlinks=True)
     packages = next(fresh.glob("lib/python*/site-packages"))
@@ -46,11 +50,7 @@ def test_an_installed_package_runs_the_first_example(way, tmp_path):
     if way == "wheel":
         # A copy, since building leaves files behind.
         run("cp", "-r", ROOT / "python", ROOT / "reduce", tmp_path)
-        run(sys.executable, "setup.py", "sdist", "-d", tmp_path, cwd=tmp_path / "python")
-        source = next(tmp_path.glob("firefly-*.tar.gz"))
-        packed = {Path(name).name for name in run("tar", "-tf", source).splitlines() if "/csrc/" in name}
-        assert packed >= {"ffreduce.h", *os.listdir(ROOT / "python" / "csrc")}
-        run(*pip, "wheel", *options, "-w", tmp_path, source, env=environment)
+        run(*pip, "wheel", *options, "-w", tmp_path, tmp_path / "python", env=environment)
         what = str(next(tmp_path.glob("firefly-*.whl")))
         assert "+torch{}.{}-".format(*torch.__version__.split(".")) in what
         environment |= {"CXX": "false", "FIREFLY_LIB_DIR": "nowhere"}
@@ -66,3 +66,14 @@ def test_an_installed_package_runs_the_first_example(way, tmp_path):
         load = [python, "-c", "from firefly.backend import _native; _native()"]
         refused = subprocess.run(load, check=False, capture_output=True, text=True, cwd=tmp_path, env=environment)
         assert "Run `pip install 'torch==1.13.*'`" in refused.stderr
+
+
+def test_a_source_archive_has_all_that_its_build_needs(tmp_path):
+    run("cp", "-r", ROOT / "python", ROOT / "reduce", tmp_path)
+    run(sys.executable, "setup.py", "sdist", "-d", tmp_path, cwd=tmp_path / "python")
+    source = next(tmp_path.glob("firefly-*.tar.gz"))
+    packed = {Path(name).name for name in run("tar", "-tf", source).splitlines() if "/csrc/" in name}
+    assert packed >= {"ffreduce.h", *os.listdir(ROOT / "python" / "csrc")}
+    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
+    run(*pip, "wheel", "--no-build-isolation", "--no-deps", "-w", tmp_path, source, env=without_compiling(tmp_path))
+    assert list(tmp_path.glob("firefly-*.whl"))
