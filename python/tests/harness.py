@@ -22,7 +22,8 @@ import torch.distributed as dist
 
 BACKEND = os.environ.get("FIREFLY_TEST_BACKEND", "ffreduce")
 OURS = BACKEND == "ffreduce"
-WATCHDOG_SECONDS = 60
+# Only for ranks that hang: while other tests have the cores, work of 15 s has taken more than 60.
+WATCHDOG_SECONDS = 180
 
 
 class RankFailed(AssertionError):
