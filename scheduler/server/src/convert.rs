@@ -528,8 +528,9 @@ fn job_secret(secret: &ClusterSecret, job: u64, epoch: u32) -> String {
 /// The wishes of a job for one more run: what they waited for is past. Of an array, the jobs that `job` stands for.
 pub fn once_more(job: wire::Job) -> Option<wire::JobSpec> {
     let mut spec = job.spec?;
-    // Programs find their work by these numbers.
-    let parts = job.parts.iter().filter_map(|part| part.numbers.parse::<Numbers>().ok());
+    // Programs find their work by these numbers. Read range by range: a whole list may be longer than people may write.
+    let ranges = job.parts.iter().flat_map(|part| part.numbers.split(','));
+    let parts = ranges.filter_map(|range| range.parse::<Numbers>().ok());
     let numbers: Numbers =
         parts.flat_map(|part| part.iter().collect::<Vec<_>>()).chain(job.array_index).collect();
     // Who submits it may reach the cluster by another folder.
@@ -550,6 +551,17 @@ pub fn once_more(job: wire::Job) -> Option<wire::JobSpec> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_array_runs_again_whole_however_scattered_its_failures_were() {
+        let part = |failed: bool| {
+            let numbers: Numbers = (0..3_000_u32).filter(|n| (n % 7 < 2) == failed).collect();
+            wire::ArrayPart { numbers: numbers.to_string(), ..Default::default() }
+        };
+        let parts = vec![part(true), part(false)];
+        let job = wire::Job { spec: Some(Default::default()), parts, ..Default::default() };
+        assert_eq!(once_more(job).unwrap().array_numbers, "0-2999");
+    }
 
     #[test]
     fn every_wish_survives_the_way_there_and_back() {
