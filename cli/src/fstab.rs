@@ -17,7 +17,7 @@ pub(crate) fn mounts_at_boot(source: &str) -> Vec<PathBuf> {
 
 /// The folder with `cluster.toml` and the place of each mount of fs3 that nobody has to ask for.
 fn at_boot(text: &str) -> impl Iterator<Item = (PathBuf, PathBuf)> {
-    let path = |field: &str| PathBuf::from(field.replace("\\040", " "));
+    let path = |field: &str| PathBuf::from(crate::mount::unescape(field));
     text.lines().filter(|line| !line.trim_start().starts_with('#')).filter_map(move |line| {
         let mut fields = line.split_whitespace();
         let (state, place, kind) = (fields.next()?, fields.next()?, fields.next()?);

@@ -248,7 +248,7 @@ fn parse_mountinfo(text: &str) -> Vec<MountEntry> {
     text.lines().filter_map(parse).collect()
 }
 
-fn unescape(text: &str) -> String {
+pub(crate) fn unescape(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((&first, tail)) = rest.split_first() {
