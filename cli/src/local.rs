@@ -383,7 +383,7 @@ impl LocalCluster {
         Ok((record, Some(child)))
     }
 
-    fn log_path(&self, name: &str) -> PathBuf {
+    pub(crate) fn log_path(&self, name: &str) -> PathBuf {
         self.logs().join(format!("{name}.log"))
     }
 

@@ -13,6 +13,7 @@ pub mod rig;
 pub mod servers;
 pub mod space;
 
+use firefly_cli::cmd::up::await_agents;
 use firefly_cli::connect::routing;
 use firefly_cli::context::ClusterDescription;
 use firefly_cli::local::{LocalCluster, Shape};
@@ -148,9 +149,11 @@ impl Cluster {
         rewrite(&self.local.state().join("cluster.toml"), change);
     }
 
-    /// Starts every role that does not run.
+    /// Starts every role that does not run, and waits for the compute nodes as `ff up` does.
     pub fn up(&self) {
         self.local.start(&ff(), |_| ()).expect("every role starts");
+        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+        eventually("every agent has come", || runtime.block_on(await_agents(&self.local)).is_empty());
     }
 
     /// The scratch folder.

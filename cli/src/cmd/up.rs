@@ -11,7 +11,7 @@ use crate::local::{LocalCluster, Shape};
 use crate::supervise::SUPERVISOR;
 use anyhow::{Context as _, Result, bail};
 use firefly_control::ChainHealth;
-use firefly_proto::scheduler::{ListJobsRequest, StopJobRequest};
+use firefly_proto::scheduler::{ListJobsRequest, ListNodesRequest, StopJobRequest};
 use firefly_store::BackupPlace;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -56,8 +56,10 @@ pub struct UpArgs {
     pub with: Option<PathBuf>,
 }
 
-/// How long `ff up` waits for the data to be served.
+/// How long `ff up` waits for the data to be served, and for the agents to reach the scheduler.
 const SERVING: Duration = Duration::from_secs(15);
+/// Between two looks at how far that is.
+const LOOK: Duration = Duration::from_millis(50);
 
 /// Runs `ff up`.
 pub async fn up(args: &UpArgs, global: &Global) -> Result<()> {
@@ -105,6 +107,9 @@ pub async fn up(args: &UpArgs, global: &Global) -> Result<()> {
     started?;
     store::complete(&cluster.context()?).await?;
     await_data(&cluster, |health| health.down == 0).await;
+    for name in await_agents(&cluster).await {
+        eprintln!("ff: {name} has not reached the scheduler; see {}", cluster.log_path(&name).display());
+    }
     if !global.json {
         println!("\nlogs: {}", cluster.logs().display());
         if let Some(address) = page::address(&cluster.context()?).await {
@@ -188,11 +193,35 @@ async fn await_data(cluster: &LocalCluster, is_enough: impl Fn(&ChainHealth) -> 
             {
                 return;
             }
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            tokio::time::sleep(LOOK).await;
         }
     };
     // What is still down then is for `ff status` to tell.
     tokio::time::timeout(SERVING, whole).await.is_ok()
+}
+
+/// An agent runs a moment before the scheduler knows of it, and until then a job that names its node is refused. Returns
+/// the agents that run and have not come in time.
+pub async fn await_agents(cluster: &LocalCluster) -> Vec<String> {
+    let roles = cluster.roles().unwrap_or_default().into_iter();
+    let mut absent: Vec<(u32, String)> =
+        roles.filter_map(|name| Some((cluster.configuration(&name).ok()?.agent?.node_id, name))).collect();
+    let nodes = async || {
+        let mut scheduler = cluster.context()?.scheduler().await?;
+        anyhow::Ok(scheduler.list_nodes(ListNodesRequest {}).await?.into_inner().nodes)
+    };
+    let all_come = async {
+        while !absent.is_empty() {
+            let known = nodes().await.unwrap_or_default();
+            let has_come = |id: u32| known.iter().any(|node| node.node_id == id && node.state != "lost");
+            absent.retain(|(id, name)| !has_come(*id) && cluster.running(name).is_some());
+            if !absent.is_empty() {
+                tokio::time::sleep(LOOK).await;
+            }
+        }
+    };
+    let _ = tokio::time::timeout(SERVING, all_come).await;
+    absent.into_iter().map(|(_, name)| name).collect()
 }
 
 /// Starts what runs anew. No server is stopped while another one's copies are incomplete.

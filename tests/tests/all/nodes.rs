@@ -4,6 +4,7 @@ use firefly_cli::local::Shape;
 use firefly_tests::{Cluster, eventually, ff, ran};
 use serde_json::Value;
 use std::fs;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
@@ -94,4 +95,27 @@ fn a_node_that_has_just_started_gets_no_job_before_its_mount_is_there() {
     unsafe { libc::kill(agent.id() as i32, libc::SIGTERM) };
     agent.wait().unwrap();
     assert_eq!(job(), "succeeded");
+}
+
+#[test]
+fn when_ff_up_returns_a_job_can_name_a_node_whose_agent_was_slow() {
+    let cluster = Cluster::laid_out(&Shape { port_base: 0, ..Shape::default() });
+    let detour = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut scheduler = detour.local_addr().unwrap().to_string();
+    cluster.configure("agent-2", |config| {
+        std::mem::swap(&mut config.agent.as_mut().unwrap().scheduler, &mut scheduler);
+    });
+    std::thread::spawn(move || {
+        // The agent's first call gets no answer.
+        let _first = detour.accept().unwrap();
+        for agent in detour.incoming() {
+            let (agent, Ok(scheduler)) = (agent.unwrap(), TcpStream::connect(&scheduler)) else { return };
+            for (from, to) in [(&agent, &scheduler), (&scheduler, &agent)] {
+                let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+                std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+            }
+        }
+    });
+    cluster.ff(&["up"]).ok();
+    cluster.ff(&["run", "--on", "n2", "--", "true"]).ok();
 }
