@@ -25,7 +25,7 @@ fn an_array_is_one_thing_to_wait_for_to_list_to_read_and_to_stop() {
     let go = |number: u32| std::fs::write(cluster.dir().join(format!("go{number}")), "").unwrap();
     let state = |job: &str| json(&cluster, &["job", "status", job])["state"].clone();
     go(0);
-    eventually("the first part ends", || state("j1[0]") == "succeeded");
+    eventually("the first part ends", || state("j1[0]") == "succeeded" && state("j1[2]") == "running");
     assert_eq!((state("j1"), state("merge")), ("running".into(), "pending".into()));
     let why = json(&cluster, &["job", "why", "merge"]);
     assert!(why["why"].to_string().contains("1 of 3 have ended"), "{why:#}");

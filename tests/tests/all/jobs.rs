@@ -316,14 +316,16 @@ fn run_says_what_it_waits_for_and_ends_as_the_program_did() {
             script.with_extension("go").to_str().unwrap(),
         ])
         .ok();
-    let waits = std::thread::scope(|scope| {
-        let waits = scope.spawn(|| cluster.ff(&["run", "-n", "2", "--", "true"]));
-        std::thread::sleep(std::time::Duration::from_secs(4));
-        std::fs::write(script.with_extension("go"), "").unwrap();
-        waits.join().unwrap()
-    });
-    assert!(waits.err.contains("waits:") && waits.err.contains("must leave first"), "{}", waits.err);
-    assert_eq!(waits.code, 0);
+    eventually("it runs", || json(&cluster, &["job", "status", "first"])["state"] == "running");
+    let errors = cluster.dir().join("errors");
+    let mut waits = std::process::Command::new(firefly_tests::ff());
+    waits.env("FIREFLY_STATE", cluster.local.state()).args(["run", "-n", "2", "--", "true"]);
+    let mut waits = waits.stderr(std::fs::File::create(&errors).unwrap()).spawn().unwrap();
+    let said = || std::fs::read_to_string(&errors).unwrap();
+    eventually("it says that it waits", || said().contains("waits:"));
+    std::fs::write(script.with_extension("go"), "").unwrap();
+    assert!(waits.wait().unwrap().success());
+    assert!(said().contains("must leave first"), "{}", said());
 }
 
 #[test]
