@@ -160,9 +160,9 @@ pub(crate) fn become_rank(credentials: Option<&Credentials>, directory: &std::ff
         let mut none = std::mem::zeroed::<libc::sigset_t>();
         libc::sigemptyset(&raw mut none);
         check(libc::sigprocmask(libc::SIG_SETMASK, &raw const none, std::ptr::null_mut()))?;
-        // A cluster that was started in the background of a shell, or by nohup, ignores them.
-        for ignored in [libc::SIGINT, libc::SIGQUIT, libc::SIGHUP] {
-            libc::signal(ignored, libc::SIG_DFL);
+        // What started the cluster may ignore some (nohup, a shell's background, perf), and a script cannot trap those.
+        for number in 1..=libc::SIGSYS {
+            libc::signal(number, libc::SIG_DFL);
         }
         if libc::setsid() < 0 {
             return Err(io::Error::last_os_error());

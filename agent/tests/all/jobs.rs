@@ -8,8 +8,10 @@ use wire::JobState;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_ranks_run_behind_a_barrier_and_their_lines_arrive() {
     // As in what a shell starts in the background. A program that ignores it from the start knows no ^C.
-    // SAFETY: nothing here waits for this signal.
-    unsafe { libc::signal(libc::SIGINT, libc::SIG_IGN) };
+    for signal in [libc::SIGINT, libc::SIGUSR2] {
+        // SAFETY: nothing here waits for this signal.
+        unsafe { libc::signal(signal, libc::SIG_IGN) };
+    }
     let cluster = Cluster::start(quick(), &[2, 2]).await;
     // Each rank looks, first of all, whether the other one has been prepared.
     let text = format!(
