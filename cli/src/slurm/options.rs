@@ -78,7 +78,7 @@ pub(super) struct Wishes {
     /// Whether what is in these files stays
     #[arg(long, value_parser = ["append", "truncate"])]
     open_mode: Option<String>,
-    /// afterok:ID[:ID…], afterany:ID[:ID…] or singleton, several with commas
+    /// afterok:ID[:ID…], afterany:ID[:ID…], afternotok:ID[:ID…] or singleton, several with commas
     #[arg(short = 'd', long)]
     dependency: Option<String>,
     /// Only on these nodes: gpu[01-04],gpu07
@@ -266,10 +266,11 @@ fn dependencies(text: &str) -> Result<Vec<firefly_proto::scheduler::Dependency>>
         let (kind, jobs) = part.split_once(':').unwrap_or(("afterany", part));
         let end = match kind {
             "afterok" => "",
+            "afternotok" => ":fail",
             "afterany" if jobs.starts_with(|c: char| c.is_ascii_digit()) || part != jobs => ":end",
             _ => {
                 return Err(wrong(format!(
-                    "--dependency={part}: only afterok:ID, afterany:ID and singleton are known"
+                    "--dependency={part}: only afterok:ID, afterany:ID, afternotok:ID and singleton are known"
                 )));
             }
         };
@@ -301,15 +302,18 @@ mod tests {
     #[test]
     fn wishes_mean_what_they_do_in_slurm() {
         let got = spec(
-            "-N 2 -n 8 -c 3 --mem=4G --tmp=20G -t 90 --gres=gpu:a100:4 -o a-%j -d afterok:3:4,afterany:5_1 -x n3 -J x",
+            "-N 2 -n 8 -c 3 --mem=4G --tmp=20G -t 90 --gres=gpu:a100:4 -o a-%j -d afterok:3:4,afterany:5_1,afternotok:6 -x n3 -J x",
         );
         let got = got.unwrap();
         assert_eq!((got.nodes, got.ranks_per_node, got.cores_per_node, got.gpus_per_node), (2, 4, 12, 4));
         assert_eq!((got.memory_per_node_bytes, got.tmp_per_node_bytes), (4 << 30, 20 << 30));
         assert_eq!(got.time_limit_ms, 5_400_000);
         assert_eq!((got.output.as_str(), got.name.as_str()), ("/w/a-%j", "x"));
-        let after: Vec<_> = got.after.iter().map(|d| (d.job.as_str(), d.any_end)).collect();
-        assert_eq!(after, [("3", false), ("4", false), ("5_1", true)]);
+        let after: Vec<_> = got.after.iter().map(|d| (d.job.as_str(), d.any_end, d.failure)).collect();
+        assert_eq!(
+            after,
+            [("3", false, false), ("4", false, false), ("5_1", true, false), ("6", true, true)]
+        );
         let shape = |line: &str| spec(line).map(|s| (s.nodes, s.ranks_per_node));
         assert_eq!(
             (shape("-n 24"), shape("-n 5"), shape("--ntasks-per-node=3")),
@@ -336,7 +340,7 @@ mod tests {
             ("-N 8-2", "2-8"),
             ("-N 2-", "2-8"),
             ("-N 0-4", "2-8"),
-            ("-d afternotok:3", "afterok"),
+            ("-d aftercorr:3", "afterok"),
             ("-d later", "afterok"),
             ("-n 0 --ntasks-per-node=2", "evenly"),
             ("-w n[3-1]", "gpu[01-04"),

@@ -8,6 +8,7 @@ use crate::cmd::run::Nodes;
 use crate::context::{Global, Usage};
 use anyhow::Result;
 use clap::Parser;
+use firefly_proto::scheduler::Dependency;
 use std::collections::HashMap;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -161,9 +162,12 @@ fn place_or_reason(shown: &Shown) -> String {
 }
 
 fn dependencies(shown: &Shown) -> String {
-    let kind = |any_end| if any_end { "afterany" } else { "afterok" };
-    let all: Vec<String> =
-        shown.spec.after.iter().map(|d| format!("{}:{}", kind(d.any_end), d.job_id)).collect();
+    let kind = |d: &Dependency| match d.any_end {
+        true if d.failure => "afternotok",
+        true => "afterany",
+        false => "afterok",
+    };
+    let all: Vec<String> = shown.spec.after.iter().map(|d| format!("{}:{}", kind(d), d.job_id)).collect();
     if all.is_empty() { NONE.to_owned() } else { all.join(",") }
 }
 

@@ -62,6 +62,11 @@ pub(super) struct Srun {
     /// In a script: end all processes when one ends with another code than 0, not only when a signal ends one
     #[arg(short = 'K', long, num_args = 0..=1, require_equals = true, default_missing_value = "1", default_value_t = 0)]
     kill_on_bad_exit: u8,
+    /// `-K1` and `-K0`: clap reads the digit as an option of its own
+    #[arg(short = '1', hide = true, requires = "kill_on_bad_exit")]
+    one: bool,
+    #[arg(short = '0', hide = true, requires = "kill_on_bad_exit")]
+    zero: bool,
     /// In a script: also take processes that other commands use
     #[arg(long)]
     overlap: bool,
@@ -233,7 +238,7 @@ fn in_script(args: &Srun) -> Result<Step> {
         env: env.into_iter().collect(),
         want,
         label: args.label,
-        kill_on_bad_exit: args.kill_on_bad_exit > 0,
+        kill_on_bad_exit: args.kill_on_bad_exit > 0 && !args.zero,
         input: is_given(false),
         output: wishes.output.clone(),
         error: wishes.error.clone(),
@@ -292,6 +297,7 @@ async fn wanted(
         spec.after.extend(before.map(|job| Dependency {
             job_id: job.job_id,
             any_end: true,
+            failure: false,
             job: String::new(),
         }));
     }

@@ -131,7 +131,11 @@ impl Core {
             return Some(false);
         }
         // From behind: arrays end in order, so a job that has not ended is found at once.
-        jobs().rev().all(|j| j.state.is_final()).then_some(true)
+        let have_ended = jobs().rev().all(|j| j.state.is_final());
+        // A job that was stopped before it began is no failure: else the second of two spare jobs would run when the
+        // first was not needed.
+        let went_wrong = |j: &Job| failed(j) && (j.state == JobState::Failed || !j.attempts.is_empty());
+        have_ended.then(|| !dependency.failure || jobs().any(went_wrong))
     }
 }
 
@@ -170,7 +174,7 @@ mod tests {
         let mut b = Bench::with(Policy::default(), &[8]);
         let prep = b.submit_spec(array("2,5", vec![]));
         let (first, second) = (prep, JobId(prep.0 + 1));
-        let after = |only, after| vec![Dependency { job: prep, after, only }];
+        let after = |only, after| vec![Dependency { job: prep, after, only, failure: false }];
         let merge = b.submit_spec(array("", after(false, After::Success)));
         let one = b.submit_spec(array("", after(true, After::End)));
         b.run(first);
@@ -190,7 +194,7 @@ mod tests {
     fn one_failure_in_an_array_is_the_end_of_what_needs_its_success() {
         let mut b = Bench::with(Policy::default(), &[8]);
         let prep = b.submit_spec(array("0-2", vec![]));
-        let after = |after| vec![Dependency { job: prep, after, only: false }];
+        let after = |after| vec![Dependency { job: prep, after, only: false, failure: false }];
         let merge = b.submit_spec(array("", after(After::Success)));
         let tell = b.submit_spec(array("", after(After::End)));
         for id in [2, 1] {
@@ -208,6 +212,34 @@ mod tests {
             matches!(refused, Some(Decision::Answer(Answer::Refused(Refusal::NotNow(_))))),
             "{refused:?}"
         );
+    }
+
+    #[test]
+    fn spare_jobs_run_only_after_a_failure() {
+        let mut b = Bench::with(Policy::default(), &[8]);
+        let spare_for =
+            |job| array("", vec![Dependency { job, after: After::End, only: false, failure: true }]);
+        let prep = b.submit_spec(array("0-1", vec![]));
+        let first = b.submit_spec(spare_for(prep));
+        let second = b.submit_spec(spare_for(first));
+        let third = b.submit_spec(spare_for(second));
+        b.run(prep);
+        b.say(prep, 0, exit(1));
+        assert!(b.core.why(first, b.now).join("\n").contains("j1 fails (1 of 2 have ended)"));
+        b.run(JobId(2));
+        b.say(JobId(2), 0, exit(0));
+        assert_eq!((b.state(first), b.state(second)), (JobState::Starting, JobState::Pending));
+        b.run(first);
+        b.say(first, 0, exit(0));
+        assert_eq!((b.state(second), b.state(third)), (JobState::Stopped, JobState::Stopped));
+        assert!(b.core.job(second).unwrap().reason.contains("a failure of j3"));
+        let refused = b.step(Event::Submit { spec: spare_for(first), key: String::new() }).pop();
+        assert!(
+            matches!(&refused, Some(Decision::Answer(Answer::Refused(Refusal::NotNow(why)))) if why.contains("without a failure")),
+            "{refused:?}"
+        );
+        let late = b.submit_spec(spare_for(prep));
+        assert_eq!(b.state(late), JobState::Starting);
     }
 
     #[test]

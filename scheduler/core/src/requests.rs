@@ -105,8 +105,9 @@ impl Core {
             }
             if self.outcome(dependency) == Some(false) {
                 return Err(Refusal::NotNow(format!(
-                    "{} has ended without success already: the job could never start",
-                    self.label_of(dependency)
+                    "{} has ended without {} already: the job could never start",
+                    self.label_of(dependency),
+                    if dependency.failure { "a failure" } else { "success" }
                 )));
             }
         }

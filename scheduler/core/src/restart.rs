@@ -182,19 +182,27 @@ impl Core {
             return false;
         }
         let about = job.waits_for.iter().filter(|d| d.job == named);
-        let outcomes: Vec<Option<bool>> = about.map(|d| self.outcome(d)).collect();
-        let failed = outcomes.contains(&Some(false));
-        if !failed && outcomes.contains(&None) && !job.state.is_final() {
+        let outcomes: Vec<_> = about.map(|d| (*d, self.outcome(d))).collect();
+        let never = outcomes.iter().find(|(_, outcome)| *outcome == Some(false));
+        if never.is_none() && outcomes.iter().any(|(_, outcome)| outcome.is_none()) && !job.state.is_final() {
             return false;
         }
         self.dependents.remove(id, named);
         if job.state.is_final() {
             return false;
         }
-        if failed {
+        if let Some((dependency, _)) = never {
             reached!(self, "failed dependencies");
-            let reason = format!("it needed {} to succeed, and that did not happen", self.label(other));
-            self.finish_one(id, JobState::Failed, reason, now, out);
+            let (state, reason) = if dependency.failure {
+                let other = self.label_of(dependency);
+                (JobState::Stopped, format!("it was to run after a failure of {other}, and there was none"))
+            } else {
+                (
+                    JobState::Failed,
+                    format!("it needed {} to succeed, and that did not happen", self.label(other)),
+                )
+            };
+            self.finish_one(id, state, reason, now, out);
             return true;
         }
         if let Some(job) = self.jobs.get_mut(&id) {

@@ -63,6 +63,9 @@ pub struct Dependency {
     /// Of an array only this job of it, and not all, although it is the first.
     #[serde(default)]
     pub only: bool,
+    /// With [`After::End`]: only a failure will do. Not a third kind of `After`, which the release before could not read.
+    #[serde(default)]
+    pub failure: bool,
 }
 
 /// What to run and on how much. Zero or empty: no demand, no limit, the default.

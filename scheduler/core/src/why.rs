@@ -204,7 +204,11 @@ impl Core {
             }
             Obstacle::Dependency(other) => {
                 for d in job.waits_for.iter().take(NAMED) {
-                    let what = if d.after == After::Success { "succeeds" } else { "ends" };
+                    let what = match d.after {
+                        After::Success => "succeeds",
+                        After::End if d.failure => "fails",
+                        After::End => "ends",
+                    };
                     let states: Vec<JobState> =
                         self.members(d.job).filter(|j| !d.only || j.id == d.job).map(|j| j.state).collect();
                     let state = match states[..] {

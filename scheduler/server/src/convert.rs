@@ -109,7 +109,7 @@ pub(crate) fn spec_from(spec: wire::JobSpec) -> JobSpec {
 /// What it names by `job` is found by whoever knows the jobs.
 pub(crate) fn dependency_from(after: wire::Dependency) -> Dependency {
     let what = if after.any_end { After::End } else { After::Success };
-    Dependency { job: JobId(after.job_id), after: what, only: false }
+    Dependency { job: JobId(after.job_id), after: what, only: false, failure: after.any_end && after.failure }
 }
 
 fn spec_to(spec: &JobSpec, core: &Core) -> wire::JobSpec {
@@ -117,6 +117,7 @@ fn spec_to(spec: &JobSpec, core: &Core) -> wire::JobSpec {
     let dependency = |d: &Dependency| wire::Dependency {
         job_id: d.job.0,
         any_end: d.after == After::End,
+        failure: d.failure,
         job: core.label_of(d),
     };
     let after = spec.after.iter().map(dependency).collect();
@@ -592,8 +593,8 @@ mod tests {
             one_zone: true,
             user_rank: 14,
             after: vec![
-                wire::Dependency { job_id: 15, any_end: true, job: "j15".into() },
-                wire::Dependency { job_id: 16, any_end: false, job: "j16".into() },
+                wire::Dependency { job_id: 15, any_end: true, failure: true, job: "j15".into() },
+                wire::Dependency { job_id: 16, any_end: false, failure: false, job: "j16".into() },
             ],
             array: 17,
             array_parallel: 18,

@@ -176,7 +176,7 @@ mod tests {
             let error = Selection::find(&core, wrong, &member).unwrap_err();
             assert!(error.message().contains(told), "{wrong}: {}", error.message());
         }
-        let like = Dependency { job: JobId(0), after: After::End, only: false };
+        let like = Dependency { job: JobId(0), after: After::End, only: false, failure: false };
         let after = |wanted: &str| {
             let all = Selection::find(&core, wanted, &member).unwrap().dependencies(&core, &like);
             all.into_iter().map(|d| (d.job.0, d.only)).collect::<Vec<_>>()

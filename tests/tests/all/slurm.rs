@@ -118,6 +118,19 @@ fn jobs_of_a_chain_wait_for_their_time_and_for_each_other_and_share_a_file() {
     tool(&cluster, &place, &["sbatch", "bad.sh"]).fails(2, "\"job\" is no option");
 }
 
+#[test]
+fn a_spare_job_runs_after_a_failure_and_the_next_one_is_not_needed() {
+    let (cluster, place) = start();
+    let run = |line: &[&str]| tool(&cluster, &place, line).ok();
+    run(&["sbatch", "--wrap", "until [ -e go ]; do sleep 0.05; done; exit 3"]);
+    run(&["sbatch", "-d", "afternotok:1", "--wrap", "true"]);
+    run(&["sbatch", "-d", "afternotok:2", "--wrap", "true"]);
+    assert_eq!(run(&["squeue", "-h", "-j", "3", "-o", "%E"]), "afternotok:2\n");
+    std::fs::write(place.join("go"), "").unwrap();
+    eventually("all have ended", || run(&["squeue", "-h"]).is_empty());
+    assert_eq!(run(&["sacct", "-nP", "-o", "JobID,State"]), "1|FAILED\n2|COMPLETED\n3|CANCELLED\n");
+}
+
 /// Runs once; what it starts with `srun` runs in all four processes, or in as many as it says.
 const SCRIPT: &str = r#"#!/bin/bash
 #SBATCH -N 2 --ntasks-per-node=2 --job-name=steps
@@ -138,6 +151,8 @@ srun -o step-%t.txt sh -c 'echo of $RANK'; cat step-3.txt
 srun -n 5 true; echo "too many $?"
 echo "in $(squeue -h -o %j) $(srun squeue -h -o %j | sort -u)"
 srun sh -c 'if [ $RANK = 2 ]; then kill -9 $$; fi; sleep 600'; echo "killed $?"
+srun -K1 sh -c 'if [ $RANK = 2 ]; then exit 5; fi; sleep 600'; echo "bad exit $?"
+srun -K0 sh -c 'if [ $RANK = 2 ]; then exit 5; fi; sleep 1; exit 6'; echo "went on $?"
 exit 7
 "#;
 
@@ -166,6 +181,8 @@ fn a_batch_script_runs_once_and_srun_in_it_runs_in_all_processes() {
         ("too many", "2"),
         ("in", "steps steps"),
         ("killed", "137"),
+        ("bad exit", "5"),
+        ("went on", "6"),
     ] {
         assert_eq!(said(what), [is], "{what}: {ran:?}");
     }

@@ -54,7 +54,7 @@ pub(super) struct JobFile {
     progress_timeout_ms: u64,
     #[serde(default, skip_serializing_if = "is_default")]
     expected_ms: u64,
-    /// `j3`, or `j3:end`; also by name.
+    /// `j3`, `j3:end` or `j3:fail`; also by name.
     #[serde(default, skip_serializing_if = "is_default")]
     after: Vec<String>,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -130,7 +130,11 @@ pub(super) fn to_submit(spec: &SpecArgs, file: Option<&PathBuf>, command: &[Stri
 impl From<JobSpec> for JobFile {
     fn from(spec: JobSpec) -> Self {
         let after = spec.after.iter().map(|d| {
-            let end = if d.any_end { ":end" } else { "" };
+            let end = match d.any_end {
+                true if d.failure => ":fail",
+                true => ":end",
+                false => "",
+            };
             format!("{}{end}", if d.job.is_empty() { JobId(d.job_id).to_string() } else { d.job.clone() })
         });
         let nodes = Nodes::of(&spec);
@@ -236,7 +240,8 @@ mod tests {
 
     #[test]
     fn what_describe_prints_can_be_submitted_again() {
-        let after = |job_id, any_end, job: &str| Dependency { job_id, any_end, job: job.into() };
+        let after =
+            |job_id, any_end, job: &str| Dependency { job_id, any_end, failure: false, job: job.into() };
         let spec = JobSpec {
             name: "train \"big\"".into(),
             command: vec!["python".into(), "-c".into(), "print('a\nb')".into()],
@@ -260,7 +265,11 @@ mod tests {
             time_limit_ms: 500,
             progress_timeout_ms: 60,
             expected_ms: 7,
-            after: vec![after(3, false, "j3"), after(4, true, "j4")],
+            after: vec![
+                after(3, false, "j3"),
+                after(4, true, "j4"),
+                Dependency { failure: true, ..after(5, true, "j5") },
+            ],
             array: 8,
             array_numbers: "1-8".into(),
             array_parallel: 2,

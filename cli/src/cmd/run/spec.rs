@@ -180,11 +180,11 @@ pub struct SpecArgs {
     #[arg(long, value_name = "TIME", help_heading = "Scheduling")]
     pub expect: Option<Span>,
 
-    /// Start after this job has succeeded, or with `:end` after it has ended. May be repeated
+    /// Start after this job has succeeded; with `:end` after it has ended, with `:fail` only if it fails. May be repeated
     ///
     /// JOB is an id or a name; that of an array means all of it, `j12[3]` one job in it. If a job that must
     /// succeed does not, this one fails without having run.
-    #[arg(long, value_name = "JOB[:end]", help_heading = "Scheduling")]
+    #[arg(long, value_name = "JOB[:end|:fail]", help_heading = "Scheduling")]
     pub after: Vec<Predecessor>,
 
     /// Submit many equal jobs as one: so many, or one for each number in a list like 0-99:4 or 1,3,7
@@ -327,19 +327,20 @@ impl FromStr for Predecessor {
 
     fn from_str(text: &str) -> Result<Self, String> {
         // Names may have colons, and so may the numbers of an array.
-        let (job, any_end) = match text.rsplit_once(':') {
-            Some((job, "end")) => (job, true),
+        let (job, any_end, failure) = match text.rsplit_once(':') {
+            Some((job, "end")) => (job, true, false),
+            Some((job, "fail")) => (job, true, true),
             Some((job, other)) if job.parse::<JobId>().is_ok() => {
-                return Err(format!("{other:?} after the colon: only `end` is known"));
+                return Err(format!("{other:?} after the colon: only `end` and `fail` are known"));
             }
-            _ => (text, false),
+            _ => (text, false, false),
         };
         if job.is_empty() {
             return Err("which job? Write its name or id: j3 or j3:end".into());
         }
         // The number is for schedulers of the release before, which know no names here.
         let job_id = job.parse::<JobId>().unwrap_or_default().0;
-        Ok(Self(Dependency { job_id, any_end, job: job.to_owned() }))
+        Ok(Self(Dependency { job_id, any_end, failure, job: job.to_owned() }))
     }
 }
 
@@ -633,7 +634,8 @@ mod tests {
              --rank -2 --hold --on n1,n2 --not-on n3",
         )
         .unwrap();
-        let after = |job_id, any_end, job: &str| Dependency { job_id, any_end, job: job.into() };
+        let after =
+            |job_id, any_end, job: &str| Dependency { job_id, any_end, failure: false, job: job.into() };
         let wanted = JobSpec {
             nodes: 4,
             priority: 30,

@@ -272,7 +272,11 @@ impl Books {
         }
         for d in self.dependencies.get(&job).into_iter().flatten() {
             let named = BTreeSet::from([d.job]);
-            for other in self.arrays.get(&d.job).filter(|_| !d.only).unwrap_or(&named) {
+            let others = self.arrays.get(&d.job).filter(|_| !d.only).unwrap_or(&named);
+            if d.failure && others.iter().all(|other| self.finals.get(other) == Some(&JobState::Succeeded)) {
+                return Err(format!("{job} is prepared although {} has not failed", d.job));
+            }
+            for other in others {
                 match self.finals.get(other) {
                     None => return Err(format!("{job} is prepared before the end of {other}")),
                     Some(JobState::Succeeded) => {}

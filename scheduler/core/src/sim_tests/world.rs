@@ -769,7 +769,8 @@ impl World {
             && let Some(job) = self.pick_job()
         {
             let after = if self.rng.random_bool(0.5) { After::Success } else { After::End };
-            spec.after = vec![Dependency { job, after, only: job.0 % 3 == 0 }];
+            let failure = after == After::End && job.0 % 4 == 0;
+            spec.after = vec![Dependency { job, after, only: job.0 % 3 == 0, failure }];
         }
         // Some submits repeat an earlier key, as a client does that has seen no answer.
         let key = format!("k{}", self.rng.random_range(0..200));
