@@ -26,6 +26,7 @@ mod config;
 mod convert;
 mod error;
 mod events;
+mod follow;
 mod gateway;
 mod input;
 mod journal;

@@ -4,8 +4,9 @@ use crate::actor::Handle;
 use crate::actor::View;
 use crate::arrays::{self, array_to, selected_to};
 use crate::convert::{self, listed_to, nodes_to, window_to};
+use crate::follow::Follow;
 use crate::input::{Feed, Inputs};
-use crate::logs::{Cursor, JobLog, JobLogs};
+use crate::logs::JobLogs;
 use crate::page::Page;
 use crate::people::{Act, Caller, Gate, Kind, New, Role, Wish, fresh};
 use crate::select::Selection;
@@ -14,13 +15,13 @@ use crate::waiting::Reasons;
 use firefly_proto::scheduler as wire;
 use firefly_proto::scheduler::scheduler_server::Scheduler;
 use firefly_types::{ErrorKind, JobId, NodeId};
-use scheduler_core::{Answer, Core, Dependency, Event, Job, JobState, Maintenance, RankState};
-use std::collections::{BTreeSet, VecDeque};
+use scheduler_core::{Answer, Core, Dependency, Event, Job, JobState, Maintenance};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -28,17 +29,10 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// A listing without `all` shows what has not ended, or ended less than an hour ago.
 const RECENT_MS: u64 = 3_600_000;
-/// Bytes of log read at a time.
-const LOG_BYTES: u64 = 256 << 10;
-/// How long the end of a log is awaited after its job has ended: the last lines may still be on
-/// their way, or their node may be gone for good.
-const LAST_LINES: Duration = Duration::from_secs(3);
 /// How long a drained node stays so unless a person takes it back: a hundred years, for good.
 const DRAIN_MS: u64 = 100 * 365 * 86_400_000;
 /// Most acts in one answer.
 const MOST_ACTS: u32 = 1_000;
-/// Most lines of `tail`: they are held in memory.
-const MOST_TAIL: usize = 100_000;
 
 pub(crate) struct Service {
     pub(crate) inputs: Inputs,
@@ -383,13 +377,9 @@ impl Scheduler for Service {
                 |id: JobId| view.core.job(id).and_then(|j| j.array).filter(|_| several).map(|(_, n)| n);
             Ok::<_, Status>(selected.jobs().iter().map(|id| (*id, number(*id))).collect::<Vec<_>>())
         };
-        let mut parts = Vec::new();
-        for (id, number) in self.actor.query(find).await?? {
-            let log = self.logs.job(id).map_err(|e| disk(&e))?;
-            parts.push(Part { id, number, changed: log.subscribe(), log, cursor: Cursor::default() });
-        }
+        let jobs = self.actor.query(find).await??;
         let (flow, stream) = mpsc::channel(256);
-        let mut follow = Follow { actor: self.actor.clone(), parts, request, flow: flow.clone() };
+        let mut follow = Follow::new(self.actor.clone(), &self.logs, jobs, request, flow.clone())?;
         let (stop, gate) = (self.stop.clone(), self.gate.clone());
         tokio::spawn(async move {
             tokio::select! {
@@ -745,10 +735,6 @@ fn own(spec: &mut wire::JobSpec, key: String, caller: &Caller) -> Result<String,
     Ok(if key.is_empty() { key } else { format!("{}/{key}", token.user) })
 }
 
-fn disk(error: &std::io::Error) -> Status {
-    convert::status(ErrorKind::Unavailable, format!("the log cannot be read: {error}"))
-}
-
 /// What a new job waits for, as the wire names it.
 fn dependencies(
     core: &Core,
@@ -763,144 +749,4 @@ fn dependencies(
         );
     }
     Ok(all)
-}
-
-/// One reader of the logs of one job, or of several of an array.
-struct Follow {
-    actor: Handle,
-    parts: Vec<Part>,
-    request: wire::LogsRequest,
-    flow: mpsc::Sender<Result<wire::LogChunk, Status>>,
-}
-
-/// One of the logs.
-struct Part {
-    id: JobId,
-    /// In the array, if others are read as well.
-    number: Option<u32>,
-    log: Arc<JobLog>,
-    changed: watch::Receiver<u64>,
-    cursor: Cursor,
-}
-
-impl Part {
-    async fn read(&self) -> Result<(Vec<wire::LogChunk>, Cursor), Status> {
-        let (log, cursor) = (self.log.clone(), self.cursor);
-        tokio::task::spawn_blocking(move || log.read(cursor, LOG_BYTES))
-            .await
-            .map_err(|e| convert::status(ErrorKind::Internal, e.to_string()))?
-            .map_err(|e| disk(&e))
-    }
-}
-
-impl Follow {
-    async fn run(&mut self) -> Result<(), Status> {
-        let (mut ended, mut first) = (None, true);
-        // The last lines of a job that has just ended are on their way from its nodes.
-        while !self.is_done(&mut ended).await? && ended.is_some() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        if self.request.tail > 0 {
-            for at in 0..self.parts.len() {
-                self.tail(at).await?;
-            }
-        }
-        loop {
-            // The state first: lines that come after it are read in the next round.
-            let done = self.request.follow && self.is_done(&mut ended).await?;
-            for at in 0..self.parts.len() {
-                // A job that is gone changes nothing more.
-                if !first && !self.parts[at].changed.has_changed().unwrap_or(false) {
-                    continue;
-                }
-                self.parts[at].changed.mark_unchanged();
-                loop {
-                    let (chunks, next) = self.parts[at].read().await?;
-                    self.parts[at].cursor = next;
-                    if chunks.is_empty() {
-                        break;
-                    }
-                    for chunk in chunks.into_iter().filter(|c| self.wanted(c)) {
-                        if !self.send(at, chunk).await {
-                            return Ok(());
-                        }
-                    }
-                }
-            }
-            first = false;
-            if done || !self.request.follow {
-                return Ok(());
-            }
-            // The job's end changes nothing in its log by itself: look now and then.
-            let look = Duration::from_millis(200);
-            match &mut self.parts[..] {
-                [only] => {
-                    if let Ok(Ok(())) = tokio::time::timeout(look, only.changed.changed()).await {
-                        // It is to be read yet.
-                        only.changed.mark_changed();
-                    }
-                }
-                _ => tokio::time::sleep(look).await,
-            }
-        }
-    }
-
-    fn wanted(&self, chunk: &wire::LogChunk) -> bool {
-        chunk.is_system || self.request.rank.is_none_or(|r| r == chunk.rank)
-    }
-
-    /// Returns whether anybody still listens.
-    async fn send(&self, part: usize, chunk: wire::LogChunk) -> bool {
-        let chunk = wire::LogChunk { array_index: self.parts[part].number, ..chunk };
-        self.flow.send(Ok(chunk)).await.is_ok()
-    }
-
-    /// Sends the last lines of what is there.
-    async fn tail(&mut self, part: usize) -> Result<(), Status> {
-        let most = (self.request.tail as usize).min(MOST_TAIL);
-        let mut last: VecDeque<wire::LogChunk> = VecDeque::new();
-        loop {
-            let (chunks, next) = self.parts[part].read().await?;
-            self.parts[part].cursor = next;
-            if chunks.is_empty() {
-                break;
-            }
-            for chunk in chunks.into_iter().filter(|c| self.wanted(c)) {
-                if last.len() == most {
-                    last.pop_front();
-                }
-                last.push_back(chunk);
-            }
-        }
-        for chunk in last {
-            if !self.send(part, chunk).await {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether the jobs have ended and everything that their ranks said is here.
-    async fn is_done(&self, ended: &mut Option<tokio::time::Instant>) -> Result<bool, Status> {
-        let ids: Vec<JobId> = self.parts.iter().map(|part| part.id).collect();
-        let state = |view: View<'_>, id: &JobId| {
-            // A job that is no longer kept has ended long ago.
-            let Some(job) = view.core.job(*id) else { return Some(Vec::new()) };
-            let exited = job.attempt().map_or_else(Vec::new, |a| {
-                let over = a.ranks.iter().filter(|r| matches!(r.state, RankState::Exited(_)));
-                over.map(|r| (a.epoch.0, r.rank.0)).collect()
-            });
-            job.state.is_final().then_some(exited)
-        };
-        // `None` while any of them has not ended.
-        let look = move |view: View<'_>| ids.iter().map(|id| state(view, id)).collect::<Option<Vec<_>>>();
-        let Some(exited) = self.actor.query(look).await? else { return Ok(false) };
-        let since = ended.get_or_insert_with(tokio::time::Instant::now);
-        let complete = self
-            .parts
-            .iter()
-            .zip(exited)
-            .all(|(part, exited)| exited.iter().all(|(epoch, rank)| part.log.is_complete(*epoch, *rank)));
-        Ok(complete || since.elapsed() > LAST_LINES)
-    }
 }
