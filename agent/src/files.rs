@@ -115,6 +115,18 @@ pub(crate) struct Prepare {
     /// What it finds at `/tmp`. `None`: the node's.
     #[serde(default)]
     pub(crate) tmp: Option<PathBuf>,
+    #[serde(default)]
+    pub(crate) warning: Option<Warning>,
+}
+
+/// A signal that tells a rank of its job's time limit.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Warning {
+    pub(crate) signal: u32,
+    /// From the rank's start.
+    pub(crate) after_ms: u64,
+    /// For the batch script, not for what that runs.
+    pub(crate) script: bool,
 }
 
 /// What `control/suspend` says to a rank that wants to know more than that it exists.

@@ -38,6 +38,7 @@ mod pulse;
 mod rank;
 mod shadow;
 mod shim;
+mod signals;
 mod spool;
 mod stall;
 mod steps;

@@ -11,7 +11,7 @@ use crate::shadow::Shadows;
 use crate::shim::{input, moved_by};
 use crate::tmp::Tmp;
 use crate::trace::{self, Clock};
-use crate::{spool, stall, sys};
+use crate::{signals, spool, stall, sys};
 use firefly_proto::scheduler as wire;
 use firefly_types::{ByteSize, NodeId};
 use rustix::process::Signal;
@@ -98,6 +98,9 @@ pub(crate) struct Rank {
     /// The node's GPUs that are its own, as a set of bits.
     gpus: u64,
     cell: Option<Cell>,
+    batch: bool,
+    /// Of the last signal that a person sent it.
+    signal_key: u64,
 }
 
 impl Rank {
@@ -119,6 +122,8 @@ impl Rank {
             most_memory_bytes: 0,
             gpus: prepare.map_or(0, |p| of_rank(p.gpus, p.local_rank, p.local_world_size)),
             cell: prepare.and_then(|p| p.cell.clone()),
+            batch: prepare.is_some_and(|p| p.batch),
+            signal_key: 0,
         }
     }
 
@@ -440,6 +445,7 @@ impl Ranks {
         let tmp = self.tmp.make(&key.attempt(), ByteSize(spec.tmp_per_node_bytes))?;
         let prepare = Prepare {
             version: files::VERSION,
+            warning: signals::warning(&spec, order.time_left_ms),
             job: key.job,
             epoch: key.epoch,
             rank: key.rank,
@@ -572,6 +578,17 @@ impl Ranks {
             tracing::error!(rank = %key, error = %e, "cannot ask the rank to give way");
         }
         None
+    }
+
+    pub(crate) fn signal(&mut self, order: &wire::SignalRank) {
+        let key = Key { job: order.job_id, epoch: order.epoch, rank: order.rank };
+        if let Some(rank) = self.map.get_mut(&key).filter(|rank| !rank.is_over())
+            && let Some(first) = rank.status.as_ref().and_then(|status| status.process)
+            && (order.key == 0 || order.key != rank.signal_key)
+        {
+            rank.signal_key = order.key;
+            signals::send(first, rank.batch, order.signal, order.receivers());
+        }
     }
 
     /// Keeps input for a rank. `Some`: so much of it is here now; else that is told once there is room.

@@ -113,6 +113,7 @@ pub(crate) async fn attach(
                         Some(Order::Start(o)) => { ranks.start(&o); None }
                         Some(Order::Stop(o)) => ranks.stop(&o),
                         Some(Order::Suspend(o)) => ranks.suspend(&o),
+                        Some(Order::Signal(o)) => { ranks.signal(&o); None }
                         Some(Order::Forget(o)) => { ranks.forget(&o); None }
                         Some(Order::LogAck(o)) => { ranks.log_ack(&o); None }
                         Some(Order::Input(o)) => {

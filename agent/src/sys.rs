@@ -79,7 +79,11 @@ pub(crate) fn signal_group(leader: i32, signal: Signal) {
 
 /// Children of the calling process, including those that it reaps for others.
 pub(crate) fn children() -> Vec<i32> {
-    let pid = std::process::id();
+    children_of(std::process::id().cast_signed())
+}
+
+/// Children of a process's first thread.
+pub(crate) fn children_of(pid: i32) -> Vec<i32> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
     text.split_whitespace().filter_map(|p| p.parse().ok()).collect()
 }

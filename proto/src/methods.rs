@@ -73,12 +73,13 @@ pub static MANAGER: [&str; 7] =
     ["Heartbeat", "GetRouting", "OpenSession", "RenewSession", "CloseSession", "Administer", "ListWorkers"];
 
 /// What schedulers answer by gRPC.
-pub static SCHEDULER: [&str; 28] = [
+pub static SCHEDULER: [&str; 29] = [
     "Submit",
     "ListJobs",
     "GetJob",
     "WatchJob",
     "StopJob",
+    "SignalJob",
     "SuspendJob",
     "HoldJob",
     "ResumeJob",

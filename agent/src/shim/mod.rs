@@ -13,10 +13,11 @@ mod slurm;
 use crate::cgroup::Cell;
 use crate::files::{self, Prepare, Start, State, Status, Stop};
 use crate::spool::Writer;
-use crate::{sys, user};
+use crate::{signals, sys, user};
 use copy::Copy;
 pub(crate) use copy::file_name;
 use ear::Ear;
+use firefly_proto::scheduler::Receivers;
 pub(crate) use launch::error_in;
 use meter::Meter;
 pub(crate) use meter::moved_by;
@@ -91,6 +92,8 @@ struct Shim {
     feed: Option<input::Feed>,
     /// When the rank must be gone.
     deadline: Option<Instant>,
+    /// When it is warned of its job's time limit.
+    warn_at: Option<Instant>,
     stop_detail: Option<String>,
     born: Duration,
     /// Held for life: who holds it is alive.
@@ -138,6 +141,7 @@ impl Shim {
             meter: None,
             feed: None,
             deadline: None,
+            warn_at: None,
             stop_detail: None,
             born: sys::boottime(),
             _lock: lock,
@@ -171,6 +175,7 @@ impl Shim {
                 self.stop(stop.grace_ms, String::new());
             }
             self.check_lease();
+            self.warn();
             self.pump();
             self.pass_input_on();
             self.listen(false);
@@ -247,6 +252,8 @@ impl Shim {
             Ok(child) => {
                 self.status.state = State::Running;
                 self.status.process = Some(sys::identify(child.pid));
+                let after = self.prepare.warning.map(|warning| Duration::from_millis(warning.after_ms));
+                self.warn_at = after.and_then(|after| Instant::now().checked_add(after));
                 (self.ear, self.meter) = (child.ear, child.meter);
                 match child.output {
                     Output::Pipes(stdout, stderr) => {
@@ -305,6 +312,17 @@ impl Shim {
         if now.saturating_sub(told.max(self.born)) > lease {
             let detail = format!("no scheduler was heard for {} s (orphan lease)", lease.as_secs());
             self.interrupt(0, detail);
+        }
+    }
+
+    /// By the node's own clock, so that an outage of the scheduler or the agent does not make it late.
+    fn warn(&mut self) {
+        if self.warn_at.take_if(|at| *at <= Instant::now()).is_some()
+            && let (Some(warning), Some(first), None) =
+                (self.prepare.warning, self.status.process, &self.stop_detail)
+        {
+            let receivers = if warning.script { Receivers::Script } else { Receivers::Commands };
+            signals::send(first, self.prepare.batch, warning.signal, receivers);
         }
     }
 

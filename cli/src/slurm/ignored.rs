@@ -41,7 +41,6 @@ const WITH_VALUE: &[&str] = &[
     "profile",
     "qos",
     "reservation",
-    "signal",
     "sockets-per-node",
     "switches",
     "thread-spec",

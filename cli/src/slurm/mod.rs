@@ -9,6 +9,7 @@ mod options;
 mod sacct;
 mod scancel;
 mod script;
+mod signals;
 mod sinfo;
 mod squeue;
 mod submit;

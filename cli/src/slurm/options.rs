@@ -3,6 +3,7 @@
 use super::hosts::Hosts;
 use super::ignored::Ignored;
 use super::jobs::partition;
+use super::signals::Warning;
 use super::times;
 use crate::cmd::run::{Nodes, Predecessor, clock};
 use crate::context::Usage;
@@ -51,6 +52,9 @@ pub(super) struct Wishes {
     /// Longest time: minutes, MM:SS, HH:MM:SS, D-HH, D-HH:MM:SS
     #[arg(short = 't', long)]
     time: Option<String>,
+    /// Signal for what `srun` runs, or with B: for the script, so many seconds (60) before the end of --time
+    #[arg(long, value_name = "[B:]SIGNAL[@SECONDS]")]
+    pub(super) signal: Option<Warning>,
     /// Not before this time: 18:00, 2026-12-31T18:00, tomorrow, now+2hours
     #[arg(short = 'b', long, value_name = "TIME", value_parser = times::next)]
     begin: Option<u64>,
@@ -144,6 +148,13 @@ impl Wishes {
         spec.tmp_per_node_bytes = bytes(&self.tmp, 1)?;
         if let Some(time) = &self.time {
             spec.time_limit_ms = minutes(time)?.saturating_mul(1_000);
+        }
+        if let Some(Warning { signal, before_s, script }) = self.signal {
+            (spec.warn_signal, spec.warn_before_ms, spec.warn_script) =
+                (signal, u64::from(before_s) * 1_000, script);
+            if spec.time_limit_ms == 0 {
+                eprintln!("ff: without effect unless the job has a time limit: --signal");
+            }
         }
         spec.begin_unix_ms = self.begin.unwrap_or(0);
         spec.after = self.dependency.as_deref().map(dependencies).transpose()?.unwrap_or_default();

@@ -2,12 +2,13 @@
 
 use super::hosts::Hosts;
 use super::jobs::{Filter, Ids, State};
+use super::signals;
 use crate::cmd::job::label;
 use crate::connect::sentence;
 use crate::context::{Global, Usage};
 use anyhow::Result;
 use clap::Parser;
-use firefly_proto::scheduler::StopJobRequest;
+use firefly_proto::scheduler::{Receivers, SignalJobRequest, StopJobRequest};
 use firefly_types::JobId;
 use scheduler_core::Numbers;
 use std::collections::BTreeMap;
@@ -16,7 +17,7 @@ use std::process::ExitCode;
 /// Numbers of an array in one request: their list must stay within what `Numbers` reads.
 const AT_ONCE: usize = 90;
 
-/// End the jobs to which all that is said applies; without ids and --user, only yours
+/// End or signal the jobs to which all that is said applies; without ids and --user, only yours
 #[derive(Parser, Debug)]
 #[command(name = "scancel")]
 pub(super) struct Scancel {
@@ -40,18 +41,24 @@ pub(super) struct Scancel {
     /// Jobs on these nodes
     #[arg(short = 'w', long)]
     nodelist: Option<Hosts>,
-    /// Refused: `ff job suspend` asks a job to save
-    #[arg(short = 's', long, hide = true)]
-    signal: Option<String>,
+    /// Do not end them: send this signal to what `srun` runs in them. KILL ends them
+    #[arg(short = 's', long, value_parser = signals::number)]
+    signal: Option<u32>,
+    /// Send it to the batch script alone
+    #[arg(short = 'b', long)]
+    batch: bool,
+    /// Send it to the batch script and all that it has started
+    #[arg(short = 'f', long)]
+    full: bool,
 }
 
 pub(super) async fn scancel(args: Scancel, global: &Global) -> Result<ExitCode> {
-    if args.signal.is_some() {
-        return Err(Usage(
-            "--signal: jobs get no signals here but at their end; `ff job suspend` asks one to save".into(),
-        )
-        .into());
-    }
+    let signal = args.signal.filter(|signal| signal.cast_signed() != libc::SIGKILL);
+    let receivers = match (args.full, args.batch) {
+        (true, _) => Receivers::ScriptAndChildren,
+        (false, true) => Receivers::Script,
+        (false, false) => Receivers::Commands,
+    };
     let narrowed = args.me
         || args.user.is_some()
         || args.name.is_some()
@@ -77,7 +84,8 @@ pub(super) async fn scancel(args: Scancel, global: &Global) -> Result<ExitCode> 
         };
         let mut arrays: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
         // The last first, so that none starts in the place of one that has just been ended.
-        for shown in filter.list(&mut scheduler).await?.into_iter().rev() {
+        let listed = filter.list(&mut scheduler).await?.into_iter().rev();
+        for shown in listed.filter(|shown| signal.is_none() || shown.state() != "PD") {
             match shown.job.array_job_id {
                 Some(array) => arrays.entry(array).or_default().extend(shown.numbers),
                 None => wanted.push((shown.job.job_id, label(&shown.job))),
@@ -98,7 +106,14 @@ pub(super) async fn scancel(args: Scancel, global: &Global) -> Result<ExitCode> 
     }
     let mut code = ExitCode::SUCCESS;
     for (_, job) in wanted {
-        if let Err(status) = scheduler.stop_job(StopJobRequest { job, reason: "cancelled".into() }).await {
+        let done = match signal {
+            Some(signal) => {
+                let (receivers, key) = (receivers.into(), rand::random());
+                scheduler.signal_job(SignalJobRequest { job, signal, receivers, key }).await
+            }
+            None => scheduler.stop_job(StopJobRequest { job, reason: "cancelled".into() }).await,
+        };
+        if let Err(status) = done {
             eprintln!("scancel: {:#}", sentence(&status));
             code = ExitCode::FAILURE;
         }

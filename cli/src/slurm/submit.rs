@@ -179,8 +179,10 @@ pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
         return Err(Usage("--jobid: commands are started in a job only by its own script".into()).into());
     }
     args.wishes.ignored.0.extend(args.wait.as_ref().map(|_| "wait"));
+    let is_in_script = std::env::var_os(STEPS).is_some();
+    args.wishes.ignored.0.extend(args.wishes.signal.filter(|_| is_in_script).map(|_| "signal"));
     args.wishes.ignored.tell("srun");
-    if std::env::var_os(STEPS).is_some() {
+    if is_in_script {
         let step = in_script(&args)?;
         let code = firefly_agent::run_step(step).await.map_err(|e| match e.kind() {
             std::io::ErrorKind::InvalidInput => Usage(e.to_string()).into(),

@@ -210,5 +210,5 @@ pub use policy::{Backfill, Demotion, GroupPolicy, Packing, Policy, Team};
 pub use preempt::Displace;
 pub use quota::Quota;
 pub use replay::{Difference, Entry, LOG_VERSION, Outcome, Replay, Start};
-pub use spec::{After, Dependency, JobSpec, RESERVED};
+pub use spec::{After, Dependency, JobSpec, LAST_SIGNAL, RESERVED};
 pub use why::{Binding, Change, Explanation};

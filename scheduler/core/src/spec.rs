@@ -26,6 +26,9 @@ pub(crate) const MOST_DEPENDENCIES: usize = 256;
 /// Most accelerators of one node: their set is one word.
 pub(crate) const MOST_GPUS: u32 = 64;
 
+/// The last signal before the real-time ones, whose numbers differ between C libraries.
+pub const LAST_SIGNAL: u32 = 31;
+
 /// Variables that the launcher sets: a job that sets them itself would not find its peers.
 pub const RESERVED: [&str; 14] = [
     "RANK",
@@ -157,6 +160,12 @@ pub struct JobSpec {
     pub begin_unix_ms: u64,
     /// What is in the files for its output stays when it starts.
     pub append: bool,
+    /// The signal that tells it of its time limit; 0: none.
+    pub warn_signal: u32,
+    /// So long before the limit.
+    pub warn_before_ms: u64,
+    /// Only the batch script gets it, not what that runs.
+    pub warn_script: bool,
     /// It looks whether its nodes are well: of those that it names it also gets what is set aside.
     pub validates: bool,
 }
@@ -303,6 +312,9 @@ impl JobSpec {
         }
         if self.suspend_grace_ms > 0 && !self.suspendable {
             return refuse("a grace for saving without `suspendable`: say which of both is meant".into());
+        }
+        if self.warn_signal > LAST_SIGNAL {
+            return refuse(format!("{} is no signal: they are 1 to {LAST_SIGNAL}", self.warn_signal));
         }
         let limit = self.time_limit_ms;
         for (what, ms) in [

@@ -73,6 +73,8 @@ pub(crate) enum Command {
     Checks(Session, Vec<wire::Check>),
     /// Something for a node, if it is connected.
     Order(NodeId, wire::AgentOrder),
+    /// Something that a person did, and that is no event of the core.
+    Note(Act),
     /// A sign of life, to be answered.
     Ping(Session, u64),
 }
@@ -353,6 +355,7 @@ impl Actor {
                 }
             }
             Command::Order(node, order) => self.send(node, order),
+            Command::Note(act) => self.note(act, &Answer::Site, facts),
             Command::Ping(session, sequence) => {
                 if self.is_current(&session) {
                     self.step(Event::Beat { node: session.node }, facts, effects);

@@ -94,6 +94,9 @@ macro_rules! wishes {
             batch: $spec.batch,
             begin_unix_ms: $spec.begin_unix_ms,
             append: $spec.append,
+            warn_signal: $spec.warn_signal,
+            warn_before_ms: $spec.warn_before_ms,
+            warn_script: $spec.warn_script,
             validates: $spec.validates,
             $($rest)*
         }
@@ -480,6 +483,7 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
                     cores: job.spec.cores_per_node,
                     memory_bytes: job.spec.memory_per_node_bytes,
                 }),
+                time_left_ms: job.spec.time_limit_ms.saturating_sub(job.ran_ms),
             })
         }
         Order::Start { master, master_port, .. } => Wire::Start(wire::StartRank {
@@ -611,6 +615,9 @@ mod tests {
             batch: true,
             begin_unix_ms: 24,
             append: true,
+            warn_signal: 10,
+            warn_before_ms: 25,
+            warn_script: true,
             validates: true,
             terminal: Some(wire::Terminal { rows: 20, columns: 21 }),
         };

@@ -36,6 +36,7 @@ mod people;
 mod select;
 mod server;
 mod service;
+mod signals;
 mod stalls;
 mod told;
 mod traces;

@@ -1,7 +1,6 @@
 //! The people's door.
 
-use crate::actor::Handle;
-use crate::actor::View;
+use crate::actor::{Command, Handle, View};
 use crate::arrays::{self, array_to, selected_to};
 use crate::convert::{self, listed_to, nodes_to, window_to};
 use crate::follow::Follow;
@@ -10,6 +9,7 @@ use crate::logs::JobLogs;
 use crate::page::Page;
 use crate::people::{Act, Caller, Gate, Kind, New, Role, Wish, fresh};
 use crate::select::Selection;
+use crate::signals;
 use crate::traces::Traces;
 use crate::waiting::Reasons;
 use firefly_proto::scheduler as wire;
@@ -292,6 +292,23 @@ impl Scheduler for Service {
             reason: reason.clone(),
         })
         .await
+    }
+
+    async fn signal_job(
+        &self,
+        request: Request<wire::SignalJobRequest>,
+    ) -> Result<Response<wire::Job>, Status> {
+        let caller = Caller::of(&request)?;
+        let request = request.into_inner();
+        let selected = self.select(request.job.clone(), &caller).await?;
+        let act = self.act_on(&selected, caller.act("signal", "", request.signal)).await?;
+        let jobs = selected.clone();
+        let orders = self.actor.query(move |view| signals::orders(view.core, &jobs, &request)).await??;
+        self.actor.send(Command::Note(act)).await?;
+        for (node, order) in orders {
+            self.actor.send(Command::Order(node, order)).await?;
+        }
+        self.shown(selected).await
     }
 
     async fn suspend_job(

@@ -1,5 +1,6 @@
 //! Slurm's commands, by their own names.
 
+use firefly_proto::scheduler::{Receivers, SignalJobRequest};
 use firefly_tests::{Cluster, Ran, eventually, ff, ran};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -236,4 +237,80 @@ fn what_a_script_runs_in_other_processes_is_asked_to_save_and_ends_with_it() {
         let wanted = if more.is_empty() { "stopped" } else { "succeeded" };
         assert!(state(&job).contains(wanted), "{}", state(&job));
     }
+}
+
+/// The script and each of its commands note the signals that they get.
+const LISTENS: &str = r#"#!/bin/bash
+#SBATCH -N 2
+for s in USR1 USR2 HUP; do trap "echo script $s >> got" $s; done
+srun bash -c 'for s in USR1 USR2 HUP; do trap "echo $RANK $s >> got" $s; done
+    touch up.$RANK; until [ -e go ]; do sleep 0.05; done' &
+until [ -e go ]; do sleep 0.05; done
+"#;
+
+fn signals_noted(place: &Path, count: usize) -> Vec<String> {
+    let noted = || std::fs::read_to_string(place.join("got")).unwrap_or_default();
+    eventually("the signals have come", || noted().lines().count() >= count);
+    let mut lines: Vec<String> = noted().lines().map(str::to_owned).collect();
+    lines.sort_unstable();
+    std::fs::remove_file(place.join("got")).unwrap();
+    lines
+}
+
+#[test]
+fn scancel_signals_the_commands_the_script_or_both_and_the_job_goes_on() {
+    let (cluster, place) = start();
+    let run = |line: &[&str]| tool(&cluster, &place, line);
+    std::fs::write(place.join("job.sh"), LISTENS).unwrap();
+    run(&["sbatch", "job.sh"]).ok();
+    run(&["sbatch", "--hold", "job.sh"]).ok();
+    eventually("both run", || place.join("up.0").exists() && place.join("up.1").exists());
+    let queue = || run(&["squeue", "-h", "-o", "%i %t"]).ok();
+    eventually("the scheduler knows it", || cluster.ff(&["job", "ls"]).ok().contains("running"));
+    run(&["scancel", "--signal=SIGUSR1", "--me"]).ok();
+    assert_eq!(signals_noted(&place, 2), ["0 USR1", "1 USR1"]);
+    run(&["scancel", "-b", "-s", "HUP", "1"]).ok();
+    assert_eq!(signals_noted(&place, 1), ["script HUP"]);
+    run(&["scancel", "-f", "-s", "12", "1"]).ok();
+    assert_eq!(signals_noted(&place, 3), ["0 USR2", "1 USR2", "script USR2"]);
+    // As after an answer that was lost. The last signal shows that the one before has been dealt with.
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let mut scheduler = cluster.local.context().unwrap().scheduler().await.unwrap();
+        for (signal, key, noted) in [(10, 7, &["script USR1"][..]), (1, 7, &[]), (12, 8, &["script USR2"])] {
+            let request =
+                SignalJobRequest { job: "j1".into(), signal, receivers: Receivers::Script.into(), key };
+            scheduler.signal_job(request).await.unwrap();
+            assert!(noted.is_empty() || signals_noted(&place, 1) == noted);
+        }
+    });
+    assert!(cluster.ff(&["audit", "j1"]).ok().contains("signal"));
+
+    run(&["scancel", "-s", "USR1", "2"]).fails(1, "does not run");
+    run(&["scancel", "-s", "USR3", "1"]).fails(2, "no signal");
+    assert!(cluster.local.kill_role("agent-2").unwrap());
+    eventually("its node is missed", || cluster.ff(&["node", "ls"]).ok().contains("lost"));
+    run(&["scancel", "-s", "USR1", "1"]).fails(1, "n2 of j1 does not answer");
+    cluster.up();
+    assert!(queue().contains("1 R") && !place.join("got").exists(), "{}", queue());
+    run(&["scancel", "-s", "KILL", "1", "2"]).ok();
+    eventually("both are gone", || queue().is_empty());
+}
+
+#[test]
+fn a_job_is_warned_before_its_time_limit() {
+    let (cluster, place) = start();
+    let run = |line: &[&str]| tool(&cluster, &place, line);
+    // The signals come 10 and 5 s after the start: by then the handlers are set, also on a busy machine.
+    for (signal, noted) in [("USR1@590", &["0 USR1", "1 USR1"][..]), ("B:USR2@595", &["script USR2"])] {
+        std::fs::write(
+            place.join("job.sh"),
+            LISTENS.replace("-N 2", &format!("-N 2 -t 10 --signal={signal}")),
+        )
+        .unwrap();
+        let job = run(&["sbatch", "--parsable", "job.sh"]).ok();
+        assert_eq!(signals_noted(&place, noted.len()), noted);
+        run(&["scancel", job.trim()]).ok();
+    }
+    let said = run(&["sbatch", "--signal=USR1", "--wrap", "true"]);
+    assert!(said.code == 0 && said.err.contains("unless the job has a time limit"), "{said:?}");
 }

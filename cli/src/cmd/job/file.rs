@@ -81,6 +81,12 @@ pub(super) struct JobFile {
     #[serde(default, skip_serializing_if = "is_default")]
     append: bool,
     #[serde(default, skip_serializing_if = "is_default")]
+    warn_signal: u32,
+    #[serde(default, skip_serializing_if = "is_default")]
+    warn_before_ms: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    warn_script: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
     output: String,
     #[serde(default, skip_serializing_if = "is_default")]
     error: String,
@@ -171,6 +177,9 @@ impl From<JobSpec> for JobFile {
             batch: spec.batch,
             begin_unix_ms: spec.begin_unix_ms,
             append: spec.append,
+            warn_signal: spec.warn_signal,
+            warn_before_ms: spec.warn_before_ms,
+            warn_script: spec.warn_script,
             output: spec.output,
             error: spec.error,
             env: spec.env.into_iter().filter(|(name, _)| name != STATE_VARIABLE).collect(),
@@ -221,6 +230,9 @@ impl JobFile {
             batch: self.batch,
             begin_unix_ms: self.begin_unix_ms,
             append: self.append,
+            warn_signal: self.warn_signal,
+            warn_before_ms: self.warn_before_ms,
+            warn_script: self.warn_script,
             validates: false,
             error: self.error,
             // Whose it is, is known where it is submitted.
@@ -285,6 +297,9 @@ mod tests {
             batch: true,
             begin_unix_ms: 11,
             append: true,
+            warn_signal: 10,
+            warn_before_ms: 25,
+            warn_script: true,
             validates: false,
             error: "/e".into(),
             uid: 0,

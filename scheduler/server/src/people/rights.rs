@@ -61,6 +61,7 @@ const RIGHTS: &[(&str, &[(&str, Right)])] = &[
             ("GetJob", Least(User)),
             ("WatchJob", Least(User)),
             ("StopJob", Least(User)),
+            ("SignalJob", Least(User)),
             ("SuspendJob", Least(User)),
             ("HoldJob", Least(User)),
             ("ResumeJob", Least(User)),

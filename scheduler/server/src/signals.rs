@@ -1,0 +1,49 @@
+//! Signals that people send to jobs. The scheduler passes them on and keeps none: after an outage they would come too late.
+
+use crate::convert;
+use crate::select::Selection;
+use firefly_proto::scheduler as wire;
+use firefly_types::{ErrorKind, NodeId};
+use scheduler_core::{Core, JobState, LAST_SIGNAL, RankState};
+use tonic::Status;
+
+/// An order for each rank that runs. Refused if a node cannot be told, so that all ranks get the signal or none.
+pub(crate) fn orders(
+    core: &Core,
+    selected: &Selection,
+    request: &wire::SignalJobRequest,
+) -> Result<Vec<(NodeId, wire::AgentOrder)>, Status> {
+    let wire::SignalJobRequest { signal, receivers, key, .. } = *request;
+    if !(1..=LAST_SIGNAL).contains(&signal) {
+        let what = format!("{signal} is no signal: they are 1 to {LAST_SIGNAL}");
+        return Err(convert::status(ErrorKind::InvalidArgument, what));
+    }
+    let jobs = selected.jobs().iter().filter_map(|id| core.job(*id));
+    let mut orders = Vec::new();
+    for job in jobs.filter(|job| matches!(job.state, JobState::Running | JobState::Suspending)) {
+        let Some(attempt) = job.attempt() else { continue };
+        for slot in
+            attempt.ranks.iter().filter(|slot| matches!(slot.state, RankState::Held | RankState::Running))
+        {
+            if !core.node(slot.node).is_some_and(|node| node.connected) {
+                let what = format!("{} of {} does not answer: no signal was sent", slot.node, job.label());
+                return Err(convert::status(ErrorKind::Unsupported, what));
+            }
+            let (job_id, epoch, rank) = (job.id.0, attempt.epoch.0, slot.rank.0);
+            let order = wire::agent_order::Order::Signal(wire::SignalRank {
+                job_id,
+                epoch,
+                rank,
+                signal,
+                receivers,
+                key,
+            });
+            orders.push((slot.node, wire::AgentOrder { order: Some(order) }));
+        }
+    }
+    if orders.is_empty() {
+        let what = format!("{} does not run: no signal was sent", selected.label(core));
+        return Err(convert::status(ErrorKind::Unsupported, what));
+    }
+    Ok(orders)
+}
