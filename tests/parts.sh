@@ -43,7 +43,7 @@ judge() { # PID
 await() { # NAME
     local pid
     until [ -n "${took[$1]:-}" ]; do
-        sleep 0.1 &
+        sleep 0.5 &
         wait "$!"
         for pid in "${!name_of[@]}"; do kill -0 "$pid" 2>/dev/null || judge "$pid"; done
     done

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # `make test`: every check that must pass, with the time that each part took at the end. Installs what it needs.
 #
-# End-to-end tests mostly wait. So they come first, and the compiler and the simulations get the processor meanwhile.
+# End-to-end tests mostly wait. So they come first, and the compiler gets the processor meanwhile. Unit tests and the
+# virtual machine leave about one core idle, which the simulations take.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . tests/parts.sh
@@ -81,7 +82,6 @@ beside "downloads, once" downloads
 part "format" cargo fmt --all --check
 part "lint and build ff" build_first
 beside "lint and build the rest" chrt --idle 0 cargo build --workspace --all-targets
-beside "simulation" simulation
 join "downloads, once"
 part "python package" python_package
 beside "python tests" python_tests
@@ -90,6 +90,7 @@ part "end to end" end_to_end all "${second[@]/#/--skip=}"
 join "shared files, faults"
 join "python tests"
 join "lint and build the rest"
+beside "simulation" simulation
 part "unit, integration" unit_tests
 part "RDMA in a virtual machine" rdma
 join "simulation"
