@@ -224,13 +224,15 @@ fn a_jobs_own_file_has_all_that_it_wrote_with_its_users_rights() {
     cluster.up();
     let place = cluster.dir().join("out");
     std::fs::create_dir(&place).unwrap();
+    // A log is cut between an agent's messages, and keeps four of them whatever its limit: 1 MiB at most. This is twice that.
+    let filler = "x".repeat(100);
     let count = "i=0; while [ $i -lt 20000 ]; do
-        if [ $((i % 7)) = 0 ]; then echo line $i >&2; else echo line $i; fi; i=$((i+1)); done";
+        if [ $((i % 7)) = 0 ]; then echo $0 line $i >&2; else echo $0 line $i; fi; i=$((i+1)); done";
     let run =
         ["run", "-w", place.to_str().unwrap(), "--name", "many", "-o", "%x-%A_%2a.out", "--array", "3-3"];
-    cluster.ff(&[&run[..], &["--", "sh", "-c", count]].concat()).ok();
+    cluster.ff(&[&run[..], &["--", "sh", "-c", count, &filler]].concat()).ok();
     let text = std::fs::read_to_string(place.join("many-1_03.out")).unwrap();
-    let out_of_order = (0..20_000).zip(text.lines()).find(|(i, line)| *line != format!("line {i}"));
+    let out_of_order = (0..20_000).zip(text.lines()).find(|(i, line)| *line != format!("{filler} line {i}"));
     assert_eq!((out_of_order, text.lines().count()), (None, 20_000));
     let log = cluster.ff(&["job", "logs", "many"]);
     assert!(log.err.contains("the beginning of this log was cut"), "{}", log.err);
