@@ -31,9 +31,9 @@ fn old_servers(table: &RoutingTable) -> Vec<String> {
     manager.into_iter().chain(nodes.map(|node| format!("n{}", node.node_id))).collect()
 }
 
-/// Refuses what the release before could not take over, with what to do.
+/// Refuses a feature that the first release lacks while that release may still take over.
 pub(crate) async fn need_finished(context: &Context, what: &str) -> Result<()> {
-    if may_go_back(&routing(&mut context.manager().await?).await?) {
+    if routing(&mut context.manager().await?).await?.format_version < format::SECOND {
         bail!(
             "the release before knows no {what}, and may still take this cluster over: `ff upgrade finish` first"
         );

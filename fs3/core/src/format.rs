@@ -1,10 +1,14 @@
-//! What the servers and clients of a cluster may store and say to each other.
+//! Cluster format versions: which records and messages the servers and clients of a cluster may use.
 //!
-//! Servers of two releases form one cluster. As long as the manager's state has the format of the release before, this
-//! release stores and says only what that one knows, so that the way back is open; `ff upgrade finish` ends that.
+//! Servers of different releases can form one cluster. Until `ff upgrade finish` raises the format in the manager's
+//! state, a server stores and sends only what that format's release understands, so that rollback stays possible.
 
-/// That of e8f8e46, the first release. Its storage servers call themselves 2, and know no more than this.
+/// The format of e8f8e46, the first release. Its storage servers report 2, with the same meaning.
 pub const FIRST: u32 = 1;
 
-/// That of this release: file locks and leases hold on all nodes, and manager, meta server and scheduler have members.
-pub const NEWEST: u32 = 3;
+/// The format of 6c8025c. It adds cluster-wide file locks and leases, inline data, clones, erasure coding, quotas, the
+/// trash and a replicated control plane.
+pub const SECOND: u32 = 3;
+
+/// The format of this release. It adds the records that detect lost data.
+pub const NEWEST: u32 = 4;

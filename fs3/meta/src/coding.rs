@@ -209,7 +209,7 @@ pub(crate) async fn run(
     loop {
         let began = Instant::now();
         let work = async {
-            if !meta.has_newest_format() {
+            if !meta.has_format(fs3_core::format::SECOND) {
                 return Ok(Pass::default());
             }
             if !is_tidy {

@@ -156,28 +156,27 @@ impl Meta {
         self.format.send_replace(format);
     }
 
-    /// Whether the release before cannot come back.
-    pub(crate) fn has_newest_format(&self) -> bool {
-        *self.format.borrow() == format::NEWEST
+    /// Whether the cluster has at least this format, so that no older server can take over.
+    pub(crate) fn has_format(&self, wanted: u32) -> bool {
+        *self.format.borrow() >= wanted
     }
 
-    /// Refuses what a meta server of the first release would not know, as long as one may take this one's place: nobody
-    /// shall rely on it then.
-    async fn need_newest_format(&self) -> Result<(), MetaError> {
+    /// Refuses a feature of format `wanted` while an older metadata server, which lacks it, may still take over.
+    async fn need_format(&self, wanted: u32) -> Result<(), MetaError> {
         if *self.format.borrow() == 0 {
             let mut said = self.format.subscribe();
             // Late or not, what counts is what is known then.
             let _ = tokio::time::timeout(MANAGER_SAYS, said.wait_for(|format| *format > 0)).await;
         }
         match *self.format.borrow() {
-            format::NEWEST => Ok(()),
+            format if format >= wanted => Ok(()),
             0 => {
                 let why = "the manager has not said yet what this cluster may use: try again";
                 Err(MetaError::Unavailable(why.into()))
             }
             _ => {
-                let why =
-                    "the release before may come back, and does not know this: `ff upgrade finish` ends that";
+                let why = "this feature is disabled until the upgrade is finalised; run `ff upgrade finish` \
+                           (no rollback after that)";
                 Err(MetaError::Unsupported(why.into()))
             }
         }
@@ -218,7 +217,7 @@ impl Meta {
                 | method::FILL
         );
         if Locks::serves(number) || is_newer {
-            self.need_newest_format().await?;
+            self.need_format(format::SECOND).await?;
         }
         if Locks::serves(number) {
             return self.locks.handle(number, head).await;
@@ -227,7 +226,7 @@ impl Meta {
             door::Asked::Question(caller, question) => self.question(&caller, &question).await,
             door::Asked::Change(caller, change) => {
                 if change.is_newer() {
-                    self.need_newest_format().await?;
+                    self.need_format(format::SECOND).await?;
                 }
                 self.change(number, &caller, &change).await
             }

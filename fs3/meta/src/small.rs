@@ -29,7 +29,7 @@ impl Meta {
 
     /// What clients are told of that: none, where the store's disk is to be kept for names.
     pub(crate) fn small_bytes(&self) -> u32 {
-        let may_be = self.has_newest_format() && self.kv.has_plenty();
+        let may_be = self.has_format(fs3_core::format::SECOND) && self.kv.has_plenty();
         if may_be { self.most_small.0.load(Ordering::Relaxed) as u32 } else { 0 }
     }
 

@@ -55,7 +55,7 @@ impl ManagerState {
 
     /// Makes chains for data that are coded so, unless there are some. Each node has as many as any other.
     pub(crate) fn lay_groups(&mut self, scheme: Scheme, work: &mut Work) -> Result<String, WireError> {
-        if self.format != format::NEWEST {
+        if self.format < format::SECOND {
             let why =
                 "a manager of the release before would put other files there: `ff upgrade finish` first";
             return Err(WireError::new(ErrorKind::Unsupported, why));
