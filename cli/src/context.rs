@@ -121,8 +121,7 @@ impl Global {
 }
 
 /// What to do for who may not read a cluster's files.
-pub(crate) const LET_IN: &str =
-    "who runs the cluster can give you access, or a token (docs/operations.md, \"Several people\")";
+pub(crate) const LET_IN: &str = "who runs the cluster can give you access, or a token (see docs/security.md)";
 
 /// What to say to who can change it, if every user of this machine can read a secret.
 pub(crate) fn open_to_all(secret: &Path) -> Option<String> {

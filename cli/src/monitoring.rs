@@ -17,7 +17,7 @@ Whoever reaches it can ask, and learns nothing of users, jobs or files.\n\n\
 | `/livez` | `ok` while the process answers |\n\
 | `/readyz` | how each role of the process stands, for instance `manager: stands by: another one leads`; status 503 if one cannot do its work |\n\n\
 For the cluster of `ff up`, `run/metrics/*.json` in the state folder names the addresses, as `file_sd_configs` reads it. `deploy/monitoring` has \
-an example for Prometheus, alerts, and boards for Grafana. What to do when an alert comes: [operations.md](operations.md#what-alerts-mean).\n\n\
+an example for Prometheus, alerts, and boards for Grafana. What to do when an alert comes: [alert runbooks](troubleshooting.md#alert-runbooks).\n\n\
 In the terminal the same figures are in `ff fs stats --watch`, `ff fs profile` and `ff job top`.\n\n\
 Series grow with the number of nodes and disks, not with jobs, users or files. Times are histograms with bounds from 30 µs to 30 s, waits of jobs \
 from a second to a month. GPUs have the names that NVIDIA's `dcgm-exporter` gives them, as far as `nvidia-smi` tells.\n";
@@ -124,13 +124,13 @@ fn boards_and_alerts_ask_for_what_there_is_and_alerts_say_what_to_do() {
 
     let alerts = read(&folder.join("alerts.yml"));
     assert_eq!(unknown(&alerts), [""; 0]);
-    let sections = anchors(&read(&project().join("docs/operations.md")));
+    let sections = anchors(&read(&project().join("docs/troubleshooting.md")));
     let runbooks: Vec<&str> =
         alerts.lines().filter_map(|line| line.trim().strip_prefix("runbook: ")).collect();
     assert_eq!(runbooks.len(), alerts.matches("- alert: ").count(), "each says what to do");
     for runbook in runbooks {
         let (page, section) = runbook.split_once('#').unwrap();
-        assert_eq!(page, "docs/operations.md");
+        assert_eq!(page, "docs/troubleshooting.md");
         assert!(sections.contains(section), "there is no section {section}: {sections:?}");
     }
 }

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 /// Run the roles that a configuration names, on one node
 ///
 /// One file may name several roles: sections [manager], [meta], [storage], [scheduler] and
-/// [agent]; [net] says how the node reaches its peers. `deploy/examples` holds files to start from, docs/operations.md explains the keys.
+/// [agent]; [net] says how the node reaches its peers. `deploy/examples` holds files to start from, docs/configuration.md explains the keys.
 /// Ends cleanly at SIGTERM and SIGINT. FIREFLY_LOG sets what is logged (info by default).
 #[derive(clap::Args, Clone, Debug)]
 pub struct ServeArgs {

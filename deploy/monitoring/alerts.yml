@@ -8,56 +8,56 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.process }} at {{ $labels.instance }} does not answer"
-          runbook: docs/operations.md#a-process-does-not-answer
+          runbook: docs/troubleshooting.md#process-down-or-not-ready
       - alert: FireflyRoleNotReady
         expr: firefly_role_ready == 0
         for: 2m
         labels: { severity: warning }
         annotations:
           summary: "The {{ $labels.role }} at {{ $labels.instance }} runs, and cannot do its work"
-          runbook: docs/operations.md#a-process-does-not-answer
+          runbook: docs/troubleshooting.md#process-down-or-not-ready
       - alert: FireflyNobodyLeads
         expr: sum by (role) (firefly_role_leads) == 0
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "No {{ $labels.role }} answers: what needs it waits"
-          runbook: docs/operations.md#a-member-is-missing
+          runbook: docs/troubleshooting.md#control-plane-member-missing
       - alert: FireflyMemberMissing
         expr: firefly_store_member_answers == 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "Member {{ $labels.member }} of the {{ $labels.role }}s is silent: the next loss may stop the others"
-          runbook: docs/operations.md#a-member-is-missing
+          runbook: docs/troubleshooting.md#control-plane-member-missing
       - alert: FireflyDataNotServed
         expr: firefly_chains{health="down"} > 0
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} chains have no copy that serves: programs that use their files wait"
-          runbook: docs/operations.md#copies-of-data-are-missing
+          runbook: docs/troubleshooting.md#replicas-missing
       - alert: FireflyCopiesMissing
         expr: firefly_chains{health="degraded"} > 0
         for: 30m
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} chains lack copies"
-          runbook: docs/operations.md#copies-of-data-are-missing
+          runbook: docs/troubleshooting.md#replicas-missing
       - alert: FireflySpaceLow
         expr: firefly_fs_used_bytes / (firefly_fs_capacity_bytes > 0) > 0.9
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "Storage server {{ $labels.node }} is {{ $value | humanizePercentage }} full"
-          runbook: docs/operations.md#disks-are-full
+          runbook: docs/troubleshooting.md#disk-full
       - alert: FireflyDiskFull
         expr: firefly_target_full == 1 or firefly_store_disk_full == 1
         for: 5m
         labels: { severity: critical }
         annotations:
           summary: "A disk at {{ $labels.instance }} is full: writes that need room are refused"
-          runbook: docs/operations.md#disks-are-full
+          runbook: docs/troubleshooting.md#disk-full
       - alert: FireflyDiskSlow
         expr: >-
           histogram_quantile(0.99, sum by (le, role, instance) (rate(firefly_store_sync_duration_seconds_bucket[10m]))) > 0.3
@@ -65,52 +65,52 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The disk of the {{ $labels.role }} at {{ $labels.instance }} takes {{ $value | humanizeDuration }} to write"
-          runbook: docs/operations.md#a-disk-is-slow
+          runbook: docs/troubleshooting.md#disk-slow
       - alert: FireflyBlocksRepaired
         expr: increase(firefly_server_events_total{event="blocks repaired from another copy"}[1h]) > 0
         labels: { severity: warning }
         annotations:
           summary: "Data on the disks at {{ $labels.instance }} was damaged, and repaired from another copy"
-          runbook: docs/operations.md#data-was-damaged
+          runbook: docs/troubleshooting.md#corrupt-blocks-repaired
       - alert: FireflyBackupOld
         expr: firefly_backup_age_seconds > 600
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "The backup of the {{ $labels.role }} is {{ $value | humanizeDuration }} old"
-          runbook: docs/operations.md#a-backup-is-old
+          runbook: docs/troubleshooting.md#backup-stale
       - alert: FireflyWorkerBlocked
         expr: firefly_worker_blocked == 1
         for: 1h
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.worker }} ({{ $labels.role }}) has work that it cannot do"
-          runbook: docs/operations.md#requests-fail-or-work-stands-still
+          runbook: docs/troubleshooting.md#requests-failing-or-workers-blocked
       - alert: FireflyRequestsFail
         expr: sum by (role, instance) (rate(firefly_request_failures_total[5m])) > 0.1
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "The {{ $labels.role }} at {{ $labels.instance }} fails {{ $value | humanize }} requests a second"
-          runbook: docs/operations.md#requests-fail-or-work-stands-still
+          runbook: docs/troubleshooting.md#requests-failing-or-workers-blocked
       - alert: FireflyMountFails
         expr: sum by (instance) (rate(firefly_mount_operation_failures_total[5m])) > 0
         for: 5m
         labels: { severity: critical }
         annotations:
           summary: "Programs on the mount at {{ $labels.instance }} get I/O errors"
-          runbook: docs/operations.md#requests-fail-or-work-stands-still
+          runbook: docs/troubleshooting.md#requests-failing-or-workers-blocked
       - alert: FireflyNodesLost
         expr: firefly_nodes{state="lost"} > 0
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} compute nodes are not heard"
-          runbook: docs/operations.md#compute-nodes-are-lost-or-idle
+          runbook: docs/troubleshooting.md#compute-nodes-lost-or-idle
       - alert: FireflyGpusIdle
         expr: sum(firefly_gpus{use="free"}) > 0 and on () firefly_job_longest_wait_seconds > 3600
         for: 1h
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} GPUs are free while a job has waited for over an hour"
-          runbook: docs/operations.md#compute-nodes-are-lost-or-idle
+          runbook: docs/troubleshooting.md#compute-nodes-lost-or-idle

@@ -34,14 +34,14 @@ tests:
           - exp_labels: { severity: critical, job: firefly, process: storage-3, instance: "127.0.0.1:7602" }
             exp_annotations:
               summary: "storage-3 at 127.0.0.1:7602 does not answer"
-              runbook: docs/operations.md#a-process-does-not-answer
+              runbook: docs/troubleshooting.md#process-down-or-not-ready
       - alertname: FireflyDataNotServed
         eval_time: 8m
         exp_alerts:
           - exp_labels: { severity: critical, health: down }
             exp_annotations:
               summary: "2 chains have no copy that serves: programs that use their files wait"
-              runbook: docs/operations.md#copies-of-data-are-missing
+              runbook: docs/troubleshooting.md#replicas-missing
       - alertname: FireflyCopiesMissing
         eval_time: 15m
         exp_alerts: []
@@ -54,14 +54,14 @@ tests:
           - exp_labels: { severity: critical, role: manager }
             exp_annotations:
               summary: "No manager answers: what needs it waits"
-              runbook: docs/operations.md#a-member-is-missing
+              runbook: docs/troubleshooting.md#control-plane-member-missing
       - alertname: FireflySpaceLow
         eval_time: 20m
         exp_alerts:
           - exp_labels: { severity: warning, node: n3 }
             exp_annotations:
               summary: "Storage server n3 is 95% full"
-              runbook: docs/operations.md#disks-are-full
+              runbook: docs/troubleshooting.md#disk-full
   - interval: 1m
     input_series:
       - series: 'firefly_gpus{group="", use="free"}'
@@ -78,4 +78,4 @@ tests:
           - exp_labels: { severity: warning }
             exp_annotations:
               summary: "4 GPUs are free while a job has waited for over an hour"
-              runbook: docs/operations.md#compute-nodes-are-lost-or-idle
+              runbook: docs/troubleshooting.md#compute-nodes-lost-or-idle

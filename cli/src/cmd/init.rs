@@ -19,7 +19,7 @@ use std::str::FromStr;
 /// Write the files of a cluster of several machines
 ///
 /// Makes one configuration for each machine, a secret, and `cluster.toml`, which commands and mounts on any machine
-/// need. docs/operations.md, "On several machines", says where they go.
+/// need. docs/deployment.md, "Multi-machine cluster", says where they go.
 #[derive(clap::Args, Clone, Debug)]
 pub struct InitArgs {
     /// Folder to write to; made if it does not exist

@@ -155,7 +155,7 @@ impl<'a> Members<'a> {
         let name = self.role.name();
         if self.addresses.is_empty() {
             bail!(
-                "this cluster has one {name}, which stands alone: docs/operations.md says how to have several"
+                "this cluster has one {name}, which is not replicated: to add members, see docs/high-availability.md"
             );
         }
         let search = async {

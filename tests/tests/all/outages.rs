@@ -1,6 +1,6 @@
 //! What users notice when managers, meta servers and schedulers are lost. There are three of each, every one
 //! in a network of its own, while files are made, jobs submitted and tables asked for. `make faults` prints the
-//! tables of docs/operations.md.
+//! tables of docs/high-availability.md.
 
 use firefly_cli::local::Shape;
 use firefly_store::BackupPlace;

@@ -1,4 +1,4 @@
-//! A cluster of three machines, set up by what docs/operations.md says, each in a network namespace of its own.
+//! A cluster of three machines, set up by what docs/deployment.md says, each in a network namespace of its own.
 
 use firefly_tests::netns::{HUB, Lab};
 use firefly_tests::{Ran, eventually, ff, ran};

@@ -156,7 +156,7 @@ pub struct SpecArgs {
     /// Such a job may also use idle nodes beyond its owner's quota, or nodes that others wait for,
     /// and gives way when they are needed. With a time (`--suspendable=120`, `--suspendable=5m`) it
     /// has so long to save; without, what the site grants. How a job is asked: `firefly.job` in
-    /// Python, or the files in $FIREFLY_CONTROL; see docs/operations.md, "Giving way".
+    /// Python, or the files in $FIREFLY_CONTROL; see docs/jobs.md, "Preemption".
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "0", help_heading = "Scheduling")]
     pub suspendable: Option<Span>,
 
