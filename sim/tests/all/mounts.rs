@@ -148,7 +148,7 @@ const LATE: &[(&str, u64)] = &[
     ("SoleHolder", 8),
 ];
 
-/// The second table in docs/simulation.md has what this prints.
+/// docs/simulation.md describes these bugs.
 #[test]
 fn every_bug_planted_under_mounts_is_found() {
     let most = variable("FIREFLY_SIM_BUG_SEEDS").unwrap_or(1000);

@@ -175,7 +175,7 @@ fn replay() {
 }
 
 /// Where the search for a bug begins: with a world that finds it, for those that few do. `FIREFLY_SIM_BUG_SEEDS=2000` looks through
-/// so many from the first one on, as the tables in docs/simulation.md have it.
+/// so many from the first one on.
 pub(crate) fn first(bug: &str, late: &[(&str, u64)]) -> u64 {
     let known = late.iter().find(|(name, _)| *name == bug).map_or(0, |(_, seed)| *seed);
     if variable("FIREFLY_SIM_BUG_SEEDS").is_some() { 0 } else { known }
@@ -189,7 +189,7 @@ const LATE: &[(&str, u64)] = &[
     ("TrustBlocks", 14),
 ];
 
-/// The first table in docs/simulation.md has what this prints.
+/// Prints which invariant detects each bug; docs/simulation.md lists them.
 #[test]
 fn every_planted_bug_is_found() {
     let most = variable("FIREFLY_SIM_BUG_SEEDS").unwrap_or(200);
