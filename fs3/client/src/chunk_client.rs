@@ -1,4 +1,4 @@
-//! Chunks without a namespace: for the meta server's garbage worker.
+//! Chunk I/O without a namespace. The metadata server uses it to delete, copy, write, encode and rebuild data.
 
 use crate::FsError;
 use crate::chunkio::{ChunkIo, Update, Wanted};

@@ -1,4 +1,5 @@
-//! The kernel's requests, each handed to the runtime. What they do is in `names` and `io`.
+//! Dispatch of FUSE requests. Common ones start on the reading thread, the others on the runtime.
+//! `names` and `io` implement them.
 
 use crate::again::Again;
 use crate::caller::Caller;

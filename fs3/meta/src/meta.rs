@@ -1,5 +1,5 @@
 //! The namespace: takes a request's bytes, runs its operation as one transaction, returns the
-//! reply's bytes. Knows nothing of sockets; holds nothing that a restart would lose.
+//! reply's bytes. Knows nothing of sockets. A restart loses the lock and lease tables, which clients reclaim.
 
 use crate::caller::Caller;
 use crate::clients::LastSeen;
