@@ -2,7 +2,7 @@
 //! logs and metrics.
 
 /// Of the namespace and file locks, by the lower byte of the number. Empty: nobody uses it.
-pub static META: [&str; 0x2c] = [
+pub static META: [&str; 0x2f] = [
     "",
     "lookup",
     "getattr",
@@ -47,6 +47,9 @@ pub static META: [&str; 0x2c] = [
     "newfile",
     "clone",
     "fill",
+    "listfiles",
+    "listnames",
+    "findreferenced",
 ];
 
 /// Of chunks.
@@ -151,6 +154,9 @@ pub mod meta {
     pub const NEW_FILE: u16 = 0x0129;
     pub const CLONE: u16 = 0x012a;
     pub const FILL: u16 = 0x012b;
+    pub const LIST_FILES: u16 = 0x012c;
+    pub const LIST_NAMES: u16 = 0x012d;
+    pub const FIND_REFERENCED: u16 = 0x012e;
 }
 
 /// File locks.
@@ -196,7 +202,8 @@ mod tests {
             (0x0101 + 0x0100, "unknown method"),
             (meta::NEW_FILE, "newfile"),
             (meta::FILL, "fill"),
-            (0x012c, "unknown method"),
+            (meta::FIND_REFERENCED, "findreferenced"),
+            (0x0100 + META.len() as u16, "unknown method"),
         ] {
             assert_eq!(meta_name(number), name);
         }

@@ -36,6 +36,7 @@ mod error;
 mod extents;
 mod file;
 mod fs;
+pub mod fsck;
 mod handover;
 mod hold;
 mod holes;

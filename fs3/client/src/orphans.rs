@@ -1,16 +1,14 @@
 //! Data on storage servers that no file has: left when the names were lost, or went back to a backup. They can get files
 //! again, since each chunk knows which data it is a part of, and where in them it lies.
 
-use crate::chunkio::{ChunkIo, decode};
 use crate::{Credentials, Fs3, FsError, Inode};
-use firefly_proto::meta::{AdoptRequest, InodeReply, Layout as WireLayout, ListDataReply, ListDataRequest};
-use firefly_proto::methods::{meta, storage};
-use firefly_proto::storage::{ChunkKey, ListChunksReply, ListChunksRequest, StoredChunk};
+use firefly_proto::meta::{AdoptRequest, InodeReply, Layout as WireLayout};
+use firefly_proto::methods::meta;
 use firefly_types::{ChainId, DataId, Generation};
 use fs3_core::coding::CODED;
 use fs3_core::layout::Layout;
-use prost::Message;
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use fs3_core::shares::Data;
+use std::collections::BTreeSet;
 
 /// Chains that one file is striped over at most.
 const MOST_CHAINS: usize = 128;
@@ -34,7 +32,7 @@ pub struct Orphan {
 }
 
 /// A chunk's place in its data, its chain and its length.
-type Found = (u32, ChainId, u32);
+pub(crate) type Found = (u32, ChainId, u32);
 
 /// Erasure-coded data. How long the file was, nobody can say: they can only be removed.
 fn coded(data: DataId, found: &[Found], usual: u32) -> Option<Orphan> {
@@ -76,85 +74,15 @@ fn orphan(data: DataId, generation: Generation, mut found: Vec<Found>, usual: u3
     Some(Orphan { data, generation, length, bytes, layout })
 }
 
-impl ChunkIo {
-    /// Hands every chunk on a chain to `take`.
-    async fn list_chunks(&self, chain: ChainId, mut take: impl FnMut(StoredChunk)) -> Result<(), FsError> {
-        let what = format!("chunks on chain {chain}");
-        let mut after = None;
-        loop {
-            let head = self
-                .ask_tail(&what, chain, storage::LIST_CHUNKS, |chain_version, target| {
-                    let request = ListChunksRequest {
-                        context: Some(self.context((0, 0))),
-                        chain_id: chain.get(),
-                        chain_version,
-                        target_id: target.get(),
-                        after,
-                    };
-                    request.encode_to_vec()
-                })
-                .await?;
-            let reply: ListChunksReply = decode(&what, &head)?;
-            let last = reply.chunks.last();
-            after = last.map(|c| ChunkKey { data_id: c.data_id, generation: c.generation, index: c.index });
-            reply.chunks.into_iter().for_each(&mut take);
-            if reply.is_last || after.is_none() {
-                return Ok(());
-            }
-        }
+/// Reconstructs data without a file from their chunks. `None`: the chunks cannot be those of one file.
+pub(crate) fn reconstruct((data, generation): Data, found: Vec<Found>, usual: u32) -> Option<Orphan> {
+    match generation {
+        CODED => coded(data, &found, usual),
+        generation => orphan(data, generation, found, usual),
     }
 }
 
 impl Fs3 {
-    /// Data that have a file, and the number from which on they may have got one since.
-    async fn known_data(&self, who: &Credentials) -> Result<(HashSet<u64>, u64), FsError> {
-        let (mut known, mut newest) = (HashSet::new(), u64::MAX);
-        for removed in [false, true] {
-            let mut after = Vec::new();
-            loop {
-                let request =
-                    |caller| ListDataRequest { caller: Some(caller), after: after.clone(), removed };
-                let reply: ListDataReply =
-                    self.shared.meta.ask("data that have files", meta::LIST_DATA, who, request).await?;
-                // As it was at the beginning.
-                newest = newest.min(reply.newest);
-                known.extend(reply.data_ids);
-                after = reply.next;
-                if after.is_empty() {
-                    break;
-                }
-            }
-        }
-        Ok((known, newest))
-    }
-
-    /// Data that no file has, and how many could not be made sense of. Those of the newest thousand files are left out:
-    /// they may just be coming. Takes eight bytes of memory for each file and about as many for each chunk that is found.
-    pub async fn orphans(&self, who: &Credentials) -> Result<(Vec<Orphan>, usize), FsError> {
-        let (known, newest) = self.known_data(who).await?;
-        let routing = self.routing().current();
-        let mut found: BTreeMap<(u64, u32), Vec<Found>> = BTreeMap::new();
-        for chain in routing.table().chains.iter().map(|chain| ChainId(chain.chain_id)) {
-            let take = |chunk: StoredChunk| {
-                if chunk.data_id < newest && !known.contains(&chunk.data_id) {
-                    let all = found.entry((chunk.data_id, chunk.generation)).or_default();
-                    all.push((chunk.index, chain, chunk.length));
-                }
-            };
-            self.shared.io.list_chunks(chain, take).await?;
-        }
-        let (usual, all) = (routing.table().chunk_bytes, found.len());
-        let orphans: Vec<Orphan> = found
-            .into_iter()
-            .filter_map(|((data, generation), found)| match Generation(generation) {
-                CODED => coded(DataId(data), &found, usual),
-                generation => orphan(DataId(data), generation, found, usual),
-            })
-            .collect();
-        let odd = all - orphans.len();
-        Ok((orphans, odd))
-    }
-
     /// Gives the data to an empty file.
     pub async fn adopt(&self, who: &Credentials, inode_id: u64, orphan: &Orphan) -> Result<Inode, FsError> {
         let chains = orphan.layout.chains().iter().map(|chain| chain.get()).collect();

@@ -57,6 +57,9 @@ pub(crate) enum Question {
         removed: bool,
     },
     ListTrash(wire::ListTrashRequest),
+    ListFiles(wire::ListFilesRequest),
+    ListNames(wire::ListNamesRequest),
+    FindReferenced(wire::FindReferencedRequest),
 }
 
 /// A request that changes something.
@@ -231,6 +234,19 @@ pub(crate) fn look(number: u16, head: &[u8]) -> Result<Asked, MetaError> {
         method::LIST_DATA => {
             let r: wire::ListDataRequest = decode(head)?;
             question(r.caller, Question::ListData { after: r.after, removed: r.removed })
+        }
+        method::LIST_FILES => {
+            let mut r: wire::ListFilesRequest = decode(head)?;
+            question(r.caller.take(), Question::ListFiles(r))
+        }
+        method::LIST_NAMES => {
+            let mut r: wire::ListNamesRequest = decode(head)?;
+            question(r.caller.take(), Question::ListNames(r))
+        }
+        method::FIND_REFERENCED => {
+            let mut r: wire::FindReferencedRequest = decode(head)?;
+            check_number("a number of data ids", r.data.len())?;
+            question(r.caller.take(), Question::FindReferenced(r))
         }
         method::LIST_QUOTAS => {
             let r: wire::ListQuotasRequest = decode(head)?;

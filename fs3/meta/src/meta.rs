@@ -13,6 +13,7 @@ use crate::ids::{Ids, first_data};
 use crate::layout::ClusterLayout;
 use crate::locks::Locks;
 use crate::op::{ANSWERS, Fresh, Op, ROOT};
+use crate::ops::inventory;
 use crate::ops::tree::{self, Survey};
 use crate::ops::{
     attr, clone, create, hold, link, names, open, orphan, quota, readdir, rename, sharing, small, statfs,
@@ -381,6 +382,9 @@ impl Meta {
                 orphan::list(op, after, *removed, newest)?.encode_to_vec()
             }
             Question::ListTrash(request) => trash::list(op, request)?.encode_to_vec(),
+            Question::ListFiles(request) => inventory::files(op, request)?.encode_to_vec(),
+            Question::ListNames(request) => inventory::names(op, &request.cursor)?.encode_to_vec(),
+            Question::FindReferenced(request) => inventory::referenced(op, &request.data)?.encode_to_vec(),
             Question::GetXattr { inode, name } => {
                 wire::GetXattrReply { value: xattr::get(op, *inode, name)? }.encode_to_vec()
             }

@@ -694,19 +694,21 @@ impl<D: Disk + 'static> Host<D> {
         Ok(machine.chunks_of(file.data, file.generation, file.index).take(limit).collect())
     }
 
-    /// Chunks of all files behind `after`, and how long they are.
+    /// Chunks of all files behind `after`, up to those of the data `last`.
     pub(crate) fn list_all(
         &self,
         context: &Context,
         chain_version: ChainVersion,
         after: Option<ChunkId>,
+        last: firefly_types::DataId,
         limit: usize,
-    ) -> Result<Vec<(ChunkId, u32)>, WireError> {
+    ) -> Result<Vec<(ChunkId, Meta)>, WireError> {
         let mut machine = lock(&self.machine);
         machine.check_request(context, chain_version, now())?;
         let behind = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-        let chunks = machine.committed().range(behind).take(limit);
-        Ok(chunks.map(|(chunk, meta)| (*chunk, meta.length)).collect())
+        let chunks =
+            machine.committed().range(behind).take_while(|(chunk, _)| chunk.data <= last).take(limit);
+        Ok(chunks.map(|(chunk, meta)| (*chunk, *meta)).collect())
     }
 
     /// Stretches of a committed chunk that are no holes.

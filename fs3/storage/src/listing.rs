@@ -5,6 +5,7 @@ use crate::wire;
 use firefly_net::{Reply, Request};
 use firefly_proto::storage as pb;
 use firefly_types::{ChainVersion, ChunkId, DataId, Generation, TargetId, WireError};
+use fs3_core::target::Meta;
 use prost::Message;
 
 /// Chunks in an answer: it fits in a head.
@@ -20,14 +21,18 @@ pub(crate) fn answer(node: &Node, request: &Request) -> Result<Reply, WireError>
         generation: Generation(key.generation),
         index: key.index,
     });
-    let found = host.list_all(&context, ChainVersion(message.chain_version), after, MOST)?;
-    let stored = |(chunk, length): &(ChunkId, u32)| pb::StoredChunk {
+    let last = DataId(message.last_data_id.unwrap_or(u64::MAX));
+    let limit = if message.limit == 0 { MOST } else { MOST.min(message.limit as usize) };
+    let found = host.list_all(&context, ChainVersion(message.chain_version), after, last, limit)?;
+    let stored = |(chunk, meta): &(ChunkId, Meta)| pb::StoredChunk {
         data_id: chunk.data.get(),
         generation: chunk.generation.get(),
         index: chunk.index,
-        length: *length,
+        length: meta.length,
+        version: meta.version,
+        digest: Some(meta.digest),
     };
     let reply =
-        pb::ListChunksReply { chunks: found.iter().map(stored).collect(), is_last: found.len() < MOST };
+        pb::ListChunksReply { chunks: found.iter().map(stored).collect(), is_last: found.len() < limit };
     Ok(Reply::head(reply.encode_to_vec()))
 }

@@ -163,7 +163,7 @@ fn samples_come_in_hundreds_though_servers_die() {
     }
 }
 
-fn client(cluster: &Cluster) -> ClientOptions {
+pub(crate) fn client(cluster: &Cluster) -> ClientOptions {
     let context = cluster.local.context().unwrap();
     ClientOptions::new(context.cluster.manager.clone(), context.identity("test").unwrap())
 }

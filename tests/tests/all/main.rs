@@ -12,6 +12,7 @@ mod csi;
 mod etcd;
 mod faults;
 mod file_locks;
+mod fsck;
 mod jobs;
 mod metrics;
 mod mounting;

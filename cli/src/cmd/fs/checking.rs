@@ -1,10 +1,11 @@
 //! `ff fs fsck` and `gc`.
 
-use super::{connect, print};
+use super::{connect, findings, print};
 use crate::context::Global;
 use crate::table::table;
 use anyhow::{Result, bail};
 use firefly_types::ByteSize;
+use fs3_client::fsck::Report;
 use fs3_client::path::join;
 use fs3_client::{Credentials, Fs3, InodeKind, NewNode, Orphan};
 use fs3_core::coding::CODED;
@@ -93,9 +94,18 @@ pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
     if who.uid != 0 {
         bail!("data without a file may be anybody's: only root looks after them");
     }
-    let (orphans, odd) = fs.orphans(&who).await?;
+    // `gc` needs only the data without a file.
+    let report = match fate {
+        Fate::Stay | Fate::Return => Some(findings::check(&fs, &who, global).await?),
+        Fate::Go | Fate::Ask => None,
+    };
+    let (orphans, odd) = match &report {
+        Some(report) => (report.orphans.clone(), report.odd),
+        None => fs.orphans(&who).await?,
+    };
     let bytes: u64 = orphans.iter().map(|orphan| orphan.bytes).sum();
     if !global.json {
+        report.iter().for_each(findings::show);
         show(&orphans, bytes, odd);
     }
     let is_agreed = fate == Fate::Ask && !orphans.is_empty() && !global.json && agrees().await?;
@@ -104,6 +114,7 @@ pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
         Fate::Stay | Fate::Ask => 0,
         Fate::Return => {
             if !orphans.is_empty() {
+                report.iter().try_for_each(Report::need_all_chains)?;
                 salvage(&fs, &who, &orphans).await?;
             }
             0
@@ -117,7 +128,11 @@ pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
     if global.json {
         let one = |o: &Orphan| json!({ "name": name(o), "length": o.length, "bytes": o.bytes });
         let all: Vec<_> = orphans.iter().map(one).collect();
-        return print(&json!({ "without_file": all, "bytes": bytes, "odd": odd, "chunks_removed": removed }));
+        let mut fields = report.as_ref().map_or_else(|| json!({}), findings::to_json);
+        (fields["without_file"], fields["bytes"]) = (all.into(), bytes.into());
+        (fields["odd"], fields["chunks_removed"]) = (odd.into(), removed.into());
+        print(&fields)?;
+        return report.iter().try_for_each(findings::need_intact);
     }
     let count = orphans.len();
     match fate {
@@ -136,5 +151,5 @@ pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
         }
         Fate::Go => println!("removed"),
     }
-    Ok(())
+    report.iter().try_for_each(findings::need_intact)
 }

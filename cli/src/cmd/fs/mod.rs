@@ -6,6 +6,7 @@ mod cluster;
 mod coding;
 mod copying;
 mod counting;
+mod findings;
 mod looking;
 mod mdtest;
 mod mounting;
@@ -182,9 +183,10 @@ pub enum FsCommand {
         #[arg(long, conflicts_with = "stop")]
         wait: bool,
     },
-    /// Find data that no file has, after names were lost or went back to a backup
+    /// Check the file system: files with missing data, replicas that differ, data without a file, unknown targets
     ///
-    /// Changes nothing without an option. Data of the newest thousand files are left out.
+    /// Runs on a live cluster, also while storage servers are down, and changes nothing without an option. The exit code is 1 if a
+    /// file has lost data or replicas differ.
     Fsck {
         /// Make a file of each in /lost+found, for root
         #[arg(long, conflicts_with = "remove")]

@@ -77,7 +77,7 @@ pub fn inodes() -> KeyRange {
     under(key(tag::INODE, &[]))
 }
 
-/// The inode in a key of [`inodes`] or [`small_garbages`].
+/// The inode in a key of [`inodes`], [`sessions`] or [`small_garbages`].
 pub fn inode_number(key: &[u8]) -> Result<InodeId, MetaError> {
     number(key, 2, "inode's key").map(InodeId)
 }
@@ -102,6 +102,16 @@ pub fn dentry(parent: InodeId, name: &[u8]) -> Vec<u8> {
 /// All names in a directory, in byte order.
 pub fn dentries(parent: InodeId) -> KeyRange {
     under(dentry(parent, b""))
+}
+
+/// The entries of all directories.
+pub fn all_dentries() -> KeyRange {
+    under(key(tag::DENTRY, &[]))
+}
+
+/// The directory in a key of [`all_dentries`] or [`whole_trash`].
+pub fn entry_parent(key: &[u8]) -> Result<InodeId, MetaError> {
+    number(key, 2, "directory entry key").map(InodeId)
 }
 
 /// The name in a dentry's key.
@@ -383,6 +393,11 @@ pub fn kept(dir: InodeId, removed: u64, name: &[u8]) -> Vec<u8> {
 /// All kept names of a directory.
 pub fn all_kept(dir: InodeId) -> KeyRange {
     under(key(tag::KEPT, &[&dir.0.to_be_bytes()]))
+}
+
+/// The kept names of all directories.
+pub fn whole_trash() -> KeyRange {
+    under(key(tag::KEPT, &[]))
 }
 
 /// Tick and name in a key of [`all_kept`].

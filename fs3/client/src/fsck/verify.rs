@@ -1,0 +1,169 @@
+//! The second examination of each suspect: the requests whose replies `verdict` judges.
+
+use super::Check;
+use super::compare::Suspects;
+use super::listing::Listing;
+use super::metadata::FilePages;
+use super::report::{DamagedFile, FileName, Phase, Progress, ReplicaMismatch, Report};
+use super::rules::{Coverage, FileMap, Stored, by_chunk, differs};
+use super::verdict::{FileTrial, Round, Verdict, confirm_mismatch};
+use crate::FsError;
+use crate::orphans::reconstruct;
+use crate::parallel::all;
+use firefly_proto::meta::ListedFile;
+use firefly_types::{ChainId, DataId, Generation};
+use fs3_core::shares::Data;
+use futures::future::BoxFuture;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Suspects between two reports of progress.
+const BATCH: usize = 256;
+
+/// Pause before a changing file is examined again, so that the rounds do not all see one step of one operation.
+const ROUND_PAUSE: Duration = Duration::from_millis(100);
+
+/// Differing chunks of one data id and chain that are probed for pending updates.
+const MAX_PROBES: usize = 8;
+
+enum Outcome {
+    Clean,
+    Damaged(DamagedFile),
+    Busy(u64),
+    Mismatch(ReplicaMismatch),
+}
+
+impl Check<'_> {
+    /// Verifies the suspect files and replicas.
+    pub(super) async fn verify_files(&self, suspects: &Suspects, report: &mut Report) -> Result<(), FsError> {
+        let (mut files, mut replicas) = (suspects.files.iter(), suspects.replicas.iter());
+        let (mut done, total) = (0, (files.len() + replicas.len()) as u64);
+        while done < total {
+            (self.progress)(Progress { phase: Phase::Verification, done, total });
+            let mut work: Vec<BoxFuture<'_, Result<Outcome, FsError>>> = Vec::new();
+            for id in files.by_ref().take(BATCH) {
+                work.push(Box::pin(self.verify_file(*id)));
+            }
+            for ((data, chain), inodes) in replicas.by_ref().take(BATCH) {
+                work.push(Box::pin(async move { Ok(self.verify_replicas(*data, *chain, inodes).await) }));
+            }
+            done += work.len() as u64;
+            for outcome in all(work).await {
+                match outcome? {
+                    Outcome::Clean => {}
+                    Outcome::Damaged(file) => report.damaged_files.push(file),
+                    Outcome::Busy(id) => report.busy_files.push(FileName::unresolved(id)),
+                    Outcome::Mismatch(mismatch) => report.mismatches.push(mismatch),
+                }
+            }
+        }
+        report.mismatches.sort_by_key(|mismatch| mismatch.chunk);
+        Ok(())
+    }
+
+    async fn verify_file(&self, id: u64) -> Result<Outcome, FsError> {
+        let mut trial = FileTrial::default();
+        loop {
+            let Some(before) = self.metadata.file(id).await? else { return Ok(Outcome::Clean) };
+            let (stored, coverage) = self.chunks_of(&before).await;
+            let Some(after) = self.metadata.file(id).await? else { return Ok(Outcome::Clean) };
+            match trial.judge(&Round { before: &before, stored: &stored, coverage: &coverage, after: &after })
+            {
+                Verdict::Clean => return Ok(Outcome::Clean),
+                Verdict::Busy => return Ok(Outcome::Busy(id)),
+                Verdict::Repeat => tokio::time::sleep(ROUND_PAUSE).await,
+                Verdict::Confirmed(findings) => {
+                    let (name, length) =
+                        (FileName::unresolved(id), before.inode.map_or(0, |inode| inode.length));
+                    return Ok(Outcome::Damaged(DamagedFile { name, length, findings }));
+                }
+            }
+        }
+    }
+
+    /// The replicas of all data of a file.
+    async fn chunks_of(&self, file: &ListedFile) -> (Vec<Stored>, Coverage) {
+        let (mut stored, mut coverage, mut unlisted) = (Vec::new(), Coverage::new(), BTreeSet::new());
+        let Ok(map) = FileMap::new(file) else { return (stored, coverage) };
+        for data in map.data() {
+            let chains: BTreeSet<ChainId> = map.possible_chains(data).iter().copied().collect();
+            let (found, covered) = self.storage.list(data, chains.clone()).await;
+            unlisted.extend(chains.into_iter().filter(|chain| !covered.contains_key(chain)));
+            stored.extend(found);
+            coverage.extend(covered);
+        }
+        // A chain that failed for one of the data says nothing about the file.
+        coverage.retain(|chain, _| !unlisted.contains(chain));
+        (stored, coverage)
+    }
+
+    async fn verify_replicas(&self, data: Data, chain: ChainId, inodes: &[u64]) -> Outcome {
+        let (first, coverage) = self.storage.list(data, [chain].into()).await;
+        let differing = by_chunk(&first).filter(|replicas| differs(replicas, &coverage));
+        let candidates: Vec<_> = differing.map(|replicas| replicas[0].chunk).take(MAX_PROBES).collect();
+        let mut idle = BTreeSet::new();
+        for chunk in candidates {
+            if self.storage.is_idle(chunk, chain, &coverage).await {
+                idle.insert(chunk);
+            }
+        }
+        if idle.is_empty() {
+            return Outcome::Clean;
+        }
+        let (second, covered) = self.storage.list(data, [chain].into()).await;
+        let files = inodes.iter().copied().map(FileName::unresolved).collect();
+        match confirm_mismatch(&first, &idle, &second, &covered).filter(|_| covered == coverage) {
+            Some(mismatch) => Outcome::Mismatch(ReplicaMismatch { files, ..mismatch }),
+            None => Outcome::Clean,
+        }
+    }
+
+    /// Verifies data for which the scan found no reference.
+    ///
+    /// Data only move forward through these states: a file's own, shared, queued for deletion, deleted. They have their first
+    /// reference before a chunk is written. The steps look for the states in the same order, so data that move on during one step
+    /// are found by the next.
+    pub(super) async fn verify_orphans(
+        &self,
+        mut suspects: BTreeSet<Data>,
+        report: &mut Report,
+    ) -> Result<(), FsError> {
+        let total = suspects.len() as u64;
+        // Not needed for the proof, but it often saves the second listing of all files.
+        self.metadata.remove_referenced(&mut suspects).await?;
+        let mut pages = FilePages::new(false);
+        while !suspects.is_empty()
+            && let Some(page) = pages.next(&self.metadata).await?
+        {
+            for inode in page.files.iter().filter_map(|file| file.inode.as_ref()) {
+                suspects.remove(&(DataId(inode.data_id), Generation(inode.generation)));
+            }
+            (self.progress)(Progress {
+                phase: Phase::Verification,
+                done: total - suspects.len() as u64,
+                total,
+            });
+        }
+        self.metadata.remove_referenced(&mut suspects).await?;
+        let (Some(first), Some(last)) = (suspects.first(), suspects.last()) else { return Ok(()) };
+        let mut listing =
+            Listing::new(&self.storage, self.storage.all_chains(), first.0.get()..=last.0.get());
+        let chunk_bytes = self.storage.default_chunk_bytes();
+        while let Some(batch) = listing.next().await {
+            for stored in batch.stored.chunk_by(|a, b| a.data() == b.data()) {
+                if !suspects.contains(&stored[0].data()) {
+                    continue;
+                }
+                let longest =
+                    by_chunk(stored).filter_map(|replicas| replicas.iter().max_by_key(|r| r.state.length));
+                let found =
+                    longest.map(|chunk| (chunk.chunk.index, chunk.chain, chunk.state.length)).collect();
+                match reconstruct(stored[0].data(), found, chunk_bytes) {
+                    Some(orphan) => report.orphans.push(orphan),
+                    None => report.odd += 1,
+                }
+            }
+        }
+        Ok(())
+    }
+}
