@@ -15,6 +15,9 @@ const AT_ONCE: u32 = 256;
 /// For renameat2: the new name must be free.
 const NOREPLACE: u32 = 1;
 
+/// The owner's permission to read, write and search a directory.
+const OWNER_RWX: u32 = 0o700;
+
 /// What was copied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Cloned {
@@ -156,7 +159,15 @@ impl Fs3 {
         // Copies of files with several names, by their originals.
         let mut linked: HashMap<u64, u64> = HashMap::new();
         let mut dirs = vec![(original.clone(), copy)];
+        let mut final_modes = Vec::new();
         while let Some((from, to)) = dirs.pop() {
+            if who.uid != 0 && from.mode & OWNER_RWX != OWNER_RWX {
+                // The copy's mode can differ from the original's in the set-group-ID bit.
+                let mode = self.getattr(to).await?.mode;
+                self.setattr(who, to, &SetAttr { mode: Some(mode | OWNER_RWX), ..SetAttr::default() })
+                    .await?;
+                final_modes.push((to, mode));
+            }
             let mut cursor = Vec::new();
             loop {
                 let page = self.readdir(who, from.inode_id, &cursor, AT_ONCE, true).await?;
@@ -201,6 +212,10 @@ impl Fs3 {
             }
             let mtime = from.mtime.map(SetTime::At);
             self.setattr(who, to, &SetAttr { mtime, ..SetAttr::default() }).await?;
+        }
+        // Only now, so that a clone that fails can still be removed.
+        for (dir, mode) in final_modes {
+            self.setattr(who, dir, &SetAttr { mode: Some(mode), ..SetAttr::default() }).await?;
         }
         Ok(cloned)
     }

@@ -35,6 +35,7 @@ pub mod garbage;
 mod gate;
 mod holds;
 mod ids;
+mod inheritance;
 pub mod layout;
 pub mod limits;
 pub mod locks;

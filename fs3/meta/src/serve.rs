@@ -271,6 +271,7 @@ async fn start(
     tasks.spawn(manager::routing(manager, meta.clone(), routing, ended.clone(), stop.clone()));
     let seconds = Duration::from_secs;
     tasks.spawn(trees::run(meta.clone(), report.clone(), stop.clone()));
+    tasks.spawn(crate::inheritance::run(meta.clone(), report.clone(), stop.clone()));
     let idle = seconds(settings.coding_delay_s);
     tasks.spawn(coding::run(meta.clone(), chunks.clone(), idle, report.clone(), stop.clone()));
     tasks.spawn(coding::refill(meta.clone(), chunks.clone(), report.clone(), stop.clone()));

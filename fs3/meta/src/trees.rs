@@ -31,12 +31,13 @@ impl Meta {
         parent: InodeId,
         name: &[u8],
     ) -> Result<Survey, MetaError> {
-        let mut survey = Survey { names: 1, grounds: Vec::new() };
+        let mut survey = Survey { names: 1, ..Survey::default() };
         let Some(entry) = self.kv.begin().get(&keys::dentry(parent, name))? else {
             return Err(MetaError::no_entry(parent, name));
         };
         let mut dirs = vec![DentryRecord::decode(&entry)?.inode];
         while let Some(dir) = dirs.pop() {
+            survey.note_trash(&mut self.kv.begin(), dir)?;
             let (mut from, to) = keys::dentries(dir);
             let (mut is_first, mut is_others_sticky) = (true, false);
             loop {
@@ -104,6 +105,11 @@ impl Meta {
 }
 
 impl Survey {
+    fn note_trash(&mut self, tx: &mut Txn, dir: InodeId) -> Result<(), MetaError> {
+        let Some(stored) = tx.snapshot_get(&keys::inode(dir))? else { return Ok(()) };
+        self.retention.add(tx, &InodeRecord::decode(dir, &stored)?)
+    }
+
     /// The inode as it is stored now; the removal goes through only if it still is so then.
     fn rest_on(&mut self, tx: &mut Txn, id: InodeId) -> Result<InodeRecord, MetaError> {
         let key = keys::inode(id);

@@ -124,3 +124,32 @@ fn what_rm_has_removed_comes_back_until_its_room_is_wanted() {
     // Nothing there is theirs.
     trash(1002, &["off"]).fails(1, "belongs to another user");
 }
+
+#[test]
+fn moved_and_cloned_trees_and_the_directory_with_the_trash_are_restored() {
+    let mut cluster =
+        Cluster::start_shape(&Shape { port_base: 0, storage_servers: 2, agents: 0, ..Shape::default() });
+    let mount = cluster.mount();
+    let members = Members::of(&cluster);
+    let ff = |args: &[&str]| members.ff(ANN, &[&["fs"], args].concat()).ok();
+    let shell = |script: &str| shell_as(ANN, &format!("cd \"$0\" && {script}"), &mount.join("data")).ok();
+    fs::create_dir(mount.join("data")).unwrap();
+    chown(mount.join("data"), Some(ANN), Some(ANN)).unwrap();
+    shell("mkdir -p home set/inner && echo text > set/inner/file && cp -r set other && chmod -R a-w set");
+    ff(&["trash", "on", "/data/home"]);
+    ff(&["clone", "/data/set", "/data/home/cloned"]);
+    let modes = |top| shell(&format!("stat -c %a {top} {top}/inner {top}/inner/file"));
+    assert_eq!(modes("home/cloned"), modes("set"));
+    shell("chmod -R u+w home/cloned && mv other home/moved && rm -r home/moved home/cloned");
+    ff(&["trash", "restore", "/data/home/moved", "/data/home/cloned"]);
+    let expected =
+        ["cloned", "moved"].map(|top| (Path::new(top).join("inner/file"), b"text\n".to_vec())).into();
+    assert_eq!(content(&mount.join("data/home")), expected);
+
+    for by_shell in [true, false] {
+        drop(if by_shell { shell("rm -r home") } else { ff(&["rm", "-r", "/data/home"]) });
+        assert!(ff(&["trash", "ls", "/data"]).contains("/data/home/"));
+        ff(&["trash", "restore", "/data/home"]);
+        assert_eq!(content(&mount.join("data/home")), expected);
+    }
+}

@@ -1,7 +1,7 @@
 //! Copies that share their data with the original until one of the two is written.
 
 use super::attr::{may_write, note_truncation};
-use super::{coding, names, sharing, small};
+use super::{coding, inherit, names, sharing, small};
 use crate::error::MetaError;
 use crate::limits::check_number;
 use crate::op::{ANSWERS, Op};
@@ -126,7 +126,7 @@ fn like(
     match from.kind {
         Kind::Directory => {
             copy.parent = dir.id;
-            copy.set_keeps(from.keeps());
+            inherit::settings_in(op, from, dir)?.assign(&mut copy);
             op.add_dir_link(dir.id, 1)?;
         }
         Kind::Symlink => (copy.length, copy.target) = (from.length, from.target.clone()),

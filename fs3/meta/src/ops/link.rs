@@ -1,6 +1,6 @@
 //! Hard links: one name more, one name fewer.
 
-use super::trash;
+use super::{inherit, trash};
 use crate::error::MetaError;
 use crate::limits::MAX_LINKS;
 use crate::op::Op;
@@ -35,6 +35,10 @@ pub(crate) fn link(
     }
     let others = inode.nlink;
     op.enter_quota(&mut inode, dir.quota, others)?;
+    // Its other names may be in a directory that wants it erasure-coded.
+    if dir.layout.coding.is_some() {
+        inherit::enter(op, &mut inode, &dir)?;
+    }
     inode.nlink += 1;
     inode.ctime = op.now;
     op.put_entry(parent, name, &inode);

@@ -1,6 +1,6 @@
 //! Rename, with all flags, as one transaction.
 
-use super::names;
+use super::{inherit, names, trash};
 use crate::error::MetaError;
 use crate::op::Op;
 use crate::perm::Right;
@@ -85,7 +85,7 @@ pub(crate) fn rename(op: &mut Op<'_>, to_do: &Move) -> Result<(), MetaError> {
         enter(op, &mut target, &to, &from)?;
         return exchange(op, to_do, source, target);
     }
-    replace(op, to_do, source, target)
+    replace(op, to_do, &to, source, target)
 }
 
 /// A directory may not come to lie in itself, and who moves it to another parent changes its `..`
@@ -107,13 +107,14 @@ fn need_movable(
     op.cred.need(inode, Right::Write)
 }
 
-/// `inode` moves from one directory to another, where another quota may hold.
+/// `inode` moves from one directory to another, where other settings and another quota may hold.
 fn enter(
     op: &mut Op<'_>,
     inode: &mut InodeRecord,
     from: &InodeRecord,
     to: &InodeRecord,
 ) -> Result<(), MetaError> {
+    inherit::enter(op, inode, to)?;
     if from.quota == to.quota {
         return Ok(());
     }
@@ -131,6 +132,7 @@ fn move_to_free_name(op: &mut Op<'_>, to_do: &Move, source: InodeRecord) -> Resu
 fn replace(
     op: &mut Op<'_>,
     to_do: &Move,
+    to: &InodeRecord,
     source: InodeRecord,
     mut target: InodeRecord,
 ) -> Result<(), MetaError> {
@@ -144,7 +146,9 @@ fn replace(
                 return Err(MetaError::NotEmpty(target.id));
             }
             op.add_dir_link(to_do.new_parent, -1)?;
-            op.remove_directory(&target)?;
+            if !trash::keep(op, to, &to_do.new_name, &target)? {
+                op.remove_directory(&target)?;
+            }
         }
         (false, false) => op.replace_file(&mut target)?,
     }

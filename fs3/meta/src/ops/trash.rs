@@ -7,13 +7,14 @@
 //! see it.
 
 use super::hold::MANY_ATTRIBUTES;
-use super::names;
+use super::{inherit, names};
 use crate::error::MetaError;
 use crate::limits::{MAX_READDIR_BYTES, check_number};
 use crate::op::{Op, PAGE};
 use crate::perm::Right;
 use crate::schema::{DirTimes, InodeRecord, KeptDirectory, KeptRecord, Kind, SessionRecord, keys};
 use firefly_proto::meta as wire;
+use firefly_store::Txn;
 use firefly_types::{ClientId, Generation, InodeId};
 use prost::Message;
 
@@ -85,6 +86,27 @@ pub(crate) fn check_empty(request: wire::EmptyTrashRequest) -> Result<(InodeId, 
     Ok((InodeId(request.inode_id), request.names.into_iter().map(removed).collect::<Result<_, _>>()?))
 }
 
+/// How long the trash settings inside a removed directory ask for it to be kept.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Retention {
+    keep_s: u32,
+    /// The tick at which the last name expires that is in the trash already.
+    expires: u64,
+}
+
+impl Retention {
+    /// Adds one directory: its setting, and the names in its trash, which can only be restored through it.
+    pub(crate) fn add(&mut self, tx: &mut Txn, dir: &InodeRecord) -> Result<(), MetaError> {
+        self.keep_s = self.keep_s.max(dir.keeps());
+        // The newest names. An older one expires later only if the setting was shortened since.
+        let (from, to) = keys::all_kept(dir.id);
+        for (_, value) in tx.snapshot_range(&from, &to, PAGE)? {
+            self.expires = self.expires.max(KeptRecord::decode(&value)?.expires);
+        }
+        Ok(())
+    }
+}
+
 /// `name` in `dir` has just ceased to lead to `inode`. If the directory keeps it, a file stays whatever becomes of its other
 /// names, and a directory must not be removed any further: true.
 pub(crate) fn keep(
@@ -93,11 +115,28 @@ pub(crate) fn keep(
     name: &[u8],
     inode: &InodeRecord,
 ) -> Result<bool, MetaError> {
-    if dir.keeps() == 0 {
+    keep_tree(op, dir, name, inode, Retention::default())
+}
+
+/// As [`keep`]. A directory is also kept for its own trash and for those below it (`inside`), even if `dir` has none.
+pub(crate) fn keep_tree(
+    op: &mut Op<'_>,
+    dir: &InodeRecord,
+    name: &[u8],
+    inode: &InodeRecord,
+    mut inside: Retention,
+) -> Result<bool, MetaError> {
+    let mut keep_s = if dir.keeps() > 0 { Some(dir.keeps()) } else { inherit::effective(op, dir)?.keep_s };
+    if inode.kind == Kind::Directory {
+        keep_s = keep_s.max(inherit::settle(op, inode)?.keep_s);
+        inside.add(op.tx, inode)?;
+    }
+    let keep_s = keep_s.unwrap_or(0).max(inside.keep_s);
+    let expires = op.tick.saturating_add(u64::from(keep_s) * SECOND).max(inside.expires);
+    if expires <= op.tick {
         return Ok(false);
     }
     let removed = Removed { dir: dir.id, at: op.tick, name: name.to_vec() };
-    let expires = op.tick.saturating_add(u64::from(dir.keeps()) * SECOND);
     let mut record = KeptRecord { inode: inode.id, kind: inode.kind, expires, directory: None };
     if inode.kind == Kind::Directory {
         let inode = op.hide_directory(inode)?;
@@ -170,7 +209,8 @@ pub(crate) fn list(
     let from = if request.cursor.is_empty() { first } else { keys::after(&request.cursor).max(first) };
     let found = if from < end { op.tx.snapshot_range(&from, &end, MOST_LOOKED_AT)? } else { Vec::new() };
     let is_all = found.len() < MOST_LOOKED_AT;
-    let mut reply = wire::ListTrashReply { keep_s: dir.keeps(), ..Default::default() };
+    let keep_s = inherit::effective(op, &dir)?.keep_s.unwrap_or(0);
+    let mut reply = wire::ListTrashReply { keep_s, ..Default::default() };
     let mut bytes = 0;
     for (key, value) in found {
         let (removed, name) = keys::kept_name(&key)?;
@@ -267,6 +307,10 @@ fn bring_back(
         op.add_dir_link(parent, 1)?;
     }
     let mut inode = op.inode(record.inode)?;
+    // Names that are gathered return to a directory that is still in the trash, and keep their settings.
+    if let Some(to) = inherit::existing(op, parent)? {
+        inherit::enter(op, &mut inode, &to)?;
+    }
     if inode.kind == Kind::Directory {
         inode.parent = parent;
         inode.generation = Generation(inode.generation.0.wrapping_add(1));

@@ -16,6 +16,8 @@ pub(crate) struct Survey {
     pub(crate) names: u64,
     /// What the right to remove them rests on: keys and what they held.
     pub(crate) grounds: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+    /// What the trash settings of all its directories ask for.
+    pub(crate) retention: trash::Retention,
 }
 
 /// Takes the directory out of the namespace. Returns how many names it had.
@@ -38,7 +40,7 @@ pub(crate) fn detach(
     op.remove_entry(parent, name, inode.id);
     op.touch_directory(parent);
     op.add_dir_link(parent, -1)?;
-    if !trash::keep(op, &dir, name, &inode)? {
+    if !trash::keep_tree(op, &dir, name, &inode, survey.retention)? {
         op.condemn(&inode)?;
     }
     Ok(survey.names)

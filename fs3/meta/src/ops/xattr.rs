@@ -2,6 +2,7 @@
 //! and those of directories that say what is done with files in them ([`Own`]).
 
 use super::acl::{self, List};
+use super::inherit;
 use super::own::Own;
 use crate::error::MetaError;
 use crate::layout::ClusterLayout;
@@ -113,6 +114,9 @@ fn need_set(op: &mut Op<'_>, inode: &InodeRecord, space: Space) -> Result<(), Me
 fn to_change(op: &mut Op<'_>, id: InodeId, space: Space) -> Result<InodeRecord, MetaError> {
     let inode = op.inode(id)?;
     need_set(op, &inode, space)?;
+    if matches!(space, Space::Own(Own::Trash | Own::Coding)) {
+        inherit::need_settled(op, &inode)?;
+    }
     if inode.kind == Kind::Directory {
         // Who makes files there for the server goes by the access lists of now, and by what else files there follow.
         op.settle_names(id)?;
@@ -197,7 +201,9 @@ pub(crate) fn get(op: &mut Op<'_>, id: InodeId, name: &[u8]) -> Result<Vec<u8>, 
         // To others, trusted attributes do not exist.
         Space::Trusted if !op.cred.is_root() => return Err(no_attribute(id, name)),
         Space::Acl(list) if !list.is_of(&inode) => return Err(no_attribute(id, name)),
-        Space::Own(own) => return own.get(&inode).ok_or_else(|| no_attribute(id, name)),
+        Space::Own(own) => {
+            return own.get(&inherit::resolved(op, inode)?).ok_or_else(|| no_attribute(id, name));
+        }
         _ => {}
     }
     op.tx.get(&keys::xattr(id, name))?.ok_or_else(|| no_attribute(id, name))
@@ -206,6 +212,7 @@ pub(crate) fn get(op: &mut Op<'_>, id: InodeId, name: &[u8]) -> Result<Vec<u8>, 
 /// The names of all attributes that the caller may know of.
 pub(crate) fn list(op: &mut Op<'_>, id: InodeId) -> Result<Vec<Vec<u8>>, MetaError> {
     let inode = op.stored(id)?;
+    let inode = inherit::resolved(op, inode)?;
     let mut all = names(op, id)?;
     if !op.cred.is_root() {
         all.retain(|name| !name.starts_with(b"trusted."));

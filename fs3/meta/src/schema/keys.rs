@@ -27,6 +27,7 @@ mod tag {
     pub(super) const QUOTA: u8 = b'Q';
     pub(super) const KEPT: u8 = b'U';
     pub(super) const KEPT_UNTIL: u8 = b'V';
+    pub(super) const INHERITED: u8 = b's';
     pub(super) const SMALL: u8 = b'E';
     pub(super) const SMALL_GARBAGE: u8 = b'M';
     pub(super) const HOLDER: u8 = b'H';
@@ -77,7 +78,7 @@ pub fn inodes() -> KeyRange {
     under(key(tag::INODE, &[]))
 }
 
-/// The inode in a key of [`inodes`], [`sessions`] or [`small_garbages`].
+/// The inode in a key of [`inodes`], [`sessions`], [`all_inherited`] or [`small_garbages`].
 pub fn inode_number(key: &[u8]) -> Result<InodeId, MetaError> {
     number(key, 2, "inode's key").map(InodeId)
 }
@@ -368,6 +369,16 @@ pub fn all_condemned() -> KeyRange {
 /// The directory in a key of [`all_condemned`].
 pub fn condemned_inode(key: &[u8]) -> Result<InodeId, MetaError> {
     number(key, 2, "condemned directory's key").map(InodeId)
+}
+
+/// Settings that the subdirectories of this directory have yet to inherit.
+pub fn inherited(dir: InodeId) -> Vec<u8> {
+    key(tag::INHERITED, &[&dir.0.to_be_bytes()])
+}
+
+/// All directories with such settings.
+pub fn all_inherited() -> KeyRange {
+    under(key(tag::INHERITED, &[]))
 }
 
 /// A quota, by its number.

@@ -6,12 +6,14 @@ pub mod codec;
 pub mod keys;
 pub mod quota;
 pub mod records;
+pub mod settings;
 
 pub use quota::{Limited, QuotaRecord, Tally, Work};
 pub use records::{
     ClientRecord, DentryRecord, DirTimes, DroppedRecord, FileLayout, GarbageRecord, InodeRecord,
     KeptDirectory, KeptRecord, Kind, LaneRecord, LaneReply, Lists, SessionRecord, SmallRecord, Stamp, Usage,
 };
+pub use settings::Settings;
 
 #[cfg(test)]
 mod tests;

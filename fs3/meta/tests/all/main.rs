@@ -12,6 +12,7 @@ mod locks;
 mod model;
 mod quotas;
 mod served;
+mod settings;
 mod small;
 mod trash;
 mod trees;

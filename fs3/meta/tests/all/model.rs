@@ -339,12 +339,16 @@ impl<T: Target> World<T> {
         let (p, q, n, m) = (self.dir(), self.dir(), self.name(), self.name());
         let flags = [0, 0, 0, 1, 2][self.rng.random_range(0..5)];
         let real = client.rename(&self.meta, (p, &n), (q, &m), flags).await;
+        let kept_before = self.model.kept.len();
         let model = self.model.rename(&who(client), (p, &n), (q, &m), flags);
         self.judge(
             &format!("{:?} renames {p}/{n:?} to {q}/{m:?}, flags {flags}", who(client)),
             &real,
             &model,
         );
+        if self.model.kept.len() > kept_before {
+            self.model.kept.last_mut().unwrap().tick = self.kept_names(q).await[0].removed;
+        }
     }
 
     async fn setattr(&mut self, client: &mut Client) {

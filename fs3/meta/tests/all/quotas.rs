@@ -10,12 +10,12 @@ use fs3_meta::{Meta, MetaError};
 use std::sync::Arc;
 
 impl Client {
-    async fn limit(&mut self, meta: &Arc<Meta>, quota: Quota) -> Result<(), MetaError> {
+    pub(crate) async fn limit(&mut self, meta: &Arc<Meta>, quota: Quota) -> Result<(), MetaError> {
         let request = SetQuotaRequest { caller: self.next(), quota: Some(quota), remove: false };
         call::<_, SetQuotaReply>(meta, method::SET_QUOTA, &request).await.map(drop)
     }
 
-    async fn used(&self, meta: &Arc<Meta>) -> Vec<(u64, u64)> {
+    pub(crate) async fn used(&self, meta: &Arc<Meta>) -> Vec<(u64, u64)> {
         let request = ListQuotasRequest { caller: self.same() };
         let reply: ListQuotasReply = call(meta, method::LIST_QUOTAS, &request).await.unwrap();
         reply.quotas.iter().map(|quota| (quota.used_inodes, quota.used_bytes)).collect()

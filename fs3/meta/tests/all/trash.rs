@@ -14,19 +14,19 @@ const SECOND: u64 = 1_000_000_000;
 const DAY: u64 = 86_400 * SECOND;
 
 impl Client {
-    async fn removed(&self, meta: &Arc<Meta>, dir: u64) -> Result<Vec<KeptName>, MetaError> {
+    pub(crate) async fn removed(&self, meta: &Arc<Meta>, dir: u64) -> Result<Vec<KeptName>, MetaError> {
         let request = ListTrashRequest { caller: self.same(), inode_id: dir, ..Default::default() };
         Ok(call::<_, ListTrashReply>(meta, method::LIST_TRASH, &request).await?.names)
     }
 
     /// Brings the last removal of `name` back, to the same place.
-    async fn restore(&mut self, meta: &Arc<Meta>, dir: u64, name: &[u8]) -> Result<(), MetaError> {
+    pub(crate) async fn restore(&mut self, meta: &Arc<Meta>, dir: u64, name: &[u8]) -> Result<(), MetaError> {
         let kept = Client::root().removed(meta, dir).await?;
         let removed = kept.iter().find(|kept| kept.name == name).map_or(0, |kept| kept.removed);
         self.restore_as(meta, (dir, name, removed), (dir, name)).await
     }
 
-    async fn restore_as(
+    pub(crate) async fn restore_as(
         &mut self,
         meta: &Arc<Meta>,
         (inode_id, name, removed): (u64, &[u8], u64),
@@ -222,13 +222,19 @@ async fn what_is_kept_goes_when_its_time_is_over_or_somebody_wants_the_room() {
     nothing_left(&root).await;
     assert!(!meta.make_room(disks(0)).await.unwrap(), "there is nothing to give");
 
-    // Switched off: at once, also what was kept of a directory that goes then.
+    // Switched off: a directory stays only as long as the names that were in its trash already.
     root.mkdir(&meta, ROOT, b"dir").await.unwrap();
     let dir = root.lookup(&meta, ROOT, b"dir").await.unwrap().inode_id;
     root.create(&meta, dir, b"file").await.unwrap();
     root.unlink(&meta, dir, b"file", false).await.unwrap();
-    root.removexattr(&meta, ROOT, b"fs3.trash").await.unwrap();
+    for id in [ROOT, dir] {
+        root.removexattr(&meta, id, b"fs3.trash").await.unwrap();
+    }
+    clock.set(clock.now() + DAY / 2);
     root.unlink(&meta, ROOT, b"dir", true).await.unwrap();
+    assert_eq!(meta.expire_kept().await.unwrap(), 0);
+    clock.set(clock.now() + DAY / 2 + SECOND);
+    assert_eq!(meta.expire_kept().await.unwrap(), 2);
     nothing_left(&root).await;
 }
 

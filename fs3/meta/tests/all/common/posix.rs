@@ -455,6 +455,8 @@ impl Posix {
             self.node(target).ctime = now;
             if flags == 2 {
                 self.node(p).names.insert(n.to_vec(), target);
+            } else if self.nodes[&target].sort == Sort::Dir {
+                self.lose(q, m, target);
             } else {
                 self.sweep(target);
             }
