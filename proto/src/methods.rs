@@ -2,7 +2,7 @@
 //! logs and metrics.
 
 /// Of the namespace and file locks, by the lower byte of the number. Empty: nobody uses it.
-pub static META: [&str; 0x2f] = [
+pub static META: [&str; 0x30] = [
     "",
     "lookup",
     "getattr",
@@ -50,6 +50,7 @@ pub static META: [&str; 0x2f] = [
     "listfiles",
     "listnames",
     "findreferenced",
+    "discard",
 ];
 
 /// Of chunks.
@@ -157,6 +158,7 @@ pub mod meta {
     pub const LIST_FILES: u16 = 0x012c;
     pub const LIST_NAMES: u16 = 0x012d;
     pub const FIND_REFERENCED: u16 = 0x012e;
+    pub const DISCARD: u16 = 0x012f;
 }
 
 /// File locks.

@@ -54,6 +54,7 @@ pub mod path;
 mod pattern;
 mod quota;
 mod read;
+mod reclaim;
 mod reserve;
 mod retry;
 pub mod routing;

@@ -1,9 +1,6 @@
 //! Data on storage servers that no file has: left when the names were lost, or went back to a backup. They can get files
 //! again, since each chunk knows which data it is a part of, and where in them it lies.
 
-use crate::{Credentials, Fs3, FsError, Inode};
-use firefly_proto::meta::{AdoptRequest, InodeReply, Layout as WireLayout};
-use firefly_proto::methods::meta;
 use firefly_types::{ChainId, DataId, Generation};
 use fs3_core::coding::CODED;
 use fs3_core::layout::Layout;
@@ -79,32 +76,6 @@ pub(crate) fn reconstruct((data, generation): Data, found: Vec<Found>, usual: u3
     match generation {
         CODED => coded(data, &found, usual),
         generation => orphan(data, generation, found, usual),
-    }
-}
-
-impl Fs3 {
-    /// Gives the data to an empty file.
-    pub async fn adopt(&self, who: &Credentials, inode_id: u64, orphan: &Orphan) -> Result<Inode, FsError> {
-        let chains = orphan.layout.chains().iter().map(|chain| chain.get()).collect();
-        let layout = WireLayout { chunk_bytes: orphan.layout.chunk_bytes(), chains };
-        let request = |caller| AdoptRequest {
-            caller: Some(caller),
-            inode_id,
-            data_id: orphan.data.get(),
-            generation: orphan.generation.get(),
-            length: orphan.length,
-            layout: Some(layout.clone()),
-        };
-        let what = "giving data to a file";
-        let reply: InodeReply = self.shared.meta.change(what, meta::ADOPT, who, request).await?;
-        reply.inode.ok_or_else(|| FsError::protocol(&what, "no inode"))
-    }
-
-    /// Removes the data for good; returns how many chunks there were, and why some are left.
-    pub async fn discard(&self, orphans: &[Orphan]) -> (u64, Option<FsError>) {
-        let files: Vec<_> = orphans.iter().map(|o| (o.data, o.generation, o.layout.clone())).collect();
-        let removed = self.shared.io.remove_files(&files).await;
-        (removed.chunks, removed.left.into_iter().next().map(|(_, error)| error))
     }
 }
 

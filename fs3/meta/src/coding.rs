@@ -8,7 +8,7 @@ use crate::clock::stamp;
 use crate::error::MetaError;
 use crate::garbage::ChunkRemover;
 use crate::meta::Meta;
-use crate::op::{Op, PAGE};
+use crate::op::PAGE;
 use crate::ops::coding::{Job, Next, begin, discard, finish, is_idle, look_into};
 use crate::perm::Cred;
 use crate::schema::records::decode_coded;
@@ -100,6 +100,7 @@ impl Meta {
     /// Looks what comes next of a file, once others have given up what stands against that.
     async fn next_of(&self, id: InodeId, idle: Duration) -> Result<Next, MetaError> {
         let (root, cluster) = (Cred::root(), self.layout());
+        let _allocating = self.ids.pin();
         let new = [self.ids.for_data(self.kv.as_ref()).await?, self.ids.for_data(self.kv.as_ref()).await?];
         let mut claim = self.presence.claim(ClientId(0));
         loop {
@@ -134,11 +135,7 @@ impl Meta {
     }
 
     async fn discard(&self, data: DataId, coded: &Coded) -> Result<(), MetaError> {
-        let step = |op: &mut Op<'_>| {
-            discard(op, data, coded);
-            Ok(())
-        };
-        self.alone(&Cred::root(), step).await
+        self.alone(&Cred::root(), |op| discard(op, data, coded)).await
     }
 
     /// Forgets coded data that no file got, since the server ended while it wrote them. To be called before any are written.
@@ -150,6 +147,7 @@ impl Meta {
                 return Ok(());
             }
             for (data, coded) in some {
+                // Only a shortcut: the transaction checks again.
                 let (from, to) = keys::holders((data, CODED));
                 let has_file = !self.kv.begin().snapshot_range(&from, &to, 1)?.is_empty();
                 if !has_file {

@@ -51,10 +51,9 @@ pub(crate) enum Question {
     },
     /// Opening a file to read it, without a session.
     OpenBriefly(wire::OpenRequest),
-    /// Which data have files.
-    ListData {
+    /// Data that are being deleted or erasure-coded.
+    ListPending {
         after: Vec<u8>,
-        removed: bool,
     },
     ListTrash(wire::ListTrashRequest),
     ListFiles(wire::ListFilesRequest),
@@ -137,6 +136,15 @@ impl Change {
         matches!(self, Self::Create(_) | Self::Clone(_) | Self::Link { .. } | Self::SetXattr { .. })
     }
 
+    /// Whether it empties an existing file, which may then need a new data id.
+    pub(crate) fn empties_file(&self) -> bool {
+        match self {
+            Self::Open(request) => request.truncate,
+            Self::SetAttr { change, .. } => change.length == Some(0),
+            _ => false,
+        }
+    }
+
     /// Whether data of a small file come with it.
     pub(crate) fn has_small(&self) -> bool {
         match self {
@@ -174,6 +182,10 @@ pub(crate) enum Asked {
     Caching(Caller, Caching),
     Question(Caller, Question),
     Change(Caller, Change),
+    /// A page of the data ids that files refer to, after this cursor.
+    ListReferenced(Caller, Vec<u8>),
+    /// Idempotent, so it needs no exactly-once record.
+    Discard(Caller, orphan::Discard),
 }
 
 /// Most bytes in the head of a request.
@@ -233,7 +245,14 @@ pub(crate) fn look(number: u16, head: &[u8]) -> Result<Asked, MetaError> {
         }
         method::LIST_DATA => {
             let r: wire::ListDataRequest = decode(head)?;
-            question(r.caller, Question::ListData { after: r.after, removed: r.removed })
+            if r.removed {
+                return question(r.caller, Question::ListPending { after: r.after });
+            }
+            Ok(Asked::ListReferenced(Caller::from_wire(r.caller)?, r.after))
+        }
+        method::DISCARD => {
+            let mut r: wire::DiscardRequest = decode(head)?;
+            Ok(Asked::Discard(Caller::from_wire(r.caller.take())?, orphan::Discard::from_wire(r)?))
         }
         method::LIST_FILES => {
             let mut r: wire::ListFilesRequest = decode(head)?;

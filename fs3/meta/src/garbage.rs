@@ -331,21 +331,31 @@ impl Meta {
             }
             for group in due.chunks(AT_ONCE) {
                 let began = Instant::now();
-                let Removed { chunks, left } = chunks.remove_all(group).await;
-                if let Some((_, error)) = left.first() {
-                    tracing::warn!(error, "chunks without a file could not be removed yet");
-                }
-                let left: HashSet<usize> = left.into_iter().map(|(place, _)| place).collect();
-                let gone = group.iter().enumerate().filter(|(place, _)| !left.contains(place));
-                let gone: Vec<_> = gone.map(|(_, one)| keys::garbage(one.data, one.generation)).collect();
-                pass.chunks += chunks;
-                pass.removed += gone.len() as u64;
-                pass.failed += left.len() as u64;
-                self.forget_garbage(&gone).await?;
+                let done = self.remove_garbage(chunks, group).await?;
+                pass.chunks += done.chunks;
+                pass.removed += done.removed;
+                pass.failed += done.failed;
                 // Half of the time belongs to those who work.
                 tokio::time::sleep(began.elapsed().min(LONGEST_PAUSE)).await;
             }
         }
+    }
+
+    /// Deletes the chunks of entries of the queue, and then the entries that every chain has confirmed.
+    pub(crate) async fn remove_garbage(
+        &self,
+        chunks: &dyn ChunkRemover,
+        group: &[Garbage],
+    ) -> Result<Pass, MetaError> {
+        let Removed { chunks, left } = chunks.remove_all(group).await;
+        if let Some((_, error)) = left.first() {
+            tracing::warn!(error, "chunks without a file could not be removed yet");
+        }
+        let left: HashSet<usize> = left.into_iter().map(|(place, _)| place).collect();
+        let gone = group.iter().enumerate().filter(|(place, _)| !left.contains(place));
+        let gone: Vec<_> = gone.map(|(_, one)| keys::garbage(one.data, one.generation)).collect();
+        self.forget_garbage(&gone).await?;
+        Ok(Pass { chunks, removed: gone.len() as u64, failed: left.len() as u64, ..Pass::default() })
     }
 
     async fn forget_garbage(&self, gone: &[Vec<u8>]) -> Result<(), MetaError> {
@@ -437,6 +447,7 @@ pub async fn run(
     let [files, removed] = ["removed files without data", "chunks removed"].map(|name| report.counter(name));
     let (mut failures, mut failing_since) = (0, Instant::now());
     loop {
+        meta.drop_idle_census();
         let mut has_more = false;
         let work = async {
             meta.end_brief_sessions().await?;

@@ -7,66 +7,90 @@ use crate::op::Fresh;
 use crate::ops::clone::Numbers;
 use crate::schema::keys;
 use firefly_store::{Kv, Txn, transact};
-use firefly_types::{DataId, InodeId};
+use firefly_types::{DataId, InodeId, lock};
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Mutex;
 
 /// Numbers in a batch: one more commit in a thousand operations.
 const BATCH: u64 = 1024;
+
+/// The counter below which data ids are sealed.
+const SEALED: &str = "sealed";
 
 /// One sort of number.
 struct Pool {
     name: &'static str,
     first: u64,
     left: Mutex<Range<u64>>,
+    /// No number that is taken from now on is lower.
+    floor: AtomicU64,
 }
 
 impl Pool {
     fn new(name: &'static str, first: u64) -> Self {
-        Self { name, first, left: Mutex::new(0..0) }
+        Self { name, first, left: Mutex::new(0..0), floor: AtomicU64::new(0) }
     }
 
     async fn take(&self, kv: &dyn Kv) -> Result<u64, MetaError> {
         let mut left = self.left.lock().await;
-        if let Some(id) = left.next() {
-            return Ok(id);
+        if left.is_empty() {
+            let start = self.batch(kv).await?;
+            *left = start..start + BATCH;
         }
-        let start = self.batch(kv).await?;
-        *left = start + 1..start + BATCH;
-        Ok(start)
+        left.start += 1;
+        self.floor.store(left.start, Ordering::SeqCst);
+        Ok(left.start - 1)
     }
 
     /// The first number of a batch that nobody else gets.
     async fn batch(&self, kv: &dyn Kv) -> Result<u64, MetaError> {
-        let (key, first) = (keys::counter(self.name), self.first);
         transact(kv, |tx| {
-            let start = next(tx, &key)?.unwrap_or(first);
+            let start = read_counter(tx, self.name)?.unwrap_or(self.first);
             let next = start
                 .checked_add(BATCH)
                 .ok_or_else(|| MetaError::Unavailable("all numbers are used up".into()))?;
-            tx.put(&key, &next.to_be_bytes());
+            write_counter(tx, self.name, next);
             Ok::<_, MetaError>(start)
         })
         .await
     }
 }
 
-/// The first number that is in no batch yet; `None` before the first batch.
-fn next(tx: &mut Txn, key: &[u8]) -> Result<Option<u64>, MetaError> {
-    let Some(bytes) = tx.get(key)? else { return Ok(None) };
+/// A stored counter; `None` if it was never written. Of a pool, it is the first number that is in no batch yet.
+pub(crate) fn read_counter(tx: &mut Txn, name: &str) -> Result<Option<u64>, MetaError> {
+    let Some(bytes) = tx.get(&keys::counter(name))? else { return Ok(None) };
     let number = bytes.as_slice().try_into().map(u64::from_be_bytes);
     let odd = |_| MetaError::Corrupt { what: "counter", why: format!("{} bytes", bytes.len()) };
     number.map(Some).map_err(odd)
 }
 
+/// Stores a counter.
+pub(crate) fn write_counter(tx: &mut Txn, name: &str, value: u64) {
+    tx.put(&keys::counter(name), &value.to_be_bytes());
+}
+
+/// Seals the data ids below `end`: they get no further generations. Storage may hold orphaned chunks of those.
+pub(crate) fn seal(tx: &mut Txn, end: u64) -> Result<(), MetaError> {
+    if read_counter(tx, SEALED)?.is_none_or(|sealed| sealed < end) {
+        write_counter(tx, SEALED, end);
+    }
+    Ok(())
+}
+
+/// Whether a file with these data needs a new data id, not a new generation, when it is emptied.
+pub(crate) fn is_sealed(tx: &mut Txn, data: DataId) -> Result<bool, MetaError> {
+    Ok(read_counter(tx, SEALED)?.is_some_and(|end| data.0 < end))
+}
+
 /// Leaves numbers out: a store that has lost its newest changes may have given them.
 pub async fn skip(kv: &dyn Kv) -> Result<(), MetaError> {
-    let Ids { inodes, data, sessions } = Ids::new(1);
+    let Ids { inodes, data, sessions, .. } = Ids::new(1);
     transact(kv, |tx| {
         for pool in [&inodes, &data, &sessions] {
-            let key = keys::counter(pool.name);
-            if let Some(next) = next(tx, &key)? {
-                tx.put(&key, &next.saturating_add(1 << 20).to_be_bytes());
+            if let Some(next) = read_counter(tx, pool.name)? {
+                write_counter(tx, pool.name, next.saturating_add(1 << 20));
             }
         }
         Ok(())
@@ -77,7 +101,7 @@ pub async fn skip(kv: &dyn Kv) -> Result<(), MetaError> {
 /// The first number for data of a store that begins at `tick`, nanoseconds since 1970. Where the names of a cluster were lost,
 /// its storage servers still have data of earlier numbers, which must not turn up in new files. No store gives 64 numbers a
 /// millisecond for long.
-pub(crate) fn first_data(tick: u64) -> u64 {
+fn first_data(tick: u64) -> u64 {
     /// 2020, in milliseconds.
     const SINCE: u64 = 1_577_836_800_000;
     (tick / 1_000_000).saturating_sub(SINCE) << 6
@@ -88,20 +112,60 @@ pub(crate) struct Ids {
     inodes: Pool,
     data: Pool,
     sessions: Pool,
+    /// For each floor of the data pool, the number of operations in flight that began at it.
+    pins: std::sync::Mutex<BTreeMap<u64, usize>>,
+}
+
+/// Keeps the [horizon](Ids::data_horizon) below the data ids that an operation takes, until it has ended.
+pub(crate) struct Pin<'a> {
+    ids: &'a Ids,
+    floor: u64,
+}
+
+impl Drop for Pin<'_> {
+    fn drop(&mut self) {
+        if let Entry::Occupied(mut count) = lock(&self.ids.pins).entry(self.floor) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
 }
 
 impl Ids {
     /// `first_data`: where a store begins that has given no numbers for data yet.
-    pub(crate) fn new(first_data: u64) -> Self {
+    fn new(first_data: u64) -> Self {
         // Inode 1 is the root; data and session 0 mean "none" on the wire.
         let data = Pool::new("data", first_data.max(1));
-        Self { inodes: Pool::new("inode", 2), data, sessions: Pool::new("session", 1) }
+        Self {
+            inodes: Pool::new("inode", 2),
+            data,
+            sessions: Pool::new("session", 1),
+            pins: Default::default(),
+        }
     }
 
-    /// From this number on, data may get files at any time.
-    pub(crate) fn newest_data(&self, tx: &mut Txn) -> Result<u64, MetaError> {
-        let next = next(tx, &keys::counter(self.data.name))?;
-        Ok(next.map_or(self.data.first, |next| next.saturating_sub(BATCH)))
+    /// The pools of a server that starts at `tick`.
+    pub(crate) fn open(kv: &dyn Kv, tick: u64) -> Result<Self, MetaError> {
+        let ids = Self::new(first_data(tick));
+        let next = read_counter(&mut kv.begin(), ids.data.name)?;
+        ids.data.floor.store(next.unwrap_or(ids.data.first), Ordering::SeqCst);
+        Ok(ids)
+    }
+
+    /// An operation holds this from before it takes data ids until it has committed.
+    pub(crate) fn pin(&self) -> Pin<'_> {
+        let mut pins = lock(&self.pins);
+        let floor = self.data.floor.load(Ordering::SeqCst);
+        *pins.entry(floor).or_default() += 1;
+        Pin { ids: self, floor }
+    }
+
+    /// Each data id below this one is already in the store, or is never going to be used.
+    pub(crate) fn data_horizon(&self) -> u64 {
+        let pins = lock(&self.pins);
+        pins.keys().next().copied().unwrap_or_else(|| self.data.floor.load(Ordering::SeqCst))
     }
 
     /// What making a file needs.

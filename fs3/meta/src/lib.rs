@@ -25,6 +25,7 @@
 
 mod alone;
 mod caller;
+mod census;
 mod clients;
 pub mod clock;
 mod coding;
@@ -43,6 +44,7 @@ mod manager;
 mod meta;
 mod op;
 mod ops;
+mod orphans;
 mod perm;
 mod presence;
 mod present;

@@ -2,6 +2,7 @@
 //! reply's bytes. Knows nothing of sockets. A restart loses the lock and lease tables, which clients reclaim.
 
 use crate::caller::Caller;
+use crate::census::CensusSlot;
 use crate::clients::LastSeen;
 use crate::clock::{Clock, stamp};
 use crate::door::{self, Change, Question};
@@ -9,7 +10,7 @@ use crate::error::MetaError;
 use crate::garbage::ChunkRemover;
 use crate::gate;
 use crate::holds::Holds;
-use crate::ids::{Ids, first_data};
+use crate::ids::Ids;
 use crate::layout::ClusterLayout;
 use crate::locks::Locks;
 use crate::op::{ANSWERS, Fresh, Op, ROOT};
@@ -29,7 +30,7 @@ use crate::small::Most;
 use firefly_proto::meta as wire;
 use firefly_proto::methods::meta as method;
 use firefly_store::{Kv, Txn, transact};
-use firefly_types::{ClientId, InodeId, TargetId};
+use firefly_types::{ClientId, DataId, InodeId, TargetId};
 use fs3_core::format;
 use prost::Message;
 use std::collections::{BTreeSet, HashSet};
@@ -75,6 +76,9 @@ pub struct Meta {
     format: watch::Sender<u32>,
     /// Off only in the test that shows what it is for.
     dedupe: AtomicBool,
+    pub(crate) census: CensusSlot,
+    /// Off only in negative controls.
+    pub(crate) checks_orphans: AtomicBool,
 }
 
 /// Clients that have files open for writing, and the state of each file but for what they may have written to it.
@@ -125,10 +129,11 @@ impl Meta {
         let presence = Presence::new(clock.clone(), is_new, present.known());
         let locks = Locks::open(kv.clone(), clock.clone())?;
         let quotas = Quotas::load(kv.as_ref())?;
+        let ids = Ids::open(kv.as_ref(), tick)?;
         Ok(Arc::new(Self {
             kv,
             clock,
-            ids: Ids::new(first_data(tick)),
+            ids,
             layout: RwLock::default(),
             garbage: Notify::new(),
             condemned: Notify::new(),
@@ -144,6 +149,8 @@ impl Meta {
             refilled: Mutex::default(),
             format: watch::Sender::new(format::NEWEST),
             dedupe: AtomicBool::new(true),
+            census: CensusSlot::default(),
+            checks_orphans: AtomicBool::new(true),
         }))
     }
 
@@ -232,6 +239,12 @@ impl Meta {
                 self.change(number, &caller, &change).await
             }
             door::Asked::Caching(caller, caching) => self.caching(&caller, &caching).await,
+            door::Asked::ListReferenced(caller, after) => {
+                Ok(self.list_referenced(&caller, &after).await?.encode_to_vec())
+            }
+            door::Asked::Discard(caller, wanted) => {
+                Ok(self.discard_orphans(&caller, &wanted).await?.encode_to_vec())
+            }
         }
     }
 
@@ -377,9 +390,8 @@ impl Meta {
             Question::Room { inode, length } => {
                 wire::RoomReply { length: quota::room(op, *inode, *length)? }.encode_to_vec()
             }
-            Question::ListData { after, removed } => {
-                let newest = self.ids.newest_data(op.tx)?;
-                orphan::list(op, after, *removed, newest)?.encode_to_vec()
+            Question::ListPending { after } => {
+                orphan::list_pending(op, after, self.ids.data_horizon())?.encode_to_vec()
             }
             Question::ListTrash(request) => trash::list(op, request)?.encode_to_vec(),
             Question::ListFiles(request) => inventory::files(op, request)?.encode_to_vec(),
@@ -439,6 +451,13 @@ impl Meta {
         if caller.answers {
             self.presence.settled().await;
         }
+        let mut adoption = match change {
+            Change::Adopt(wanted) => {
+                Some((self.census_for_adoption(caller, wanted.data()).await?, wanted.data()))
+            }
+            _ => None,
+        };
+        let _allocating = self.ids.pin();
         let mut fresh = match change {
             Change::Create(create::New { born: Some(born), .. }) => {
                 let data = self.ids.for_data(self.kv.as_ref()).await?;
@@ -452,6 +471,9 @@ impl Meta {
             },
             _ => Fresh { inode: InodeId(0), data: Default::default(), session: 0 },
         };
+        if change.empties_file() {
+            fresh.data = self.ids.for_data(self.kv.as_ref()).await?;
+        }
         if caller.answers {
             fresh.session |= ANSWERS;
         }
@@ -499,6 +521,10 @@ impl Meta {
                 let mut op = running(tx, who, asker, self.clock.tick(), &mut leaving, &mut claim);
                 (op.has_others, op.takes_small) = (has_others, takes_small);
                 op.knows_shares = caller.knows_shares;
+                op.spare_data = fresh.data;
+                if let Some((census, data)) = &adoption {
+                    self.admit_adoption(&mut op, census, *data)?;
+                }
                 let reply = run(&mut op, change, (fresh, new_quota, &numbers), &layout, &survey)?;
                 quota_set = reply.quota;
                 op.claim.check()?;
@@ -548,6 +574,9 @@ impl Meta {
         match outcome {
             Outcome::Ran(mut reply) => {
                 taken.into_iter().for_each(Taken::commit);
+                if let Some((census, data)) = &mut adoption {
+                    census.note_adopted(*data);
+                }
                 if let (Some(proposal), Some((number, record))) = (proposal, quota_set) {
                     proposal.accept(number, record);
                 }
@@ -620,6 +649,7 @@ pub(crate) fn running<'a>(
         takes_small,
         knows_shares,
         told_small: None,
+        spare_data: DataId(0),
         now,
         tick,
         leaving,

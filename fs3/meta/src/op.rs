@@ -3,14 +3,13 @@
 //! garbage queue and the totals are kept in one place.
 
 use crate::error::MetaError;
-use crate::ops::{acl, coding, sharing};
+use crate::ops::{acl, coding, reclaim, sharing};
 use crate::perm::Cred;
 use crate::presence::{Claim, Standing};
 use crate::quotas::Quotas;
 use crate::readers::{BRIEF_READERS, Leaving, brief_session};
 use crate::schema::{
-    DentryRecord, DirTimes, FileLayout, GarbageRecord, InodeRecord, Kind, Limited, Lists, SessionRecord,
-    Stamp, Tally, keys,
+    DentryRecord, DirTimes, FileLayout, InodeRecord, Kind, Limited, Lists, SessionRecord, Stamp, Tally, keys,
 };
 use firefly_proto::meta as wire;
 use firefly_store::{Pairs, Txn};
@@ -57,6 +56,8 @@ pub(crate) struct Op<'a> {
     pub(crate) knows_shares: bool,
     /// The data of a small file that it opens. They go with the answer and not into its record.
     pub(crate) told_small: Option<wire::Small>,
+    /// An unused data id, for an operation that empties a file.
+    pub(crate) spare_data: DataId,
     /// What the operation adds to the totals.
     pub(crate) usage: Tally,
     /// Whether it put something into the garbage queue.
@@ -381,7 +382,7 @@ impl Op<'_> {
                 self.tx.put(&keys::small_garbage(inode.id), &[]);
                 self.made_garbage = true;
             }
-            self.discard(inode, layout, has_tail);
+            self.discard(inode, layout, has_tail)?;
             if !inode.shares.is_empty() {
                 sharing::refer(self, &mut inode.clone(), Shares::default())?;
             }
@@ -440,18 +441,16 @@ impl Op<'_> {
         if inode.is_small() {
             self.tx.delete(&keys::small(inode.id));
         }
-        self.discard(inode, inode.layout.clone(), has_tail);
+        self.discard(inode, inode.layout.clone(), has_tail)?;
         sharing::refer(self, inode, Shares::default())
     }
 
     /// `layout` names the chains that may have chunks of it.
-    fn discard(&mut self, inode: &InodeRecord, layout: FileLayout, has_tail: bool) {
+    fn discard(&mut self, inode: &InodeRecord, layout: FileLayout, has_tail: bool) -> Result<(), MetaError> {
         if inode.is_small() && !has_tail {
-            return;
+            return Ok(());
         }
-        let record = GarbageRecord { since: self.now, layout };
-        self.tx.put(&keys::garbage(inode.data, inode.generation), &record.encode());
-        self.made_garbage = true;
+        reclaim::condemn(self, (inode.data, inode.generation), layout).map(drop)
     }
 
     /// There is a new inode.

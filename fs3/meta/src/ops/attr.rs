@@ -2,6 +2,7 @@
 
 use super::{acl, sharing, small};
 use crate::error::MetaError;
+use crate::ids;
 use crate::limits::MAX_LENGTH;
 use crate::op::Op;
 use crate::perm::{MODE_BITS, Right, S_ISGID, without_set_id};
@@ -9,6 +10,7 @@ use crate::schema::{InodeRecord, Kind, Stamp, keys};
 use firefly_proto::meta::SetAttrRequest;
 use firefly_types::{Generation, InodeId};
 use fs3_core::access;
+use fs3_core::coding::CODED;
 
 /// A request that the door has looked at.
 #[derive(Clone, Debug, Default)]
@@ -131,11 +133,15 @@ fn set_length(op: &mut Op<'_>, inode: &mut InodeRecord, length: u64, opened: boo
 /// The file gets new, empty data. Chunks of the old generation are nobody's from the moment that this commits, so no
 /// reader can meet half of the cut.
 pub(crate) fn replace_data(op: &mut Op<'_>, inode: &mut InodeRecord) -> Result<(), MetaError> {
-    let next = inode.generation.0.checked_add(1).ok_or_else(|| {
-        MetaError::Unsupported(format!("{} was truncated 2^32 times; copy it to a new file", inode.id))
-    })?;
     op.discard_data(inode)?;
-    inode.generation = Generation(next);
+    let next = inode.generation.0.checked_add(1).map(Generation).filter(|next| *next != CODED);
+    (inode.data, inode.generation) = match next {
+        Some(next) if !ids::is_sealed(op.tx, inode.data)? => (inode.data, next),
+        _ => {
+            assert!(op.spare_data.0 != 0, "a request that empties a file has a spare data id");
+            (op.spare_data, Generation(0))
+        }
+    };
     op.count_bytes(inode, 0)?;
     inode.length = 0;
     inode.set_holes(false);

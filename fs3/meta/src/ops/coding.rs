@@ -1,12 +1,13 @@
 //! Erasure coding as far as names know of it: where coded data lie, which files are to be coded, and the steps of that.
 
 use super::clone::hold;
+use super::reclaim;
 use super::sharing::refer;
 use crate::error::MetaError;
 use crate::layout::ClusterLayout;
 use crate::op::{Op, PAGE};
 use crate::schema::records::{decode_coded, encode_coded};
-use crate::schema::{DentryRecord, FileLayout, GarbageRecord, InodeRecord, Kind, Stamp, keys};
+use crate::schema::{DentryRecord, FileLayout, InodeRecord, Kind, Stamp, keys};
 use firefly_store::Txn;
 use firefly_types::{DataId, InodeId};
 use fs3_core::coding::{CODED, Coded, Codings, is_coded};
@@ -118,16 +119,21 @@ pub(crate) fn no_chains(scheme: fs3_core::coding::Scheme) -> MetaError {
 /// The coded data are written: the file has them, as far as nobody has written to it meanwhile. Returns whether it has some.
 pub(crate) fn finish(op: &mut Op<'_>, job: &Job) -> Result<bool, MetaError> {
     let data = (job.data, CODED);
+    if op.tx.get(&keys::coded(job.data))?.is_none() {
+        // The data were condemned as unfinished. Chunks written since then must go too.
+        discard(op, job.data, &job.coded)?;
+        return Ok(false);
+    }
     let mut inode = match op.inode(job.file.id) {
         Err(MetaError::NoInode(_)) => {
-            discard(op, job.data, &job.coded);
+            discard(op, job.data, &job.coded)?;
             return Ok(false);
         }
         found => found?,
     };
     let shares = inode.shares.moved(&job.file.shares, job.span, data);
     let Some(shares) = shares.filter(|shares| shares.iter().any(|share| share.data == data)) else {
-        discard(op, job.data, &job.coded);
+        discard(op, job.data, &job.coded)?;
         return Ok(false);
     };
     op.claim.take_data(inode.id);
@@ -137,12 +143,9 @@ pub(crate) fn finish(op: &mut Op<'_>, job: &Job) -> Result<bool, MetaError> {
     Ok(true)
 }
 
-/// No file has these data, nor ever will.
-pub(crate) fn discard(op: &mut Op<'_>, data: DataId, coded: &Coded) {
-    op.tx.delete(&keys::coded(data));
-    let record = GarbageRecord { since: op.now, layout: layout_of(coded) };
-    op.tx.put(&keys::garbage(data, CODED), &record.encode());
-    op.made_garbage = true;
+/// Queues coded data for deletion unless a file refers to them.
+pub(crate) fn discard(op: &mut Op<'_>, data: DataId, coded: &Coded) -> Result<(), MetaError> {
+    reclaim::condemn(op, (data, CODED), layout_of(coded)).map(drop)
 }
 
 /// Files in a directory are to be coded as that says now. Returns behind which key others follow; `None`: these were all.

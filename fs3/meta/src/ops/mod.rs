@@ -16,6 +16,7 @@ pub(crate) mod orphan;
 pub(crate) mod own;
 pub(crate) mod quota;
 pub(crate) mod readdir;
+pub(crate) mod reclaim;
 pub(crate) mod rename;
 pub(crate) mod sharing;
 pub(crate) mod small;

@@ -2,16 +2,51 @@
 
 use super::attr::note_truncation;
 use crate::error::MetaError;
-use crate::garbage::chunk_layout;
+use crate::garbage::{Garbage, chunk_layout};
 use crate::layout::MAX_STRIPE;
-use crate::limits::MAX_LENGTH;
+use crate::limits::{MAX_LENGTH, check_number};
 use crate::op::Op;
+use crate::perm::Cred;
 use crate::schema::{FileLayout, InodeRecord, Kind, keys};
 use firefly_proto::meta as wire;
 use firefly_types::{DataId, Generation, InodeId};
+use fs3_core::coding::CODED;
+use fs3_core::shares::Data;
 
 /// Records that one step looks at.
 const PAGE: usize = 4096;
+
+/// A validated request to delete orphaned data.
+#[derive(Clone, Debug)]
+pub(crate) struct Discard {
+    pub(crate) candidates: Vec<Garbage>,
+    pub(crate) rescan: bool,
+}
+
+impl Discard {
+    /// Validates a request.
+    pub(crate) fn from_wire(request: wire::DiscardRequest) -> Result<Self, MetaError> {
+        check_number("a number of orphans", request.candidates.len())?;
+        let candidate = |wire::OrphanedData { data_id, generation, layout }| {
+            let layout = valid_layout(layout).filter(|_| data_id > 0);
+            let invalid =
+                || MetaError::Invalid(format!("cannot delete data {data_id}: invalid id or layout"));
+            Ok(Garbage {
+                data: DataId(data_id),
+                generation: Generation(generation),
+                layout: layout.ok_or_else(invalid)?,
+            })
+        };
+        let candidates = request.candidates.into_iter().map(candidate).collect::<Result<_, MetaError>>()?;
+        Ok(Self { candidates, rescan: request.rescan })
+    }
+}
+
+fn valid_layout(layout: Option<wire::Layout>) -> Option<FileLayout> {
+    let wire::Layout { chunk_bytes, chains } = layout?;
+    let layout = FileLayout { chunk_bytes, chains, ..FileLayout::default() };
+    (chunk_layout(&layout).is_ok() && layout.chains.len() <= MAX_STRIPE as usize).then_some(layout)
+}
 
 /// An empty file gets these data.
 #[derive(Clone, Debug)]
@@ -26,15 +61,13 @@ pub(crate) struct Adoption {
 impl Adoption {
     /// Looks at a request.
     pub(crate) fn from_wire(request: wire::AdoptRequest) -> Result<Self, MetaError> {
-        let wire::Layout { chunk_bytes, chains } = request.layout.unwrap_or_default();
-        let layout = FileLayout { chunk_bytes, chains, ..FileLayout::default() };
-        let is_possible = request.data_id > 0
-            && chunk_layout(&layout).is_ok()
-            && layout.chains.len() <= MAX_STRIPE as usize
-            && request.length <= MAX_LENGTH;
-        if !is_possible {
-            return Err(MetaError::Invalid("no file has data that lie so".into()));
-        }
+        let is_valid = request.data_id > 0 && request.generation != CODED.0 && request.length <= MAX_LENGTH;
+        let Some(layout) = valid_layout(request.layout).filter(|_| is_valid) else {
+            let id = request.data_id;
+            return Err(MetaError::Invalid(format!(
+                "cannot salvage data {id}: invalid id, generation, layout or length"
+            )));
+        };
         Ok(Self {
             inode: InodeId(request.inode_id),
             data: DataId(request.data_id),
@@ -43,61 +76,44 @@ impl Adoption {
             layout,
         })
     }
+
+    /// The data to adopt.
+    pub(crate) fn data(&self) -> Data {
+        (self.data, self.generation)
+    }
 }
 
-fn need_root(op: &Op<'_>) -> Result<(), MetaError> {
-    let wanted = "look after data without a file";
-    if op.cred.is_root() { Ok(()) } else { Err(MetaError::Permission { uid: op.cred.uid, wanted }) }
+pub(crate) fn need_root(cred: &Cred) -> Result<(), MetaError> {
+    let wanted = "list, salvage or delete orphaned data";
+    if cred.is_root() { Ok(()) } else { Err(MetaError::Permission { uid: cred.uid, wanted }) }
 }
 
-/// Which data have files, or are being removed, behind the key `after`. `newest`: from this number on, data may get files at
-/// any time.
-pub(crate) fn list(
+/// One page of the data that are being deleted or erasure-coded, after the key `after`. Data ids from `newest` on may get
+/// files at any time.
+pub(crate) fn list_pending(
     op: &mut Op<'_>,
     after: &[u8],
-    removed: bool,
     newest: u64,
 ) -> Result<wire::ListDataReply, MetaError> {
-    need_root(op)?;
-    // Data that are being coded have no file yet.
+    need_root(op.cred)?;
     let coding = keys::all_coded();
-    let is_coding = removed && after >= coding.0.as_slice();
-    let (first, end) = match removed {
-        _ if is_coding => coding.clone(),
-        true => keys::garbages(),
-        false => keys::inodes(),
-    };
+    let is_coding = after >= coding.0.as_slice();
+    let (first, end) = if is_coding { coding.clone() } else { keys::garbages() };
     let from = if after.is_empty() { first } else { keys::after(after).max(first) };
-    let found = if from < end { op.tx.range(&from, &end, PAGE)? } else { Vec::new() };
-    let is_full = found.len() == PAGE;
-    let (mut data_ids, mut next) = (Vec::with_capacity(found.len()), Vec::new());
-    let last = found.len().saturating_sub(1);
-    for (nth, (key, value)) in found.into_iter().enumerate() {
-        if is_coding {
-            data_ids.push(keys::coded_data(&key)?.0);
-        } else if removed {
-            data_ids.push(keys::data_id(&key)?.0.0);
-        } else {
-            // Its own number is not asked for.
-            let inode = InodeRecord::decode(InodeId(0), &value)?;
-            data_ids.extend((inode.kind == Kind::File).then_some(inode.data.0));
-            data_ids.extend(inode.shares.iter().map(|share| share.data.0.0));
-        }
-        // The answer has to fit in the head of a frame.
-        if (nth == last && is_full) || (nth < last && data_ids.len() > 4 * PAGE) {
-            next = key;
-            break;
-        }
-    }
-    if next.is_empty() && removed && !is_coding {
-        next = coding.0;
-    }
+    let found = op.tx.range(&from, &end, PAGE)?;
+    let id =
+        |key: &[u8]| if is_coding { keys::coded_data(key) } else { keys::data_id(key).map(|data| data.0) };
+    let data_ids = found.iter().map(|(key, _)| Ok(id(key)?.0)).collect::<Result<_, MetaError>>()?;
+    let next = match found.last().filter(|_| found.len() == PAGE) {
+        Some((last, _)) => last.clone(),
+        None if is_coding => Vec::new(),
+        None => coding.0,
+    };
     Ok(wire::ListDataReply { data_ids, next, newest })
 }
 
-/// The empty file has these data from now on. That no other file has them is for who asks to know.
+/// Gives the data to the empty file. The caller has checked in this transaction that they are orphaned.
 pub(crate) fn adopt(op: &mut Op<'_>, wanted: &Adoption) -> Result<InodeRecord, MetaError> {
-    need_root(op)?;
     let mut inode = op.inode(wanted.inode)?;
     if inode.kind != Kind::File || inode.length > 0 {
         return Err(MetaError::Invalid(format!("{} is not an empty file: it keeps what it has", inode.id)));

@@ -1,9 +1,10 @@
 //! Which files refer to shared data, and what becomes of chunks that one of them has done with.
 
 use super::coding::{codings, discard};
+use super::reclaim;
 use crate::error::MetaError;
 use crate::op::Op;
-use crate::schema::{DroppedRecord, GarbageRecord, InodeRecord, keys};
+use crate::schema::{DroppedRecord, InodeRecord, keys};
 use fs3_core::coding::is_coded;
 use fs3_core::shares::{Data, Need, Shares, Span};
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,21 +29,13 @@ pub(crate) fn refer(op: &mut Op<'_>, inode: &mut InodeRecord, shares: Shares) ->
         dropped.entry(share.data).or_default().push(share.span);
     }
     for (data, spans) in dropped {
-        let (from, to) = keys::holders(data);
-        let layout = inode.layout.clone();
-        let has_holder = !op.tx.range(&from, &to, 1)?.is_empty();
         if let Some(coded) = known.get(&data.0).filter(|_| is_coded(data)) {
-            // The others are computed from all of it.
-            if !has_holder {
-                discard(op, data.0, coded);
-            }
+            // Parity covers whole stripes, so coded data are only deleted as a whole.
+            discard(op, data.0, coded)?;
             continue;
         }
-        if !has_holder {
-            let record = GarbageRecord { since: op.now, layout };
-            op.tx.put(&keys::garbage(data.0, data.1), &record.encode());
-        } else {
-            let record = DroppedRecord { layout, spans };
+        if !reclaim::condemn(op, data, inode.layout.clone())? {
+            let record = DroppedRecord { layout: inode.layout.clone(), spans };
             op.tx.put(&keys::dropped(data, op.tick, inode.id), &record.encode());
         }
         op.made_garbage = true;

@@ -10,6 +10,7 @@ mod lifetime;
 mod lists;
 mod locks;
 mod model;
+mod orphans;
 mod quotas;
 mod served;
 mod settings;

@@ -1,0 +1,231 @@
+//! The census: the set of all data that files refer to, read from one snapshot of the store. It proves that data are orphaned
+//! without a reverse index, which older stores lack and every create would have to write.
+//!
+//! Data that are unreferenced in the snapshot can get a reference in only three ways:
+//!
+//! | way | guard |
+//! | --- | --- |
+//! | a new data id | the census covers only ids below its horizon, and those have all been used or abandoned |
+//! | a new generation, by truncation | ids below the horizon are sealed before the snapshot: truncation takes a new id |
+//! | adoption (`fsck --salvage`) | each one is counted in the store; a census that has missed one is discarded |
+//!
+//! Clones and erasure coding only pass on references that exist. So a census stays valid, and one scan serves many requests.
+
+use crate::error::MetaError;
+use crate::ids::{read_counter, seal, write_counter};
+use crate::meta::Meta;
+use crate::op::Op;
+use crate::ops::reclaim;
+use crate::schema::{InodeRecord, Kind, keys};
+use firefly_store::{Txn, transact};
+use firefly_types::{DataId, Nanos, lock};
+use fs3_core::coding::is_coded;
+use fs3_core::shares::Data;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard};
+
+/// Inodes that are read between two yields.
+const SCAN_PAGE: usize = 1024;
+
+/// One request scans for this long at most. The client repeats it, and the scan resumes.
+const SCAN_SLICE: Duration = Duration::from_secs(1);
+
+/// An unused census is dropped after this time, with its memory and its snapshot.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The counter of adoptions.
+const ADOPTIONS: &str = "adoptions";
+
+/// A set of data as bitmaps of 64 consecutive ids. Ids are allocated in sequence, so a file takes a few bytes at most where
+/// many of its neighbours still exist, and about 50 where none does.
+#[derive(Default)]
+struct DataSet(BTreeMap<(u64, u32), u64>);
+
+impl DataSet {
+    fn insert(&mut self, (id, generation): Data) {
+        *self.0.entry((id.0 / 64, generation.0)).or_default() |= 1 << (id.0 % 64);
+    }
+
+    fn contains(&self, (id, generation): Data) -> bool {
+        self.0.get(&(id.0 / 64, generation.0)).is_some_and(|bits| bits >> (id.0 % 64) & 1 == 1)
+    }
+
+    /// The ids of a block that are in the set with any generation.
+    fn block(&self, block: u64) -> u64 {
+        self.0.range((block, 0)..=(block, u32::MAX)).fold(0, |all, (_, bits)| all | bits)
+    }
+
+    /// The ids from `first` on, in ascending order.
+    fn ids(&self, first: u64) -> impl Iterator<Item = u64> {
+        let next = |from: u64| self.0.range((from, 0)..).next().map(|((block, _), _)| *block);
+        std::iter::successors(next(first / 64), move |block| next(block + 1))
+            .flat_map(|block| {
+                let bits = self.block(block);
+                (0..64).filter(move |bit| bits >> bit & 1 == 1).map(move |bit| block * 64 + bit)
+            })
+            .filter(move |id| *id >= first)
+    }
+}
+
+/// A census, complete or in progress.
+pub(crate) struct Census {
+    /// The snapshot and the next key to read, until the scan is complete. The lock only makes the census `Sync`.
+    scan: Option<(std::sync::Mutex<Txn>, Vec<u8>)>,
+    referenced: DataSet,
+    /// Data that this census has had deleted. They must not be adopted, even after they have left the garbage queue.
+    condemned: DataSet,
+    horizon: u64,
+    /// The value of the adoption counter that `referenced` reflects.
+    adoptions: u64,
+    used_at: Nanos,
+}
+
+/// The server's one census. Its lock also serialises adoption and condemnation.
+pub(crate) type CensusSlot = Mutex<Option<Census>>;
+
+/// A complete census, locked.
+pub(crate) type CensusGuard<'a> = MappedMutexGuard<'a, Census>;
+
+impl Census {
+    /// Data ids from this one on are not covered.
+    pub(crate) fn horizon(&self) -> u64 {
+        self.horizon
+    }
+
+    /// Referenced data ids from `first` on, in ascending order.
+    pub(crate) fn ids(&self, first: u64) -> impl Iterator<Item = u64> {
+        self.referenced.ids(first)
+    }
+
+    /// Whether a file may refer to the data.
+    pub(crate) fn may_be_referenced(&self, data: Data) -> bool {
+        data.0.0 >= self.horizon || self.referenced.contains(data)
+    }
+
+    /// Whether a file refers to any generation of the data.
+    pub(crate) fn has_any_generation(&self, id: DataId) -> bool {
+        self.referenced.block(id.0 / 64) >> (id.0 % 64) & 1 == 1
+    }
+
+    /// Whether nothing refers to the data when `op` commits, and they are not being deleted.
+    pub(crate) fn is_orphan(&self, op: &mut Op<'_>, data: Data) -> Result<bool, MetaError> {
+        if read_counter(op.tx, ADOPTIONS)?.unwrap_or(0) != self.adoptions {
+            return Err(MetaError::Unavailable(
+                "orphaned data were adopted during the check: try again".into(),
+            ));
+        }
+        Ok(!self.may_be_referenced(data)
+            && !reclaim::has_holder(op, data)?
+            // The record exists from the start of encoding, before any file refers to the data.
+            && !(is_coded(data) && op.tx.get(&keys::coded(data.0))?.is_some())
+            && op.tx.get(&keys::garbage(data.0, data.1))?.is_none())
+    }
+
+    /// Whether this census has had the data deleted.
+    pub(crate) fn has_condemned(&self, data: Data) -> bool {
+        self.condemned.contains(data)
+    }
+
+    /// Records that the data are being deleted.
+    pub(crate) fn note_condemned(&mut self, data: Data) {
+        self.condemned.insert(data);
+    }
+
+    /// Counts an adoption in its transaction. [`Census::note_adopted`] follows the commit.
+    pub(crate) fn count_adoption(&self, op: &mut Op<'_>) {
+        write_counter(op.tx, ADOPTIONS, self.adoptions + 1);
+    }
+
+    /// Records a committed adoption.
+    pub(crate) fn note_adopted(&mut self, data: Data) {
+        self.referenced.insert(data);
+        self.adoptions += 1;
+    }
+
+    /// Reads the next page of inodes. Returns false when the scan is complete.
+    fn scan_page(&mut self) -> Result<bool, MetaError> {
+        let Some((snapshot, from)) = &mut self.scan else { return Ok(false) };
+        let page = lock(snapshot).snapshot_range(from, &keys::inodes().1, SCAN_PAGE)?;
+        for (key, value) in &page {
+            let inode = InodeRecord::decode(keys::inode_number(key)?, value)?;
+            if inode.kind == Kind::File {
+                self.referenced.insert((inode.data, inode.generation));
+                inode.shares.iter().for_each(|share| self.referenced.insert(share.data));
+            }
+        }
+        match page.last().filter(|_| page.len() == SCAN_PAGE) {
+            Some((last, _)) => *from = keys::after(last),
+            None => self.scan = None,
+        }
+        Ok(self.scan.is_some())
+    }
+}
+
+impl Meta {
+    /// The complete census; `None` while the scan needs more time. A complete census from an earlier request is replaced if
+    /// `is_outdated` says so.
+    pub(crate) async fn census(
+        &self,
+        is_outdated: impl FnOnce(&Census) -> bool,
+    ) -> Result<Option<CensusGuard<'_>>, MetaError> {
+        let began = self.clock.monotonic();
+        let mut slot = self.census.lock().await;
+        let adoptions = read_counter(&mut self.kv.begin(), ADOPTIONS)?.unwrap_or(0);
+        slot.take_if(|census| {
+            census.adoptions != adoptions || (census.scan.is_none() && is_outdated(census))
+        });
+        let census = match &mut *slot {
+            Some(census) => census,
+            empty => empty.insert(self.begin_census().await?),
+        };
+        census.used_at = began;
+        while census.scan_page()? {
+            if self.clock.monotonic().since(began) >= SCAN_SLICE {
+                return Ok(None);
+            }
+            tokio::task::yield_now().await;
+        }
+        Ok(MutexGuard::try_map(slot, Option::as_mut).ok())
+    }
+
+    async fn begin_census(&self) -> Result<Census, MetaError> {
+        let horizon = self.ids.data_horizon();
+        transact(self.kv.as_ref(), |tx| seal(tx, horizon)).await?;
+        let mut snapshot = self.kv.begin();
+        Ok(Census {
+            adoptions: read_counter(&mut snapshot, ADOPTIONS)?.unwrap_or(0),
+            scan: Some((snapshot.into(), keys::inodes().0)),
+            referenced: DataSet::default(),
+            condemned: DataSet::default(),
+            horizon,
+            used_at: self.clock.monotonic(),
+        })
+    }
+
+    /// Drops a census that no request has used for a while.
+    pub(crate) fn drop_idle_census(&self) {
+        if let Ok(mut slot) = self.census.try_lock() {
+            slot.take_if(|census| self.clock.monotonic().since(census.used_at) >= IDLE_TIMEOUT);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use firefly_types::Generation;
+
+    #[test]
+    fn a_set_tells_generations_apart_and_lists_each_id_once() {
+        let mut set = DataSet::default();
+        let data = |id, generation| (DataId(id), Generation(generation));
+        for (id, generation) in [(63, 0), (64, 2), (64, u32::MAX), (65, 0), (u64::MAX, 1)] {
+            set.insert(data(id, generation));
+        }
+        let found = [(64, 2), (64, 0), (65, 0), (1, 0)].map(|(id, of)| set.contains(data(id, of)));
+        assert_eq!(found, [true, false, true, false]);
+        assert_eq!(set.ids(0).collect::<Vec<_>>(), [63, 64, 65, u64::MAX]);
+        assert_eq!(set.ids(65).collect::<Vec<_>>(), [65, u64::MAX]);
+    }
+}

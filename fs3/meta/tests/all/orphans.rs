@@ -1,0 +1,274 @@
+//! Deletion and adoption of orphaned data: the server checks every claim of a client.
+
+use crate::clones::{CHUNK, World};
+use crate::common::{self, Client, ROOT, call, count, kind};
+use firefly_proto::meta::*;
+use firefly_proto::methods::meta as method;
+use firefly_types::{ErrorKind, Nanos};
+use fs3_core::format;
+use fs3_meta::MetaError;
+use fs3_meta::clock::Clock;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+type Data = (u64, u32);
+
+fn layout() -> Option<Layout> {
+    Some(Layout { chunk_bytes: CHUNK as u32, chains: vec![1, 2] })
+}
+
+impl World {
+    pub(crate) async fn discard(&self, data: &[Data], rescan: bool) -> Result<DiscardReply, MetaError> {
+        let candidate =
+            |&(data_id, generation): &Data| OrphanedData { data_id, generation, layout: layout() };
+        let candidates = data.iter().map(candidate).collect();
+        call(&self.meta, method::DISCARD, &DiscardRequest { caller: self.client.same(), candidates, rescan })
+            .await
+    }
+
+    pub(crate) async fn adopt(
+        &mut self,
+        inode_id: u64,
+        (data_id, generation): Data,
+    ) -> Result<(), MetaError> {
+        let (caller, length) = (self.client.next(), CHUNK as u64);
+        let request = AdoptRequest { caller, inode_id, data_id, generation, length, layout: layout() };
+        call::<_, InodeReply>(&self.meta, method::ADOPT, &request).await.map(drop)
+    }
+
+    pub(crate) async fn fill(&mut self, inode_id: u64, from: u64) {
+        let request = FillRequest { caller: self.client.next(), inode_id, from, at: 0, length: u64::MAX };
+        call::<_, InodeReply>(&self.meta, method::FILL, &request).await.unwrap();
+    }
+
+    /// The file's unshared data.
+    pub(crate) async fn own(&self, id: u64) -> Data {
+        let inode = self.client.getattr(&self.meta, id).await.unwrap();
+        (inode.data_id, inode.generation)
+    }
+
+    /// All data on storage.
+    pub(crate) fn stored(&self) -> Vec<Data> {
+        let all: BTreeSet<Data> =
+            self.chains.chunks.lock().unwrap().keys().map(|key| (key.0, key.1)).collect();
+        all.into_iter().collect()
+    }
+
+    /// Stores a chunk that no file refers to.
+    fn plant(&self, data: Data) -> Data {
+        self.chains.chunks.lock().unwrap().insert((data.0, data.1, 0), vec![b'o'; CHUNK]);
+        data
+    }
+
+    /// An orphan with a data id that no file has.
+    async fn orphan(&mut self) -> Data {
+        let id = self.make("gone", b"").await;
+        let data = self.own(id).await;
+        self.client.unlink(&self.meta.clone(), ROOT, b"gone", false).await.unwrap();
+        self.work().await;
+        self.plant(data)
+    }
+
+    async fn list(&self, after: Vec<u8>) -> ListDataReply {
+        let request = ListDataRequest { caller: self.client.same(), after, removed: false };
+        call(&self.meta, method::LIST_DATA, &request).await.unwrap()
+    }
+}
+
+/// Proposes all data on storage for deletion. Returns whether each kind of file is intact: plain, in the trash, cloned, coded.
+async fn intact_after_discarding_everything(checks: bool) -> [bool; 4] {
+    let mut world = World::new().await;
+    let meta = world.meta.clone();
+    let text = vec![b'a'; 4 * CHUNK];
+    let coded = world.make("coded", &text).await;
+    world.code().await;
+    world.work().await;
+    let orphan = world.orphan().await;
+    let [plain, trashed] = [world.make("plain", &text).await, world.make("trashed", &text).await];
+    let original = world.make("original", &text).await;
+    let clone = world.clone(ROOT, &[(original, "clone")]).await.unwrap()[0];
+    world.client.setxattr(&meta, ROOT, b"fs3.trash", b"1h", 0).await.unwrap();
+    world.client.unlink(&meta, ROOT, b"trashed", false).await.unwrap();
+    if !checks {
+        meta.switch_off_orphan_check();
+    }
+    let reply = world.discard(&world.stored(), true).await.unwrap();
+    world.work().await;
+    assert!(!world.stored().contains(&orphan));
+    if checks {
+        assert_eq!(reply, DiscardReply { pending: false, in_use: 4, chunks: 1 });
+    }
+    let mut intact = [false; 4];
+    for (intact, id) in intact.iter_mut().zip([plain, trashed, clone, coded]) {
+        *intact = world.read(id).await == text;
+    }
+    intact
+}
+
+#[tokio::test]
+async fn only_data_without_any_reference_are_deleted() {
+    assert_eq!(intact_after_discarding_everything(true).await, [true; 4]);
+    // Without the census, only the holder records protect data.
+    assert_eq!(intact_after_discarding_everything(false).await, [false, false, true, true]);
+}
+
+#[tokio::test]
+async fn data_that_get_a_reference_after_the_scan_are_kept() {
+    let mut world = World::new().await;
+    let rewritten = world.make("rewritten", b"old").await;
+    let (old, orphan) = (world.own(rewritten).await, world.orphan().await);
+    world.discard(&[], true).await.unwrap();
+
+    let new = world.make("new", b"new").await;
+    world.cut(rewritten, 0).await.unwrap();
+    world.write(rewritten, 0, b"again").await.unwrap();
+    assert_ne!(world.own(rewritten).await.0, old.0, "a sealed id gets no further generation");
+    let found = world.make("found", b"").await;
+    world.adopt(found, orphan).await.unwrap();
+
+    assert_eq!(world.discard(&world.stored(), false).await.unwrap().in_use, 3);
+    world.work().await;
+    assert_eq!((world.read(new).await, world.read(rewritten).await), (b"new".to_vec(), b"again".to_vec()));
+    assert_eq!(world.read(found).await, [b'o'; CHUNK]);
+}
+
+#[tokio::test]
+async fn an_adoption_through_another_server_invalidates_the_scan() {
+    let mut world = World::new().await;
+    let (orphan, found) = (world.orphan().await, world.make("found", b"").await);
+    world.discard(&[], true).await.unwrap();
+    let first = world.meta.clone();
+    world.restart().await;
+    world.adopt(found, orphan).await.unwrap();
+    world.meta = first;
+    assert_eq!(world.discard(&[orphan], false).await.unwrap().in_use, 1);
+    assert_eq!(world.read(found).await, [b'o'; CHUNK]);
+}
+
+#[tokio::test]
+async fn other_generations_of_a_file_are_orphans_once_rollback_is_impossible() {
+    let mut world = World::new().await;
+    let file = world.make("file", b"text").await;
+    let id = world.own(file).await.0;
+    let (next, later) = (world.plant((id, 1)), world.plant((id, 2)));
+    world.meta.set_format(format::SECOND);
+    assert_eq!(world.discard(&[next], true).await.unwrap().in_use, 1);
+    world.meta.set_format(format::NEWEST);
+    assert_eq!(world.discard(&[(id, 0), later], true).await.unwrap().chunks, 1);
+    assert_eq!(world.read(file).await, b"text");
+
+    // The file must not run into the generation that another file has adopted.
+    let found = world.make("found", b"").await;
+    world.adopt(found, next).await.unwrap();
+    world.cut(file, 0).await.unwrap();
+    world.write(file, 0, b"new").await.unwrap();
+    assert_eq!(world.read(found).await, [b'o'; CHUNK]);
+}
+
+#[tokio::test]
+async fn data_that_are_being_encoded_are_kept() {
+    let mut world = World::new().await;
+    world.make("file", &[1; 4 * CHUNK]).await;
+    let (meta, chains) = (world.meta.clone(), world.chains.clone());
+    world.client.setxattr(&meta, ROOT, b"fs3.coding", b"2+1", 0).await.unwrap();
+    meta.code_files(&*chains, Duration::from_secs(3600)).await.unwrap();
+    chains.hangs.store(true, Relaxed);
+    assert!(
+        tokio::time::timeout(Duration::from_millis(50), meta.code_files(&*chains, Duration::ZERO))
+            .await
+            .is_err()
+    );
+    assert_eq!(world.discard(&world.stored(), true).await.unwrap().in_use, 2);
+    assert_eq!((world.stored().len(), count(&*world.kv, b'O')), (2, 1));
+}
+
+#[tokio::test]
+async fn only_orphans_are_adopted() {
+    let mut world = World::new().await;
+    let meta = world.meta.clone();
+    let (orphan, deleted) = (world.orphan().await, world.orphan().await);
+    let [live, removed] = [world.make("live", b"text").await, world.make("removed", b"text").await];
+    let (live, removed) = (world.own(live).await, world.own(removed).await);
+    world.client.unlink(&meta, ROOT, b"removed", false).await.unwrap();
+    let [one, two] = [world.make("one", b"").await, world.make("two", b"").await];
+    world.discard(&[deleted], true).await.unwrap();
+    for refused in [deleted, live, removed, (u64::MAX, 0)] {
+        assert_eq!(kind(world.adopt(one, refused).await), ErrorKind::InvalidArgument, "{refused:?}");
+    }
+    world.adopt(one, orphan).await.unwrap();
+    assert_eq!(kind(world.adopt(two, orphan).await), ErrorKind::InvalidArgument);
+    meta.switch_off_orphan_check();
+    world.adopt(two, live).await.unwrap();
+
+    world.client = Client::new(2, 1, 1000);
+    assert_eq!(kind(world.discard(&[orphan], true).await), ErrorKind::PermissionDenied);
+    assert_eq!(kind(world.adopt(two, orphan).await), ErrorKind::PermissionDenied);
+}
+
+/// Fills the namespace with clones of an empty file.
+async fn add_files(world: &mut World, count: usize) {
+    let empty = world.make("empty", b"").await;
+    let names: Vec<String> = (0..count).map(|nth| nth.to_string()).collect();
+    for names in names.chunks(500) {
+        let originals: Vec<(u64, &str)> = names.iter().map(|name| (empty, name.as_str())).collect();
+        world.clone(ROOT, &originals).await.unwrap();
+    }
+}
+
+/// The previous release's `ff fs gc` deletes all data that this listing omits.
+#[tokio::test]
+async fn the_listing_includes_data_that_move_to_an_earlier_inode() {
+    let mut world = World::new().await;
+    let best = world.make("best", b"").await;
+    add_files(&mut world, 4200).await;
+    let latest = world.make("latest", &[7; CHUNK]).await;
+    let moved = world.own(latest).await.0;
+    let first = world.list(Vec::new()).await;
+    assert!(!first.next.is_empty() && moved < first.newest);
+    world.fill(best, latest).await;
+    world.cut(latest, 0).await.unwrap();
+    world.client.unlink(&world.meta.clone(), ROOT, b"latest", false).await.unwrap();
+    // Even a new server, with a new snapshot, continues correctly.
+    world.restart().await;
+    let second = world.list(first.next).await;
+    assert!(second.next.is_empty() && second.data_ids.contains(&moved));
+}
+
+/// Each reading is a second later, as if the store were very slow.
+#[derive(Default)]
+struct SlowClock(AtomicU64);
+
+impl Clock for SlowClock {
+    fn tick(&self) -> u64 {
+        self.0.fetch_add(1_000_000_000, Relaxed)
+    }
+
+    fn monotonic(&self) -> Nanos {
+        Nanos(self.tick())
+    }
+}
+
+#[tokio::test]
+async fn a_long_scan_resumes_on_its_snapshot() {
+    let mut world = World::new().await;
+    let best = world.make("best", b"").await;
+    add_files(&mut world, 2100).await;
+    let (orphan, latest) = (world.orphan().await, world.make("latest", &[7; CHUNK]).await);
+    let candidates = [orphan, world.own(latest).await];
+    let fast = world.meta.clone();
+    let slow = fs3_meta::Meta::open(world.kv.clone(), Arc::new(SlowClock::default()), common::OPEN_ROOT);
+    let slow = slow.await.unwrap();
+    slow.cut_with(world.chains.clone());
+    world.meta = slow.clone();
+    assert!(world.discard(&candidates, true).await.unwrap().pending);
+
+    world.meta = fast;
+    world.fill(best, latest).await;
+    world.client.unlink(&world.meta.clone(), ROOT, b"latest", false).await.unwrap();
+    world.meta = slow;
+    assert!(world.discard(&candidates, true).await.unwrap().pending);
+    let reply = world.discard(&candidates, true).await.unwrap();
+    assert_eq!(reply, DiscardReply { pending: false, in_use: 1, chunks: 1 });
+}
