@@ -79,6 +79,12 @@ groups:
         annotations:
           summary: "The backup of the {{ $labels.role }} is {{ $value | humanizeDuration }} old"
           runbook: docs/troubleshooting.md#backup-stale
+      - alert: FireflyBackupLosesData
+        expr: increase(firefly_server_events_total{event="deletions ahead of the backup"}[15m]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Data that the lagging metadata backup refers to is being deleted"
+          runbook: docs/troubleshooting.md#backup-loses-data
       - alert: FireflyWorkerBlocked
         expr: firefly_worker_blocked == 1
         for: 1h

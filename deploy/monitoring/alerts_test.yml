@@ -79,3 +79,18 @@ tests:
             exp_annotations:
               summary: "4 GPUs are free while a job has waited for over an hour"
               runbook: docs/troubleshooting.md#compute-nodes-lost-or-idle
+  - interval: 1m
+    input_series:
+      - series: 'firefly_server_events_total{role="meta", event="deletions ahead of the backup"}'
+        values: "0x10 3x10"
+    alert_rule_test:
+      - alertname: FireflyBackupLosesData
+        eval_time: 9m
+        exp_alerts: []
+      - alertname: FireflyBackupLosesData
+        eval_time: 13m
+        exp_alerts:
+          - exp_labels: { severity: critical, role: meta, event: deletions ahead of the backup }
+            exp_annotations:
+              summary: "Data that the lagging metadata backup refers to is being deleted"
+              runbook: docs/troubleshooting.md#backup-loses-data

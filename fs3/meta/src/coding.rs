@@ -210,6 +210,11 @@ pub(crate) async fn run(
             if !meta.has_format(fs3_core::format::SECOND) {
                 return Ok(Pass::default());
             }
+            if meta.is_coding_paused() {
+                let (from, to) = keys::all_uncoded();
+                let failed = meta.kv.begin().snapshot_range(&from, &to, PAGE)?.len() as u64;
+                return Ok(Pass { failed, why: "the metadata backup lags".into(), ..Pass::default() });
+            }
             if !is_tidy {
                 meta.drop_unfinished().await?;
                 is_tidy = true;

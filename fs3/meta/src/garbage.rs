@@ -7,6 +7,7 @@
 use crate::error::MetaError;
 use crate::meta::Meta;
 use crate::op::PAGE;
+use crate::retention::Verdict;
 use crate::schema::{FileLayout, GarbageRecord, keys};
 use firefly_control::{Activity, Report, Status, Worker};
 use firefly_net::Identity;
@@ -19,6 +20,7 @@ use fs3_core::shares::{Data, Share, Shares, Span};
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::StreamExt;
 use std::collections::HashSet;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
@@ -306,29 +308,39 @@ pub struct Pass {
 
 impl Meta {
     /// Goes once through the queue and removes what has lain in it for `min_age`: writers that had
-    /// not heard of a truncate need that long to stop making chunks of the old generation.
+    /// not heard of a truncate need that long to stop making chunks of the old generation. Data that the
+    /// backup still refers to stay longer ([`Meta::set_backup_retention`]).
     pub async fn collect_garbage(
         &self,
         chunks: &dyn ChunkRemover,
         min_age: Duration,
     ) -> Result<Pass, MetaError> {
         let mut pass = Pass::default();
-        let now = i128::from(self.clock.tick());
+        let (cutoffs, mut retained) = (self.cutoffs(min_age), 0);
         let (mut from, to) = keys::garbages();
         loop {
             let page = self.kv.begin().snapshot_range(&from, &to, PAGE)?;
-            let Some((last, _)) = page.last() else { return Ok(pass) };
+            let Some((last, _)) = page.last() else {
+                self.retention.retained_data.store(retained, Relaxed);
+                return Ok(pass);
+            };
             from = keys::after(last);
             let mut due = Vec::with_capacity(page.len());
             for (key, value) in page {
                 let record = GarbageRecord::decode(&value)?;
-                if now - record.since.in_nanos() < min_age.as_nanos() as i128 {
-                    pass.young += 1;
-                } else {
-                    let (data, generation) = keys::data_id(&key)?;
-                    due.push(Garbage { data, generation, layout: record.layout });
+                let verdict = cutoffs.judge(u64::try_from(record.since.in_nanos()).unwrap_or(0));
+                match verdict {
+                    Verdict::Young => pass.young += 1,
+                    Verdict::Retain => retained += 1,
+                    Verdict::Release | Verdict::Delete => {
+                        self.retention.released.fetch_add((verdict == Verdict::Release).into(), Relaxed);
+                        let (data, generation) = keys::data_id(&key)?;
+                        due.push(Garbage { data, generation, layout: record.layout });
+                    }
                 }
             }
+            // A lagging backup can make the queue long.
+            tokio::task::yield_now().await;
             for group in due.chunks(AT_ONCE) {
                 let began = Instant::now();
                 let done = self.remove_garbage(chunks, group).await?;

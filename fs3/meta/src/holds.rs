@@ -8,6 +8,7 @@ use crate::garbage::ChunkRemover;
 use crate::gate;
 use crate::meta::{Meta, running};
 use crate::op::{ANSWERS, PAGE};
+use crate::ops::restored;
 use crate::perm::Cred;
 use crate::presence::{Claim, Presence, Standing};
 use crate::schema::{InodeRecord, Kind, SessionRecord, keys};
@@ -187,7 +188,7 @@ impl Meta {
             };
             op.claim.take_data(id);
             op.stop_writers(&mut inode, false)?;
-            let tail = op.tx.get(&keys::tail(id))?.is_some();
+            let tail = op.has_tail(&inode)?;
             if tail {
                 // What the client that asks has sent to storage and not published lies there, too.
                 op.stop_writers(&mut inode, true)?;
@@ -211,15 +212,21 @@ impl Meta {
     async fn cut(&self, inode: &InodeRecord) -> Result<(), MetaError> {
         if let Some(cutter) = self.cutter.get() {
             let length = if inode.is_small() { 0 } else { inode.length };
-            let cut = cutter.cut(inode.data, inode.generation, &inode.layout, length).await;
-            cut.map_err(|error| MetaError::Unavailable(format!("{} cannot be cut yet: {error}", inode.id)))?;
+            let is_restored = restored::has_tail(&mut self.kv.begin(), inode)?;
+            let shared = restored::shared_end(inode).filter(|_| is_restored);
+            for (data, generation) in shared.into_iter().chain([(inode.data, inode.generation)]) {
+                let cut = cutter.cut(data, generation, &inode.layout, length).await;
+                cut.map_err(|error| {
+                    MetaError::Unavailable(format!("{} cannot be cut yet: {error}", inode.id))
+                })?;
+            }
         }
         let (key, generation) = (keys::tail(inode.id), inode.generation.0.to_be_bytes());
         transact(self.kv.as_ref(), |tx| {
             if tx.get(&key)?.is_some_and(|of| of == generation) {
                 tx.delete(&key);
             }
-            Ok::<_, MetaError>(())
+            restored::mark_clean(tx, inode)
         })
         .await
     }

@@ -2,6 +2,7 @@
 //! file does not contend for a counter; a restart loses the rest of a batch, and a number is
 //! never given twice.
 
+use crate::clock::{Clock, WallClock};
 use crate::error::MetaError;
 use crate::op::Fresh;
 use crate::ops::clone::Numbers;
@@ -18,6 +19,9 @@ const BATCH: u64 = 1024;
 
 /// The counter below which data ids are sealed.
 const SEALED: &str = "sealed";
+
+/// The counter with the first data id after the last restore.
+const RESTORED: &str = "restored";
 
 /// One sort of number.
 struct Pool {
@@ -84,13 +88,20 @@ pub(crate) fn is_sealed(tx: &mut Txn, data: DataId) -> Result<bool, MetaError> {
     Ok(read_counter(tx, SEALED)?.is_some_and(|end| data.0 < end))
 }
 
-/// Leaves numbers out: a store that has lost its newest changes may have given them.
+/// Prepares a store that has lost its newest changes, as after a restore. No server may run on it.
+///
+/// The lost changes may have used any number of ids, and so may an earlier restore from the same backup. The store knows
+/// nothing of either, so the new ids come from the clock.
 pub async fn skip(kv: &dyn Kv) -> Result<(), MetaError> {
+    let now = clock_id(WallClock::default().tick());
     let Ids { inodes, data, sessions, .. } = Ids::new(1);
     transact(kv, |tx| {
-        for pool in [&inodes, &data, &sessions] {
-            if let Some(next) = read_counter(tx, pool.name)? {
-                write_counter(tx, pool.name, next.saturating_add(1 << 20));
+        for pool in [&inodes, &sessions, &data] {
+            let next = first_after_restore(read_counter(tx, pool.name)?.unwrap_or(pool.first), now);
+            write_counter(tx, pool.name, next);
+            if pool.name == data.name {
+                seal(tx, next)?;
+                write_counter(tx, RESTORED, next);
             }
         }
         Ok(())
@@ -98,13 +109,24 @@ pub async fn skip(kv: &dyn Kv) -> Result<(), MetaError> {
     .await
 }
 
-/// The first number for data of a store that begins at `tick`, nanoseconds since 1970. Where the names of a cluster were lost,
-/// its storage servers still have data of earlier numbers, which must not turn up in new files. No store gives 64 numbers a
-/// millisecond for long.
-fn first_data(tick: u64) -> u64 {
-    /// 2020, in milliseconds.
-    const SINCE: u64 = 1_577_836_800_000;
-    (tick / 1_000_000).saturating_sub(SINCE) << 6
+/// Where a pool continues whose stored counter is `next`. `now` is the [`clock_id`].
+fn first_after_restore(next: u64, now: u64) -> u64 {
+    let least = next.saturating_add(1 << 20);
+    // With a clock that is behind the counter, its low bits still keep two restores apart.
+    if now >= least { now } else { least.saturating_add((now % (1 << 30)) << 10) }
+}
+
+/// The first data id after the last restore; `None` if the store was never restored.
+pub(crate) fn restore_boundary(tx: &mut Txn) -> Result<Option<u64>, MetaError> {
+    read_counter(tx, RESTORED)
+}
+
+/// An id that no store has reached by `tick`: microseconds since 2020, since no store uses a million ids a second for long.
+/// A new store begins its data ids there too. If a cluster's metadata were lost, its storage servers still have older data.
+fn clock_id(tick: u64) -> u64 {
+    /// 2020, in microseconds since 1970.
+    const SINCE: u64 = 1_577_836_800_000_000;
+    (tick / 1_000).saturating_sub(SINCE)
 }
 
 /// All sorts.
@@ -148,7 +170,7 @@ impl Ids {
 
     /// The pools of a server that starts at `tick`.
     pub(crate) fn open(kv: &dyn Kv, tick: u64) -> Result<Self, MetaError> {
-        let ids = Self::new(first_data(tick));
+        let ids = Self::new(clock_id(tick));
         let next = read_counter(&mut kv.begin(), ids.data.name)?;
         ids.data.floor.store(next.unwrap_or(ids.data.first), Ordering::SeqCst);
         Ok(ids)

@@ -50,6 +50,7 @@ mod presence;
 mod present;
 mod quotas;
 mod readers;
+mod retention;
 pub mod schema;
 mod serve;
 mod service;

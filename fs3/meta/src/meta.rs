@@ -25,6 +25,7 @@ use crate::presence::{Claim, Presence, Standing};
 use crate::present::Present;
 use crate::quotas::{Proposal, Quotas, Taken};
 use crate::readers::{Leaving, Readers};
+use crate::retention::Retention;
 use crate::schema::{InodeRecord, Kind, LaneReply, QuotaRecord, Tally, Usage, keys};
 use crate::small::Most;
 use firefly_proto::meta as wire;
@@ -77,6 +78,7 @@ pub struct Meta {
     /// Off only in the test that shows what it is for.
     dedupe: AtomicBool,
     pub(crate) census: CensusSlot,
+    pub(crate) retention: Retention,
     /// Off only in negative controls.
     pub(crate) checks_orphans: AtomicBool,
 }
@@ -150,6 +152,7 @@ impl Meta {
             format: watch::Sender::new(format::NEWEST),
             dedupe: AtomicBool::new(true),
             census: CensusSlot::default(),
+            retention: Retention::new(tick),
             checks_orphans: AtomicBool::new(true),
         }))
     }

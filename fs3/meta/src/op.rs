@@ -3,7 +3,7 @@
 //! garbage queue and the totals are kept in one place.
 
 use crate::error::MetaError;
-use crate::ops::{acl, coding, reclaim, sharing};
+use crate::ops::{acl, coding, reclaim, restored, sharing};
 use crate::perm::Cred;
 use crate::presence::{Claim, Standing};
 use crate::quotas::Quotas;
@@ -277,10 +277,12 @@ impl Op<'_> {
     /// The file may be extended: refused while there are bytes beyond its length, which would come back.
     pub(crate) fn need_clean_tail(&mut self, inode: &InodeRecord) -> Result<(), MetaError> {
         self.claim.check()?;
-        match self.tx.get(&keys::tail(inode.id))? {
-            Some(_) => Err(MetaError::Tail(inode.id)),
-            None => Ok(()),
-        }
+        if self.has_tail(inode)? { Err(MetaError::Tail(inode.id)) } else { Ok(()) }
+    }
+
+    /// Whether storage may have bytes beyond the file's length.
+    pub(crate) fn has_tail(&mut self, inode: &InodeRecord) -> Result<bool, MetaError> {
+        Ok(self.tx.get(&keys::tail(inode.id))?.is_some() || restored::has_tail(self.tx, inode)?)
     }
 
     fn put_session(&mut self, id: InodeId, session: u64, record: &SessionRecord) {
@@ -392,11 +394,11 @@ impl Op<'_> {
 
     /// Whether there may have been bytes on storage beyond the file's length.
     fn forget_tail(&mut self, inode: &InodeRecord) -> Result<bool, MetaError> {
-        let key = keys::tail(inode.id);
-        let has_tail = self.tx.get(&key)?.is_some();
+        let has_tail = self.has_tail(inode)?;
         if has_tail {
-            self.tx.delete(&key);
+            self.tx.delete(&keys::tail(inode.id));
         }
+        restored::unmark(self, inode)?;
         Ok(has_tail)
     }
 

@@ -7,7 +7,7 @@ use crate::limits::MAX_SMALL;
 use crate::manager::{self, Myself};
 use crate::meta::{Meta, RootOwner};
 use crate::service::MetaService;
-use crate::{coding, counting, trash, trees};
+use crate::{coding, counting, retention, trash, trees};
 use firefly_control::{AddressError, Link, Report};
 use firefly_net::{Identity, Server};
 use firefly_store::{Kv, Store, StoreError, StoreOptions};
@@ -59,6 +59,9 @@ pub struct MetaSettings {
     pub garbage_delay_s: u64,
     /// Seconds between two looks at the garbage queue. Default 2.
     pub garbage_interval_s: u64,
+    /// Seconds for which deleted data are kept at most while a lagging backup still refers to them. Default 86400. They are
+    /// also deleted when less than a tenth of the disk space is free.
+    pub backup_retention_s: u64,
     /// Seconds after its last change for which a file stays as it is that is to be erasure-coded (`ff fs coding`). Default
     /// 600: what is written again and again would be coded in vain.
     pub coding_delay_s: u64,
@@ -83,6 +86,7 @@ impl Default for MetaSettings {
             root_mode: 0o755,
             garbage_delay_s: 10,
             garbage_interval_s: 2,
+            backup_retention_s: retention::DEFAULT_LIMIT.as_secs(),
             coding_delay_s: 600,
             client_timeout_s: 300,
             cache_mib: 64,
@@ -221,6 +225,7 @@ async fn start(
     let meta = Meta::open(store, Arc::new(WallClock::default()), root).await?;
 
     meta.set_most_small(small);
+    meta.set_backup_retention(Duration::from_secs(settings.backup_retention_s));
     meta.cut_with(chunks.clone());
     // Until the manager has said it.
     meta.set_format(0);
@@ -268,6 +273,7 @@ async fn start(
     ));
     tasks.spawn(counting::run(meta.clone(), report.clone(), stop.clone()));
     tasks.spawn(trash::run(meta.clone(), manager.clone(), report.clone(), stop.clone()));
+    tasks.spawn(retention::run(meta.clone(), manager.clone(), report.clone(), stop.clone()));
     tasks.spawn(manager::routing(manager, meta.clone(), routing, ended.clone(), stop.clone()));
     let seconds = Duration::from_secs;
     tasks.spawn(trees::run(meta.clone(), report.clone(), stop.clone()));

@@ -43,7 +43,12 @@ impl Service for MetaService {
             // Some answers come from memory only, and another meta server may know better.
             self.meta.kv.assured().await?;
             if request.method == GET_BACKUP {
-                let reply = firefly_group::backup_reply(self.meta.kv.backup());
+                let mut status = self.meta.kv.backup();
+                if let (Some(status), Some(notice)) = (&mut status, self.meta.retention_notice()) {
+                    let reasons: Vec<String> = status.why.take().into_iter().chain([notice]).collect();
+                    status.why = Some(reasons.join("; "));
+                }
+                let reply = firefly_group::backup_reply(status);
                 return Ok(Reply::head(reply.encode_to_vec()));
             }
             match self.meta.handle(request.method, &request.head).await {

@@ -5,36 +5,87 @@ use crate::error::MetaError;
 use crate::garbage::ChunkRemover;
 use crate::meta::{Meta, running};
 use crate::op::PAGE;
-use crate::ops::sharing;
+use crate::ops::{coding, sharing};
 use crate::perm::Cred;
 use crate::presence::Claim;
+use crate::retention::Verdict;
 use crate::schema::{DroppedRecord, InodeRecord, keys};
 use firefly_store::transact;
-use firefly_types::InodeId;
+use firefly_types::{ErrorKind, InodeId, WireError};
 use fs3_core::shares::{Data, Need, Share, Span, Step, uncovered};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 /// Most bytes that are copied before the file's record says so. Whoever waits for more gets it in steps, and a client that has
 /// given up waiting goes on from the last one.
 const AT_ONCE: u32 = 4 << 20;
 
+/// The time that an operation may take from its tick to its commit, for comparisons with the backup's moment.
+const COMMIT_MARGIN: Duration = Duration::from_secs(2);
+
 impl Meta {
     /// Has a file do without shared data as far as it needs that.
     ///
     /// Copies are durable before the file refers to them. One that was cut short is made again, and nobody has written there.
     pub(crate) async fn unshare(&self, id: InodeId, need: Need, claim: &mut Claim) -> Result<(), MetaError> {
+        let is_write = matches!(need, Need::Copies(_));
+        // A write that spans two shared data would otherwise swap them for ever.
+        let mut may_swap = is_write;
         loop {
             let Some(inode) = self.alone_with(id, claim).await? else { return Ok(()) };
             let most = AT_ONCE / inode.layout.chunk_bytes.max(1);
             let Some(Step { share, copies }) = inode.shares.next(need, most) else { return Ok(()) };
+            if is_write && self.take_back(&inode, share.data, false, claim).await? {
+                continue;
+            }
             if let Some(chunks) = self.cutter.get().filter(|_| copies) {
                 let (own, coded) = ((inode.data, inode.generation), inode.codings.get(&share.data.0));
+                // A copy only overwrites as much as its source stores. An interrupted copy, or a write that a restore has
+                // undone, may have left more in its place.
+                let full_chunks = inode.length / u64::from(inode.layout.chunk_bytes.max(1));
+                if inode.has_holes() || u64::from(share.span.1) >= full_chunks {
+                    let cleared = chunks.remove_some(own, share.span, &inode.layout).await;
+                    cleared
+                        .map_err(|why| MetaError::NoCopy(id, WireError::new(ErrorKind::Unavailable, why)))?;
+                }
                 let copied = chunks.copy(&share, coded, own, &inode.layout).await;
+                if copied.as_ref().is_err_and(|error| error.kind == ErrorKind::NoSpace)
+                    && std::mem::take(&mut may_swap)
+                    && self.take_back(&inode, share.data, true, claim).await?
+                {
+                    continue;
+                }
                 copied.map_err(|error| MetaError::NoCopy(id, error))?;
             }
             match self.let_go(&inode, &share, claim).await {
                 Err(MetaError::Recalling) => self.settle(claim).await?,
                 taken => taken?,
+            }
+        }
+    }
+
+    /// Makes shared data the file's own if it is their last holder; see [`sharing::take_back`]. Returns whether it did.
+    async fn take_back(
+        &self,
+        known: &InodeRecord,
+        data: Data,
+        may_swap: bool,
+        claim: &mut Claim,
+    ) -> Result<bool, MetaError> {
+        let (cred, asker, cutoffs) = (Cred::root(), claim.client(), self.cutoffs(COMMIT_MARGIN));
+        let mut leaving = self.readers.leaving(self.clock.monotonic());
+        loop {
+            let taken = transact(self.kv.as_ref(), |tx| {
+                let who = (&cred, &self.quotas);
+                let mut op = running(tx, who, (asker, 0), self.clock.tick(), &mut leaving, claim);
+                let mut inode = op.inode(known.id)?;
+                let is_taken = sharing::take_back(&mut op, &mut inode, data, may_swap, &cutoffs)?;
+                op.claim.check()?;
+                Ok(is_taken)
+            });
+            match taken.await {
+                Err(MetaError::Recalling) => self.settle(claim).await?,
+                taken => return taken,
             }
         }
     }
@@ -66,20 +117,26 @@ impl Meta {
         chunks: &dyn ChunkRemover,
         min_age: Duration,
     ) -> Result<(), MetaError> {
-        let now = self.clock.tick();
+        let (cutoffs, mut retained) = (self.cutoffs(min_age), 0);
         let (mut from, to) = keys::all_dropped();
         loop {
             let page = self.kv.begin().snapshot_range(&from, &to, PAGE)?;
-            let Some((last, _)) = page.last() else { return Ok(()) };
+            let Some((last, _)) = page.last() else {
+                self.retention.retained_chunks.store(retained, Relaxed);
+                return Ok(());
+            };
             from = keys::after(last);
             for (key, value) in page {
                 let data = keys::data_id(&key)?;
-                if u128::from(now.saturating_sub(keys::dropped_at(&key)?)) < min_age.as_nanos() {
+                let verdict = cutoffs.judge(keys::dropped_at(&key)?);
+                if matches!(verdict, Verdict::Young | Verdict::Retain) {
+                    retained += u64::from(verdict == Verdict::Retain);
                     continue;
                 }
                 let DroppedRecord { layout, spans } = DroppedRecord::decode(&value)?;
                 let mut removed = Ok(());
-                for span in self.unneeded(data, spans)? {
+                for span in self.unneeded(data, spans, cutoffs.first_kept())? {
+                    self.retention.released.fetch_add((verdict == Verdict::Release).into(), Relaxed);
                     removed = removed.and(chunks.remove_some(data, span, &layout).await);
                 }
                 if let Err(error) = removed {
@@ -88,7 +145,7 @@ impl Meta {
                 }
                 transact(self.kv.as_ref(), |tx| {
                     tx.delete(&key);
-                    Ok::<_, MetaError>(())
+                    coding::note_last_holder(tx, data)
                 })
                 .await?;
             }
@@ -96,8 +153,8 @@ impl Meta {
     }
 
     /// Which of these chunks of shared data no file refers to. Where none refers to any of the data, those are in the garbage
-    /// queue as a whole.
-    fn unneeded(&self, data: Data, mut spans: Vec<Span>) -> Result<Vec<Span>, MetaError> {
+    /// queue as a whole. Chunks that another file dropped at the tick `first_kept` or later are left to that file's record.
+    fn unneeded(&self, data: Data, mut spans: Vec<Span>, first_kept: u64) -> Result<Vec<Span>, MetaError> {
         let mut tx = self.kv.begin();
         let (mut from, to) = keys::holders(data);
         let mut has_holder = false;
@@ -117,6 +174,19 @@ impl Meta {
                 }
             }
         }
-        Ok(if has_holder { spans } else { Vec::new() })
+        if !has_holder {
+            return Ok(Vec::new());
+        }
+        let (mut from, to) = keys::dropped_since(data, first_kept);
+        while !spans.is_empty() {
+            let page = tx.snapshot_range(&from, &to, PAGE)?;
+            let Some((last, _)) = page.last() else { break };
+            from = keys::after(last);
+            for (_, value) in &page {
+                let kept = DroppedRecord::decode(value)?.spans;
+                spans = spans.into_iter().flat_map(|span| uncovered(span, kept.iter().copied())).collect();
+            }
+        }
+        Ok(spans)
     }
 }

@@ -27,6 +27,11 @@ const SHOWS: Duration = Duration::from_secs(20);
 /// This part of all room is to be free. The trash gives way until it is.
 const FREE_PART: u64 = 10;
 
+/// How many bytes must be freed before the disks no longer count as nearly full.
+pub(crate) fn missing_bytes(disks: Space) -> u64 {
+    ((disks.used + disks.free) / FREE_PART).saturating_sub(disks.free)
+}
+
 impl Meta {
     /// Puts names back into a removed directory that went with it, as far as one request may. What is wrong with the request, the
     /// transaction finds that brings the directory back.
@@ -76,7 +81,7 @@ impl Meta {
 
     /// Has the trash give way where there is little room. Returns whether it had to.
     pub async fn make_room(&self, disks: Space) -> Result<bool, MetaError> {
-        let missing = match ((disks.used + disks.free) / FREE_PART).saturating_sub(disks.free) {
+        let missing = match missing_bytes(disks) {
             // What names take is little, and known to the store alone.
             0 if self.kv.is_short() => 1,
             missing => missing,

@@ -1,8 +1,8 @@
 //! Erasure coding as far as names know of it: where coded data lie, which files are to be coded, and the steps of that.
 
 use super::clone::hold;
-use super::reclaim;
-use super::sharing::refer;
+use super::sharing::{has_other_holder, refer};
+use super::{reclaim, restored};
 use crate::error::MetaError;
 use crate::layout::ClusterLayout;
 use crate::op::{Op, PAGE};
@@ -11,7 +11,7 @@ use crate::schema::{DentryRecord, FileLayout, InodeRecord, Kind, Stamp, keys};
 use firefly_store::Txn;
 use firefly_types::{DataId, InodeId};
 use fs3_core::coding::{CODED, Coded, Codings, is_coded};
-use fs3_core::shares::{Data, Shares, Span};
+use fs3_core::shares::{Data, Share, Shares, Span};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +40,32 @@ pub(crate) fn note(op: &mut Op<'_>, inode: &InodeRecord) {
     if inode.kind == Kind::File && inode.layout.coding.is_some() {
         op.tx.put(&keys::uncoded(inode.id), &[]);
     }
+}
+
+/// Queues a file for encoding again once it is the last holder of data, which were skipped while others shared them.
+pub(crate) fn note_last_holder(tx: &mut Txn, data: Data) -> Result<(), MetaError> {
+    let (from, to) = keys::holders(data);
+    if let [(key, _)] = tx.snapshot_range(&from, &to, 2)?.as_slice() {
+        let id = keys::holder_inode(key)?;
+        let inode =
+            tx.snapshot_get(&keys::inode(id))?.map(|stored| InodeRecord::decode(id, &stored)).transpose()?;
+        if inode.is_some_and(|inode| inode.layout.coding.is_some()) {
+            tx.put(&keys::uncoded(id), &[]);
+        }
+    }
+    Ok(())
+}
+
+/// The file's shares, with those marked as coded that other files hold too. Their replicas would stay, so encoding them
+/// would only add to the space in use.
+fn skipping_clones(op: &mut Op<'_>, inode: &InodeRecord) -> Result<Shares, MetaError> {
+    let mut shares: Vec<Share> = inode.shares.iter().copied().collect();
+    for share in &mut shares {
+        if !is_coded(share.data) && has_other_holder(op, share.data, inode.id)? {
+            share.data.1 = CODED;
+        }
+    }
+    Ok(Shares::new(shares).expect("the spans are those of valid shares"))
 }
 
 /// Part of a file, which nobody changes, and where it is to lie.
@@ -94,9 +120,10 @@ pub(crate) fn begin(
     let chunk_bytes = u64::from(inode.layout.chunk_bytes.max(1));
     let may_be = inode.nlink > 0 && !inode.has_holes() && !inode.is_small();
     let last = inode.length.div_ceil(chunk_bytes).checked_sub(1).filter(|_| may_be);
+    let skipped = skipping_clones(op, &inode)?;
     let next = inode.layout.coding.zip(last).and_then(|(scheme, last)| {
         let last = u32::try_from(last).unwrap_or(u32::MAX);
-        Some((scheme, scheme.next(&inode.shares, last, cluster.copies)?))
+        Some((scheme, scheme.next(&skipped, last, cluster.copies)?))
     });
     let Some((scheme, span)) = next else {
         op.tx.delete(&key);
@@ -107,6 +134,9 @@ pub(crate) fn begin(
     let chains = cluster.coded_chains(scheme, data);
     let coded = Coded::new(scheme, inode.layout.chunk_bytes, span.0, length, chains);
     let coded = coded.ok_or_else(|| no_chains(scheme))?;
+    if restored::has_tail(op.tx, &inode)? {
+        return Err(MetaError::Tail(id));
+    }
     hold(op, &mut inode, rest)?;
     op.tx.put(&keys::coded(data), &encode_coded(&coded));
     Ok(Next::Code(Box::new(Job { file: inode, span, data, coded })))
@@ -131,7 +161,15 @@ pub(crate) fn finish(op: &mut Op<'_>, job: &Job) -> Result<bool, MetaError> {
         }
         found => found?,
     };
-    let shares = inode.shares.moved(&job.file.shares, job.span, data);
+    // The file may have taken its data back and changed them in place, or it may have been cloned.
+    let is_replaceable = inode.truncates == job.file.truncates && {
+        let skipped = skipping_clones(op, &inode)?;
+        skipped
+            .lacking_in(&inode.shares)
+            .iter()
+            .all(|share| share.span.1 < job.span.0 || job.span.1 < share.span.0)
+    };
+    let shares = inode.shares.moved(&job.file.shares, job.span, data).filter(|_| is_replaceable);
     let Some(shares) = shares.filter(|shares| shares.iter().any(|share| share.data == data)) else {
         discard(op, job.data, &job.coded)?;
         return Ok(false);

@@ -18,6 +18,7 @@ pub(crate) mod quota;
 pub(crate) mod readdir;
 pub(crate) mod reclaim;
 pub(crate) mod rename;
+pub(crate) mod restored;
 pub(crate) mod sharing;
 pub(crate) mod small;
 pub(crate) mod statfs;

@@ -1,12 +1,14 @@
 //! Which files refer to shared data, and what becomes of chunks that one of them has done with.
 
 use super::coding::{codings, discard};
-use super::reclaim;
+use super::{reclaim, restored};
 use crate::error::MetaError;
-use crate::op::Op;
+use crate::op::{Op, PAGE};
+use crate::retention::Cutoffs;
 use crate::schema::{DroppedRecord, InodeRecord, keys};
+use firefly_types::InodeId;
 use fs3_core::coding::is_coded;
-use fs3_core::shares::{Data, Need, Shares, Span};
+use fs3_core::shares::{Data, Need, Shares, Span, uncovered};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// From now on these chunks of the file are shared, and no others. Whoever calls stores the inode.
@@ -20,6 +22,7 @@ pub(crate) fn refer(op: &mut Op<'_>, inode: &mut InodeRecord, shares: Shares) ->
     let (had, has) = (data(&before), data(&inode.shares));
     for new in has.difference(&had) {
         op.tx.put(&keys::holder(*new, inode.id), &[]);
+        restored::unmark(op, inode)?;
     }
     for old in had.difference(&has) {
         op.tx.delete(&keys::holder(*old, inode.id));
@@ -43,6 +46,60 @@ pub(crate) fn refer(op: &mut Op<'_>, inode: &mut InodeRecord, shares: Shares) ->
         op.removed_attributes += 4;
     }
     Ok(())
+}
+
+/// Whether a file other than `id` shares these data.
+pub(crate) fn has_other_holder(op: &mut Op<'_>, data: Data, id: InodeId) -> Result<bool, MetaError> {
+    let ((from, to), own) = (keys::holders(data), keys::holder(data, id));
+    Ok(op.tx.range(&from, &to, 2)?.iter().any(|(key, _)| *key != own))
+}
+
+/// Makes shared data the file's own if no other file refers to them, here or in the backup. The file can then change them
+/// without a copy. Returns whether it did. The caller has stopped all writers.
+///
+/// A file has only one data id of its own. If that has chunks, they become shared data in turn, which `may_swap` allows.
+/// Alternating writes would swap each time, so this is for full disks only.
+pub(crate) fn take_back(
+    op: &mut Op<'_>,
+    inode: &mut InodeRecord,
+    data: Data,
+    may_swap: bool,
+    cutoffs: &Cutoffs,
+) -> Result<bool, MetaError> {
+    let held: Vec<Span> =
+        inode.shares.iter().filter(|share| share.data == data).map(|share| share.span).collect();
+    let last = inode.length.div_ceil(inode.layout.chunk_bytes.max(1).into()).saturating_sub(1);
+    let own = (inode.data, inode.generation);
+    let all = inode.shares.with_all(own, u32::try_from(last).unwrap_or(u32::MAX));
+    let has_own = all != inode.shares;
+    if held.is_empty() || is_coded(data) || (has_own && !may_swap) || has_other_holder(op, data, inode.id)? {
+        return Ok(false);
+    }
+    let (from, to) = keys::dropped_since(data, 0);
+    let dropped = op.tx.range(&from, &to, PAGE)?;
+    for (key, value) in &dropped {
+        // The garbage worker may be deleting such chunks, also after the file has written them again.
+        let is_unneeded = |span: &Span| !uncovered(*span, held.iter().copied()).is_empty();
+        if cutoffs.is_in_backup(keys::dropped_at(key)?)
+            || DroppedRecord::decode(value)?.spans.iter().any(is_unneeded)
+        {
+            return Ok(false);
+        }
+    }
+    let rest = Shares::new(all.iter().filter(|share| share.data != data).copied().collect());
+    let Some(rest) = rest.filter(|_| dropped.len() < PAGE) else { return Ok(false) };
+    op.tx.delete(&keys::holder(data, inode.id));
+    if has_own {
+        op.tx.put(&keys::holder(own, inode.id), &[]);
+    } else {
+        reclaim::condemn(op, own, inode.layout.clone())?;
+    }
+    (inode.data, inode.generation, inode.shares) = (data.0, data.1, rest);
+    op.leave_tail(inode);
+    // Tells an encoder that the data it reads may change.
+    op.count_truncate(inode)?;
+    op.save(inode);
+    Ok(true)
 }
 
 /// A client that does not know shared data would find holes in their place.

@@ -34,6 +34,7 @@ mod tag {
     pub(super) const DROPPED: u8 = b'Y';
     pub(super) const CODED: u8 = b'O';
     pub(super) const UNCODED: u8 = b'A';
+    pub(super) const CLEANED: u8 = b'a';
 }
 
 /// Half-open range of keys.
@@ -154,6 +155,11 @@ pub fn session_id(key: &[u8]) -> Result<u64, MetaError> {
 /// big-endian.
 pub fn tail(id: InodeId) -> Vec<u8> {
     key(tag::TAIL, &[&id.0.to_be_bytes()])
+}
+
+/// The file has no tail from before a restore. The value is that restore's first data id, eight bytes big-endian.
+pub fn cleaned(id: InodeId) -> Vec<u8> {
+    key(tag::CLEANED, &[&id.0.to_be_bytes()])
 }
 
 /// All files with such bytes.
@@ -283,6 +289,11 @@ pub fn holder_inode(key: &[u8]) -> Result<InodeId, MetaError> {
 pub fn dropped((data, generation): Data, tick: u64, id: InodeId) -> Vec<u8> {
     let (data, generation) = (data.0.to_be_bytes(), generation.0.to_be_bytes());
     key(tag::DROPPED, &[&data, &generation, &tick.to_be_bytes(), &id.0.to_be_bytes()])
+}
+
+/// The chunks of these data that were dropped at `tick` or later.
+pub fn dropped_since(data: Data, tick: u64) -> KeyRange {
+    (dropped(data, tick, InodeId(0)), after(&dropped(data, u64::MAX, InodeId(u64::MAX))))
 }
 
 /// All such chunks.
@@ -473,6 +484,7 @@ mod tests {
         assert_eq!(garbage(DataId(id.0), Generation(3)), joined(b'G', &[&n, &[0, 0, 0, 3]]));
         assert_eq!(counter("inode"), b"mNinode");
         assert_eq!(tail(id), joined(b'B', &[&n]));
+        assert_eq!(cleaned(id), joined(b'a', &[&n]));
         assert_eq!(small(id), joined(b'E', &[&n]));
         let data = (DataId(id.0), Generation(3));
         let nth = |last| [0, 0, 0, 0, 0, 0, 0, last];

@@ -257,7 +257,11 @@ impl World {
     }
 }
 
-async fn start(kv: &Arc<MemKv>, clock: &Arc<HandClock>, chains: &Arc<Chains>) -> Arc<Meta> {
+pub(crate) async fn start(
+    kv: &Arc<impl firefly_store::Kv>,
+    clock: &Arc<HandClock>,
+    chains: &Arc<Chains>,
+) -> Arc<Meta> {
     let meta = common::open(kv.clone(), clock.clone()).await;
     let groups = [[3, 4, 5], [6, 7, 8]].map(|chains| chains.map(ChainId).to_vec());
     meta.set_layout(ClusterLayout {
