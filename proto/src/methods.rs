@@ -73,8 +73,16 @@ pub static STORAGE: [&str; 0x0f] = [
 ];
 
 /// What managers answer by gRPC.
-pub static MANAGER: [&str; 7] =
-    ["Heartbeat", "GetRouting", "OpenSession", "RenewSession", "CloseSession", "Administer", "ListWorkers"];
+pub static MANAGER: [&str; 8] = [
+    "Heartbeat",
+    "GetRouting",
+    "OpenSession",
+    "RenewSession",
+    "CloseSession",
+    "Administer",
+    "ListWorkers",
+    "GetRecovery",
+];
 
 /// What schedulers answer by gRPC.
 pub static SCHEDULER: [&str; 29] = [

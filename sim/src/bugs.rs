@@ -53,6 +53,7 @@ pub const BUGS: &[Bug] = &[
     Bug::Manager(fs3_mgmtd::Plant::TakeOutUnasked),
     Bug::Manager(fs3_mgmtd::Plant::KeepFull),
     Bug::Manager(fs3_mgmtd::Plant::TrustFence),
+    Bug::Manager(fs3_mgmtd::Plant::IgnorePeers),
     Bug::LyingDisk,
     Bug::PublishFirst,
     Bug::RenumberRetries,

@@ -68,7 +68,7 @@ impl World {
         true
     }
 
-    fn outage(&mut self) -> bool {
+    pub(crate) fn outage(&mut self) -> bool {
         self.reach("total outages");
         for node in 0..self.nodes.len() {
             self.crash(node);
@@ -305,6 +305,7 @@ impl World {
         self.nodes[node].frozen_until = Nanos::ZERO;
         self.crash(node);
         self.blank(node, target);
+        self.disk_life.destroyed.insert(target);
         // Until the chain has gone on without it.
         self.damaged.insert(target);
     }
@@ -322,6 +323,7 @@ impl World {
         let delay = self.micros(30_000, 250_000);
         self.at(delay, Happens::Operator);
         self.look_after_targets();
+        self.look_after_disks();
         if !self.damaged.is_empty() || self.manager.away_until > self.now {
             return;
         }
@@ -365,6 +367,7 @@ impl World {
             });
             self.crash(node);
             self.blank(node, target);
+            self.disk_life.destroyed.insert(target);
         }
     }
 

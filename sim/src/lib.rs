@@ -11,7 +11,8 @@
 //! * **Safety** is checked on every step by an observer who looks into every replica (`truth`).
 //! * **Liveness**: after enough operations and faults these stop, and the world must come to rest,
 //!   whole, with equal replicas and every block accounted for.
-//! * **Faults stay recoverable** (`faults`): the last good copy of anything is never destroyed.
+//! * **Faults stay recoverable** (`faults`): the last good copy of anything is never destroyed. Only the faults of
+//!   `disk_life` may do that, and it states what holds then.
 //! * **Counters** ([`Outcome::reached`]) prove that the interesting states were visited, planted
 //!   bugs ([`Bug`]) that the checkers see.
 //!
@@ -22,6 +23,7 @@ mod bugs;
 mod client;
 mod content;
 mod disk;
+mod disk_life;
 mod faults;
 mod manager;
 pub mod mounts;

@@ -6,7 +6,7 @@ use crate::world::{Happens, World};
 use firefly_store::{Kv, MemKv};
 use firefly_types::{ClusterId, Nanos, NodeId, RoutingVersion, WireError};
 use fs3_core::chain::{Chain, PublicState};
-use fs3_mgmtd::{Event, ManagerState, MgmtdSettings, Reply, Tables, bootstrap, persist};
+use fs3_mgmtd::{ChainEntry, Event, ManagerState, MgmtdSettings, Reply, Tables, bootstrap, persist};
 use rand::RngExt;
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -93,9 +93,7 @@ impl Manager {
 
     /// Nothing lives but what was written.
     fn start(&mut self, now: Nanos) {
-        let first = || bootstrap::first_tables(&self.settings);
-        let load = persist::load_or_create(&self.kv, ClusterId(1), &self.settings, first);
-        let tables = at_once(load).expect("what a manager has written it can read");
+        let tables = self.stored();
         self.began = now;
         let mut state = ManagerState::new(self.settings.clone(), tables, self.clock(now));
         if let Some(Bug::Manager(plant)) = self.bug {
@@ -103,6 +101,13 @@ impl Manager {
         }
         self.published = Rc::new(state.tables());
         self.state = Some(state);
+    }
+
+    /// What is durable.
+    pub(crate) fn stored(&self) -> Tables {
+        let first = || bootstrap::first_tables(&self.settings);
+        let load = persist::load_or_create(&self.kv, ClusterId(1), &self.settings, first);
+        at_once(load).expect("what a manager has written it can read")
     }
 
     pub(crate) fn clock(&self, now: Nanos) -> Nanos {
@@ -131,7 +136,8 @@ impl World {
         let now = self.manager.clock(self.now);
         let mut state = self.manager.state.take()?;
         let decisions = state.step(event, now);
-        let dies = self.manager.dies.take_if(|_| !decisions.writes.is_empty());
+        let is_decision = |write: &fs3_mgmtd::Write| !matches!(write, fs3_mgmtd::Write::Progress(_));
+        let dies = self.manager.dies.take_if(|_| decisions.writes.iter().any(is_decision));
         if dies != Some(Moment::BeforeDurable) && !decisions.writes.is_empty() {
             self.manager.persist(&state, &decisions.writes);
         }
@@ -164,6 +170,7 @@ impl World {
                 self.manager.chain_changes += 1;
                 self.changed.insert(*id, self.now);
                 self.watch_chain(&before.chain, &entry.chain);
+                self.watch_replicas(&before.chain, &entry.chain);
                 self.promoted(&table, &before.chain, &entry.chain);
             }
         }
@@ -232,13 +239,27 @@ impl World {
         }
         let known = Rc::clone(&self.manager.published);
         self.manager.start(self.now);
-        let found = &self.manager.published;
+        let found = Rc::clone(&self.manager.published);
+        // Log positions are stored lazily.
+        let decided = |tables: &Tables| -> Vec<ChainEntry> {
+            let without_progress = |entry: &ChainEntry| {
+                let mut entry = entry.clone();
+                entry.replicas.progress.clear();
+                entry
+            };
+            tables.chains.values().map(without_progress).collect()
+        };
         if found.routing_version < known.routing_version
-            || (found.routing_version == known.routing_version && found.chains != known.chains)
+            || (found.routing_version == known.routing_version && decided(&found) != decided(&known))
         {
             let detail =
                 format!("{} was published, {} is stored", known.routing_version, found.routing_version);
             self.truth.fail("what the manager published survives it", None, detail);
+        }
+        for (before, entry) in known.chains.values().zip(found.chains.values()) {
+            if before.chain != entry.chain {
+                self.watch_replicas(&before.chain, &entry.chain);
+            }
         }
         if known.chains.values().any(|c| c.chain.in_state(PublicState::Serving).next().is_some()) {
             self.reach("takeovers by a new manager");

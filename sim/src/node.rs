@@ -3,13 +3,14 @@
 
 use crate::content::Bytes;
 use crate::disk::ReadJob;
+use crate::disk_life::new_label;
 use crate::network::{Call, Caller, End, Heard, Said};
 use crate::world::{Happens, World};
 use firefly_types::{ClusterId, ErrorKind, Incarnation, Nanos, NodeId, TargetId, WireError};
 use fs3_core::chain::PublicState;
 use fs3_core::node::{self, Closed, Member, OpenError, Table};
 use fs3_core::target::{Action, ChainView, Event, Handle, Kind, Resync, Target};
-use fs3_mgmtd::{Heartbeat, Reply, Role, ScrubProgress, Tables, TargetStatus};
+use fs3_mgmtd::{DiskReport, Heartbeat, Reply, Role, ScrubProgress, Tables, TargetAge, TargetStatus};
 use fs3_storage::engine::{Core, EngineOptions, Header, MemDisk, is_empty};
 use rand::RngExt;
 use std::collections::{BTreeMap, VecDeque};
@@ -74,6 +75,10 @@ pub(crate) struct Node {
     pub(crate) offset: u64,
     /// Disks take their time here.
     pub(crate) is_slow: bool,
+    /// It does not start before.
+    pub(crate) down_until: Nanos,
+    /// Its data directory: the label, and the volumes of the targets.
+    pub(crate) label: DiskReport,
     pub(crate) disks: BTreeMap<TargetId, MemDisk>,
     /// What decides about them.
     pub(crate) core: node::Node<Bytes>,
@@ -94,7 +99,10 @@ impl Node {
         Self {
             id: NodeId(number as u32 + 1),
             is_up: true,
-            incarnation: 1,
+            // Real ones come from a clock, so those of two servers differ.
+            incarnation: 1 + 1_000_000 * number as u64,
+            down_until: Nanos::ZERO,
+            label: new_label(2 + 2 * number as u64),
             frozen_until: Nanos::ZERO,
             rate,
             offset,
@@ -130,7 +138,16 @@ impl Node {
         self.open.iter().map(|(target, replica)| (*target, &**replica))
     }
 
-    fn reports(&self) -> BTreeMap<TargetId, TargetStatus> {
+    /// Whether the table lets it use its data directory.
+    pub(crate) fn has_accepted_disk(&self, table: &Tables) -> bool {
+        table
+            .nodes
+            .get(&self.id)
+            .and_then(|node| node.disk.as_ref())
+            .is_none_or(|disk| disk.id == self.label.id)
+    }
+
+    fn reports(&self, now: Nanos) -> BTreeMap<TargetId, TargetStatus> {
         let status = |(target, report): (TargetId, node::Report)| {
             let replica = self.open.get(&target);
             let usage = replica.map(|r| r.engine.usage(&r.disk)).unwrap_or_default();
@@ -146,6 +163,13 @@ impl Node {
                 is_full: replica.is_some_and(|r| r.machine.is_full()),
                 stalled_by: replica.and_then(|r| r.machine.stalled_by()),
                 disk: (0, 0),
+                age: TargetAge {
+                    position: replica.map_or(0, |r| r.engine.log_position()),
+                    is_missing: report.is_missing,
+                    watermarks: replica
+                        .filter(|_| self.core.needs_watermarks(target, now))
+                        .map(|r| r.machine.watermarks(usize::MAX)),
+                },
             };
             (target, status)
         };
@@ -168,7 +192,7 @@ impl Node {
                     min_write_replicas,
                 },
                 retiring: entry.moving.is_some_and(|m| m.retiring && m.from == *target),
-                is_empty: self.is_empty(*target),
+                is_empty: !entry.replicas.accepts_empty && self.is_empty(*target),
             })
         };
         Table {
@@ -200,10 +224,12 @@ impl World {
             role: Role::Storage,
             incarnation: Incarnation(incarnation),
             address: me.id.to_string(),
-            targets: me.reports(),
+            targets: me.reports(sent),
             routing_version: me.core.version(),
             format: fs3_core::format::NEWEST,
             refilled: Vec::new(),
+            disk: Some(me.label.clone()),
+            unknown: Vec::new(),
         };
         let own = me.table.owners.values().filter(|(owner, _)| *owner == me.id).count();
         if heartbeat.targets.len() < own {
@@ -248,13 +274,17 @@ impl World {
     pub(crate) fn node_reads(&mut self, node: usize, table: &Rc<Tables>) {
         let fewest = self.manager.settings.effective_min_write_replicas();
         let me = &mut self.nodes[node];
-        if table.routing_version <= me.core.version() {
+        if table.routing_version <= me.core.version() || !me.has_accepted_disk(table) {
             return;
+        }
+        if me.label.starts.last() != Some(&Incarnation(me.incarnation)) {
+            me.label.starts.push(Incarnation(me.incarnation));
         }
         me.table = Rc::clone(table);
         let read = me.read(table, fewest);
         let returns = |m: &&Member| !m.retiring && me.core.why_shut(m.target).is_some_and(is_replaced);
         let returning = read.targets.iter().filter(returns).count();
+        self.disk_accepted(node);
         self.reach_times("targets asked to stop and wanted back", returning as u64);
         self.decide_on(node, node::Event::Table(read));
     }
@@ -489,6 +519,7 @@ impl World {
                 self.reach_times("chunks copied to returning targets", copied);
                 self.reach_times("removed chunks forgotten by returning targets", removed);
                 self.reach("targets filled");
+                self.disk_life.resynced(target);
                 self.decide_on(node, node::Event::Synced(target, opening, version));
             }
             Action::Full => self.report(node),
@@ -575,7 +606,12 @@ impl World {
         if me.is_up {
             return;
         }
+        if me.down_until > self.now {
+            let delay = me.down_until.since(self.now);
+            return self.at(delay, Happens::Restart { node });
+        }
         me.is_up = true;
+        me.label.has_targets = !me.disks.is_empty();
         me.incarnation += 1;
         let id = me.id;
         self.trace(None, || format!("{id} starts"));

@@ -30,6 +30,12 @@ struct History {
     /// Highest version that an answered operation has shown, at each moment: an operation that
     /// begins later must not see less.
     shown: u64,
+    /// Highest version whose update was acknowledged.
+    acknowledged: u64,
+    /// Updates may have been lost for a reason that `disk_life` lists. Then replicas only have to agree at rest.
+    is_waived: bool,
+    /// What the first replica held at rest.
+    at_rest: Option<Option<(u64, Tags)>>,
 }
 
 /// What a client asks for once, however often it sends it.
@@ -71,6 +77,25 @@ impl Truth {
         if self.violation.is_none() {
             self.violation = Some(Violation { rule, detail, chunk });
         }
+    }
+
+    /// Something contradicts the chunk's history.
+    fn contradict(&mut self, rule: &'static str, chunk: Option<ChunkId>, detail: String) {
+        if !chunk.and_then(|chunk| self.chunks.get(&chunk)).is_some_and(|history| history.is_waived) {
+            self.fail(rule, chunk, detail);
+        }
+    }
+
+    /// Stops checking the chunk's history.
+    pub(crate) fn waive(&mut self, chunk: ChunkId) {
+        self.chunks.entry(chunk).or_default().is_waived = true;
+    }
+
+    /// Stops checking the chunk's history if it ends with an update that was not acknowledged.
+    pub(crate) fn waive_if_unacknowledged(&mut self, chunk: ChunkId) {
+        let history = self.chunks.entry(chunk).or_default();
+        history.is_waived |=
+            history.versions.keys().next_back().is_some_and(|last| *last > history.acknowledged);
     }
 
     /// A client is going to ask for this.
@@ -132,7 +157,7 @@ impl Truth {
         if !in_time {
             let newest = *newest;
             let detail = format!("{request:?} of session {session} came too late; the newest is {newest}");
-            self.fail("a session that was replaced changes nothing", Some(chunk), detail);
+            self.contradict("a session that was replaced changes nothing", Some(chunk), detail);
         }
     }
 
@@ -174,7 +199,7 @@ impl Truth {
                 let detail = format!(
                     "{who} commits {chunk} version {version} as {content:x?}, it was {known:x?} before"
                 );
-                self.fail("a committed version never changes or vanishes", Some(chunk), detail);
+                self.contradict("a committed version never changes or vanishes", Some(chunk), detail);
             }
             return;
         }
@@ -190,14 +215,18 @@ impl Truth {
         let is_there = on == chunk || (is_range && on.data == chunk.data && on.index < chunk.index);
         if done.is_some() || !is_there {
             let detail = format!("{effect:x?} on {on} made version {done:?}, and now {version} of {chunk}");
-            return self.fail("a request takes effect at most once", Some(chunk), detail);
+            return self.contradict("a request takes effect at most once", Some(chunk), detail);
         }
         if is_newest && effect.apply(before.as_ref()) != content {
             let detail = format!(
                 "{who} commits {chunk} version {version} as {content:x?}, which {effect:x?} does not make of \
                  {before:x?}"
             );
-            return self.fail("a version is what its update made of the one before", Some(chunk), detail);
+            return self.contradict(
+                "a version is what its update made of the one before",
+                Some(chunk),
+                detail,
+            );
         }
         if is_range {
             // It may remove the same chunk again until all is done.
@@ -243,15 +272,16 @@ impl Truth {
         }
         if version <= shown {
             let detail = format!("{effect:x?} on {chunk} got version {version} after {shown} was seen");
-            return self.fail("operations on a chunk are linearizable", Some(chunk), detail);
+            return self.contradict("operations on a chunk are linearizable", Some(chunk), detail);
         }
         if at != Some(version) && !self.is_hidden(chunk, version) {
             let detail =
                 format!("{effect:x?} on {chunk} was acknowledged as version {version}, it is {at:?}");
-            return self.fail("an acknowledged update is in its version", Some(chunk), detail);
+            return self.contradict("an acknowledged update is in its version", Some(chunk), detail);
         }
         let history = self.chunks.entry(chunk).or_default();
         history.shown = history.shown.max(version);
+        history.acknowledged = history.acknowledged.max(version);
     }
 
     /// A client has read slots from `first` on; the read began when `shown` held.
@@ -269,7 +299,7 @@ impl Truth {
             let part = known.map(|c| c.iter().flatten().skip(first).take(most).copied().collect::<Tags>());
             if part.as_ref() != Some(tags) {
                 let detail = format!("{chunk} version {version} was read as {tags:x?}, it is {known:x?}");
-                self.fail("a read returns a committed version", Some(chunk), detail);
+                self.contradict("a read returns a committed version", Some(chunk), detail);
             }
         }
         self.seen(chunk, shown, version, "a read");
@@ -286,17 +316,22 @@ impl Truth {
             history.shown = history.shown.max(version);
         } else {
             let detail = format!("{what} of {chunk} saw version {version} after {shown} was seen");
-            self.fail("operations on a chunk are linearizable", Some(chunk), detail);
+            self.contradict("operations on a chunk are linearizable", Some(chunk), detail);
         }
     }
 
     /// At rest: what a serving replica holds must be the end of the history.
     pub(crate) fn at_rest(&mut self, who: TargetId, chunk: ChunkId, held: Option<(u64, Tags)>) {
+        let first = self.chunks.entry(chunk).or_default().at_rest.get_or_insert_with(|| held.clone());
+        if *first != held {
+            let detail = format!("{who} holds {chunk} as {held:x?}, another replica as {first:x?}");
+            return self.fail("replicas at rest are equal and hold everything", Some(chunk), detail);
+        }
         let last = self.chunks.get(&chunk).and_then(|h| h.versions.iter().next_back());
         let expected = last.and_then(|(version, content)| Some((*version, content.clone()?)));
         if held != expected {
             let detail = format!("{who} holds {chunk} as {held:x?}, the history ends with {last:x?}");
-            self.fail("replicas at rest are equal and hold everything", Some(chunk), detail);
+            self.contradict("replicas at rest are equal and hold everything", Some(chunk), detail);
         }
     }
 

@@ -4,6 +4,7 @@ use crate::bugs::Bug;
 use crate::client::Client;
 use crate::content::{CHUNKS, chunk};
 use crate::disk::{ReadJob, not_open};
+use crate::disk_life::{DiskEvent, DiskLife};
 use crate::manager::{Manager, Reader};
 use crate::network::{Body, Caller, Cut, End, Said};
 use crate::node::{Node, Place};
@@ -158,6 +159,7 @@ pub(crate) enum Happens {
         attempt: u64,
     },
     Fault,
+    DiskLife(DiskEvent),
     Operator,
     Restart {
         node: usize,
@@ -188,6 +190,7 @@ pub(crate) struct World {
     pub(crate) cuts: Vec<Cut>,
     /// Targets whose disks have lost or damaged something.
     pub(crate) damaged: BTreeSet<TargetId>,
+    pub(crate) disk_life: DiskLife,
     /// Until when disks were full at least, and reads that hold on to what was replaced there.
     pub(crate) full: BTreeMap<TargetId, (Nanos, Option<ReadPlan>)>,
     /// When each chain changed last.
@@ -282,6 +285,7 @@ fn live(options: Options) -> Outcome {
         truth: Truth::default(),
         cuts: Vec::new(),
         damaged: BTreeSet::new(),
+        disk_life: DiskLife::default(),
         full: BTreeMap::new(),
         changed: BTreeMap::new(),
         is_calm: false,
@@ -366,6 +370,10 @@ impl World {
         self.at(Duration::ZERO, Happens::ManagerTick { life: 0 });
         self.at(Duration::from_millis(150), Happens::Fault);
         self.at(Duration::from_millis(200), Happens::Operator);
+        // The other seeds keep every chunk checked to the end.
+        if self.options.seed % 3 == 2 {
+            self.at(Duration::from_millis(100), Happens::DiskLife(DiskEvent::Fault));
+        }
         while let Some(Reverse((time, id))) = self.queue.pop() {
             let Some(event) = self.events.remove(&id) else { continue };
             self.now = time;
@@ -504,6 +512,7 @@ impl World {
             Happens::Again { client, attempt } => self.again(client, attempt),
             Happens::AttemptTimeout { client, attempt } => self.attempt_timeout(client, attempt),
             Happens::Fault => self.fault(),
+            Happens::DiskLife(event) => self.disk_event(event),
             Happens::Operator => self.operate(),
             Happens::Restart { node } => self.restart(node),
             Happens::Cure { node, target } => self.cure(node, target),

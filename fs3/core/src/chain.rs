@@ -254,6 +254,19 @@ pub fn rotate_chain(chain: &Chain, preferred: &[TargetId]) -> Option<Chain> {
     (is_whole && is_same_set && next.members != chain.members && next.check().is_ok()).then_some(next)
 }
 
+/// The chain with `target` as its only complete member. `None` while a member serves, or if `target` is no member.
+pub fn restart_from(chain: &Chain, target: TargetId) -> Option<Chain> {
+    chain.state_of(target).filter(|_| chain.in_state(PublicState::Serving).next().is_none())?;
+    let state = |member: &Member| match member.state {
+        _ if member.target == target => PublicState::LastSrv,
+        PublicState::LastSrv => PublicState::Offline,
+        state => state,
+    };
+    let mut members: Vec<Member> = chain.members.iter().map(|m| Member { state: state(m), ..*m }).collect();
+    members.sort_by_key(|m| m.state);
+    Some(chain.with(members))
+}
+
 /// The chain with one member more, which holds nothing yet. `None` if it is a member already, or if
 /// the chain is new: there the newcomer would count as complete.
 pub fn add_member(chain: &Chain, target: TargetId) -> Option<Chain> {

@@ -142,7 +142,12 @@ pub struct Report {
     pub synced_at: ChainVersion,
     /// Why it cannot be used, or nothing.
     pub reason: String,
+    /// It should hold its chain's data, and its directory is empty.
+    pub is_missing: bool,
 }
+
+/// The reason of a target with [`Report::is_missing`].
+const MISSING: &str = "its directory is empty although it has served: mount its disk, or see `ff status`";
 
 struct Slot {
     tenure: Tenure,
@@ -206,6 +211,10 @@ impl Slot {
 
     fn is_moving(&self) -> bool {
         matches!(self.state, State::Closing(_) | State::Opening { .. })
+    }
+
+    fn is_missing(&self) -> bool {
+        matches!(&self.state, State::Shut { reason, .. } if reason == MISSING)
     }
 
     /// Whether it is out for a reason that may pass.
@@ -381,6 +390,8 @@ impl<B> Node<B> {
         match verdict {
             // One that gave way returns when things may have changed.
             Verdict::Reopen if slot.gave_way() => self.tell_chain(target),
+            // Its directory is back, or an operator has given up its data.
+            Verdict::Keep if slot.is_missing() && !is_empty => self.open(target, false, None),
             Verdict::Keep => self.tell_chain(target),
             Verdict::Open => self.open(target, false, None),
             Verdict::Reopen => self.close(target, Then::Open { may_empty: true }),
@@ -388,10 +399,7 @@ impl<B> Node<B> {
                 let why = "it waits to be taken out of the chain before it is filled";
                 self.close(target, Then::Shut(why.into()));
             }
-            Verdict::Lost => {
-                let why = "its folder is empty though it was the last to serve: restore the disk";
-                self.shut(target, why.into(), false);
-            }
+            Verdict::Lost => self.shut(target, MISSING.into(), false),
         }
     }
 
@@ -499,6 +507,12 @@ impl<B> Node<B> {
         self.slots.get(&target).is_some_and(Slot::gave_way)
     }
 
+    /// Whether the manager may be about to restart the target's chain, and so needs its [`target::Watermarks`]. Without a
+    /// lease the node cannot know that the chain still serves.
+    pub fn needs_watermarks(&self, target: TargetId, now: Nanos) -> bool {
+        now >= self.lease_until || self.slots.get(&target).is_some_and(|slot| slot.chain.serving.is_empty())
+    }
+
     /// What the next heartbeat says of the targets. It also names [`Self::version`] of the same moment.
     pub fn reports(&self) -> BTreeMap<TargetId, Report> {
         let report = |(target, slot): (&TargetId, &Slot)| {
@@ -513,7 +527,8 @@ impl<B> Node<B> {
                 None if is_filled => LocalState::UpToDate,
                 None => LocalState::Online,
             };
-            Some((*target, Report { local, synced_at, reason: offline.cloned().unwrap_or_default() }))
+            let reason = offline.cloned().unwrap_or_default();
+            Some((*target, Report { local, synced_at, reason, is_missing: slot.is_missing() }))
         };
         self.slots.iter().filter_map(report).collect()
     }

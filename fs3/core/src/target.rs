@@ -40,6 +40,7 @@ mod room;
 mod state;
 mod tenure;
 mod types;
+mod watermarks;
 
 #[cfg(test)]
 mod tests;
@@ -50,3 +51,4 @@ pub use records::{EndedSessions, Record, RecordPage, Records, SESSION_EPOCH_FOR}
 pub use state::{Mutation, TargetOptions};
 pub use tenure::{Tenure, Verdict};
 pub use types::*;
+pub use watermarks::{Watermark, Watermarks};

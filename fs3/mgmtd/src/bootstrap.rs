@@ -5,7 +5,6 @@ use crate::config::MgmtdSettings;
 use crate::event::Role;
 use crate::state::{ChainEntry, NodeEntry, Tables};
 use firefly_types::{ChainId, RoutingVersion, TargetId};
-use fs3_core::chain::Chain;
 use fs3_core::placement;
 
 /// Tables for a cluster that has never run. Chains are numbered from 1 in stripe order; the targets
@@ -34,16 +33,7 @@ pub fn first_tables(settings: &MgmtdSettings) -> Result<Tables, MgmtdError> {
         for (target, node) in targets.iter().zip(nodes) {
             tables.owners.insert(*target, (*node, chain));
         }
-        tables.chains.insert(
-            chain,
-            ChainEntry {
-                chain: Chain::new(chain, &targets),
-                preferred: targets,
-                moving: None,
-                is_doubtful: false,
-                coding: None,
-            },
-        );
+        tables.chains.insert(chain, ChainEntry::new(chain, targets, None));
     }
     Ok(tables)
 }

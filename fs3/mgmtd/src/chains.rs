@@ -1,6 +1,7 @@
 //! Chains as they follow from what is known about targets.
 
-use crate::event::Write;
+use crate::event::{TargetStatus, Write};
+use crate::progress::Defect;
 use crate::state::{ManagerState, Work};
 use firefly_types::{ChainId, TargetId};
 use fs3_core::chain::{Chain, PublicState, Report, next_chain, start_chain};
@@ -29,11 +30,18 @@ impl ManagerState {
                 next_chain(&self.chains[&id].chain, |t| self.report(t))
             };
             let Some(mut next) = next else { continue };
+            if self.chains[&id].is_down() {
+                self.compare_peers(&mut next, work);
+                // A target that was left out as outdated can be resynced now.
+                work.later.insert(id);
+            }
             let entry = self.chains.get_mut(&id).filter(|entry| entry.is_doubtful);
             if let Some(entry) = entry.filter(|_| next.in_state(PublicState::Serving).next().is_some()) {
                 entry.is_doubtful = false;
                 next = next.led_by_one();
-                work.later.insert(id);
+                // After a restore, nothing proves that the others hold every acknowledged write.
+                let leader = next.complete().next();
+                entry.replicas.progress.retain(|target, _| Some(*target) == leader);
             }
             self.adopt(next, work);
         }
@@ -57,25 +65,37 @@ impl ManagerState {
         waits
     }
 
-    fn is_up(&self, target: TargetId) -> bool {
+    pub(crate) fn is_up(&self, target: TargetId) -> bool {
         self.report(target).local != Report::SILENT.local
+    }
+
+    /// The target's last report, if it comes from the running process that the table names.
+    pub(crate) fn current_status(&self, target: TargetId) -> Option<&TargetStatus> {
+        let (owner, _) = self.owners.get(&target)?;
+        let (node, contact) = (self.nodes.get(owner)?, self.contacts.get(owner)?);
+        contact.targets.get(&target).filter(|_| node.alive && node.incarnation == contact.incarnation)
+    }
+
+    pub(crate) fn state_of(&self, target: TargetId) -> Option<PublicState> {
+        self.chain(self.owners.get(&target)?.1)?.state_of(target)
+    }
+
+    /// The defect of a target that its chain counts as complete. Other targets are resynced anyway.
+    pub(crate) fn disqualification(&self, target: TargetId) -> Option<Defect> {
+        let is_complete = matches!(self.state_of(target), Some(PublicState::Serving | PublicState::LastSrv));
+        self.defect(target).filter(|_| is_complete)
     }
 
     /// What counts as known about a target now.
     pub(crate) fn report(&self, target: TargetId) -> Report {
-        let known = || {
-            let (owner, _) = self.owners.get(&target)?;
-            let (node, contact) = (self.nodes.get(owner)?, self.contacts.get(owner)?);
-            let counts = node.alive && node.incarnation == contact.incarnation;
-            let status = contact.targets.get(&target).filter(|_| counts)?;
-            Some(Report { local: status.local, synced_at: status.synced_at })
-        };
-        known().unwrap_or(Report::SILENT)
+        let status = self.current_status(target).filter(|_| self.disqualification(target).is_none());
+        status.map_or(Report::SILENT, |status| Report { local: status.local, synced_at: status.synced_at })
     }
 
     pub(crate) fn adopt(&mut self, next: Chain, work: &mut Work) {
         debug_assert_eq!(next.check(), Ok(()));
         let id = next.id;
+        let quorum = self.write_quorum(id);
         let Some(entry) = self.chains.get_mut(&id) else { return };
         for target in entry.chain.in_state(PublicState::Serving) {
             if next.state_of(target) != Some(PublicState::Serving)
@@ -94,7 +114,13 @@ impl ManagerState {
                 self.out_since.remove(&member.target);
             }
         }
+        entry.track_replicas(&next, quorum);
         entry.chain = next;
+        let serving: Vec<TargetId> = entry.chain.in_state(PublicState::Serving).collect();
+        if !serving.is_empty() {
+            self.down_since.remove(&id);
+        }
+        serving.into_iter().for_each(|target| self.record_progress(target, work));
         work.writes.insert(Write::Chain(id));
         work.publishes = true;
     }

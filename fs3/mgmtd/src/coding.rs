@@ -32,9 +32,7 @@ fn common_divisor(a: usize, b: usize) -> usize {
 impl ChainEntry {
     /// The chain is for coded data and waits for its only target.
     pub(crate) fn is_lost(&self) -> bool {
-        self.coding.is_some()
-            && self.chain.in_state(PublicState::Serving).next().is_none()
-            && !self.chain.is_new()
+        self.coding.is_some() && self.is_down() && !self.chain.is_new()
     }
 }
 
@@ -85,10 +83,7 @@ impl ManagerState {
             let (id, target) = (ChainId(first + nth as u32), TargetId(self.next_target));
             self.next_target += 1;
             let coding = Coding { group: last + 1 + (nth / width) as u32, scheme, refilling: false };
-            let (chain, preferred) = (Chain::new(id, &[target]), vec![target]);
-            let entry =
-                ChainEntry { chain, preferred, moving: None, is_doubtful: false, coding: Some(coding) };
-            self.chains.insert(id, entry);
+            self.chains.insert(id, ChainEntry::new(id, vec![target], Some(coding)));
             self.owners.insert(target, (*node, id));
             self.dirty.insert(id);
             work.writes.insert(Write::Chain(id));

@@ -6,7 +6,7 @@ use firefly_types::{
 };
 use fs3_core::chain::LocalState;
 use fs3_core::coding::Scheme;
-use fs3_core::target::Resync;
+use fs3_core::target::{Resync, Watermarks};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -44,6 +44,42 @@ pub struct TargetStatus {
     pub stalled_by: Option<TargetId>,
     /// Which file system it lies on, zero if unknown, and bytes that all its targets together may take there.
     pub disk: (u64, u64),
+    /// How new its contents are.
+    pub age: TargetAge,
+}
+
+/// Evidence of how new a target's contents are.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct TargetAge {
+    /// Its log position; zero if it is not open.
+    pub position: u64,
+    /// It should hold its chain's data, and its directory is empty.
+    pub is_missing: bool,
+    /// Reported while its chain may be down.
+    pub watermarks: Option<Watermarks>,
+}
+
+/// A storage server's data directory.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DiskReport {
+    /// The random number in its label; not zero.
+    pub id: u64,
+    /// Mount point of the file system that holds it.
+    pub mount_point: String,
+    /// It held targets when the server started.
+    pub has_targets: bool,
+    /// Recent starts that have opened targets in it, oldest first; none is zero.
+    pub starts: Vec<Incarnation>,
+}
+
+/// A target directory that the routing table does not list.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct UnknownTarget {
+    pub target: TargetId,
+    /// The chain in which it has served, if it has a label.
+    pub chain: Option<ChainId>,
+    /// That chain's erasure-coding group and scheme.
+    pub coding: Option<(u32, Scheme)>,
 }
 
 /// One target's part of a scrub.
@@ -83,6 +119,10 @@ pub struct Heartbeat {
     pub format: u32,
     /// Targets of coded data that have everything again, says a meta server.
     pub refilled: Vec<TargetId>,
+    /// A storage server's data directory; `None` from earlier releases.
+    pub disk: Option<DiskReport>,
+    /// Targets in that directory which the routing table does not list.
+    pub unknown: Vec<UnknownTarget>,
 }
 
 /// What happens to a manager.
@@ -157,6 +197,12 @@ pub enum Order {
     LayGroups(Scheme),
     /// Members may store and say what the release before does not know.
     FinishUpgrade,
+    /// The data directory that was refused becomes the server's disk.
+    AcceptDisk(NodeId),
+    /// The target's chain, which is down, restarts from it.
+    Promote(TargetId),
+    /// An unknown target becomes a member of its chain.
+    Adopt(TargetId),
 }
 
 /// The answer to whoever caused the event.
@@ -205,6 +251,8 @@ pub enum Write {
     Counters,
     /// One chain.
     Chain(ChainId),
+    /// One chain, of which only log positions have changed. No answer has to wait for it.
+    Progress(ChainId),
     /// One node.
     Node(NodeId),
     /// One session, or its absence.

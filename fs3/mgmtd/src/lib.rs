@@ -14,6 +14,7 @@
 //! * A heartbeat of a process that has been replaced is refused for good.
 //! * After a restart the manager renews leases at once, but promotes and demotes nothing until every
 //!   server has had the time to find it, and until leases given before have run out.
+//! * A target whose disk is empty, foreign or rolled back does not serve and is not the source of a resync (`progress`).
 //! * When the manager itself was paused, silence in that time proves nothing.
 //!
 //! What a server must do in return: serve only while its lease runs (a lease of zero extends nothing;
@@ -31,12 +32,16 @@
 //!
 //! Not here yet: a second manager.
 
+mod adoption;
 pub mod bootstrap;
 mod chains;
 mod coding;
 #[cfg(test)]
 mod coding_tests;
 mod config;
+mod disks;
+#[cfg(test)]
+mod disks_tests;
 mod error;
 mod event;
 mod full;
@@ -45,6 +50,8 @@ mod moves;
 mod ops_tests;
 mod orders;
 pub mod persist;
+mod progress;
+mod recovery;
 mod server;
 mod sessions;
 mod stalls;
@@ -57,9 +64,15 @@ mod workers;
 
 pub use coding::Coding;
 pub use config::{MgmtdConfig, MgmtdSettings, Timing};
+pub use disks::DiskEntry;
 pub use error::MgmtdError;
-pub use event::{Decisions, Event, Fence, Heartbeat, Order, Reply, Role, ScrubProgress, TargetStatus, Write};
+pub use event::{
+    Decisions, DiskReport, Event, Fence, Heartbeat, Order, Reply, Role, ScrubProgress, TargetAge,
+    TargetStatus, UnknownTarget, Write,
+};
 pub use moves::{Cause, Move};
+pub use progress::{Progress, Replicas};
+pub use recovery::Survivor;
 pub use server::{Running, serve, serve_on};
 pub use sessions::{MAX_SESSIONS, Session};
 pub use state::{ChainEntry, ManagerState, NodeEntry, Plant, Tables, Tasks};

@@ -110,8 +110,8 @@ impl ManagerState {
                         }
                     }
                 }
-                Some(PublicState::LastSrv) => {
-                    // Nobody serves: the chain may need it again.
+                // Nobody serves: the chain may need it again, even if it is not complete.
+                _ if self.chains[&id].is_down() => {
                     if retiring {
                         self.set_retiring(id, false, work);
                     }

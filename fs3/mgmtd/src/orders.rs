@@ -61,6 +61,9 @@ impl ManagerState {
             }
             Order::LayGroups(scheme) => self.lay_groups(scheme, work),
             Order::FinishUpgrade => self.finish_upgrade(work),
+            Order::AcceptDisk(id) => self.accept_disk(id, work),
+            Order::Promote(target) => self.promote(target, work),
+            Order::Adopt(target) => self.adopt_target(target, work),
             Order::Scrub { start, rate_bytes } => {
                 work.writes.insert(Write::Tasks);
                 work.publishes = true;
@@ -140,6 +143,7 @@ impl ManagerState {
         }
         self.nodes.remove(&id);
         self.contacts.remove(&id);
+        self.refused_disks.remove(&id);
         work.writes.insert(Write::Node(id));
         let left: Vec<TargetId> =
             self.graves.iter().filter(|(_, (n, _))| *n == id).map(|(t, _)| *t).collect();
@@ -180,7 +184,7 @@ impl ManagerState {
         })
     }
 
-    fn storage_node(&self, id: NodeId) -> Result<(), WireError> {
+    pub(crate) fn storage_node(&self, id: NodeId) -> Result<(), WireError> {
         match self.nodes.get(&id) {
             Some(node) if node.role == Role::Storage => Ok(()),
             _ => refuse(

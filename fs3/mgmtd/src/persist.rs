@@ -4,8 +4,10 @@
 use crate::MgmtdError;
 use crate::coding::Coding;
 use crate::config::MgmtdSettings;
+use crate::disks::DiskEntry;
 use crate::event::{Role, Write};
 use crate::moves::{Cause, Move};
+use crate::progress::{Progress, Replicas};
 use crate::sessions::Session;
 use crate::state::{ChainEntry, ManagerState, NodeEntry, Tables, Tasks};
 use firefly_store::{Kv, Txn, transact};
@@ -80,6 +82,48 @@ struct ChainRecord {
     parity_chunks: u32,
     #[prost(bool, tag = "14")]
     refilling: bool,
+    #[prost(message, repeated, tag = "15")]
+    progress: Vec<ProgressRecord>,
+    #[prost(uint32, repeated, tag = "16")]
+    standbys: Vec<u32>,
+    #[prost(bool, tag = "17")]
+    accepts_empty: bool,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct ProgressRecord {
+    #[prost(uint32, tag = "1")]
+    target: u32,
+    #[prost(fixed64, tag = "2")]
+    start: u64,
+    #[prost(uint64, tag = "3")]
+    position: u64,
+    #[prost(fixed64, tag = "4")]
+    rejected: u64,
+    #[prost(uint64, tag = "5")]
+    complete_until: u64,
+}
+
+impl ProgressRecord {
+    fn new((target, progress): (&TargetId, &Progress)) -> Self {
+        Self {
+            target: target.0,
+            start: progress.start.0,
+            position: progress.position,
+            rejected: progress.rejected.0,
+            complete_until: progress.complete_until.0,
+        }
+    }
+
+    fn entry(&self) -> (TargetId, Progress) {
+        let progress = Progress {
+            start: Incarnation(self.start),
+            position: self.position,
+            rejected: Incarnation(self.rejected),
+            complete_until: ChainVersion(self.complete_until),
+        };
+        (TargetId(self.target), progress)
+    }
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -96,6 +140,11 @@ struct NodeRecord {
     retired: Vec<u64>,
     #[prost(bool, tag = "6")]
     draining: bool,
+    /// The accepted data directory; zero if there is none.
+    #[prost(fixed64, tag = "7")]
+    disk_id: u64,
+    #[prost(string, tag = "8")]
+    mount_point: String,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -202,6 +251,9 @@ impl ChainRecord {
             data_chunks: entry.coding.map_or(0, |c| c.scheme.data()),
             parity_chunks: entry.coding.map_or(0, |c| c.scheme.parity()),
             refilling: entry.coding.is_some_and(|c| c.refilling),
+            progress: entry.replicas.progress.iter().map(ProgressRecord::new).collect(),
+            standbys: entry.replicas.standbys.iter().map(|t| t.0).collect(),
+            accepts_empty: entry.replicas.accepts_empty,
         }
     }
 
@@ -220,6 +272,9 @@ impl ChainRecord {
         self.states = members.iter().map(|(is_behind, _)| state_code(state(*is_behind))).collect();
         self.targets = members.into_iter().map(|(_, target)| target).collect();
         self.is_doubtful = true;
+        // The chain may have acknowledged writes since the backup.
+        self.standbys.clear();
+        self.accepts_empty = false;
     }
 
     fn entry(&self, id: ChainId) -> Result<ChainEntry, String> {
@@ -263,7 +318,12 @@ impl ChainRecord {
                 Some(Coding { group, scheme, refilling: self.refilling })
             }
         };
-        Ok(ChainEntry { chain, preferred, moving, is_doubtful: self.is_doubtful, coding })
+        let replicas = Replicas {
+            progress: self.progress.iter().map(ProgressRecord::entry).collect(),
+            standbys: self.standbys.iter().copied().map(TargetId).collect(),
+            accepts_empty: self.accepts_empty,
+        };
+        Ok(ChainEntry { chain, preferred, moving, is_doubtful: self.is_doubtful, coding, replicas })
     }
 }
 
@@ -279,6 +339,8 @@ impl NodeRecord {
             incarnation: node.incarnation.0,
             retired: node.retired.iter().map(|i| i.0).collect(),
             draining: node.draining,
+            disk_id: node.disk.as_ref().map_or(0, |disk| disk.id),
+            mount_point: node.disk.as_ref().map(|disk| disk.mount_point.clone()).unwrap_or_default(),
         }
     }
 
@@ -294,6 +356,8 @@ impl NodeRecord {
             incarnation: Incarnation(self.incarnation),
             retired: self.retired.into_iter().map(Incarnation).collect(),
             draining: self.draining,
+            disk: (self.disk_id != 0)
+                .then_some(DiskEntry { id: self.disk_id, mount_point: self.mount_point }),
         })
     }
 }
@@ -335,7 +399,7 @@ pub fn write(state: &ManagerState, writes: &[Write], txn: &mut Txn) -> Result<()
                 };
                 txn.put(COUNTERS, &record.encode_to_vec());
             }
-            Write::Chain(id) => {
+            Write::Chain(id) | Write::Progress(id) => {
                 if let Some(entry) = state.chains.get(id) {
                     let node_of = |t| state.owners.get(&t).map_or(NodeId(0), |(node, _)| *node);
                     put_chain(txn, *id, entry, node_of);
@@ -567,7 +631,7 @@ mod tests {
         let members = vec![member(2, PublicState::Serving), member(1, PublicState::Syncing)];
         let chain = Chain { id: ChainId(7), version: ChainVersion(300), members };
         let preferred = vec![TargetId(1), TargetId(2)];
-        ChainEntry { chain, preferred, moving: None, is_doubtful: false, coding: None }
+        ChainEntry { chain, ..ChainEntry::new(ChainId(7), preferred, None) }
     }
 
     fn moved_chain() -> ChainEntry {
@@ -590,6 +654,7 @@ mod tests {
             incarnation: 0x0102,
             retired: vec![3],
             draining: false,
+            ..NodeRecord::default()
         };
         let wanted = "0801".to_owned()
             + "1209312e322e332e343a35"
@@ -634,6 +699,31 @@ mod tests {
         assert_eq!(hex(&cluster.encode_to_vec()), "0801120261621801200228023202".to_owned() + "0304");
     }
 
+    #[test]
+    fn golden_bytes_of_disks_and_progress() {
+        let progress = Progress {
+            start: Incarnation(3),
+            position: 4,
+            rejected: Incarnation(5),
+            complete_until: ChainVersion(6),
+        };
+        let progress = [(TargetId(2), progress)].into();
+        let replicas = Replicas { progress, standbys: vec![TargetId(1)], accepts_empty: true };
+        let entry = ChainEntry { replicas, ..sample_chain() };
+        let record = ChainRecord::new(&entry, |_| NodeId(1));
+        let end = "7a18 0802 110300000000000000 1804 210500000000000000 2806 82010101 880101";
+        assert!(hex(&record.encode_to_vec()).ends_with(&end.replace(' ', "")));
+        assert_eq!(record.entry(ChainId(7)), Ok(entry));
+
+        let disk = Some(DiskEntry { id: 9, mount_point: "/d".into() });
+        let node = NodeEntry { disk, ..NodeEntry::new(Role::Storage) };
+        assert_eq!(
+            hex(&NodeRecord::new(&node).encode_to_vec()),
+            "0801 390900000000000000 42022f64".replace(' ', "")
+        );
+        assert_eq!(NodeRecord::new(&node).entry(), Ok(node));
+    }
+
     #[tokio::test]
     async fn no_number_that_may_have_been_given_is_given_again() {
         let kv = firefly_store::MemKv::new();
@@ -653,7 +743,7 @@ mod tests {
             let members = members.iter().map(|&(t, state)| Member { target: TargetId(t), state }).collect();
             let chain = Chain { id: ChainId(7), version: ChainVersion(version), members };
             let preferred = vec![TargetId(1), TargetId(2), TargetId(3)];
-            ChainEntry { chain, preferred, moving: None, is_doubtful: version > 1000, coding: None }
+            ChainEntry { chain, is_doubtful: version > 1000, ..ChainEntry::new(ChainId(7), preferred, None) }
         };
         use PublicState::{LastSrv, Offline, Serving, Syncing};
         for (before, after) in [

@@ -177,6 +177,7 @@ enum Message {
     Event(Event, Answer),
     Table(oneshot::Sender<Arc<pb::RoutingTable>>),
     Workers(oneshot::Sender<Vec<pb::WorkerInfo>>),
+    Recovery(oneshot::Sender<pb::RecoveryReport>),
 }
 
 /// What servers have said of themselves with their last heartbeats, for people, and when.
@@ -199,7 +200,7 @@ struct Outcome {
 struct Decided {
     writes: BTreeSet<Write>,
     outcomes: Vec<Outcome>,
-    /// Something has changed beside sessions of clients.
+    /// Something has changed beside sessions of clients and log positions.
     is_for_all: bool,
 }
 
@@ -266,6 +267,9 @@ impl Owner {
                     }
                     Some(Message::Workers(answer)) => {
                         let _ = answer.send(self.state.workers());
+                    }
+                    Some(Message::Recovery(answer)) => {
+                        let _ = answer.send(wire::recovery_report(&self.state));
                     }
                     None => return Ok(()),
                 },
@@ -354,7 +358,8 @@ impl Owner {
         let decisions = self.state.step(event, self.clock.now());
         let table = decisions.publishes.then(|| Arc::new(wire::routing_table(&self.state, self.clock.now())));
         let answer = answer.map(|answer| (decisions.reply, answer));
-        let is_of_clients = |write: &Write| matches!(write, Write::Session(_) | Write::Counters);
+        let is_of_clients =
+            |write: &Write| matches!(write, Write::Session(_) | Write::Counters | Write::Progress(_));
         let is_for_all = table.is_some() || !decisions.writes.iter().all(is_of_clients);
         let outcome = Outcome { notes: decisions.notes, table, answer };
         if decisions.writes.is_empty() && !is_for_all && self.is_durable() {
@@ -515,6 +520,13 @@ impl Operator for Service {
             Reply::Accepted(message) => Ok(Response::new(pb::AdministerReply { message })),
             other => Err(unexpected(&other)),
         }
+    }
+
+    async fn get_recovery(
+        &self,
+        _: Request<pb::GetRecoveryRequest>,
+    ) -> Result<Response<pb::RecoveryReport>, Status> {
+        self.ask(Message::Recovery).await.map(Response::new)
     }
 
     async fn list_workers(

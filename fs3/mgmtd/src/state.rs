@@ -3,9 +3,13 @@
 
 use crate::coding::Coding;
 use crate::config::{MgmtdSettings, Timing};
-use crate::event::{Decisions, Event, Fence, Heartbeat, Reply, Role, TargetStatus, Write};
+use crate::disks::{DiskEntry, RefusedDisk};
+use crate::event::{
+    Decisions, DiskReport, Event, Fence, Heartbeat, Reply, Role, TargetStatus, UnknownTarget, Write,
+};
 use crate::full::note_full;
 use crate::moves::Move;
+use crate::progress::Replicas;
 use crate::sessions::{Session, Sessions};
 use crate::stalls::note_stalls;
 use firefly_types::{
@@ -38,6 +42,8 @@ pub struct ChainEntry {
     pub is_doubtful: bool,
     /// The chain is for erasure-coded data.
     pub coding: Option<Coding>,
+    /// What is known about the contents of its targets.
+    pub replicas: Replicas,
 }
 
 /// What is durable of a node.
@@ -56,6 +62,8 @@ pub struct NodeEntry {
     pub retired: Vec<Incarnation>,
     /// Its targets are moved elsewhere, and it gets no new ones.
     pub draining: bool,
+    /// A storage server's accepted data directory.
+    pub disk: Option<DiskEntry>,
 }
 
 /// What operators have ordered and takes long.
@@ -91,6 +99,9 @@ pub(crate) struct Contact {
     acts_on: RoutingVersion,
     /// The newest format that its release knows; 0: it has not been heard.
     pub(crate) format: u32,
+    /// Its data directory, and the targets there that the routing table does not list.
+    pub(crate) disk: Option<DiskReport>,
+    pub(crate) unknown: Vec<UnknownTarget>,
 }
 
 /// Everything that is durable.
@@ -137,6 +148,16 @@ pub enum Plant {
     KeepFull,
     /// Somebody takes the place of a client that has lost its session before all servers know.
     TrustFence,
+    /// A disk is trusted although it does not list the start under which its progress was recorded.
+    IgnoreLineage,
+    /// A target is trusted although its log is behind the recorded position.
+    IgnorePosition,
+    /// Replicas that restart a chain together are not compared.
+    IgnorePeers,
+    /// A target stays a standby although its chain acknowledges writes without it.
+    KeepStandbys,
+    /// No standby takes over from a lost replica.
+    NeverTakeOver,
 }
 
 /// The manager as a value.
@@ -175,6 +196,15 @@ pub struct ManagerState {
     pub(crate) taken_back: BTreeMap<TargetId, RoutingVersion>,
     /// Nodes that failed to take a chain's target in, and when: another is tried first.
     pub(crate) failed_moves: BTreeMap<(ChainId, NodeId), Nanos>,
+    /// Data directories that servers offer and the manager refuses.
+    pub(crate) refused_disks: BTreeMap<NodeId, RefusedDisk>,
+    /// Chains whose log positions have advanced since they were stored, and when they are stored next.
+    pub(crate) unstored_progress: BTreeSet<ChainId>,
+    pub(crate) stores_progress_at: Nanos,
+    /// Chains whose standbys were recorded by an earlier manager, perhaps under other settings.
+    pub(crate) unchecked_standbys: Vec<ChainId>,
+    /// Since when chains are down, as far as this manager knows.
+    pub(crate) down_since: BTreeMap<ChainId, Nanos>,
     /// When workers look next, and when the next chain may be turned.
     pub(crate) works_at: Nanos,
     pub(crate) rotates_at: Nanos,
@@ -206,6 +236,8 @@ impl ManagerState {
             fence: tables.routing_version,
             acts_on: RoutingVersion(0),
             format: 0,
+            disk: None,
+            unknown: Vec::new(),
         };
         Self {
             fence: Fence { version: tables.routing_version, until: now.after(timing.dead_after()) },
@@ -237,6 +269,16 @@ impl ManagerState {
             reunions: BTreeMap::new(),
             taken_back: BTreeMap::new(),
             failed_moves: BTreeMap::new(),
+            refused_disks: BTreeMap::new(),
+            unstored_progress: BTreeSet::new(),
+            stores_progress_at: now,
+            unchecked_standbys: tables
+                .chains
+                .iter()
+                .filter(|(_, entry)| !entry.replicas.standbys.is_empty())
+                .map(|(id, _)| *id)
+                .collect(),
+            down_since: BTreeMap::new(),
             works_at: now,
             rotates_at: now,
             chains: tables.chains,
@@ -298,6 +340,7 @@ impl ManagerState {
         let mut work = Work::default();
         self.forgive_own_pause(now);
         self.now = now;
+        self.drop_overtaken_standbys(&mut work);
         let is_tick = event == Event::Tick;
         let reply = match event {
             Event::Tick => Ok(Reply::Done),
@@ -415,6 +458,8 @@ impl ManagerState {
             fence: RoutingVersion(0),
             acts_on: RoutingVersion(0),
             format: 0,
+            disk: None,
+            unknown: Vec::new(),
         });
         if node.retired.contains(&beat.incarnation) {
             return refuse(
@@ -439,6 +484,12 @@ impl ManagerState {
                     ),
                 );
             }
+        }
+        self.admit_disk(&beat, work)?;
+        let (Some(node), Some(contact)) = (self.nodes.get_mut(&id), self.contacts.get_mut(&id)) else {
+            return refuse(ErrorKind::Internal, format!("the record of {id} is missing"));
+        };
+        if beat.incarnation != contact.incarnation {
             if contact.incarnation != Incarnation(0) {
                 node.retire(contact.incarnation);
                 work.writes.insert(Write::Node(id));
@@ -460,6 +511,12 @@ impl ManagerState {
         contact.heard = now;
         contact.acts_on = beat.routing_version;
         contact.format = beat.format;
+        // A heartbeat from before the label listed this start may arrive after a later one.
+        let lists_start = |disk: &DiskReport| disk.starts.last() == Some(&beat.incarnation);
+        if !contact.disk.as_ref().is_some_and(lists_start) {
+            contact.disk = beat.disk;
+        }
+        contact.unknown = beat.unknown;
         (contact.grace, contact.pauses) = (Duration::ZERO, 0);
         if node.address != beat.address {
             node.address = beat.address;
@@ -471,6 +528,7 @@ impl ManagerState {
                 .targets
                 .get(*target)
                 .is_none_or(|old| old.local != status.local || old.synced_at != status.synced_at)
+                || status.age.watermarks.is_some()
         };
         let changed: Vec<TargetId> = beat.targets.iter().filter(is_changed).map(|(t, _)| *t).collect();
         self.dirty.extend(changed.iter().filter_map(|t| self.owners.get(t)).map(|(_, chain)| *chain));
@@ -478,6 +536,7 @@ impl ManagerState {
         note_stalls(&mut self.stalls, &beat.targets);
         // A target that is missing is no news: a heartbeat from before the node had read the table
         // may arrive after one from later.
+        let reported: Vec<TargetId> = beat.targets.keys().copied().collect();
         contact.targets.extend(beat.targets);
         if !node.alive && node.incarnation == contact.incarnation {
             node.alive = true;
@@ -488,6 +547,8 @@ impl ManagerState {
         }
         work.answers = Some(id);
         self.refilled(&refilled, work);
+        reported.into_iter().for_each(|target| self.record_progress(target, work));
+        self.adopt_reported(id, work);
         Ok(Reply::Done)
     }
 
@@ -649,6 +710,12 @@ impl ManagerState {
 }
 
 impl ChainEntry {
+    /// A chain that has never served, with its targets in the preferred order.
+    pub(crate) fn new(id: ChainId, preferred: Vec<TargetId>, coding: Option<Coding>) -> Self {
+        let chain = Chain::new(id, &preferred);
+        Self { chain, preferred, moving: None, is_doubtful: false, coding, replicas: Replicas::default() }
+    }
+
     /// Whether somebody else is to take the place of a member in this state, if that lasts. Of other chains than those for coded
     /// data the last one to serve has no successor.
     pub(crate) fn is_out(&self, state: PublicState) -> bool {
@@ -666,6 +733,7 @@ impl NodeEntry {
             incarnation: Incarnation(0),
             retired: Vec::new(),
             draining: false,
+            disk: None,
         }
     }
 

@@ -77,6 +77,8 @@ impl Bench {
             routing_version: self.state.routing_version(),
             format: format::NEWEST,
             refilled: Vec::new(),
+            disk: None,
+            unknown: Vec::new(),
         }
     }
 
@@ -135,6 +137,7 @@ pub(crate) fn status(local: LocalState, synced_at: u64) -> TargetStatus {
         is_full: false,
         stalled_by: None,
         disk: (0, 0),
+        age: Default::default(),
     }
 }
 

@@ -1,18 +1,20 @@
 //! Between the wire's messages and the state's own types: requests are validated here, the routing
 //! table is built here.
 
-use crate::event::{Event, Heartbeat, Order, Role, ScrubProgress, TargetStatus};
+use crate::event::{
+    DiskReport, Event, Heartbeat, Order, Role, ScrubProgress, TargetAge, TargetStatus, UnknownTarget,
+};
 use crate::moves::Cause;
 use crate::state::ManagerState;
 use firefly_control::{is_any, parse_address};
 use firefly_proto::mgmtd as pb;
 use firefly_types::{
-    AttemptEpoch, ChainVersion, ClientId, ErrorKind, Incarnation, JobId, Nanos, NodeId, RoutingVersion,
-    SessionEpoch, TargetId, WireError,
+    AttemptEpoch, ChainId, ChainVersion, ClientId, ErrorKind, Incarnation, JobId, Nanos, NodeId,
+    RoutingVersion, SessionEpoch, TargetId, WireError,
 };
 use fs3_core::chain::{LocalState, PublicState};
 use fs3_core::coding::Scheme;
-use fs3_core::target::Resync;
+use fs3_core::target::{Resync, Watermark, Watermarks};
 use std::collections::BTreeMap;
 
 /// Workers and counters that a server may tell of.
@@ -21,6 +23,8 @@ const MAX_TOLD: usize = 100;
 const MAX_TARGETS: usize = 4096;
 /// Longest description of a client, bytes.
 const MAX_DESCRIPTION: usize = 1024;
+/// Starts that the label of a data directory may list.
+const MAX_STARTS: usize = 256;
 /// A target's reason is cut to this many bytes: all of them travel in every routing table.
 const MAX_REASON: usize = 160;
 
@@ -74,6 +78,11 @@ pub(crate) fn heartbeat(request: pb::HeartbeatRequest) -> Result<Event, WireErro
             is_full: report.is_full,
             stalled_by: (report.stalled_by != 0).then_some(TargetId(report.stalled_by)),
             disk: (report.disk_id, report.disk_free_bytes),
+            age: TargetAge {
+                position: report.log_position,
+                is_missing: report.is_missing,
+                watermarks: report.watermarks.map(watermarks),
+            },
         };
         if targets.insert(target, status).is_some() {
             return Err(invalid(format!("{target} is reported twice")));
@@ -88,7 +97,74 @@ pub(crate) fn heartbeat(request: pb::HeartbeatRequest) -> Result<Event, WireErro
         routing_version: RoutingVersion(request.routing_version),
         format: request.format_version,
         refilled: request.refilled.into_iter().take(MAX_TARGETS).map(TargetId).collect(),
+        disk: request.disk.map(disk).transpose()?,
+        unknown: request.unknown_targets.iter().take(MAX_TARGETS).filter_map(unknown_target).collect(),
     }))
+}
+
+fn disk(report: pb::DiskReport) -> Result<DiskReport, WireError> {
+    if report.id == 0 || report.starts.contains(&0) || report.starts.len() > MAX_STARTS {
+        return Err(invalid(format!(
+            "a disk report needs an id above 0 and at most {MAX_STARTS} starts above 0"
+        )));
+    }
+    Ok(DiskReport {
+        id: report.id,
+        mount_point: cut(&report.mount_point, MAX_DESCRIPTION).to_owned(),
+        has_targets: report.has_targets,
+        starts: report.starts.into_iter().map(Incarnation).collect(),
+    })
+}
+
+fn unknown_target(found: &pb::UnknownTarget) -> Option<UnknownTarget> {
+    let coding =
+        found.coding.map(|c| Scheme::new(c.data_chunks, c.parity_chunks).map(|scheme| (c.group, scheme)));
+    let is_valid =
+        found.chain_id != 0 && coding.is_none_or(|coding| coding.is_some_and(|(group, _)| group != 0));
+    let (chain, coding) =
+        if is_valid { (Some(ChainId(found.chain_id)), coding.flatten()) } else { (None, None) };
+    (found.target_id != 0).then_some(UnknownTarget { target: TargetId(found.target_id), chain, coding })
+}
+
+fn watermarks(marks: pb::Watermarks) -> Watermarks {
+    let channel = |pb::Watermark { client_id, channel, session_epoch, committed, durable }| {
+        ((ClientId(client_id), channel), Watermark { epoch: SessionEpoch(session_epoch), committed, durable })
+    };
+    let channels = marks.channels.into_iter().map(channel).collect();
+    Watermarks { oldest: SessionEpoch(marks.oldest_session), channels }
+}
+
+/// What needs an operator's attention.
+pub(crate) fn recovery_report(state: &ManagerState) -> pb::RecoveryReport {
+    let refused = state.refused_disks.iter();
+    let refused =
+        refused.map(|(node, disk)| pb::RefusedDisk { node_id: node.0, problem: disk.problem.clone() });
+    let unknown = state.unknown_targets().map(|(node, found)| pb::UnknownTarget {
+        target_id: found.target.0,
+        node_id: node.0,
+        chain_id: found.chain.map_or(0, |chain| chain.0),
+        coding: found.coding.map(|(group, scheme)| pb::ChainCoding {
+            group,
+            data_chunks: scheme.data(),
+            parity_chunks: scheme.parity(),
+            refilling: false,
+        }),
+    });
+    let down = state.chains.iter().filter(|(_, entry)| entry.is_down() && !entry.chain.is_new());
+    let down = down.map(|(id, _)| {
+        let survivor = state.survivor(*id);
+        pb::DownChain {
+            chain_id: id.0,
+            survivor: survivor.map_or(0, |best| best.target.0),
+            is_complete: survivor.is_some_and(|best| best.is_complete),
+            is_empty: survivor.is_some_and(|best| best.is_empty),
+        }
+    });
+    pb::RecoveryReport {
+        refused_disks: refused.collect(),
+        unknown_targets: unknown.take(crate::MAX_TARGETS as usize).collect(),
+        down_chains: down.collect(),
+    }
 }
 
 fn scrub(progress: pb::ScrubProgress) -> ScrubProgress {
@@ -149,6 +225,9 @@ pub(crate) fn order(request: pb::AdministerRequest) -> Result<Event, WireError> 
                 })?)
             }
             Some(Wanted::FinishUpgrade(_)) => Order::FinishUpgrade,
+            Some(Wanted::AcceptDisk(o)) => Order::AcceptDisk(node(o.node_id)?),
+            Some(Wanted::PromoteTarget(o)) => Order::Promote(TargetId(o.target_id)),
+            Some(Wanted::AdoptTarget(o)) => Order::Adopt(TargetId(o.target_id)),
             Some(Wanted::Scrub(o)) => Order::Scrub { start: !o.stop, rate_bytes: o.rate_bytes },
             None => return Err(invalid("an order that this release does not know".into())),
         };
@@ -225,11 +304,14 @@ pub(crate) fn routing_table(state: &ManagerState, now: Nanos) -> pb::RoutingTabl
         silent_ms: state.heard_of(*id, now).map_or(0, |d| d.as_millis() as u64),
         draining: node.draining,
         format_version: state.contacts.get(id).map_or(0, |contact| contact.format),
+        data_dir_id: node.disk.as_ref().map_or(0, |disk| disk.id),
     });
     let moving = |chain| state.chains.get(&chain).and_then(|entry| entry.moving);
     let targets = state.owners.iter().map(|(id, (node, chain))| {
         let status = state.target_status(*id);
+        let defect = state.disqualification(*id);
         let local = match status.map(|s| s.local) {
+            _ if defect.is_some() => pb::LocalState::Offline,
             Some(LocalState::UpToDate) => pb::LocalState::UpToDate,
             Some(LocalState::Online) => pb::LocalState::Online,
             Some(LocalState::Offline) => pb::LocalState::Offline,
@@ -245,7 +327,10 @@ pub(crate) fn routing_table(state: &ManagerState, now: Nanos) -> pb::RoutingTabl
             local_state: local as i32,
             used_bytes: status.map_or(0, |s| s.used_bytes),
             capacity_bytes: status.map_or(0, |s| s.capacity_bytes),
-            reason: status.map(|s| s.reason.clone()).unwrap_or_default(),
+            reason: match (status.map_or("", |s| &s.reason), defect) {
+                ("", Some(defect)) => defect.describe().to_owned(),
+                (reason, _) => reason.to_owned(),
+            },
             is_volatile: status.is_some_and(|s| s.is_volatile),
             retiring: moving(*chain).is_some_and(|m| m.retiring && m.from == *id),
             scrub: status.map(|s| scrub_info(&s.scrub)).filter(|s| s.pass > 0),
@@ -276,6 +361,7 @@ pub(crate) fn routing_table(state: &ManagerState, now: Nanos) -> pb::RoutingTabl
             parity_chunks: coding.scheme.parity(),
             refilling: coding.refilling,
         }),
+        accepts_empty: entry.replicas.accepts_empty,
     });
     let ended = state.sessions.ended();
     let graves = state.graves.iter().map(|(t, (n, _))| pb::Grave { target_id: t.0, node_id: n.0 });
@@ -344,6 +430,8 @@ mod tests {
         refused(|r| r.node_id = 0);
         refused(|r| r.incarnation = 0);
         refused(|r| r.role = 0);
+        refused(|r| r.disk = Some(pb::DiskReport::default()));
+        refused(|r| r.disk = Some(pb::DiskReport { id: 1, starts: vec![0], ..Default::default() }));
         refused(|r| r.role = 77);
         refused(|r| r.address = "nowhere".into());
         refused(|r| r.address = "0.0.0.0:9".into());

@@ -25,6 +25,9 @@ impl ManagerState {
             return;
         }
         self.works_at = self.now.after(crate::config::ms(self.timing.heartbeat_ms));
+        self.store_progress(work);
+        self.recover_chains(work);
+        self.trim_chains(work);
         for worker in WORKERS {
             worker.work(self, work);
         }

@@ -741,6 +741,14 @@ impl<D: Disk + 'static> Host<D> {
         lock(&self.machine).resync()
     }
 
+    pub(crate) fn log_position(&self) -> u64 {
+        self.engine.core().log_position()
+    }
+
+    pub(crate) fn watermarks(&self, limit: usize) -> fs3_core::target::Watermarks {
+        lock(&self.machine).watermarks(limit)
+    }
+
     pub(crate) fn usage(&self) -> Usage {
         self.engine.usage()
     }

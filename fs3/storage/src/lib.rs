@@ -4,6 +4,7 @@
 //! * [`engine`] keeps chunks on one disk: redirect on write, checksums in the map, group commit.
 //! * `host` runs one target: machine and engine, a disk thread, the calls along the chain.
 //! * `node` has the targets of one node and follows the routing table.
+//! * `labels` identifies the data directory and the targets in it.
 //! * [`serve`] starts it all: the net service, heartbeats, routing.
 //!
 //! Invariants:
@@ -20,6 +21,7 @@ mod checked;
 mod clock;
 pub mod engine;
 mod host;
+mod labels;
 mod listing;
 mod manager;
 mod map;

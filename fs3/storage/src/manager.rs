@@ -31,6 +31,9 @@ pub(crate) async fn heartbeats(node: Arc<Node>, listen: SocketAddr, manager: Lin
             routing_version,
             format_version: fs3_core::format::NEWEST,
             process: process.clone(),
+            // After the targets: the label lists this start before any target is open.
+            disk: node.disk_report(),
+            unknown_targets: node.unknown_targets(),
             ..HeartbeatRequest::default()
         };
         // The lease runs from here, not from the answer: the manager may count from no later.

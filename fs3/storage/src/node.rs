@@ -6,6 +6,7 @@ use crate::checked::Checked;
 use crate::clock::now;
 use crate::engine::{Disk, Engine, EngineError, EngineOptions, FileDisk, Header, Way};
 use crate::host::{Host, Surroundings};
+use crate::labels::{self, DataDir};
 use crate::planted;
 use crate::scrub::{self, Order, Progress};
 use firefly_control::Report;
@@ -14,15 +15,23 @@ use firefly_proto::mgmtd as pb;
 use firefly_types::{ChainId, ChainVersion, ErrorKind, Nanos, RoutingVersion, TargetId, WireError, lock};
 use fs3_core::chain::{LocalState, PublicState};
 use fs3_core::node::{Action, Closed, Event, Member, OpenError, Table};
-use fs3_core::target::{self, ChainView, EndedSessions, Resync, Target, TargetOptions};
-use std::collections::{HashMap, VecDeque};
+use fs3_core::target::{
+    self, ChainView, EndedSessions, Resync, Target, TargetOptions, Watermark, Watermarks,
+};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, Once, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 
 /// How long a target that gave way stays out at first.
 const PAUSE: Duration = Duration::from_secs(1);
+
+/// Watermarks per target and per heartbeat. They keep a heartbeat far below gRPC's limit of 4 MiB.
+const MAX_TARGET_WATERMARKS: usize = 4096;
+const MAX_HEARTBEAT_WATERMARKS: usize = 32_768;
+/// Unknown targets that a heartbeat reports. Others follow when those are adopted or removed.
+const MAX_UNKNOWN_TARGETS: usize = 1024;
 
 pub(crate) type TargetHost = Host<Box<dyn Disk>>;
 
@@ -37,6 +46,10 @@ struct Running {
 pub(crate) struct Node {
     pub(crate) config: StorageConfig,
     pub(crate) incarnation: u64,
+    /// `None` if the disk was too full for a label.
+    labelled: Option<Mutex<DataDir>>,
+    refusal_logged: Once,
+    unknown: Mutex<Vec<pb::UnknownTarget>>,
     client: Client,
     pool: BufPool,
     budget: Arc<Semaphore>,
@@ -73,11 +86,14 @@ impl Surroundings for Node {
 }
 
 impl Node {
-    pub(crate) fn new(config: StorageConfig, incarnation: u64) -> Arc<Self> {
+    pub(crate) fn new(config: StorageConfig, incarnation: u64, labelled: Option<DataDir>) -> Arc<Self> {
         let client = Client::of(config.identity.clone(), Traffic::Storage);
         Arc::new(Self {
             config,
             incarnation,
+            labelled: labelled.map(Mutex::new),
+            refusal_logged: Once::new(),
+            unknown: Mutex::default(),
             client,
             pool: BufPool::new(POOL_BYTES),
             budget: Arc::new(Semaphore::new(POOL_BYTES / 2)),
@@ -168,19 +184,81 @@ impl Node {
     /// Takes in a routing table. Blocks on disk: opening and emptying targets.
     pub(crate) fn apply(self: &Arc<Self>, table: &pb::RoutingTable) {
         let _settling = lock(&self.settling);
-        if table.version <= self.routing_version() {
+        if table.version <= self.routing_version() || !self.claim_data_dir(table) {
             return;
         }
+        self.find_unknown_targets(table);
         let nodes: HashMap<u32, &str> = table.nodes.iter().map(|n| (n.node_id, n.address.as_str())).collect();
         let address =
             |t: &pb::TargetInfo| Some((TargetId(t.target_id), (*nodes.get(&t.node_id)?).to_owned()));
         *self.addresses.write().unwrap_or_else(PoisonError::into_inner) =
             table.targets.iter().filter_map(address).filter(|(_, a)| !a.is_empty()).collect();
         self.step(Event::Table(self.read(table)));
+        self.label_targets(table);
         if let Some(order) = table.scrub {
             let order = Order { pass: order.pass, active: order.active, rate: order.rate_bytes };
             self.scrub_order.send_if_modified(|old| std::mem::replace(old, order) != order);
         }
+    }
+
+    /// Whether the table lets this server use its data directory. If so, the directory's label lists this start.
+    fn claim_data_dir(&self, table: &pb::RoutingTable) -> bool {
+        let (node, dir) = (self.config.node_id, self.config.data_dir.display());
+        let accepted =
+            table.nodes.iter().find(|info| info.node_id == node.0).map_or(0, |info| info.data_dir_id);
+        let mut labelled = self.labelled.as_ref().map(lock);
+        if accepted != 0 && labelled.as_ref().is_none_or(|own| own.id() != accepted) {
+            self.refusal_logged.call_once(|| {
+                tracing::warn!(
+                    "{dir} is not the data directory that {node} had, so no target is opened until the manager accepts \
+                     it. It accepts an empty disk at the same mount point. Otherwise mount the right disk and restart, or \
+                     run `ff fs node accept-disk {node}`"
+                );
+            });
+            return false;
+        }
+        if let Some(Err(error)) = labelled.as_mut().map(|own| own.record_start(self.incarnation)) {
+            // The manager then records progress under the previous start, which the label does list.
+            tracing::warn!(%error, "cannot record this start in the label of {dir}");
+        }
+        true
+    }
+
+    fn find_unknown_targets(&self, table: &pb::RoutingTable) {
+        let listed = table.targets.iter().map(|t| (t.node_id, t.target_id));
+        let listed = listed.chain(table.graves.iter().map(|g| (g.node_id, g.target_id)));
+        let own: HashSet<u32> =
+            listed.filter(|(node, _)| *node == self.config.node_id.0).map(|(_, t)| t).collect();
+        // If the directory cannot be read, opening its targets reports why.
+        let found = labels::targets_in(&self.config.data_dir).unwrap_or_default();
+        let unknown = found.into_iter().filter(|t| !own.contains(&t.0)).take(MAX_UNKNOWN_TARGETS);
+        let unknown = unknown.map(|target| labels::describe_unknown(&self.dir(target), target)).collect();
+        *lock(&self.unknown) = unknown;
+    }
+
+    fn label_targets(&self, table: &pb::RoutingTable) {
+        let serves =
+            |t: &&pb::TargetInfo| t.node_id == self.config.node_id.0 && t.state() == pb::PublicState::Serving;
+        for info in table.targets.iter().filter(serves) {
+            let target = TargetId(info.target_id);
+            let chain = table.chains.iter().find(|chain| chain.chain_id == info.chain_id);
+            if let Some(chain) = chain.filter(|_| self.host(target).is_ok())
+                && let Err(error) = labels::label_target(&self.dir(target), chain)
+            {
+                tracing::warn!(%target, %error, "cannot label the target with its chain; the next routing table retries");
+            }
+        }
+    }
+
+    pub(crate) fn disk_report(&self) -> Option<pb::DiskReport> {
+        self.labelled.as_ref().map(|own| lock(own).report())
+    }
+
+    /// Unknown targets whose directories still exist.
+    pub(crate) fn unknown_targets(&self) -> Vec<pb::UnknownTarget> {
+        let mut unknown = lock(&self.unknown);
+        unknown.retain(|found| self.dir(TargetId(found.target_id)).exists());
+        unknown.clone()
     }
 
     /// What the table says to this node.
@@ -198,7 +276,8 @@ impl Node {
                 retiring: info.retiring,
                 // A folder that cannot be looked at is not an empty one; opening it says what is wrong. A new target of
                 // coded data begins empty.
-                is_empty: !chain.coding.is_some_and(|coding| coding.refilling)
+                is_empty: !chain.accepts_empty
+                    && !chain.coding.is_some_and(|coding| coding.refilling)
                     && FileDisk::is_empty(&self.dir(target)).unwrap_or(false),
             })
         };
@@ -340,11 +419,13 @@ impl Node {
             let core = lock(&self.core);
             (core.version(), core.reports())
         };
+        let watermarks = MAX_TARGET_WATERMARKS.min(MAX_HEARTBEAT_WATERMARKS / reports.len().max(1));
         let message = |(target, report): (TargetId, fs3_core::node::Report)| {
             let mut message = pb::TargetReport {
                 target_id: target.0,
                 synced_at_version: report.synced_at.0,
                 reason: report.reason,
+                is_missing: report.is_missing,
                 scrub: lock(&self.scrubs).get(&target).map(Progress::message),
                 ..pb::TargetReport::default()
             };
@@ -362,6 +443,13 @@ impl Node {
                 message.disk_free_bytes = usage.disk_free_bytes;
                 message.resync = Some(resync_message(host.resync()));
                 message.is_full = host.is_full();
+                // With the injected bug that skips flushes, lost writes must reach the checker of a fault run.
+                if planted::reports_position() {
+                    message.log_position = host.log_position();
+                }
+                if lock(&self.core).needs_watermarks(target, now()) {
+                    message.watermarks = Some(watermarks_message(host.watermarks(watermarks)));
+                }
                 message.stalled_by = host.stalled_by().map_or(0, |t| t.0);
                 if message.is_full && message.reason.is_empty() {
                     message.reason = "its disk is full: writes that need room are refused".into();
@@ -390,6 +478,20 @@ fn chain_view(chain: &pb::ChainInfo, min_write_replicas: u32) -> ChainView {
         serving: in_state(pb::PublicState::Serving).collect(),
         syncing: in_state(pb::PublicState::Syncing).next(),
         min_write_replicas,
+    }
+}
+
+fn watermarks_message(marks: Watermarks) -> pb::Watermarks {
+    let channel = |((client, channel), mark): ((firefly_types::ClientId, u32), Watermark)| pb::Watermark {
+        client_id: client.0,
+        channel,
+        session_epoch: mark.epoch.0,
+        committed: mark.committed,
+        durable: mark.durable,
+    };
+    pb::Watermarks {
+        oldest_session: marks.oldest.0,
+        channels: marks.channels.into_iter().map(channel).collect(),
     }
 }
 

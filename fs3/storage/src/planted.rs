@@ -16,6 +16,10 @@ fn variable(name: &str) -> Option<String> {
     if cfg!(debug_assertions) { std::env::var(name).ok() } else { None }
 }
 
+pub(crate) fn reports_position() -> bool {
+    variable("FIREFLY_PLANTED_BUG").is_none_or(|name| name != "no-flush")
+}
+
 pub(crate) fn bug() -> Bug {
     let Some(name) = variable("FIREFLY_PLANTED_BUG") else { return Bug::default() };
     let machine = |m| Bug { machine: Some(m), engine: None };

@@ -1,6 +1,7 @@
 //! Start and stop of a storage node.
 
 use crate::engine::is_full;
+use crate::labels::DataDir;
 use crate::manager;
 use crate::node::Node;
 use crate::service::StorageService;
@@ -108,9 +109,14 @@ pub fn serve(
 
 async fn start(config: StorageConfig, stop: CancellationToken) -> Result<Running, ServeError> {
     let data_dir = |source| ServeError::DataDir { dir: config.data_dir.display().to_string(), source };
+    let labelled = match DataDir::open(&config.data_dir, config.identity.cluster, config.node_id) {
+        // A full disk of an earlier release must still serve reads and removals. It is labelled at a later start.
+        Err(error) if is_full(&error) => None,
+        opened => Some(opened.map_err(data_dir)?),
+    };
     let incarnation = next_incarnation(&config.data_dir).map_err(data_dir)?;
     let manager = Link::open(&config.manager, &config.identity.secret)?;
-    let node = Node::new(config.clone(), incarnation);
+    let node = Node::new(config.clone(), incarnation, labelled);
     let calls = Arc::new(Calls::new(&STORAGE));
     node.report.tell_of_calls(Arc::clone(&calls));
     let service = Arc::new(StorageService { node: Arc::clone(&node), calls });
@@ -165,7 +171,6 @@ async fn start(config: StorageConfig, stop: CancellationToken) -> Result<Running
 
 /// A number higher than at any earlier start: time, made to grow by the last one on file.
 fn next_incarnation(data_dir: &Path) -> std::io::Result<u64> {
-    std::fs::create_dir_all(data_dir)?;
     let path = data_dir.join("incarnation");
     let last = match std::fs::read_to_string(&path) {
         Ok(text) => text.trim().parse().unwrap_or(0),

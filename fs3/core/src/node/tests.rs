@@ -170,3 +170,21 @@ fn a_node_that_stops_opens_nothing_any_more() {
     assert_eq!(drive(&mut node, Event::Table(table(4, Serving)), 1), "");
     assert!(node.reports().is_empty());
 }
+
+#[test]
+fn an_empty_target_that_has_served_stays_closed_until_its_data_return() {
+    let mut node = Node::new(PAUSE);
+    let empty = |version| {
+        let mut table = table(version, LastSrv);
+        table.targets[0].is_empty = true;
+        Event::Table(table)
+    };
+    assert_eq!(drive(&mut node, empty(2), 1), "idle confirm report");
+    assert_eq!(drive(&mut node, empty(3), 1), "confirm report");
+    assert!(node.reports()[&ONE].is_missing);
+    assert_eq!(
+        drive(&mut node, Event::Table(table(4, LastSrv)), 1),
+        "open sessions lease chain confirm report"
+    );
+    assert!(!node.reports()[&ONE].is_missing);
+}

@@ -335,6 +335,9 @@ impl<B: Clone> Target<B> {
             if let Some(meta) = self.committed.remove(chunk) {
                 self.version_floor = self.version_floor.max(meta.version);
             }
+            // The engine removes a left-over update with its chunk. An operator may promote this target before the
+            // resync ends, and it must not commit that update then.
+            self.abandon(*chunk, error(ErrorKind::Stale, "the chain has removed this chunk"));
         }
         self.resync.removed += gone.len() as u64;
         // Nobody waits for it: the last flush of the filling comes behind it.

@@ -150,6 +150,13 @@ impl Records {
         self.channels.get(&(context.client, context.channel)).copied()
     }
 
+    /// Each channel, with its client's newest session and the sequence number of its last update.
+    pub(super) fn sequences(&self) -> impl Iterator<Item = ((ClientId, u32), SessionEpoch, u64)> + '_ {
+        self.channels.iter().map(|(channel, record)| {
+            (*channel, self.sessions.get(&channel.0).copied().unwrap_or_default(), record.sequence)
+        })
+    }
+
     /// Notes that the request took effect. Never goes back: a client that gave up on one request
     /// may have moved on before it took effect.
     pub fn commit(&mut self, context: &Context, version: u64, length: u32) {

@@ -49,10 +49,10 @@ impl Tenure {
                 self.complete = true;
                 // The fill had ended, and had been reported, before this process started.
                 let first = first || std::mem::take(&mut self.held);
-                // A chain begins at version 1 (nobody serves) or 2 (it was just let begin); after
-                // that, empty is not complete.
+                // A target is created at version 1, before the manager lets it serve. Version 2 lasts
+                // until the chain first changes, however much is written.
                 match first {
-                    true if is_empty && version > ChainVersion(2) => Verdict::Lost,
+                    true if is_empty && version > ChainVersion(1) => Verdict::Lost,
                     true => Verdict::Open,
                     false => Verdict::Keep,
                 }
@@ -98,6 +98,7 @@ mod tests {
         assert_eq!(lives(&[(LastSrv, 1), (Serving, 2), (Serving, 3)], true), [Open, Keep, Keep]);
         assert_eq!(lives(&[(LastSrv, 9), (Serving, 10)], false), [Open, Keep]);
         assert_eq!(lives(&[(LastSrv, 9)], true), [Lost]);
+        assert_eq!(lives(&[(Serving, 2)], true), [Lost]);
         // Out after it served: opened anew once, then filled, then complete again.
         let life = [
             (Serving, 2),

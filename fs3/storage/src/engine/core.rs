@@ -258,11 +258,13 @@ pub(super) struct Shared<B> {
     pub(super) damaged: bool,
     /// More is free than is needed: the next pause between groups is for giving it back.
     pub(super) shrinks: bool,
+    /// See [`Core::log_position`].
+    pub(super) log_position: u64,
 }
 
 impl<B> Shared<B> {
     pub(super) fn new(state: State) -> Self {
-        Self { state, queue: VecDeque::new(), failed: None, damaged: false, shrinks: false }
+        Self { state, queue: VecDeque::new(), failed: None, damaged: false, shrinks: false, log_position: 1 }
     }
 }
 
@@ -435,6 +437,12 @@ impl<B: Payload> Core<B> {
             disk_free_bytes: free,
             disk_id: disk.id(),
         }
+    }
+
+    /// The number after that of the last durable log frame, not counting the frame that this opening wrote. It never
+    /// decreases unless the volume loses writes.
+    pub fn log_position(&self) -> u64 {
+        lock(&self.shared).log_position
     }
 
     /// Whether the next pause between groups is for giving room back.

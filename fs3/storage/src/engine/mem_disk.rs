@@ -26,7 +26,7 @@ pub enum WriteFault {
 #[derive(Clone, Default)]
 pub struct MemDisk(Arc<Mutex<Memory>>);
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Memory {
     bytes: Vec<u8>,
     /// What each unsynced sector held, oldest (durable) first.
@@ -155,6 +155,11 @@ impl MemDisk {
     /// Changes bytes of the volume behind the engine's back.
     pub fn edit(&self, edit: impl FnOnce(&mut [u8])) {
         edit(&mut self.lock().bytes);
+    }
+
+    /// An independent disk with the same contents, synced and unsynced, and without limit or planned faults.
+    pub fn duplicate(&self) -> Self {
+        Self(Arc::new(Mutex::new(Memory { limit: None, fuse: None, fault: None, ..self.lock().clone() })))
     }
 
     /// A copy of the volume.

@@ -95,6 +95,7 @@ impl<B: Payload> Core<B> {
         let mut replay = Replay::begin(disk, &superblock, options)?;
         let mut log = log_of(&superblock);
         let is_closed = replay.log(&mut log, header.seed())?;
+        let log_position = log.sequence;
         if !is_closed {
             // See the module: the log is closed with a frame before anything else happens.
             let mut body = Vec::new();
@@ -112,7 +113,7 @@ impl<B: Payload> Core<B> {
         let state = replay.state;
         let recovered = state.recovered();
         let writer = Writer::new(log, header.seed(), superblock.generation);
-        let mut shared = Shared::new(state);
+        let mut shared = Shared { log_position, ..Shared::new(state) };
         find_room(disk, &writer, &mut shared);
         Ok((Self { header, options, shared: Mutex::new(shared), writer: Mutex::new(writer) }, recovered))
     }

@@ -573,10 +573,11 @@ impl<B: Payload> Writer<B> {
     }
 
     fn publish(&mut self, core: &Core<B>) {
+        let mut shared = lock(&core.shared);
         if let Some(Frame { at, len }) = self.frame.take() {
             self.log.advance(at, len);
+            shared.log_position = self.log.sequence;
         }
-        let mut shared = lock(&core.shared);
         let Shared { state, queue, .. } = &mut *shared;
         for item in self.items.drain(..) {
             let freed = match item {

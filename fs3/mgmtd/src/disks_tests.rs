@@ -1,0 +1,332 @@
+//! Disk identity, outdated replicas, takeover, promotion and adoption, without a clock.
+
+use crate::event::{DiskReport, Event, Order, UnknownTarget};
+use crate::state::ManagerState;
+use crate::state_tests::Bench;
+use firefly_types::{ChainId, ClientId, ErrorKind, Incarnation, NodeId, SessionEpoch, TargetId, WireError};
+use fs3_core::chain::PublicState::{self, LastSrv, Offline, Serving, Syncing, Waiting};
+use fs3_core::coding::Scheme;
+use fs3_core::format;
+use fs3_core::target::{Watermark, Watermarks};
+use std::collections::BTreeMap;
+
+/// Chain 1 consists of these, on n3 and n4.
+const T1: TargetId = TargetId(1);
+const T2: TargetId = TargetId(2);
+
+/// A storage server whose targets all have the same age.
+#[derive(Clone)]
+struct Server {
+    disk: DiskReport,
+    position: u64,
+    /// Committed and durable sequence number of the only client.
+    sequences: (u64, u64),
+    is_missing: bool,
+    is_running: bool,
+    unknown: Vec<UnknownTarget>,
+}
+
+struct Lab {
+    bench: Bench,
+    servers: BTreeMap<u32, Server>,
+    starts: u64,
+}
+
+impl Lab {
+    /// Three servers with six chains of two, which have stored their progress.
+    fn new(min_write_replicas: u32) -> Self {
+        let mut lab = Self { bench: Bench::new(), servers: BTreeMap::new(), starts: 0 };
+        lab.bench.settings.min_write_replicas = Some(min_write_replicas);
+        lab.restart_manager();
+        for node in [3, 4, 5] {
+            lab.start(node, Self::empty(node.into(), "/data"));
+            lab.server(node).is_missing = false;
+        }
+        lab.write(10);
+        assert_eq!(lab.chain(), [(T1, Serving), (T2, Serving)]);
+        lab
+    }
+
+    fn empty(id: u64, mount_point: &str) -> Server {
+        let disk = DiskReport { id, mount_point: mount_point.into(), has_targets: false, starts: Vec::new() };
+        Server {
+            disk,
+            position: 1,
+            sequences: (0, 0),
+            is_missing: true,
+            is_running: false,
+            unknown: Vec::new(),
+        }
+    }
+
+    fn server(&mut self, node: u32) -> &mut Server {
+        self.servers.get_mut(&node).unwrap()
+    }
+
+    fn start(&mut self, node: u32, mut server: Server) {
+        self.starts += 1;
+        server.disk.starts.push(Incarnation(self.starts));
+        self.servers.insert(node, Server { is_running: true, ..server });
+    }
+
+    fn restart(&mut self, node: u32) {
+        self.start(node, self.servers[&node].clone());
+    }
+
+    fn stop(&mut self, node: u32) {
+        self.server(node).is_running = false;
+        self.run(4000);
+    }
+
+    fn restart_manager(&mut self) {
+        let Bench { state, settings, now } = &mut self.bench;
+        *state = ManagerState::new(settings.clone(), state.tables(), *now);
+    }
+
+    /// Everything restarts at once, and n3 has this disk then.
+    fn power_cut(&mut self, n3: Server) {
+        self.restart_manager();
+        self.start(3, n3);
+        self.restart(4);
+        self.restart(5);
+        self.run(6000);
+    }
+
+    /// The running servers write up to this position and report it.
+    fn write(&mut self, position: u64) {
+        for server in self.servers.values_mut().filter(|server| server.is_running) {
+            (server.position, server.sequences) = (position, (position, position));
+        }
+        self.run(3000);
+    }
+
+    fn beat(&mut self, node: u32) -> Result<(), WireError> {
+        let server = self.servers[&node].clone();
+        let mut beat = self.bench.heartbeat(node, server.disk.starts.last().unwrap().0);
+        for (target, status) in &mut beat.targets {
+            let (committed, durable) = server.sequences;
+            let channels =
+                [((ClientId(1), 0), Watermark { epoch: SessionEpoch(1), committed, durable })].into();
+            let state = &self.bench.state;
+            let entry = &state.chains[&state.owners[target].1];
+            let is_complete = entry.chain.complete().any(|t| t == *target) && !entry.chain.is_new();
+            let may_be_empty =
+                entry.replicas.accepts_empty || entry.coding.is_some_and(|coding| coding.refilling);
+            status.age.is_missing = server.is_missing && is_complete && !may_be_empty && entry.is_down();
+            if status.age.is_missing {
+                status.local = fs3_core::chain::LocalState::Offline;
+                continue;
+            }
+            if is_complete {
+                status.local = fs3_core::chain::LocalState::UpToDate;
+            }
+            status.age.position = server.position;
+            status.age.watermarks = Some(Watermarks { channels, ..Watermarks::default() });
+        }
+        (beat.disk, beat.unknown) = (Some(server.disk), server.unknown);
+        self.bench.step(Event::Heartbeat(beat)).reply.map(drop)
+    }
+
+    fn run(&mut self, ms: u64) {
+        for _ in 0..ms / 500 {
+            for node in [3, 4, 5] {
+                if self.servers[&node].is_running {
+                    let _ = self.beat(node);
+                }
+            }
+            self.bench.run(500, &[]);
+        }
+    }
+
+    fn order(&mut self, order: Order) -> Result<(), ErrorKind> {
+        self.bench.step(Event::Order(order)).reply.map(drop).map_err(|error| error.kind)
+    }
+
+    fn members(&self, chain: u32) -> Vec<(TargetId, PublicState)> {
+        self.bench.state.chain(ChainId(chain)).unwrap().members.iter().map(|m| (m.target, m.state)).collect()
+    }
+
+    fn chain(&self) -> Vec<(TargetId, PublicState)> {
+        self.members(1)
+    }
+}
+
+#[test]
+fn intact_replicas_restart_together_without_a_resync() {
+    let mut lab = Lab::new(2);
+    lab.power_cut(lab.servers[&3].clone());
+    assert_eq!(lab.chain(), [(T1, Serving), (T2, Serving)]);
+}
+
+#[test]
+fn an_empty_or_rolled_back_disk_is_resynced_after_a_total_outage() {
+    let mut lab = Lab::new(2);
+    lab.power_cut(Lab::empty(30, "/data"));
+    assert_eq!(lab.chain(), [(T2, Serving), (T1, Syncing)]);
+
+    // No chain changes between the image and the outage, and the watermarks do not show the loss.
+    let mut lab = Lab::new(2);
+    lab.write(20);
+    lab.power_cut(Server { position: 10, ..lab.servers[&3].clone() });
+    assert_eq!(lab.chain(), [(T2, Serving), (T1, Syncing)]);
+}
+
+#[test]
+fn peers_expose_a_rollback_of_writes_that_no_heartbeat_reported() {
+    let mut lab = Lab::new(2);
+    lab.server(4).sequences = (11, 11);
+    lab.power_cut(lab.servers[&3].clone());
+    assert_eq!(lab.chain(), [(T2, Serving), (T1, Syncing)]);
+
+    // A pending update may have been acknowledged.
+    let mut lab = Lab::new(2);
+    lab.server(4).sequences = (10, 11);
+    lab.power_cut(lab.servers[&3].clone());
+    assert_eq!(lab.chain(), [(T2, Serving), (T1, Syncing)]);
+}
+
+#[test]
+fn a_rolled_back_last_replica_stays_out_until_the_right_disk_returns() {
+    let mut lab = Lab::new(1);
+    lab.stop(4);
+    let image = lab.servers[&3].clone();
+    lab.write(20);
+    let current = lab.servers[&3].clone();
+    lab.power_cut(image);
+    assert_eq!(lab.chain(), [(T1, LastSrv), (T2, Waiting)]);
+    // Restarts advance the log.
+    lab.power_cut(Server { position: 25, ..lab.servers[&3].clone() });
+    assert_eq!(lab.chain(), [(T1, LastSrv), (T2, Waiting)]);
+    lab.power_cut(current);
+    assert_eq!(lab.chain(), [(T1, Serving), (T2, Syncing)]);
+}
+
+#[test]
+fn an_image_from_before_the_last_start_is_outdated_whatever_its_position() {
+    let mut lab = Lab::new(1);
+    lab.stop(4);
+    let image = Server { position: 99, ..lab.servers[&3].clone() };
+    lab.restart(3);
+    lab.write(20);
+    lab.power_cut(image);
+    assert_eq!(lab.chain(), [(T1, LastSrv), (T2, Waiting)]);
+}
+
+#[test]
+fn a_directory_that_is_not_the_mounted_disk_needs_the_operator() {
+    let mut lab = Lab::new(2);
+    assert_eq!(lab.order(Order::AcceptDisk(NodeId(3))), Err(ErrorKind::NotFound));
+    let original = lab.servers[&3].clone();
+    lab.start(3, Lab::empty(30, "/"));
+    let refusal = lab.beat(3).unwrap_err().message;
+    assert!(
+        refusal.contains("mounted at /data") && refusal.contains("ff fs node accept-disk n3"),
+        "{refusal}"
+    );
+    lab.run(4000);
+    assert_eq!(lab.chain(), [(T2, Serving), (T1, Offline)]);
+    lab.order(Order::AcceptDisk(NodeId(3))).unwrap();
+    lab.run(1000);
+    assert_eq!(lab.chain(), [(T2, Serving), (T1, Syncing)]);
+
+    lab.start(3, Server { disk: DiskReport { has_targets: true, ..original.disk.clone() }, ..original });
+    assert!(lab.beat(3).unwrap_err().message.contains("an earlier disk"));
+}
+
+#[test]
+fn a_server_of_an_earlier_release_drops_the_records() {
+    let mut lab = Lab::new(2);
+    lab.bench.state.format = format::SECOND;
+    let beat = crate::Heartbeat { format: format::SECOND, ..lab.bench.heartbeat(3, 99) };
+    lab.bench.step(Event::Heartbeat(beat)).reply.unwrap();
+    let tables = lab.bench.state.tables();
+    assert_eq!(tables.nodes[&NodeId(3)].disk, None);
+    assert_eq!(tables.chains[&ChainId(1)].replicas.progress.keys().collect::<Vec<_>>(), [&T2]);
+}
+
+#[test]
+fn a_standby_takes_over_from_a_lost_last_replica() {
+    let mut lab = Lab::new(2);
+    lab.stop(4);
+    lab.power_cut(Lab::empty(30, "/data"));
+    assert_eq!(lab.chain(), [(T2, Serving), (T1, Syncing)]);
+
+    // A server that is only away gets the time that a rebuild waits.
+    let mut lab = Lab::new(2);
+    lab.stop(4);
+    lab.stop(3);
+    lab.restart(4);
+    lab.run(590_000);
+    assert_eq!(lab.chain(), [(T1, LastSrv), (T2, Waiting)]);
+    lab.run(15_000);
+    assert_eq!(lab.chain()[0], (T2, Serving));
+}
+
+#[test]
+fn a_replica_that_may_have_missed_writes_serves_only_when_promoted() {
+    for lowered_later in [false, true] {
+        let mut lab = Lab::new(if lowered_later { 2 } else { 1 });
+        assert_eq!(lab.order(Order::Promote(T2)), Err(ErrorKind::Conflict), "the chain serves");
+        lab.stop(4);
+        lab.bench.settings.min_write_replicas = Some(1);
+        lab.power_cut(Lab::empty(30, "/data"));
+        assert_eq!(lab.chain(), [(T1, LastSrv), (T2, Waiting)]);
+        let survivor = lab.bench.state.survivor(ChainId(1)).unwrap();
+        assert_eq!((survivor.target, survivor.is_complete), (T2, false));
+        assert_eq!(lab.order(Order::Promote(T1)), Err(ErrorKind::Unavailable), "it is empty");
+        // A move must not remove the only survivor.
+        lab.order(Order::DrainTarget(T2)).unwrap();
+        lab.order(Order::Promote(T2)).unwrap();
+        assert_eq!(lab.chain()[0], (T2, Serving));
+    }
+}
+
+#[test]
+fn a_chain_without_any_data_restarts_empty_when_promoted() {
+    let mut lab = Lab::new(2);
+    lab.servers.insert(4, Lab::empty(40, "/data"));
+    lab.power_cut(Lab::empty(30, "/data"));
+    assert_eq!(lab.chain(), [(T1, LastSrv), (T2, LastSrv)]);
+    assert!(lab.bench.state.survivor(ChainId(1)).unwrap().is_empty);
+    lab.order(Order::Promote(T1)).unwrap();
+    lab.run(1000);
+    assert_eq!(lab.chain(), [(T1, Serving), (T2, Syncing)]);
+    assert!(!lab.bench.state.chains[&ChainId(1)].replicas.accepts_empty);
+}
+
+#[test]
+fn an_erasure_coded_target_on_a_new_disk_is_rebuilt_at_once() {
+    let mut lab = Lab::new(2);
+    lab.order(Order::LayGroups(Scheme::new(2, 1).unwrap())).unwrap();
+    lab.write(20);
+    let old = lab.members(7)[0].0;
+    lab.power_cut(Lab::empty(30, "/data"));
+    let [(new, Serving)] = lab.members(7)[..] else { panic!("{:?}", lab.members(7)) };
+    assert!(new != old && lab.bench.state.chains[&ChainId(7)].coding.unwrap().refilling);
+}
+
+#[test]
+fn unknown_targets_are_adopted_or_reported() {
+    let mut lab = Lab::new(2);
+    let unknown = |target, chain: Option<u32>, coding| UnknownTarget {
+        target: TargetId(target),
+        chain: chain.map(ChainId),
+        coding,
+    };
+    let coded = unknown(50, Some(7), Some((1, Scheme::new(2, 1).unwrap())));
+    lab.server(5).unknown = vec![coded, unknown(51, Some(1), None), unknown(52, None, None)];
+    lab.run(1000);
+    assert_eq!(lab.members(7), [(TargetId(50), Serving)]);
+    let reported: Vec<u32> = lab.bench.state.unknown_targets().map(|(_, found)| found.target.0).collect();
+    assert_eq!(reported, [51, 52]);
+    for (target, kind) in [(51, ErrorKind::Conflict), (52, ErrorKind::Conflict), (53, ErrorKind::NotFound)] {
+        assert_eq!(lab.order(Order::Adopt(TargetId(target))), Err(kind));
+    }
+    lab.stop(3);
+    lab.stop(4);
+    lab.order(Order::Adopt(TargetId(51))).unwrap();
+    lab.run(1000);
+    lab.order(Order::Promote(TargetId(51))).unwrap();
+    assert_eq!(lab.chain()[0], (TargetId(51), Serving));
+    assert!(lab.bench.state.tables().next_target > 51);
+}
