@@ -1,5 +1,6 @@
 //! `ff status`: what runs, whether the data is whole, and by what the servers are reached.
 
+use crate::cmd::fs::recovery;
 use crate::cmd::{backups, network};
 use crate::connect::routing;
 use crate::context::{Context, Global};
@@ -16,7 +17,7 @@ use std::time::{Duration, Instant};
 ///
 /// For each storage and meta server: the transport that this machine reaches it by (RDMA or TCP, and
 /// why not RDMA), and what its own connections use. Also how old the backup is, if there is one. Fails if a role does not run, if data has no
-/// copy left that serves, or if a server that runs does not answer.
+/// copy left that serves, if a server's disk is refused, or if a server that runs does not answer.
 #[derive(clap::Args, Clone, Debug)]
 pub struct StatusArgs {
     /// First wait until all copies of the data serve, as between the restarts of two machines
@@ -103,6 +104,11 @@ pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
         Err(_) => None,
     };
 
+    let recovery = match &routing {
+        Ok(_) => Some(recovery::report(&context).await?),
+        Err(_) => None,
+    };
+
     let known = routing.as_ref().map_or(&[][..], |routing| &routing.nodes[..]);
     let backups = backups::look(&context, known).await;
 
@@ -121,6 +127,7 @@ pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
                 "metrics": metrics(name),
             })).collect::<Vec<_>>(),
             "chains": health,
+            "recovery": recovery.as_ref().map(recovery::to_json),
             "backups": backups,
             "network": network.as_ref().and_then(|n| n.as_ref().ok()),
             "agents": nodes.as_ref().ok().map(|nodes| nodes.iter().map(|n| serde_json::json!({
@@ -164,6 +171,7 @@ pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
             (_, Err(error)) => println!("chains: unknown: {error:#}"),
             _ => {}
         }
+        recovery.iter().flat_map(recovery::describe).for_each(|line| println!("{line}"));
         match &network {
             Some(Ok(network)) => network.print(),
             Some(Err(error)) => println!("network: {error:#}"),
@@ -191,6 +199,9 @@ pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
             "the cluster is not whole: `ff up` starts what does not run; logs are in {}",
             cluster.logs().display()
         );
+    }
+    if let Some(disk) = recovery.iter().flat_map(|report| &report.refused_disks).next() {
+        anyhow::bail!("{}", disk.problem);
     }
     if let Some(network) = network.transpose()?
         && let [first, others @ ..] = network.unreachable().as_slice()

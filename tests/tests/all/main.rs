@@ -9,6 +9,7 @@ mod clones;
 mod coding;
 mod control;
 mod csi;
+mod disks;
 mod etcd;
 mod faults;
 mod file_locks;

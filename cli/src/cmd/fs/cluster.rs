@@ -9,8 +9,8 @@ use crate::table::table;
 use anyhow::{Context as _, Result, bail};
 use firefly_proto::mgmtd::administer_request::Order;
 use firefly_proto::mgmtd::{
-    AddNode, DrainNode, DrainTarget, LocalState, MoveCause, NodeRole, PublicState, RemoveNode, ReplaceTarget,
-    ResyncProgress, RoutingTable, TargetInfo,
+    AcceptDisk, AddNode, AdoptTarget, DrainNode, DrainTarget, LocalState, MoveCause, NodeRole, PublicState,
+    RemoveNode, ReplaceTarget, ResyncProgress, RoutingTable, TargetInfo,
 };
 use firefly_types::{ByteSize, NodeId};
 use fs3_core::placement::{RecoveryTraffic, recovery_traffic};
@@ -25,6 +25,21 @@ pub enum ChainCommand {
     Show {
         /// Which, as `ff fs chain ls` names it
         chain: String,
+    },
+    /// Restart chains that are down from their best surviving replica
+    ///
+    /// For chains whose last serving replica is lost for good. Unless the survivor provably has every
+    /// acknowledged write, the command lists the files that may be affected and asks for confirmation.
+    /// The other replicas are then resynced from the survivor, so writes that it lacks are lost.
+    Promote {
+        /// Which chains; default: all that are down and have a survivor
+        chains: Vec<String>,
+        /// Promote this target instead of the best survivor of its chain
+        #[arg(long, conflicts_with = "chains")]
+        target: Option<String>,
+        /// Do not ask for confirmation
+        #[arg(short, long)]
+        yes: bool,
     },
 }
 
@@ -52,6 +67,14 @@ pub enum TargetCommand {
         /// Wait until it is done, with a progress bar
         #[arg(long)]
         wait: bool,
+    },
+    /// Add a target that the manager does not know to its chain, which must be down
+    ///
+    /// For targets that were created after the backup from which the manager was restored. `ff status`
+    /// lists them. Afterwards `ff fs chain promote` restarts the chain.
+    Adopt {
+        /// Which, as `ff status` names it
+        target: String,
     },
 }
 
@@ -82,6 +105,14 @@ pub enum NodeCommand {
         #[arg(long, conflicts_with = "cancel")]
         wait: bool,
     },
+    /// Accept the data directory that a storage server offers in place of its recorded disk
+    ///
+    /// Its targets are resynced from the other replicas before they serve. An empty disk at the old mount
+    /// point is accepted without this command.
+    AcceptDisk {
+        /// Which, as `ff fs node ls` names it
+        node: String,
+    },
     /// Take a storage server that holds nothing out of the cluster
     Remove {
         /// Which, as `ff fs node ls` names it
@@ -107,6 +138,11 @@ pub(super) async fn chain(command: ChainCommand, global: &Global) -> Result<()> 
             let chain = number(&chain, 'c')?;
             show_chain(&table_of(global).await?, chain, global.json)
         }
+        ChainCommand::Promote { chains, target, yes } => {
+            let chains = chains.iter().map(|chain| number(chain, 'c')).collect::<Result<Vec<_>>>()?;
+            let target = target.map(|target| number(&target, 't')).transpose()?;
+            super::recovery::promote(&chains, target, yes, global).await
+        }
     }
 }
 
@@ -114,6 +150,10 @@ pub(super) async fn chain(command: ChainCommand, global: &Global) -> Result<()> 
 pub(super) async fn target(command: TargetCommand, global: &Global) -> Result<()> {
     let (target, wanted, wait) = match command {
         TargetCommand::Ls => return targets(&table_of(global).await?, global.json),
+        TargetCommand::Adopt { target } => {
+            let target_id = number(&target, 't')?;
+            (target_id, Order::AdoptTarget(AdoptTarget { target_id }), false)
+        }
         TargetCommand::Drain { target, wait } => {
             let target_id = number(&target, 't')?;
             (target_id, Order::DrainTarget(DrainTarget { target_id }), wait)
@@ -158,6 +198,9 @@ pub(super) async fn node(command: NodeCommand, global: &Global) -> Result<()> {
                 wait_for("drain", global, |table| table.targets.iter().all(|t| t.node_id != node_id)).await?;
             }
             Ok(())
+        }
+        NodeCommand::AcceptDisk { node } => {
+            order(Order::AcceptDisk(AcceptDisk { node_id: number(&node, 'n')? }), false, global).await
         }
         NodeCommand::Remove { node } => {
             let node_id = number(&node, 'n')?;
@@ -378,7 +421,7 @@ fn nodes(routing: &RoutingTable, as_json: bool) -> Result<()> {
                 json!({
                     "node": n.node_id, "role": role_name(n.role()), "address": n.address,
                     "alive": n.alive, "silent_ms": n.silent_ms, "draining": n.draining,
-                    "targets": held(n.node_id),
+                    "targets": held(n.node_id), "incarnation": n.incarnation,
                 })
             })
             .collect();

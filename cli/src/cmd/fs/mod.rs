@@ -12,6 +12,7 @@ mod mdtest;
 mod mounting;
 mod now;
 mod quota;
+pub(crate) mod recovery;
 mod threads;
 mod trash;
 mod tree;
@@ -302,6 +303,18 @@ fn myself() -> Result<Credentials> {
     use rustix::process::{getegid, geteuid, getgroups};
     let groups = getgroups()?.into_iter().map(|g| g.as_raw()).collect();
     Ok(Credentials { uid: geteuid().as_raw(), gid: getegid().as_raw(), groups, umask: 0 })
+}
+
+/// Asks the user at the terminal. Without a terminal the answer is no.
+async fn confirm(question: &str) -> Result<bool> {
+    use std::io::{IsTerminal, Write};
+    if !std::io::stdin().is_terminal() {
+        return Ok(false);
+    }
+    print!("{question} [y/N] ");
+    crate::out::Out.flush()?;
+    let line = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await?.transpose()?;
+    Ok(line.is_some_and(|line| ["y", "yes"].contains(&line.trim().to_lowercase().as_str())))
 }
 
 fn print(value: &Value) -> Result<()> {
