@@ -72,6 +72,12 @@ groups:
         annotations:
           summary: "Data on the disks at {{ $labels.instance }} was damaged, and repaired from another copy"
           runbook: docs/troubleshooting.md#corrupt-blocks-repaired
+      - alert: FireflyDataMissing
+        expr: increase(firefly_client_missing_chunks_total[1h]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Programs on {{ $labels.instance }} got EIO because file data are missing"
+          runbook: docs/troubleshooting.md#file-data-missing
       - alert: FireflyBackupOld
         expr: firefly_backup_age_seconds > 600
         for: 5m

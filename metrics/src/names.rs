@@ -118,6 +118,7 @@ metrics! {
         RETRIES Counter "firefly_client_retries_total" [] "Calls repeated after a failure"
         SWITCHES Counter "firefly_client_replica_switches_total" [] "Reads that another copy answered after one had failed"
         MISMATCHES Counter "firefly_client_checksum_mismatches_total" [] "Data that arrived damaged and was read again"
+        MISSING_CHUNKS Counter "firefly_client_missing_chunks_total" [] "Reads and writes that failed with EIO because a chunk had lost data"
         DIRTY Gauge "firefly_client_dirty_bytes" [] "Written data that waits in memory"
     }
 }

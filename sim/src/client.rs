@@ -172,6 +172,7 @@ impl Client {
             length,
             crc,
             chunk_bytes: bytes(SLOTS),
+            expected_length: 0,
             payload,
         }
     }

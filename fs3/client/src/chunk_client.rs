@@ -93,6 +93,7 @@ impl ChunkClient {
                 offset: piece.chunk_offset,
                 length: piece.len,
                 chunk_bytes: layout.chunk_bytes(),
+                expected_length: 0,
             };
             let payload = self.io.payload(&bytes[from..from + piece.len as usize]).await;
             self.io.update(update, Some(payload)).await?;
@@ -117,8 +118,8 @@ impl ChunkClient {
             if bytes.is_empty() {
                 return Ok(());
             }
-            let (kind, length) = (UpdateKind::Write, bytes.len() as u32);
-            let update = Update { chunk: chunk(to), chain, kind, offset: 0, length, chunk_bytes };
+            let write = Update::new(UpdateKind::Write, chunk(to), chain, chunk_bytes);
+            let update = Update { length: bytes.len() as u32, ..write };
             self.io.update(update, Some(bytes)).await.map(drop)
         });
         stream::iter(copies).buffer_unordered(AT_ONCE).try_collect().await
@@ -129,14 +130,8 @@ impl ChunkClient {
         let removals = (span.0..=span.1).map(|index| async move {
             let (chain, chunk_bytes) = (layout.chain_of(index), layout.chunk_bytes());
             let chunk = ChunkId { data: data.0, generation: data.1, index };
-            let update = Update {
-                chunk,
-                chain,
-                kind: UpdateKind::Remove,
-                offset: 0,
-                length: chunk_bytes,
-                chunk_bytes,
-            };
+            let update =
+                Update { length: chunk_bytes, ..Update::new(UpdateKind::Remove, chunk, chain, chunk_bytes) };
             match self.io.update(update, None).await {
                 Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
                 _ => Ok(()),

@@ -62,6 +62,15 @@ pub(crate) struct Update {
     pub(crate) offset: u32,
     pub(crate) length: u32,
     pub(crate) chunk_bytes: u32,
+    /// See `UpdateRequest.expected_length`.
+    pub(crate) expected_length: u32,
+}
+
+impl Update {
+    /// An update of no bytes at the start of a chunk.
+    pub(crate) fn new(kind: UpdateKind, chunk: ChunkId, chain: ChainId, chunk_bytes: u32) -> Self {
+        Self { chunk, chain, kind, offset: 0, length: 0, chunk_bytes, expected_length: 0 }
+    }
 }
 
 /// A part of a chunk that is to be read.
@@ -360,6 +369,7 @@ impl ChunkIo {
                         length: update.length,
                         crc32c: crc,
                         chunk_bytes: update.chunk_bytes,
+                        expected_length: update.expected_length,
                     };
                     let call = Call {
                         method: method::UPDATE,
@@ -417,6 +427,7 @@ impl ChunkIo {
                 offset: 0,
                 length: keep,
                 chunk_bytes: layout.chunk_bytes(),
+                expected_length: keep,
             };
             self.update(update, None).await?;
         }

@@ -12,6 +12,7 @@ use firefly_types::{ChainId, ChunkId, DataId, ErrorKind};
 use fs3_core::coding::{CODED, Coded, Codings, Scheme, Shard, add, is_coded};
 use fs3_core::layout::Layout;
 use fs3_core::shares::Shares;
+use fs3_core::sparse::HoleMap;
 use futures::future::{BoxFuture, try_join_all};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use std::sync::Arc;
@@ -198,6 +199,7 @@ impl ChunkIo {
             offset: part.offset,
             length: bytes.len() as u32,
             chunk_bytes: coded.chunk_bytes(),
+            expected_length: 0,
         };
         self.update(update, Some(bytes)).await.map(drop)
     }
@@ -213,17 +215,20 @@ impl ChunkClient {
     pub async fn encode(
         &self,
         from: &Shares,
+        holes: &HoleMap,
         layout: &Layout,
         to: DataId,
         coded: &Coded,
     ) -> Result<(), FsError> {
-        let stripes = coded.stripes().map(|stripe| self.encode_stripe(from, layout, to, coded, stripe));
+        let stripes =
+            coded.stripes().map(|stripe| self.encode_stripe(from, holes, layout, to, coded, stripe));
         stream::iter(stripes).buffer_unordered(AT_ONCE).try_collect().await
     }
 
     async fn encode_stripe(
         &self,
         from: &Shares,
+        holes: &HoleMap,
         layout: &Layout,
         to: DataId,
         coded: &Coded,
@@ -236,7 +241,7 @@ impl ChunkClient {
         for offset in (0..data[0].bytes).step_by(PIECE as usize) {
             let part = Part { data: to, stripe, offset, length: PIECE };
             let mut pieces: Vec<Buf> =
-                try_join_all(data.iter().map(|shard| self.uncoded(from, layout, part, shard))).await?;
+                try_join_all(data.iter().map(|shard| self.uncoded(from, holes, layout, part, shard))).await?;
             for (nth, shard) in parity.iter().enumerate() {
                 let recipe = scheme.recipe(data.len() + nth, &every).unwrap_or_default();
                 let mut sum = vec![0; part.of(shard) as usize];
@@ -253,6 +258,7 @@ impl ChunkClient {
     async fn uncoded(
         &self,
         from: &Shares,
+        holes: &HoleMap,
         layout: &Layout,
         part: Part,
         shard: &Shard,
@@ -268,6 +274,16 @@ impl ChunkClient {
         let bytes = self.io.read(&wanted).await?;
         if bytes.len() == length as usize {
             return Ok(bytes);
+        }
+        let start = u64::from(index) * u64::from(layout.chunk_bytes()) + u64::from(part.offset);
+        if holes.required(start..start + u64::from(length)) > start + bytes.len() as u64 {
+            // Stripes of zeros would hide the loss for good.
+            let message = format!(
+                "cannot erasure-code chunk {chunk}: its data are missing on chain {}; run `ff fs fsck` to list the \
+                 damaged files",
+                wanted.chain
+            );
+            return Err(FsError::invalid(ErrorKind::Corrupt, message));
         }
         // Zeros at the end of a chunk need not be stored.
         let mut whole = vec![0; length as usize];

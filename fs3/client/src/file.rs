@@ -3,6 +3,7 @@
 use crate::budget::MOST_AT_ONCE;
 use crate::hold::{Hold, SharedHold};
 use crate::inode::{Access, OpenInode};
+use crate::missing::to_wire;
 use crate::pattern::Pattern;
 use crate::sending::Source;
 use crate::{Credentials, FsError};
@@ -271,7 +272,8 @@ impl File {
     async fn publish_as(&self, end: u64, durability: Durability) -> Result<(), FsError> {
         let is_known = || {
             let state = self.inode.state();
-            state.is_on_chains() && end <= state.attr.length
+            let is_recorded = durability == Durability::Direct || !state.filled.has_unreported_chunk();
+            state.is_on_chains() && end <= state.attr.length && is_recorded
         };
         match durability {
             Durability::Buffered => Ok(()),
@@ -340,10 +342,12 @@ impl File {
         let _alone = self.inode.gate.write().await;
         self.check_write(offset, 0)?;
         self.inode.prepare_hole(offset, offset.saturating_add(len)).await?;
+        // Nobody else opens the file for writing while the gate is held.
+        let is_only_writer = self.inode.may_buffer();
         self.inode.flush_data().await;
         self.report()?;
         self.inode.made_holes.store(true, Ordering::Relaxed);
-        self.inode.punch(offset, len).await?;
+        self.inode.punch(offset, len, is_only_writer).await?;
         let end = offset.saturating_add(len);
         if !keep_size && end > self.length() {
             self.check_write(end, 0)?;
@@ -409,6 +413,7 @@ async fn close(inode: Arc<OpenInode>, hold: SharedHold, writes: bool) -> Result<
                 tail: news.tail && writes,
                 made_holes: inode.made_holes.load(Ordering::Relaxed),
                 small: news.small().filter(|_| writes),
+                filled: writes.then(|| to_wire(&news.filled)),
             })
             .await;
         if !writes {
@@ -434,7 +439,15 @@ async fn close(inode: Arc<OpenInode>, hold: SharedHold, writes: bool) -> Result<
         break;
     }
     // Another handle may have made the file larger in this moment.
-    if waits && inode.state().is_on_chains() { inode.flush().await } else { Ok(()) }
+    if waits && inode.state().is_on_chains() {
+        inode.flush().await?;
+    }
+    let mut state = inode.state();
+    if inode.writers.load(Ordering::Acquire) == 0 && !state.has_dirty() {
+        // Without a write session, a mount of an older release could punch these ranges unnoticed.
+        state.filled.truncate(0);
+    }
+    Ok(())
 }
 
 impl Drop for File {

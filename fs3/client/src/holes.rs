@@ -1,17 +1,17 @@
-//! Where a file has content and where holes: making them, SEEK_DATA and SEEK_HOLE, and what the file takes.
+//! Where a file has content and where holes: SEEK_DATA and SEEK_HOLE, and what the file takes.
 //!
 //! The storage servers are asked, stripe by stripe: a few chunks of each chain at first, so that who looks for
 //! something near gets it soon, then more and more. A hole is a chunk or a block that was never written or was
 //! punched out; zeros that a program wrote are content.
 
-use crate::chunkio::{ChunkIo, Update, decode};
+use crate::chunkio::{ChunkIo, decode};
 use crate::inode::OpenInode;
 use crate::parallel::all;
 use crate::state::layout_of;
-use crate::{File, Fs3, FsError, Inode};
+use crate::{File, Fs3, FsError, Inode, hole_map};
 use firefly_proto::meta::Share;
 use firefly_proto::methods::storage as method;
-use firefly_proto::storage::{MapReply, MapRequest, QueryLastChunkReply, QueryLastChunkRequest, UpdateKind};
+use firefly_proto::storage::{MapReply, MapRequest, QueryLastChunkReply, QueryLastChunkRequest};
 use firefly_types::{ChainId, ErrorKind, TargetId};
 use fs3_core::coding::{CODED, is_coded};
 use futures::future::BoxFuture;
@@ -23,9 +23,6 @@ use std::ops::Range;
 const FIRST: u32 = 16;
 /// And the later ones at most.
 const MOST: u32 = 4096;
-
-/// Chunks of a hole whose requests are made at a time: a terabyte has a million.
-const PUNCHED_AT_ONCE: usize = 1024;
 
 /// Chunks of a file on one chain.
 #[derive(Clone, Copy, Debug)]
@@ -129,6 +126,10 @@ impl OpenInode {
             }
         }
         found.sort_unstable_by_key(|stretch| stretch.start);
+        let covered = u32::try_from(end.div_ceil(bytes)).unwrap_or(u32::MAX);
+        let lost = self.lost_ranges(first..covered, &found).await?;
+        found.extend(lost);
+        found.sort_unstable_by_key(|stretch| stretch.start);
         Ok((end, found))
     }
 
@@ -163,53 +164,6 @@ impl OpenInode {
             (at, stripes) = (end, (stripes * 4).min(MOST));
         }
     }
-
-    /// Zeros a range on storage. The caller holds the gate exclusively and has flushed.
-    pub(crate) async fn punch(&self, offset: u64, len: u64) -> Result<(), FsError> {
-        self.owed.remove(&(offset..offset.saturating_add(len)));
-        let (layout, end) = {
-            let state = self.state();
-            let (length, chunk_bytes) = (state.length(), state.layout.chunk_bytes());
-            if offset >= length {
-                return Ok(());
-            }
-            // To the end of the last chunk: another node may be making the file longer, and its write is zeroed as a whole or
-            // not at all.
-            let most = length.next_multiple_of(chunk_bytes.into()).min(state.layout.max_length());
-            (state.layout.clone(), offset.saturating_add(len).min(most))
-        };
-        let (mut pieces, chunk_bytes) =
-            (layout.pieces(offset, end - offset)?.peekable(), layout.chunk_bytes());
-        while pieces.peek().is_some() {
-            let mut sends: Vec<BoxFuture<'_, _>> = Vec::new();
-            for piece in pieces.by_ref().take(PUNCHED_AT_ONCE) {
-                let (chunk, era) = {
-                    let state = self.state();
-                    (state.chunk(piece.index), state.era)
-                };
-                let update = Update {
-                    chunk,
-                    chain: piece.chain,
-                    kind: if piece.len == chunk_bytes { UpdateKind::Remove } else { UpdateKind::Punch },
-                    offset: piece.chunk_offset,
-                    length: piece.len,
-                    chunk_bytes,
-                };
-                sends.push(Box::pin(self.update(update, None, era)));
-            }
-            for result in all(sends).await {
-                match result {
-                    // Nothing there is as good as zeros.
-                    Err(error) if error.kind() == ErrorKind::NotFound => {}
-                    other => other?,
-                }
-            }
-        }
-        let mut state = self.state();
-        state.blocks.clear();
-        state.touched();
-        Ok(())
-    }
 }
 
 impl Fs3 {
@@ -218,7 +172,10 @@ impl Fs3 {
     pub(crate) async fn with_room(&self, mut inode: Inode) -> Inode {
         if inode.has_holes {
             match self.stored_bytes(&inode).await {
-                Ok(bytes) => inode.stored_bytes = Some(bytes),
+                // Lost data count too: `tar --sparse` does not read a file that takes no space.
+                Ok(bytes) => {
+                    inode.stored_bytes = Some(bytes.max(hole_map(&inode).required_bytes(inode.length)))
+                }
                 Err(error) => tracing::debug!(%error, "a file with holes is shown as if it had none"),
             }
         }

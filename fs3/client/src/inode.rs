@@ -7,6 +7,7 @@
 //! The length that is published never covers bytes that are not on storage: others would read zeros in their place.
 
 use crate::lease::{Answer, Asked, Lease};
+use crate::missing::to_wire;
 use crate::names::Birth;
 use crate::reserve::Owed;
 use crate::shared::Shared;
@@ -136,18 +137,7 @@ impl OpenInode {
             // A recall waits for the gate, and the server may hold this question until it is answered.
             drop(gate);
             let asked = leases.ask();
-            let attr = match self.shared.look_at(self.id, true).await {
-                Ok(attr) => attr,
-                // As long as the server counts on this client, it keeps what is open here.
-                Err(error) if error.kind() == ErrorKind::NotFound => {
-                    let id = self.id;
-                    return Err(FsError::invalid(
-                        ErrorKind::Stale,
-                        format!("inode {id} was removed by another node while this one did not answer"),
-                    ));
-                }
-                Err(error) => return Err(error),
-            };
+            let attr = self.settled_attributes().await?;
             let gate = self.gate.read().await;
             self.told(&attr, asked, Answer::Settled);
             if leases.is_recalled(self.id, asked) {
@@ -156,6 +146,18 @@ impl OpenInode {
             let access = if self.state().lease.is_cached() { Access::Cached } else { Access::Direct };
             return Ok((gate, access));
         }
+    }
+
+    /// The attributes once nobody is truncating the file. The caller does not hold the gate.
+    pub(crate) async fn settled_attributes(&self) -> Result<Inode, FsError> {
+        self.shared.look_at(self.id, true).await.map_err(|error| match error.kind() {
+            // As long as the server counts on this client, it keeps what is open here.
+            ErrorKind::NotFound => FsError::invalid(
+                ErrorKind::Stale,
+                format!("inode {} was removed by another node while this one did not answer", self.id),
+            ),
+            _ => error,
+        })
     }
 
     /// Whether a write may be buffered without asking anybody.
@@ -318,6 +320,8 @@ impl OpenInode {
                         release,
                         made_holes: self.made_holes.load(Ordering::Relaxed),
                         small: news.small(),
+                        filled: Some(to_wire(&news.filled)),
+                        punched: None,
                     }
                 })
                 .await;
@@ -453,6 +457,8 @@ impl OpenInode {
             mtime: state.dirty_mtime,
             truncate_version: state.attr.truncate_version,
             tail: state.leaves_tail,
+            filled: state.unrecorded(),
+            filled_serial: state.filled.is_dirty().then(|| state.filled.serial()),
             serial: state.dirty_serial,
             era: state.era,
         }
@@ -491,6 +497,7 @@ impl OpenInode {
             state.dirty_mtime = None;
         }
         state.leaves_tail &= !news.tail;
+        state.filled.acknowledge(news.filled_serial.unwrap_or(0));
         // Our own publication changes nothing that read-ahead holds.
         if attr.version >= state.attr.version {
             state.take(attr);
@@ -541,7 +548,8 @@ impl OpenInode {
         let waits = self.flush_data().await;
         let is_known = {
             let state = self.state();
-            state.is_on_chains() && state.length() <= state.attr.length && !state.leaves_tail
+            let is_recorded = !state.leaves_tail && !state.filled.has_unreported_chunk();
+            state.is_on_chains() && state.length() <= state.attr.length && is_recorded
         };
         if waits || !is_known { self.flush().await } else { Ok(()) }
     }

@@ -5,6 +5,7 @@ use crate::blocks::{Blocks, Cell, Part, block_bytes};
 use crate::chunkio::{ChunkIo, Wanted};
 use crate::file::File;
 use crate::inode::{Access, OpenInode};
+use crate::missing::{Miss, ReadFailure};
 use crate::pattern::{Next, SEQUENTIAL_SLACK};
 use crate::state::Patches;
 use crate::stats::add;
@@ -59,7 +60,7 @@ impl File {
     /// (O_DIRECT), so that only large reads in order are read ahead, as a disk does it.
     pub async fn read_at(&self, offset: u64, len: usize, direct: bool) -> Result<Data, FsError> {
         let leases = &self.inode.shared.leases;
-        let mut torn = 0;
+        let (mut torn, mut misses) = (0, 0);
         loop {
             let (lapses, asked) = (leases.lapses(), leases.ask());
             let (gate, access) = self.inode.enter(false).await?;
@@ -67,7 +68,7 @@ impl File {
             if is_shared {
                 self.inode.flush_read(offset, len).await?;
             }
-            let is_alone = is_shared || (direct && len < LARGE);
+            let is_alone = is_shared || misses > 0 || (direct && len < LARGE);
             let (data, is_torn) = match self.plan(offset, len, is_alone)? {
                 Some((plan, reading)) if plan.place == Place::Unknown => {
                     drop((reading, gate));
@@ -77,7 +78,16 @@ impl File {
                 Some((plan, reading)) => {
                     // Another node's bytes may have come on top of what is on its way here.
                     let is_mixed = is_shared && plan.place == Place::Chains && !plan.patches.is_empty();
-                    (self.fetch(plan).await?, is_mixed || reading.is_overtaken())
+                    match self.fetch(plan).await {
+                        Ok(data) => (data, is_mixed || reading.is_overtaken()),
+                        Err(ReadFailure::Error(error)) => return Err(error),
+                        Err(ReadFailure::Miss(miss, version)) => {
+                            drop((reading, gate));
+                            misses += 1;
+                            self.inode.after_miss(&miss, version, misses).await?;
+                            continue;
+                        }
+                    }
                 }
                 None => (Data::Owned(Vec::new()), false),
             };
@@ -115,9 +125,13 @@ impl File {
             }
         };
         let reading = Reading::begin(&self.inode, &mut state.reads, offset, end);
+        let required =
+            |piece: &Piece| state.required(piece.file_offset..piece.file_offset + u64::from(piece.len));
         let mut plan = Plan {
             offset,
             len,
+            required: pieces.iter().map(required).collect(),
+            version: state.attr.version,
             pieces,
             patches,
             data: state.data(),
@@ -180,7 +194,7 @@ impl File {
         Ok(())
     }
 
-    async fn fetch(&self, plan: Plan) -> Result<Data, FsError> {
+    async fn fetch(&self, plan: Plan) -> Result<Data, ReadFailure> {
         if !plan.blocks.is_empty() && !plan.patched_whole() {
             return self.fetch_blocks(plan).await;
         }
@@ -190,6 +204,7 @@ impl File {
             if data.len() == plan.len {
                 return Ok(Data::Shared(data));
             }
+            plan.check_hole(plan.offset + data.len() as u64)?;
             let mut out = vec![0; plan.len];
             out[..data.len()].copy_from_slice(&data);
             return Ok(Data::Owned(out));
@@ -198,7 +213,7 @@ impl File {
         gathered.pop().expect("one for each plan").map(Data::Owned)
     }
 
-    async fn fetch_blocks(&self, mut plan: Plan) -> Result<Data, FsError> {
+    async fn fetch_blocks(&self, mut plan: Plan) -> Result<Data, ReadFailure> {
         let shared = &self.inode.shared;
         let place = |part: Part| -> Result<Wanted, FsError> {
             let (index, offset) = plan.layout.locate(part.start)?;
@@ -228,6 +243,9 @@ impl File {
             let held_to = to.min(start + data.len() as u64);
             if plan.patches.is_empty() && (to - from) as usize == plan.len && held_to == to {
                 return Ok(Data::Shared(data.slice((from - start) as usize..(to - start) as usize)));
+            }
+            if held_to < to {
+                plan.check_hole(held_to.max(from))?;
             }
             let out = out.get_or_insert_with(|| vec![0; plan.len]);
             if held_to > from {
@@ -298,8 +316,13 @@ impl Fs3 {
         for (place, (result, (reading, is_mixed))) in
             places.into_iter().zip(gathered.into_iter().zip(readings))
         {
-            results[place] = result;
-            if is_mixed || reading.is_overtaken() {
+            let is_miss = matches!(result, Err(ReadFailure::Miss(..)));
+            match result {
+                Ok(bytes) => results[place] = Ok(bytes),
+                Err(ReadFailure::Error(error)) => results[place] = Err(error),
+                Err(ReadFailure::Miss(..)) => {}
+            }
+            if is_miss || is_mixed || reading.is_overtaken() {
                 again.push(place);
             }
         }
@@ -314,8 +337,9 @@ impl Fs3 {
 }
 
 /// Carries out plans that take nothing from read-ahead: the bytes of each, in order.
-async fn gather(io: &ChunkIo, mut plans: Vec<Plan>) -> Vec<Result<Vec<u8>, FsError>> {
-    let mut results: Vec<Result<Vec<u8>, FsError>> = plans.iter().map(|plan| Ok(vec![0; plan.len])).collect();
+async fn gather(io: &ChunkIo, mut plans: Vec<Plan>) -> Vec<Result<Vec<u8>, ReadFailure>> {
+    let mut results: Vec<Result<Vec<u8>, ReadFailure>> =
+        plans.iter().map(|plan| Ok(vec![0; plan.len])).collect();
     let (mut wanted, mut places) = (Vec::new(), Vec::new());
     let is_elsewhere = |plan: &Plan| plan.place == Place::Chains && !plan.patched_whole();
     for (nth, plan) in plans.iter().enumerate().filter(|(_, plan)| is_elsewhere(plan)) {
@@ -324,6 +348,12 @@ async fn gather(io: &ChunkIo, mut plans: Vec<Plan>) -> Vec<Result<Vec<u8>, FsErr
     }
     io.read_many(&wanted, &mut |which, data| {
         let (nth, at) = places[which];
+        let data = data.map_err(ReadFailure::Error).and_then(|data| {
+            if data.len() < wanted[which].length as usize {
+                plans[nth].check_hole(plans[nth].offset + (at + data.len()) as u64)?;
+            }
+            Ok(data)
+        });
         match (data, &mut results[nth]) {
             (Ok(data), Ok(out)) => out[at..at + data.len()].copy_from_slice(&data),
             (Err(error), result) => *result = Err(error),
@@ -343,6 +373,10 @@ struct Plan {
     offset: u64,
     len: usize,
     pieces: Vec<Piece>,
+    /// For each piece, the file offset up to which storage must have it.
+    required: Vec<u64>,
+    /// Of the inode.
+    version: u64,
     patches: Patches,
     data: (u64, u32),
     shares: Arc<Shares>,
@@ -374,6 +408,16 @@ impl Plan {
     fn wanted_piece(&self, piece: &Piece) -> Wanted {
         let Piece { index, chain, chunk_offset, len, .. } = *piece;
         self.wanted(index, chain, (chunk_offset, len))
+    }
+
+    /// Storage has nothing from `offset` to the end of its chunk: that must be a hole.
+    fn check_hole(&self, offset: u64) -> Result<(), ReadFailure> {
+        let nth = self.pieces.partition_point(|piece| piece.file_offset <= offset) - 1;
+        if self.required[nth] <= offset {
+            return Ok(());
+        }
+        let Wanted { chunk, chain, .. } = self.wanted_piece(&self.pieces[nth]);
+        Err(ReadFailure::Miss(Miss { chunk, chain, offset }, self.version))
     }
 
     fn patched_whole(&self) -> bool {

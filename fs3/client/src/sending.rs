@@ -4,6 +4,7 @@ use crate::FsError;
 use crate::chunkio::Update;
 use crate::extents::Extents;
 use crate::inode::OpenInode;
+use crate::missing::Miss;
 use crate::parallel::all;
 use crate::state::State;
 use firefly_net::Buf;
@@ -125,8 +126,7 @@ impl OpenInode {
                     }
                     buffer.inflight = Some(extents.clone());
                     buffer.started += 1;
-                    let template =
-                        Update { chunk, chain, kind: UpdateKind::Write, offset: 0, length: 0, chunk_bytes };
+                    let template = Update::new(UpdateKind::Write, chunk, chain, chunk_bytes);
                     Some((extents, template, state.era))
                 }
             };
@@ -177,9 +177,32 @@ impl OpenInode {
         }
     }
 
+    /// Writes data to a chunk, unless that would put zeros in the place of data that the chunk has lost.
+    async fn write(&self, mut update: Update, payload: Buf, era: u64) -> Result<(), FsError> {
+        let chunk_start = u64::from(update.chunk.index) * u64::from(update.chunk_bytes);
+        let offset = chunk_start + u64::from(update.offset);
+        // Without recalls, this client does not learn of truncations in time.
+        if !self.shared.leases.is_old() {
+            update.expected_length = (self.state().required(chunk_start..offset) - chunk_start) as u32;
+        }
+        match self.store(update, payload, era).await {
+            Err(error) if error.kind() == ErrorKind::NotFound && update.expected_length > 0 => {
+                return Err(
+                    self.data_lost("write", &Miss { chunk: update.chunk, chain: update.chain, offset })
+                );
+            }
+            stored => stored?,
+        }
+        let mut state = self.state();
+        if state.era == era {
+            state.note_filled(chunk_start, offset + u64::from(update.length));
+        }
+        Ok(())
+    }
+
     /// As [`OpenInode::update`], for data. A full disk still takes what replaces other data, but only so much at a time: so
     /// what is refused within the file is sent again alone, in ever smaller pieces.
-    async fn write(&self, update: Update, payload: Buf, era: u64) -> Result<(), FsError> {
+    async fn store(&self, update: Update, payload: Buf, era: u64) -> Result<(), FsError> {
         let is_full =
             |result: &Result<(), FsError>| result.as_ref().is_err_and(|e| e.kind() == ErrorKind::NoSpace);
         let result = self.update(update, Some(payload.clone()), era).await;
@@ -338,6 +361,7 @@ impl OpenInode {
                 offset: piece.chunk_offset,
                 length: piece.len,
                 chunk_bytes: state.layout.chunk_bytes(),
+                expected_length: 0,
             };
             (update, state.era)
         };

@@ -6,12 +6,14 @@ use crate::blocks::Blocks;
 use crate::coding::codings_of;
 use crate::extents::Extents;
 use crate::lease::{self, Asked, Lease};
+use crate::missing::{Filled, hole_map};
 use crate::names::Birth;
 use firefly_proto::meta::{Chunks, Inode, Small, Time};
 use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, Generation, Nanos};
 use fs3_core::coding::Codings;
 use fs3_core::layout::{Layout, Piece};
 use fs3_core::shares::{Shares, Span};
+use fs3_core::sparse::{ByteRanges, HoleMap};
 use fs3_core::target::payload_crc;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,6 +29,9 @@ pub(crate) struct State {
     pub(crate) shares: Arc<Shares>,
     /// Where those lie that are erasure-coded.
     pub(crate) codings: Arc<Codings>,
+    /// That of `attr`.
+    pub(crate) hole_map: HoleMap,
+    pub(crate) filled: Filled,
     pub(crate) lease: Lease,
     /// How the meta server is to make the file, as long as it does not know it.
     pub(crate) birth: Option<Arc<Birth>>,
@@ -76,13 +81,20 @@ pub(crate) struct News {
     pub(crate) mtime: Option<Time>,
     pub(crate) truncate_version: u64,
     pub(crate) tail: bool,
+    pub(crate) filled: ByteRanges,
+    /// [`Filled::serial`], if the server has yet to hear of some of `filled`.
+    pub(crate) filled_serial: Option<u64>,
     pub(crate) serial: u64,
     pub(crate) era: u64,
 }
 
 impl News {
     pub(crate) fn is_nothing(&self) -> bool {
-        self.small.is_none() && self.length.is_none() && self.mtime.is_none() && !self.tail
+        self.small.is_none()
+            && self.length.is_none()
+            && self.mtime.is_none()
+            && !self.tail
+            && self.filled_serial.is_none()
     }
 
     pub(crate) fn small(&self) -> Option<Small> {
@@ -133,6 +145,8 @@ impl State {
             layout: layout_of(attr)?,
             codings: codings_of(attr, &shares)?.into(),
             shares: shares.into(),
+            hole_map: hole_map(attr),
+            filled: Filled::default(),
             lease: Lease::default(),
             birth: None,
             small: None,
@@ -299,6 +313,15 @@ impl State {
         ChunkId { data: DataId(self.attr.data_id), generation: Generation(self.attr.generation), index }
     }
 
+    /// The chunk as it is read: the file's own, or a shared one.
+    pub(crate) fn source(&self, index: u32) -> ChunkId {
+        self.shares.find(index).map_or(self.chunk(index), |(data, generation)| ChunkId {
+            data,
+            generation,
+            index,
+        })
+    }
+
     pub(crate) fn data(&self) -> (u64, u32) {
         (self.attr.data_id, self.attr.generation)
     }
@@ -348,6 +371,10 @@ impl State {
             // Of a new file nobody knew the data's number before.
             self.goes_to_chains &= self.attr.data_id == 0 || self.data() == (attr.data_id, attr.generation);
             (self.layout, self.shares, self.codings) = (layout, shares.into(), codings.into());
+            if attr.truncate_version != self.attr.truncate_version {
+                self.filled.truncate(0);
+            }
+            self.hole_map = hole_map(attr);
             self.attr = Inode { small: None, ..attr.clone() };
             self.take_small(attr);
         }
@@ -366,6 +393,7 @@ impl State {
         self.stored_end = None;
         self.whole_end = 0;
         self.holes = None;
+        self.filled.truncate(0);
         self.era += 1;
     }
 
@@ -421,6 +449,7 @@ impl State {
             self.lost_from = Some(lost);
             self.stored_end =
                 self.stored_end.map(|stored| stored.min(lost)).filter(|s| *s > self.attr.length);
+            self.filled.truncate(lost);
             self.leaves_tail = true;
             // The server cuts the rest before anybody extends the file.
             self.lease = Lease::default();
@@ -470,5 +499,6 @@ impl State {
             || self.stored_end.is_some()
             || self.dirty_mtime.is_some()
             || self.leaves_tail
+            || self.filled.is_dirty()
     }
 }

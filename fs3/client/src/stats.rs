@@ -22,6 +22,8 @@ pub struct ClientStats {
     pub replica_switches: u64,
     /// Payloads that failed their checksum.
     pub checksum_mismatches: u64,
+    /// Reads and writes that failed because a chunk had lost data.
+    pub missing_chunks: u64,
     /// Longest time that one call took including its retries, of calls that were retried.
     pub longest_pause: Duration,
     /// Written bytes that wait in memory now.
@@ -42,6 +44,7 @@ pub(crate) struct Stats {
     pub(crate) retries: AtomicU64,
     pub(crate) replica_switches: AtomicU64,
     pub(crate) checksum_mismatches: AtomicU64,
+    pub(crate) missing_chunks: AtomicU64,
     pub(crate) longest_pause_nanos: AtomicU64,
     pub(crate) readahead_hits: AtomicU64,
     pub(crate) routing_updates: AtomicU64,
@@ -68,6 +71,7 @@ impl Stats {
             retries: get(&self.retries),
             replica_switches: get(&self.replica_switches),
             checksum_mismatches: get(&self.checksum_mismatches),
+            missing_chunks: get(&self.missing_chunks),
             longest_pause: Duration::from_nanos(get(&self.longest_pause_nanos)),
             dirty_bytes,
             readahead_hits: get(&self.readahead_hits),

@@ -15,3 +15,4 @@ pub mod fresh;
 pub mod node;
 pub mod placement;
 pub mod shares;
+pub mod sparse;

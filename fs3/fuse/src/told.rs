@@ -25,6 +25,7 @@ fn samples(core: &Core, path: &str) -> Vec<Sample> {
         names::RETRIES.counts(&[], stats.retries),
         names::SWITCHES.counts(&[], stats.replica_switches),
         names::MISMATCHES.counts(&[], stats.checksum_mismatches),
+        names::MISSING_CHUNKS.counts(&[], stats.missing_chunks),
         names::DIRTY.counts(&[], stats.dirty_bytes),
     ];
     for (operation, spread, [failed, ..]) in

@@ -116,7 +116,7 @@ impl Meta {
     async fn carry_out(&self, job: &Job, chunks: &dyn ChunkRemover) -> Result<u64, MetaError> {
         let root = Cred::root();
         let (file, coded) = (&job.file, &job.coded);
-        if let Err(error) = chunks.encode(&file.shares, &file.layout, job.data, coded).await {
+        if let Err(error) = chunks.encode(&file.shares, &file.holes, &file.layout, job.data, coded).await {
             self.discard(job.data, coded).await?;
             return Err(MetaError::Unavailable(error));
         }

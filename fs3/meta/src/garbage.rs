@@ -17,6 +17,7 @@ use fs3_client::ChunkClient;
 use fs3_core::coding::Coded;
 use fs3_core::layout::Layout;
 use fs3_core::shares::{Data, Share, Shares, Span};
+use fs3_core::sparse::HoleMap;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::StreamExt;
 use std::collections::HashSet;
@@ -126,6 +127,7 @@ pub trait ChunkRemover: Send + Sync + 'static {
     fn encode<'a>(
         &'a self,
         _from: &'a Shares,
+        _holes: &'a HoleMap,
         _layout: &'a FileLayout,
         _to: DataId,
         _coded: &'a Coded,
@@ -246,13 +248,14 @@ impl ChunkRemover for ClusterChunks {
     fn encode<'a>(
         &'a self,
         from: &'a Shares,
+        holes: &'a HoleMap,
         layout: &'a FileLayout,
         to: DataId,
         coded: &'a Coded,
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             let (client, layout) = (self.client().await?, chunk_layout(layout)?);
-            client.encode(from, &layout, to, coded).await.map_err(|e| e.to_string())
+            client.encode(from, holes, &layout, to, coded).await.map_err(|e| e.to_string())
         })
     }
 

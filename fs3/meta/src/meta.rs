@@ -87,8 +87,8 @@ pub struct Meta {
 type Writers = Vec<(ClientId, wire::Inode)>;
 
 fn unwritten(inode: &wire::Inode) -> wire::Inode {
-    let (length, version, has_holes) = Default::default();
-    wire::Inode { length, version, has_holes, mtime: None, ctime: None, ..inode.clone() }
+    let (length, version, has_holes, hole_map) = Default::default();
+    wire::Inode { length, version, has_holes, hole_map, mtime: None, ctime: None, ..inode.clone() }
 }
 
 /// After its start a server waits so long for the manager, before it has its clients ask again.
@@ -528,6 +528,7 @@ impl Meta {
                 if let Some((census, data)) = &adoption {
                     self.admit_adoption(&mut op, census, *data)?;
                 }
+                op.stores_holes = self.has_format(format::NEWEST);
                 let reply = run(&mut op, change, (fresh, new_quota, &numbers), &layout, &survey)?;
                 quota_set = reply.quota;
                 op.claim.check()?;
@@ -651,6 +652,7 @@ pub(crate) fn running<'a>(
         has_others,
         takes_small,
         knows_shares,
+        stores_holes: false,
         told_small: None,
         spare_data: DataId(0),
         now,

@@ -54,6 +54,8 @@ pub(crate) struct Op<'a> {
     pub(crate) quotas: &'a Quotas,
     /// Who asks can read files that share data.
     pub(crate) knows_shares: bool,
+    /// The cluster's format has hole maps: every file that is saved gets one.
+    pub(crate) stores_holes: bool,
     /// The data of a small file that it opens. They go with the answer and not into its record.
     pub(crate) told_small: Option<wire::Small>,
     /// An unused data id, for an operation that empties a file.
@@ -108,6 +110,9 @@ impl Op<'_> {
     /// not touched.
     pub(crate) fn save(&mut self, inode: &mut InodeRecord) {
         self.claim.touch(inode.id);
+        if inode.kind == Kind::File {
+            inode.settle_holes(self.stores_holes);
+        }
         if inode.kind != Kind::Directory {
             inode.version += 1;
             self.tx.put(&keys::inode(inode.id), &inode.encode());
@@ -507,6 +512,8 @@ impl Op<'_> {
             quota: 0,
             lists: Lists::default(),
             shares: Shares::default(),
+            holes: Default::default(),
+            stores_holes: false,
             codings: Default::default(),
             access: None,
         }

@@ -5,14 +5,15 @@ use crate::error::MetaError;
 use crate::garbage::ChunkRemover;
 use crate::meta::{Meta, running};
 use crate::op::PAGE;
-use crate::ops::{coding, sharing};
+use crate::ops::{coding, holes, sharing};
 use crate::perm::Cred;
 use crate::presence::Claim;
 use crate::retention::Verdict;
 use crate::schema::{DroppedRecord, InodeRecord, keys};
 use firefly_store::transact;
 use firefly_types::{ErrorKind, InodeId, WireError};
-use fs3_core::shares::{Data, Need, Share, Span, Step, uncovered};
+use fs3_core::format;
+use fs3_core::shares::{Data, Need, Span, Step, uncovered};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -34,7 +35,7 @@ impl Meta {
         loop {
             let Some(inode) = self.alone_with(id, claim).await? else { return Ok(()) };
             let most = AT_ONCE / inode.layout.chunk_bytes.max(1);
-            let Some(Step { share, copies }) = inode.shares.next(need, most) else { return Ok(()) };
+            let Some(step @ Step { share, copies }) = inode.shares.next(need, most) else { return Ok(()) };
             if is_write && self.take_back(&inode, share.data, false, claim).await? {
                 continue;
             }
@@ -43,7 +44,7 @@ impl Meta {
                 // A copy only overwrites as much as its source stores. An interrupted copy, or a write that a restore has
                 // undone, may have left more in its place.
                 let full_chunks = inode.length / u64::from(inode.layout.chunk_bytes.max(1));
-                if inode.has_holes() || u64::from(share.span.1) >= full_chunks {
+                if !inode.holes.ranges().is_empty() || u64::from(share.span.1) >= full_chunks {
                     let cleared = chunks.remove_some(own, share.span, &inode.layout).await;
                     cleared
                         .map_err(|why| MetaError::NoCopy(id, WireError::new(ErrorKind::Unavailable, why)))?;
@@ -57,7 +58,7 @@ impl Meta {
                 }
                 copied.map_err(|error| MetaError::NoCopy(id, error))?;
             }
-            match self.let_go(&inode, &share, claim).await {
+            match self.let_go(&inode, step, claim).await {
                 Err(MetaError::Recalling) => self.settle(claim).await?,
                 taken => taken?,
             }
@@ -91,7 +92,7 @@ impl Meta {
     }
 
     /// The file has its own data in the place of these chunks. Nobody else reads or writes it meanwhile.
-    async fn let_go(&self, known: &InodeRecord, share: &Share, claim: &mut Claim) -> Result<(), MetaError> {
+    async fn let_go(&self, known: &InodeRecord, step: Step, claim: &mut Claim) -> Result<(), MetaError> {
         let (cred, asker) = (Cred::root(), claim.client());
         let mut leaving = self.readers.leaving(self.clock.monotonic());
         transact(self.kv.as_ref(), |tx| {
@@ -102,7 +103,14 @@ impl Meta {
             if is_same(&inode) != is_same(known) {
                 return Err(MetaError::Unavailable(format!("{} has just changed: try again", known.id)));
             }
-            let shares = inode.shares.without(share.span);
+            op.stores_holes = self.has_format(format::NEWEST);
+            if !step.copies {
+                let ((first, last), bytes) = (step.share.span, u64::from(inode.layout.chunk_bytes));
+                let hole = u64::from(first) * bytes..(u64::from(last) + 1) * bytes;
+                inode.set_holes(true);
+                holes::punch(&mut op, &mut inode, &std::iter::once(hole).collect())?;
+            }
+            let shares = inode.shares.without(step.share.span);
             sharing::refer(&mut op, &mut inode, shares)?;
             op.save(&mut inode);
             op.claim.check()

@@ -120,6 +120,7 @@ impl Driven {
             length: 0,
             crc: 0,
             chunk_bytes: MIB as u32,
+            expected_length: 0,
             payload: Some(Arc::clone(payload)),
         };
         self.engine.write(u64::from(index), base, base + 1, update, false);

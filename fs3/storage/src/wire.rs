@@ -132,7 +132,8 @@ fn update_without(
     let offset = if kind == Kind::Write || kind == Kind::Punch { message.offset } else { 0 };
     let context = context(message.context.as_ref())?;
     let length = if kind == Kind::Remove { 0 } else { length };
-    Ok(Update { context, chunk, kind, offset, length, crc, chunk_bytes, payload })
+    let expected_length = message.expected_length;
+    Ok(Update { context, chunk, kind, offset, length, crc, chunk_bytes, expected_length, payload })
 }
 
 /// The checksum that a chunk had, given that of its content with zeros for what was lost. The engine
@@ -176,6 +177,7 @@ pub(crate) fn forward_message(to: Address, forward: &Forward<Checked>, is_sync: 
             length: u.length,
             crc32c: u.crc,
             chunk_bytes: u.chunk_bytes,
+            expected_length: 0,
         }),
         version: forward.version,
         chunk_crc32c: forward.prefix.map_or(0, |m| m.digest),

@@ -82,6 +82,7 @@ fn many_small_chunks_do_not_take_a_page_of_memory_each() {
             length: payload.len() as u32,
             crc: 0,
             chunk_bytes: 8192,
+            expected_length: 0,
             payload: Some(payload),
         };
         core.write(u64::from(index), 0, 1, update, true);

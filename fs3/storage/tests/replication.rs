@@ -418,6 +418,7 @@ async fn bad_requests_are_refused_by_name_and_change_nothing() {
         length: 4,
         crc32c: crc32c::crc32c(b"evil"),
         chunk_bytes: 1 << 20,
+        expected_length: 0,
     };
     type Change = fn(&mut sp::UpdateRequest);
     let cases: [(Change, ErrorKind, &str); 12] = [

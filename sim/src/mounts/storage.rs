@@ -9,6 +9,7 @@ use firefly_proto::storage::*;
 use firefly_types::{ChainId, DataId, ErrorKind, Generation, WireError, lock};
 use fs3_core::coding::{CODED, Coded, add};
 use fs3_core::shares::{Data, Share, Shares, Span};
+use fs3_core::sparse::HoleMap;
 use fs3_core::target::payload_crc;
 use fs3_meta::garbage::ChunkRemover;
 use fs3_meta::schema::FileLayout;
@@ -102,7 +103,11 @@ impl State {
         let (offset, length) = (request.offset as usize, request.length as usize);
         self.versions += 1;
         let version = self.versions;
+        let stored = self.chunks.get(&key).map_or(0, |chunk| chunk.bytes.len() as u32);
         match request.kind() {
+            UpdateKind::Write if stored < request.expected_length.min(request.offset) => {
+                return Err(WireError::new(ErrorKind::NotFound, "the chunk is shorter than expected"));
+            }
             UpdateKind::Remove => {
                 self.chunks.remove(&key);
                 return Ok(UpdateReply { version, chunk_length: 0 });
@@ -321,6 +326,7 @@ impl ChunkRemover for Storage {
     fn encode<'a>(
         &'a self,
         from: &'a Shares,
+        _holes: &'a HoleMap,
         _layout: &'a FileLayout,
         to: DataId,
         coded: &'a Coded,

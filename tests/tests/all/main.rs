@@ -16,6 +16,7 @@ mod file_locks;
 mod fsck;
 mod jobs;
 mod metrics;
+mod missing_data;
 mod mounting;
 mod mounts;
 mod nemesis;

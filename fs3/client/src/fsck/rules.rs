@@ -1,14 +1,15 @@
 //! The chunks that a file needs, and how stored chunks are judged against that. Pure.
 
 use super::report::{ChunkReplica, FileFindings, MissingChunk};
-use crate::FsError;
 use crate::coding::codings_of;
 use crate::state::{layout_of, shares_of};
+use crate::{FsError, hole_map};
 use firefly_proto::meta::ListedFile;
 use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, Generation, TargetId};
 use fs3_core::coding::{Coded, Codings, is_coded};
 use fs3_core::layout::Layout;
 use fs3_core::shares::{Data, Shares, Span, uncovered};
+use fs3_core::sparse::HoleMap;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Missing chunks of one file that are reported individually.
@@ -67,7 +68,7 @@ pub(super) struct FileMap {
     layout: Layout,
     shares: Shares,
     codings: Codings,
-    has_holes: bool,
+    holes: HoleMap,
     /// Bytes past the length are expected.
     may_have_excess: bool,
 }
@@ -84,7 +85,7 @@ impl FileMap {
             length: if inode.is_small { 0 } else { inode.length },
             own: (DataId(inode.data_id), Generation(inode.generation)),
             codings: codings_of(inode, &shares)?,
-            has_holes: inode.has_holes,
+            holes: hole_map(inode),
             may_have_excess: file.has_writer || file.has_tail,
             layout,
             shares,
@@ -174,7 +175,7 @@ impl FileMap {
         let mut end = self.length.min(self.offset_of(last) + chunk_bytes);
         // From the end backwards, so that a hole of any size takes one step.
         while end > start {
-            let required = if self.has_holes { start } else { end };
+            let required = self.holes.required(start..end);
             if required <= start {
                 break;
             }

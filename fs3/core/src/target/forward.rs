@@ -473,6 +473,7 @@ pub(super) fn bare<B>(chunk: ChunkId, context: Context) -> Update<B> {
         length: 0,
         crc: 0,
         chunk_bytes: MAX_CHUNK_BYTES,
+        expected_length: 0,
         payload: None,
     }
 }

@@ -466,11 +466,13 @@ impl<B: Clone> Target<B> {
             }
             let base = self.committed.get(&chunk).map_or(0, |m| m.version);
             let version = if base == 0 { self.version_floor } else { base } + 1;
-            let mut update = queued.update;
-            if base == 0 && update.kind == Kind::Punch {
-                // What is not there stays away.
-                update = Update { kind: Kind::Remove, offset: 0, length: 0, ..update };
-            }
+            let update = match queued.update.guarded(self.committed.get(&chunk).map(|m| m.length)) {
+                Ok(update) => update,
+                Err(refusal) => {
+                    queued.reply.into_iter().for_each(|reply| self.reply(reply, Err(refusal.clone())));
+                    continue;
+                }
+            };
             self.install(chunk, base, version, update, false, queued.reply, None);
             self.advance(chunk);
             return;

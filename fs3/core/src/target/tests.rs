@@ -51,6 +51,7 @@ fn write(sequence: u64) -> Update<Vec<u8>> {
         length: 4,
         crc: payload_crc(b"data"),
         chunk_bytes: 1 << 20,
+        expected_length: 0,
         payload: Some(b"data".to_vec()),
     }
 }

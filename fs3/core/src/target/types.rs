@@ -2,8 +2,8 @@
 
 use super::records::{EndedSessions, RecordPage};
 use firefly_types::{
-    AttemptEpoch, ChainId, ChainVersion, ChunkId, ClientId, JobId, Nanos, RequestId, SessionEpoch, TargetId,
-    WireError,
+    AttemptEpoch, ChainId, ChainVersion, ChunkId, ClientId, ErrorKind, JobId, Nanos, RequestId, SessionEpoch,
+    TargetId, WireError,
 };
 use std::sync::Arc;
 
@@ -80,8 +80,32 @@ pub struct Update<B> {
     pub crc: u32,
     /// Most bytes that this chunk may have.
     pub chunk_bytes: u32,
+    /// A length that the chunk has unless it has lost data; see [`Update::guarded`]. Only the head looks at it.
+    pub expected_length: u32,
     /// The bytes, opaque to the machine.
     pub payload: Option<B>,
+}
+
+impl<B> Update<B> {
+    /// The update to apply to a chunk of this length (`None`: absent), so that zeros never take the place of lost data.
+    pub fn guarded(self, length: Option<u32>) -> Result<Self, WireError> {
+        let stored = length.unwrap_or(0);
+        let is_short = stored < self.expected_length;
+        match self.kind {
+            Kind::Write if is_short && stored < self.offset => Err(WireError::new(
+                ErrorKind::NotFound,
+                format!("chunk {} has {stored} of at least {} bytes", self.chunk, self.expected_length),
+            )),
+            // Both are carried out although they change nothing: their record stops a late duplicate.
+            Kind::Truncate if is_short && length.is_some() => {
+                Ok(Self { length: self.length.min(stored), ..self })
+            }
+            Kind::Truncate | Kind::Punch if length.is_none() && (is_short || self.kind == Kind::Punch) => {
+                Ok(Self { kind: Kind::Remove, offset: 0, length: 0, ..self })
+            }
+            _ => Ok(self),
+        }
+    }
 }
 
 /// State of a chunk's content at one version.

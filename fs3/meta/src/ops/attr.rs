@@ -125,6 +125,7 @@ fn set_length(op: &mut Op<'_>, inode: &mut InodeRecord, length: u64, opened: boo
     if length > inode.length {
         small::need_none(inode)?;
         inode.set_holes(true);
+        inode.holes.add(std::iter::once(inode.length..length));
     }
     inode.length = length;
     note_truncation(op, inode)

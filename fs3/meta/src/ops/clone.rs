@@ -80,6 +80,7 @@ pub(crate) fn clone(op: &mut Op<'_>, wanted: &Copies, numbers: &[Numbers]) -> Re
                 Held::Shared(all) => {
                     sharing::refer(op, &mut copy, all)?;
                     copy.set_holes(from.has_holes());
+                    copy.holes = from.holes.clone();
                 }
             }
         }
@@ -261,6 +262,7 @@ pub(crate) fn fill(op: &mut Op<'_>, part: &Part, data: [DataId; 2]) -> Result<In
             let shares = to.shares.followed_by(&all, (chunk(part.at), chunk(end - 1))).ok_or_else(no)?;
             sharing::refer(op, &mut to, shares)?;
             to.set_holes(to.has_holes() || from.has_holes());
+            to.holes.add(from.holes.ranges().within(part.at..end));
         }
         Held::Small(_) | Held::Nothing => return Err(no()),
     }

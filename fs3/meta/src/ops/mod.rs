@@ -7,6 +7,7 @@ pub(crate) mod clone;
 pub(crate) mod coding;
 pub(crate) mod create;
 pub(crate) mod hold;
+pub(crate) mod holes;
 pub(crate) mod inherit;
 pub(crate) mod inventory;
 pub(crate) mod link;

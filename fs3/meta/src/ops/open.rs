@@ -6,6 +6,7 @@
 //! it says nothing.
 
 use super::attr::{may_write, replace_data};
+use super::holes::HoleReport;
 use super::small;
 use crate::error::MetaError;
 use crate::limits::MAX_LENGTH;
@@ -85,7 +86,7 @@ pub(crate) struct Written {
     truncates: Option<u64>,
     /// Bytes beyond the length may be on storage.
     tail: bool,
-    made_holes: bool,
+    holes: HoleReport,
     /// All that the file holds.
     small: Option<SmallRecord>,
 }
@@ -93,14 +94,17 @@ pub(crate) struct Written {
 impl Written {
     /// Looks at a request.
     pub(crate) fn from_close(request: CloseRequest) -> Result<Self, MetaError> {
-        let CloseRequest { length, mtime, truncate_version, tail, made_holes, small, .. } = request;
-        Self { length, truncates: truncate_version, tail, made_holes, ..Self::default() }.with(mtime, small)
+        let CloseRequest { length, mtime, truncate_version, tail, made_holes, small, filled, .. } = request;
+        let holes = HoleReport::from_wire(made_holes, filled, None)?;
+        Self { length, truncates: truncate_version, tail, holes, ..Self::default() }.with(mtime, small)
     }
 
     /// Looks at a request.
     pub(crate) fn from_sync(request: SyncRequest) -> Result<Self, MetaError> {
-        let SyncRequest { length, mtime, truncate_version, tail, made_holes, small, .. } = request;
-        Self { length, truncates: truncate_version, tail, made_holes, ..Self::default() }.with(mtime, small)
+        let SyncRequest { length, mtime, truncate_version, tail, made_holes, small, filled, punched, .. } =
+            request;
+        let holes = HoleReport::from_wire(made_holes, filled, punched)?;
+        Self { length, truncates: truncate_version, tail, holes, ..Self::default() }.with(mtime, small)
     }
 
     fn with(mut self, mtime: Option<wire::Time>, small: Option<wire::Small>) -> Result<Self, MetaError> {
@@ -121,7 +125,7 @@ impl Written {
     }
 
     fn is_nothing(&self) -> bool {
-        self.length.is_none() && self.mtime.is_none() && !self.tail
+        self.length.is_none() && self.mtime.is_none() && !self.tail && self.holes.is_empty()
     }
 }
 
@@ -212,9 +216,8 @@ fn publish(op: &mut Op<'_>, inode: &mut InodeRecord, written: &Written, known: u
     if written.tail {
         op.leave_tail(inode);
     }
-    if known == inode.truncates
-        && let Some(length) = written.length
-    {
+    let (old_length, is_current) = (inode.length, known == inode.truncates);
+    if is_current && let Some(length) = written.length {
         match &written.small {
             Some(data) => small::put(op, inode, data)?,
             None if length > inode.length => small::need_none(inode)?,
@@ -229,9 +232,7 @@ fn publish(op: &mut Op<'_>, inode: &mut InodeRecord, written: &Written, known: u
     if let Some(mtime) = written.mtime {
         inode.mtime = mtime;
     }
-    if written.made_holes && !inode.is_small() {
-        inode.set_holes(true);
-    }
+    written.holes.apply(op, inode, old_length, is_current)?;
     inode.ctime = op.now;
     if !op.cred.is_root() {
         inode.mode = without_set_id(inode.kind, inode.mode);

@@ -126,6 +126,7 @@ pub(crate) fn adopt(op: &mut Op<'_>, wanted: &Adoption) -> Result<InodeRecord, M
     op.count_bytes(&inode, wanted.length)?;
     inode.length = wanted.length;
     inode.set_holes(true);
+    inode.holes = fs3_core::sparse::HoleMap::unknown(inode.length);
     note_truncation(op, &mut inode)?;
     op.save(&mut inode);
     Ok(inode)

@@ -218,7 +218,7 @@ pub(crate) fn list(
             let record = KeptRecord::decode(&value)?;
             let inode = look(op, &record)?;
             if is_for(op, dir.id, &inode)? {
-                let inode = wire::Inode { layout: None, ..inode.to_wire() };
+                let inode = wire::Inode { layout: None, hole_map: None, ..inode.to_wire() };
                 let kept = wire::KeptName {
                     name: name.to_vec(),
                     removed,

@@ -8,6 +8,7 @@ use firefly_types::{ChainId, ClientId, DataId, ErrorKind, Generation, InodeId, W
 use fs3_core::acl::Acl;
 use fs3_core::coding::{Coded, Codings, Scheme};
 use fs3_core::shares::{Share, Shares, Span};
+use fs3_core::sparse::HoleMap;
 use fs3_core::target::payload_crc;
 use std::sync::Arc;
 
@@ -19,6 +20,13 @@ const V2: u8 = 2;
 
 /// Format of one that shares data.
 const V3: u8 = 3;
+
+/// Format of a file with a hole map.
+const V4: u8 = 4;
+
+/// Stores that the first release began count data ids from 1, and that release did not flag sparse files. Later releases
+/// begin above this number, with a number from the clock.
+const FIRST_FLAGGED_DATA: DataId = DataId(1 << 40);
 
 /// In a record of shared data: the chunks lie as they do in the file that they come from. There may be other ways.
 const AS_THEY_ARE: u8 = 1;
@@ -211,6 +219,10 @@ pub struct InodeRecord {
     pub lists: Lists,
     /// Chunks of a file that lie among data that others have, too.
     pub shares: Shares,
+    /// The parts of a file that may be absent on storage.
+    pub holes: HoleMap,
+    /// Whether the record stores `holes`. Otherwise they follow from [`InodeRecord::has_holes`].
+    pub stores_holes: bool,
     /// Where those lie that are erasure-coded; not part of the record.
     pub codings: Codings,
     /// The one that decides about access, as the running operation has read it; not part of the record.
@@ -240,11 +252,13 @@ impl InodeRecord {
     /// As stored.
     pub fn encode(&self) -> Vec<u8> {
         let is_plain = self.quota == 0 && self.lists == Lists::default();
-        let mut w = Writer::new(match (self.shares.is_empty(), is_plain) {
+        let version = match (self.shares.is_empty(), is_plain) {
+            _ if self.stores_holes => V4,
             (true, true) => V1,
             (true, false) => V2,
             (false, _) => V3,
-        });
+        };
+        let mut w = Writer::new(version);
         w.u8(self.kind as u8).u32(self.mode).u32(self.uid).u32(self.gid).u32(self.nlink).u64(self.length);
         for stamp in [self.atime, self.mtime, self.ctime, self.btime] {
             stamp.put(&mut w);
@@ -253,13 +267,19 @@ impl InodeRecord {
         w.u32(self.rdev).u64(self.parent.0).u64(self.version);
         self.layout.put(&mut w);
         w.bytes(&self.target);
-        if !is_plain || !self.shares.is_empty() {
+        if version >= V2 {
             w.u64(self.quota).u8(self.lists.to_u8());
         }
-        if !self.shares.is_empty() {
+        if version >= V3 {
             w.u32(self.shares.iter().count() as u32);
             for Share { span: (first, last), data: (data, generation) } in self.shares.iter() {
                 w.u8(AS_THEY_ARE).u32(*first).u32(*last).u64(data.0).u32(generation.0);
+            }
+        }
+        if version >= V4 {
+            w.u32(self.holes.ranges().iter().count() as u32);
+            for hole in self.holes.ranges().iter() {
+                w.u64(hole.start).u64(hole.end);
             }
         }
         w.finish()
@@ -267,7 +287,7 @@ impl InodeRecord {
 
     /// From the store.
     pub fn decode(id: InodeId, bytes: &[u8]) -> Result<Self, MetaError> {
-        let version = bytes.first().copied().filter(|version| [V2, V3].contains(version)).unwrap_or(V1);
+        let version = bytes.first().copied().filter(|version| [V2, V3, V4].contains(version)).unwrap_or(V1);
         let mut r = Reader::new("inode", bytes, version)?;
         let kind = r.u8()?;
         let mut inode = Self {
@@ -293,6 +313,8 @@ impl InodeRecord {
             quota: 0,
             lists: Lists::default(),
             shares: Shares::default(),
+            holes: HoleMap::default(),
+            stores_holes: version >= V4,
             codings: Codings::new(),
             access: None,
         };
@@ -301,7 +323,7 @@ impl InodeRecord {
             (inode.quota, inode.lists) =
                 (quota, Lists::from_u8(lists).ok_or_else(|| r.bad(format!("access lists {lists}")))?);
         }
-        if version == V3 {
+        if version >= V3 {
             let mut shares = Vec::new();
             for _ in 0..r.u32()? {
                 let kind = r.u8()?;
@@ -312,6 +334,16 @@ impl InodeRecord {
                 shares.push(Share { span, data: (DataId(r.u64()?), Generation(r.u32()?)) });
             }
             inode.shares = Shares::new(shares).ok_or_else(|| r.bad("shared data in no order"))?;
+        }
+        if version >= V4 {
+            let mut bounds = Vec::new();
+            for _ in 0..r.u32()? {
+                bounds.extend([r.u64()?, r.u64()?]);
+            }
+            inode.holes =
+                HoleMap::from_bounds(&bounds).ok_or_else(|| r.bad("the hole map is out of order"))?;
+        } else if inode.kind == Kind::File && !inode.is_known_dense() {
+            inode.holes = HoleMap::unknown(inode.length);
         }
         let is_plain = inode.quota == 0 && inode.lists == Lists::default();
         if (version == V2 && is_plain) || (version == V3 && inode.shares.is_empty()) {
@@ -334,6 +366,20 @@ impl InodeRecord {
     /// Says so of a file.
     pub fn set_holes(&mut self, has_holes: bool) {
         self.rdev = has_holes.into();
+    }
+
+    /// Whether a record without a hole map proves that the file has no holes.
+    fn is_known_dense(&self) -> bool {
+        self.is_small() || (!self.has_holes() && self.data >= FIRST_FLAGGED_DATA)
+    }
+
+    /// Prepares the hole map of a file for storing. `may_store`: no server can take over that cannot read one.
+    pub(crate) fn settle_holes(&mut self, may_store: bool) {
+        self.holes.truncate(self.length);
+        self.stores_holes |= may_store;
+        if !self.stores_holes && !self.holes.ranges().is_empty() && self.is_known_dense() {
+            self.set_holes(true);
+        }
     }
 
     /// Whether the file's data lie with the inode ([`SmallRecord`]): then it has none on its chains, and no holes.
@@ -392,6 +438,7 @@ impl InodeRecord {
             small: None,
             shares: self.shares.iter().map(to_wire).collect(),
             coded: self.codings.iter().map(|(data, coded)| coded_to_wire(*data, coded)).collect(),
+            hole_map: is_file.then(|| wire::ByteRanges { bounds: self.holes.ranges().bounds() }),
         }
     }
 }

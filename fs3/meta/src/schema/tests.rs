@@ -5,6 +5,7 @@ use super::*;
 use firefly_types::{ChainId, ClientId, DataId, ErrorKind, Generation, InodeId, WireError};
 use fs3_core::coding::{Coded, Codings, Scheme};
 use fs3_core::shares::{Share, Shares};
+use fs3_core::sparse::HoleMap;
 use proptest::prelude::*;
 
 /// Bytes from hexadecimal text with blanks.
@@ -42,6 +43,8 @@ fn inode() -> InodeRecord {
         quota: 0,
         lists: Lists::default(),
         shares: Shares::default(),
+        holes: HoleMap::unknown(0x0102_0304_0506_0708),
+        stores_holes: false,
         codings: Codings::new(),
         access: None,
     }
@@ -76,7 +79,33 @@ fn golden_inode() {
     let sharing = InodeRecord { shares: shares(), ..limited };
     let more = "02000000 01 02000000 03000000 8800000000000000 01000000 01 05000000 05000000 9900000000000000 01000000";
     let bytes = [&[3], &bytes[1..], &hex(more)].concat();
-    assert_eq!((sharing.encode(), InodeRecord::decode(InodeId(9), &bytes)), (bytes, Ok(sharing)));
+    assert_eq!(
+        (sharing.encode(), InodeRecord::decode(InodeId(9), &bytes)),
+        (bytes.clone(), Ok(sharing.clone()))
+    );
+    // One with a hole map.
+    let holes = HoleMap::from_bounds(&[0x10, 0x20]).unwrap();
+    let sparse = InodeRecord { holes, stores_holes: true, ..sharing };
+    let bytes = [&[4], &bytes[1..], &hex("01000000 1000000000000000 2000000000000000")].concat();
+    assert_eq!((sparse.encode(), InodeRecord::decode(InodeId(9), &bytes)), (bytes, Ok(sparse)));
+}
+
+#[test]
+fn a_record_without_a_hole_map_is_dense_only_if_its_release_flagged_sparse_files() {
+    let (dense, unknown) = (HoleMap::default(), HoleMap::unknown(inode().length));
+    let (first_release, second_release) = (DataId(0x11), DataId(14_000_000_000_000));
+    for (data, flag, holes) in
+        [(first_release, 0, &unknown), (second_release, 0, &dense), (second_release, 1, &unknown)]
+    {
+        let stored = InodeRecord { data, rdev: flag, ..inode() }.encode();
+        assert_eq!(&InodeRecord::decode(InodeId(9), &stored).unwrap().holes, holes, "{data}, {flag}");
+    }
+    // Until the upgrade is finished, the flag is all that can stand for a hole.
+    let holes = HoleMap::from_bounds(&[5, 6]).unwrap();
+    let mut sparse = InodeRecord { data: second_release, rdev: 0, holes, ..inode() };
+    sparse.settle_holes(false);
+    let stored = sparse.encode();
+    assert_eq!((stored[0], InodeRecord::decode(InodeId(9), &stored).unwrap().holes), (1, unknown));
 }
 
 #[test]

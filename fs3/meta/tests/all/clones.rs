@@ -91,6 +91,7 @@ impl ChunkRemover for Chains {
     fn encode<'a>(
         &'a self,
         from: &'a Shares,
+        _holes: &'a fs3_core::sparse::HoleMap,
         _: &'a FileLayout,
         to: DataId,
         coded: &'a Coded,

@@ -5,6 +5,7 @@ mod coding;
 mod common;
 mod door;
 mod exactly_once;
+mod holes;
 mod leases;
 mod lifetime;
 mod lists;

@@ -47,7 +47,17 @@ fn context(sequence: u64) -> Context {
 }
 
 fn update(chunk: ChunkId, kind: Kind, offset: u32, length: u32, payload: Option<Bytes>) -> Update<Bytes> {
-    Update { context: context(1), chunk, kind, offset, length, crc: 0, chunk_bytes: 1 << 20, payload }
+    Update {
+        context: context(1),
+        chunk,
+        kind,
+        offset,
+        length,
+        crc: 0,
+        chunk_bytes: 1 << 20,
+        expected_length: 0,
+        payload,
+    }
 }
 
 fn open(disk: &MemDisk, options: EngineOptions) -> (Engine, Recovered) {

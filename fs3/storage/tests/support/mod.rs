@@ -450,6 +450,7 @@ impl TestClient {
                     length,
                     crc32c: payload.map_or(0, crc32c::crc32c),
                     chunk_bytes: 1 << 20,
+                    expected_length: 0,
                 };
                 match self.try_call(head, method::UPDATE, request.encode_to_vec(), payload, 0).await {
                     Ok((reply, _)) => return Ok(reply),

@@ -49,6 +49,23 @@ fn two() -> [Target<Vec<u8>>; 2] {
 }
 
 #[test]
+fn updates_do_not_cover_lost_data_with_zeros() {
+    let guarded = |kind, (offset, length), expected_length, stored| {
+        let update = Update { kind, offset, length, expected_length, ..write(1) }.guarded(stored);
+        update.map(|update| (update.kind, update.length)).map_err(|error| error.kind)
+    };
+    assert_eq!(guarded(Kind::Write, (100, 5), 100, Some(100)), Ok((Kind::Write, 5)));
+    assert_eq!(guarded(Kind::Write, (100, 5), 0, None), Ok((Kind::Write, 5)), "behind a hole");
+    assert_eq!(guarded(Kind::Write, (0, 5), 100, None), Ok((Kind::Write, 5)), "a repair from the start");
+    assert_eq!(guarded(Kind::Write, (100, 5), 100, Some(99)), Err(ErrorKind::NotFound));
+    assert_eq!(guarded(Kind::Write, (100, 5), 50, None), Err(ErrorKind::NotFound));
+    assert_eq!(guarded(Kind::Truncate, (0, 50), 50, Some(100)), Ok((Kind::Truncate, 50)));
+    assert_eq!(guarded(Kind::Truncate, (0, 50), 50, Some(20)), Ok((Kind::Truncate, 20)));
+    assert_eq!(guarded(Kind::Truncate, (0, 50), 50, None), Ok((Kind::Remove, 0)));
+    assert_eq!(guarded(Kind::Truncate, (0, 50), 0, None), Ok((Kind::Truncate, 50)), "an older client");
+}
+
+#[test]
 fn a_late_copy_of_a_removal_without_effect_removes_nothing() {
     for kind in [Kind::Remove, Kind::Punch] {
         let mut chain = two();

@@ -509,7 +509,17 @@ fn a_lost_block_is_kept_as_lost_over_a_power_cut_and_can_be_repaired() {
         let Update { context, chunk, kind, offset, length, crc: none, chunk_bytes, .. } =
             update(chunk(0), Kind::Replace, 0, whole.len() as u32, None);
         let payload = Some(Holed(holed, 1, crc));
-        let update = Update { context, chunk, kind, offset, length, crc: none, chunk_bytes, payload };
+        let update = Update {
+            context,
+            chunk,
+            kind,
+            offset,
+            length,
+            crc: none,
+            chunk_bytes,
+            expected_length: 0,
+            payload,
+        };
         engine.write(version, 0, version, update, true);
         match &engine.run(disk)[..] {
             [Done::Written { result: Ok(meta), .. }] => assert_eq!(meta.digest, Digest::of(&whole)),
