@@ -365,6 +365,12 @@ impl LocalCluster {
         }
         let config_path = self.config_path(name);
         let config = self.configuration(name)?;
+        // An empty role refuses a missing backup directory, but one that has never run cannot have a backup.
+        if let Some(firefly_store::BackupPlace::Folder(backup)) = &config.backup
+            && !self.log_path(name).exists()
+        {
+            crate::serve::create_backup_directory(&self.state.join(backup))?;
+        }
         let ready = self.ready_path(name);
         let _ = fs::remove_file(&ready);
         let _ = fs::remove_file(ready.with_extension("ended"));

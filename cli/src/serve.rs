@@ -1,11 +1,13 @@
 //! `ff serve`: runs the roles that a configuration names, on one node of a cluster of any size.
 
 mod config;
+mod empty_start;
 mod place;
 mod roles;
 
 pub use self::config::NodeConfig;
 pub(crate) use self::config::is_default;
+pub(crate) use self::empty_start::create_backup_directory;
 use self::place::Ending;
 use self::roles::Node;
 use crate::endpoint::Endpoint;

@@ -91,6 +91,13 @@ groups:
         annotations:
           summary: "Data that the lagging metadata backup refers to is being deleted"
           runbook: docs/troubleshooting.md#backup-loses-data
+      - alert: FireflyBackupUnhealthy
+        expr: firefly_backup_unhealthy == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The backup of the {{ $labels.role }} may not be restorable"
+          runbook: docs/troubleshooting.md#backup-unhealthy
       - alert: FireflyWorkerBlocked
         expr: firefly_worker_blocked == 1
         for: 1h

@@ -94,3 +94,20 @@ tests:
             exp_annotations:
               summary: "Data that the lagging metadata backup refers to is being deleted"
               runbook: docs/troubleshooting.md#backup-loses-data
+  - interval: 1m
+    input_series:
+      - series: 'firefly_backup_unhealthy{role="meta"}'
+        values: "0x4 1x30"
+      - series: 'firefly_backup_unhealthy{role="manager"}'
+        values: "0x4 1x5 0x25"
+    alert_rule_test:
+      - alertname: FireflyBackupUnhealthy
+        eval_time: 10m
+        exp_alerts: []
+      - alertname: FireflyBackupUnhealthy
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { severity: warning, role: meta }
+            exp_annotations:
+              summary: "The backup of the meta may not be restorable"
+              runbook: docs/troubleshooting.md#backup-unhealthy

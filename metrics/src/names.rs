@@ -66,6 +66,7 @@ metrics! {
         MEMBER_LACKS Gauge "firefly_store_member_lacks_entries" ["role" "member"] "Entries of the log that a member lacks, as the one that leads knows"
         MEMBER_ANSWERS Gauge "firefly_store_member_answers" ["role" "member"] "1 if the one that leads has heard the member lately"
         BACKUP_AGE Gauge "firefly_backup_age_seconds" ["role"] "How old the backup is that the role keeps"
+        BACKUP_UNHEALTHY Gauge "firefly_backup_unhealthy" ["role"] "1 if the backup of the leader is incomplete, damaged, unreachable or lagging; 0 if it is healthy or not configured"
     }
     /// Manager that leads
     MANAGER {

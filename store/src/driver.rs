@@ -226,6 +226,7 @@ impl Driver {
             self.give(jobs, &mut actions)?;
         }
         self.shared.lease.store(self.group.lease().0, Ordering::Release);
+        self.shared.group.store(self.group.group(), Ordering::Release);
         self.shared.leader.store(self.group.leader(), Ordering::Relaxed);
         // A lease that lapses on a busy machine makes answers wait; nobody else need lead because of it.
         let leads = self.group.leads() && (*self.shared.leads.borrow() || self.group.lease() > now());

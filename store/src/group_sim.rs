@@ -425,7 +425,7 @@ impl World {
     }
 }
 
-fn seeds(usual: u64) -> std::ops::Range<u64> {
+pub(crate) fn seeds(usual: u64) -> std::ops::Range<u64> {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let from = number("FIREFLY_SIM_FROM").unwrap_or(0);
     from..from + number("FIREFLY_SIM_SEEDS").unwrap_or(usual)

@@ -5,7 +5,7 @@ use crate::group::{Change, Committed, Save};
 use crate::log::disk::Disk;
 use crate::log::{Recovered, SegmentLog};
 use crate::machine::{Founding, Machine, Outcomes, Picture, PictureHead, Position};
-use crate::members::Members;
+use crate::members::{Members, origin_of, successor_group};
 use crate::txn::Pairs;
 use crate::view::View;
 use firefly_metrics::Timing;
@@ -122,7 +122,7 @@ impl Ledger {
         let others =
             before.voters.iter().chain(&before.learners).copied().filter(|other| *other != id).collect();
         // As another group: should the others come back, they are no part of it.
-        self.machine.members = Members::only(rand::random(), id);
+        self.machine.members = Members::only(successor_group(origin_of(self.machine.members.group)), id);
         self.checkpoint()?;
         Ok(others)
     }

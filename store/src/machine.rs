@@ -153,7 +153,7 @@ impl Machine {
     /// Applies a batch of committed entries in one step. Readers see all of it or nothing.
     pub(crate) fn apply(&mut self, entries: &[Committed]) -> Result<Outcomes, StoreError> {
         let Some(last) = entries.last().map(|e| e.position) else { return Ok(Vec::new()) };
-        let mut kept = self.writes.hold();
+        let mut buffers = self.writes.hold();
         let mut outcomes = Vec::with_capacity(entries.len());
         for Committed { position, change } in entries {
             let payload = match change {
@@ -179,14 +179,12 @@ impl Machine {
                 continue;
             }
             self.window.record(position.applied, record.writes.keys().map(Vec::as_slice));
-            if let Some(kept) = kept.as_mut() {
-                kept.add(&record.writes);
-            }
+            buffers.add(&record.writes);
             self.data.write(position.applied, record.writes);
             outcomes.push((*position, Applied::Committed));
         }
         self.data.show(last.applied);
-        drop(kept);
+        drop(buffers);
         self.position = last;
         if self.data.is_full() {
             let doing = "applying";
@@ -236,9 +234,7 @@ impl Machine {
     pub(crate) fn install(&mut self, head: PictureHead, first_segment: u64) -> Result<(), StoreError> {
         let doing = "installing a picture of the store";
         let txn = self.unsynced(doing)?;
-        if let Some(kept) = self.writes.hold().as_mut() {
-            kept.lose();
-        }
+        self.writes.hold().discard();
         txn.delete_table(TREE).map_err(|e| StoreError::engine(doing, e))?;
         txn.rename_table(COMING, TREE).map_err(|e| StoreError::engine(doing, e))?;
         (self.position, self.members, self.window) = (head.position, head.members, head.window);

@@ -14,6 +14,16 @@ pub(crate) const MOST_ADDRESS: usize = 256;
 /// The only member of a group that has never grown. Stores of releases before know no others.
 pub(crate) const FIRST: u64 = 1;
 
+/// The upper half of a group's id. Restore and recovery keep it, so it differs only for a store that started empty.
+pub(crate) fn origin_of(group: u64) -> u32 {
+    (group >> 32) as u32
+}
+
+/// An id for a new group that continues the data of `origin`. Never 0.
+pub(crate) fn successor_group(origin: u32) -> u64 {
+    (u64::from(origin) << 32) | u64::from(rand::random::<u32>().max(1))
+}
+
 /// The members as of one log entry.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Members {

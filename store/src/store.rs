@@ -8,7 +8,7 @@ use crate::group::{Group, MemberStatus};
 use crate::ledger::Ledger;
 use crate::log::disk::{Disk, RealDisk};
 use crate::machine::Founding;
-use crate::members::{FIRST, Members};
+use crate::members::{FIRST, Members, successor_group};
 use crate::peers::Membership;
 use crate::record::TxnRecord;
 use crate::txn::{BoxFuture, Committer, Pairs, Snapshot};
@@ -86,6 +86,8 @@ pub(crate) struct Shared {
     pub(crate) leads: watch::Sender<bool>,
     /// The member that leads, as far as this one knows; 0: none.
     pub(crate) leader: AtomicU64,
+    /// The id of this member's group; 0 until a new member has heard it.
+    pub(crate) group: AtomicU64,
     /// Where a member of another group is that has this store for one of its own.
     pub(crate) stranger: watch::Sender<Option<String>>,
     /// Why the thread ended, if an error ended it.
@@ -98,7 +100,7 @@ impl Shared {
     }
 
     /// Nobody else can lead now.
-    fn is_sure(&self) -> bool {
+    pub(crate) fn is_sure(&self) -> bool {
         match self.lease.load(Ordering::Acquire) {
             0 => false,
             u64::MAX => true,
@@ -171,9 +173,14 @@ impl Store {
         Self::start(real_disk(dir)?, options, None, founding(id))
     }
 
-    /// Makes a store in an empty folder, as the only member of a group of its own.
-    pub(crate) fn found(dir: &Path, options: StoreOptions, member: u64) -> Result<Arc<Self>, StoreError> {
-        let store_id = rand::random();
+    /// Makes a store in an empty folder, as the only member of a group of its own that continues the data of `origin`.
+    pub(crate) fn found(
+        dir: &Path,
+        options: StoreOptions,
+        member: u64,
+        origin: u32,
+    ) -> Result<Arc<Self>, StoreError> {
+        let store_id = successor_group(origin);
         let founding = Founding { store_id, member, members: Members::only(store_id, member) };
         Self::start(real_disk(dir)?, options, None, founding)
     }
@@ -224,7 +231,7 @@ impl Store {
         membership: Option<Membership>,
         founding: Founding,
     ) -> Result<Arc<Self>, StoreError> {
-        let (place, member) = (disk.describe(), founding.member);
+        let (place, member, new_group) = (disk.describe(), founding.member, founding.members.group);
         let (ledger, view) =
             Ledger::open(disk.clone(), options.cache_bytes, options.checkpoint_bytes, founding)?;
         let (machine, torn_bytes) = (ledger.machine(), ledger.torn_bytes());
@@ -241,6 +248,7 @@ impl Store {
                 "{place} belongs to a group of several members; the settings say nothing of them"
             )));
         }
+        let started_empty = new_group != 0 && members.group == new_group;
         let group = Group::new(member, view, members, position)?;
         let (applied, syncs) = (position.applied.into(), ledger.syncs());
         let shared = Arc::new(Shared { applied, syncs, torn_bytes, ..Shared::default() });
@@ -260,7 +268,7 @@ impl Store {
             .map_err(|e| StoreError::io("starting the store's thread", e))?;
         #[cfg(test)]
         let kept = writes.clone();
-        let source = Source { data: data.clone(), writes, shared };
+        let source = Source { data: data.clone(), writes, shared, started_empty };
         let keeper = options.backup.map(|place| Keeper::start(source, &place)).transpose()?;
         Ok(Arc::new(Self {
             data,
@@ -278,7 +286,7 @@ impl Store {
     #[cfg(test)]
     pub(crate) fn source(&self) -> Source {
         let (data, writes, shared) = (self.data.clone(), self.writes.clone(), self.queue.shared.clone());
-        Source { data, writes, shared }
+        Source { data, writes, shared, started_empty: false }
     }
 
     /// Resolves when this member leads its group. A store that is alone always does.
@@ -458,7 +466,10 @@ impl Store {
                 samples.extend(member.answers.map(|is| names::MEMBER_ANSWERS.counts(&labels, is.into())));
             }
         }
-        let moment = self.backup().filter(|_| self.leads()).and_then(|backup| backup.moment);
+        let backup = self.backup().filter(|_| self.leads());
+        let is_unhealthy = backup.as_ref().is_some_and(|backup| !backup.is_healthy());
+        samples.push(names::BACKUP_UNHEALTHY.counts(&[role], is_unhealthy.into()));
+        let moment = backup.and_then(|backup| backup.moment);
         let age = moment.map(|moment| moment.elapsed().unwrap_or_default().as_secs_f64());
         samples.extend(age.map(|age| names::BACKUP_AGE.is(&[role], age)));
         samples

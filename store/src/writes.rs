@@ -1,67 +1,82 @@
-//! What has been written since somebody last asked, for whoever keeps a copy of the store elsewhere.
+//! Committed writes, buffered for the backup runs that subscribe to them.
 
 use firefly_types::lock;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 
-/// Bytes that are kept for whoever asks next; with more he begins anew.
-const MOST: usize = 128 << 20;
+/// Bytes buffered for one subscriber. Beyond this the subscriber has to start a new full copy.
+const MAX_BUFFER_BYTES: usize = 128 << 20;
 
 /// The last value of each key that was written; `None`: the key was removed.
 pub(crate) type Written = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 #[derive(Debug, Default)]
-pub(crate) struct Kept {
+struct Buffer {
     written: Written,
     bytes: usize,
-    is_whole: bool,
 }
 
-/// Nobody listens until [`Writes::listen`].
+/// The buffers by subscription. A buffer that has overflowed is removed.
 #[derive(Debug, Default)]
-pub(crate) struct Writes(Mutex<Option<Kept>>);
+pub(crate) struct Buffers {
+    by_id: BTreeMap<u64, Buffer>,
+    last_id: u64,
+}
+
+/// Buffers nothing until [`Writes::subscribe`].
+#[derive(Debug, Default)]
+pub(crate) struct Writes(Mutex<Buffers>);
+
+/// One subscriber's buffer, which is freed when this is dropped.
+pub(crate) struct Subscription {
+    writes: Arc<Writes>,
+    id: u64,
+}
 
 impl Writes {
-    /// From now on everything is kept. What was applied before is in every snapshot that is taken later.
-    pub(crate) fn listen(&self) {
-        *lock(&self.0) = Some(Kept { is_whole: true, ..Kept::default() });
+    /// Buffers every later write. Earlier writes are in every snapshot that is taken later.
+    pub(crate) fn subscribe(self: &Arc<Self>) -> Subscription {
+        let mut buffers = lock(&self.0);
+        buffers.last_id += 1;
+        let id = buffers.last_id;
+        buffers.by_id.insert(id, Buffer::default());
+        Subscription { writes: self.clone(), id }
     }
 
-    pub(crate) fn close(&self) {
-        *lock(&self.0) = None;
-    }
-
-    /// All since the last call. `None`: it was too much.
-    pub(crate) fn take(&self) -> Option<Written> {
-        let mut kept = lock(&self.0);
-        let kept = kept.as_mut().filter(|kept| kept.is_whole)?;
-        kept.bytes = 0;
-        Some(std::mem::take(&mut kept.written))
-    }
-
-    /// To be held until the changes that are added can be seen in snapshots.
-    pub(crate) fn hold(&self) -> MutexGuard<'_, Option<Kept>> {
+    /// Must be held until the added writes are visible in snapshots.
+    pub(crate) fn hold(&self) -> MutexGuard<'_, Buffers> {
         lock(&self.0)
     }
 }
 
-impl Kept {
+impl Subscription {
+    /// The writes since the last call. `None`: some were discarded.
+    pub(crate) fn take(&self) -> Option<Written> {
+        self.writes.hold().by_id.get_mut(&self.id).map(|buffer| std::mem::take(buffer).written)
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        // Freed after the lock is released, so that commits do not wait for it.
+        let _buffer = self.writes.hold().by_id.remove(&self.id);
+    }
+}
+
+impl Buffers {
     pub(crate) fn add(&mut self, written: &Written) {
-        if !self.is_whole {
-            return;
-        }
-        for (key, value) in written {
-            self.bytes += key.len() + value.as_ref().map_or(0, Vec::len);
-            self.written.insert(key.clone(), value.clone());
-        }
-        if self.bytes > MOST {
-            self.lose();
-        }
+        self.by_id.retain(|_, buffer| {
+            for (key, value) in written {
+                buffer.bytes += key.len() + value.as_ref().map_or(0, Vec::len);
+                buffer.written.insert(key.clone(), value.clone());
+            }
+            buffer.bytes <= MAX_BUFFER_BYTES
+        });
     }
 
-    /// All data was replaced, or there is too much.
-    pub(crate) fn lose(&mut self) {
-        *self = Self::default();
+    /// Ends all subscriptions, because all data were replaced.
+    pub(crate) fn discard(&mut self) {
+        self.by_id.clear();
     }
 }
 
@@ -70,23 +85,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_value_of_each_key_is_kept_and_too_much_is_said() {
-        let writes = Writes::default();
-        let write = |key: &[u8], value: Option<Vec<u8>>| {
-            writes.hold().as_mut().map(|kept| kept.add(&[(key.to_vec(), value)].into()))
-        };
-        assert_eq!((write(b"a", None), writes.take()), (None, None), "nobody listens");
-        writes.listen();
+    fn each_subscriber_gets_the_last_value_of_each_key_until_its_buffer_overflows() {
+        let writes = Arc::<Writes>::default();
+        let write = |key: &[u8], value: Option<Vec<u8>>| writes.hold().add(&[(key.to_vec(), value)].into());
+        write(b"before", None);
+        let first = writes.subscribe();
         write(b"a", Some(vec![1]));
         write(b"b", Some(vec![2]));
+        let second = writes.subscribe();
         write(b"a", None);
-        assert_eq!(writes.take(), Some([(b"a".to_vec(), None), (b"b".to_vec(), Some(vec![2]))].into()));
-        assert_eq!(writes.take(), Some(Written::new()));
-        for _ in 0..=MOST / (64 << 20) {
+        assert_eq!(first.take(), Some([(b"a".to_vec(), None), (b"b".to_vec(), Some(vec![2]))].into()));
+        assert_eq!(first.take(), Some(Written::new()));
+        assert_eq!(second.take(), Some([(b"a".to_vec(), None)].into()));
+        for _ in 0..=MAX_BUFFER_BYTES / (64 << 20) {
             write(b"a", Some(vec![0; 64 << 20]));
+            assert!(second.take().is_some());
         }
-        assert_eq!((writes.take(), writes.take()), (None, None), "until somebody begins anew");
-        writes.listen();
-        assert_eq!(writes.take(), Some(Written::new()));
+        assert_eq!((first.take(), first.take()), (None, None));
+        drop(second);
+        assert!(writes.hold().by_id.is_empty());
     }
 }

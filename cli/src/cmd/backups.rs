@@ -9,13 +9,12 @@ use firefly_proto::methods::meta::GET_BACKUP;
 use firefly_proto::mgmtd::{NodeInfo, NodeRole};
 use firefly_proto::store::backups_client::BackupsClient;
 use firefly_proto::store::{Backup, GetBackupReply, GetBackupRequest};
+use firefly_store::BackupStatus;
 use prost::Message;
 use std::time::Duration;
 
 /// Longest wait for a server.
 const ANSWER: Duration = Duration::from_secs(3);
-/// A backup that is older lags: else it is one or two seconds old.
-const LAGS: Duration = Duration::from_secs(15);
 
 /// A role's backup.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
@@ -25,18 +24,25 @@ pub struct RoleBackup {
     pub place: String,
     /// It has all that was committed so long ago; nothing: there is none yet.
     pub age_ms: Option<u64>,
-    /// Why it is not newer.
+    /// Why it is unhealthy.
     pub why: Option<String>,
+    /// It is complete, current, and passed its last verification.
+    pub healthy: bool,
+}
+
+fn is_old(age_ms: u64) -> bool {
+    Duration::from_millis(age_ms) > BackupStatus::MAX_HEALTHY_AGE
 }
 
 impl RoleBackup {
     fn new(role: &'static str, Backup { place, age_ms, why }: Backup) -> Self {
-        Self { role, place, age_ms, why: Some(why).filter(|why| !why.is_empty()) }
+        let healthy = why.is_empty() && age_ms.is_some_and(|ms| !is_old(ms));
+        Self { role, place, age_ms, why: Some(why).filter(|why| !why.is_empty()), healthy }
     }
 
     /// Whether more would be lost than there should be. The first one takes a moment.
     pub fn lags(&self) -> bool {
-        self.age_ms.map_or(self.why.is_some(), |age| u128::from(age) > LAGS.as_millis())
+        self.age_ms.map_or(self.why.is_some(), is_old)
     }
 
     /// Its age, and why it is not less.
@@ -88,13 +94,15 @@ pub async fn look(context: &Context, nodes: &[NodeInfo]) -> Vec<RoleBackup> {
     known.filter_map(|(role, reply)| Some(RoleBackup::new(role, reply?.backup?))).collect()
 }
 
-/// For people: one line where all is well, else one for each that lags.
+/// For people: one line where all is well, else one for each that is unhealthy.
 pub fn print(backups: &[RoleBackup]) {
-    let lagging: Vec<&RoleBackup> = backups.iter().filter(|backup| backup.lags()).collect();
-    for backup in &lagging {
-        println!("BACKUP LAGS: {}, in {}: {}", backup.role, backup.place, backup.in_words());
+    let unhealthy: Vec<&RoleBackup> =
+        backups.iter().filter(|backup| backup.lags() || backup.why.is_some()).collect();
+    for backup in &unhealthy {
+        let state = if backup.lags() { "LAGS" } else { "UNHEALTHY" };
+        println!("BACKUP {state}: {}, in {}: {}", backup.role, backup.place, backup.in_words());
     }
-    if let ([first, others @ ..], []) = (backups, lagging.as_slice()) {
+    if let ([first, others @ ..], []) = (backups, unhealthy.as_slice()) {
         let oldest = others.iter().fold(first, |a, b| if b.age_ms > a.age_ms { b } else { a });
         let roles: Vec<&str> = backups.iter().map(|backup| backup.role).collect();
         println!("backup: {} ({})", oldest.in_words(), roles.join(", "));

@@ -162,6 +162,11 @@ fn tell(
     println!("  ssh MACHINE install -d {SETTINGS}");
     println!("  scp {dir}/secret {dir}/cluster.toml MACHINE:{SETTINGS}/");
     println!("  scp {dir}/MACHINE.toml MACHINE:{SETTINGS}/node.toml");
+    if let Some(BackupPlace::Folder(backup)) =
+        configurations.iter().find_map(|(_, config)| config.backup.as_ref())
+    {
+        println!("  ssh MACHINE install -d -m 700 {}    # after mounting its file system", backup.display());
+    }
     println!("  ssh MACHINE systemctl enable --now firefly@node\n");
     println!("then:\n");
     then.iter().for_each(|line| println!("  {line}"));

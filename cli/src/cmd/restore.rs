@@ -58,14 +58,15 @@ fn wanted(file: Option<&Path>, from: Option<&BackupPlace>, global: &Global) -> R
 
 impl Place {
     /// Its backup. Looks whose others are there if there is none: a wrong identity is a slip that is easily made.
-    fn find(&self) -> Result<Backup> {
+    fn find(&self, skip_damaged: bool) -> Result<Backup> {
         let (name, cluster) = (self.role.name(), self.cluster);
         let (all, own) = self.backup.as_ref().with_context(|| {
             format!(
                 "the {name} is lost, and no `backup` is configured: say where there is one with --from PLACE"
             )
         })?;
-        if let Some(backup) = Backup::find(own)? {
+        let found = if skip_damaged { Backup::find_intact(own) } else { Backup::find(own) };
+        if let Some(backup) = found? {
             return Ok(backup);
         }
         let others: Vec<String> =
@@ -110,7 +111,12 @@ impl Place {
 }
 
 /// Restores the stores that are lost, all or none; those that are there stay as they are.
-pub(super) async fn run(file: Option<&Path>, from: Option<&BackupPlace>, global: &Global) -> Result<()> {
+pub(super) async fn run(
+    file: Option<&Path>,
+    from: Option<&BackupPlace>,
+    skip_damaged: bool,
+    global: &Global,
+) -> Result<()> {
     let mut found = Vec::new();
     for place in wanted(file, from, global)? {
         let name = place.role.name();
@@ -124,7 +130,7 @@ pub(super) async fn run(file: Option<&Path>, from: Option<&BackupPlace>, global:
             bail!("{} has no store in it, but is not empty: move it away first", place.dir.display());
         }
         let (place, backup) = tokio::task::spawn_blocking(move || {
-            let backup = place.find();
+            let backup = place.find(skip_damaged);
             (place, backup)
         })
         .await?;
@@ -151,8 +157,11 @@ pub(super) async fn run(file: Option<&Path>, from: Option<&BackupPlace>, global:
         let at = backup.moment.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
         if !global.json {
             println!("{name}: as it was at {} UTC", moment(at));
+            for why in &backup.skipped {
+                println!("{name}: WARNING: skipped a newer but damaged part of the backup: {why}");
+            }
         }
-        list.push(json!({ "role": name, "folder": place.dir, "unix_ms": at }));
+        list.push(json!({ "role": name, "folder": place.dir, "unix_ms": at, "skipped": backup.skipped }));
     }
     if global.json {
         println!("{}", serde_json::to_string_pretty(&list)?);

@@ -105,6 +105,9 @@ pub enum StoreCommand {
         /// Where the backup is [default: `backup` in the configuration]
         #[arg(long, value_name = "PLACE")]
         from: Option<BackupPlace>,
+        /// If the newest backup is damaged, restore the newest intact state instead of failing
+        #[arg(long)]
+        skip_damaged: bool,
     },
     /// Have another member answer, for instance before its predecessor's machine is switched off
     Lead {
@@ -232,8 +235,8 @@ pub async fn run(command: StoreCommand, global: &Global) -> Result<()> {
     if let StoreCommand::Recover { config, yes } = &command {
         return super::recover::run(config, *yes).await;
     }
-    if let StoreCommand::Restore { config, from } = &command {
-        return super::restore::run(config.as_deref(), from.as_ref(), global).await;
+    if let StoreCommand::Restore { config, from, skip_damaged } = &command {
+        return super::restore::run(config.as_deref(), from.as_ref(), *skip_damaged, global).await;
     }
     let context = global.open()?;
     match command {

@@ -1,13 +1,13 @@
 //! A role that can be one of several: its store, when it serves, and how others find it.
 
 use crate::claim;
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use firefly_control::{Directory, own_address};
 use firefly_etcd::{Site, announce};
 use firefly_group::{MemberSettings, Servers};
 use firefly_metrics::Standing;
 use firefly_proto::store::Server;
-use firefly_store::{Backup, BackupPlace, Store, StoreOptions};
+use firefly_store::{Store, StoreOptions};
 use firefly_types::{ClusterId, ClusterSecret};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -17,31 +17,6 @@ use tokio_util::sync::CancellationToken;
 
 /// What waits for a role's end.
 pub(super) type Ending = futures::future::BoxFuture<'static, Result<()>>;
-
-/// How a role's store is opened. Refuses an empty folder where there is a backup: the role would begin anew, and give
-/// out numbers that others still know.
-pub(super) async fn store_options(
-    dir: &Path,
-    member: Option<&MemberSettings>,
-    backup: Option<BackupPlace>,
-    options: StoreOptions,
-) -> Result<StoreOptions> {
-    let begins = member.is_none_or(|member| member.id == 1) && !dir.join("state.redb").exists();
-    if let Some(place) = backup.clone().filter(|_| begins) {
-        let (here, there) = (dir.display(), place.to_string());
-        let found = tokio::task::spawn_blocking(move || Backup::find(&place)).await?;
-        let found = found.with_context(|| {
-            format!("{here} is empty, and whether {there} has a backup of it cannot be told")
-        })?;
-        if found.is_some() {
-            bail!(
-                "{here} is empty, and {there} has a backup of it: `ff store restore` puts that back. To begin anew, move the \
-                 backup away"
-            );
-        }
-    }
-    Ok(StoreOptions { backup, ..options })
-}
 
 /// A role that can be one of several, as the others and its clients see it.
 #[derive(Clone)]

@@ -3,7 +3,8 @@
 use super::config::{
     AgentSection, ManagerSection, MetaSection, NodeConfig, SchedulerSection, StorageSection,
 };
-use super::place::{Ending, Place, store_options, when_it_leads};
+use super::empty_start::store_options;
+use super::place::{Ending, Place, when_it_leads};
 use crate::mount::SOURCE_PREFIX;
 use crate::site;
 use anyhow::Result;
@@ -46,9 +47,14 @@ impl Node {
             settings: section.settings,
         };
         let dir = wanted.data_dir.clone();
-        let options =
-            store_options(&dir, place.member.as_ref(), self.backup("manager"), StoreOptions::default())
-                .await?;
+        let options = store_options(
+            &wanted.data_dir,
+            &dir,
+            place.member.as_ref(),
+            self.backup("manager"),
+            StoreOptions::default(),
+        )
+        .await?;
         let store = place.open(&dir, None, options, &self.stop).await?;
         let mut settings = watch::channel(wanted.settings.clone()).1;
         if let Some(site) = &self.site {
@@ -86,8 +92,14 @@ impl Node {
             settings: section.settings,
         };
         let dir = wanted.data_dir.clone();
-        let options =
-            store_options(&dir, place.member.as_ref(), self.backup("meta"), wanted.settings.store()).await?;
+        let options = store_options(
+            &wanted.data_dir,
+            &dir,
+            place.member.as_ref(),
+            self.backup("meta"),
+            wanted.settings.store(),
+        )
+        .await?;
         let store = place.open(&dir, None, options, &self.stop).await?;
         if let Some(site) = &self.site {
             place.show(site, &store, watch::channel(String::new()).1, &self.stop);
@@ -151,9 +163,14 @@ impl Node {
         wanted.log_bytes_per_job = section.log_per_job.map_or(wanted.log_bytes_per_job, |size| size.0);
         wanted.log_bytes_per_user = section.log_per_user.map_or(wanted.log_bytes_per_user, |size| size.0);
         let dir = wanted.data_dir.join("store");
-        let options =
-            store_options(&dir, place.member.as_ref(), self.backup("scheduler"), StoreOptions::default())
-                .await?;
+        let options = store_options(
+            &wanted.data_dir,
+            &dir,
+            place.member.as_ref(),
+            self.backup("scheduler"),
+            StoreOptions::default(),
+        )
+        .await?;
         let logs = wanted.data_dir.join("logs");
         let store = place.open(&dir, Some(&logs), options, &self.stop).await?;
         if let Some(site) = &self.site {

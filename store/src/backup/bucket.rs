@@ -1,41 +1,65 @@
-//! A bucket of an S3 server, as a row of files below one prefix.
+//! A backup location in a bucket of an S3 server: the objects below one prefix.
 
+use super::files::{Entry, Files};
 use super::keys::Access;
+use super::response::{Failure, Reply, receive};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use firefly_types::{Backoff, lock};
-use rusty_s3::actions::ListObjectsV2;
+use md5::{Digest as _, Md5};
+use rusty_s3::actions::{ListObjectsV2, ListObjectsV2Response};
 use rusty_s3::{Credentials, S3Action, UrlStyle};
 use std::fmt::Display;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Once};
 use std::time::{Duration, Instant};
-use ureq::http::Response;
+use ureq::Agent;
 use ureq::tls::{Certificate, RootCerts, TlsConfig, TlsProvider};
-use ureq::{Agent, Body};
 
-/// Within one request; whoever asked tries again later.
-const RETRY: Backoff = Backoff {
-    first: Duration::from_millis(100),
-    most: Duration::from_secs(2),
-    total: Duration::from_secs(5),
-};
-/// Longest wait for a connection, and for a sign of life on one.
-const CONNECT: Duration = Duration::from_secs(5);
-const SILENCE: Duration = Duration::from_secs(20);
-/// Longest time for a whole request.
-const REQUEST: Duration = Duration::from_secs(120);
-/// For so long a signature counts. Clocks of servers may be off a little.
-const SIGNED: Duration = Duration::from_secs(600);
-/// Largest answer: files of a backup are much smaller.
-const MOST_BYTES: u64 = 64 << 20;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Limit for a whole request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a signature is valid. It also covers a clock that is a little behind the server's.
+const SIGNATURE_LIFETIME: Duration = Duration::from_secs(600);
+
+/// A request is tried at least this often: a timeout alone uses up any short time limit.
+const MIN_ATTEMPTS: u32 = 3;
+/// Only the delays; [`Retry`] has the limits.
+const DELAYS: Backoff =
+    Backoff { first: Duration::from_millis(100), most: Duration::from_secs(2), total: Duration::MAX };
+
+/// How long a request is retried after transient failures.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Retry {
+    /// Until the endpoint has answered like an S3 server. Short, so that a wrong address is reported quickly.
+    pub(super) before_contact: Duration,
+    pub(super) after_contact: Duration,
+    /// An attempt fails when its connection is silent for this long.
+    pub(super) idle_timeout: Duration,
+}
+
+impl Retry {
+    /// The running backup reports a failure and tries again later.
+    pub(super) const BACKGROUND: Self = Self {
+        before_contact: Duration::from_secs(5),
+        after_contact: Duration::from_secs(5),
+        idle_timeout: Duration::from_secs(20),
+    };
+    /// A restore that gives up loses all that it has downloaded.
+    pub(super) const RESTORE: Self = Self { after_contact: Duration::from_secs(300), ..Self::BACKGROUND };
+}
 
 pub(super) struct Bucket {
     name: String,
     /// Ends with a `/`, or is empty.
     prefix: String,
     keys: Option<PathBuf>,
-    /// Made anew after a failure, since what it was made of may have been corrected.
+    retry: Retry,
+    /// Rebuilt after a failure, because the keys or the endpoint may have been corrected.
     client: Mutex<Option<Arc<Client>>>,
+    has_contact: AtomicBool,
+    versioning_notice: Once,
 }
 
 struct Client {
@@ -66,7 +90,7 @@ fn trusted(access: &Access) -> io::Result<RootCerts> {
 }
 
 impl Client {
-    fn new(name: &str, access: Access) -> io::Result<Self> {
+    fn new(name: &str, access: Access, idle_timeout: Duration) -> io::Result<Self> {
         let endpoint = match &access.endpoint {
             Some(endpoint) => endpoint.clone(),
             None => format!("https://s3.{}.amazonaws.com", access.region),
@@ -81,11 +105,11 @@ impl Client {
         let mut config = Agent::config_builder()
             .http_status_as_error(false)
             .max_redirects(0)
-            .timeout_resolve(Some(CONNECT))
-            .timeout_connect(Some(CONNECT))
-            .timeout_per_read(Some(SILENCE))
-            .timeout_per_write(Some(SILENCE))
-            .timeout_global(Some(REQUEST))
+            .timeout_resolve(Some(CONNECT_TIMEOUT))
+            .timeout_connect(Some(CONNECT_TIMEOUT))
+            .timeout_per_read(Some(idle_timeout))
+            .timeout_per_write(Some(idle_timeout))
+            .timeout_global(Some(REQUEST_TIMEOUT))
             .user_agent(concat!("firefly/", env!("CARGO_PKG_VERSION")));
         if endpoint.starts_with("https") {
             let tls = TlsConfig::builder()
@@ -109,72 +133,27 @@ impl Client {
     }
 }
 
-/// An answer, or why there is none.
-enum Answer {
-    Bytes(Vec<u8>),
-    /// It may be another one in a moment.
-    NotNow(String),
-    Refused(io::Error),
+fn parse_listing(xml: &str) -> Option<ListObjectsV2Response> {
+    // The parser accepts a document that is truncated after an element, which would hide the remaining files.
+    let is_empty_element = xml.matches('<').count() <= 2 && xml.trim_end().ends_with("/>");
+    ListObjectsV2::parse_response(xml)
+        .ok()
+        .filter(|_| xml.contains("</ListBucketResult>") || is_empty_element)
 }
 
-/// The text of an element of an answer in XML.
-fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
-    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
-    Some(rest.split_once(&format!("</{name}>"))?.0)
-}
-
-/// What to do about a refusal.
-fn advice(code: &str) -> Option<&'static str> {
-    Some(match code {
-        "SignatureDoesNotMatch" => "the secret key is not the one that belongs to the access key",
-        "InvalidAccessKeyId" => "the server does not know the access key",
-        "ExpiredToken" | "InvalidToken" => "the keys have expired: get new ones",
-        "AccessDenied" => "the keys need the rights to list, read, write and remove objects in the bucket",
-        "NoSuchBucket" => "there is no such bucket: make it first",
-        "RequestTimeTooSkewed" => "the clocks of this machine and of the server differ by minutes: set them",
-        "PermanentRedirect"
-        | "TemporaryRedirect"
-        | "AuthorizationHeaderMalformed"
-        | "IllegalLocationConstraintException" => {
-            "the bucket is in another region: set AWS_REGION, or `region` beside the keys"
-        }
-        _ => return None,
-    })
-}
-
-fn judge(sent: Result<Response<Body>, ureq::Error>) -> Answer {
-    let mut response = match sent {
-        Ok(response) => response,
-        Err(error) => return Answer::NotNow(error.to_string()),
-    };
-    let status = response.status();
-    let body = response.body_mut().with_config().limit(MOST_BYTES).read_to_vec();
-    if status.is_success() {
-        return body.map_or_else(|error| Answer::NotNow(error.to_string()), Answer::Bytes);
-    }
-    let body = body.unwrap_or_default();
-    let text = String::from_utf8_lossy(&body);
-    let code = element(&text, "Code").unwrap_or_default();
-    let said = match (advice(code), element(&text, "Message")) {
-        (Some(advice), _) => format!("{advice} ({code})"),
-        (None, Some(message)) => format!("{message} ({code})"),
-        (None, None) => format!("HTTP status {status}"),
-    };
-    match status.as_u16() {
-        408 | 429 | 500.. => Answer::NotNow(said),
-        404 if code != "NoSuchBucket" => Answer::Refused(io::Error::new(ErrorKind::NotFound, said)),
-        _ => Answer::Refused(wrong(said)),
+/// An environment variable. systemd sets no `HOME` for a unit without `User=`; the user database has it.
+pub(super) fn variable(name: &str) -> Option<String> {
+    match name {
+        "HOME" => std::env::home_dir()?.into_os_string().into_string().ok(),
+        _ => std::env::var(name).ok(),
     }
 }
 
 impl Bucket {
-    pub(super) fn new(name: String, prefix: &str, keys: Option<PathBuf>) -> Self {
+    pub(super) fn new(name: String, prefix: &str, keys: Option<PathBuf>, retry: Retry) -> Self {
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
-        Self { name, prefix, keys, client: Mutex::default() }
-    }
-
-    pub(super) fn describe(&self) -> String {
-        format!("s3://{}/{}", self.name, self.prefix)
+        let (client, has_contact) = Default::default();
+        Self { name, prefix, keys, retry, client, has_contact, versioning_notice: Once::new() }
     }
 
     fn client(&self) -> io::Result<Arc<Client>> {
@@ -182,95 +161,152 @@ impl Bucket {
         if let Some(client) = &*client {
             return Ok(client.clone());
         }
-        let variable = |name: &str| std::env::var(name).ok();
         let access = Access::find(self.keys.as_deref(), variable, |path| std::fs::read_to_string(path));
-        let new = Arc::new(Client::new(&self.name, access.map_err(wrong)?)?);
+        let new = Arc::new(Client::new(&self.name, access.map_err(wrong)?, self.retry.idle_timeout)?);
         Ok(client.insert(new).clone())
     }
 
-    /// Asks until there is an answer, for some seconds.
-    fn ask(&self, ask: impl Fn(&Client) -> Result<Response<Body>, ureq::Error>) -> io::Result<Vec<u8>> {
+    /// Repeats `attempt` until it succeeds, fails permanently, or reaches the limits of [`Retry`].
+    fn request<T>(&self, attempt: impl Fn(&Client) -> Result<T, Failure>) -> io::Result<T> {
         let client = self.client()?;
-        let (started, mut tries) = (Instant::now(), 0);
+        let (started, mut attempts) = (Instant::now(), 0);
         let error = loop {
-            match judge(ask(&client)) {
-                Answer::Bytes(bytes) => return Ok(bytes),
-                Answer::Refused(error) => break error,
-                Answer::NotNow(why) => {
-                    tries += 1;
-                    match RETRY.delay(tries, started.elapsed(), rand::random()) {
-                        Some(pause) => std::thread::sleep(pause),
-                        None => break wrong(format!("{} does not serve: {why}", client.server())),
-                    }
+            let why = match attempt(&client) {
+                Ok(value) => {
+                    self.has_contact.store(true, Ordering::Relaxed);
+                    return Ok(value);
                 }
+                Err(Failure::Permanent(error)) => break error,
+                Err(Failure::Throttled(why)) => {
+                    self.has_contact.store(true, Ordering::Relaxed);
+                    why
+                }
+                Err(Failure::Transient(why)) => why,
+            };
+            attempts += 1;
+            let has_contact = self.has_contact.load(Ordering::Relaxed);
+            let limit = if has_contact { self.retry.after_contact } else { self.retry.before_contact };
+            let delay = DELAYS.delay(attempts, Duration::ZERO, rand::random()).unwrap_or(DELAYS.most);
+            if attempts >= MIN_ATTEMPTS && started.elapsed() + delay > limit {
+                break wrong(format!("{} does not serve: {why}", client.server()));
             }
+            if attempts.is_multiple_of(10) {
+                tracing::warn!(server = client.server(), attempts, why, "retrying an S3 request");
+            }
+            std::thread::sleep(delay);
         };
         *lock(&self.client) = None;
         Err(error)
     }
 
-    pub(super) fn put(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        let name = format!("{}{name}", self.prefix);
-        self.ask(|client| {
-            let url = client.bucket.put_object(Some(&client.credentials), &name).sign(SIGNED);
-            client.agent.put(url.as_str()).send(bytes)
-        })?;
-        Ok(())
-    }
-
-    pub(super) fn get(&self, name: &str) -> io::Result<Vec<u8>> {
-        let name = format!("{}{name}", self.prefix);
-        self.ask(|client| {
-            client
-                .agent
-                .get(client.bucket.get_object(Some(&client.credentials), &name).sign(SIGNED).as_str())
-                .call()
-        })
-    }
-
-    pub(super) fn delete(&self, name: &str) -> io::Result<()> {
-        let name = format!("{}{name}", self.prefix);
-        self.ask(|client| {
-            let url = client.bucket.delete_object(Some(&client.credentials), &name).sign(SIGNED);
-            client.agent.delete(url.as_str()).call()
-        })?;
-        Ok(())
-    }
-
-    /// The names of all files.
-    pub(super) fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.look()?.0)
-    }
-
-    /// The names of what is like folders.
+    /// The names of the subdirectories.
     pub(super) fn parts(&self) -> io::Result<Vec<String>> {
-        Ok(self.look()?.1)
+        let mut parts = Vec::new();
+        self.each_page("", |page| {
+            parts.extend(page.common_prefixes.iter().filter_map(|common| self.relative(&common.prefix)));
+        })?;
+        Ok(parts)
     }
 
-    fn look(&self) -> io::Result<(Vec<String>, Vec<String>)> {
-        let (mut files, mut parts, mut next) = (Vec::new(), Vec::new(), None::<String>);
+    fn relative(&self, key: &str) -> Option<String> {
+        key.strip_prefix(&self.prefix).map(|name| name.trim_end_matches('/').to_owned())
+    }
+
+    fn each_page(&self, after: &str, mut visit: impl FnMut(&ListObjectsV2Response)) -> io::Result<()> {
+        let mut token = None::<String>;
         loop {
-            let bytes = self.ask(|client| {
+            let page = self.request(|client| {
                 let mut list = client.bucket.list_objects_v2(Some(&client.credentials));
                 list.with_prefix(self.prefix.as_str());
                 list.with_delimiter("/");
-                if let Some(next) = &next {
-                    list.with_continuation_token(next.as_str());
+                match &token {
+                    Some(token) => list.with_continuation_token(token.as_str()),
+                    None if after.is_empty() => {}
+                    None => list.with_start_after(format!("{}{after}", self.prefix)),
                 }
-                client.agent.get(list.sign(SIGNED).as_str()).call()
-            })?;
-            let page = ListObjectsV2::parse_response(&String::from_utf8_lossy(&bytes));
+                let Reply { body, .. } =
+                    receive(client.agent.get(list.sign(SIGNATURE_LIFETIME).as_str()).call())?;
+                parse_listing(&String::from_utf8_lossy(&body)).ok_or_else(Failure::not_s3)
+            });
+            // S3 lists an empty prefix with status 200, so no failure means that there is no backup.
             let page =
-                page.map_err(|_| wrong("the server does not answer like one for S3: check its address"))?;
-            let own = |name: &str| {
-                name.strip_prefix(&self.prefix).map(|name| name.trim_end_matches('/').to_owned())
-            };
-            files.extend(page.contents.iter().filter_map(|object| own(&object.key)));
-            parts.extend(page.common_prefixes.iter().filter_map(|common| own(&common.prefix)));
-            next = page.next_continuation_token;
-            if next.is_none() {
-                return Ok((files, parts));
+                page.map_err(|error| if error.kind() == ErrorKind::NotFound { wrong(error) } else { error })?;
+            visit(&page);
+            match page.next_continuation_token {
+                None => return Ok(()),
+                next if next == token => {
+                    return Err(wrong(
+                        "the server repeats one page of the listing: check for a caching proxy",
+                    ));
+                }
+                next => token = next,
             }
         }
+    }
+}
+
+impl Files for Bucket {
+    fn describe(&self) -> String {
+        format!("s3://{}/{}", self.name, self.prefix)
+    }
+
+    fn prepare(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn list(&self, after: &str) -> io::Result<Vec<Entry>> {
+        let mut entries = Vec::new();
+        self.each_page(after, |page| {
+            let objects = page.contents.iter();
+            entries.extend(
+                objects.filter_map(|object| {
+                    Some(Entry { name: self.relative(&object.key)?, bytes: object.size })
+                }),
+            );
+        })?;
+        Ok(entries)
+    }
+
+    fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        let key = format!("{}{name}", self.prefix);
+        // Object Lock requires a checksum. Several S3-compatible services reject `x-amz-checksum-*`; this one is the original.
+        let checksum = BASE64_STANDARD.encode(Md5::digest(bytes));
+        let reply = self.request(|client| {
+            let mut put = client.bucket.put_object(Some(&client.credentials), &key);
+            put.headers_mut().insert("content-md5", checksum.as_str());
+            let request = client.agent.put(put.sign(SIGNATURE_LIFETIME).as_str());
+            let reply = receive(request.header("content-md5", checksum.as_str()).send(bytes))?;
+            // A proxy's login or maintenance page may come with status 200.
+            if reply.has_etag || reply.body.is_empty() { Ok(reply) } else { Err(Failure::not_s3()) }
+        })?;
+        if reply.is_versioned {
+            self.versioning_notice.call_once(|| {
+                tracing::warn!(
+                    location = self.describe(),
+                    "the backup bucket is versioned, so deleting old runs frees no space: make sure that a \
+                     lifecycle rule expires noncurrent versions and delete markers"
+                );
+            });
+        }
+        Ok(())
+    }
+
+    fn read(&self, name: &str) -> io::Result<Vec<u8>> {
+        let key = format!("{}{name}", self.prefix);
+        self.request(|client| {
+            let url = client.bucket.get_object(Some(&client.credentials), &key).sign(SIGNATURE_LIFETIME);
+            let reply = receive(client.agent.get(url.as_str()).call())?;
+            // A proxy's page must not count as a damaged file.
+            let is_page = !reply.has_etag && reply.body.trim_ascii_start().starts_with(b"<");
+            if is_page { Err(Failure::not_s3()) } else { Ok(reply.body) }
+        })
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        let key = format!("{}{name}", self.prefix);
+        self.request(|client| {
+            let url = client.bucket.delete_object(Some(&client.credentials), &key).sign(SIGNATURE_LIFETIME);
+            receive(client.agent.delete(url.as_str()).call()).map(drop)
+        })
     }
 }

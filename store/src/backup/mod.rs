@@ -1,19 +1,32 @@
-//! A copy of a store elsewhere, at most about a second old, and the way back.
+//! A continuous backup of a store, at most about a second old, and its restore.
 //!
-//! It consists of *runs*, rows of numbered files: all data first, then what was written since. None of them ever changes, so
-//! that any tool may copy them on, and none is large, so that one that does not get through is sent again as it is. The
-//! store that leads begins a run when it starts, and another when the changes have grown larger than the data.
+//! A backup consists of *runs*, sequences of numbered files: a full copy first, then the changes since. Files never change,
+//! so any tool may copy them, and they are small, so a failed upload is simply repeated. The leader starts a run when it
+//! is elected, and another one when the run is too long, too old or damaged.
 //!
-//! Writing goes on while the data are copied. A file that is named a *part* therefore stands for nothing by itself: what
-//! was written meanwhile comes after it, and the data agree again as of the next file that is none.
+//! Writes continue during a full copy. A *part* is therefore not a consistent state by itself: the writes that raced with
+//! it follow it, and the state is consistent again at the next file that is not a part.
+//!
+//! Invariants:
+//!
+//! * The leader verifies its run with the code that a restore uses to select one ([`catalog`]).
+//! * Old runs are deleted only after the new one has been listed completely. The newest intact one stays.
+//! * A store neither supersedes nor deletes the runs of a store with another *origin* ([`crate::members::origin_of`]).
 
 mod bucket;
+mod catalog;
+mod copier;
+mod directory;
 mod file;
+mod files;
 mod keep;
 mod keys;
+mod mounts;
 mod place;
+mod response;
 mod restore;
 mod run;
+mod verify;
 
 pub use keep::BackupStatus;
 pub(crate) use keep::{Keeper, Source};
@@ -46,10 +59,33 @@ impl Name {
     }
 }
 
+/// The name of the file that says which store wrote a run: `RUN-ORIGIN.origin`. Older releases neither write nor read it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct OriginName {
+    run: u64,
+    origin: u32,
+}
+
+impl OriginName {
+    fn text(self) -> String {
+        format!("{:013}-{:08x}.origin", self.run, self.origin)
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let (run, origin) = text.strip_suffix(".origin")?.split_once('-')?;
+        let name = Self { run: run.parse().ok()?, origin: u32::from_str_radix(origin, 16).ok()? };
+        (name.text() == text).then_some(name)
+    }
+}
+
 /// Milliseconds since 1970.
 fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
+#[cfg(test)]
+mod bucket_tests;
+#[cfg(test)]
+mod sim;
 #[cfg(test)]
 mod tests;

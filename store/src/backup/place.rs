@@ -1,13 +1,12 @@
 //! Where a backup is kept: a folder, or a bucket of an S3 server.
 
-use super::Name;
-use super::bucket::Bucket;
+use super::bucket::{Bucket, Retry};
+use super::directory::Directory;
+use super::files::Files;
 use crate::StoreError;
 use serde::{Deserialize, Serialize, Serializer};
 use std::fmt;
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Cursor, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
@@ -105,106 +104,32 @@ impl BackupPlace {
         self
     }
 
-    /// The names of the places within this one.
+    /// The names of the locations within this one.
     ///
     /// # Errors
-    /// If it cannot be looked into. A folder that does not exist holds none.
+    /// If it cannot be listed. A directory that does not exist contains none.
     pub fn parts(&self) -> Result<Vec<String>, StoreError> {
-        let parts = match Files::open(self) {
-            Files::Folder(folder) => match fs::read_dir(folder) {
+        let parts = match self {
+            Self::Folder(path) => match Directory(path.clone()).entries() {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
                 entries => entries.and_then(|entries| {
-                    let name = |entry: io::Result<fs::DirEntry>| {
-                        Ok(entry?.file_name().to_string_lossy().into_owned())
-                    };
-                    entries.map(name).collect()
+                    entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
                 }),
             },
-            Files::Bucket(bucket) => bucket.parts(),
-        };
-        parts.map_err(|error| StoreError::io(format!("looking into {self}"), error))
-    }
-}
-
-/// The files of one store's backup.
-pub(super) enum Files {
-    Folder(PathBuf),
-    Bucket(Box<Bucket>),
-}
-
-impl Files {
-    /// Asks nobody yet.
-    pub(super) fn open(place: &BackupPlace) -> Self {
-        match place {
-            BackupPlace::Folder(folder) => Self::Folder(folder.clone()),
-            BackupPlace::Bucket { name, prefix, keys } => {
-                Self::Bucket(Box::new(Bucket::new(name.clone(), prefix, keys.clone())))
+            Self::Bucket { name, prefix, keys } => {
+                Bucket::new(name.clone(), prefix, keys.clone(), Retry::BACKGROUND).parts()
             }
-        }
+        };
+        parts.map_err(|error| StoreError::io(format!("listing {self}"), error))
     }
 
-    pub(super) fn describe(&self) -> String {
+    /// Does no I/O yet. `retry` applies to buckets.
+    pub(super) fn open(&self, retry: Retry) -> Box<dyn Files> {
         match self {
-            Self::Folder(folder) => folder.display().to_string(),
-            Self::Bucket(bucket) => bucket.describe(),
-        }
-    }
-
-    /// Makes the folder, and removes what others have left unfinished.
-    pub(super) fn prepare(&self) -> io::Result<()> {
-        let Self::Folder(folder) = self else { return Ok(()) };
-        // It holds the environments of jobs and the names of files.
-        DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-        for entry in fs::read_dir(folder)? {
-            let path = entry?.path();
-            if path.extension().is_some_and(|end| end == "new") {
-                fs::remove_file(path)?;
+            Self::Folder(path) => Box::new(Directory(path.clone())),
+            Self::Bucket { name, prefix, keys } => {
+                Box::new(Bucket::new(name.clone(), prefix, keys.clone(), retry))
             }
-        }
-        Ok(())
-    }
-
-    /// All that are there, in order.
-    pub(super) fn list(&self) -> io::Result<Vec<Name>> {
-        let mut names: Vec<Name> = match self {
-            Self::Folder(folder) => {
-                let mut names = Vec::new();
-                for entry in fs::read_dir(folder)? {
-                    names.extend(entry?.file_name().to_str().and_then(Name::parse));
-                }
-                names
-            }
-            Self::Bucket(bucket) => bucket.list()?.iter().filter_map(|name| Name::parse(name)).collect(),
-        };
-        names.sort_unstable();
-        Ok(names)
-    }
-
-    /// Makes a file that is there whole and durable, or not at all.
-    pub(super) fn write(&self, name: Name, bytes: &[u8]) -> io::Result<()> {
-        let folder = match self {
-            Self::Folder(folder) => folder,
-            Self::Bucket(bucket) => return bucket.put(&name.text(), bytes),
-        };
-        let new = folder.join(format!("{}.new", name.text()));
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&new, folder.join(name.text()))?;
-        File::open(folder)?.sync_all()
-    }
-
-    pub(super) fn read(&self, name: Name) -> io::Result<Box<dyn Read>> {
-        Ok(match self {
-            Self::Folder(folder) => Box::new(io::BufReader::new(File::open(folder.join(name.text()))?)),
-            Self::Bucket(bucket) => Box::new(Cursor::new(bucket.get(&name.text())?)),
-        })
-    }
-
-    pub(super) fn remove(&self, name: Name) -> io::Result<()> {
-        match self {
-            Self::Folder(folder) => fs::remove_file(folder.join(name.text())),
-            Self::Bucket(bucket) => bucket.delete(&name.text()),
         }
     }
 }

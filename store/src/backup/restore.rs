@@ -1,12 +1,14 @@
-//! The way back from a backup.
+//! Restoring a store from its backup.
 
+use super::BackupPlace;
+use super::bucket::Retry;
+use super::catalog::{Catalog, Listing, Selection, State};
 use super::file::Reader;
-use super::place::Files;
-use super::{BackupPlace, Name};
+use super::files::{Files, ReadError, read_checked};
 use crate::store::{Store, StoreOptions};
 use crate::{Kv, MAX_TXN_BYTES, MAX_TXN_OPS, StoreError};
+use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, Read};
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -14,112 +16,119 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 const STEP_OPS: usize = MAX_TXN_OPS / 2;
 const STEP_BYTES: usize = MAX_TXN_BYTES / 2;
 
-/// The newest state that there is a copy of.
+/// The newest state that a backup location can restore.
 #[derive(Clone, Debug)]
 pub struct Backup {
-    place: BackupPlace,
-    names: Vec<Name>,
-    /// It has all that was committed before.
+    location: BackupPlace,
+    state: State,
+    origin: Option<u32>,
+    /// It contains everything that was committed before this time.
     pub moment: SystemTime,
+    /// The defects because of which newer files are not used. Show them to the operator.
+    pub skipped: Vec<String>,
 }
 
-fn refuse(why: String) -> StoreError {
-    StoreError::Backup(why)
+fn damaged(files: &dyn Files, why: &str) -> StoreError {
+    StoreError::Backup(format!(
+        "the backup in {} is damaged: {why}. Put an intact copy of the file there, or go back to the newest \
+         intact state with `ff store restore --skip-damaged`",
+        files.describe()
+    ))
 }
 
-/// Why a file cannot be read: the place may not answer, or the file may be damaged.
-fn unreadable(files: &Files, name: Name, error: io::Error) -> StoreError {
-    let (place, text) = (files.describe(), name.text());
-    match error.kind() {
-        io::ErrorKind::InvalidData => refuse(format!(
-            "{text} in {place}: {error}. To go back to the moment before it, move it and those after it away"
-        )),
-        _ => StoreError::io(format!("reading {text} in {place}"), error),
+/// Selects the state to restore. With `skip_damaged`, reads all of its files and falls back past any damage.
+pub(super) fn locate(files: &dyn Files, skip_damaged: bool) -> Result<(Selection, Listing), StoreError> {
+    let (listing, mut catalog) = (Listing::read(files, 0)?, Catalog::default());
+    let mut selection = catalog.select(files, &listing)?;
+    let mut already_read = BTreeSet::new();
+    while skip_damaged && let Some(state) = &selection.newest {
+        let mut damage = None;
+        for name in state.names.iter().filter(|name| already_read.insert(**name)) {
+            match read_checked(files, *name) {
+                Ok(_) => continue,
+                Err(ReadError::Damaged(why)) => damage = Some((*name, why)),
+                Err(ReadError::Unavailable(error)) => return Err(error),
+            }
+            break;
+        }
+        let Some((name, why)) = damage else { break };
+        catalog.note_damage(name, why);
+        selection = catalog.select(files, &listing)?;
     }
-}
-
-fn open(files: &Files, name: Name) -> Result<Reader<Box<dyn Read>>, StoreError> {
-    let reader = files.read(name).and_then(Reader::new).map_err(|error| unreadable(files, name, error))?;
-    if (reader.head.run, reader.head.number) != (name.run, name.number) {
-        let is = Name { run: reader.head.run, number: reader.head.number, ..name }.text();
-        return Err(refuse(format!(
-            "{} in {}: it was written as {is}; name it so again",
-            name.text(),
-            files.describe()
-        )));
+    match (&selection.newest, selection.skipped.first()) {
+        // Not "no backup": the role must not start empty.
+        (None, Some(skipped)) => Err(StoreError::Backup(format!(
+            "the backup in {} has no intact state: {}. Put an intact copy of the file there; in a versioned bucket, \
+             remove its delete marker",
+            files.describe(),
+            skipped.why
+        ))),
+        _ => match selection.skipped.iter().find(|skipped| skipped.blocks_restore && !skip_damaged) {
+            Some(skipped) => Err(damaged(files, &skipped.why)),
+            None => Ok((selection, listing)),
+        },
     }
-    Ok(reader)
 }
 
 impl Backup {
-    /// Looks for one where [`StoreOptions::backup`] has named a place.
+    /// Finds the backup in a location that [`StoreOptions::backup`] has named.
     ///
     /// # Errors
-    /// If one is there that lacks files or is damaged, or if nobody can tell.
-    pub fn find(place: &BackupPlace) -> Result<Option<Self>, StoreError> {
-        let files = Files::open(place);
-        let names = match files.list() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            names => names.map_err(|error| StoreError::io(format!("looking into {place}"), error))?,
-        };
-        let found = Self::newest(&files, &names)?;
-        Ok(found.map(|(moment, names)| Self { place: place.clone(), names, moment }))
+    /// If the newest run is damaged, if only remains of runs are there, or if the location is unavailable.
+    pub fn find(location: &BackupPlace) -> Result<Option<Self>, StoreError> {
+        Self::find_with(location, false)
     }
 
-    /// The run that goes on to the latest moment. Whoever led before may have written for a moment more.
-    pub(super) fn newest(
-        files: &Files,
-        names: &[Name],
-    ) -> Result<Option<(SystemTime, Vec<Name>)>, StoreError> {
-        let mut newest: Option<(SystemTime, Vec<Name>)> = None;
-        for run in names.chunk_by(|a, b| a.run == b.run).filter(|run| run[0].number == 0) {
-            // Parts at the end lack what was written meanwhile.
-            let Some(last) = run.iter().rposition(|name| !name.is_part) else { continue };
-            let run = &run[..=last];
-            if let Some((i, after)) = run.iter().enumerate().find(|(i, name)| name.number as usize != *i) {
-                return Err(refuse(format!(
-                    "{}: number {i:06} of run {:013} is missing. To go back to the moment before it, move {} and those \
-                     after it away",
-                    files.describe(),
-                    after.run,
-                    after.text()
-                )));
-            }
-            let moment = UNIX_EPOCH + Duration::from_millis(open(files, run[last])?.head.moment);
-            if newest.as_ref().is_none_or(|(newest, _)| *newest <= moment) {
-                newest = Some((moment, run.to_vec()));
-            }
-        }
-        Ok(newest)
-    }
-
-    /// Makes a store of it in `dir`, which must be empty or missing, as member `id` of a group of its own.
+    /// Like [`Backup::find`], but reads every file and falls back to the newest state before any damage.
     ///
     /// # Errors
-    /// If a file is damaged, the place does not answer, or the disk refuses. Then there is nothing in `dir` that opens.
+    /// If no state is intact, or if the location is unavailable.
+    pub fn find_intact(location: &BackupPlace) -> Result<Option<Self>, StoreError> {
+        Self::find_with(location, true)
+    }
+
+    fn find_with(location: &BackupPlace, skip_damaged: bool) -> Result<Option<Self>, StoreError> {
+        let (Selection { newest, skipped }, listing) = locate(&*location.open(Retry::RESTORE), skip_damaged)?;
+        Ok(newest.map(|state| Self {
+            location: location.clone(),
+            // A run of an older release has none. The restored store must still be able to supersede later runs.
+            origin: listing.origins.get(&state.run).or(listing.origins.values().last()).copied(),
+            moment: UNIX_EPOCH + Duration::from_millis(state.moment),
+            skipped: skipped.into_iter().map(|skipped| skipped.why).collect(),
+            state,
+        }))
+    }
+
+    /// Creates a store from it in `dir`, which must be empty or missing, as member `id` of a new group.
+    ///
+    /// # Errors
+    /// If a file is damaged, the location is unavailable, or the disk fails. Then `dir` must be discarded.
     pub async fn restore(&self, dir: &Path, id: u64) -> Result<(), StoreError> {
         if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
-            return Err(refuse(format!("{} is not empty: move it away first", dir.display())));
+            return Err(StoreError::Backup(format!("{} is not empty: move it away first", dir.display())));
         }
-        let store = Store::found(dir, StoreOptions::default(), id)?;
-        let (backup, filled) = (self.clone(), store.clone());
+        let store = Store::found(dir, StoreOptions::default(), id, self.origin.unwrap_or_else(rand::random))?;
+        let (backup, runtime) = (self.clone(), tokio::runtime::Handle::current());
         // Reading blocks, and so does closing, which writes a checkpoint.
-        let runtime = tokio::runtime::Handle::current();
         let restored = tokio::task::spawn_blocking(move || {
-            let files = Files::open(&backup.place);
-            let taken =
-                backup.names.iter().try_for_each(|name| runtime.block_on(take_in(&files, *name, &filled)));
-            drop((store, filled));
-            taken
+            let files = backup.location.open(Retry::RESTORE);
+            // Listing again establishes contact, after which downloads are retried for minutes.
+            Listing::read(&*files, backup.state.run)?;
+            backup.state.names.iter().try_for_each(|name| match read_checked(&*files, *name) {
+                Ok(file) => runtime.block_on(apply(&file.bytes, &store)),
+                Err(ReadError::Damaged(why)) => Err(damaged(&*files, &why)),
+                Err(ReadError::Unavailable(error)) => Err(error),
+            })
         });
         restored.await.map_err(|error| StoreError::Failed(error.to_string()))?
     }
 }
 
-async fn take_in(files: &Files, name: Name, store: &Store) -> Result<(), StoreError> {
-    let mut reader = open(files, name)?;
+async fn apply(file: &[u8], store: &Store) -> Result<(), StoreError> {
+    let undecodable = |error| StoreError::io("decoding a backup file", error);
+    let mut reader = Reader::new(file).map_err(undecodable)?;
     let (mut txn, mut ops, mut bytes) = (store.begin(), 0, 0);
-    while let Some((key, value)) = reader.next().map_err(|error| unreadable(files, name, error))? {
+    while let Some((key, value)) = reader.next().map_err(undecodable)? {
         ops += 1;
         bytes += key.len() + value.as_ref().map_or(0, Vec::len);
         match value {

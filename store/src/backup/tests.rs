@@ -1,9 +1,11 @@
 //! Backups of real stores in real folders. `tests/tests/all/bucket.rs` has a real S3 server.
 
+use super::catalog::Listing;
+use super::directory::Directory;
 use super::file::{Head, Reader, Writer};
+use super::files::Files;
 use super::keep::Source;
-use super::place::Files;
-use super::run::{Progress, Run};
+use super::run::{Cutoff, Progress, Run};
 use super::*;
 use crate::store::{Store, StoreOptions};
 use crate::{Kv, Pairs, StoreError};
@@ -24,7 +26,7 @@ fn open(dir: &Path, backup: &Path) -> Arc<Store> {
     Store::open(dir, StoreOptions { backup: Some(folder(backup)), ..StoreOptions::default() }).unwrap()
 }
 
-async fn put(store: &Store, key: &[u8], value: Option<&[u8]>) {
+pub(super) async fn put(store: &Store, key: &[u8], value: Option<&[u8]>) {
     let mut txn = store.begin();
     match value {
         Some(value) => txn.put(key, value),
@@ -33,23 +35,26 @@ async fn put(store: &Store, key: &[u8], value: Option<&[u8]>) {
     txn.commit().await.unwrap();
 }
 
-fn all(store: &Store) -> Pairs {
+pub(super) fn all(store: &Store) -> Pairs {
     store.begin().snapshot_range(&[], &[255; 9], usize::MAX).unwrap()
 }
 
 async fn restored(backup: &Path) -> Result<Pairs, StoreError> {
+    contents(Backup::find(&folder(backup))?).await
+}
+
+pub(super) async fn contents(found: Option<Backup>) -> Result<Pairs, StoreError> {
     let dir = tempfile::tempdir().unwrap();
     let store = dir.path().join("store");
-    let found = Backup::find(&folder(backup))?;
     found.ok_or(StoreError::Backup("there is none".into()))?.restore(&store, 1).await?;
     Ok(all(&Store::open(&store, StoreOptions::default()).unwrap()))
 }
 
 fn files(backup: &Path) -> Vec<Name> {
-    Files::open(&folder(backup)).list().unwrap()
+    Listing::read(&Directory(backup.to_owned()), 0).unwrap().names
 }
 
-async fn until(what: &str, mut is: impl AsyncFnMut() -> bool) {
+pub(super) async fn until(what: &str, mut is: impl AsyncFnMut() -> bool) {
     let wait = async {
         while !is().await {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -76,6 +81,7 @@ async fn a_store_comes_back_as_it_was_at_most_a_moment_before() {
         let wanted = all(&store);
         until("the backup", async || restored(&backup).await.is_ok_and(|pairs| pairs == wanted)).await;
     }
+    until("verification", async || store.backup().unwrap().is_healthy()).await;
     let status = store.backup().unwrap();
     assert!(status.moment.unwrap().elapsed().unwrap() < Duration::from_secs(30) && status.why.is_none());
 
@@ -110,18 +116,17 @@ async fn a_place_that_was_away_gets_what_it_has_missed() {
     std::fs::remove_file(&backup).unwrap();
     std::fs::rename(&away, &backup).unwrap();
     until("what it has missed", async || is(&all(&store)).await).await;
-    assert_eq!(store.backup().unwrap().why, None);
+    until("recovery", async || store.backup().unwrap().why.is_none()).await;
     let names = files(&backup);
     assert!(names.iter().all(|name| name.run == names[0].run), "nothing was copied twice: {names:?}");
 }
 
-/// What the files of a run say, up to the last one that is no part.
-fn read(files: &Files) -> BTreeMap<Vec<u8>, Vec<u8>> {
-    let names = files.list().unwrap();
-    let last = names.iter().rposition(|name| !name.is_part).unwrap();
+/// The state after these files of a run.
+pub(super) fn replay(files: &dyn Files, names: &[Name]) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let mut data = BTreeMap::new();
-    for name in &names[..=last] {
-        let mut reader = Reader::new(files.read(*name).unwrap()).unwrap();
+    for name in names {
+        let bytes = files.read(&name.text()).unwrap();
+        let mut reader = Reader::new(bytes.as_slice()).unwrap();
         while let Some((key, value)) = reader.next().unwrap() {
             match value {
                 Some(value) => _ = data.insert(key, value),
@@ -138,7 +143,7 @@ async fn whatever_is_written_while_data_are_copied_each_whole_file_is_one_moment
     for seed in 0..20 {
         let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(seed);
         let dir = tempfile::tempdir().unwrap();
-        let files = Files::open(&folder(&dir.path().join("backup")));
+        let (files, mut time) = (Directory(dir.path().join("backup")), Duration::ZERO);
         files.prepare().unwrap();
         let store = Store::open(&dir.path().join("live"), StoreOptions::default()).unwrap();
         let source: Source = store.source();
@@ -162,13 +167,15 @@ async fn whatever_is_written_while_data_are_copied_each_whole_file_is_one_moment
                 }
             }
             // Files of a few keys each.
-            let run = run.get_or_insert_with(|| Run::begin(seed, 60, &source));
+            let run = run.get_or_insert_with(|| Run::start(seed, 60, &source, time));
             if rng.random_bool(0.2) {
-                run.take_early();
+                time += Duration::from_secs(1);
             }
-            if matches!(run.go_on(&source, &files).unwrap(), Progress::Whole(_)) {
+            let cutoff = Cutoff { moment: step, stamp: step };
+            if matches!(run.advance(&source, &files, time, cutoff).unwrap(), Progress::Complete(_)) {
                 wholes += 1;
-                let copied = read(&files);
+                let copied =
+                    replay(&files, Listing::read(&files, 0).unwrap().finished_runs().next().unwrap());
                 let later = moments[newest..].iter().position(|state| *state == copied);
                 newest += later.unwrap_or_else(|| panic!("seed {seed}: {copied:?} never was, or is old"));
             }
@@ -227,8 +234,104 @@ async fn what_is_damaged_or_missing_is_named_and_what_is_before_it_can_be_had() 
     assert!(taken.to_string().contains("is not empty"), "{taken}");
 }
 
+/// Writes a run as older releases do, without an origin file. Each file sets one key to its moment.
+fn write_run(backup: &Path, run: u64, moments: &[u8]) -> Vec<std::path::PathBuf> {
+    std::fs::create_dir_all(backup).unwrap();
+    let write = |(number, moment): (u32, &u8)| {
+        let mut writer = Writer::new();
+        writer.put(b"key", Some(&[*moment]));
+        let path = backup.join(Name { run, number, is_part: false }.text());
+        std::fs::write(&path, writer.end(Head { run, number, moment: (*moment).into() })).unwrap();
+        path
+    };
+    (0..).zip(moments).map(write).collect()
+}
+
+#[tokio::test]
+async fn a_restore_reports_the_damaged_newer_runs_that_it_skips() {
+    let dir = tempfile::tempdir().unwrap();
+    let (backup, location) = (dir.path(), folder(dir.path()));
+    let outcome = async |found: Result<Option<Backup>, StoreError>| {
+        let found = found.unwrap();
+        let skipped = found.as_ref().unwrap().skipped.join("; ");
+        (contents(found).await.unwrap()[0].1[0], skipped)
+    };
+    let [oldest, old, new] = [(1, [1, 2, 3]), (2, [4, 5, 6]), (3, [7, 8, 9])]
+        .map(|(run, moments)| write_run(backup, run, &moments));
+    std::fs::remove_file(&oldest[1]).unwrap();
+    assert_eq!(
+        outcome(Backup::find(&location)).await,
+        (9, String::new()),
+        "an older run's damage is irrelevant"
+    );
+
+    std::fs::write(&new[1], "overwritten").unwrap();
+    assert!(restored(backup).await.unwrap_err().to_string().contains("--skip-damaged"));
+    let (state, skipped) = outcome(Backup::find_intact(&location)).await;
+    assert!(state == 7 && skipped.contains("3-000001.backup"), "{state}: {skipped}");
+
+    std::fs::remove_file(&new[0]).unwrap();
+    let expected = (6, "file number 000000 of run 0000000000003 is missing".to_owned());
+    assert_eq!(outcome(Backup::find(&location)).await, expected);
+
+    // Remains of runs must not look like an unused location.
+    [&oldest[0], &old[0]].into_iter().for_each(|path| std::fs::remove_file(path).unwrap());
+    for found in [Backup::find(&location), Backup::find_intact(&location)] {
+        assert!(found.unwrap_err().to_string().contains("has no intact state"));
+    }
+}
+
+#[tokio::test]
+async fn a_backup_that_a_late_mount_covers_is_written_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("mount/role");
+    let store = open(&dir.path().join("live"), &backup);
+    put(&store, b"1", Some(b"on the local disk")).await;
+    until("the backup", async || restored(&backup).await.is_ok_and(|pairs| pairs == all(&store))).await;
+    std::fs::rename(dir.path().join("mount"), dir.path().join("covered")).unwrap();
+    put(&store, b"2", Some(b"after the mount")).await;
+    until("a new run", async || restored(&backup).await.is_ok_and(|pairs| pairs == all(&store))).await;
+    until("a healthy status", async || store.backup().unwrap().is_healthy()).await;
+}
+
+#[tokio::test]
+async fn a_store_that_started_empty_does_not_displace_a_backup_but_a_restored_one_continues_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (backup, path) = (dir.path().join("backup"), |name: &str| dir.path().join(name));
+    let is_refused = async |name: &str| {
+        let before = files(&backup);
+        let store = open(&path(name), &backup);
+        put(&store, b"key", Some(b"impostor")).await;
+        until("the refusal", async || {
+            store.backup().unwrap().why.is_some_and(|why| why.contains("other data"))
+        })
+        .await;
+        assert_eq!(store.backup().unwrap().moment, None);
+        drop(store);
+        assert_eq!(files(&backup), before);
+    };
+    write_run(&backup, 1, &[1]);
+    is_refused("empty").await;
+    for (name, value) in [("restored", b"2"), ("restored again", b"3")] {
+        Backup::find(&folder(&backup)).unwrap().unwrap().restore(&path(name), 1).await.unwrap();
+        put(&open(&path(name), &backup), b"key", Some(value)).await;
+        assert_eq!(restored(&backup).await.unwrap(), [(b"key".to_vec(), value.to_vec())]);
+    }
+    Store::keep_only(&path("restored again"), 1).unwrap();
+    put(&open(&path("restored again"), &backup), b"key", Some(b"recovered")).await;
+    // Also after a restart, when the store no longer knows that it started empty.
+    is_refused("empty").await;
+    assert_eq!(restored(&backup).await.unwrap(), [(b"key".to_vec(), b"recovered".to_vec())]);
+}
+
 #[test]
 fn golden_bytes() {
+    let origin = OriginName { run: 0x1122, origin: 0xabc };
+    let text = "0000000004386-00000abc.origin";
+    assert_eq!(
+        (origin.text().as_str(), OriginName::parse(text), Name::parse(text)),
+        (text, Some(origin), None)
+    );
     let mut writer = Writer::new();
     writer.put(b"a", Some(b"bc"));
     writer.put(b"d", None);

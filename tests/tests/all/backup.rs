@@ -56,6 +56,44 @@ fn lost_servers_come_back_from_their_backup_and_give_no_number_twice() {
 }
 
 #[test]
+fn a_backup_that_loses_files_is_rewritten_and_an_unmounted_one_keeps_an_empty_role_from_starting() {
+    let cluster = Cluster::laid_out(&Shape { port_base: 0, agents: 1, ..Shape::default() });
+    let (backup, unmounted) = (cluster.dir().join("backup"), cluster.dir().join("unmounted"));
+    cluster.ff(&["up", "--backup", backup.to_str().unwrap()]).ok();
+    let is_healthy = || {
+        let status = cluster.status();
+        status["backups"].as_array().unwrap().iter().filter(|backup| backup["healthy"] == true).count() == 3
+    };
+    eventually("healthy backups", is_healthy);
+    let files = std::fs::read_dir(&backup).unwrap().next().unwrap().unwrap().path().join("scheduler");
+    let first_files = || {
+        let paths = std::fs::read_dir(&files).unwrap().map(|entry| entry.unwrap().path());
+        paths.filter(|path| path.to_str().unwrap().ends_with("-000000.backup")).collect::<Vec<_>>()
+    };
+    // As a lifecycle rule does.
+    first_files().iter().for_each(|path| std::fs::remove_file(path).unwrap());
+    cluster.ff(&["run", "-n", "1", "--name", "after-the-loss", "--", "true"]).ok();
+    eventually("a new full copy", || !first_files().is_empty() && is_healthy());
+
+    cluster.local.stop(Duration::from_secs(10), |_| ()).unwrap();
+    std::fs::remove_dir_all(cluster.local.state().join("scheduler")).unwrap();
+    std::fs::rename(&backup, &unmounted).unwrap();
+    std::fs::create_dir(&backup).unwrap();
+    cluster.ff(&["up"]).fails(1, "mount its file system");
+    cluster.local.stop(Duration::from_secs(10), |_| ()).unwrap();
+    std::fs::remove_dir_all(&backup).unwrap();
+    std::fs::rename(&unmounted, &backup).unwrap();
+
+    std::fs::write(files.join("9000000000000-000000.backup"), "damaged").unwrap();
+    cluster.ff(&["store", "restore"]).fails(1, "--skip-damaged");
+    let said = cluster.ff(&["store", "restore", "--skip-damaged"]).ok();
+    assert!(said.contains("WARNING") && said.contains("9000000000000-000000.backup"), "{said}");
+    cluster.ff(&["up"]).ok();
+    assert!(cluster.ff(&["job", "ls", "--all"]).ok().contains("after-the-loss"));
+    eventually("the restored role continues the backup", is_healthy);
+}
+
+#[test]
 fn files_come_back_from_storage_alone_when_the_names_are_lost() {
     let mut cluster = Cluster::start_shape(&Shape { port_base: 0, agents: 1, ..Shape::default() });
     let mount = cluster.mount();
