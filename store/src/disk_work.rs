@@ -34,7 +34,8 @@ pub(crate) enum Done {
     Applied(Outcomes),
     Checkpoint(Position),
     Picture(Arc<Picture>),
-    Complete(Message, (u64, String)),
+    /// `None` if the snapshot's data are not here.
+    Complete(Option<(Message, (u64, String))>),
 }
 
 /// Who does it.
@@ -134,9 +135,8 @@ pub(crate) fn work(ledger: &mut Ledger, jobs: Vec<Job>) -> Result<Vec<Done>, Sto
             Job::Complete(message, sender) => {
                 let metadata = message.get_snapshot().get_metadata();
                 // Not so if this member was started anew meanwhile. Raft has the leader send it again.
-                if ledger.has(Position { applied: metadata.index, term: metadata.term }) {
-                    done.push(Done::Complete(message, sender));
-                }
+                let is_here = ledger.has(Position { applied: metadata.index, term: metadata.term });
+                done.push(Done::Complete(is_here.then_some((message, sender))));
             }
             Job::Checkpoint(reply) => {
                 let written = ledger.checkpoint();

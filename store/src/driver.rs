@@ -65,6 +65,8 @@ pub(crate) struct Driver {
     waiting: HashMap<Ticket, Waiting>,
     tickets: Ticket,
     picture: Option<Arc<Picture>>,
+    /// Snapshot messages that the disk thread has not handed back yet.
+    incoming_snapshots: usize,
 }
 
 impl Driver {
@@ -76,7 +78,7 @@ impl Driver {
         commands: mpsc::Sender<Command>,
     ) -> Self {
         let (waiting, tickets, picture) = (HashMap::new(), 0, None);
-        Self { group, worker, membership, shared, commands, waiting, tickets, picture }
+        Self { group, worker, membership, shared, commands, waiting, tickets, picture, incoming_snapshots: 0 }
     }
 
     /// Applies what was committed. A store that is alone then leads before anybody uses it.
@@ -151,8 +153,12 @@ impl Driver {
                 Command::Checkpoint(reply) => jobs.push(Job::Checkpoint(reply)),
                 Command::Stage(head, pairs, reply) => jobs.push(Job::Stage(head, pairs, reply)),
                 Command::Receive(message, sender) if message.get_msg_type() == MessageType::MsgSnapshot => {
+                    self.incoming_snapshots += 1;
                     jobs.push(Job::Complete(message, sender));
                 }
+                // It would overtake the snapshot and be rejected, and the leader would send another snapshot.
+                Command::Receive(message, _)
+                    if self.incoming_snapshots > 0 && message.get_msg_type() == MessageType::MsgAppend => {}
                 Command::Receive(message, sender) => {
                     if self.group.is_stranger(sender.0) {
                         self.shared.stranger.send_replace(Some(sender.1.clone()));
@@ -200,6 +206,8 @@ impl Driver {
     fn act(&mut self, mut actions: Vec<Action>) -> Result<(), StoreError> {
         loop {
             self.group.poll(now(), &mut actions)?;
+            // Before any message is sent: a leadership transfer lets another member lead at once.
+            self.shared.lease.store(self.group.lease().0, Ordering::Release);
             if actions.is_empty() {
                 break;
             }
@@ -225,7 +233,6 @@ impl Driver {
             }
             self.give(jobs, &mut actions)?;
         }
-        self.shared.lease.store(self.group.lease().0, Ordering::Release);
         self.shared.group.store(self.group.group(), Ordering::Release);
         self.shared.leader.store(self.group.leader(), Ordering::Relaxed);
         // A lease that lapses on a busy machine makes answers wait; nobody else need lead because of it.
@@ -250,7 +257,12 @@ impl Driver {
 
     fn done(&mut self, done: Done, actions: &mut Vec<Action>) -> Result<(), StoreError> {
         match done {
-            Done::Complete(message, sender) => self.group.receive(message, sender)?,
+            Done::Complete(snapshot) => {
+                self.incoming_snapshots -= 1;
+                if let Some((message, sender)) = snapshot {
+                    self.group.receive(message, sender)?;
+                }
+            }
             Done::Saved(number, installed) => {
                 self.group.saved(number, actions);
                 if let Some((at, members)) = installed {
@@ -264,7 +276,10 @@ impl Driver {
                 }
                 self.group.applied(outcomes, now(), actions);
             }
-            Done::Checkpoint(at) => self.group.checkpoint(at),
+            Done::Checkpoint(at) => {
+                self.group.checkpoint(at);
+                self.picture.take_if(|_| !self.group.offers_snapshot());
+            }
             Done::Picture(picture) => {
                 self.group.offer(Some((picture.head.position, &picture.head.members)));
                 self.picture = Some(picture);

@@ -4,13 +4,14 @@
 use crate::StoreError;
 use crate::machine::{Applied, Outcomes, Position};
 use crate::members::{Introduction, MOST, Members};
+use crate::retention::{Retention, acquired_index};
 use crate::view::View;
 use firefly_types::Nanos;
 use protobuf::Message as _;
 use raft::eraftpb::{
     ConfChange, ConfChangeType, ConfChangeV2, Entry, EntryType, HardState, Message, MessageType,
 };
-use raft::{CAMPAIGN_TRANSFER, Config, ProgressState, RawNode, SnapshotStatus, StateRole};
+use raft::{CAMPAIGN_TRANSFER, Config, ProgressState, RawNode, SnapshotStatus, StateRole, Storage as _};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -128,6 +129,19 @@ impl Later {
 /// Checkpoints of which the log stays for members that lag: with those of [`StoreOptions`](crate::StoreOptions), 32 MiB.
 const KEPT: usize = 8;
 
+/// Ticks of silence after which the log is no longer kept for a member, or a snapshot for nobody: ten seconds.
+const RETENTION_TIMEOUT: usize = 200;
+
+/// Bugs that the simulation must find.
+#[cfg(test)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum InjectedBug {
+    /// The log is compacted although a member that is catching up needs it.
+    EarlyCompaction,
+    /// A leader takes leases again after a leadership transfer has timed out.
+    LeaseAfterTransfer,
+}
+
 pub(crate) struct Group {
     id: u64,
     raft: RawNode<View>,
@@ -147,6 +161,13 @@ pub(crate) struct Group {
     complained: BTreeMap<String, usize>,
     /// Where the last checkpoints stand: members that lag by less need no picture.
     checkpoints: [Position; KEPT],
+    retention: Retention,
+    /// The tick in which a snapshot was last offered.
+    snapshot_offered_at: usize,
+    /// The term in which this member sent `MsgTimeoutNow`. See [`Group::end_failed_transfer`].
+    transfer_term: Option<u64>,
+    #[cfg(test)]
+    pub(crate) bug: Option<InjectedBug>,
 }
 
 impl Group {
@@ -184,6 +205,11 @@ impl Group {
             heard_at: BTreeMap::new(),
             complained: BTreeMap::new(),
             checkpoints,
+            retention: Retention::default(),
+            snapshot_offered_at: 0,
+            transfer_term: None,
+            #[cfg(test)]
+            bug: None,
         })
     }
 
@@ -206,8 +232,8 @@ impl Group {
     pub(crate) fn lease(&self) -> Nanos {
         match self.leads() {
             true if self.members.decides(self.id) => Nanos(u64::MAX),
-            true => self.lease,
-            false => Nanos(0),
+            true if self.transfer_term != Some(self.raft.raft.term) => self.lease,
+            _ => Nanos(0),
         }
     }
 
@@ -380,6 +406,27 @@ impl Group {
         true
     }
 
+    /// `MsgTimeoutNow` permits one election, for the next term, that ignores leases. The message or that election's vote
+    /// requests can arrive long after raft has given the transfer up. So the leader never holds a lease again in this term,
+    /// and uses the permission up by running that election itself.
+    fn end_failed_transfer(&mut self) {
+        let raft = &mut self.raft.raft;
+        let has_failed = raft.state == StateRole::Leader && raft.lead_transferee.is_none();
+        if self.transfer_term != Some(raft.term) || !has_failed {
+            return;
+        }
+        (self.transfer_term, self.lease) = (None, Nanos(0));
+        // Nobody else can win an election without the only voter.
+        if !self.members.decides(self.id) {
+            tracing::warn!("the leadership transfer did not finish; this member runs for leader again");
+            raft.become_follower(raft.term, raft::INVALID_ID);
+            let mut message = Message { from: self.id, to: self.id, term: raft.term, ..Message::default() };
+            message.set_msg_type(MessageType::MsgTimeoutNow);
+            // If raft refuses, the election timeout starts an ordinary election.
+            let _ = raft.step(message);
+        }
+    }
+
     pub(crate) fn is_handing_over(&self) -> bool {
         self.raft.raft.state == StateRole::Leader && self.raft.raft.lead_transferee.is_some()
     }
@@ -451,12 +498,40 @@ impl Group {
     pub(crate) fn checkpoint(&mut self, at: Position) {
         self.checkpoints.rotate_left(1);
         self.checkpoints[KEPT - 1] = at;
-        let to = if self.is_alone() { at } else { self.checkpoints[0] };
-        self.raft.mut_store().compact(to);
+        let wanted = if self.is_alone() { at } else { self.checkpoints[0] };
+        // A snapshot that nobody fetches would keep the log from being compacted.
+        if !self.is_delivering() && self.ticks - self.snapshot_offered_at > RETENTION_TIMEOUT
+            || self.is_alone()
+        {
+            self.offer(None);
+        }
+        let slowest = self.slowest_responsive_member();
+        #[cfg(test)]
+        let slowest = slowest.filter(|_| self.bug != Some(InjectedBug::EarlyCompaction));
+        // The limit does not apply during a transfer: the view keeps everything after the snapshot anyway.
+        let log_bytes = if self.is_delivering() { 0 } else { self.raft.store().bytes() };
+        let view = self.raft.mut_store();
+        let index = self.retention.compaction_index(wanted.applied, slowest, log_bytes);
+        view.compact(view.term(index).map_or(wanted, |term| Position { applied: index, term }));
+    }
+
+    /// The lowest index from which a member that still responds can catch up without another snapshot.
+    fn slowest_responsive_member(&self) -> Option<u64> {
+        let raft = Some(&self.raft.raft).filter(|raft| raft.state == StateRole::Leader)?;
+        let responds = |id| self.heard_at.get(id).is_some_and(|tick| self.ticks - tick <= RETENTION_TIMEOUT);
+        let members = raft.prs().iter().filter(|(id, _)| responds(*id));
+        let indices = members.map(|(_, progress)| acquired_index(progress));
+        indices.filter(|index| index + 1 >= raft.raft_log.first_index()).min()
+    }
+
+    /// Whether the snapshot of [`Group::offer`] is still needed.
+    pub(crate) fn offers_snapshot(&self) -> bool {
+        self.raft.store().picture.is_some()
     }
 
     /// A picture of the store is at hand; `None`: not any more.
     pub(crate) fn offer(&mut self, picture: Option<(Position, &Members)>) {
+        self.snapshot_offered_at = self.ticks;
         self.raft.mut_store().picture = picture.map(|(at, members)| (at, members.state.clone()));
     }
 
@@ -464,6 +539,9 @@ impl Group {
     pub(crate) fn delivered(&mut self, to: u64, is_there: bool) {
         let status = if is_there { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.raft.report_snapshot(to, status);
+        if is_there {
+            self.retention.snapshot_delivered(self.raft.store().bytes());
+        }
     }
 
     /// Whether a picture is on its way to a member.
@@ -473,6 +551,13 @@ impl Group {
 
     /// What has to be done by now.
     pub(crate) fn poll(&mut self, now: Nanos, actions: &mut Vec<Action>) -> Result<(), StoreError> {
+        let is_transfer = |message: &Message| message.get_msg_type() == MessageType::MsgTimeoutNow;
+        if let Some(message) = self.raft.raft.msgs.iter().rfind(|message| is_transfer(message)) {
+            self.transfer_term = Some(message.term);
+        }
+        #[cfg(test)]
+        self.transfer_term.take_if(|_| self.bug == Some(InjectedBug::LeaseAfterTransfer));
+        self.end_failed_transfer();
         while self.raft.has_ready() {
             let mut ready = self.raft.ready();
             actions.extend(ready.take_messages().into_iter().map(Action::Send));

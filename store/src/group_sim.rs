@@ -2,10 +2,10 @@
 //! What decides and what keeps are the store's own ([`Group`], [`Ledger`]); only threads and sockets are simulated.
 //!
 //! After every event: no entry is applied differently by two members, and whoever is sure to lead knows every commit
-//! that anybody has acknowledged. At the end all of those are there. Planted faults show that this would be noticed.
+//! that anybody has acknowledged, and is the only one with a lease. At the end all of those are there. Planted faults show that this would be noticed.
 
 use crate::disk_work::{Done, Job, work};
-use crate::group::{Action, Committed, Group, TICK};
+use crate::group::{Action, Committed, Group, InjectedBug, TICK};
 use crate::ledger::Ledger;
 use crate::lossy::LossyDisk;
 use crate::machine::{Founding, Picture, Position};
@@ -14,7 +14,7 @@ use crate::record::TxnRecord;
 use crate::txn::{Pairs, Snapshot};
 use crate::wire::Said;
 use firefly_types::Nanos;
-use raft::eraftpb::{ConfChangeType, MessageType};
+use raft::eraftpb::{ConfChangeType, Message, MessageType};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -32,6 +32,24 @@ enum Planted {
     LongLease,
     /// Who the members are becomes durable some time after it counts.
     ForgottenMembers,
+    InGroup(InjectedBug),
+}
+
+/// What happens in addition to crashes and network faults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Scenario {
+    Plain,
+    /// Members are cut off for long, and sending and installing a snapshot takes longer than the log is normally kept.
+    SlowSnapshots,
+    /// Leaders transfer their leadership, the messages of the transfer are late, and the old leader misses the election.
+    LateTransfers,
+}
+
+/// A snapshot that is being sent.
+struct Transfer {
+    ends_at: u64,
+    message: Message,
+    snapshot: Arc<Picture>,
 }
 
 struct Up {
@@ -40,6 +58,9 @@ struct Up {
     picture: Option<Arc<Picture>>,
     /// With [`Planted::EarlyVote`]: what is not on the disk yet.
     late: Vec<Job>,
+    transfers: Vec<Transfer>,
+    /// While a snapshot is being installed: when that ends, and the disk's queue.
+    installing: Option<(u64, Vec<Job>)>,
 }
 
 struct Node {
@@ -59,12 +80,18 @@ impl Node {
 
 struct World {
     planted: Planted,
+    scenario: Scenario,
     rng: ChaCha8Rng,
     now: u64,
     nodes: BTreeMap<u64, Node>,
     network: BTreeMap<(u64, u64), (u64, Vec<u8>)>,
     sent: u64,
     cut: BTreeSet<u64>,
+    /// A member that stays cut off, and until when.
+    absent: Option<(u64, u64)>,
+    /// Snapshots delivered, and leadership transfers started.
+    snapshots: usize,
+    handovers: usize,
     faults: bool,
     asked: u64,
     /// Keys whose commits were acknowledged, and the newest version among them.
@@ -79,7 +106,7 @@ fn key(number: u64) -> Vec<u8> {
 }
 
 impl World {
-    fn new(seed: u64, planted: Planted) -> Self {
+    fn new(seed: u64, scenario: Scenario, planted: Planted) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let node = |rng: &mut ChaCha8Rng| Node {
             disk: LossyDisk::new(),
@@ -90,12 +117,16 @@ impl World {
         let nodes = MEMBERS.map(|id| (id, node(&mut rng))).into();
         Self {
             planted,
+            scenario,
             rng,
             now: 0,
             nodes,
             network: BTreeMap::new(),
             sent: 0,
             cut: BTreeSet::new(),
+            absent: None,
+            snapshots: 0,
+            handovers: 0,
             faults: true,
             asked: 0,
             acknowledged: BTreeSet::new(),
@@ -116,8 +147,11 @@ impl World {
         let opened = opened.and_then(|(mut ledger, view)| {
             ledger.forgets_members = self.planted == Planted::ForgottenMembers;
             let machine = ledger.machine();
-            let group = Group::new(id, view, machine.members.clone(), machine.position)?;
-            Ok(Up { group, ledger, picture: None, late: Vec::new() })
+            let mut group = Group::new(id, view, machine.members.clone(), machine.position)?;
+            if let Planted::InGroup(bug) = self.planted {
+                group.bug = Some(bug);
+            }
+            Ok(Up { group, ledger, picture: None, late: Vec::new(), transfers: Vec::new(), installing: None })
         });
         match opened {
             Ok(up) => {
@@ -171,12 +205,23 @@ impl World {
     fn carry_out(&mut self, id: u64, action: Action, more: &mut Vec<Action>) -> Result<bool, String> {
         let job = match action {
             Action::Send(message) if message.get_msg_type() == MessageType::MsgSnapshot => {
-                return self.deliver(id, message).map(|()| true);
+                let up = self.nodes.get_mut(&id).unwrap().up.as_mut().unwrap();
+                let snapshot = up.picture.clone().ok_or("a snapshot is sent that nobody took")?;
+                if self.scenario == Scenario::SlowSnapshots {
+                    let ends_at = self.now + self.rng.random_range(4000..6000) * MS;
+                    up.transfers.push(Transfer { ends_at, message, snapshot });
+                    return Ok(true);
+                }
+                return self.deliver(id, message, &snapshot).map(|()| true);
             }
             Action::Send(message) => {
                 let (to, group) = (message.to, self.nodes[&id].up.as_ref().unwrap().group.group());
+                let is_transfer = message.get_msg_type() == MessageType::MsgTimeoutNow
+                    || message.context == raft::CAMPAIGN_TRANSFER;
+                let is_late = is_transfer && self.faults && self.rng.random_bool(0.5);
+                let delay = if is_late { self.rng.random_range(400..1500) * MS } else { 0 };
                 let bytes = Said::Message(message).encode((group, "somewhere"));
-                self.send(id, to, bytes);
+                self.send(id, to, bytes, delay);
                 return Ok(true);
             }
             Action::Answer(ticket, answer) => {
@@ -193,6 +238,39 @@ impl World {
             }
             Action::Picture => Job::Picture,
         };
+        let up = self.nodes.get_mut(&id).unwrap().up.as_mut().unwrap();
+        if self.scenario == Scenario::SlowSnapshots
+            && matches!(&job, Job::Save(save) if save.installs.is_some())
+        {
+            up.installing.get_or_insert((self.now + self.rng.random_range(600..1500) * MS, Vec::new()));
+        }
+        match &mut up.installing {
+            Some((_, queue)) => queue.push(job),
+            None => return self.run_job(id, job, more),
+        }
+        Ok(true)
+    }
+
+    /// Ends the member's snapshot transfers and its installation, if they are due.
+    fn finish_slow_work(&mut self, id: u64) -> Result<(), String> {
+        let now = self.now;
+        let Some(up) = &mut self.nodes.get_mut(&id).unwrap().up else { return Ok(()) };
+        let installed = up.installing.take_if(|(ends_at, _)| *ends_at <= now);
+        for transfer in up.transfers.extract_if(.., |transfer| transfer.ends_at <= now).collect::<Vec<_>>() {
+            self.deliver(id, transfer.message, &transfer.snapshot)?;
+        }
+        let Some((_, queue)) = installed else { return Ok(()) };
+        let mut actions = Vec::new();
+        for job in queue {
+            if !self.run_job(id, job, &mut actions)? {
+                return Ok(());
+            }
+        }
+        self.act(id, actions).map(drop)
+    }
+
+    /// False: the member has lost power meanwhile.
+    fn run_job(&mut self, id: u64, job: Job, more: &mut Vec<Action>) -> Result<bool, String> {
         let node = self.nodes.get_mut(&id).unwrap();
         let clock = node.clock(self.now);
         let up = node.up.as_mut().unwrap();
@@ -254,9 +332,10 @@ impl World {
 
     fn is_cut(&self, one: u64, other: u64) -> bool {
         self.cut.contains(&one) != self.cut.contains(&other)
+            || self.absent.is_some_and(|(id, until)| self.now < until && [one, other].contains(&id))
     }
 
-    fn send(&mut self, from: u64, to: u64, bytes: Vec<u8>) {
+    fn send(&mut self, from: u64, to: u64, bytes: Vec<u8>, delay: u64) {
         let copies = match self.rng.random_range(0..100) {
             0..3 if self.faults => 0,
             3..6 if self.faults => 2,
@@ -264,7 +343,7 @@ impl World {
         };
         for _ in 0..copies {
             let most = if self.faults && self.rng.random_bool(0.02) { 900 } else { 8 };
-            let at = self.now + self.rng.random_range(MS / 10..most * MS);
+            let at = self.now + delay + self.rng.random_range(MS / 10..most * MS);
             self.sent += 1;
             if !self.is_cut(from, to) {
                 self.network.insert((at, self.sent), (to, bytes.clone()));
@@ -273,11 +352,10 @@ impl World {
     }
 
     /// A picture comes whole or not at all.
-    fn deliver(&mut self, id: u64, message: raft::eraftpb::Message) -> Result<(), String> {
+    fn deliver(&mut self, id: u64, message: Message, picture: &Picture) -> Result<(), String> {
         let (to, is_cut) = (message.to, self.is_cut(id, message.to));
         let up = self.nodes.get_mut(&id).unwrap().up.as_mut().unwrap();
-        let (group, picture) =
-            (up.group.group(), up.picture.clone().ok_or("a picture is sent that nobody took")?);
+        let group = up.group.group();
         let mut pairs = Pairs::new();
         let all = picture.data.scan(&[], &[0xff], &mut |key, value| {
             pairs.push((key.to_vec(), value.to_vec()));
@@ -286,19 +364,24 @@ impl World {
         all.map_err(|error| error.to_string())?;
         let other = self.nodes.get_mut(&to).unwrap();
         let staged = match &mut other.up {
-            Some(other) if !is_cut => other.ledger.stage(Some(picture.head.clone()), &pairs).is_ok(),
+            Some(other) if !is_cut && other.installing.is_none() => {
+                other.ledger.stage(Some(picture.head.clone()), &pairs).is_ok()
+            }
             _ => false,
         };
         let is_off = other.disk.is_off();
         if staged {
             let bytes = Said::Message(message).encode((group, "somewhere"));
             self.sent += 1;
+            self.snapshots += 1;
             self.network.insert((self.now + MS, self.sent), (to, bytes));
         }
         let up = self.nodes.get_mut(&id).unwrap().up.as_mut().unwrap();
         up.group.delivered(to, staged);
-        up.picture = None;
-        up.group.offer(None);
+        if !up.group.is_delivering() {
+            up.picture = None;
+            up.group.offer(None);
+        }
         if is_off {
             self.crash(to);
         }
@@ -307,11 +390,15 @@ impl World {
 
     /// Whoever is sure to lead knows all that was acknowledged.
     fn check(&mut self) -> Result<(), String> {
+        let mut holder = None;
         for (id, node) in &self.nodes {
             let Some(up) = &node.up else { continue };
             let longer = if self.planted == Planted::LongLease { 3000 * MS } else { 0 };
             let lease = up.group.lease().0;
             if lease > 0 && lease.saturating_add(longer) > node.clock(self.now).0 {
+                if let Some(other) = holder.replace(id) {
+                    return Err(format!("members {other} and {id} both hold a lease"));
+                }
                 let applied = up.ledger.machine().position;
                 self.leaders.insert((applied.term, *id));
                 if applied.applied < self.newest {
@@ -366,6 +453,12 @@ impl World {
                 let Some((sender, Said::Message(message))) = Said::decode(&bytes) else {
                     return Err("a message is unreadable".into());
                 };
+                if message.get_msg_type() == MessageType::MsgTimeoutNow
+                    && self.faults
+                    && self.rng.random_bool(0.5)
+                {
+                    self.cut.insert(message.from);
+                }
                 let metadata = message.get_snapshot().get_metadata();
                 let picture = Position { applied: metadata.index, term: metadata.term };
                 if message.get_msg_type() != MessageType::MsgSnapshot || up.ledger.has(picture) {
@@ -387,8 +480,10 @@ impl World {
         node.at = self.now + TICK.as_nanos() as u64 * 1000 / (1000 + node.drift);
         node.up.as_mut().unwrap().group.tick(clock);
         self.act(id, Vec::new())?;
+        self.finish_slow_work(id)?;
         self.ask()?;
         if self.faults {
+            self.disturb(id)?;
             match self.rng.random_range(0..400) {
                 0..2 => self.crash(id),
                 2..6 => drop(self.cut.insert(id)),
@@ -399,6 +494,26 @@ impl World {
         self.check()
     }
 
+    /// The faults of the scenario.
+    fn disturb(&mut self, id: u64) -> Result<(), String> {
+        match self.scenario {
+            Scenario::Plain => {}
+            Scenario::SlowSnapshots => {
+                if self.now > 8_000 * MS {
+                    self.absent.get_or_insert((id, 25_000 * MS));
+                }
+            }
+            Scenario::LateTransfers => {
+                if self.rng.random_bool(0.04) {
+                    let up = self.nodes.get_mut(&id).unwrap().up.as_mut();
+                    self.handovers += usize::from(up.is_some_and(|up| up.group.hand_over()));
+                    self.act(id, Vec::new())?;
+                }
+            }
+        }
+        Ok(())
+    }
+
     fn run(mut self) -> Result<Self, String> {
         while self.now < 20_000 * MS {
             self.step()?;
@@ -406,7 +521,8 @@ impl World {
         // All is well again.
         self.faults = false;
         self.cut.clear();
-        let until = self.now + 10_000 * MS;
+        // Slow snapshots: time for the absent member's return, a transfer that was in flight, and one more.
+        let until = self.now + if self.scenario == Scenario::SlowSnapshots { 25_000 } else { 10_000 } * MS;
         while self.now < until {
             self.step()?;
         }
@@ -435,7 +551,7 @@ pub(crate) fn seeds(usual: u64) -> std::ops::Range<u64> {
 fn groups_agree_and_lose_nothing() {
     let (mut acknowledged, mut leaders) = (0, 0);
     for seed in seeds(60) {
-        let world = World::new(seed, Planted::Nothing).run().unwrap_or_else(|error| {
+        let world = World::new(seed, Scenario::Plain, Planted::Nothing).run().unwrap_or_else(|error| {
             panic!("seed {seed}: {error}\nrepeat with FIREFLY_SIM_FROM={seed} FIREFLY_SIM_SEEDS=1 cargo test -p firefly-store groups_agree")
         });
         acknowledged += world.acknowledged.len();
@@ -449,9 +565,42 @@ fn groups_agree_and_lose_nothing() {
 #[test]
 fn planted_faults_are_found() {
     for planted in [Planted::EarlyVote, Planted::LongLease, Planted::ForgottenMembers] {
-        let found =
-            (100..500).find_map(|seed| World::new(seed, planted).run().err().map(|error| (seed, error)));
+        let found = (100..500).find_map(|seed| {
+            World::new(seed, Scenario::Plain, planted).run().err().map(|error| (seed, error))
+        });
         let (seed, error) = found.unwrap_or_else(|| panic!("{planted:?} is not found"));
         println!("{planted:?}: seed {seed}: {error}");
     }
+}
+
+/// Runs the scenario without a bug, and then until `bug` causes `symptom`. Returns the sum of `count` over the good runs.
+fn check_scenario(scenario: Scenario, bug: InjectedBug, symptom: &str, count: fn(&World) -> usize) -> usize {
+    let run = |seed, planted| World::new(seed, scenario, planted).run();
+    let good = seeds(3)
+        .map(|seed| run(seed, Planted::Nothing).unwrap_or_else(|error| panic!("seed {seed}: {error}")));
+    let total = good.map(|world| count(&world)).sum();
+    let found = (0..30).find_map(|seed| Some((seed, run(seed, Planted::InGroup(bug)).err()?)));
+    println!("{bug:?}: {found:?}");
+    assert!(found.is_some_and(|(_, error)| error.contains(symptom)), "{bug:?} is not found");
+    total
+}
+
+#[test]
+fn a_lagging_member_catches_up_under_steady_writes() {
+    let snapshots =
+        check_scenario(Scenario::SlowSnapshots, InjectedBug::EarlyCompaction, "not all are there", |world| {
+            world.snapshots
+        });
+    assert!(snapshots > seeds(3).count() / 2, "{snapshots} snapshots");
+}
+
+#[test]
+fn a_late_leadership_transfer_never_gives_two_members_a_lease() {
+    let handovers = check_scenario(
+        Scenario::LateTransfers,
+        InjectedBug::LeaseAfterTransfer,
+        "both hold a lease",
+        |world| world.handovers,
+    );
+    assert!(handovers > 2 * seeds(3).count(), "{handovers} transfers");
 }

@@ -45,6 +45,7 @@ mod mem;
 mod members;
 mod peers;
 mod record;
+mod retention;
 mod room;
 mod store;
 mod txn;

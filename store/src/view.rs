@@ -11,6 +11,8 @@ pub(crate) struct View {
     /// The entry before the first one in memory.
     compacted: Position,
     entries: VecDeque<Entry>,
+    /// Memory that `entries` take.
+    bytes: usize,
     pub(crate) hard_state: HardState,
     /// The members as of the last entry that was handed out to be applied.
     pub(crate) members: ConfState,
@@ -20,6 +22,10 @@ pub(crate) struct View {
     lacks_picture: Cell<bool>,
 }
 
+fn size(entry: &Entry) -> usize {
+    size_of::<Entry>() + entry.data.len()
+}
+
 impl View {
     pub(crate) fn new(
         compacted: Position,
@@ -27,7 +33,13 @@ impl View {
         hard_state: HardState,
         members: ConfState,
     ) -> Self {
-        Self { compacted, entries, hard_state, members, ..Self::default() }
+        let bytes = entries.iter().map(size).sum();
+        Self { compacted, entries, bytes, hard_state, members, ..Self::default() }
+    }
+
+    /// Memory that the entries take.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     pub(crate) fn last_index(&self) -> u64 {
@@ -42,7 +54,8 @@ impl View {
     pub(crate) fn append(&mut self, entries: &[Entry]) {
         if let Some(first) = entries.first() {
             let keep = first.index.saturating_sub(self.compacted.applied + 1) as usize;
-            self.entries.truncate(keep);
+            self.bytes -= self.entries.drain(keep.min(self.entries.len())..).map(|e| size(&e)).sum::<usize>();
+            self.bytes += entries.iter().map(size).sum::<usize>();
             self.entries.extend(entries.iter().cloned());
         }
     }
@@ -54,16 +67,15 @@ impl View {
         {
             return;
         }
-        while self.entries.front().is_some_and(|e| e.index <= to.applied) {
-            self.entries.pop_front();
-        }
+        let count = self.entries.partition_point(|e| e.index <= to.applied);
+        self.bytes -= self.entries.drain(..count).map(|e| size(&e)).sum::<usize>();
         self.compacted = to;
     }
 
     /// The store stands where a picture of another member's has put it.
     pub(crate) fn restart(&mut self, at: Position, members: ConfState) {
         self.entries.clear();
-        (self.compacted, self.members) = (at, members);
+        (self.compacted, self.members, self.bytes) = (at, members, 0);
     }
 
     /// Whether raft has asked for a picture since the last call.
@@ -87,9 +99,16 @@ impl Storage for View {
         let Some(skip) = low.checked_sub(self.compacted.applied + 1) else {
             return Err(StorageError::Compacted.into());
         };
-        let mut entries: Vec<Entry> =
-            self.entries.iter().skip(skip as usize).take((high - low) as usize).cloned().collect();
-        raft::util::limit_size(&mut entries, max_size.into());
+        // Raft asks for the whole backlog of a lagging member each time, and sends only `max_size` of it.
+        let (max_size, mut bytes) = (max_size.into(), 0);
+        let wanted =
+            self.entries.iter().skip(skip as usize).take((high - low) as usize).take_while(|entry| {
+                let fits = max_size.is_none_or(|max_size| bytes <= max_size);
+                bytes += entry.data.len() as u64;
+                fits
+            });
+        let mut entries: Vec<Entry> = wanted.cloned().collect();
+        raft::util::limit_size(&mut entries, max_size);
         Ok(entries)
     }
 

@@ -7,7 +7,7 @@ use rand_chacha::ChaCha8Rng;
 use redb::Database;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -16,6 +16,9 @@ use std::time::{Duration, Instant};
 struct Wires {
     stores: Mutex<BTreeMap<String, Arc<Store>>>,
     cut: Mutex<BTreeSet<String>>,
+    /// Pieces of snapshots that were delivered, and whether the delivery pauses after the first.
+    pieces: AtomicUsize,
+    pauses_snapshots: AtomicBool,
 }
 
 /// One member's end of it.
@@ -42,7 +45,12 @@ impl Peers for End {
 
     fn deliver(&self, address: &str, bytes: Vec<u8>) -> Result<(), StoreError> {
         let store = self.other(address).ok_or(StoreError::Closed)?;
-        self.runtime.block_on(store.receive(&bytes))
+        self.runtime.block_on(store.receive(&bytes))?;
+        self.wires.pieces.fetch_add(1, Ordering::SeqCst);
+        while self.wires.pauses_snapshots.load(Ordering::SeqCst) {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        Ok(())
     }
 }
 
@@ -296,6 +304,41 @@ async fn a_member_that_lags_far_behind_gets_a_picture() {
     }
     let mut txn = group.store(away).begin();
     assert_eq!(txn.range(b"key ", b"key z", usize::MAX).unwrap().len(), 400);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn one_snapshot_suffices_although_writes_continue_during_its_transfer_and_installation() {
+    // The header, the data, and raft's message.
+    const PIECES: usize = 3;
+    let mut group = Group::new(1).await;
+    let write_past_the_kept_log = async |group: &Group| {
+        for i in 0..200 {
+            group.put(&format!("key {i}"), &[i as u8; 300]).await;
+        }
+    };
+    let delivered = async |group: &Group, pieces| {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while group.wires.pieces.load(Ordering::SeqCst) < pieces {
+            assert!(Instant::now() < deadline, "piece {pieces} of the snapshot is not delivered");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    write_past_the_kept_log(&group).await;
+    group.start(2);
+    group.wires.pauses_snapshots.store(true, Ordering::SeqCst);
+    let leader = group.store(1);
+    let added = tokio::spawn(async move { leader.add(2, &address(2)).await });
+    delivered(&group, 1).await;
+    write_past_the_kept_log(&group).await;
+    group.stuck[&2].store(true, Ordering::SeqCst);
+    group.wires.pauses_snapshots.store(false, Ordering::SeqCst);
+    delivered(&group, PIECES).await;
+    write_past_the_kept_log(&group).await;
+    group.stuck[&2].store(false, Ordering::SeqCst);
+    added.await.unwrap().unwrap();
+    // This commit needs the new member.
+    group.put("last", b"1").await;
+    assert_eq!(group.wires.pieces.load(Ordering::SeqCst), PIECES);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
