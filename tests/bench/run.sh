@@ -44,6 +44,7 @@ fi
 "$python" "$here/checkpoint.py" --folder "$work" --json "$out/checkpoint.json"
 "$python" "$here/shadow.py" --json "$out/shadow.json"
 "$python" "$here/creates.py" --ff "$ff" --folder "$work" --json "$out/creates.json"
+"$python" "$here/fsck.py" --ff "$ff" --folder "$work" --json "$out/fsck.json"
 "$python" "$here/survive.py" --ff "$ff" --json "$out/survive.json"
 "$python" "$here/trainers.py" --json "$out/trainers.json"
 
