@@ -4,7 +4,7 @@ use crate::faults::client;
 use firefly_cli::local::Shape;
 use firefly_control::{Link, Manager};
 use firefly_net::{BufPool, Call, CallError, Client, Response, Traffic};
-use firefly_proto::meta::ListFilesRequest;
+use firefly_proto::meta::{ListFilesReply, ListFilesRequest};
 use firefly_proto::methods::{meta, storage};
 use firefly_proto::storage::{ListChunksReply, ListChunksRequest};
 use firefly_tests::{Cluster, eventually};
@@ -157,7 +157,7 @@ fn each_kind_of_damage_is_reported_by_path_also_while_a_server_is_down() {
     cluster.ff(&["fs", "fsck", "--salvage"]).fails(1, "start its server");
 }
 
-/// The real network with tiny pages. It changes files between the pages of the check, and can falsify one replica's checksums.
+/// The real network with tiny pages. It changes files between the pages of the check, and can falsify replies.
 struct Interposer {
     servers: Client,
     manager: Arc<Link>,
@@ -166,6 +166,8 @@ struct Interposer {
     changes: AtomicUsize,
     /// The data id whose checksums depend on the target.
     falsified: AtomicU64,
+    /// The data id whose file is listed with a chain that does not exist.
+    misplaced: AtomicU64,
 }
 
 const CHANGES: usize = 40;
@@ -204,6 +206,12 @@ impl World for Interposer {
                 let request = ListFilesRequest::decode(call.head.clone()).unwrap();
                 let limit = if request.limit == 0 { 7 } else { request.limit };
                 call.head = ListFilesRequest { limit, ..request }.encode_to_vec().into();
+                let mut reply = ListFilesReply::decode(self.servers.call(peer, call).await?.head).unwrap();
+                let inodes = reply.files.iter_mut().flat_map(|file| &mut file.inode);
+                for inode in inodes.filter(|inode| inode.data_id == self.misplaced.load(Relaxed)) {
+                    inode.layout.as_mut().unwrap().chains = vec![99_999];
+                }
+                return Ok(Response { head: reply.encode_to_vec().into(), data: None });
             }
             if call.method != storage::LIST_CHUNKS {
                 return self.servers.call(peer, call).await;
@@ -242,6 +250,7 @@ fn concurrent_changes_raise_no_alarm_and_differing_replicas_do() {
             writer: OnceLock::new(),
             changes: AtomicUsize::new(0),
             falsified: AtomicU64::new(0),
+            misplaced: AtomicU64::new(0),
         });
         let checker = Fs3::connect_through(world.clone(), options).await.unwrap();
         for nth in 0..CHANGES {
@@ -277,5 +286,12 @@ fn concurrent_changes_raise_no_alarm_and_differing_replicas_do() {
         let differing: Vec<_> =
             report.mismatches.iter().map(|m| (m.files[0].to_string(), m.chunks)).collect();
         assert_eq!((differing, report.has_damage()), (vec![("/other".to_owned(), 1)], true));
+
+        // As after a restore of the manager from a backup that is older than the chain.
+        world.misplaced.store(other.data_id, Relaxed);
+        let report = checker.fsck(ROOT, &|_| ()).await.unwrap();
+        let lost: Vec<_> =
+            report.damaged_files.iter().map(|f| (f.name.to_string(), f.findings.missing_chunks)).collect();
+        assert_eq!(lost, [("/other".to_owned(), 1)]);
     });
 }

@@ -51,6 +51,8 @@ pub(super) struct Batch {
 pub(super) struct Suspects {
     /// Inode numbers.
     pub(super) files: BTreeSet<u64>,
+    /// Those of `files` that had bytes past their length, which may be on any chain of the layout.
+    pub(super) oversized: BTreeSet<u64>,
     /// Data whose replicas differ on a chain, and the files that refer to them.
     pub(super) replicas: BTreeMap<(Data, ChainId), Vec<u64>>,
     /// Data without a reference.
@@ -104,6 +106,9 @@ impl<I: Iterator<Item = Result<Reference, FsError>>> Comparison<I> {
             let checked = FileMap::new(&file).map(|map| map.check(data, stored, coverage, &mut findings));
             if checked.is_err() || !findings.is_clean() {
                 self.suspects.files.insert(inode_of(&file));
+            }
+            if findings.excess_bytes > 0 {
+                self.suspects.oversized.insert(inode_of(&file));
             }
             if data == last {
                 files.push(inode_of(&file));

@@ -192,6 +192,8 @@ impl Cursor {
 pub(super) struct Listing<'a> {
     storage: &'a Storage<'a>,
     chains: BTreeSet<ChainId>,
+    /// Those of `chains` that are not in the routing table.
+    unknown_chains: Coverage,
     cursors: Vec<Cursor>,
     /// The data ids that no batch has covered yet; `None` after the last batch.
     rest: Option<(u64, u64)>,
@@ -213,7 +215,9 @@ impl<'a> Listing<'a> {
                 cursors.push(Cursor { chain, target, after, buffer, is_finished: false, has_failed: false });
             }
         }
-        Self { storage, chains, cursors, rest: Some(range.into_inner()) }
+        let unknown = chains.iter().filter(|chain| routing.chain(**chain).is_none());
+        let unknown_chains = unknown.map(|chain| (*chain, Vec::new())).collect();
+        Self { storage, chains, unknown_chains, cursors, rest: Some(range.into_inner()) }
     }
 
     pub(super) async fn next(&mut self) -> Option<Batch> {
@@ -227,7 +231,7 @@ impl<'a> Listing<'a> {
             }
         };
         self.rest = (last < end).then(|| (last + 1, end));
-        let (mut stored, mut coverage) = (Vec::new(), Coverage::new());
+        let (mut stored, mut coverage) = (Vec::new(), self.unknown_chains.clone());
         for cursor in &mut self.cursors {
             let count = cursor.buffer.partition_point(|replica| replica.chunk.data.get() <= last);
             stored.extend(cursor.buffer.drain(..count));

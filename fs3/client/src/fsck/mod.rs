@@ -112,7 +112,7 @@ impl<'a> Check<'a> {
     async fn scan(&self, check_inline: bool, report: &mut Report) -> Result<Suspects, FsError> {
         let (mut sorter, mut suspects) = (Sorter::new(SORT_BUFFER_BYTES), Suspects::default());
         let (mut pages, mut done) = (FilePages::new(check_inline), 0);
-        let total = self.metadata.inode_count().await?;
+        let (total, mut chains) = (self.metadata.inode_count().await?, BTreeSet::new());
         while let Some(page) = pages.next(&self.metadata).await? {
             done += u64::from(page.inodes);
             report.files += page.files.len() as u64;
@@ -121,6 +121,7 @@ impl<'a> Check<'a> {
                     suspects.files.insert(rules::inode_of(&file));
                 }
                 for (data, reference) in compare::references(file) {
+                    chains.extend(rules::named_chains(&reference));
                     sorter.push(data, &reference)?;
                 }
             }
@@ -128,7 +129,8 @@ impl<'a> Check<'a> {
         }
         let total = sorter.len();
         let mut comparison = Comparison::new(sorter.finish()?, suspects);
-        let mut listing = Listing::new(&self.storage, self.storage.all_chains(), 0..=u64::MAX);
+        chains.extend(self.storage.all_chains());
+        let mut listing = Listing::new(&self.storage, chains, 0..=u64::MAX);
         while let Some(batch) = listing.next().await {
             comparison.advance(&batch)?;
             (self.progress)(Progress { phase: Phase::Storage, done: comparison.references, total });

@@ -30,7 +30,8 @@ impl Stored {
     }
 }
 
-/// The targets of each chain that were listed. Nothing is concluded about a chain that has none.
+/// The targets of each chain that were listed. Nothing is concluded about a chain without an entry. A chain that the manager does
+/// not know has an entry without targets: no client can read its chunks.
 pub(super) type Coverage = BTreeMap<ChainId, Vec<TargetId>>;
 
 /// The replicas of each chunk.
@@ -58,6 +59,13 @@ fn stored_length(stored: &[Stored], coverage: &Coverage, chunk: ChunkId, chain: 
 
 pub(super) fn inode_of(file: &ListedFile) -> u64 {
     file.inode.as_ref().map_or(0, |inode| inode.inode_id)
+}
+
+/// Every chain that the file's record names.
+pub(super) fn named_chains(file: &ListedFile) -> impl Iterator<Item = ChainId> {
+    let replicated = file.inode.iter().flat_map(|inode| &inode.layout).flat_map(|layout| &layout.chains);
+    let coded = file.inode.iter().flat_map(|inode| &inode.coded).flat_map(|coded| &coded.chains);
+    replicated.chain(coded).copied().map(ChainId)
 }
 
 /// Where the data of one file are stored.

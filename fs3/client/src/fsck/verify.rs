@@ -42,7 +42,7 @@ impl Check<'_> {
             (self.progress)(Progress { phase: Phase::Verification, done, total });
             let mut work: Vec<BoxFuture<'_, Result<Outcome, FsError>>> = Vec::new();
             for id in files.by_ref().take(BATCH) {
-                work.push(Box::pin(self.verify_file(*id)));
+                work.push(Box::pin(self.verify_file(*id, suspects.oversized.contains(id))));
             }
             for ((data, chain), inodes) in replicas.by_ref().take(BATCH) {
                 work.push(Box::pin(async move { Ok(self.verify_replicas(*data, *chain, inodes).await) }));
@@ -61,11 +61,11 @@ impl Check<'_> {
         Ok(())
     }
 
-    async fn verify_file(&self, id: u64) -> Result<Outcome, FsError> {
+    async fn verify_file(&self, id: u64, is_oversized: bool) -> Result<Outcome, FsError> {
         let mut trial = FileTrial::default();
         loop {
             let Some(before) = self.metadata.file(id).await? else { return Ok(Outcome::Clean) };
-            let (stored, coverage) = self.chunks_of(&before).await;
+            let (stored, coverage) = self.chunks_of(&before, is_oversized).await;
             let Some(after) = self.metadata.file(id).await? else { return Ok(Outcome::Clean) };
             match trial.judge(&Round { before: &before, stored: &stored, coverage: &coverage, after: &after })
             {
@@ -81,12 +81,15 @@ impl Check<'_> {
         }
     }
 
-    /// The replicas of all data of a file.
-    async fn chunks_of(&self, file: &ListedFile) -> (Vec<Stored>, Coverage) {
+    /// The replicas of all data of a file. Most files use few chains of their layout, so the others are asked only if needed.
+    async fn chunks_of(&self, file: &ListedFile, is_oversized: bool) -> (Vec<Stored>, Coverage) {
         let (mut stored, mut coverage, mut unlisted) = (Vec::new(), Coverage::new(), BTreeSet::new());
         let Ok(map) = FileMap::new(file) else { return (stored, coverage) };
+        let used = map.chains();
         for data in map.data() {
-            let chains: BTreeSet<ChainId> = map.possible_chains(data).iter().copied().collect();
+            let possible = map.possible_chains(data).iter().copied();
+            let chains: BTreeSet<ChainId> =
+                possible.filter(|chain| is_oversized || used.contains(chain)).collect();
             let (found, covered) = self.storage.list(data, chains.clone()).await;
             unlisted.extend(chains.into_iter().filter(|chain| !covered.contains_key(chain)));
             stored.extend(found);
