@@ -6,6 +6,7 @@ mod common;
 mod door;
 mod exactly_once;
 mod holes;
+mod inventory;
 mod leases;
 mod lifetime;
 mod lists;
