@@ -54,6 +54,7 @@ pub const BUGS: &[Bug] = &[
     Bug::Manager(fs3_mgmtd::Plant::KeepFull),
     Bug::Manager(fs3_mgmtd::Plant::TrustFence),
     Bug::Manager(fs3_mgmtd::Plant::IgnorePeers),
+    Bug::Manager(fs3_mgmtd::Plant::KeepStandbys),
     Bug::LyingDisk,
     Bug::PublishFirst,
     Bug::RenumberRetries,

@@ -198,6 +198,7 @@ const LATE: &[(&str, u64)] = &[
     ("Manager(KeepFull)", 13),
     ("Manager(TrustFence)", 34),
     ("Manager(IgnorePeers)", 38),
+    ("Manager(KeepStandbys)", 29),
     ("TrustBlocks", 14),
 ];
 
