@@ -115,11 +115,12 @@ impl Census {
                 "orphaned data were adopted during the check: try again".into(),
             ));
         }
-        Ok(!self.may_be_referenced(data)
-            && !reclaim::has_holder(op, data)?
+        let is_known = self.may_be_referenced(data)
+            || reclaim::has_holder(op, data)?
             // The record exists from the start of encoding, before any file refers to the data.
-            && !(is_coded(data) && op.tx.get(&keys::coded(data.0))?.is_some())
-            && op.tx.get(&keys::garbage(data.0, data.1))?.is_none())
+            || (is_coded(data) && op.tx.get(&keys::coded(data.0))?.is_some())
+            || op.tx.get(&keys::garbage(data.0, data.1))?.is_some();
+        Ok(!is_known)
     }
 
     /// Whether this census has had the data deleted.
