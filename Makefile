@@ -115,7 +115,7 @@ faults: setup-build ## Real processes under faults, with a history checker: make
 		--test-threads=1
 
 .PHONY: upgrade
-upgrade: setup-build ## To this release and back, under load, with the release before built from git
+upgrade: setup-build ## Rolling upgrade and rollback under load: make upgrade RELEASE=e8f8e46
 	@deploy/setup.sh bench
 	tests/upgrade/run.sh
 
@@ -137,8 +137,14 @@ torch-suite: torch release python ## torch's own distributed tests on ffreduce, 
 kill-matrix: setup-build ## Deaths and stops of ranks before, in and after every collective: all of them
 	FIREFLY_KILL_MATRIX=all cargo test --release -p firefly-reduce --test all kill_matrix -- --nocapture
 
+.PHONY: test-slow
+test-slow: setup-build ## The end-to-end tests that are too slow for make test
+	@deploy/setup.sh test servers
+	cargo build -p firefly-cli
+	cargo test -p firefly-tests --test all -- --ignored --test-threads=1 slow_
+
 .PHONY: test-all
-test-all: test sim faults rdma kill-matrix torch-suite ## The long runs too
+test-all: test test-slow sim faults rdma kill-matrix torch-suite ## The long runs too
 
 .PHONY: bench
 bench: setup-build digits ## Figures, as ratios against peers in the same run

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Builds `ff` of the release before from git, and that of this folder, and has tests/upgrade/drill.py go from one to the other
-# and back.
+# Builds `ff` of an earlier release from git, and that of this directory. tests/upgrade/drill.py then upgrades a cluster
+# and rolls it back. RELEASE names the earlier release; the default is the latest.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-release=e8f8e46
+release=${RELEASE:-6c8025c}
 
 before=$PWD/.cache/releases/$release
 if [ ! -x "$before/ff" ]; then
