@@ -19,6 +19,7 @@ use fs3_core::chain::{Chain, Member, PublicState};
 use fs3_core::coding::Scheme;
 use fs3_core::format;
 use prost::Message;
+use std::time::{Duration, UNIX_EPOCH};
 
 #[derive(Clone, PartialEq, Message)]
 struct ClusterRecord {
@@ -188,6 +189,14 @@ struct SessionRecord {
 /// For a store that has lost its newest changes. Leaves numbers out that it may have given, since servers know its newest
 /// table; and of the copies of a chain, each may have missed writes since.
 pub async fn skip(kv: &dyn Kv) -> Result<(), MgmtdError> {
+    let since_2020 = UNIX_EPOCH + Duration::from_secs(1_577_836_800);
+    skip_at(kv, since_2020.elapsed().unwrap_or_default()).await
+}
+
+/// `now` is the time since 2020. The lost changes, or an earlier restore from the same backup, may have used any number of
+/// ids, so the counters continue from the clock. None grows faster than the clock for long.
+async fn skip_at(kv: &dyn Kv, now: Duration) -> Result<(), MgmtdError> {
+    let millis = u64::try_from(now.as_millis()).unwrap_or(0);
     transact(kv, |txn| {
         for (id, bytes) in under(txn, CHAIN)? {
             let mut chain = ChainRecord::decode(bytes.as_slice())
@@ -196,10 +205,11 @@ pub async fn skip(kv: &dyn Kv) -> Result<(), MgmtdError> {
             txn.put(&key(CHAIN, &id), &chain.encode_to_vec());
         }
         let Some(mut counters) = counters(txn)? else { return Ok(()) };
-        counters.routing_version += 1000;
-        counters.next_client += 1000;
-        counters.next_epoch += 1000;
-        counters.next_target += 1000;
+        for counter in [&mut counters.routing_version, &mut counters.next_client, &mut counters.next_epoch] {
+            *counter = (*counter + 1000).max(millis);
+        }
+        // Four target ids a second fit in 32 bits until 2054.
+        counters.next_target = (counters.next_target + 1000).max(u32::try_from(millis / 250).unwrap_or(0));
         txn.put(COUNTERS, &counters.encode_to_vec());
         Ok(())
     })
@@ -731,10 +741,20 @@ mod tests {
         let mut txn = kv.begin();
         txn.put(COUNTERS, &known.encode_to_vec());
         txn.commit().await.unwrap();
-        skip(&kv).await.unwrap();
+        skip_at(&kv, Duration::ZERO).await.unwrap();
         let next =
             CountersRecord { routing_version: 1001, next_client: 1002, next_epoch: 1003, next_target: 1004 };
         assert_eq!(counters(&mut kv.begin()).unwrap(), Some(next));
+
+        // Each restore from one backup continues at its own time.
+        for (seconds, id, next_target) in [(1000, 1_000_000, 4000), (1060, 1_060_000, 4240)] {
+            let mut txn = kv.begin();
+            txn.put(COUNTERS, &known.encode_to_vec());
+            txn.commit().await.unwrap();
+            skip_at(&kv, Duration::from_secs(seconds)).await.unwrap();
+            let next = CountersRecord { routing_version: id, next_client: id, next_epoch: id, next_target };
+            assert_eq!(counters(&mut kv.begin()).unwrap(), Some(next));
+        }
     }
 
     #[test]
