@@ -30,7 +30,7 @@ python_package() {
 
 # The linters look at what came after the first release.
 python_tests() {
-    local typed=(python/firefly/{_address.py,_groups.py,_native.py,_nearness.py,_trace.py,names,data*.py,ring.py,scale,checkpoint,examples/{trainer,language,gpt,moe,digits}.py} tests/bench/{checkpoint,creates,fs,fsck,nodes,page_log,records,replicas,shadow,survive,survivor,trainers,transformer}.py tests/upgrade/*.py deploy/image/build.py python/tests/{manual,test_docs}.py)
+    local typed=(python/firefly/{_address.py,_groups.py,_native.py,_nearness.py,_trace.py,names,data*.py,ring.py,scale,checkpoint,examples/{trainer,language,gpt,moe,digits}.py} tests/bench/{checkpoint,creates,fs,fsck,nodes,page_log,records,releases,replicas,shadow,survive,survivor,trainers,transformer}.py tests/upgrade/*.py deploy/image/build.py python/tests/{manual,test_docs}.py)
     .venv/bin/ruff check --config python/pyproject.toml "${typed[@]}" python/tests/*{checkpoint,completions,data,examples,install,networks,ring,scale,shadow}*.py
     .venv/bin/mypy --config-file python/pyproject.toml "${typed[@]}"
     .venv/bin/python -m pytest -q --durations=8 python/tests

@@ -10,7 +10,6 @@ use fs3_client::path::join;
 use fs3_client::{Credentials, Fs3, InodeKind, NewNode, Orphan};
 use fs3_core::coding::CODED;
 use serde_json::json;
-use std::io::{IsTerminal, Write};
 
 /// Where files come whose names are lost.
 const FOUND: &str = "/lost+found";
@@ -77,17 +76,6 @@ fn show(orphans: &[Orphan], bytes: u64, odd: usize) {
     println!("{count} without a file, {}", ByteSize(bytes));
 }
 
-/// Asks the person at the terminal, if there is one.
-async fn agrees() -> Result<bool> {
-    if !std::io::stdin().is_terminal() {
-        return Ok(false);
-    }
-    print!("remove them for good? [y/N] ");
-    crate::out::Out.flush()?;
-    let line = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await?.transpose()?;
-    Ok(line.is_some_and(|line| ["y", "yes"].contains(&line.trim().to_lowercase().as_str())))
-}
-
 pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
     let (_, fs) = connect(global, "fsck").await?;
     let who = super::myself()?;
@@ -108,7 +96,7 @@ pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
         report.iter().for_each(findings::show);
         show(&orphans, bytes, odd);
     }
-    let is_agreed = fate == Fate::Ask && !orphans.is_empty() && !global.json && agrees().await?;
+    let is_agreed = fate == Fate::Ask && !orphans.is_empty() && !global.json && super::confirm("remove them for good?").await?;
     let fate = if is_agreed { Fate::Go } else { fate };
     let removed = match fate {
         Fate::Stay | Fate::Ask => 0,
