@@ -15,8 +15,8 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 pub(crate) const TREE: TableDefinition<&[u8], &[u8]> = TableDefinition::new("kv");
 
 /// Writes, and their bytes, that gather at most: putting them into the tree keeps commits waiting for a few milliseconds.
-const MOST_WRITES: usize = 1024;
-const MOST_BYTES: usize = 1 << 20;
+const MAX_WRITES: usize = 1024;
+const MAX_BYTES: usize = 1 << 20;
 
 /// `None`: the key was removed.
 type Value = Option<Vec<u8>>;
@@ -156,7 +156,7 @@ impl Data {
     pub(crate) fn is_full(&self) -> bool {
         let newest = self.snapshot();
         let recent = newest.layers.recent();
-        recent.writes >= MOST_WRITES || recent.bytes >= MOST_BYTES
+        recent.writes >= MAX_WRITES || recent.bytes >= MAX_BYTES
     }
 
     /// Has `txn` put into the tree what has gathered.
@@ -246,7 +246,7 @@ mod tests {
 
     #[test]
     fn what_gathers_is_bounded() {
-        for (writes, bytes) in [(MOST_WRITES, 0), (1, MOST_BYTES)] {
+        for (writes, bytes) in [(MAX_WRITES, 0), (1, MAX_BYTES)] {
             let data = empty();
             for index in 1..=writes {
                 assert!(!data.is_full());

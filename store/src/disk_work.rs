@@ -1,11 +1,12 @@
-//! What the store's thread has its disk do. A store that is alone does it at once; one with others has a thread for it, so
-//! that a slow disk does not keep the leader from being heard.
+//! Disk jobs of the store's thread. A single-member store runs them inline. A replicated one has a disk thread, so that
+//! a slow disk does not delay heartbeats.
 
 use crate::StoreError;
 use crate::group::{Committed, Save};
 use crate::ledger::Ledger;
-use crate::machine::{Outcomes, Picture, PictureHead, Position};
+use crate::machine::{Outcomes, Position};
 use crate::members::Members;
+use crate::snapshot::{RaftSnapshot, SnapshotHead};
 use crate::txn::Pairs;
 use raft::eraftpb::Message;
 use std::sync::{Arc, mpsc};
@@ -13,34 +14,34 @@ use std::thread::JoinHandle;
 use tokio::sync::oneshot;
 
 /// Bytes of entries that become one frame at most, and so wait for one fdatasync: half of what a frame may hold.
-const MOST_BYTES: usize = 16 << 20;
+const MAX_BYTES: usize = 16 << 20;
 
 pub(crate) type Reply = oneshot::Sender<Result<(), StoreError>>;
 
 pub(crate) enum Job {
     Save(Save),
     Apply(Vec<Committed>),
-    Picture,
-    /// A piece of another member's picture; the head comes with the first.
-    Stage(Option<PictureHead>, Pairs, Reply),
-    /// Raft's message about a picture that has come whole, with its sender.
+    Snapshot,
+    /// A piece of another member's snapshot; the head comes with the first.
+    Stage(Option<SnapshotHead>, Pairs, Reply),
+    /// Raft's message about a snapshot whose data have all arrived, with its sender.
     Complete(Message, (u64, String)),
     Checkpoint(Reply),
 }
 
 pub(crate) enum Done {
-    /// With what a picture says that was installed.
+    /// With the position and members of the snapshot, if one was installed.
     Saved(u64, Option<(Position, Members)>),
     Applied(Outcomes),
     Checkpoint(Position),
-    Picture(Arc<Picture>),
+    Snapshot(Arc<RaftSnapshot>),
     /// `None` if the snapshot's data are not here.
     Complete(Option<(Message, (u64, String))>),
 }
 
-/// Who does it.
+/// Runs the jobs.
 pub(crate) struct Worker {
-    /// The store's thread itself, while it has this.
+    /// Set while the store's thread runs the jobs inline.
     here: Option<Box<Ledger>>,
     elsewhere: Option<(mpsc::Sender<Job>, JoinHandle<()>)>,
 }
@@ -56,13 +57,13 @@ impl Worker {
             return work(ledger, jobs);
         }
         if let Some((queue, _)) = &self.elsewhere {
-            // If the thread has ended, its error is on the way here.
+            // If the thread has ended, its error is already queued.
             jobs.into_iter().for_each(|job| _ = queue.send(job));
         }
         Ok(Vec::new())
     }
 
-    /// From now on a thread does it, and reports to `done`.
+    /// From now on a disk thread runs the jobs, and reports to `done`.
     pub(crate) fn part(
         &mut self,
         done: impl Fn(Result<Vec<Done>, StoreError>) + Send + 'static,
@@ -90,7 +91,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Writes a checkpoint and lets go of the folder.
+    /// Writes a checkpoint and releases the directory.
     pub(crate) fn close(self) -> Result<(), StoreError> {
         if let Some(mut ledger) = self.here {
             ledger.checkpoint()?;
@@ -101,8 +102,8 @@ impl Worker {
     }
 }
 
-/// Whoever waits for something to be applied does not wait for what came later to become durable. What is applied was saved
-/// before it was committed, so nothing but a picture depends on the order.
+/// Runs apply jobs first, so that their callers do not wait for later entries to become durable. An applied entry was saved
+/// before it was committed, so nothing but a snapshot depends on the order.
 fn answers_first(batch: Vec<Job>) -> impl Iterator<Item = Vec<Job>> {
     let are_apart =
         batch.iter().all(|job| matches!(job, Job::Apply(_) | Job::Save(Save { installs: None, .. })));
@@ -110,7 +111,7 @@ fn answers_first(batch: Vec<Job>) -> impl Iterator<Item = Vec<Job>> {
     [applied, rest].into_iter().filter(|jobs: &Vec<Job>| !jobs.is_empty())
 }
 
-/// Does them in order. Saves in a row become durable together.
+/// Runs the jobs in order. Consecutive saves become durable together.
 pub(crate) fn work(ledger: &mut Ledger, jobs: Vec<Job>) -> Result<Vec<Done>, StoreError> {
     let (mut done, mut saves) = (Vec::with_capacity(jobs.len()), Saves::default());
     for job in jobs {
@@ -124,8 +125,8 @@ pub(crate) fn work(ledger: &mut Ledger, jobs: Vec<Job>) -> Result<Vec<Done>, Sto
                 done.push(Done::Applied(outcomes));
                 done.extend(checkpoint.map(Done::Checkpoint));
             }
-            Job::Picture => done.push(Done::Picture(Arc::new(ledger.picture()))),
-            // Whoever sent it may have given up.
+            Job::Snapshot => done.push(Done::Snapshot(Arc::new(ledger.snapshot()))),
+            // The sender may have given up.
             Job::Stage(None, _, reply) if !ledger.takes_in() => _ = reply.send(Err(begin_again())),
             Job::Stage(head, pairs, reply) => {
                 let staged = ledger.stage(head, &pairs);
@@ -134,7 +135,7 @@ pub(crate) fn work(ledger: &mut Ledger, jobs: Vec<Job>) -> Result<Vec<Done>, Sto
             }
             Job::Complete(message, sender) => {
                 let metadata = message.get_snapshot().get_metadata();
-                // Not so if this member was started anew meanwhile. Raft has the leader send it again.
+                // The data are gone if this member has restarted meanwhile. The leader then sends them again.
                 let is_here = ledger.has(Position { applied: metadata.index, term: metadata.term });
                 done.push(Done::Complete(is_here.then_some((message, sender))));
             }
@@ -149,10 +150,10 @@ pub(crate) fn work(ledger: &mut Ledger, jobs: Vec<Job>) -> Result<Vec<Done>, Sto
     Ok(done)
 }
 
-/// The member was started anew in the middle of a picture.
+/// The member restarted in the middle of a snapshot.
 fn begin_again() -> StoreError {
     StoreError::Member(
-        "the beginning of this picture of the store is not here any more: send it again".into(),
+        "cannot receive the snapshot: this member has restarted since its first piece; send it again".into(),
     )
 }
 
@@ -163,11 +164,11 @@ struct Saves {
 }
 
 impl Saves {
-    /// One that installs a picture is written alone.
+    /// One that installs a snapshot is written alone.
     fn add(&mut self, save: Save, ledger: &mut Ledger, done: &mut Vec<Done>) -> Result<(), StoreError> {
         let bytes = save.entries.iter().map(|entry| entry.data.len()).sum::<usize>();
         let is_alone = save.installs.is_some();
-        if is_alone || self.bytes + bytes > MOST_BYTES {
+        if is_alone || self.bytes + bytes > MAX_BYTES {
             self.write(ledger, done)?;
         }
         self.bytes += bytes;

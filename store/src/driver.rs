@@ -1,10 +1,10 @@
-//! The store's thread: takes what has queued up, makes it one batch, has the group decide, and answers.
+//! The store's thread: batches the queued commands, passes them to the group, and replies.
 
 use crate::StoreError;
 use crate::disk_work::{Done, Job, Reply, Worker};
 use crate::group::{Action, Group, MemberStatus, TICK, Ticket};
-use crate::machine::{Picture, PictureHead};
 use crate::peers::Membership;
+use crate::snapshot::{RaftSnapshot, SnapshotHead};
 use crate::store::Shared;
 use crate::txn::Pairs;
 use crate::wire::{PIECE_BYTES, Said};
@@ -21,12 +21,12 @@ pub(crate) const MAX_BATCH_BYTES: usize = 16 << 20;
 /// Most transactions in one batch: bounds the wait of the first of them for the last.
 pub(crate) const MAX_BATCH: usize = 1024;
 
-/// A leader whose disk takes so many ticks to save something has another member lead: a second.
+/// A leader transfers its leadership when a save takes this many ticks: a second.
 const SLOW_DISK: usize = 20;
 /// Longest wait for another member to lead before this one is closed.
-const HANDS_OVER: Duration = Duration::from_millis(500);
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What is wanted of the thread.
+/// A request to the thread.
 pub(crate) enum Command {
     Commit {
         payload: Vec<u8>,
@@ -34,12 +34,12 @@ pub(crate) enum Command {
         _queued: OwnedSemaphorePermit,
     },
     Checkpoint(Reply),
-    /// Another member says something.
+    /// A message from another member.
     Receive(Message, (u64, String)),
-    Stage(Option<PictureHead>, Pairs, Reply),
-    /// Its disk thread has done something.
+    Stage(Option<SnapshotHead>, Pairs, Reply),
+    /// The disk thread has finished jobs.
     Done(Result<Vec<Done>, StoreError>),
-    /// A member has got its picture, or has not.
+    /// Whether a snapshot was delivered to a member.
     Delivered(u64, bool),
     Change(ConfChangeType, u64, String, Reply),
     GiveWay(u64, Reply),
@@ -64,7 +64,7 @@ pub(crate) struct Driver {
     pub(crate) commands: mpsc::Sender<Command>,
     waiting: HashMap<Ticket, Waiting>,
     tickets: Ticket,
-    picture: Option<Arc<Picture>>,
+    snapshot: Option<Arc<RaftSnapshot>>,
     /// Snapshot messages that the disk thread has not handed back yet.
     incoming_snapshots: usize,
 }
@@ -77,8 +77,18 @@ impl Driver {
         shared: Arc<Shared>,
         commands: mpsc::Sender<Command>,
     ) -> Self {
-        let (waiting, tickets, picture) = (HashMap::new(), 0, None);
-        Self { group, worker, membership, shared, commands, waiting, tickets, picture, incoming_snapshots: 0 }
+        let (waiting, tickets, snapshot) = (HashMap::new(), 0, None);
+        Self {
+            group,
+            worker,
+            membership,
+            shared,
+            commands,
+            waiting,
+            tickets,
+            snapshot,
+            incoming_snapshots: 0,
+        }
     }
 
     /// Applies what was committed. A store that is alone then leads before anybody uses it.
@@ -96,7 +106,7 @@ impl Driver {
 
     /// Until the store is closed, or fails.
     pub(crate) fn run(mut self, inbox: &mpsc::Receiver<Command>) -> Result<(), StoreError> {
-        // Noted before those that wait learn that nobody answers.
+        // Recorded before waiting callers see their reply channels close.
         self.serve(inbox).inspect_err(|error| self.shared.fail(error))?;
         self.worker.close()
     }
@@ -120,13 +130,13 @@ impl Driver {
                 tick_at = Instant::now() + TICK;
                 let waits = self.group.waits_for_disk();
                 if waits > 0 && waits.is_multiple_of(SLOW_DISK) && self.group.hand_over() {
-                    tracing::warn!("the disk is slow: another member of the store's group shall lead");
+                    tracing::warn!("the store's disk is slow: transferring leadership to another member");
                 }
             }
             self.act(actions)?;
             if stops && leaves.is_none() {
                 self.group.hand_over();
-                leaves = Some(Instant::now() + HANDS_OVER);
+                leaves = Some(Instant::now() + TRANSFER_TIMEOUT);
             }
             if leaves.is_some_and(|until| !self.group.is_handing_over() || Instant::now() >= until) {
                 return Ok(());
@@ -173,12 +183,12 @@ impl Driver {
                 Command::Delivered(to, is_there) => {
                     self.group.delivered(to, is_there);
                     if !self.group.is_delivering() {
-                        self.picture = None;
+                        self.snapshot = None;
                         self.group.offer(None);
                     }
                 }
                 Command::Change(kind, id, address, reply) => {
-                    // Whoever asked may have gone away, here and below.
+                    // The caller may be gone, here and below.
                     let _ = reply.send(self.group.change(kind, id, address));
                 }
                 Command::GiveWay(to, reply) => {
@@ -202,7 +212,7 @@ impl Driver {
         Ok(stops)
     }
 
-    /// Does what the group wants until it wants nothing more.
+    /// Carries out the group's actions until there are none.
     fn act(&mut self, mut actions: Vec<Action>) -> Result<(), StoreError> {
         loop {
             self.group.poll(now(), &mut actions)?;
@@ -217,7 +227,7 @@ impl Driver {
                     Action::Send(message) => self.send(message),
                     Action::Save(save) => jobs.push(Job::Save(save)),
                     Action::Apply(entries) => jobs.push(Job::Apply(entries)),
-                    Action::Picture if self.picture.is_none() => jobs.push(Job::Picture),
+                    Action::Picture if self.snapshot.is_none() => jobs.push(Job::Snapshot),
                     Action::Picture => {}
                     Action::Answer(ticket, answer) => {
                         let counter = match &answer {
@@ -235,7 +245,7 @@ impl Driver {
         }
         self.shared.group.store(self.group.group(), Ordering::Release);
         self.shared.leader.store(self.group.leader(), Ordering::Relaxed);
-        // A lease that lapses on a busy machine makes answers wait; nobody else need lead because of it.
+        // A lease that expires on a busy machine only delays replies. It is no reason to step down.
         let leads = self.group.leads() && (*self.shared.leads.borrow() || self.group.lease() > now());
         self.shared.leads.send_if_modified(|known| std::mem::replace(known, leads) != leads);
         if !self.group.is_alone() {
@@ -245,7 +255,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Has the disk do something.
+    /// Submits disk jobs.
     fn give(&mut self, jobs: Vec<Job>, actions: &mut Vec<Action>) -> Result<(), StoreError> {
         if !jobs.is_empty() {
             for done in self.worker.give(jobs)? {
@@ -278,11 +288,11 @@ impl Driver {
             }
             Done::Checkpoint(at) => {
                 self.group.checkpoint(at);
-                self.picture.take_if(|_| !self.group.offers_snapshot());
+                self.snapshot.take_if(|_| !self.group.offers_snapshot());
             }
-            Done::Picture(picture) => {
-                self.group.offer(Some((picture.head.position, &picture.head.members)));
-                self.picture = Some(picture);
+            Done::Snapshot(snapshot) => {
+                self.group.offer(Some((snapshot.head.position, &snapshot.head.members)));
+                self.snapshot = Some(snapshot);
             }
         }
         Ok(())
@@ -291,7 +301,7 @@ impl Driver {
     fn send(&mut self, message: Message) {
         let Some(membership) = &self.membership else { return };
         let Some(address) = self.group.address(message.to).map(str::to_owned) else {
-            // It has left. Raft waits to hear of pictures only.
+            // It has left. Raft needs a delivery report only for snapshots.
             return self.group.delivered(message.to, false);
         };
         if message.get_msg_type() != MessageType::MsgSnapshot {
@@ -301,22 +311,22 @@ impl Driver {
         }
         let (to, group) = (message.to, self.group.group());
         let report = Report { commands: self.commands.clone(), to, is_there: false };
-        let (own, picture) = (membership.clone(), self.picture.clone());
-        let started = std::thread::Builder::new().name("store-picture".into()).spawn(move || {
+        let (own, snapshot) = (membership.clone(), self.snapshot.clone());
+        let started = std::thread::Builder::new().name("store-snapshot".into()).spawn(move || {
             let sent =
-                picture.ok_or(StoreError::Closed).and_then(|p| deliver(&own, &address, group, &p, message));
+                snapshot.ok_or(StoreError::Closed).and_then(|p| deliver(&own, &address, group, &p, message));
             if let Err(error) = &sent {
-                tracing::warn!(%error, to, "a member of the group gets no picture of the store");
+                tracing::warn!(%error, to, "cannot send a snapshot to a member of the group; it will be retried");
             }
             report.end(sent.is_ok());
         });
         if let Err(error) = started {
-            tracing::warn!(%error, "no thread for a picture of the store");
+            tracing::warn!(%error, "cannot start a thread to send a snapshot; it will be retried");
         }
     }
 }
 
-/// Says how it went, however the thread ends: raft sends nothing to the member until then.
+/// Reports the outcome, however the thread ends: raft sends nothing to the member until then.
 struct Report {
     commands: mpsc::Sender<Command>,
     to: u64,
@@ -336,18 +346,18 @@ impl Drop for Report {
     }
 }
 
-/// Sends a picture piece by piece, and at last the message that has it installed.
+/// Sends a snapshot piece by piece, and then the message that makes the member install it.
 fn deliver(
     own: &Membership,
     address: &str,
     group: u64,
-    picture: &Picture,
+    snapshot: &RaftSnapshot,
     message: Message,
 ) -> Result<(), StoreError> {
     let send = |said: Said| own.peers.deliver(address, said.encode((group, &own.address)));
-    send(Said::Head(picture.head.clone()))?;
+    send(Said::Head(snapshot.head.clone()))?;
     let (mut pairs, mut bytes, mut sent) = (Pairs::new(), 0, Ok(()));
-    picture.data.each((Bound::Unbounded, Bound::Unbounded), |key, value| {
+    snapshot.data.each((Bound::Unbounded, Bound::Unbounded), |key, value| {
         bytes += key.len() + value.len() + 8;
         pairs.push((key.to_vec(), value.to_vec()));
         if bytes >= PIECE_BYTES {

@@ -3,7 +3,7 @@
 
 use crate::StoreError;
 use crate::machine::{Applied, Outcomes, Position};
-use crate::members::{Introduction, MOST, Members};
+use crate::members::{Introduction, MAX_MEMBERS, Members};
 use crate::retention::{Retention, acquired_index};
 use crate::view::View;
 use firefly_types::Nanos;
@@ -295,7 +295,7 @@ impl Group {
             }
             return Ok(());
         }
-        if !self.members.addresses.contains_key(&message.from) && self.heard.len() < 2 * MOST {
+        if !self.members.addresses.contains_key(&message.from) && self.heard.len() < 2 * MAX_MEMBERS {
             self.heard.insert(message.from, address);
         }
         self.heard_at.insert(message.from, self.ticks);
@@ -334,7 +334,7 @@ impl Group {
     fn complains(&mut self, address: &str) -> bool {
         let now = self.ticks;
         let is_due = self.complained.get(address).is_none_or(|tick| now - tick >= COMPLAINS);
-        if is_due && self.complained.len() < MOST {
+        if is_due && self.complained.len() < MAX_MEMBERS {
             self.complained.insert(address.to_owned(), now);
         }
         is_due
@@ -526,13 +526,13 @@ impl Group {
 
     /// Whether the snapshot of [`Group::offer`] is still needed.
     pub(crate) fn offers_snapshot(&self) -> bool {
-        self.raft.store().picture.is_some()
+        self.raft.store().offered.is_some()
     }
 
     /// A picture of the store is at hand; `None`: not any more.
     pub(crate) fn offer(&mut self, picture: Option<(Position, &Members)>) {
         self.snapshot_offered_at = self.ticks;
-        self.raft.mut_store().picture = picture.map(|(at, members)| (at, members.state.clone()));
+        self.raft.mut_store().offered = picture.map(|(at, members)| (at, members.state.clone()));
     }
 
     /// A member has got a picture, or has not.
@@ -611,7 +611,7 @@ impl Group {
         {
             actions.push(Action::Apply(std::mem::take(&mut self.later).entries));
         }
-        if self.raft.store().take_lack() {
+        if self.raft.store().take_snapshot_request() {
             actions.push(Action::Picture);
         }
         if self.raft.raft.state != StateRole::Leader {

@@ -1,16 +1,17 @@
 //! Groups under seeds: members that crash between any two writes, networks that lose, repeat and delay, clocks that drift.
 //! What decides and what keeps are the store's own ([`Group`], [`Ledger`]); only threads and sockets are simulated.
 //!
-//! After every event: no entry is applied differently by two members, and whoever is sure to lead knows every commit
-//! that anybody has acknowledged, and is the only one with a lease. At the end all of those are there. Planted faults show that this would be noticed.
+//! After every event: no entry is applied differently by two members, and a member that holds a lease knows every commit
+//! that anybody has acknowledged, and is the only one with a lease. At the end all of those are there. Injected bugs show that this would be noticed.
 
 use crate::disk_work::{Done, Job, work};
 use crate::group::{Action, Committed, Group, InjectedBug, TICK};
 use crate::ledger::Ledger;
 use crate::lossy::LossyDisk;
-use crate::machine::{Founding, Picture, Position};
+use crate::machine::{Founding, Position};
 use crate::members::{FIRST, Members};
 use crate::record::TxnRecord;
+use crate::snapshot::RaftSnapshot;
 use crate::txn::{Pairs, Snapshot};
 use crate::wire::Said;
 use firefly_types::Nanos;
@@ -24,8 +25,8 @@ const MEMBERS: [u64; 3] = [1, 2, 3];
 const MS: u64 = 1_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Planted {
-    Nothing,
+enum Bug {
+    None,
     /// Votes and entries are told of before they are durable.
     EarlyVote,
     /// A leader believes that it leads for three seconds longer.
@@ -49,14 +50,14 @@ enum Scenario {
 struct Transfer {
     ends_at: u64,
     message: Message,
-    snapshot: Arc<Picture>,
+    snapshot: Arc<RaftSnapshot>,
 }
 
 struct Up {
     group: Group,
     ledger: Ledger,
-    picture: Option<Arc<Picture>>,
-    /// With [`Planted::EarlyVote`]: what is not on the disk yet.
+    snapshot: Option<Arc<RaftSnapshot>>,
+    /// With [`Bug::EarlyVote`]: what is not on the disk yet.
     late: Vec<Job>,
     transfers: Vec<Transfer>,
     /// While a snapshot is being installed: when that ends, and the disk's queue.
@@ -78,8 +79,8 @@ impl Node {
     }
 }
 
-struct World {
-    planted: Planted,
+struct Simulation {
+    bug: Bug,
     scenario: Scenario,
     rng: ChaCha8Rng,
     now: u64,
@@ -105,8 +106,8 @@ fn key(number: u64) -> Vec<u8> {
     format!("k{number:06}").into_bytes()
 }
 
-impl World {
-    fn new(seed: u64, scenario: Scenario, planted: Planted) -> Self {
+impl Simulation {
+    fn new(seed: u64, scenario: Scenario, bug: Bug) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let node = |rng: &mut ChaCha8Rng| Node {
             disk: LossyDisk::new(),
@@ -116,7 +117,7 @@ impl World {
         };
         let nodes = MEMBERS.map(|id| (id, node(&mut rng))).into();
         Self {
-            planted,
+            bug,
             scenario,
             rng,
             now: 0,
@@ -145,13 +146,20 @@ impl World {
         let founding = Founding { store_id: 6 + id, member: id, members };
         let opened = Ledger::open(Arc::new(disk.clone()), 1 << 20, 3000, founding);
         let opened = opened.and_then(|(mut ledger, view)| {
-            ledger.forgets_members = self.planted == Planted::ForgottenMembers;
+            ledger.forgets_members = self.bug == Bug::ForgottenMembers;
             let machine = ledger.machine();
             let mut group = Group::new(id, view, machine.members.clone(), machine.position)?;
-            if let Planted::InGroup(bug) = self.planted {
+            if let Bug::InGroup(bug) = self.bug {
                 group.bug = Some(bug);
             }
-            Ok(Up { group, ledger, picture: None, late: Vec::new(), transfers: Vec::new(), installing: None })
+            Ok(Up {
+                group,
+                ledger,
+                snapshot: None,
+                late: Vec::new(),
+                transfers: Vec::new(),
+                installing: None,
+            })
         });
         match opened {
             Ok(up) => {
@@ -171,7 +179,7 @@ impl World {
         }
     }
 
-    /// The power of a member goes.
+    /// A member loses power.
     fn crash(&mut self, id: u64) {
         let back = self.now + self.rng.random_range(1..1500) * MS;
         let node = self.nodes.get_mut(&id).unwrap();
@@ -206,7 +214,7 @@ impl World {
         let job = match action {
             Action::Send(message) if message.get_msg_type() == MessageType::MsgSnapshot => {
                 let up = self.nodes.get_mut(&id).unwrap().up.as_mut().unwrap();
-                let snapshot = up.picture.clone().ok_or("a snapshot is sent that nobody took")?;
+                let snapshot = up.snapshot.clone().ok_or("a snapshot is sent that nobody took")?;
                 if self.scenario == Scenario::SlowSnapshots {
                     let ends_at = self.now + self.rng.random_range(4000..6000) * MS;
                     up.transfers.push(Transfer { ends_at, message, snapshot });
@@ -236,7 +244,7 @@ impl World {
                 self.compare(id, &entries)?;
                 Job::Apply(entries)
             }
-            Action::Picture => Job::Picture,
+            Action::Picture => Job::Snapshot,
         };
         let up = self.nodes.get_mut(&id).unwrap().up.as_mut().unwrap();
         if self.scenario == Scenario::SlowSnapshots
@@ -275,9 +283,7 @@ impl World {
         let clock = node.clock(self.now);
         let up = node.up.as_mut().unwrap();
         let early = match &job {
-            Job::Save(save) if self.planted == Planted::EarlyVote && save.installs.is_none() => {
-                Some(save.number)
-            }
+            Job::Save(save) if self.bug == Bug::EarlyVote && save.installs.is_none() => Some(save.number),
             _ => None,
         };
         let jobs = if let Some(number) = early {
@@ -298,7 +304,7 @@ impl World {
         };
         for done in done {
             match done {
-                Done::Saved(_, None) if self.planted == Planted::EarlyVote => {}
+                Done::Saved(_, None) if self.bug == Bug::EarlyVote => {}
                 Done::Saved(number, installed) => {
                     up.group.saved(number, more);
                     if let Some((at, members)) = installed {
@@ -308,9 +314,9 @@ impl World {
                 Done::Complete(..) => {}
                 Done::Applied(outcomes) => up.group.applied(outcomes, clock, more),
                 Done::Checkpoint(at) => up.group.checkpoint(at),
-                Done::Picture(picture) => {
-                    up.group.offer(Some((picture.head.position, &picture.head.members)));
-                    up.picture = Some(picture);
+                Done::Snapshot(snapshot) => {
+                    up.group.offer(Some((snapshot.head.position, &snapshot.head.members)));
+                    up.snapshot = Some(snapshot);
                 }
             }
         }
@@ -342,8 +348,8 @@ impl World {
             _ => 1,
         };
         for _ in 0..copies {
-            let most = if self.faults && self.rng.random_bool(0.02) { 900 } else { 8 };
-            let at = self.now + delay + self.rng.random_range(MS / 10..most * MS);
+            let max_ms = if self.faults && self.rng.random_bool(0.02) { 900 } else { 8 };
+            let at = self.now + delay + self.rng.random_range(MS / 10..max_ms * MS);
             self.sent += 1;
             if !self.is_cut(from, to) {
                 self.network.insert((at, self.sent), (to, bytes.clone()));
@@ -351,13 +357,13 @@ impl World {
         }
     }
 
-    /// A picture comes whole or not at all.
-    fn deliver(&mut self, id: u64, message: Message, picture: &Picture) -> Result<(), String> {
+    /// A snapshot arrives completely or not at all.
+    fn deliver(&mut self, id: u64, message: Message, snapshot: &RaftSnapshot) -> Result<(), String> {
         let (to, is_cut) = (message.to, self.is_cut(id, message.to));
         let up = self.nodes.get_mut(&id).unwrap().up.as_mut().unwrap();
         let group = up.group.group();
         let mut pairs = Pairs::new();
-        let all = picture.data.scan(&[], &[0xff], &mut |key, value| {
+        let all = snapshot.data.scan(&[], &[0xff], &mut |key, value| {
             pairs.push((key.to_vec(), value.to_vec()));
             true
         });
@@ -365,7 +371,7 @@ impl World {
         let other = self.nodes.get_mut(&to).unwrap();
         let staged = match &mut other.up {
             Some(other) if !is_cut && other.installing.is_none() => {
-                other.ledger.stage(Some(picture.head.clone()), &pairs).is_ok()
+                other.ledger.stage(Some(snapshot.head.clone()), &pairs).is_ok()
             }
             _ => false,
         };
@@ -379,7 +385,7 @@ impl World {
         let up = self.nodes.get_mut(&id).unwrap().up.as_mut().unwrap();
         up.group.delivered(to, staged);
         if !up.group.is_delivering() {
-            up.picture = None;
+            up.snapshot = None;
             up.group.offer(None);
         }
         if is_off {
@@ -388,12 +394,12 @@ impl World {
         Ok(())
     }
 
-    /// Whoever is sure to lead knows all that was acknowledged.
+    /// At most one member holds a lease, and it has every acknowledged commit.
     fn check(&mut self) -> Result<(), String> {
         let mut holder = None;
         for (id, node) in &self.nodes {
             let Some(up) = &node.up else { continue };
-            let longer = if self.planted == Planted::LongLease { 3000 * MS } else { 0 };
+            let longer = if self.bug == Bug::LongLease { 3000 * MS } else { 0 };
             let lease = up.group.lease().0;
             if lease > 0 && lease.saturating_add(longer) > node.clock(self.now).0 {
                 if let Some(other) = holder.replace(id) {
@@ -403,7 +409,7 @@ impl World {
                 self.leaders.insert((applied.term, *id));
                 if applied.applied < self.newest {
                     return Err(format!(
-                        "member {id} is sure to lead at entry {}, and {} was acknowledged",
+                        "member {id} holds a lease at entry {}, and {} was acknowledged",
                         applied.applied, self.newest
                     ));
                 }
@@ -412,7 +418,7 @@ impl World {
         Ok(())
     }
 
-    /// Whoever leads is asked to change something, and to take the others in.
+    /// Each leader gets a write, and adds the missing members.
     fn ask(&mut self) -> Result<(), String> {
         let leading: Vec<u64> = self
             .nodes
@@ -431,7 +437,7 @@ impl World {
             } else if let Some(other) = missing {
                 let has_come = known.iter().any(|m| m.id == *other && m.has_answered && m.lacks < Some(20));
                 let kind = if has_come { ConfChangeType::AddNode } else { ConfChangeType::AddLearnerNode };
-                // Refused while another change is on its way.
+                // Refused while another change is in flight.
                 let _ = up.group.change(kind, *other, "somewhere".into());
             }
             self.asked += 1;
@@ -460,8 +466,8 @@ impl World {
                     self.cut.insert(message.from);
                 }
                 let metadata = message.get_snapshot().get_metadata();
-                let picture = Position { applied: metadata.index, term: metadata.term };
-                if message.get_msg_type() != MessageType::MsgSnapshot || up.ledger.has(picture) {
+                let snapshot = Position { applied: metadata.index, term: metadata.term };
+                if message.get_msg_type() != MessageType::MsgSnapshot || up.ledger.has(snapshot) {
                     up.group.receive(message, sender).map_err(|error| format!("member {to}: {error}"))?;
                 }
                 self.act(to, Vec::new())?;
@@ -551,35 +557,40 @@ pub(crate) fn seeds(usual: u64) -> std::ops::Range<u64> {
 fn groups_agree_and_lose_nothing() {
     let (mut acknowledged, mut leaders) = (0, 0);
     for seed in seeds(60) {
-        let world = World::new(seed, Scenario::Plain, Planted::Nothing).run().unwrap_or_else(|error| {
+        let simulation = Simulation::new(seed, Scenario::Plain, Bug::None).run().unwrap_or_else(|error| {
             panic!("seed {seed}: {error}\nrepeat with FIREFLY_SIM_FROM={seed} FIREFLY_SIM_SEEDS=1 cargo test -p firefly-store groups_agree")
         });
-        acknowledged += world.acknowledged.len();
-        leaders += world.leaders.len();
+        acknowledged += simulation.acknowledged.len();
+        leaders += simulation.leaders.len();
     }
     println!("{acknowledged} commits under {leaders} leaders");
-    let worlds = seeds(60).count();
-    assert!(acknowledged > 100 * worlds && leaders > 3 * worlds, "{acknowledged} commits, {leaders} leaders");
+    let runs = seeds(60).count();
+    assert!(acknowledged > 100 * runs && leaders > 3 * runs, "{acknowledged} commits, {leaders} leaders");
 }
 
 #[test]
-fn planted_faults_are_found() {
-    for planted in [Planted::EarlyVote, Planted::LongLease, Planted::ForgottenMembers] {
+fn injected_bugs_are_found() {
+    for bug in [Bug::EarlyVote, Bug::LongLease, Bug::ForgottenMembers] {
         let found = (100..500).find_map(|seed| {
-            World::new(seed, Scenario::Plain, planted).run().err().map(|error| (seed, error))
+            Simulation::new(seed, Scenario::Plain, bug).run().err().map(|error| (seed, error))
         });
-        let (seed, error) = found.unwrap_or_else(|| panic!("{planted:?} is not found"));
-        println!("{planted:?}: seed {seed}: {error}");
+        let (seed, error) = found.unwrap_or_else(|| panic!("{bug:?} is not found"));
+        println!("{bug:?}: seed {seed}: {error}");
     }
 }
 
 /// Runs the scenario without a bug, and then until `bug` causes `symptom`. Returns the sum of `count` over the good runs.
-fn check_scenario(scenario: Scenario, bug: InjectedBug, symptom: &str, count: fn(&World) -> usize) -> usize {
-    let run = |seed, planted| World::new(seed, scenario, planted).run();
-    let good = seeds(3)
-        .map(|seed| run(seed, Planted::Nothing).unwrap_or_else(|error| panic!("seed {seed}: {error}")));
-    let total = good.map(|world| count(&world)).sum();
-    let found = (0..30).find_map(|seed| Some((seed, run(seed, Planted::InGroup(bug)).err()?)));
+fn check_scenario(
+    scenario: Scenario,
+    bug: InjectedBug,
+    symptom: &str,
+    count: fn(&Simulation) -> usize,
+) -> usize {
+    let run = |seed, bug| Simulation::new(seed, scenario, bug).run();
+    let good =
+        seeds(3).map(|seed| run(seed, Bug::None).unwrap_or_else(|error| panic!("seed {seed}: {error}")));
+    let total = good.map(|simulation| count(&simulation)).sum();
+    let found = (0..30).find_map(|seed| Some((seed, run(seed, Bug::InGroup(bug)).err()?)));
     println!("{bug:?}: {found:?}");
     assert!(found.is_some_and(|(_, error)| error.contains(symptom)), "{bug:?} is not found");
     total
@@ -587,10 +598,12 @@ fn check_scenario(scenario: Scenario, bug: InjectedBug, symptom: &str, count: fn
 
 #[test]
 fn a_lagging_member_catches_up_under_steady_writes() {
-    let snapshots =
-        check_scenario(Scenario::SlowSnapshots, InjectedBug::EarlyCompaction, "not all are there", |world| {
-            world.snapshots
-        });
+    let snapshots = check_scenario(
+        Scenario::SlowSnapshots,
+        InjectedBug::EarlyCompaction,
+        "not all are there",
+        |simulation| simulation.snapshots,
+    );
     assert!(snapshots > seeds(3).count() / 2, "{snapshots} snapshots");
 }
 
@@ -600,7 +613,7 @@ fn a_late_leadership_transfer_never_gives_two_members_a_lease() {
         Scenario::LateTransfers,
         InjectedBug::LeaseAfterTransfer,
         "both hold a lease",
-        |world| world.handovers,
+        |simulation| simulation.handovers,
     );
     assert!(handovers > 2 * seeds(3).count(), "{handovers} transfers");
 }

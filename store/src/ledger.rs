@@ -1,18 +1,19 @@
-//! What one member keeps on its disk: the log, and the state machine that the log leads to.
+//! One member's durable state: the log and the state machine.
 
 use crate::StoreError;
 use crate::group::{Change, Committed, Save};
 use crate::log::disk::Disk;
 use crate::log::{Recovered, SegmentLog};
-use crate::machine::{Founding, Machine, Outcomes, Picture, PictureHead, Position};
+use crate::machine::{Founding, Machine, Outcomes, Position};
 use crate::members::{Members, origin_of, successor_group};
+use crate::snapshot::{RaftSnapshot, SnapshotHead};
 use crate::txn::Pairs;
 use crate::view::View;
 use firefly_metrics::Timing;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Log bytes after which a store writes a checkpoint while its disk has little room.
+/// Log bytes after which a store writes a checkpoint while its disk is nearly full.
 const SHORT_LOG: u64 = 1 << 20;
 
 pub(crate) struct Ledger {
@@ -20,15 +21,15 @@ pub(crate) struct Ledger {
     machine: Machine,
     checkpoint_bytes: u64,
     torn_bytes: u64,
-    /// A picture that is on its way here.
-    coming: Option<PictureHead>,
-    /// A planted fault, for tests.
+    /// The snapshot that is being received.
+    coming: Option<SnapshotHead>,
+    /// An injected bug, for tests.
     #[cfg(test)]
     pub(crate) forgets_members: bool,
 }
 
 impl Ledger {
-    /// Opens both, or creates them from `new`. Also returns what raft goes on from.
+    /// Opens both, or creates them from `new`. Also returns raft's initial state.
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         cache_bytes: usize,
@@ -70,13 +71,16 @@ impl Ledger {
         self.torn_bytes
     }
 
-    /// Makes all of them durable, with one fdatasync. One that installs a picture comes alone; then this returns where the
+    /// Makes all of them durable, with one fdatasync. One that installs a snapshot comes alone; then this returns where the
     /// machine stands, and who the members are.
     pub(crate) fn save(&mut self, saves: &[Save]) -> Result<Option<(Position, Members)>, StoreError> {
         let installs = saves.first().and_then(|save| save.installs);
         if let Some(position) = installs {
             let head = self.coming.take().filter(|head| head.position == position).ok_or_else(|| {
-                StoreError::Failed(format!("the picture of entry {} has not come", position.applied))
+                StoreError::Failed(format!(
+                    "the snapshot of entry {} has not been received",
+                    position.applied
+                ))
             })?;
             let first = self.log.restart(position.applied)?;
             self.machine.install(head, first)?;
@@ -99,12 +103,12 @@ impl Ledger {
         let changes_members = changes_members && !self.forgets_members;
         let is_due = changes_members
             || bytes >= self.checkpoint_bytes
-            // On a disk that is nearly full the log must not take the room that removals need.
+            // On a disk that is nearly full the log must not take the space that removals need.
             || bytes >= SHORT_LOG && self.log.is_short();
         Ok((outcomes, is_due.then(|| self.checkpoint()).transpose()?))
     }
 
-    /// Makes the machine durable and lets go of the log before it. The order matters: the new
+    /// Makes the machine durable and deletes the log before it. The order matters: the new
     /// segment exists before the checkpoint names it, and the old ones go after the checkpoint is
     /// durable.
     pub(crate) fn checkpoint(&mut self) -> Result<Position, StoreError> {
@@ -116,7 +120,7 @@ impl Ledger {
         Ok(position)
     }
 
-    /// Nobody but this member has a say from now on. Returns who the others were.
+    /// Makes this member the only voter. Returns the others' ids.
     pub(crate) fn keep_only_this(&mut self) -> Result<Vec<u64>, StoreError> {
         let (id, before) = (self.machine.member, &self.machine.members.state);
         let others =
@@ -127,22 +131,22 @@ impl Ledger {
         Ok(others)
     }
 
-    pub(crate) fn picture(&self) -> Picture {
+    pub(crate) fn snapshot(&self) -> RaftSnapshot {
         self.machine.picture()
     }
 
-    /// All of another member's picture is here.
-    pub(crate) fn has(&self, picture: Position) -> bool {
-        self.coming.as_ref().is_some_and(|head| head.position == picture)
+    /// All of another member's snapshot is here.
+    pub(crate) fn has(&self, snapshot: Position) -> bool {
+        self.coming.as_ref().is_some_and(|head| head.position == snapshot)
     }
 
-    /// Another member's picture is on its way here.
+    /// A snapshot is being received.
     pub(crate) fn takes_in(&self) -> bool {
         self.coming.is_some()
     }
 
-    /// Takes in a piece of another member's picture; `head` comes with the first one.
-    pub(crate) fn stage(&mut self, head: Option<PictureHead>, pairs: &Pairs) -> Result<(), StoreError> {
+    /// Stores a piece of another member's snapshot; `head` comes with the first one.
+    pub(crate) fn stage(&mut self, head: Option<SnapshotHead>, pairs: &Pairs) -> Result<(), StoreError> {
         let is_first = head.is_some();
         self.coming = head.or(self.coming.take());
         self.machine.stage(is_first, pairs)
@@ -159,7 +163,7 @@ fn view(recovered: Recovered, machine: &Machine) -> Result<View, StoreError> {
         && first.index != position.applied + 1
     {
         return Err(StoreError::Corrupt(format!(
-            "the state machine stands at entry {}, the log goes on only at {}",
+            "the state machine is at entry {}, but the log continues only at {}",
             position.applied, first.index
         )));
     }

@@ -47,6 +47,7 @@ mod peers;
 mod record;
 mod retention;
 mod room;
+mod snapshot;
 mod store;
 mod txn;
 mod view;

@@ -4,10 +4,11 @@
 //! Only a checkpoint syncs the database, and only a checkpoint writes down where the machine stands. After a crash the log brings
 //! it forward from there. The tree may have later writes already, since redb syncs when it is closed: the log repeats them.
 
-use crate::data::{Data, Frozen, TREE};
+use crate::data::{Data, TREE};
 use crate::group::{Change, Committed};
 use crate::members::{FIRST, Members};
 use crate::record::TxnRecord;
+use crate::snapshot::{RaftSnapshot, SnapshotHead};
 use crate::txn::Pairs;
 use crate::window::Window;
 use crate::writes::Writes;
@@ -64,20 +65,6 @@ pub(crate) struct Machine {
     window: Window,
     /// For whoever keeps a copy.
     pub writes: Arc<Writes>,
-}
-
-/// The state machine as it stood at one entry, for a member that lags behind.
-pub(crate) struct Picture {
-    pub data: Frozen,
-    pub head: PictureHead,
-}
-
-/// All of it but the data.
-#[derive(Clone, Debug)]
-pub(crate) struct PictureHead {
-    pub position: Position,
-    pub members: Members,
-    pub window: Window,
 }
 
 impl Machine {
@@ -204,13 +191,13 @@ impl Machine {
     }
 
     /// As the machine stands now, whatever is applied later.
-    pub(crate) fn picture(&self) -> Picture {
-        let head = PictureHead {
+    pub(crate) fn picture(&self) -> RaftSnapshot {
+        let head = SnapshotHead {
             position: self.position,
             members: self.members.clone(),
             window: self.window.clone(),
         };
-        Picture { data: self.data.snapshot(), head }
+        RaftSnapshot { data: self.data.snapshot(), head }
     }
 
     /// Takes in a piece of a picture. `first`: what came before is of another one.
@@ -231,7 +218,7 @@ impl Machine {
     }
 
     /// Puts the picture that has come in the place of the data, durable on return.
-    pub(crate) fn install(&mut self, head: PictureHead, first_segment: u64) -> Result<(), StoreError> {
+    pub(crate) fn install(&mut self, head: SnapshotHead, first_segment: u64) -> Result<(), StoreError> {
         let doing = "installing a picture of the store";
         let txn = self.unsynced(doing)?;
         self.writes.hold().discard();

@@ -1,4 +1,4 @@
-//! Who belongs to a group, and where they answer each other.
+//! The membership of a group, and the members' addresses.
 
 use crate::StoreError;
 use crate::record::{take, take_bytes, take_u32, take_u64};
@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 
 const VERSION: u8 = 1;
 /// Members of a group at most, learners included.
-pub(crate) const MOST: usize = 16;
+pub(crate) const MAX_MEMBERS: usize = 16;
 /// Longest address, bytes.
-pub(crate) const MOST_ADDRESS: usize = 256;
+pub(crate) const MAX_ADDRESS_BYTES: usize = 256;
 
-/// The only member of a group that has never grown. Stores of releases before know no others.
+/// The only member of a group that has never grown. Stores of earlier releases know no others.
 pub(crate) const FIRST: u64 = 1;
 
 /// The upper half of a group's id. Restore and recovery keep it, so it differs only for a store that started empty.
@@ -45,7 +45,7 @@ impl Members {
         Self { group, state, addresses: BTreeMap::new() }
     }
 
-    /// Whether nobody else has a say.
+    /// Whether `id` is the only voter.
     pub(crate) fn decides(&self, id: u64) -> bool {
         self.state.voters == [id] && self.state.voters_outgoing.is_empty()
     }
@@ -55,7 +55,7 @@ impl Members {
         self.decides(id) && self.state.learners.is_empty()
     }
 
-    /// For the checkpoint and for members that get a picture of the store.
+    /// For the checkpoint and for members that get a snapshot of the store.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
         out.extend_from_slice(&self.group.to_le_bytes());
@@ -82,26 +82,26 @@ impl Members {
         }
         let (group, auto_leave) = (take_u64(bytes)?, take(bytes, 1)?[0] != 0);
         let mut ids = || -> Option<Vec<u64>> {
-            let n = take_u32(bytes).filter(|n| *n <= MOST)?;
+            let n = take_u32(bytes).filter(|n| *n <= MAX_MEMBERS)?;
             (0..n).map(|_| take_u64(bytes)).collect()
         };
         let (voters, learners, voters_outgoing, learners_next) = (ids()?, ids()?, ids()?, ids()?);
         let state = ConfState { voters, learners, voters_outgoing, learners_next, auto_leave };
         let mut addresses = BTreeMap::new();
-        for _ in 0..take_u32(bytes).filter(|n| *n <= 2 * MOST)? {
+        for _ in 0..take_u32(bytes).filter(|n| *n <= 2 * MAX_MEMBERS)? {
             let id = take_u64(bytes)?;
-            addresses.insert(id, String::from_utf8(take_bytes(bytes, MOST_ADDRESS)?).ok()?);
+            addresses.insert(id, String::from_utf8(take_bytes(bytes, MAX_ADDRESS_BYTES)?).ok()?);
         }
         bytes.is_empty().then_some(Self { group, state, addresses })
     }
 }
 
-/// What an entry that changes the membership says beside what raft takes from it.
+/// The context of a membership change, which raft does not interpret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Introduction {
     pub(crate) group: u64,
     pub(crate) id: u64,
-    /// Where the member answers; empty if it leaves.
+    /// The member's address; empty if it leaves.
     pub(crate) address: String,
 }
 
@@ -112,21 +112,22 @@ impl Introduction {
 
     pub(crate) fn decode(mut bytes: &[u8]) -> Option<Self> {
         let (group, id) = (take_u64(&mut bytes)?, take_u64(&mut bytes)?);
-        let address = String::from_utf8(bytes.to_vec()).ok().filter(|text| text.len() <= MOST_ADDRESS)?;
+        let address =
+            String::from_utf8(bytes.to_vec()).ok().filter(|text| text.len() <= MAX_ADDRESS_BYTES)?;
         Some(Self { group, id, address })
     }
 
-    /// Refuses what no group takes.
+    /// Checks the limits of a group.
     pub(crate) fn check(&self, members: &Members) -> Result<(), StoreError> {
         let ConfState { voters, learners, .. } = &members.state;
         let is_new = !voters.contains(&self.id) && !learners.contains(&self.id);
-        if self.id == 0 || self.address.len() > MOST_ADDRESS {
+        if self.id == 0 || self.address.len() > MAX_ADDRESS_BYTES {
             return Err(StoreError::Member(format!(
-                "a member has a number from 1 and an address of at most {MOST_ADDRESS} bytes"
+                "a member has a number from 1 and an address of at most {MAX_ADDRESS_BYTES} bytes"
             )));
         }
-        if is_new && voters.len() + learners.len() == MOST {
-            return Err(StoreError::Member(format!("a group has at most {MOST} members")));
+        if is_new && voters.len() + learners.len() == MAX_MEMBERS {
+            return Err(StoreError::Member(format!("a group has at most {MAX_MEMBERS} members")));
         }
         Ok(())
     }

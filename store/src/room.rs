@@ -1,8 +1,8 @@
-//! Room on the disk for what must always be possible: to remove things, to stop and to start.
+//! Disk space for the operations that must always work: removals, shutdown and startup.
 //!
-//! Even a removal adds to the log before it gives anything back. So whoever adds to a store asks
+//! Even a removal adds to the log before it frees anything. So a caller that adds data checks
 //! [`crate::Kv::is_short`] first and refuses while little is left. If others fill the disk all the same,
-//! the log goes on in the room of a file that lies beside it for that.
+//! the log continues in the space of a reserve file.
 
 use firefly_types::left::{Left, left};
 use firefly_types::lock;
@@ -18,13 +18,13 @@ const FILE: &str = "reserve";
 const RESERVE: u64 = 8 << 20;
 /// Bytes that must be free for additions; on a small disk 1/16 of it.
 const SHORT: u64 = 64 << 20;
-/// Bytes that must be free for what could lie elsewhere: a million names; on a small disk 1/4 of it.
+/// Bytes that must be free for data that could be stored elsewhere: a million directory entries; on a small disk 1/4 of it.
 const PLENTY: u64 = 1 << 30;
 
-/// What was found is believed for so long: a disk that is written at 4 GB/s fills half of the reserve meanwhile.
-const BELIEVED: Duration = Duration::from_millis(1);
+/// The free space is cached for this long: a disk that is written at 4 GB/s fills half of the reserve meanwhile.
+const CACHE_TIME: Duration = Duration::from_millis(1);
 
-/// What is left on the disk of a store.
+/// The free space on the disk of a store.
 pub(crate) struct Room {
     dir: PathBuf,
     found: Mutex<Option<(Instant, Left)>>,
@@ -39,7 +39,7 @@ impl Room {
     fn left(&self) -> Option<Left> {
         let mut found = lock(&self.found);
         if let Some((at, left)) = *found
-            && at.elapsed() < BELIEVED
+            && at.elapsed() < CACHE_TIME
         {
             return Some(left);
         }
@@ -48,12 +48,12 @@ impl Room {
         left
     }
 
-    /// Whether the disk has too little room for additions.
+    /// Whether the disk has too little space for additions.
     pub(crate) fn is_short(&self) -> bool {
         self.left().is_some_and(|disk| disk.free < SHORT.min(disk.total / 16))
     }
 
-    /// Whether the disk has room for what could lie elsewhere.
+    /// Whether the disk has space for data that could be stored elsewhere.
     pub(crate) fn has_plenty(&self) -> bool {
         self.left().is_some_and(|disk| disk.free >= PLENTY.min(disk.total / 4))
     }
@@ -62,7 +62,7 @@ impl Room {
     pub(crate) fn release(&self) {
         let Some(disk) = self.left() else { return };
         if disk.free < RESERVE.min(disk.total / 32) && std::fs::remove_file(self.dir.join(FILE)).is_ok() {
-            tracing::warn!(dir = %self.dir.display(), "the disk is full: the store goes on in its reserve");
+            tracing::warn!(dir = %self.dir.display(), "the disk is full: the store is using its reserve; free some space");
         }
     }
 }
@@ -71,7 +71,7 @@ fn room(dir: &Path) -> io::Result<Left> {
     left(File::open(dir)?)
 }
 
-/// Makes the reserve if there is none, and room for several.
+/// Makes the reserve if there is none and the disk has space for several.
 pub(crate) fn keep(dir: &Path) -> io::Result<()> {
     let (path, disk) = (dir.join(FILE), room(dir)?);
     let reserve = RESERVE.min(disk.total / 32);
@@ -80,7 +80,7 @@ pub(crate) fn keep(dir: &Path) -> io::Result<()> {
     }
     if let Err(error) = fallocate(File::create(&path)?, FallocateFlags::empty(), 0, reserve) {
         // A quota, or a file system that reserves nothing: the store works without.
-        tracing::info!(dir = %dir.display(), %error, "no reserve can be kept");
+        tracing::info!(dir = %dir.display(), %error, "cannot reserve disk space for the store");
         std::fs::remove_file(path)?;
     }
     Ok(())
@@ -100,8 +100,8 @@ mod tests {
             assert!(reserve > 0 && reserve <= RESERVE, "{reserve}");
         }
         let room = Room::of(dir.path());
-        assert!(room.has_plenty() && !room.is_short(), "tests need a disk with some room");
+        assert!(room.has_plenty() && !room.is_short(), "tests need a disk with some free space");
         room.release();
-        assert!(path.exists(), "there is room");
+        assert!(path.exists(), "there is free space");
     }
 }

@@ -1,4 +1,4 @@
-//! What raft reads of the log: the entries since the last checkpoints, kept in memory.
+//! Raft's view of the log: the entries since the last checkpoints, kept in memory.
 
 use crate::machine::Position;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
@@ -16,10 +16,10 @@ pub(crate) struct View {
     pub(crate) hard_state: HardState,
     /// The members as of the last entry that was handed out to be applied.
     pub(crate) members: ConfState,
-    /// Where the picture of the store stands that members get who lag behind these entries, and who they were then.
-    pub(crate) picture: Option<(Position, ConfState)>,
-    /// Raft has asked for a picture and got none.
-    lacks_picture: Cell<bool>,
+    /// The position and membership of the snapshot for members that lag behind these entries.
+    pub(crate) offered: Option<(Position, ConfState)>,
+    /// Raft has asked for a snapshot and got none.
+    needs_snapshot: Cell<bool>,
 }
 
 fn size(entry: &Entry) -> usize {
@@ -60,10 +60,10 @@ impl View {
         }
     }
 
-    /// Forgets entries up to this one, unless a member with a picture will need them.
+    /// Forgets entries up to this one, unless a member with a snapshot will need them.
     pub(crate) fn compact(&mut self, to: Position) {
         if to.applied <= self.compacted.applied
-            || self.picture.as_ref().is_some_and(|(p, _)| p.applied < to.applied)
+            || self.offered.as_ref().is_some_and(|(p, _)| p.applied < to.applied)
         {
             return;
         }
@@ -72,15 +72,15 @@ impl View {
         self.compacted = to;
     }
 
-    /// The store stands where a picture of another member's has put it.
+    /// Replaces the log after a snapshot was installed.
     pub(crate) fn restart(&mut self, at: Position, members: ConfState) {
         self.entries.clear();
         (self.compacted, self.members, self.bytes) = (at, members, 0);
     }
 
-    /// Whether raft has asked for a picture since the last call.
-    pub(crate) fn take_lack(&self) -> bool {
-        self.lacks_picture.take()
+    /// Whether raft has asked for a snapshot since the last call.
+    pub(crate) fn take_snapshot_request(&self) -> bool {
+        self.needs_snapshot.take()
     }
 }
 
@@ -131,8 +131,8 @@ impl Storage for View {
     }
 
     fn snapshot(&self, least: u64, _: u64) -> raft::Result<Snapshot> {
-        let Some((at, members)) = self.picture.as_ref().filter(|(at, _)| at.applied >= least) else {
-            self.lacks_picture.set(true);
+        let Some((at, members)) = self.offered.as_ref().filter(|(at, _)| at.applied >= least) else {
+            self.needs_snapshot.set(true);
             return Err(StorageError::SnapshotTemporarilyUnavailable.into());
         };
         let mut snapshot = Snapshot::default();

@@ -1,8 +1,9 @@
-//! What members of a group tell each other, as bytes. `docs/formats.md`, section "store group", is the specification.
+//! The encoding of messages between members. `docs/formats.md`, section "store group", is the specification.
 
-use crate::machine::{PictureHead, Position};
-use crate::members::{MOST_ADDRESS, Members};
+use crate::machine::Position;
+use crate::members::{MAX_ADDRESS_BYTES, Members};
 use crate::record::{take, take_bytes, take_u32, take_u64};
+use crate::snapshot::SnapshotHead;
 use crate::txn::Pairs;
 use crate::window::Window;
 use crate::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
@@ -14,24 +15,24 @@ const MESSAGE: u8 = 1;
 const HEAD: u8 = 2;
 const PAIRS: u8 = 3;
 
-/// Bytes of pairs after which a piece of a picture is sent.
+/// Bytes of pairs after which a piece of a snapshot is sent.
 pub(crate) const PIECE_BYTES: usize = 1 << 20;
-/// Longest list of members or window in a picture's head; a longer one is damage.
-const MOST_HEAD: usize = 64 << 20;
+/// Longest list of members or window in a snapshot's head; a longer one is damage.
+const MAX_HEAD_BYTES: usize = 64 << 20;
 
-/// One piece of what a member says.
+/// One message.
 #[derive(Clone, Debug)]
 pub(crate) enum Said {
-    /// Raft's own. One with a snapshot ends a picture.
+    /// Raft's own. `MsgSnapshot` ends the transfer of a snapshot.
     Message(Message),
-    /// A picture of the store begins.
-    Head(PictureHead),
-    /// It goes on.
+    /// A snapshot of the store begins.
+    Head(SnapshotHead),
+    /// Keys and values of the snapshot.
     Pairs(Pairs),
 }
 
 impl Said {
-    /// `sender`: its group, and where it answers.
+    /// `sender`: its group and address.
     pub(crate) fn encode(&self, sender: (u64, &str)) -> Vec<u8> {
         let mut out = vec![VERSION, 0];
         out.extend_from_slice(&sender.0.to_le_bytes());
@@ -46,7 +47,7 @@ impl Said {
                 put(&message.write_to_bytes().unwrap_or_default());
                 MESSAGE
             }
-            Said::Head(PictureHead { position, members, window }) => {
+            Said::Head(SnapshotHead { position, members, window }) => {
                 put(&[position.applied.to_le_bytes(), position.term.to_le_bytes()].concat());
                 put(&members.encode());
                 put(&window.encode());
@@ -71,7 +72,7 @@ impl Said {
         if head[0] != VERSION {
             return None;
         }
-        let sender = (take_u64(bytes)?, String::from_utf8(take_bytes(bytes, MOST_ADDRESS)?).ok()?);
+        let sender = (take_u64(bytes)?, String::from_utf8(take_bytes(bytes, MAX_ADDRESS_BYTES)?).ok()?);
         let said = match head[1] {
             MESSAGE => {
                 let (n, mut message) = (take_u32(bytes)?, Message::default());
@@ -82,9 +83,9 @@ impl Said {
                 let position = take_bytes(bytes, 16).filter(|position| position.len() == 16)?;
                 let mut position = position.as_slice();
                 let position = Position { applied: take_u64(&mut position)?, term: take_u64(&mut position)? };
-                let members = Members::decode(&take_bytes(bytes, MOST_HEAD)?)?;
-                let window = Window::decode(&take_bytes(bytes, MOST_HEAD)?)?;
-                Said::Head(PictureHead { position, members, window })
+                let members = Members::decode(&take_bytes(bytes, MAX_HEAD_BYTES)?)?;
+                let window = Window::decode(&take_bytes(bytes, MAX_HEAD_BYTES)?)?;
+                Said::Head(SnapshotHead { position, members, window })
             }
             PAIRS => {
                 let mut pairs = Pairs::new();
@@ -106,7 +107,7 @@ mod tests {
 
     #[test]
     fn all_kinds_round_trip() {
-        let head = PictureHead {
+        let head = SnapshotHead {
             position: Position { applied: 7, term: 2 },
             members: Members::alone(9),
             window: Window::default(),

@@ -1,7 +1,7 @@
 //! A backup location in a bucket of an S3 server: the objects below one prefix.
 
+use super::credentials::Access;
 use super::files::{Entry, Files};
-use super::keys::Access;
 use super::response::{Failure, Reply, receive};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use firefly_types::{Backoff, lock};
@@ -83,7 +83,7 @@ fn trusted(access: &Access) -> io::Result<RootCerts> {
     if certificates.is_empty() {
         let why = found.errors.first().map_or_else(String::new, |error| format!(": {error}"));
         return Err(wrong(format!(
-            "there are no certificates to check the server by{why}; install ca-certificates"
+            "there are no CA certificates to verify the server{why}; install ca-certificates"
         )));
     }
     Ok(RootCerts::Specific(Arc::new(certificates)))
@@ -97,7 +97,7 @@ impl Client {
         };
         let refuse = |why: String| wrong(format!("{endpoint:?} is not the address of a server: {why}"));
         let address = endpoint.parse().map_err(|error: url::ParseError| refuse(error.to_string()))?;
-        // Servers of one's own seldom have a name for each bucket; certificates count only for one level.
+        // Self-hosted servers seldom have a host name per bucket, and a wildcard certificate covers only one level.
         let is_in_host = access.is_in_host.unwrap_or(access.endpoint.is_none() && !name.contains('.'));
         let style = if is_in_host { UrlStyle::VirtualHost } else { UrlStyle::Path };
         let bucket = rusty_s3::Bucket::new(address, style, name.to_owned(), access.region.clone());
@@ -125,7 +125,7 @@ impl Client {
         Ok(Self { agent: config.build().new_agent(), bucket, credentials })
     }
 
-    /// For people. What is signed is not: it has the key.
+    /// For messages. A signed URL must never appear in one, because it contains the access key.
     fn server(&self) -> String {
         let url = self.bucket.base_url();
         let host = url.host_str().unwrap_or_default();

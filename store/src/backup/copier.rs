@@ -4,7 +4,7 @@
 use super::OriginName;
 use super::catalog::{Catalog, Listing};
 use super::files::{Files, ReadError, read_checked};
-use super::keep::{BackupStatus, Source};
+use super::keeper::{BackupStatus, Source};
 use super::run::{Cutoff, Progress, Run};
 use super::verify::{Owner, ReadBack, first_unlisted};
 use crate::StoreError;

@@ -11,13 +11,13 @@ const END: u8 = 0;
 const PUT: u8 = 1;
 const REMOVE: u8 = 2;
 
-/// What stands at the beginning.
+/// The header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Head {
     /// Both as in its [`super::Name`].
     pub(super) run: u64,
     pub(super) number: u32,
-    /// With the files before, it has all that was committed until then, in milliseconds since 1970; 0 in a part.
+    /// Together with the earlier files, it contains every commit before this time, in milliseconds since 1970; 0 in a part.
     pub(super) moment: u64,
 }
 
@@ -29,7 +29,7 @@ impl Writer {
         Self(vec![0; HEAD_BYTES])
     }
 
-    /// Bytes of what it holds.
+    /// Bytes of its entries.
     pub(super) fn len(&self) -> usize {
         self.0.len() - HEAD_BYTES
     }
@@ -85,7 +85,7 @@ impl<R: Read> Reader<R> {
         let long = |at: usize| u64::from_le_bytes(std::array::from_fn(|i| bytes[at + i]));
         let short = |at: usize| u32::from_le_bytes(std::array::from_fn(|i| bytes[at + i]));
         if bytes[..8] != MAGIC {
-            return Err(damaged("it does not begin like a file of a backup"));
+            return Err(damaged("it has no backup file header"));
         }
         if short(8) != VERSION {
             let version = short(8);
@@ -100,23 +100,23 @@ impl<R: Read> Reader<R> {
     fn take(&mut self, count: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; count];
         self.from.read_exact(&mut bytes).map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => damaged("it is cut short"),
+            io::ErrorKind::UnexpectedEof => damaged("it is truncated"),
             _ => error,
         })?;
         self.crc = crc32c::crc32c_append(self.crc, &bytes);
         Ok(bytes)
     }
 
-    fn take_text(&mut self, most: usize) -> io::Result<Vec<u8>> {
+    fn take_text(&mut self, max_bytes: usize) -> io::Result<Vec<u8>> {
         let length = self.take(4)?;
         let length = u32::from_le_bytes(std::array::from_fn(|i| length[i])) as usize;
-        if length > most {
+        if length > max_bytes {
             return Err(damaged(format!("it claims {length} bytes for a key or value")));
         }
         self.take(length)
     }
 
-    /// The next one. `None`: that was all, and it is what was written.
+    /// The next change. `None`: the file has ended, and its checksum is right.
     pub(super) fn next(&mut self) -> io::Result<Option<Change>> {
         match self.take(1)?[0] {
             PUT => Ok(Some((self.take_text(MAX_KEY_BYTES)?, Some(self.take_text(MAX_VALUE_BYTES)?)))),

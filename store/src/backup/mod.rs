@@ -16,21 +16,21 @@
 mod bucket;
 mod catalog;
 mod copier;
+mod credentials;
 mod directory;
 mod file;
 mod files;
-mod keep;
-mod keys;
+mod keeper;
+mod location;
 mod mounts;
-mod place;
 mod response;
 mod restore;
 mod run;
 mod verify;
 
-pub use keep::BackupStatus;
-pub(crate) use keep::{Keeper, Source};
-pub use place::BackupPlace;
+pub use keeper::BackupStatus;
+pub(crate) use keeper::{Keeper, Source};
+pub use location::BackupPlace;
 pub use restore::Backup;
 
 use std::time::{SystemTime, UNIX_EPOCH};

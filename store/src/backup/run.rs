@@ -3,7 +3,7 @@
 use super::Name;
 use super::file::{Head, Writer};
 use super::files::Files;
-use super::keep::Source;
+use super::keeper::Source;
 use crate::StoreError;
 use crate::writes::{Subscription, Written};
 use std::ops::Bound;

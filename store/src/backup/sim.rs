@@ -12,7 +12,7 @@
 use super::catalog::Listing;
 use super::copier::{Clock, Copier, InjectedBug, Limits};
 use super::files::{Entry, Files, read_checked};
-use super::keep::Source;
+use super::keeper::Source;
 use super::restore::locate;
 use super::tests::replay;
 use crate::group::{Change, Committed};

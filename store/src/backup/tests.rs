@@ -1,10 +1,10 @@
-//! Backups of real stores in real folders. `tests/tests/all/bucket.rs` has a real S3 server.
+//! Backups of real stores in real directories. `tests/tests/all/bucket.rs` has a real S3 server.
 
 use super::catalog::Listing;
 use super::directory::Directory;
 use super::file::{Head, Reader, Writer};
 use super::files::Files;
-use super::keep::Source;
+use super::keeper::Source;
 use super::run::{Cutoff, Progress, Run};
 use super::*;
 use crate::store::{Store, StoreOptions};
@@ -18,12 +18,12 @@ use std::time::Duration;
 
 type Change = (Vec<u8>, Option<Vec<u8>>);
 
-fn folder(path: &Path) -> BackupPlace {
+fn directory(path: &Path) -> BackupPlace {
     BackupPlace::Folder(path.to_owned())
 }
 
 fn open(dir: &Path, backup: &Path) -> Arc<Store> {
-    Store::open(dir, StoreOptions { backup: Some(folder(backup)), ..StoreOptions::default() }).unwrap()
+    Store::open(dir, StoreOptions { backup: Some(directory(backup)), ..StoreOptions::default() }).unwrap()
 }
 
 pub(super) async fn put(store: &Store, key: &[u8], value: Option<&[u8]>) {
@@ -40,7 +40,7 @@ pub(super) fn all(store: &Store) -> Pairs {
 }
 
 async fn restored(backup: &Path) -> Result<Pairs, StoreError> {
-    contents(Backup::find(&folder(backup))?).await
+    contents(Backup::find(&directory(backup))?).await
 }
 
 pub(super) async fn contents(found: Option<Backup>) -> Result<Pairs, StoreError> {
@@ -99,7 +99,7 @@ async fn a_store_comes_back_as_it_was_at_most_a_moment_before() {
 }
 
 #[tokio::test]
-async fn a_place_that_was_away_gets_what_it_has_missed() {
+async fn a_location_that_was_away_gets_what_it_has_missed() {
     let dir = tempfile::tempdir().unwrap();
     let (backup, away) = (dir.path().join("backup"), dir.path().join("away"));
     let store = open(&dir.path().join("live"), &backup);
@@ -107,7 +107,7 @@ async fn a_place_that_was_away_gets_what_it_has_missed() {
     let is = async |wanted: &Pairs| restored(&backup).await.is_ok_and(|pairs| pairs == *wanted);
     until("the backup", async || is(&all(&store)).await).await;
     std::fs::rename(&backup, &away).unwrap();
-    std::fs::write(&backup, "no folder").unwrap();
+    std::fs::write(&backup, "no directory").unwrap();
     put(&store, b"2", Some(b"meanwhile")).await;
     until("the failure", async || store.backup().unwrap().why.is_some()).await;
     assert!(store.backup().unwrap().moment.is_some(), "it is as old as it is");
@@ -230,7 +230,7 @@ async fn what_is_damaged_or_missing_is_named_and_what_is_before_it_can_be_had() 
     let into = dir.path().join("taken");
     std::fs::create_dir_all(into.join("log")).unwrap();
     std::fs::remove_file(&third).unwrap();
-    let taken = Backup::find(&folder(&backup)).unwrap().unwrap().restore(&into, 1).await.unwrap_err();
+    let taken = Backup::find(&directory(&backup)).unwrap().unwrap().restore(&into, 1).await.unwrap_err();
     assert!(taken.to_string().contains("is not empty"), "{taken}");
 }
 
@@ -250,7 +250,7 @@ fn write_run(backup: &Path, run: u64, moments: &[u8]) -> Vec<std::path::PathBuf>
 #[tokio::test]
 async fn a_restore_reports_the_damaged_newer_runs_that_it_skips() {
     let dir = tempfile::tempdir().unwrap();
-    let (backup, location) = (dir.path(), folder(dir.path()));
+    let (backup, location) = (dir.path(), directory(dir.path()));
     let outcome = async |found: Result<Option<Backup>, StoreError>| {
         let found = found.unwrap();
         let skipped = found.as_ref().unwrap().skipped.join("; ");
@@ -313,7 +313,7 @@ async fn a_store_that_started_empty_does_not_displace_a_backup_but_a_restored_on
     write_run(&backup, 1, &[1]);
     is_refused("empty").await;
     for (name, value) in [("restored", b"2"), ("restored again", b"3")] {
-        Backup::find(&folder(&backup)).unwrap().unwrap().restore(&path(name), 1).await.unwrap();
+        Backup::find(&directory(&backup)).unwrap().unwrap().restore(&path(name), 1).await.unwrap();
         put(&open(&path(name), &backup), b"key", Some(value)).await;
         assert_eq!(restored(&backup).await.unwrap(), [(b"key".to_vec(), value.to_vec())]);
     }
@@ -358,13 +358,13 @@ fn golden_bytes() {
 }
 
 #[test]
-fn places_are_folders_or_buckets_and_slips_are_named() {
-    let place = |text: &str| text.parse::<BackupPlace>();
-    assert_eq!(place("/a b").unwrap().join("c"), BackupPlace::Folder("/a b/c".into()));
+fn locations_are_directories_or_buckets_and_mistakes_are_explained() {
+    let location = |text: &str| text.parse::<BackupPlace>();
+    assert_eq!(location("/a b").unwrap().join("c"), BackupPlace::Folder("/a b/c".into()));
     for (text, inside) in
         [("s3://abc", "s3://abc/x"), ("s3://abc/", "s3://abc/x"), ("s3://a-b.c/d/e/", "s3://a-b.c/d/e/x")]
     {
-        assert_eq!(place(text).unwrap().join("x").to_string(), inside);
+        assert_eq!(location(text).unwrap().join("x").to_string(), inside);
     }
     for wrong in [
         "",
@@ -376,8 +376,8 @@ fn places_are_folders_or_buckets_and_slips_are_named() {
         "https://host/abc",
         "gs://abc",
     ] {
-        let refusal = place(wrong).unwrap_err().to_string();
-        assert!(refusal.contains("is no place for a backup"), "{refusal}");
+        let refusal = location(wrong).unwrap_err().to_string();
+        assert!(refusal.contains("is not a valid backup location"), "{refusal}");
     }
 }
 

@@ -133,7 +133,7 @@ impl Group {
         let end =
             End { wires: self.wires.clone(), own: address(id), runtime: tokio::runtime::Handle::current() };
         let membership = Membership { id, address: address(id), peers: Arc::new(end) };
-        // Small, so that checkpoints happen and members that lag need a picture.
+        // Small, so that checkpoints happen and members that lag need a snapshot.
         let options =
             StoreOptions { checkpoint_bytes: 4 << 10, cache_bytes: 1 << 20, ..StoreOptions::default() };
         let store = Store::open_member_on(Arc::new(disk), options, membership).unwrap();
@@ -277,7 +277,7 @@ async fn a_leader_that_is_cut_off_answers_nothing_when_another_can_lead() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_member_that_lags_far_behind_gets_a_picture() {
+async fn a_member_that_lags_far_behind_gets_a_snapshot() {
     let group = Group::new(3).await;
     let (leader, store) = group.leader().await;
     let away = if leader == 3 { 2 } else { 3 };

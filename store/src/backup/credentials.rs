@@ -1,26 +1,26 @@
-//! Address and keys of an S3 server, as people have them for other programs: in the environment, in `~/.aws`, or in a file
+//! The endpoint and credentials of an S3 server, from the standard sources: the environment, `~/.aws`, or a file
 //! of the same form.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// How to reach a server, and as whom.
+/// Connection settings and credentials.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Access {
-    /// Where it is not Amazon's.
+    /// `None`: Amazon's.
     pub(super) endpoint: Option<String>,
     pub(super) region: String,
     pub(super) key: String,
     pub(super) secret: String,
-    /// Of keys that end.
+    /// The session token of temporary credentials.
     pub(super) token: Option<String>,
-    /// The bucket's name is part of the host's.
+    /// Virtual-hosted addressing: the bucket's name is part of the host name.
     pub(super) is_in_host: Option<bool>,
-    /// File with the certificates to trust, where it is not the system's.
+    /// A CA bundle to use instead of the system's.
     pub(super) certificates: Option<PathBuf>,
 }
 
-/// What a file says: by section, the values by key. Below a key without a value, `endpoint_url` is `s3.endpoint_url`.
+/// A parsed file: values by section and key. Below a key without a value, `endpoint_url` is `s3.endpoint_url`.
 type Sections = BTreeMap<String, BTreeMap<String, String>>;
 
 fn parse(text: &str) -> Sections {
@@ -50,7 +50,7 @@ fn parse(text: &str) -> Sections {
 }
 
 impl Access {
-    /// Looks for it. `variable` and `read` are the environment and the disk; `named`: a file that a configuration names.
+    /// Resolves the settings. `variable` and `read` are the environment and the disk; `named`: a file that a configuration names.
     pub(super) fn find(
         named: Option<&Path>,
         variable: impl Fn(&str) -> Option<String>,
@@ -66,7 +66,7 @@ impl Access {
         };
         let home = |name: &str| Some(PathBuf::from(variable("HOME")?).join(".aws").join(name));
         let usual = |name: &str, file: &str| variable(name).map(PathBuf::from).or_else(|| home(file));
-        // What a file says that a configuration names, the environment does not change.
+        // The environment does not override a file that the configuration names.
         let (files, environment) = match named {
             Some(file) => (vec![sections(file)?], None),
             None => {

@@ -1,4 +1,4 @@
-//! Where a backup is kept: a folder, or a bucket of an S3 server.
+//! The location of a backup: a directory, or a bucket of an S3 server.
 
 use super::bucket::{Bucket, Retry};
 use super::directory::Directory;
@@ -10,17 +10,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-/// Where backups are, as people write it: a folder, or `s3://BUCKET/PREFIX`.
+/// A backup location as it is configured: a directory, or `s3://BUCKET/PREFIX`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub enum BackupPlace {
-    /// In a folder.
+    /// In a directory.
     Folder(PathBuf),
     /// In a bucket of an S3 server.
     Bucket {
         /// Its name.
         name: String,
-        /// What the names of all objects begin with, without a `/` at the end; may be empty.
+        /// The prefix of all object keys, without a `/` at the end; may be empty.
         prefix: String,
         /// File with the server's address and keys, written as `~/.aws/credentials` is. Without it, they are looked for where other
         /// programs look: in the environment and in `~/.aws`.
@@ -32,13 +32,14 @@ impl FromStr for BackupPlace {
     type Err = StoreError;
 
     fn from_str(text: &str) -> Result<Self, StoreError> {
-        let refuse = |why: &str| Err(StoreError::Backup(format!("{text:?} is no place for a backup: {why}")));
+        let refuse =
+            |why: &str| Err(StoreError::Backup(format!("{text:?} is not a valid backup location: {why}")));
         let Some((scheme, rest)) = text.split_once("://") else {
             return if text.is_empty() { refuse("it is empty") } else { Ok(Self::Folder(text.into())) };
         };
         if scheme != "s3" {
             return refuse(
-                "say s3://BUCKET/PREFIX or name a folder; the address of an S3 server of your own belongs into \
+                "use s3://BUCKET/PREFIX or a directory; the address of your own S3 server belongs in \
                  AWS_ENDPOINT_URL or `endpoint_url`",
             );
         }
@@ -48,7 +49,7 @@ impl FromStr for BackupPlace {
             return refuse("a bucket's name has 3 to 63 letters, digits, dots and hyphens");
         }
         let prefix = prefix.trim_end_matches('/');
-        // Addresses leave out such parts.
+        // URL normalization would remove such parts.
         if prefix.split('/').any(|part| [".", ".."].contains(&part) || part.is_empty()) && !prefix.is_empty()
         {
             return refuse("the parts of its prefix must not be empty, `.` or `..`");
@@ -68,7 +69,7 @@ impl TryFrom<String> for BackupPlace {
 impl Serialize for BackupPlace {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
-            Self::Folder(folder) => folder.serialize(serializer),
+            Self::Folder(directory) => directory.serialize(serializer),
             Self::Bucket { .. } => serializer.collect_str(self),
         }
     }
@@ -77,7 +78,7 @@ impl Serialize for BackupPlace {
 impl fmt::Display for BackupPlace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Folder(folder) => write!(f, "{}", folder.display()),
+            Self::Folder(directory) => write!(f, "{}", directory.display()),
             Self::Bucket { name, prefix, .. } if prefix.is_empty() => write!(f, "s3://{name}"),
             Self::Bucket { name, prefix, .. } => write!(f, "s3://{name}/{prefix}"),
         }
@@ -85,15 +86,15 @@ impl fmt::Display for BackupPlace {
 }
 
 impl BackupPlace {
-    /// The place of that name within this one.
+    /// The location of that name within this one.
     pub fn join(&self, part: &str) -> Self {
-        let mut place = self.clone();
-        match &mut place {
-            Self::Folder(folder) => folder.push(part),
+        let mut location = self.clone();
+        match &mut location {
+            Self::Folder(directory) => directory.push(part),
             Self::Bucket { prefix, .. } if prefix.is_empty() => part.clone_into(prefix),
             Self::Bucket { prefix, .. } => *prefix = format!("{prefix}/{part}"),
         }
-        place
+        location
     }
 
     /// Takes a bucket's address and keys from this file.
