@@ -425,14 +425,18 @@ impl<B: Payload> Core<B> {
         // What was removed last is free once nobody reads it any more: no write may come to notice.
         shared.state.alloc.reclaim();
         shared.shrinks = shared.failed.is_none() && writer.has_excess(self, &mut shared);
+        // New data cannot use the blocks that are kept for checkpoints and overwrites, so `df` must not show them as free.
+        let kept = u64::from(writer.reserve(&shared)) + u64::from(super::room::headroom(&shared));
         let alloc = &shared.state.alloc;
+        let used_bytes = u64::from(alloc.used().saturating_sub(log + 2)) * block;
         Usage {
-            used_bytes: u64::from(alloc.used().saturating_sub(log + 2)) * block,
+            used_bytes,
             capacity_bytes: (u64::from(alloc.with_room()) * block)
                 .saturating_add(free)
                 .min(self.options.capacity_bytes)
                 .min(u64::from(DIRTY) * block)
-                .saturating_sub(u64::from(log + 2) * block),
+                .saturating_sub((u64::from(log + 2) + kept) * block)
+                .max(used_bytes),
             is_volatile: disk.is_volatile(),
             disk_free_bytes: free,
             disk_id: disk.id(),
