@@ -2,7 +2,7 @@
 //! logs and metrics.
 
 /// Of the namespace and file locks, by the lower byte of the number. Empty: nobody uses it.
-pub static META: [&str; 0x30] = [
+pub static META: [&str; 0x32] = [
     "",
     "lookup",
     "getattr",
@@ -51,6 +51,8 @@ pub static META: [&str; 0x30] = [
     "listnames",
     "findreferenced",
     "discard",
+    "reserve",
+    "pendingfree",
 ];
 
 /// Of chunks.
@@ -167,6 +169,8 @@ pub mod meta {
     pub const LIST_NAMES: u16 = 0x012d;
     pub const FIND_REFERENCED: u16 = 0x012e;
     pub const DISCARD: u16 = 0x012f;
+    pub const RESERVE: u16 = 0x0130;
+    pub const PENDING_FREE: u16 = 0x0131;
 }
 
 /// File locks.
@@ -213,6 +217,7 @@ mod tests {
             (meta::NEW_FILE, "newfile"),
             (meta::FILL, "fill"),
             (meta::FIND_REFERENCED, "findreferenced"),
+            (meta::PENDING_FREE, "pendingfree"),
             (0x0100 + META.len() as u16, "unknown method"),
         ] {
             assert_eq!(meta_name(number), name);

@@ -154,7 +154,10 @@ impl File {
         }
         let offset = offset.unwrap_or_else(|| self.length());
         let end = offset.saturating_add(data.len() as u64);
-        if end > self.inode.state().most_length() || !self.inode.may_stay(offset, end) {
+        if !self.inode.may_stay(offset, end)
+            || !self.inode.try_reserve(end)
+            || !self.inode.take_space(data.len())
+        {
             return None;
         }
         if let Err(error) = self.check_write(offset, data.len()) {
@@ -246,12 +249,12 @@ impl File {
             return Ok(());
         }
         let end = offset + data.len() as u64;
-        self.inode.need_room(end).await?;
+        self.inode.reserve(end).await?;
         if durability == Durability::Direct || (durability > Durability::Direct && data.is_kept()) {
             self.inode.write_through(offset, data).await?;
             return self.publish_as(end, durability).await;
         }
-        let budget = &self.inode.shared.budget;
+        let (budget, has_space) = (&self.inode.shared.budget, self.inode.take_space(data.len()));
         for (nth, part) in data.chunks(MOST_AT_ONCE).enumerate() {
             if !budget.try_take(part.len()) {
                 self.inode.shared.flush_in_background();
@@ -259,7 +262,7 @@ impl File {
             }
             self.inode.buffer(offset + (nth * MOST_AT_ONCE) as u64, part)?;
         }
-        if durability > Durability::Direct || access == Access::Direct {
+        if durability > Durability::Direct || access == Access::Direct || !has_space {
             // By way of the buffer: whoever reads on this node meanwhile, to fill the kernel's cache, gets the new bytes.
             self.inode.flush_range(offset, data.len() as u64).await?;
             self.report()?;
@@ -351,7 +354,7 @@ impl File {
         let end = offset.saturating_add(len);
         if !keep_size && end > self.length() {
             self.check_write(end, 0)?;
-            self.inode.need_room(end).await?;
+            self.inode.reserve(end).await?;
             self.inode.state().extended(end, end);
         }
         Ok(())
@@ -363,7 +366,7 @@ impl File {
         let _alone = self.inode.gate.write().await;
         self.check_write(end, 0)?;
         if end > self.length() {
-            self.inode.need_room(end).await?;
+            self.inode.reserve(end).await?;
             self.inode.prepare(end, end).await?;
             self.inode.flush_data().await;
             self.inode.state().extended(end, end);

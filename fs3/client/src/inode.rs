@@ -14,8 +14,7 @@ use crate::shared::Shared;
 use crate::state::{News, State};
 use crate::{Credentials, FsError};
 use firefly_proto::meta::{
-    Chunks, CreateReply, GetAttrRequest, HoldRequest, Inode, InodeReply, NewFileRequest, RoomReply,
-    RoomRequest, SyncRequest,
+    Chunks, CreateReply, GetAttrRequest, HoldRequest, Inode, InodeReply, NewFileRequest, SyncRequest,
 };
 use firefly_proto::methods::meta as method;
 use firefly_types::ErrorKind;
@@ -89,6 +88,10 @@ impl OpenInode {
         let leases = &self.shared.leases;
         let mut state = self.state();
         if attr.version <= state.attr.version {
+            // Setting a quota does not change the versions of its files.
+            if attr.version == state.attr.version {
+                (state.attr.is_limited, state.attr.quota_id) = (attr.is_limited, attr.quota_id);
+            }
             return state.take_small(attr);
         }
         if attr.truncate_version != state.attr.truncate_version {
@@ -136,10 +139,15 @@ impl OpenInode {
             }
             // A recall waits for the gate, and the server may hold this question until it is answered.
             drop(gate);
-            let asked = leases.ask();
-            let attr = self.settled_attributes().await?;
+            if self.is_unborn() {
+                // This client was silent for a while: only the server knows whether the name is still free.
+                self.publish().await?;
+                continue;
+            }
+            let (asked, read_only) = (leases.ask(), !write && self.writers.load(Ordering::Acquire) == 0);
+            let attr = self.settled_attributes(read_only).await?;
             let gate = self.gate.read().await;
-            self.told(&attr, asked, Answer::Settled);
+            self.told(&attr, asked, if read_only { Answer::Look } else { Answer::Settled });
             if leases.is_recalled(self.id, asked) {
                 continue;
             }
@@ -149,8 +157,9 @@ impl OpenInode {
     }
 
     /// The attributes once nobody is truncating the file. The caller does not hold the gate.
-    pub(crate) async fn settled_attributes(&self) -> Result<Inode, FsError> {
-        self.shared.look_at(self.id, true).await.map_err(|error| match error.kind() {
+    pub(crate) async fn settled_attributes(&self, read_only: bool) -> Result<Inode, FsError> {
+        let wanted = GetAttrRequest { inode_id: self.id, settled: true, read_only, ..Default::default() };
+        self.shared.look_with(wanted).await.map_err(|error| match error.kind() {
             // As long as the server counts on this client, it keeps what is open here.
             ErrorKind::NotFound => FsError::invalid(
                 ErrorKind::Stale,
@@ -300,9 +309,10 @@ impl OpenInode {
             }
             let asked = self.shared.leases.ask();
             if let Some(birth) = birth {
-                let reply = self.make(&birth, &news).await;
-                let reply = reply.inspect_err(|error| self.refused(&news, error))?;
-                self.published(reply.inode.as_ref(), &news, asked)?;
+                match self.make(&birth, &news).await {
+                    Ok(reply) => drop(self.published(reply.inode.as_ref(), &news, asked)?),
+                    Err(error) => self.create_failed(&birth, &news, error).await?,
+                }
                 self.born(&birth);
                 continue;
             }
@@ -337,9 +347,6 @@ impl OpenInode {
     async fn make(&self, birth: &Birth, news: &News) -> Result<CreateReply, FsError> {
         let (leases, chunk_bytes) = (&self.shared.leases, self.state().layout().chunk_bytes());
         leases.present().await?;
-        if leases.lapses() != birth.lapses {
-            return Err(self.lost_to_others());
-        }
         let request = |caller| NewFileRequest {
             caller: Some(caller),
             parent: birth.parent,
@@ -352,17 +359,60 @@ impl OpenInode {
             made: Some(birth.made),
             mtime: news.mtime,
             small: news.small(),
+            reserved: true,
         };
         self.shared.meta.change("making a file", method::NEW_FILE, &birth.who, request).await
     }
 
-    /// The meta server knows the file.
+    /// Handles a failure of the deferred create. `Ok`: the file exists, because an earlier request got through.
+    ///
+    /// A refusal is final. Creating the file later, when the name is free again, would let two exclusive creates succeed.
+    async fn create_failed(&self, birth: &Birth, news: &News, error: FsError) -> Result<(), FsError> {
+        use ErrorKind::*;
+        if !matches!(
+            error.kind(),
+            AlreadyExists
+                | InvalidArgument
+                | NotFound
+                | AccessDenied
+                | PermissionDenied
+                | QuotaExceeded
+                | NoSpace
+        ) {
+            self.refused(news, &error);
+            return Err(error);
+        }
+        match self.shared.look_at(self.id, false).await {
+            Ok(attr) => {
+                self.learn(&attr);
+                return Ok(());
+            }
+            Err(missing) if missing.kind() == NotFound => {}
+            Err(other) => return Err(other),
+        }
+        // Only servers of 6c8025c refuse for quota or space. The other errors would make no sense from `write` or `close`.
+        let kind = if matches!(error.kind(), QuotaExceeded | NoSpace) { error.kind() } else { Internal };
+        let name = String::from_utf8_lossy(&birth.name);
+        let lost = FsError::invalid(
+            kind,
+            format!("the deferred create of {name:?} failed, and its data are lost: {error}"),
+        );
+        self.born(birth);
+        self.drop_waiting();
+        let known = self.state().attr.clone();
+        self.reset(&known);
+        self.record(lost.clone());
+        Err(lost)
+    }
+
+    /// The create is no longer pending.
     fn born(&self, birth: &Birth) {
         let mut state = self.state();
         state.birth = None;
         state.lease.lives_on();
         drop(state);
         self.shared.meta.names.expect_no_more(birth, self.id);
+        self.shared.reservations.end_create(birth);
     }
 
     /// The meta server has not taken `news`. If it does not want the data of this file, they go to the chains.
@@ -516,22 +566,6 @@ impl OpenInode {
         Ok(true)
     }
 
-    /// Refuses a write that ends at `end` where a quota does not allow that.
-    pub(crate) async fn need_room(&self, end: u64) -> Result<(), FsError> {
-        if end <= self.state().most_length() {
-            return Ok(());
-        }
-        let request = |caller| RoomRequest { caller: Some(caller), inode_id: self.id, length: end };
-        let meta = &self.shared.meta;
-        let reply: RoomReply = meta.ask("asking for room", method::ROOM, &Credentials::ROOT, request).await?;
-        self.state().room = reply.length;
-        if end <= reply.length {
-            return Ok(());
-        }
-        let message = format!("inode {} would be longer than a quota allows", self.id);
-        Err(FsError::invalid(ErrorKind::QuotaExceeded, message))
-    }
-
     /// Flushes data, then publishes.
     pub(crate) async fn flush(&self) -> Result<(), FsError> {
         loop {
@@ -572,6 +606,7 @@ impl Drop for OpenInode {
         if let Some(birth) = state.birth.take() {
             // Whoever closed it has heard why.
             self.shared.meta.names.expect_no_more(&birth, self.id);
+            self.shared.reservations.end_create(&birth);
         }
         let lost: usize = state.chunks.values().map(|c| c.dirty.bytes()).sum();
         if lost > 0 {

@@ -283,6 +283,7 @@ impl Shared {
         let asked = now();
         match poll(&self.meta, WatchRequest::default()).await {
             Ok(reply) => {
+                self.take_limits(&reply);
                 self.leases.renew(asked, &reply);
                 Ok(reply.instance)
             }
@@ -293,6 +294,11 @@ impl Shared {
             }
             Err(error) => Err(error),
         }
+    }
+
+    fn take_limits(&self, reply: &WatchReply) {
+        self.reservations.set_has_quotas(reply.has_quotas);
+        self.space_grant.renew(reply);
     }
 
     /// Others need not wait for our answers any more. If the meta server is lost in this moment, the next one hears it.
@@ -323,10 +329,10 @@ impl Shared {
         };
         let done = Arc::new(Done::default());
         tokio::spawn(report(meta.clone(), done.clone(), stop.clone()));
-        let (mut failures, mut received) = (0, instance);
+        let (mut failures, mut received, mut is_writing) = (0, instance, false);
         loop {
             let asked = now();
-            let request = WatchRequest { instance, received, ..Default::default() };
+            let request = WatchRequest { instance, received, is_writing, ..Default::default() };
             let reply = tokio::select! {
                 reply = poll(&meta, request) => reply,
                 () = stop.cancelled() => return,
@@ -344,6 +350,11 @@ impl Shared {
                 }
             };
             failures = 0;
+            is_writing = shared.space_grant.was_used();
+            shared.take_limits(&reply);
+            if !shared.leases.is_present() || reply.instance != instance {
+                shared.reset_reservations();
+            }
             if !shared.leases.is_present() {
                 tracing::warn!(
                     "other nodes may have gone on without this one: looking at all open files again"
@@ -374,6 +385,9 @@ impl Shared {
 
     async fn carry_out(self: &Arc<Self>, recall: &Recall) {
         let _awake = self.meta.gate.read().await;
+        if let Some(quotas) = &recall.quotas {
+            return self.answer_quota_recall(quotas).await;
+        }
         if recall.look {
             self.meta.names.finish(recall.inode_id).await;
             self.meta.closings.finish(recall.inode_id).await;
@@ -401,12 +415,10 @@ impl Shared {
     async fn return_after_lapse(&self) -> bool {
         self.leases.lapses.fetch_add(1, Ordering::AcqRel);
         for open in self.all_open() {
-            if open.is_unborn() {
-                continue;
-            }
             self.leases.recall(open.id);
             open.state().lease = Lease::default();
-            if !open.has_dirty() {
+            // A pending create is sent before the next write, and succeeds if the name is still free.
+            if open.is_unborn() || !open.has_dirty() {
                 continue;
             }
             match self.look_at(open.id, false).await {

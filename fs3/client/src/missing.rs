@@ -121,7 +121,7 @@ impl OpenInode {
     /// Decides what follows the `misses`-th miss of one read: it is repeated with current attributes, or fails. The
     /// caller does not hold the gate, and repeats the read without read-ahead.
     pub(crate) async fn after_miss(&self, miss: &Miss, version: u64, misses: u32) -> Result<(), FsError> {
-        let attr = self.settled_attributes().await?;
+        let attr = self.settled_attributes(false).await?;
         self.learn(&attr);
         self.state().blocks.clear();
         if misses == 1 {

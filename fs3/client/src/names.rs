@@ -11,6 +11,7 @@
 use crate::inode::OpenInode;
 use crate::listings::{Before, Listings};
 use crate::parallel::all;
+use crate::reservations::{Resource, Scope};
 use crate::shared::Shared;
 use crate::{Credentials, FsError, lease, state};
 use firefly_proto::meta::{
@@ -108,8 +109,8 @@ pub(crate) struct Birth {
     pub(crate) mode: u32,
     pub(crate) session: u64,
     pub(crate) made: Time,
-    /// Only as long as this is so, nobody else has made a file of that name.
-    pub(crate) lapses: u64,
+    /// The reservation that the file's inode was taken from, if a quota limits it.
+    pub(crate) reserved: Option<Scope>,
 }
 
 /// What decides what new files are like in a directory.
@@ -118,6 +119,7 @@ struct Place {
     mode: u32,
     gid: u32,
     chunk_bytes: u32,
+    quota_id: u64,
 }
 
 /// A name that a request of this client may bring.
@@ -315,7 +317,12 @@ impl Names {
         };
         held.last = now;
         let place = held.place.filter(|_| held.may_answer(shared, now) && held.is_missing(name))?;
-        let ((inode_id, session), lapses) = (self.number(shared)?, held.lapses);
+        if shared.space_grant.is_store_low() {
+            return None;
+        }
+        let (inode_id, session) = self.number(shared)?;
+        let scope = |resource| Scope { quota_id: place.quota_id, uid: who.uid, resource };
+        let reserved = shared.reserve_create(scope(Resource::Files))?;
         held.has(name);
         held.new.insert(name.to_vec(), inode_id);
         self.last.store(now.0, Ordering::Relaxed);
@@ -335,11 +342,13 @@ impl Names {
             mtime: Some(made),
             ctime: Some(made),
             btime: Some(made),
+            is_limited: shared.reservations.may_be_limited(scope(Resource::Bytes)),
+            quota_id: place.quota_id,
             // The server chooses the chains when there is something to be put there.
             layout: Some(Layout { chunk_bytes: place.chunk_bytes, chains: vec![0] }),
             ..Inode::default()
         };
-        Some((attr, Birth { who: who.clone(), parent, name: name.to_vec(), mode, session, made, lapses }))
+        Some((attr, Birth { who: who.clone(), parent, name: name.to_vec(), mode, session, made, reserved }))
     }
 
     /// The server is to make this file before anybody else looks for it.
@@ -638,10 +647,14 @@ async fn open(shared: Arc<Shared>, id: u64) {
             let came = if let Dir::Opening(came) = dir { came.take() } else { None };
             let taken = names.taken.load(Ordering::Acquire);
             *dir = Dir::Held(Box::new(Held {
-                place: reply
-                    .inode
-                    .filter(|dir| !dir.has_default_list && reply.chunk_bytes > 0)
-                    .map(|dir| Place { mode: dir.mode, gid: dir.gid, chunk_bytes: reply.chunk_bytes }),
+                place: reply.inode.filter(|dir| !dir.has_default_list && reply.chunk_bytes > 0).map(|dir| {
+                    Place {
+                        mode: dir.mode,
+                        gid: dir.gid,
+                        chunk_bytes: reply.chunk_bytes,
+                        quota_id: dir.quota_id,
+                    }
+                }),
                 all: listed.zip(came).map(|(listed, came)| listed.into_iter().chain(came).collect()),
                 missing: HashSet::new(),
                 new: HashMap::new(),

@@ -8,6 +8,7 @@ impl Fs3 {
     /// Sets a quota, or the limits of one; ends it if `remove`. For root.
     pub async fn set_quota(&self, who: &Credentials, quota: Quota, remove: bool) -> Result<(), FsError> {
         let request = |caller| SetQuotaRequest { caller: Some(caller), quota: Some(quota), remove };
+        self.shared.meta.names.differs(quota.inode_id);
         let _: SetQuotaReply =
             self.shared.meta.change("setting a quota", method::SET_QUOTA, who, request).await?;
         Ok(())

@@ -4,6 +4,7 @@ use crate::FsError;
 use crate::chunkio::Update;
 use crate::extents::Extents;
 use crate::inode::OpenInode;
+use crate::lease;
 use crate::missing::Miss;
 use crate::parallel::all;
 use crate::state::State;
@@ -200,9 +201,21 @@ impl OpenInode {
         Ok(())
     }
 
-    /// As [`OpenInode::update`], for data. A full disk still takes what replaces other data, but only so much at a time: so
-    /// what is refused within the file is sent again alone, in ever smaller pieces.
+    /// As [`OpenInode::update`], for data. On full disks it waits for the space of files that were just deleted.
     async fn store(&self, update: Update, payload: Buf, era: u64) -> Result<(), FsError> {
+        let mut first_refusal = None;
+        loop {
+            let result = self.store_in_pieces(update, &payload, era).await;
+            let is_full = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::NoSpace);
+            if !is_full || !self.shared.wait_for_space(*first_refusal.get_or_insert_with(lease::now)).await {
+                return result;
+            }
+        }
+    }
+
+    /// One try of [`OpenInode::store`]. A full disk still takes what replaces other data, but only so much at a time: so
+    /// what is refused within the file is sent again alone, in ever smaller pieces.
+    async fn store_in_pieces(&self, update: Update, payload: &Buf, era: u64) -> Result<(), FsError> {
         let is_full =
             |result: &Result<(), FsError>| result.as_ref().is_err_and(|e| e.kind() == ErrorKind::NoSpace);
         let result = self.update(update, Some(payload.clone()), era).await;

@@ -10,12 +10,14 @@ use crate::locks::Locks;
 use crate::metaio::MetaIo;
 use crate::names::IDLE;
 use crate::options::ClientOptions;
+use crate::reservations::Reservations;
 use crate::routing::RoutingCache;
 use crate::space::SpaceCache;
+use crate::space_grant::SpaceGrant;
 use crate::stats::Stats;
 use crate::world::World;
 use firefly_control::Session;
-use firefly_proto::meta::Inode;
+use firefly_proto::meta::{Inode, QuotaRecall};
 use firefly_types::lock;
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
@@ -36,6 +38,8 @@ pub(crate) struct Shared {
     pub(crate) overwriting: tokio::sync::Mutex<()>,
     pub(crate) readers: Readers,
     pub(crate) space: SpaceCache,
+    pub(crate) space_grant: SpaceGrant,
+    pub(crate) reservations: Reservations,
     pub(crate) leases: Leases,
     pub(crate) locks: Arc<Locks>,
     pub(crate) runtime: tokio::runtime::Handle,
@@ -64,6 +68,8 @@ impl Shared {
             overwriting: tokio::sync::Mutex::default(),
             readers: Readers::default(),
             space: SpaceCache::default(),
+            space_grant: SpaceGrant::default(),
+            reservations: Reservations::default(),
             leases: Leases::default(),
             locks: Arc::default(),
             options,
@@ -155,10 +161,11 @@ impl Shared {
         result
     }
 
-    /// Gives held directories back, and sends the closes and access times that wait.
+    /// Gives held directories back, and sends the closes and access times that wait. Returns reserved quota.
     pub(crate) async fn settle_metadata(self: &Arc<Self>) {
         self.meta.names.rest(self, Duration::ZERO).await;
         self.meta.closings.settle().await;
+        self.return_reservations(&QuotaRecall::default()).await;
         self.meta.accesses.publish(&self.meta).await;
     }
 

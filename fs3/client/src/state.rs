@@ -68,7 +68,7 @@ pub(crate) struct State {
     pub(crate) grown: Nanos,
     /// The chunk behind those that were copied last, and how many more than necessary those were.
     copied: (u32, u32),
-    /// Where a quota limits the file: how long the meta server has said that it may become.
+    /// Where a quota limits the file: the length up to which quota is reserved for it.
     pub(crate) room: u64,
 }
 
@@ -394,6 +394,7 @@ impl State {
         self.whole_end = 0;
         self.holes = None;
         self.filled.truncate(0);
+        self.room = 0;
         self.era += 1;
     }
 
@@ -402,7 +403,6 @@ impl State {
     pub(crate) fn reset(&mut self, attr: &Inode) -> usize {
         let dropped = if self.is_on_chains() { 0 } else { self.drop_unsent() };
         self.forget_lengths();
-        self.room = 0;
         self.lost_from = None;
         self.dirty_mtime = None;
         self.dirty_serial += 1;
@@ -451,6 +451,7 @@ impl State {
                 self.stored_end.map(|stored| stored.min(lost)).filter(|s| *s > self.attr.length);
             self.filled.truncate(lost);
             self.leaves_tail = true;
+            self.room = self.room.min(lost);
             // The server cuts the rest before anybody extends the file.
             self.lease = Lease::default();
         }

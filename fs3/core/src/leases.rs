@@ -120,6 +120,14 @@ impl Leases {
         self.present.iter().any(|(other, until)| *other != client && now < *until)
     }
 
+    /// All clients that answer recalls, in order.
+    pub fn present(&self, now: Nanos) -> Vec<ClientId> {
+        let present = self.present.iter().filter(|(_, until)| now < **until);
+        let mut clients: Vec<ClientId> = present.map(|(client, _)| *client).collect();
+        clients.sort_unstable();
+        clients
+    }
+
     /// The client has ended, or others go on without its answers.
     pub fn leave(&mut self, client: ClientId) {
         self.present.remove(&client);

@@ -33,14 +33,15 @@ impl Meta {
                 op.claim.check()?;
                 let (usage, made) = (op.usage, (op.made_garbage, op.has_condemned));
                 gate::add_usage(tx, &keys::usage_base(), &usage)?;
-                Ok::<_, MetaError>((done, made, self.quotas.take(&usage, false)?))
+                Ok::<_, MetaError>((done, made, self.quotas.take(&usage, false)?, usage))
             })
             .await;
             match done {
                 Err(MetaError::Recalling) => self.settle(&mut claim).await?,
                 Err(error) => return Err(error),
-                Ok((done, (garbage, condemned), taken)) => {
+                Ok((done, (garbage, condemned), taken, usage)) => {
                     taken.commit();
+                    self.note_freed(&usage);
                     claim.committed(None);
                     if garbage {
                         self.garbage.notify_one();

@@ -161,7 +161,8 @@ impl Meta {
             // Nobody has to be asked: who has the files open still, has sessions of its own.
             let mut claim = self.presence.claim(client);
             let _running = self.quotas.begin();
-            let (closed, garbage, taken) = transact(self.kv.as_ref(), |tx| {
+            let mut discounts = self.quotas.discounts.lock().await;
+            let (closed, garbage, taken, usage) = transact(self.kv.as_ref(), |tx| {
                 let mut op = running(
                     tx,
                     (&cred, &self.quotas),
@@ -170,14 +171,10 @@ impl Meta {
                     &mut leaving,
                     &mut claim,
                 );
-                let mut closed = 0;
+                let mut closed = Vec::new();
                 for (key, value) in &page {
                     let session = keys::client_session_id(key)?;
-                    let inode = value.as_slice().try_into().map(u64::from_be_bytes).map(InodeId);
-                    let inode = inode.map_err(|_| MetaError::Corrupt {
-                        what: "client's session",
-                        why: format!("{} bytes", value.len()),
-                    })?;
+                    let inode = session_inode(value)?;
                     let Some(bytes) = op.tx.get(&keys::session(inode, session))? else { continue };
                     let record = SessionRecord::decode(&bytes)?;
                     if record.epoch > epoch {
@@ -190,19 +187,23 @@ impl Meta {
                         op.leave_tail(&inode);
                     }
                     op.close_session(&inode, client, session)?;
-                    closed += 1;
+                    closed.push(inode.id);
                 }
                 let (usage, garbage) = (op.usage, op.made_garbage);
                 gate::add_usage(tx, &keys::usage_base(), &usage)?;
-                Ok::<_, MetaError>((closed, garbage, self.quotas.take(&usage, false)?))
+                Ok::<_, MetaError>((closed, garbage, self.quotas.take(&usage, false)?, usage))
             })
             .await?;
-            taken.commit();
+            let ended =
+                closed.iter().filter(|_| client == BRIEF_READERS).filter_map(|id| discounts.remove(id));
+            taken.commit_discounted(ended);
+            drop(discounts);
+            self.note_freed(&usage);
             if garbage {
                 self.garbage.notify_one();
             }
-            if closed > 0 {
-                tracing::debug!(%client, closed, "closed sessions that were given up");
+            if !closed.is_empty() {
+                tracing::debug!(%client, closed = closed.len(), "closed sessions that were given up");
             }
         }
     }
@@ -240,6 +241,12 @@ impl Meta {
         })
         .await
     }
+}
+
+/// The inode in a record of a client's session.
+pub(crate) fn session_inode(value: &[u8]) -> Result<InodeId, MetaError> {
+    let inode = value.try_into().map(u64::from_be_bytes).map(InodeId);
+    inode.map_err(|_| MetaError::Corrupt { what: "client's session", why: format!("{} bytes", value.len()) })
 }
 
 fn read_client(tx: &mut Txn, client: ClientId) -> Result<ClientRecord, MetaError> {

@@ -25,6 +25,8 @@ pub(crate) enum Question {
         inode: InodeId,
         /// Who asks is about to read or write the file.
         settled: bool,
+        /// It only reads.
+        read_only: bool,
         /// And wants the data of a small one.
         with_small: bool,
         /// Those are to be on the chains.
@@ -145,6 +147,15 @@ impl Change {
         }
     }
 
+    /// Whether a client has acknowledged it to a program already. Refusing it for lack of quota or space would lose data.
+    pub(crate) fn is_acknowledged(&self) -> bool {
+        match self {
+            Self::Close { .. } | Self::Sync { .. } => true,
+            Self::Create(new) => new.born.as_ref().is_some_and(|born| born.is_reserved),
+            _ => false,
+        }
+    }
+
     /// Whether data of a small file come with it.
     pub(crate) fn has_small(&self) -> bool {
         match self {
@@ -175,6 +186,8 @@ pub(crate) enum Caching {
     },
     /// For new files.
     Numbers,
+    Reserve(wire::ReserveRequest),
+    PendingFree,
 }
 
 /// A request that has passed the door.
@@ -217,13 +230,13 @@ pub(crate) fn look(number: u16, head: &[u8]) -> Result<Asked, MetaError> {
         }
         method::GET_ATTR => {
             let r: wire::GetAttrRequest = decode(head)?;
-            let wire::GetAttrRequest { caller, inode_id, settled, with_small, on_chains, own } = r;
+            let wire::GetAttrRequest { caller, inode_id, settled, with_small, on_chains, own, read_only } = r;
             let (inode, with_small) = (InodeId(inode_id), with_small || settled);
             let need = own.map(|wire::Chunks { first, last, empty }| match empty {
                 true => Need::Holes((first, last)),
                 false => Need::Copies((first, last)),
             });
-            question(caller, Question::GetAttr { inode, settled, with_small, on_chains, need })
+            question(caller, Question::GetAttr { inode, settled, read_only, with_small, on_chains, need })
         }
         method::READ_DIR => {
             let mut r: wire::ReadDirRequest = decode(head)?;
@@ -403,6 +416,14 @@ pub(crate) fn look(number: u16, head: &[u8]) -> Result<Asked, MetaError> {
         method::NUMBERS => {
             let r: wire::NumbersRequest = decode(head)?;
             Ok(Asked::Caching(Caller::from_wire(r.caller)?, Caching::Numbers))
+        }
+        method::RESERVE => {
+            let mut r: wire::ReserveRequest = decode(head)?;
+            Ok(Asked::Caching(Caller::from_wire(r.caller.take())?, Caching::Reserve(r)))
+        }
+        method::PENDING_FREE => {
+            let r: wire::PendingFreeRequest = decode(head)?;
+            Ok(Asked::Caching(Caller::from_wire(r.caller)?, Caching::PendingFree))
         }
         method::HOLD => {
             let r: wire::HoldRequest = decode(head)?;

@@ -74,6 +74,7 @@ impl Meta {
         Ok(match caching {
             Caching::Watch(poll) if poll.leaving => {
                 self.presence.leave(caller.client);
+                self.quotas.drop_reservations(|client| client == caller.client);
                 self.seen.leave(caller.client, self.clock.monotonic());
                 // The next server would wait for it until its leases had ended.
                 self.forget(|client| client == caller.client).await?;
@@ -89,6 +90,10 @@ impl Meta {
                 // As all sessions of clients that answer recalls.
                 wire::NumbersReply { count, inode_id, session: session | ANSWERS }.encode_to_vec()
             }
+            Caching::Reserve(request) => self.reserve(caller.client, request).await?.encode_to_vec(),
+            Caching::PendingFree => {
+                wire::PendingFreeReply { is_pending: self.has_pending_free()? }.encode_to_vec()
+            }
             Caching::Hold { inode } => {
                 let inode = self.quotas.show(&self.hold(caller, *inode).await?);
                 wire::InodeReply { inode: Some(inode) }.encode_to_vec()
@@ -103,12 +108,19 @@ impl Meta {
     }
 
     /// Waits until a client may read and write the file's data.
-    pub(crate) async fn settle_data(&self, caller: &Caller, id: InodeId) -> Result<(), MetaError> {
+    pub(crate) async fn settle_data(
+        &self,
+        caller: &Caller,
+        id: InodeId,
+        read_only: bool,
+    ) -> Result<(), MetaError> {
         self.holds.end_those_of_the_gone(&self.presence);
         if !self.presence.wait_for_data(id).await {
             return Err(MetaError::Unavailable("another node is still changing this file: try again".into()));
         }
-        if self.kv.begin().get(&keys::tail(id))?.is_some() || self.was_left(id, caller.client)? {
+        if self.kv.begin().get(&keys::tail(id))?.is_some()
+            || (!read_only && self.was_left(id, caller.client)?)
+        {
             self.alone_with(id, &mut self.presence.claim(caller.client)).await?;
         }
         Ok(())

@@ -28,6 +28,7 @@ use crate::readers::{Leaving, Readers};
 use crate::retention::Retention;
 use crate::schema::{InodeRecord, Kind, LaneReply, QuotaRecord, Tally, Usage, keys};
 use crate::small::Most;
+use crate::space::DiskSpace;
 use firefly_proto::meta as wire;
 use firefly_proto::methods::meta as method;
 use firefly_store::{Kv, Txn, transact};
@@ -70,6 +71,7 @@ pub struct Meta {
     pub(crate) cutter: OnceLock<Arc<dyn ChunkRemover>>,
     pub(crate) locks: Locks,
     pub(crate) quotas: Quotas,
+    pub(crate) space: DiskSpace,
     pub(crate) most_small: Most,
     /// Targets of coded data that have everything again, until the manager knows.
     pub(crate) refilled: Mutex<BTreeSet<TargetId>>,
@@ -147,6 +149,7 @@ impl Meta {
             cutter: OnceLock::new(),
             locks,
             quotas,
+            space: DiskSpace::default(),
             most_small: Most::default(),
             refilled: Mutex::default(),
             format: watch::Sender::new(format::NEWEST),
@@ -259,7 +262,11 @@ impl Meta {
             Question::OpenBriefly(request) => {
                 self.readers.enter(InodeId(request.inode_id), self.clock.monotonic()).await;
             }
-            Question::GetAttr { inode, settled: true, .. } => self.settle_data(caller, *inode).await?,
+            Question::GetAttr { inode, settled: true, read_only, .. } => {
+                self.settle_data(caller, *inode, *read_only).await?;
+            }
+            Question::StatFs { .. } | Question::ListQuotas => self.discount_unlinked().await?,
+            Question::Room { inode, length } => self.prepare_room(caller, *inode, *length).await?,
             _ => {}
         }
         let has_others = self.presence.has_others(caller.client);
@@ -282,10 +289,10 @@ impl Meta {
             if writers.is_empty() {
                 // A writer may have fallen silent while it was waited for.
                 match question {
-                    Question::GetAttr { inode, settled: true, .. }
+                    Question::GetAttr { inode, settled: true, read_only: false, .. }
                         if self.was_left(*inode, caller.client)? =>
                     {
-                        self.settle_data(caller, *inode).await?;
+                        self.settle_data(caller, *inode, false).await?;
                         continue;
                     }
                     _ => return reply,
@@ -354,7 +361,7 @@ impl Meta {
                 }
                 wire::InodeReply { inode: Some(inode) }.encode_to_vec()
             }
-            Question::GetAttr { inode, settled, with_small, on_chains, need } => {
+            Question::GetAttr { inode, settled, with_small, on_chains, need, .. } => {
                 let record = op.inode(*inode)?;
                 if *on_chains {
                     small::need_none(&record)?;
@@ -506,8 +513,8 @@ impl Meta {
             _ => None,
         };
         let new_quota = proposal.as_ref().map_or(0, Proposal::number);
-        // A length that is published was written already.
-        let strict = !matches!(change, Change::Close { .. } | Change::Sync { .. });
+        let strict = !change.is_acknowledged();
+        let (mut charges, mut reclaimed) = (Tally::default(), None);
         let (mut taken, mut quota_set) = (None::<Taken<'_>>, None);
         let _running = self.quotas.begin();
         let outcome = loop {
@@ -516,7 +523,7 @@ impl Meta {
                 if let Some(reply) = admit(tx, number, caller, dedupe)? {
                     return Ok(Outcome::Replayed(reply));
                 }
-                if change.adds() && self.kv.is_short() {
+                if strict && change.adds() && self.kv.is_short() {
                     return Err(MetaError::NoRoom);
                 }
                 let asker = (caller.client, caller.epoch);
@@ -541,9 +548,9 @@ impl Meta {
                 };
                 (made_garbage, has_condemned) = (op.made_garbage, op.has_condemned);
                 told_small = op.told_small.take();
-                let usage = op.usage;
-                gate::add_usage(tx, &keys::usage(caller.client, caller.channel), &usage)?;
-                taken = Some(self.quotas.take(&usage, strict)?);
+                charges = op.usage;
+                gate::add_usage(tx, &keys::usage(caller.client, caller.channel), &charges)?;
+                taken = Some(self.quotas.take(&charges, strict)?);
                 gate::record(tx, caller, number, LaneReply::Done(reply.bytes.clone()));
                 Ok(Outcome::Ran(reply.bytes))
             })
@@ -554,12 +561,21 @@ impl Meta {
                 Err(MetaError::Tail(id)) => drop(self.alone_with(id, &mut claim).await?),
                 Err(MetaError::Small(id)) => drop(self.to_chains(id, &mut claim).await?),
                 Err(MetaError::Shared(id, need)) => self.unshare(id, need, &mut claim).await?,
+                Err(MetaError::Quota(_)) if reclaimed.is_none() => {
+                    reclaimed = Some(self.reclaim(charges.quotas.keys().copied()).await?);
+                }
                 Err(error) if error.is_answer() => {
                     break self.record_refusal(number, caller, error, dedupe).await?;
                 }
                 other => break other?,
             }
         };
+        // Before anything that can wait or fail: the store has the new usage, and memory must follow it.
+        if let Some(taken) = taken {
+            taken.commit();
+            self.note_freed(&charges);
+        }
+        drop(reclaimed);
         // Again: a change that waited for long must not leave a record of a client that was forgotten meanwhile.
         self.seen.note(caller.client, self.clock.monotonic());
         if made_garbage {
@@ -577,12 +593,13 @@ impl Meta {
         }
         match outcome {
             Outcome::Ran(mut reply) => {
-                taken.into_iter().for_each(Taken::commit);
                 if let Some((census, data)) = &mut adoption {
                     census.note_adopted(*data);
                 }
                 if let (Some(proposal), Some((number, record))) = (proposal, quota_set) {
                     proposal.accept(number, record);
+                    // Reservations were granted under the old limits. A client that answers late still gets the recall.
+                    self.presence.recall_quotas(wire::QuotaRecall::default()).await;
                 }
                 let lease_ms = claim.committed(told.filter(|_| caller.answers && !is_shared));
                 if lease_ms > 0 || told_small.is_some() {

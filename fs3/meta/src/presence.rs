@@ -221,13 +221,13 @@ impl Presence {
         self.moved.notify_waiters();
     }
 
-    fn send(&self, ask: &Ask, look: bool, names: Vec<wire::Name>) -> u64 {
+    fn send(&self, ask: &Ask, recall: wire::Recall) -> u64 {
         let mut state = self.lock();
         state.recalls += 1;
         // Never 0, which is what a client has received at first; and larger than those of an earlier run.
         let id = self.instance + state.recalls;
         let mailbox = state.mailboxes.entry(ask.client).or_default();
-        mailbox.unanswered.push((Instant::now(), wire::Recall { id, inode_id: ask.inode.0, look, names }));
+        mailbox.unanswered.push((Instant::now(), wire::Recall { id, inode_id: ask.inode.0, ..recall }));
         mailbox.came.notify_waiters();
         mailbox.came.notify_one();
         id
@@ -239,11 +239,17 @@ impl Presence {
     }
 
     /// Asks, and waits until that is done or need not be any more. False if a client that is there has not finished.
-    async fn ask(&self, asks: &[Ask], look: bool, names: &HashMap<InodeId, Vec<wire::Name>>) -> bool {
-        let sent: Vec<(u64, &Ask)> = asks
-            .iter()
-            .map(|ask| (self.send(ask, look, names.get(&ask.inode).cloned().unwrap_or_default()), ask))
-            .collect();
+    async fn ask(
+        &self,
+        asks: &[Ask],
+        kind: &wire::Recall,
+        names: &HashMap<InodeId, Vec<wire::Name>>,
+    ) -> bool {
+        let recall = |ask: &Ask| wire::Recall {
+            names: names.get(&ask.inode).cloned().unwrap_or_default(),
+            ..kind.clone()
+        };
+        let sent: Vec<(u64, &Ask)> = asks.iter().map(|ask| (self.send(ask, recall(ask)), ask)).collect();
         let begun = Instant::now();
         for (id, ask) in sent {
             loop {
@@ -261,7 +267,7 @@ impl Presence {
                         tracing::warn!(client = %ask.client, inode = %ask.inode, "a client does not answer: going on without it");
                         state.leases.leave(ask.client);
                         state.mailboxes.remove(&ask.client);
-                    } else if !look {
+                    } else if !kind.look {
                         state.leases.forgotten(ask.client, ask.inode);
                     }
                     break;
@@ -303,7 +309,23 @@ impl Presence {
         if !stuck.is_empty() {
             tracing::debug!(?stuck, "not waiting for what these clients have written");
         }
-        self.ask(&asks, true, &HashMap::new()).await
+        self.ask(&asks, &wire::Recall { look: true, ..Default::default() }, &HashMap::new()).await
+    }
+
+    /// The clients that answer recalls.
+    pub(crate) fn clients(&self) -> Vec<ClientId> {
+        self.lock().leases.present(self.clock.monotonic())
+    }
+
+    /// Makes all clients return their unused reservations. False: some are still flushing, so ask again.
+    ///
+    /// Clients without a reservation are asked too: their deferred unlinks and closes may free quota. Clients of 6c8025c
+    /// see a recall of inode 0, and answer at once.
+    pub(crate) async fn recall_quotas(&self, quotas: wire::QuotaRecall) -> bool {
+        let asks = self.clients().into_iter().map(|client| Ask { client, inode: InodeId(0), writes: true });
+        let asks: Vec<Ask> = asks.filter(|ask| !self.is_stuck(ask)).collect();
+        let recall = wire::Recall { look: true, quotas: Some(quotas), ..Default::default() };
+        self.ask(&asks, &recall, &HashMap::new()).await
     }
 
     /// Waits until nobody keeps others from the data of `inode`; false if that takes too long for one call.
@@ -473,7 +495,7 @@ impl Claim {
             // Whoever stops now could go on before the data is ours.
             return if self.presence.wait_for_data(inode).await { Ok(()) } else { Err(late("changing")) };
         }
-        if !self.presence.ask(&asks, false, &self.names).await {
+        if !self.presence.ask(&asks, &wire::Recall::default(), &self.names).await {
             return Err(late("writing what it holds of"));
         }
         for ask in &asks {

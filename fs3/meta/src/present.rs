@@ -64,11 +64,18 @@ impl Meta {
         self.presence.poll(client, poll);
         drop(remembered);
         let recalls = self.presence.recalls(client, poll).await;
-        Ok(wire::WatchReply { small_bytes: self.small_bytes(), ..recalls })
+        Ok(wire::WatchReply {
+            small_bytes: self.small_bytes(),
+            has_quotas: !self.quotas.is_empty(),
+            space: self.space.grant(client, poll.is_writing),
+            is_store_low: !self.kv.has_plenty(),
+            ..recalls
+        })
     }
 
     /// Has the store forget clients that have no leases any more.
     pub(crate) async fn forget_absent(&self) -> Result<(), MetaError> {
+        self.drop_reservations_of_silent_clients();
         self.forget(|client| self.presence.is_absent(client)).await
     }
 

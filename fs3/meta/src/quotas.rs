@@ -1,14 +1,16 @@
 //! What quotas allow and how much of it is used, in memory: each operation asks, and the store has it in pieces, by lane.
 //!
 //! A change takes what it will use before it commits, and gives back what it frees afterwards: so what is used is never more than
-//! what is allowed, however many changes run. Only lengths that were written before anybody asked count without a question.
+//! what is allowed, however many changes run. Buffered writes and deferred creates are never refused: clients reserve quota for
+//! them beforehand ([`crate::reservations`]).
 
 use crate::error::MetaError;
+use crate::ledger::{Account, Ledger, Resource, Scope, Totals};
 use crate::ops::quota::Wanted;
 use crate::schema::{InodeRecord, Limited, QuotaRecord, Tally, Usage, Work, keys};
 use firefly_proto::meta as wire;
 use firefly_store::Kv;
-use firefly_types::lock;
+use firefly_types::{ClientId, InodeId, lock};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
@@ -23,7 +25,12 @@ struct Quota {
     /// Nobody knows yet whether it will be one.
     is_proposed: bool,
     used: Arc<Mutex<Usage>>,
+    last_recall: LastRecall,
 }
+
+/// When the last recall of a quota's reservations began; `None` if some were granted since. Locked while they are granted or
+/// recalled.
+pub(crate) type LastRecall = Arc<tokio::sync::Mutex<Option<u64>>>;
 
 #[derive(Default)]
 struct Known {
@@ -41,19 +48,34 @@ pub(crate) struct Quotas {
     running: Mutex<Arc<()>>,
     /// Rung when a quota has something to count.
     pub(crate) work: Notify,
+    /// Locked before `known` and `used`, so that usage and reservations are compared with a limit in one step.
+    ledger: Mutex<Ledger>,
+    /// Unlinked files that still count in the store but not here, with their usage.
+    pub(crate) discounts: tokio::sync::Mutex<HashMap<InodeId, Tally>>,
 }
 
 fn counts(quota: &QuotaRecord) -> bool {
     quota.work != Work::Done
 }
 
-/// Whether `used` with `more` is beyond what is allowed; what does not grow never is.
-fn exceeds(quota: &QuotaRecord, used: Usage, more: Usage) -> bool {
-    let is_over = |most: u64, used: i64, more: i64| {
-        let most = i64::try_from(most).unwrap_or(i64::MAX);
-        most > 0 && more > 0 && used.saturating_add(more) > most
-    };
-    is_over(quota.inodes, used.inodes, more.inodes) || is_over(quota.bytes, used.bytes, more.bytes)
+impl Quota {
+    /// How much of `resource` is neither used nor reserved; `None` if it is not limited.
+    fn available(&self, number: u64, resource: Resource, ledger: &Ledger) -> Option<u64> {
+        let limit = match resource {
+            Resource::Bytes => self.record.bytes,
+            Resource::Files => self.record.inodes,
+        };
+        let used = resource.of(*lock(&self.used));
+        let reserved = ledger.reserved(self.account(number), resource);
+        (limit > 0).then(|| limit.saturating_sub(used).saturating_sub(reserved))
+    }
+
+    fn account(&self, number: u64) -> Account {
+        match self.record.of {
+            Limited::Directory(_) => Account::Directory(number),
+            Limited::User(uid) => Account::User(uid),
+        }
+    }
 }
 
 impl Quotas {
@@ -106,8 +128,9 @@ impl Quotas {
         if let Limited::User(uid) = record.of {
             known.users.insert(uid, number);
         }
-        let used = known.quotas.get(&number).map(|quota| quota.used.clone()).unwrap_or_default();
-        known.quotas.insert(number, Quota { record, is_proposed, used });
+        let before = known.quotas.remove(&number);
+        let (used, last_recall) = before.map(|quota| (quota.used, quota.last_recall)).unwrap_or_default();
+        known.quotas.insert(number, Quota { record, is_proposed, used, last_recall });
     }
 
     /// There is no such quota any more.
@@ -144,6 +167,55 @@ impl Quotas {
         known.quotas.get(&number).map(|quota| (number, counts(&quota.record)))
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.read().quotas.is_empty()
+    }
+
+    /// The quotas that apply to inodes with this directory quota and owner.
+    pub(crate) fn numbers(&self, directory_quota: u64, uid: u32) -> Vec<u64> {
+        let known = self.read();
+        let directory = known.quotas.contains_key(&directory_quota).then_some(directory_quota);
+        directory.into_iter().chain(known.users.get(&uid).copied()).collect()
+    }
+
+    pub(crate) fn recall_state(&self, number: u64) -> Option<(Account, LastRecall)> {
+        self.read().quotas.get(&number).map(|quota| (quota.account(number), quota.last_recall.clone()))
+    }
+
+    /// Records a client's view of its reservation, and returns the merged totals.
+    pub(crate) fn report(&self, client: ClientId, scope: Scope, totals: Totals) -> Totals {
+        lock(&self.ledger).merge(client, scope, totals)
+    }
+
+    /// Raises the total granted to `client` to at least `wanted`. `None`: no quota limits the scope.
+    pub(crate) fn grant(
+        &self,
+        client: ClientId,
+        scope: Scope,
+        wanted: u64,
+    ) -> Result<Option<Totals>, MetaError> {
+        let mut ledger = lock(&self.ledger);
+        let numbers = self.numbers(scope.quota, scope.uid);
+        let known = self.read();
+        let limits = numbers.iter().filter_map(|number| {
+            let quota = known.quotas.get(number)?;
+            Some((quota.available(*number, scope.resource, &ledger)?, quota.record.of))
+        });
+        let Some((available, of)) = limits.min() else { return Ok(None) };
+        ledger.grant(client, scope, wanted, available).map(Some).ok_or(MetaError::Quota(of))
+    }
+
+    pub(crate) fn drop_reservations(&self, is_gone: impl Fn(ClientId) -> bool) {
+        lock(&self.ledger).remove(is_gone);
+    }
+
+    /// Stops counting `usage` in memory, until [`Taken::commit_discounted`].
+    pub(crate) fn discount(&self, usage: &Tally) {
+        for (number, usage) in &usage.quotas {
+            self.add(*number, Usage { inodes: -usage.inodes, bytes: -usage.bytes });
+        }
+    }
+
     /// Attributes as a client is told them.
     pub(crate) fn show(&self, inode: &InodeRecord) -> wire::Inode {
         let mut shown = inode.to_wire();
@@ -161,15 +233,22 @@ impl Quotas {
     /// What a change is going to use. `strict`: refused if that is more than is allowed.
     pub(crate) fn take<'a>(&'a self, charges: &Tally, strict: bool) -> Result<Taken<'a>, MetaError> {
         let mut taken = Taken { quotas: self, more: Vec::new(), less: Vec::new() };
+        if charges.quotas.is_empty() {
+            return Ok(taken);
+        }
+        let ledger = lock(&self.ledger);
         for (number, usage) in &charges.quotas {
             let more = Usage { inodes: usage.inodes.max(0), bytes: usage.bytes.max(0) };
             let less = Usage { inodes: usage.inodes.min(0), bytes: usage.bytes.min(0) };
             taken.less.push((*number, less));
             let Some(quota) = self.read().quotas.get(number).cloned() else { continue };
-            let mut used = lock(&quota.used);
-            if strict && exceeds(&quota.record, *used, more) {
+            let exceeds = |resource: Resource| {
+                quota.available(*number, resource, &ledger).is_some_and(|left| resource.of(more) > left)
+            };
+            if strict && (exceeds(Resource::Bytes) || exceeds(Resource::Files)) {
                 return Err(MetaError::Quota(quota.record.of));
             }
+            let mut used = lock(&quota.used);
             *used = used.plus(more);
             taken.more.push((*number, more));
         }
@@ -249,6 +328,14 @@ impl Taken<'_> {
     pub(crate) fn commit(mut self) {
         self.more.clear();
         self.less.iter().for_each(|(number, less)| self.quotas.add(*number, *less));
+    }
+
+    /// As [`Taken::commit`], for a change that also ends discounts. Nobody sees one without the other.
+    pub(crate) fn commit_discounted(self, discounts: impl Iterator<Item = Tally>) {
+        let quotas = self.quotas;
+        let _ledger = lock(&quotas.ledger);
+        discounts.flat_map(|tally| tally.quotas).for_each(|(number, usage)| quotas.add(number, usage));
+        self.commit();
     }
 }
 

@@ -274,6 +274,11 @@ async fn start(
     tasks.spawn(counting::run(meta.clone(), report.clone(), stop.clone()));
     tasks.spawn(trash::run(meta.clone(), manager.clone(), report.clone(), stop.clone()));
     tasks.spawn(retention::run(meta.clone(), manager.clone(), report.clone(), stop.clone()));
+    // Storage servers need a heartbeat or two to hand freed blocks to other targets.
+    meta.set_free_delay(Duration::from_secs(
+        settings.garbage_delay_s.saturating_add(settings.garbage_interval_s).saturating_add(3),
+    ));
+    tasks.spawn(crate::space::run(meta.clone(), manager.clone(), stop.clone()));
     tasks.spawn(manager::routing(manager, meta.clone(), routing, ended.clone(), stop.clone()));
     let seconds = Duration::from_secs;
     tasks.spawn(trees::run(meta.clone(), report.clone(), stop.clone()));

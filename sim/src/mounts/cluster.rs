@@ -5,6 +5,8 @@ use super::counts::Counts;
 use super::network::{Network, Route, Serve};
 use super::program::Away;
 use super::storage::{Answer, CHAINS, GROUP, Storage};
+#[cfg(test)]
+use super::time::WallClock;
 use super::time::elapsed;
 use super::{Options, tell};
 use firefly_control::{Answer as Managed, Manager};
@@ -17,6 +19,7 @@ use firefly_types::{ErrorKind, WireError, lock};
 use fs3_client::world::World;
 use fs3_core::coding::Scheme;
 use fs3_core::leases::PRESENCE;
+#[cfg(not(test))]
 use fs3_meta::clock::WallClock;
 use fs3_meta::layout::ClusterLayout;
 use fs3_meta::schema::{InodeRecord, keys};
@@ -194,6 +197,12 @@ impl Cluster {
             }
         });
         *lock(&self.server) = Some(Server { meta, tasks });
+    }
+
+    /// The running meta server.
+    #[cfg(test)]
+    pub(super) fn running_meta(&self) -> Arc<Meta> {
+        lock(&self.server).as_ref().expect("the meta server runs").meta.clone()
     }
 
     /// The meta server dies with all that it was about to do.

@@ -12,6 +12,8 @@ mod cluster;
 mod counts;
 mod kernel;
 mod library;
+#[cfg(test)]
+mod limits;
 mod network;
 mod program;
 mod protocol;

@@ -45,3 +45,20 @@ pub(super) fn moment() -> u64 {
     LAST.set(now);
     now
 }
+
+/// The metadata server's clock in unit tests. Unlike seeded runs, they do not replace the system clock.
+#[cfg(test)]
+#[derive(Default)]
+pub(super) struct WallClock(());
+
+#[cfg(test)]
+impl fs3_meta::clock::Clock for WallClock {
+    fn tick(&self) -> u64 {
+        const START_OF_2024: u64 = 1_704_067_200_000_000_000;
+        START_OF_2024 + moment()
+    }
+
+    fn monotonic(&self) -> firefly_types::Nanos {
+        firefly_types::Nanos::ZERO.after(elapsed())
+    }
+}

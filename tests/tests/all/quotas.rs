@@ -120,3 +120,20 @@ fn writers_stop_where_a_quota_ends_on_every_node() {
     quota(&["rm", "/team"]).ok();
     fs::write(here.join("team/after"), vec![1; 12 << 20]).unwrap();
 }
+
+#[test]
+fn every_file_that_a_shell_wrote_without_an_error_exists() {
+    let mut cluster =
+        Cluster::start_shape(&Shape { port_base: 0, storage_servers: 2, agents: 0, ..Shape::default() });
+    let (here, there) = (cluster.mount(), cluster.mount());
+    fs::create_dir(here.join("team")).unwrap();
+    cluster.ff(&["fs", "quota", "set", "/team", "--files", "301", "--wait"]).ok();
+    // The pauses give the mount time to get a delegation. A shell ignores errors of close.
+    let script = "for i in $(seq 320); do echo text > \"$0/$i\" && echo written; sleep 0.008; done; true";
+    assert_eq!(shell_as(0, script, &here.join("team")).ok().lines().count(), 300);
+    let files = fs::read_dir(there.join("team")).unwrap();
+    assert_eq!(
+        files.filter(|file| fs::read(file.as_ref().unwrap().path()).unwrap() == b"text\n").count(),
+        300
+    );
+}

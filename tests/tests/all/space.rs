@@ -5,7 +5,7 @@ use firefly_cli::local::LocalCluster;
 use firefly_tests::eventually;
 use firefly_tests::space::{MIB, Up, df, fill, seek};
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
@@ -56,6 +56,32 @@ fn a_full_disk_refuses_writers_and_lets_them_remove_and_restart() {
 
     fs::remove_file(rest).unwrap();
     eventually("files can be written again", || fs::write(up.at().join("next"), vec![1; 50 << 20]).is_ok());
+}
+
+#[test]
+fn on_full_disks_write_fails_df_agrees_and_deleted_space_is_usable_at_once() {
+    let up = Up::new(300 * MIB);
+    let big = up.at().join("big");
+    fill(&big);
+    let mut refused_in_a_row = 0;
+    for name in (0..).map(|number: u32| number.to_string()) {
+        let mut file = File::create(up.at().join(name)).unwrap();
+        match file.write_all(&[1; 64_000]) {
+            Ok(()) => refused_in_a_row = 0,
+            Err(error) => {
+                assert_eq!(error.kind(), io::ErrorKind::StorageFull);
+                refused_in_a_row += 1;
+            }
+        }
+        file.sync_all().expect("no error is left for fsync or close");
+        if refused_in_a_row == 50 {
+            break;
+        }
+    }
+    eventually("df shows no free space", || df(&up.at()).1 < MIB);
+    fs::remove_file(big).unwrap();
+    let mut next = File::create(up.at().join("next")).unwrap();
+    next.write_all(&vec![1; 4 << 20]).and_then(|()| next.sync_all()).unwrap();
 }
 
 fn allocate(file: &File, at: u64, len: u64) -> io::Result<()> {

@@ -39,6 +39,8 @@ pub(crate) struct Born {
     made: Stamp,
     mtime: Stamp,
     pub(crate) small: Option<SmallRecord>,
+    /// The client has reserved quota for it.
+    pub(crate) is_reserved: bool,
 }
 
 impl New {
@@ -99,6 +101,7 @@ impl New {
             made,
             mtime: if request.mtime.is_some() { stamp(request.mtime)? } else { made },
             small: request.small.map(small::check).transpose()?,
+            is_reserved: request.reserved,
         };
         if born.inode.0 == 0 || born.session == 0 || Layout::new(born.chunk_bytes, vec![ChainId(0)]).is_err()
         {

@@ -94,11 +94,14 @@ impl Op<'_> {
         if others > 0 {
             return Err(MetaError::OtherQuota(inode.id));
         }
-        self.mark(inode, quota);
-        Ok(())
+        self.mark(inode, quota)
     }
 
-    fn mark(&mut self, inode: &mut InodeRecord, quota: u64) {
+    fn mark(&mut self, inode: &mut InodeRecord, quota: u64) -> Result<(), MetaError> {
+        if inode.kind == Kind::Directory {
+            // A client with a delegation reserves new files from the quota that the directory had.
+            self.settle_names(inode.id)?;
+        }
         let bytes = inode.counted_bytes();
         let usage = Usage { inodes: 1, bytes };
         if inode.quota != 0 {
@@ -108,6 +111,7 @@ impl Op<'_> {
             self.usage.charge(quota, usage);
         }
         inode.quota = quota;
+        Ok(())
     }
 
     /// Attributes as a client is told them.
@@ -150,7 +154,7 @@ pub(crate) fn set(op: &mut Op<'_>, wanted: &Wanted, number: u64) -> Result<(u64,
         (None, Limited::Directory(id)) => {
             let mut dir = op.directory(id)?;
             let work = Work::Join(dir.quota);
-            op.mark(&mut dir, number);
+            op.mark(&mut dir, number)?;
             op.tx.put(&keys::inode(id), &dir.encode());
             (number, QuotaRecord { of, bytes, inodes, work })
         }
@@ -193,12 +197,11 @@ pub(crate) fn list(op: &mut Op<'_>) -> Result<wire::ListQuotasReply, MetaError> 
     Ok(wire::ListQuotasReply { quotas })
 }
 
-/// How long a file may become.
+/// How long a file may become. For clients of 6c8025c, which make no reservations.
 pub(crate) fn room(op: &mut Op<'_>, id: InodeId, wanted: u64) -> Result<u64, MetaError> {
     let inode = op.stored(id)?;
-    let user = op.quotas.find(Limited::User(inode.uid)).map(|(number, _)| number);
     let mut length = u64::MAX;
-    for number in [Some(inode.quota), user].into_iter().flatten() {
+    for number in op.quotas.numbers(inode.quota, inode.uid) {
         let Some((record, used)) = op.quotas.get(number).filter(|(record, _)| record.bytes > 0) else {
             continue;
         };
@@ -217,7 +220,7 @@ pub(crate) fn move_own(op: &mut Op<'_>, id: InodeId, (from, to): (u64, u64)) -> 
     };
     let moves = op.present(inode.quota) == from;
     if moves {
-        op.mark(&mut inode, to);
+        op.mark(&mut inode, to)?;
         op.tx.put(&keys::inode(id), &inode.encode());
     }
     Ok(moves)
@@ -261,7 +264,7 @@ pub(crate) fn move_some(
                     directory.inode = inode.encode();
                 }
                 None => {
-                    op.mark(&mut inode, to);
+                    op.mark(&mut inode, to)?;
                     op.tx.put(&keys::inode(id), &inode.encode());
                 }
             }

@@ -432,6 +432,7 @@ impl InodeRecord {
             lease_ms: 0,
             shared: false,
             is_limited: self.quota != 0,
+            quota_id: self.quota,
             has_access_list: self.lists.access,
             has_default_list: self.lists.default,
             is_small: self.is_small(),

@@ -3,10 +3,12 @@
 use crate::common::{self, Client, HandClock, ROOT, call, kind};
 use firefly_proto::meta::*;
 use firefly_proto::methods::meta as method;
-use firefly_store::MemKv;
+use firefly_store::{MemKv, Store, StoreOptions};
 use firefly_types::ErrorKind;
 use fs3_core::format;
 use fs3_meta::{Meta, MetaError};
+use futures::FutureExt;
+use futures::future::FusedFuture;
 use std::sync::Arc;
 
 impl Client {
@@ -142,6 +144,54 @@ async fn a_user_owns_no_more_than_they_may() {
     assert_eq!(ann.used(&meta).await, [(2, 100)]);
     let meta = common::open(kv, Arc::default()).await;
     assert_eq!(ann.used(&meta).await, [(2, 100)]);
+}
+
+/// How long a file may become, asked while a commit of its new length is in flight. The limit is 1000 bytes.
+async fn room_during_a_commit(answers_recalls: bool) -> Vec<u64> {
+    let dir = tempfile::tempdir().unwrap();
+    let meta = common::open(Store::open(dir.path(), StoreOptions::default()).unwrap(), Arc::default()).await;
+    let mut root = Client::root();
+    root.limit(&meta, of_dir(ROOT, 1000, 0)).await.unwrap();
+    let inode_id = root.file(&meta, ROOT, b"file").await.unwrap();
+    let caller = root.same().map(|caller| Caller { leases: answers_recalls, ..caller });
+    let poll = async |instance, received| {
+        let request = WatchRequest { caller: caller.clone(), instance, received, ..Default::default() };
+        call::<_, WatchReply>(&meta, method::WATCH, &request).await.unwrap()
+    };
+    let (instance, mut answers) = (poll(0, 0).await.instance, Vec::new());
+    for length in (10..500).step_by(10) {
+        let sync = SyncRequest { caller: root.next(), inode_id, length: Some(length), ..Default::default() };
+        let room = RoomRequest { caller: caller.clone(), inode_id, length: 1000 };
+        let mut commit = Box::pin(call::<_, InodeReply>(&meta, method::SYNC, &sync).fuse());
+        let is_done = futures::poll!(&mut commit).is_ready();
+        // As a mount does, it answers a recall only after its own commit.
+        let answer_recalls = async {
+            if !is_done {
+                (&mut commit).await.unwrap();
+            }
+            loop {
+                let ids = poll(instance, 0).await.recalls.iter().map(|recall| recall.id).collect();
+                let request = RecalledRequest { caller: caller.clone(), ids };
+                call::<_, RecalledReply>(&meta, method::RECALLED, &request).await.unwrap();
+            }
+        };
+        tokio::select! {
+            biased;
+            reply = call::<_, RoomReply>(&meta, method::ROOM, &room) => answers.push(reply.unwrap().length),
+            _ = answer_recalls => {}
+        }
+        if !commit.is_terminated() {
+            commit.await.unwrap();
+        }
+    }
+    answers
+}
+
+#[tokio::test]
+async fn a_length_that_is_being_committed_does_not_count_twice() {
+    assert!(room_during_a_commit(true).await.iter().all(|length| *length == 1000));
+    // Negative control: without the recall, the bytes in flight are missing from the answer.
+    assert!(room_during_a_commit(false).await.contains(&990));
 }
 
 #[tokio::test]

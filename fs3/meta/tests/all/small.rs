@@ -283,6 +283,7 @@ async fn a_file_that_its_client_has_made_comes_with_what_it_holds() {
             made: time(100),
             mtime: time(200),
             small: data.map(small),
+            reserved: false,
         };
         Ok(call::<_, CreateReply>(&meta, method::NEW_FILE, &request).await?.inode.unwrap())
     };
