@@ -123,9 +123,10 @@ impl Check<'_> {
 
     /// Verifies data for which the scan found no reference.
     ///
-    /// Data only move forward through these states: a file's own, shared, queued for deletion, deleted. They have their first
+    /// Data move forward through these states: a file's own, shared, queued for deletion, deleted. They have their first
     /// reference before a chunk is written. The steps look for the states in the same order, so data that move on during one step
-    /// are found by the next.
+    /// are found by the next. The exception is the last holder of shared data, which can take them back as its own. The listing of
+    /// files finds those in either state.
     pub(super) async fn verify_orphans(
         &self,
         mut suspects: BTreeSet<Data>,
@@ -140,6 +141,9 @@ impl Check<'_> {
         {
             for inode in page.files.iter().filter_map(|file| file.inode.as_ref()) {
                 suspects.remove(&(DataId(inode.data_id), Generation(inode.generation)));
+                for share in &inode.shares {
+                    suspects.remove(&(DataId(share.data_id), Generation(share.generation)));
+                }
             }
             (self.progress)(Progress {
                 phase: Phase::Verification,
