@@ -16,6 +16,8 @@ mod paths;
 mod report;
 mod rules;
 mod sorter;
+#[cfg(test)]
+mod tests;
 mod verdict;
 mod verify;
 
