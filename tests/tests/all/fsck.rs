@@ -103,7 +103,7 @@ fn each_kind_of_damage_is_reported_by_path_also_while_a_server_is_down() {
         [&clean["files"], &clean["complete"], &clean["warnings"]],
         [&json!(9), &json!(true), &json!([])]
     );
-    assert_eq!(clean["without_file"], json!([]));
+    assert_eq!([&clean["without_file"], &clean["unknown_targets"]], [&json!([]); 2]);
 
     let mut on_chain = Vec::new();
     let chain = [ChainId(lost.coded[0].chains[0])];

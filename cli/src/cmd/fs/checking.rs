@@ -1,6 +1,6 @@
 //! `ff fs fsck` and `gc`.
 
-use super::{connect, findings, print};
+use super::{connect, findings, print, recovery};
 use crate::context::Global;
 use crate::table::table;
 use anyhow::{Result, bail};
@@ -77,7 +77,7 @@ fn show(orphans: &[Orphan], bytes: u64, odd: usize) {
 }
 
 pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
-    let (_, fs) = connect(global, "fsck").await?;
+    let (context, fs) = connect(global, "fsck").await?;
     let who = super::myself()?;
     if who.uid != 0 {
         bail!("data without a file may be anybody's: only root looks after them");
@@ -87,12 +87,14 @@ pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
         Fate::Stay | Fate::Return => Some(findings::check(&fs, &who, global).await?),
         Fate::Go | Fate::Ask => None,
     };
+    let recovery = recovery::report(&context).await?;
     let (orphans, odd) = match &report {
         Some(report) => (report.orphans.clone(), report.odd),
         None => fs.orphans(&who).await?,
     };
     let bytes: u64 = orphans.iter().map(|orphan| orphan.bytes).sum();
     if !global.json {
+        recovery::describe(&recovery).iter().for_each(|line| println!("{line}"));
         report.iter().for_each(findings::show);
         show(&orphans, bytes, odd);
     }
@@ -119,6 +121,7 @@ pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
         let mut fields = report.as_ref().map_or_else(|| json!({}), findings::to_json);
         (fields["without_file"], fields["bytes"]) = (all.into(), bytes.into());
         (fields["odd"], fields["chunks_removed"]) = (odd.into(), removed.into());
+        fields["unknown_targets"] = recovery::to_json(&recovery)["unknown_targets"].take();
         print(&fields)?;
         return report.iter().try_for_each(findings::need_intact);
     }
