@@ -33,7 +33,14 @@ impl ChunkClient {
     /// Connects to the cluster whose manager is at `manager` ("http://ip:port" or "ip:port").
     pub async fn connect(manager: &str, identity: Identity) -> Result<Self, FsError> {
         let options = ClientOptions::new(manager, identity);
-        let net = world::connect(&options)?;
+        Self::connect_through(world::connect(&options)?, options).await
+    }
+
+    /// As [`ChunkClient::connect`], over any transport.
+    pub async fn connect_through(
+        net: Arc<dyn world::World>,
+        options: ClientOptions,
+    ) -> Result<Self, FsError> {
         let stop = CancellationToken::new();
         let guard = stop.clone().drop_guard();
         let stats = Arc::new(Stats::default());

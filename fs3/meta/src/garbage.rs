@@ -157,19 +157,27 @@ pub trait ChunkRemover: Send + Sync + 'static {
 
 /// Removes chunks as any other client would, through `fs3-client`.
 pub struct ClusterChunks {
-    manager: String,
-    identity: Identity,
+    /// The manager's address and who connects to it; `None` if the client was given.
+    cluster: Option<(String, Identity)>,
     client: OnceCell<ChunkClient>,
 }
 
 impl ClusterChunks {
     /// Connects to the cluster of `manager` when the first chunk is to be removed.
     pub fn new(manager: String, identity: Identity) -> Self {
-        Self { manager, identity, client: OnceCell::new() }
+        Self { cluster: Some((manager, identity)), client: OnceCell::new() }
+    }
+
+    /// Uses a client that is connected already.
+    pub fn with_client(client: ChunkClient) -> Self {
+        Self { cluster: None, client: client.into() }
     }
 
     async fn client(&self) -> Result<&ChunkClient, String> {
-        let connect = || ChunkClient::connect(&self.manager, self.identity.clone());
+        let connect = || {
+            let (manager, identity) = self.cluster.as_ref().expect("there is a client or an address");
+            ChunkClient::connect(manager, identity.clone())
+        };
         self.client.get_or_try_init(connect).await.map_err(|e| e.to_string())
     }
 }
