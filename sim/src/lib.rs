@@ -24,6 +24,7 @@ mod client;
 mod content;
 mod disk;
 mod disk_life;
+pub mod durability;
 mod faults;
 mod manager;
 pub mod mounts;

@@ -1,6 +1,7 @@
 //! Bugs planted on purpose, so that the checker can be seen to bite. Each changes what passes between the shipped parts:
 //! it looks as if one of them were wrong.
 
+use crate::durability::Rule;
 use firefly_proto::meta::*;
 use firefly_proto::methods::{locks, meta as method};
 use fs3_meta::{Meta, MetaError};
@@ -48,7 +49,38 @@ pub enum Bug {
     SoleHolder,
     /// From the parity of coded data follows something else than what was lost.
     WrongParity,
+    /// Storage answers the read of a missing chunk with zeros.
+    ZerosForMissing,
+    /// The backup claims to be current while it lags.
+    HiddenLag,
+    /// The metadata server does not learn that its store was restored.
+    UnmarkedRestore,
+    /// The trash is emptied before its time.
+    EarlyPurge,
+    /// A restore keeps the usage counters of the lost interval.
+    StaleUsage,
+    /// The metadata server deletes whatever `gc` proposes.
+    UncheckedGc,
+    /// Storage still lists chunks that it has lost.
+    GhostListing,
+    /// Storage does not list some chunks that it has.
+    ShortListing,
+    /// Storage confirms the deletion of some data, and keeps them.
+    LeakyRemoval,
 }
+
+/// The bugs that runs with [`super::Options::recovery`] must find, each by this rule.
+pub const RECOVERY_BUGS: &[(Bug, Rule)] = &[
+    (Bug::ZerosForMissing, Rule::AcknowledgedData),
+    (Bug::UnmarkedRestore, Rule::ZerosInHoles),
+    (Bug::HiddenLag, Rule::NoErrorWithoutLoss),
+    (Bug::EarlyPurge, Rule::AcknowledgedNames),
+    (Bug::StaleUsage, Rule::ExactQuota),
+    (Bug::UncheckedGc, Rule::NoErrorWithoutLoss),
+    (Bug::GhostListing, Rule::FsckFindsDamage),
+    (Bug::ShortListing, Rule::FsckSparesSoundFiles),
+    (Bug::LeakyRemoval, Rule::NoOrphansAfterGc),
+];
 
 /// All that the worlds must find.
 pub const BUGS: &[Bug] = &[
@@ -80,7 +112,10 @@ impl Bug {
 
     /// The bug of this name, as `{:?}` prints it.
     pub fn named(name: &str) -> Option<Bug> {
-        BUGS.iter().copied().find(|bug| format!("{bug:?}") == name)
+        BUGS.iter()
+            .chain(RECOVERY_BUGS.iter().map(|(bug, _)| bug))
+            .copied()
+            .find(|bug| format!("{bug:?}") == name)
     }
 }
 

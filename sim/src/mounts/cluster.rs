@@ -10,17 +10,19 @@ use super::time::WallClock;
 use super::time::elapsed;
 use super::{Options, tell};
 use firefly_control::{Answer as Managed, Manager};
-use firefly_net::{BufPool, Call, CallError, Response};
+use firefly_net::{BufPool, Call, CallError, Identity, Response};
 use firefly_proto::meta::{RecalledRequest, WatchReply};
 use firefly_proto::methods::meta as method;
 use firefly_proto::mgmtd::*;
 use firefly_store::{Kv, MemKv};
-use firefly_types::{ErrorKind, WireError, lock};
+use firefly_types::{ClusterId, ClusterSecret, ErrorKind, WireError, lock};
 use fs3_client::world::World;
+use fs3_client::{ChunkClient, ClientOptions, Fs3};
 use fs3_core::coding::Scheme;
 use fs3_core::leases::PRESENCE;
 #[cfg(not(test))]
 use fs3_meta::clock::WallClock;
+use fs3_meta::garbage::{ChunkRemover, ClusterChunks};
 use fs3_meta::layout::ClusterLayout;
 use fs3_meta::schema::{InodeRecord, keys};
 use fs3_meta::{Meta, ROOT, RootOwner, garbage};
@@ -38,7 +40,7 @@ use tokio_util::sync::CancellationToken;
 const META: &str = "meta";
 
 /// Bytes in a chunk: small, so that short files have several.
-const CHUNK_BYTES: u32 = 4096;
+pub(super) const CHUNK_BYTES: u32 = 4096;
 
 /// Most bytes of a small file, in worlds by turns: what programs write fits, hardly does, or lies on the chains.
 const SMALL_BYTES: [usize; 4] = [16 << 10, 40, 4100, 0];
@@ -101,13 +103,17 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) async fn new(seed: u64, options: Options) -> Arc<Self> {
+        Self::with_store(seed, options, Arc::new(MemKv::new())).await
+    }
+
+    pub(super) async fn with_store(seed: u64, options: Options, kv: Arc<dyn Kv>) -> Arc<Self> {
         let counts = Counts::default();
         let network = Arc::new(Network::new(seed, counts.clone()));
         let cluster = Arc::new(Self {
             storage: Storage::new(network.clone(), counts.clone(), options.bug),
             network,
             counts,
-            kv: Arc::new(MemKv::new()),
+            kv,
             server: Mutex::default(),
             clients: AtomicU64::new(0),
             heard: Mutex::default(),
@@ -117,6 +123,22 @@ impl Cluster {
         });
         cluster.start_meta().await;
         cluster
+    }
+
+    /// Connects the client of a node.
+    pub(super) async fn client(self: &Arc<Self>, node: u32) -> Arc<Fs3> {
+        let line = Arc::new(Line { cluster: self.clone(), node });
+        Fs3::connect_through(line, client_options(node)).await.expect("the manager is there")
+    }
+
+    /// Connects a client of the storage servers only, as the metadata server has one.
+    pub(super) async fn chunk_client(self: &Arc<Self>) -> ChunkClient {
+        loop {
+            let line = Arc::new(Line { cluster: self.clone(), node: 0 });
+            if let Ok(client) = ChunkClient::connect_through(line, client_options(0)).await {
+                return client;
+            }
+        }
     }
 
     /// Counts something that happens, to a node or to a server.
@@ -150,7 +172,12 @@ impl Cluster {
     }
 
     /// Starts the meta server on what its store holds.
-    pub(super) async fn start_meta(&self) {
+    pub(super) async fn start_meta(self: &Arc<Self>) {
+        // What happens to a missing chunk when it is copied or encoded is for the shipped code to decide.
+        let chunks: Arc<dyn ChunkRemover> = match self.options.recovery {
+            true => Arc::new(ClusterChunks::with_client(self.chunk_client().await)),
+            false => self.storage.clone(),
+        };
         let root = RootOwner { uid: 0, gid: 0, mode: 0o777 };
         let meta = Meta::open(self.kv.clone(), Arc::new(WallClock::default()), root).await;
         let meta = meta.expect("the store is sound");
@@ -162,16 +189,19 @@ impl Cluster {
             groups: [((scheme(), 1), GROUP.to_vec())].into(),
             ..ClusterLayout::default()
         });
-        meta.cut_with(self.storage.clone());
+        meta.cut_with(chunks.clone());
         meta.set_most_small(SMALL_BYTES[self.options.seed as usize % SMALL_BYTES.len()]);
         if self.options.bug == Some(Bug::ChangeTwice) {
             meta.switch_off_dedupe();
+        }
+        if self.options.bug == Some(Bug::UncheckedGc) {
+            meta.switch_off_orphan_check();
         }
         let mut tasks = JoinSet::new();
         let (age, interval) = (Duration::from_secs(10), Duration::from_secs(2));
         tasks.spawn(garbage::run(
             meta.clone(),
-            self.storage.clone(),
+            chunks.clone(),
             age,
             interval,
             Arc::default(),
@@ -181,11 +211,23 @@ impl Cluster {
         tasks.spawn(async move { locks.give_up_silent_locks(CancellationToken::new()).await });
         if self.options.clones {
             ask_for_coding(self.kv.as_ref()).await;
-            let (coded, storage) = (meta.clone(), self.storage.clone());
+        }
+        if self.options.clones || self.options.recovery {
+            let coded = meta.clone();
             tasks.spawn(async move {
+                coded.drop_unfinished().await.expect("the store is sound");
                 loop {
                     tokio::time::sleep(IDLE).await;
-                    coded.code_files(storage.as_ref(), IDLE).await.expect("the store is sound");
+                    coded.code_files(chunks.as_ref(), IDLE).await.expect("the store is sound");
+                }
+            });
+        }
+        if self.options.recovery {
+            let counted = meta.clone();
+            tasks.spawn(async move {
+                loop {
+                    tokio::time::sleep(Duration::from_secs(1)).await;
+                    counted.count_for_quotas().await.expect("the store is sound");
                 }
             });
         }
@@ -363,8 +405,15 @@ impl Manager for Line {
     }
 }
 
+fn client_options(node: u32) -> ClientOptions {
+    let secret = ClusterSecret::from_bytes([7; 32]);
+    let identity = Identity { cluster: ClusterId(1), secret, name: format!("node {node}") };
+    // Programs here do not make many names at once.
+    ClientOptions { holds_after: 2, ..ClientOptions::new("manager", identity) }
+}
+
 /// How files are coded in the worlds where they are.
-fn scheme() -> Scheme {
+pub(super) fn scheme() -> Scheme {
     Scheme::new(2, 1).expect("it is one")
 }
 
@@ -403,6 +452,7 @@ fn table() -> RoutingTable {
         targets: targets.collect(),
         chains: chains.collect(),
         replication: 1,
+        chunk_bytes: CHUNK_BYTES,
         ..RoutingTable::default()
     }
 }

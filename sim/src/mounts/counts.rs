@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 #[derive(Clone, Default)]
-pub(super) struct Counts(Arc<Mutex<BTreeMap<&'static str, u64>>>);
+pub(crate) struct Counts(Arc<Mutex<BTreeMap<&'static str, u64>>>);
 
 impl Counts {
-    pub(super) fn add(&self, what: &'static str) {
+    pub(crate) fn add(&self, what: &'static str) {
         *lock(&self.0).entry(what).or_default() += 1;
     }
 
-    pub(super) fn all(&self) -> BTreeMap<&'static str, u64> {
+    pub(crate) fn all(&self) -> BTreeMap<&'static str, u64> {
         lock(&self.0).clone()
     }
 }

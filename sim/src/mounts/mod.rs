@@ -9,7 +9,7 @@
 
 mod bugs;
 mod cluster;
-mod counts;
+pub(crate) mod counts;
 mod kernel;
 mod library;
 #[cfg(test)]
@@ -17,6 +17,7 @@ mod limits;
 mod network;
 mod program;
 mod protocol;
+mod recovery;
 mod storage;
 mod tell;
 #[cfg(test)]
@@ -24,11 +25,10 @@ mod tests;
 mod time;
 
 use crate::posix::{Verdict, check, shared_lock};
-pub use bugs::{BUGS, Bug};
-use cluster::{Cluster, Line};
-use firefly_net::Identity;
-use firefly_types::{ClusterId, ClusterSecret, Nanos};
-use fs3_client::{ClientOptions, Fs3, world::set_clock};
+pub use bugs::{BUGS, Bug, RECOVERY_BUGS};
+use cluster::Cluster;
+use firefly_types::Nanos;
+use fs3_client::world::set_clock;
 use futures::future::join_all;
 use kernel::Kernel;
 use library::Library;
@@ -75,12 +75,7 @@ struct Node {
 
 /// `kind`: whether programs use the client as a library, or a mount of it, by way of a newer or an older kernel.
 async fn start_node(cluster: &Arc<Cluster>, number: u32, kind: u32) -> Node {
-    let line = Arc::new(Line { cluster: cluster.clone(), node: number });
-    let secret = ClusterSecret::from_bytes([7; 32]);
-    let identity = Identity { cluster: ClusterId(1), secret, name: format!("node {number}") };
-    // Programs here do not make many names at once.
-    let options = ClientOptions { holds_after: 2, ..ClientOptions::new("manager", identity) };
-    let fs = Fs3::connect_through(line, options).await.expect("the manager is there");
+    let fs = cluster.client(number).await;
     let system: Arc<dyn System> = match kind {
         0 => Arc::new(Library::new(fs, (cluster.network.clone(), number))),
         _ => Arc::new(Kernel::mount(fs, (cluster.network.clone(), number), kind == 1, cluster.options)),
@@ -97,13 +92,15 @@ pub struct Options {
     pub bug: Option<Bug>,
     /// Programs clone files, and files are erasure-coded.
     pub clones: bool,
+    /// Runs the durability workload with lost chunks, restores and the operator's commands instead.
+    pub recovery: bool,
     /// Prints what clients ask the meta server, and what happens to them.
     pub tells: bool,
 }
 
 /// Runs a world on this thread.
 pub fn run(options: Options) -> Outcome {
-    run_in_time(world(options))
+    if options.recovery { run_in_time(recovery::run(options)) } else { run_in_time(world(options)) }
 }
 
 /// Runs something in a time of its own.

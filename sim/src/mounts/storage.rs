@@ -25,6 +25,9 @@ pub(super) const CHAINS: [ChainId; 2] = [ChainId(1), ChainId(2)];
 /// Those of coded data.
 pub(super) const GROUP: [ChainId; 3] = [ChainId(3), ChainId(4), ChainId(5)];
 
+/// Chunks in a page of a listing: few, so that files change between two pages.
+const LIST_PAGE: usize = 8;
+
 /// Data, generation and index.
 type Key = (u64, u32, u32);
 
@@ -32,6 +35,8 @@ type Key = (u64, u32, u32);
 struct Chunk {
     version: u64,
     bytes: Vec<u8>,
+    /// Known only where a client has written it.
+    chain: u32,
 }
 
 /// The newest update of a client's lane.
@@ -43,6 +48,8 @@ struct Lane {
 #[derive(Default)]
 struct State {
     chunks: BTreeMap<Key, Chunk>,
+    /// Removed chunks that are still listed, by [`Bug::GhostListing`].
+    ghosts: BTreeMap<Key, Chunk>,
     lanes: BTreeMap<(u64, u32), Lane>,
     versions: u64,
 }
@@ -68,8 +75,15 @@ fn key(chunk: Option<ChunkKey>) -> Key {
 }
 
 impl State {
-    fn read(&self, request: &ReadRequest) -> (ReadReply, Vec<u8>) {
-        let Some(chunk) = self.chunks.get(&key(request.chunk)) else { return Default::default() };
+    fn read(&self, request: &ReadRequest, bug: Option<Bug>) -> (ReadReply, Vec<u8>) {
+        let zeros = (bug == Some(Bug::ZerosForMissing)).then(|| Chunk {
+            version: 1,
+            bytes: vec![0; (request.offset + request.length) as usize],
+            chain: 0,
+        });
+        let Some(chunk) = self.chunks.get(&key(request.chunk)).or(zeros.as_ref()) else {
+            return Default::default();
+        };
         let from = (request.offset as usize).min(chunk.bytes.len());
         let to = (from + request.length as usize).min(chunk.bytes.len());
         let bytes = chunk.bytes[from..to].to_vec();
@@ -118,13 +132,14 @@ impl State {
             _ => {}
         }
         let chunk = self.chunks.entry(key).or_default();
-        chunk.version = version;
+        (chunk.version, chunk.chain) = (version, request.chain_id);
         match request.kind() {
             UpdateKind::Write => {
                 let end = offset + payload.len();
                 chunk.bytes.resize(chunk.bytes.len().max(end), 0);
                 chunk.bytes[offset..end].copy_from_slice(payload);
             }
+            UpdateKind::Truncate if stored < request.expected_length => chunk.bytes.truncate(length),
             UpdateKind::Truncate => chunk.bytes.resize(length, 0),
             UpdateKind::Punch => {
                 let end = (offset + length).min(chunk.bytes.len());
@@ -180,6 +195,25 @@ impl State {
         MapReply { bounds, count: request.count }
     }
 
+    /// A page of the chunks on a chain.
+    fn list(&self, request: &ListChunksRequest, bug: Option<Bug>) -> ListChunksReply {
+        let after = request.after.map(|after| key(Some(after)));
+        let is_listed = |(key, chunk): &(&Key, &Chunk)| {
+            let is_in_range = Some(**key) > after && request.last_data_id.is_none_or(|last| key.0 <= last);
+            chunk.chain == request.chain_id && is_in_range && !(bug == Some(Bug::ShortListing) && key.2 == 1)
+        };
+        let listed: BTreeMap<_, _> = self.ghosts.iter().chain(&self.chunks).filter(is_listed).collect();
+        let page = listed.iter().take(LIST_PAGE).map(|(key, chunk)| StoredChunk {
+            data_id: key.0,
+            generation: key.1,
+            index: key.2,
+            length: chunk.bytes.len() as u32,
+            version: chunk.version,
+            digest: Some(payload_crc(&chunk.bytes)),
+        });
+        ListChunksReply { chunks: page.collect(), is_last: listed.len() <= LIST_PAGE }
+    }
+
     /// Runs an update once.
     fn once(
         &mut self,
@@ -218,20 +252,25 @@ impl Storage {
         Arc::new(Self { network, state: Arc::default(), counts, bug })
     }
 
+    /// Data id, generation and index of every stored chunk.
+    pub(super) fn chunks(&self) -> Vec<Key> {
+        lock(&self.state).chunks.keys().copied().collect()
+    }
+
     /// Answers a request when the disks have got to it.
     pub(super) async fn handle(&self, number: u16, head: &[u8], payload: &[u8]) -> Answer {
         tokio::time::sleep(self.network.delay()).await;
         let mut state = lock(&self.state);
         match number {
             method::READ => {
-                let (reply, bytes) = state.read(&decode(head)?);
+                let (reply, bytes) = state.read(&decode(head)?, self.bug);
                 Ok((reply.encode_to_vec(), bytes))
             }
             method::READ_BATCH => {
                 let request: ReadBatchRequest = decode(head)?;
                 let (mut results, mut all) = (Vec::new(), Vec::new());
                 for read in &request.reads {
-                    let (reply, bytes) = state.read(read);
+                    let (reply, bytes) = state.read(read, self.bug);
                     all.extend(bytes);
                     results.push(ReadResult { reply: Some(reply), ..ReadResult::default() });
                 }
@@ -244,6 +283,10 @@ impl Storage {
                 if self.bug == Some(Bug::FullHole) && request.kind() == UpdateKind::Punch {
                     request.length = 0;
                 }
+                if self.bug == Some(Bug::GhostListing) && request.kind() == UpdateKind::Remove {
+                    let ghost = state.chunks.remove_entry(&key(request.chunk));
+                    state.ghosts.extend(ghost);
+                }
                 state.once(request.context, |state| Ok(state.update(&request, payload)?.encode_to_vec()))
             }
             method::REMOVE_RANGE => {
@@ -253,6 +296,15 @@ impl Storage {
                     Ok(RemoveRangeReply { removed: removed as u32, remaining: false }.encode_to_vec())
                 })
             }
+            method::REMOVE_FILES => {
+                let mut files = decode::<RemoveFilesRequest>(head)?.files;
+                files.retain(|file| self.bug != Some(Bug::LeakyRemoval) || file.generation != 1);
+                let removed: u64 =
+                    files.iter().map(|file| state.remove_from(file.data_id, file.generation, 0)).sum();
+                let reply = RemoveFilesReply { removed: removed as u32, ..RemoveFilesReply::default() };
+                Ok((reply.encode_to_vec(), Vec::new()))
+            }
+            method::LIST_CHUNKS => Ok((state.list(&decode(head)?, self.bug).encode_to_vec(), Vec::new())),
             _ => Err(WireError::new(ErrorKind::Unsupported, format!("method {number:#06x}"))),
         }
     }
@@ -316,7 +368,7 @@ impl ChunkRemover for Storage {
                 }
                 state.versions += 1;
                 let version = state.versions;
-                state.chunks.insert(key(to), Chunk { version, bytes });
+                state.chunks.insert(key(to), Chunk { version, bytes, chain: 0 });
             }
             Ok(())
         })
@@ -353,7 +405,7 @@ impl ChunkRemover for Storage {
                     }
                     state.versions += 1;
                     let (version, index) = (state.versions, coded.shard(stripe, place).index);
-                    state.chunks.insert((to.get(), CODED.get(), index), Chunk { version, bytes });
+                    state.chunks.insert((to.get(), CODED.get(), index), Chunk { version, bytes, chain: 0 });
                 }
             }
             Ok(())
@@ -394,7 +446,7 @@ impl ChunkRemover for Storage {
             state.versions += 1;
             let version = state.versions;
             for (index, part) in bytes.chunks(layout.chunk_bytes as usize).enumerate() {
-                let chunk = Chunk { version, bytes: part.to_vec() };
+                let chunk = Chunk { version, bytes: part.to_vec(), chain: 0 };
                 let before = state.chunks.insert((data.get(), generation.get(), index as u32), chunk);
                 assert!(before.is_none(), "a small file had something on its chains");
             }

@@ -3,5 +3,6 @@
 mod mounts;
 mod posix;
 mod posix_random;
+mod recovery;
 mod steady;
 mod world;

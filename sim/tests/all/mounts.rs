@@ -21,12 +21,23 @@ const REACHED: &[&str] = &[
     "small files moved to their chains",
 ];
 
-fn world(options: Options) -> Outcome {
+pub(crate) fn world(options: Options) -> Outcome {
     on_own_thread(options.seed, || run(options))
 }
 
 /// Outcomes of seeds on all cores, in order. With a bug, no new ones are begun once it is found.
 fn worlds(seeds: std::ops::Range<u64>, bug: Option<Bug>, clones: bool) -> Vec<(u64, Outcome)> {
+    search(seeds, Options { bug, clones, ..Options::default() }, |outcome| {
+        bug.is_some() && outcome.violation.is_some()
+    })
+}
+
+/// Outcomes of seeds on all cores, in order. No new run begins after one that `is_found`.
+pub(crate) fn search(
+    seeds: std::ops::Range<u64>,
+    options: Options,
+    is_found: impl Fn(&Outcome) -> bool + Sync,
+) -> Vec<(u64, Outcome)> {
     let threads = std::thread::available_parallelism().map_or(1, |n| n.get());
     let (next, end) = (AtomicU64::new(seeds.start), AtomicU64::new(seeds.end));
     let work = || {
@@ -36,8 +47,8 @@ fn worlds(seeds: std::ops::Range<u64>, bug: Option<Bug>, clones: bool) -> Vec<(u
             if seed >= end.load(Ordering::Relaxed) {
                 return mine;
             }
-            let outcome = world(Options { seed, bug, clones, tells: false });
-            if bug.is_some() && outcome.violation.is_some() {
+            let outcome = world(Options { seed, ..options });
+            if is_found(&outcome) {
                 end.fetch_min(seed, Ordering::Relaxed);
             }
             mine.push((seed, outcome));
@@ -120,7 +131,7 @@ fn a_seed_replays_its_mounts() {
     assert_ne!(run(0).fingerprint, run(1).fingerprint);
 }
 
-fn bug() -> Option<Bug> {
+pub(crate) fn bug() -> Option<Bug> {
     let name = std::env::var("FIREFLY_SIM_BUG").ok()?;
     Some(Bug::named(&name).unwrap_or_else(|| panic!("{name:?} is none of {BUGS:?}")))
 }
@@ -131,7 +142,7 @@ fn replay() {
     let Some(seed) = variable("FIREFLY_SIM_SEED") else { return };
     tracing_subscriber::fmt().with_max_level(tracing_subscriber::filter::LevelFilter::DEBUG).init();
     let clones = variable("FIREFLY_SIM_CLONES").is_some() || bug().is_some_and(Bug::is_of_clones);
-    let outcome = world(Options { seed, bug: bug(), clones, tells: true });
+    let outcome = world(Options { seed, bug: bug(), clones, tells: true, recovery: false });
     println!("{} calls, {:#?}", outcome.calls, outcome.reached);
     if let Some(violation) = outcome.violation {
         panic!("seed {seed}: {violation}");
