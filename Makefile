@@ -111,7 +111,7 @@ sim-sched: setup-build ## How well the scheduler schedules, simulated: make sim-
 faults: setup-build ## Real processes under faults, with a history checker: make faults SECONDS=600 SEED=7
 	cargo build -p firefly-cli
 	FIREFLY_FAULTS_SECONDS=$(SECONDS) FIREFLY_FAULTS_SEED=$(SEED) FIREFLY_FAULTS_ROUNDS=$(ROUNDS) \
-		cargo test -p firefly-tests --test all -- --include-ignored --nocapture nemesis:: mounts:: outages:: \
+		cargo test -p firefly-tests --test all -- --include-ignored --nocapture nemesis:: mounts:: durability:: outages:: \
 		--test-threads=1
 
 .PHONY: upgrade

@@ -10,6 +10,7 @@ mod coding;
 mod control;
 mod csi;
 mod disks;
+mod durability;
 mod etcd;
 mod faults;
 mod file_locks;
