@@ -44,7 +44,10 @@ impl Meta {
                 // A copy only overwrites as much as its source stores. An interrupted copy, or a write that a restore has
                 // undone, may have left more in its place.
                 let full_chunks = inode.length / u64::from(inode.layout.chunk_bytes.max(1));
-                if !inode.holes.ranges().is_empty() || u64::from(share.span.1) >= full_chunks {
+                // A source that has lost data stores less than a full chunk too, and an undone write must not replace it.
+                let was_restored = crate::ids::restore_boundary(&mut self.kv.begin())?.is_some();
+                if was_restored || !inode.holes.ranges().is_empty() || u64::from(share.span.1) >= full_chunks
+                {
                     let cleared = chunks.remove_some(own, share.span, &inode.layout).await;
                     cleared
                         .map_err(|why| MetaError::NoCopy(id, WireError::new(ErrorKind::Unavailable, why)))?;
