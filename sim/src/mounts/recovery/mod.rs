@@ -139,6 +139,12 @@ impl Run {
             operator.work(&console, fork(), is_over),
         )?;
         self.cluster.network.calm();
+        if has_restores(self.cluster.options.seed) {
+            // A file that was open at the backup's moment is open again after a restore, until its client ends.
+            for client in clients {
+                client.shutdown().await.expect("every file is closed");
+            }
+        }
         operator.audit(&*self.cluster.client(4).await).await
     }
 }
