@@ -98,7 +98,10 @@ pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
         report.iter().for_each(findings::show);
         show(&orphans, bytes, odd);
     }
-    let is_agreed = fate == Fate::Ask && !orphans.is_empty() && !global.json && super::confirm("remove them for good?").await?;
+    let is_agreed = fate == Fate::Ask
+        && !orphans.is_empty()
+        && !global.json
+        && super::confirm("remove them for good?").await?;
     let fate = if is_agreed { Fate::Go } else { fate };
     let removed = match fate {
         Fate::Stay | Fate::Ask => 0,

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Too large to be stored inline.
-const DATA: [u8; 20_000] = [1; 20_000];
+static DATA: [u8; 20_000] = [1; 20_000];
 
 impl Setup {
     /// Gives the metadata server a usage report, and waits until the clients have polled.
