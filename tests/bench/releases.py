@@ -29,8 +29,7 @@ RANDOM_READS = 4000
 def write_large(directory: Path) -> None:
     block = os.urandom(MIB)
     with open(directory / "large", "wb", buffering=0) as file:
-        for _ in range(LARGE_MIB):
-            file.write(block)
+        file.writelines(block for _ in range(LARGE_MIB))
         os.fsync(file.fileno())
 
 
