@@ -33,6 +33,8 @@ pub struct Operation {
 #[derive(Clone, Default, Debug)]
 pub struct History {
     cells: BTreeMap<(usize, usize), Vec<Operation>>,
+    /// A file that could not be read when all faults were over.
+    pub(crate) unreadable: Option<usize>,
 }
 
 #[derive(Clone, Copy)]
@@ -52,6 +54,7 @@ impl History {
 
     /// Adds all of another.
     pub fn merge(&mut self, other: History) {
+        self.unreadable = self.unreadable.or(other.unreadable);
         for (cell, operations) in other.cells {
             self.cells.entry(cell).or_default().extend(operations);
         }
@@ -81,7 +84,8 @@ impl History {
         for ((file, cell), operations) in &self.cells {
             check_cell(operations).map_err(|why| format!("file {file} cell {cell}: {why}"))?;
         }
-        Ok(())
+        self.unreadable
+            .map_or(Ok(()), |file| Err(format!("file {file} cannot be read though everything works again")))
     }
 }
 

@@ -300,8 +300,10 @@ impl Plan {
             for file in 0..FILES {
                 for first in (0..CELLS).step_by(MOST) {
                     let count = MOST.min(CELLS - first);
-                    let is_fine = self.read(&files, file, first, count, &mut history).await;
-                    assert!(is_fine, "file {file} cannot be read though everything works again");
+                    if !self.read(&files, file, first, count, &mut history).await {
+                        history.unreadable = Some(file);
+                        return history;
+                    }
                 }
             }
         }
