@@ -142,7 +142,8 @@ impl Run {
         if has_restores(self.cluster.options.seed) {
             // A file that was open at the backup's moment is open again after a restore, until its client ends.
             for client in clients {
-                client.shutdown().await.expect("every file is closed");
+                // The final flush fails for a file that the restore has undone. The client ends all the same.
+                let _ = client.shutdown().await;
             }
         }
         operator.audit(&*self.cluster.client(4).await).await
