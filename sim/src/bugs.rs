@@ -56,8 +56,6 @@ pub const BUGS: &[Bug] = &[
     Bug::Manager(fs3_mgmtd::Plant::IgnorePeers),
     Bug::Manager(fs3_mgmtd::Plant::KeepStandbys),
     Bug::Manager(fs3_mgmtd::Plant::IgnorePosition),
-    Bug::Manager(fs3_mgmtd::Plant::IgnoreLineage),
-    Bug::Manager(fs3_mgmtd::Plant::NeverTakeOver),
     Bug::LyingDisk,
     Bug::PublishFirst,
     Bug::RenumberRetries,

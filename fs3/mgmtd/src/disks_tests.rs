@@ -1,7 +1,7 @@
 //! Disk identity, outdated replicas, takeover, promotion and adoption, without a clock.
 
 use crate::event::{DiskReport, Event, Order, UnknownTarget};
-use crate::state::ManagerState;
+use crate::state::{ManagerState, Plant};
 use crate::state_tests::Bench;
 use firefly_types::{ChainId, ClientId, ErrorKind, Incarnation, NodeId, SessionEpoch, TargetId, WireError};
 use fs3_core::chain::PublicState::{self, LastSrv, Offline, Serving, Syncing, Waiting};
@@ -30,12 +30,13 @@ struct Lab {
     bench: Bench,
     servers: BTreeMap<u32, Server>,
     starts: u64,
+    plant: Option<Plant>,
 }
 
 impl Lab {
     /// Three servers with six chains of two, which have stored their progress.
     fn new(min_write_replicas: u32) -> Self {
-        let mut lab = Self { bench: Bench::new(), servers: BTreeMap::new(), starts: 0 };
+        let mut lab = Self { bench: Bench::new(), servers: BTreeMap::new(), starts: 0, plant: None };
         lab.bench.settings.min_write_replicas = Some(min_write_replicas);
         lab.restart_manager();
         for node in [3, 4, 5] {
@@ -81,6 +82,7 @@ impl Lab {
     fn restart_manager(&mut self) {
         let Bench { state, settings, now } = &mut self.bench;
         *state = ManagerState::new(settings.clone(), state.tables(), *now);
+        state.plant(self.plant);
     }
 
     /// Everything restarts at once, and n3 has this disk then.
@@ -203,13 +205,29 @@ fn a_rolled_back_last_replica_stays_out_until_the_right_disk_returns() {
 
 #[test]
 fn an_image_from_before_the_last_start_is_outdated_whatever_its_position() {
-    let mut lab = Lab::new(1);
-    lab.stop(4);
-    let image = Server { position: 99, ..lab.servers[&3].clone() };
-    lab.restart(3);
-    lab.write(20);
-    lab.power_cut(image);
-    assert_eq!(lab.chain(), [(T1, LastSrv), (T2, Waiting)]);
+    let chain_with = |plant| {
+        let mut lab = Lab { plant, ..Lab::new(1) };
+        lab.stop(4);
+        let image = Server { position: 99, ..lab.servers[&3].clone() };
+        lab.restart(3);
+        lab.write(20);
+        lab.power_cut(image);
+        lab.chain()
+    };
+    assert_eq!(chain_with(None), [(T1, LastSrv), (T2, Waiting)]);
+    assert_eq!(chain_with(Some(Plant::IgnoreLineage))[0], (T1, Serving));
+}
+
+#[test]
+fn without_the_takeover_a_chain_waits_for_its_lost_replica() {
+    let first_with = |plant| {
+        let mut lab = Lab { plant, ..Lab::new(2) };
+        lab.stop(4);
+        lab.power_cut(Lab::empty(30, "/data"));
+        lab.chain()[0]
+    };
+    assert_eq!(first_with(None), (T2, Serving));
+    assert_eq!(first_with(Some(Plant::NeverTakeOver)), (T1, LastSrv));
 }
 
 #[test]

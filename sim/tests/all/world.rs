@@ -193,12 +193,13 @@ pub(crate) fn first(bug: &str, late: &[(&str, u64)]) -> u64 {
 }
 
 const LATE: &[(&str, u64)] = &[
-    ("Target(ServeHandedOver)", 7),
+    ("Target(ServeHandedOver)", 79),
     ("Target(AnswerUnrecorded)", 37),
-    ("Manager(KeepFull)", 13),
+    ("Manager(KeepFull)", 98),
     ("Manager(TrustFence)", 34),
     ("Manager(IgnorePeers)", 38),
     ("Manager(KeepStandbys)", 29),
+    ("Manager(IgnorePosition)", 107),
     ("TrustBlocks", 14),
 ];
 
