@@ -211,10 +211,10 @@ fn another_format_or_a_cut_record_is_an_error() {
     let longer = [good.as_slice(), &[0]].concat();
     assert!(InodeRecord::decode(InodeId(9), &longer).is_err());
     let mut newer = good.clone();
-    newer[0] = 4;
+    newer[0] = 5;
     let error = InodeRecord::decode(InodeId(9), &newer).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Corrupt);
-    assert!(error.to_string().contains("format 4"), "{error}");
+    assert!(error.to_string().contains("format 5"), "{error}");
 }
 
 proptest! {
