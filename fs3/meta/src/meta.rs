@@ -670,6 +670,7 @@ pub(crate) fn running<'a>(
         takes_small,
         knows_shares,
         stores_holes: false,
+        version_floor: None,
         told_small: None,
         spare_data: DataId(0),
         now,

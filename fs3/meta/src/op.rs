@@ -3,6 +3,7 @@
 //! garbage queue and the totals are kept in one place.
 
 use crate::error::MetaError;
+use crate::ids::restore_boundary;
 use crate::ops::{acl, coding, reclaim, restored, sharing};
 use crate::perm::Cred;
 use crate::presence::{Claim, Standing};
@@ -56,6 +57,8 @@ pub(crate) struct Op<'a> {
     pub(crate) knows_shares: bool,
     /// The cluster's format has hole maps: every file that is saved gets one.
     pub(crate) stores_holes: bool,
+    /// [`Op::version_floor`], once an inode has been read.
+    pub(crate) version_floor: Option<u64>,
     /// The data of a small file that it opens. They go with the answer and not into its record.
     pub(crate) told_small: Option<wire::Small>,
     /// An unused data id, for an operation that empties a file.
@@ -78,10 +81,23 @@ impl Op<'_> {
             Some(bytes) => {
                 let mut inode = acl::with_list(self.tx, InodeRecord::decode(id, &bytes)?)?;
                 inode.codings = coding::codings(self.tx, &inode.shares)?;
+                let floor = self.version_floor()?;
+                if inode.kind != Kind::Directory {
+                    inode.version = inode.version.max(floor);
+                }
                 Ok(inode)
             }
             None => Err(MetaError::NoInode(id)),
         }
+    }
+
+    /// The lowest version of any file. A restore raises it above every version that was lost: mounts keep cached pages for
+    /// as long as the version is the same, and ignore attributes with a lower one.
+    fn version_floor(&mut self) -> Result<u64, MetaError> {
+        if self.version_floor.is_none() {
+            self.version_floor = Some(restore_boundary(self.tx)?.unwrap_or(0));
+        }
+        Ok(self.version_floor.unwrap_or(0))
     }
 
     /// The stored inode of a directory.
@@ -114,7 +130,7 @@ impl Op<'_> {
             inode.settle_holes(self.stores_holes);
         }
         if inode.kind != Kind::Directory {
-            inode.version += 1;
+            inode.version = inode.version.max(self.version_floor.unwrap_or(0)) + 1;
             self.tx.put(&keys::inode(inode.id), &inode.encode());
             return;
         }

@@ -179,3 +179,17 @@ async fn reused_ids(is_marked: bool) -> usize {
 async fn no_id_is_used_twice_after_two_restores_from_one_backup() {
     assert_eq!((reused_ids(true).await, reused_ids(false).await), (0, 5));
 }
+
+#[tokio::test]
+async fn a_restored_file_has_a_higher_version_than_any_that_was_lost() {
+    for is_marked in [true, false] {
+        let (mut world, store) = World::with_backup().await;
+        let id = world.make("f", &[b'a'; 2 * CHUNK]).await;
+        let backup = world.back_up(&store);
+        world.cut(id, CHUNK as u64).await.unwrap();
+        let lost = world.client.getattr(&world.meta, id).await.unwrap().version;
+        world.restore(&backup, is_marked).await;
+        let restored = world.client.getattr(&world.meta, id).await.unwrap().version;
+        assert_eq!(restored > lost, is_marked, "{restored} after {lost}");
+    }
+}
