@@ -67,7 +67,7 @@ def mounted(stack: ExitStack, ff: Path, scratch: Path) -> Path:
 
     mount = scratch / "mount"
     mount.mkdir(parents=True)
-    run("up", "--port-base", "0", "--agents", "0")
+    run("up", "--port-base", "0")
     stack.callback(run, "down")
     run("fs", "mount", str(mount))
     return mount
