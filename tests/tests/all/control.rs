@@ -153,7 +153,7 @@ fn a_cluster_grows_from_one_to_three_and_loses_the_first_while_everybody_else_go
         |cluster: &Cluster| cluster.ff(&["job", "status", "long"]).ok().contains("(long): running");
     eventually("the job runs", || is_running(&cluster));
 
-    // As docs/high-availability.md says: nothing but the first machine's own roles is configured anew.
+    // As docs/high-availability.md says: only the first machine's own roles are reconfigured.
     for role in ROLES {
         let [two, three, groups @ ..] = addresses::<5>();
         let first = cluster.local.configuration(role).unwrap().listens()[0];
