@@ -20,6 +20,7 @@ pub mod listen;
 pub mod rank_status;
 pub mod secret;
 pub mod sync;
+pub mod testing;
 pub mod text;
 pub mod trace;
 pub mod units;
