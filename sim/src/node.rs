@@ -531,7 +531,7 @@ impl World {
                 }
                 self.reach(match gave_way {
                     true if reason.contains("get through") => "targets that stood aside",
-                    true if reason.contains("have room") => "full targets that gave way",
+                    true if reason.contains("have free space") => "full targets that gave way",
                     true => "targets filled to the brim",
                     false => "damaged targets taken out",
                 });
@@ -639,5 +639,5 @@ fn action_chunk(action: &Action<Bytes>) -> Option<firefly_types::ChunkId> {
 
 /// Whether a target is closed for this reason because another one has its place.
 fn is_replaced(reason: &str) -> bool {
-    reason.contains("taken its place")
+    reason.contains("replaced by another target")
 }

@@ -36,9 +36,9 @@ impl Accesses {
         for some in files.chunks(AT_ONCE) {
             let request = |caller| AccessedRequest { caller: Some(caller), inode_ids: some.to_vec() };
             let told: Result<AccessedReply, FsError> =
-                meta.change("noting access times", method::ACCESSED, &Credentials::ROOT, request).await;
+                meta.change("updating access times", method::ACCESSED, &Credentials::ROOT, request).await;
             if let Err(error) = told {
-                tracing::warn!(files = some.len(), %error, "files keep their old access times");
+                tracing::warn!(files = some.len(), %error, "cannot update access times; the files keep their old atime");
             }
         }
     }

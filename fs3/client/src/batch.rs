@@ -136,7 +136,7 @@ impl ChunkIo {
         match self.ask_batch(address, bytes, &request).await {
             Ok(answers) => answers,
             Err(error) => {
-                tracing::debug!(%error, reads = request.reads.len(), "asking for each alone");
+                tracing::debug!(%error, reads = request.reads.len(), "batched read failed; retrying each read separately");
                 add(&self.stats.retries, 1);
                 request.reads.iter().for_each(|read| self.failed(TargetId(read.target_id), error.kind()));
                 vec![None; request.reads.len()]
@@ -160,9 +160,9 @@ impl ChunkIo {
         };
         let response = self.net().call(address, call).await.map_err(|error| FsError::call(&what, error))?;
         let results = decode::<ReadBatchReply>(&what, &response.head)?.results;
-        let data = response.data.map(Buf::from).ok_or_else(|| FsError::protocol(&what, "no memory"))?;
+        let data = response.data.map(Buf::from).ok_or_else(|| FsError::protocol(&what, "no data buffer"))?;
         if results.len() != request.reads.len() {
-            return Err(FsError::protocol(&what, format!("{} results", results.len())));
+            return Err(FsError::protocol(&what, format!("wrong number of results: {}", results.len())));
         }
         let mut answers = Vec::with_capacity(results.len());
         let mut from = 0;
@@ -175,7 +175,7 @@ impl ChunkIo {
             };
             let to = from + if reply.dirty { 0 } else { bytes_of(&reply, read) };
             if to > data.len() {
-                return Err(FsError::protocol(&what, format!("{} bytes, which are too few", data.len())));
+                return Err(FsError::protocol(&what, format!("short reply of {} bytes", data.len())));
             }
             answers.push(match self.judge(&reply, data.slice(from..to)) {
                 ReadOutcome::Clean(data) => Some(data),

@@ -219,12 +219,12 @@ impl ChunkIo {
                         let error = FsError::Call {
                             what: what.to_string(),
                             kind: ErrorKind::Unavailable,
-                            message: "the tail has an update that is not committed yet".into(),
+                            message: "the chain's tail has an uncommitted update".into(),
                         };
                         (Answer::Dirty, error)
                     }
                     Ok(ReadOutcome::Damaged) => {
-                        let message = format!("the bytes from target {} fail their checksum", replica.target);
+                        let message = format!("checksum mismatch in the data from target {}", replica.target);
                         (Answer::Failed(ErrorKind::Corrupt), corrupt(&what, message))
                     }
                     Err(error) => (Answer::Failed(error.kind()), error),
@@ -233,7 +233,7 @@ impl ChunkIo {
                 match answer {
                     _ if next == Next::GiveUp => return Err(error),
                     Answer::Failed(ErrorKind::Corrupt) => {
-                        tracing::warn!(%error, target_id = %replica.target, "asking another replica");
+                        tracing::warn!(%error, target_id = %replica.target, "corrupt replica; reading from another one");
                     }
                     Answer::Dirty => {}
                     Answer::Failed(kind) => self.failed(replica.target, kind),
@@ -266,10 +266,7 @@ impl ChunkIo {
     }
 
     pub(crate) fn nobody_serves(&self, what: &dyn Display, chain: ChainId) -> FsError {
-        FsError::NoServer {
-            what: what.to_string(),
-            missing: format!("no target of chain {chain} serves now"),
-        }
+        FsError::NoServer { what: what.to_string(), missing: format!("chain {chain} has no serving target") }
     }
 
     /// Asks one replica. Its answer is verified here, and only here unless that fails: then the replica
@@ -387,7 +384,7 @@ impl ChunkIo {
                         },
                         () = self.routing.head_replaced(update.chain, head.target) => FsError::NoServer {
                             what: what.to_string(),
-                            missing: format!("target {} is not the chain's head any more", head.target),
+                            missing: format!("target {} is no longer the head of the chain", head.target),
                         },
                     }
                 }

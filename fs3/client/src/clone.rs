@@ -51,11 +51,11 @@ impl File {
             length: len,
         };
         // Whoever has the files open was let in by the server.
-        let (what, who) = ("sharing data of a file", Credentials::ROOT);
+        let (what, who) = ("cloning a file range", Credentials::ROOT);
         let filled = inode.quietly(inode.shared.meta.change(what, method::FILL, &who, request)).await;
         let attr = match filled {
             Ok(InodeReply { inode: Some(attr) }) => attr,
-            Ok(_) => return Err(FsError::protocol(&what, "no inode in the answer")),
+            Ok(_) => return Err(FsError::protocol(&what, "the reply has no inode")),
             Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(None),
             Err(error) => return Err(error),
         };
@@ -82,7 +82,7 @@ impl Fs3 {
                 self.shared.meta.change("cloning files", method::CLONE, who, request).await?;
             originals = match originals.get(reply.inode_ids.len()..) {
                 Some(left) if !reply.inode_ids.is_empty() => left,
-                _ => return Err(FsError::protocol(&"cloning files", "not as many as were asked for")),
+                _ => return Err(FsError::protocol(&"cloning files", "wrong number of inodes in the reply")),
             };
             copies.extend(reply.inode_ids);
         }
@@ -107,13 +107,16 @@ impl Fs3 {
                 let one = [Original { inode_id: original.inode_id, name: name.into() }];
                 match self.clone_inodes(who, parent.inode_id, &one).await {
                     Ok(copies) if copies == [0] => {
-                        Err(FsError::invalid(ErrorKind::NotFound, "it has just been removed"))
+                        Err(FsError::invalid(ErrorKind::NotFound, "the source was removed during the clone"))
                     }
                     copies => copies.map(|_| Cloned { names: 1, bytes: original.length }),
                 }
             }
             InodeKind::Directory => self.clone_tree(who, &original, (parent.inode_id, name)).await,
-            _ => Err(FsError::invalid(ErrorKind::InvalidArgument, "neither a file nor a directory")),
+            _ => Err(FsError::invalid(
+                ErrorKind::InvalidArgument,
+                "only regular files and directories can be cloned",
+            )),
         };
         cloned.map_err(|error| about(from, error))
     }
@@ -148,7 +151,7 @@ impl Fs3 {
             && let Err(error) = self.remove_tree(who, parent, &hidden).await
         {
             let name = String::from_utf8_lossy(&hidden);
-            tracing::warn!(%name, %error, "a part of a clone is left");
+            tracing::warn!(%name, %error, "cannot remove the partial clone; delete this directory manually");
         }
         cloned
     }

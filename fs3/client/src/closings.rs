@@ -88,7 +88,8 @@ async fn send(shared: Arc<Shared>) {
         let ended: Result<EndSessionsReply, FsError> =
             shared.meta.change("closing files", method::END_SESSIONS, &Credentials::ROOT, request).await;
         if let Err(error) = ended {
-            tracing::warn!(files = some.len(), %error, "files that were closed stay open until this client ends");
+            tracing::warn!(files = some.len(), %error, "cannot close file sessions; the metadata server keeps the files open until this client \
+                 exits");
         }
         let is_over = {
             let mut waiting = lock(&closings.waiting);

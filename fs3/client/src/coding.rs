@@ -57,7 +57,7 @@ impl Part {
 
 /// Where the file's coded data lie.
 pub(crate) fn codings_of(attr: &Inode, shares: &Shares) -> Result<Codings, FsError> {
-    let odd = || FsError::protocol(&format!("inode {}", attr.inode_id), "coded data that lie nowhere");
+    let odd = || FsError::protocol(&format!("inode {}", attr.inode_id), "invalid erasure coding layout");
     let mut codings = Codings::new();
     for coded in &attr.coded {
         let scheme = Scheme::new(coded.data_chunks, coded.parity_chunks).ok_or_else(odd)?;
@@ -130,9 +130,11 @@ impl ChunkIo {
         if let Some(bytes) = self.compute(coded, part, place).await {
             match self.write_shard(coded, part, shard, bytes).await {
                 Ok(()) => {
-                    tracing::info!(data = %part.data, chunk = shard.index, "a damaged chunk was written again")
+                    tracing::info!(data = %part.data, chunk = shard.index, "repaired a corrupt erasure-coded chunk")
                 }
-                Err(error) => tracing::warn!(%error, "a damaged chunk cannot be written again"),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot repair a corrupt erasure-coded chunk; reads reconstruct it from parity")
+                }
             }
         }
     }
@@ -206,7 +208,8 @@ impl ChunkIo {
 }
 
 fn lost(what: &(dyn std::fmt::Display + Sync), coded: &Coded) -> FsError {
-    let missing = format!("more than {} chunks of its stripe are lost", coded.scheme().parity());
+    let missing =
+        format!("more than {} chunks of its erasure-coded stripe are unavailable", coded.scheme().parity());
     FsError::NoServer { what: what.to_string(), missing }
 }
 
@@ -267,7 +270,9 @@ impl ChunkClient {
         if length == 0 {
             return Ok(self.io.empty().await);
         }
-        let odd = || FsError::protocol(&format!("chunk {index}"), "a file's own data cannot be coded");
+        let odd = || {
+            FsError::protocol(&format!("chunk {index}"), "only shared, immutable data can be erasure-coded")
+        };
         let (data, generation) = from.find(index).ok_or_else(odd)?;
         let chunk = ChunkId { data, generation, index };
         let wanted = Wanted::new(chunk, layout.chain_of(index), (part.offset, length), None);
@@ -317,7 +322,7 @@ impl ChunkClient {
             if self.io.stored(coded, part, place).await.is_ok() {
                 continue;
             }
-            let what = format!("chunk {} of coded data {data}", shard.index);
+            let what = format!("chunk {} of erasure-coded data {data}", shard.index);
             let bytes = self.io.compute(coded, part, place).await.ok_or_else(|| lost(&what, coded))?;
             self.io.write_shard(coded, part, shard, bytes).await?;
             is_new = true;

@@ -28,7 +28,7 @@ pub enum FsError {
         message: String,
     },
     /// Retried until the limit.
-    #[error("{what}: given up after {attempts} tries in {elapsed:.1?}; the last one: {last}")]
+    #[error("{what}: failed after {attempts} attempts in {elapsed:.1?}; last error: {last}")]
     GaveUp {
         /// What was wanted.
         what: String,
@@ -43,7 +43,8 @@ pub enum FsError {
     },
     /// Every replica's bytes fail their checksum.
     #[error(
-        "{what}: every replica that answered returned bytes that fail their checksum; `ff fs scrub start --wait` says what can be mended"
+        "{what}: checksum mismatch on every reachable replica; run `ff fs scrub start --wait` to \
+         see what can be repaired"
     )]
     Corrupt {
         /// What was wanted.
@@ -58,7 +59,7 @@ pub enum FsError {
         missing: String,
     },
     /// A peer sent something that its protocol does not allow.
-    #[error("{what}: unexpected answer: {detail}")]
+    #[error("{what}: invalid reply: {detail}")]
     Protocol {
         /// What was wanted.
         what: String,

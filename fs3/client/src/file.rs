@@ -110,7 +110,7 @@ impl File {
         if !self.writes {
             return Err(FsError::invalid(
                 ErrorKind::PermissionDenied,
-                format!("inode {} is open for reading only", self.inode.id),
+                format!("cannot write to inode {}: it is open for reading only", self.inode.id),
             ));
         }
         self.report()?;
@@ -118,7 +118,7 @@ impl File {
         if offset.checked_add(len as u64).is_none_or(|end| end > most) {
             return Err(FsError::invalid(
                 ErrorKind::TooLarge,
-                format!("a file of this layout holds at most {most} bytes"),
+                format!("file too large: the maximum size for this layout is {most} bytes"),
             ));
         }
         self.wrote.store(true, Ordering::Release);
@@ -468,7 +468,7 @@ impl Drop for File {
             let runtime = inode.shared.runtime.clone();
             runtime.spawn(async move {
                 if let Err(error) = close(inode, hold, writes).await {
-                    tracing::warn!(%error, "closing a file that was dropped open");
+                    tracing::warn!(%error, "cannot close a file whose handle was dropped");
                 }
             });
         }

@@ -102,7 +102,7 @@ pub struct Page {
 }
 
 fn inode(what: &str, inode: Option<Inode>) -> Result<Inode, FsError> {
-    inode.ok_or_else(|| FsError::protocol(&what, "no inode in the answer"))
+    inode.ok_or_else(|| FsError::protocol(&what, "the reply has no inode"))
 }
 
 /// Target of a symbolic link.
@@ -114,7 +114,7 @@ fn check_name(name: &[u8]) -> Result<(), FsError> {
     if name.len() > NAME_MAX {
         return Err(FsError::invalid(
             ErrorKind::NameTooLong,
-            format!("a name of {} bytes: at most {NAME_MAX} are possible", name.len()),
+            format!("file name too long: {} bytes, the maximum is {NAME_MAX}", name.len()),
         ));
     }
     Ok(())
@@ -152,7 +152,8 @@ impl Fs3 {
             return Err(FsError::invalid(
                 ErrorKind::Unauthenticated,
                 format!(
-                    "the manager at {} belongs to cluster {}, this client to {}: check the address",
+                    "the manager at {} belongs to cluster {}, but this client belongs to cluster \
+                     {}; check the manager address",
                     options.manager, session.cluster_id, options.identity.cluster
                 ),
             ));
@@ -240,7 +241,10 @@ impl Fs3 {
     pub async fn lookup(&self, who: &Credentials, parent: u64, name: &[u8]) -> Result<Inode, FsError> {
         check_name(name)?;
         if *who == Credentials::ROOT && self.shared.meta.names.lacks(&self.shared, parent, name) {
-            return Err(FsError::invalid(ErrorKind::NotFound, format!("there is no {:?}", shown(name))));
+            return Err(FsError::invalid(
+                ErrorKind::NotFound,
+                format!("{:?}: no such file or directory", shown(name)),
+            ));
         }
         // Of others the server has to find out whether they may look.
         if *who == Credentials::ROOT
@@ -270,7 +274,7 @@ impl Fs3 {
                 return Ok(self.with_room(self.view(attr)).await);
             }
         }
-        unreachable!("it is asked until there is an answer")
+        unreachable!("the loop retries until it has a reply")
     }
 
     /// What a lookup has found that did not wait for this client's removals. Where one of them may have been another name of the
@@ -321,7 +325,10 @@ impl Fs3 {
     async fn lookup_listed(&self, parent: u64, name: &[u8]) -> Result<Option<Inode>, FsError> {
         let Shared { meta, leases, .. } = &*self.shared;
         if meta.names.is_removed(&self.shared, parent, name) {
-            return Err(FsError::invalid(ErrorKind::NotFound, format!("{:?} is removed", shown(name))));
+            return Err(FsError::invalid(
+                ErrorKind::NotFound,
+                format!("{:?}: no such file or directory", shown(name)),
+            ));
         }
         if leases.is_old() {
             return Ok(None);
@@ -343,8 +350,9 @@ impl Fs3 {
         };
         // Names that this client has removed may still be in it: those are known.
         let limit = self.shared.options.call_timeout;
-        let listed: Result<ReadDirReply, FsError> =
-            meta.ask_within(limit, "looking ahead", method::READ_DIR, &Credentials::ROOT, request).await;
+        let listed: Result<ReadDirReply, FsError> = meta
+            .ask_within(limit, "prefetching directory entries", method::READ_DIR, &Credentials::ROOT, request)
+            .await;
         if let Ok(listed) = listed {
             meta.listings.fill(before, asked, parent, &listed.entries, lease::now());
         }
@@ -374,7 +382,7 @@ impl Fs3 {
                 return Ok(self.with_room(self.view(attr)).await);
             }
         }
-        unreachable!("it is asked until there is an answer")
+        unreachable!("the loop retries until it has a reply")
     }
 
     /// The answer to a question of that moment may lack what this client had written then: it has published that since,
@@ -393,7 +401,7 @@ impl Fs3 {
 
     /// Changes attributes.
     pub async fn setattr(&self, who: &Credentials, id: u64, change: &SetAttr) -> Result<Inode, FsError> {
-        let what = format!("changing inode {id}");
+        let what = format!("setting attributes of inode {id}");
         self.shared.meta.names.differs(id);
         let Some(length) = change.length else {
             let open = self.shared.find(id);
@@ -419,7 +427,7 @@ impl Fs3 {
         if known.kind() == InodeKind::Directory {
             return Err(FsError::invalid(
                 ErrorKind::IsDirectory,
-                format!("inode {id} is a directory: it has no length to set"),
+                format!("cannot truncate inode {id}: it is a directory"),
             ));
         }
         let open = self.shared.opened(&known)?;
@@ -429,7 +437,7 @@ impl Fs3 {
         if length > most {
             return Err(FsError::invalid(
                 ErrorKind::TooLarge,
-                format!("a file of this layout holds at most {most} bytes"),
+                format!("file too large: the maximum size for this layout is {most} bytes"),
             ));
         }
         let mut change = change.clone();
@@ -636,7 +644,7 @@ impl Fs3 {
             // The file gets new data: nothing of ours may land between. Until it has, others here see what they wrote.
             let _alone = open.gate.write().await;
             if let Err(error) = open.flush().await {
-                tracing::debug!(inode = id, %error, "what was written cannot be published, and is about to be dropped");
+                tracing::debug!(inode = id, %error, "cannot flush buffered writes; they are about to be discarded");
             }
             if open.is_unborn() {
                 open.publish().await?;
@@ -700,7 +708,7 @@ impl Fs3 {
     /// many names it had.
     pub async fn remove_tree(&self, who: &Credentials, parent: u64, name: &[u8]) -> Result<u64, FsError> {
         check_name(name)?;
-        let what = format!("removing {:?} with everything in it", shown(name));
+        let what = format!("removing {:?} recursively", shown(name));
         let request = |caller| RemoveTreeRequest { caller: Some(caller), parent, name: name.to_vec() };
         let reply: RemoveTreeReply =
             self.shared.meta.change_within(LOOKS_THROUGH, &what, method::REMOVE_TREE, who, request).await?;
@@ -789,7 +797,7 @@ impl Fs3 {
             }
         }
         if entries.is_empty() && !reply.end {
-            return Err(FsError::protocol(&what, "an empty page that is not the last"));
+            return Err(FsError::protocol(&what, "empty directory page before the end of the listing"));
         }
         Ok(Page { entries, end: reply.end, parent: reply.parent })
     }

@@ -64,7 +64,7 @@ struct Failure {
 }
 
 pub(crate) fn malformed(what: &str) -> FsError {
-    FsError::protocol(&"the state of the client before", what)
+    FsError::protocol(&"handover state of the previous client", what)
 }
 
 impl Fs3 {
@@ -195,7 +195,7 @@ impl Successor {
         tokio::spawn(Shared::publish_periodically(weak.clone(), every, shared.stop.clone()));
         tokio::spawn(async move {
             if let Err(error) = shared.begin_watching().await {
-                tracing::debug!(%error, "recalls cannot be heard yet");
+                tracing::debug!(%error, "cannot poll for lease recalls yet");
             }
             let listens = shared.listens.clone();
             drop(shared);

@@ -66,10 +66,11 @@ impl Readers {
         }
         // Whoever has the file open was allowed to.
         let request = |caller| OpenRequest { caller: Some(caller), inode_id, ..OpenRequest::default() };
-        match meta.change("keeping a file open", method::OPEN, &Credentials::ROOT, request).await {
+        match meta.change("opening a file session", method::OPEN, &Credentials::ROOT, request).await {
             Ok(OpenReply { session, .. }) => *hold = Hold::Session(session),
             Err(error) => {
-                tracing::warn!(inode = inode_id, %error, "a file is open without a session: it is lost if removed");
+                tracing::warn!(inode = inode_id, %error, "cannot open a session for the file; if it is unlinked while open, its data will be \
+                     lost");
                 if error.kind().is_retryable() {
                     self.add(inode_id, shared);
                 }

@@ -38,7 +38,7 @@ struct Part {
 impl ChunkIo {
     /// How many of these chunks the answer covers, and where they have content.
     async fn map(&self, part: Part) -> Result<(u32, Vec<Range<u64>>), FsError> {
-        let what = format!("map of file data d{} on chain {}", part.data.0, part.chain);
+        let what = format!("reading the extent map of data d{} on chain {}", part.data.0, part.chain);
         let head = self
             .ask_tail(&what, part.chain, method::MAP, |chain_version, target| {
                 let request = MapRequest {
@@ -58,7 +58,7 @@ impl ChunkIo {
             .await?;
         let reply: MapReply = decode(&what, &head)?;
         if reply.count == 0 || reply.count > part.count || !reply.bounds.is_sorted() {
-            return Err(FsError::protocol(&what, "a map that is none"));
+            return Err(FsError::protocol(&what, "malformed extent map"));
         }
         Ok((reply.count, reply.bounds.as_chunks::<2>().0.iter().map(|[from, to]| *from..*to).collect()))
     }
@@ -176,7 +176,9 @@ impl Fs3 {
                 Ok(bytes) => {
                     inode.stored_bytes = Some(bytes.max(hole_map(&inode).required_bytes(inode.length)))
                 }
-                Err(error) => tracing::debug!(%error, "a file with holes is shown as if it had none"),
+                Err(error) => {
+                    tracing::debug!(%error, "cannot query the disk usage of a sparse file; reporting its full size")
+                }
             }
         }
         inode
@@ -187,7 +189,7 @@ impl Fs3 {
         let layout = layout_of(inode)?;
         let chunks = usize::try_from(layout.chunk_count(inode.length)).unwrap_or(usize::MAX);
         let io = &self.shared.io;
-        let what = format!("room of inode {}", inode.inode_id);
+        let what = format!("querying the disk usage of inode {}", inode.inode_id);
         let is_coded = |share: &&Share| share.generation == CODED.get();
         let chunks_of = |share: &Share| u64::from(share.last - share.first) + 1;
         let coded = inode.shares.iter().filter(is_coded).map(chunks_of).sum::<u64>();

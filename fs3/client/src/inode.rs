@@ -163,7 +163,7 @@ impl OpenInode {
             // As long as the server counts on this client, it keeps what is open here.
             ErrorKind::NotFound => FsError::invalid(
                 ErrorKind::Stale,
-                format!("inode {} was removed by another node while this one did not answer", self.id),
+                format!("inode {} was removed by another node while this client was unreachable", self.id),
             ),
             _ => error,
         })
@@ -196,7 +196,7 @@ impl OpenInode {
                 _alone = self.gate.write() => {
                     self.state().lease = Lease::default();
                     if let Err(error) = self.flush().await {
-                        tracing::warn!(inode = self.id, %error, "another node changes a file that cannot be published");
+                        tracing::warn!(inode = self.id, %error, "cannot flush the file before another node changes it");
                     }
                     return;
                 }
@@ -223,11 +223,11 @@ impl OpenInode {
     /// Does `work` on a file that others write, too, while the meta server keeps them away. The caller holds the gate exclusively.
     pub(crate) async fn held<T>(&self, work: impl Future<Output = Result<T, FsError>>) -> Result<T, FsError> {
         self.flush().await?;
-        let (what, root) = ("holding a file", Credentials::ROOT);
+        let (what, root) = ("acquiring exclusive access to a file", Credentials::ROOT);
         let ask = |caller| HoldRequest { caller: Some(caller), inode_id: self.id };
         let reply: InodeReply = self.quietly(self.shared.meta.ask(what, method::HOLD, &root, ask)).await?;
         let done = async {
-            self.learn(&reply.inode.ok_or_else(|| FsError::protocol(&what, "no inode in the answer"))?);
+            self.learn(&reply.inode.ok_or_else(|| FsError::protocol(&what, "the reply has no inode"))?);
             // As whoever holds a file finds it.
             self.state().goes_to_chains = true;
             work.await
@@ -319,20 +319,18 @@ impl OpenInode {
             let reply: Result<InodeReply, FsError> = self
                 .shared
                 .meta
-                .change("publishing a file's length", method::SYNC, &Credentials::ROOT, |caller| {
-                    SyncRequest {
-                        caller: Some(caller),
-                        inode_id: self.id,
-                        length: news.length,
-                        mtime: news.mtime,
-                        truncate_version: Some(news.truncate_version),
-                        tail: news.tail,
-                        release,
-                        made_holes: self.made_holes.load(Ordering::Relaxed),
-                        small: news.small(),
-                        filled: Some(to_wire(&news.filled)),
-                        punched: None,
-                    }
+                .change("committing a file's size", method::SYNC, &Credentials::ROOT, |caller| SyncRequest {
+                    caller: Some(caller),
+                    inode_id: self.id,
+                    length: news.length,
+                    mtime: news.mtime,
+                    truncate_version: Some(news.truncate_version),
+                    tail: news.tail,
+                    release,
+                    made_holes: self.made_holes.load(Ordering::Relaxed),
+                    small: news.small(),
+                    filled: Some(to_wire(&news.filled)),
+                    punched: None,
                 })
                 .await;
             let reply = reply.inspect_err(|error| self.refused(&news, error))?;
@@ -361,7 +359,7 @@ impl OpenInode {
             small: news.small(),
             reserved: true,
         };
-        self.shared.meta.change("making a file", method::NEW_FILE, &birth.who, request).await
+        self.shared.meta.change("committing a deferred create", method::NEW_FILE, &birth.who, request).await
     }
 
     /// Handles a failure of the deferred create. `Ok`: the file exists, because an earlier request got through.
@@ -419,7 +417,7 @@ impl OpenInode {
     pub(crate) fn refused(&self, news: &News, error: &FsError) {
         let mut state = self.state();
         if news.small.is_some() && error.kind() == ErrorKind::Unsupported && !state.attr.is_small {
-            tracing::debug!(inode = self.id, %error, "a small file goes to its chains");
+            tracing::debug!(inode = self.id, %error, "cannot store the file inline; writing it to the storage servers");
             state.goes_to_chains = true;
         }
     }
@@ -443,7 +441,7 @@ impl OpenInode {
         let wanted = GetAttrRequest { inode_id: self.id, with_small: true, ..GetAttrRequest::default() };
         let attr = self.shared.look_with(wanted).await?;
         if attr.small.as_ref().is_some_and(|small| payload_crc(&small.data) != small.crc32c) {
-            let damaged = format!("the data of inode {} were damaged on their way", self.id);
+            let damaged = format!("the inline data of inode {} were corrupted in transit", self.id);
             return Err(FsError::invalid(ErrorKind::Corrupt, damaged));
         }
         self.learn(&attr);
@@ -518,7 +516,7 @@ impl OpenInode {
     /// be published again.
     pub(crate) fn published(&self, attr: Option<&Inode>, news: &News, asked: Asked) -> Result<bool, FsError> {
         let Some(attr) = attr else {
-            return Err(FsError::protocol(&"publishing a file's length", "no inode"));
+            return Err(FsError::protocol(&"committing a file's size", "the reply has no inode"));
         };
         let mut state = self.state();
         if state.era != news.era {
@@ -610,7 +608,7 @@ impl Drop for OpenInode {
         }
         let lost: usize = state.chunks.values().map(|c| c.dirty.bytes()).sum();
         if lost > 0 {
-            tracing::error!(inode = self.id, bytes = lost, "written data dropped unsent");
+            tracing::error!(inode = self.id, bytes = lost, "discarded buffered writes that were not flushed");
             self.shared.budget.give(lost);
         }
         self.shared.forget(self.id);

@@ -105,7 +105,7 @@ impl Lanes {
         let mut pool = self.lock();
         for &LaneState { channel, sequence, rests } in before {
             if channel != self.next_channel.fetch_add(1, Ordering::Relaxed) || sequence > u64::MAX / 2 {
-                return Err(malformed("channels that no client can have had"));
+                return Err(malformed("invalid request channels"));
             }
             match rests {
                 true => pool.resting.push_back((State { channel, sequence }, Instant::now())),

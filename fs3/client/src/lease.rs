@@ -152,7 +152,7 @@ impl Leases {
             if tokio::time::timeout_at(begun + PATIENCE, renewed).await.is_err() {
                 return Err(FsError::NoServer {
                     what: "reading or writing a file".into(),
-                    missing: "the meta server does not answer".into(),
+                    missing: "the metadata server does not respond".into(),
                 });
             }
         }
@@ -305,7 +305,7 @@ impl Shared {
     pub(crate) async fn stop_watching(&self) {
         let leaving = poll(&self.meta, WatchRequest { leaving: true, ..Default::default() });
         if !self.leases.is_old() && !matches!(tokio::time::timeout(LISTENING, leaving).await, Ok(Ok(_))) {
-            tracing::debug!("the meta server did not hear that this client ends");
+            tracing::debug!("cannot notify the metadata server of this client's shutdown");
         }
     }
 
@@ -342,7 +342,7 @@ impl Shared {
                 Ok(reply) => reply,
                 Err(error) => {
                     failures += 1;
-                    tracing::debug!(%error, "recalls cannot be heard");
+                    tracing::debug!(%error, "cannot poll for lease recalls");
                     let delay = Backoff::CLUSTER.delay(failures, Duration::ZERO, rand::random());
                     drop(shared);
                     tokio::time::sleep(delay.unwrap_or(Backoff::CLUSTER.most)).await;
@@ -356,9 +356,7 @@ impl Shared {
                 shared.reset_reservations();
             }
             if !shared.leases.is_present() {
-                tracing::warn!(
-                    "other nodes may have gone on without this one: looking at all open files again"
-                );
+                tracing::warn!("the session with the metadata server expired; revalidating all open files");
                 if !shared.return_after_lapse().await {
                     continue;
                 }
@@ -367,7 +365,9 @@ impl Shared {
                 match shared.tell_held(reply.instance).await {
                     // Its recalls have numbers from there on.
                     Ok(()) => (instance, received) = (reply.instance, reply.instance),
-                    Err(error) => tracing::debug!(%error, "a server that took over does not know our leases"),
+                    Err(error) => {
+                        tracing::debug!(%error, "cannot reclaim leases from the new metadata server")
+                    }
                 }
             }
             for recall in &reply.recalls {
@@ -394,7 +394,7 @@ impl Shared {
             if let Some(open) = self.find(recall.inode_id)
                 && let Err(error) = open.flush().await
             {
-                tracing::warn!(inode = recall.inode_id, %error, "another node looks at a file that cannot be published");
+                tracing::warn!(inode = recall.inode_id, %error, "cannot flush the file for another node that reads it");
             }
             return;
         }
@@ -425,7 +425,7 @@ impl Shared {
                 Ok(attr) => open.learn(&attr),
                 Err(error) if error.kind() == ErrorKind::NotFound => open.give_up(None),
                 Err(error) => {
-                    tracing::warn!(inode = open.id, %error, "nobody knows whether what was written still counts");
+                    tracing::warn!(inode = open.id, %error, "cannot revalidate a file with buffered writes after the session expired; retrying");
                     return false;
                 }
             }
@@ -441,7 +441,7 @@ impl Shared {
     /// As [`Shared::look_at`], with what else is wanted.
     pub(crate) async fn look_with(&self, wanted: GetAttrRequest) -> Result<Inode, FsError> {
         let inode_id = wanted.inode_id;
-        let what = format!("attributes of inode {inode_id}");
+        let what = format!("reading attributes of inode {inode_id}");
         let reply: InodeReply = self
             .meta
             .ask(&what, method::GET_ATTR, &Credentials::ROOT, |caller| GetAttrRequest {
@@ -449,13 +449,13 @@ impl Shared {
                 ..wanted
             })
             .await?;
-        reply.inode.ok_or_else(|| FsError::protocol(&what, "no inode in the answer"))
+        reply.inode.ok_or_else(|| FsError::protocol(&what, "the reply has no inode"))
     }
 }
 
 async fn poll(meta: &MetaIo, request: WatchRequest) -> Result<WatchReply, FsError> {
     let request = |caller| WatchRequest { caller: Some(caller), ..request.clone() };
-    meta.ask_within(LISTENING, "listening for recalls", method::WATCH, &Credentials::ROOT, request).await
+    meta.ask_within(LISTENING, "polling for lease recalls", method::WATCH, &Credentials::ROOT, request).await
 }
 
 /// Tells the server what was carried out, as much as there is at once.
@@ -468,9 +468,9 @@ async fn report(meta: Arc<MetaIo>, done: Arc<Done>, stop: CancellationToken) {
         let ids = std::mem::take(&mut *lock(&done.ids));
         let request = |caller| RecalledRequest { caller: Some(caller), ids: ids.clone() };
         let told: Result<RecalledReply, _> =
-            meta.ask("answering recalls", method::RECALLED, &Credentials::ROOT, request).await;
+            meta.ask("acknowledging lease recalls", method::RECALLED, &Credentials::ROOT, request).await;
         if let Err(error) = told {
-            tracing::warn!(%error, "recalls were carried out, but the meta server did not hear of it");
+            tracing::warn!(%error, "cannot acknowledge lease recalls to the metadata server");
         }
     }
 }

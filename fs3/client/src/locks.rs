@@ -55,13 +55,13 @@ pub struct FileLock {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LockError {
     /// Another owner has one that conflicts.
-    #[error("somebody else has a lock on the file")]
+    #[error("cannot lock the file: another owner holds a conflicting lock")]
     Taken,
     /// Waiting would never end.
-    #[error("the holder of the lock waits for a lock of ours")]
+    #[error("cannot lock the file: waiting for the lock would deadlock")]
     Deadlock,
     /// Over the limit.
-    #[error("there are too many locks: {MOST_LOCKS} are possible on a file, and as many on a node")]
+    #[error("cannot lock the file: the limit of {MOST_LOCKS} locks per file or per node is reached")]
     Full,
     /// Whoever asked does not want it any more.
     #[error("interrupted")]
@@ -223,7 +223,7 @@ impl Shared {
             && let Err(error) = open.flush().await
         {
             // The file's own handles report it; others must not wait for the lock for ever.
-            tracing::warn!(inode, %error, "written data is not published as its lock is given up");
+            tracing::warn!(inode, %error, "cannot flush the file before unlocking it; the next lock holder may miss these writes");
         }
     }
 
@@ -349,7 +349,7 @@ impl Shared {
 }
 
 fn no_answer() -> FsError {
-    let message = "the meta server does not answer".to_owned();
+    let message = "the metadata server does not respond".to_owned();
     FsError::Call { what: "locking a file".into(), kind: ErrorKind::Timeout, message }
 }
 
@@ -382,7 +382,7 @@ impl Fs3 {
     /// Whether the meta server has locks. One of the first release has none.
     pub async fn offers_locks(&self) -> bool {
         let renew = |caller| wire::LockRenewRequest { caller: Some(caller), tenure: 0 };
-        let what = "asking whether there are file locks";
+        let what = "checking for file lock support";
         let reply: Result<wire::LockRenewReply, _> =
             self.shared.meta.ask(what, method::RENEW, &Credentials::ROOT, renew).await;
         !reply.is_err_and(|error| error.kind() == ErrorKind::Unsupported)
@@ -428,13 +428,11 @@ impl Fs3 {
             let tenure = shared.tenure_number().await.ok_or_else(no_answer)?;
             let reply: LockFindReply = shared
                 .meta
-                .ask("asking for a file's locks", method::FIND, &Credentials::ROOT, |caller| {
-                    LockFindRequest {
-                        caller: Some(caller),
-                        tenure,
-                        lock: Some(on_wire(of, lock.range, Some(lock.mode), lock.pid)),
-                        hold_ms,
-                    }
+                .ask("querying a file's locks", method::FIND, &Credentials::ROOT, |caller| LockFindRequest {
+                    caller: Some(caller),
+                    tenure,
+                    lock: Some(on_wire(of, lock.range, Some(lock.mode), lock.pid)),
+                    hold_ms,
                 })
                 .await?;
             match reply.answer() {

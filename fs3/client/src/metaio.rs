@@ -287,7 +287,7 @@ impl MetaIo {
                         // The machine of the one before may be gone, and say nothing.
                         () = self.routing.meta_replaced(first), if self.fixed.is_none() => {
                             nth = 0;
-                            Err(missing("another meta server has taken over"))
+                            Err(missing("the metadata server failed over"))
                         }
                     };
                     match answer {
@@ -304,7 +304,7 @@ impl MetaIo {
                         Err(error) => error,
                     }
                 }
-                (None, _) => missing("the routing table names no meta server"),
+                (None, _) => missing("the routing table lists no metadata server"),
             };
             if !failure.kind().is_retryable() {
                 retry.done();

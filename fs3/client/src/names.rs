@@ -295,7 +295,7 @@ impl Names {
                 births.push(Box::pin(file.publish()));
             }
             for error in all(births).await.into_iter().filter_map(Result::err) {
-                tracing::debug!(%error, "a new file is not made yet");
+                tracing::debug!(%error, "cannot commit a deferred create yet");
             }
         })
     }
@@ -613,7 +613,7 @@ fn time(time: Option<Time>) -> Option<(i64, u32)> {
 
 async fn ask_numbers(shared: Arc<Shared>) {
     let request = |caller| NumbersRequest { caller: Some(caller) };
-    let what = "numbers for new files";
+    let what = "preallocating inode numbers";
     let reply: Result<NumbersReply, FsError> =
         shared.meta.ask(what, method::NUMBERS, &Credentials::ROOT, request).await;
     let mut numbers = lock(&shared.meta.names.numbers);
@@ -623,19 +623,21 @@ async fn ask_numbers(shared: Arc<Shared>) {
             // The last ones of before are lost, which is harmless.
             (numbers.inodes, numbers.sessions) = (inode_id..inode_id + count, session..session + count);
         }
-        Err(error) => tracing::debug!(%error, "new files wait for the meta server"),
+        Err(error) => tracing::debug!(%error, "cannot preallocate inode numbers; creates stay synchronous"),
     }
 }
 
 async fn open(shared: Arc<Shared>, id: u64) {
     let (names, lapses) = (&shared.meta.names, shared.leases.lapses());
     let request = |caller| HoldNamesRequest { caller: Some(caller), inode_id: id };
-    let reply: Result<HoldNamesReply, FsError> =
-        shared.meta.change("answering for names", method::HOLD_NAMES, &Credentials::ROOT, request).await;
+    let reply: Result<HoldNamesReply, FsError> = shared
+        .meta
+        .change("acquiring a directory delegation", method::HOLD_NAMES, &Credentials::ROOT, request)
+        .await;
     let reply = match reply {
         Ok(reply) => reply,
         Err(error) => {
-            tracing::debug!(inode = id, %error, "names wait for the meta server");
+            tracing::debug!(inode = id, %error, "cannot acquire a directory delegation; creates and unlinks stay synchronous");
             names.lock().insert(id, Dir::Rests { until: lease::now().after(RESTS) });
             return;
         }
@@ -694,7 +696,7 @@ async fn list(shared: &Shared, id: u64) -> Option<Vec<Vec<u8>>> {
     let limit = shared.options.call_timeout;
     let listed: Result<ReadDirReply, FsError> = shared
         .meta
-        .ask_within(limit, "finding out what is there", method::READ_DIR, &Credentials::ROOT, request)
+        .ask_within(limit, "listing a delegated directory", method::READ_DIR, &Credentials::ROOT, request)
         .await;
     listed
         .ok()
@@ -704,11 +706,13 @@ async fn list(shared: &Shared, id: u64) -> Option<Vec<Vec<u8>>> {
 
 async fn close(shared: Arc<Shared>, inode_id: u64, session: u64) {
     let request = |caller| CloseRequest { caller: Some(caller), inode_id, session, ..Default::default() };
-    let closed: Result<CloseReply, FsError> =
-        shared.meta.change("giving a directory back", method::CLOSE, &Credentials::ROOT, request).await;
+    let closed: Result<CloseReply, FsError> = shared
+        .meta
+        .change("returning a directory delegation", method::CLOSE, &Credentials::ROOT, request)
+        .await;
     if let Err(error) = closed {
         // Mostly: the directory is removed.
-        tracing::debug!(inode = inode_id, %error, "a directory was not given back");
+        tracing::debug!(inode = inode_id, %error, "cannot return a directory delegation");
     }
 }
 
@@ -763,16 +767,18 @@ async fn remove(shared: &Shared, id: u64, session: u64, names: &[Vec<u8>], mtime
             names: some.to_vec(),
             mtime,
         };
-        let reply: Result<RemoveNamesReply, FsError> =
-            shared.meta.change("removing names", method::REMOVE_NAMES, &Credentials::ROOT, request).await;
+        let reply: Result<RemoveNamesReply, FsError> = shared
+            .meta
+            .change("committing deferred unlinks", method::REMOVE_NAMES, &Credentials::ROOT, request)
+            .await;
         match reply {
             Ok(reply) => left = &left[(reply.removed as usize).clamp(1, some.len())..],
             Err(error) if error.kind().is_retryable() && !shared.stop.is_cancelled() => {
-                tracing::warn!(inode = id, %error, "names are not removed yet; trying again");
+                tracing::warn!(inode = id, %error, "cannot commit deferred unlinks; retrying");
                 tokio::time::sleep(AGAIN).await;
             }
             Err(error) => {
-                tracing::error!(inode = id, names = left.len(), %error, "names that programs removed are still there");
+                tracing::error!(inode = id, names = left.len(), %error, "cannot commit deferred unlinks; the files still exist and must be removed again");
                 return;
             }
         }

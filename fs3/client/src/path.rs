@@ -53,7 +53,7 @@ impl Fs3 {
             if inode.kind() == InodeKind::Symlink && (follow || !rest.is_empty()) {
                 links += 1;
                 if links > MOST_LINKS {
-                    return Err(FsError::invalid(ErrorKind::Loop, "too many symbolic links"));
+                    return Err(FsError::invalid(ErrorKind::Loop, "too many levels of symbolic links"));
                 }
                 let target = String::from_utf8_lossy(crate::symlink_target(&inode));
                 if target.starts_with('/') {
@@ -70,7 +70,7 @@ impl Fs3 {
             }
             trail.push(inode);
         }
-        trail.pop().ok_or_else(|| FsError::invalid(ErrorKind::Internal, "a path without a root"))
+        trail.pop().ok_or_else(|| FsError::invalid(ErrorKind::Internal, "the path has no root"))
     }
 
     /// Splits `path` into the inode of its directory and its last name.
@@ -80,7 +80,7 @@ impl Fs3 {
         if name.is_empty() || name == "." || name == ".." {
             return Err(FsError::invalid(
                 ErrorKind::InvalidArgument,
-                format!("{path:?} names no entry of a directory"),
+                format!("{path:?} does not name a directory entry"),
             ));
         }
         let parent = self.stat_path(who, dir, true).await?;
@@ -105,7 +105,7 @@ impl Fs3 {
                     _ => {
                         return Err(FsError::invalid(
                             ErrorKind::NotFound,
-                            format!("inode {id} has no path now"),
+                            format!("inode {id} no longer has a path"),
                         ));
                     }
                 }
@@ -234,7 +234,7 @@ impl Fs3 {
         if !recursive {
             return Err(FsError::invalid(
                 ErrorKind::IsDirectory,
-                format!("{path}: is a directory; use -r to remove it with its content"),
+                format!("{path}: is a directory; use -r to remove it recursively"),
             ));
         }
         match self.remove_tree(who, parent.inode_id, name.as_bytes()).await {

@@ -92,7 +92,7 @@ impl OpenInode {
         let what = "recording a hole";
         let reply: InodeReply =
             self.shared.meta.change(what, method::SYNC, &Credentials::ROOT, request).await?;
-        self.learn(&reply.inode.ok_or_else(|| FsError::protocol(&what, "no inode in the answer"))?);
+        self.learn(&reply.inode.ok_or_else(|| FsError::protocol(&what, "the reply has no inode"))?);
         self.state().filled.truncate(0);
         Ok(())
     }

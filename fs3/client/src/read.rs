@@ -296,9 +296,10 @@ impl Fs3 {
         for FileRange { file, offset, len } in ranges {
             let plan = match Arc::ptr_eq(&file.inode.shared, &self.shared) {
                 true => file.plan(*offset, *len, true),
-                false => {
-                    Err(FsError::invalid(ErrorKind::InvalidArgument, "the file is open in another client"))
-                }
+                false => Err(FsError::invalid(
+                    ErrorKind::InvalidArgument,
+                    "the file handle belongs to another client",
+                )),
             };
             results.push(plan.map(|plan| {
                 if let Some((plan, reading)) = plan {

@@ -29,7 +29,7 @@ impl Fs3 {
         };
         let what = "salvaging orphaned data";
         let reply: InodeReply = self.shared.meta.change(what, method::ADOPT, who, request).await?;
-        reply.inode.ok_or_else(|| FsError::protocol(&what, "no inode"))
+        reply.inode.ok_or_else(|| FsError::protocol(&what, "the reply has no inode"))
     }
 
     /// Deletes the data permanently, except those that a file refers to. Returns the number of chunks deleted so far, and the
@@ -43,7 +43,7 @@ impl Fs3 {
                     if reply.in_use > 0 {
                         tracing::warn!(
                             count = reply.in_use,
-                            "data that looked orphaned are in use, and are kept"
+                            "kept data that looked orphaned, because a file refers to them"
                         );
                     }
                 }

@@ -320,7 +320,7 @@ impl OpenInode {
         if end <= reply.length {
             return Ok(());
         }
-        let message = format!("inode {} would be longer than a quota allows", self.id);
+        let message = format!("cannot extend inode {}: quota exceeded", self.id);
         Err(FsError::invalid(ErrorKind::QuotaExceeded, message))
     }
 }

@@ -103,7 +103,8 @@ impl Fs3 {
         // Nothing at all means that the servers have not told yet.
         let free = if space.total_bytes == 0 { u64::MAX } else { space.free_bytes };
         if missing > free {
-            let message = format!("{missing} more bytes do not fit: {free} are free");
+            let message =
+                format!("cannot allocate {missing} bytes: only {free} bytes of disk space are free");
             return Err(FsError::invalid(ErrorKind::NoSpace, message));
         }
         file.extend(if keep_size { 0 } else { end }).await?;

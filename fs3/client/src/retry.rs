@@ -49,7 +49,7 @@ impl<'a> Retry<'a> {
                 last: failure.to_string(),
             });
         };
-        tracing::debug!(error = %failure, attempt = self.attempts, ?delay, "trying again");
+        tracing::debug!(error = %failure, attempt = self.attempts, ?delay, "retrying");
         tokio::select! {
             () = tokio::time::sleep(delay) => {}
             () = news => {

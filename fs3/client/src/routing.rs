@@ -114,7 +114,8 @@ impl RoutingCache {
         stop: CancellationToken,
     ) -> Result<Self, FsError> {
         let first = patiently(|| manager.get_routing(GetRoutingRequest::default())).await;
-        let first = first.map_err(|error| FsError::Remote { what: "routing table".into(), error })?;
+        let first =
+            first.map_err(|error| FsError::Remote { what: "fetching the routing table".into(), error })?;
         add(&stats.routing_updates, 1);
         let known = first.version;
         let (sender, newest) = watch::channel(Arc::new(Routing::new(first)));

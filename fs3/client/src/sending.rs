@@ -242,7 +242,8 @@ impl OpenInode {
         FsError::invalid(
             ErrorKind::Internal,
             format!(
-                "inode {} was changed by another node while this one did not answer: what was written and not synced is lost",
+                "buffered writes to inode {} were lost: another node changed the file while this \
+                 client was unreachable",
                 self.id
             ),
         )

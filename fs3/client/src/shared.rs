@@ -139,7 +139,7 @@ impl Shared {
                     if inode.flush_data().await
                         && let Err(error) = inode.publish().await
                     {
-                        tracing::debug!(inode = inode.id, %error, "a small file still takes room");
+                        tracing::debug!(inode = inode.id, %error, "cannot flush inline data; they stay in the write buffer");
                         inode.shared.buffers(&inode);
                     }
                 });
@@ -188,7 +188,7 @@ impl Shared {
                 if inode.has_dirty() {
                     shared.runtime.spawn(async move {
                         if let Err(error) = inode.flush().await {
-                            tracing::warn!(inode = inode.id, %error, "length not published; trying again");
+                            tracing::warn!(inode = inode.id, %error, "cannot commit the file size; retrying");
                         }
                     });
                 }

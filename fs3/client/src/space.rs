@@ -59,7 +59,7 @@ impl SpaceCache {
         let space = match session.manager().get_routing(GetRoutingRequest::default()).await {
             Ok(table) => Space::of(&table),
             Err(error) => {
-                tracing::debug!(%error, "free space is shown as it was last known");
+                tracing::debug!(%error, "cannot fetch disk usage from the manager; reporting the last known values");
                 known.map_or_else(|| Space::of(routing.current().table()), |(_, space)| space)
             }
         };
@@ -76,7 +76,7 @@ impl Fs3 {
     pub async fn statfs(&self, id: u64) -> Result<StatFs, FsError> {
         let shared = &self.shared;
         let root = Credentials::ROOT;
-        let names = shared.meta.ask("file system statistics", method::STAT_FS, &root, |caller| {
+        let names = shared.meta.ask("reading file system statistics", method::STAT_FS, &root, |caller| {
             StatFsRequest { caller: Some(caller), inode_id: id }
         });
         let (reply, space) = tokio::join!(names, shared.space.look(&shared.session, self.routing()));

@@ -122,7 +122,7 @@ pub(crate) fn layout_of(attr: &Inode) -> Result<Layout, FsError> {
     let layout = attr.layout.as_ref().ok_or_else(|| {
         FsError::invalid(
             ErrorKind::InvalidArgument,
-            format!("inode {} has no data: not a regular file", attr.inode_id),
+            format!("cannot read or write inode {}: it is not a regular file", attr.inode_id),
         )
     })?;
     Ok(Layout::new(layout.chunk_bytes, layout.chains.iter().copied().map(ChainId).collect())?)
@@ -133,8 +133,9 @@ pub(crate) fn shares_of(attr: &Inode) -> Result<Shares, FsError> {
         span: (share.first, share.last),
         data: (DataId(share.data_id), Generation(share.generation)),
     });
-    Shares::new(shares.collect())
-        .ok_or_else(|| FsError::protocol(&format!("inode {}", attr.inode_id), "shared data in no order"))
+    Shares::new(shares.collect()).ok_or_else(|| {
+        FsError::protocol(&format!("inode {}", attr.inode_id), "invalid list of shared extents")
+    })
 }
 
 impl State {

@@ -35,7 +35,7 @@ impl Fs3 {
                 name: name.to_vec(),
             };
             let reply: ListTrashReply =
-                self.shared.meta.ask("listing removed names", method::LIST_TRASH, who, request).await?;
+                self.shared.meta.ask("listing the trash", method::LIST_TRASH, who, request).await?;
             trash.names.extend(reply.names);
             trash.keeps = Duration::from_secs(reply.keep_s.into());
             if reply.next.is_empty() {
@@ -53,7 +53,7 @@ impl Fs3 {
         (dir, removed): (u64, &KeptName),
         (parent, name): (u64, &[u8]),
     ) -> Result<(), FsError> {
-        let what = format!("bringing back {:?}", String::from_utf8_lossy(&removed.name));
+        let what = format!("restoring {:?} from the trash", String::from_utf8_lossy(&removed.name));
         loop {
             let request = |caller| RestoreRequest {
                 caller: Some(caller),

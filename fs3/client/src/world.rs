@@ -28,7 +28,7 @@ struct Network {
 pub(crate) fn connect(options: &ClientOptions) -> Result<Arc<dyn World>, FsError> {
     let ClientOptions { manager: address, identity, .. } = options;
     let manager = Link::open(address, &identity.secret).map_err(|error| {
-        FsError::invalid(ErrorKind::InvalidArgument, format!("the manager's address: {error}"))
+        FsError::invalid(ErrorKind::InvalidArgument, format!("invalid manager address: {error}"))
     })?;
     Ok(Arc::new(Network {
         servers: Client::of(identity.clone(), Traffic::Storage),

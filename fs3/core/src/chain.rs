@@ -153,19 +153,19 @@ impl Chain {
         targets.sort_unstable();
         targets.dedup();
         if targets.len() != self.members.len() {
-            Err("a target stands twice in the chain")
+            Err("a target appears twice in the chain")
         } else if !self.members.is_sorted_by_key(|m| m.state) {
             Err("members are not in chain order")
         } else if serving + lastsrv == 0 {
-            Err("no member is complete: the chain's data would be given up")
+            Err("no member is up to date, so the chain's data would be lost")
         } else if serving > 0 && lastsrv > 0 {
-            Err("lastsrv beside serving: it misses the writes made since")
+            Err("a lastsrv member exists beside a serving one, although it misses later writes")
         } else if syncing > 1 {
-            Err("two members are filled at once")
+            Err("two members are resyncing at once")
         } else if syncing > 0 && serving == 0 {
-            Err("a member is filled by nobody")
+            Err("a member is resyncing without a serving source")
         } else if self.version == ChainVersion(0) {
-            Err("version zero means none")
+            Err("the chain version is zero")
         } else {
             Ok(())
         }

@@ -139,7 +139,8 @@ impl FromStr for Scheme {
         });
         scheme.ok_or_else(|| {
             format!(
-                "{text:?} is no scheme: expected 2 to {MOST_DATA} data chunks and 1 to {MOST_PARITY} parity chunks, such as 6+2"
+                "invalid erasure coding scheme {text:?}: expected 2 to {MOST_DATA} data chunks and \
+                 1 to {MOST_PARITY} parity chunks, such as 6+2"
             )
         })
     }

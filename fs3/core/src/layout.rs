@@ -27,10 +27,10 @@ pub enum LayoutError {
     #[error("chunk size {0} is not between {MIN_CHUNK_BYTES} and {MAX_CHUNK_BYTES} bytes")]
     ChunkBytes(u32),
     /// No chain, or too many.
-    #[error("a layout of {0} chains: between 1 and {MAX_CHAINS} are possible")]
+    #[error("invalid layout with {0} chains: it must have 1 to {MAX_CHAINS}")]
     Chains(usize),
     /// The offset lies past the last byte that chunk indices can name.
-    #[error("offset {offset} is past the largest file of this layout, {most} bytes")]
+    #[error("offset {offset} exceeds the maximum file size for this layout, {most} bytes")]
     TooFar {
         /// What was asked.
         offset: u64,

@@ -369,7 +369,7 @@ impl<B> Node<B> {
         let slot = self.slots.entry(target).or_insert_with(|| Slot::new(chain.clone(), pause));
         if retiring {
             if !std::mem::replace(&mut slot.retired, true) {
-                self.close(target, Then::Shut("another target has taken its place".into()));
+                self.close(target, Then::Shut("it was replaced by another target".into()));
             }
             return;
         }
@@ -396,7 +396,7 @@ impl<B> Node<B> {
             Verdict::Open => self.open(target, false, None),
             Verdict::Reopen => self.close(target, Then::Open { may_empty: true }),
             Verdict::Hold => {
-                let why = "it waits to be taken out of the chain before it is filled";
+                let why = "it must be marked offline in its chain before it can resync";
                 self.close(target, Then::Shut(why.into()));
             }
             Verdict::Lost => self.shut(target, MISSING.into(), false),

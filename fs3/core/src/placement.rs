@@ -44,7 +44,7 @@ pub fn default_chains_per_node(nodes: usize, replication: usize) -> usize {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlacementError {
     /// No nodes, or too many.
-    #[error("{0} storage nodes were given; chains need 1 to {MAX_NODES}")]
+    #[error("cannot place chains on {0} storage nodes: 1 to {MAX_NODES} are supported")]
     Nodes(usize),
     /// A node is listed twice.
     #[error("storage node {0} is listed twice")]
@@ -58,10 +58,10 @@ pub enum PlacementError {
         nodes: usize,
     },
     /// No chains, or too many.
-    #[error("{0} chains per node were asked for; choose 1 to {MAX_CHAINS_PER_NODE}")]
+    #[error("cannot place {0} chains per node: choose 1 to {MAX_CHAINS_PER_NODE}")]
     Chains(usize),
     /// Another release's.
-    #[error("placement version {0} is not known here; this release knows 1 to {PLACEMENT_VERSION}")]
+    #[error("unknown placement version {0}: this program supports 1 to {PLACEMENT_VERSION}; upgrade it")]
     Version(u32),
 }
 

@@ -130,7 +130,7 @@ impl Core {
 
     async fn drop_name(&self, parent: u64, name: Vec<u8>) {
         let drop = move |notifier: &Notifier| notifier.inval_entry(INodeNo(parent), OsStr::from_bytes(&name));
-        self.notify_patiently("a name", drop).await;
+        self.notify_patiently("directory entry", drop).await;
     }
 
     /// Makes the kernel ask for every name again at its next use. False: it cannot.

@@ -165,7 +165,7 @@ impl Core {
             && let Err(error) = send(notifier)
         {
             // Mostly: it has nothing of the inode.
-            tracing::trace!(what, %error, "the kernel did not drop anything");
+            tracing::trace!(what, %error, "kernel cache invalidation failed");
         }
     }
 
@@ -178,7 +178,7 @@ impl Core {
         if let Some(notifier) = self.notifier().cloned()
             && let Err(error) = notifier.patiently(send).await
         {
-            tracing::trace!(what, %error, "the kernel did not drop anything");
+            tracing::trace!(what, %error, "kernel cache invalidation failed");
         }
     }
 }
@@ -221,7 +221,7 @@ impl Filesystem for MountFs {
         ];
         for flag in wanted {
             if config.add_capabilities(flag).is_err() {
-                tracing::debug!(?flag, "not offered by this kernel");
+                tracing::debug!(?flag, "the kernel does not support this FUSE capability");
             }
         }
         let maps_direct = config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok();
@@ -232,7 +232,7 @@ impl Filesystem for MountFs {
         {
             tracing::warn!(
                 ?missing,
-                "this kernel keeps file locks to itself: they do not hold on other nodes"
+                "the kernel does not forward file locks to FUSE; locks apply only on this node"
             );
         }
         // Without leases nobody would say that another node has changed a list.

@@ -250,7 +250,7 @@ impl Core {
             let change = SetAttr { mode: Some(mode), ..SetAttr::default() };
             match self.fs.setattr(&Credentials::ROOT, id, &change).await {
                 Ok(_) => self.drop_attributes(id),
-                Err(error) => tracing::warn!(inode = id, %error, "set-user-id not cleared"),
+                Err(error) => tracing::warn!(inode = id, %error, "cannot clear the set-user-ID bit"),
             }
         }
     }

@@ -83,7 +83,7 @@ fn range(lock: &Lock) -> Option<LockRange> {
 
 fn errno(error: &LockError) -> Errno {
     if let LockError::Failed(error) = error {
-        tracing::warn!(%error, "a file lock cannot be had");
+        tracing::warn!(%error, "file lock request failed");
     }
     Errno::from_i32(error.errno())
 }
@@ -242,7 +242,7 @@ impl Core {
                 if !reply.ok() {
                     // The program has died while it waited, and may have closed its files already.
                     if let Err(error) = self.give_back(of, range).await {
-                        tracing::warn!(inode = ino.0, %error, "the lock of a killed program ends later than it");
+                        tracing::warn!(inode = ino.0, %error, "cannot release the lock of a killed process yet");
                     }
                 }
             }
@@ -288,7 +288,7 @@ impl Core {
     async fn end_locks(&self, inode: u64, ends: impl Fn(&Taken) -> bool) {
         for of in self.locked.end(inode, ends) {
             if let Err(error) = self.fs.release_owner(of).await {
-                tracing::warn!(inode, %error, "a file lock ends later than its owner");
+                tracing::warn!(inode, %error, "cannot release the locks of a closed file yet");
             }
         }
     }

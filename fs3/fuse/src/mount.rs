@@ -67,19 +67,21 @@ impl Default for MountOptions {
 pub enum MountError {
     /// Only root may mount.
     #[error(
-        "mounting needs root: run the command with sudo, or use `ff fs get` and `ff fs put` without a mount"
+        "mounting requires root: run the command with sudo, or use `ff fs get` and `ff fs put` \
+         without a mount"
     )]
     NotRoot,
     /// The kernel has no FUSE.
     #[error(
-        "/dev/fuse cannot be opened ({0}): load the kernel's fuse module, or pass the device to this container"
+        "cannot open /dev/fuse ({0}): load the kernel's fuse module, or pass the device to this \
+         container"
     )]
     NoFuse(io::Error),
     /// The mount point does not exist or cannot be looked at.
-    #[error("cannot mount on {}: {source}; make the directory first", path.display())]
+    #[error("cannot mount on {}: {source}; create the directory first", path.display())]
     Missing { path: PathBuf, source: io::Error },
     /// A mount whose server is gone lies there.
-    #[error("{} is a mount whose server is gone: run `ff fs umount {}` first", .0.display(), .0.display())]
+    #[error("{} is a stale mount whose process has exited: run `ff fs umount {}` first", .0.display(), .0.display())]
     Dead(PathBuf),
     /// The mount point is not a directory.
     #[error("cannot mount on {}: it is not a directory", .0.display())]
@@ -88,10 +90,10 @@ pub enum MountError {
     #[error("cannot mount on {}: the directory is not empty, and a mount would hide its entries", .0.display())]
     NotEmpty(PathBuf),
     /// Something is mounted there.
-    #[error("{} is a mount point already: unmount it first, or choose another directory", .0.display())]
+    #[error("{} is already a mount point: unmount it first, or choose another directory", .0.display())]
     Busy(PathBuf),
     /// The root directory cannot be had from the cluster.
-    #[error("the cluster does not answer for its root directory: {0}")]
+    #[error("cannot read the root directory from the cluster: {0}")]
     Cluster(fs3_client::FsError),
     /// There is no tokio runtime to run operations on.
     #[error("mount was called outside a tokio runtime")]
@@ -166,9 +168,9 @@ impl Core {
     /// without either.
     pub(crate) fn open_doors(self: &Arc<Self>, rings: Option<(UnixListener, Address)>) -> Option<Door> {
         if let Err(error) = self.listen(rings) {
-            tracing::warn!(%error, "programs get no rings on this mount");
+            tracing::warn!(%error, "cannot listen for ring clients; I/O rings are unavailable on this mount");
         }
-        Door::open(self).inspect_err(|error| tracing::warn!(%error, "this mount cannot be handed over")).ok()
+        Door::open(self).inspect_err(|error| tracing::warn!(%error, "cannot listen for handover requests; a remount will have to replace this mount")).ok()
     }
 }
 

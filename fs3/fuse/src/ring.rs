@@ -115,7 +115,7 @@ impl Ring {
             if new > entries {
                 return tracing::warn!(
                     user = self.user,
-                    "a ring ends: its program submits more than there is room for"
+                    "closing a ring: its program submitted more requests than the ring has entries"
                 );
             }
             let (mut batch, mut cost) = (Vec::with_capacity(new as usize), 0);

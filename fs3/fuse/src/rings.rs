@@ -173,9 +173,9 @@ async fn accept(core: Weak<Core>, listener: Arc<Listener>, connected: Arc<RwLock
         drop(counted);
         });
                         }
-                        Ok(_) => tracing::warn!(rings = limits.rings, "a program gets no ring: there are too many"),
+                        Ok(_) => tracing::warn!(rings = limits.rings, "refused a ring: the mount has reached its limit of rings"),
                         Err(error) => {
-                            tracing::warn!(%error, "a program gets no ring");
+                            tracing::warn!(%error, "cannot accept a ring connection");
                             tokio::time::sleep(AGAIN).await;
                         }
                     },
@@ -201,7 +201,7 @@ async fn serve(core: Arc<Core>, mut stream: UnixStream, limits: Limits) {
     let (ring, memory) = match Shared::create(layout) {
         Ok((shared, memory)) => (Arc::new(Ring::new(shared, stream, peer.uid(), peer.pid())), memory),
         Err(error) => {
-            tracing::warn!(%error, "a program gets no ring");
+            tracing::warn!(%error, "cannot create the shared memory for a ring");
             return refuse(&stream, Errno::from_i32(error.raw_os_error().unwrap_or(libc::ENOMEM)));
         }
     };
@@ -210,14 +210,17 @@ async fn serve(core: Arc<Core>, mut stream: UnixStream, limits: Limits) {
         let others = open.values().map(|ring| (ring.user, ring.bytes()));
         if !limits.allow(peer.uid(), hello.bytes, others) {
             drop(open);
-            tracing::warn!(user = peer.uid(), "a program gets no ring: its user has too many");
+            tracing::warn!(
+                user = peer.uid(),
+                "refused a ring: the limit on rings or ring memory for this user or mount is reached"
+            );
             return refuse(&ring.stream, Errno::from_i32(libc::EUSERS));
         }
         open.insert(secret, ring.clone());
     }
     let _open = Open { core: &core, secret };
     if let Err(error) = send(&ring.stream, Welcome { errno: 0, ring: secret }, Some(memory)) {
-        return tracing::debug!(%error, "a program has gone before it had its ring");
+        return tracing::debug!(%error, "the program disconnected before its ring was set up");
     }
     ring.serve(&core).await;
 }

@@ -44,7 +44,7 @@ impl Shared {
         if rustix::fs::fstat(memory)?.st_size != layout.data().end as i64 {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "the mount sent other memory than it was asked for",
+                "cannot map the ring: the mount sent shared memory of the wrong size",
             ));
         }
         let shared = Self::map(memory, layout, MapFlags::SHARED | MapFlags::POPULATE)?;
@@ -165,7 +165,10 @@ impl Shared {
     /// Where a part of the data area lies in this process. Panics if it does not lie in it as a whole.
     pub fn data(&self, place: usize, length: usize) -> NonNull<u8> {
         let data = self.layout.data();
-        assert!(place <= data.len() && length <= data.len() - place, "outside of the ring's memory");
+        assert!(
+            place <= data.len() && length <= data.len() - place,
+            "the range is outside the ring's memory"
+        );
         // SAFETY: it lies in the mapping.
         unsafe { self.start.add(data.start + place) }
     }

@@ -46,12 +46,12 @@ fn unsupported(why: &'static str) -> io::Error {
 fn foreign() -> io::Error {
     io::Error::new(
         io::ErrorKind::PermissionDenied,
-        "a ring belongs to the process that opened it: open one after the fork",
+        "a ring belongs to the process that opened it: open a new one after the fork",
     )
 }
 
 fn ended() -> io::Error {
-    io::Error::new(io::ErrorKind::NotConnected, "the mount has ended")
+    io::Error::new(io::ErrorKind::NotConnected, "the ring is disconnected: the mount has ended")
 }
 
 impl Ring {
@@ -64,25 +64,32 @@ impl Ring {
             bytes: bytes.max(1).checked_next_multiple_of(4096).ok_or(io::ErrorKind::InvalidInput)? as u64,
         };
         let layout = Layout::new(hello).ok_or_else(|| {
-            io::Error::new(io::ErrorKind::InvalidInput, "a ring has at most 4096 entries and 256 MiB")
+            io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "cannot open a ring: the maximum is 4096 entries and 256 MiB",
+            )
         })?;
         // SAFETY: the answer fits into what the number says.
         let address = unsafe { rustix::ioctl::ioctl(file, Getter::<{ question::ADDRESS }, [u8; 64]>::new()) };
-        let address = address.map_err(|_| unsupported("the file lies on no mount that has a ring"))?;
-        let address =
-            Address::decode(&address).ok_or_else(|| unsupported("the mount's ring is of another release"))?;
+        let address = address.map_err(|_| {
+            unsupported("cannot open a ring: the file is not on an fs3 mount that supports rings")
+        })?;
+        let address = Address::decode(&address).ok_or_else(|| {
+            unsupported("cannot open a ring: the mount uses an incompatible protocol version")
+        })?;
         let address = SocketAddrUnix::new_abstract_name(address.name())?;
         let flags = SocketFlags::CLOEXEC;
         let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
         rustix::net::connect(&socket, &address).map_err(|_| {
-            unsupported("the mount cannot be reached from here: it is in another network namespace")
+            unsupported("cannot open a ring: the mount is unreachable, probably in another network namespace")
         })?;
         rustix::net::send(&socket, &hello.encode(), SendFlags::NOSIGNAL)?;
         let (welcome, memory) = receive(&socket)?;
         if welcome.errno != 0 {
             return Err(io::Error::from_raw_os_error(welcome.errno));
         }
-        let memory = memory.ok_or_else(|| unsupported("the mount sent no memory"))?;
+        let memory =
+            memory.ok_or_else(|| unsupported("cannot open a ring: the mount sent no shared memory"))?;
         let shared = ManuallyDrop::new(Shared::open(&memory, layout)?);
         let (secret, process) = (welcome.ring, rustix::process::getpid());
         Ok(Self { socket, shared, secret, written: 0, submitted: 0, taken: 0, process })
@@ -160,7 +167,7 @@ impl Ring {
         }
         let length = place.len() as u64;
         if place.end > self.size() || length > MOST_READ {
-            let why = "more than 64 MiB at once, or outside of the ring's memory";
+            let why = "invalid ring request: it exceeds 64 MiB or lies outside the ring's memory";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
         }
         self.check()?;
@@ -282,7 +289,7 @@ impl Drop for Ring {
 fn receive(socket: &OwnedFd) -> io::Result<(Welcome, Option<OwnedFd>)> {
     let patience = Timespec::try_from(GREETING).expect("a few seconds");
     if rustix::event::poll(&mut [PollFd::new(socket, PollFlags::IN)], Some(&patience))? == 0 {
-        return Err(unsupported("the mount does not answer"));
+        return Err(unsupported("cannot open a ring: the mount does not respond"));
     }
     let mut bytes = [0; 24];
     let mut room = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -294,5 +301,10 @@ fn receive(socket: &OwnedFd) -> io::Result<(Welcome, Option<OwnedFd>)> {
         _ => None,
     });
     let welcome = if received.bytes == bytes.len() { Welcome::decode(&bytes) } else { None };
-    Ok((welcome.ok_or_else(|| unsupported("the mount's ring is of another release"))?, memory))
+    Ok((
+        welcome.ok_or_else(|| {
+            unsupported("cannot open a ring: the mount uses an incompatible protocol version")
+        })?,
+        memory,
+    ))
 }

@@ -273,7 +273,11 @@ async fn a_target_that_is_asked_to_stop_does_and_is_removed_only_when_it_is_buri
     client.write(0, 0, &whole).await;
     cluster.manager.retire(Some(3));
     cluster.manager.wait_serving(2).await;
-    assert!(cluster.manager.reason(3).contains("taken its place"), "{}", cluster.manager.reason(3));
+    assert!(
+        cluster.manager.reason(3).contains("replaced by another target"),
+        "{}",
+        cluster.manager.reason(3)
+    );
     assert!(cluster.target_dir(3).join("volume").exists());
     // A restart does not bring it back.
     cluster.stop_node(3).await;
@@ -433,7 +437,7 @@ async fn bad_requests_are_refused_by_name_and_change_nothing() {
         (
             |r| (r.kind, r.crc32c) = (sp::UpdateKind::Replace.into(), Digest::of(b"evil")),
             ErrorKind::InvalidArgument,
-            "for replicas only",
+            "only a predecessor in the chain may replace",
         ),
         (|r| r.offset = (1 << 20) - 3, ErrorKind::InvalidArgument, "does not fit"),
         (|r| (r.offset, r.chunk_bytes) = (u32::MAX, u32::MAX), ErrorKind::InvalidArgument, "does not fit"),

@@ -87,7 +87,7 @@ pub(crate) async fn open(client: &Fs3, path: &str, bytes: u64) -> (Arc<File>, bo
     }
     let file = client.create_path(&who, path, 0o644).await.expect("the file can be made");
     file.extend(bytes).await.expect("the file can have this size");
-    file.fsync().await.expect("its length can be published");
+    file.fsync().await.expect("its length can be flushed");
     (Arc::new(file), false)
 }
 

@@ -58,21 +58,21 @@ fn main() {
         return servers::serve(&arguments[1..]);
     }
     let settings = parse(arguments);
-    std::fs::create_dir_all(&settings.dir).expect("the folder can be made");
+    std::fs::create_dir_all(&settings.dir).expect("the directory can be created");
     let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     println!("load average {}; {} MiB, {} rounds", load.trim(), settings.mib, settings.rounds);
     let way = match firefly_net::Fabric::shared().options().transport {
-        firefly_net::Transport::Auto => "memory of this machine (FIREFLY_TRANSPORT=tcp for TCP)",
+        firefly_net::Transport::Auto => "shared memory (FIREFLY_TRANSPORT=tcp for TCP)",
         _ => "TCP",
     };
-    println!("payloads travel by {way}");
+    println!("transport: {way}");
     let runtime = firefly_net::runtime().expect("threads");
     let mut table = Table::default();
     runtime.block_on(measure(&settings, &mut table));
     runtime.shutdown_background();
     table.show(settings.json.as_deref());
     if !settings.keep {
-        std::fs::remove_dir_all(&settings.dir).expect("the folder can be removed");
+        std::fs::remove_dir_all(&settings.dir).expect("the directory can be removed");
     }
 }
 
@@ -168,7 +168,7 @@ async fn reads(settings: &Settings, disk: &Raw, table: &mut Table, in_order: boo
             let raw = disk.timed(&["--rw=randread", "--bs=4k", "--iodepth=32"]) / BLOCK as f64;
             let figure = load::read_at_random(&cluster, &fresh, DEPTH, settings.seconds).await;
             table.put("random read 4 KiB, depth 32, map hot", "IOPS", 0.5, raw, figure);
-            table.limit("processor time of one, µs", 20.0, figure.processor);
+            table.limit("CPU time per read, µs", 20.0, figure.processor);
             let figure =
                 load::read_batches(&cluster, &client, &fresh, (DEPTH, BATCH), settings.seconds).await;
             table.put("the same, 16 in each call", "IOPS", 0.5, raw, figure);
@@ -197,7 +197,7 @@ async fn writes(settings: &Settings, disk: &Raw, table: &mut Table, shape: Shape
         }
     }
     drop((client, cluster));
-    std::fs::remove_dir_all(settings.dir.join("written")).expect("the folder can be removed");
+    std::fs::remove_dir_all(settings.dir.join("written")).expect("the directory can be removed");
 }
 
 async fn latency(settings: &Settings, disk: &Raw, table: &mut Table) {
@@ -304,7 +304,7 @@ impl Table {
         if self.rows.is_empty() {
             return;
         }
-        println!("| what | raw disk | fs3 | ratio | bar | processor time for each, µs |");
+        println!("| benchmark | raw disk | fs3 | ratio | target | CPU time per operation, µs |");
         println!("| --- | --- | --- | --- | --- | --- |");
         let mut report = Vec::new();
         for row in &self.rows {

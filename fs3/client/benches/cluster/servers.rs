@@ -52,7 +52,7 @@ impl Server {
         let mut address = String::new();
         let out = process.stdout.take().expect("it is piped");
         BufReader::new(out).read_line(&mut address).expect("the server says where it listens");
-        assert!(!address.is_empty(), "a server did not start: see above");
+        assert!(!address.is_empty(), "a server did not start; see its output above");
         Self { process, address: address.trim().into() }
     }
 }

@@ -65,14 +65,14 @@ impl<'a> Metadata<'a> {
         let flushed = self.ask::<_, InodeReply>("reading attributes", method::GET_ATTR, request).await;
         if let Err(error) = flushed {
             // The file was removed, or its writer waits for storage. Neither is a reason to end the check.
-            tracing::debug!(%error, inode_id, "the file's writers did not publish their changes");
+            tracing::debug!(%error, inode_id, "the file's writers did not flush their changes");
         }
         read().await
     }
 
     pub(super) async fn names(&self, cursor: &[u8]) -> Result<ListNamesReply, FsError> {
         let request = |caller| ListNamesRequest { caller: Some(caller), cursor: cursor.to_vec() };
-        self.ask("listing names", method::LIST_NAMES, request).await
+        self.ask("listing directory entries", method::LIST_NAMES, request).await
     }
 
     /// Removes those data from the set that are shared, being erasure-coded or queued for deletion.

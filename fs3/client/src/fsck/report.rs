@@ -42,8 +42,8 @@ impl Report {
     pub fn need_all_chains(&self) -> Result<(), FsError> {
         let Some(chain) = self.unchecked_chains.first() else { return Ok(()) };
         Err(FsError::NoServer {
-            what: "search for data without a file".into(),
-            missing: format!("no target of chain {chain} answers; start its server and try again"),
+            what: "searching for orphaned data".into(),
+            missing: format!("no target of chain {chain} responds; start its server and try again"),
         })
     }
 

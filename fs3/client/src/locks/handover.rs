@@ -45,11 +45,11 @@ impl Locks {
         for lock in &before.held {
             let family = if lock.whole { LockFamily::Whole } else { LockFamily::Records };
             let range =
-                LockRange::new(lock.first, lock.last).ok_or_else(|| malformed("a lock of no bytes"))?;
+                LockRange::new(lock.first, lock.last).ok_or_else(|| malformed("invalid lock range"))?;
             let mode = match lock.mode() {
                 wire::LockMode::Shared => LockMode::Shared,
                 wire::LockMode::Exclusive => LockMode::Exclusive,
-                wire::LockMode::Unspecified => return Err(malformed("a lock of no mode")),
+                wire::LockMode::Unspecified => return Err(malformed("missing lock mode")),
             };
             let held =
                 state.held.entry(LockOwner { inode: lock.inode_id, family, owner: lock.owner }).or_default();

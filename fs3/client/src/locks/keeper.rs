@@ -70,7 +70,11 @@ impl State {
     fn lose(&mut self) {
         if !self.held.is_empty() {
             let owners = self.held.len();
-            tracing::error!(owners, "file locks are lost: the meta server was out of reach for too long");
+            tracing::error!(
+                owners,
+                "file locks were lost because the metadata server was unreachable for too long; reopen \
+                 the files and lock them again"
+            );
         }
         self.held.clear();
         self.tenure.over.store(true, Ordering::Release);
@@ -117,12 +121,23 @@ impl Shared {
         }
         let left = async {
             let leave = |caller| LockLeaveRequest { caller: Some(caller), tenure };
-            self.meta.ask::<_, LockLeaveReply>("ending locks", method::LEAVE, &Credentials::ROOT, leave).await
+            self.meta
+                .ask::<_, LockLeaveReply>(
+                    "closing the lock session",
+                    method::LEAVE,
+                    &Credentials::ROOT,
+                    leave,
+                )
+                .await
         };
         match tokio::time::timeout(RENEW, left).await {
             Ok(Ok(_)) => {}
-            Ok(Err(error)) => tracing::debug!(%error, "locks end with this client's silence"),
-            Err(_) => tracing::debug!("locks end with this client's silence"),
+            Ok(Err(error)) => {
+                tracing::debug!(%error, "cannot close the lock session; its locks are released when it expires")
+            }
+            Err(_) => {
+                tracing::debug!("timed out closing the lock session; its locks are released when it expires")
+            }
         }
     }
 
@@ -137,7 +152,7 @@ impl Shared {
         let sent = now();
         let joined: LockJoinReply = self
             .meta
-            .ask("joining the locks", method::JOIN, &Credentials::ROOT, |caller| LockJoinRequest {
+            .ask("opening a lock session", method::JOIN, &Credentials::ROOT, |caller| LockJoinRequest {
                 caller: Some(caller),
                 number,
                 before,
@@ -152,7 +167,7 @@ impl Shared {
             }
             let claimed: LockClaimReply = self
                 .meta
-                .ask("claiming locks", method::CLAIM, &Credentials::ROOT, |caller| LockClaimRequest {
+                .ask("reclaiming locks", method::CLAIM, &Credentials::ROOT, |caller| LockClaimRequest {
                     caller: Some(caller),
                     tenure: joined.tenure,
                     locks: page.to_vec(),
@@ -172,13 +187,12 @@ impl Shared {
 
     async fn renew_locks(&self, tenure: u64) -> Result<(), FsError> {
         let sent = now();
-        let reply: LockRenewReply = self
-            .meta
-            .ask("keeping locks", method::RENEW, &Credentials::ROOT, |caller| LockRenewRequest {
-                caller: Some(caller),
-                tenure,
-            })
-            .await?;
+        let reply: LockRenewReply =
+            self.meta
+                .ask("renewing the lock session", method::RENEW, &Credentials::ROOT, |caller| {
+                    LockRenewRequest { caller: Some(caller), tenure }
+                })
+                .await?;
         if reply.known {
             let state = self.locks.state();
             state.tenure.heard(sent, state.lapse_ms);
@@ -203,14 +217,15 @@ async fn keep(client: Weak<Shared>) {
             let Some(shared) = client.upgrade() else { return };
             if current == 0 {
                 if let Err(error) = shared.join_locks().await {
-                    tracing::warn!(%error, "the meta server does not answer: no file locks; trying on");
+                    tracing::warn!(%error, "cannot open a lock session with the metadata server; file locks are \
+                         unavailable, retrying");
                     drop(shared);
                     tokio::time::sleep(RENEW).await;
                 }
                 continue;
             }
             if let Err(error) = shared.renew_locks(current).await {
-                tracing::warn!(%error, "the meta server does not answer: file locks are in doubt");
+                tracing::warn!(%error, "cannot renew the lock session with the metadata server; file locks may expire");
             }
             drop(shared);
             idle = if locks.state().held.is_empty() { idle + 1 } else { 0 };

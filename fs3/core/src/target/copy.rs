@@ -260,7 +260,7 @@ impl<B: Clone> Target<B> {
     fn check_filled(&self, from: TargetId, version: ChainVersion) -> Result<(), WireError> {
         match self.check_predecessor(from, version)? {
             Role::Syncing { .. } => Ok(()),
-            _ => Err(error(ErrorKind::Stale, "this target is not being filled")),
+            _ => Err(error(ErrorKind::Stale, "this target is not resyncing")),
         }
     }
 
@@ -277,12 +277,15 @@ impl<B: Clone> Target<B> {
             return self.reply(reply, Err(refusal));
         }
         if !self.hear_predecessor(page.incarnation) {
-            return self.reply(reply, Err(error(ErrorKind::Stale, "the sender has started anew since")));
+            return self.reply(
+                reply,
+                Err(error(ErrorKind::Stale, "the resync source has restarted since this request")),
+            );
         }
         let is_sorted = page.chunks.is_sorted_by(|a, b| a.0 < b.0);
         let is_behind = page.chunks.first().is_none_or(|(chunk, _)| Some(*chunk) > page.after);
         if !(is_sorted && is_behind && (page.is_last || !page.chunks.is_empty())) {
-            let refusal = error(ErrorKind::InvalidArgument, "the chunks to compare are not in order");
+            let refusal = error(ErrorKind::InvalidArgument, "the resync chunk list is not sorted");
             return self.reply(reply, Err(refusal));
         }
         let mut differ = Vec::new();
@@ -337,7 +340,7 @@ impl<B: Clone> Target<B> {
             }
             // The engine removes a left-over update with its chunk. An operator may promote this target before the
             // resync ends, and it must not commit that update then.
-            self.abandon(*chunk, error(ErrorKind::Stale, "the chain has removed this chunk"));
+            self.abandon(*chunk, error(ErrorKind::Stale, "the chunk was removed from the chain"));
         }
         self.resync.removed += gone.len() as u64;
         // Nobody waits for it: the last flush of the filling comes behind it.
@@ -349,26 +352,32 @@ impl<B: Clone> Target<B> {
     pub(super) fn fill_with(&mut self, reply: Handle, forward: Forward<B>) {
         let chunk = forward.update.chunk;
         if !matches!(forward.update.kind, Kind::Replace | Kind::Remove) {
-            let refusal = error(ErrorKind::Stale, "a target that is being filled takes whole chunks only");
+            let refusal = error(ErrorKind::Stale, "a resyncing target accepts only whole chunks");
             return self.reply(reply, Err(refusal));
         }
         let is_ordered = self.options.mutation != Some(Mutation::FillUnordered);
         // What was here before says nothing about the order of what comes.
         let is_first = self.filling.as_mut().is_some_and(|f| f.seen.insert(chunk));
         if self.active.get(&chunk).and_then(|a| a.pending.as_ref()).is_some_and(Pending::is_left_over) {
-            self.abandon(chunk, error(ErrorKind::Stale, "the chain has gone on without this target"));
+            self.abandon(
+                chunk,
+                error(ErrorKind::Stale, "the update was dropped: the chain continued without this target"),
+            );
         }
         let active = self.active.entry(chunk).or_default();
         if let Some(pending) = &mut active.pending {
             match pending.stamp_in {
                 Some(stamp) if forward.stamp < stamp && is_ordered => {
-                    return self.reply(reply, Err(error(ErrorKind::Stale, "a later copy is being written")));
+                    return self.reply(
+                        reply,
+                        Err(error(ErrorKind::Stale, "a newer resync write of this chunk is in progress")),
+                    );
                 }
                 Some(stamp) if forward.stamp == stamp => return pending.upstream.push(reply),
                 _ => {}
             }
             if let Some((old, _)) = active.next.replace((reply, forward)) {
-                self.reply(old, Err(error(ErrorKind::Stale, "replaced by a later copy")));
+                self.reply(old, Err(error(ErrorKind::Stale, "superseded by a newer resync write")));
             }
             return;
         }
@@ -378,7 +387,10 @@ impl<B: Clone> Target<B> {
             || (forward.update.kind != Kind::Remove && self.is_before_removal(&forward));
         if is_late && is_ordered {
             // Only what every serving replica holds durably comes here, so older means late.
-            self.reply(reply, Err(error(ErrorKind::Stale, "a later version is here already")));
+            self.reply(
+                reply,
+                Err(error(ErrorKind::Stale, "this target already has a newer version of the chunk")),
+            );
             return self.start_next(chunk);
         }
         let update = &forward.update;
@@ -407,16 +419,17 @@ impl<B: Clone> Target<B> {
     pub(super) fn write_without_old(&mut self, chunk: ChunkId) {
         let Some(filling) = self.filling.as_mut().filter(|f| !f.is_done) else {
             self.gave_way = true;
-            return self.go_offline("its disk filled up when it had just been filled".into());
+            return self.go_offline("its disk filled up right after the resync".into());
         };
         let Some(old) = self.committed.remove(&chunk) else {
             if !filling.is_compared {
                 // It may be full of what the chain has removed meanwhile, and will be told so.
-                let refusal = error(ErrorKind::Unavailable, "there is no room yet: ask again");
+                let refusal =
+                    error(ErrorKind::Unavailable, "not enough disk space for the resync yet; retry");
                 return self.abandon(chunk, refusal);
             }
             self.gave_way = true;
-            return self.go_offline("its disk filled up while it was being filled".into());
+            return self.go_offline("its disk filled up during the resync".into());
         };
         filling.given_up.insert(chunk);
         self.version_floor = self.version_floor.max(old.version);
@@ -449,7 +462,7 @@ impl<B: Clone> Target<B> {
             return self.reply(reply, Err(refusal));
         }
         if self.filling.as_ref().is_some_and(|f| !f.given_up.is_empty()) {
-            let refusal = error(ErrorKind::Unavailable, "a chunk is still being written: ask again");
+            let refusal = error(ErrorKind::Unavailable, "a chunk is still being written; retry");
             return self.reply(reply, Err(refusal));
         }
         self.filling.iter_mut().for_each(|f| f.is_done = true);
@@ -457,7 +470,10 @@ impl<B: Clone> Target<B> {
         let is_left = |a: &Active<B>| a.pending.as_ref().is_some_and(Pending::is_left_over);
         let left: Vec<ChunkId> = self.active.iter().filter(|(_, a)| is_left(a)).map(|(c, _)| *c).collect();
         for chunk in left {
-            self.abandon(chunk, error(ErrorKind::Stale, "the chain has gone on without this target"));
+            self.abandon(
+                chunk,
+                error(ErrorKind::Stale, "the update was dropped: the chain continued without this target"),
+            );
         }
         self.flush(RecordPage::default(), reply, true);
     }
@@ -467,14 +483,14 @@ impl<B: Clone> Target<B> {
         let Some(filling) = &mut self.filling else { return };
         // The predecessor sends one at a time; a second one means that it gave up on the first.
         if let Some((_, old, _)) = filling.flush.replace((id, reply, is_last)) {
-            self.reply(old, Err(error(ErrorKind::Stale, "replaced by a later message")));
+            self.reply(old, Err(error(ErrorKind::Stale, "superseded by a newer request")));
         }
         self.actions.push(Action::Flush { id, remove: Vec::new(), page });
     }
 
     pub(super) fn on_flushed(&mut self, id: u64, ok: bool) {
         if !ok {
-            return self.go_offline("its disk failed a flush".into());
+            return self.go_offline("a disk flush failed".into());
         }
         let Some(filling) = &mut self.filling else { return };
         let Some((_, reply, is_last)) = filling.flush.take_if(|(flush, ..)| *flush == id) else { return };

@@ -26,7 +26,7 @@ impl<B: Clone> Target<B> {
         {
             let version = pending.version;
             return self.go_offline(format!(
-                "its copy of chunk {chunk} differs from its predecessor's at version {version}"
+                "its replica of chunk {chunk} differs from its predecessor's at version {version}"
             ));
         }
         let prefix_durable = pending.prefix.is_some() && pending.written.is_some();
@@ -194,7 +194,8 @@ impl<B: Clone> Target<B> {
             let refusal = error(ErrorKind::Unavailable, format!("target {} is incomplete", self.id));
             self.reply(reply, Err(refusal));
             return self.go_offline(format!(
-                "chunk {chunk} is at version {have} here and was at {} on the predecessor",
+                "chunk {chunk} is at version {have} on this target, but was at version {} on its \
+                 predecessor",
                 forward.base
             ));
         }
@@ -248,14 +249,14 @@ impl<B: Clone> Target<B> {
             // What the predecessor says now counts: it cannot have lost what was committed.
             if pending.write.is_some() {
                 if let Some((old, _)) = active.next.replace((reply, forward)) {
-                    self.reply(old, Err(error(ErrorKind::Stale, "replaced by a later forward")));
+                    self.reply(old, Err(error(ErrorKind::Stale, "superseded by a newer forwarded update")));
                 }
                 return;
             }
             // It may be the same update in another form, after a restart: then it may have been
             // committed here, and is served neither way until this has settled again.
             let may_be_committed = pending.may_be_committed || pending.passed;
-            let replaced = error(ErrorKind::Stale, "replaced by another update of the predecessor");
+            let replaced = error(ErrorKind::Stale, "superseded by another update from the predecessor");
             let upstream = pending.upstream.split_off(0).into_iter().map(Waiter::from);
             for old in upstream.chain(pending.clients.split_off(0)) {
                 self.reply(old, Err(replaced.clone()));
@@ -333,7 +334,7 @@ impl<B: Clone> Target<B> {
                     && own != meta
                 {
                     return self.go_offline(format!(
-                        "chunk {chunk}: its successor committed version {} with other content",
+                        "chunk {chunk}: its successor committed version {} with different content",
                         meta.version
                     ));
                 }
@@ -366,8 +367,10 @@ impl<B: Clone> Target<B> {
             return self.reply(reply, Err(refusal));
         }
         if !matches!(self.role(), Role::Serving { successor: Successor::Serving(s), .. } if s == query.from) {
-            return self
-                .reply(reply, Err(error(ErrorKind::Stale, "not the predecessor of the one who asks")));
+            return self.reply(
+                reply,
+                Err(error(ErrorKind::Stale, "this target is not the predecessor of the requesting target")),
+            );
         }
         let removed = query.removes && (query.base != 0 || self.recorded(&query.context).is_some());
         let pending = self.active.get_mut(&query.chunk).and_then(|a| a.pending.as_mut());
@@ -395,14 +398,15 @@ impl<B: Clone> Target<B> {
             Resolution::Committed(_) => {
                 let version = pending.version;
                 self.go_offline(format!(
-                    "its pending version {version} of chunk {chunk} is not what the predecessor committed"
+                    "its pending version {version} of chunk {chunk} differs from the one that its \
+                     predecessor committed"
                 ));
             }
             Resolution::Unknown => self.abandon(
                 chunk,
                 error(
                     ErrorKind::Stale,
-                    "the predecessor does not know the update: it was lost before it was durable",
+                    "the predecessor has no record of the update: it was lost before it became durable",
                 ),
             ),
         }
@@ -439,7 +443,7 @@ fn late<B>(forward: &Forward<B>) -> WireError {
     error(
         ErrorKind::Stale,
         format!(
-            "version {} of chunk {} came too late and was ignored",
+            "version {} of chunk {} arrived too late and was ignored",
             forward.version, forward.update.chunk
         ),
     )

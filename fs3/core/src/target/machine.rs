@@ -204,7 +204,7 @@ impl<B: Clone> Target<B> {
             return Err(error(
                 ErrorKind::Unavailable,
                 format!(
-                    "chunk {chunk}: version {} is being settled after a change of the chain: ask again",
+                    "chunk {chunk}: version {} is being settled after a chain change; retry",
                     pending.version
                 ),
             ));
@@ -229,7 +229,7 @@ impl<B: Clone> Target<B> {
         let Role::Serving { successor, .. } = self.role() else {
             return Err(error(
                 ErrorKind::Stale,
-                format!("target {} does not serve: refresh the routing table", self.id),
+                format!("target {} is not serving; refresh the routing table", self.id),
             ));
         };
         let (client, epoch) = (context.client, context.session_epoch);
@@ -251,7 +251,7 @@ impl<B: Clone> Target<B> {
         if self.now >= self.lease_until && self.options.mutation != Some(Mutation::IgnoreLease) {
             return Err(error(
                 ErrorKind::Unavailable,
-                format!("target {} has no lease from the manager now: ask again or elsewhere", self.id),
+                format!("target {} has no lease from the manager; retry, or use another replica", self.id),
             ));
         }
         Ok(())
@@ -263,13 +263,15 @@ impl<B: Clone> Target<B> {
             Some(chain) => Err(error(
                 ErrorKind::Stale,
                 format!(
-                    "chain {} is at {}, the request at {version}: refresh and ask again",
+                    "chain {} is at {}, but the request is for {version}; refresh the routing table \
+                     and retry",
                     chain.id, chain.version
                 ),
             )),
-            None => {
-                Err(error(ErrorKind::Unavailable, format!("target {} does not know its chain yet", self.id)))
-            }
+            None => Err(error(
+                ErrorKind::Unavailable,
+                format!("target {} has not received its chain from the manager yet", self.id),
+            )),
         }
     }
 
@@ -359,7 +361,7 @@ impl<B: Clone> Target<B> {
         if active.queue.len() >= self.options.queue {
             let refusal = error(
                 ErrorKind::Unavailable,
-                format!("chunk {chunk} has {} updates waiting already: ask again later", self.options.queue),
+                format!("chunk {chunk} already has {} queued updates; retry later", self.options.queue),
             );
             return self.reply(reply, Err(refusal));
         }
@@ -397,7 +399,10 @@ impl<B: Clone> Target<B> {
             ));
         }
         if update.kind == Kind::Replace {
-            return Err(error(ErrorKind::InvalidArgument, "whole-chunk replacement is for replicas only"));
+            return Err(error(
+                ErrorKind::InvalidArgument,
+                "only a predecessor in the chain may replace a whole chunk",
+            ));
         }
         Ok(())
     }
@@ -430,7 +435,8 @@ impl<B: Clone> Target<B> {
             Err(error(
                 ErrorKind::Stale,
                 format!(
-                    "request {} of client {} channel {} came after {}: it is a late duplicate",
+                    "request {} of client {} on channel {} arrived after request {}: it is a late \
+                     duplicate",
                     context.sequence, context.client, context.channel, record.sequence
                 ),
             ))
@@ -596,12 +602,13 @@ impl<B: Clone> Target<B> {
         pending.write = None;
         match result {
             Ok(meta) => pending.written = Some(meta),
-            Err(WriteError::Failed) => return self.go_offline("its disk failed a write or a flush".into()),
+            Err(WriteError::Failed) => return self.go_offline("a disk write or flush failed".into()),
             Err(WriteError::NoSpace) if pending.at_once => return self.write_without_old(chunk),
             Err(WriteError::Corrupt(block)) => {
                 let what = format!(
-                    "block {block} of chunk {chunk} fails its checksum on target {} and no replica can repair \
-                     it: write that block of {DIGEST_UNIT} bytes as a whole, or restore the file",
+                    "block {block} of chunk {chunk} fails its checksum on target {} and no replica \
+                     can repair it; overwrite the whole block of {DIGEST_UNIT} bytes, or restore \
+                     the file",
                     self.id
                 );
                 // The head may yet repair what a successor cannot: then it is asked to try again.
@@ -638,7 +645,7 @@ impl<B: Clone> Target<B> {
         let before = predecessor_of(self.role());
         let stale = error(
             ErrorKind::Stale,
-            format!("chain {} changed to {}: refresh and ask again", view.id, view.version),
+            format!("chain {} changed to {}; refresh the routing table and retry", view.id, view.version),
         );
         self.chain = Some(view);
         self.removed.clear();

@@ -119,14 +119,14 @@ impl Records {
                 return stale(format!("was replaced by {seen}"));
             }
             if epoch < self.oldest() {
-                return stale(format!("is from before {}, where memory begins", self.oldest()));
+                return stale(format!("is older than {}, the oldest session on record", self.oldest()));
             }
         }
         if let Some((seen, _)) = self.attempts.get(&context.job).filter(|(seen, _)| context.attempt < *seen) {
             return Err(WireError::new(
                 ErrorKind::Stale,
                 format!(
-                    "attempt {} of job {} was replaced by {seen}: this process must end",
+                    "attempt {} of job {} was replaced by {seen}; this process must exit",
                     context.attempt, context.job
                 ),
             ));

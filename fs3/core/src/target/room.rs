@@ -38,9 +38,12 @@ impl<B: Clone> Target<B> {
         match is_asked && self.may_give_way() {
             true => error(
                 ErrorKind::Unavailable,
-                format!("target {} has no room left, and its chain may go on without it: ask again", self.id),
+                format!(
+                    "target {} is out of disk space, and its chain may continue without it; retry",
+                    self.id
+                ),
             ),
-            false => error(ErrorKind::NoSpace, format!("target {} has no room left", self.id)),
+            false => error(ErrorKind::NoSpace, format!("target {} is out of disk space", self.id)),
         }
     }
 
@@ -75,7 +78,7 @@ impl<B: Clone> Target<B> {
     pub(super) fn on_aside(&mut self) {
         if self.may_give_way() || matches!(self.role(), Role::Syncing { .. }) {
             self.gave_way = true;
-            self.go_offline("updates do not get through between it and its neighbour in the chain".into());
+            self.go_offline("updates cannot get through between it and its neighbour in the chain".into());
         }
     }
 
@@ -85,7 +88,8 @@ impl<B: Clone> Target<B> {
         }
         if gives_way && self.may_give_way() {
             self.gave_way = true;
-            return self.go_offline("its disk is full, and other copies of its chain have room".into());
+            return self
+                .go_offline("its disk is full, and other replicas of its chain have free space".into());
         }
         self.full.iter_mut().for_each(|full| full.asked = None);
     }

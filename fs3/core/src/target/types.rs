@@ -94,7 +94,10 @@ impl<B> Update<B> {
         match self.kind {
             Kind::Write if is_short && stored < self.offset => Err(WireError::new(
                 ErrorKind::NotFound,
-                format!("chunk {} has {stored} of at least {} bytes", self.chunk, self.expected_length),
+                format!(
+                    "chunk {} has {stored} bytes, expected at least {}",
+                    self.chunk, self.expected_length
+                ),
             )),
             // Both are carried out although they change nothing: their record stops a late duplicate.
             Kind::Truncate if is_short && length.is_some() => {

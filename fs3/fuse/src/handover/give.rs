@@ -55,7 +55,9 @@ pub(crate) async fn give(door: &Door, core: &Core, session: &Session) {
             Ok(()) => return,
             // Anybody can cause that, as often as they like.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => tracing::debug!(%error),
-            Err(error) => tracing::warn!(%error, "the mount is not handed over, and goes on here"),
+            Err(error) => {
+                tracing::warn!(%error, "mount handover failed; this process continues to serve the mount")
+            }
         }
     }
 }
@@ -72,7 +74,12 @@ async fn give_to(mut stream: UnixStream, core: &Core, session: &Session) -> io::
         return decline(stream, Verdict::Impossible, io::Error::other(why)).await;
     }
     let Some(rings) = core.rings.close() else {
-        return decline(stream, Verdict::Impossible, io::Error::other("programs have rings on it")).await;
+        return decline(
+            stream,
+            Verdict::Impossible,
+            io::Error::other("programs have I/O rings open on the mount"),
+        )
+        .await;
     };
     let rest = match rest(core, session).await {
         Ok(rest) => rest,
@@ -83,7 +90,12 @@ async fn give_to(mut stream: UnixStream, core: &Core, session: &Session) -> io::
     state.rings = listener.as_ref().map_or(&[][..], |(_, address)| Address::name(address)).to_vec();
     let body = state.encode_to_vec();
     if body.len() > MOST_BYTES {
-        return decline(stream, Verdict::Impossible, io::Error::other("too many files are open on it")).await;
+        return decline(
+            stream,
+            Verdict::Impossible,
+            io::Error::other("too many files are open on the mount"),
+        )
+        .await;
     }
     let descriptors: Vec<BorrowedFd<'_>> =
         paused.devices().chain(listener.as_ref().map(|(listener, _)| listener.as_fd())).collect();
@@ -110,11 +122,11 @@ async fn decline(mut stream: UnixStream, verdict: Verdict, why: io::Error) -> io
 
 fn obstacle(core: &Core) -> Option<&'static str> {
     if core.notifier().is_some_and(Notifier::has_queues) {
-        Some("its requests come by io_uring")
+        Some("the mount uses FUSE over io_uring")
     } else if !core.fs.has_leases() {
-        Some("it was mounted before `ff upgrade finish`")
+        Some("the mount was created before `ff upgrade finish`")
     } else if std::process::id() == 1 {
-        Some("its process is the first of a container, which would end with it")
+        Some("the mount process is PID 1 of a container, which would exit with it")
     } else {
         None
     }
@@ -140,7 +152,7 @@ struct Rest<'a> {
 
 async fn rest<'a>(core: &'a Core, session: &'a Session) -> io::Result<Rest<'a>> {
     // Programs need not wait for most of it.
-    let late = || io::Error::other("the cluster does not finish in time what programs have asked of it");
+    let late = || io::Error::other("the cluster did not complete the mount's pending operations in time");
     timeout(PUBLISHES, settle(core)).await.map_err(|_| late())??;
     for seconds in TRIES {
         if let Ok(rest) = timeout(Duration::from_secs(seconds), try_to_rest(core, session)).await {
@@ -182,5 +194,5 @@ async fn settle(core: &Core) -> io::Result<()> {
     // A task of its own, which goes on if nobody waits for it any more.
     let fs = core.fs.clone();
     let settled = tokio::spawn(async move { fs.settle().await }).await?;
-    settled.map_err(|error| io::Error::other(format!("what programs wrote cannot be published: {error}")))
+    settled.map_err(|error| io::Error::other(format!("cannot flush buffered writes: {error}")))
 }

@@ -104,7 +104,8 @@ impl OpenState {
             core.files.put(handle, Opened { file, may_read, appends });
         }
         for OpenDir { handle, inode, listed } in self.dirs {
-            let listed = Listed::from_state(listed).ok_or_else(|| invalid("a place in no listing"))?;
+            let listed = Listed::from_state(listed)
+                .ok_or_else(|| invalid("invalid directory listing position in the handover state"))?;
             core.dirs.put(handle, Dir { id: inode, listed: listed.into() });
         }
         core.locked.inherit(&self.taken, &client.tenure());

@@ -43,18 +43,19 @@ fn connect(path: &Path) -> Result<UnixStream, TakeOverError> {
     let root = std::fs::File::open(path)?;
     // It would have to serve its own pages.
     if std::fs::metadata("/proc/self/exe")?.dev() == root.metadata()?.dev() {
-        return Err(TakeOverError::Impossible("the new program lies on it".into()));
+        return Err(TakeOverError::Impossible("the new executable is stored on the mount itself".into()));
     }
     // SAFETY: the answer fits into what the number says.
     let address = match unsafe { rustix::ioctl::ioctl(root, Getter::<WHERE, [u8; 64]>::new()) } {
         Err(rustix::io::Errno::NOTTY) => {
             return Err(TakeOverError::Impossible(
-                "its process is of a release that hands nothing over".into(),
+                "the running mount process is too old to support handover".into(),
             ));
         }
         answer => Address::decode(&answer.map_err(io::Error::from)?),
     };
-    let address = address.ok_or_else(|| invalid("its process does not say where it listens"))?;
+    let address =
+        address.ok_or_else(|| invalid("the running mount process reported no valid handover address"))?;
     let stream =
         std::os::unix::net::UnixStream::connect_addr(&SocketAddr::from_abstract_name(address.name())?)?;
     stream.set_nonblocking(true)?;
@@ -65,7 +66,7 @@ fn gone(error: io::Error) -> io::Error {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     match error.kind() {
         BrokenPipe | ConnectionReset | UnexpectedEof => {
-            io::Error::other("its process has broken the handover off")
+            io::Error::other("the running mount process aborted the handover")
         }
         _ => error,
     }
@@ -79,8 +80,9 @@ pub async fn take_over(fs: &Fs3, path: &Path, options: MountOptions) -> Result<M
     let before = wire::peer(&stream)?.and_then(Pid::from_raw).map(|pid| pidfd_open(pid, PidfdFlags::empty()));
     wire::greet(&mut stream).await.map_err(gone)?;
     let answer = timeout(ANSWER, wire::receive(&mut stream)).await;
-    let Answer { verdict, body, mut descriptors } =
-        answer.map_err(|_| io::Error::other("its process does not answer"))?.map_err(gone)?;
+    let Answer { verdict, body, mut descriptors } = answer
+        .map_err(|_| io::Error::other("the running mount process did not respond to the handover request"))?
+        .map_err(gone)?;
     // From here on programs wait, and so would this process if it used the mount.
     let why = || String::from_utf8_lossy(&body).into_owned();
     let state = match verdict {
@@ -89,7 +91,7 @@ pub async fn take_over(fs: &Fs3, path: &Path, options: MountOptions) -> Result<M
         Verdict::Refused => return Err(io::Error::other(why()).into()),
     };
     if state.source != options.source {
-        return Err(invalid(format!("it is a mount of another cluster, {}", state.source)).into());
+        return Err(invalid(format!("the mount belongs to another cluster, {}", state.source)).into());
     }
     let rings = Address::new(&state.rings).and_then(|address| Some((descriptors.pop()?.into(), address)));
     let client = fs.successor(&state.client).await.map_err(io::Error::other)?;
@@ -98,13 +100,15 @@ pub async fn take_over(fs: &Fs3, path: &Path, options: MountOptions) -> Result<M
     let ready = |notifier| core.set_notifier(notifier);
     let Some(session) = Session::inherit(MountFs(core.clone()), path, state.session, descriptors, ready)?
     else {
-        return Err(TakeOverError::Impossible("this release wants other things of the kernel".into()));
+        return Err(TakeOverError::Impossible(
+            "the new executable needs different FUSE settings than the mount has".into(),
+        ));
     };
     let paused = state.open.restore(&core, &client)?;
     stream.write_u8(YES).await.map_err(gone)?;
     // Without a limit: the other process may have sent it, and then nobody else serves.
     if stream.read_u8().await.map_err(gone)? != YES {
-        return Err(invalid("its process goes on").into());
+        return Err(invalid("the running mount process did not release the mount").into());
     }
     client.begin();
     core.paused(paused);
@@ -116,7 +120,7 @@ pub async fn take_over(fs: &Fs3, path: &Path, options: MountOptions) -> Result<M
         && let Ok(before) = unsafe { AsyncFd::register_with_interest(before, Interest::READABLE) }
         && timeout(ENDS, before.readable()).await.is_err()
     {
-        tracing::warn!("the process before has handed the mount over, and does not end");
+        tracing::warn!("the previous mount process handed the mount over but has not exited");
     }
     Ok(mounted)
 }

@@ -56,7 +56,7 @@ fn number(bytes: &[u8], at: usize) -> u32 {
 pub(super) fn peer(stream: &UnixStream) -> io::Result<Option<i32>> {
     let peer = stream.peer_cred()?;
     if peer.uid() != 0 {
-        let why = format!("only root hands a mount over or takes it, and not user {}", peer.uid());
+        let why = format!("mount handover requires root, but the peer process runs as user {}", peer.uid());
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
     }
     Ok(peer.pid())
@@ -73,10 +73,13 @@ pub(super) async fn greeted(stream: &mut UnixStream) -> io::Result<()> {
     stream.read_exact(&mut greeting).await?;
     let (oldest, newest) = (number(&greeting, 8), number(&greeting, 12));
     if !greeting.starts_with(MAGIC) {
-        return Err(invalid("that is no greeting of a mount"));
+        return Err(invalid("invalid handover greeting"));
     }
     if !(oldest..=newest).contains(&VERSION) {
-        let why = format!("its state has version {VERSION}, and the new program reads {oldest} to {newest}");
+        let why = format!(
+            "the mount's handover state has version {VERSION}, but the new executable reads {oldest} to \
+             {newest}"
+        );
         return Err(invalid(why));
     }
     Ok(())
@@ -93,7 +96,7 @@ pub(super) async fn send(
         let mut room = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MOST_DESCRIPTORS))];
         let mut control = SendAncillaryBuffer::new(&mut room);
         if !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
-            return Err(invalid("too many descriptors"));
+            return Err(invalid("too many file descriptors for one handover message"));
         }
         Ok(rustix::net::sendmsg(&*stream, &[IoSlice::new(&head)], &mut control, SendFlags::NOSIGNAL)?)
     };
@@ -115,7 +118,7 @@ pub(super) async fn receive(stream: &mut UnixStream) -> io::Result<Answer> {
         }
         // The kernel leaves out those for which this process has no room.
         if got.flags.contains(ReturnFlags::CTRUNC) {
-            Err(invalid("descriptors are missing"))
+            Err(invalid("cannot receive the mount's file descriptors; raise the open file limit"))
         } else {
             Ok(got.bytes)
         }
@@ -127,14 +130,15 @@ pub(super) async fn receive(stream: &mut UnixStream) -> io::Result<Answer> {
         0 if version == VERSION => Verdict::Given,
         0 => {
             return Err(invalid(format!(
-                "its state has version {version}, and this program reads {VERSION}"
+                "the mount's handover state has version {version}, but this executable reads \
+                 version {VERSION}"
             )));
         }
         1 => Verdict::Impossible,
         _ => Verdict::Refused,
     };
     if length > MOST_BYTES {
-        return Err(invalid(format!("an answer of {length} bytes is too long")));
+        return Err(invalid(format!("the handover reply is too long: {length} bytes")));
     }
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await?;

@@ -253,7 +253,7 @@ impl Channel {
             Err(error) => {
                 // ENOENT: the kernel gave the request up, since the mount ended.
                 if error.raw_os_error() != Some(libc::ENOENT) {
-                    tracing::warn!(%error, "the kernel does not take an answer");
+                    tracing::warn!(%error, "cannot send a FUSE reply to the kernel");
                 }
                 false
             }

@@ -268,7 +268,7 @@ pub(crate) enum Operation<'a> {
 
 /// A request that is shorter than its kind, or has a name without end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the kernel's request is malformed")]
+#[error("malformed FUSE request from the kernel")]
 pub(crate) struct Malformed;
 
 /// Takes a request apart from the front.

@@ -117,7 +117,7 @@ pub(crate) fn dispatch(fs: &Arc<dyn Filesystem>, request: &Request, operation: O
             fs.ioctl(request, fh, command, data, ReplyIoctl::to(request));
         }
         Operation::Other { opcode } => {
-            tracing::debug!(opcode, "not offered");
+            tracing::debug!(opcode, "unsupported FUSE operation");
             ReplyEmpty::to(request).error(Errno::ENOSYS);
         }
         Operation::Destroy => ReplyEmpty::to(request).ok(),

@@ -58,7 +58,7 @@ impl Session {
             channels.push(Arc::new(first.another()?));
         }
         let mut buffer = vec![0; HEAD_BYTES];
-        let request = first.read(&mut buffer, || ())?.ok_or_else(|| other("gave the mount up"))?;
+        let request = first.read(&mut buffer, || ())?.ok_or_else(|| other("aborted the mount"))?;
         let (agreed, queues) = handshake(&mut fs, &first, request, config.io_uring)?;
         let of_devices = channels.len();
         channels.extend(queues.iter().map(|queue| Arc::new(first.of_queue(queue.answers()))));
@@ -81,7 +81,8 @@ impl Session {
         // Not before the handshake, which sets it, too.
         if let Err(error) = device.read_ahead(READ_AHEAD) {
             // In containers, /sys is mostly read-only.
-            tracing::info!(%error, "files are read in order more slowly than they could be: /sys cannot be written");
+            tracing::info!(%error, "cannot raise the kernel's read-ahead because /sys is not writable; sequential reads \
+                 will be slower");
         }
         match config.replaces {
             true => mounting::replace(&mount, path)?,
@@ -104,7 +105,7 @@ impl Session {
     pub(crate) fn outcome(&self) -> io::Result<()> {
         match self.failure.get() {
             Some(error) => {
-                Err(other(&format!("failed over io_uring ({error}); `--no-io-uring` does without")))
+                Err(other(&format!("failed over io_uring ({error}); mount again with `--no-io-uring`")))
             }
             None => Ok(()),
         }
@@ -159,13 +160,16 @@ fn handshake(
 ) -> io::Result<(KernelConfig, Vec<Queue>)> {
     let (header, opcode, body) = decode::header(request).map_err(io::Error::other)?;
     let Ok(Operation::Init(offered)) = decode::operation(opcode, body) else {
-        return Err(other("does not begin with a handshake"));
+        return Err(other("did not send FUSE_INIT as its first request"));
     };
     channel.begin(&header, Wish::new(opcode, 0));
     let request = Request { header, channel: channel.clone() };
     let Some(mut config) = KernelConfig::new(offered) else {
         ReplyEmpty::to(&request).error(Errno::EPROTO);
-        return Err(other(&format!("speaks version {}.{}, not 7.31 or later", offered.major, offered.minor)));
+        return Err(other(&format!(
+            "uses protocol version {}.{}, but 7.31 or later is required; upgrade the kernel",
+            offered.major, offered.minor
+        )));
     };
     fs.init(&mut config)?;
     let mut queues = Vec::new();
@@ -173,7 +177,7 @@ fn handshake(
     if io_uring && with_queues.add_capabilities(InitFlags::FUSE_OVER_IO_URING).is_ok() {
         match uring::queues(config.longest()) {
             Ok(made) => (config, queues) = (with_queues, made),
-            Err(error) => tracing::info!(%error, "requests come by /dev/fuse and not by io_uring"),
+            Err(error) => tracing::info!(%error, "cannot set up FUSE over io_uring; using /dev/fuse"),
         }
     }
     channel.answer(header.unique, config.answer(page_bytes()), &[]);
@@ -220,7 +224,7 @@ fn serve(
             Ok(Some(request)) => accept(fs, connection, channel, request),
             Ok(None) => return,
             Err(error) => {
-                tracing::error!(%error, "the mount reads no more requests");
+                tracing::error!(%error, "cannot read from /dev/fuse; this reader thread stops");
                 return;
             }
         }
@@ -230,7 +234,9 @@ fn serve(
 fn accept(fs: &Arc<dyn Filesystem>, connection: &Connection, channel: &Arc<Channel>, request: &[u8]) {
     let (header, opcode, body) = match decode::header(request) {
         Ok(parts) => parts,
-        Err(error) => return tracing::error!(%error, bytes = request.len(), "a request is lost"),
+        Err(error) => {
+            return tracing::error!(%error, bytes = request.len(), "dropped a FUSE request with an invalid header");
+        }
     };
     let operation = decode::operation(opcode, body);
     match operation {
@@ -248,7 +254,7 @@ fn accept(fs: &Arc<dyn Filesystem>, connection: &Connection, channel: &Arc<Chann
     match operation {
         Ok(operation) => dispatch(fs, &request, operation),
         Err(error) => {
-            tracing::error!(%error, opcode, "a request is refused");
+            tracing::error!(%error, opcode, "cannot decode a FUSE request; replying with EIO");
             ReplyEmpty::to(&request).error(Errno::EIO);
         }
     }

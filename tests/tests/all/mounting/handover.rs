@@ -446,7 +446,7 @@ fn the_old_process_goes_on_when_the_new_one_fails() {
         ask(&door, GREETING)
     };
     let (_, verdict, why) = std::thread::scope(|scope| scope.spawn(stranger).join().unwrap());
-    assert!(verdict == 2 && why.contains("not user 1234"), "{why}");
+    assert!(verdict == 2 && why.contains("requires root, but the peer process runs as user 1234"), "{why}");
     goes_on("another user");
 
     assert_eq!(ask(&door, GREETING).1, 0);
@@ -484,7 +484,7 @@ fn the_old_process_goes_on_when_the_new_one_fails() {
 
     let foreign = super::cluster();
     let taking = ["fs", "mount", "--foreground", "--replace", "--take-over", place];
-    foreign.ff(&taking).fails(1, "a mount of another cluster");
+    foreign.ff(&taking).fails(1, "the mount belongs to another cluster");
     drop(foreign);
     goes_on("one of another cluster");
 
@@ -529,18 +529,20 @@ fn a_mount_that_cannot_be_handed_over_is_mounted_anew() {
     ring.write_all(b"FS3RING1\x01\0\0\0\x01\0\0\0\0\x10\0\0\0\0\0\0").unwrap();
     ring.read_exact(&mut welcome).unwrap();
     assert_eq!(welcome[..8], [1, 0, 0, 0, 0, 0, 0, 0]);
-    is_mounted_anew(&cluster, &at, "programs have rings on it");
+    is_mounted_anew(&cluster, &at, "programs have I/O rings open on the mount");
 
     fs::copy(firefly_tests::ff(), at.join("ff")).unwrap();
     let mut command = Command::new(at.join("ff"));
     command.arg("--state").arg(cluster.local.state()).args(["fs", "remount"]).arg(&at);
-    assert!(ran(command).ok().contains("is mounted anew, since the new program lies on it"));
+    assert!(
+        ran(command).ok().contains("is mounted anew, since the new executable is stored on the mount itself")
+    );
 
     if let Some(offered) = IoUringOffered::now() {
         let at = cluster.dir().join("queues");
         cluster.ff(&["fs", "mount", at.to_str().unwrap()]).ok();
         drop(offered);
-        is_mounted_anew(&cluster, &at, "its requests come by io_uring");
+        is_mounted_anew(&cluster, &at, "the mount uses FUSE over io_uring");
     }
 
     // Mounts of earlier releases answer the question as other file systems do.
@@ -552,7 +554,7 @@ fn a_mount_that_cannot_be_handed_over_is_mounted_anew() {
     command.args(["fs", "mount", "--foreground", "--replace", "--take-over"]).arg(&earlier);
     let mut new = command.stdout(Stdio::piped()).spawn().unwrap();
     let said = BufReader::new(new.stdout.take().unwrap()).lines().next().unwrap().unwrap();
-    assert!(said.contains("a release that hands nothing over") && is_mounted(&earlier), "{said}");
+    assert!(said.contains("too old to support handover") && is_mounted(&earlier), "{said}");
     run("umount", &[], &earlier);
     assert!(new.wait().unwrap().success());
 }
@@ -567,7 +569,7 @@ fn the_first_process_of_a_container_keeps_its_mount() {
     container.args(["--pid", "--fork", "--mount-proc", "bash", "-c", script]).arg(firefly_tests::ff());
     container.arg(cluster.local.state()).arg(cluster.dir().join("contained"));
     let said = ran(container).ok();
-    assert!(said.contains("is mounted anew, since its process is the first of a container"), "{said}");
+    assert!(said.contains("is mounted anew, since the mount process is PID 1 of a container"), "{said}");
 }
 
 #[test]
@@ -586,7 +588,12 @@ fn a_mount_that_cannot_publish_keeps_what_was_written() {
     let said = remount(&cluster, &at);
     signal(libc::SIGCONT);
     let said = said.ok();
-    assert!(said.contains("is mounted anew, since the cluster does not finish in time"), "{said}");
+    assert!(
+        said.contains(
+            "is mounted anew, since the cluster did not complete the mount's pending operations in time"
+        ),
+        "{said}"
+    );
     file.sync_all().unwrap();
     assert!(fs::read(other.join("file")).unwrap().ends_with(b"more"));
 }

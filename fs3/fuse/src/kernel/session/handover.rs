@@ -87,7 +87,10 @@ impl Session {
         let is_lock = |request| matches!(decode::header(request), Ok((_, code::SETLKW, _)));
         let fits = |one: &Unanswered| (one.channel as usize) < devices.len();
         if devices.is_empty() || !state.unanswered.iter().all(|one| fits(one) && is_lock(&one.request)) {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "descriptors and requests do not fit"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the handover state's pending requests do not match its file descriptors",
+            ));
         }
         let connection = Arc::new(Connection(Channel::inherited(devices)));
         ready(Notifier::new(connection.0[0].clone(), agreed.understood()));

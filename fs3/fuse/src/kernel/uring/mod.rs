@@ -22,11 +22,11 @@ use std::io;
 pub(super) fn queues(longest: usize) -> io::Result<Vec<Queue>> {
     let possible = std::fs::read_to_string("/sys/devices/system/cpu/possible")?;
     let last = last_processor(&possible)
-        .ok_or_else(|| io::Error::other(format!("the processors {} have gaps", possible.trim())))?;
+        .ok_or_else(|| io::Error::other(format!("the CPU numbers {} are not contiguous", possible.trim())))?;
     // SAFETY: sysconf takes no pointers.
     let online = unsafe { libc::sysconf(libc::_SC_NPROCESSORS_ONLN) };
     if i64::from(sched_getaffinity(None)?.count()) < online {
-        return Err(io::Error::other("this process may not run on every processor"));
+        return Err(io::Error::other("this process's CPU affinity excludes some CPUs"));
     }
     (0..=last).map(|processor| Queue::new(processor, longest)).collect()
 }

@@ -184,7 +184,7 @@ impl Queue {
     fn grow(&mut self, channel: &Channel) -> io::Result<bool> {
         let before = self.places.len();
         if let Err(error) = self.make_entries() {
-            tracing::debug!(%error, entries = before, "the mount takes no more requests at once");
+            tracing::debug!(%error, entries = before, "cannot allocate more io_uring entries; further requests wait in the kernel");
             return Ok(false);
         }
         self.may_hide = true;
@@ -264,7 +264,7 @@ impl Queue {
                 return accept(&self.copy);
             }
             Err(error) => {
-                tracing::error!(%error, "a request is refused");
+                tracing::error!(%error, "cannot decode a FUSE request; replying with EIO");
                 libc::EIO
             }
         };
