@@ -94,10 +94,17 @@ digits: ## Fetch the digits for the native quickstart
 test: ## Everything that must pass: format, lint, unit, simulation, Python, end to end
 	@tests/run.sh
 
+.PHONY: check
+check: lint ## For everyday use: lint, unit tests and a few simulation seeds
+	@deploy/setup.sh test
+	PROPTEST_RNG_SEED=1 FIREFLY_SIM_SEEDS=3 cargo nextest run --workspace --lib --profile check
+
 .PHONY: lint
-lint: setup-build ## Format and lint
+lint: setup-build ## rustfmt, clippy, ruff and mypy
+	@deploy/setup.sh torch checks
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets -- -D warnings
+	tests/lint-python.sh
 
 .PHONY: sim
 sim: setup-build ## More simulation: make sim SEEDS=20000 FROM=7000
@@ -138,13 +145,14 @@ kill-matrix: setup-build ## Deaths and stops of ranks before, in and after every
 	FIREFLY_KILL_MATRIX=all cargo test --release -p firefly-reduce --test all kill_matrix -- --nocapture
 
 .PHONY: test-slow
-test-slow: setup-build ## The end-to-end tests that are too slow for make test
-	@deploy/setup.sh test servers
+test-slow: test ## make test, then the slow end-to-end and Python tests, packaging among them
+	@deploy/setup.sh deb
 	cargo build -p firefly-cli
-	cargo test -p firefly-tests --test all -- --ignored --test-threads=1 slow_
+	FIREFLY_REQUIRE_ALL=1 cargo nextest run --profile slow --run-ignored only -p firefly-tests
+	$(PYTHON) -m pytest -q -m slow python/tests
 
 .PHONY: test-all
-test-all: test test-slow sim faults rdma kill-matrix torch-suite ## The long runs too
+test-all: test-slow sim faults rdma kill-matrix torch-suite ## The long runs too
 
 .PHONY: bench
 bench: setup-build digits ## Figures, as ratios against peers in the same run

@@ -4,7 +4,7 @@
 #
 #   deploy/setup.sh build    compiler, protoc                                  (seconds)
 #   deploy/setup.sh torch    .venv with the current torch        (3 GB to fetch, 2-5 minutes, once)
-#   deploy/setup.sh test     tools that tests use (git, python3, ...)          (seconds)
+#   deploy/setup.sh test     tools that tests use (cargo-nextest, git, ...)    (seconds)
 #   deploy/setup.sh checks   what lints and tests the Python package, in .venv, and promtool (seconds)
 #   deploy/setup.sh deb      what makes a Debian package                       (seconds)
 #   deploy/setup.sh digits   pip, which fetches the digits                     (seconds)
@@ -71,8 +71,8 @@ for part in "$@"; do
             need tar tar
             need xz xz-utils
             need mkfs.xfs xfsprogs
-            need dh debhelper
             install_missing
+            cargo nextest --version >/dev/null 2>&1 || { say "building cargo-nextest"; cargo install --quiet --locked cargo-nextest; }
             ;;
         deb)
             need dh debhelper
@@ -140,9 +140,11 @@ for part in "$@"; do
             fi
             ;;
         checks)
-            if ! .venv/bin/python -c 'import datasets, mypy, ruff' 2>/dev/null; then
-                say "fetching linters and Hugging Face's data sets into .venv"
-                into_venv ruff mypy datasets
+            # The linters, and the libraries that the tests run Firefly with.
+            checks=(ruff mypy griffe datasets transformers peft timm accelerate)
+            if ! .venv/bin/python -c 'import importlib.util as u, sys; sys.exit(not all(map(u.find_spec, sys.argv[1:])))' "${checks[@]}"; then
+                say "fetching into .venv: ${checks[*]}"
+                into_venv "${checks[@]}"
             fi
             # The package would start a server: only the tool is taken out of it, 19 MB.
             if ! command -v promtool >/dev/null 2>&1 && [ ! -x .cache/promtool/usr/bin/promtool ]; then

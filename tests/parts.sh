@@ -1,21 +1,24 @@
-# Parts of a test run, some beside others. Sourced by run.sh.
+# Runs the parts of a test run, some of them in parallel. Sourced by run.sh.
 #
-#   part NAME COMMAND...     runs it now; its output appears as it comes
-#   beside NAME COMMAND...   starts it; its output is kept
-#   join NAME                waits for it and prints its output
+#   part NAME COMMAND...     runs a part now and shows its output as it comes
+#   beside NAME COMMAND...   starts a part in the background and keeps its output
+#   join NAME                waits for a background part and prints its output
+#   require NAME...          ends the run if one of these parts failed, since the next ones depend on it
+#   finish                   prints the duration of each part, and fails if any part failed
 #
-# Whichever part fails ends the run at once, and with it all that the other parts have started.
+# A part that fails does not stop the others, so one run reports every failure.
 
-set -m # Each part is a process group, so that it can be ended whole.
+set -m # Each part is a process group, so that all of its processes can be ended.
 kept=$(mktemp -d)
-declare -A name_of began took
+declare -A pid_of began took exit_code
+order=()
 trap end_parts EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM HUP
 
 end_parts() {
     local pid
-    for pid in "${!name_of[@]}"; do kill -TERM -- "-$pid" 2>/dev/null || true; done
+    for pid in "${pid_of[@]}"; do kill -TERM -- "-$pid" 2>/dev/null || true; done
     rm -rf "$kept"
 }
 
@@ -23,48 +26,40 @@ title() { printf '\n\033[1m==== %s\033[0m\n' "$1"; }
 
 log_of() { printf '%s/%s' "$kept" "${1//[^a-zA-Z0-9]/-}"; }
 
-# Notes the time of a part that has ended, and ends the run if it failed.
-judge() { # PID
-    local name=${name_of[$1]} code=0
-    wait "$1" || code=$?
-    took[$name]=$((SECONDS - began[$1]))
-    unset "name_of[$1]"
-    [ "$code" != 0 ] || return 0
-    if [ -e "$(log_of "$name")" ]; then
-        title "$name"
-        cat "$(log_of "$name")"
-    fi
-    printf '\n==== %s FAILED (exit code %s)\n' "$name" "$code" >&2
-    exit 1
+register() { # NAME PID
+    pid_of[$1]=$2 began[$1]=$SECONDS
+    order+=("$1")
 }
 
-# Waits until a part has ended, and judges every other one that ends meanwhile. Not by `wait -n`, which does not know of a
-# part that a signal ended while bash ran another command.
+# Records the result of a part that has ended.
+collect() { # NAME
+    exit_code[$1]=0
+    wait "${pid_of[$1]}" || exit_code[$1]=$?
+    took[$1]=$((SECONDS - began[$1]))
+    unset "pid_of[$1]"
+}
+
+# Waits for a part, and records every other part that ends meanwhile. `wait -n` would miss a part that a signal ended while
+# bash ran another command.
 await() { # NAME
-    local pid
+    local name
     until [ -n "${took[$1]:-}" ]; do
         sleep 0.5 &
         wait "$!"
-        for pid in "${!name_of[@]}"; do kill -0 "$pid" 2>/dev/null || judge "$pid"; done
+        for name in "${!pid_of[@]}"; do kill -0 "${pid_of[$name]}" 2>/dev/null || collect "$name"; done
     done
 }
 
 part() {
-    local name=$1
-    shift
-    title "$name"
-    "$@" </dev/null &
-    name_of[$!]=$name began[$!]=$SECONDS
-    order+=("$name")
-    await "$name"
+    title "$1"
+    "${@:2}" </dev/null &
+    register "$1" "$!"
+    await "$1"
 }
 
 beside() {
-    local name=$1
-    shift
-    "$@" </dev/null >"$(log_of "$name")" 2>&1 &
-    name_of[$!]=$name began[$!]=$SECONDS
-    order+=("$name")
+    "${@:2}" </dev/null >"$(log_of "$1")" 2>&1 &
+    register "$1" "$!"
 }
 
 join() {
@@ -73,10 +68,32 @@ join() {
     cat "$(log_of "$1")"
 }
 
-# What each part took. Parts beside others add up to more than the whole.
-print_times() {
-    local name
-    for name in "${order[@]}"; do printf '%-34s %4d s\n' "$name" "${took[$name]}"; done
-    printf '%-34s %4d s\n' "in all" "$SECONDS"
+# Names every part that has failed so far, and exits if there is one.
+exit_on_failure() {
+    local name failed=
+    for name in "${order[@]}"; do
+        [ "${exit_code[$name]:-0}" != 0 ] || continue
+        printf '==== %s FAILED (exit code %s)\n' "$name" "${exit_code[$name]}" >&2
+        failed=yes
+    done
+    [ -z "$failed" ] || exit 1
 }
-order=()
+
+require() {
+    local name
+    for name in "$@"; do
+        await "$name"
+        [ "${exit_code[$name]}" = 0 ] || exit_on_failure
+    done
+}
+
+# Parts run in parallel, so their durations add up to more than the total.
+finish() {
+    local name
+    for name in "${order[@]}"; do await "$name"; done
+    echo
+    for name in "${order[@]}"; do printf '%-34s %4d s\n' "$name" "${took[$name]}"; done
+    printf '%-34s %4d s\n\n' total "$SECONDS"
+    exit_on_failure
+    echo '==== all parts passed'
+}

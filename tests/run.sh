@@ -1,24 +1,22 @@
 #!/usr/bin/env bash
-# `make test`: every check that must pass, with the time that each part took at the end. Installs what it needs.
+# `make test`: every check that must pass. It installs what it needs, and ends with the duration of each part.
 #
-# End-to-end tests mostly wait. So they come first, and the compiler gets the processor meanwhile. Unit tests and the
-# virtual machine leave about one core idle, which the simulations take.
+# End-to-end tests mostly wait, so they start first, and the compiler builds the other tests meanwhile. The simulations
+# only compute, so they run at idle priority beside the unit tests.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . tests/parts.sh
 
-# Lints are errors of the build: cargo must not compile our crates once for each.
+# The wrapper lints each crate as it is compiled, which saves a second pass over all dependencies.
 export RUSTC_WORKSPACE_WRAPPER=$PWD/tests/rustc-and-clippy.sh
 
-# Random cases are the same in each run; more on demand: PROPTEST_RNG_SEED=7 PROPTEST_CASES=5000
+# Property tests use the same cases in every run. For others: PROPTEST_RNG_SEED=7 PROPTEST_CASES=5000
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
-# 3 GB for torch, servers of others, and what the virtual machine boots. Where that one's packages or kernel cannot be had, RDMA is not
-# tested, and the closing lines say so.
+# A test that cannot run here (no root, no FUSE) fails instead of being skipped.
+export FIREFLY_REQUIRE_ALL=${FIREFLY_REQUIRE_ALL:-1}
+
 downloads() {
-    local code=0
-    tests/rdma-vm/run.sh --prepare || code=$?
-    [ "$code" = 0 ] || [ "$code" = 77 ] || return "$code"
     deploy/setup.sh servers torch checks
     PYTHON=.venv/bin/python deploy/digits/fetch.sh .cache
 }
@@ -28,76 +26,54 @@ python_package() {
         --no-build-isolation --no-deps ./python
 }
 
-# The linters look at what came after the first release.
-python_tests() {
-    local typed=(python/firefly/{_address.py,_groups.py,_native.py,_nearness.py,_trace.py,names,data*.py,ring.py,scale,checkpoint,examples/{trainer,language,gpt,moe,digits}.py} tests/bench/{checkpoint,creates,fs,fsck,nodes,page_log,records,releases,replicas,shadow,survive,survivor,trainers,transformer}.py tests/upgrade/*.py deploy/image/build.py python/tests/{manual,test_docs}.py)
-    .venv/bin/ruff check --config python/pyproject.toml "${typed[@]}" python/tests/*{checkpoint,completions,data,examples,install,networks,ring,scale,shadow}*.py
-    .venv/bin/mypy --config-file python/pyproject.toml "${typed[@]}"
-    .venv/bin/python -m pytest -q --durations=8 python/tests
+# Records the test binaries in a file, so that nextest can run them while cargo holds its lock for the next build.
+list_tests() { # LIST CARGO-ARGUMENTS...
+    cargo nextest list "${@:2}" --list-type binaries-only --message-format json >"$kept/$1.json"
 }
 
-# With these packages together cargo gives the libraries the features that the whole workspace does, and builds none twice.
-first=(--package={firefly-tests,firefly-cli,firefly-reduce-ffi,firefly-checkpoint,fs3-ring} --lib --bins --test={all,coherence})
-
-build_first() {
-    cargo build "${first[@]}" --message-format=json-render-diagnostics >"$kept/built"
+run_tests() { # LIST PROFILE
+    cargo nextest run --binaries-metadata "$kept/$1.json" --cargo-metadata "$kept/metadata.json" --profile "$2"
 }
 
-# One test at a time in each program; two programs run beside each other. Not by cargo, which would wait for the other build.
-end_to_end() { # PROGRAM ARGUMENTS...
-    local program
-    program=$(grep -F "\"src_path\":\"$(pwd -P)/tests/tests/$1/main.rs\"" "$kept/built" | grep -oP '"executable":"\K[^"]+')
-    (cd tests && FIREFLY_REQUIRE_TORCH=1 "$program" --test-threads=1 "${@:2}")
+build_end_to_end() {
+    # With these packages together, the dependencies get the features of the whole workspace, so none is built twice.
+    local tests=(--package={firefly-tests,firefly-cli,firefly-reduce-ffi,firefly-checkpoint,fs3-ring} --test={all,coherence})
+    cargo build "${tests[@]}" --lib --bins
+    list_tests end-to-end "${tests[@]}"
+    cargo metadata --format-version 1 >"$kept/metadata.json"
 }
 
-# These go to the second one, so that both take about as long.
-second=(coding:: faults:: file_locks:: nemesis:: several_machines:: space:: state_folder:: stored::)
-
-shared_files_and_faults() {
-    end_to_end coherence
-    end_to_end all "${second[@]}"
+build_rest() {
+    cargo build --workspace --all-targets
+    list_tests all --workspace --tests
 }
 
-# Their tests only compute, whatever the time is: they get the processor while nobody else wants it.
-computing=(firefly-sim fs3-core scheduler-core scheduler-sim)
-
-simulation() {
-    # Without firefly-cli cargo would build what they depend on once more, with fewer features.
-    chrt --idle 0 cargo test --no-fail-fast --package=firefly-cli "${computing[@]/#/--package=}" --tests
-}
-
-unit_tests() {
-    cargo test --no-fail-fast --workspace "${computing[@]/#/--exclude=}" --exclude firefly-tests --tests
-    cargo test --package=firefly-tests --lib
-}
-
-rdma() {
-    local code=0
-    tests/rdma-vm/run.sh --fast || code=$?
-    [ "$code" = 77 ] && [ "${FIREFLY_REQUIRE_RDMA:-}" != 1 ] || return "$code"
+# For a background part: the priority is that of its own shell.
+at_idle_priority() {
+    chrt --idle --pid 0 "$BASHPID"
+    "$@"
 }
 
 part "system packages" deploy/setup.sh build test
+require "system packages"
 beside "downloads, once" downloads
 part "format" cargo fmt --all --check
-part "lint and build ff" build_first
-beside "lint and build the rest" chrt --idle 0 cargo build --workspace --all-targets
+part "lint and build ff" build_end_to_end
+require "lint and build ff"
+beside "lint and build the rest" at_idle_priority build_rest
 join "downloads, once"
-part "python package" python_package
-beside "python tests" python_tests
-beside "shared files, faults" shared_files_and_faults
-part "end to end" end_to_end all "${second[@]/#/--skip=}"
-join "shared files, faults"
-join "python tests"
+part "Python package" python_package
+require "downloads, once" "Python package"
+beside "Python tests" .venv/bin/python -m pytest -q --durations=8 -m "not slow" python/tests
+part "end-to-end tests" run_tests end-to-end end-to-end
+part "Python lint" tests/lint-python.sh
+join "Python tests"
 join "lint and build the rest"
-beside "simulation" simulation
-part "unit, integration" unit_tests
-part "RDMA in a virtual machine" rdma
-join "simulation"
+require "lint and build the rest"
+beside "simulations" at_idle_priority run_tests all simulation
+part "unit and integration tests" run_tests all unit
+join "simulations"
 
-printf '\n==== all parts passed\n'
-print_times
-why_not=${CARGO_TARGET_DIR:-target}/rdma-vm/why-not
-[ ! -e "$why_not" ] || printf '\n\033[1;31m!!!! RDMA WAS NOT TESTED: %s\033[0m\n' "$(cat "$why_not")"
 why_not=.cache/servers/why-not
 [ ! -e "$why_not" ] || printf '\n\033[1;31m!!!! BACKUPS IN S3 AND ETCD WERE NOT TESTED: %s\033[0m\n' "$(cat "$why_not")"
+finish

@@ -1,4 +1,4 @@
-//! `tests/parts.sh`, by which `make test` runs its parts: its verdict must not depend on which part ends first.
+//! Tests of `tests/parts.sh`, which runs the parts of `make test`. Its verdict must not depend on which part ends first.
 
 use firefly_tests::{Ran, ran};
 use std::process::Command;
@@ -14,23 +14,32 @@ fn run(script: &str) -> Ran {
 fn other_parts_may_end_while_one_is_joined() {
     let out = run("for n in 1 2 3; do beside \"early $n\" sleep 0.1; done
         beside long sleep 0.5
-        for n in 1 2 3; do beside \"late $n\" sh -c 'sleep 0.1; echo its words'; done
-        join long; join 'late 2'; print_times")
+        for n in 1 2 3; do beside \"late $n\" sh -c 'sleep 0.1; echo its output'; done
+        join long; join 'late 2'; finish")
     .ok();
-    assert_eq!(out.matches("its words").count(), 1, "{out}");
-    assert!(out.contains("in all"), "{out}");
+    assert_eq!(out.matches("its output").count(), 1, "{out}");
+    assert!(out.contains("all parts passed"), "{out}");
 }
 
 #[test]
-fn a_part_that_fails_or_is_killed_ends_the_run_and_is_named() {
-    for (end, code) in [("exit 3", 3), ("kill -KILL $$", 137)] {
-        let run = run(&format!(
-            "beside early sh -c 'sleep 0.1; echo its words; {end}'
-            sleep 0.3
-            part long sh -c 'sleep 20; echo went on'"
-        ));
-        assert_eq!(run.code, 1, "{}", run.err);
-        assert!(run.err.contains(&format!("early FAILED (exit code {code})")), "{}", run.err);
-        assert!(run.out.contains("its words") && !run.out.contains("went on"), "{}", run.out);
-    }
+fn every_failed_or_killed_part_is_named_and_the_others_still_run() {
+    let run = run("beside killed sh -c 'echo its output; kill -KILL $$'
+        part failing sh -c 'exit 3'
+        part later echo the run continued
+        join killed; finish");
+    assert_eq!(run.code, 1, "{}", run.err);
+    assert!(run.err.contains("killed FAILED (exit code 137)"), "{}", run.err);
+    assert!(run.err.contains("failing FAILED (exit code 3)"), "{}", run.err);
+    assert!(run.out.contains("its output") && run.out.contains("the run continued"), "{}", run.out);
+    assert!(!run.out.contains("all parts passed"), "{}", run.out);
+}
+
+#[test]
+fn a_failed_prerequisite_ends_the_run() {
+    let run = run("part lint false; part setup true; require setup
+        part build false; require build
+        part tests echo the run continued; finish");
+    assert_eq!(run.code, 1, "{}", run.err);
+    assert!(run.err.contains("lint FAILED") && run.err.contains("build FAILED"), "{}", run.err);
+    assert!(!run.out.contains("the run continued"), "{}", run.out);
 }
