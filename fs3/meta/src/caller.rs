@@ -25,13 +25,13 @@ pub(crate) struct Caller {
 impl Caller {
     /// Looks at what a request says about its sender.
     pub(crate) fn from_wire(caller: Option<wire::Caller>) -> Result<Self, MetaError> {
-        let bad = |why: String| MetaError::Invalid(format!("the request's caller: {why}"));
+        let bad = |why: String| MetaError::Invalid(format!("invalid caller in the request: {why}"));
         let caller = caller.ok_or_else(|| bad("absent".into()))?;
         if caller.client_id == 0 || caller.session_epoch == 0 {
-            return Err(bad("client and session epoch are numbers above 0; open a session first".into()));
+            return Err(bad("the client id and session epoch must be above 0; open a session first".into()));
         }
         if caller.session_epoch == u64::MAX {
-            return Err(bad("no session has this epoch".into()));
+            return Err(bad("the session epoch is out of range".into()));
         }
         if caller.channel >= MAX_CHANNELS {
             return Err(bad(format!("channel {}, the limit is {MAX_CHANNELS}", caller.channel)));
@@ -40,7 +40,7 @@ impl Caller {
             return Err(bad(format!("{} groups, the limit is {MAX_GROUPS}", caller.groups.len())));
         }
         if caller.uid == u32::MAX || caller.gid == u32::MAX {
-            return Err(bad("4294967295 is not the number of a user or a group".into()));
+            return Err(bad("4294967295 is not a valid user or group id".into()));
         }
         Ok(Self {
             client: ClientId(caller.client_id),
@@ -57,7 +57,9 @@ impl Caller {
     /// A change needs a number by which a retry is known.
     pub(crate) fn need_sequence(&self) -> Result<(), MetaError> {
         if self.sequence == 0 {
-            return Err(MetaError::Invalid("a change without a sequence number: they start at 1".into()));
+            return Err(MetaError::Invalid(
+                "a mutating request needs a sequence number of 1 or higher".into(),
+            ));
         }
         Ok(())
     }

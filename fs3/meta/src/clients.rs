@@ -87,7 +87,7 @@ impl Meta {
             let is_silent = now.since(heard.at) >= timeout;
             if alive && (heard.left || is_silent && has_ended(client, SessionEpoch(record.epoch))) {
                 if !heard.left {
-                    tracing::info!(%client, "giving up a client that was not heard of");
+                    tracing::info!(%client, "expiring an unresponsive client");
                 }
                 self.expire(client, record.epoch).await?;
                 self.seen.forget(client, heard);
@@ -203,7 +203,7 @@ impl Meta {
                 self.garbage.notify_one();
             }
             if !closed.is_empty() {
-                tracing::debug!(%client, closed = closed.len(), "closed sessions that were given up");
+                tracing::debug!(%client, closed = closed.len(), "closed the sessions of an expired client");
             }
         }
     }
@@ -246,7 +246,7 @@ impl Meta {
 /// The inode in a record of a client's session.
 pub(crate) fn session_inode(value: &[u8]) -> Result<InodeId, MetaError> {
     let inode = value.try_into().map(u64::from_be_bytes).map(InodeId);
-    inode.map_err(|_| MetaError::Corrupt { what: "client's session", why: format!("{} bytes", value.len()) })
+    inode.map_err(|_| MetaError::Corrupt { what: "client session", why: format!("{} bytes", value.len()) })
 }
 
 fn read_client(tx: &mut Txn, client: ClientId) -> Result<ClientRecord, MetaError> {

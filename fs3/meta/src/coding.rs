@@ -53,7 +53,7 @@ impl Meta {
             for (key, _) in &page {
                 let id = keys::uncoded_inode(key)?;
                 if let Err(error) = self.code(id, chunks, idle, &mut pass).await {
-                    tracing::warn!(%error, "{id} cannot be erasure-coded yet");
+                    tracing::warn!(%error, "cannot erasure-code {id}; retrying later");
                     (pass.failed, pass.why) = (pass.failed + 1, error.to_string());
                 }
             }
@@ -184,11 +184,9 @@ impl Meta {
 
 fn status(pass: &Pass) -> Status {
     let (activity, detail) = match (pass.failed, pass.waiting) {
-        (0, 0) => return Status::idle("no file waits to be coded"),
-        (0, n) => {
-            (Activity::Working, format!("{n} files are coded when nobody has written to them for a while"))
-        }
-        (n, _) => (Activity::Blocked, format!("{n} files cannot be coded yet: {}", pass.why)),
+        (0, 0) => return Status::idle("no files are waiting for erasure coding"),
+        (0, n) => (Activity::Working, format!("{n} files will be erasure-coded once they are cold")),
+        (n, _) => (Activity::Blocked, format!("{n} files cannot be erasure-coded yet: {}", pass.why)),
     };
     Status { activity, done: 0, total: pass.failed + pass.waiting, detail }
 }
@@ -213,7 +211,7 @@ pub(crate) async fn run(
             if meta.is_coding_paused() {
                 let (from, to) = keys::all_uncoded();
                 let failed = meta.kv.begin().snapshot_range(&from, &to, PAGE)?.len() as u64;
-                return Ok(Pass { failed, why: "the metadata backup lags".into(), ..Pass::default() });
+                return Ok(Pass { failed, why: "the metadata backup is lagging".into(), ..Pass::default() });
             }
             if !is_tidy {
                 meta.drop_unfinished().await?;
@@ -239,7 +237,7 @@ pub(crate) async fn run(
                 }
                 *lock(&last) = status(&pass);
             }
-            Err(error) => tracing::warn!(%error, "files cannot be erasure-coded yet"),
+            Err(error) => tracing::warn!(%error, "the erasure-coding pass failed; retrying later"),
         }
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
@@ -255,7 +253,7 @@ pub(crate) async fn refill(
     report: Arc<Report>,
     stop: CancellationToken,
 ) {
-    let idle = || Status::idle("no target of coded data lacks anything");
+    let idle = || Status::idle("no erasure-coded target needs a rebuild");
     let last = Arc::new(Mutex::new(idle()));
     report.tell_of(Shown { name: "parity", throttle: "one target at a time".into() }, &last);
     loop {
@@ -265,7 +263,7 @@ pub(crate) async fn refill(
         };
         let mut pause = LOOKS;
         if let Some((chain, target)) = next {
-            let detail = format!("{chain} gets again what was lost or damaged");
+            let detail = format!("rebuilding the lost or damaged chunks of {chain}");
             *lock(&last) = Status { activity: Activity::Working, done: 0, total: 1, detail };
             let refilled = tokio::select! {
                 refilled = meta.refill(chunks.as_ref(), chain) => refilled,
@@ -273,13 +271,13 @@ pub(crate) async fn refill(
             };
             match refilled {
                 Ok(written) => {
-                    tracing::info!(%chain, %target, written, "the target has all chunks again");
+                    tracing::info!(%chain, %target, written, "rebuilt the chunks of the target");
                     lock(&meta.refilled).insert(target);
                     pause = Duration::ZERO;
                 }
                 Err(error) => {
-                    tracing::warn!(%chain, %error, "lost chunks cannot be computed yet");
-                    let detail = format!("{chain} lacks chunks: {error}");
+                    tracing::warn!(%chain, %error, "cannot rebuild lost chunks; retrying later");
+                    let detail = format!("cannot rebuild the chunks of {chain}: {error}");
                     *lock(&last) = Status { activity: Activity::Blocked, done: 0, total: 1, detail };
                     pause = AGAIN;
                 }

@@ -88,17 +88,17 @@ impl Worker<AtomicU64> for Counting {
     }
 
     fn throttle(&self, _: &AtomicU64) -> String {
-        "some hundred names at a time".into()
+        "a few hundred entries at a time".into()
     }
 
     fn status(&self, running: &AtomicU64) -> Status {
         match running.load(Ordering::Relaxed) {
-            0 => Status::idle("every quota counts all that it is about"),
+            0 => Status::idle("all quota usage is counted"),
             _ => Status {
                 activity: Activity::Working,
                 done: 0,
                 total: 0,
-                detail: "counting what was there before a quota".into(),
+                detail: "counting the usage of existing files".into(),
             },
         }
     }
@@ -119,7 +119,7 @@ pub(crate) async fn run(meta: Arc<Meta>, report: Arc<Report>, stop: Cancellation
             match counted {
                 Ok(()) => meta.quotas.work.notified().await,
                 Err(error) => {
-                    tracing::warn!(%error, "a quota cannot count yet");
+                    tracing::warn!(%error, "cannot count the usage of a quota; retrying later");
                     tokio::time::sleep(AGAIN).await;
                 }
             }

@@ -207,14 +207,14 @@ fn limit(number: u16) -> usize {
 }
 
 fn decode<M: Message + Default>(head: &[u8]) -> Result<M, MetaError> {
-    M::decode(head).map_err(|error| MetaError::Invalid(format!("the request cannot be read: {error}")))
+    M::decode(head).map_err(|error| MetaError::Invalid(format!("cannot decode the request: {error}")))
 }
 
 /// Looks at a request.
 pub(crate) fn look(number: u16, head: &[u8]) -> Result<Asked, MetaError> {
     if head.len() > limit(number) {
         let (got, most) = (head.len() as u64, limit(number) as u64);
-        return Err(MetaError::TooLarge { what: "a request", got, most });
+        return Err(MetaError::TooLarge { what: "a request size", got, most });
     }
     let question = |caller, question| Ok(Asked::Question(Caller::from_wire(caller)?, question));
     let change = |caller, change| {
@@ -277,7 +277,7 @@ pub(crate) fn look(number: u16, head: &[u8]) -> Result<Asked, MetaError> {
         }
         method::FIND_REFERENCED => {
             let mut r: wire::FindReferencedRequest = decode(head)?;
-            check_number("a number of data ids", r.data.len())?;
+            check_number("a data id count", r.data.len())?;
             question(r.caller.take(), Question::FindReferenced(r))
         }
         method::LIST_QUOTAS => {
@@ -368,7 +368,9 @@ pub(crate) fn look(number: u16, head: &[u8]) -> Result<Asked, MetaError> {
             let mut r: wire::OpenRequest = decode(head)?;
             if r.brief {
                 if r.write || r.truncate {
-                    return Err(MetaError::Invalid("a file opened without a session is only read".into()));
+                    return Err(MetaError::Invalid(
+                        "a file that is opened without a session is read-only".into(),
+                    ));
                 }
                 return question(r.caller.take(), Question::OpenBriefly(r));
             }
@@ -381,12 +383,12 @@ pub(crate) fn look(number: u16, head: &[u8]) -> Result<Asked, MetaError> {
         }
         method::END_SESSIONS => {
             let r: wire::EndSessionsRequest = decode(head)?;
-            check_number("a number of files", r.opened.len())?;
+            check_number("a file count", r.opened.len())?;
             change(r.caller, Change::EndSessions(r.opened))
         }
         method::ACCESSED => {
             let r: wire::AccessedRequest = decode(head)?;
-            check_number("a number of files", r.inode_ids.len())?;
+            check_number("a file count", r.inode_ids.len())?;
             change(r.caller, Change::Accessed(r.inode_ids))
         }
         method::SYNC => {
@@ -429,6 +431,6 @@ pub(crate) fn look(number: u16, head: &[u8]) -> Result<Asked, MetaError> {
             let r: wire::HoldRequest = decode(head)?;
             Ok(Asked::Caching(Caller::from_wire(r.caller)?, Caching::Hold { inode: InodeId(r.inode_id) }))
         }
-        _ => Err(MetaError::Unsupported(format!("method {number:#06x} is not one of the namespace"))),
+        _ => Err(MetaError::Unsupported(format!("the metadata service has no method {number:#06x}"))),
     }
 }

@@ -12,7 +12,7 @@ pub enum MetaError {
     #[error("{0}")]
     Invalid(String),
     /// A name is longer than [`crate::MAX_NAME`].
-    #[error("a name of {got} bytes is too long: at most {most} are allowed")]
+    #[error("a name of {got} bytes is too long: the limit is {most}")]
     NameTooLong {
         /// Bytes in the name.
         got: usize,
@@ -20,7 +20,7 @@ pub enum MetaError {
         most: usize,
     },
     /// No such inode.
-    #[error("{0} does not exist (any more)")]
+    #[error("{0} does not exist")]
     NoInode(InodeId),
     /// No such entry in the directory.
     #[error("no entry {name:?} in directory {parent}")]
@@ -39,7 +39,7 @@ pub enum MetaError {
         name: String,
     },
     /// The mode bits refuse (EACCES).
-    #[error("the mode of {inode} does not let user {uid} {wanted}")]
+    #[error("the permissions of {inode} do not allow user {uid} to {wanted}")]
     Access {
         /// Whose mode.
         inode: InodeId,
@@ -66,14 +66,14 @@ pub enum MetaError {
     #[error("directory {0} is not empty")]
     NotEmpty(InodeId),
     /// Too many names for one inode.
-    #[error("{inode} has {most} links already, the most allowed")]
+    #[error("{inode} already has the maximum of {most} links")]
     TooManyLinks {
         inode: InodeId,
         /// The limit.
         most: u32,
     },
     /// Over a stated limit.
-    #[error("{what} of {got} is over the limit of {most}")]
+    #[error("{what} of {got} exceeds the limit of {most}")]
     TooLarge {
         /// Of what.
         what: &'static str,
@@ -83,7 +83,7 @@ pub enum MetaError {
         most: u64,
     },
     /// No room for another extended attribute.
-    #[error("no room for more extended attributes on {0}")]
+    #[error("no space for more extended attributes on {0}")]
     NoAttributeSpace(InodeId),
     /// No such extended attribute.
     #[error("{inode} has no attribute {name:?}")]
@@ -94,19 +94,19 @@ pub enum MetaError {
         name: String,
     },
     /// More than a quota allows.
-    #[error("this would be more than the quota of {} allows", shown(*.0))]
+    #[error("the operation would exceed the quota of {}", shown(*.0))]
     Quota(Limited),
     /// No such quota.
     #[error("{} has no quota", shown(*.0))]
     NoQuota(Limited),
     /// It counts for another quota than what is in the new place.
-    #[error("{0} cannot be moved to where another quota holds, only copied")]
+    #[error("cannot move {0} to a directory with another quota: copy it instead")]
     OtherQuota(InodeId),
     /// Not offered.
     #[error("{0}")]
     Unsupported(String),
     /// An older epoch of the same client.
-    #[error("{client} asked under session epoch {got}, but {known} is known: open a new session")]
+    #[error("{client} used session epoch {got}, but the current epoch is {known}: open a new session")]
     StaleEpoch {
         /// Who asked.
         client: ClientId,
@@ -116,7 +116,7 @@ pub enum MetaError {
         known: u64,
     },
     /// An older attempt of the same job.
-    #[error("attempt {got} of job {job} is over: attempt {known} runs now")]
+    #[error("attempt {got} of job {job} has ended: attempt {known} is running")]
     StaleAttempt {
         /// Which job.
         job: u64,
@@ -126,7 +126,7 @@ pub enum MetaError {
         known: u32,
     },
     /// An older request on the lane than the last one executed.
-    #[error("request {got} of {client} on channel {channel} comes after {known}: it was given up")]
+    #[error("request {got} of {client} on channel {channel} is stale: request {known} has already run")]
     StaleSequence {
         /// Who asked.
         client: ClientId,
@@ -141,25 +141,25 @@ pub enum MetaError {
     #[error("{0}")]
     Unavailable(String),
     /// Other clients must give up what they have in their caches first. Never sent: the operation runs again.
-    #[error("others are asked to give up their caches")]
+    #[error("leases of other clients must be recalled first")]
     Recalling,
     /// Bytes beyond the file's length must be cut first. Never sent: the operation runs again.
     #[error("{0} has bytes beyond its length")]
     Tail(InodeId),
     /// The data of a small file must move to its chains first. Never sent: the operation runs again.
-    #[error("the data of {0} lie with the inode")]
+    #[error("the data of {0} is stored inline")]
     Small(InodeId),
     /// A file must do without some of its shared data first. Never sent: the operation runs again.
     #[error("{0} shares its data")]
     Shared(InodeId, Need),
     /// Shared data of a file could not be copied for it.
-    #[error("{0} shares its data, and they cannot be copied now: {1}")]
+    #[error("cannot copy the shared data of {0}: {1}")]
     NoCopy(InodeId, WireError),
     /// Concurrent transactions won again and again.
-    #[error("concurrent changes won again and again: try again")]
+    #[error("the transaction conflicted repeatedly with concurrent changes: try again")]
     Conflict,
     /// What the store returned is not what this version writes.
-    #[error("the stored {what} cannot be read: {why}")]
+    #[error("cannot decode the stored {what}: {why}")]
     Corrupt {
         /// Which record.
         what: &'static str,
@@ -167,7 +167,7 @@ pub enum MetaError {
         why: String,
     },
     /// What is left of the store's disk is for removals.
-    #[error("the meta server's disk is nearly full: remove files, or make room on it")]
+    #[error("the metadata server's disk is nearly full: delete files, or free space on that disk")]
     NoRoom,
     /// The store failed.
     #[error("the store failed: {message}")]
@@ -267,7 +267,7 @@ impl From<StoreError> for MetaError {
     fn from(error: StoreError) -> Self {
         match error {
             StoreError::Conflict => Self::Conflict,
-            StoreError::Closed => Self::Unavailable("the meta server is stopping".into()),
+            StoreError::Closed => Self::Unavailable("the metadata server is stopping".into()),
             other => Self::Store { kind: other.kind(), message: other.to_string() },
         }
     }

@@ -110,7 +110,10 @@ pub trait ChunkRemover: Send + Sync + 'static {
         _to: Data,
         _layout: &'a FileLayout,
     ) -> BoxFuture<'a, Result<(), WireError>> {
-        Box::pin(std::future::ready(Err(WireError::new(ErrorKind::Unsupported, "there are no clones here"))))
+        Box::pin(std::future::ready(Err(WireError::new(
+            ErrorKind::Unsupported,
+            "this server does not support clones",
+        ))))
     }
 
     /// Removes some chunks of `data`. Repeating it is harmless.
@@ -120,7 +123,7 @@ pub trait ChunkRemover: Send + Sync + 'static {
         _span: Span,
         _layout: &'a FileLayout,
     ) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(std::future::ready(Err("there are no clones here".into())))
+        Box::pin(std::future::ready(Err("this server does not support clones".into())))
     }
 
     /// Writes chunks of a file, which nobody changes, as erasure-coded data.
@@ -132,7 +135,7 @@ pub trait ChunkRemover: Send + Sync + 'static {
         _to: DataId,
         _coded: &'a Coded,
     ) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(std::future::ready(Err("nothing is coded here".into())))
+        Box::pin(std::future::ready(Err("this server does not support erasure coding".into())))
     }
 
     /// Writes again what a chain lacks of coded data. Returns how many chunks that were. Repeating it is harmless.
@@ -142,7 +145,7 @@ pub trait ChunkRemover: Send + Sync + 'static {
         _coded: &'a Coded,
         _chain: ChainId,
     ) -> BoxFuture<'a, Result<u64, String>> {
-        Box::pin(std::future::ready(Err("nothing is coded here".into())))
+        Box::pin(std::future::ready(Err("this server does not support erasure coding".into())))
     }
 
     /// Writes the beginning of `data`, of which nothing is there.
@@ -372,7 +375,7 @@ impl Meta {
     ) -> Result<Pass, MetaError> {
         let Removed { chunks, left } = chunks.remove_all(group).await;
         if let Some((_, error)) = left.first() {
-            tracing::warn!(error, "chunks without a file could not be removed yet");
+            tracing::warn!(error, "cannot delete the chunks of deleted files; retrying later");
         }
         let left: HashSet<usize> = left.into_iter().map(|(place, _)| place).collect();
         let gone = group.iter().enumerate().filter(|(place, _)| !left.contains(place));
@@ -437,19 +440,19 @@ impl Worker<Mutex<Pass>> for Collector {
     }
 
     fn throttle(&self, _: &Mutex<Pass>) -> String {
-        format!("{AT_ONCE} files at a time, half of the time")
+        format!("{AT_ONCE} files at a time, 50% duty cycle")
     }
 
     fn status(&self, last: &Mutex<Pass>) -> Status {
         let Pass { young, failed, .. } = *lock(last);
         let (activity, detail) = match (failed, young) {
-            (0, 0) => return Status::idle("no removed file has data left"),
+            (0, 0) => return Status::idle("no deleted file has data left"),
             (0, _) => {
-                (Activity::Working, format!("{young} removed files keep their data for a moment longer"))
+                (Activity::Working, format!("{young} deleted files are waiting for the deletion delay"))
             }
             _ => (
                 Activity::Blocked,
-                format!("the data of {failed} removed files stay until their storage servers answer"),
+                format!("the data of {failed} deleted files stays until their storage servers respond"),
             ),
         };
         Status { activity, done: 0, total: failed + young, detail }

@@ -28,12 +28,13 @@ pub(crate) fn pass(tx: &mut Txn, caller: &Caller, is_change: bool) -> Result<(),
     }
     let Some((job, got)) = caller.attempt else { return Ok(()) };
     let key = keys::job(job);
-    let known = match tx.get(&key)? {
-        Some(bytes) => bytes.as_slice().try_into().map(u32::from_be_bytes).map_err(|_| {
-            MetaError::Corrupt { what: "job's attempt", why: format!("{} bytes", bytes.len()) }
-        })?,
-        None => 0,
-    };
+    let known =
+        match tx.get(&key)? {
+            Some(bytes) => bytes.as_slice().try_into().map(u32::from_be_bytes).map_err(|_| {
+                MetaError::Corrupt { what: "job attempt", why: format!("{} bytes", bytes.len()) }
+            })?,
+            None => 0,
+        };
     if got < known {
         return Err(MetaError::StaleAttempt { job, got, known });
     }
@@ -68,7 +69,8 @@ pub(crate) fn lane(tx: &mut Txn, caller: &Caller, method: u16) -> Result<Lane, M
     }
     if method != last.method {
         return Err(MetaError::Invalid(format!(
-            "sequence {} of channel {} was used for method {:#06x} before, and is for {method:#06x} now",
+            "sequence number {} of channel {} was used for method {:#06x} and cannot be reused for \
+             {method:#06x}",
             caller.sequence, caller.channel, last.method
         )));
     }

@@ -143,7 +143,8 @@ impl Meta {
     async fn hold(&self, caller: &Caller, id: InodeId) -> Result<InodeRecord, MetaError> {
         self.presence.settled().await;
         if self.presence.standing(caller.client) == Standing::Gone {
-            let why = "others would not wait for a client that does not listen: try again once it does";
+            let why = "cannot grant a delegation to a client that is not watching for recalls: try again after it \
+                 reconnects";
             return Err(MetaError::Unavailable(why.into()));
         }
         // A repeated request: the answer to the first one was lost.
@@ -229,7 +230,7 @@ impl Meta {
             for (data, generation) in shared.into_iter().chain([(inode.data, inode.generation)]) {
                 let cut = cutter.cut(data, generation, &inode.layout, length).await;
                 cut.map_err(|error| {
-                    MetaError::Unavailable(format!("{} cannot be cut yet: {error}", inode.id))
+                    MetaError::Unavailable(format!("cannot truncate {} yet: {error}", inode.id))
                 })?;
             }
         }
@@ -249,7 +250,7 @@ impl Meta {
         for (key, _) in self.kv.begin().snapshot_range(&from, &to, PAGE)? {
             let id = keys::tail_inode(&key)?;
             if let Err(error) = self.cut_tail(id, &mut self.presence.claim(ClientId(0))).await {
-                tracing::debug!(inode = %id, %error, "bytes beyond a file's length stay for now");
+                tracing::debug!(inode = %id, %error, "cannot remove the bytes beyond the end of a file yet");
             }
         }
         Ok(())

@@ -54,7 +54,7 @@ impl Pool {
             let start = read_counter(tx, self.name)?.unwrap_or(self.first);
             let next = start
                 .checked_add(BATCH)
-                .ok_or_else(|| MetaError::Unavailable("all numbers are used up".into()))?;
+                .ok_or_else(|| MetaError::Unavailable("cannot allocate an id: all ids are in use".into()))?;
             write_counter(tx, self.name, next);
             Ok::<_, MetaError>(start)
         })

@@ -42,7 +42,8 @@ impl Meta {
 pub(crate) async fn run(meta: Arc<Meta>, report: Arc<Report>, stop: CancellationToken) {
     let idle = || Status::idle("no moved directory has settings left to inherit");
     let status = Arc::new(Mutex::new(idle()));
-    report.tell_of(Shown { name: "inheritance", throttle: format!("{PAGE} names per transaction") }, &status);
+    report
+        .tell_of(Shown { name: "inheritance", throttle: format!("{PAGE} entries per transaction") }, &status);
     let work = async {
         let mut done = 0;
         loop {

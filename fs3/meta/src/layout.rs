@@ -72,7 +72,8 @@ impl ClusterLayout {
         let chains = &self.stripe_chains;
         if chains.is_empty() || self.chunk_bytes == 0 {
             return Err(MetaError::Unavailable(
-                "the manager has not named any chains for new files yet: is it running, and are the storage nodes up?"
+                "cannot create a file: the manager has not published any chains yet; check that it and the \
+                 storage servers are running"
                     .into(),
             ));
         }

@@ -68,12 +68,12 @@ pub(crate) struct Locks {
 fn number(value: Option<Vec<u8>>) -> Result<Option<u64>, MetaError> {
     let Some(bytes) = value else { return Ok(None) };
     let number = bytes.as_slice().try_into().map(u64::from_be_bytes);
-    let corrupt = |_| MetaError::Corrupt { what: "record of locks", why: format!("{} bytes", bytes.len()) };
+    let corrupt = |_| MetaError::Corrupt { what: "lock record", why: format!("{} bytes", bytes.len()) };
     number.map(Some).map_err(corrupt)
 }
 
 fn decode<M: Message + Default>(head: &[u8]) -> Result<M, MetaError> {
-    M::decode(head).map_err(|error| MetaError::Invalid(format!("the request cannot be read: {error}")))
+    M::decode(head).map_err(|error| MetaError::Invalid(format!("cannot decode the request: {error}")))
 }
 
 impl State {
@@ -125,7 +125,7 @@ impl Locks {
     pub(crate) async fn handle(&self, number: u16, head: &[u8]) -> Result<Vec<u8>, MetaError> {
         if head.len() > MAX_REQUEST {
             let (got, most) = (head.len() as u64, MAX_REQUEST as u64);
-            return Err(MetaError::TooLarge { what: "a request", got, most });
+            return Err(MetaError::TooLarge { what: "a request size", got, most });
         }
         Ok(match number {
             method::JOIN => {
@@ -164,7 +164,7 @@ impl Locks {
                 self.leave(self.admit(r.caller)?.client, r.tenure).await?;
                 wire::LockLeaveReply {}.encode_to_vec()
             }
-            _ => return Err(MetaError::Unsupported(format!("method {number:#06x} is not one of locks"))),
+            _ => return Err(MetaError::Unsupported(format!("the lock service has no method {number:#06x}"))),
         })
     }
 
@@ -201,7 +201,8 @@ impl Locks {
         let mut state = self.state();
         let joined = state.desk.join(client, number, before, self.clock.tick(), survives);
         state.ring();
-        let joined = joined.map_err(|_| MetaError::Invalid("this client has joined again since".into()))?;
+        let joined = joined
+            .map_err(|_| MetaError::Invalid("this client has already opened a newer lock session".into()))?;
         state.heard.insert(client, self.clock.monotonic());
         let lapse_ms = LAPSE.as_millis() as u32;
         Ok(wire::LockJoinReply { tenure: joined.tenure, keeps: joined.keeps, lapse_ms })
@@ -209,7 +210,8 @@ impl Locks {
 
     async fn lock(&self, caller: &Caller, r: &wire::LockRequest) -> Result<wire::LockAnswer, MetaError> {
         let (client, lane) = (caller.client, Lane { channel: caller.channel, sequence: caller.sequence });
-        let lock = r.lock.as_ref().ok_or_else(|| MetaError::Invalid("no lock in the request".into()))?;
+        let lock =
+            r.lock.as_ref().ok_or_else(|| MetaError::Invalid("the request contains no lock".into()))?;
         let ask = match lock.mode() {
             wire::LockMode::Unspecified => {
                 Ask::Unlock { file: file(lock), owner: owner(client, lock), range: range(lock)? }
@@ -246,7 +248,7 @@ impl Locks {
                     Err(Refused::Stranger) => return Ok(wire::LockAnswer::Stranger),
                     Err(Refused::Late) => {
                         return Err(MetaError::Invalid(
-                            "this request was given up: a later one has come".into(),
+                            "this request is stale: a later one has arrived".into(),
                         ));
                     }
                     Ok(answer) => {
@@ -272,7 +274,8 @@ impl Locks {
         client: ClientId,
         r: &wire::LockFindRequest,
     ) -> Result<wire::LockFindReply, MetaError> {
-        let lock = r.lock.as_ref().ok_or_else(|| MetaError::Invalid("no lock in the request".into()))?;
+        let lock =
+            r.lock.as_ref().ok_or_else(|| MetaError::Invalid("the request contains no lock".into()))?;
         let (want, held) = (want(client, lock)?, Held::new(r.hold_ms));
         let answer =
             |answer: wire::LockAnswer| wire::LockFindReply { answer: answer.into(), ..Default::default() };
@@ -311,7 +314,7 @@ impl Locks {
             (tenure, state.desk.locks_of(client))
         };
         if locks > 0 {
-            tracing::warn!(%client, locks, "a client does not answer: its file locks are given on");
+            tracing::warn!(%client, locks, "a client is not responding: releasing its file locks");
             // First, so that no later server lets it claim them.
             self.store(|tx| tx.put(&keys::locks_revoked(client), &tenure.to_be_bytes())).await?;
         }
@@ -389,7 +392,7 @@ impl Locks {
             };
             for client in silent {
                 if let Err(error) = self.client_lapsed(client).await {
-                    tracing::error!(%error, %client, "the locks of a silent client cannot be given on");
+                    tracing::error!(%error, %client, "cannot release the locks of an unresponsive client");
                 }
             }
         }
@@ -441,7 +444,7 @@ fn range(lock: &wire::FileLock) -> Result<Range, MetaError> {
     let range = if lock.whole { Some(Range::ALL) } else { Range::new(lock.first, lock.last) };
     range.ok_or_else(|| {
         let (first, last) = (lock.first, lock.last);
-        MetaError::Invalid(format!("there are no bytes from {first} to {last} in any file"))
+        MetaError::Invalid(format!("invalid lock range from byte {first} to byte {last}"))
     })
 }
 
@@ -450,7 +453,7 @@ fn want(client: ClientId, lock: &wire::FileLock) -> Result<Want, MetaError> {
         wire::LockMode::Shared => Mode::Shared,
         wire::LockMode::Exclusive => Mode::Exclusive,
         wire::LockMode::Unspecified => {
-            return Err(MetaError::Invalid("a lock is shared or exclusive".into()));
+            return Err(MetaError::Invalid("a lock must be shared or exclusive".into()));
         }
     };
     Ok(Want { file: file(lock), owner: owner(client, lock), pid: lock.pid, range: range(lock)?, mode })

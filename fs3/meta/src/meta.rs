@@ -185,7 +185,7 @@ impl Meta {
         match *self.format.borrow() {
             format if format >= wanted => Ok(()),
             0 => {
-                let why = "the manager has not said yet what this cluster may use: try again";
+                let why = "the manager has not reported the cluster's format version yet: try again";
                 Err(MetaError::Unavailable(why.into()))
             }
             _ => {
@@ -299,7 +299,7 @@ impl Meta {
                 }
             }
             if !self.presence.look(&writers).await {
-                let why = "another node is still writing what it holds of this file: try again";
+                let why = "another node is still flushing its writes to this file: try again";
                 return Err(MetaError::Unavailable(why.into()));
             }
             looked.append(&mut writers);
@@ -753,7 +753,7 @@ fn run(
         Change::Clone(copies) => plain(clone::clone(op, copies, numbers)?),
         Change::Fill(part) => telling(op, |op| match numbers {
             [(_, data)] => clone::fill(op, part, *data),
-            _ => Err(MetaError::Invalid("one file is filled".into())),
+            _ => Err(MetaError::Invalid("a range clone needs exactly one destination file".into())),
         })?,
         Change::Rename(to_do) => {
             rename::rename(op, to_do)?;

@@ -178,7 +178,7 @@ impl Op<'_> {
         let links = self.dir_links(dir)?;
         let links = links.checked_add_signed(by).ok_or_else(|| MetaError::Corrupt {
             what: "directory link count",
-            why: format!("{links} and {by} more"),
+            why: format!("cannot add {by} to {links}"),
         })?;
         self.tx.put(&keys::dir_links(dir), &links.to_be_bytes());
         Ok(())

@@ -24,9 +24,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_LISTED: usize = 4096;
 
 fn scan_in_progress() -> MetaError {
-    MetaError::Unavailable(
-        "the metadata server is still checking which data files refer to: try again".into(),
-    )
+    MetaError::Unavailable("the metadata server is still scanning for referenced data: try again".into())
 }
 
 impl Meta {
@@ -104,7 +102,8 @@ impl Meta {
     ) -> Result<(), MetaError> {
         if census.has_condemned(data) || !self.is_orphan(op, census, data)? {
             return Err(MetaError::Invalid(format!(
-                "cannot salvage data {} generation {}: a file refers to them, or they are being deleted; run `ff fs fsck` again",
+                "cannot salvage data {} generation {}: a file refers to it, or it is being deleted; run `ff \
+                 fs fsck` again",
                 data.0.0, data.1.0
             )));
         }
@@ -128,7 +127,7 @@ impl Meta {
             Err(_) if after.is_empty() => 0,
             Err(_) => {
                 let why =
-                    "cannot continue a listing of data that another release began: run the command again";
+                    "cannot continue a data listing that another release started: run the command again";
                 return Err(MetaError::Invalid(why.into()));
             }
         };

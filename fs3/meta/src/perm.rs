@@ -77,7 +77,7 @@ impl Cred {
         }
         let wanted = match (right, inode.kind) {
             (Right::Read, Kind::Directory) => "list it",
-            (Right::Write, Kind::Directory) => "change its names",
+            (Right::Write, Kind::Directory) => "change its entries",
             (Right::Execute, Kind::Directory) => "search it",
             (Right::Read, _) => "read it",
             (Right::Write, _) => "write it",
@@ -91,7 +91,10 @@ impl Cred {
         if dir.mode & S_ISVTX == 0 || self.owns(dir) || self.owns(victim) {
             return Ok(());
         }
-        Err(MetaError::Permission { uid: self.uid, wanted: "remove another's name from a sticky directory" })
+        Err(MetaError::Permission {
+            uid: self.uid,
+            wanted: "remove another user's entry from a sticky directory",
+        })
     }
 
     pub(crate) fn need_owner(&self, inode: &InodeRecord, wanted: &'static str) -> Result<(), MetaError> {

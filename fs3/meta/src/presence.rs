@@ -264,7 +264,7 @@ impl Presence {
                 if gone || (!ask.writes && begun.elapsed() >= LEASE) {
                     let mut state = self.lock();
                     if gone {
-                        tracing::warn!(client = %ask.client, inode = %ask.inode, "a client does not answer: going on without it");
+                        tracing::warn!(client = %ask.client, inode = %ask.inode, "a client did not respond to a recall: revoking its leases");
                         state.leases.leave(ask.client);
                         state.mailboxes.remove(&ask.client);
                     } else if !kind.look {
@@ -307,7 +307,7 @@ impl Presence {
         let asks: Vec<Ask> = writers.iter().map(ask).collect();
         let (stuck, asks): (Vec<Ask>, Vec<Ask>) = asks.into_iter().partition(|ask| self.is_stuck(ask));
         if !stuck.is_empty() {
-            tracing::debug!(?stuck, "not waiting for what these clients have written");
+            tracing::debug!(?stuck, "not waiting for these stalled clients to flush");
         }
         self.ask(&asks, &wire::Recall { look: true, ..Default::default() }, &HashMap::new()).await
     }
@@ -496,7 +496,7 @@ impl Claim {
             return if self.presence.wait_for_data(inode).await { Ok(()) } else { Err(late("changing")) };
         }
         if !self.presence.ask(&asks, &wire::Recall::default(), &self.names).await {
-            return Err(late("writing what it holds of"));
+            return Err(late("flushing its writes to"));
         }
         for ask in &asks {
             let names = self.names.get(&ask.inode).map_or(0, Vec::len);

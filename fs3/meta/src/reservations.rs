@@ -95,7 +95,8 @@ impl Meta {
             }
         }
         if !self.presence.recall_quotas(recall).await {
-            let why = "the quota is nearly used up, and a client is still flushing data that count against it: try again";
+            let why = "the quota is nearly used up, and a client is still flushing data that counts against it: \
+                 try again";
             return Err(MetaError::Unavailable(why.into()));
         }
         self.drop_reservations_of_silent_clients();

@@ -154,13 +154,14 @@ impl Meta {
         }
         let Retention { retained_data, retained_chunks, disks_are_full, limit_nanos, .. } = &self.retention;
         if disks_are_full.load(Relaxed) {
-            return Some("disks are nearly full, so deleted data are not kept for a restore".into());
+            return Some("disks are nearly full, so deleted data is not retained for a restore".into());
         }
         let count = retained_data.load(Relaxed) + retained_chunks.load(Relaxed);
         let limit = Duration::from_nanos(limit_nanos.load(Relaxed)).as_secs();
         (count > 0).then(|| {
             format!(
-                "the data of {count} deletions are kept until the backup catches up, for {limit} s at most"
+                "the data of {count} deletions is retained until the backup catches up, for at most {limit} \
+                 s"
             )
         })
     }
@@ -168,7 +169,7 @@ impl Meta {
 
 /// Watches the disks while the backup lags, and reports on retention, until `stop`.
 pub(crate) async fn run(meta: Arc<Meta>, manager: Link, report: Arc<Report>, stop: CancellationToken) {
-    let idle = || Status::idle("no deleted data wait for the backup");
+    let idle = || Status::idle("no deleted data is waiting for the backup");
     let last = Arc::new(Mutex::new(idle()));
     let throttle = format!("checks every {} s", INTERVAL.as_secs());
     report.tell_of(Shown { name: "retention", throttle }, &last);

@@ -44,36 +44,38 @@ pub struct MetaConfig {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct MetaSettings {
-    /// Address that clients dial, `host:port`, where it is not `listen`: that of a container, for instance. Default:
-    /// `listen`; of a server that listens on every interface, its address towards the manager.
+    /// Address that clients connect to, as `host:port`, if it differs from `listen`, for example in a
+    /// container. Default: `listen`, or for a server that listens on all interfaces, its address on the route
+    /// to the manager.
     pub advertise: Option<String>,
-    /// Owner of the root directory of a new file system. Default: the user of this process, who
-    /// can then begin to use it without being root.
+    /// Owner of the root directory of a new file system. Default: the user of this process, who can then use
+    /// the file system without being root.
     pub root_uid: Option<u32>,
-    /// Its group. Default: the group of this process.
+    /// Group of the root directory. Default: the group of this process.
     pub root_gid: Option<u32>,
-    /// Its permission bits. Default 0755.
+    /// Permission bits of the root directory. Default 0755.
     pub root_mode: u32,
-    /// Seconds for which chunks without a file stay. Default 10: longer than a writer needs to
-    /// hear of another's truncate.
+    /// Delay in seconds before the chunks of a deleted or emptied file are removed. Default 10: longer than a
+    /// writer needs to learn of another client's truncation.
     pub garbage_delay_s: u64,
-    /// Seconds between two looks at the garbage queue. Default 2.
+    /// Interval in seconds between scans of the garbage collection queue. Default 2.
     pub garbage_interval_s: u64,
-    /// Seconds for which deleted data are kept at most while a lagging backup still refers to them. Default 86400. They are
-    /// also deleted when less than a tenth of the disk space is free.
+    /// Maximum time in seconds for which deleted data is retained while a lagging backup still refers to it.
+    /// Default 86400. It is also deleted when less than a tenth of the disk space is free.
     pub backup_retention_s: u64,
-    /// Seconds after its last change for which a file stays as it is that is to be erasure-coded (`ff fs coding`). Default
-    /// 600: what is written again and again would be coded in vain.
+    /// Seconds after its last change before a file is erasure-coded (`ff fs coding`). Default 600, so that
+    /// files that are still being written are not encoded repeatedly.
     pub coding_delay_s: u64,
-    /// Seconds of silence after which what a client had open is closed, if the manager hears nothing of it either.
-    /// Default 300: longer than a short interruption, since a client that comes back later has lost the removed
-    /// files that it had open; until then those of a client that died keep their room.
+    /// Seconds after which the open files of an unresponsive client are closed, if it has no session with the
+    /// manager either. Default 300: longer than a short outage, because a client that returns later loses the
+    /// deleted files that it had open. Until then, such files of a dead client keep using disk space.
     pub client_timeout_s: u64,
-    /// Bytes of page cache for the store, in MiB. Default 64.
+    /// Page cache of the metadata store, in MiB. Default 64.
     pub cache_mib: usize,
-    /// Files up to this size have their data beside their names, and are made, written and closed in one durable step. Of
-    /// them there are as many copies as meta servers. 16KiB at most; 0: none. Default: 16KiB where there are several meta
-    /// servers or a backup, or the whole cluster is on this machine; otherwise none.
+    /// Size limit for inline data. Files up to this size are stored in the metadata store, and are created,
+    /// written and closed in one durable step. They have as many replicas as there are metadata servers. At
+    /// most 16KiB; 0 disables inline data. Default: 16KiB with several metadata servers, with a backup, or on
+    /// a single-machine cluster; otherwise 0.
     pub small_files: Option<ByteSize>,
 }
 
@@ -115,7 +117,7 @@ impl MetaSettings {
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// The store cannot be opened.
-    #[error("cannot open the namespace's store {dir}: {source}")]
+    #[error("cannot open the metadata store {dir}: {source}")]
     Store {
         /// Its folder.
         dir: String,
@@ -129,7 +131,7 @@ pub enum ServeError {
         source: std::io::Error,
     },
     /// The manager's address is none.
-    #[error("the manager's address: {0}")]
+    #[error("invalid manager address: {0}")]
     Manager(#[from] AddressError),
     /// The namespace cannot be opened.
     #[error("cannot open the namespace: {0}")]
@@ -164,7 +166,7 @@ impl Running {
     pub async fn stopped(mut self) -> Result<(), StoreError> {
         while let Some(ended) = self.tasks.join_next().await {
             if let Err(error) = ended {
-                tracing::error!(%error, "a part of the meta server ended badly");
+                tracing::error!(%error, "a task of the metadata server failed");
             }
         }
         self.failure.get().map_or(Ok(()), |error| Err(error.clone()))
@@ -242,7 +244,7 @@ async fn start(
         listen: addr,
         advertise: settings.advertise,
     };
-    tracing::info!(node = %myself.node, %addr, "the meta server listens");
+    tracing::info!(node = %myself.node, %addr, "the metadata server is listening");
 
     let mut tasks = JoinSet::new();
     // A server that refuses every change would look alive: it ends, and whoever watches it starts it again.
@@ -253,7 +255,7 @@ async fn start(
         tokio::select! {
             () = ends.cancelled() => {}
             error = stopped => {
-                tracing::error!(%error, "the meta server ends: its store has stopped");
+                tracing::error!(%error, "the metadata server is exiting because its store has stopped");
                 let _ = why.set(error);
                 ends.cancel();
             }
@@ -321,7 +323,7 @@ async fn expire_clients(
         if let Err(error) =
             meta.expire_clients(timeout, |client, epoch| lock(&ended).contains(client, epoch)).await
         {
-            tracing::error!(%error, "silent clients cannot be given up");
+            tracing::error!(%error, "cannot expire unresponsive clients");
         }
     }
 }

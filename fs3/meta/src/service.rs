@@ -56,7 +56,7 @@ impl Service for MetaService {
                 Err(error) => {
                     let (method, peer) = (meta_name(request.method), request.peer.as_str());
                     if error.kind().is_fault() {
-                        tracing::error!(method, peer, %error, "a request could not be served");
+                        tracing::error!(method, peer, %error, "a request failed");
                     } else {
                         tracing::debug!(method, peer, %error, "refused");
                     }

@@ -104,7 +104,10 @@ impl Meta {
             let mut inode = op.inode(known.id)?;
             let is_same = |inode: &InodeRecord| (inode.data, inode.generation, inode.shares.clone());
             if is_same(&inode) != is_same(known) {
-                return Err(MetaError::Unavailable(format!("{} has just changed: try again", known.id)));
+                return Err(MetaError::Unavailable(format!(
+                    "{} was changed concurrently: try again",
+                    known.id
+                )));
             }
             op.stores_holes = self.has_format(format::NEWEST);
             if !step.copies {
@@ -151,7 +154,7 @@ impl Meta {
                     removed = removed.and(chunks.remove_some(data, span, &layout).await);
                 }
                 if let Err(error) = removed {
-                    tracing::warn!(error, "chunks that no file needs could not be removed yet");
+                    tracing::warn!(error, "cannot delete unreferenced chunks; retrying later");
                     continue;
                 }
                 transact(self.kv.as_ref(), |tx| {

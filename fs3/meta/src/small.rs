@@ -64,7 +64,7 @@ impl Meta {
                 let mut inode = op.inode(id)?;
                 let held = small::get(&mut op, &inode)?;
                 let Some(held) = held.filter(|held| written.is_none_or(|written| written == held)) else {
-                    return Err(MetaError::Unavailable(format!("{id} has just changed: try again")));
+                    return Err(MetaError::Unavailable(format!("{id} was changed concurrently: try again")));
                 };
                 if written.is_some() {
                     op.tx.delete(&keys::small(id));
@@ -82,7 +82,9 @@ impl Meta {
         let (_, held) = step(None).await?;
         if let Some(chunks) = self.cutter.get() {
             let written = chunks.write(inode.data, inode.generation, &inode.layout, &held.data).await;
-            written.map_err(|error| MetaError::Unavailable(format!("{id} cannot move yet: {error}")))?;
+            written.map_err(|error| {
+                MetaError::Unavailable(format!("cannot move the inline data of {id} to chunks yet: {error}"))
+            })?;
         }
         Ok(step(Some(&held)).await?.0)
     }

@@ -90,39 +90,34 @@ impl Meta {
             return Ok(false);
         }
         let Purged { names, bytes } = self.purge(u64::MAX, missing).await?;
-        tracing::info!(
-            names,
-            bytes,
-            missing,
-            "disks are nearly full: removed for good what was in the trash for longest"
-        );
+        tracing::info!(names, bytes, missing, "disks are nearly full: purged the oldest trash entries");
         Ok(names > 0)
     }
 }
 
 /// Ends what is over, until `stop`.
 pub(crate) async fn run(meta: Arc<Meta>, manager: Link, report: Arc<Report>, stop: CancellationToken) {
-    let last = Arc::new(Mutex::new(Status::idle("nothing is kept")));
-    report.tell_of(Shown { name: "trash", throttle: format!("looks every {} s", LOOKS.as_secs()) }, &last);
+    let last = Arc::new(Mutex::new(Status::idle("the trash is empty")));
+    report.tell_of(Shown { name: "trash", throttle: format!("checks every {} s", LOOKS.as_secs()) }, &last);
     loop {
         let work = async {
             meta.expire_kept().await?;
             if !meta.has_kept()? {
-                return Ok((Status::idle("nothing is kept"), LOOKS));
+                return Ok((Status::idle("the trash is empty"), LOOKS));
             }
             let gives_way = match manager.get_routing(GetRoutingRequest::default()).await {
                 Ok(table) => meta.make_room(Space::of(&table)).await?,
                 Err(error) => {
-                    tracing::debug!(%error, "nobody says how full the disks are");
+                    tracing::debug!(%error, "cannot get disk usage from the manager");
                     false
                 }
             };
             Ok::<_, MetaError>(match gives_way {
                 true => {
-                    let detail = "disks are nearly full: what was removed first goes for good".into();
+                    let detail = "disks are nearly full: purging the oldest trash entries".into();
                     (Status { activity: Activity::Working, done: 0, total: 0, detail }, SHOWS)
                 }
-                false => (Status::idle("removed files wait for their time"), LOOKS),
+                false => (Status::idle("trash entries are waiting to expire"), LOOKS),
             })
         };
         let done = tokio::select! {
@@ -135,7 +130,7 @@ pub(crate) async fn run(meta: Arc<Meta>, manager: Link, report: Arc<Report>, sto
                 pause
             }
             Err(error) => {
-                tracing::warn!(%error, "the trash cannot be emptied yet");
+                tracing::warn!(%error, "cannot purge the trash; retrying later");
                 LOOKS
             }
         };

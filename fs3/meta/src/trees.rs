@@ -59,7 +59,7 @@ impl Meta {
                 for (_, value) in &page {
                     let entry = DentryRecord::decode(value)?;
                     if is_others_sticky && !cred.owns(&survey.rest_on(&mut tx, entry.inode)?) {
-                        let wanted = "remove another's name from a sticky directory";
+                        let wanted = "remove another user's entry from a sticky directory";
                         return Err(MetaError::Permission { uid: cred.uid, wanted });
                     }
                     dirs.extend((entry.kind == Kind::Directory).then_some(entry.inode));
@@ -67,7 +67,7 @@ impl Meta {
                 survey.names += page.len() as u64;
                 if survey.grounds.len() > MOST_GROUNDS {
                     let (got, most) = (survey.grounds.len() as u64, MOST_GROUNDS as u64);
-                    return Err(MetaError::TooLarge { what: "a tree of directories", got, most });
+                    return Err(MetaError::TooLarge { what: "a directory tree", got, most });
                 }
                 drop(tx);
                 tokio::task::yield_now().await;
@@ -129,14 +129,14 @@ impl Worker<AtomicU64> for Removal {
     }
 
     fn throttle(&self, _: &AtomicU64) -> String {
-        format!("{PAGE} names at a time")
+        format!("{PAGE} entries at a time")
     }
 
     fn status(&self, running: &AtomicU64) -> Status {
         match running.load(Ordering::Relaxed) {
-            0 => Status::idle("no removed directory has anything left"),
+            0 => Status::idle("no removed directory has entries left"),
             removed => {
-                let detail = "what removed directories held is being removed".into();
+                let detail = "deleting the contents of removed directories".into();
                 Status { activity: Activity::Working, done: removed, total: 0, detail }
             }
         }
@@ -157,7 +157,7 @@ pub(crate) async fn run(meta: Arc<Meta>, report: Arc<Report>, stop: Cancellation
             match pass {
                 Ok(()) => meta.condemned.notified().await,
                 Err(error) => {
-                    tracing::warn!(%error, "what a removed directory held cannot be removed yet");
+                    tracing::warn!(%error, "cannot delete the contents of a removed directory; retrying later");
                     tokio::time::sleep(AGAIN).await;
                 }
             }

@@ -48,7 +48,7 @@ fn writers_stop_where_a_quota_ends_on_every_node() {
         (&["set", "/team/inner/old", "--size", "1"], 1, "not a directory"),
         (&["set", "/absent", "--size", "1"], 1, "/absent"),
         (&["set", "--user", "nobody-of-that-name", "--size", "1"], 1, "knows no user"),
-        (&["set", "--user", "0", "--size", "1"], 1, "root has no quota"),
+        (&["set", "--user", "0", "--size", "1"], 1, "cannot set a quota for root"),
         (&["rm", "/free"], 1, "has no quota"),
     ] {
         quota(args).fails(code, what);

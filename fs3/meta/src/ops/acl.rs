@@ -47,8 +47,9 @@ impl List {
 
     fn read(self, tx: &mut Txn, inode: &InodeRecord) -> Result<Acl, MetaError> {
         let stored = tx.get(&keys::xattr(inode.id, self.name()))?.unwrap_or_default();
-        let what = "access list";
-        Acl::parse(&stored).ok_or_else(|| MetaError::Corrupt { what, why: format!("that of {}", inode.id) })
+        let what = "POSIX ACL";
+        Acl::parse(&stored)
+            .ok_or_else(|| MetaError::Corrupt { what, why: format!("the ACL of {} is invalid", inode.id) })
     }
 }
 
@@ -80,7 +81,8 @@ pub(crate) fn set(
     list: List,
     value: &[u8],
 ) -> Result<(), MetaError> {
-    let acl = Acl::parse(value).ok_or_else(|| MetaError::Invalid("this is no access list".into()))?;
+    let acl =
+        Acl::parse(value).ok_or_else(|| MetaError::Invalid("the value is not a valid POSIX ACL".into()))?;
     if list == List::Access {
         inode.mode = inode.mode & !0o777 | acl.mode();
         if !op.cred.is_root() && !op.cred.in_group(inode.gid) {

@@ -52,10 +52,10 @@ impl Change {
             opened: request.opened,
         };
         if let Some(mode) = change.mode.filter(|mode| mode & !MODE_BITS != 0) {
-            return Err(MetaError::Invalid(format!("mode {mode:o} has other than permission bits")));
+            return Err(MetaError::Invalid(format!("mode {mode:o} has bits other than permission bits")));
         }
         if change.uid == Some(u32::MAX) || change.gid == Some(u32::MAX) {
-            return Err(MetaError::Invalid("4294967295 is not the number of a user or a group".into()));
+            return Err(MetaError::Invalid("4294967295 is not a valid user or group id".into()));
         }
         if let Some(got) = change.length.filter(|length| *length > MAX_LENGTH) {
             return Err(MetaError::TooLarge { what: "a file length", got, most: MAX_LENGTH });
@@ -84,7 +84,7 @@ pub(crate) fn set(op: &mut Op<'_>, id: InodeId, change: &Change) -> Result<Inode
         let only_clears =
             inode.kind == Kind::File && mode != inode.mode && mode == without_set_id(inode.kind, inode.mode);
         if !(only_clears && may_write(op, &inode)?) {
-            op.cred.need_owner(&inode, "change the mode of another's file")?;
+            op.cred.need_owner(&inode, "change the mode of another user's file")?;
         }
         // Together with chown, what the kernel asks for is the mode after it.
         inode.mode = mode;
@@ -103,7 +103,12 @@ fn set_length(op: &mut Op<'_>, inode: &mut InodeRecord, length: u64, opened: boo
     match inode.kind {
         Kind::File => {}
         Kind::Directory => return Err(MetaError::IsDirectory(inode.id)),
-        _ => return Err(MetaError::Invalid(format!("{} has no length to set", inode.id))),
+        _ => {
+            return Err(MetaError::Invalid(format!(
+                "cannot set the length of {}: it is not a regular file",
+                inode.id
+            )));
+        }
     }
     if !(holds_write_session(op, inode)? || opened && has_write_session(op, inode)?) {
         op.cred.need(inode, Right::Write)?;
@@ -230,7 +235,7 @@ fn set_times(op: &mut Op<'_>, inode: &mut InodeRecord, change: &Change) -> Resul
         if !all_now {
             return Err(MetaError::Permission {
                 uid: op.cred.uid,
-                wanted: "set the times of another's file",
+                wanted: "set the times of another user's file",
             });
         }
         if change.length.is_none() && !holds_write_session(op, inode)? {

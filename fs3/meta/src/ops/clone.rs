@@ -29,7 +29,7 @@ pub(crate) struct Copies {
 impl Copies {
     /// Looks at a request.
     pub(crate) fn from_wire(request: CloneRequest) -> Result<Self, MetaError> {
-        check_number("a number of files", request.originals.len())?;
+        check_number("a file count", request.originals.len())?;
         let originals = request.originals.into_iter().map(|original| {
             names::check_own(&original.name)?;
             Ok((InodeId(original.inode_id), original.name))
@@ -108,7 +108,7 @@ fn like(
         op.cred.need(from, Right::Read)?;
     }
     if matches!(from.kind, Kind::CharDevice | Kind::BlockDevice) && !op.cred.is_root() {
-        return Err(MetaError::Permission { uid: op.cred.uid, wanted: "make a device node" });
+        return Err(MetaError::Permission { uid: op.cred.uid, wanted: "create a device node" });
     }
     let keeps_owner = op.cred.is_root() || (op.cred.uid == from.uid && op.cred.in_group(from.gid));
     let (uid, gid, mode) = if keeps_owner {
@@ -171,8 +171,7 @@ pub(crate) fn hold(op: &mut Op<'_>, from: &mut InodeRecord, data: DataId) -> Res
     for (key, session) in op.sessions(from.id)? {
         is_written |= session.write;
         if session.client != BRIEF_READERS && keys::session_id(&key)? & ANSWERS == 0 {
-            let why =
-                "is open on a mount of the release before, which would not find its data: close it there";
+            let why = "is open on a mount of an older release, which cannot read cloned data: close it there";
             return Err(MetaError::Unsupported(format!("{} {why}", from.id)));
         }
     }
@@ -242,7 +241,8 @@ pub(crate) fn fill(op: &mut Op<'_>, part: &Part, data: [DataId; 2]) -> Result<In
         && end > part.at
         && part.at.is_multiple_of(chunk_bytes)
         && (part.at == 0 || (to.layout.lies_as(&from.layout) && !to.is_small()));
-    let no = || MetaError::Unsupported(format!("{} cannot share this part of {}", part.to, part.from));
+    let no =
+        || MetaError::Unsupported(format!("cannot clone this range into {} from {}", part.to, part.from));
     if !is_possible {
         return Err(no());
     }

@@ -21,8 +21,10 @@ pub(crate) fn codings(tx: &Txn, shares: &Shares) -> Result<Codings, MetaError> {
     let coded: BTreeSet<Data> =
         shares.iter().map(|share| share.data).filter(|data| is_coded(*data)).collect();
     let place = |(data, _): Data| {
-        let missing =
-            || MetaError::Corrupt { what: "coded data", why: format!("nobody knows where {data} lie") };
+        let missing = || MetaError::Corrupt {
+            what: "erasure-coded data",
+            why: format!("the placement record of {data} is missing"),
+        };
         let stored = tx.snapshot_get(&keys::coded(data))?.ok_or_else(missing)?;
         Ok((data, Arc::new(decode_coded(&stored)?)))
     };
@@ -143,7 +145,7 @@ pub(crate) fn begin(
 }
 
 pub(crate) fn no_chains(scheme: fs3_core::coding::Scheme) -> MetaError {
-    MetaError::Invalid(format!("there are no chains for {scheme} yet: `ff fs coding on` makes them"))
+    MetaError::Invalid(format!("there are no chains for {scheme} yet: create them with `ff fs coding on`"))
 }
 
 /// The coded data are written: the file has them, as far as nobody has written to it meanwhile. Returns whether it has some.

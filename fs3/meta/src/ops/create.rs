@@ -59,15 +59,15 @@ impl New {
         if kind == Kind::Symlink {
             names::check_target(&target)?;
         } else if !target.is_empty() {
-            return Err(MetaError::Invalid("only a symbolic link has a target".into()));
+            return Err(MetaError::Invalid("only a symbolic link can have a target".into()));
         }
         let (write, read) = (request.open_write, request.open_read);
         if kind != Kind::File && (write || read) {
-            return Err(MetaError::Invalid("only a file is opened as it is made".into()));
+            return Err(MetaError::Invalid("only a regular file can be opened on creation".into()));
         }
         if (request.mode | request.asked_mode.unwrap_or(0)) & !crate::perm::MODE_BITS != 0 {
             return Err(MetaError::Invalid(format!(
-                "mode {:o} has other than permission bits",
+                "mode {:o} has bits other than permission bits",
                 request.mode
             )));
         }
@@ -90,7 +90,8 @@ impl New {
     /// Looks at a request.
     pub(crate) fn from_client(request: NewFileRequest) -> Result<Self, MetaError> {
         let stamp = |time: Option<wire::Time>| {
-            let time = time.ok_or_else(|| MetaError::Invalid("a new file was made at some time".into()))?;
+            let time =
+                time.ok_or_else(|| MetaError::Invalid("a deferred create needs a timestamp".into()))?;
             Stamp::from_wire(time)
         };
         let made = stamp(request.made)?;
@@ -105,7 +106,7 @@ impl New {
         };
         if born.inode.0 == 0 || born.session == 0 || Layout::new(born.chunk_bytes, vec![ChainId(0)]).is_err()
         {
-            return Err(MetaError::Invalid("no file has such numbers".into()));
+            return Err(MetaError::Invalid("a deferred create has an invalid id or layout".into()));
         }
         names::check_own(&request.name)?;
         let new = Self::from_wire(CreateRequest {
@@ -140,7 +141,7 @@ pub(crate) fn create(
     }
     op.cred.need(&dir, Right::Write)?;
     if matches!(new.kind, Kind::CharDevice | Kind::BlockDevice) && !op.cred.is_root() {
-        return Err(MetaError::Permission { uid: op.cred.uid, wanted: "make a device node" });
+        return Err(MetaError::Permission { uid: op.cred.uid, wanted: "create a device node" });
     }
     let (gid, mode) = for_new(op.cred, &dir, new.kind, new.mode);
     let mut inode = op.new_inode(fresh.inode, new.kind, op.cred.uid, gid, mode);
@@ -194,7 +195,7 @@ pub(crate) fn create(
 /// Programs know this file already.
 fn take_over(op: &mut Op<'_>, inode: &mut InodeRecord, born: &Born) -> Result<(), MetaError> {
     if op.tx.get(&keys::inode(inode.id))?.is_some() {
-        return Err(MetaError::Invalid(format!("{} is another file", inode.id)));
+        return Err(MetaError::Invalid(format!("{} is already in use by another file", inode.id)));
     }
     inode.layout.chunk_bytes = born.chunk_bytes;
     (inode.atime, inode.btime) = (born.made, born.made);

@@ -18,7 +18,7 @@ pub(crate) const MANY_ATTRIBUTES: usize = 16_384;
 
 /// Looks at a request.
 pub(crate) fn check(request: &RemoveNamesRequest) -> Result<(), MetaError> {
-    check_number("a number of names", request.names.len())?;
+    check_number("an entry count", request.names.len())?;
     request.names.iter().try_for_each(|name| super::names::check_own(name))
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn remove(op: &mut Op<'_>, request: &RemoveNamesRequest) -> Result<Re
     if session.is_none_or(|session| session.client != op.client) {
         return Err(MetaError::Permission {
             uid: op.cred.uid,
-            wanted: "remove names for which it had answered: others went on without this client",
+            wanted: "commit deferred deletions: the client's directory delegation has expired",
         });
     }
     op.cred.need(&dir, Right::Execute)?;

@@ -24,7 +24,7 @@ pub(crate) fn link(
     }
     op.cred.need(&dir, Right::Write)?;
     if inode.kind == Kind::Directory {
-        return Err(MetaError::Permission { uid: op.cred.uid, wanted: "give a directory a second name" });
+        return Err(MetaError::Permission { uid: op.cred.uid, wanted: "create a hard link to a directory" });
     }
     // Of files only those that never had a name know a directory. Others were removed, and are only held open.
     if inode.nlink == 0 && std::mem::take(&mut inode.parent) == InodeId(0) {

@@ -13,10 +13,10 @@ pub(crate) fn check(name: &[u8]) -> Result<(), MetaError> {
         return Err(MetaError::NameTooLong { got: name.len(), most: MAX_NAME });
     }
     if name.is_empty() {
-        return Err(MetaError::Invalid("an empty name".into()));
+        return Err(MetaError::Invalid("the name is empty".into()));
     }
     if name.contains(&b'/') || name.contains(&0) {
-        return Err(MetaError::Invalid("a name with '/' or NUL in it".into()));
+        return Err(MetaError::Invalid("the name contains '/' or NUL".into()));
     }
     Ok(())
 }
@@ -25,7 +25,7 @@ pub(crate) fn check(name: &[u8]) -> Result<(), MetaError> {
 pub(crate) fn check_own(name: &[u8]) -> Result<(), MetaError> {
     check(name)?;
     if is_dots(name) {
-        return Err(MetaError::Invalid("'.' and '..' cannot be made, removed or renamed".into()));
+        return Err(MetaError::Invalid("'.' and '..' cannot be created, removed or renamed".into()));
     }
     Ok(())
 }
@@ -33,7 +33,7 @@ pub(crate) fn check_own(name: &[u8]) -> Result<(), MetaError> {
 /// Refuses what cannot be the target of a symbolic link.
 pub(crate) fn check_target(target: &[u8]) -> Result<(), MetaError> {
     if target.is_empty() || target.contains(&0) {
-        return Err(MetaError::Invalid("the target of a symbolic link is empty or has a NUL in it".into()));
+        return Err(MetaError::Invalid("the target of the symbolic link is empty or contains NUL".into()));
     }
     if target.len() > MAX_TARGET {
         return Err(MetaError::NameTooLong { got: target.len(), most: MAX_TARGET });

@@ -22,7 +22,12 @@ fn allowed(op: &mut Op<'_>, request: &OpenRequest) -> Result<InodeRecord, MetaEr
     match inode.kind {
         Kind::File => {}
         Kind::Directory => return Err(MetaError::IsDirectory(inode.id)),
-        _ => return Err(MetaError::Invalid(format!("{} is not a file: only files have sessions", inode.id))),
+        _ => {
+            return Err(MetaError::Invalid(format!(
+                "cannot open a session on {}: it is not a regular file",
+                inode.id
+            )));
+        }
     }
     if request.write || request.truncate {
         op.cred.need(&inode, Right::Write)?;

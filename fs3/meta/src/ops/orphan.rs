@@ -26,7 +26,7 @@ pub(crate) struct Discard {
 impl Discard {
     /// Validates a request.
     pub(crate) fn from_wire(request: wire::DiscardRequest) -> Result<Self, MetaError> {
-        check_number("a number of orphans", request.candidates.len())?;
+        check_number("an orphan count", request.candidates.len())?;
         let candidate = |wire::OrphanedData { data_id, generation, layout }| {
             let layout = valid_layout(layout).filter(|_| data_id > 0);
             let invalid =
@@ -116,7 +116,10 @@ pub(crate) fn list_pending(
 pub(crate) fn adopt(op: &mut Op<'_>, wanted: &Adoption) -> Result<InodeRecord, MetaError> {
     let mut inode = op.inode(wanted.inode)?;
     if inode.kind != Kind::File || inode.length > 0 {
-        return Err(MetaError::Invalid(format!("{} is not an empty file: it keeps what it has", inode.id)));
+        return Err(MetaError::Invalid(format!(
+            "cannot salvage data into {}: it is not an empty file",
+            inode.id
+        )));
     }
     op.claim.take_data(inode.id);
     op.stop_writers(&mut inode, false)?;

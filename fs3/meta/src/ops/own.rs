@@ -83,9 +83,9 @@ impl Own {
 
 fn parse_layout(value: &[u8]) -> Result<FileLayout, MetaError> {
     let bad = |why: String| {
-        MetaError::Invalid(format!("fs3.layout: {why}; expected a text such as \"chunk=4MiB stripe=8\""))
+        MetaError::Invalid(format!("fs3.layout: {why}; expected a value such as \"chunk=4MiB stripe=8\""))
     };
-    let text = std::str::from_utf8(value).map_err(|_| bad("not a text".into()))?;
+    let text = std::str::from_utf8(value).map_err(|_| bad("the value is not UTF-8".into()))?;
     let mut layout = FileLayout::default();
     for part in text.split_ascii_whitespace() {
         match part.split_once('=') {
@@ -96,7 +96,8 @@ fn parse_layout(value: &[u8]) -> Result<FileLayout, MetaError> {
                     .filter(|n| n.is_power_of_two() && (MIN_CHUNK_BYTES..=MAX_CHUNK_BYTES).contains(n))
                     .ok_or_else(|| {
                         bad(format!(
-                            "a chunk is a power of two from {MIN_CHUNK_BYTES} to {MAX_CHUNK_BYTES} bytes"
+                            "the chunk size must be a power of two from {MIN_CHUNK_BYTES} to \
+                             {MAX_CHUNK_BYTES} bytes"
                         ))
                     })?;
             }
@@ -105,13 +106,13 @@ fn parse_layout(value: &[u8]) -> Result<FileLayout, MetaError> {
                     .parse()
                     .ok()
                     .filter(|n| (1..=MAX_STRIPE).contains(n))
-                    .ok_or_else(|| bad(format!("a stripe is 1 to {MAX_STRIPE} chains")))?;
+                    .ok_or_else(|| bad(format!("the stripe must be 1 to {MAX_STRIPE} chains")))?;
             }
-            _ => return Err(bad(format!("{part:?} is unknown"))),
+            _ => return Err(bad(format!("unknown option {part:?}"))),
         }
     }
     if layout == FileLayout::default() {
-        return Err(bad("nothing is set".into()));
+        return Err(bad("no option is set".into()));
     }
     Ok(layout)
 }

@@ -30,10 +30,10 @@ impl Wanted {
         let wire::Quota { inode_id, uid, bytes, inodes, .. } = request.quota.unwrap_or_default();
         let of = if inode_id == 0 { Limited::User(uid) } else { Limited::Directory(InodeId(inode_id)) };
         if of == Limited::User(0) {
-            return Err(MetaError::Invalid("root has no quota".into()));
+            return Err(MetaError::Invalid("cannot set a quota for root".into()));
         }
         if bytes == 0 && inodes == 0 && !request.remove {
-            return Err(MetaError::Invalid("a quota limits bytes or files, or both".into()));
+            return Err(MetaError::Invalid("a quota needs a limit on bytes, files or both".into()));
         }
         Ok(Self { of, bytes, inodes, remove: request.remove })
     }
@@ -137,7 +137,9 @@ pub(crate) fn set(op: &mut Op<'_>, wanted: &Wanted, number: u64) -> Result<(u64,
     let (number, record) = match (found, of) {
         (None, _) if remove => return Err(MetaError::NoQuota(of)),
         (Some((_, QuotaRecord { work: Work::Leave(_), .. })), _) => {
-            return Err(MetaError::Unavailable("the quota before is still being ended: try again".into()));
+            return Err(MetaError::Unavailable(
+                "the previous quota is still being removed: try again".into(),
+            ));
         }
         (Some((number, record)), Limited::Directory(dir)) if remove => {
             let dir = op.directory(dir)?;

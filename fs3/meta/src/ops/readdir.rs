@@ -13,7 +13,7 @@ use prost::Message;
 /// Looks at a request.
 pub(crate) fn check(request: &ReadDirRequest) -> Result<(), MetaError> {
     if request.cursor.len() > MAX_NAME {
-        return Err(MetaError::Invalid("a listing's cursor is the one that an entry came with".into()));
+        return Err(MetaError::Invalid("invalid readdir cursor: use one that a listing returned".into()));
     }
     Ok(())
 }

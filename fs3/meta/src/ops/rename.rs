@@ -31,7 +31,7 @@ impl Move {
         names::check_own(&request.new_name)?;
         if request.flags & !(NOREPLACE | EXCHANGE) != 0 || request.flags == NOREPLACE | EXCHANGE {
             return Err(MetaError::Invalid(format!(
-                "rename flags {:#x}: 1 (no replace) or 2 (exchange) are offered, not both",
+                "invalid rename flags {:#x}: use 1 (no replace) or 2 (exchange), not both",
                 request.flags
             )));
         }

@@ -107,7 +107,7 @@ pub(crate) fn need_known(op: &Op<'_>, inode: &InodeRecord) -> Result<(), MetaErr
     if inode.shares.is_empty() || op.knows_shares {
         return Ok(());
     }
-    let why = "shares data with a clone, which this client is too old for: mount the file system anew";
+    let why = "shares data with a clone, which this client is too old to read: remount the file system";
     Err(MetaError::Unsupported(format!("{} {why}", inode.id)))
 }
 

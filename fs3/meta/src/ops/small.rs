@@ -17,16 +17,14 @@ use fs3_core::target::payload_crc;
 pub(crate) fn check(small: Small) -> Result<SmallRecord, MetaError> {
     let Small { data, crc32c } = small;
     if data.is_empty() {
-        return Err(MetaError::Invalid("a small file without data".into()));
+        return Err(MetaError::Invalid("inline data must not be empty".into()));
     }
     if data.len() > MAX_SMALL {
         let (got, most) = (data.len() as u64, MAX_SMALL as u64);
-        return Err(MetaError::TooLarge { what: "a small file", got, most });
+        return Err(MetaError::TooLarge { what: "an inline data size", got, most });
     }
     if payload_crc(&data) != crc32c {
-        return Err(MetaError::Unavailable(
-            "a file's data were damaged on their way: send them again".into(),
-        ));
+        return Err(MetaError::Unavailable("the inline data was corrupted in transit: send it again".into()));
     }
     Ok(SmallRecord { crc32c, data })
 }
@@ -34,19 +32,19 @@ pub(crate) fn check(small: Small) -> Result<SmallRecord, MetaError> {
 /// The file holds these data from now on. Its length is for the caller to change.
 pub(crate) fn put(op: &mut Op<'_>, inode: &mut InodeRecord, small: &SmallRecord) -> Result<(), MetaError> {
     let why = if inode.length > 0 && !inode.is_small() {
-        "the file has data on its chains"
+        "the file already has data in chunks"
     } else if !inode.is_small() && !op.takes_small {
-        "the meta server has no room for data of more files"
+        "the metadata server is not accepting more inline data"
     } else if is_open_elsewhere(op, inode)? {
-        "a client that looks for them on the chains has the file open"
+        "a client without support for inline data has the file open"
     } else if (small.data.len() as u64) < inode.length {
-        return Err(MetaError::Invalid(format!("{} is longer than what it is to hold", inode.id)));
+        return Err(MetaError::Invalid(format!("the inline data is shorter than {}", inode.id)));
     } else {
         inode.set_small(true);
         op.tx.put(&keys::small(inode.id), &small.encode());
         return Ok(());
     };
-    Err(MetaError::Unsupported(format!("the data of {} cannot lie with the inode: {why}", inode.id)))
+    Err(MetaError::Unsupported(format!("cannot store the data of {} inline: {why}", inode.id)))
 }
 
 /// Whether a client has the file open that knows nothing of small ones.
@@ -67,8 +65,8 @@ pub(crate) fn get(op: &mut Op<'_>, inode: &InodeRecord) -> Result<Option<SmallRe
     }
     let stored = op.tx.get(&keys::small(inode.id))?;
     let stored = stored.ok_or_else(|| MetaError::Corrupt {
-        what: "small file",
-        why: format!("there is none of {}", inode.id),
+        what: "inline data",
+        why: format!("the record of {} is missing", inode.id),
     })?;
     SmallRecord::decode(&stored).map(Some)
 }

@@ -81,7 +81,7 @@ impl Return {
 
 /// Looks at a request to remove kept names for good.
 pub(crate) fn check_empty(request: wire::EmptyTrashRequest) -> Result<(InodeId, Vec<Removed>), MetaError> {
-    check_number("a number of names", request.names.len())?;
+    check_number("an entry count", request.names.len())?;
     let removed = |kept: wire::KeptName| Removed::from_wire(request.inode_id, kept.removed, kept.name);
     Ok((InodeId(request.inode_id), request.names.into_iter().map(removed).collect::<Result<_, _>>()?))
 }
@@ -194,7 +194,7 @@ fn need_own(op: &mut Op<'_>, removed: &Removed, record: &KeptRecord) -> Result<(
     if is_for(op, removed.dir, &inode)? {
         return Ok(());
     }
-    Err(MetaError::Permission { uid: op.cred.uid, wanted: "decide about what another user has lost" })
+    Err(MetaError::Permission { uid: op.cred.uid, wanted: "restore or purge another user's trash entry" })
 }
 
 /// Lists kept names of a directory.
@@ -403,7 +403,7 @@ pub(crate) struct Purged {
 /// Removes some kept names for good that expire by `until`, the first ones first, and no more when that gives `bytes` back.
 pub(crate) fn purge_oldest(op: &mut Op<'_>, until: u64, bytes: u64) -> Result<Purged, MetaError> {
     if !op.cred.is_root() {
-        return Err(MetaError::Permission { uid: op.cred.uid, wanted: "empty the trash of everybody" });
+        return Err(MetaError::Permission { uid: op.cred.uid, wanted: "empty the trash of all users" });
     }
     let (from, to) = keys::all_kept_until();
     let mut purged = Purged::default();
@@ -435,7 +435,9 @@ pub(crate) fn left_in(op: &mut Op<'_>, dir: InodeId) -> Result<Vec<Removed>, Met
 /// The value of `fs3.trash`, such as `7d`, in seconds.
 pub(crate) fn parse_keep(value: &[u8]) -> Result<u32, MetaError> {
     let bad = || {
-        MetaError::Invalid("fs3.trash: expected a time such as \"12h\" or \"7d\", of 1 s to 3650 days".into())
+        MetaError::Invalid(
+            "fs3.trash: expected a duration from 1 s to 3650 days, such as \"12h\" or \"7d\"".into(),
+        )
     };
     let text = std::str::from_utf8(value).map_err(|_| bad())?.trim();
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));

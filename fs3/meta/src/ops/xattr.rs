@@ -39,7 +39,8 @@ fn space(name: &[u8]) -> Result<Space, MetaError> {
         _ if has_more(name, b"trusted.") => Ok(Space::Trusted),
         _ if has_more(name, b"security.") => Ok(Space::Security),
         _ => Err(MetaError::Unsupported(format!(
-            "attribute {:?}: names start with user., trusted. or security., or are system.posix_acl_*",
+            "unsupported attribute {:?}: names must start with user., trusted., security. or \
+             system.posix_acl_",
             String::from_utf8_lossy(name)
         ))),
     }
@@ -55,7 +56,7 @@ pub(crate) fn check_name(name: &[u8]) -> Result<(), MetaError> {
         return Err(MetaError::NameTooLong { got: name.len(), most: MAX_XATTR_NAME });
     }
     if name.is_empty() || name.contains(&0) {
-        return Err(MetaError::Invalid("an attribute name is empty or has a NUL in it".into()));
+        return Err(MetaError::Invalid("the attribute name is empty or contains NUL".into()));
     }
     Ok(())
 }
@@ -65,13 +66,15 @@ pub(crate) fn check_set(name: &[u8], value: &[u8], flags: u32) -> Result<(), Met
     check_name(name)?;
     if value.len() > MAX_XATTR_VALUE {
         return Err(MetaError::TooLarge {
-            what: "an attribute value",
+            what: "an attribute value size",
             got: value.len() as u64,
             most: MAX_XATTR_VALUE as u64,
         });
     }
     if flags & !(CREATE | REPLACE) != 0 || flags == CREATE | REPLACE {
-        return Err(MetaError::Invalid(format!("attribute flags {flags:#x}: 1 (create) or 2 (replace)")));
+        return Err(MetaError::Invalid(format!(
+            "invalid attribute flags {flags:#x}: use 1 (create) or 2 (replace)"
+        )));
     }
     Ok(())
 }
@@ -89,10 +92,10 @@ fn need_set(op: &mut Op<'_>, inode: &InodeRecord, space: Space) -> Result<(), Me
     match space {
         Space::User if !may_have_user(inode) => Err(MetaError::Permission {
             uid,
-            wanted: "put user attributes on other than files and directories",
+            wanted: "set user attributes on anything but regular files and directories",
         }),
         Space::User if inode.kind == Kind::Directory && inode.mode & S_ISVTX != 0 => {
-            op.cred.need_owner(inode, "set attributes of another's sticky directory")
+            op.cred.need_owner(inode, "set attributes of another user's sticky directory")
         }
         Space::User => op.cred.need(inode, Right::Write),
         Space::Trusted | Space::Security if !op.cred.is_root() => {
@@ -100,13 +103,13 @@ fn need_set(op: &mut Op<'_>, inode: &InodeRecord, space: Space) -> Result<(), Me
         }
         Space::Trusted | Space::Security => Ok(()),
         Space::Acl(_) if inode.kind == Kind::Symlink => {
-            Err(MetaError::Unsupported("a symbolic link has no access list".into()))
+            Err(MetaError::Unsupported("a symbolic link cannot have an ACL".into()))
         }
-        Space::Acl(_) => op.cred.need_owner(inode, "change the access list of another's file"),
+        Space::Acl(_) => op.cred.need_owner(inode, "change the ACL of another user's file"),
         Space::Own(own) if inode.kind != Kind::Directory => {
-            Err(MetaError::Unsupported(format!("{} is for directories", own.name())))
+            Err(MetaError::Unsupported(format!("{} can only be set on directories", own.name())))
         }
-        Space::Own(_) => op.cred.need_owner(inode, "say what is done with files in another's directory"),
+        Space::Own(_) => op.cred.need_owner(inode, "change the settings of another user's directory"),
     }
 }
 
@@ -136,7 +139,11 @@ pub(crate) fn set(
     let space = space(name)?;
     let mut inode = to_change(op, id, space)?;
     if space == Space::Acl(List::Default) && inode.kind != Kind::Directory {
-        return Err(MetaError::Access { inode: id, uid: op.cred.uid, wanted: "have a default access list" });
+        return Err(MetaError::Access {
+            inode: id,
+            uid: op.cred.uid,
+            wanted: "set a default ACL on it: it is not a directory",
+        });
     }
     let present = match space {
         Space::Acl(list) => list.is_of(&inode),

@@ -62,7 +62,7 @@ impl<'a> Reader<'a> {
         let mut reader = Self { what, rest: bytes };
         match reader.u8()? {
             v if v == version => Ok(reader),
-            v => Err(reader.bad(format!("format {v}, this version reads {version}"))),
+            v => Err(reader.bad(format!("unknown format {v}; this release reads format {version}"))),
         }
     }
 
@@ -116,7 +116,7 @@ impl<'a> Reader<'a> {
     pub fn list(&mut self) -> Result<Vec<u32>, MetaError> {
         let len = self.u32()? as usize;
         if len > self.rest.len() / 4 {
-            return Err(self.bad(format!("a list of {len} numbers does not fit")));
+            return Err(self.bad(format!("a list of {len} numbers exceeds the record")));
         }
         (0..len).map(|_| self.u32()).collect()
     }
@@ -126,7 +126,7 @@ impl<'a> Reader<'a> {
         if self.rest.is_empty() {
             Ok(())
         } else {
-            Err(self.bad(format!("{} bytes too many", self.rest.len())))
+            Err(self.bad(format!("{} trailing bytes", self.rest.len())))
         }
     }
 }

@@ -81,7 +81,7 @@ pub fn inodes() -> KeyRange {
 
 /// The inode in a key of [`inodes`], [`sessions`], [`all_inherited`] or [`small_garbages`].
 pub fn inode_number(key: &[u8]) -> Result<InodeId, MetaError> {
-    number(key, 2, "inode's key").map(InodeId)
+    number(key, 2, "inode key").map(InodeId)
 }
 
 /// Times of a directory's content. Apart from the inode so that creating two names in one
@@ -265,7 +265,7 @@ pub fn garbages() -> KeyRange {
 
 /// The data in a key of [`garbages`], of [`holders`] or of [`all_dropped`].
 pub fn data_id(key: &[u8]) -> Result<Data, MetaError> {
-    const WHAT: &str = "key of data";
+    const WHAT: &str = "data key";
     let generation = key.get(10..14).and_then(|b| b.try_into().ok()).map(u32::from_be_bytes);
     Ok((DataId(number(key, 2, WHAT)?), Generation(generation.ok_or_else(|| short(WHAT))?)))
 }
@@ -282,7 +282,7 @@ pub fn holders((data, generation): Data) -> KeyRange {
 
 /// The file in a key of [`holders`].
 pub fn holder_inode(key: &[u8]) -> Result<InodeId, MetaError> {
-    number(key, 14, "holder's key").map(InodeId)
+    number(key, 14, "holder key").map(InodeId)
 }
 
 /// Chunks of shared data to which this file has referred until this tick.
@@ -303,7 +303,7 @@ pub fn all_dropped() -> KeyRange {
 
 /// The tick in a key of [`all_dropped`].
 pub fn dropped_at(key: &[u8]) -> Result<u64, MetaError> {
-    number(key, 14, "key of dropped chunks")
+    number(key, 14, "dropped-chunks key")
 }
 
 /// Where erasure-coded data lie.
@@ -318,7 +318,7 @@ pub fn all_coded() -> KeyRange {
 
 /// The data in a key of [`all_coded`].
 pub fn coded_data(key: &[u8]) -> Result<DataId, MetaError> {
-    number(key, 2, "key of coded data").map(DataId)
+    number(key, 2, "erasure-coded data key").map(DataId)
 }
 
 /// There may be something to code in the file, or in files of the directory.
@@ -333,7 +333,7 @@ pub fn all_uncoded() -> KeyRange {
 
 /// The inode in a key of [`all_uncoded`].
 pub fn uncoded_inode(key: &[u8]) -> Result<InodeId, MetaError> {
-    number(key, 2, "key of a file that is to be coded").map(InodeId)
+    number(key, 2, "erasure-coding queue key").map(InodeId)
 }
 
 /// The next unused number of one sort (`inode`, `data`, `session`), eight bytes big-endian.
@@ -379,7 +379,7 @@ pub fn all_condemned() -> KeyRange {
 
 /// The directory in a key of [`all_condemned`].
 pub fn condemned_inode(key: &[u8]) -> Result<InodeId, MetaError> {
-    number(key, 2, "condemned directory's key").map(InodeId)
+    number(key, 2, "removed-tree key").map(InodeId)
 }
 
 /// Settings that the subdirectories of this directory have yet to inherit.
@@ -404,7 +404,7 @@ pub fn quotas() -> KeyRange {
 
 /// The number in a key of [`quotas`].
 pub fn quota_number(key: &[u8]) -> Result<u64, MetaError> {
-    number(key, 2, "quota's key")
+    number(key, 2, "quota key")
 }
 
 /// A name that was removed from a directory at this tick, and is kept. The newest comes first.
@@ -424,11 +424,11 @@ pub fn whole_trash() -> KeyRange {
 
 /// Tick and name in a key of [`all_kept`].
 pub fn kept_name(key: &[u8]) -> Result<(u64, &[u8]), MetaError> {
-    let removed = !number(key, 10, "kept name's key")?;
+    let removed = !number(key, 10, "trash entry key")?;
     key.get(18..)
         .filter(|name| !name.is_empty())
         .map(|name| (removed, name))
-        .ok_or_else(|| short("kept name's key"))
+        .ok_or_else(|| short("trash entry key"))
 }
 
 /// The same name by the tick at which it is gone for good.
@@ -444,7 +444,7 @@ pub fn all_kept_until() -> KeyRange {
 
 /// End, directory, tick and name in a key of [`all_kept_until`].
 pub fn kept_until_name(key: &[u8]) -> Result<(u64, InodeId, u64, &[u8]), MetaError> {
-    const WHAT: &str = "end of a kept name";
+    const WHAT: &str = "trash expiry key";
     let name = key.get(26..).filter(|name| !name.is_empty()).ok_or_else(|| short(WHAT))?;
     Ok((number(key, 2, WHAT)?, InodeId(number(key, 10, WHAT)?), number(key, 18, WHAT)?, name))
 }

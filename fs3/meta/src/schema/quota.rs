@@ -66,8 +66,10 @@ impl QuotaRecord {
         let mut r = Reader::new("quota", bytes, V1)?;
         let of = match (r.u8()?, r.u64()?) {
             (1, inode) => Limited::Directory(InodeId(inode)),
-            (2, uid) => Limited::User(u32::try_from(uid).map_err(|_| r.bad(format!("user {uid}")))?),
-            (kind, _) => return Err(r.bad(format!("kind {kind}"))),
+            (2, uid) => {
+                Limited::User(u32::try_from(uid).map_err(|_| r.bad(format!("invalid user id {uid}")))?)
+            }
+            (kind, _) => return Err(r.bad(format!("unknown kind {kind}"))),
         };
         let (most_bytes, inodes) = (r.u64()?, r.u64()?);
         let work = match (r.u8()?, r.u64()?) {
@@ -75,7 +77,7 @@ impl QuotaRecord {
             (1, through) => Work::Count(through),
             (2, from) => Work::Join(from),
             (3, to) => Work::Leave(to),
-            (work, number) => return Err(r.bad(format!("work {work} with {number}"))),
+            (work, number) => return Err(r.bad(format!("invalid task {work} with argument {number}"))),
         };
         r.end()?;
         Ok(Self { of, bytes: most_bytes, inodes, work })
@@ -130,16 +132,16 @@ impl Tally {
         for _ in 0..r.u32()? {
             let quota = r.u64()?;
             if tally.quotas.last_key_value().is_some_and(|(last, _)| *last >= quota) {
-                return Err(r.bad("quotas that are not in order"));
+                return Err(r.bad("the quotas are out of order"));
             }
             let usage = Usage { inodes: r.i64()?, bytes: r.i64()? };
             if usage == Usage::default() {
-                return Err(r.bad("a quota without use"));
+                return Err(r.bad("a quota has zero usage"));
             }
             tally.quotas.insert(quota, usage);
         }
         if tally.quotas.is_empty() {
-            return Err(r.bad("no quota where there is to be one"));
+            return Err(r.bad("the quota list is empty"));
         }
         r.end()?;
         Ok(tally)

@@ -44,7 +44,7 @@ impl Stamp {
     /// From the wire; refuses nanoseconds over a second.
     pub fn from_wire(time: wire::Time) -> Result<Self, MetaError> {
         if time.nanos >= 1_000_000_000 {
-            return Err(MetaError::Invalid(format!("a time with {} nanoseconds", time.nanos)));
+            return Err(MetaError::Invalid(format!("invalid timestamp: {} nanoseconds", time.nanos)));
         }
         Ok(Self { seconds: time.seconds, nanos: time.nanos })
     }
@@ -61,7 +61,7 @@ impl Stamp {
     fn take(r: &mut Reader<'_>) -> Result<Self, MetaError> {
         let stamp = Self { seconds: r.i64()?, nanos: r.u32()? };
         if stamp.nanos >= 1_000_000_000 {
-            return Err(r.bad("nanoseconds over a second"));
+            return Err(r.bad("the nanoseconds exceed one second"));
         }
         Ok(stamp)
     }
@@ -106,7 +106,7 @@ impl Kind {
         u8::try_from(n)
             .ok()
             .and_then(Self::from_u8)
-            .ok_or_else(|| MetaError::Invalid(format!("{n} is not a kind of inode")))
+            .ok_or_else(|| MetaError::Invalid(format!("{n} is not a valid inode kind")))
     }
 
     /// As on the wire.
@@ -152,7 +152,7 @@ impl FileLayout {
         let coding = match stripe >> 16 {
             0 => None,
             coding => {
-                Some(Scheme::new(coding & 0xff, coding >> 8).ok_or_else(|| r.bad("no way to code files"))?)
+                Some(Scheme::new(coding & 0xff, coding >> 8).ok_or_else(|| r.bad("invalid coding scheme"))?)
             }
         };
         Ok(Self { chunk_bytes, stripe: stripe & 0xffff, coding, chains: r.list()? })
@@ -292,7 +292,7 @@ impl InodeRecord {
         let kind = r.u8()?;
         let mut inode = Self {
             id,
-            kind: Kind::from_u8(kind).ok_or_else(|| r.bad(format!("kind {kind}")))?,
+            kind: Kind::from_u8(kind).ok_or_else(|| r.bad(format!("unknown kind {kind}")))?,
             mode: r.u32()?,
             uid: r.u32()?,
             gid: r.u32()?,
@@ -321,19 +321,19 @@ impl InodeRecord {
         if version >= V2 {
             let (quota, lists) = (r.u64()?, r.u8()?);
             (inode.quota, inode.lists) =
-                (quota, Lists::from_u8(lists).ok_or_else(|| r.bad(format!("access lists {lists}")))?);
+                (quota, Lists::from_u8(lists).ok_or_else(|| r.bad(format!("invalid ACL flags {lists}")))?);
         }
         if version >= V3 {
             let mut shares = Vec::new();
             for _ in 0..r.u32()? {
                 let kind = r.u8()?;
                 if kind != AS_THEY_ARE {
-                    return Err(r.bad(format!("shared data of kind {kind}")));
+                    return Err(r.bad(format!("unknown kind {kind} of shared data")));
                 }
                 let span = (r.u32()?, r.u32()?);
                 shares.push(Share { span, data: (DataId(r.u64()?), Generation(r.u32()?)) });
             }
-            inode.shares = Shares::new(shares).ok_or_else(|| r.bad("shared data in no order"))?;
+            inode.shares = Shares::new(shares).ok_or_else(|| r.bad("the shared ranges are out of order"))?;
         }
         if version >= V4 {
             let mut bounds = Vec::new();
@@ -347,7 +347,7 @@ impl InodeRecord {
         }
         let is_plain = inode.quota == 0 && inode.lists == Lists::default();
         if (version == V2 && is_plain) || (version == V3 && inode.shares.is_empty()) {
-            return Err(r.bad("nothing of what this format is for"));
+            return Err(r.bad("the record uses no feature of its format version"));
         }
         r.end()?;
         Ok(inode)
@@ -469,12 +469,12 @@ pub fn encode_coded(coded: &Coded) -> Vec<u8> {
 
 /// From the store.
 pub fn decode_coded(bytes: &[u8]) -> Result<Coded, MetaError> {
-    let mut r = Reader::new("place of coded data", bytes, V1)?;
-    let scheme = Scheme::new(r.u8()?.into(), r.u8()?.into()).ok_or_else(|| r.bad("no way to code files"))?;
+    let mut r = Reader::new("erasure-coding placement", bytes, V1)?;
+    let scheme = Scheme::new(r.u8()?.into(), r.u8()?.into()).ok_or_else(|| r.bad("invalid coding scheme"))?;
     let (chunk_bytes, first, length) = (r.u32()?, r.u32()?, r.u64()?);
     let chains: Vec<u32> = r.list()?;
     let coded = Coded::new(scheme, chunk_bytes, first, length, chains.into_iter().map(ChainId).collect());
-    let coded = coded.ok_or_else(|| r.bad("no data lie so"))?;
+    let coded = coded.ok_or_else(|| r.bad("invalid placement"))?;
     r.end()?;
     Ok(coded)
 }
@@ -533,7 +533,7 @@ impl DentryRecord {
         let mut r = Reader::new("directory entry", bytes, V1)?;
         let kind = r.u8()?;
         let entry = Self {
-            kind: Kind::from_u8(kind).ok_or_else(|| r.bad(format!("kind {kind}")))?,
+            kind: Kind::from_u8(kind).ok_or_else(|| r.bad(format!("unknown kind {kind}")))?,
             inode: InodeId(r.u64()?),
         };
         r.end()?;
@@ -655,7 +655,7 @@ impl LaneRecord {
     pub fn decode(bytes: &[u8]) -> Result<Self, MetaError> {
         let mut r = Reader::new("exactly-once record", bytes, V1)?;
         let (epoch, sequence, method) = (r.u64()?, r.u64()?, r.u32()?);
-        let method = u16::try_from(method).map_err(|_| r.bad(format!("method {method}")))?;
+        let method = u16::try_from(method).map_err(|_| r.bad(format!("invalid method {method}")))?;
         let reply = match r.u8()? {
             0 => LaneReply::Done(r.bytes()?),
             1 => {
@@ -663,7 +663,7 @@ impl LaneRecord {
                 let kind = u16::try_from(kind).map_or(ErrorKind::Internal, ErrorKind::from_code);
                 LaneReply::Refused(WireError::new(kind, String::from_utf8_lossy(&r.bytes()?)))
             }
-            n => return Err(r.bad(format!("outcome {n}"))),
+            n => return Err(r.bad(format!("unknown outcome {n}"))),
         };
         r.end()?;
         Ok(Self { epoch, sequence, method, reply })
@@ -753,11 +753,11 @@ impl SmallRecord {
 
     /// From the store.
     pub fn decode(bytes: &[u8]) -> Result<Self, MetaError> {
-        let mut r = Reader::new("small file", bytes, V1)?;
+        let mut r = Reader::new("inline data", bytes, V1)?;
         let small = Self { crc32c: r.u32()?, data: r.bytes()? };
         r.end()?;
         if payload_crc(&small.data) != small.crc32c {
-            return Err(r.bad("the data do not have their checksum"));
+            return Err(r.bad("checksum mismatch"));
         }
         Ok(small)
     }
@@ -806,14 +806,14 @@ impl KeptRecord {
 
     /// From the store.
     pub fn decode(bytes: &[u8]) -> Result<Self, MetaError> {
-        let mut r = Reader::new("kept name", bytes, V1)?;
+        let mut r = Reader::new("trash entry", bytes, V1)?;
         let kind = r.u8()?;
-        let kind = Kind::from_u8(kind).ok_or_else(|| r.bad(format!("kind {kind}")))?;
+        let kind = Kind::from_u8(kind).ok_or_else(|| r.bad(format!("unknown kind {kind}")))?;
         let (inode, expires) = (InodeId(r.u64()?), r.u64()?);
         let directory = if kind == Kind::Directory {
             let (since, is_whole) = (r.u64()?, r.u8()?);
             if is_whole > 1 {
-                return Err(r.bad(format!("{is_whole} is neither yes nor no")));
+                return Err(r.bad(format!("invalid boolean {is_whole}")));
             }
             Some(KeptDirectory { since, is_whole: is_whole == 1, inode: r.bytes()? })
         } else {
