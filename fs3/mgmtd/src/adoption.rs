@@ -57,12 +57,10 @@ impl ManagerState {
         let id =
             chain.ok_or("it has no label that names its chain, so it has never served under this release")?;
         if self.owners.contains_key(&target) || self.graves.contains_key(&target) {
-            return Err(format!(
-                "another server has a target of that number; remove its directory on {node}"
-            ));
+            return Err(format!("another server has a target with that id; remove its directory on {node}"));
         }
         if self.owners.len() as u64 >= crate::MAX_TARGETS {
-            return Err(format!("{} targets are the limit", crate::MAX_TARGETS));
+            return Err(format!("the cluster is limited to {} targets", crate::MAX_TARGETS));
         }
         let next = match self.chains.get_mut(&id) {
             Some(entry) if entry.coding.map(|known| (known.group, known.scheme)) != coding => {
@@ -92,7 +90,7 @@ impl ManagerState {
         self.owners.insert(target, (node, id));
         self.next_target = self.next_target.max(target.0.saturating_add(1));
         work.writes.insert(Write::Counters);
-        work.note(format!("{id}: the unknown target {target} on {node} is adopted"));
+        work.note(format!("{id}: adopted the unknown target {target} on {node}"));
         self.adopt(next, work);
         self.dirty.insert(id);
         Ok(id)

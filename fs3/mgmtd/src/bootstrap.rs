@@ -14,7 +14,7 @@ pub fn first_tables(settings: &MgmtdSettings) -> Result<Tables, MgmtdError> {
     let placed =
         placement::place(&settings.storage_nodes, k as usize, settings.effective_chains_per_node() as usize)?;
     let traffic = placement::recovery_traffic(&placed.chains);
-    tracing::info!(chains = placed.chains.len(), %traffic, "chains are laid; copying after the loss of a node");
+    tracing::info!(chains = placed.chains.len(), %traffic, "placed the chains; `traffic` is the copying needed after the loss of a node");
     let mut tables = Tables {
         format: fs3_core::format::NEWEST,
         routing_version: RoutingVersion(1),

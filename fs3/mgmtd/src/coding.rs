@@ -54,27 +54,27 @@ impl ManagerState {
     /// Makes chains for data that are coded so, unless there are some. Each node has as many as any other.
     pub(crate) fn lay_groups(&mut self, scheme: Scheme, work: &mut Work) -> Result<String, WireError> {
         if self.format < format::SECOND {
-            let why =
-                "a manager of the release before would put other files there: `ff upgrade finish` first";
+            let why = "erasure coding is disabled until the upgrade is finalised, because a manager of an older \
+                 release would place replicated files on these chains; run `ff upgrade finish` first";
             return Err(WireError::new(ErrorKind::Unsupported, why));
         }
         let codings = || self.chains.values().filter_map(|entry| entry.coding);
         if codings().any(|coding| coding.scheme == scheme) {
-            return Ok(format!("there are chains for {scheme} already"));
+            return Ok(format!("chains for {scheme} already exist"));
         }
         let nodes: Vec<NodeId> = self.loads().into_keys().collect();
         let width = scheme.width();
         if nodes.len() < width {
             let why = format!(
-                "{scheme} needs {width} storage servers, each with a chunk of a stripe, and {} can be used: add some with \
-                 `ff fs node add`, or choose fewer chunks",
+                "{scheme} needs {width} storage servers, one per chunk of a stripe, but only {} are usable: \
+                 add servers with `ff fs node add`, or choose a narrower scheme",
                 nodes.len()
             );
             return Err(WireError::new(ErrorKind::InvalidArgument, why));
         }
         let groups = nodes.len() / common_divisor(nodes.len(), width);
         if (self.owners.len() + groups * width) as u64 > crate::MAX_TARGETS {
-            let why = format!("{} targets are the limit", crate::MAX_TARGETS);
+            let why = format!("the cluster is limited to {} targets", crate::MAX_TARGETS);
             return Err(WireError::new(ErrorKind::Unavailable, why));
         }
         let last = codings().map(|coding| coding.group).max().unwrap_or(0);
@@ -90,9 +90,9 @@ impl ManagerState {
         }
         work.writes.insert(Write::Counters);
         work.publishes = true;
-        work.note(format!("{} chains were made for {scheme}", groups * width));
+        work.note(format!("created {} chains for {scheme}", groups * width));
         Ok(format!(
-            "{} chains were made for {scheme}, {} on each server",
+            "created {} chains for {scheme}, {} on each server",
             groups * width,
             groups * width / nodes.len()
         ))
@@ -117,7 +117,7 @@ impl ManagerState {
     ) -> Result<TargetId, WireError> {
         if !self.can_spare(id) {
             let why = format!(
-                "the other chains of its group do not suffice to compute what {id} holds: it has to come back"
+                "cannot rebuild {id}: too few other chains of its group are available; bring its server back"
             );
             return Err(WireError::new(ErrorKind::Unavailable, why));
         }
@@ -140,9 +140,7 @@ impl ManagerState {
         }
         self.owners.insert(new, (node, id));
         self.dirty.insert(id);
-        work.note(format!(
-            "{id}: {new} on {node} begins empty, and gets what was lost from the rest of its group"
-        ));
+        work.note(format!("{id}: {new} on {node} starts empty and is rebuilt from the rest of its group"));
         Ok(new)
     }
 
@@ -160,7 +158,7 @@ impl ManagerState {
                 coding.refilling = true;
                 work.writes.insert(Write::Chain(id));
                 work.publishes = true;
-                work.note(format!("{id}: damaged chunks are computed from the rest of its group"));
+                work.note(format!("{id}: rebuilding damaged chunks from the rest of its group"));
             }
         }
     }
@@ -174,7 +172,7 @@ impl ManagerState {
                 coding.refilling = false;
                 work.writes.insert(Write::Chain(id));
                 work.publishes = true;
-                work.note(format!("{id}: {target} has all that was lost"));
+                work.note(format!("{id}: {target} is rebuilt"));
             }
         }
     }
@@ -208,7 +206,7 @@ impl Worker<ManagerState> for Refill {
 
     fn throttle(&self, state: &ManagerState) -> String {
         let minutes = crate::config::ms(state.timing.rebuild_after_ms).as_secs_f64() / 60.0;
-        format!("a lost target of coded data is given up after {minutes:.1} min")
+        format!("a lost erasure-coded target is rebuilt elsewhere after {minutes:.1} min")
     }
 
     fn status(&self, state: &ManagerState) -> Status {
@@ -218,17 +216,19 @@ impl Worker<ManagerState> for Refill {
         let over = || lost.iter().filter(|(.., is_over)| *is_over);
         let needed = over().find(|(id, ..)| !state.can_spare(*id));
         let stuck = match needed {
-            Some((id, ..)) => Some(format!("{id} has to come back: the rest of its group does not suffice")),
+            Some((id, ..)) => Some(format!(
+                "{id} must come back: too few other chains of its group are available to rebuild it"
+            )),
             None => over().find_map(|(_, target, _)| state.place_for(*target).err()),
         };
         match (refilling, lost.len() as u64, stuck) {
             (_, total, Some(detail)) => Status { activity: Activity::Blocked, done: 0, total, detail },
-            (0, 0, None) => Status::idle("every chain of coded data has its target"),
+            (0, 0, None) => Status::idle("every erasure-coded chain has its target"),
             (0, n, None) => {
-                Status::idle(format!("{n} targets of coded data are out; reads compute what they hold"))
+                Status::idle(format!("{n} erasure-coded targets are offline; reads reconstruct their data"))
             }
             (total, ..) => {
-                let detail = format!("{total} new targets get what was lost");
+                let detail = format!("rebuilding {total} new targets");
                 Status { activity: Activity::Working, done: 0, total, detail }
             }
         }

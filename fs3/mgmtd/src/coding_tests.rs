@@ -86,7 +86,7 @@ fn a_lost_target_is_replaced_and_filled_as_long_as_the_others_suffice() {
     let left = &ALL[..3];
     bench.run(10_000, left);
     assert_eq!(bench.states(id.0), [PublicState::LastSrv], "it may come back");
-    assert!(bench.state.workers().iter().any(|w| w.name == "refill" && w.detail.contains("are out")));
+    assert!(bench.state.workers().iter().any(|w| w.name == "refill" && w.detail.contains("are offline")));
 
     bench.run(15_000, left);
     let (_, group, node, state, refilling) = *bench.coded().iter().find(|chain| chain.0 == id).unwrap();
@@ -105,7 +105,7 @@ fn a_lost_target_is_replaced_and_filled_as_long_as_the_others_suffice() {
     assert_eq!(waits(&bench), 1, "what it holds is nowhere else");
     let worker = bench.state.workers().into_iter().find(|worker| worker.name == "refill").unwrap();
     assert_eq!(worker.state(), WorkerState::Blocked);
-    assert!(worker.detail.contains("has to come back"), "{}", worker.detail);
+    assert!(worker.detail.contains("must come back"), "{}", worker.detail);
 
     // A meta server has filled it; that outlives a restart.
     let refilled = bench.state.chains[&id].chain.members[0].target;

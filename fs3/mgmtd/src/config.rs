@@ -26,35 +26,35 @@ pub struct MgmtdConfig {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MgmtdSettings {
-    /// Ids of the storage nodes that the cluster is founded with. Chains are laid over them at the
-    /// first start; a later change of this list is refused. Nodes join and leave a running cluster
-    /// by `ff fs node add` and `remove`.
+    /// Ids of the storage nodes that the cluster is created with. Chains are placed on them at the first
+    /// start, and a later change of this list is rejected. Use `ff fs node add` and `ff fs node remove` on a
+    /// running cluster.
     pub storage_nodes: Vec<NodeId>,
     /// Replicas of each chunk (targets per chain). Default 2, or 1 on a single node. Fixed at the
     /// first start.
     #[serde(default)]
     pub replication: Option<u32>,
-    /// Chains that each storage node heads. Default: enough that the loss of a node spreads evenly
-    /// over the others ([`placement::default_chains_per_node`]). Fixed at the first start.
+    /// Number of chains whose head is on each storage node. Default: enough to spread the load of a lost node
+    /// evenly over the others ([`placement::default_chains_per_node`]). Fixed at the first start.
     #[serde(default)]
     pub chains_per_node: Option<u32>,
-    /// Serving replicas below which a chain refuses writes. Default min(2, replication).
+    /// Minimum number of serving replicas for a chain to accept writes. Default min(2, replication).
     ///
-    /// With the default, data acknowledged is always on two disks, but with replication 2 the loss
-    /// of one server makes its chains read-only until the server is back and filled. With 1, chains
-    /// stay writable *degraded*: what is written meanwhile is on one disk only until the chain has
-    /// healed, and the loss of that disk in that time loses it. `ff up` passes 1, since all of its
-    /// servers stand on one machine and one disk anyway.
+    /// With the default, acknowledged data is always on two disks. With replication 2, the loss of one server
+    /// then makes its chains read-only until the server is back and resynced. With 1, degraded chains stay
+    /// writable: new data is on a single disk until the chain is healthy again, and is lost if that disk
+    /// fails. `ff up` sets 1, because all its servers share one machine and one disk.
     #[serde(default)]
     pub min_write_replicas: Option<u32>,
-    /// Targets that a node takes in at a time when chains are moved, rebuilt or rebalanced. Default
-    /// 1: clients come first. Each reads from one other node and copies four chunks at a time.
+    /// Number of targets that a node receives at a time during a move, rebuild or rebalance. Default 1, to
+    /// give clients priority. Each target reads from one other node, four chunks at a time.
     #[serde(default = "default_intake")]
     pub moves_per_node: u32,
-    /// Chunk size of new files. Default 1 MiB: large enough to stream, small enough to spread a file.
+    /// Chunk size of new files. Default 1 MiB: large enough for streaming, and small enough to stripe a file
+    /// over many servers.
     #[serde(default = "default_chunk")]
     pub chunk_bytes: ByteSize,
-    /// The times. Defaults bring service back within 5 s of the loss of a server.
+    /// Intervals and timeouts. With the defaults, failover takes at most 5 s.
     #[serde(default, skip_serializing_if = "Timing::is_default")]
     pub timing: Timing,
 }
@@ -107,7 +107,7 @@ impl MgmtdSettings {
         let (k, least) = (self.effective_replication(), self.effective_min_write_replicas());
         if least == 0 || least > k {
             return Err(MgmtdError::Config(format!(
-                "min_write_replicas is {least}; choose 1 to {k}, the replication"
+                "min_write_replicas is {least}; choose a value from 1 to the replication factor, {k}"
             )));
         }
         if !(1..=64).contains(&self.moves_per_node) {
@@ -126,7 +126,7 @@ impl MgmtdSettings {
             self.storage_nodes.len() as u64 * u64::from(self.effective_chains_per_node()) * u64::from(k);
         if targets > crate::MAX_TARGETS {
             return Err(MgmtdError::Config(format!(
-                "{targets} targets would be made; at most {} are managed: lower chains_per_node",
+                "these settings need {targets} targets, but the limit is {}: lower chains_per_node",
                 crate::MAX_TARGETS
             )));
         }
@@ -139,35 +139,34 @@ impl MgmtdSettings {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Timing {
-    /// Servers send a heartbeat this often. Default 300.
+    /// Interval between a server's heartbeats. Default 300.
     pub heartbeat_ms: u32,
-    /// A heartbeat gives the right to serve for this long, counted on the server from sending it.
-    /// Default 1500: four heartbeats may be lost before anybody stops serving. I/O on the chains of a server
-    /// that vanishes stands still for as long. A refused connection ends that wait no sooner, because it
-    /// proves nothing: firewalls refuse for processes that live.
+    /// Duration of the lease that a heartbeat grants, measured on the server from the time of sending.
+    /// Default 1500: a server keeps serving through four lost heartbeats. When a server disappears, I/O on
+    /// its chains stalls for this long. A refused connection does not shorten the wait, because a firewall
+    /// can refuse connections to a live process.
     pub lease_ms: u32,
-    /// Waited beyond the lease, for the drift between two clocks, before a silent server is
-    /// replaced. Default 100, several times what two clocks drift apart in a lease.
+    /// Extra wait after a lease expires before the server is replaced, to allow for clock drift. Default 100,
+    /// several times the drift of two clocks during one lease.
     pub margin_ms: u32,
-    /// After a restart the manager renews leases at once, but changes no chain for this long plus
-    /// one lease: every server must have had the time to find it. Default 1000.
+    /// Grace period after a manager restart. The manager renews leases at once, but changes no chain for this
+    /// long plus one lease, so that every server can reconnect. Default 1000.
     pub takeover_ms: u32,
-    /// A new chain starts when all of its servers have come, or after this long with those that
-    /// have. Default 15000.
+    /// How long a new chain waits for all its servers before it starts with those that have joined. Default
+    /// 15000.
     pub bootstrap_ms: u32,
-    /// A client's session ends when it has not been renewed for this long. Default 30000: longer
-    /// than any pause of a healthy client, because a client that loses its session loses what it
-    /// has open.
+    /// A client's session expires if it is not renewed for this long. Default 30000: longer than any pause of
+    /// a healthy client, because a client that loses its session loses its open files.
     pub session_ms: u32,
-    /// A chain whose last serving set went away starts again when all of that set have come back,
-    /// or this long after the first with those that have; who comes later is filled. Default 1500:
-    /// servers that start together after an outage need not copy anything.
+    /// After all serving replicas of a chain went offline, how long the chain waits for the others once the
+    /// first has returned. Replicas that return later are resynced. Default 1500, so that servers that
+    /// restart together after an outage need no resync.
     pub reunite_ms: u32,
-    /// Between two chains that are turned back to their preferred order. Default 1000: each turn
-    /// makes the clients of that chain ask again.
+    /// Interval between rotations of chains back to their preferred order. Default 1000, because each
+    /// rotation makes the chain's clients retry.
     pub rotate_ms: u32,
-    /// A target that has been out for longer is rebuilt on another node. Default 600000 (10 min):
-    /// longer than a restart or a repair of its server, since all of its data is copied.
+    /// A target that is offline for longer than this is rebuilt on another node. Default 600000 (10 min):
+    /// longer than a restart or repair of its server, because a rebuild copies all its data.
     pub rebuild_after_ms: u32,
 }
 
@@ -239,35 +238,37 @@ impl Timing {
         // Two quartz clocks drift apart by at most some 200 ppm; 1 % leaves room for coarse timers.
         if self.margin_ms < 10 + self.lease_ms / 100 {
             return wrong(format!(
-                "margin_ms is {}, below 10 plus 1 % of lease_ms: clock drift could let two chains serve",
+                "margin_ms is {}, below 10 plus 1 % of lease_ms: clock drift could let two versions of a \
+                 chain serve at once",
                 self.margin_ms
             ));
         }
         if self.takeover_ms < self.margin_ms {
             return wrong(format!(
-                "takeover_ms is {}, below margin_ms ({}): a restarted manager would judge sooner than a running one",
+                "takeover_ms is {}, below margin_ms ({}): a restarted manager would declare servers dead \
+                 sooner than a running one",
                 self.takeover_ms, self.margin_ms
             ));
         }
         let longest = self.restart().max(self.failover());
         if 2 * longest > Backoff::CLUSTER.total {
             return wrong(format!(
-                "a fail-over may take {longest:?} (lease_ms + margin_ms, or takeover_ms + lease_ms + reunite_ms after \
-                 a restart), and clients give up after {:?}: it must be less than half of that",
+                "a failover may take {longest:?} (lease_ms + margin_ms, or takeover_ms + lease_ms + \
+                 reunite_ms after a restart), which must be less than half of the client timeout of {:?}",
                 Backoff::CLUSTER.total
             ));
         }
         if ms(self.rebuild_after_ms) < longest {
             return wrong(format!(
-                "rebuild_after_ms is {}, below the longest fail-over ({longest:?}): targets would be rebuilt that \
-                 are about to return",
+                "rebuild_after_ms is {}, below the longest failover ({longest:?}): targets that are about \
+                 to return would be rebuilt",
                 self.rebuild_after_ms
             ));
         }
         if ms(self.session_ms) < 2 * longest {
             return wrong(format!(
-                "session_ms is {}, below twice the longest fail-over ({longest:?}): clients would lose their \
-                 sessions in one",
+                "session_ms is {}, below twice the longest failover ({longest:?}): clients would lose their \
+                 sessions during a failover",
                 self.session_ms
             ));
         }

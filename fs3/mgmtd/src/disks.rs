@@ -48,7 +48,7 @@ impl ManagerState {
                 }
                 return Err(WireError::new(ErrorKind::Conflict, problem));
             }
-            work.note(format!("{id} has another disk; its targets are resynced from the other replicas"));
+            work.note(format!("{id} has a new disk; its targets are resynced from the other replicas"));
         }
         if node.disk.as_ref() != Some(&offered) {
             self.set_disk(id, Some(offered), work);

@@ -52,18 +52,24 @@ impl ManagerState {
         let Some((_, id)) = self.owners.get(&from).copied() else {
             return refuse(
                 ErrorKind::NotFound,
-                format!("there is no target {from}: `ff fs target ls` lists them"),
+                format!("there is no target {from}: `ff fs target ls` lists the targets"),
             );
         };
         let entry = &self.chains[&id];
         if let Some(Move { from, to, .. }) = entry.moving {
             return refuse(
                 ErrorKind::Conflict,
-                format!("{to} is taking the place of {from} in chain {id}: wait for it (`ff fs workers`)"),
+                format!(
+                    "{to} is already replacing {from} in chain {id}: wait for that move to finish (`ff fs \
+                     workers`)"
+                ),
             );
         }
         if self.owners.len() as u64 >= crate::MAX_TARGETS {
-            return refuse(ErrorKind::Unavailable, format!("{} targets are the limit", crate::MAX_TARGETS));
+            return refuse(
+                ErrorKind::Unavailable,
+                format!("the cluster is limited to {} targets", crate::MAX_TARGETS),
+            );
         }
         let to = TargetId(self.next_target);
         let Some(next) = add_member(&entry.chain, to) else {
@@ -82,7 +88,7 @@ impl ManagerState {
         }
         self.moving.insert(id);
         self.dirty.insert(id);
-        work.note(format!("{id}: {to} on {node} takes the place of {from} ({cause:?})"));
+        work.note(format!("{id}: {to} on {node} is replacing {from} ({cause:?})"));
         self.adopt(next, work);
         Ok(to)
     }
@@ -156,9 +162,9 @@ impl ManagerState {
         if let Some(node) = self.bury(goes, work) {
             if goes == moving.to {
                 self.failed_moves.insert((id, node), self.now);
-                work.note(format!("{id}: {goes} on {node} cannot be filled; {stays} keeps its place"));
+                work.note(format!("{id}: cannot resync {goes} on {node}; {stays} stays in the chain"));
             } else {
-                work.note(format!("{id}: {stays} has taken the place of {goes}"));
+                work.note(format!("{id}: {stays} has replaced {goes}"));
             }
         }
         self.adopt(next, work);

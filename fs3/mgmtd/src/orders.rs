@@ -26,7 +26,7 @@ impl ManagerState {
                 let to =
                     self.destination(target).map_err(|why| WireError::new(ErrorKind::Unavailable, why))?;
                 let new = self.begin_move(target, to, Cause::Drain, work)?;
-                Ok(format!("{new} on {to} takes the place of {target}; `ff fs workers` shows how far it is"))
+                Ok(format!("{new} on {to} is replacing {target}; `ff fs workers` shows the progress"))
             }
             Order::ReplaceTarget(target) => {
                 let Some((node, id)) = self.owners.get(&target).copied() else {
@@ -35,29 +35,25 @@ impl ManagerState {
                 if !self.nodes.get(&node).is_some_and(|n| n.alive) {
                     return refuse(
                         ErrorKind::Unavailable,
-                        format!(
-                            "{node}, which holds {target}, is not alive: start it first, or drain the target"
-                        ),
+                        format!("{node}, which holds {target}, is down: start it first, or drain the target"),
                     );
                 }
                 let new = match self.chains.get(&id).is_some_and(ChainEntry::is_lost) {
                     true => self.give_up(id, node, work)?,
                     false => self.begin_move(target, node, Cause::Replace, work)?,
                 };
-                Ok(format!(
-                    "{new} on {node} takes the place of {target}; `ff fs workers` shows how far it is"
-                ))
+                Ok(format!("{new} on {node} is replacing {target}; `ff fs workers` shows the progress"))
             }
             Order::Rebalance { start } => {
                 work.writes.insert(Write::Tasks);
                 if !start {
                     self.tasks.rebalancing = false;
-                    return Ok("no more moves are begun; those under way are finished".into());
+                    return Ok("rebalancing is stopped; moves in progress will finish".into());
                 }
                 if !self.tasks.rebalancing {
                     (self.tasks.rebalancing, self.tasks.rebalance_moves) = (true, 0);
                 }
-                Ok(format!("{} targets to move; `ff fs workers` shows how far it is", self.excess()))
+                Ok(format!("{} targets to move; `ff fs workers` shows the progress", self.excess()))
             }
             Order::LayGroups(scheme) => self.lay_groups(scheme, work),
             Order::FinishUpgrade => self.finish_upgrade(work),
@@ -69,14 +65,14 @@ impl ManagerState {
                 work.publishes = true;
                 if !start {
                     self.tasks.scrubbing = false;
-                    return Ok(format!("scrub {} stops", self.tasks.scrub_pass));
+                    return Ok(format!("scrub {} is stopping", self.tasks.scrub_pass));
                 }
                 self.tasks.scrub_rate = if rate_bytes == 0 { SCRUB_RATE } else { rate_bytes };
                 if !self.tasks.scrubbing {
                     (self.tasks.scrubbing, self.tasks.scrub_pass) = (true, self.tasks.scrub_pass + 1);
                 }
                 Ok(format!(
-                    "scrub {} goes on at {}/s and node; `ff fs scrub status` shows how far it is",
+                    "scrub {} is running at {}/s per node; `ff fs scrub status` shows the progress",
                     self.tasks.scrub_pass,
                     firefly_types::ByteSize(self.tasks.scrub_rate)
                 ))
@@ -86,7 +82,7 @@ impl ManagerState {
 
     fn finish_upgrade(&mut self, work: &mut Work) -> Result<String, WireError> {
         if self.format == format::NEWEST {
-            return Ok("the cluster has the formats of this release already".into());
+            return Ok("the upgrade is already finalised".into());
         }
         let is_old = |(id, node): &(&NodeId, &NodeEntry)| {
             node.alive && self.contacts.get(id).is_none_or(|contact| contact.format < format::NEWEST)
@@ -95,37 +91,45 @@ impl ManagerState {
         if !old.is_empty() {
             return refuse(
                 ErrorKind::Unavailable,
-                format!("{} still run the release before: start them with this one first", old.join(", ")),
+                format!(
+                    "cannot finalise the upgrade: {} still run an older release; upgrade them first",
+                    old.join(", ")
+                ),
             );
         }
         self.format = format::NEWEST;
         work.writes.insert(Write::Format);
         work.publishes = true;
-        work.note("the cluster has the formats of this release from now on".into());
-        Ok("the cluster has the formats of this release from now on, and the one before does not open it any more".into())
+        work.note("the upgrade is finalised: the cluster uses the newest formats".into());
+        Ok("the upgrade is finalised: the cluster uses the newest formats, and older releases can no \
+             longer open it"
+            .into())
     }
 
     fn add_node(&mut self, id: NodeId, work: &mut Work) -> Result<String, WireError> {
         match self.nodes.get(&id) {
             Some(node) if node.role == Role::Storage => {
-                return refuse(ErrorKind::AlreadyExists, format!("{id} is a storage node already"));
+                return refuse(ErrorKind::AlreadyExists, format!("{id} is already a storage node"));
             }
             Some(_) => {
                 return refuse(
                     ErrorKind::AlreadyExists,
-                    format!("{id} is a meta server: choose another number"),
+                    format!("{id} is a metadata server: choose another id"),
                 );
             }
             None => {}
         }
         if self.nodes.values().filter(|n| n.role == Role::Storage).count() >= MAX_NODES {
-            return refuse(ErrorKind::Unavailable, format!("{MAX_NODES} storage nodes are the limit"));
+            return refuse(
+                ErrorKind::Unavailable,
+                format!("the cluster is limited to {MAX_NODES} storage nodes"),
+            );
         }
         self.nodes.insert(id, NodeEntry::new(Role::Storage));
         work.writes.insert(Write::Node(id));
         work.publishes = true;
         work.note(format!("{id} was added"));
-        Ok(format!("{id} may come; `ff fs rebalance` moves targets to it"))
+        Ok(format!("{id} can now join; `ff fs rebalance` moves targets to it"))
     }
 
     fn remove_node(&mut self, id: NodeId, work: &mut Work) -> Result<String, WireError> {
@@ -153,7 +157,9 @@ impl ManagerState {
         }
         work.publishes = true;
         work.note(format!("{id} was removed"));
-        Ok(format!("{id} is no longer part of the cluster; its server can be stopped and its folder removed"))
+        Ok(format!(
+            "{id} is no longer part of the cluster; you can stop its server and remove its data directory"
+        ))
     }
 
     fn drain_node(&mut self, id: NodeId, draining: bool, work: &mut Work) -> Result<String, WireError> {
@@ -166,7 +172,8 @@ impl ManagerState {
                 return refuse(
                     ErrorKind::InvalidArgument,
                     format!(
-                        "{left} storage nodes would be left for {} replicas: add one first with `ff fs node add`",
+                        "only {left} storage nodes would remain for {} replicas: add one first with `ff fs \
+                         node add`",
                         self.replication
                     ),
                 );
@@ -179,8 +186,8 @@ impl ManagerState {
         work.publishes = true;
         let held = self.owners.values().filter(|(owner, _)| *owner == id).count();
         Ok(match draining {
-            true => format!("{held} targets to move off {id}; `ff fs workers` shows how far it is"),
-            false => format!("{id} is used again; it holds {held} targets"),
+            true => format!("{held} targets to move off {id}; `ff fs workers` shows the progress"),
+            false => format!("{id} is no longer draining; it holds {held} targets"),
         })
     }
 
@@ -189,7 +196,7 @@ impl ManagerState {
             Some(node) if node.role == Role::Storage => Ok(()),
             _ => refuse(
                 ErrorKind::NotFound,
-                format!("there is no storage node {id}: `ff fs node ls` lists them"),
+                format!("there is no storage node {id}: `ff fs node ls` lists the nodes"),
             ),
         }
     }

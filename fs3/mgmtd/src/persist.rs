@@ -200,7 +200,7 @@ async fn skip_at(kv: &dyn Kv, now: Duration) -> Result<(), MgmtdError> {
     transact(kv, |txn| {
         for (id, bytes) in under(txn, CHAIN)? {
             let mut chain = ChainRecord::decode(bytes.as_slice())
-                .map_err(|e| MgmtdError::Corrupt(format!("a chain: {e}")))?;
+                .map_err(|e| MgmtdError::Corrupt(format!("cannot decode a chain: {e}")))?;
             chain.doubt();
             txn.put(&key(CHAIN, &id), &chain.encode_to_vec());
         }
@@ -290,14 +290,14 @@ impl ChainRecord {
     fn entry(&self, id: ChainId) -> Result<ChainEntry, String> {
         let state = |code: &u32| STATES.iter().find(|(_, c)| c == code).map(|(s, _)| *s);
         let states: Option<Vec<_>> = self.states.iter().map(state).collect();
-        let states = states.ok_or("it has a state of another release")?;
+        let states = states.ok_or("it has a target state that this release does not know")?;
         let mut sorted = [self.targets.clone(), self.preferred.clone()];
         sorted.iter_mut().for_each(|t| t.sort_unstable());
         if states.len() != self.targets.len()
             || sorted[0] != sorted[1]
             || self.nodes.len() != self.preferred.len()
         {
-            return Err("its lists do not fit together".into());
+            return Err("its member lists are inconsistent".into());
         }
         let members = self
             .targets
@@ -311,20 +311,20 @@ impl ChainRecord {
             0 => None,
             to => {
                 let cause = CAUSES.into_iter().find(|c| *c as u32 == self.move_cause);
-                let cause = cause.ok_or("it is moved for a reason of another release")?;
+                let cause = cause.ok_or("its move has a cause that this release does not know")?;
                 let from = TargetId(self.move_from);
                 Some(Move { to: TargetId(to), from, cause, retiring: self.retiring })
             }
         };
         if moving.is_some_and(|m| chain.state_of(m.to).is_none() || chain.state_of(m.from).is_none()) {
-            return Err("a target is moved that is not a member".into());
+            return Err("its move refers to a target that is not a member".into());
         }
         let preferred = self.preferred.iter().copied().map(TargetId).collect();
         let coding = match self.group {
             0 => None,
             group => {
                 let scheme = Scheme::new(self.data_chunks, self.parity_chunks);
-                let scheme = scheme.ok_or("its data are coded as this release does not")?;
+                let scheme = scheme.ok_or("it has a coding scheme that this release does not know")?;
                 Some(Coding { group, scheme, refilling: self.refilling })
             }
         };
@@ -359,7 +359,7 @@ impl NodeRecord {
             role: match self.role {
                 1 => Role::Storage,
                 2 => Role::Meta,
-                other => return Err(format!("it has role {other}")),
+                other => return Err(format!("it has the unknown role {other}")),
             },
             address: self.address,
             alive: self.alive,
@@ -529,14 +529,14 @@ fn check_fit(
     }
     if found.cluster != wanted.cluster {
         return Err(MgmtdError::Mismatch(format!(
-            "the manager's folder belongs to cluster {}, this process to {}: check --state",
+            "the manager's data directory belongs to cluster {}, but this process to {}: check --state",
             found.cluster, wanted.cluster
         )));
     }
     let differs = |name, found: &dyn std::fmt::Debug, wanted: &dyn std::fmt::Debug| {
         Err(MgmtdError::Mismatch(format!(
-            "{name} is {wanted:?} in the configuration, but the cluster was made with {found:?}, and that cannot be \
-             changed yet"
+            "{name} is {wanted:?} in the configuration, but the cluster was created with {found:?}, and it \
+             cannot be changed"
         )))
     };
     if found.storage_nodes != wanted.storage_nodes {
@@ -573,15 +573,19 @@ fn load(txn: &mut Txn) -> Result<Tables, MgmtdError> {
     }
     for (id, bytes) in under(txn, GRAVE)? {
         let target = TargetId(
-            number(&id).and_then(|n| u32::try_from(n).ok()).ok_or_else(|| corrupt("a grave's key".into()))?,
+            number(&id)
+                .and_then(|n| u32::try_from(n).ok())
+                .ok_or_else(|| corrupt("invalid key of a retired target".into()))?,
         );
-        let record =
-            GraveRecord::decode(bytes.as_slice()).map_err(|e| corrupt(format!("grave of {target}: {e}")))?;
+        let record = GraveRecord::decode(bytes.as_slice())
+            .map_err(|e| corrupt(format!("retired target {target}: {e}")))?;
         tables.graves.insert(target, NodeId(record.node));
     }
     for (id, bytes) in under(txn, CHAIN)? {
         let chain = ChainId(
-            number(&id).and_then(|n| u32::try_from(n).ok()).ok_or_else(|| corrupt("a chain's key".into()))?,
+            number(&id)
+                .and_then(|n| u32::try_from(n).ok())
+                .ok_or_else(|| corrupt("invalid chain key".into()))?,
         );
         let record = ChainRecord::decode(bytes.as_slice()).map_err(|e| corrupt(format!("{chain}: {e}")))?;
         let entry = record.entry(chain).map_err(|e| corrupt(format!("{chain}: {e}")))?;
@@ -594,19 +598,21 @@ fn load(txn: &mut Txn) -> Result<Tables, MgmtdError> {
     }
     for (id, bytes) in under(txn, NODE)? {
         let node = NodeId(
-            number(&id).and_then(|n| u32::try_from(n).ok()).ok_or_else(|| corrupt("a node's key".into()))?,
+            number(&id)
+                .and_then(|n| u32::try_from(n).ok())
+                .ok_or_else(|| corrupt("invalid node key".into()))?,
         );
         let record = NodeRecord::decode(bytes.as_slice()).map_err(|e| corrupt(format!("{node}: {e}")))?;
         tables.nodes.insert(node, record.entry().map_err(|e| corrupt(format!("{node}: {e}")))?);
     }
     for (id, bytes) in under(txn, SESSION)? {
-        let client = ClientId(number(&id).ok_or_else(|| corrupt("a session's key".into()))?);
+        let client = ClientId(number(&id).ok_or_else(|| corrupt("invalid session key".into()))?);
         let record =
             SessionRecord::decode(bytes.as_slice()).map_err(|e| corrupt(format!("{client}: {e}")))?;
         tables.sessions.insert(client, record.entry());
     }
     for (id, bytes) in under(txn, ENDED)? {
-        let client = ClientId(number(&id).ok_or_else(|| corrupt("an ended session's key".into()))?);
+        let client = ClientId(number(&id).ok_or_else(|| corrupt("invalid key of an ended session".into()))?);
         let record = EndedRecord::decode(bytes.as_slice())
             .map_err(|e| corrupt(format!("ended session of {client}: {e}")))?;
         tables.ended.later.insert(client, SessionEpoch(record.epoch));

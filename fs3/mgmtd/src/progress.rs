@@ -58,8 +58,8 @@ pub(crate) enum Defect {
 impl Defect {
     pub(crate) fn describe(self) -> &'static str {
         match self {
-            Self::Missing => "its data are missing: the disk is empty or was replaced",
-            Self::OtherDisk => "outdated: this disk is another one, or an older image",
+            Self::Missing => "its data is missing: the disk is empty or was replaced",
+            Self::OtherDisk => "outdated: this is another disk, or an older image of it",
             Self::RolledBack => "outdated: its disk was rolled back and has lost writes",
         }
     }

@@ -48,7 +48,7 @@ pub struct Running {
 impl Running {
     /// Waits until it has stopped, after its token fired or because its state cannot be kept.
     pub async fn finished(self) -> Result<(), MgmtdError> {
-        self.task.await.unwrap_or_else(|e| Err(MgmtdError::Serve(format!("its task ended: {e}"))))
+        self.task.await.unwrap_or_else(|e| Err(MgmtdError::Serve(format!("its task failed: {e}"))))
     }
 }
 
@@ -148,13 +148,14 @@ pub async fn serve_on(
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
         let served = server.await.map_err(|e| MgmtdError::Serve(e.to_string()));
         stop.cancel();
-        let owned = owner.await.unwrap_or_else(|e| Err(MgmtdError::Serve(format!("the state's task: {e}"))));
+        let owned =
+            owner.await.unwrap_or_else(|e| Err(MgmtdError::Serve(format!("the state task failed: {e}"))));
         // Closing writes a checkpoint, which blocks.
         let closed = tokio::task::spawn_blocking(move || drop(store)).await;
         closed.map_err(|e| MgmtdError::Serve(format!("closing the store: {e}")))?;
         owned.and(served)
     });
-    tracing::info!(%addr, "manager listens");
+    tracing::info!(%addr, "the manager is listening");
     Ok(Running { addr, task })
 }
 
@@ -229,7 +230,7 @@ impl Owner {
     ) -> Result<(), MgmtdError> {
         let served = self.serve(&mut inbox, &stop).await;
         if let Err(error) = &served {
-            tracing::error!(%error, "the manager stops: its decisions cannot be made durable");
+            tracing::error!(%error, "the manager is stopping: it cannot persist its state");
             stop.cancel();
         }
         served
@@ -403,10 +404,7 @@ impl Service {
 }
 
 fn unexpected(reply: &Reply) -> Status {
-    to_status(&WireError::new(
-        ErrorKind::Internal,
-        format!("the manager decided {reply:?} where that makes no sense"),
-    ))
+    to_status(&WireError::new(ErrorKind::Internal, format!("unexpected reply {reply:?} in the manager")))
 }
 
 #[tonic::async_trait]
@@ -451,7 +449,8 @@ impl Manager for Service {
         let newest = published.borrow().version;
         if known > newest {
             let message = format!(
-                "you know routing table {}, this manager has {}: it has lost its state",
+                "the caller has routing table {}, but this manager only has {}: the manager has lost its \
+                 state",
                 RoutingVersion(known),
                 RoutingVersion(newest)
             );

@@ -115,7 +115,7 @@ impl Sessions {
         {
             return Err(WireError::new(
                 ErrorKind::InvalidArgument,
-                format!("{client} was never given out by this manager; ask for a new id with client_id 0"),
+                format!("this manager never issued {client}; request a new id with client_id 0"),
             ));
         }
         let mut ended = Vec::new();
@@ -125,7 +125,7 @@ impl Sessions {
                     Some((j, a)) if j == job && a > attempt => {
                         return Err(WireError::new(
                             ErrorKind::PermissionDenied,
-                            format!("attempt {attempt} of {job} is over: attempt {a} has started"),
+                            format!("attempt {attempt} of {job} has ended: attempt {a} has started"),
                         ));
                     }
                     Some((j, a)) if j == job && a < attempt => ended.push(other),
@@ -137,7 +137,7 @@ impl Sessions {
         if is_new && self.live.len() - ended.len() >= MAX_SESSIONS {
             return Err(WireError::new(
                 ErrorKind::Unavailable,
-                format!("{MAX_SESSIONS} clients have sessions, which is the limit; unmount some"),
+                format!("the limit of {MAX_SESSIONS} client sessions is reached; unmount some clients"),
             ));
         }
         for client in &ended {

@@ -383,7 +383,7 @@ impl ManagerState {
                 self.run_workers(&mut work);
             }
             for (client, session) in self.sessions.expire(now) {
-                work.note(format!("session of {client} ({}) ran out", session.description));
+                work.note(format!("session of {client} ({}) expired", session.description));
                 work.takes_session(client);
             }
         }
@@ -414,25 +414,27 @@ impl ManagerState {
             if node.role != beat.role {
                 return refuse(
                     ErrorKind::InvalidArgument,
-                    format!("{id} is a {:?} node; this process says {:?}", node.role, beat.role),
+                    format!(
+                        "{id} is a {:?} node, but this process reports the role {:?}",
+                        node.role, beat.role
+                    ),
                 );
             }
         } else if beat.role == Role::Storage {
             return refuse(
                 ErrorKind::NotFound,
-                format!(
-                    "{id} is not among the storage nodes of this cluster: add it with `ff fs node add {id}`"
-                ),
+                format!("{id} is not a storage node of this cluster: add it with `ff fs node add {id}`"),
             );
         } else if self.nodes.values().filter(|n| n.role == Role::Meta).count() >= MAX_META_NODES {
-            return refuse(ErrorKind::Unavailable, format!("{MAX_META_NODES} meta servers are the limit"));
+            return refuse(
+                ErrorKind::Unavailable,
+                format!("the cluster is limited to {MAX_META_NODES} metadata servers"),
+            );
         }
         if self.format > format::FIRST && beat.format < self.format {
             return refuse(
                 ErrorKind::Unsupported,
-                format!(
-                    "{id} runs a release that does not know this cluster's formats any more: start it with a newer one"
-                ),
+                format!("{id} runs a release that cannot read this cluster's formats: upgrade it"),
             );
         }
         // What was taken out may still be spoken of by a node that has not read so.
@@ -464,7 +466,7 @@ impl ManagerState {
         if node.retired.contains(&beat.incarnation) {
             return refuse(
                 ErrorKind::Stale,
-                format!("another process has started as {id} since; this one is over and must exit"),
+                format!("a newer process has started as {id}; this one is fenced and must exit"),
             );
         }
         if beat.incarnation != contact.incarnation {
@@ -479,7 +481,7 @@ impl ManagerState {
                 return refuse(
                     ErrorKind::AlreadyExists,
                     format!(
-                        "{id} is alive at {}: give the server at {} a node_id of its own",
+                        "{id} is already running at {}: give the server at {} its own node_id",
                         node.address, beat.address
                     ),
                 );
@@ -562,7 +564,7 @@ impl ManagerState {
         }
         node.alive = false;
         node.retire(incarnation);
-        work.note(format!("{id}: its process has ended"));
+        work.note(format!("{id}: its process has exited"));
         work.writes.insert(Write::Node(id));
         work.publishes = true;
         self.dirty.extend(chains_of(&self.owners, id));
@@ -590,7 +592,7 @@ impl ManagerState {
             node.alive = true;
             work.note(format!(
                 "{id} has {}",
-                if was_there { "started anew" } else { "come for the first time" }
+                if was_there { "restarted" } else { "joined for the first time" }
             ));
             work.writes.insert(Write::Node(*id));
             work.publishes = true;
@@ -624,7 +626,10 @@ impl ManagerState {
             let silence = now.since(contact.heard);
             if silence > dead_after + contact.grace {
                 node.alive = false;
-                work.note(format!("{id} is given up after {} ms of silence", silence.as_millis()));
+                work.note(format!(
+                    "{id} is declared dead after {} ms without a heartbeat",
+                    silence.as_millis()
+                ));
                 work.writes.insert(Write::Node(*id));
                 work.publishes = true;
                 self.dirty.extend(chains_of(&self.owners, *id));

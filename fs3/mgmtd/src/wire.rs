@@ -37,7 +37,7 @@ pub(crate) fn heartbeat(request: pb::HeartbeatRequest) -> Result<Event, WireErro
         pb::NodeRole::Storage => Role::Storage,
         pb::NodeRole::Meta => Role::Meta,
         pb::NodeRole::Unspecified => {
-            return Err(invalid("a heartbeat names no role that this release knows".into()));
+            return Err(invalid("the heartbeat has a role that this release does not know".into()));
         }
     };
     if request.node_id == 0 || request.incarnation == 0 {
@@ -45,13 +45,14 @@ pub(crate) fn heartbeat(request: pb::HeartbeatRequest) -> Result<Event, WireErro
     }
     if parse_address(&request.address) != Some(&request.address) || is_any(&request.address) {
         return Err(invalid(format!(
-            "others cannot dial {:?}: `advertise` in the server's configuration names an address that they can",
+            "other nodes cannot connect to {:?}: set `advertise` in the server's configuration to a \
+             reachable address",
             cut(&request.address, 100)
         )));
     }
     if request.targets.len() > MAX_TARGETS {
         return Err(invalid(format!(
-            "{} targets in a heartbeat; at most {MAX_TARGETS}",
+            "the heartbeat reports {} targets; the limit is {MAX_TARGETS}",
             request.targets.len()
         )));
     }
@@ -63,7 +64,9 @@ pub(crate) fn heartbeat(request: pb::HeartbeatRequest) -> Result<Event, WireErro
             pb::LocalState::Online => LocalState::Online,
             pb::LocalState::Offline => LocalState::Offline,
             pb::LocalState::Unspecified => {
-                return Err(invalid(format!("{target} is reported in no state that this release knows")));
+                return Err(invalid(format!(
+                    "{target} is reported in a state that this release does not know"
+                )));
             }
         };
         let status = TargetStatus {
@@ -206,43 +209,45 @@ fn resync_info(progress: &Resync) -> pb::ResyncProgress {
 pub(crate) fn order(request: pb::AdministerRequest) -> Result<Event, WireError> {
     use pb::administer_request::Order as Wanted;
     let node = |id: u32| match id {
-        0 => Err(invalid("a node id is a number above 0".into())),
+        0 => Err(invalid("a node id must be above 0".into())),
         id => Ok(NodeId(id)),
     };
-    let order =
-        match request.order {
-            Some(Wanted::AddNode(o)) => Order::AddNode(node(o.node_id)?),
-            Some(Wanted::RemoveNode(o)) => Order::RemoveNode(node(o.node_id)?),
-            Some(Wanted::DrainNode(o)) if o.cancel => Order::UndrainNode(node(o.node_id)?),
-            Some(Wanted::DrainNode(o)) => Order::DrainNode(node(o.node_id)?),
-            Some(Wanted::DrainTarget(o)) => Order::DrainTarget(TargetId(o.target_id)),
-            Some(Wanted::ReplaceTarget(o)) => Order::ReplaceTarget(TargetId(o.target_id)),
-            Some(Wanted::Rebalance(o)) => Order::Rebalance { start: !o.stop },
-            Some(Wanted::LayGroups(pb::LayGroups { data_chunks, parity_chunks })) => {
-                let scheme = Scheme::new(data_chunks, parity_chunks);
-                Order::LayGroups(scheme.ok_or_else(|| {
-                    invalid(format!("{data_chunks}+{parity_chunks} is no scheme: 6+2 is one"))
-                })?)
-            }
-            Some(Wanted::FinishUpgrade(_)) => Order::FinishUpgrade,
-            Some(Wanted::AcceptDisk(o)) => Order::AcceptDisk(node(o.node_id)?),
-            Some(Wanted::PromoteTarget(o)) => Order::Promote(TargetId(o.target_id)),
-            Some(Wanted::AdoptTarget(o)) => Order::Adopt(TargetId(o.target_id)),
-            Some(Wanted::Scrub(o)) => Order::Scrub { start: !o.stop, rate_bytes: o.rate_bytes },
-            None => return Err(invalid("an order that this release does not know".into())),
-        };
+    let order = match request.order {
+        Some(Wanted::AddNode(o)) => Order::AddNode(node(o.node_id)?),
+        Some(Wanted::RemoveNode(o)) => Order::RemoveNode(node(o.node_id)?),
+        Some(Wanted::DrainNode(o)) if o.cancel => Order::UndrainNode(node(o.node_id)?),
+        Some(Wanted::DrainNode(o)) => Order::DrainNode(node(o.node_id)?),
+        Some(Wanted::DrainTarget(o)) => Order::DrainTarget(TargetId(o.target_id)),
+        Some(Wanted::ReplaceTarget(o)) => Order::ReplaceTarget(TargetId(o.target_id)),
+        Some(Wanted::Rebalance(o)) => Order::Rebalance { start: !o.stop },
+        Some(Wanted::LayGroups(pb::LayGroups { data_chunks, parity_chunks })) => {
+            let scheme = Scheme::new(data_chunks, parity_chunks);
+            Order::LayGroups(scheme.ok_or_else(|| {
+                invalid(format!(
+                    "{data_chunks}+{parity_chunks} is not a valid erasure-coding scheme; an example is \
+                         6+2"
+                ))
+            })?)
+        }
+        Some(Wanted::FinishUpgrade(_)) => Order::FinishUpgrade,
+        Some(Wanted::AcceptDisk(o)) => Order::AcceptDisk(node(o.node_id)?),
+        Some(Wanted::PromoteTarget(o)) => Order::Promote(TargetId(o.target_id)),
+        Some(Wanted::AdoptTarget(o)) => Order::Adopt(TargetId(o.target_id)),
+        Some(Wanted::Scrub(o)) => Order::Scrub { start: !o.stop, rate_bytes: o.rate_bytes },
+        None => return Err(invalid("this release does not know the requested operation".into())),
+    };
     Ok(Event::Order(order))
 }
 
 pub(crate) fn open_session(request: pb::OpenSessionRequest) -> Result<Event, WireError> {
     if request.description.len() > MAX_DESCRIPTION {
         return Err(invalid(format!(
-            "a description of {} bytes; at most {MAX_DESCRIPTION}",
+            "the session description has {} bytes; the limit is {MAX_DESCRIPTION}",
             request.description.len()
         )));
     }
     if request.job_id == 0 && request.attempt_epoch != 0 {
-        return Err(invalid("an attempt epoch needs its job id".into()));
+        return Err(invalid("an attempt epoch requires a job id".into()));
     }
     Ok(Event::OpenSession {
         client: (request.client_id != 0).then_some(ClientId(request.client_id)),
@@ -253,7 +258,7 @@ pub(crate) fn open_session(request: pb::OpenSessionRequest) -> Result<Event, Wir
 
 pub(crate) fn session(client: u64, epoch: u64) -> Result<(ClientId, SessionEpoch), WireError> {
     if client == 0 || epoch == 0 {
-        return Err(invalid("client id and session epoch are numbers above 0; open a session first".into()));
+        return Err(invalid("the client id and session epoch must be above 0; open a session first".into()));
     }
     Ok((ClientId(client), SessionEpoch(epoch)))
 }

@@ -101,7 +101,7 @@ impl ManagerState {
     /// that meets the chain's other nodes least. `Err` says why there is none.
     pub(crate) fn destination(&self, target: TargetId) -> Result<NodeId, String> {
         let Some((_, id)) = self.owners.get(&target).copied() else {
-            return Err(format!("there is no target {target}: `ff fs target ls` lists them"));
+            return Err(format!("there is no target {target}: `ff fs target ls` lists the targets"));
         };
         let (members, taken) = (self.nodes_of(id).collect::<Vec<_>>(), self.taken_by(id));
         let mut last_reason = "every live node that is not being drained holds a copy already: add one \
@@ -125,7 +125,7 @@ impl ManagerState {
             candidates.push((load, met, node));
         }
         let best = candidates.into_iter().min().map(|(.., node)| node);
-        best.ok_or_else(|| format!("{target} cannot go anywhere: {last_reason}"))
+        best.ok_or_else(|| format!("no node can take {target}: {last_reason}"))
     }
 
     fn moves_of(&self, cause: Cause) -> usize {
@@ -176,24 +176,24 @@ impl Worker<ManagerState> for Rotate {
     }
 
     fn throttle(&self, state: &ManagerState) -> String {
-        format!("one chain per {} ms, none while targets are filled (rotate_ms)", state.timing.rotate_ms)
+        format!("one chain per {} ms, paused while targets resync (rotate_ms)", state.timing.rotate_ms)
     }
 
     fn status(&self, state: &ManagerState) -> Status {
         let (turned, fills) = (Self::turned(state).count() as u64, Self::fills(state));
         match (turned, fills) {
-            (0, _) => Status::idle("every whole chain is in its preferred order"),
+            (0, _) => Status::idle("every healthy chain is in its preferred order"),
             (_, 0) => Status {
                 activity: Activity::Working,
                 done: 0,
                 total: turned,
-                detail: format!("{turned} chains to turn"),
+                detail: format!("{turned} chains to rotate"),
             },
             _ => Status {
                 activity: Activity::Blocked,
                 done: 0,
                 total: turned,
-                detail: format!("{turned} chains to turn, once {fills} chains have been filled"),
+                detail: format!("{turned} chains to rotate after {fills} chains have resynced"),
             },
         }
     }
@@ -249,22 +249,22 @@ impl Worker<ManagerState> for Rebuild {
         let under_way = state.moves_of(Cause::Rebuild) as u64;
         if under_way > 0 && why.is_none() {
             let detail = format!(
-                "{total} targets wait to be rebuilt elsewhere, {under_way} are on their way: {}",
+                "{total} targets are waiting for a rebuild, {under_way} in progress: {}",
                 state.copying(Cause::Rebuild)
             );
             return Status { activity: Activity::Working, done: 0, total: total + under_way, detail };
         }
         match (lost.len(), overdue.len(), why) {
-            (0, ..) => Status::idle("no target is out"),
-            (n, 0, _) => {
-                Status::idle(format!("{n} targets are out; each is rebuilt elsewhere after {minutes:.1} min"))
-            }
+            (0, ..) => Status::idle("no target is offline"),
+            (n, 0, _) => Status::idle(format!(
+                "{n} targets are offline; each is rebuilt elsewhere after {minutes:.1} min"
+            )),
             (_, _, Some(why)) => Status { activity: Activity::Blocked, done: 0, total, detail: why },
             (..) => Status {
                 activity: Activity::Working,
                 done: 0,
                 total,
-                detail: format!("{total} targets wait to be rebuilt elsewhere"),
+                detail: format!("{total} targets are waiting for a rebuild"),
             },
         }
     }
@@ -311,14 +311,14 @@ impl Worker<ManagerState> for Drain {
         let left = Self::left(state);
         let under_way = state.moves_of(Cause::Drain) + state.moves_of(Cause::Replace);
         if left.is_empty() && under_way == 0 {
-            return Status::idle("no node is being emptied");
+            return Status::idle("no node is draining");
         }
         let waiting = left.iter().filter(|t| !Self::is_moving(state, **t));
         let why = waiting.clone().find_map(|t| state.destination(*t).err());
         let cause =
             if state.moves_of(Cause::Replace) > 0 && left.is_empty() { Cause::Replace } else { Cause::Drain };
         let detail = format!(
-            "{} targets to move, {under_way} on their way: {}",
+            "{} targets to move, {under_way} in progress: {}",
             left.len().max(under_way),
             state.copying(cause)
         );
@@ -415,7 +415,7 @@ impl Worker<ManagerState> for Rebalance {
             done: begun.saturating_sub(under_way),
             total: begun + left,
             detail: format!(
-                "{left} targets to move, {under_way} on their way: {}; nodes hold {least} to {most}",
+                "{left} targets to move, {under_way} in progress: {}; nodes hold {least} to {most}",
                 state.copying(Cause::Rebalance)
             ),
         }
