@@ -21,7 +21,8 @@ pub(crate) async fn read(node: &Node, request: &Request) -> Result<Reply, WireEr
     let asked: u64 = message.reads.iter().map(|read| u64::from(read.length)).sum();
     if message.reads.len() > MAX_BATCH_READS || asked > most as u64 {
         return Err(bad(format!(
-            "{} reads of {asked} bytes in one call: at most {MAX_BATCH_READS} of {most} bytes are possible",
+            "the call has {} reads of {asked} bytes in total: the limits are {MAX_BATCH_READS} reads and \
+             {most} bytes",
             message.reads.len()
         )));
     }

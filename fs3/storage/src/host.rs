@@ -334,7 +334,7 @@ impl<D: Disk + 'static> Host<D> {
     }
 
     fn stopping(&self) -> WireError {
-        let message = format!("target {} is stopping: ask elsewhere", self.id);
+        let message = format!("target {} is stopping: try another replica", self.id);
         WireError::new(ErrorKind::Unavailable, message)
     }
 
@@ -365,7 +365,7 @@ impl<D: Disk + 'static> Host<D> {
                     Some(why) => format!("{reason}: {why}"),
                     None => reason,
                 };
-                tracing::error!(target_id = %self.id, reason, "the target goes offline");
+                tracing::error!(target_id = %self.id, reason, "the target is going offline");
                 let (target, opening) = (self.id, self.opening);
                 self.around.machine_said(node::Event::Offline { target, opening, reason, gave_way });
             }
@@ -470,7 +470,7 @@ impl<D: Disk + 'static> Host<D> {
         let around = Arc::clone(&self.around);
         let mut calling = Box::pin(async move {
             let Some(peer) = around.address(to) else {
-                let message = format!("no address of target {to} is known");
+                let message = format!("the address of target {to} is unknown");
                 return Err(WireError::new(ErrorKind::Unavailable, message));
             };
             let call = Call { method, head: head.into(), send, recv: None, timeout };
@@ -512,7 +512,7 @@ impl<D: Disk + 'static> Host<D> {
                     match read {
                         Ok(read) => Some((meta, Checked::passed_on(read.bytes, plan.lost()))),
                         Err(error) => {
-                            tracing::warn!(target_id = %host.id, %chunk, %error, "a chunk cannot be copied now");
+                            tracing::warn!(target_id = %host.id, %chunk, %error, "cannot copy a chunk now");
                             None
                         }
                     }
@@ -634,7 +634,10 @@ impl<D: Disk + 'static> Host<D> {
         if plan.meta() != known {
             return Err(WireError::new(
                 ErrorKind::Internal,
-                format!("machine and engine disagree about chunk {chunk}: {known:?}, {:?}", plan.meta()),
+                format!(
+                    "the replication state and the engine disagree about chunk {chunk}: {known:?}, {:?}",
+                    plan.meta()
+                ),
             ));
         }
         let (offset, length) = (offset as usize, known.length.saturating_sub(offset).min(length) as usize);
@@ -677,7 +680,7 @@ impl<D: Disk + 'static> Host<D> {
     }
 
     fn unreadable(&self, error: &EngineError) -> WireError {
-        let message = format!("target {}: {error}; another replica has the data: ask there", self.id);
+        let message = format!("target {}: {error}; read from another replica", self.id);
         WireError::new(error.kind(), message)
     }
 

@@ -58,7 +58,7 @@ pub(crate) async fn routing(node: Arc<Node>, manager: Link, stop: CancellationTo
         let applied = tokio::task::spawn_blocking(move || node.apply(&table));
         async {
             if let Err(error) = applied.await {
-                tracing::error!(%error, "a routing table could not be applied");
+                tracing::error!(%error, "cannot apply a routing table");
             }
         }
     };

@@ -18,7 +18,7 @@ pub(crate) async fn answer(node: &Node, request: &Request) -> Result<Reply, Wire
     let message: pb::MapRequest = wire::decode(&request.head)?;
     let (count, bytes) = (message.count, message.chunk_bytes);
     if !(1..=MOST_CHUNKS).contains(&count) || message.stride == 0 || !(1..=MAX_CHUNK_BYTES).contains(&bytes) {
-        return Err(bad("a map is of 1 to 4096 chunks of a possible size"));
+        return Err(bad("a map request needs 1 to 4096 chunks, a stride above 0 and a valid chunk size"));
     }
     let host = node.host(TargetId(message.target_id))?;
     let context = wire::context(message.context.as_ref())?;

@@ -115,10 +115,7 @@ impl Node {
     pub(crate) fn admit_bytes(&self, bytes: usize) -> Result<OwnedSemaphorePermit, WireError> {
         let wanted = u32::try_from(bytes).unwrap_or(u32::MAX);
         Arc::clone(&self.budget).try_acquire_many_owned(wanted).map_err(|_| {
-            WireError::new(
-                ErrorKind::Unavailable,
-                "this node has too many bytes of updates in flight: ask again",
-            )
+            WireError::new(ErrorKind::Unavailable, "this node has too many update bytes in flight: try again")
         })
     }
 
@@ -129,7 +126,7 @@ impl Node {
         Err(match lock(&self.core).why_shut(target) {
             Some(reason) => WireError::new(
                 ErrorKind::Unavailable,
-                format!("target {target} is offline: {reason}; ask another replica"),
+                format!("target {target} is offline: {reason}; try another replica"),
             ),
             None => WireError::new(
                 ErrorKind::Stale,
@@ -338,9 +335,9 @@ impl Node {
         scrub::forget(&self.config.data_dir, target);
         lock(&self.scrubs).remove(&target);
         match std::fs::remove_dir_all(&dir) {
-            Ok(()) => tracing::info!(%target, "another target has taken its place: its folder is removed"),
+            Ok(()) => tracing::info!(%target, "the target was replaced: removed its directory"),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(error) => tracing::warn!(%target, %error, "{} cannot be removed", dir.display()),
+            Err(error) => tracing::warn!(%target, %error, "cannot remove {}", dir.display()),
         }
     }
 
@@ -354,9 +351,9 @@ impl Node {
         let dir = self.dir(target);
         let at = |error: &dyn std::fmt::Display| format!("{error} ({})", dir.display());
         if let Some(why) = empties {
-            tracing::warn!(%target, why, "what it holds cannot be used: it is emptied and copied in full");
+            tracing::warn!(%target, why, "the target's data is unusable: wiping it for a full resync");
             FileDisk::wipe(&dir).map_err(|error| OpenError {
-                reason: at(&format!("{why}; and the folder cannot be emptied: {error}")),
+                reason: at(&format!("{why}; and the directory cannot be emptied: {error}")),
                 is_full: false,
                 is_worthless: false,
             })?;
@@ -403,7 +400,7 @@ impl Node {
         let Some(Running { host, thread }) = lock(&self.open).remove(&target) else { return Closed::Intact };
         let (failure, is_damaged) = (host.stop(), host.is_damaged());
         if thread.join().is_err() {
-            tracing::error!("a disk thread had panicked");
+            tracing::error!("a disk thread panicked");
         }
         host.release();
         match failure {

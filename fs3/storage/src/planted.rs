@@ -30,11 +30,11 @@ pub(crate) fn bug() -> Bug {
         "no-checksums" => engine(Plant::ChecksumBesideBlock),
         "no-flush" => engine(Plant::SkipSync),
         other => {
-            tracing::error!("there is no bug called {other:?} to plant");
+            tracing::error!("cannot inject the unknown bug {other:?}");
             return Bug::default();
         }
     };
-    tracing::error!(bug = name, "a bug is planted: this server breaks its promises");
+    tracing::error!(bug = name, "a bug is injected for testing: this server can lose or corrupt data");
     bug
 }
 
@@ -44,7 +44,7 @@ pub(crate) fn bug() -> Bug {
 pub(crate) fn disk(disk: FileDisk, data_dir: &Path) -> Box<dyn Disk> {
     match variable("FIREFLY_LOSSY_DISK").and_then(|text| text.parse().ok()) {
         Some(torn) => {
-            tracing::warn!(torn, "what is not synced is lost with this process");
+            tracing::warn!(torn, "simulating a lossy disk: unsynced writes are lost when this process exits");
             Box::new(LossyDisk::new(disk, torn, data_dir.join("disk-fault")))
         }
         None => Box::new(disk),

@@ -17,7 +17,7 @@ const MOST: usize = 512;
 pub(crate) async fn remove_files(node: &Node, request: &Request) -> Result<Reply, WireError> {
     let message: pb::RemoveFilesRequest = wire::decode(&request.head)?;
     if message.files.len() > MOST {
-        return Err(bad(format!("{} files in one call: at most {MOST} are possible", message.files.len())));
+        return Err(bad(format!("the call has {} files: the limit is {MOST}", message.files.len())));
     }
     let host = node.host(TargetId(message.target_id))?;
     // Nobody writes them again, so a copy of the request that comes late does no harm: nothing need remember it.

@@ -101,7 +101,7 @@ fn keep(data_dir: &Path, target: TargetId, progress: &Progress) {
     // Not flushed: after a power cut some chunks are checked once more.
     let kept = std::fs::write(&temporary, progress.line()).and_then(|()| std::fs::rename(temporary, path));
     if let Err(error) = kept {
-        tracing::warn!(%target, %error, "the progress of the scrub cannot be kept");
+        tracing::warn!(%target, %error, "cannot save the scrub progress");
     }
 }
 
@@ -201,7 +201,7 @@ async fn check(host: &Arc<TargetHost>, chunk: ChunkId, progress: &mut Progress) 
                 }
             }
             Err(error @ EngineError::CorruptMap { .. }) => {
-                tracing::error!(target_id = %host.id(), %chunk, %error, "this chunk cannot be checked");
+                tracing::error!(target_id = %host.id(), %chunk, %error, "cannot scrub this chunk");
                 // With other replicas the target is about to be filled anew, and then checked.
                 progress.bad += u64::from(!host.is_replicated());
                 return 0;

@@ -52,14 +52,14 @@ pub enum ServeError {
         source: std::io::Error,
     },
     /// The data folder cannot be used.
-    #[error("cannot use the data folder {dir}: {source}")]
+    #[error("cannot use the data directory {dir}: {source}")]
     DataDir {
         /// Which folder.
         dir: String,
         source: std::io::Error,
     },
     /// The manager's address is not one.
-    #[error("the manager's address: {0}")]
+    #[error("invalid manager address: {0}")]
     Manager(#[from] AddressError),
 }
 
@@ -125,7 +125,7 @@ async fn start(config: StorageConfig, stop: CancellationToken) -> Result<Running
     let server = Server::bind_with(config.listen, config.identity.clone(), service, options)
         .map_err(|source| ServeError::Listen { addr: config.listen, source })?;
     let addr = server.local_addr();
-    tracing::info!(node = %config.node_id, %addr, incarnation, "storage node serves");
+    tracing::info!(node = %config.node_id, %addr, incarnation, "the storage server is listening");
     let offers = told::offer(&node);
     let tick = {
         let (node, stop) = (Arc::clone(&node), stop.clone());

@@ -91,7 +91,10 @@ impl Service for StorageService {
                 method::SYNC_COMPARE => self.sync_compare(&request).await,
                 other => Err(WireError::new(
                     ErrorKind::Unsupported,
-                    format!("the storage service has no method {other:#06x}: are both sides of one release?"),
+                    format!(
+                        "the storage service has no method {other:#06x}: check that both sides run the same \
+                         release"
+                    ),
                 )),
             }
         })
@@ -243,5 +246,5 @@ fn updated(answer: Answer) -> Result<Meta, WireError> {
 }
 
 pub(crate) fn unexpected(answer: &Answer) -> WireError {
-    WireError::new(ErrorKind::Internal, format!("the target answered something else: {answer:?}"))
+    WireError::new(ErrorKind::Internal, format!("unexpected reply from the target: {answer:?}"))
 }

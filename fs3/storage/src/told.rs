@@ -15,7 +15,7 @@ pub(crate) fn offer(node: &Arc<Node>) -> (Offer, Offer) {
     });
     let stands = firefly_metrics::stands("storage", move || match stands.upgrade() {
         Some(node) if node.lease_until() > now() => Standing::Serves,
-        _ => Standing::Waits("the manager has not answered lately, and without it nothing is served".into()),
+        _ => Standing::Waits("it has no lease, because the manager is not responding".into()),
     });
     (tells, stands)
 }

@@ -19,7 +19,7 @@ pub(crate) fn bad(message: impl Into<String>) -> WireError {
 }
 
 pub(crate) fn decode<M: prost::Message + Default>(head: &[u8]) -> Result<M, WireError> {
-    M::decode(head).map_err(|e| bad(format!("the request cannot be read: {e}")))
+    M::decode(head).map_err(|e| bad(format!("cannot decode the request: {e}")))
 }
 
 pub(crate) fn chunk_id(key: Option<&pb::ChunkKey>) -> Result<ChunkId, WireError> {
@@ -122,8 +122,8 @@ fn update_without(
         return Err(WireError::new(
             ErrorKind::Corrupt,
             format!(
-                "the payload for chunk {chunk} has checksum {crc:08x}, the sender computed {:08x}: it was \
-                 damaged on the way, or its buffer changed while it was sent; send it again",
+                "the payload for chunk {chunk} has checksum {crc:08x}, but the sender computed {:08x}: it \
+                 was corrupted in transit, or its buffer changed during the send; send it again",
                 message.crc32c
             ),
         ));
@@ -142,7 +142,7 @@ fn crc_with(crc: u32, bytes: usize, kind: Kind, lost: &[pb::LostBlock]) -> Resul
     let units = bytes.div_ceil(DIGEST_UNIT) as u32;
     let is_in_order = lost.is_sorted_by(|a, b| a.index < b.index);
     if kind != Kind::Replace || !is_in_order || lost.last().is_some_and(|b| b.index >= units) {
-        return Err(bad("blocks are said to be lost that the chunk does not have"));
+        return Err(bad("the list of lost blocks is invalid for this chunk"));
     }
     let mut digest = Digest::resume(crc);
     lost.iter().for_each(|b| digest.replace(units - 1 - b.index, *ZERO_UNIT_CRC, b.crc32c));
@@ -200,9 +200,9 @@ pub(crate) fn forward(
     message: &pb::ForwardRequest,
     payload: Option<Buf>,
 ) -> Result<Forward<Checked>, WireError> {
-    let request = message.update.as_ref().ok_or_else(|| bad("the forward holds no update"))?;
+    let request = message.update.as_ref().ok_or_else(|| bad("the forwarded request contains no update"))?;
     if message.version == 0 {
-        return Err(bad("the forward has no version"));
+        return Err(bad("the forwarded request has no version"));
     }
     let prefix = message.prefix_durable.then_some(Meta {
         version: message.version,

@@ -50,8 +50,9 @@ impl<B: Payload> Core<B> {
             if let Map::Block(Some(ptr)) = &entry.map {
                 Extent::add(&mut data, ptr.block);
             }
-            let mut plan =
-                self.plan_read(id, false, 0..entry.length).ok_or_else(|| wrong(format!("{id} is gone")))?;
+            let mut plan = self
+                .plan_read(id, false, 0..entry.length)
+                .ok_or_else(|| wrong(format!("{id} is missing")))?;
             self.load_leaves(disk, &mut plan)?;
             for (_, leaf) in plan.leaves.iter().filter(|_| !matches!(entry.map, Map::Block(_))) {
                 if let LeafAt::Loaded(leaf) = leaf {
@@ -92,13 +93,13 @@ impl<B: Payload> Core<B> {
         }
         for extent in all {
             if !alloc.mark(extent) {
-                return Err(wrong(format!("{extent:?} is used twice or lies outside the volume")));
+                return Err(wrong(format!("{extent:?} is used twice or is outside the volume")));
             }
         }
         match shared.state.alloc.difference(&alloc) {
             None => Ok(audit),
             Some(block) => Err(wrong(format!(
-                "block {block} is marked as used and nothing leads to it, or the other way round: {audit:?}"
+                "the allocation bitmap and the chunk maps disagree about block {block}: {audit:?}"
             ))),
         }
     }

@@ -53,7 +53,7 @@ pub enum EngineError {
     #[error("the target's volume cannot be used: {0}")]
     Format(#[from] FormatError),
     /// The volume belongs to something else.
-    #[error("the volume is that of {found}, not of {wanted}: check the configuration")]
+    #[error("the volume belongs to {found}, not to {wanted}: check the configuration")]
     Foreign {
         /// What the superblock says.
         found: String,
@@ -62,9 +62,9 @@ pub enum EngineError {
     },
     /// The disk's sectors are larger than when the volume was made.
     #[error(
-        "the volume was made on a disk with sectors of {made} bytes and lies on one with {found}: a torn \
-         sector could take acknowledged data with it; copy it to a disk like the first, or remove the \
-         folder and let the chain fill the target again"
+        "the volume was created on a disk with {made}-byte sectors and is now on one with {found}-byte \
+         sectors, so a torn write could destroy acknowledged data; copy it to a disk with the original \
+         sector size, or remove the directory to resync the target from its chain"
     )]
     Sector {
         /// When it was made, bytes.
@@ -73,7 +73,7 @@ pub enum EngineError {
         found: u32,
     },
     /// An earlier write or flush failed.
-    #[error("the target is out of use: {0}")]
+    #[error("the target is out of service: {0}")]
     Failed(String),
 }
 

@@ -171,7 +171,9 @@ impl<D: Disk, B: Payload> Engine<D, B> {
         let ring = match (self.disk.file(), &self.wake.event) {
             (Some(file), Some(event)) if !self.refuse => {
                 Ring::new(file, Arc::clone(&arena), Arc::clone(event))
-                    .inspect_err(|error| tracing::info!(%error, "no io_uring: writes block their thread"))
+                    .inspect_err(
+                        |error| tracing::info!(%error, "io_uring is unavailable: using blocking writes"),
+                    )
                     .ok()
             }
             _ => None,

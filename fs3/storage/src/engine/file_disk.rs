@@ -104,7 +104,8 @@ impl FileDisk {
             let len = (&volume).seek(SeekFrom::End(0))?.min(blank.len() as u64);
             if !has_superblock(&path)? {
                 return Err(io::Error::other(format!(
-                    "{} leads to something that is not a target: clear its first {len} bytes if it is not needed",
+                    "{} points to something that is not a target: clear its first {len} bytes if its \
+                     contents are not needed",
                     path.display()
                 )));
             }
@@ -131,7 +132,7 @@ impl FileDisk {
     fn undo(&self, bytes: Range<u64>, len: u64) {
         let undone = self.cut(len).and_then(|()| self.punch(bytes.start..bytes.end.min(len)));
         if let Err(error) = undone {
-            tracing::warn!(dir = %self.dir.display(), %error, "room that is not used cannot be given back");
+            tracing::warn!(dir = %self.dir.display(), %error, "cannot release unused disk space");
         }
     }
 }
@@ -170,8 +171,8 @@ fn find_sector(volume: &File, device: bool, dev: u64) -> Result<u32, EngineError
         {
             if stat.stx_dio_offset_align > super::BLOCK_BYTES as u32 {
                 let what = format!(
-                    "direct I/O on this file system takes multiples of {} bytes, and blocks have {}: put the \
-                     target on another one",
+                    "direct I/O on this file system requires multiples of {} bytes, but blocks have {}: put \
+                     the target on another file system",
                     stat.stx_dio_offset_align,
                     super::BLOCK_BYTES
                 );
@@ -184,8 +185,8 @@ fn find_sector(volume: &File, device: bool, dev: u64) -> Result<u32, EngineError
     if sector > super::BLOCK_BYTES as u32 {
         tracing::warn!(
             sector,
-            "the drive's sectors are larger than a block: unless it finishes its writes when the power fails, a power cut \
-             can damage acknowledged blocks beside those that are being written"
+            "the drive's sectors are larger than a block: without power-loss protection, a power failure \
+             can damage acknowledged blocks next to those being written"
         );
     }
     Ok(if sector <= 512 { 512 } else { 4096 })
@@ -304,7 +305,7 @@ impl Disk for FileDisk {
 
     fn release(&self) {
         if let Err(error) = rustix::fs::flock(&self.lock, FlockOperation::Unlock) {
-            tracing::warn!(dir = %self.dir.display(), %error, "cannot unlock the folder");
+            tracing::warn!(dir = %self.dir.display(), %error, "cannot unlock the directory");
         }
     }
 }

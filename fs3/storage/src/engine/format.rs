@@ -31,15 +31,18 @@ pub enum FormatError {
     #[error("{0}")]
     Damaged(String),
     /// Written by a newer release.
-    #[error("format version {found} is newer than {FORMAT_VERSION}, which this release reads: upgrade it")]
+    #[error(
+        "format version {found} is newer than version {FORMAT_VERSION}, which this release reads: upgrade \
+         this server"
+    )]
     TooNew {
         /// What the bytes say.
         found: u32,
     },
     /// Written before the first release.
     #[error(
-        "format version {found} is older than {FORMAT_VERSION} and was never released, so it is not \
-         converted: remove the folder; the chain's other replicas fill the target again"
+        "format version {found} is older than {FORMAT_VERSION} and was never released, so it cannot be \
+         converted: remove the directory to resync the target from the other replicas"
     )]
     TooOld {
         /// What the bytes say.
@@ -158,13 +161,13 @@ impl Superblock {
 
     /// Reads it back; `None` if there is nothing (zeros).
     pub fn decode(bytes: &[u8]) -> Result<Option<Self>, FormatError> {
-        let bytes = bytes.get(..SUPER_BYTES).ok_or_else(|| damaged("the superblock is cut short"))?;
+        let bytes = bytes.get(..SUPER_BYTES).ok_or_else(|| damaged("the superblock is truncated"))?;
         if bytes.iter().all(|b| *b == 0) {
             return Ok(None);
         }
         let mut reader = Reader(bytes);
         if reader.take(8)? != MAGIC {
-            return Err(damaged("the superblock is not that of a target"));
+            return Err(damaged("the superblock does not belong to a target"));
         }
         let found = reader.u32()?;
         if found > FORMAT_VERSION {
@@ -174,7 +177,7 @@ impl Superblock {
             return Err(FormatError::TooOld { found });
         }
         if reader.u32()? as usize != BLOCK_BYTES {
-            return Err(damaged("the superblock's block size is not that of its format"));
+            return Err(damaged("the superblock's block size does not match its format"));
         }
         let header = Header {
             cluster: ClusterId(u128::from_le_bytes(reader.array()?)),
@@ -202,7 +205,7 @@ impl Superblock {
             || !out.log_offset.is_multiple_of(sector)
             || out.log_first.checked_add(out.log_blocks).is_none()
         {
-            return Err(damaged("the superblock's numbers make no sense"));
+            return Err(damaged("the superblock has invalid values"));
         }
         Ok(Some(out))
     }
@@ -446,7 +449,7 @@ impl PendingRecord {
             let mut crcs = Vec::new();
             if block != HOLE {
                 if block.checked_add(count).is_none_or(|end| end > DIRTY) {
-                    return Err(damaged(format!("an update of {chunk} leaves the volume")));
+                    return Err(damaged(format!("an update of {chunk} points outside the volume")));
                 }
                 let bytes = reader.take(count as usize * 4)?;
                 crcs.extend(bytes.as_chunks::<4>().0.iter().map(|crc| u32::from_le_bytes(*crc)));
@@ -463,7 +466,7 @@ pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
 impl<'a> Reader<'a> {
     pub(super) fn take(&mut self, n: usize) -> Result<&'a [u8], FormatError> {
-        let (head, rest) = self.0.split_at_checked(n).ok_or_else(|| damaged("the bytes end too early"))?;
+        let (head, rest) = self.0.split_at_checked(n).ok_or_else(|| damaged("a record is truncated"))?;
         self.0 = rest;
         Ok(head)
     }
@@ -508,7 +511,7 @@ impl<'a> Reader<'a> {
     pub(super) fn count(&mut self, size: usize, limit: u32) -> Result<usize, FormatError> {
         let count = self.u32()?;
         if count > limit || (count as usize).saturating_mul(size) > self.0.len() {
-            return Err(damaged(format!("{count} items do not fit")));
+            return Err(damaged(format!("a list of {count} items exceeds its record")));
         }
         Ok(count as usize)
     }

@@ -124,7 +124,9 @@ impl Entry {
         let id = reader.chunk()?;
         let (version, length, digest) = (reader.u48()?, reader.u32()?, reader.u32()?);
         if length > MAX_CHUNK_BYTES || version > MAX_VERSION {
-            return Err(damaged(format!("chunk {id} of {length} bytes, version {version}")));
+            return Err(damaged(format!(
+                "chunk {id} has an invalid length ({length} bytes) or version ({version})"
+            )));
         }
         let inline = blocks_of(length) <= 1;
         let map = match (reader.u8()?, inline) {
@@ -140,7 +142,9 @@ impl Entry {
                 }
                 Self::map_for(length, &leaves)
             }
-            (kind, _) => return Err(damaged(format!("map {kind} of chunk {id} of {length} bytes"))),
+            (kind, _) => {
+                return Err(damaged(format!("invalid map kind {kind} for chunk {id} of {length} bytes")));
+            }
         };
         Ok((id, Self { version, length, digest, map }))
     }

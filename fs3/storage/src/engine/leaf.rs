@@ -171,11 +171,11 @@ impl Leaf {
             let len = u32::from(reader.u8()?) + 1;
             let (block, version) = (reader.u32()?, reader.u48()?);
             if at + len > LEAF_BLOCKS || version > MAX_VERSION {
-                return Err(damaged("the runs of a map leave their leaf"));
+                return Err(damaged("the runs of a chunk map exceed their leaf"));
             }
             if block != HOLE {
                 if block.checked_add(len).is_none_or(|end| end > DIRTY) {
-                    return Err(damaged("a run of a map leaves the volume"));
+                    return Err(damaged("a run of a chunk map points outside the volume"));
                 }
                 leaf.runs.push(Run { first: at as u16, count: len as u16, block, version });
             }

@@ -87,7 +87,7 @@ pub(super) fn read_frames(
     for offset in (0..ring.len()).step_by(log.sector as usize) {
         if frame_at(&ring[offset..], seed).is_some_and(|(sequence, _)| sequence > next) && !ignore_later {
             return Err(damaged(format!(
-                "frame {next} of the log is damaged and later ones are not: the disk lost data"
+                "frame {next} of the log is damaged, but later frames are intact: the disk lost data"
             )));
         }
     }

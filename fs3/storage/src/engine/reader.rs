@@ -91,7 +91,9 @@ impl Reader {
                     let arena = registered.then(|| Arc::clone(&arena));
                     Shared::new(ring, arena, Arc::clone(&disk) as Arc<dyn Disk>)
                 })
-                .inspect_err(|error| tracing::info!(%error, "no io_uring: reads go through threads"))
+                .inspect_err(
+                    |error| tracing::info!(%error, "io_uring is unavailable: using a thread pool for reads"),
+                )
                 .ok(),
             _ => None,
         };
@@ -177,7 +179,7 @@ impl Drop for Reader {
         }
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {
-                tracing::error!("a thread that reads had panicked");
+                tracing::error!("a reader thread panicked");
             }
         }
     }
@@ -253,7 +255,7 @@ impl Shared {
         }
         if pushed && let Err(error) = self.ring.submit() {
             // Its entries stay in the queue and go with the next ones.
-            tracing::warn!(%error, "reads are late");
+            tracing::warn!(%error, "cannot submit reads to io_uring; retrying with the next batch");
         }
     }
 
@@ -305,7 +307,7 @@ impl Attendant {
         let me = Attendant(Arc::clone(shared));
         tokio::spawn(async move {
             if let Err(error) = me.attend().await {
-                tracing::error!(%error, "nobody hears of reads that end");
+                tracing::error!(%error, "the io_uring read completion task failed");
             }
         });
     }

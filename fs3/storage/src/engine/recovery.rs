@@ -183,7 +183,7 @@ fn find_room<D: Disk + ?Sized, B: Payload>(disk: &D, writer: &Writer<B>, shared:
     }
     // A volume may also have few blocks because it is small; it grows.
     if is_refused && state.alloc.available() < needed {
-        tracing::warn!("the disk is full to the last block: the target can hardly change anything");
+        tracing::warn!("the disk is completely full: most updates of the target will fail");
     }
     state.unpunched = Some(0);
 }
@@ -221,7 +221,7 @@ impl<'a, D: Disk + ?Sized> Replay<'a, D> {
         let records = reader.u64()?;
         let expected = 16 + 8 * (u64::from(index) + u64::from(bitmap)) + records;
         if expected != root.len() as u64 || bitmap > replay.state.alloc.pages() {
-            return Err(damaged("the root of the checkpoint does not add up, or the volume was cut").into());
+            return Err(damaged("the checkpoint root is inconsistent, or the volume was truncated").into());
         }
         let places = (0..index).map(|_| reader.page()).collect::<Result<Vec<_>, _>>()?;
         replay.pages(&places, |_| PageKind::Index, |state, at, _, page| state.index.load(at, page))?;
@@ -230,7 +230,7 @@ impl<'a, D: Disk + ?Sized> Replay<'a, D> {
             state.bitmap[number as usize] = Some(at);
             match state.alloc.load(number, page) {
                 true => Ok(()),
-                false => Err(damaged("the bitmap names blocks outside the volume")),
+                false => Err(damaged("the bitmap marks blocks outside the volume")),
             }
         })?;
         for record in LogRecord::decode_all(reader.0)? {
@@ -241,7 +241,7 @@ impl<'a, D: Disk + ?Sized> Replay<'a, D> {
                     replay.state.set_pending(next);
                 }
                 LogRecord::Page(page) => replay.state.merge(&page),
-                _ => return Err(damaged("the root holds a record that does not belong there").into()),
+                _ => return Err(damaged("the checkpoint root holds an unexpected record").into()),
             }
         }
         // Everything loaded is as on disk.
@@ -394,7 +394,7 @@ impl<'a, D: Disk + ?Sized> Replay<'a, D> {
                 let next = self.next(record)?;
                 for extent in &next.fresh {
                     if !self.state.alloc.mark(*extent) {
-                        let what = format!("blocks {extent:?} are used twice or lie outside the volume");
+                        let what = format!("blocks {extent:?} are used twice or are outside the volume");
                         return Err(damaged(what).into());
                     }
                 }

@@ -127,12 +127,15 @@ impl<B: Payload> Writer<B> {
             }
             (RoomAsked::Log(_), Err(error)) if is_full(&error) => self.keeps_log = true,
             (RoomAsked::More(extent, _) | RoomAsked::Log(extent), Err(error)) => {
-                core.end(&format!("no room can be had for {} blocks of the volume: {error}", extent.count));
+                core.end(&format!(
+                    "cannot allocate disk space for {} blocks of the volume: {error}",
+                    extent.count
+                ));
             }
             (RoomAsked::Less(blocks), result) => {
                 if let Err(error) = result {
                     // No harm: the room is taken, and is used when it is needed.
-                    tracing::warn!(target_id = %core.header.target, %error, "the disk does not take room back");
+                    tracing::warn!(target_id = %core.header.target, %error, "cannot return free space to the file system");
                 }
                 lock(&core.shared).state.file_blocks = blocks;
             }

@@ -373,7 +373,7 @@ impl State {
         let committed = self.index.get(record.chunk).map_or(0, |e| e.version);
         if !record.at_once && committed != record.base {
             return Err(damaged(format!(
-                "update {} of chunk {} builds on {}, but {committed} is committed",
+                "update {} of chunk {} is based on {}, but {committed} is committed",
                 record.version, record.chunk, record.base
             )));
         }

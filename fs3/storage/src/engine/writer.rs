@@ -497,7 +497,7 @@ impl<B: Payload> Writer<B> {
         let len = frame.len() as u64;
         // What stays free is for the frames of openings, should one power cut follow another.
         let Some(place) = self.log.place(len, self.log.bytes / 16) else {
-            core.end("the log has no room for a group: no checkpoint could be written, the disk is full");
+            core.end("the log is full: no checkpoint could be written, because the disk is full");
             return false;
         };
         let mut buf = self.spare.take(frame.len().next_multiple_of(self.log.sector as usize));

@@ -198,7 +198,7 @@ fn a_folder_of_the_old_format_is_refused_with_advice() {
     assert!(!FileDisk::is_empty(dir.path()).unwrap());
     let refused = FileDisk::open(dir.path()).err().unwrap();
     assert!(matches!(refused, EngineError::Format(FormatError::TooOld { found: 1 })));
-    assert!(refused.to_string().contains("remove the folder"), "{refused}");
+    assert!(refused.to_string().contains("remove the directory"), "{refused}");
 }
 
 /// A loop device over an image, detached when dropped.
