@@ -58,11 +58,11 @@ def test_microbatches_and_whole_matrices():
     def body(rank):
         for plan in "zero=2 microbatch=2", "zero=3 microbatch=1":
             assert losses(plan, lambda make: make) == losses(plan, InBackward), plan
-        with pytest.raises(PlanError, match="zero=0 does not go with InBackward"):
+        with pytest.raises(PlanError, match="zero=0 cannot be used with InBackward"):
             losses("dp=2", InBackward)
-        with pytest.raises(PlanError, match="pp=2 does not go with InBackward"):
+        with pytest.raises(PlanError, match="pp=2 cannot be used with InBackward"):
             losses("pp=2", InBackward)
-        with pytest.raises(PlanError, match="reproducible does not go with InBackward"):
+        with pytest.raises(PlanError, match="reproducible cannot be used with InBackward"):
             losses("zero=1 reproducible microbatch=1", InBackward)
         with pytest.raises(RuntimeError, match="no gradients to clip"):
             losses("zero=1", InBackward, clip=1)

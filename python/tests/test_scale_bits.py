@@ -137,13 +137,13 @@ def test_what_cannot_hold_is_refused():
         texts = [text for _, text, _ in found]
         assert texts[0].startswith("norm.running_mean changes") and "GroupNorm" in texts[0]
         assert "fused=True" in texts[1]
-        assert texts[2].startswith("tp=2 does not go with reproducible")
-        assert texts[3].startswith("Adafactor looks at whole parameters")
+        assert texts[2].startswith("tp=2 cannot be used with reproducible")
+        assert texts[3].startswith("Adafactor needs full parameters")
         assert texts[4].startswith("microbatch is needed")
         assert "too few for 2 ranks" in texts[5]
-        assert texts[6].startswith("weight still has the gradient of the batch before")
+        assert texts[6].startswith("weight still has the gradient of the previous batch")
         assert texts[7].startswith("backward() is called again for the same microbatch")
-        assert texts[8].startswith("reproducible goes with one model")
+        assert texts[8].startswith("reproducible supports only one model")
 
 
 def test_every_rank_adds_along_the_same_tree():

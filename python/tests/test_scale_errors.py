@@ -67,8 +67,8 @@ def test_a_plan_that_does_not_fit_the_model_is_refused_by_the_layer():
         return few[:2], none[:2], heads[:2]
 
     few, none, heads = run(3, body)[0]
-    assert few == ("PlanError", "tp=3 does not fit head.weight: it would be cut along a dimension of 2")
-    assert none == ("PlanError", "tp=3 does not fit Conv1d: it has no linear layer to cut")
+    assert few == ("PlanError", "tp=3 does not fit head.weight: the dimension to shard has size 2")
+    assert none == ("PlanError", "tp=3 does not fit Conv1d: it has no linear layer to shard")
     assert heads[0] == "PlanError" and heads[1].startswith("tp=3 does not fit blocks.1.attention: ")
 
 
@@ -138,4 +138,4 @@ def test_a_model_can_say_how_it_is_cut():
 
     cuts, wrong = run(1, body)[0]
     assert cuts == {"up": 0, "down": 1}
-    assert wrong[1] == "tp: the model's plan cuts 'left', and no linear layer or embedding has this name"
+    assert wrong[1] == "tp: the model's tp_plan names 'left', but no linear layer or embedding has this name"

@@ -103,7 +103,7 @@ class Evaluating(Loop):
                 seen = [len(each) for each, _ in running.batches(DATA[:13], 6, shuffle=False)]
             assert sum(seen) == (13 if running.plan.dp == 1 else 6 + running.mesh.get_rank())
             assert before == (running.steps, running.weight, torch.default_generator.get_state().sum())
-            assert "within another one" in error_of(lambda: next(running.batches(DATA, 6, checkpoints="/x")))[1]
+            assert "loop is nested" in error_of(lambda: next(running.batches(DATA, 6, checkpoints="/x")))[1]
         functional.mse_loss(models[0](inputs), target).backward()
         optimizers[0].step()
         optimizers[0].zero_grad()

@@ -59,5 +59,5 @@ def test_the_work_is_shared():
 
 
 def test_parameters_that_nobody_steps_are_an_error():
-    with pytest.raises(ValueError, match="3 parameters are none: say with `others` who does"):
+    with pytest.raises(ValueError, match="3 parameters are not; pass their optimizer as `others`"):
         Muon(model().parameters())

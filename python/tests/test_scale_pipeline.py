@@ -276,7 +276,7 @@ def test_two_stages():
         loss, tokens = next_word, torch.zeros(2, 6, dtype=torch.long)
         for model, at, message in (
             (Skips(), 1, "Skips at layers.3: words.weight is needed on both sides"),
-            (Between(), 0, r"Between after layers.1: .* not one tensor that the next layer is given as it is"),
+            (Between(), 0, r"Between after layers.1: .* one tensor that is passed unchanged to the next layer"),
         ):
             (part,) = cut(model, 2, [at])
             with pytest.raises(PlanError, match=message):
@@ -286,7 +286,7 @@ def test_two_stages():
         ):
             cut(Words(), 9, [0])
         same = Twice()
-        with pytest.raises(PlanError, match="one tensor is 0.matrix.weight, 1.matrix.weight, 2.matrix.weight"):
+        with pytest.raises(PlanError, match="share one tensor: 0.matrix.weight, 1.matrix.weight, 2.matrix.weight"):
             cut(nn.Sequential(same, same, same), 3, [0])
 
     run(2, body)

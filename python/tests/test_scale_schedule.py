@@ -66,14 +66,14 @@ def test_a_bad_schedule_is_found():
     good = zero_bubble(3, 4)
     first, *rest = good.actions[1]
     bad = {
-        "nobody computes forward of microbatch 3 on stage 0": with_actions(
+        "no rank computes forward of microbatch 3 on stage 0": with_actions(
             good, 0, [a for a in good.actions[0] if a.microbatch != 3]
         ),
         "rank 1 computes twice: F of microbatch 0 on stage 1": with_actions(good, 1, [first, first, *rest]),
-        "nobody computes backward for the weights of microbatch 2 on stage 2": with_actions(
+        "no rank computes backward for the weights of microbatch 2 on stage 2": with_actions(
             good, 2, [a for a in good.actions[2] if a != Action("W", 2, 2)]
         ),
-        "rank 2 has not computed what this needs: W of microbatch 3 on stage 2": with_actions(
+        "rank 2 has not computed the prerequisite of: W of microbatch 3 on stage 2": with_actions(
             good, 2, sorted(good.actions[2], key=lambda a: a != Action("W", 2, 3))
         ),
         "stage 1 is on ranks 1 and 2": with_actions(good, 2, [*good.actions[2], first]),

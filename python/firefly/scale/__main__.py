@@ -11,13 +11,13 @@ def main() -> int:
     commands = parser.add_subparsers(dest="command", required=True)
     one = commands.add_parser(
         "check",
-        help="what a plan takes, found out on this machine alone",
-        description="Does two steps of a training script as one rank of a plan would, without computing anything, and "
-        "says what memory that takes and what is sent. Refuses what the plan's ranks would refuse.",
+        help="estimate the memory and communication of a plan on this machine",
+        description="Dry-runs two steps of a training script as one rank, without computing anything, and reports "
+        "memory and bytes sent. Rejects what a real run would reject.",
     )
-    one.add_argument("script", help="it uses firefly.scale; what this command does not know is for the script")
-    one.add_argument("--plan", help="in place of the script's own")
-    one.add_argument("--ranks", type=int, help="by default as many as the plan's sizes say")
+    one.add_argument("script", help="a script that uses firefly.scale; unknown arguments are passed to it")
+    one.add_argument("--plan", help="overrides the script's plan")
+    one.add_argument("--ranks", type=int, help="number of ranks (default: the product of the plan's sizes)")
     given, arguments = parser.parse_known_args()
     return check(given.script, arguments, given.plan, given.ranks)
 

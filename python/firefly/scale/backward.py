@@ -37,12 +37,12 @@ class InBackward:
         """Raises where gradients are all there before the first is complete."""
         if plan.pp > 1:
             raise PlanError(
-                f"pp={plan.pp} does not go with InBackward: a pipeline has its gradients at the end of a step"
+                f"pp={plan.pp} cannot be used with InBackward: a pipeline completes its gradients at the end of a step"
             )
         if plan.reproducible:
-            raise PlanError("reproducible does not go with InBackward: it adds gradients up at the end of a step")
+            raise PlanError("reproducible cannot be used with InBackward: it sums gradients at the end of a step")
         if plan.dp > 1 and not plan.zero:
-            raise PlanError("zero=0 does not go with InBackward, since DDP keeps all gradients: take zero=1, 2 or 3")
+            raise PlanError("zero=0 cannot be used with InBackward: DDP keeps all gradients; use zero=1, 2 or 3")
 
     @staticmethod
     def attach(optimizer: torch.optim.Optimizer, names: dict[nn.Parameter, str], worker: "Worker") -> None:
@@ -55,9 +55,7 @@ class InBackward:
             if not worker.last or param.grad is None:
                 return
             if not bool(local(param.grad).isfinite().all()):
-                raise NotFinite(
-                    f"the gradient of {names[param]} is not finite. Parameters of later layers have been stepped"
-                )
+                raise NotFinite(f"the gradient of {names[param]} is not finite. Later layers have already been updated")
             groups = optimizer.param_groups
             optimizer.param_groups = [{**groups[places[param]], "params": [param]}]
             try:

@@ -62,15 +62,11 @@ class Reproducible:
     def __init__(self, plan: Plan, group: dist.ProcessGroup, device: torch.device) -> None:
         for name in ("tp", "pp", "ep", "copies"):
             if getattr(plan, name) > 1:
-                why = (
-                    "its matrix products are cut"
-                    if name == "tp"
-                    else "the order of its sums is not the one of other plans"
-                )
-                raise PlanError(f"{name}={getattr(plan, name)} does not go with reproducible: {why}. dp and zero do")
+                why = "it splits matrix products" if name == "tp" else "it changes the order of sums"
+                raise PlanError(f"{name}={getattr(plan, name)} cannot be used with reproducible: {why}; use dp or zero")
         if not plan.microbatch:
             raise PlanError(
-                "microbatch is needed with reproducible: what is computed at once must not depend on the ranks"
+                "microbatch is needed with reproducible, so that its size is independent of the number of ranks"
             )
         self.plan, self.group = plan, group
         self.sharded = plan.zero > 0 and plan.dp > 1
@@ -111,7 +107,7 @@ class Reproducible:
         self.conditions = _Conditions(plan, device)
         for rank, other in enumerate(gather(self.conditions.state_dict())):
             if changed := self.conditions.difference(other):
-                raise NotReproducible(f"ranks compute differently; compared with rank {rank}, {changed} here")
+                raise NotReproducible(f"reproducible needs identical ranks; compared with rank {rank}, {changed} here")
 
     @property
     def native(self) -> bool:
@@ -137,12 +133,12 @@ class Reproducible:
             model.set_reduce_scatter_unused_params(True)
         if optimizer.defaults.get("fused") and any(param.device.type == "cpu" for param in self._params):
             raise NotReproducible(
-                f"{type(optimizer).__name__}(fused=True) rounds differently on the CPU where a tensor is cut: leave out `fused`"
+                f"{type(optimizer).__name__}(fused=True) rounds differently on the CPU when a tensor is sharded: remove `fused`"
             )
         if self.sharded and type(optimizer).__name__ in _NOT_BY_ELEMENT:
             raise NotReproducible(
-                f"{type(optimizer).__name__} looks at whole parameters, of which each rank has a part with "
-                f"zero={self.plan.zero}: leave out `zero`, or take an optimizer such as AdamW"
+                f"{type(optimizer).__name__} needs full parameters, but they are sharded with "
+                f"zero={self.plan.zero}: remove `zero`, or use an optimizer such as AdamW"
             )
         # A method, as learning rate schedulers want it.
         step = partial(self._step, optimizer.step)
@@ -155,7 +151,7 @@ class Reproducible:
             return
         if self._params and self.now is not self._rounds[0]:
             raise NotReproducible(
-                "parameters were frozen or freed in mid-batch: do it before the batch's first microbatch"
+                "parameters were frozen or unfrozen during a batch: do it before the batch's first microbatch"
             )
         for param in params:
             if param not in self._hooked:
@@ -168,7 +164,7 @@ class Reproducible:
         """Called when a backward pass comes into what the model has returned."""
         if self._pass not in (None, number):
             raise NotReproducible(
-                "backward() is called again for the same microbatch, whose gradients have been added up already: add the "
+                "backward() is called again for the same microbatch, whose gradients are already summed: add the "
                 "losses, and call it once"
             )
         self._entered = number
@@ -179,7 +175,8 @@ class Reproducible:
         rank, ranks = dist.get_rank(self.group), self.plan.dp
         if self.number < ranks:
             raise PlanError(
-                f"microbatch={self.plan.microbatch} makes {self.number} of a batch of {batch_size}, too few for {ranks} ranks"
+                f"microbatch={self.plan.microbatch} splits a batch of {batch_size} into {self.number}, too few for "
+                f"{ranks} ranks; use a smaller microbatch or a larger batch"
             )
         if self.sharded:
             self._rounds = rounds(self.number, ranks)
@@ -212,8 +209,8 @@ class Reproducible:
             left = [param for param in self._names if param.grad is not None]
             if left and self._any([param.grad for param in left]):
                 raise NotReproducible(
-                    f"{self._names[left[0]]} still has the gradient of the batch before: a step takes one batch, so give "
-                    "run.batches a larger one instead of adding up several, and call optimizer.zero_grad() after each step"
+                    f"{self._names[left[0]]} still has the gradient of the previous batch: a step takes one batch, so give "
+                    "run.batches a larger one instead of accumulating, and call optimizer.zero_grad() after each step"
                 )
             for param in left:
                 # Adding to the zeros that `zero_grad` may leave can change the sign of a zero.
@@ -305,7 +302,7 @@ class Reproducible:
                 if name not in now or not torch.equal(now[name], buffer):
                     raise NotReproducible(
                         f"{name} changes with each microbatch that a rank computes, as statistics of BatchNorm do, so it would "
-                        "differ between ranks: use GroupNorm or LayerNorm, or leave out `reproducible`"
+                        "differ between ranks: use GroupNorm or LayerNorm, or remove `reproducible`"
                     )
             self._buffers, self._looked = None, True
         if not self.last:
@@ -404,7 +401,7 @@ class _Conditions:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         changed = self.difference(state)
         if changed:
-            warnings.warn(f"from here on the bits differ from those of the run that goes on: {changed}", stacklevel=2)
+            warnings.warn(f"the resumed run is no longer bitwise reproducible: {changed}", stacklevel=2)
 
     def difference(self, other: Mapping[str, Any]) -> str | None:
         """What `other` has otherwise."""

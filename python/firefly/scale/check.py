@@ -337,21 +337,21 @@ def _apart(function: Callable[[], Any]) -> Any:
     except EOFError:
         answer = None
     process.join()
-    return f"the script ended its process with code {process.exitcode}" if answer is None else answer
+    return f"the script exited with code {process.exitcode}" if answer is None else answer
 
 
 def describe(stages: Sequence[Checked]) -> str:
     """The answer for people: of the ranks with most memory."""
     plan = stages[0].plan
     at, largest = max(enumerate(stages), key=lambda each: each[1].memory["Total"])
-    where = f" of stage {at + 1}, which needs most" if plan.pp > 1 else ""
+    where = f" of stage {at + 1}, the largest" if plan.pp > 1 else ""
     lines = [
         f"{plan}: {plan.dp * plan.tp * plan.pp} ranks",
         f"memory of a rank{where}: {in_words(largest.memory['Total'])}",
     ]
     lines += [f"    {name:<14}{in_words(largest.memory.get(kind, 0)):>10}" for kind, name in _KINDS.items()]
     if plan.pp > 1:
-        lines.insert(1, f"waiting for other stages: {largest.idle:.0%} of the time, if all take equally long")
+        lines.insert(1, f"waiting for other stages: {largest.idle:.0%} of the time, if all stages are equally fast")
     if largest.experts:
         lines.insert(1, "if all experts get equally many tokens:")
     lines.append("sent in a step, for each rank:" if largest.sent else "nothing is sent in a step")

@@ -22,7 +22,7 @@ class Between:
         still        weights and optimizer stay as they are until the optimizer's next step
         """
         if not isinstance(every, int) or every < 1:
-            raise ValueError(f"every is a whole number of steps from 1 up, not {every!r}")
+            raise ValueError(f"`every` must be a positive number of steps, not {every!r}")
         if isinstance(checkpoints, str | os.PathLike):
             from firefly.checkpoint import Checkpoints
 
@@ -39,7 +39,7 @@ class Between:
         # What was in memory alone is still to be saved.
         self._saved = self._checkpoints.saved or 0
         if step and dist.get_rank() == 0:
-            print(f"firefly.scale: goes on after step {step}", file=sys.stderr)
+            print(f"firefly.scale: resuming after step {step}", file=sys.stderr)
             if step != self._saved:
                 # The scheduler holds jobs that do not come forward, and this one did.
                 job.saved(step)
@@ -51,7 +51,8 @@ class Between:
         leave = "FIREFLY_CONTROL" in os.environ and job.should_suspend_together()
         if leave and self._checkpoints is None:
             warnings.warn(
-                "the scheduler asks this job to give way, and it has no checkpoints: it will be ended, and start anew",
+                "this job is being preempted and has no checkpoint directory, so it will restart from step 0; "
+                "pass `checkpoints=` to run.batches",
                 stacklevel=3,
             )
         elif leave:

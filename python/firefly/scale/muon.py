@@ -42,7 +42,7 @@ class Muon(torch.optim.Muon):
         rest = [param for param in params if not matrix(param)]
         if rest and others is None:
             raise ValueError(
-                f"Muon steps matrices only, and {len(rest)} parameters are none: say with `others` who does"
+                f"Muon updates only matrices, but {len(rest)} parameters are not; pass their optimizer as `others`"
             )
         super().__init__([param for param in params if matrix(param)], lr, **options)
         self._others = others(rest) if rest and others else None

@@ -209,7 +209,7 @@ class _HaiScale(nn.Module):
     def _pieces(self, inputs: Any) -> list[range]:
         samples = samples_in(inputs)
         if samples % self._chunks:
-            raise ValueError(f"{samples} samples cannot be cut into {self._chunks} equal chunks")
+            raise ValueError(f"{samples} samples cannot be split into {self._chunks} equal chunks")
         return microbatches(samples, self._chunks)
 
     def _computes_again(self, at: int) -> bool:
@@ -225,7 +225,7 @@ class GPipe(_HaiScale):
     def __init__(self, module: Any, chunks: int, process_group: Any = None, checkpoint: str = "except_last") -> None:
         super().__init__(module, chunks, process_group)
         if checkpoint not in ("always", "except_last", "never"):
-            raise ValueError(f"checkpoint is always, except_last or never, not {checkpoint!r}")
+            raise ValueError(f"checkpoint must be always, except_last or never, not {checkpoint!r}")
         self._checkpoint = checkpoint
 
     def _computes_again(self, at: int) -> bool:

@@ -46,11 +46,11 @@ class Plan:
         for name, least in _LEAST.items():
             number = getattr(self, name)
             if not isinstance(number, int) or isinstance(number, bool) or number < least:
-                raise PlanError(f"{name} is a whole number from {least} up, not {number!r}")
+                raise PlanError(f"{name} must be an integer of at least {least}, not {number!r}")
         if self.zero > 3:
-            raise PlanError(f"zero is 0, 1, 2 or 3, not {self.zero}")
+            raise PlanError(f"zero must be 0, 1, 2 or 3, not {self.zero}")
         if self.schedule not in SCHEDULES:
-            raise PlanError(f"schedule is {' or '.join(SCHEDULES)}, not {self.schedule!r}")
+            raise PlanError(f"schedule must be {' or '.join(SCHEDULES)}, not {self.schedule!r}")
         if self.copies > 1 and not self.zero:
             raise PlanError(f"copies={self.copies} needs zero=1, 2 or 3: without it every rank has a copy anyway")
         if self.dp:
@@ -66,8 +66,8 @@ class Plan:
                 name, value = "zero", "3"
             elif name not in _DEFAULTS:
                 near = difflib.get_close_matches(name, _DEFAULTS, 1)
-                hint = f"did you mean {near[0]}?" if near else f"there are {', '.join(_DEFAULTS)}"
-                raise PlanError(f"{name} is no setting of a plan: {hint}")
+                hint = f"did you mean {near[0]}?" if near else f"the settings are {', '.join(_DEFAULTS)}"
+                raise PlanError(f"{name} is not a plan setting: {hint}")
             elif not equals:
                 if not isinstance(_DEFAULTS[name], bool):
                     raise PlanError(f"{name} needs a value: {name}=...")
@@ -90,7 +90,7 @@ class Plan:
         """This plan with `dp` known, or an error where it does not fit so many ranks."""
         others = self.tp * self.pp
         if self.dp and self.dp * others != ranks:
-            raise PlanError(f"{self} is for {self.dp * others} ranks, and there are {ranks}")
+            raise PlanError(f"{self} needs {self.dp * others} ranks, but the job has {ranks}; use dp=auto")
         if ranks % others:
             name = "tp" if self.pp == 1 else "pp" if self.tp == 1 else "tp * pp"
             raise PlanError(f"{name} = {others} does not divide the {ranks} ranks")
@@ -111,7 +111,7 @@ def _value(name: str, text: str) -> Any:
     default = _DEFAULTS[name]
     if isinstance(default, bool):
         if text.lower() not in _SWITCH:
-            raise PlanError(f"{name} is on or off, not {text!r}")
+            raise PlanError(f"{name} must be on or off, not {text!r}")
         return _SWITCH[text.lower()]
     if isinstance(default, str):
         return text.lower()
@@ -120,4 +120,4 @@ def _value(name: str, text: str) -> Any:
     try:
         return int(text)
     except ValueError:
-        raise PlanError(f"{name} is a whole number, not {text!r}") from None
+        raise PlanError(f"{name} must be an integer, not {text!r}") from None

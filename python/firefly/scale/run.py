@@ -107,14 +107,14 @@ class Run:
         """
         if isinstance(optimizer, torch.optim.Optimizer):
             raise TypeError(
-                f"run.shard wants what makes the optimizer: lambda params: {type(optimizer).__name__}(params, lr=...). "
-                "Once the model is spread, its parameters are others"
+                f"run.shard needs an optimizer factory: lambda params: {type(optimizer).__name__}(params, lr=...). "
+                "Sharding replaces the model's parameters"
             )
         if not any(param.requires_grad for param in model.parameters()):
             raise ValueError(f"{type(model).__name__} has nothing to train, so it needs no run.shard: call it as it is")
         if self._trained and (self._bits or self.plan.pp > 1):
             word = "reproducible" if self._bits else f"pp={self.plan.pp}"
-            raise PlanError(f"{word} goes with one model, and this is another one: dp, tp and zero go with several")
+            raise PlanError(f"{word} supports only one model, but run.shard was called again; use dp, tp or zero")
         if isinstance(optimizer, InBackward):
             optimizer.check(self.plan)
         give_from_first(model)
@@ -173,7 +173,7 @@ class Run:
         """
         outer, this = self._loop, object()
         if outer and checkpoints is not None:
-            raise ValueError("this loop over run.batches is within another one, which alone can have `checkpoints`")
+            raise ValueError("this run.batches loop is nested; pass `checkpoints` only to the outer loop")
         kept = self._keep() if outer else None
         bits = None if outer else self._bits
         place, parts = bits.divide(batch_size) if bits else (self._rank, self.plan.dp)
@@ -219,7 +219,7 @@ class Run:
         """
         if len(self._trained) != 1:
             raise RuntimeError(
-                "run.step(batch) trains one model, and run.shard was given several: write their steps out"
+                "run.step(batch) trains one model, and run.shard was given several: call backward() and step() yourself"
                 if self._trained
                 else "call run.shard(model, optimizer) before run.step(batch)"
             )

@@ -114,7 +114,7 @@ def play(schedule: Schedule, forward: float = 1, inputs: float = 1, weights: flo
                 own = ends["F"][at]
                 other = ("I", at + microbatches) if stage < stages - 1 else None
             if own is None:
-                raise ScheduleError(f"rank {rank} has not computed what this needs: {action}")
+                raise ScheduleError(f"rank {rank} has not computed the prerequisite of: {action}")
             begin = clock[rank]
             if other is not None:
                 arrived = ends[other[0]][other[1]]
@@ -149,9 +149,9 @@ def _explain(schedule: Schedule, done: Sequence[int]) -> NoReturn:
     passes = {"F": "forward", "I": "backward for the inputs", "W": "backward for the weights"}
     for half, stage, microbatch in product(passes, range(schedule.stages), range(schedule.microbatches)):
         if (half, stage, microbatch) not in planned:
-            raise ScheduleError(f"nobody computes {passes[half]} of microbatch {microbatch} on stage {stage}")
+            raise ScheduleError(f"no rank computes {passes[half]} of microbatch {microbatch} on stage {stage}")
     stuck = [f"rank {r} before {schedule.actions[r][n]}" for r, n in enumerate(done) if n < len(schedule.actions[r])]
-    raise ScheduleError(f"the ranks wait for each other for ever: {', '.join(stuck)}")
+    raise ScheduleError(f"the schedule deadlocks: {', '.join(stuck)}")
 
 
 def _arranged(ranks: int, microbatches: int, chunks: int, split: bool) -> Schedule:
@@ -207,7 +207,7 @@ def _arranged(ranks: int, microbatches: int, chunks: int, split: bool) -> Schedu
                 held[rank] -= 1
                 free[rank] = now + 1
         now += 1
-        assert now <= max(free), "no rank has anything to do, and not all is done"
+        assert now <= max(free), "all ranks are idle, but work remains"
     return Schedule(tuple(map(tuple, actions)), stages, microbatches)
 
 

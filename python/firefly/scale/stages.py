@@ -77,7 +77,7 @@ def _ties(model: nn.Module, name: str, ends: list[int]) -> list[Tie]:
     for names in holders.values():
         if len(names) > 2:
             raise PlanError(
-                f"pp={len(ends)} does not fit {type(model).__name__}: one tensor is {', '.join(names.values())}"
+                f"pp={len(ends)} does not fit {type(model).__name__}: more than two stages share one tensor: {', '.join(names.values())}"
             )
         if len(names) == 2:
             (one, first), (other, second) = sorted(names.items())
@@ -121,7 +121,7 @@ def _choose(model: nn.Module, stages: int, balance: Sequence[int] | None) -> tup
         largest = max(sum(weights[begin:end]) for begin, end in zip([0, *ends], ends, strict=False))
         found.append((largest, len(found), name, ends))
     if not found:
-        wanted = f"that {list(balance)} cuts" if balance else f"of at least {stages} layers"
+        wanted = f"that matches balance={list(balance)}" if balance else f"of at least {stages} layers"
         raise PlanError(f"pp={stages} does not fit {type(model).__name__}: it has no Sequential or ModuleList {wanted}")
     return min(found)[2:]
 
@@ -240,12 +240,14 @@ class _Passage:
             watch.remove()
         if not self.ends and not (isinstance(output, torch.Tensor) and len(outputs) == 1 and output is outputs[0]):
             raise PlanError(
-                f"pp cannot cut {self.model} after {self.name}: what this layer returns is not one tensor that the next "
-                "layer is given as it is"
+                f"pp cannot split {self.model} after {self.name}: the layer's output must be one tensor that is passed "
+                "unchanged to the next layer"
             )
         for variable in _variables(output):
             if variable in zeros:
-                raise PlanError(f"pp cannot cut {self.model} at {self.name}: {zeros[variable]} is needed on both sides")
+                raise PlanError(
+                    f"pp cannot split {self.model} at {self.name}: {zeros[variable]} is needed on both sides"
+                )
         # Without gradients nothing is seen of what depends on what.
         self.checked = torch.is_grad_enabled()
         return output
@@ -256,9 +258,7 @@ class _Passage:
         try:
             output = self.forward(*call.args, **call.kwargs)
             if not self.ends:
-                raise PlanError(
-                    f"pp cannot cut {self.model}: its forward does not go on from {self.name} to the next layer"
-                )
+                raise PlanError(f"pp cannot split {self.model}: its forward does not call the layer after {self.name}")
             return call.finish(output)
         except _Left:
             return self.left

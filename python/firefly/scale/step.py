@@ -114,7 +114,7 @@ class Worker:
         if not self._weighs(module):
             return output
         if not any(tensor.requires_grad for tensor in tensors(output)):
-            raise TypeError(f"the model returns {type(output).__name__}, in which no tensor leads to the parameters")
+            raise TypeError(f"the model returned a {type(output).__name__} without any tensor that requires a gradient")
         return _multiplied(output, self.weight)
 
     def _weigh_back(self, module: nn.Module, args: Any, kwargs: Any) -> Any:

@@ -46,12 +46,12 @@ def cuts_of(model: nn.Module, ranks: int) -> dict[str, int]:
     # A pipeline's stage has layers whose parameters are elsewhere.
     cuts = {name: dim for name, dim in cuts.items() if "weight" in model.get_submodule(name)._parameters}
     if not cuts:
-        raise PlanError(f"tp={ranks} does not fit {type(model).__name__}: it has no linear layer to cut")
+        raise PlanError(f"tp={ranks} does not fit {type(model).__name__}: it has no linear layer to shard")
     lengths = {name: model.get_submodule(name).get_parameter("weight").shape[dim] for name, dim in cuts.items()}
     small = [name for name, length in lengths.items() if length < ranks]
     if small and (given or len(small) == len(cuts)):
         path = f"{small[0]}.weight".lstrip(".")
-        raise PlanError(f"tp={ranks} does not fit {path}: it would be cut along a dimension of {lengths[small[0]]}")
+        raise PlanError(f"tp={ranks} does not fit {path}: the dimension to shard has size {lengths[small[0]]}")
     # Each rank has all of a head with a single output, for instance.
     return {name: dim for name, dim in cuts.items() if name not in small}
 
@@ -79,7 +79,9 @@ def _given(model: nn.Module, given: dict[str, Any]) -> dict[str, int]:
             continue
         matching = [name for name in names if fnmatchcase(name, pattern)]
         if not matching:
-            raise PlanError(f"tp: the model's plan cuts {pattern!r}, and no linear layer or embedding has this name")
+            raise PlanError(
+                f"tp: the model's tp_plan names {pattern!r}, but no linear layer or embedding has this name"
+            )
         cuts |= dict.fromkeys(matching, _WORDS[word])
     return cuts
 
