@@ -57,8 +57,8 @@ fn faults_suspensions_and_other_numbers_of_nodes_change_no_bit_of_a_training_run
     let ranks = &status(&cluster, "j1")["attempts"][0]["ranks"];
     let pid = ranks[1]["pid"].as_i64().unwrap_or_else(|| panic!("{ranks:#}"));
     signal(pid as i32, libc::SIGKILL);
-    let logs = said(&cluster, "j1", "goes on after step ");
-    let (_, after) = logs.split_once("goes on after step ").unwrap();
+    let logs = said(&cluster, "j1", "resuming after step ");
+    let (_, after) = logs.split_once("resuming after step ").unwrap();
     let after: u32 = after.lines().next().unwrap().parse().unwrap();
     assert!(after >= 39, "of 40 steps at most one is done again: {logs}");
     said(&cluster, "j1", "step 100:");
