@@ -15,7 +15,7 @@ CLIP = 0.5
 
 
 class Attention(nn.Module):
-    """Both usual ways: one matrix for queries, keys and values, and torch's attention; or three, and the formula."""
+    """Both usual forms: a fused QKV matrix with torch's attention, or three matrices with the explicit formula."""
 
     def __init__(self, fused):
         super().__init__()
@@ -24,7 +24,7 @@ class Attention(nn.Module):
             self.qkv = nn.Linear(WIDTH, 3 * WIDTH)
         else:
             self.query, self.value = nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH)
-            # With a bias, that one would have the gradient zero.
+            # A key bias would have a zero gradient.
             self.key = nn.Linear(WIDTH, WIDTH, bias=False)
         self.out = nn.Linear(WIDTH, WIDTH)
 
@@ -59,7 +59,7 @@ class Block(nn.Module):
 
 
 class Transformer(nn.Module):
-    """Of blocks that are fused and that are not; the first matrix is also the last."""
+    """Fused and unfused blocks, with tied embeddings."""
 
     def __init__(self, dropout=0.0, blocks=(True, False), experts=0):
         super().__init__()
@@ -90,8 +90,8 @@ def adamw(params):
     return torch.optim.AdamW(params, lr=1e-2)
 
 
-def alone(model, data, size, epochs=1):
-    """Losses, and the gradients of the first step, of one process with torch's own parts and nothing else."""
+def single_process(model, data, size, epochs=1):
+    """Returns the losses and the first step's gradients of plain torch in one process."""
     optimizer, losses, first = adamw(model.parameters()), [], {}
     batches = Batches(data, size, rank=0, ranks=1)
     while batches.epoch < epochs:

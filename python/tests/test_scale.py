@@ -1,8 +1,8 @@
-"""Every plan trains as one process does: losses, gradients parameter by parameter, memory of each rank.
+"""Comparison of every plan with one process: losses, each parameter's gradient, and memory per rank.
 
     python python/tests/test_scale.py [PLAN ...]
 
-prints a table of all plans, or of some: how far they are off, and what a rank holds.
+prints the errors and the memory of all plans, or of the given ones.
 """
 
 import sys
@@ -14,33 +14,33 @@ import torch.distributed as dist
 from firefly import scale
 from firefly.scale.pipeline import SCHEDULES
 from harness import run
-from scale_models import CLIP, Transformer, adamw, alone, gradients, loss, texts
+from scale_models import CLIP, Transformer, adamw, gradients, loss, single_process, texts
 from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.nn import functional
 
 # Batches of 7, 6 and 5 samples: neither ranks nor microbatches divide them.
 UNEVEN = (texts(18), 7, 1)
-# torch works out anew for each shape of a batch how DTensors are computed, which is slow: two batches of 7.
-ALIKE = (texts(14), 7, 1)
+# DTensor's sharding propagation is slow for each new shape, so use two batches of 7.
+SAME_SHAPE = (texts(14), 7, 1)
 TWO = ["dp=2", "microbatch=2", "zero=1 microbatch=1", "zero=2 microbatch=2", "zero=3"]
 FOUR = ["pp=2", "zero=3 copies=2", "zero=2 copies=2 microbatch=1"]
 
 LOSSES = [functional.mse_loss, functional.l1_loss, functional.smooth_l1_loss, functional.huber_loss]
 
-# Of the loss, and of a gradient's largest number. bf16 has 8 bits; AdamW's first steps do not depend on a gradient's size.
+# Relative bounds for the loss and for a gradient. bf16 has 8 bits; AdamW's first steps ignore a gradient's scale.
 TOLERANCE = {torch.float32: (1e-5, 5e-6), torch.bfloat16: (2e-2, 5e-2)}
 # With experts: a token whose last bit differs may go to another one.
 TOLERANCE_OF_EXPERTS = TOLERANCE | {torch.bfloat16: (5e-2, 5e-2)}
 
 
-def train(plan, data, size, epochs=1, dtype=torch.float32, by_hand=False, **options):
-    """What `alone` returns, of a run with a plan; and how many bytes this rank holds, by kind."""
+def train(plan, data, size, epochs=1, dtype=torch.float32, manual=False, **options):
+    """Returns the losses and first gradients under a plan, and this rank's bytes by kind."""
     held = {}
     running = scale.start(plan)
     model, optimizer = running.shard(Transformer(**options).to(dtype), adamw, loss)
 
-    def look(*_):
+    def record(*_):
         held.setdefault("first", gradients(model))
         held["bytes"] = {
             "weights": local(model.parameters()),
@@ -50,10 +50,10 @@ def train(plan, data, size, epochs=1, dtype=torch.float32, by_hand=False, **opti
             ),
         }
 
-    optimizer.register_step_pre_hook(look)
+    optimizer.register_step_pre_hook(record)
     losses = []
     for batch in running.batches(data, size, epochs=epochs):
-        if by_hand:
+        if manual:
             value = loss(model(batch[0]), batch[1])
             value.backward()
             running.clip(CLIP)
@@ -74,7 +74,7 @@ def local(tensors):
 
 
 def compare(plans, batches, dtype=torch.float32, **options):
-    """Trains with each plan, on the ranks that there are, and compares with one process. Bytes by plan."""
+    """Compares each plan with one process. Returns the bytes by plan."""
     of_loss, of_gradient = (TOLERANCE_OF_EXPERTS if "experts" in options else TOLERANCE)[dtype]
     held = {}
     for plan, (losses, gradients_, held[plan]) in differences(plans, batches, dtype, **options):
@@ -85,15 +85,14 @@ def compare(plans, batches, dtype=torch.float32, **options):
 
 
 def differences(plans, batches, dtype, **options):
-    """By plan: how far each step's loss is from that of one process, and each gradient of the first step, to its largest
-    number; and the bytes that this rank holds."""
+    """Yields, by plan: each step's loss error, each first gradient's relative error, and this rank's bytes."""
     torch.manual_seed(0)
     model = Transformer(**options).to(dtype)
-    losses, first = alone(model, *batches)
+    losses, first = single_process(model, *batches)
     assert losses[-1] < losses[0]
     for at, plan in enumerate(plans):
-        by_hand = at % 2 == 1 and "batch" not in plan and "pp" not in plan
-        mine, gradient, held = train(plan, *batches, dtype, by_hand, **options)
+        manual = at % 2 == 1 and "batch" not in plan and "pp" not in plan
+        mine, gradient, held = train(plan, *batches, dtype, manual, **options)
         # A rank has some of the layers in a pipeline, and some of the experts.
         some = "pp" in plan or "ep" in plan
         assert gradient.keys() == first.keys() or some and gradient.keys() < first.keys() | {"head.weight"}
@@ -106,7 +105,7 @@ def differences(plans, batches, dtype, **options):
 
 def test_two_ranks_train_as_one_under_every_plan():
     def body(rank):
-        return compare(TWO, UNEVEN) | compare(["tp=2"], ALIKE)
+        return compare(TWO, UNEVEN) | compare(["tp=2"], SAME_SHAPE)
 
     for held in run(2, body):
         all_of_it = held["dp=2"]
@@ -122,7 +121,7 @@ def test_two_ranks_train_as_one_under_every_plan():
 
 def test_four_ranks_train_as_one_under_combined_plans():
     def body(rank):
-        return compare(FOUR, UNEVEN) | compare(["dp=2 tp=2", "dp=2 tp=2 zero=3"], ALIKE, blocks=(True,))
+        return compare(FOUR, UNEVEN) | compare(["dp=2 tp=2", "dp=2 tp=2 zero=3"], SAME_SHAPE, blocks=(True,))
 
     for held in run(4, body):
         assert held["zero=3 copies=2"] == held["zero=2 copies=2 microbatch=1"]
@@ -135,7 +134,7 @@ def test_bf16_trains_as_one_process_within_its_tolerance():
     run(2, lambda rank: compare(["ep=2"], UNEVEN, torch.bfloat16, experts=4))
 
 
-def test_clipping_reaches_experts_that_other_ranks_share_than_the_rest():
+def test_clipping_covers_experts_on_another_mesh():
     run(4, lambda rank: compare(["ep=2 zero=3"], UNEVEN, experts=4))
 
 
@@ -150,8 +149,8 @@ class WithLosses(nn.Module):
         return sum(each(self.layers(batch), batch[:, :2]) for each in LOSSES)
 
 
-class OfTorch(nn.Module):
-    """Layers that cannot do with a piece of the sequence."""
+class TorchLayers(nn.Module):
+    """Layers that need the full sequence."""
 
     def __init__(self):
         super().__init__()
@@ -167,7 +166,7 @@ class OfTorch(nn.Module):
 
 
 class Masked(nn.Module):
-    """Ends as BERT does: its last matrix is its first, behind a norm. Of seven samples."""
+    """A BERT-like head with tied embeddings behind a norm. It uses seven samples."""
 
     def __init__(self):
         super().__init__()
@@ -180,9 +179,9 @@ class Masked(nn.Module):
         return self.project(hidden).square().mean()
 
 
-def test_tensor_parallel_gradients_are_right_where_pieces_would_not_do():
+def test_tensor_parallel_gradients_of_operations_that_need_full_tensors():
     def body(rank):
-        for kind in (WithLosses, OfTorch, Masked):
+        for kind in (WithLosses, TorchLayers, Masked):
             torch.manual_seed(0)
             model, batch = kind(), torch.randn(8, 4)
             model(batch).backward()
@@ -197,7 +196,7 @@ def test_tensor_parallel_gradients_are_right_where_pieces_would_not_do():
     run(2, body)
 
 
-# Ranks, what the model is (a transformer, or one with experts), and plans.
+# Number of ranks, model options and plans.
 TABLE = [
     (2, {}, ["dp=2", "zero=1", "zero=2", "zero=3", "tp=2"]),
     (2, {}, [f"pp=2 schedule={schedule}" for schedule in SCHEDULES]),
@@ -208,10 +207,10 @@ TABLE = [
 
 
 def table(wanted):
-    """Prints how far each plan is from one process in 18 steps. Whether all are within what is promised."""
+    """Prints each plan's error after 18 steps. Returns whether all are within the documented bounds."""
     print("largest difference to one process; bytes that a rank holds, in parts of what one process does")
     print(f"{'':36} loss   gradients  weights  gradients  optimizer")
-    # Four layers, which two ranks can have in turns.
+    # Four layers, so that two ranks can interleave them.
     data, within = (texts(42), 7, 3), True
     for ranks, kind, plans in TABLE:
         plans = [plan for plan in plans if plan in wanted or not wanted]

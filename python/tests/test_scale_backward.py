@@ -1,4 +1,4 @@
-"""The optimizer's step within backward: the same weights, and room for a few gradients instead of all."""
+"""Optimizer steps during backward: the same weights with less gradient memory."""
 
 import pytest
 import torch
@@ -17,7 +17,7 @@ WIDTH, LAYERS = 128, 16
 
 
 def train(plan, wrap, steps=2):
-    """Weights after some steps, and the most memory that one of them took beyond what it began with."""
+    """Returns the weights after some steps, and the last step's peak additional memory."""
     job = scale.start(plan)
     torch.manual_seed(0)
     net = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(LAYERS)))

@@ -1,9 +1,9 @@
-"""The same bits on any number of ranks, under every plan that promises them.
+"""Bitwise reproducibility on any number of ranks, under every plan that promises it.
 
     python python/tests/test_scale_bits.py [--steps 200] [--ranks 1,2,3,4,6,8] [--types float32,bfloat16]
 
-prints the whole table: a hash of all parameters and states of the optimizer for each plan, type and number of ranks; with
-`--time`, instead, how long a step takes compared with the same plan without `reproducible`.
+prints a hash of all parameters and optimizer state for each plan, dtype and number of ranks. With `--time`, it prints
+the step time relative to the same plan without `reproducible`.
 """
 
 import argparse
@@ -62,11 +62,11 @@ class Text(torch.utils.data.Dataset):
         return (torch.arange(8) * (index % 5 + 1) + index) % 11
 
 
-def train(plan, steps, dtype=torch.float32, net=Net, folder=None, microbatch=MICROBATCH, **settings):
+def train(plan, steps, dtype=torch.float32, net=Net, directory=None, microbatch=MICROBATCH, **settings):
     """The run's hash after so many steps."""
     run = scale.start(f"microbatch={microbatch} {plan}")
     model, optimizer = run.shard(net().to(dtype), lambda params: torch.optim.AdamW(params, lr=0.01, **settings))
-    for text in run.batches(Text(), BATCH, epochs=1000, checkpoints=folder, every=1):
+    for text in run.batches(Text(), BATCH, epochs=1000, checkpoints=directory, every=1):
         if run.steps == steps:
             break
         functional.cross_entropy(model(text[:, :-1]).flatten(0, 1), text[:, 1:].flatten()).backward()
@@ -76,40 +76,40 @@ def train(plan, steps, dtype=torch.float32, net=Net, folder=None, microbatch=MIC
     return run.digest()
 
 
-def test_the_bits_are_the_same_on_any_number_of_ranks():
+def test_results_are_bitwise_identical_on_any_number_of_ranks():
     def all_plans(rank):
         every = [("", torch.float32), ("fsdp", torch.float32), ("", torch.bfloat16), ("fsdp", torch.bfloat16)]
         found = {each: train(f"{each[0]} reproducible", 2, each[1]) for each in every}
         found["branches", None] = train("fsdp reproducible", 2, net=Branches)
-        # The control: these numbers tell one order of additions from another.
+        # The negative control: without `reproducible`, the order of sums changes the hash.
         return found, train("", 2) if torch.distributed.get_world_size() in (1, 3) else None
 
-    (alone,) = run(1, all_plans)
+    (single_process,) = run(1, all_plans)
     for dtype in (torch.float32, torch.bfloat16):
-        assert len({bits for (_, each), bits in alone[0].items() if each == dtype}) == 1
+        assert len({bits for (_, each), bits in single_process[0].items() if each == dtype}) == 1
     for ranks in (2, 3, 4):
         for found, ordinary in run(ranks, all_plans):
-            assert found == alone[0], f"{ranks} ranks"
-            assert ordinary != alone[1]
+            assert found == single_process[0], f"{ranks} ranks"
+            assert ordinary != single_process[1]
 
 
-def test_a_run_goes_on_with_the_same_bits_on_another_number_of_ranks():
-    with tempfile.TemporaryDirectory() as folder:
+def test_a_resume_on_another_number_of_ranks_is_bitwise_identical():
+    with tempfile.TemporaryDirectory() as directory:
         (whole,) = run(1, lambda rank: train("reproducible", 6))
-        run(2, lambda rank: train("reproducible", 3, folder=folder))
-        assert run(3, lambda rank: train("fsdp reproducible", 5, folder=folder))
-        assert set(run(2, lambda rank: train("reproducible", 6, folder=folder))) == {whole}
+        run(2, lambda rank: train("reproducible", 3, directory=directory))
+        assert run(3, lambda rank: train("fsdp reproducible", 5, directory=directory))
+        assert set(run(2, lambda rank: train("reproducible", 6, directory=directory))) == {whole}
 
 
-def test_what_cannot_hold_is_refused():
+def test_irreproducible_setups_are_refused():
     class WithStatistics(Net):
         def __init__(self):
             super().__init__()
             self.norm = nn.BatchNorm1d(12)
             self.embed.register_forward_hook(lambda module, args, out: self.norm(out.transpose(1, 2)).transpose(1, 2))
 
-    def by_hand(*after):
-        """Microbatches of a run whose loop does after the first passes what the arguments say."""
+    def manual(*after):
+        """Runs a loop that applies the functions `after` to each microbatch's loss."""
         running = scale.start("reproducible microbatch=6 zero=1")
         model, optimizer = running.shard(nn.Linear(2, 1), torch.optim.SGD)
         for batch in running.batches(torch.ones(48, 2), BATCH):
@@ -128,9 +128,9 @@ def test_what_cannot_hold_is_refused():
             error_of(lambda: scale.start("fsdp reproducible microbatch=3").shard(Net(), torch.optim.Adafactor)),
             error_of(lambda: scale.start("reproducible")),
             error_of(lambda: train("reproducible", 1, microbatch=BATCH)),
-            error_of(lambda: by_hand(backward)),
-            error_of(lambda: by_hand(backward, backward)),
-            error_of(lambda: by_hand(lambda running, loss, optimizer: running.shard(Net(), torch.optim.SGD))),
+            error_of(lambda: manual(backward)),
+            error_of(lambda: manual(backward, backward)),
+            error_of(lambda: manual(lambda running, loss, optimizer: running.shard(Net(), torch.optim.SGD))),
         ]
 
     for found in run(2, refusals):
@@ -191,9 +191,9 @@ def table(steps, sizes, types):
                 body = partial(_train, f"{plan} reproducible", steps, dtype)
                 hashes |= _say(dtype, f"{name}, {ranks} ranks", run(ranks, body, watchdog=3600))
         for before, after in [(4, 3), (1, 6), (8, 2)]:
-            with tempfile.TemporaryDirectory() as folder:
-                run(before, partial(_train, "fsdp reproducible", steps // 2, dtype, folder=folder), watchdog=3600)
-                found = run(after, partial(_train, "reproducible", steps, dtype, folder=folder), watchdog=3600)
+            with tempfile.TemporaryDirectory() as directory:
+                run(before, partial(_train, "fsdp reproducible", steps // 2, dtype, directory=directory), watchdog=3600)
+                found = run(after, partial(_train, "reproducible", steps, dtype, directory=directory), watchdog=3600)
             hashes |= _say(dtype, f"fully sharded on {before} ranks, then copies on {after}", found)
         same = same and len(hashes) == 1
     return same
@@ -209,7 +209,7 @@ def _say(dtype, what, found):
 
 
 def step_times(ranks, plan, microbatches, dtype, blocks=15, steps=4):
-    """Seconds that steps take without and with `reproducible`, by turns, where each rank has so many microbatches."""
+    """Returns interleaved step times without and with `reproducible`."""
 
     def measure(rank):
         runs = []

@@ -1,12 +1,12 @@
-"""`python -m firefly.scale check` says what a real run then takes and sends."""
+"""The estimates of `python -m firefly.scale check`, compared with real runs."""
 
 import firefly
 import pytest
 import torch
 import torch._dynamo  # DDP imports it at its first use, which is slow: once here instead of in every rank
 from firefly import scale
-from firefly.scale.check import _apart, check, simulate
-from firefly.scale.tree import local, size_of
+from firefly.scale.check import _in_subprocess, check, simulate
+from firefly.scale.tree import local, total_bytes
 from harness import OURS, run
 from peak import peak
 from scale_models import Transformer, adamw, loss, texts
@@ -38,7 +38,7 @@ def script(tmp_path):
 
 
 @pytest.mark.skipif(not OURS, reason="about ffreduce's counters")
-def test_what_is_sent_and_held_is_what_was_foreseen(script):
+def test_estimated_traffic_and_memory_match_a_real_run(script):
     plans = ["dp=2", "zero=2", "zero=3", "tp=2", "pp=2", "ep=2"]
 
     def body(rank):
@@ -56,40 +56,42 @@ def test_what_is_sent_and_held_is_what_was_foreseen(script):
             running.step((words, target))
             after = firefly.stats()["operations"]
             moved = {name: after[name]["bytes"] - before[name]["bytes"] for name in before}
-            # What one receives another one sends.
+            # Received bytes are already counted as sent.
             sent = {name.replace("_", "").replace("-", ""): size for name, size in moved.items() if name != "recv"}
             states = [value for state in optimizer.state.values() for value in state.values()]
-            held = size_of([local(each) for each in [*model.parameters(), *states]])
+            held = total_bytes([local(each) for each in [*model.parameters(), *states]])
             most = held + peak(lambda now=running, batch=(words, target): now.step(batch))
             measured.append(({name: size for name, size in sent.items() if size}, most))
         return measured
 
     measured = run(2, body)[0]
     options = {"ep=2": ["--experts"]}
-    checked = {plan: _apart(lambda plan=plan: simulate(script, options.get(plan, []), plan, 2)) for plan in plans}
+    checked = {
+        plan: _in_subprocess(lambda plan=plan: simulate(script, options.get(plan, []), plan, 2)) for plan in plans
+    }
     for plan, (sent, most) in zip(plans, measured, strict=True):
         assert not isinstance(checked[plan], str), checked[plan]
-        foreseen = {}
+        estimated = {}
         for (name, _), size in checked[plan].sent.items():
             name = name.replace("-", "")
-            foreseen[name] = foreseen.get(name, 0) + size
+            estimated[name] = estimated.get(name, 0) + size
         if plan == "ep=2":
             # Not all experts get equally many tokens.
-            assert foreseen.pop("alltoall") == pytest.approx(sent.pop("alltoall"), rel=0.5)
-        assert foreseen == sent, plan
+            assert estimated.pop("alltoall") == pytest.approx(sent.pop("alltoall"), rel=0.5)
+        assert estimated == sent, plan
         assert checked[plan].memory["Total"] == pytest.approx(most, rel=0.15), plan
     whole, two, three, *_ = (checked[plan].memory for plan in plans)
     assert whole["Total"] > two["Total"] > three["Total"]
-    # Beside two numbers for each weight the optimizer counts its steps.
+    # The optimizer holds two values per weight, plus step counters.
     weights = whole["Parameter"]
     assert (whole["Optstate"] // weights, two["Optstate"] // weights, three["Optstate"] // weights) == (2, 1, 1)
 
 
-def test_it_says_what_a_plan_takes_or_why_it_cannot_be(script, capfd):
+def test_check_prints_an_estimate_or_a_refusal(script, capfd):
     assert check(script, [], "pp=2 schedule=gpipe", None) == 0
-    said, _ = capfd.readouterr()
-    assert said.startswith("dp=1 pp=2 schedule=gpipe: 2 ranks\nwaiting for other stages: 20% of the time")
-    assert "step 1" not in said
+    message, _ = capfd.readouterr()
+    assert message.startswith("dp=1 pp=2 schedule=gpipe: 2 ranks\nwaiting for other stages: 20% of the time")
+    assert "step 1" not in message
     assert check(script, ["--by-hand"], "pp=2", None) == 1
     assert "\nrefused: with pp, run.step(batch) trains; " in capfd.readouterr().err
     assert check(script, ["--experts"], "ep=2 pp=2 schedule=zero-bubble", None) == 0
@@ -117,5 +119,5 @@ for batch in run.batches(data, 4):
     one.zero_grad(), other.zero_grad()
 """)
     assert check(str(script), [], "dp=2", None) == 0
-    said, _ = capfd.readouterr()
-    assert "weights            128 B" in said and "all-reduce         128 B" in said
+    message, _ = capfd.readouterr()
+    assert "weights            128 B" in message and "all-reduce         128 B" in message

@@ -1,4 +1,4 @@
-"""What does not fit is said before or at the step that it would spoil, by name; and weights that no plan changes."""
+"""Errors for plans and models that do not fit, and plan-independent initial weights."""
 
 import math
 import os
@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch._dynamo  # DDP imports it at its first use, which is slow: once here instead of in every rank
 from firefly import scale
-from firefly.scale.tensor import cuts_of
+from firefly.scale.tensor import shard_dims
 from harness import error_of, run
 from scale_models import Transformer, adamw, loss, texts
 from torch import nn
@@ -26,7 +26,7 @@ class Net(nn.Module):
         return SimpleNamespace(loss=self.second(self.first(batch)).square().mean(), name="mean")
 
 
-def test_ranks_that_were_started_differently_are_told():
+def test_ranks_with_different_plans_or_versions_are_rejected():
     def body(rank):
         os.environ["FIREFLY_PLAN"] = f"tp={1 + rank}"
         plan = error_of(scale.start)
@@ -39,18 +39,18 @@ def test_ranks_that_were_started_differently_are_told():
 
 
 @pytest.mark.parametrize("plan", ["dp=2", "zero=3"])
-def test_a_gradient_that_is_no_number_stops_all_ranks_before_the_step(plan):
+def test_a_nan_gradient_stops_all_ranks_before_the_step(plan):
     def body(rank):
         running = scale.start(plan)
         running.shard(Net(), adamw)
         running.step(torch.ones(3, 4))
         before = running.digest()
-        name, said, _ = error_of(lambda: running.step(torch.full((3, 4), math.nan if rank else 1.0)))
+        name, message, _ = error_of(lambda: running.step(torch.full((3, 4), math.nan if rank else 1.0)))
         assert (name, running.digest()) == ("NotFinite", before)
-        return said
+        return message
 
-    for said in run(2, body):
-        assert said == (
+    for message in run(2, body):
+        assert message == (
             "the gradient of first.weight is not finite; what the model returned was not finite on rank 1. "
             "No step was taken"
         )
@@ -83,11 +83,11 @@ def test_weights_from_the_meta_device_are_the_same_under_every_plan():
             digests.append(running.digest())
         return digests
 
-    (alone,), (two, other) = run(1, body)[0], run(2, body)
-    assert two == other == [alone] * 3
+    (single_process,), (two, other) = run(1, body)[0], run(2, body)
+    assert two == other == [single_process] * 3
 
 
-def test_a_layer_that_nobody_fills_is_named():
+def test_an_uninitialised_parameter_is_named():
     class Own(nn.Module):
         def __init__(self):
             super().__init__()
@@ -128,13 +128,13 @@ def test_the_names_of_haiscale():
         assert one == pytest.approx(other)
 
 
-def test_a_model_can_say_how_it_is_cut():
+def test_a_model_can_declare_its_tp_plan():
     def body(rank):
         net = nn.ModuleDict({name: nn.Linear(4, 4) for name in ("up", "down", "other")})
         net.tp_plan = {"up": "colwise", "d*n": "rowwise", "norm": "sequence_parallel"}
-        cuts = cuts_of(net, 2)
+        cuts = shard_dims(net, 2)
         net.tp_plan = {"left": "colwise"}
-        return cuts, error_of(lambda: cuts_of(net, 2))[:2]
+        return cuts, error_of(lambda: shard_dims(net, 2))[:2]
 
     cuts, wrong = run(1, body)[0]
     assert cuts == {"up": 0, "down": 1}

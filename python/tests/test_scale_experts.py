@@ -50,7 +50,7 @@ def test_placement():
 
 
 def steps(layer, batches, group=None):
-    """Losses, gradients and what is known of the load, over some steps. Gradients are the mean over the ranks."""
+    """Yields the loss and gradients of each step, averaged over the ranks."""
     optimizer = torch.optim.SGD(layer.parameters(), lr=0.5)
     for batch in batches:
         optimizer.zero_grad()
@@ -78,11 +78,11 @@ def test_equal_to_one_process(ranks):
                 # One expert gets a choice of every token, and one nothing.
                 layer.bias[bias], layer.bias[3] = 100, -100
             whole = copy.deepcopy(layer)
-            layer.spread(everyone)
+            layer.shard(everyone)
             assert len(layer.experts) < EXPERTS
             mine = steps(layer, [batch.chunk(ranks)[rank] for batch in batches], everyone)
             for (loss, grads), (wanted, all_grads) in zip(mine, steps(whole, batches), strict=True):
-                # Its terms have either sign, and round by their own size, however near to 0 their sum is.
+                # The terms have mixed signs, so the rounding error can be large relative to their sum.
                 assert loss == pytest.approx(wanted, rel=1e-5, abs=1e-7)
                 for name, grad in grads.items():
                     torch.testing.assert_close(
@@ -142,7 +142,7 @@ class Model(nn.Module):
 
 
 def test_every_plan_with_experts():
-    """Beside copies of them, with parameters shared among the copies, and in a pipeline."""
+    """Experts with replicas, with ZeRO, and in a pipeline."""
 
     def body(rank):
         torch.manual_seed(4)
@@ -185,7 +185,7 @@ def test_every_plan_with_experts():
     run(4, body)
 
 
-def test_a_pipeline_refuses_batches_that_its_ranks_cannot_share_alike():
+def test_a_pipeline_with_experts_refuses_uneven_batches():
     def body(rank):
         job = scale.start("ep=2 pp=2")
         job.shard(Model(), lambda params: torch.optim.SGD(params, lr=0.5), loss=nn.functional.mse_loss)

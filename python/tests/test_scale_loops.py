@@ -1,4 +1,4 @@
-"""Loops that researchers write beside the simplest one: each ends in the weights of one process, under every plan."""
+"""Custom training loops. Each must end with the weights of one process under every plan."""
 
 import pytest
 import torch
@@ -24,7 +24,7 @@ def sgd(params):
 
 
 class Loop:
-    """One way to train: `models` makes what `step` is called with for each batch, beside the optimizers."""
+    """A training loop: `models` creates the models, and `step` handles one batch."""
 
     @staticmethod
     def models():
@@ -73,7 +73,7 @@ class Accumulating(Loop):
             optimizers[0].zero_grad()
 
 
-class Thawing(Loop):
+class Unfreezing(Loop):
     """The first layer is frozen at first, and the last one later."""
 
     @staticmethod
@@ -110,7 +110,7 @@ class Evaluating(Loop):
 
 
 class Compiled(Loop):
-    """Each batch has its own weight, also behind a compiler that takes numbers for constants."""
+    """The batch weight must not become a compile-time constant."""
 
     @staticmethod
     def step(running, models, optimizers, inputs, target, at):
@@ -139,7 +139,7 @@ def trained(loop, plan=None):
 PLANS = {Adversaries: ["dp=2", "zero=3", "tp=2"], Compiled: ["dp=2"]}
 
 
-@pytest.mark.parametrize("loop", [Adversaries, SeveralPasses, Accumulating, Thawing, Evaluating, Compiled])
+@pytest.mark.parametrize("loop", [Adversaries, SeveralPasses, Accumulating, Unfreezing, Evaluating, Compiled])
 def test_a_loop_ends_as_in_one_process(loop):
     def body(rank):
         want = trained(loop)
@@ -168,13 +168,13 @@ def test_an_optimizer_has_groups_by_name():
         assert made[0] == "TypeError" and "lambda params: SGD(params, lr=...)" in made[1]
 
 
-def test_two_models_and_an_average_go_on_together(tmp_path):
-    def body(plan, folder=None, stop=None):
+def test_two_models_and_an_average_resume_together(tmp_path):
+    def body(plan, directory=None, stop=None):
         running = scale.start(plan)
         torch.manual_seed(1)
         models, optimizers = zip(*(running.shard(model, sgd) for model in Adversaries.models()), strict=True)
         average = [param.detach().clone() for param in models[0].parameters()]
-        batches = running.batches(DATA, SIZE, epochs=2, checkpoints=folder, every=1, also={"average": average})
+        batches = running.batches(DATA, SIZE, epochs=2, checkpoints=directory, every=1, also={"average": average})
         for inputs, target in batches:
             Adversaries.step(running, models, optimizers, inputs, target, running.steps)
             for mean, param in zip(average, models[0].parameters(), strict=True):

@@ -1,4 +1,4 @@
-"""Muon on spread parameters takes the steps of one process."""
+"""Muon on sharded parameters, compared with one process."""
 
 import copy
 
@@ -29,12 +29,12 @@ def test_the_steps_of_one_process_bit_for_bit():
     def body(rank):
         for plan in "zero=3", "zero=1 copies=2", "tp=2 zero=2":
             whole = model()
-            spread, optimizer = scale.start(plan).shard(copy.deepcopy(whole), make)
+            sharded, optimizer = scale.start(plan).shard(copy.deepcopy(whole), make)
             matrices = torch.optim.Muon([param for param in whole.parameters() if param.ndim == 2], lr=0.1)
             vectors = SGD([param for param in whole.parameters() if param.ndim == 1], lr=0.01)
             wanted = dict(whole.named_parameters())
             for step in range(3):
-                for name, param in spread.named_parameters():
+                for name, param in sharded.named_parameters():
                     grad = torch.randn(param.shape, generator=torch.Generator().manual_seed(step))
                     wanted[name.removeprefix("module.")].grad = grad
                     param.grad = grad.clone()
@@ -45,7 +45,7 @@ def test_the_steps_of_one_process_bit_for_bit():
                 optimizer.step()
                 if step == 1:
                     optimizer.load_state_dict(copy.deepcopy(optimizer.state_dict()))
-            for name, param in spread.named_parameters():
+            for name, param in sharded.named_parameters():
                 param = param.full_tensor() if isinstance(param, DTensor) else param
                 assert torch.equal(param, wanted[name.removeprefix("module.")]), (plan, name)
 
@@ -58,6 +58,6 @@ def test_the_work_is_shared():
     assert sorted(owners(shapes[:4], 4)) == [0, 1, 2, 3]
 
 
-def test_parameters_that_nobody_steps_are_an_error():
+def test_parameters_without_an_optimizer_are_an_error():
     with pytest.raises(ValueError, match="3 parameters are not; pass their optimizer as `others`"):
         Muon(model().parameters())

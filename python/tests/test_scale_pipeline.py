@@ -13,7 +13,7 @@ from firefly.scale.engine import Engine
 from firefly.scale.pipeline import SCHEDULES, GPipe, Interleaved1F1B, PipeDream, make_subgroups, microbatches, partition
 from firefly.scale.plan import PlanError
 from firefly.scale.schedule import gpipe, interleaved, one_forward_one_backward, zero_bubble
-from firefly.scale.stages import Call, balanced, cut
+from firefly.scale.stages import Call, balanced, split
 from harness import run
 from peak import peak
 from torch import nn
@@ -34,7 +34,7 @@ class Block(nn.Module):
 
 
 class Words(nn.Module):
-    """A transformer with what usually stands in the way of a cut: extra arguments of its layers, made from the batch."""
+    """A transformer whose layers take extra arguments derived from the batch, which complicates a split."""
 
     def __init__(self, layers=4, width=8, words=16):
         super().__init__()
@@ -87,13 +87,13 @@ def check_plan(plan, kind, samples=8):
     model, loss, batches = made(kind, samples)
     whole, _, _ = made(kind, samples)
     job = scale.start(plan)
-    spread, optimizer = job.shard(model, lambda params: torch.optim.SGD(params, lr=0.5), loss=loss)
+    sharded, optimizer = job.shard(model, lambda params: torch.optim.SGD(params, lr=0.5), loss=loss)
     place, size = job.mesh["dp"].get_local_rank(), job.plan.dp
     mine = [tuple(each.chunk(size)[place] for each in batch) for batch in batches]
     loss(whole(batches[0][0]), batches[0][1]).backward()
     wanted = gradients(whole)
     job._pipeline.step(mine[0])
-    got = gradients(spread)
+    got = gradients(sharded)
     for name, grad in got.items():
         torch.testing.assert_close(
             grad, wanted[name], rtol=1e-4, atol=1e-6, msg=lambda text, n=name: f"{plan}: {n}: {text}"
@@ -101,10 +101,10 @@ def check_plan(plan, kind, samples=8):
     names = [None] * dist.get_world_size()
     dist.all_gather_object(names, sorted(got))
     assert set().union(*names) == set(wanted), plan
-    assert spread.state_dict().keys() == got.keys(), plan
+    assert sharded.state_dict().keys() == got.keys(), plan
     optimizer.zero_grad()
     with torch.no_grad():
-        torch.testing.assert_close(spread(batches[1][0]), whole(batches[1][0]), msg=lambda text: f"{plan}: {text}")
+        torch.testing.assert_close(sharded(batches[1][0]), whole(batches[1][0]), msg=lambda text: f"{plan}: {text}")
     reference = torch.optim.SGD(whole.parameters(), lr=0.5)
     for batch, part in zip(batches, mine, strict=True):
         reference.zero_grad()
@@ -123,7 +123,7 @@ def test_every_schedule_on_two_stages_beside_data_parallel_ranks():
         check_plan("pp=2 dp=2 schedule=zero-bubble microbatch=3", "tower", samples=14)
         check_plan("pp=2 dp=2 schedule=zero-bubble zero=3", "words")
         check_plan("pp=2 dp=2 schedule=interleaved zero=1", "words")
-        # torch works out anew for each shape how DTensors are computed, which is slow: one shape.
+        # DTensor's sharding propagation is slow for each new shape, so use one shape.
         check_plan("pp=2 tp=2 microbatch=8", "words")
 
     run(4, body)
@@ -150,11 +150,11 @@ class Twice(nn.Module):
 
 
 def engine_check(rank, model, loss, inputs, targets, microbatches, schedule, prepare=lambda part: part):
-    """Losses and gradients of a model on all ranks, to those of the whole model."""
+    """Compares a pipeline's losses and gradients with those of the full model."""
     model, whole = copy.deepcopy(model), copy.deepcopy(model)
     world = dist.get_world_size()
     chunks = 2 if schedule is interleaved else 1
-    parts = [prepare(part) for part in cut(model, world * chunks, range(rank, world * chunks, world))]
+    parts = [prepare(part) for part in split(model, world * chunks, range(rank, world * chunks, world))]
     engine = Engine(parts, dist.group.WORLD, schedule)
     calls = [
         Call((one,), {}, lambda output, other=other: loss(output, other) / microbatches)
@@ -191,7 +191,7 @@ def test_four_stages():
 
 
 def test_two_stages():
-    """What needs no more ranks: interleaved stages, HaiScale's names, and models that cannot be cut."""
+    """Cases for two ranks: interleaved stages, HaiScale's names, and models that cannot be split."""
 
     def body(rank):
         model, loss, ((tokens, _), *_) = made("words")
@@ -202,15 +202,15 @@ def test_two_stages():
         refusals(rank)
 
     def whole_batches():
-        """As Hugging Face's models have it: named inputs, and an object that has the loss."""
+        """Hugging Face's convention: named inputs, and an output object with the loss."""
 
-        class Speaks(Words):
+        class WithLoss(Words):
             def forward(self, input_ids, labels):
                 output = super().forward(input_ids)
                 return SimpleNamespace(loss=next_word(output, labels), logits=output)
 
         torch.manual_seed(8)
-        whole, tokens = Speaks(), torch.randint(0, 16, (4, 6))
+        whole, tokens = WithLoss(), torch.randint(0, 16, (4, 6))
         batch = {"input_ids": tokens, "labels": tokens}
         job = scale.start("pp=2")
         model, _ = job.shard(copy.deepcopy(whole), lambda params: torch.optim.SGD(params, lr=0.1))
@@ -226,7 +226,7 @@ def test_two_stages():
         inputs = torch.randn(8 * 64, 32)
         most = {}
         for schedule in gpipe, one_forward_one_backward:
-            (part,) = cut(copy.deepcopy(model), 2, [rank])
+            (part,) = split(copy.deepcopy(model), 2, [rank])
             assert sum(map(torch.numel, part.parameters())) == sum(map(torch.numel, model.parameters())) / 2
             engine = Engine([part], dist.group.WORLD, schedule)
             calls = [Call((each,), {}, lambda output: output.square().mean()) for each in inputs.chunk(8)]
@@ -278,16 +278,16 @@ def test_two_stages():
             (Skips(), 1, "Skips at layers.3: words.weight is needed on both sides"),
             (Between(), 0, r"Between after layers.1: .* one tensor that is passed unchanged to the next layer"),
         ):
-            (part,) = cut(model, 2, [at])
+            (part,) = split(model, 2, [at])
             with pytest.raises(PlanError, match=message):
                 part(*[torch.zeros(2, 6, 8)] * at, call=Call((tokens,), {}, lambda output: loss(output, tokens)))
         with pytest.raises(
             PlanError, match="pp=9 does not fit Words: it has no Sequential or ModuleList of at least 9 layers"
         ):
-            cut(Words(), 9, [0])
+            split(Words(), 9, [0])
         same = Twice()
         with pytest.raises(PlanError, match="share one tensor: 0.matrix.weight, 1.matrix.weight, 2.matrix.weight"):
-            cut(nn.Sequential(same, same, same), 3, [0])
+            split(nn.Sequential(same, same, same), 3, [0])
 
     run(2, body)
 
@@ -303,23 +303,23 @@ def test_microbatches():
     assert [len(piece) for piece in microbatches(12, 5)] == [2] * 6
 
 
-def test_layers_are_spread_by_their_weight():
+def test_layers_are_balanced_by_size():
     assert balanced([1, 1, 1, 1], 2) == [2, 4]
     assert balanced([9, 1, 1, 1, 1, 9], 3) == [1, 5, 6]
     assert balanced([0, 0, 5], 3) == [1, 2, 3]
 
 
-def test_a_run_goes_on_as_a_pipeline_and_back(tmp_path):
+def test_a_run_resumes_as_a_pipeline_and_back(tmp_path):
     """With a tied parameter, whose optimizer's state has one name in the whole model."""
     pytest.importorskip("firefly.checkpoint")
     data = [(row, row) for row in torch.arange(32 * 6).view(32, 6) * 5 % 16]
 
-    def train(plan, folder=None, stop=None):
+    def train(plan, directory=None, stop=None):
         def body(rank):
             job, losses = scale.start(plan), []
             torch.manual_seed(0)
             job.shard(Tied(), lambda params: torch.optim.AdamW(params, lr=0.01), loss=next_word)
-            for batch in job.batches(data, 8, epochs=2, checkpoints=folder, every=1):
+            for batch in job.batches(data, 8, epochs=2, checkpoints=directory, every=1):
                 losses.append(job.step(batch).item())
                 if len(losses) == stop:
                     break

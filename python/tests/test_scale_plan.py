@@ -1,4 +1,4 @@
-"""Plans as values: what is read, what is refused, and who has which samples."""
+"""Plan parsing and validation, and the assignment of samples to ranks."""
 
 import pytest
 from firefly.scale.plan import Plan, PlanError
@@ -6,7 +6,7 @@ from firefly.scale.step import Part
 
 
 @pytest.mark.parametrize(
-    "text, said",
+    "text, message",
     [
         ("", "dp=auto"),
         ("dp=auto tp=2", "dp=auto tp=2"),
@@ -15,10 +15,10 @@ from firefly.scale.step import Part
         ("reproducible=off seed=7", "dp=auto seed=7"),
     ],
 )
-def test_a_plan_is_read_from_text_and_says_itself(text, said):
+def test_a_plan_round_trips_through_text(text, message):
     plan = Plan.parse(text)
-    assert str(plan) == said
-    assert Plan.parse(said) == plan
+    assert str(plan) == message
+    assert Plan.parse(message) == plan
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_a_plan_that_does_not_fit_is_refused_by_the_name_of_the_setting(text, ra
     assert str(error.value).startswith(says)
 
 
-def test_microbatches_are_as_many_on_each_rank_and_weigh_each_sample_alike():
+def test_ranks_have_equal_microbatch_counts_and_sample_weights():
     for ranks in range(1, 6):
         for size in range(ranks, 30):
             parts = [Part(rank, ranks, size, first=100) for rank in range(ranks)]

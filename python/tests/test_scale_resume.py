@@ -1,4 +1,4 @@
-"""A run that is stopped goes on: at the same sample, under any plan, with the losses that it would have had."""
+"""Resumption: a stopped run continues at the same sample, under any plan, with the same losses."""
 
 import os
 
@@ -14,7 +14,7 @@ DATA, SIZE, EPOCHS = texts(20), 8, 2
 
 
 def train(plan, path, stop=None, dropout=0.0, control=None):
-    """(Losses, steps done, learning rate) of a run that is left after `stop` steps of its own, or asked to give way."""
+    """Returns (losses, steps, learning rate) of a run that is left or preempted after `stop` steps."""
     running = scale.start(plan)
     _, optimizer = running.shard(Transformer(dropout), adamw, loss)
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 2, gamma=0.5)
@@ -33,7 +33,7 @@ def train(plan, path, stop=None, dropout=0.0, control=None):
     return losses, running.steps, optimizer.param_groups[0]["lr"]
 
 
-def test_a_run_goes_on_under_another_plan(tmp_path):
+def test_a_run_resumes_under_another_plan(tmp_path):
     whole = run(1, lambda rank: train("", None))[0]
     assert len(whole[0]) == 2 * 3
     path = tmp_path / "state"
@@ -42,29 +42,29 @@ def test_a_run_goes_on_under_another_plan(tmp_path):
     for later in run(3, lambda rank: train("dp=3", path)):
         assert first[:4] + later[0] == pytest.approx(whole[0], rel=1e-5)
         assert later[1:] == whole[1:]
-    # And once all is done, there is nothing to do.
+    # A finished run has no steps left.
     assert run(1, lambda rank: train("", path))[0][0] == []
 
 
-def test_dropout_goes_on_where_it_stopped(tmp_path):
+def test_dropout_repeats_after_a_resume(tmp_path):
     whole, _ = run(2, lambda rank: train("dp=2", None, dropout=0.5))
     path = tmp_path / "state"
     first, _ = run(2, lambda rank: train("dp=2", path, stop=3, dropout=0.5))
     later, _ = run(2, lambda rank: train("dp=2", path, dropout=0.5))
     assert first[0][:2] + later[0] == whole[0]
     # On one rank, microbatches of the same samples draw the same numbers.
-    alone = run(1, lambda rank: train("microbatch=4", None, dropout=0.5))[0]
-    assert alone[0] == pytest.approx(whole[0], rel=1e-5)
+    single_process = run(1, lambda rank: train("microbatch=4", None, dropout=0.5))[0]
+    assert single_process[0] == pytest.approx(whole[0], rel=1e-5)
 
 
-def test_a_run_saves_and_gives_way_when_it_is_asked(tmp_path):
+def test_a_preempted_run_saves_and_exits(tmp_path):
     path = tmp_path / "state"
 
     def body(rank):
-        folder = tmp_path / str(rank)
-        folder.mkdir()
-        os.environ["FIREFLY_CONTROL"] = str(folder)
-        shim = Shim(folder)
+        directory = tmp_path / str(rank)
+        directory.mkdir()
+        os.environ["FIREFLY_CONTROL"] = str(directory)
+        shim = Shim(directory)
         result = train("dp=2", path, stop=3, control=shim.suspend if rank == 1 else lambda: None)
         return result[:2], shim.heard()
 

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from firefly import scale
 from firefly.checkpoint import Checkpoints, RandomState
 from firefly.checkpoint.state import Seen, take_apart
-from firefly.scale.loop import Between
+from firefly.scale.loop import Checkpointer
 from harness import error_of, kill_self, run
 from test_job import Shim
 from torch import nn
@@ -168,7 +168,7 @@ def test_a_run_that_is_killed_before_its_last_save_still_makes_it(folder, monkey
 
     def go(dies):
         if dies:
-            monkeypatch.setattr(Between, "finish", lambda *_: kill_self())
+            monkeypatch.setattr(Checkpointer, "finish", lambda *_: kill_self())
         running = scale.start()
         _, optimizer = running.shard(nn.Linear(3, 1), lambda params: torch.optim.AdamW(params), nn.functional.mse_loss)
         for batch in running.batches(TensorDataset(torch.ones(20, 3), torch.ones(20, 1)), 4, checkpoints=folder):

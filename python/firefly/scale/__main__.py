@@ -1,4 +1,4 @@
-"""`python -m firefly.scale check train.py --plan "dp=8 tp=2"`."""
+"""The command line: `python -m firefly.scale check train.py --plan "dp=8 tp=2"`."""
 
 import argparse
 import sys

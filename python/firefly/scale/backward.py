@@ -1,10 +1,9 @@
-"""The optimizer's step within `backward()`: each parameter is stepped as soon as its gradient is there, and the gradient
-thrown away, so that there is room for a few gradients and not for all.
+"""Optimizer steps during `backward()`, which save the memory of most gradients.
 
     run.shard(model, InBackward(lambda params: AdamW(params, lr=3e-4)))
 
-Everything else stays as it is: `optimizer.step()` then finds nothing left to do. What needs all gradients at once, such
-as clipping by their norm, cannot be had together with this.
+Each parameter is updated as soon as its gradient is complete, and the gradient is then freed. The loop stays the same:
+`optimizer.step()` finds nothing left to do. Operations that need all gradients, such as norm clipping, are unavailable.
 """
 
 from collections.abc import Callable, Iterable
@@ -24,7 +23,7 @@ __all__ = ["InBackward"]
 
 
 class InBackward:
-    """Makes an optimizer, as what it is given does, for `run.shard`, which then calls `attach`."""
+    """Wraps an optimizer factory for `run.shard`, which then calls `attach`."""
 
     def __init__(self, optimizer: Callable[[Iterable[nn.Parameter]], torch.optim.Optimizer]) -> None:
         self._make = optimizer
@@ -34,7 +33,7 @@ class InBackward:
 
     @staticmethod
     def check(plan: Plan) -> None:
-        """Raises where gradients are all there before the first is complete."""
+        """Rejects plans that complete all gradients only at the end of a step."""
         if plan.pp > 1:
             raise PlanError(
                 f"pp={plan.pp} cannot be used with InBackward: a pipeline completes its gradients at the end of a step"
@@ -46,8 +45,8 @@ class InBackward:
 
     @staticmethod
     def attach(optimizer: torch.optim.Optimizer, names: dict[nn.Parameter, str], worker: "Worker") -> None:
-        """Has `optimizer` step each of the parameters when its gradient has been reduced over the ranks."""
-        # Without the hooks, which are for whole steps.
+        """Makes `optimizer` update each parameter once its gradient is reduced over the ranks."""
+        # Bypass the optimizer's hooks, which are meant for whole steps.
         step = getattr(type(optimizer).step, "__wrapped__", type(optimizer).step)
         places = {param: at for at, group in enumerate(optimizer.param_groups) for param in group["params"]}
 

@@ -1,12 +1,12 @@
-"""The same bits on any number of ranks: `reproducible` in a plan.
+"""Bitwise reproducibility on any number of ranks: the `reproducible` setting.
 
-What a run computes is divided into microbatches of a fixed size. Each one's gradients depend on the weights and its samples
-alone; they are the leaves of one tree (`canonical_tree`), along which they are added in f32 or wider, whichever rank has them.
-The sum is divided and rounded once.
+A batch is divided into microbatches of a fixed size. Each one's gradients depend only on the weights and its samples.
+They are the leaves of one tree (`canonical_tree`), along which they are summed in f32 or wider on whichever rank has
+them. The sum is divided and rounded once.
 
-    one rank, or copies of the model     ranks compute neighbouring microbatches, add up whole subtrees, and give each other
-                                         those sums at the last one (`_average_leaves` of ffreduce)
-    zero=1, 2, 3 on several ranks        ranks compute one microbatch each at a time, and give each other its gradients at once
+    one rank, or replicas          Ranks compute adjacent microbatches and sum complete subtrees. They exchange those
+                                   sums after the last microbatch (`_average_leaves` of ffreduce).
+    zero=1, 2, 3 on several ranks  Ranks compute one microbatch each per round, and exchange its gradients at once.
 """
 
 import hashlib
@@ -37,7 +37,7 @@ from .world import gather
 __all__ = ["NotReproducible", "Reproducible", "digest"]
 
 
-_NOT_BY_ELEMENT = ("Adafactor", "LBFGS", "Muon")
+_NOT_ELEMENTWISE = ("Adafactor", "LBFGS", "Muon")
 
 
 class NotReproducible(RuntimeError):
@@ -45,19 +45,19 @@ class NotReproducible(RuntimeError):
 
 
 def _wide(dtype: torch.dtype) -> torch.dtype:
-    """What sums are kept in."""
+    """Returns the dtype in which sums are kept."""
     return torch.float32 if dtype.itemsize < 4 else dtype
 
 
 def _divide(total: torch.Tensor, number: int) -> torch.Tensor:
     if total.is_cpu:
         return total.div_(number)
-    # An accelerator would multiply by the reciprocal of a number, which rounds otherwise.
+    # An accelerator would multiply by the reciprocal of a scalar, which rounds differently.
     return total.div_(torch.full((), number, dtype=total.dtype, device=total.device))
 
 
 class Reproducible:
-    """Hands out the microbatches of a run, and adds up their gradients."""
+    """Assigns the microbatches of a run to ranks, and sums their gradients."""
 
     def __init__(self, plan: Plan, group: dist.ProcessGroup, device: torch.device) -> None:
         for name in ("tp", "pp", "ep", "copies"):
@@ -75,7 +75,7 @@ class Reproducible:
         self.last = True
         """The optimizer steps after this microbatch."""
         self.now = range(1)
-        """The microbatches that the ranks compute: in this round, or this rank's one."""
+        """The microbatches of the current round, or this rank's current microbatch."""
         self._backend = _native(group, device)
         if os.environ.get("FIREFLY_REDUCE_DETERMINISTIC") == "0":
             raise PlanError(
@@ -90,15 +90,15 @@ class Reproducible:
         self._hooked: set[nn.Parameter] = set()
         self._entered = 0
         self._pass: int | None = None
-        """The backward pass that is under way, and the one that has made this microbatch's gradients."""
-        self._places: dict[torch.Tensor, int] = {}
-        self._caught: dict[nn.Parameter, torch.Tensor] = {}
+        """The current backward pass, and the pass that produced this microbatch's gradients."""
+        self._indices: dict[torch.Tensor, int] = {}
+        self._gradients: dict[nn.Parameter, torch.Tensor] = {}
         self._sums: PartialSums[list[torch.Tensor]] = PartialSums(1, _add_all)
         self._buffers: dict[str, torch.Tensor] | None = None
-        self._looked = False
+        self._buffers_checked = False
         self._model: nn.Module = nn.Module()
         self._rounds, self._turn = [range(1)], 0
-        # torchrun gives each rank one thread, and a process of its own as many as there are cores.
+        # torchrun gives each rank one thread, while a single process gets one per core.
         torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS") or 1))
         if device.type != "cpu" or torch.get_num_threads() > 1:
             os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
@@ -115,11 +115,11 @@ class Reproducible:
         return self._backend is not None
 
     def attach(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-        """Takes over the gradients of a model that is spread already, and the optimizer's steps."""
-        # In mid-step `fully_shard` has others in their place.
+        """Takes control of the gradients of a sharded model, and of the optimizer's steps."""
+        # Record the parameters now, because `fully_shard` swaps them during a step.
         self._model, self._names = model, names_of([model])
-        self._learn()
-        inner(model).register_forward_pre_hook(lambda module, inputs: self._learn())
+        self._track_trainable()
+        inner(model).register_forward_pre_hook(lambda module, inputs: self._track_trainable())
         inner(model).register_forward_hook(lambda module, inputs, output: on_backward(output, self._enter))
         if isinstance(model, DistributedDataParallel):
             # Buffers are equal on all ranks, and checked to stay so.
@@ -129,23 +129,23 @@ class Reproducible:
             if isinstance(module, FSDPModule):
                 module.set_custom_reduce_scatter(_Exchange(self))
         if isinstance(model, FSDPModule):
-            # So that what ranks exchange has the same form in each round.
+            # The exchanged buffers must have the same layout in each round.
             model.set_reduce_scatter_unused_params(True)
         if optimizer.defaults.get("fused") and any(param.device.type == "cpu" for param in self._params):
             raise NotReproducible(
                 f"{type(optimizer).__name__}(fused=True) rounds differently on the CPU when a tensor is sharded: remove `fused`"
             )
-        if self.sharded and type(optimizer).__name__ in _NOT_BY_ELEMENT:
+        if self.sharded and type(optimizer).__name__ in _NOT_ELEMENTWISE:
             raise NotReproducible(
                 f"{type(optimizer).__name__} needs full parameters, but they are sharded with "
                 f"zero={self.plan.zero}: remove `zero`, or use an optimizer such as AdamW"
             )
-        # A method, as learning rate schedulers want it.
+        # Learning rate schedulers need a bound method.
         step = partial(self._step, optimizer.step)
         optimizer.step = types.MethodType(lambda _, *args, **kwargs: step(*args, **kwargs), optimizer)  # type: ignore[method-assign]
 
-    def _learn(self) -> None:
-        """Takes note of the parameters that are not frozen now."""
+    def _track_trainable(self) -> None:
+        """Records the parameters that are currently trainable."""
         params = [param for param in self._names if param.requires_grad]
         if len(params) == len(self._params) and all(map(operator.is_, params, self._params)):
             return
@@ -156,12 +156,12 @@ class Reproducible:
         for param in params:
             if param not in self._hooked:
                 self._hooked.add(param)
-                param.register_post_accumulate_grad_hook(self._catch)
+                param.register_post_accumulate_grad_hook(self._on_gradient)
         self._params = params
-        self._places = {param: at for at, param in enumerate(params)}
+        self._indices = {param: at for at, param in enumerate(params)}
 
     def _enter(self, number: int) -> None:
-        """Called when a backward pass comes into what the model has returned."""
+        """Called when a backward pass reaches the model's output."""
         if self._pass not in (None, number):
             raise NotReproducible(
                 "backward() is called again for the same microbatch, whose gradients are already summed: add the "
@@ -170,7 +170,7 @@ class Reproducible:
         self._entered = number
 
     def divide(self, batch_size: int) -> tuple[list[int], int]:
-        """Which microbatches of each batch this rank gets, and how many there are."""
+        """Returns this rank's microbatch indices in each batch, and the total number of microbatches."""
         self.number = -(-batch_size // self.plan.microbatch)
         rank, ranks = dist.get_rank(self.group), self.plan.dp
         if self.number < ranks:
@@ -184,12 +184,12 @@ class Reproducible:
         else:
             mine = list(part(self.number, rank, ranks))
             self._rounds = [range(leaf, leaf + 1) for leaf in mine]
-        self._turn, self._caught, self._sums = 0, {}, PartialSums(self.number, _add_all)
+        self._turn, self._gradients, self._sums = 0, {}, PartialSums(self.number, _add_all)
         return mine, self.number
 
     def microbatches(self, size: int, epoch: int, first: int) -> Iterator[Part]:
-        """What is to be done with the microbatch that has come, of a batch of `size` samples from the `first`-th of the
-        epoch. More than one entry: once more, for the other ranks' sake."""
+        """Yields the rounds for the loaded microbatch, of a batch of `size` samples at position `first`. A rank
+        without a microbatch in the next round repeats this one, to take part in the collectives."""
         rank = dist.get_rank(self.group) if self.sharded else 0
         own = True
         while own or (self._turn and len(self._rounds[self._turn]) <= rank):
@@ -202,7 +202,7 @@ class Reproducible:
             own = False
 
     def _begin(self) -> None:
-        if not self._looked and self._buffers is None:
+        if not self._buffers_checked and self._buffers is None:
             self._buffers = {name: buffer.detach().clone() for name, buffer in inner(self._model).named_buffers()}
         self._pass = None
         if self.now is self._rounds[0]:
@@ -219,27 +219,27 @@ class Reproducible:
             self._model.require_backward_grad_sync = self.last
         elif isinstance(self._model, FSDPModule) and self.plan.zero < 3:
             self._model.set_reshard_after_backward(self.last)
-        if self._caught:
-            # Of the microbatch before. A parameter that it did not use has a gradient of zero.
-            grads = [self._caught.get(param) for param in self._params]
+        if self._gradients:
+            # These are the previous microbatch's gradients. Unused parameters count as zero.
+            grads = [self._gradients.get(param) for param in self._params]
             pairs = zip(self._params, grads, strict=True)
             whole = [torch.zeros_like(param) if grad is None else grad for param, grad in pairs]
-            self._caught = {}
+            self._gradients = {}
             self._sums.push(range(self.now[0] - 1, self.now[0]), whole)
 
     def _any(self, grads: Iterable[Any]) -> bool:
-        """Whether some number is not zero, on any rank."""
+        """Returns whether any element is nonzero on any rank."""
         found = torch.stack([local(grad).any() for grad in grads]).any().float()
         dist.all_reduce(found, dist.ReduceOp.MAX, group=self.group)
         return bool(found)
 
-    def _catch(self, param: nn.Parameter) -> None:
+    def _on_gradient(self, param: nn.Parameter) -> None:
         """Called when backward() has made a parameter's gradient."""
         self._pass = self._entered
         if not self.last:
             if not self.sharded:
                 assert param.grad is not None
-                self._caught[param] = param.grad
+                self._gradients[param] = param.grad
             param.grad = None
         elif self.plan.dp == 1 and self.number > 1:
             assert param.grad is not None
@@ -255,21 +255,21 @@ class Reproducible:
             for param in self._params:
                 if param.grad is None:
                     param.grad = torch.zeros_like(param)
-                    self._catch(param)
+                    self._on_gradient(param)
 
     def _join(self, params: Iterable[torch.Tensor], sums: list[torch.Tensor]) -> list[list[torch.Tensor]]:
-        """Adds to the last microbatch's gradients of some parameters what the tree adds to them on this rank. Returns the
-        partial sums that stay apart."""
-        places = [self._places[param] for param in params]
+        """Adds this rank's matching partial sums to the last microbatch's gradients. Returns the partial sums that
+        the tree keeps separate."""
+        indices = [self._indices[param] for param in params]
         before, leaves = list(self._sums.sums), self.now
         while before and joins(before[-1][0], leaves, self.number):
             left, grads = before.pop()
-            torch._foreach_add_(sums, [grads[at] for at in places])
+            torch._foreach_add_(sums, [grads[at] for at in indices])
             leaves = range(left.start, leaves.stop)
-        return [[grads[at] for at in places] for _, grads in before]
+        return [[grads[at] for at in indices] for _, grads in before]
 
     def clip(self, most: float) -> torch.Tensor:
-        """As `clip_grad_norm_`, of gradients that are brought together: norms of parts would round otherwise."""
+        """Like `clip_grad_norm_`, but on gathered gradients, because norms of shards round differently."""
         if not self.last:
             return torch.zeros(())
         self._complete()
@@ -283,7 +283,7 @@ class Reproducible:
         return total
 
     def exchange(self, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
-        """The mean over all microbatches of some parameters' gradients, which are there for the last one."""
+        """Averages a bucket over all microbatches, once the last microbatch's gradients are ready."""
         total, further = bucket.buffer(), list[torch.Tensor]()
         if self.number > self.plan.dp:
             total = total.to(_wide(total.dtype))
@@ -291,7 +291,7 @@ class Reproducible:
             for sums in self._join(bucket.parameters(), _like(grads, total)):
                 further.append(torch.empty_like(total))
                 torch._foreach_copy_(_like(grads, further[-1]), sums)
-        # Otherwise these are the leaves themselves, which the core widens.
+        # Otherwise these are the leaves themselves, which the backend widens.
         work = self._backend._average_leaves(total, [*further, total], self.number)
         return work.get_future().then(lambda done: done.value()[0])
 
@@ -304,7 +304,7 @@ class Reproducible:
                         f"{name} changes with each microbatch that a rank computes, as statistics of BatchNorm do, so it would "
                         "differ between ranks: use GroupNorm or LayerNorm, or remove `reproducible`"
                     )
-            self._buffers, self._looked = None, True
+            self._buffers, self._buffers_checked = None, True
         if not self.last:
             return None
         self._complete()
@@ -313,7 +313,7 @@ class Reproducible:
 
 
 def _like(grads: list[torch.Tensor], flat: torch.Tensor) -> list[torch.Tensor]:
-    """Parts of `flat` that lie in it as `grads` do in their bucket."""
+    """Returns views of `flat` with the layout that `grads` have in their bucket."""
     return [flat.as_strided(grad.size(), grad.stride(), grad.storage_offset()) for grad in grads]
 
 
@@ -332,7 +332,7 @@ def _add_all(left: list[torch.Tensor], right: list[torch.Tensor]) -> list[torch.
 
 
 class _Exchange(ReduceScatter):
-    """In place of `fully_shard`'s reduce-scatter for one layer: the mean over all microbatches after the last one."""
+    """A replacement for one layer's reduce-scatter. After the last microbatch it yields the mean over all of them."""
 
     def __init__(self, run: Reproducible) -> None:
         self._run, self._sums = run, PartialSums(1, _add)
@@ -354,15 +354,15 @@ class _Exchange(ReduceScatter):
             and len(now) == ranks == 1 << (ranks.bit_length() - 1)
             and output_tensor.dtype.itemsize >= 4
         ):
-            # All that the ranks compute now is a subtree, whose sum the backend makes along the tree.
+            # This round is a complete subtree, which the backend sums in tree order.
             dist.reduce_scatter_tensor(output_tensor, input_tensor, group=group)
             return self._take(now, output_tensor, output_tensor)
         received = torch.empty_like(input_tensor)
         dist.all_to_all_single(received, input_tensor, group=group)
-        # Who had no microbatch left has sent what nobody needs.
+        # Ignore the data of ranks that had no microbatch left.
         for leaf, grads in zip(now, received.chunk(ranks), strict=False):
             self._take(range(leaf, leaf + 1), grads, output_tensor if leaf == now[-1] else None)
-        # The rest of what was received can go.
+        # Release the rest of the receive buffer.
         self._sums.sums = [
             (leaves, each.clone() if each.untyped_storage().data_ptr() == received.data_ptr() else each)
             for leaves, each in self._sums.sums
@@ -379,14 +379,14 @@ class _Exchange(ReduceScatter):
 
 
 class _Conditions:
-    """What the bits depend on, beside the plan: saved with a run, and compared when it goes on."""
+    """The conditions besides the plan that results depend on. They are checkpointed and compared on resume."""
 
     def __init__(self, plan: Plan, device: torch.device) -> None:
         processor = dict(torch.cpu.get_capabilities())
         processor["cpu_name"] = str(processor.get("cpu_name")).partition(" ")[0]
         self._now = {
             "torch": str(torch.__version__),
-            # Matrix products choose their way by its maker, instructions and caches.
+            # Matrix kernels are chosen by CPU vendor, instruction set and caches. The keys are stored in checkpoints.
             **{f"the processor's {name}": value for name, value in processor.items() if not name.startswith("num_")},
             "the device": device.type
             if device.type == "cpu"
@@ -404,7 +404,7 @@ class _Conditions:
             warnings.warn(f"the resumed run is no longer bitwise reproducible: {changed}", stacklevel=2)
 
     def difference(self, other: Mapping[str, Any]) -> str | None:
-        """What `other` has otherwise."""
+        """Describes how `other` differs, if it does."""
         changed = [
             f"{name} was {other.get(name)} and is {now}" for name, now in self._now.items() if other.get(name) != now
         ]
@@ -412,14 +412,14 @@ class _Conditions:
 
 
 def _native(group: dist.ProcessGroup, device: torch.device) -> Any:
-    """ffreduce's part of a group, or None if another backend serves it."""
+    """Returns the group's ffreduce backend, or None if it uses another one."""
     backend = group._get_backend(device)
     backend = getattr(backend, "wrapped_pg", backend)  # TORCH_DISTRIBUTED_DEBUG=DETAIL
     return backend if hasattr(backend, "_average_leaves") else None
 
 
 def digest(state: Mapping[str, Any]) -> str:
-    """Of all tensors and values in `state`, those that are sharded put together: collective. Equal bits, equal text."""
+    """Hashes all tensors and values in `state`. This is a collective, because it gathers sharded tensors."""
     hashed = hashlib.blake2b(digest_size=16)
 
     def add(name: str, value: Any) -> None:

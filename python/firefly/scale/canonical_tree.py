@@ -1,7 +1,7 @@
-"""The canonical tree: in which order the gradients of a batch's microbatches are added, whoever computes them.
+"""The canonical tree: the order in which microbatch gradients are summed, on whichever rank.
 
-A range of n > 1 microbatches is `tree(first m) + tree(rest)`, m the largest power of two below n, beginning with the whole
-batch. Numbers only; `ffreduce.h` has the same rule for what ranks give each other.
+A range of n > 1 microbatches is `tree(first m) + tree(rest)`, where m is the largest power of two below n. The root is
+the whole batch. `ffreduce.h` applies the same rule to the sums that ranks exchange.
 """
 
 from collections.abc import Callable
@@ -13,17 +13,17 @@ T = TypeVar("T")
 
 
 def part(number: int, rank: int, ranks: int) -> range:
-    """Which of `number` microbatches a rank computes, where ranks meet once a batch: neighbours."""
+    """Returns a rank's adjacent microbatches, for plans that exchange gradients once per batch."""
     return range(-(-rank * number // ranks), -(-(rank + 1) * number // ranks))
 
 
 def rounds(number: int, ranks: int) -> list[range]:
-    """Which of them all ranks compute at the same time, one each, where they meet after each microbatch."""
+    """Returns the microbatches of each round, for plans that exchange gradients after each microbatch."""
     return [range(first, min(first + ranks, number)) for first in range(0, number, ranks)]
 
 
 def joins(left: range, right: range, number: int) -> bool:
-    """Whether the tree over `number` leaves adds these two neighbours, of which it adds up each."""
+    """Returns whether two adjacent subtrees are siblings in the tree over `number` leaves."""
     size = 1 << (right.stop - left.start - 1).bit_length()
     whole = right.stop - left.start == size or right.stop == number
     return whole and left.start % size == 0 and 2 * len(left) == size
@@ -33,7 +33,7 @@ class PartialSums(Generic[T]):
     """Sums of consecutive leaves, as few as the tree allows: like the digits of a binary counter."""
 
     def __init__(self, number: int, add: Callable[[T, T], T]) -> None:
-        """add: gives the sum of two, and may use up either."""
+        """`add` returns the sum of two values, and may overwrite either."""
         self.number, self.sums = number, list[tuple[range, T]]()
         self._add = add
 

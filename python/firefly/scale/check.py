@@ -1,6 +1,6 @@
-"""Two steps of a training script as one rank of many does them, without the others and without computing.
+"""A dry run of two training steps as one of many ranks, without communication or computation.
 
-torch has what this needs: tensors without data, a process group without ranks, and a tracker of memory.
+It uses torch's fake tensors, fake process group and memory tracker.
 """
 
 import math
@@ -32,42 +32,42 @@ import firefly.scale
 from firefly.data import Batches
 from firefly.data_order import share
 
-from .experts import layers, not_for_ddp
-from .memory import in_words
+from .experts import ddp_ignored, moe_layers
+from .memory import format_bytes
 from .pipeline import SCHEDULES
 from .plan import Plan, PlanError
 from .run import Run
 from .schedule import Schedule, play
-from .shard import spread
-from .stages import Call, cut
+from .shard import shard_module
+from .stages import Call, split
 from .tensor import keep_ties
-from .tree import map_tensors, size_of
+from .tree import map_tensors, total_bytes
 
-__all__ = ["Checked", "check", "simulate"]
+__all__ = ["Estimate", "check", "simulate"]
 
 
 @dataclass
-class Checked:
-    """What one rank needs for a step."""
+class Estimate:
+    """The resources that one rank needs for a step."""
 
     plan: Plan = field(default_factory=Plan)
     memory: dict[str, int] = field(default_factory=dict)
-    """Bytes by kind at the moment when it is most, and their sum as `Total`."""
+    """Bytes by kind at the peak, and their sum as `Total`."""
     sent: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """Bytes by (operation, mesh dimension): of the larger side of each call, as `firefly.stats()` counts them."""
+    """Bytes by (operation, mesh dimension). Each call counts its larger side, as in `firefly.stats()`."""
     idle: float = 0.0
-    """The part of the time in which it waits for other stages of a pipeline."""
+    """The fraction of time spent waiting for other pipeline stages."""
     experts: bool = False
-    """Whether there are any. Then the other numbers are those of experts that all have as much to do."""
+    """Whether the model has experts. If so, the figures assume an even load."""
 
 
-class _Over(BaseException):
+class _Finished(BaseException):
     """Two steps are done."""
 
 
-def simulate(script: str, arguments: Sequence[str], plan: str | None, ranks: int | None, stage: int = 0) -> Checked:
-    """Runs `script` as the first rank of a pipeline's stage, in this process, which is of no other use afterwards."""
-    result = Checked()
+def simulate(script: str, arguments: Sequence[str], plan: str | None, ranks: int | None, stage: int = 0) -> Estimate:
+    """Runs `script` as the first rank of a pipeline stage. The calling process is unusable afterwards."""
+    result = Estimate()
 
     def start(own: str | Plan | None = None, **_: Any) -> Run:
         text = plan or (str(own) if own is not None else os.environ.get("FIREFLY_PLAN", ""))
@@ -79,21 +79,21 @@ def simulate(script: str, arguments: Sequence[str], plan: str | None, ranks: int
         return _Run(wanted, result)
 
     firefly.scale.start = start  # type: ignore[assignment]
-    # Torch asks meshes for numbers, so they must have some.
+    # torch reads rank numbers from meshes, so they need real tensors.
     make = DeviceMesh.__init__
-    DeviceMesh.__init__ = _with_data(make)  # type: ignore[method-assign]
-    # Microbatches of a pipeline go through a stage in turns, which matters for sums of single modules alone.
+    DeviceMesh.__init__ = _with_real_tensors(make)  # type: ignore[method-assign]
+    # Interleaved microbatches confuse only the per-module statistics, which are not used.
     warnings.filterwarnings("ignore", "The module hierarchy tracking")
     sys.argv = [script, *arguments]
     sys.path.insert(0, os.path.dirname(os.path.abspath(script)))
     try:
         runpy.run_path(script, run_name="__main__")
-    except _Over:
+    except _Finished:
         return result
     raise PlanError(f"{script} ended before its second step: it needs firefly.scale.start, and two batches")
 
 
-def _with_data(function: Callable[..., Any]) -> Callable[..., Any]:
+def _with_real_tensors(function: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
         with _disable_current_modes():
@@ -105,8 +105,8 @@ def _with_data(function: Callable[..., Any]) -> Callable[..., Any]:
 class _Run(Run):
     """A run whose model has no data from `shard` on."""
 
-    def __init__(self, plan: Plan, result: Checked) -> None:
-        # Sums in another order take as much.
+    def __init__(self, plan: Plan, result: Estimate) -> None:
+        # The order of sums does not change memory or traffic.
         super().__init__(replace(plan, reproducible=False), torch.device("cpu"))
         self._result, self._fake = result, FakeTensorMode(allow_non_fake_inputs=True)
         self._steps = 0
@@ -115,18 +115,18 @@ class _Run(Run):
     def shard(self, model: nn.Module, optimizer: Any, loss: Any = None) -> Any:
         self._record = _Record(self.mesh, self._result)
         with self._fake, self._record:
-            _empty(model, self._fake)
-            self._result.experts = bool(layers(model))
-            for layer in layers(model):
-                layer.experts.forward = partial(_evenly, layer.experts)  # type: ignore[method-assign]
+            _make_fake(model, self._fake)
+            self._result.experts = bool(moe_layers(model))
+            for layer in moe_layers(model):
+                layer.experts.forward = partial(_even_load, layer.experts)  # type: ignore[method-assign]
             if self.plan.pp > 1:
                 number = self.plan.pp * SCHEDULES[self.plan.schedule][1]
-                stages = cut(model, number, range(number))
+                stages = split(model, number, range(number))
             shared = super().shard(model, optimizer, loss)
             if self._pipeline:
                 engine = self._pipeline.engine
-                engine.between = partial(_between, stages)
-                engine.schedule = partial(_with_whole_backwards, engine.schedule)
+                engine.stage_outputs = partial(_stage_outputs, stages)
+                engine.schedule = partial(_with_full_backwards, engine.schedule)
         if len(self._trained) == 1:
             self._memory = _Memory()
             shared[1].register_step_post_hook(lambda *_: self._after())
@@ -136,7 +136,7 @@ class _Run(Run):
     def batches(self, dataset: Any, batch_size: int, **options: Any) -> Iterator[Any]:
         for name in ("epochs", "checkpoints", "every", "also", "prefetch_factor", "persistent_workers"):
             options.pop(name, None)
-        # There are no others to agree with: all of the batch, and the part of it that is largest.
+        # Without other ranks, load the global batch and keep the largest part.
         options |= {"rank": 0, "ranks": 1, "num_workers": 0}
         most = -(-batch_size // self.plan.dp)
 
@@ -144,7 +144,7 @@ class _Run(Run):
             return map_tensors(lambda each: self._fake.from_tensor(each[:most] if each.ndim else each), batch)
 
         if self._loop:
-            # Of an evaluation in the loop's body, one batch tells all.
+            # One batch is enough for a nested evaluation loop.
             with _disable_current_modes():
                 batch = without_data(next(iter(Batches(dataset, batch_size, **options))))
             yield batch
@@ -153,44 +153,44 @@ class _Run(Run):
         while True:
             for batch in map(without_data, data):
                 if self._pipeline:
-                    # Before memory is watched: it has other ranks' stages compute, too.
+                    # Do this before memory is tracked, because it also runs the other ranks' stages.
                     with self._fake, self._record:
                         calls = self._pipeline.calls(batch)
                         self._pipeline.engine.prepare(calls)
                     played = play(SCHEDULES[self.plan.schedule][0](self.plan.pp, len(calls)))
                     self._result.idle = max(played.idle) / played.time
-                # Nothing is computed until the loop wants the next one.
+                # The loop body runs on fake tensors.
                 with self._fake, self._memory, self._record:
                     yield batch
 
-    def _spread(self, module: nn.Module) -> nn.Module:
+    def _shard_module(self, module: nn.Module) -> nn.Module:
         if self.plan.zero or self.plan.tp > 1 or self.plan.pp > 1:
-            return super()._spread(module)
-        # DDP needs data. It sends each gradient and buffer once, and keeps them where they are.
-        module = spread(module, replace(self.plan, dp=1, ep=1), self.mesh, self.device, self.experts)
-        others = not_for_ddp(module)
+            return super()._shard_module(module)
+        # DDP needs real data. It sends each gradient and buffer once, in place.
+        module = shard_module(module, replace(self.plan, dp=1, ep=1), self.mesh, self.device, self.experts)
+        others = ddp_ignored(module)
         params = [param for name, param in module.named_parameters() if name not in others and param.requires_grad]
         buffers = [buffer for name, buffer in module.named_buffers() if name not in others]
         for operation, given in ("all-reduce", params), ("broadcast", buffers):
             if given and self.plan.dp > 1:
-                self._sent_by_ddp[operation, "dp"] += size_of(given)
+                self._sent_by_ddp[operation, "dp"] += total_bytes(given)
         return module
 
     def _after(self) -> None:
         self._steps += 1
         if self._steps == 1:
-            # It has made the optimizer's states, so the next one has what all others have.
+            # The first step creates the optimizer state, so the second is representative.
             self._memory.reset_mod_stats()
             self._result.sent.clear()
             return
         (peak,) = self._memory.get_tracker_snapshot("peak").values()
         self._result.memory = {getattr(kind, "value", kind): size for kind, size in peak.items()}
         self._result.sent += self._sent_by_ddp
-        raise _Over
+        raise _Finished
 
 
 class _Memory(MemTracker):
-    """torch's, for models that are called several times in a step."""
+    """torch's memory tracker, extended to models that are called several times per step."""
 
     def _pre_fw_hook(self, module: nn.Module, inputs: Any) -> None:
         whole = not set(self._mod_tracker.parents) - {"Global", self._mod_tracker.get_known_fqn(module)}
@@ -199,28 +199,28 @@ class _Memory(MemTracker):
         super()._pre_fw_hook(module, inputs)
 
 
-def _between(stages: Sequence[nn.Module], call: Call) -> list[torch.Tensor]:
-    """What each stage of a pipeline gives for a microbatch."""
+def _stage_outputs(stages: Sequence[nn.Module], call: Call) -> list[torch.Tensor]:
+    """Returns each pipeline stage's output for a microbatch."""
     given: list[torch.Tensor] = []
     for stage in stages:
         given.append(stage(*given[-1:], call=call))
     return given
 
 
-def _with_whole_backwards(make: Callable[[int, int], Schedule], ranks: int, microbatches: int) -> Schedule:
-    """torch's tracker of memory cannot follow halves of a backward pass, so the first one stands for both."""
+def _with_full_backwards(make: Callable[[int, int], Schedule], ranks: int, microbatches: int) -> Schedule:
+    """Merges split backward passes, which torch's memory tracker cannot follow."""
     schedule = make(ranks, microbatches)
     actions = [[each for each in actions if each.kind != "W"] for actions in schedule.actions]
     whole = [tuple(each._replace(kind="B") if each.kind == "I" else each for each in some) for some in actions]
     return replace(schedule, actions=tuple(whole))
 
 
-def _evenly(experts: Any, tokens: torch.Tensor, _: torch.Tensor) -> torch.Tensor:
-    """What experts make of tokens, if each gets equally many. Without data nobody knows whom a token goes to."""
+def _even_load(experts: Any, tokens: torch.Tensor, _: torch.Tensor) -> torch.Tensor:
+    """Runs the experts with an even load, because routing is unknown without data."""
     group, mine = experts.group, len(experts)
     ranks = group.size() if group else 1
     if group:
-        # How many tokens will come.
+        # The exchange of token counts.
         counts = torch.zeros(len(experts.places), dtype=torch.long)
         dist.all_to_all_single(
             counts.new_empty(mine * ranks), counts, [mine] * ranks, _shares(len(counts), ranks), group
@@ -235,8 +235,8 @@ def _shares(number: int, parts: int) -> list[int]:
     return [len(share(range(number), part, parts)) for part in range(parts)]
 
 
-def _empty(model: nn.Module, mode: FakeTensorMode) -> None:
-    """Takes the data away, and leaves shapes."""
+def _make_fake(model: nn.Module, mode: FakeTensorMode) -> None:
+    """Replaces all parameters and buffers with fake tensors."""
     with keep_ties(model):
         for module in model.modules():
             for name, param in list(module.named_parameters(recurse=False)):
@@ -246,9 +246,9 @@ def _empty(model: nn.Module, mode: FakeTensorMode) -> None:
 
 
 class _Record(TorchDispatchMode):
-    """Counts what is sent, and answers where a script wants to know a number."""
+    """Counts the bytes sent, and returns placeholders when a script reads a value."""
 
-    def __init__(self, mesh: DeviceMesh, result: Checked) -> None:
+    def __init__(self, mesh: DeviceMesh, result: Estimate) -> None:
         super().__init__()
         self._sent = result.sent
         self._names: dict[str, str] = {
@@ -259,13 +259,13 @@ class _Record(TorchDispatchMode):
         if function is torch.ops.aten._local_scalar_dense.default:
             return {torch.bool: True}.get(args[0].dtype, 1.0 if args[0].is_floating_point() else 1)
         if function is torch.ops.aten.bincount.default:
-            # Its size depends on the numbers. Who counts experts wants as many as there are.
+            # The output size depends on the data. Callers that count experts pass `minlength`.
             return args[0].new_empty(kwargs["minlength"] if kwargs else args[2], dtype=torch.long)
         if DTensor in types:
-            # Later, with what it does to the parts.
+            # DTensor dispatches again with the local shards.
             return NotImplemented
         if function is torch.ops.c10d.allreduce_coalesced_.default:
-            # torch cannot do this without data, but one after the other.
+            # The coalesced operation has no fake implementation, but the single one has.
             tensors, group, operation, *rest = args
             answer = [torch.ops.c10d.allreduce_([each], group, operation, None, *rest)[1] for each in tensors][-1]
         else:
@@ -274,11 +274,11 @@ class _Record(TorchDispatchMode):
             operation = function._opname.replace("_", "")
             name = next((name for part, name in _OPERATIONS.items() if part in operation), None)
             if name is not None:
-                self._sent[name, self._group(args)] += max(map(size_of, (*args, answer)))
+                self._sent[name, self._group(args)] += max(map(total_bytes, (*args, answer)))
         return answer
 
     def _group(self, args: Sequence[Any]) -> str:
-        """The mesh dimension of a call: it has the group's name, or the group."""
+        """Returns the mesh dimension of a call, from its group or group name."""
         groups = [
             dist.ProcessGroup.unbox(arg) for arg in args if isinstance(arg, torch.ScriptObject) and _is_group(arg)
         ]
@@ -301,10 +301,10 @@ def _is_group(value: torch.ScriptObject) -> bool:
 
 
 def check(script: str, arguments: Sequence[str], plan: str | None, ranks: int | None) -> int:
-    """Prints what a plan takes, or why it cannot be. The exit code."""
-    stages: list[Checked] = []
+    """Prints a plan's resource needs, or why it is rejected. Returns the exit code."""
+    stages: list[Estimate] = []
     while not stages or len(stages) < stages[0].plan.pp:
-        answer = _apart(lambda: simulate(script, arguments, plan, ranks, len(stages)))
+        answer = _in_subprocess(lambda: simulate(script, arguments, plan, ranks, len(stages)))
         if isinstance(answer, str):
             print(answer, file=sys.stderr)
             return 1
@@ -313,13 +313,13 @@ def check(script: str, arguments: Sequence[str], plan: str | None, ranks: int | 
     return 0
 
 
-def _apart(function: Callable[[], Any]) -> Any:
-    """What `function` returns in a process of its own, or why it failed."""
+def _in_subprocess(function: Callable[[], Any]) -> Any:
+    """Returns the result of `function` in a child process, or an error message."""
     receive, send = multiprocessing.get_context("fork").Pipe(duplex=False)
 
     def run() -> None:
         try:
-            # What the script prints are not the numbers that it would have.
+            # The script would print placeholder values.
             with open(os.devnull, "w") as nowhere, redirect_stdout(nowhere):
                 answer = function()
         except PlanError as error:
@@ -340,23 +340,23 @@ def _apart(function: Callable[[], Any]) -> Any:
     return f"the script exited with code {process.exitcode}" if answer is None else answer
 
 
-def describe(stages: Sequence[Checked]) -> str:
-    """The answer for people: of the ranks with most memory."""
+def describe(stages: Sequence[Estimate]) -> str:
+    """Formats the report for the rank with the most memory."""
     plan = stages[0].plan
     at, largest = max(enumerate(stages), key=lambda each: each[1].memory["Total"])
     where = f" of stage {at + 1}, the largest" if plan.pp > 1 else ""
     lines = [
         f"{plan}: {plan.dp * plan.tp * plan.pp} ranks",
-        f"memory of a rank{where}: {in_words(largest.memory['Total'])}",
+        f"memory of a rank{where}: {format_bytes(largest.memory['Total'])}",
     ]
-    lines += [f"    {name:<14}{in_words(largest.memory.get(kind, 0)):>10}" for kind, name in _KINDS.items()]
+    lines += [f"    {name:<14}{format_bytes(largest.memory.get(kind, 0)):>10}" for kind, name in _KINDS.items()]
     if plan.pp > 1:
         lines.insert(1, f"waiting for other stages: {largest.idle:.0%} of the time, if all stages are equally fast")
     if largest.experts:
         lines.insert(1, "if all experts get equally many tokens:")
     lines.append("sent in a step, for each rank:" if largest.sent else "nothing is sent in a step")
     for (operation, ranks), size in sorted(largest.sent.items()):
-        lines.append(f"    {operation:<14}{in_words(size):>10}  among the ranks of {ranks}")
+        lines.append(f"    {operation:<14}{format_bytes(size):>10}  among the ranks of {ranks}")
     return "\n".join(lines)
 
 

@@ -1,4 +1,4 @@
-"""`from haiscale.ddp import DistributedDataParallel`, with another first word."""
+"""A replacement for `haiscale.ddp`."""
 
 from typing import Any
 
@@ -12,22 +12,23 @@ __all__ = ["DistributedDataParallel", "inner"]
 
 
 class DistributedDataParallel(nn.parallel.DistributedDataParallel):
-    """torch's own, through which the module's attributes and methods can be reached as before.
+    """torch's DDP, which also exposes the wrapped module's attributes and methods.
 
-    And gradients are averaged where torch's leaves those of each rank as they are, and says nothing: in a further backward
-    pass, and of parameters that were frozen at first."""
+    It averages gradients in two cases where torch silently does not: in a second backward pass, and for parameters that
+    were frozen at first.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._learning = self._not_frozen()
+        self._trainable = self._trainable_flags()
         self._pass: int | None = None
 
     @torch.compiler.disable(recursive=False)
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
-        learning = self._not_frozen()
-        if learning != self._learning and any(learning):
-            self._learning = learning
-            self._begin_anew()
+        trainable = self._trainable_flags()
+        if trainable != self._trainable and any(trainable):
+            self._trainable = trainable
+            self._rebuild_reducer()
         output = super().forward(*inputs, **kwargs)
         if torch.is_grad_enabled() and self.require_backward_grad_sync:
             self._pass = None
@@ -41,11 +42,11 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
             self.reducer.prepare_for_backward([])
         self._pass = number
 
-    def _not_frozen(self) -> list[bool]:
+    def _trainable_flags(self) -> list[bool]:
         return [param.requires_grad for param in self._module_parameters]
 
-    def _begin_anew(self) -> None:
-        """What unpickling does."""
+    def _rebuild_reducer(self) -> None:
+        """Rebuilds the reducer, as unpickling does."""
         self._remove_autograd_hooks()
         params, sparse = self._build_params_for_reducer()
         self._ddp_init_helper(params, sparse, self._build_debug_param_to_name_mapping(params), self.static_graph)
@@ -60,11 +61,11 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
             return getattr(super().__getattr__("module"), name)
 
 
-# HaiScale's trainers end with `model.reducer.stop()`. Here nothing runs on that had to be stopped.
+# HaiScale's trainers end with `model.reducer.stop()`. Nothing needs stopping here.
 if not hasattr(dist.Reducer, "stop"):
     dist.Reducer.stop = lambda self: None  # type: ignore[attr-defined]
 
 
 def inner(module: nn.Module) -> nn.Module:
-    """The module itself, whose parameters have their names in the whole model."""
+    """Returns the unwrapped module, whose parameters have their original names."""
     return module.module if isinstance(module, nn.parallel.DistributedDataParallel) else module

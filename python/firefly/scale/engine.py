@@ -1,4 +1,4 @@
-"""Runs this rank's stages of a pipeline: our schedules, torch's stages and its runtime of actions."""
+"""The pipeline engine: Firefly's schedules on torch's stages and action runtime."""
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
@@ -11,19 +11,19 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.pipelining import PipelineStage
 from torch.distributed.pipelining.schedules import _Action, _ComputationType, _PipelineScheduleRuntime
 
-from .experts import layers
+from .experts import moe_layers
 from .schedule import Action, Schedule, play
 from .stages import Call, ties
 from .tree import local, tensors
 
 __all__ = ["Engine"]
 
-# Shapes of batches that can come again at no cost; a new one costs the passes of one more microbatch.
-_KEPT = 64
+# The number of batch shapes with a cached runtime. A new shape costs the passes of one extra microbatch.
+_MAX_CACHED_RUNTIMES = 64
 
 
 class Engine:
-    """This rank's stages of a pipeline, and what runs them for any number of microbatches of any shape."""
+    """Runs this rank's pipeline stages for any number of microbatches of any shape."""
 
     def __init__(
         self,
@@ -32,22 +32,21 @@ class Engine:
         schedule: Callable[[int, int], Schedule],
         replicas: dist.ProcessGroup | None = None,
     ) -> None:
-        """
-        parts     as `stages.cut` made them, in order; perhaps given to `fully_shard` since
-        group     the ranks that have the other stages
-        replicas  ranks that have the same stages, and with which gradients are averaged; not for FSDP's modules, which
-                  do that themselves
+        """Synchronises tied parameters between the stages.
+
+        parts     the stages from `stages.split`, in order, optionally wrapped by `fully_shard`
+        group     the ranks of this pipeline
+        replicas  the ranks with the same stages, over which gradients are averaged; FSDP modules do that themselves
         """
         self._parts, self._group, self.schedule = list(parts), group, schedule
         self._replicas = replicas
         self._runtimes: dict[Any, tuple[_PipelineScheduleRuntime, list[_Stage]]] = {}
-        self.between: Callable[[Call], Sequence[torch.Tensor]] | None = None
-        """What the first stage gives for a microbatch, and so on up to the loss, if that is known without the other ranks.
-        torch asks them otherwise."""
+        self.stage_outputs: Callable[[Call], Sequence[torch.Tensor]] | None = None
+        """Returns each stage's output for a microbatch without communication. If None, torch asks the other ranks."""
         for part in parts:
             if isinstance(part, FSDPModule):
-                # The runtime brings parameters together for a stage, not for each of its passes. A backward in halves
-                # would not find them otherwise, and leave no gradients.
+                # The runtime gathers parameters once per stage, not per pass. A split backward pass would not find
+                # resharded parameters, and would leave no gradients.
                 part.set_reshard_after_forward(False)
         with torch.no_grad():
             for first, mine, other in self._tied(lambda param: param):
@@ -56,21 +55,21 @@ class Engine:
         self._device = next((p.device for part in parts for p in part.parameters()), torch.device("cpu"))
 
     def prepare(self, calls: Sequence[Call]) -> None:
-        """What `train` would do at its first calls of these shapes."""
-        for alike in _alike(calls):
-            self._runtime(alike, evaluate=False)
+        """Builds the runtimes for these shapes ahead of `train`."""
+        for same_shape in _group_by_shape(calls):
+            self._runtime(same_shape, evaluate=False)
 
     def train(self, calls: Sequence[Call]) -> list[torch.Tensor]:
-        """Forward and backward. `finish` of each call gives its loss, which the last rank gets; `.grad` grows by the
-        gradient of their sum."""
+        """Runs forward and backward, and adds the gradient of the summed losses to `.grad`. Each call's `finish`
+        computes its loss. Only the last rank gets the losses."""
         losses: list[torch.Tensor] = []
-        several = _alike(calls)
-        for at, alike in enumerate(several):
-            runtime, parts = self._runtime(alike, evaluate=False)
+        several = _group_by_shape(calls)
+        for at, same_shape in enumerate(several):
+            runtime, parts = self._runtime(same_shape, evaluate=False)
             for part in parts:
                 part.replicas = self._replicas if at == len(several) - 1 else None
             some: list[torch.Tensor] = []
-            runtime.step(**self._inputs(alike), losses=some)
+            runtime.step(**self._inputs(same_shape), losses=some)
             losses += some
             for part in parts:
                 part.end_reduction()
@@ -79,19 +78,19 @@ class Engine:
         return losses
 
     def evaluate(self, calls: Sequence[Call]) -> None:
-        """Forward alone. `finish` of each call is given the output, on the last rank."""
-        for alike in _alike(calls):
-            runtime, _ = self._runtime(alike, evaluate=True)
+        """Runs forward only. On the last rank, each call's `finish` receives the output."""
+        for same_shape in _group_by_shape(calls):
+            runtime, _ = self._runtime(same_shape, evaluate=True)
             with torch.no_grad():
-                runtime.eval(**self._inputs(alike))
+                runtime.eval(**self._inputs(same_shape))
 
     def _tied(self, part_of: Callable[[nn.Parameter], Any]) -> Iterator[tuple[bool, torch.Tensor, torch.Tensor]]:
-        """For each parameter that this rank has in common with another one: whether its stage is the first of the two,
-        and both ranks' tensors."""
+        """Yields, for each parameter tied to one on another rank: whether this stage comes first, the local tensor
+        and the remote tensor."""
         size, rank = self._group.size(), self._group.rank()
         for tie in ties(self._parts[0]):
             ranks = [stage % size for stage in tie.stages]
-            # Two stages of one rank have one parameter.
+            # Two stages on one rank share the parameter object.
             if rank in ranks and ranks[0] != ranks[1]:
                 at = ranks.index(rank)
                 whole = part_of(self._parts[tie.stages[at] // size].get_parameter(tie.names[at]))
@@ -106,7 +105,7 @@ class Engine:
                 yield at == 0, mine, other
 
     def _inputs(self, calls: Sequence[Call]) -> dict[str, Any]:
-        # Targets are in the calls. torch wants some, to find out shapes.
+        # The real targets are in the calls. torch needs placeholders to infer shapes.
         return {
             "kwarg_mbs": [{"call": call} for call in calls],
             "target_mbs": [torch.zeros(())] * len(calls),
@@ -114,13 +113,13 @@ class Engine:
         }
 
     def _runtime(self, calls: Sequence[Call], evaluate: bool) -> tuple[_PipelineScheduleRuntime, "list[_Stage]"]:
-        """torch's runtime knows one number of microbatches, and buffers of one shape."""
+        """Returns a cached runtime. Each of torch's runtimes supports one microbatch count and one shape."""
         key = len(calls), evaluate, _shapes(calls[0])
         if key not in self._runtimes:
             ranks, rank = self._group.size(), self._group.rank()
             schedule = self.schedule(ranks, len(calls))
             play(schedule)
-            given = [(), *((each,) for each in self.between(calls[0]))] if self.between else None
+            given = [(), *((each,) for each in self.stage_outputs(calls[0]))] if self.stage_outputs else None
             mine = []
             for stage, part in zip(range(rank, schedule.stages, ranks), self._parts, strict=True):
                 known: dict[str, Any] = {"input_args": given[stage], "output_args": given[stage + 1]} if given else {}
@@ -128,7 +127,7 @@ class Engine:
             runtime = _PipelineScheduleRuntime(mine, len(calls), loss_fn=lambda loss, target: loss, scale_grads=False)
             runtime.pipeline_order = {r: [*map(_action, actions)] for r, actions in enumerate(schedule.actions)}
             runtime._prepare_schedule_with_comms(runtime.pipeline_order)
-            if len(self._runtimes) == _KEPT:
+            if len(self._runtimes) == _MAX_CACHED_RUNTIMES:
                 del self._runtimes[next(iter(self._runtimes))]
             self._runtimes[key] = runtime, mine
         return self._runtimes[key]
@@ -138,15 +137,16 @@ def _shapes(call: Call) -> tuple[torch.Size, ...]:
     return tuple(each.shape for each in tensors((call.args, call.kwargs)))
 
 
-def _alike(calls: Sequence[Call]) -> list[list[Call]]:
-    """Runs of calls of one shape."""
-    return [list(alike) for _, alike in groupby(calls, _shapes)]
+def _group_by_shape(calls: Sequence[Call]) -> list[list[Call]]:
+    """Groups consecutive calls of the same shape."""
+    return [list(same_shape) for _, same_shape in groupby(calls, _shapes)]
 
 
 class _Stage(PipelineStage):
-    """Averages its gradients with its replicas as soon as it has them all, while other stages compute.
+    """A stage that averages its gradients with its replicas while other stages still compute.
 
-    DistributedDataParallel would not: of a backward in halves it hears nothing."""
+    DistributedDataParallel cannot do this, because its hooks miss a split backward pass.
+    """
 
     replicas: dist.ProcessGroup | None = None
     _reductions: Sequence[tuple[Any, int, list[torch.Tensor]]] = ()
@@ -156,11 +156,11 @@ class _Stage(PipelineStage):
             super().perform_reduce_grad(grad_scale_factor)
             return
         groups: dict[dist.ProcessGroup, list[torch.Tensor]] = {}
-        experts = {p: layer.experts.replicas for layer in layers(self.submod) for p in layer.experts.parameters()}
+        experts = {p: layer.experts.replicas for layer in moe_layers(self.submod) for p in layer.experts.parameters()}
         for param in self.submod.parameters():
             group = experts.get(param) or self.replicas
             if param.requires_grad and group.size() > 1:
-                # A rank that had no use for a parameter takes part nevertheless.
+                # A rank must join the all-reduce even for parameters that it did not use.
                 param.grad = torch.zeros_like(param) if param.grad is None else param.grad
                 groups.setdefault(group, []).append(local(param.grad))
         self._reductions = [(_all_reduce(grads, group), group.size(), grads) for group, grads in groups.items()]

@@ -1,14 +1,13 @@
-"""A mixture of experts over any number of ranks, with the results of one process.
+"""A mixture of experts on any number of ranks, with the results of one process.
 
     layer = MixtureOfExperts(width=512, experts=64, top=4, expert=lambda: MLP(512, 1024))
 
-Every token goes to the `top` experts that its router gives the highest scores, and none is dropped: ranks exchange as
-many as there are. What keeps the experts equally busy is no part of the loss: a bias on the scores, which `balance`
-raises for those that have had too little and lowers for the others, once a step.
+Every token goes to the `top` experts with the highest router scores, and none is dropped. Load balancing uses no
+auxiliary loss. Instead, `balance` adjusts a bias on the scores once per step: up for idle experts, down for the others.
 
-Experts that still get more than others are computed by several ranks. Where is a pure function of the load,
-`placement`. Only the home of an expert has its parameters and their optimizer's state: it lends the weights to its
-helpers for each pass, and gets their gradients back.
+An expert that remains overloaded is computed by several ranks. `placement` chooses them from the load alone. Only the
+expert's home rank has its parameters and optimizer state. It sends the weights to the helper ranks in each pass, and
+receives their gradients.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -28,14 +27,23 @@ from torch.nn import functional
 
 from .plan import Plan, PlanError
 
-__all__ = ["MixtureOfExperts", "average", "balance", "layers", "not_for_ddp", "placement", "set_aside", "share_out"]
+__all__ = [
+    "MixtureOfExperts",
+    "balance",
+    "ddp_ignored",
+    "moe_layers",
+    "placement",
+    "shard_experts",
+    "sync_expert_gradients",
+    "without_experts",
+]
 
 
 def placement(load: Sequence[float], ranks: int, room: int) -> tuple[tuple[int, ...], ...]:
-    """For each expert the ranks that compute it: its home, then its helpers.
+    """Returns the ranks that compute each expert: its home rank, then its helpers.
 
-    load  what each expert has had to do
-    room  how many experts of others a rank can help at most
+    load  the number of tokens of each expert
+    room  the maximum number of other ranks' experts that a rank helps with
     """
     places = [[expert * ranks // len(load)] for expert in range(len(load))]
     left = [room] * ranks
@@ -44,7 +52,7 @@ def placement(load: Sequence[float], ranks: int, room: int) -> tuple[tuple[int, 
         for expert, at in enumerate(places):
             for rank in at:
                 busy[rank] += load[expert] / len(at)
-        # The busiest rank gets help with what costs it most, from the one with least to do.
+        # The least busy rank helps the busiest rank with its most loaded expert.
         busiest = max(range(ranks), key=lambda rank: (busy[rank], -rank))
         expert = max(
             (expert for expert, at in enumerate(places) if busiest in at),
@@ -59,7 +67,7 @@ def placement(load: Sequence[float], ranks: int, room: int) -> tuple[tuple[int, 
 
 
 class MixtureOfExperts(nn.Module):
-    """Gives `[..., width]` tensors of the same shape: for each token the weighted sum of what its experts make of it."""
+    """Maps `[..., width]` tensors to the same shape: the weighted sum of each token's expert outputs."""
 
     bias: torch.Tensor
     load: torch.Tensor
@@ -67,15 +75,16 @@ class MixtureOfExperts(nn.Module):
     def __init__(
         self, width: int, experts: int, top: int, expert: Callable[[], nn.Module], *, room: int = 0, speed: float = 1e-3
     ) -> None:
-        """
-        expert  makes one; all are alike but for their weights
-        room    how many experts of others a rank can help at most
-        speed   how much the bias changes in a step, beside scores between 0 and 1
+        """Creates the router and the experts.
+
+        expert  creates one expert; all must have the same structure
+        room    the maximum number of other ranks' experts that a rank helps with
+        speed   the change of the bias per step, relative to scores between 0 and 1
         """
         super().__init__()
         self.top, self.room, self.speed = top, room, speed
-        # Ranks that have the same tokens, under tensor parallelism. Each has its experts for itself.
-        self.alike: DeviceMesh | None = None
+        # The tensor-parallel ranks. They have the same tokens, and each has its own copy of the experts.
+        self.tp_mesh: DeviceMesh | None = None
         self.router = nn.Linear(width, experts, bias=False)
         self.experts = _Experts({str(at): expert() for at in range(experts)})
         self.register_buffer("bias", torch.zeros(experts))
@@ -83,17 +92,16 @@ class MixtureOfExperts(nn.Module):
         self.register_buffer("load", torch.zeros(experts, dtype=torch.long), persistent=False)
 
     def _apply(self, change: Callable[[torch.Tensor], torch.Tensor], recurse: bool = True) -> "MixtureOfExperts":
-        """What `to` and its like call. The bias stays f32: in bf16 it could not grow beyond 0.25 in steps of a
-        thousandth."""
+        """Keeps the bias in f32 under `to()`. In bf16, steps of 0.001 could not raise it beyond 0.25."""
         before = self.bias
         super()._apply(change, recurse)
         if self.bias.dtype != before.dtype:
             self.bias = before.to(self.bias.device)
         return self
 
-    def spread(self, group: dist.ProcessGroup) -> None:
-        """Leaves this rank its share of the experts. Their gradients are then the mean over the group, as those of
-        other parameters are after an all-reduce."""
+    def shard(self, group: dist.ProcessGroup) -> None:
+        """Keeps only this rank's experts. Their gradients become the mean over the group, like those of other
+        parameters after an all-reduce."""
         count = len(self.bias)
         if group.size() > count:
             raise PlanError(f"ep={group.size()} does not fit a layer with {count} experts")
@@ -104,34 +112,34 @@ class MixtureOfExperts(nn.Module):
                 del self.experts[str(expert)]
 
     def place(self, places: Sequence[Sequence[int]]) -> None:
-        """Has each expert computed by the ranks that `places` says, from the next pass on. On all ranks alike."""
+        """Assigns the experts to the ranks in `places`, from the next pass. All ranks must pass the same value."""
         self.experts.place(places)
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        if self.alike is None:
+        if self.tp_mesh is None:
             return self._mix(inputs)
         whole = inputs.full_tensor() if isinstance(inputs, DTensor) else inputs
-        return DTensor.from_local(self._mix(whole), self.alike, [Replicate()])
+        return DTensor.from_local(self._mix(whole), self.tp_mesh, [Replicate()])
 
     def _mix(self, inputs: torch.Tensor) -> torch.Tensor:
         tokens = inputs.flatten(0, -2)
-        # Of scores rounded to bf16 many are equal, and the least change of a token's last bit would choose another expert.
+        # Many scores tie in bf16, so a change in a token's last bit would select another expert.
         scores = functional.linear(tokens.float(), self.router.weight.float()).sigmoid()
         chosen = (scores + self.bias).topk(self.top, dim=-1).indices
         weights = scores.gather(1, chosen)
         weights = (weights / weights.sum(-1, keepdim=True)).to(inputs.dtype)
         if self.training:
             self.load += chosen.flatten().bincount(minlength=len(self.load))
-        made = self.experts(tokens.repeat_interleave(self.top, 0), chosen.flatten())
-        return (made.view(-1, self.top, made.shape[-1]) * weights.unsqueeze(-1)).sum(1).view(inputs.shape)
+        outputs = self.experts(tokens.repeat_interleave(self.top, 0), chosen.flatten())
+        return (outputs.view(-1, self.top, outputs.shape[-1]) * weights.unsqueeze(-1)).sum(1).view(inputs.shape)
 
 
 class _Experts(nn.ModuleDict):
-    """This rank's experts, by their number; what tokens of all ranks go through."""
+    """This rank's experts by index. They process the tokens of all ranks."""
 
     def __init__(self, experts: dict[str, nn.Module]) -> None:
         super().__init__(experts)
-        # The ranks that have the others, and those that have the same.
+        # The ranks that divide the experts, and the ranks that have the same experts.
         self.group: dist.ProcessGroup | None = None
         self.replicas: dist.ProcessGroup | None = None
         self.place([[0]] * len(experts))
@@ -139,7 +147,7 @@ class _Experts(nn.ModuleDict):
     def place(self, places: Sequence[Sequence[int]]) -> None:
         ranks = self.group.size() if self.group else 1
         self.places = places
-        # Who computes what: each rank's experts in order.
+        # Each rank's experts, in order.
         self.slots = [[expert for expert, at in enumerate(places) if rank in at] for rank in range(ranks)]
         flat = [(rank, expert) for rank, slots in enumerate(self.slots) for expert in slots]
         most = max(map(len, places))
@@ -149,19 +157,19 @@ class _Experts(nn.ModuleDict):
         self._copies = torch.tensor([len(at) for at in places])
 
     def forward(self, tokens: torch.Tensor, experts: torch.Tensor) -> torch.Tensor:
-        """What expert `experts[i]` makes of `tokens[i]`."""
-        slots = self._turns(experts)
+        """Applies expert `experts[i]` to `tokens[i]`."""
+        slots = self._slots_for(experts)
         order = slots.argsort(stable=True)
         counts = slots.bincount(minlength=sum(map(len, self.slots)))
         tokens = tokens[order]
         if self.group is None:
-            made = self._compute(tokens, counts.tolist(), {})
+            outputs = self._compute(tokens, counts.tolist(), {})
         else:
-            made = self._exchange(tokens, counts, self.group)
-        return made[order.argsort()]
+            outputs = self._exchange(tokens, counts, self.group)
+        return outputs[order.argsort()]
 
-    def _turns(self, experts: torch.Tensor) -> torch.Tensor:
-        """The slot for each token. An expert's ranks take turns."""
+    def _slots_for(self, experts: torch.Tensor) -> torch.Tensor:
+        """Returns the slot of each token. An expert's ranks are used round-robin."""
         if self._choices.device != experts.device:
             self._choices, self._copies = self._choices.to(experts.device), self._copies.to(experts.device)
         if self._choices.shape[1] == 1:
@@ -173,40 +181,42 @@ class _Experts(nn.ModuleDict):
         return self._choices[experts, turns % self._copies[experts]]
 
     def _exchange(self, tokens: torch.Tensor, counts: torch.Tensor, group: dist.ProcessGroup) -> torch.Tensor:
-        """Sends tokens, in the order of slots, to the ranks that compute them, and gets back what they make of them."""
-        lent, together = self._lend(group)
+        """Sends tokens, sorted by slot, to their ranks and returns the experts' outputs."""
+        borrowed, together = self._share_weights(group)
         sizes, mine = [len(slots) for slots in self.slots], len(self.slots[group.rank()])
         theirs = counts.new_empty(mine * group.size())
         dist.all_to_all_single(theirs, counts, [mine] * group.size(), sizes, group=group)
         sent = [int(each.sum()) for each in counts.split(sizes)]
-        came = theirs.view(-1, mine)
-        received = all_to_all_single(tokens, came.sum(1).tolist(), sent, group)
-        # They came by rank, and are computed by expert.
+        arrived = theirs.view(-1, mine)
+        received = all_to_all_single(tokens, arrived.sum(1).tolist(), sent, group)
+        # Tokens arrive sorted by rank, and are computed sorted by expert.
         order = (
             torch.arange(mine, device=counts.device).repeat(group.size()).repeat_interleave(theirs).argsort(stable=True)
         )
-        made = self._compute(received[order], came.sum(0).tolist(), lent)
+        outputs = self._compute(received[order], arrived.sum(0).tolist(), borrowed)
         if together is not None:
-            # So that a rank that helps nobody takes part in sending the gradients home.
-            made = made + together[:0].sum()
-        return all_to_all_single(made[order.argsort()], sent, came.sum(1).tolist(), group)
+            # A rank that helps no other must still join the exchange of gradients.
+            outputs = outputs + together[:0].sum()
+        return all_to_all_single(outputs[order.argsort()], sent, arrived.sum(1).tolist(), group)
 
     def _compute(
-        self, tokens: torch.Tensor, counts: list[int], lent: dict[int, dict[str, torch.Tensor]]
+        self, tokens: torch.Tensor, counts: list[int], borrowed: dict[int, dict[str, torch.Tensor]]
     ) -> torch.Tensor:
-        """Of no tokens an expert makes nothing, but takes part all the same: gradients are zero then, not absent."""
+        """Runs every expert, even without tokens, so that its gradients are zero instead of None."""
         ranks, rank = (self.group.size(), self.group.rank()) if self.group else (1, 0)
-        made = []
+        outputs = []
         for expert, part in zip(self.slots[rank], _Scaled.apply(tokens, ranks).split(counts), strict=True):
-            if expert in lent:
-                made.append(functional_call(next(iter(self.values())), lent[expert], (part,)))
+            if expert in borrowed:
+                outputs.append(functional_call(next(iter(self.values())), borrowed[expert], (part,)))
             else:
-                made.append(self[str(expert)](part))
-        return _Scaled.apply(torch.cat(made), 1 / ranks)
+                outputs.append(self[str(expert)](part))
+        return _Scaled.apply(torch.cat(outputs), 1 / ranks)
 
-    def _lend(self, group: dist.ProcessGroup) -> tuple[dict[int, dict[str, torch.Tensor]], torch.Tensor | None]:
-        """The weights of the experts that this rank helps with, and all that it has received, in one tensor. Their
-        gradients go home by themselves."""
+    def _share_weights(
+        self, group: dist.ProcessGroup
+    ) -> tuple[dict[int, dict[str, torch.Tensor]], torch.Tensor | None]:
+        """Returns the weights of the experts that this rank helps with, and the flat receive buffer. Autograd sends
+        their gradients back."""
         if all(len(at) == 1 for at in self.places):
             return {}, None
         rank, like = group.rank(), dict(next(iter(self.values())).named_parameters())
@@ -214,23 +224,23 @@ class _Experts(nn.ModuleDict):
         given = [[e for e in slots if self.places[e][0] == rank != to] for to, slots in enumerate(self.slots)]
         taken = [[e for e in self.slots[rank] if self.places[e][0] == home != rank] for home in range(group.size())]
         weights = [param.flatten() for experts in given for e in experts for param in self[str(e)].parameters()]
-        # A rank that gives nothing has the exchange in its graph all the same.
+        # The exchange must be in the graph even on a rank that sends nothing.
         together = all_to_all_single(
             torch.cat([next(iter(like.values())).flatten()[:0], *weights]),
             [sum(lengths) * len(experts) for experts in taken],
             [sum(lengths) * len(experts) for experts in given],
             group,
         )
-        lent, first = {}, 0
+        borrowed, first = {}, 0
         for expert in (expert for experts in taken for expert in experts):
             pieces = together[first : first + sum(lengths)].split(lengths)
-            lent[expert] = {name: piece.view_as(like[name]) for name, piece in zip(like, pieces, strict=True)}
+            borrowed[expert] = {name: piece.view_as(like[name]) for name, piece in zip(like, pieces, strict=True)}
             first += sum(lengths)
-        return lent, together
+        return borrowed, together
 
 
 class _Scaled(torch.autograd.Function):
-    """The same values, whose gradient is multiplied by a factor."""
+    """The identity, with a scaled gradient."""
 
     @staticmethod
     def forward(ctx: Any, tensor: torch.Tensor, factor: float) -> torch.Tensor:
@@ -242,26 +252,25 @@ class _Scaled(torch.autograd.Function):
         return grads[0] * ctx.factor, None
 
 
-def share_out(model: nn.Module, plan: Plan, mesh: DeviceMesh) -> None:
-    """Leaves this rank its experts of each layer. `mesh` has the ranks with the same ones as `replicas`, those with all
-    of a layer as `ep`."""
-    if not layers(model) and plan.pp == 1:
+def shard_experts(model: nn.Module, plan: Plan, mesh: DeviceMesh) -> None:
+    """Keeps only this rank's experts in each layer. `mesh` has the dimensions `replicas` and `ep`."""
+    if not moe_layers(model) and plan.pp == 1:
         raise PlanError(f"ep={plan.ep} does not fit {type(model).__name__}: it has no MixtureOfExperts")
-    for layer in layers(model):
-        layer.spread(mesh["ep"].get_group())
+    for layer in moe_layers(model):
+        layer.shard(mesh["ep"].get_group())
         layer.experts.replicas = mesh["replicas"].get_group()
 
 
 @contextmanager
-def set_aside(unit: nn.Module, mesh: DeviceMesh) -> Iterator[nn.Module]:
-    """What of a unit tensor parallelism over `mesh` may change: all but the layers of experts."""
+def without_experts(unit: nn.Module, mesh: DeviceMesh) -> Iterator[nn.Module]:
+    """Hides the expert layers of a unit, which tensor parallelism must leave unchanged."""
     places = []
     for name, layer in list(unit.named_modules()):
         if isinstance(layer, MixtureOfExperts):
-            layer.alike = mesh
+            layer.tp_mesh = mesh
             owner, _, key = name.rpartition(".")
             places.append((unit.get_submodule(owner), key, layer))
-    if unit in layers(unit):
+    if unit in moe_layers(unit):
         yield nn.Identity()
         return
     for parent, key, _ in places:
@@ -271,10 +280,10 @@ def set_aside(unit: nn.Module, mesh: DeviceMesh) -> Iterator[nn.Module]:
         parent._modules[key] = layer
 
 
-def average(unit: nn.Module, plan: Plan, mesh: DeviceMesh) -> None:
-    """Has torch average the gradients of a unit's experts over `replicas`, and spread the experts over them if the plan
-    says so. Whoever does that with the rest of the model then leaves the experts alone."""
-    for layer in layers(unit):
+def sync_expert_gradients(unit: nn.Module, plan: Plan, mesh: DeviceMesh) -> None:
+    """Averages the gradients of a unit's experts over `replicas`, and shards the experts over them under `zero`. The
+    wrapper of the remaining model then skips the experts."""
+    for layer in moe_layers(unit):
         if isinstance(layer.experts, FSDPModule):
             continue
         if plan.zero:
@@ -283,8 +292,8 @@ def average(unit: nn.Module, plan: Plan, mesh: DeviceMesh) -> None:
             replicate(layer.experts, mesh=mesh["replicas"])
 
 
-def not_for_ddp(model: nn.Module) -> list[str]:
-    """What differs between ranks that DistributedDataParallel would make equal: names in `model`."""
+def ddp_ignored(model: nn.Module) -> list[str]:
+    """Returns the names of the tensors that differ between ranks, which DDP must not synchronise."""
     names = []
     for prefix, layer in model.named_modules():
         if isinstance(layer, MixtureOfExperts):
@@ -293,15 +302,16 @@ def not_for_ddp(model: nn.Module) -> list[str]:
     return names
 
 
-def layers(*modules: nn.Module) -> list["MixtureOfExperts"]:
+def moe_layers(*modules: nn.Module) -> list["MixtureOfExperts"]:
     return [layer for module in modules for layer in module.modules() if isinstance(layer, MixtureOfExperts)]
 
 
 def balance(modules: Iterable[nn.Module], group: dist.ProcessGroup | None = None) -> None:
-    """Once a step: makes the experts that had too little to do likelier, and has the busiest ranks helped.
+    """Raises the bias of underused experts and assigns helpers to the busiest ranks. Call it once per step.
 
-    group  all ranks whose tokens count, as they do for the gradients"""
-    found = layers(*modules)
+    group  the data-parallel ranks
+    """
+    found = moe_layers(*modules)
     if not found:
         return
     loads = torch.cat([layer.load for layer in found])

@@ -1,6 +1,6 @@
-"""`from haiscale.fsdp import FullyShardedDataParallel, BackwardPrefetch`, with another first word: torch's own.
+"""A replacement for `haiscale.fsdp`: torch's own classes.
 
-A run with `zero=3` in its plan has torch's newer `fully_shard` instead, and needs neither.
+A plan with `zero=3` uses torch's newer `fully_shard` instead.
 """
 
 from torch.distributed.fsdp import BackwardPrefetch, FullyShardedDataParallel

@@ -10,10 +10,10 @@ from torch import nn
 
 from .tensor import keep_ties
 
-__all__ = ["give_from_first", "materialize"]
+__all__ = ["broadcast_weights", "materialize"]
 
 
-def give_from_first(module: nn.Module) -> None:
+def broadcast_weights(module: nn.Module) -> None:
     """Every rank gets the weights that rank 0 has made. What is on the meta device has none yet."""
     states = [*module.parameters(), *module.buffers()]
     for work in [dist.broadcast(state.detach(), 0, async_op=True) for state in states if not state.is_meta]:

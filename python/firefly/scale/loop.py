@@ -1,4 +1,4 @@
-"""What a run does between two steps: it saves, gives way if the scheduler wants that, and goes on where it stopped."""
+"""The work between two steps: checkpoints, preemption and resumption."""
 
 import os
 import sys
@@ -9,44 +9,44 @@ import torch.distributed as dist
 
 from firefly import job
 
-__all__ = ["Between"]
+__all__ = ["Checkpointer"]
 
 
-class Between:
-    """Saves and restores a run: weights, optimizer, place in the data, number of steps, and what the caller adds."""
+class Checkpointer:
+    """Saves and restores a run: weights, optimizer, data position, step count and the caller's extra state."""
 
     def __init__(self, checkpoints: Any, every: int, state: dict[str, Any], still: bool = True) -> None:
-        """
-        checkpoints  a folder, or what has `firefly.checkpoint.Checkpoints`' methods, or None
-        state        as those take it
-        still        weights and optimizer stay as they are until the optimizer's next step
+        """Prepares checkpoints of `state`.
+
+        checkpoints  a directory, an object with the methods of `firefly.checkpoint.Checkpoints`, or None
+        still        whether weights and optimizer state stay unchanged until the next optimizer step
         """
         if not isinstance(every, int) or every < 1:
             raise ValueError(f"`every` must be a positive number of steps, not {every!r}")
         if isinstance(checkpoints, str | os.PathLike):
             from firefly.checkpoint import Checkpoints
 
-            # Where nobody starts the run again, its copies in memory would be of no use.
+            # In-memory checkpoints are useless without a launcher that restarts the run.
             checkpoints = Checkpoints(checkpoints, shadow="TORCHELASTIC_RUN_ID" in os.environ)
         self._checkpoints, self._every, self._state, self._still = checkpoints, every, state, still
         self._saved = 0
 
     def restore(self) -> int:
-        """Loads the latest state that there is; the number of steps that are done."""
+        """Loads the latest checkpoint, and returns the number of completed steps."""
         if self._checkpoints is None:
             return 0
         step = self._checkpoints.load(self._state) or 0
-        # What was in memory alone is still to be saved.
+        # A step restored from memory is not on disk yet.
         self._saved = self._checkpoints.saved or 0
         if step and dist.get_rank() == 0:
             print(f"firefly.scale: resuming after step {step}", file=sys.stderr)
             if step != self._saved:
-                # The scheduler holds jobs that do not come forward, and this one did.
+                # The scheduler holds jobs that make no progress, so report this progress.
                 job.saved(step)
         return step
 
     def after(self, step: int) -> None:
-        """To be called by all ranks after each step. Ends the program if it was asked to give way."""
+        """Saves if a checkpoint is due, and exits if the job is preempted. All ranks call it after each step."""
         job.report_progress(step)
         leave = "FIREFLY_CONTROL" in os.environ and job.should_suspend_together()
         if leave and self._checkpoints is None:
@@ -77,6 +77,6 @@ class Between:
             return
         self._checkpoints.save(step, self._state)
         if self._saved and dist.get_rank() == 0:
-            # A save begins when the one before is whole.
+            # A save starts only after the previous one is committed.
             job.saved(self._saved)
         self._saved = step

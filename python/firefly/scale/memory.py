@@ -1,21 +1,21 @@
-"""What a rank holds, in bytes and in words."""
+"""Memory sizes of a rank, and their formatting."""
 
 from collections.abc import Iterable
 
 from torch import nn
 
-from .tree import local, size_of
+from .tree import local, total_bytes
 
-__all__ = ["in_words", "weights"]
-
-
-def weights(parts: Iterable[nn.Module]) -> int:
-    """Bytes of the parameters that this rank has between two steps."""
-    return size_of([local(param) for part in parts for param in part.parameters()])
+__all__ = ["format_bytes", "parameter_bytes"]
 
 
-def in_words(size: float) -> str:
-    """`size` bytes, with three digits."""
+def parameter_bytes(parts: Iterable[nn.Module]) -> int:
+    """Returns the bytes of the parameters that this rank holds between steps."""
+    return total_bytes([local(param) for part in parts for param in part.parameters()])
+
+
+def format_bytes(size: float) -> str:
+    """Formats a number of bytes with three significant digits."""
     for unit in ("B", "kB", "MB", "GB"):
         if size < 1000:
             return f"{size:.3g} {unit}"

@@ -1,10 +1,10 @@
-"""Muon for parameters that are spread over ranks.
+"""Muon for sharded parameters.
 
     run.shard(model, lambda params: Muon(params, lr=0.02, others=lambda rest: AdamW(rest, lr=3e-4)))
 
-Muon makes each matrix's step orthogonal, for which it needs the matrix whole. Of those that are cut over the ranks of a
-group, each rank puts its share together, computes their steps and sends the pieces back. What travels is what torch
-rounds to bfloat16 anyway, so the steps are those of one process, bit for bit.
+Muon orthogonalises each matrix's update, which needs the full matrix. Each rank gathers some of the sharded matrices,
+computes their updates and sends the shards back. The data is sent as bfloat16, to which torch rounds it anyway. The
+updates are therefore bitwise identical to those of one process.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -22,7 +22,7 @@ __all__ = ["Muon", "owners"]
 
 
 class Muon(torch.optim.Muon):
-    """torch's Muon, which also takes parameters that are DTensors, and knows who steps those that are no matrices."""
+    """torch's Muon, extended to DTensors and to a second optimizer for the other parameters."""
 
     def __init__(
         self,
@@ -33,10 +33,11 @@ class Muon(torch.optim.Muon):
         matrix: Callable[[nn.Parameter], bool] = lambda param: param.ndim == 2,
         **options: Any,
     ) -> None:
-        """
-        others   makes the optimizer of all other parameters
-        matrix   which are Muon's. Embeddings and the output's matrix do better with the others: tell them by their shape
-        options  of torch.optim.Muon
+        """Creates the optimizer.
+
+        others   creates the optimizer for all other parameters
+        matrix   selects Muon's parameters. Embeddings and the output matrix train better with `others`
+        options  arguments of torch.optim.Muon
         """
         params = list(params)
         rest = [param for param in params if not matrix(param)]
@@ -74,11 +75,11 @@ class Muon(torch.optim.Muon):
             def orthogonal(matrix: torch.Tensor, group: dict[str, Any] = group) -> torch.Tensor:
                 return _zeropower_via_newtonschulz(matrix, group["ns_coefficients"], group["ns_steps"], group["eps"])
 
-            for param, step in zip(params, _whole(params, steps, orthogonal), strict=True):
+            for param, step in zip(params, _apply_to_full(params, steps, orthogonal), strict=True):
                 local(param).mul_(1 - group["lr"] * group["weight_decay"])
                 local(param).add_(step, alpha=-_adjust_lr(float(group["lr"]), group["adjust_lr_fn"], param.shape))
         if self._others is not None:
-            # After a load these are new.
+            # `load_state_dict` replaces these objects.
             self._others.param_groups = [group for group in self.param_groups if "ns_steps" not in group]
             self._others.state = self.state
             self._others.step()
@@ -86,7 +87,7 @@ class Muon(torch.optim.Muon):
 
 
 def owners(shapes: Sequence[torch.Size], ranks: int) -> list[int]:
-    """Which rank computes which matrix, so that all have about as much to do."""
+    """Assigns each matrix to a rank, balancing the work."""
     busy, found = [0] * ranks, [0] * len(shapes)
     work = [min(shape) * shape.numel() for shape in shapes]
     for at in sorted(range(len(shapes)), key=lambda at: -work[at]):
@@ -95,12 +96,13 @@ def owners(shapes: Sequence[torch.Size], ranks: int) -> list[int]:
     return found
 
 
-def _whole(
+def _apply_to_full(
     params: list[torch.Tensor], steps: list[torch.Tensor], function: Callable[[torch.Tensor], torch.Tensor]
 ) -> list[torch.Tensor]:
-    """This rank's pieces of `function` of each step, which is given it whole. Steps are cut as their parameters are."""
+    """Applies `function` to each full update, and returns this rank's shards. Updates are sharded like their
+    parameters."""
     results: list[Any] = [None] * len(params)
-    cut: dict[tuple[dist.ProcessGroup, int], list[int]] = {}
+    sharded: dict[tuple[dist.ProcessGroup, int], list[int]] = {}
     for at, (param, step) in enumerate(zip(params, steps, strict=True)):
         if not isinstance(param, DTensor):
             results[at] = function(step)
@@ -108,46 +110,46 @@ def _whole(
         mesh, places = param.device_mesh, param.placements
         dims = [(dim, place) for dim, place in enumerate(places) if not isinstance(place, Replicate)]
         if len(dims) == 1 and type(dims[0][1]) is Shard:
-            cut.setdefault((mesh.get_group(dims[0][0]), dims[0][1].dim), []).append(at)
+            sharded.setdefault((mesh.get_group(dims[0][0]), dims[0][1].dim), []).append(at)
         else:
-            # Cut twice, as under tensor parallelism with shared parameters: every rank computes it.
+            # Sharded twice, as with `tp` and `zero`: every rank computes the full update.
             step = DTensor.from_local(step, mesh, places, run_check=False, shape=param.shape, stride=param.stride())
             results[at] = distribute_tensor(function(step.full_tensor()), mesh, places, src_data_rank=None).to_local()
-    for (group, dim), several in cut.items():
+    for (group, dim), several in sharded.items():
         shapes = [params[at].shape for at in several]
         for at, result in zip(
-            several, _by_turns([steps[at] for at in several], shapes, group, dim, function), strict=True
+            several, _apply_distributed([steps[at] for at in several], shapes, group, dim, function), strict=True
         ):
             results[at] = result
     return results
 
 
-def _by_turns(
+def _apply_distributed(
     pieces: list[torch.Tensor],
-    wholes: list[torch.Size],
+    full_shapes: list[torch.Size],
     group: dist.ProcessGroup,
     dim: int,
     function: Callable[[torch.Tensor], torch.Tensor],
 ) -> list[torch.Tensor]:
-    """Given this rank's pieces of matrices that are cut along `dim` over the group: those of `function` of each."""
+    """Applies `function` to matrices that are sharded along `dim`, and returns this rank's shards of the results."""
     ranks, rank, device = group.size(), group.rank(), pieces[0].device
     owned: list[list[int]] = [[] for _ in range(ranks)]
-    for at, owner in enumerate(owners(wholes, ranks)):
+    for at, owner in enumerate(owners(full_shapes, ranks)):
         owned[owner].append(at)
 
     def shapes(places: list[int], of: int) -> list[list[int]]:
-        """Of the pieces that rank `of` has."""
-        found = [list(wholes[at]) for at in places]
+        """Returns the shapes of rank `of`'s shards."""
+        found = [list(full_shapes[at]) for at in places]
         for shape in found:
             each = -(-shape[dim] // ranks)
             shape[dim] = max(0, min(each, shape[dim] - each * of))
         return found
 
     mine = owned[rank]
-    away = [[pieces[at].bfloat16() for at in places] for places in owned]
-    came = _exchange(away, [shapes(mine, of) for of in range(ranks)], group, device)
+    outgoing = [[pieces[at].bfloat16() for at in places] for places in owned]
+    arrived = _exchange(outgoing, [shapes(mine, of) for of in range(ranks)], group, device)
     back: list[list[torch.Tensor]] = [[] for _ in range(ranks)]
-    for parts in zip(*came, strict=True):
+    for parts in zip(*arrived, strict=True):
         whole = function(torch.cat(parts, dim))
         for of, piece in enumerate(whole.split([part.shape[dim] for part in parts], dim)):
             back[of].append(piece)

@@ -1,4 +1,4 @@
-"""The norm of all gradients of a run, of which each rank has some, and some ranks the same."""
+"""The global gradient norm, over gradients that are partly sharded and partly replicated."""
 
 from collections.abc import Sequence
 from math import prod
@@ -10,7 +10,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 
 from .ddp import inner
-from .experts import layers
+from .experts import moe_layers
 from .plan import Plan
 from .stages import ties
 from .tree import local
@@ -19,30 +19,31 @@ __all__ = ["clip"]
 
 
 def clip(parts: Sequence[nn.Module], plan: Plan, most: float, stage: int = 0) -> torch.Tensor:
-    """Scales the gradients so that their norm is `most` at most. Gives the norm that they had, on every rank.
+    """Scales the gradients to a norm of at most `most`. Returns the previous norm on every rank.
 
-    stage  the place of the first part in a pipeline"""
-    again = _again(parts, plan, stage)
-    experts = {param for layer in layers(*parts) for param in layer.experts.parameters()}
+    stage  the pipeline position of the first part
+    """
+    duplicates = _tied_duplicates(parts, plan, stage)
+    experts = {param for layer in moe_layers(*parts) for param in layer.experts.parameters()}
     params = [param for part in parts for param in part.parameters() if param.grad is not None]
     grads = [param.grad for param in params if param.grad is not None]
     if not grads:
         raise RuntimeError("there are no gradients to clip: call this after backward(), and not with InBackward")
     norms = torch.stack([norm.float() for norm in torch._foreach_norm([local(grad) for grad in grads])])
     if dist.get_world_size() == plan.dp and not plan.zero and not experts:
-        # Every rank has all of them.
+        # Every rank has all gradients.
         total = torch.linalg.vector_norm(norms)
     else:
         ranks = plan.dp * plan.tp
         copies = [
-            (ranks // plan.ep if param in experts else ranks) / _pieces(grad)
+            (ranks // plan.ep if param in experts else ranks) / _shard_count(grad)
             for param, grad in zip(params, grads, strict=True)
         ]
-        shares = [0.0 if param in again else 1 / number for param, number in zip(params, copies, strict=True)]
+        shares = [0.0 if param in duplicates else 1 / number for param, number in zip(params, copies, strict=True)]
         squares = (norms.square() * torch.tensor(shares, device=norms.device)).sum()
         dist.all_reduce(squares)
         total = squares.sqrt()
-    # torch scales many at once, but not DTensors of several meshes, as experts and the rest are.
+    # torch cannot scale DTensors of different meshes in one call, and experts have their own mesh.
     groups: dict[Any, list[nn.Parameter]] = {}
     for param, grad in zip(params, grads, strict=True):
         groups.setdefault(getattr(grad, "device_mesh", None), []).append(param)
@@ -51,8 +52,8 @@ def clip(parts: Sequence[nn.Module], plan: Plan, most: float, stage: int = 0) ->
     return total
 
 
-def _again(parts: Sequence[nn.Module], plan: Plan, stage: int) -> set[nn.Parameter]:
-    """What an earlier stage of the pipeline has, too, with the same gradient."""
+def _tied_duplicates(parts: Sequence[nn.Module], plan: Plan, stage: int) -> set[nn.Parameter]:
+    """Returns the tied parameters that an earlier pipeline stage already counts."""
     if plan.pp == 1:
         return set()
     stages = {stage + at * plan.pp: inner(part) for at, part in enumerate(parts)}
@@ -61,8 +62,8 @@ def _again(parts: Sequence[nn.Module], plan: Plan, stage: int) -> set[nn.Paramet
     }
 
 
-def _pieces(grad: torch.Tensor) -> int:
-    """In how many different pieces the ranks have it."""
+def _shard_count(grad: torch.Tensor) -> int:
+    """Returns the number of distinct shards of a gradient."""
     if not isinstance(grad, DTensor):
         return 1
     placed = zip(grad.device_mesh.shape, grad.placements, strict=True)

@@ -1,8 +1,8 @@
-"""Pipelines, as a run with `pp` in its plan has them, and as HaiScale did.
+"""Pipeline parallelism for plans with `pp`, and replacements for HaiScale's pipeline classes.
 
     from firefly.scale.pipeline import GPipe, PipeDream, Interleaved1F1B, partition, make_subgroups
 
-are HaiScale's names; a run needs none of them.
+These are HaiScale's names. A run with a plan needs none of them.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -23,16 +23,25 @@ from .engine import Engine
 from .plan import PlanError
 from .schedule import Schedule, gpipe, interleaved, one_forward_one_backward, zero_bubble
 from .stages import Call
-from .step import called
-from .tensor import whole
-from .tree import cut_out, map_tensors, samples_in, tensors
+from .step import model_call
+from .tensor import full_tensors
+from .tree import count_samples, map_tensors, slice_batch, tensors
 
 if TYPE_CHECKING:
     from .run import Run
 
-__all__ = ["GPipe", "Interleaved1F1B", "NotAlone", "PipeDream", "Pipeline", "cut", "make_subgroups", "partition"]
+__all__ = [
+    "GPipe",
+    "Interleaved1F1B",
+    "PipeDream",
+    "Pipeline",
+    "PipelineCallError",
+    "make_subgroups",
+    "partition",
+    "split",
+]
 
-# By the plan's setting: what makes the schedule, and how many stages each rank has.
+# For each `schedule` setting: the schedule's factory and the number of stages per rank.
 SCHEDULES: dict[str, tuple[Callable[[int, int], Schedule], int]] = {
     "gpipe": (gpipe, 1),
     "1f1b": (one_forward_one_backward, 1),
@@ -41,17 +50,17 @@ SCHEDULES: dict[str, tuple[Callable[[int, int], Schedule], int]] = {
 }
 
 
-class NotAlone(PlanError, RuntimeError):
-    """A loop that calls a model of which this rank has a part."""
+class PipelineCallError(PlanError, RuntimeError):
+    """A direct call, with gradients, of a model that is split into pipeline stages."""
 
 
-def cut(run: "Run", model: nn.Module) -> list[nn.Module]:
-    """This rank's stages of the model, for a run with `pp`."""
+def split(run: "Run", model: nn.Module) -> list[nn.Module]:
+    """Returns this rank's stages of the model."""
     ranks, rank = run.plan.pp, run.mesh["pp"].get_local_rank()
     total = ranks * SCHEDULES[run.plan.schedule][1]
-    parts = stages.cut(model, total, range(rank, total, ranks))
+    parts = stages.split(model, total, range(rank, total, ranks))
     if run.plan.tp > 1:
-        # What comes from another stage is whole, and so must be the gradient that goes back.
+        # Activations from another stage are replicated, and so must be the gradients that go back.
         mesh = run.mesh["tp"]
         for part in parts:
             part.register_forward_pre_hook(
@@ -61,7 +70,7 @@ def cut(run: "Run", model: nn.Module) -> list[nn.Module]:
 
 
 class Pipeline:
-    """What `run.step` does when the plan has `pp`."""
+    """The implementation of `run.step` for plans with `pp`."""
 
     def __init__(self, run: "Run", loss: Callable[[Any, Any], torch.Tensor] | None) -> None:
         self._run, self._loss = run, loss
@@ -79,7 +88,7 @@ class Pipeline:
         return loss
 
     def calls(self, batch: Any) -> list[Call]:
-        """The batch in microbatches."""
+        """Splits the batch into microbatches."""
         part = self._run._part
         if self._run.plan.ep > 1 and part.size % part.ranks:
             # Ranks would exchange tokens for different numbers of microbatches.
@@ -87,47 +96,49 @@ class Pipeline:
                 f"ep={self._run.plan.ep} with pp={self._run.plan.pp} needs batches that dp={part.ranks} divides, and this one has "
                 f"{part.size} samples: choose another size, and drop_last=True in run.batches"
             )
-        samples, most = samples_in(batch), self._run.plan.microbatch
+        samples, most = count_samples(batch), self._run.plan.microbatch
         pieces = microbatches(samples, -(-samples // most) if most else min(samples, 2 * self._group.size()))
-        return [self._call(cut_out(batch, piece), piece, samples) for piece in pieces]
+        return [self._call(slice_batch(batch, piece), piece, samples) for piece in pieces]
 
     def _call(self, batch: Any, piece: range, samples: int) -> Call:
         """One microbatch. Their losses add up to what this rank contributes to the mean over the ranks."""
         share = self._run.weight * len(piece) / samples
-        args, kwargs, loss_of = called(batch, self._loss)
+        args, kwargs, loss_of = model_call(batch, self._loss)
         begin = partial(self._run.seed, piece.start)
-        return Call(args, kwargs, lambda output: loss_of(whole(output)) * share, begin)
+        return Call(args, kwargs, lambda output: loss_of(full_tensors(output)) * share, begin)
 
 
 def microbatches(samples: int, wanted: int) -> list[range]:
-    """About as many as `wanted`, and no larger ones: of one size if that can be, else with a smaller one at the end,
-    which goes through the pipeline by itself."""
+    """Returns about `wanted` microbatches, none larger than that number implies. They have equal sizes if possible.
+    Otherwise a smaller last one goes through the pipeline separately."""
     number = next((number for number in range(wanted, 2 * wanted) if samples % number == 0), wanted)
     size = -(-samples // number)
     return [range(first, min(first + size, samples)) for first in range(0, samples, size)]
 
 
 class Stages(nn.ModuleList):
-    """A rank's stages as one module, whose parameters have their names in the whole model. Called, it gives the whole
-    model's output."""
+    """A rank's stages as one module, with the parameter names of the full model. Calling it returns the full model's
+    output."""
 
     def __init__(self, parts: Sequence[nn.Module], engine: Engine, group: dist.ProcessGroup) -> None:
         super().__init__(parts)
         self._engine, self._group = engine, group
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
-        """On all ranks, which all call it with the same."""
+        """Returns the output on all ranks, which must pass the same arguments."""
         if torch.is_grad_enabled():
-            raise NotAlone("with pp, run.step(batch) trains; to evaluate, call the model under torch.no_grad()")
+            raise PipelineCallError(
+                "with pp, run.step(batch) trains; to evaluate, call the model under torch.no_grad()"
+            )
         outputs: list[Any] = []
 
         def finish(output: Any) -> torch.Tensor:
-            outputs[:] = [whole(output)]
+            outputs[:] = [full_tensors(output)]
             return torch.zeros(())
 
         self._engine.evaluate([Call(args, kwargs, finish)])
         last = self._group.size() - 1
-        # What it looks like first, then the numbers.
+        # Broadcast the structure first, then the data.
         like = [map_tensors(lambda each: each.to("meta"), output) for output in outputs] or [None]
         dist.broadcast_object_list(like, group=self._group, group_src=last)
         device = next(self.parameters()).device
@@ -141,7 +152,7 @@ class Stages(nn.ModuleList):
             yield from part.named_modules(memo, prefix, remove_duplicate)
 
     def named_parameters(self, *args: Any, **kwargs: Any) -> Any:
-        """What two stages have is called as on the first of them: in a whole model it has that name alone."""
+        """A tied parameter has its name in the first stage, as in the full model."""
         names = {tie.names[1]: tie.names[0] for tie in stages.ties(next(iter(self)))}
         for name, param in super().named_parameters(*args, **kwargs):
             yield names.get(name, name), param
@@ -150,21 +161,22 @@ class Stages(nn.ModuleList):
         return {name: value for part in self for name, value in part.state_dict(*args, **kwargs).items()}
 
     def load_state_dict(self, state_dict: Mapping[str, Any], strict: bool = True, assign: bool = False) -> Any:
-        """Takes what this rank's stages have from the state of the whole model."""
+        """Loads this rank's stages from the full model's state."""
         for part in self:
             mine = {name: state_dict[name] for name in part.state_dict() if name in state_dict}
             part.load_state_dict(mine, strict, assign)
 
 
 class _HaiScale(nn.Module):
-    """What HaiScale's pipelines have in common: they are given this rank's part of the model and its inputs, on every
-    rank, and the last rank gets what comes out."""
+    """The base of HaiScale's pipelines. Every rank passes its part of the model and the inputs. The last rank gets
+    the output."""
 
     _schedule: Callable[[int, int], Schedule]
 
     def __init__(self, module: Any, chunks: int, process_group: dist.ProcessGroup | None = None) -> None:
-        """
-        module  what `partition` returned, perhaps in a DistributedDataParallel
+        """Builds the pipeline.
+
+        module  the result of `partition`, optionally wrapped in DistributedDataParallel
         chunks  the number of microbatches
         """
         super().__init__()
@@ -180,13 +192,13 @@ class _HaiScale(nn.Module):
         return self._run(inputs, self._engine.evaluate, lambda output, at: torch.zeros(()))[1]
 
     def forward_backward(self, *inputs: Any, criterion: Callable[..., torch.Tensor], labels: Sequence[Any] = ()) -> Any:
-        """The losses of the microbatches and the output, on the last rank; (None, None) on the others. Gradients are
-        summed over the microbatches: `criterion(output, *labels)` divides by their number, if they should be a mean."""
+        """Returns the microbatch losses and the output on the last rank, and (None, None) on the others. Gradients
+        are summed over microbatches. For a mean, divide by their number in `criterion(output, *labels)`."""
 
         def loss(output: Any, at: int) -> torch.Tensor:
-            return criterion(output, *cut_out(tuple(labels), pieces[at]))
+            return criterion(output, *slice_batch(tuple(labels), pieces[at]))
 
-        pieces = self._pieces(inputs)
+        pieces = self._split(inputs)
         losses, output = self._run(inputs, self._engine.train, loss)
         return (torch.stack(losses), output) if losses else (None, None)
 
@@ -198,27 +210,27 @@ class _HaiScale(nn.Module):
             return loss(output, at)
 
         calls = [
-            Call(cut_out(inputs, piece), {}, partial(finish, at=at), checkpoint=self._computes_again(at))
-            for at, piece in enumerate(self._pieces(inputs))
+            Call(slice_batch(inputs, piece), {}, partial(finish, at=at), checkpoint=self._recomputes(at))
+            for at, piece in enumerate(self._split(inputs))
         ]
         result = how(calls)
         if not outputs:
             return result, None
         return result, tree_map(lambda *parts: torch.cat(parts), *(outputs[at] for at in sorted(outputs)))
 
-    def _pieces(self, inputs: Any) -> list[range]:
-        samples = samples_in(inputs)
+    def _split(self, inputs: Any) -> list[range]:
+        samples = count_samples(inputs)
         if samples % self._chunks:
             raise ValueError(f"{samples} samples cannot be split into {self._chunks} equal chunks")
         return microbatches(samples, self._chunks)
 
-    def _computes_again(self, at: int) -> bool:
+    def _recomputes(self, at: int) -> bool:
         return False
 
 
 class GPipe(_HaiScale):
-    """`checkpoint` says for which microbatches activations are not kept but computed again: "always", "except_last" or
-    "never"."""
+    """The GPipe schedule. `checkpoint` selects the microbatches whose activations are recomputed: "always",
+    "except_last" or "never"."""
 
     _schedule = staticmethod(gpipe)
 
@@ -228,7 +240,7 @@ class GPipe(_HaiScale):
             raise ValueError(f"checkpoint must be always, except_last or never, not {checkpoint!r}")
         self._checkpoint = checkpoint
 
-    def _computes_again(self, at: int) -> bool:
+    def _recomputes(self, at: int) -> bool:
         return self._checkpoint == "always" or self._checkpoint == "except_last" and at < self._chunks - 1
 
 
@@ -239,7 +251,7 @@ class PipeDream(_HaiScale):
 
 
 class Interleaved1F1B(_HaiScale):
-    """1F1B with several parts of the model on each rank: what `partition(..., num_model_chunks=n)` returned."""
+    """1F1B with several stages per rank, from `partition(..., num_model_chunks=n)`."""
 
     def _schedule(self, ranks: int, microbatches: int) -> Schedule:
         return interleaved(ranks, microbatches, len(self.module))
@@ -248,14 +260,14 @@ class Interleaved1F1B(_HaiScale):
 def partition(
     model: nn.Module, rank: int, size: int, balance: Sequence[int] | None = None, num_model_chunks: int = 1
 ) -> Any:
-    """This rank's part of a model, or a list of as many as `num_model_chunks` says. `balance`: layers of each part."""
+    """Returns this rank's stage, or a list of `num_model_chunks` stages. `balance` gives the layers per stage."""
     total = size * num_model_chunks
-    parts = stages.cut(model, total, range(rank, total, size), balance)
+    parts = stages.split(model, total, range(rank, total, size), balance)
     return parts if num_model_chunks > 1 else parts[0]
 
 
 def make_subgroups(pp_size: int) -> tuple[dist.ProcessGroup, dist.ProcessGroup]:
-    """The ranks that have the same part of the model, and those that have the others: (dp_group, pp_group)."""
+    """Returns (dp_group, pp_group): the ranks with the same stage, and the ranks of this pipeline."""
     accelerator = torch.accelerator.current_accelerator(check_available=True)
     sizes = (pp_size, dist.get_world_size() // pp_size)
     mesh = init_device_mesh(accelerator.type if accelerator else "cpu", sizes, mesh_dim_names=("pp", "dp"))

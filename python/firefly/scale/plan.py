@@ -1,6 +1,6 @@
-"""How a model is spread over ranks: a plan is a value, read from a text such as `dp=auto tp=2 zero=3`.
+"""The parallelism settings of a run, parsed from a string such as `dp=auto tp=2 zero=3`.
 
-Needs neither torch nor a process group. docs/scale.md has the table of settings.
+This module needs neither torch nor a process group. docs/scale.md lists the settings.
 """
 
 import difflib
@@ -14,39 +14,40 @@ SCHEDULES = ("gpipe", "1f1b", "interleaved", "zero-bubble")
 
 
 class PlanError(ValueError):
-    """A plan that fits itself, the ranks or the model not; the text begins with the setting that is to blame."""
+    """A plan that is inconsistent, or does not fit the ranks or the model. The message starts with the setting."""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """Sizes multiply to the number of ranks. Ranks that differ in `tp` alone are neighbours, those of `pp` far apart."""
+    """Parallel sizes, whose product is the number of ranks. `tp` ranks are adjacent, and `pp` ranks are furthest
+    apart."""
 
     dp: int = 0
-    """Ranks that work on other samples; 0, in text `auto`, is what the other sizes leave."""
+    """Data-parallel size. 0 (`auto`) takes the ranks that the other sizes leave."""
     tp: int = 1
-    """Ranks that share each large matrix, and the sequence between them."""
+    """Tensor-parallel size: ranks that shard each large matrix, and the sequence between matrices."""
     pp: int = 1
-    """Stages, one after the other, that the layers are cut into."""
+    """Number of pipeline stages."""
     ep: int = 1
-    """Of the `dp` ranks, how many share the experts of a layer."""
+    """Expert-parallel size: how many of the `dp` ranks divide a layer's experts."""
     zero: int = 0
-    """What the `dp` ranks share instead of each having all: 1 optimizer states, 2 gradients too, 3 parameters too."""
+    """ZeRO stage: 1 shards optimizer state, 2 also gradients, 3 also parameters."""
     copies: int = 1
-    """With `zero`: copies of the shared state, each on neighbouring ranks (`copies=2` on two nodes: one on each)."""
+    """With `zero`: replicas of the sharded state, each on adjacent ranks (hybrid sharding)."""
     schedule: str = "1f1b"
-    """The order of a pipeline's work."""
+    """The pipeline schedule."""
     microbatch: int = 0
-    """Samples that a rank computes at once; 0, in text `auto`, is all of its part, or what the pipeline needs."""
+    """Samples that a rank computes at once. 0 (`auto`) is its whole part, or the size that a pipeline needs."""
     reproducible: bool = False
-    """The same bits on any number of ranks."""
+    """Bitwise identical results on any number of ranks."""
     seed: int = 0
-    """Of initial weights, dropout and the order of samples."""
+    """Seed of initial weights, dropout and sample order."""
 
     def __post_init__(self) -> None:
-        for name, least in _LEAST.items():
+        for name, minimum in _MINIMUM.items():
             number = getattr(self, name)
-            if not isinstance(number, int) or isinstance(number, bool) or number < least:
-                raise PlanError(f"{name} must be an integer of at least {least}, not {number!r}")
+            if not isinstance(number, int) or isinstance(number, bool) or number < minimum:
+                raise PlanError(f"{name} must be an integer of at least {minimum}, not {number!r}")
         if self.zero > 3:
             raise PlanError(f"zero must be 0, 1, 2 or 3, not {self.zero}")
         if self.schedule not in SCHEDULES:
@@ -58,7 +59,7 @@ class Plan:
 
     @classmethod
     def parse(cls, text: str) -> "Plan":
-        """The plan that `text` says; settings that it leaves out have their defaults."""
+        """Parses a plan. Omitted settings have their defaults."""
         values: dict[str, Any] = {}
         for word in text.replace(",", " ").split():
             name, equals, value = word.partition("=")
@@ -78,7 +79,7 @@ class Plan:
         return cls(**values)
 
     def __str__(self) -> str:
-        """What `parse` reads: the data-parallel size, and what is not the default."""
+        """The plan in the form that `parse` reads: `dp` and every setting that is not the default."""
         words = [f"dp={self.dp or 'auto'}"]
         for name, default in _DEFAULTS.items():
             value = getattr(self, name)
@@ -87,7 +88,7 @@ class Plan:
         return " ".join(words)
 
     def for_ranks(self, ranks: int) -> "Plan":
-        """This plan with `dp` known, or an error where it does not fit so many ranks."""
+        """Returns this plan with `dp` resolved. Raises `PlanError` if it does not fit the number of ranks."""
         others = self.tp * self.pp
         if self.dp and self.dp * others != ranks:
             raise PlanError(f"{self} needs {self.dp * others} ranks, but the job has {ranks}; use dp=auto")
@@ -102,7 +103,7 @@ class Plan:
                 raise PlanError(f"{name}={getattr(self, name)} does not divide dp={self.dp}")
 
 
-_LEAST = {"dp": 0, "tp": 1, "pp": 1, "ep": 1, "zero": 0, "copies": 1, "microbatch": 0, "seed": 0}
+_MINIMUM = {"dp": 0, "tp": 1, "pp": 1, "ep": 1, "zero": 0, "copies": 1, "microbatch": 0, "seed": 0}
 _DEFAULTS: Mapping[str, Any] = {field.name: field.default for field in fields(Plan)}
 _SWITCH = {"1": True, "true": True, "yes": True, "on": True, "0": False, "false": False, "no": False, "off": False}
 

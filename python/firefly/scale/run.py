@@ -1,4 +1,4 @@
-"""A run: the plan, the ranks, and what the training loop calls."""
+"""A training run: the plan, the ranks, and the methods that the training loop calls."""
 
 import os
 import sys
@@ -16,16 +16,16 @@ from firefly.data import Batches
 from .backward import InBackward
 from .canonical import Reproducible, digest
 from .ddp import inner
-from .experts import balance, layers
+from .experts import balance, moe_layers
 from .hang_watch import watch
-from .initial import give_from_first
-from .loop import Between
-from .memory import in_words, weights
+from .initial import broadcast_weights
+from .loop import Checkpointer
+from .memory import format_bytes, parameter_bytes
 from .norm import clip
 from .plan import Plan, PlanError
-from .shard import spread
+from .shard import shard_module
 from .step import Part, Worker
-from .tree import map_tensors, samples_in
+from .tree import count_samples, map_tensors
 from .watch import Parameters, Watch, names_of
 from .world import agree, expert_mesh, join, make_mesh
 
@@ -33,10 +33,10 @@ __all__ = ["Run", "start"]
 
 
 def start(plan: str | Plan | None = None, *, backend: str | None = None) -> "Run":
-    """Brings the ranks together: those of torchrun or `ff run`, or this process alone.
+    """Connects the ranks that torchrun or `ff run` started. Without a launcher, the run has one rank.
 
-    plan     text or `Plan`; by default FIREFLY_PLAN, or all ranks as `dp`
-    backend  of torch.distributed; by default ffreduce, and the accelerator's own for tensors on one
+    plan     a string or `Plan`; by default FIREFLY_PLAN, or all ranks as `dp`
+    backend  the torch.distributed backend; by default ffreduce, and the accelerator's own for tensors on one
     """
     text = os.environ.get("FIREFLY_PLAN", "") if plan is None else str(plan)
     device = join(backend)
@@ -47,7 +47,7 @@ def start(plan: str | Plan | None = None, *, backend: str | None = None) -> "Run
 
 @dataclass(frozen=True)
 class Trained:
-    """What one call of `Run.shard` has made."""
+    """The result of one `Run.shard` call."""
 
     model: nn.Module
     optimizer: torch.optim.Optimizer
@@ -56,13 +56,13 @@ class Trained:
 
 
 class Run:
-    """What `start` returns.
+    """A training run, as returned by `start`.
 
-    plan      with every size known
-    steps     how many are done, those before a restart too
-    mesh      a `DeviceMesh` with `dp`, and `pp` and `tp` where the plan has them
-    experts   the `dp` ranks as (`replicas`, `ep`), where the plan has `ep`
-    parts     the modules that this rank computes: the models, or its stages of a pipeline
+    plan      the plan, with `dp` resolved
+    steps     the number of completed steps, including those before a restart
+    mesh      a `DeviceMesh` with `dp`, and `pp` and `tp` if the plan has them
+    experts   the `dp` ranks as (`replicas`, `ep`), if the plan has `ep`
+    parts     the modules that this rank computes: the models, or its pipeline stages
     """
 
     def __init__(self, plan: Plan, device: torch.device) -> None:
@@ -70,23 +70,23 @@ class Run:
         self.mesh: DeviceMesh = make_mesh(plan, device)
         self.experts = expert_mesh(plan, self.mesh)
         self.parts: list[nn.Module] = []
-        self._bits = Reproducible(plan, self.mesh["dp"].get_group(), device) if plan.reproducible else None
+        self._reproducible = Reproducible(plan, self.mesh["dp"].get_group(), device) if plan.reproducible else None
         self._trained: list[Trained] = []
         self._pipeline: Any = None
         self._steps_in_backward = False
-        # The loop over `batches` that was gone on with last, if it is not over.
+        # The active `batches` loop, if any.
         self._loop: object = None
         self._rank = self.mesh["dp"].get_local_rank()
         self._part = Part(self._rank, plan.dp, plan.dp, plan.seed)
         # Whether a batch came from `batches` and waits for its step; how many samples of others had theirs.
         self._given, self._others = False, 0
-        # So that every rank makes the same model.
+        # Every rank must build the same model.
         torch.manual_seed(plan.seed)
 
     @property
     def last(self) -> bool:
         """Whether `optimizer.step()` takes a step now: with `reproducible`, after the last microbatch of a batch."""
-        return self._bits is None or self._bits.last
+        return self._reproducible is None or self._reproducible.last
 
     @property
     def weight(self) -> float:
@@ -112,21 +112,21 @@ class Run:
             )
         if not any(param.requires_grad for param in model.parameters()):
             raise ValueError(f"{type(model).__name__} has nothing to train, so it needs no run.shard: call it as it is")
-        if self._trained and (self._bits or self.plan.pp > 1):
-            word = "reproducible" if self._bits else f"pp={self.plan.pp}"
+        if self._trained and (self._reproducible or self.plan.pp > 1):
+            word = "reproducible" if self._reproducible else f"pp={self.plan.pp}"
             raise PlanError(f"{word} supports only one model, but run.shard was called again; use dp, tp or zero")
         if isinstance(optimizer, InBackward):
             optimizer.check(self.plan)
-        give_from_first(model)
+        broadcast_weights(model)
         worker = None
         if self.plan.pp > 1:
             from . import pipeline
 
-            parts = self.parts = [self._spread(part) for part in pipeline.cut(self, model)]
+            parts = self.parts = [self._shard_module(part) for part in pipeline.split(self, model)]
             self._pipeline = pipeline.Pipeline(self, loss)
             model = self._pipeline.model
         else:
-            model = self._spread(model)
+            model = self._shard_module(model)
             parts = [model]
             self.parts += parts
             worker = Worker(model, self.plan, loss)
@@ -139,13 +139,13 @@ class Run:
         watch = Watch(names, self.device, everywhere=alike)
         parts[-1].register_forward_hook(lambda module, inputs, output: watch.output(output))
         made.register_step_pre_hook(watch)
-        if layers(*parts):
+        if moe_layers(*parts):
             made.register_step_post_hook(lambda *_: balance(parts, self.mesh["dp"].get_group()))
-        if self._bits:
-            self._bits.attach(model, made)
+        if self._reproducible:
+            self._reproducible.attach(model, made)
         self._trained.append(Trained(model, made, parts, worker))
         if dist.get_rank() == 0:
-            held = in_words(weights(parts))
+            held = format_bytes(parameter_bytes(parts))
             print(
                 f"firefly.scale: {self.plan}, {dist.get_world_size()} ranks, {held} of weights on each", file=sys.stderr
             )
@@ -174,21 +174,21 @@ class Run:
         outer, this = self._loop, object()
         if outer and checkpoints is not None:
             raise ValueError("this run.batches loop is nested; pass `checkpoints` only to the outer loop")
-        kept = self._keep() if outer else None
-        bits = None if outer else self._bits
-        place, parts = bits.divide(batch_size) if bits else (self._rank, self.plan.dp)
+        restore = self._save_position() if outer else None
+        reproducible = None if outer else self._reproducible
+        place, parts = reproducible.divide(batch_size) if reproducible else (self._rank, self.plan.dp)
         data = Batches(dataset, batch_size, seed=self.plan.seed, rank=place, ranks=parts, **loader)
-        if bits:
-            also = {**(also or {}), "reproducible": bits.conditions}
+        if reproducible:
+            also = {**(also or {}), "reproducible": reproducible.conditions}
         state: dict[str, Any] = {"data": data, **({"also": dict(also)} if also else {}), **self._state()}
-        between = None if outer else Between(checkpoints, every, state, still=not self._steps_in_backward)
-        steps = between.restore() if between else 0
+        checkpointer = None if outer else Checkpointer(checkpoints, every, state, still=not self._steps_in_backward)
+        steps = checkpointer.restore() if checkpointer else 0
         try:
             while data.epoch < epochs:
                 first = data.position
                 for batch in data:
                     batch = map_tensors(lambda each: each.to(self.device, non_blocking=True), batch)
-                    for part in self._parts(data, first, bits):
+                    for part in self._parts(data, first, reproducible):
                         self._loop, self.steps, self._part, self._given = this, steps, part, True
                         for each in self._trained:
                             if each.worker:
@@ -198,18 +198,18 @@ class Run:
                     if data.position > first:
                         first = data.position
                         steps += 1
-                        if between:
+                        if checkpointer:
                             self._loop, self.steps = this, steps
-                            between.after(steps)
+                            checkpointer.after(steps)
             self.steps = steps
-            if between:
-                between.finish(steps)
+            if checkpointer:
+                checkpointer.finish(steps)
         finally:
             # Unless the other loop has gone on meanwhile.
             if self._loop is this:
                 self._loop = outer
-                if kept:
-                    kept()
+                if restore:
+                    restore()
 
     def step(self, batch: Any, *, clip: float | None = None) -> torch.Tensor:
         """Forward, backward and the optimizer's step, under any plan. The mean loss of all ranks, without its graph;
@@ -224,9 +224,9 @@ class Run:
                 else "call run.shard(model, optimizer) before run.step(batch)"
             )
         (trained,) = self._trained
-        if not self._given and not self._bits:
+        if not self._given and not self._reproducible:
             # Not from `batches`: all ranks have as many samples.
-            size = samples_in(batch) * self.plan.dp
+            size = count_samples(batch) * self.plan.dp
             self._part = Part(self._rank, self.plan.dp, size, self.plan.seed, -1, self._others)
             self._others += size
         self._given = False
@@ -234,8 +234,8 @@ class Run:
             loss = trained.worker.backward(batch, self._part, self.seed)
         else:
             loss = self._pipeline.step(batch)
-        loss = loss / (self.weight if self._bits else self.plan.dp)
-        together = self.plan.dp > 1 and not self._bits
+        loss = loss / (self.weight if self._reproducible else self.plan.dp)
+        together = self.plan.dp > 1 and not self._reproducible
         work = dist.all_reduce(loss, group=self.mesh["dp"].get_group(), async_op=True) if together else None
         if clip is not None:
             self.clip(clip)
@@ -246,25 +246,27 @@ class Run:
         return loss
 
     def clip(self, most: float, model: nn.Module | None = None) -> torch.Tensor:
-        """torch's `clip_grad_norm_`, which does not know of gradients on other ranks. The norm before.
+        """Clips the global gradient norm to `most`, and returns the norm before clipping.
 
-        model  one that `shard` has returned, where it was given several; by default all together
+        torch's `clip_grad_norm_` sees only one rank's gradients.
+
+        model  one of several models that `shard` returned; by default all together
         """
-        if self._bits:
-            return self._bits.clip(most)
+        if self._reproducible:
+            return self._reproducible.clip(most)
         parts = self.parts if model is None or self.plan.pp > 1 else [model]
         return clip(parts, self.plan, most, self.mesh["pp"].get_local_rank() if self.plan.pp > 1 else 0)
 
     def seed(self, first: int, stage: int = 0) -> None:
-        """Seeds torch's generators for the samples of this rank's part from the `first`-th on, in a pipeline's stage."""
+        """Seeds torch's generators for this rank's samples from index `first`, in a pipeline stage."""
         seed = self._part.random_seed(first) + stage
-        # torch.manual_seed would look for every kind of device, which takes a hundred times as long.
+        # torch.manual_seed probes every device type, which takes a hundred times as long.
         torch.default_generator.manual_seed(seed)
         if self.device.type != "cpu":
             torch.get_device_module(self.device).manual_seed(seed)
 
     def digest(self) -> str:
-        """Of all parameters, buffers and states of the optimizer: equal bits, equal text. To be called by all ranks."""
+        """Returns a hash of all parameters, buffers and optimizer state. All ranks must call it."""
         if not self._trained:
             raise RuntimeError("call run.shard(model, optimizer) before run.digest()")
         state = {}
@@ -277,14 +279,14 @@ class Run:
         return digest(state)
 
     def _state(self) -> dict[str, Any]:
-        """What a checkpoint holds of the models."""
+        """The models and optimizers, by their names in a checkpoint."""
         return {
             _nth(name, number): value
             for number, trained in enumerate(self._trained, 1)
             for name, value in (("model", trained.model), ("optimizer", trained.optimizer))
         }
 
-    def _keep(self) -> Callable[[], None]:
+    def _save_position(self) -> Callable[[], None]:
         """Takes note of where the loop stands whose body begins another one, for an evaluation perhaps. The result
         brings the run back there."""
         generators = [torch.default_generator]
@@ -293,7 +295,7 @@ class Run:
         before = [generator.get_state() for generator in generators]
         steps, part, given, weight = self.steps, self._part, self._given, self.weight
 
-        def back() -> None:
+        def restore() -> None:
             self.steps, self._part, self._given = steps, part, given
             for generator, state in zip(generators, before, strict=True):
                 generator.set_state(state)
@@ -301,16 +303,16 @@ class Run:
                 if trained.worker:
                     trained.worker.weight = weight
 
-        return back
+        return restore
 
-    def _parts(self, data: Batches, first: int, bits: Reproducible | None) -> Iterator[Part]:
+    def _parts(self, data: Batches, first: int, reproducible: Reproducible | None) -> Iterator[Part]:
         """What a batch that has come is of the one from the `first`-th sample on."""
-        if bits:
-            return bits.microbatches(data.size, data.epoch, first)
+        if reproducible:
+            return reproducible.microbatches(data.size, data.epoch, first)
         return iter([Part(self._rank, self.plan.dp, data.size, self.plan.seed, data.epoch, first)])
 
-    def _spread(self, module: nn.Module) -> nn.Module:
-        return spread(module, self.plan, self.mesh, self.device, self.experts)
+    def _shard_module(self, module: nn.Module) -> nn.Module:
+        return shard_module(module, self.plan, self.mesh, self.device, self.experts)
 
 
 def _nth(name: str, number: int) -> str:

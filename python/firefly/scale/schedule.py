@@ -1,9 +1,8 @@
-"""Pipeline schedules as values: what each rank computes, in which order. Nothing here needs torch.
+"""Pipeline schedules as values: the ordered actions of each rank. This module does not need torch.
 
-A model is cut into stages; `chunks` of them lie on each rank, stage s on rank s % ranks. The functions that
-make schedules play them while they do, so that each rank takes what is ready at its turn. `play` checks any
-schedule, also one written by hand: it finds what is missing, what comes twice and what can never begin, and
-measures idle time and memory.
+Each rank has `chunks` stages, and stage s is on rank s % ranks. The schedule factories simulate the pipeline, so that
+each rank takes an action that is ready. `play` validates any schedule, including a handwritten one. It finds missing
+actions, duplicates and deadlocks, and measures idle time and memory.
 """
 
 from collections.abc import Sequence
@@ -11,8 +10,8 @@ from dataclasses import dataclass
 from itertools import product
 from typing import Literal, NamedTuple, NoReturn
 
-# Forward; backward as a whole; its two halves: for the stage's inputs, on which the stage before it waits, and for
-# its weights, on which nobody waits.
+# F: forward. B: full backward. I: backward for the inputs, which the previous stage waits for. W: backward for the
+# weights, which no stage waits for.
 Kind = Literal["F", "B", "I", "W"]
 HALVES: dict[Kind, tuple[Kind, ...]] = {"F": ("F",), "B": ("I", "W"), "I": ("I",), "W": ("W",)}
 
@@ -28,7 +27,7 @@ class Action(NamedTuple):
 
 @dataclass(frozen=True)
 class Schedule:
-    """`actions[r]` is what rank r does, in order."""
+    """`actions[r]` lists the actions of rank r, in order."""
 
     actions: tuple[tuple[Action, ...], ...]
     stages: int
@@ -41,11 +40,10 @@ class ScheduleError(ValueError):
 
 @dataclass(frozen=True)
 class Played:
-    """What a run of a schedule takes, in the unit of the costs it was played with."""
+    """The cost of a schedule, in the unit of the costs given to `play`."""
 
     time: float
-    # For each rank: the time in which it computes nothing, and the most microbatches of which it holds
-    # activations at once, each stage counted for itself.
+    # For each rank: its idle time, and the peak number of (stage, microbatch) activations that it holds.
     idle: tuple[float, ...]
     held: tuple[int, ...]
 
@@ -76,10 +74,11 @@ def interleaved(ranks: int, microbatches: int, chunks: int = 2) -> Schedule:
 
 
 def zero_bubble(ranks: int, microbatches: int, chunks: int = 1) -> Schedule:
-    """Backward in two halves: the one for the weights waits until a rank has nothing else to do.
+    """A split backward pass: the half for the weights runs when a rank would otherwise be idle.
 
-    Idle for a third of 1F1B's time where the three passes cost the same, and no rank holds more than the first
-    one does there."""
+    If the three passes cost the same, the idle time is a third of 1F1B's. No rank holds more activations than the first
+    rank of 1F1B.
+    """
     _check_sizes(ranks, microbatches, chunks)
     return _arranged(ranks, microbatches, chunks, split=True)
 
@@ -88,9 +87,9 @@ def play(schedule: Schedule, forward: float = 1, inputs: float = 1, weights: flo
     """Runs a schedule with the given costs of each pass of a stage; raises `ScheduleError` if it cannot end."""
     stages, microbatches = schedule.stages, schedule.microbatches
     cost = {"F": forward, "B": inputs + weights, "I": inputs, "W": weights}
-    _check_places(schedule)
+    _check_placement(schedule)
     ranks = len(schedule.actions)
-    # When each pass of (stage, microbatch) ended. What a whole backward does ends both halves.
+    # The end time of each pass of (stage, microbatch). A full backward ends both halves.
     ends: dict[Kind, list[float | None]] = {kind: [None] * (stages * microbatches) for kind in ("F", "I", "W")}
     clock, busy = [0.0] * ranks, [0.0] * ranks
     held, peak = [0] * ranks, [0] * ranks
@@ -142,7 +141,7 @@ def play(schedule: Schedule, forward: float = 1, inputs: float = 1, weights: flo
 
 
 def _explain(schedule: Schedule, done: Sequence[int]) -> NoReturn:
-    """Says why a schedule of which the ranks have `done` so many actions does not go on."""
+    """Raises the reason why a schedule stalls after each rank's first `done` actions."""
     planned = {
         (half, a.stage, a.microbatch) for actions in schedule.actions for a in actions for half in HALVES[a.kind]
     }
@@ -155,19 +154,19 @@ def _explain(schedule: Schedule, done: Sequence[int]) -> NoReturn:
 
 
 def _arranged(ranks: int, microbatches: int, chunks: int, split: bool) -> Schedule:
-    """Plays a pipeline whose passes cost the same, and writes down what each rank takes: a forward pass if it may,
-    else a backward pass, else what is left for the weights."""
+    """Simulates a pipeline with equal pass costs, and records the actions. A rank prefers a forward pass, then a
+    backward pass, then a deferred weight pass."""
     stages, never = ranks * chunks, 1 << 62
-    # How many forward passes a rank may be ahead of its backward passes: with fewer it would wait for the ranks after
-    # it, with more it would keep those before it waiting. And what it may hold with those that wait for `W`.
+    # `lead` limits how far forward passes run ahead of backward passes. With less, a rank waits for later ranks; with
+    # more, it delays earlier ones. `max_held` also counts activations that wait for `W`.
     if chunks == 1:
         lead = [ranks - rank for rank in range(ranks)]
     else:
         lead = [2 * (ranks - rank - 1) + (chunks - 1) * ranks + 1 for rank in range(ranks)]
-    room = lead[0]
+    max_held = lead[0]
     forward, inputs = [never] * (stages * microbatches), [never] * (stages * microbatches)
-    nexts = [_turns(rank, ranks, microbatches, range(chunks)) for rank in range(ranks)]
-    backs = [_turns(rank, ranks, microbatches, range(chunks)[::-1]) for rank in range(ranks)]
+    nexts = [_pass_order(rank, ranks, microbatches, range(chunks)) for rank in range(ranks)]
+    backs = [_pass_order(rank, ranks, microbatches, range(chunks)[::-1]) for rank in range(ranks)]
     later: list[list[tuple[int, int]]] = [[] for _ in range(ranks)]
     actions: list[list[Action]] = [[] for _ in range(ranks)]
     free, begun, held = [0] * ranks, [0] * ranks, [0] * ranks
@@ -176,7 +175,7 @@ def _arranged(ranks: int, microbatches: int, chunks: int, split: bool) -> Schedu
         for rank in range(ranks):
             if free[rank] > now:
                 continue
-            if nexts[rank] and begun[rank] < lead[rank] and held[rank] < room:
+            if nexts[rank] and begun[rank] < lead[rank] and held[rank] < max_held:
                 stage, microbatch = nexts[rank][-1]
                 at = stage * microbatches + microbatch
                 if stage == 0 or forward[at - microbatches] <= now:
@@ -193,7 +192,7 @@ def _arranged(ranks: int, microbatches: int, chunks: int, split: bool) -> Schedu
                     backs[rank].pop()
                     left -= 1
                     begun[rank] -= 1
-                    # Nobody waits for the first stage's inputs.
+                    # No stage waits for the first stage's input gradients.
                     halves = split and stage > 0
                     free[rank] = inputs[at] = now + (1 if halves else 2)
                     if halves:
@@ -211,20 +210,20 @@ def _arranged(ranks: int, microbatches: int, chunks: int, split: bool) -> Schedu
     return Schedule(tuple(map(tuple, actions)), stages, microbatches)
 
 
-def _turns(rank: int, ranks: int, microbatches: int, chunks: Sequence[int]) -> list[tuple[int, int]]:
-    """The rank's (stage, microbatch) in their order, last first: as many microbatches as there are ranks go
-    through one chunk, then through the next."""
-    turns = [
+def _pass_order(rank: int, ranks: int, microbatches: int, chunks: Sequence[int]) -> list[tuple[int, int]]:
+    """Returns the rank's (stage, microbatch) pairs in reverse order. Groups of `ranks` microbatches pass through one
+    chunk, then through the next."""
+    order = [
         (chunk * ranks + rank, microbatch)
         for first in range(0, microbatches, ranks)
         for chunk in chunks
         for microbatch in range(first, min(first + ranks, microbatches))
     ]
-    return turns[::-1]
+    return order[::-1]
 
 
-def _check_places(schedule: Schedule) -> None:
-    """Raises where two ranks compute one stage, or a rank one that there is not."""
+def _check_placement(schedule: Schedule) -> None:
+    """Raises if two ranks compute one stage, or if an action is out of range."""
     owner: dict[int, int] = {}
     for rank, actions in enumerate(schedule.actions):
         stages, microbatches = {action.stage for action in actions}, {action.microbatch for action in actions}

@@ -10,28 +10,28 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
 
 from .ddp import DistributedDataParallel
-from .experts import average, not_for_ddp, set_aside, share_out
+from .experts import ddp_ignored, shard_experts, sync_expert_gradients, without_experts
 from .initial import materialize
 from .plan import Plan
-from .tensor import cuts_of, name_misfits, parallelize, place_gradients, take_whole, whole
+from .tensor import explain_errors, full_tensors, parallelize, place_gradients, replicate_inputs, shard_dims
 from .tree import Flat
 
-__all__ = ["spread", "units"]
+__all__ = ["shard_module", "units"]
 
 # A layer with a smaller part of the parameters is exchanged together with those around it.
-_SMALLEST_UNIT = 1 / 1000
+_MIN_UNIT_FRACTION = 1 / 1000
 
 
-def spread(
+def shard_module(
     module: nn.Module, plan: Plan, mesh: DeviceMesh, device: torch.device, experts: DeviceMesh | None = None
 ) -> nn.Module:
     """`module` with each rank holding what the plan says. Weights on the meta device are made on the way."""
     if experts is not None:
-        share_out(module, plan, experts)
+        shard_experts(module, plan, experts)
     cuts: dict[str, int] = {}
     if plan.tp > 1:
-        with set_aside(module, mesh["tp"]) as rest:
-            cuts = cuts_of(rest, plan.tp)
+        with without_experts(module, mesh["tp"]) as rest:
+            cuts = shard_dims(rest, plan.tp)
     # What one rank alone has cannot be shared.
     shared = plan.zero > 0 and plan.dp > 1
     # Unit by unit, so that no rank ever holds the whole of a model that it could not hold.
@@ -39,10 +39,10 @@ def spread(
         materialize(unit, name, plan.seed, device, module)
         if plan.tp > 1:
             inside = [cut for cut in cuts if cut == name or not name or cut.startswith(f"{name}.")]
-            with set_aside(unit, mesh["tp"]) as rest:
+            with without_experts(unit, mesh["tp"]) as rest:
                 parallelize(rest, mesh["tp"], {cut[len(name) :].lstrip("."): cuts.pop(cut) for cut in inside})
         if experts is not None:
-            average(unit, plan, experts)
+            sync_expert_gradients(unit, plan, experts)
         if shared:
             dp = mesh["copies", "shard"] if plan.copies > 1 else mesh["dp"]
             # torch looks for tensors in lists and the like, not in objects, and gradients that it does not find are lost.
@@ -50,17 +50,17 @@ def spread(
             fully_shard(unit, mesh=dp, reshard_after_forward=plan.zero == 3)
             unit.register_forward_hook(lambda module, inputs, output: output.tree())
     if plan.tp > 1:
-        name_misfits(module, plan.tp)
+        explain_errors(module, plan.tp)
         if plan.pp == 1:
-            take_whole(module, mesh["tp"])
-        module.register_forward_hook(lambda module, inputs, output: whole(output))
+            replicate_inputs(module, mesh["tp"])
+        module.register_forward_hook(lambda module, inputs, output: full_tensors(output))
         if plan.dp == 1:
             place_gradients(module)
         elif not shared:
             replicate(module, mesh=mesh["dp"])
     elif plan.dp > 1 and not shared and plan.pp == 1:
         # (A pipeline averages its gradients itself.)
-        DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(module, not_for_ddp(module))
+        DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(module, ddp_ignored(module))
         group = mesh["dp"].get_group()
         return DistributedDataParallel(module, process_group=group, init_sync=False, gradient_as_bucket_view=True)
     return module
@@ -82,7 +82,7 @@ def units(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
                 params = Counter(id(param) for _, param in child.named_parameters(remove_duplicate=False))
                 size = sum(param.numel() for param in child.parameters())
                 if (
-                    size >= total * _SMALLEST_UNIT
+                    size >= total * _MIN_UNIT_FRACTION
                     and size
                     and all(uses[param] == count for param, count in params.items())
                 ):

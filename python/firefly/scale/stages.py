@@ -1,14 +1,14 @@
-"""Cuts a model into the stages of a pipeline, without its help.
+"""Pipeline stages of an unmodified model.
 
-What is cut is the model's list of layers: an `nn.Sequential`, or an `nn.ModuleList` that the model's own `forward`
-goes through. Each stage is the whole model, with the names of its parameters, but holds only its own layers; the
-first has what is computed before the list too, the last what comes after it. A stage runs the model's own `forward`:
+The model is split along its list of layers: an `nn.Sequential`, or a container that the model's `forward` iterates
+over. Each stage is a copy of the full model with the original parameter names, but holds only its own layers. The first
+stage also holds the modules before the list, and the last stage those after it. A stage runs the model's `forward`:
 
-* layers before its own are skipped, and what the stage before sent takes the place of their output;
-* at the first layer after its own it leaves `forward`, with what that layer was to be given.
+* Earlier layers are skipped, and the previous stage's activation replaces their output.
+* The first later layer ends `forward`, and its input becomes the stage's output.
 
-So every stage is given the batch, and computes for itself what needs no parameters: positions, masks, rotary
-embeddings. One tensor goes from stage to stage. A model that needs more is refused at its first batch.
+Every stage therefore gets the batch, and computes whatever needs no parameters: positions, masks, rotary embeddings.
+One tensor passes between stages. A model that needs more is rejected at its first batch.
 """
 
 import copy
@@ -27,34 +27,33 @@ from torch.utils.checkpoint import checkpoint
 
 from .plan import PlanError
 
-__all__ = ["Call", "Tie", "balanced", "cut", "ties"]
+__all__ = ["Call", "Tie", "balanced", "split", "ties"]
 
 
 @dataclass(frozen=True)
 class Call:
-    """One microbatch: what the model is called with, and what becomes of its output on the last stage."""
+    """One microbatch: the model's arguments, and the function that the last stage applies to the output."""
 
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
     finish: Callable[[Any], Any]
     begin: Callable[[int], None] = lambda stage: None
-    """Called with the stage's number before its forward pass: seeds random numbers."""
+    """Seeds random numbers. It is called with the stage's index before the forward pass."""
     checkpoint: bool = False
-    """Keeps no activations, and computes them again for the backward pass."""
+    """Whether activations are recomputed in the backward pass."""
 
 
 class Tie(NamedTuple):
-    """One parameter that two stages have, under these names; their gradients add."""
+    """A parameter that two stages share, with its name in each. Their gradients are summed."""
 
     stages: tuple[int, int]
     names: tuple[str, str]
 
 
-def cut(model: nn.Module, stages: int, mine: Sequence[int], balance: Sequence[int] | None = None) -> list[nn.Module]:
-    """The stages `mine` of `stages`. They are called with what the stage before gave, if there is one, and `call=Call`.
+def split(model: nn.Module, stages: int, mine: Sequence[int], balance: Sequence[int] | None = None) -> list[nn.Module]:
+    """Returns the stages with indices `mine`. Call each with the previous stage's output, if any, and `call=Call`.
 
-    balance  how many layers each stage gets; by default such that the largest stage has as few bytes of parameters
-             as can be
+    balance  the number of layers per stage; by default the split that minimises the largest stage's parameter bytes
     """
     name, ends = _choose(model, stages, balance)
     found = _ties(model, name, ends)
@@ -62,9 +61,9 @@ def cut(model: nn.Module, stages: int, mine: Sequence[int], balance: Sequence[in
 
 
 def ties(stage: nn.Module) -> list[Tie]:
-    """The parameters that two stages of the model have that `stage` was cut from."""
-    passage: Any = stage._passage
-    return passage.ties
+    """Returns all tied parameters of the model that `stage` belongs to."""
+    runner: Any = stage._runner
+    return runner.ties
 
 
 def _ties(model: nn.Module, name: str, ends: list[int]) -> list[Tie]:
@@ -86,7 +85,7 @@ def _ties(model: nn.Module, name: str, ends: list[int]) -> list[Tie]:
 
 
 def balanced(weights: Sequence[int], parts: int) -> list[int]:
-    """Where to cut a row of weights, so that the heaviest part is as light as can be: the end of each part."""
+    """Returns the end of each part in the split of `weights` that minimises the heaviest part."""
     sums = [0, *accumulate(weights)]
     best: list[tuple[int, list[int]]] = [(total, [end]) for end, total in enumerate(sums)]
     for part in range(1, parts):
@@ -100,7 +99,7 @@ def balanced(weights: Sequence[int], parts: int) -> list[int]:
 
 
 def _choose(model: nn.Module, stages: int, balance: Sequence[int] | None) -> tuple[str, list[int]]:
-    """The name of the list to cut and the end of each stage in it: the list that spreads the parameters best."""
+    """Returns the name of the layer list that balances the parameters best, and the end of each stage in it."""
     found: list[tuple[int, int, str, list[int]]] = []
     modules = dict(model.named_modules(remove_duplicate=False))
     sizes = {
@@ -127,8 +126,8 @@ def _choose(model: nn.Module, stages: int, balance: Sequence[int] | None) -> tup
 
 
 def _layer_of(modules: dict[str, nn.Module], name: str) -> dict[str, int]:
-    """For each module with parameters of its own: the layer in the list `name` that it goes with. What is made before
-    the list goes with the first, what is made after it with the last."""
+    """Maps each module with parameters to a layer of the list `name`. Modules before the list map to the first
+    layer, and modules after it to the last."""
     layers = {key: at for at, key in enumerate(modules[name]._modules)}
     prefix = f"{name}." if name else ""
     place, found = 0, {}
@@ -142,35 +141,35 @@ def _layer_of(modules: dict[str, nn.Module], name: str) -> dict[str, int]:
 
 
 def _stage(model: nn.Module, name: str, ends: Sequence[int], number: int, found: list[Tie]) -> nn.Module:
-    """A copy of the model that shares its parameters, as far as this stage needs them."""
+    """Returns a copy of the model that shares the parameters of this stage."""
     begin, end = ends[number : number + 2]
-    # Groups cannot be copied, and modules may know theirs.
+    # Modules may refer to process groups, which cannot be copied.
     groups = (ProcessGroup, DeviceMesh)
     attributes = [value for module in model.modules() for value in vars(module).values()]
     shared = [*model.parameters(), *(each for each in attributes if isinstance(each, groups))]
-    # Python's copies of tensors want their data, which a model that is only checked has not.
+    # `deepcopy` needs tensor data, which the fake tensors of a dry run lack.
     tensors = [*model.buffers(), *(each for each in attributes if isinstance(each, torch.Tensor))]
     copies = {id(each): each.clone() for each in tensors}
     stage = copy.deepcopy(model, copies | {id(each): each for each in shared})
     layers = stage.get_submodule(name)._modules
     last = list(layers)[end - 1]
-    passage = _Passage(
+    runner = _StageRunner(
         stage, number, layers[last], f"{name}.{last}".lstrip("."), receives=begin > 0, ends=end == len(layers)
     )
-    passage.ties = found
-    stage.__dict__["_passage"] = passage
+    runner.ties = found
+    stage.__dict__["_runner"] = runner
     for at, (key, layer) in enumerate(layers.items()):
         if layer is not None and not begin <= at < end:
-            layers[key] = _Elsewhere(layer, passage, enter=at == begin - 1, leave=at >= end)
-    # The layers elsewhere have no parameters any more, so what is left outside of the stage lies around the list.
+            layers[key] = _RemoteLayer(layer, runner, enter=at == begin - 1, leave=at >= end)
+    # Remote layers have no parameters now, so the remaining foreign ones are before or after the list.
     modules = dict(stage.named_modules(remove_duplicate=False))
     for owner, at in _layer_of(modules, name).items():
         if not begin <= at < end:
-            passage.absent.extend(_take_away(modules[owner], owner))
+            runner.absent.extend(_remove_parameters(modules[owner], owner))
     return stage
 
 
-class _Absent(NamedTuple):
+class _RemoteParameter(NamedTuple):
     """A parameter that another stage has."""
 
     owner: nn.Module
@@ -180,46 +179,45 @@ class _Absent(NamedTuple):
     name: str
 
 
-def _take_away(owner: nn.Module, name: str) -> Iterator[_Absent]:
-    """Takes a module's own parameters out of a stage."""
+def _remove_parameters(owner: nn.Module, name: str) -> Iterator[_RemoteParameter]:
+    """Removes a module's own parameters from a stage."""
     for key, param in list(owner._parameters.items()):
         if param is not None:
             del owner._parameters[key]
-            yield _Absent(owner, key, param.shape, param.dtype, f"{name}.{key}".lstrip("."))
+            yield _RemoteParameter(owner, key, param.shape, param.dtype, f"{name}.{key}".lstrip("."))
     # The stage that has the parameters saves these.
     owner._non_persistent_buffers_set = set(owner._buffers)
 
 
-class _Left(BaseException):
-    """Ends the model's `forward` behind the stage's last layer. No `Exception`, which a model might catch."""
+class _StageExit(BaseException):
+    """Ends the model's `forward` after the stage's last layer. It is not an `Exception`, which a model might catch."""
 
 
-class _Elsewhere(nn.Module):
-    """In the place of a layer that another stage has."""
+class _RemoteLayer(nn.Module):
+    """A placeholder for a layer of another stage."""
 
-    def __init__(self, layer: nn.Module, passage: "_Passage", enter: bool, leave: bool) -> None:
+    def __init__(self, layer: nn.Module, runner: "_StageRunner", enter: bool, leave: bool) -> None:
         super().__init__()
-        # Models ask their layers for settings, such as the kind of attention.
+        # Models read settings from their layers, such as the attention type.
         for key, value in vars(layer).items():
             if not key.startswith("_") and key not in ("forward", "training"):
                 setattr(self, key, value)
-        self._passage, self._enter, self._leave = passage, enter, leave
+        self._runner, self._enter, self._leave = runner, enter, leave
 
     def forward(self, hidden: Any, *_: Any, **__: Any) -> Any:
         if self._leave:
-            self._passage.left = hidden
-            raise _Left
-        return self._passage.received if self._enter else hidden
+            self._runner.left = hidden
+            raise _StageExit
+        return self._runner.received if self._enter else hidden
 
 
-class _Passage:
-    """What a stage has for `forward`: enters and leaves the model's own. Its first run finds out whether the model can
-    be cut there."""
+class _StageRunner:
+    """A stage's `forward`, which enters and leaves the model's own. The first run checks that the split is valid."""
 
     def __init__(self, stage: nn.Module, number: int, last: Any, name: str, receives: bool, ends: bool) -> None:
         self.forward, stage.forward, self.number = stage.forward, self.run, number
         self.model, self.last, self.name, self.receives, self.ends = type(stage).__name__, last, name, receives, ends
-        self.absent: list[_Absent] = []
+        self.absent: list[_RemoteParameter] = []
         self.ties: list[Tie] = []
         self.received: Any = None
         self.left: Any = None
@@ -228,14 +226,14 @@ class _Passage:
     def run(self, *received: Any, call: Call) -> Any:
         call.begin(self.number)
         if self.checked and call.checkpoint:
-            return checkpoint(self._through, received, call, use_reentrant=False)
+            return checkpoint(self._forward, received, call, use_reentrant=False)
         if self.checked:
-            return self._through(received, call)
-        zeros = self._fill_in(next(self.last.parameters(), torch.empty(0)).device)
+            return self._forward(received, call)
+        zeros = self._substitute_zeros(next(self.last.parameters(), torch.empty(0)).device)
         outputs: list[Any] = []
         watch = self.last.register_forward_hook(lambda module, inputs, output: outputs.append(output))
         try:
-            output = self._through(received, call)
+            output = self._forward(received, call)
         finally:
             watch.remove()
         if not self.ends and not (isinstance(output, torch.Tensor) and len(outputs) == 1 and output is outputs[0]):
@@ -243,16 +241,16 @@ class _Passage:
                 f"pp cannot split {self.model} after {self.name}: the layer's output must be one tensor that is passed "
                 "unchanged to the next layer"
             )
-        for variable in _variables(output):
+        for variable in _leaves(output):
             if variable in zeros:
                 raise PlanError(
                     f"pp cannot split {self.model} at {self.name}: {zeros[variable]} is needed on both sides"
                 )
-        # Without gradients nothing is seen of what depends on what.
+        # Dependencies are visible only with gradients enabled.
         self.checked = torch.is_grad_enabled()
         return output
 
-    def _through(self, received: tuple[Any, ...], call: Call) -> Any:
+    def _forward(self, received: tuple[Any, ...], call: Call) -> Any:
         if self.receives:
             (self.received,) = received
         try:
@@ -260,14 +258,14 @@ class _Passage:
             if not self.ends:
                 raise PlanError(f"pp cannot split {self.model}: its forward does not call the layer after {self.name}")
             return call.finish(output)
-        except _Left:
+        except _StageExit:
             return self.left
         finally:
             self.received = self.left = None
 
-    def _fill_in(self, device: torch.device) -> dict[torch.Tensor, str]:
-        """Gives the stage something in place of what it lacks, so that `forward` can compute what it then throws away.
-        It takes no memory, and whatever depends on it can be recognized."""
+    def _substitute_zeros(self, device: torch.device) -> dict[torch.Tensor, str]:
+        """Substitutes zeros for remote parameters, so that `forward` can compute values that it then discards. The
+        zeros take no memory, and reveal any result that depends on them."""
         zeros = {}
         with torch.enable_grad():
             for owner, key, shape, dtype, name in self.absent:
@@ -277,8 +275,8 @@ class _Passage:
         return zeros
 
 
-def _variables(output: Any) -> Iterator[torch.Tensor]:
-    """What an output was computed from and has a gradient."""
+def _leaves(output: Any) -> Iterator[torch.Tensor]:
+    """Yields the leaf tensors that an output's gradient reaches."""
     nodes = [each.grad_fn for each in tree_leaves(output) if isinstance(each, torch.Tensor) and each.grad_fn]
     seen = set(nodes)
     while nodes:

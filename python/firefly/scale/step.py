@@ -13,9 +13,9 @@ from firefly.data_order import Order, share
 
 from .ddp import DistributedDataParallel, inner
 from .plan import Plan
-from .tree import cut_out, map_tensors, tensors
+from .tree import map_tensors, slice_batch, tensors
 
-__all__ = ["Part", "Worker", "called"]
+__all__ = ["Part", "Worker", "model_call"]
 
 
 @dataclass(frozen=True)
@@ -55,7 +55,7 @@ class Part:
         return Order(self.seed, self.epoch).seed(~self.samples.start - at) >> 1
 
 
-def called(
+def model_call(
     batch: Any, loss: Callable[[Any, Any], torch.Tensor] | None
 ) -> tuple[tuple[Any, ...], dict[str, Any], Callable[[Any], torch.Tensor]]:
     """What a model is called with for a batch, and what makes the loss of its output."""
@@ -85,10 +85,10 @@ class Worker:
         total: Any = 0.0
         for at, piece in enumerate(pieces):
             seed(piece.start)
-            now = batch if len(pieces) == 1 else cut_out(batch, piece)
+            now = batch if len(pieces) == 1 else slice_batch(batch, piece)
             with self._exchange(last=at == len(pieces) - 1):
                 self.weight = len(piece) * part.ranks / part.size
-                args, kwargs, loss_of = called(now, self.loss)
+                args, kwargs, loss_of = model_call(now, self.loss)
                 loss = loss_of(self.module(*args, **kwargs))
                 loss.backward()
             total = total + loss.detach() * self.weight

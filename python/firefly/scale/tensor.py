@@ -25,7 +25,15 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from .plan import PlanError
 from .tree import map_tensors, tensors
 
-__all__ = ["cuts_of", "keep_ties", "name_misfits", "parallelize", "place_gradients", "take_whole", "whole"]
+__all__ = [
+    "explain_errors",
+    "full_tensors",
+    "keep_ties",
+    "parallelize",
+    "place_gradients",
+    "replicate_inputs",
+    "shard_dims",
+]
 
 # The words of Hugging Face's `_tp_plan`, and ours.
 _WORDS = {"colwise": 0, "colwise_rep": 0, "colwise_gather_output": 0, "rowwise": 1, "rowwise_rep": 1}
@@ -34,7 +42,7 @@ _WORDS = {"colwise": 0, "colwise_rep": 0, "colwise_gather_output": 0, "rowwise":
 _TAKE_PIECES = (nn.Linear, nn.Embedding, nn.LayerNorm, nn.RMSNorm)
 
 
-def cuts_of(model: nn.Module, ranks: int) -> dict[str, int]:
+def shard_dims(model: nn.Module, ranks: int) -> dict[str, int]:
     """Which dimension of the weight is cut, for the matrices that are: 0, by outputs, or 1, by inputs.
 
     A model may say so itself: `tp_plan`, or Hugging Face's `_tp_plan`, has names of modules, with `*` for any number,
@@ -146,7 +154,7 @@ def _add_gradients(tree: Any) -> Any:
     return tree
 
 
-def name_misfits(model: nn.Module, ranks: int) -> None:
+def explain_errors(model: nn.Module, ranks: int) -> None:
     """Where torch cannot go on with a tensor that is cut, the error says which layer and setting do not fit."""
     forward = model.forward
 
@@ -178,7 +186,7 @@ def place_gradients(model: nn.Module) -> None:
             param.register_post_accumulate_grad_hook(place)
 
 
-def take_whole(model: nn.Module, mesh: DeviceMesh) -> None:
+def replicate_inputs(model: nn.Module, mesh: DeviceMesh) -> None:
     """What another model has made, and learns from, gets an ordinary gradient."""
 
     def one(tensor: torch.Tensor) -> torch.Tensor:
@@ -192,7 +200,7 @@ def take_whole(model: nn.Module, mesh: DeviceMesh) -> None:
     model.register_forward_pre_hook(given, with_kwargs=True)
 
 
-def whole(tree: Any) -> Any:
+def full_tensors(tree: Any) -> Any:
     """`tree` with ordinary tensors in place of DTensors."""
     return map_tensors(lambda tensor: tensor.full_tensor() if isinstance(tensor, DTensor) else tensor, tree)
 

@@ -1,4 +1,4 @@
-"""Tensors within whatever a model takes and returns."""
+"""Helpers for the tensors in a model's nested inputs and outputs."""
 
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -7,14 +7,14 @@ import torch
 from torch.distributed.tensor import DTensor
 from torch.utils._pytree import register_pytree_node, tree_flatten, tree_iter, tree_map_only, tree_unflatten
 
-__all__ = ["Flat", "cut_out", "local", "map_tensors", "on_backward", "samples_in", "size_of", "tensors"]
+__all__ = ["Flat", "count_samples", "local", "map_tensors", "on_backward", "slice_batch", "tensors", "total_bytes"]
 
 
 class Flat(list):
-    """All that is in a tree, one after the other."""
+    """The leaves of a tree, as a list."""
 
     def __init__(self, tree: Any) -> None:
-        _learn(tree)
+        _register(tree)
         leaves, self._spec = tree_flatten(tree)
         super().__init__(leaves)
 
@@ -24,45 +24,45 @@ class Flat(list):
 
 def map_tensors(function: Callable[[torch.Tensor], torch.Tensor], tree: Any) -> Any:
     """`tree` with `function(tensor)` in place of each tensor."""
-    _learn(tree)
+    _register(tree)
     return tree_map_only(torch.Tensor, function, tree)
 
 
-def cut_out(batch: Any, piece: range) -> Any:
-    """The samples of a batch that `piece` says. They lie along the first dimension of its tensors."""
+def slice_batch(batch: Any, piece: range) -> Any:
+    """Returns the samples `piece` of a batch. Samples are the first dimension of its tensors."""
     return map_tensors(lambda each: each[piece.start : piece.stop] if each.ndim else each, batch)
 
 
-def samples_in(batch: Any) -> int:
-    """How many samples a batch has."""
+def count_samples(batch: Any) -> int:
+    """Returns the number of samples in a batch."""
     return next((len(each) for each in tensors(batch) if each.ndim), 1)
 
 
 def local(tensor: torch.Tensor) -> torch.Tensor:
-    """What this rank has of a tensor."""
+    """Returns this rank's shard of a tensor."""
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
-def size_of(tree: Any) -> int:
-    """Bytes of all tensors in it."""
+def total_bytes(tree: Any) -> int:
+    """Returns the bytes of all tensors in a tree."""
     return sum(tensor.numel() * tensor.itemsize for tensor in tensors(tree))
 
 
 def tensors(tree: Any) -> Iterator[torch.Tensor]:
-    """Those that `map_tensors` would change."""
+    """Yields the tensors of a tree."""
     return (leaf for leaf in Flat(tree) if isinstance(leaf, torch.Tensor))
 
 
 @torch.compiler.disable
 def on_backward(output: Any, function: Callable[[int], None]) -> None:
-    """Calls `function` with the number of the backward pass, when it comes into what a model has returned."""
+    """Calls `function` with the backward pass's id when that pass reaches a model's output."""
     for tensor in tensors(output):
         if tensor.requires_grad:
             tensor.register_hook(lambda gradient: function(torch._C._current_graph_task_id()))
 
 
-def _learn(tree: Any) -> None:
-    """Tells torch of objects with tensors in their attributes, as models often return them."""
+def _register(tree: Any) -> None:
+    """Registers classes with tensor attributes as pytree nodes, because models often return such objects."""
     for leaf in tree_iter(tree):
         known = isinstance(leaf, torch.Tensor | torch.nn.Module | type)
         held = {} if known else getattr(leaf, "__dict__", {})
