@@ -5,6 +5,7 @@
 //! `make test` does, and by hand `cargo build -p firefly-cli`.
 
 pub mod history;
+pub mod isolation;
 pub mod load;
 pub mod member;
 pub mod netns;
@@ -12,21 +13,24 @@ pub mod programs;
 pub mod rig;
 pub mod servers;
 pub mod space;
+mod wait;
+
+pub use wait::{WAIT_TIMEOUT, eventually, eventually_within, observe};
 
 use firefly_cli::cmd::up::await_agents;
 use firefly_cli::connect::routing;
 use firefly_cli::context::ClusterDescription;
 use firefly_cli::local::{LocalCluster, Shape};
 use firefly_cli::mount::MountProcess;
-use firefly_cli::ports::Ports;
 use firefly_cli::serve::NodeConfig;
 use firefly_control::ChainHealth;
+use firefly_types::testing::skip;
+use isolation::PortBlock;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-/// A test that takes longer than this hangs. Not a measure of speed: on a busy machine the
-/// slowest test takes a fraction of it.
+/// The time limit for one command. It detects hangs, and is no measure of speed.
 pub const HANG: Duration = Duration::from_secs(600);
 
 /// The `ff` binary under test.
@@ -58,7 +62,7 @@ pub fn python() -> Option<PathBuf> {
         "{} is missing: run deploy/setup.sh torch",
         python.display()
     );
-    eprintln!("SKIPPED, LOUDLY: no .venv with torch (deploy/setup.sh torch makes it)");
+    skip("there is no .venv with torch; run `deploy/setup.sh torch`");
     None
 }
 
@@ -73,7 +77,7 @@ pub fn digits() -> Option<PathBuf> {
         "{} is missing: run deploy/digits/fetch.sh .cache",
         file.display()
     );
-    eprintln!("SKIPPED, LOUDLY: no digits (`make digits` fetches them)");
+    skip("the digits data set is missing; run `make digits`");
     None
 }
 
@@ -83,6 +87,7 @@ pub struct Cluster {
     pub local: LocalCluster,
     dir: tempfile::TempDir,
     mounts: Vec<MountProcess>,
+    _ports: PortBlock,
 }
 
 impl Cluster {
@@ -104,8 +109,10 @@ impl Cluster {
     pub fn laid_out(shape: &Shape) -> Self {
         let dir = tempfile::tempdir().expect("a scratch folder");
         let local = LocalCluster::at(&dir.path().join("state"));
-        local.create(shape).expect("the layout");
-        Self { local, dir, mounts: Vec::new() }
+        let ports = PortBlock::claim();
+        let port_base = if shape.port_base == 0 { ports.base() } else { shape.port_base };
+        local.create(&Shape { port_base, ..*shape }).expect("the layout");
+        Self { local, dir, mounts: Vec::new(), _ports: ports }
     }
 
     /// Unpacks a stored cluster (`tests/data`) and starts nothing.
@@ -122,21 +129,20 @@ impl Cluster {
         );
         let mut texts: Vec<String> =
             files.iter().map(|file| std::fs::read_to_string(file).expect("a configuration")).collect();
-        // All are held until each has been chosen, so that no two are the same.
-        let mut held = Vec::new();
+        let ports = PortBlock::claim();
+        let mut port = ports.base();
         while let Some(at) =
             texts.iter().find_map(|text| Some(text[text.find("@ADDRESS")?..][..11].to_owned()))
         {
-            let mut port = Ports::reserve(0, 1).expect("a free port");
-            let address = port.take().to_string();
+            let address = format!("127.0.0.1:{port}");
             texts.iter_mut().for_each(|text| *text = text.replace(&at, &address));
-            held.push(port);
+            port += 1;
         }
         for (file, text) in files.iter().zip(texts) {
             let text = text.replace("@STATE@", state.to_str().expect("a readable path"));
             std::fs::write(file, text).expect("writing it");
         }
-        Self { local: LocalCluster::at(&state), dir, mounts: Vec::new() }
+        Self { local: LocalCluster::at(&state), dir, mounts: Vec::new(), _ports: ports }
     }
 
     /// Changes the configuration of a role, for its next start.
@@ -166,7 +172,7 @@ impl Cluster {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         runtime.block_on(async {
             let mut manager = self.local.context().unwrap().manager().await.unwrap();
-            ChainHealth::of(&routing(&mut manager).await.unwrap()).is_whole()
+            observe(ChainHealth::of(&routing(&mut manager).await.unwrap())).is_whole()
         })
     }
 
@@ -174,6 +180,23 @@ impl Cluster {
     #[track_caller]
     pub fn status(&self) -> serde_json::Value {
         serde_json::from_str(&self.ff(&["--json", "status"]).ok()).expect("JSON")
+    }
+
+    /// Waits until the backup of each of `roles` has everything that was committed before this call.
+    #[track_caller]
+    pub fn await_backup(&self, roles: &[&str]) {
+        let called = Instant::now();
+        eventually("the backup is current", || {
+            let elapsed = called.elapsed().as_millis() as u64;
+            // The exit code also reflects faults that do not concern the backup.
+            let status: serde_json::Value =
+                serde_json::from_str(&self.ff(&["--json", "status"]).out).unwrap_or_default();
+            roles.iter().all(|role| {
+                status["backups"].as_array().into_iter().flatten().any(|backup| {
+                    backup["role"] == *role && backup["age_ms"].as_u64().is_some_and(|age| age < elapsed)
+                })
+            })
+        });
     }
 
     /// Mounts the file system; returns where.
@@ -283,19 +306,9 @@ pub fn ran(mut command: Command) -> Ran {
     let Output { status, stdout, stderr } = child.wait_with_output().expect("the command ends");
     drop(done);
     watchdog.join().expect("the watchdog");
-    Ran {
+    observe(Ran {
         code: status.code().unwrap_or(-1),
         out: String::from_utf8_lossy(&stdout).into_owned(),
         err: String::from_utf8_lossy(&stderr).into_owned(),
-    }
-}
-
-/// Waits until `condition` holds; a hang is a failure that says what was awaited.
-#[track_caller]
-pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < HANG, "{what}: not within {} s", HANG.as_secs());
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    })
 }

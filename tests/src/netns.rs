@@ -43,7 +43,7 @@ impl Lab {
         let has_ip = Command::new("ip").arg("-V").output().is_ok_and(|o| o.status.success());
         // SAFETY: geteuid cannot fail and takes nothing.
         if unsafe { libc::geteuid() } != 0 || !has_ip {
-            eprintln!("SKIPPED, LOUDLY: network namespaces need root and the ip command");
+            firefly_types::testing::skip("network namespaces need root and the `ip` command");
             return None;
         }
         enter(None);

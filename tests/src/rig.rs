@@ -2,7 +2,7 @@
 //! flushed when their process ends.
 
 use crate::netns::{HUB, Lab};
-use crate::{ff, tell_logs};
+use crate::{ff, observe, tell_logs};
 use firefly_cli::connect::routing;
 use firefly_cli::local::{LocalCluster, ProcessRecord, Shape};
 use firefly_cli::serve::NodeConfig;
@@ -93,7 +93,7 @@ impl Rig {
             };
             let Ok(table) = routing(&mut manager).await else { return false };
             let is_heard = table.nodes.iter().all(|n| n.alive && n.silent_ms < 1000);
-            is_heard && ChainHealth::of(&table).is_whole()
+            is_heard && observe(ChainHealth::of(&table)).is_whole()
         })
     }
 

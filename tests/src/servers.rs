@@ -19,7 +19,7 @@ fn program(name: &str) -> Option<PathBuf> {
         "{} is missing: run deploy/setup.sh servers",
         program.display()
     );
-    eprintln!("SKIPPED, LOUDLY: no {name} (deploy/setup.sh servers fetches it)");
+    firefly_types::testing::skip(&format!("{name} is missing; run `deploy/setup.sh servers`"));
     None
 }
 

@@ -1,6 +1,6 @@
 //! Clusters on small file systems of their own, and writers that fill them.
 
-use crate::{Ran, eventually, ff, ran};
+use crate::{Ran, eventually, ff, observe, ran};
 use firefly_cli::local::LocalCluster;
 use firefly_cli::mount::MountProcess;
 use std::fs::{self, File};
@@ -63,7 +63,7 @@ pub fn df(path: &Path) -> (u64, u64) {
         assert_eq!(libc::statvfs(path.as_ptr(), &mut now), 0, "{}", io::Error::last_os_error());
         now
     };
-    ((now.f_blocks - now.f_bfree) * now.f_frsize, now.f_bavail * now.f_frsize)
+    observe(((now.f_blocks - now.f_bfree) * now.f_frsize, now.f_bavail * now.f_frsize))
 }
 
 /// lseek(2) from a place in a file; the error is its number.

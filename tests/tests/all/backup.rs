@@ -15,7 +15,7 @@ fn lost_servers_come_back_from_their_backup_and_give_no_number_twice() {
     }
     cluster.ff(&["run", "-n", "1", "--name", "before", "--", "true"]).ok();
     cluster.unmount();
-    std::thread::sleep(Duration::from_secs(3));
+    cluster.await_backup(&["manager", "meta", "scheduler"]);
 
     // The storage servers and agents live on, and know what the others have told them.
     let (state, old) = (cluster.local.state().to_owned(), cluster.dir().join("old"));

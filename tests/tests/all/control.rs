@@ -3,7 +3,7 @@
 use firefly_cli::local::Shape;
 use firefly_cli::serve::NodeConfig;
 use firefly_group::MemberSettings;
-use firefly_tests::{Cluster, eventually, ff};
+use firefly_tests::{Cluster, eventually, ff, observe};
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,6 +13,12 @@ const ROLES: [&str; 3] = ["manager", "meta", "scheduler"];
 fn members(cluster: &Cluster, role: &str) -> Vec<Value> {
     let said = cluster.ff(&["--json", "store", "status", role]).ok();
     serde_json::from_str::<Value>(&said).unwrap().as_array().unwrap().clone()
+}
+
+/// Waits until every member of a role has all of the leader's log entries.
+#[track_caller]
+fn await_replication(cluster: &Cluster, role: &str) {
+    eventually("no member lags", || members(cluster, role).iter().all(|member| member["lacks"] == 0));
 }
 
 /// The process that answers for a role.
@@ -35,8 +41,13 @@ fn whoever_leads_next_has_the_output_of_jobs_and_the_next_may_be_chosen() {
     std::fs::write(mount.join("before"), "here").unwrap();
     let said = cluster.ff(&["run", "-n", "1", "--name", "short", "--", "seq", "500"]).ok();
     assert!(said.contains("500"));
-    // Those that stand by copy it within a second or two.
-    std::thread::sleep(Duration::from_secs(3));
+    eventually("the followers have copied the job's log", || {
+        let sizes = observe(["scheduler", "scheduler-2", "scheduler-3"].map(|member| {
+            let log = cluster.local.state().join(member).join("logs/j1.00000000.log");
+            log.metadata().map_or(0, |metadata| metadata.len())
+        }));
+        sizes[0] > 0 && sizes == [sizes[0]; 3]
+    });
     assert!(cluster.local.kill_role(&leader(&cluster, "scheduler")).unwrap());
     assert_eq!(cluster.ff(&["job", "logs", "short"]).ok(), said);
 
@@ -76,9 +87,8 @@ fn the_last_member_goes_on_alone_and_takes_in_a_new_one() {
         command.current_dir(&state).args(["store", "recover", &format!("conf/{role}-3.toml")]).args(more);
         command.output().unwrap()
     };
-    // What stands by has all that is older than a moment.
-    std::thread::sleep(Duration::from_secs(1));
     for role in ROLES {
+        await_replication(&cluster, role);
         assert!(!recover(role, &["--yes"]).status.success(), "{role} runs");
     }
     cluster.ff(&["down"]).ok();
@@ -164,7 +174,7 @@ fn a_cluster_grows_from_one_to_three_and_loses_the_first_while_everybody_else_go
     }
     cluster.ff(&["up"]).ok();
     for role in ROLES {
-        assert!(members(&cluster, role).iter().all(|m| m["lacks"] == 0), "{role}");
+        await_replication(&cluster, role);
         assert_eq!(members(&cluster, role).len(), 3, "{role}");
     }
     std::fs::write(mount.join("after"), "three").unwrap();

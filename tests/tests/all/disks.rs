@@ -274,14 +274,7 @@ fn slow_a_restored_manager_adopts_the_targets_made_since_its_backup() {
     let (backup, lagging) = (lab.0.dir().join("backup"), lab.0.dir().join("lagging"));
     lab.0.ff(&["up", "--backup", backup.to_str().unwrap()]).ok();
     lab.heal();
-    let founded = std::time::Instant::now();
-    eventually("the manager's backup has the chains", || {
-        let elapsed = founded.elapsed().as_millis() as u64;
-        let is_recent = |backup: &Value| {
-            backup["role"] == "manager" && backup["age_ms"].as_u64().is_some_and(|age| age < elapsed)
-        };
-        lab.json(&["status"])["backups"].as_array().unwrap().iter().any(is_recent)
-    });
+    lab.0.await_backup(&["manager"]);
     lab.0.ff(&["down"]).ok();
     let backup = fs::read_dir(&backup).unwrap().next().expect("the cluster's directory").unwrap().path();
     copy(&backup.join("manager"), &lagging);

@@ -5,9 +5,9 @@ use firefly_cli::local::Shape;
 use firefly_control::Finder;
 use firefly_etcd::{EtcdSettings, Server, Site, announce};
 use firefly_tests::servers::Etcd;
-use firefly_tests::{Cluster, eventually};
+use firefly_tests::{Cluster, WAIT_TIMEOUT, eventually};
 use firefly_types::ClusterId;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -24,7 +24,8 @@ fn servers(etcd: &Etcd, folder: &str) -> Vec<Server> {
 }
 
 #[test]
-fn the_control_plane_shows_in_a_sites_etcd_and_needs_it_for_nothing() {
+#[ignore = "slow: make test-all"]
+fn slow_the_control_plane_registers_in_etcd_and_survives_its_outages() {
     let shape = Shape { port_base: 0, storage_servers: 1, replication: 1, agents: 1, control: 3 };
     let cluster = Cluster::laid_out(&shape);
     let Some(mut etcd) = Etcd::start(&cluster.dir().join("etcd"), 3, ROOM) else { return };
@@ -123,6 +124,7 @@ fn shown(site: &Site, member: u64) -> CancellationToken {
 }
 
 async fn found(site: &Site, wanted: &str) {
+    let started = Instant::now();
     loop {
         let found = match site.find("manager").await {
             Ok(addresses) => addresses.join(" "),
@@ -131,6 +133,7 @@ async fn found(site: &Site, wanted: &str) {
         if found.contains(wanted) {
             return;
         }
+        assert!(started.elapsed() < WAIT_TIMEOUT, "timed out waiting for {wanted:?}; last observed: {found}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -145,12 +148,16 @@ async fn what_a_full_etcd_shows_stays_and_the_rest_comes_when_there_is_room() {
     let large = "x".repeat(100_000);
     eventually("it is full", || etcd.try_ctl(&["put", "large", &large]).err.contains("space exceeded"));
     let _second = shown(&site, 2);
-    // A lease of 10 s that nobody renews has 5 s left then.
-    tokio::time::sleep(Duration::from_secs(5)).await;
     let leases = etcd.ctl(&["lease", "list"]);
-    let left = etcd.ctl(&["lease", "timetolive", leases.lines().last().unwrap(), "-w", "json"]);
-    let left: serde_json::Value = serde_json::from_str(&left).unwrap();
-    assert!(left["ttl"].as_i64().unwrap() > 5, "{left}");
+    let (mut previous_ttl, mut renewals) = (i64::MAX, 0);
+    // Two renewals span a whole interval, in which the second server tries to register.
+    eventually("the first server renews its lease twice", || {
+        let lease = etcd.ctl(&["lease", "timetolive", leases.lines().last().unwrap(), "-w", "json"]);
+        let ttl = serde_json::from_str::<serde_json::Value>(&lease).unwrap()["ttl"].as_i64().unwrap();
+        renewals += u32::from(ttl > previous_ttl);
+        previous_ttl = ttl;
+        renewals == 2
+    });
     assert_eq!(site.find("manager").await.unwrap(), ["host-1:7400"]);
     let status: serde_json::Value = serde_json::from_str(&etcd.ctl(&["get", "x", "-w", "json"])).unwrap();
     etcd.ctl(&["compact", "--physical", &status["header"]["revision"].to_string()]);

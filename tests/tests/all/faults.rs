@@ -12,6 +12,8 @@ use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 /// Files under a folder, and what an fsync has acknowledged of each.
 struct Load {
@@ -169,8 +171,10 @@ pub(crate) fn client(cluster: &Cluster) -> ClientOptions {
 }
 
 /// A process that still runs though its job has started anew elsewhere: cut off, or only slow to die.
+///
+/// This covers `ClientOptions::attempt` only. Mounts pass no attempt, so jobs that write through one are not fenced.
 #[test]
-fn an_earlier_attempt_changes_nothing_once_the_next_has_begun() {
+fn a_library_client_of_an_earlier_attempt_is_fenced() {
     const CHUNKS: u64 = 12;
     let cluster = Cluster::start();
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -281,13 +285,33 @@ fn a_total_outage_loses_nothing() {
     for _ in 0..40 {
         load.step();
     }
-    cluster.unmount();
+    // This writer stops only at an error, so a write or an fsync is in flight during the outage.
+    const BLOCK: usize = 100_000;
+    let block = |nth: usize| vec![(nth % 255) as u8 + 1; BLOCK];
+    let (mut log, synced) = (File::create(mount.join("log")).unwrap(), Arc::new(AtomicUsize::new(0)));
+    let writer = std::thread::spawn({
+        let synced = Arc::clone(&synced);
+        move || {
+            while log.write_all(&block(synced.load(SeqCst))).and_then(|()| log.sync_all()).is_ok() {
+                synced.fetch_add(1, SeqCst);
+            }
+        }
+    });
+    eventually("the writer has synced some blocks", || synced.load(SeqCst) >= 10);
+    assert!(!writer.is_finished(), "the writer failed before the outage");
     for role in cluster.local.roles().unwrap() {
         assert!(cluster.local.kill_role(&role).unwrap(), "{role}");
     }
+    cluster.kill_mount();
+    writer.join().unwrap();
     cluster.ff(&["up"]).ok();
     let mount = cluster.mount();
     load.check_all(&mount.join("load"));
+    let (mut log, mut found) = (File::open(mount.join("log")).unwrap(), vec![0; BLOCK]);
+    for nth in 0..synced.load(SeqCst) {
+        log.read_exact(&mut found).unwrap_or_else(|error| panic!("synced block {nth}: {error}"));
+        assert!(found == block(nth), "synced block {nth} differs");
+    }
 }
 
 #[test]

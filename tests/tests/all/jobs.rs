@@ -3,6 +3,7 @@
 use firefly_cli::local::Shape;
 use firefly_tests::member::Members;
 use firefly_tests::{Cluster, eventually};
+use firefly_types::testing::skip;
 use serde_json::Value;
 
 fn json(cluster: &Cluster, args: &[&str]) -> Value {
@@ -260,6 +261,8 @@ fn a_jobs_own_file_has_all_that_it_wrote_with_its_users_rights() {
         std::fs::set_permissions(&place, std::fs::Permissions::from_mode(0o777)).unwrap();
         submit(place.join("yes").to_str().unwrap()).ok();
         assert_eq!(std::fs::metadata(place.join("yes")).unwrap().uid(), 65_534);
+    } else {
+        skip("only root can become another user");
     }
 }
 
@@ -385,7 +388,7 @@ fn a_job_of_another_user_is_asked_to_save_and_who_has_no_access_is_told_so() {
     const NOBODY: u32 = 65_534;
     // SAFETY: no arguments, no memory.
     if unsafe { libc::geteuid() } != 0 {
-        eprintln!("SKIPPED, LOUDLY: only root can become another user");
+        skip("only root can become another user");
         return;
     }
     let cluster = Cluster::start();

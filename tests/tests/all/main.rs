@@ -37,3 +37,7 @@ mod state_folder;
 mod stored;
 mod training;
 mod trash;
+
+#[used]
+#[unsafe(link_section = ".init_array")]
+static ISOLATE: extern "C" fn() = firefly_tests::isolation::enter_mount_namespace;

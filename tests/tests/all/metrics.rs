@@ -31,7 +31,7 @@ fn promtool() -> Option<PathBuf> {
         .map(|folder| folder.join("promtool"))
         .find(|file| file.exists());
     if found.is_none() {
-        eprintln!("SKIPPED in part: there is no promtool; `deploy/setup.sh checks` fetches it");
+        firefly_types::testing::skip("promtool is missing; run `deploy/setup.sh checks`");
     }
     found
 }
@@ -125,12 +125,17 @@ fn every_process_tells_what_is_documented_and_nothing_of_users() {
         let all = endpoints.iter().filter(|(name, _)| name.starts_with("scheduler"));
         all.flat_map(|(_, address)| series(&get(address, "/metrics", "*/*").1)).collect()
     };
-    let before = schedulers();
-    for name in ["a", "b", "c"] {
-        cluster.ff(&["run", "-n", "1", "--name", name, "--", "true"]).ok();
-    }
-    let more: Vec<String> = schedulers().difference(&before).cloned().collect();
-    assert_eq!(more, [""; 0]);
+    // Background work may add a series in any round. A series per job would be added in every round.
+    let mut added = Vec::new();
+    let is_bounded = (0..5).any(|round| {
+        let before = schedulers();
+        for name in ["a", "b", "c"] {
+            cluster.ff(&["run", "-n", "1", "--name", &format!("{name}{round}"), "--", "true"]).ok();
+        }
+        added = schedulers().difference(&before).cloned().collect();
+        added.is_empty()
+    });
+    assert!(is_bounded, "every round of jobs added series, the last one {added:?}");
 
     // The same figures for people.
     let profile = json(&cluster, &["fs", "profile", "--seconds", "0"]);

@@ -103,11 +103,15 @@ fn a_mount_stays_until_somebody_unmounts_it() {
     assert_eq!(fs::read_to_string(at.join("file")).unwrap(), "49");
 
     // What every program asks of every file is not worth a line.
-    let before = fs::metadata(&log).unwrap().len();
-    let script = "for i in range(300): open('file').close()";
-    let mut python = Command::new("python3");
-    assert!(python.args(["-c", script]).current_dir(&at).status().unwrap().success());
-    assert_eq!(fs::metadata(&log).unwrap().len(), before, "{}", fs::read_to_string(&log).unwrap());
+    // Background work may log in any round. A line per open would be logged in every round.
+    let is_quiet = (0..5).any(|_| {
+        let before = fs::metadata(&log).unwrap().len();
+        let script = "for i in range(300): open('file').close()";
+        let mut python = Command::new("python3");
+        assert!(python.args(["-c", script]).current_dir(&at).status().unwrap().success());
+        fs::metadata(&log).unwrap().len() == before
+    });
+    assert!(is_quiet, "{}", fs::read_to_string(&log).unwrap());
 
     // Something else stands on the folder when the mount ends.
     let file = File::open(at.join("file")).unwrap();

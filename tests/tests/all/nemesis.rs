@@ -398,7 +398,8 @@ fn full_copies_that_writes_need_stay_and_say_so() {
 /// The same checker over servers that break a promise: it must find it. Servers know the switches in
 /// builds with assertions only.
 #[test]
-fn a_broken_promise_is_found() {
+#[ignore = "slow: make test-all"]
+fn slow_a_broken_promise_is_found() {
     let cases = [
         // A kill alone shows it only if it falls between an answer and its copy; where copies cannot follow, every answer does.
         ("FIREFLY_PLANTED_BUG=commit-before-successor", vec![Fault::PartServers, Fault::KillServer]),

@@ -430,8 +430,8 @@ fn whoever_loses_all_members_or_most_goes_on_with_what_is_left() {
             drill.start(&left);
         });
 
-        // After its start, a role needs a moment for a first copy of all that it has.
-        std::thread::sleep(Duration::from_secs(3));
+        // A recovered role starts its backup with a full copy.
+        drill.cluster.await_backup(&ROLES);
         drill.lose_all(users, restored, |drill| {
             left.iter().for_each(|name| std::fs::remove_dir_all(state.join(name)).unwrap());
             store(&state, &["restore"]);

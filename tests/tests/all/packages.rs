@@ -5,7 +5,8 @@ use std::fs;
 use std::process::Command;
 
 #[test]
-fn the_debian_package_holds_a_program_its_services_and_its_manual() {
+#[ignore = "slow: make test-all"]
+fn slow_the_debian_package_contains_the_binary_services_and_man_pages() {
     let dir = tempfile::tempdir().unwrap();
     let mut build = Command::new(project().join("deploy/debian/build.sh"));
     build.arg(ff()).arg(dir.path()).env("FIREFLY_PACKING", "-Zgzip -z1");

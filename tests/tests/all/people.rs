@@ -37,6 +37,8 @@ fn a_person_with_a_token_works_from_elsewhere_whichever_scheduler_leads() {
     if unsafe { libc::geteuid() } == 0 {
         let said = person(&["run", "--", "sh", "-c", "id -un; env"]).ok();
         assert!(said.starts_with("nobody\n") && !said.contains("fft_"), "{said}");
+    } else {
+        firefly_types::testing::skip("only root can run a job as another user");
     }
     let roots = cluster.ff(&["job", "submit", "--hold", "--name", "roots", "--", "true"]).ok();
     person(&["job", "submit", "--hold", "--name", "own", "--", "true"]).ok();

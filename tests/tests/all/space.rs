@@ -2,6 +2,7 @@
 //! one small file system.
 
 use firefly_cli::local::LocalCluster;
+use firefly_control::process::start_ticks;
 use firefly_tests::eventually;
 use firefly_tests::space::{MIB, Up, df, fill, seek};
 use std::fs::{self, File};
@@ -10,7 +11,6 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 #[test]
 fn a_full_disk_refuses_writers_and_lets_them_remove_and_restart() {
@@ -185,12 +185,16 @@ fn a_role_that_falls_is_started_again_and_one_that_was_stopped_is_not() {
     let agent = local.running("agent-1").unwrap();
     assert!(Command::new("kill").arg(agent.pid.to_string()).status().unwrap().success());
     eventually("the agent stops", || local.running("agent-1").is_none());
-    std::thread::sleep(Duration::from_secs(3));
+    // The supervisor's second backoff for `meta` is longer than its first one for the agent would be.
+    assert!(local.kill_role("meta").unwrap());
+    eventually("the supervisor restarts meta again", || local.restarts("meta").count == 2);
+    assert_eq!(local.restarts("agent-1").count, 0);
     assert!(local.running("agent-1").is_none(), "it was asked to stop");
     up.ff(&["up"]).ok();
     assert!(local.running("agent-1").is_some());
 
+    let supervisor = local.running("supervisor").unwrap();
     assert!(up.ff(&["down"]).ok().contains("meta"));
-    std::thread::sleep(Duration::from_secs(2));
+    eventually("the supervisor exits", || start_ticks(supervisor.pid) != Some(supervisor.start_ticks));
     assert!(local.running("meta").is_none(), "nobody starts it again after `ff down`");
 }

@@ -1,6 +1,6 @@
 //! `firefly.scale` under the scheduler: what happens to a job is no business of the training script.
 
-use firefly_tests::{Cluster, eventually, python};
+use firefly_tests::{Cluster, HANG, eventually, eventually_within, python};
 use serde_json::Value;
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ fn status(cluster: &Cluster, job: &str) -> Value {
 /// Waits until the job has said something. Returns all that it has said.
 fn said(cluster: &Cluster, job: &str, what: &str) -> String {
     let mut logs = String::new();
-    eventually(what, || {
+    // Training takes minutes on a busy machine.
+    eventually_within(HANG, what, || {
         // Each look takes processor time from the ranks.
         std::thread::sleep(Duration::from_millis(500));
         let ran = cluster.ff(&["job", "logs", job]);

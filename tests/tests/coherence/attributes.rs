@@ -2,13 +2,13 @@
 //! does nothing.
 
 use crate::{assert_holds, bytes, on_two_nodes, program, with_nodes};
-use firefly_tests::Ran;
 use firefly_tests::member::shell_as;
+use firefly_tests::{Ran, eventually, observe};
 use std::fs::{self, File, FileTimes, Permissions};
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 /// Somebody who is not root.
 const USER: u32 = 1000;
@@ -158,19 +158,20 @@ fn a_mount_that_keeps_access_times_has_cleaners_see_them_everywhere() {
         nodes.cluster.ff(&["fs", "mount", "--relatime", keeps.to_str().unwrap()]).ok();
         let file = keeps.join(there.file_name().unwrap()).join("file");
         let accessed = || fs::metadata(&path).unwrap().accessed().unwrap();
-        let read_until = |is_so: &dyn Fn() -> bool| {
-            let begun = Instant::now();
-            while !is_so() && begun.elapsed() < Duration::from_secs(10) {
-                assert_eq!(fs::read(&file).unwrap(), b"text");
-                std::thread::sleep(Duration::from_millis(100));
-            }
-        };
-        read_until(&|| accessed() > old);
+        let read = || assert_eq!(fs::read(&file).unwrap(), b"text");
+        let before_reading = SystemTime::now();
+        eventually("a read updates the access time", || {
+            read();
+            observe(accessed()) > old
+        });
         let first = accessed();
-        assert!(first.elapsed().unwrap() < Duration::from_secs(60), "{first:?}");
-        // Once a day is enough.
-        let begun = Instant::now();
-        read_until(&|| begun.elapsed() > Duration::from_secs(2));
+        // File times may come from a coarser clock.
+        assert!(first + Duration::from_secs(1) > before_reading, "{first:?}");
+        // `relatime` updates it once a day at most.
+        for _ in 0..20 {
+            read();
+            std::thread::sleep(Duration::from_millis(100));
+        }
         assert_eq!(accessed(), first);
         nodes.cluster.ff(&["fs", "umount", keeps.to_str().unwrap()]).ok();
     });

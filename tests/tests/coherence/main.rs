@@ -17,7 +17,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
-/// The cluster that all tests here share.
+#[used]
+#[unsafe(link_section = ".init_array")]
+static ISOLATE: extern "C" fn() = firefly_tests::isolation::enter_mount_namespace;
+
+/// The cluster that the tests of one process share.
 pub struct Nodes {
     pub cluster: Cluster,
     mounts: [PathBuf; 2],

@@ -1,13 +1,14 @@
 //! Names: made, removed, renamed and listed on one node, looked up on the other.
 
 use crate::{assert_holds, on_two_nodes};
+use firefly_tests::WAIT_TIMEOUT;
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::sync::Barrier;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 /// Two names in a folder, the second of which appears.
@@ -226,27 +227,29 @@ fn a_file_that_is_replaced_by_rename_is_always_there_and_never_older_than_before
             assert_eq!(length, version(number).len() as u64, "length of version {number}");
             assert_holds(&there.join("latest"), version(number).as_bytes());
         }
-        let is_over = AtomicBool::new(false);
+        let (is_over, reads) = (AtomicBool::new(false), AtomicUsize::new(0));
         std::thread::scope(|scope| {
             let reader = scope.spawn(|| {
-                let (mut last, mut count) = (0, 0);
+                let mut last = 0;
                 while !is_over.load(Ordering::Relaxed) {
                     let found = fs::read_to_string(there.join("latest")).expect("it was always there");
                     let number = found.lines().next().expect("no version is empty").parse().unwrap();
                     assert!(found == version(number), "version {number} is not whole");
                     assert!(number >= last, "version {number} after {last}");
-                    (last, count) = (number, count + 1);
+                    last = number;
+                    reads.fetch_add(1, Ordering::Relaxed);
                 }
-                count
             });
             let started = Instant::now();
             let mut number = 25;
-            while started.elapsed() < Duration::from_secs(2) && !reader.is_finished() {
+            let needs_reads = || reads.load(Ordering::Relaxed) <= 10 && started.elapsed() < WAIT_TIMEOUT;
+            while (started.elapsed() < Duration::from_secs(2) || needs_reads()) && !reader.is_finished() {
                 put(number);
                 number += 1;
             }
             is_over.store(true, Ordering::Relaxed);
-            assert!(reader.join().expect("the reader finds nothing wrong") > 10);
+            reader.join().expect("the reader finds nothing wrong");
+            assert!(reads.load(Ordering::Relaxed) > 10, "the writer starved the reader");
         });
     });
 }

@@ -191,7 +191,7 @@ impl Nemesis<'_> {
 
     /// Makes the backup location of a role unreachable. Returns the restore, which first destroys the role's disk.
     fn disconnect_backup(&self, role: &'static str) -> impl FnOnce(&Site) + use<> {
-        self.site.await_backup(role);
+        self.site.cluster.await_backup(&[role]);
         let [location, hidden] =
             [role, "hidden"].map(|name| self.site.cluster.dir().join(format!("backup-{name}")));
         fs::rename(&location, &hidden).expect("the backup is there");

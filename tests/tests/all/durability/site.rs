@@ -90,18 +90,6 @@ impl Site {
         self.cluster.local.start(&ff(), |_| ()).expect("every role starts");
     }
 
-    /// Waits until the backup of a role has all that was committed before this call.
-    pub(super) fn await_backup(&self, role: &str) {
-        let called = Instant::now();
-        eventually("the backup is current", || {
-            let elapsed = called.elapsed().as_millis() as u64;
-            let is_current = |backup: &Value| {
-                backup["role"] == role && backup["age_ms"].as_u64().is_some_and(|age| age < elapsed)
-            };
-            self.json(&["status"])["backups"].as_array().is_some_and(|backups| backups.iter().any(is_current))
-        });
-    }
-
     /// A manager that has just started still shows the chains of its predecessor, so it must also know the current processes.
     fn is_healthy(&self) -> bool {
         let nodes = self.json(&["fs", "node", "ls"]);

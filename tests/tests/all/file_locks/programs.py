@@ -1,7 +1,18 @@
 """Programs that lock files in folders A and B, which are two mounts of one cluster or one local folder:
 programs.py NAME A B. Each ends with an exception if what it sees is wrong."""
 
-import errno, fcntl, os, random, signal, sqlite3, struct, subprocess, sys, time
+import errno
+import fcntl
+import os
+import random
+import select
+import signal
+import sqlite3
+import struct
+import subprocess
+import sys
+import tempfile
+import time
 
 HOW = {"flock": fcntl.flock, "lockf": fcntl.lockf}
 
@@ -54,6 +65,18 @@ class Worker:
         self.send(line)
         return self.answer()
 
+    def wait_for_lock(self, name, lock):
+        """Requests a lock with F_SETLKW, and returns once the worker is blocked in that call."""
+        self.send(f"wait('{name}', {lock})")
+        deadline = time.monotonic() + 120
+        while True:
+            with open(f"/proc/{self.process.pid}/syscall") as file:
+                call = file.read().split()
+            if call[2:3] == [hex(fcntl.F_SETLKW)]:
+                return
+            assert time.monotonic() < deadline, f"the worker does not block on the lock: {call}"
+            time.sleep(0.01)
+
     def end(self, how=signal.SIGTERM):
         self.process.send_signal(how)
         self.process.wait()
@@ -93,14 +116,12 @@ def same(folders, seed):
 
 def as_local(a, b):
     """Every answer is that of a local disk, whether the processes are on one node or on two."""
-    local = "/dev/shm"
     for seed in range(6):
-        right = same([local], seed)
+        with tempfile.TemporaryDirectory(dir="/dev/shm") as local:
+            right = same([local], seed)
         for folders in ([a], [a, b]):
             for step, (mine, wanted) in enumerate(zip(same(folders, seed), right)):
                 assert mine == wanted, f"seed {seed}, {folders}, step {step}: {mine}, on a local disk {wanted}"
-        for n in range(2):
-            os.unlink(f"{local}/same-{seed}-{n}")
 
 
 def count(a, b, synced=0, times=60):
@@ -166,11 +187,9 @@ def ends(a, b):
         one.ask(f"opens('f', '{folder}/ends')")
         one.ask(f"opens('g', '{folder}/ends-2')")
     assert holder.ask(f"record('f', {whole})") == "None"
-    waiter.send(f"wait('f', {whole})")
-    time.sleep(0.3)
+    waiter.wait_for_lock("f", whole)
     soon("a program that waits for a lock is killed", lambda: waiter.end(signal.SIGKILL))
-    other.send(f"wait('f', {whole})")
-    time.sleep(0.3)
+    other.wait_for_lock("f", whole)
     holder.end(signal.SIGKILL)
     assert soon("the lock of a killed program is given on", other.answer) == "None"
 
@@ -179,9 +198,17 @@ def ends(a, b):
     third.ask(f"opens('f', '{a}/ends')")
     third.ask(f"opens('g', '{a}/ends-2')")
     assert third.ask(f"record('g', {whole})") == "None"
-    third.send(f"wait('f', {whole})")
-    time.sleep(0.3)
-    assert other.ask(f"wait('g', {whole})").startswith("EDEADL")
+    third.wait_for_lock("f", whole)
+    other.send(f"wait('g', {whole})")
+    # The request that reaches the metadata server second closes the cycle, and is refused.
+    ready, _, _ = select.select([third.process.stdout, other.process.stdout], [], [])
+    if third.process.stdout in ready:
+        assert third.answer().startswith("EDEADL")
+        third.ask("close('g')")
+        assert other.answer() == "None"
+        third.wait_for_lock("f", whole)
+    else:
+        assert other.answer().startswith("EDEADL")
     other.ask("close('f')")
     assert soon("closing the file gives the lock on", third.answer) == "None"
 

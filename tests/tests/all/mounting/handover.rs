@@ -1,7 +1,7 @@
 //! `ff fs remount` hands a mount over to a new process while programs use it.
 
 use super::{ALONE, cluster, dies, is_mounted, mount_processes, program, run};
-use firefly_tests::{Cluster, Ran, eventually, ran};
+use firefly_tests::{Cluster, Ran, eventually, observe, ran};
 use fs3_fuse::testing::IoUringOffered;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{BufRead, BufReader, Read, Seek, Write};
@@ -138,6 +138,19 @@ fn lock_records(file: &File, command: i32, start: i64) -> bool {
     unsafe { libc::fcntl(file.as_raw_fd(), command, &raw const lock) == 0 }
 }
 
+/// Waits until a thread or process is blocked in a system call that takes a lock.
+#[track_caller]
+fn await_lock_wait(task: i32) {
+    eventually("the task blocks on the lock", || {
+        // The file begins with the call's number only while the task is blocked.
+        let call = observe(fs::read_to_string(format!("/proc/{task}/syscall")).unwrap());
+        let mut words = call.split(' ');
+        let number = words.next().and_then(|number| number.parse().ok());
+        let is_waiting_command = words.nth(1) == Some(&format!("{:#x}", libc::F_OFD_SETLKW));
+        number == Some(libc::SYS_flock) || (number == Some(libc::SYS_fcntl) && is_waiting_command)
+    });
+}
+
 #[test]
 fn room_that_was_asked_for_is_kept_before_the_mount_goes_over() {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
@@ -256,15 +269,27 @@ fn locks_stay_held_and_programs_go_on_waiting() {
     std::thread::scope(|scope| {
         let _unmounts = Unmounts(&cluster);
         // The meta server would give each its lock in the first moment in which that is free.
+        let spawn_waiter = |file: File, lock: fn(&File) -> bool| {
+            let (sender, task) = channel();
+            let thread = scope.spawn(move || {
+                // SAFETY: gettid takes no arguments and cannot fail.
+                sender.send(unsafe { libc::gettid() }).unwrap();
+                lock(&file)
+            });
+            await_lock_wait(task.recv().unwrap());
+            thread
+        };
         let waiting = [other.join("held"), at.join("theirs")].map(|path| {
             let (whole, records) = (open(&path), open(&path));
             [
-                scope.spawn(move || whole.lock().is_ok()),
-                scope.spawn(move || lock_records(&records, libc::F_OFD_SETLKW, 15)),
+                spawn_waiter(whole, |file| file.lock().is_ok()),
+                spawn_waiter(records, |file| lock_records(file, libc::F_OFD_SETLKW, 15)),
             ]
         });
         let mut killed = program(&at, "exec flock theirs true");
-        sleep(Duration::from_millis(500));
+        await_lock_wait(killed.id() as i32);
+        // The kernel delivers requests in order, so after this reply the mount has received those of the waiters.
+        firefly_cli::mount::stats(&at).unwrap();
         hand_over(&cluster, &at);
         // A process that asks for the mount and gives up.
         assert_eq!(ask(&address(&at, SUCCESSORS), GREETING).1, 0);
@@ -633,7 +658,7 @@ fn the_new_process_has_port_and_unit_of_the_old_one_and_nothing_of_the_shell() {
     let roots = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(Path::new);
     let unit = roots.iter().find(|root| root.join("cgroup.controllers").exists()).map(|root| root.join(name));
     let Some(unit) = unit.filter(|unit| fs::create_dir(unit).is_ok()) else {
-        return eprintln!("SKIPPED: no group of processes can be made here");
+        return firefly_types::testing::skip("cannot create a cgroup v2 group");
     };
     let serving = || format!("{}\n", pid(&process_of(&cluster, &at)[0]));
     fs::write(unit.join("cgroup.procs"), serving()).unwrap();
