@@ -53,4 +53,3 @@ pub use config::{AgentConfig, CheckSettings, JobLimits, Place};
 pub use error::AgentError;
 pub use shim::shim_main;
 pub use steps::{STEPS, Step, Want, output_name, run_step, steps_main};
-pub use sys::user_name;

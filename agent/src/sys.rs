@@ -318,31 +318,7 @@ pub(crate) fn groups_of(user: &std::ffi::CStr, gid: u32) -> Vec<u32> {
 
 /// Home folder of a user, by the system's name service.
 pub(crate) fn home_of(uid: u32) -> Option<String> {
-    Some(account(uid)?.1)
-}
-
-/// What the system's name service calls a user.
-pub fn user_name(uid: u32) -> Option<String> {
-    Some(account(uid)?.0)
-}
-
-/// Name and home folder.
-fn account(uid: u32) -> Option<(String, String)> {
-    let mut buffer = vec![0u8; 16 << 10];
-    let mut result = std::ptr::null_mut();
-    // SAFETY: `entry` and `buffer` live until their last use below; getpwuid_r writes only into
-    // them; `result` is checked before `entry` is read, and its texts are then NUL-terminated strings
-    // inside `buffer`.
-    unsafe {
-        let mut entry = std::mem::zeroed::<libc::passwd>();
-        let code =
-            libc::getpwuid_r(uid, &raw mut entry, buffer.as_mut_ptr().cast(), buffer.len(), &raw mut result);
-        if code != 0 || result.is_null() || entry.pw_dir.is_null() || entry.pw_name.is_null() {
-            return None;
-        }
-        let text = |text| std::ffi::CStr::from_ptr(text).to_str().ok().map(str::to_owned);
-        Some((text(entry.pw_name)?, text(entry.pw_dir)?))
-    }
+    Some(firefly_types::account::name_and_home(uid)?.1)
 }
 
 /// Ends this process by a signal, as if nobody had listened for it. Returns only if that does not end processes.

@@ -2,11 +2,15 @@
 
 use clap::{CommandFactory, Parser, Subcommand};
 use firefly_cli::cmd::{
-    audit, csi, down, fs, init, job, node, page, quickstart, reduce, run, sim, status, store, token, up,
-    upgrade,
+    audit, csi, down, fs, init, job, node, page, reduce, run, sim, status, store, token, up, upgrade,
 };
-use firefly_cli::context::{Global, Usage};
-use firefly_cli::{local::LocalCluster, mount_helper, native_train, out, serve, slurm, supervise};
+use firefly_console::out;
+use firefly_context::{Global, Usage};
+use firefly_demo::{native_train, quickstart};
+use firefly_local::{LocalCluster, supervise};
+use firefly_node::serve;
+use fs3_mount::mount_helper;
+use scheduler_compat::slurm;
 use std::io::IsTerminal;
 use std::pin::Pin;
 use std::process::ExitCode;

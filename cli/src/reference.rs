@@ -5,7 +5,7 @@ use std::fmt::Write;
 use std::fs;
 use std::path::Path;
 
-const SERVE: &str = "cli/src/serve/config.rs";
+const SERVE: &str = "node/src/config.rs";
 const AGENT: &str = "agent/src/config.rs";
 const POLICY: &str = "scheduler/core/src/policy.rs";
 
@@ -30,9 +30,9 @@ const TABLES: &[(&str, &str, &str)] = &[
     ("[agent.checks]", AGENT, "CheckSettings"),
     ("[net], in a node's file and in cluster.toml", "net/src/fabric.rs", "NetOptions"),
     ("[net.storage], [net.control], [net.collective]", "net/src/fabric.rs", "Class"),
-    ("[metrics], in a node's file and in cluster.toml", "cli/src/endpoint.rs", "MetricsSettings"),
+    ("[metrics], in a node's file and in cluster.toml", "metrics/endpoint/src/lib.rs", "MetricsSettings"),
     ("[etcd], in a node's file and in cluster.toml", "control/etcd/src/settings.rs", "EtcdSettings"),
-    ("cluster.toml", "cli/src/context.rs", "ClusterDescription"),
+    ("cluster.toml", "context/src/context.rs", "ClusterDescription"),
 ];
 
 /// The fields of a struct with their comments, one paragraph each.

@@ -1,6 +1,6 @@
 //! What commands show again and again: a screen that is drawn anew, and small curves.
 
-use crate::cmd::run::terminal;
+use scheduler_client::terminal;
 use std::io::IsTerminal;
 use std::time::Duration;
 

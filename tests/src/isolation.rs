@@ -1,6 +1,6 @@
 //! Isolation between tests that run concurrently in separate processes.
 
-use firefly_cli::ports::Ports;
+use firefly_local::Ports;
 use std::ffi::CString;
 use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;

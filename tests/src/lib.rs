@@ -17,14 +17,12 @@ mod wait;
 
 pub use wait::{WAIT_TIMEOUT, eventually, eventually_within, observe};
 
-use firefly_cli::cmd::up::await_agents;
-use firefly_cli::connect::routing;
-use firefly_cli::context::ClusterDescription;
-use firefly_cli::local::{LocalCluster, Shape};
-use firefly_cli::mount::MountProcess;
-use firefly_cli::serve::NodeConfig;
+use firefly_context::{ClusterDescription, routing};
 use firefly_control::ChainHealth;
+use firefly_local::{LocalCluster, Shape, await_agents};
+use firefly_node::NodeConfig;
 use firefly_types::testing::skip;
+use fs3_mount::MountProcess;
 use isolation::PortBlock;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};

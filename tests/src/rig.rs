@@ -3,10 +3,11 @@
 
 use crate::netns::{HUB, Lab};
 use crate::{ff, observe, tell_logs};
-use firefly_cli::connect::routing;
-use firefly_cli::local::{LocalCluster, ProcessRecord, Shape};
-use firefly_cli::serve::NodeConfig;
+use firefly_context::process::ProcessRecord;
+use firefly_context::routing;
 use firefly_control::ChainHealth;
+use firefly_local::{LocalCluster, Shape};
+use firefly_node::NodeConfig;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Servers of others that Firefly works with, started by tests on loopback: `deploy/setup.sh servers` fetches them.
 
 use crate::{Ran, eventually, project, ran};
-use firefly_cli::ports::Ports;
+use firefly_local::Ports;
 use std::io::Write;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! Clusters on small file systems of their own, and writers that fill them.
 
 use crate::{Ran, eventually, ff, observe, ran};
-use firefly_cli::local::LocalCluster;
-use firefly_cli::mount::MountProcess;
+use firefly_local::LocalCluster;
+use fs3_mount::MountProcess;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;

@@ -6,10 +6,11 @@
 //!
 //! * an identifier of one sort can never be passed where another is wanted;
 //! * a secret never appears in `Debug` or `Display` output;
-//! * nothing in this crate reads a clock, a socket or the file system, except [`clock`], [`config`] and
+//! * nothing in this crate reads a clock, a socket or the file system, except [`account`], [`clock`], [`config`] and
 //!   [`secret`], which load one named file, [`left`], which asks how full a disk is, [`listen`], [`rank_status`], which
 //!   reads pages of processes, and [`trace`], which keeps what they did.
 
+pub mod account;
 pub mod backoff;
 pub mod clock;
 pub mod config;

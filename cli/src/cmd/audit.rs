@@ -1,10 +1,9 @@
 //! `ff audit`: who did what.
 
-use crate::connect::sentence;
-use crate::context::Global;
 use crate::date::moment;
-use crate::table::table;
 use anyhow::Result;
+use firefly_console::table::table;
+use firefly_context::{Global, sentence};
 use firefly_proto::scheduler::{Act, AuditRequest};
 
 /// Show who did what to which job or node, when, and from where

@@ -1,8 +1,8 @@
 //! How old the copies are that manager, meta server and scheduler keep elsewhere, as `ff status` and `ff store status` tell.
 
-use crate::context::Context;
 use anyhow::Result;
 use bytes::Bytes;
+use firefly_context::Context;
 use firefly_control::Link;
 use firefly_net::{Call, Client, ClientOptions, Fabric};
 use firefly_proto::methods::meta::GET_BACKUP;

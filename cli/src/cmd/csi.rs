@@ -1,8 +1,7 @@
 //! `ff csi`.
 
-use crate::context::Global;
-use crate::csi;
 use anyhow::{Context as _, Result, bail};
+use firefly_context::Global;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use tokio::net::UnixListener;
@@ -25,7 +24,7 @@ pub struct CsiArgs {
     #[arg(long, value_name = "NAME")]
     pub node: Option<String>,
     /// Folder of the file system in which new volumes are made
-    #[arg(long, value_name = "PATH", default_value = "/volumes", value_parser = csi::volumes_folder)]
+    #[arg(long, value_name = "PATH", default_value = "/volumes", value_parser = fs3_csi::volumes_folder)]
     pub folder: String,
 }
 
@@ -41,7 +40,7 @@ pub async fn run(args: CsiArgs, global: &Global) -> Result<()> {
             .to_owned(),
     };
     let listener = listen(&args.socket)?;
-    let driver = csi::Driver { mount, node, folder: args.folder, global: global.clone() };
+    let driver = fs3_csi::Driver { mount, node, folder: args.folder, global: global.clone() };
     let result = tokio::select! {
         served = driver.serve(listener) => served,
         _ = terminate.recv() => Ok(()),

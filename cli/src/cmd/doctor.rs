@@ -1,9 +1,9 @@
 //! `ff reduce doctor`: measures every pair of ranks.
 
 use crate::cmd::ranks;
-use crate::context::Global;
-use crate::table::table;
 use anyhow::Result;
+use firefly_console::table::table;
+use firefly_context::Global;
 use firefly_net::{Fabric, FabricReport};
 use firefly_reduce::Communicator;
 use firefly_reduce::doctor::{Effort, Report, examine};

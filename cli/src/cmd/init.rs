@@ -1,12 +1,12 @@
 //! `ff init`: the files of a cluster of several machines.
 
-use crate::context::{ClusterDescription, Global, Usage};
-use crate::endpoint::MetricsSettings;
-use crate::local::{DEFAULT_PORT_BASE, META_NODES_APART, either, write_private};
-use crate::serve::NodeConfig;
 use anyhow::{Context as _, Result, bail};
+use firefly_context::{ClusterDescription, Global, Usage};
+use firefly_endpoint::MetricsSettings;
 use firefly_group::MemberSettings;
+use firefly_local::{DEFAULT_PORT_BASE, META_NODES_APART, either, write_private};
 use firefly_net::NetOptions;
+use firefly_node::NodeConfig;
 use firefly_store::BackupPlace;
 use firefly_types::{ClusterId, ClusterSecret, NodeId};
 use fs3_mgmtd::MgmtdSettings;

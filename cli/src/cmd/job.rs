@@ -1,24 +1,20 @@
 //! `ff job`: submit, watch and stop jobs.
 
 mod acct;
-mod change;
 mod file;
 mod show;
 mod steer;
 mod top;
 mod trace;
 
-pub use change::next_change;
-
-use super::run::{self, Printer, SpecArgs};
-use crate::connect::{Authenticated, sentence};
-use crate::context::{Context, Global};
+use super::run;
 use anyhow::{Context as _, Result, bail};
+use firefly_context::{Authenticated, Context, Global, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{GetJobRequest, Job, LogsRequest, PolicyRequest, WhyReply};
 use firefly_types::{JobId, NodeId};
-pub use show::{duration, label, state_word, to_json};
-pub(crate) use show::{now_ms, ran};
+use scheduler_client::{Nodes, Printer, SpecArgs, label, state_word, submit, to_json, why};
+pub use show::duration;
 use std::path::{Path, PathBuf};
 use steer::Wish;
 
@@ -126,7 +122,7 @@ pub enum JobCommand {
         /// Which job
         job: String,
         /// New priority, a name or a number; see `ff run --help`
-        #[arg(allow_negative_numbers = true, value_parser = run::priority, required_unless_present = "rank")]
+        #[arg(allow_negative_numbers = true, value_parser = scheduler_client::priority, required_unless_present = "rank")]
         priority: Option<i32>,
         /// New place among the owner's jobs of one priority: lower goes first
         #[arg(long, allow_negative_numbers = true, value_name = "N")]
@@ -188,7 +184,7 @@ pub async fn run(command: JobCommand, global: &Global) -> Result<()> {
         JobCommand::Submit { spec, .. } => {
             let wanted = submitted.context("a submit has a description")?;
             let spec = wanted.into_spec(&spec, &context).await?;
-            let id = run::submit(&context, spec).await?;
+            let id = submit(&context, spec).await?;
             run::announce(&context, id, global.json)
         }
         JobCommand::Ls { all, user } => show::list(&mut scheduler, all, user, global.json).await,
@@ -233,7 +229,7 @@ pub async fn run(command: JobCommand, global: &Global) -> Result<()> {
         JobCommand::Acct { args } => acct::print(&mut scheduler, args, global.json).await,
         JobCommand::Rerun { job } => {
             let spec = scheduler_server::once_more(get(&mut scheduler, &job).await?);
-            let id = run::submit(&context, spec.context("the scheduler sent no description")?).await?;
+            let id = submit(&context, spec.context("the scheduler sent no description")?).await?;
             run::announce(&context, id, global.json)
         }
         JobCommand::Policy { reload, .. } => policy(&mut scheduler, reload, global.json).await,
@@ -249,12 +245,6 @@ pub async fn run(command: JobCommand, global: &Global) -> Result<()> {
             Ok(())
         }
     }
-}
-
-/// Why a job waits, or what ended it.
-pub async fn why(scheduler: &mut SchedulerClient<Authenticated>, job: &str) -> Result<WhyReply> {
-    let reply = scheduler.why_job(GetJobRequest { job: job.to_owned() }).await;
-    Ok(reply.map_err(|s| sentence(&s))?.into_inner())
 }
 
 fn why_json(job: &str, reply: &WhyReply) -> serde_json::Value {
@@ -317,13 +307,13 @@ async fn logs(
     // By id from here on: a newer job of the name must not take its place.
     request.job.clone_from(&id);
     let spec = job.spec.unwrap_or_default();
-    let ranks = run::Nodes::of(&spec).most().saturating_mul(spec.ranks_per_node);
+    let ranks = Nodes::of(&spec).most().saturating_mul(spec.ranks_per_node);
     if request.rank.is_some_and(|r| r >= ranks) {
         bail!("{id} has ranks 0 to {}", ranks.saturating_sub(1));
     }
     let mut printer = Printer::new(json, ranks > 1 && !spec.batch && request.rank.is_none());
     tokio::select! {
-        result = run::follow(context, request, &mut printer) => result,
+        result = scheduler_client::follow(context, request, &mut printer) => result,
         // Following is all that ends.
         _ = tokio::signal::ctrl_c() => Ok(()),
     }

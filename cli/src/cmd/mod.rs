@@ -12,7 +12,6 @@ pub mod network;
 pub mod node;
 pub mod page;
 pub mod perf;
-pub mod quickstart;
 pub mod ranks;
 mod recover;
 pub mod reduce;

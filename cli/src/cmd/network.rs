@@ -1,9 +1,9 @@
 //! The network as `ff status` shows it: what this machine has to reach the data servers by, how it
 //! reaches each of them, what each says about its own peers, and why something is not RDMA.
 
-use crate::context::Context;
-use crate::table::table;
 use anyhow::Result;
+use firefly_console::table::table;
+use firefly_context::Context;
 use firefly_net::rpc::{NetInfo, PeerInfo};
 use firefly_net::{Client, ClientOptions, FabricReport, RailReport};
 use firefly_proto::mgmtd::{NodeInfo, NodeRole};

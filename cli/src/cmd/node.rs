@@ -1,18 +1,17 @@
 //! `ff node`: the compute nodes.
 
 use super::job::duration;
-use super::run::Span;
 use super::validate::{self, ValidateArgs};
-use crate::connect::{Authenticated, sentence};
-use crate::context::Global;
-use crate::table::table;
 use anyhow::{Context as _, Result};
+use firefly_console::table::table;
+use firefly_context::{Authenticated, Global, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{
     CancelMaintenanceRequest, CordonNodeRequest, ListMaintenanceRequest, ListNodesRequest, Maintenance, Node,
     RemoveNodeRequest,
 };
 use firefly_types::{ByteSize, JobId, NodeId};
+use scheduler_client::Span;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

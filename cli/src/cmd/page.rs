@@ -1,10 +1,8 @@
 //! `ff page`: the way into the web page.
 
-use crate::connect::sentence;
-use crate::context::{Context, Global};
-use anyhow::{Result, bail};
-use firefly_control::Link;
-use firefly_proto::scheduler::OpenPageRequest;
+use anyhow::Result;
+use firefly_context::Global;
+use scheduler_client::web_ui::link;
 use std::net::SocketAddr;
 
 /// Print a link to the web page that logs you in, once
@@ -13,22 +11,6 @@ use std::net::SocketAddr;
 /// there, with a token what the token allows.
 #[derive(clap::Args, Clone, Debug)]
 pub struct PageArgs {}
-
-/// A link that logs whoever opens it in, once, and what is to be known of it.
-pub(crate) async fn link(scheduler: &Link) -> Result<(String, String)> {
-    let reply = scheduler.scheduler().open_page(OpenPageRequest { enter: true }).await;
-    let reply = reply.map_err(|s| sentence(&s))?.into_inner();
-    if reply.address.is_empty() {
-        bail!("the scheduler has no page: its log says why");
-    }
-    Ok((reply.address + &reply.entry, reply.fingerprint))
-}
-
-/// Where the page is, if there is one.
-pub(crate) async fn address(context: &Context) -> Option<String> {
-    let reply = context.scheduler().await.ok()?.open_page(OpenPageRequest { enter: false }).await.ok()?;
-    Some(reply.into_inner().address).filter(|address| !address.is_empty())
-}
 
 /// What to do about a page that only the scheduler's own machine can reach.
 fn way_to(link: &str, schedulers: &[String]) -> Option<String> {

@@ -1,8 +1,8 @@
 //! `ff reduce perf`: bandwidth and latency of collectives, in the words and columns of nccl-tests.
 
 use crate::cmd::ranks;
-use crate::context::{Global, Usage};
 use anyhow::{Context, Result, bail};
+use firefly_context::{Global, Usage};
 use firefly_reduce::perf::{Collective, Row, Sample, Spec, TYPES, measure, tune};
 use firefly_reduce::{Communicator, Cutoffs, DType, ReduceOp};
 use serde_json::json;

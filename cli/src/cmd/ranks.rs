@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode};
 /// waits for them. `node` names the node of a rank; `None` leaves it on this machine's own.
 pub fn start(size: u32, node: impl Fn(u32) -> Option<String>) -> Result<ExitCode> {
     let program = std::env::current_exe().context("cannot find this program's own file")?;
-    let port = crate::ports::Ports::reserve(0, 1)?.take().port();
+    let port = firefly_local::Ports::reserve(0, 1)?.take().port();
     let secret = ClusterSecret::generate().to_hex();
     let mut children = Vec::new();
     for rank in 0..size {

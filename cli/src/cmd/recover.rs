@@ -1,9 +1,9 @@
 //! `ff store recover`: a control plane that has lost more than half of its members goes on with one.
 
-use super::store::Role;
-use crate::serve::NodeConfig;
 use anyhow::{Context as _, Result, bail};
 use firefly_group::MemberSettings;
+use firefly_node::NodeConfig;
+use firefly_node::members::Role;
 use firefly_store::{Store, StoreOptions};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

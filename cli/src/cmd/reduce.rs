@@ -1,8 +1,8 @@
 //! `ff reduce`: measures collectives, and how ranks reach each other.
 
 use crate::cmd::{doctor, perf};
-use crate::context::Global;
 use anyhow::Result;
+use firefly_context::Global;
 use std::process::ExitCode;
 
 /// Measure collectives, and how ranks reach each other

@@ -1,12 +1,12 @@
 //! `ff store restore`: managers, meta servers and schedulers that are lost come back from their backup.
 
 use super::recover::{doubt, stores};
-use super::store::Role;
-use crate::context::Global;
 use crate::date::moment;
-use crate::local::LocalCluster;
-use crate::serve::NodeConfig;
 use anyhow::{Context as _, Result, bail};
+use firefly_context::Global;
+use firefly_local::LocalCluster;
+use firefly_node::NodeConfig;
+use firefly_node::members::Role;
 use firefly_store::{Backup, BackupPlace, Store, StoreOptions};
 use firefly_types::ClusterId;
 use serde_json::json;

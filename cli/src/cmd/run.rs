@@ -1,33 +1,16 @@
 //! `ff run`: submit a job and follow it.
 
 mod file;
-mod input;
-pub(crate) mod nodes;
-mod spec;
 
-use crate::connect::sentence;
-use crate::context::{Context, Global, STATE_VARIABLE, Usage};
-use crate::hai::HaiJob;
-use crate::out::Out;
-use crate::slurm::BatchScript;
 use anyhow::Result;
-use firefly_proto::scheduler::{GetJobRequest, Job, JobSpec, JobState, LogChunk, LogsRequest, SubmitRequest};
-use firefly_types::{Backoff, ErrorKind, JobId};
-use std::collections::HashMap;
-use std::io::{IsTerminal, Write};
+use firefly_context::{Context, Global};
+use firefly_proto::scheduler::JobSpec;
+use firefly_types::JobId;
+use scheduler_client::{Manner, Nodes, SpecArgs, attend, submit};
+use scheduler_compat::hai::HaiJob;
+use scheduler_compat::slurm::BatchScript;
+use std::io::IsTerminal;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
-
-pub(crate) use input::is_given;
-pub(crate) use input::terminal;
-pub(crate) use nodes::Nodes;
-pub(crate) use spec::{Array, Predecessor, caller, clock, is_own, plain};
-pub use spec::{Span, SpecArgs, priority, priority_name};
-
-/// Exit code after Ctrl-C, as shells use it: the job goes on.
-const EXIT_DETACHED: u8 = 130;
-/// Whoever has to wait for longer is told why.
-const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Submit a job and follow it
 ///
@@ -68,19 +51,6 @@ pub struct RunArgs {
     /// What to run; no shell is involved. All that follows is its own
     #[arg(trailing_var_arg = true, required = true, value_name = "COMMAND")]
     command: Vec<String>,
-}
-
-/// How a job is followed.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Manner {
-    /// For programs.
-    pub json: bool,
-    /// Nothing of the system's is shown.
-    pub quiet: bool,
-    /// Say which rank each line is from.
-    pub prefix: bool,
-    /// Rank 0 has this terminal.
-    pub pty: bool,
 }
 
 /// Runs `ff run`.
@@ -134,106 +104,6 @@ impl Wanted {
     }
 }
 
-/// Submits a job and follows it to its end.
-pub async fn attend(context: &Context, mut spec: JobSpec, manner: Manner) -> Result<ExitCode> {
-    let Manner { json, quiet, prefix, pty } = manner;
-    spec.input = spec.array == 0 && input::is_given(pty);
-    spec.terminal = pty.then(input::terminal);
-    let has_input = spec.input;
-    let id = submit(context, spec).await?;
-    if !json && !quiet {
-        eprintln!("ff: {id} submitted");
-    }
-    let mut printer = Printer { quiet, ..Printer::new(json, prefix) };
-    let raw = pty.then(input::Raw::new);
-    let passed = async {
-        if has_input {
-            input::forward(context, id, pty).await;
-        }
-        std::future::pending().await
-    };
-    let request = LogsRequest { job: id.to_string(), follow: true, ..Default::default() };
-    tokio::select! {
-        result = follow(context, request, &mut printer) => result?,
-        () = tell_wait(context, id, pty), if !json => {}
-        () = passed => {}
-        _ = tokio::signal::ctrl_c() => {
-            eprintln!("\nff: not following {id} any more; it goes on. Follow: ff job logs -f {id}   Stop: ff job stop {id}");
-            return Ok(ExitCode::from(EXIT_DETACHED));
-        }
-    }
-    drop(raw);
-    let job = context.scheduler().await?.get_job(GetJobRequest { job: id.to_string() }).await;
-    let job = job.map_err(|s| sentence(&s))?.into_inner();
-    if json {
-        println!("{}", super::job::to_json(&job));
-    } else if job.state() != JobState::Succeeded && (quiet || !job.parts.is_empty()) {
-        // Of a single job the log has said it.
-        eprintln!("ff: {id} {}: {}", super::job::state_word(&job), job.reason);
-    }
-    Ok(exit_code(&job))
-}
-
-/// How a command ends that waited for the job: as its program did.
-pub fn exit_code(job: &Job) -> ExitCode {
-    let code = job.exit_code.and_then(|code| u8::try_from(code).ok()).filter(|code| *code > 0);
-    match job.state() {
-        JobState::Succeeded => ExitCode::SUCCESS,
-        _ => code.map_or(ExitCode::FAILURE, ExitCode::from),
-    }
-}
-
-/// Says why a job does not start, if it does not start at once. Never returns.
-async fn tell_wait(context: &Context, id: JobId, pty: bool) {
-    tokio::time::sleep(PATIENCE).await;
-    // What cannot be found out now is not worth an error: the log is being followed.
-    if let Ok(mut scheduler) = context.scheduler().await
-        && let Ok(job) = scheduler.get_job(GetJobRequest { job: id.to_string() }).await
-        && matches!(job.get_ref().state(), JobState::Pending | JobState::Held)
-        && let Ok(why) = super::job::why(&mut scheduler, &id.to_string()).await
-    {
-        // A terminal that passes on every key begins no new line by itself.
-        let end = if pty { "\r" } else { "" };
-        eprintln!("ff: {id} waits:{end}");
-        for line in why.lines {
-            eprintln!("ff:   {line}{end}");
-        }
-    }
-    std::future::pending().await
-}
-
-/// Submits; tries again while the scheduler is away, always under one key, so that there is one job.
-pub async fn submit(context: &Context, mut spec: JobSpec) -> Result<JobId> {
-    let mut scheduler = context.scheduler().await?;
-    // What the job submits goes to the same cluster.
-    let state = context.state.display().to_string();
-    if !context.is_person {
-        spec.env.entry(STATE_VARIABLE.to_owned()).or_insert(state);
-    }
-    let request =
-        SubmitRequest { spec: Some(spec), idempotency_key: format!("{:032x}", rand::random::<u128>()) };
-    let begun = Instant::now();
-    let mut tries = 0;
-    loop {
-        match scheduler.submit(request.clone()).await {
-            Ok(reply) => return Ok(JobId(reply.into_inner().job_id)),
-            Err(status) => {
-                let kind = firefly_proto::status::from_status(&status).kind;
-                tries += 1;
-                let delay = Backoff::CLUSTER.delay(tries, begun.elapsed(), rand::random());
-                match delay.filter(|_| kind.is_retryable()) {
-                    Some(delay) => tokio::time::sleep(delay).await,
-                    // What no cluster would take is wrong usage.
-                    None if kind == ErrorKind::InvalidArgument => {
-                        return Err(Usage(status.message().to_owned()).into());
-                    }
-                    None => return Err(sentence(&status).context("the job was not submitted")),
-                }
-            }
-        }
-    }
-}
-
 /// Prints the id of a job that runs on without us.
 pub fn announce(context: &Context, id: JobId, json: bool) -> Result<()> {
     let _ = context;
@@ -246,188 +116,4 @@ pub fn announce(context: &Context, id: JobId, json: bool) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// Prints a job's log. When following, an outage of the scheduler is bridged.
-pub async fn follow(context: &Context, request: LogsRequest, printer: &mut Printer) -> Result<()> {
-    let mut seen = Seen::new();
-    let mut outage: Option<Instant> = None;
-    let mut tries = 0;
-    loop {
-        let result = follow_once(context, &request, &mut seen, printer).await;
-        let Err((error, is_outage)) = result else { return Ok(()) };
-        if !(request.follow && is_outage) {
-            return Err(error);
-        }
-        // The cluster may be down for good, but the job is not: keep trying as long as a
-        // scheduler outage may last.
-        let begun = *outage.get_or_insert_with(|| {
-            eprintln!(
-                "ff: the scheduler does not answer; {} goes on, waiting to follow it again",
-                request.job
-            );
-            Instant::now()
-        });
-        if printer.progress() {
-            tries = 0;
-            outage = Some(Instant::now());
-        }
-        tries += 1;
-        let patience =
-            Backoff { most: Duration::from_secs(2), total: Duration::from_secs(600), ..Backoff::CLUSTER };
-        match patience.delay(tries, begun.elapsed(), rand::random()) {
-            Some(delay) => tokio::time::sleep(delay).await,
-            None => return Err(error),
-        }
-    }
-}
-
-/// Lines that were printed; in an array, of each job.
-type Seen = HashMap<Option<u32>, u64>;
-
-/// One stream. The error says whether another try makes sense.
-async fn follow_once(
-    context: &Context,
-    request: &LogsRequest,
-    seen: &mut Seen,
-    printer: &mut Printer,
-) -> std::result::Result<(), (anyhow::Error, bool)> {
-    let retryable = |status: &tonic::Status| {
-        let kind = firefly_proto::status::from_status(status).kind;
-        // A stream that the scheduler's end cut off reads as an internal or cancelled one.
-        kind.is_retryable() || matches!(kind, ErrorKind::Cancelled | ErrorKind::Internal)
-    };
-    let mut scheduler = context.scheduler().await.map_err(|e| (e, true))?;
-    let reply = scheduler.logs(request.clone()).await.map_err(|s| (sentence(&s), retryable(&s)))?;
-    let mut stream = reply.into_inner();
-    let mut skip = seen.clone();
-    loop {
-        match stream.message().await {
-            Ok(Some(chunk)) => {
-                // A new stream begins at the beginning.
-                if let Some(skip) = skip.get_mut(&chunk.array_index).filter(|skip| **skip > 0) {
-                    *skip -= 1;
-                    continue;
-                }
-                *seen.entry(chunk.array_index).or_default() += 1;
-                printer.print(&chunk);
-            }
-            Ok(None) if request.follow => {
-                // The end of the job, or of the scheduler?
-                let job = GetJobRequest { job: request.job.clone() };
-                let job =
-                    scheduler.get_job(job).await.map_err(|s| (sentence(&s), retryable(&s)))?.into_inner();
-                if is_final(&job) {
-                    return Ok(());
-                }
-                return Err((anyhow::anyhow!("the log broke off"), true));
-            }
-            Ok(None) => return Ok(()),
-            Err(status) => return Err((sentence(&status), retryable(&status))),
-        }
-    }
-}
-
-/// Whether nothing can follow.
-pub fn is_final(job: &Job) -> bool {
-    matches!(job.state(), JobState::Succeeded | JobState::Failed | JobState::Stopped)
-}
-
-/// Prints lines of a job.
-pub struct Printer {
-    json: bool,
-    prefix: bool,
-    colour: bool,
-    moved: bool,
-    /// Nothing of the system's is shown.
-    quiet: bool,
-}
-
-impl Printer {
-    /// `prefix`: say which rank each line is from.
-    pub fn new(json: bool, prefix: bool) -> Self {
-        let colour = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-        Self { json, prefix, colour, moved: false, quiet: false }
-    }
-
-    /// Whether anything was printed since the last call.
-    fn progress(&mut self) -> bool {
-        std::mem::take(&mut self.moved)
-    }
-
-    /// Prints one line: the job's output to stdout, its errors and what the system says to stderr.
-    pub fn print(&mut self, chunk: &LogChunk) {
-        self.moved = true;
-        if self.json {
-            let line = serde_json::json!({
-                "number": chunk.array_index,
-                "epoch": chunk.epoch,
-                "rank": (!chunk.is_system).then_some(chunk.rank),
-                "unix_ms": chunk.unix_ms,
-                "stream": if chunk.is_system { "system" } else if chunk.is_stderr { "stderr" } else { "stdout" },
-                "line": String::from_utf8_lossy(&chunk.line),
-            });
-            println!("{line}");
-            return;
-        }
-        if chunk.is_system && self.quiet {
-            return;
-        }
-        // `Out` sees to it that nobody may read; who has closed standard error wants none of it.
-        let _ = if chunk.is_raw {
-            Out.write_all(&chunk.line).and_then(|()| Out.flush())
-        } else if chunk.is_stderr || chunk.is_system {
-            std::io::stderr().write_all(&self.render(chunk))
-        } else {
-            Out.write_all(&self.render(chunk))
-        };
-    }
-
-    fn render(&self, chunk: &LogChunk) -> Vec<u8> {
-        // Six colours that are readable on dark and light ground.
-        const COLOURS: [u8; 6] = [36, 32, 33, 35, 34, 31];
-        let mut text = Vec::with_capacity(chunk.line.len() + 24);
-        // Of an array: which job's line it is.
-        if let Some(number) = chunk.array_index {
-            text.extend_from_slice(format!("[{number}] ").as_bytes());
-        }
-        if chunk.is_system {
-            let (on, off) = if self.colour { ("\x1b[2m", "\x1b[0m") } else { ("", "") };
-            text.extend_from_slice(on.as_bytes());
-            text.extend_from_slice(b"-- ");
-            text.extend_from_slice(&chunk.line);
-            text.extend_from_slice(off.as_bytes());
-        } else {
-            if self.prefix {
-                let rank = chunk.rank;
-                let prefix = if self.colour {
-                    format!("\x1b[{}mr{rank} |\x1b[0m ", COLOURS[rank as usize % COLOURS.len()])
-                } else {
-                    format!("r{rank} | ")
-                };
-                text.extend_from_slice(prefix.as_bytes());
-            }
-            text.extend_from_slice(&chunk.line);
-        }
-        text.push(b'\n');
-        text
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lines_say_whose_they_are() {
-        let printer = Printer { json: false, prefix: true, colour: false, moved: false, quiet: false };
-        let chunk = LogChunk { rank: 3, line: b"loss 0.1".to_vec(), ..LogChunk::default() };
-        assert_eq!(printer.render(&chunk), b"r3 | loss 0.1\n");
-        let alone = Printer { prefix: false, ..printer };
-        assert_eq!(alone.render(&chunk), b"loss 0.1\n");
-        let of_array = LogChunk { array_index: Some(7), ..chunk };
-        assert_eq!(printer.render(&of_array), b"[7] r3 | loss 0.1\n");
-        let system = LogChunk { is_system: true, line: b"attempt 2 starts".to_vec(), ..LogChunk::default() };
-        assert_eq!(alone.render(&system), b"-- attempt 2 starts\n");
-    }
 }

@@ -1,9 +1,9 @@
 //! `ff sim`: try the scheduler's policies on a cluster in this computer.
 
-use crate::context::{Global, Usage};
-use crate::out::Out;
-use crate::table::table;
 use anyhow::{Context as _, Result};
+use firefly_console::out::Out;
+use firefly_console::table::table;
+use firefly_context::{Global, Usage};
 use indicatif::{ProgressBar, ProgressStyle};
 use scheduler_core::{GroupPolicy, Policy};
 use scheduler_sim::{Cluster, FaultRate, Load, Mix, Named, Plan, Report, Watch};

@@ -2,14 +2,12 @@
 
 use crate::cmd::fs::recovery;
 use crate::cmd::{backups, network};
-use crate::connect::routing;
-use crate::context::{Context, Global};
-use crate::endpoint;
-use crate::local::LocalCluster;
-use crate::supervise::Restarts;
-use crate::table::table;
 use anyhow::Result;
+use firefly_console::table::table;
+use firefly_context::{Context, Global, routing};
 use firefly_control::ChainHealth;
+use firefly_local::LocalCluster;
+use firefly_local::supervise::Restarts;
 use firefly_proto::scheduler::ListNodesRequest;
 use std::time::{Duration, Instant};
 
@@ -86,14 +84,14 @@ pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
     let processes: Vec<_> = roles.iter().map(|name| (name.clone(), cluster.running(name))).collect();
 
     let routing = match context.manager().await {
-        Ok(mut manager) => Ok(crate::connect::routing(&mut manager).await?),
+        Ok(mut manager) => Ok(firefly_context::routing(&mut manager).await?),
         Err(error) => Err(error),
     };
     let nodes = match context.scheduler().await {
         Ok(mut scheduler) => Ok(scheduler
             .list_nodes(ListNodesRequest {})
             .await
-            .map_err(|s| crate::connect::sentence(&s))?
+            .map_err(|s| firefly_context::sentence(&s))?
             .into_inner()
             .nodes),
         Err(error) => Err(error),
@@ -113,7 +111,7 @@ pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
     let backups = backups::look(&context, known).await;
 
     let outdated = cluster.outdated();
-    let metrics = |name: &String| endpoint::told_by(&cluster.metrics_of(name));
+    let metrics = |name: &String| firefly_endpoint::told_by(&cluster.metrics_of(name));
     if global.json {
         let value = serde_json::json!({
             "cluster_id": context.cluster.cluster_id,

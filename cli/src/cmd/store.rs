@@ -1,50 +1,15 @@
 //! `ff store`: managers, meta servers and schedulers that stand in for each other.
 
 use super::backups::{self, RoleBackup};
-use super::upgrade::need_finished;
-use crate::connect::{routing, sentence};
-use crate::context::{Context, Global};
-use crate::local::member_name;
-use crate::serve::NodeConfig;
-use crate::table::table;
-use anyhow::{Context as _, Result, bail};
-use firefly_group::Member;
-use firefly_proto::store::{
-    AddMemberRequest, GiveWayRequest, ListMembersReply, ListMembersRequest, RemoveMemberRequest,
-};
+use anyhow::{Result, bail};
+use firefly_console::table::table;
+use firefly_context::{Context, Global, routing, sentence};
+use firefly_node::members::{LEADS, Members, Role, complete, need_finished};
+use firefly_proto::store::{AddMemberRequest, GiveWayRequest, RemoveMemberRequest};
 use firefly_store::BackupPlace;
 use serde_json::json;
-use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
-
-/// Longest wait for a member that may not run.
-const ANSWER: Duration = Duration::from_secs(2);
-/// Longest search for the member that leads.
-const LEADS: Duration = Duration::from_secs(30);
-
-/// The three roles that keep the cluster's state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Role {
-    /// Tables of the file system's servers.
-    Manager,
-    /// Names and attributes.
-    Meta,
-    /// Jobs.
-    Scheduler,
-}
-
-impl Role {
-    const ALL: [Role; 3] = [Role::Manager, Role::Meta, Role::Scheduler];
-
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Role::Manager => "manager",
-            Role::Meta => "meta",
-            Role::Scheduler => "scheduler",
-        }
-    }
-}
 
 /// Members of the control plane. Each of these roles can run on several machines: one answers, the others have the same
 /// state and take over when it is lost.
@@ -119,115 +84,6 @@ pub enum StoreCommand {
         #[arg(long, value_name = "HOST:PORT,...")]
         at: Option<String>,
     },
-}
-
-/// The members of one role as operators reach them.
-struct Members<'a> {
-    context: &'a Context,
-    role: Role,
-    addresses: Vec<String>,
-}
-
-impl<'a> Members<'a> {
-    fn new(context: &'a Context, role: Role, at: Option<&str>) -> Result<Self> {
-        let addresses: Vec<String> = match at {
-            Some(at) => at.split(',').map(|address| address.trim().to_owned()).collect(),
-            None => listed(&context.state, role)?.into_iter().map(|(_, address)| address).collect(),
-        };
-        let has_several = context.cluster.manager.contains(',');
-        if addresses.is_empty() && has_several && listed(&context.state, Role::Manager)?.is_empty() {
-            bail!(
-                "{} names no member: ask on a machine that is one, or say --at HOST:PORT",
-                context.state.display()
-            );
-        }
-        Ok(Self { context, role, addresses })
-    }
-
-    /// What the member there knows.
-    async fn ask(&self, address: &str) -> Result<(Member, ListMembersReply)> {
-        let mut member = firefly_group::client(address, &self.context.secret)?;
-        let mut request = tonic::Request::new(ListMembersRequest {});
-        request.set_timeout(ANSWER);
-        let reply = member.list_members(request).await.map_err(|s| sentence(&s))?.into_inner();
-        Ok((member, reply))
-    }
-
-    /// The one that leads, as soon as one does.
-    async fn leader(&self) -> Result<(Member, ListMembersReply)> {
-        let name = self.role.name();
-        if self.addresses.is_empty() {
-            bail!(
-                "this cluster has one {name}, which is not replicated: to add members, see docs/high-availability.md"
-            );
-        }
-        let search = async {
-            // A machine's own configuration names one member, and that one the others.
-            let mut known: BTreeSet<String> = self.addresses.iter().cloned().collect();
-            loop {
-                for address in known.clone() {
-                    let Ok((member, reply)) = self.ask(&address).await else { continue };
-                    if reply.members.iter().any(|m| m.leads && m.id == reply.own_id) {
-                        return (member, reply);
-                    }
-                    known.extend(reply.members.into_iter().filter(|m| m.leads).map(|m| m.address));
-                }
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-        };
-        let found = tokio::time::timeout(LEADS, search).await.ok();
-        found.with_context(|| format!("no {name} leads: more than half of its members must run"))
-    }
-}
-
-/// The process that leads, in a cluster on this machine.
-pub(crate) async fn leading(context: &Context, role: Role) -> Result<String> {
-    let (_, known) = Members::new(context, role, None)?.leader().await?;
-    Ok(member_name(role.name(), known.own_id as usize - 1))
-}
-
-/// The members of a role in the configurations of a state folder, which `ff up` or `ff init` has made, by number.
-fn listed(state: &Path, role: Role) -> Result<Vec<(u64, String)>> {
-    let folder = Some(state.join("conf")).filter(|conf| conf.exists()).unwrap_or_else(|| state.to_owned());
-    let mut members = Vec::new();
-    for entry in std::fs::read_dir(&folder).with_context(|| format!("cannot read {}", folder.display()))? {
-        let path = entry?.path();
-        let is_node = path.extension().is_some_and(|end| end == "toml") && !path.ends_with("cluster.toml");
-        if !is_node {
-            continue;
-        }
-        let config: NodeConfig = firefly_types::config::load(&path)?;
-        let member = match role {
-            Role::Manager => config.manager.and_then(|section| section.member),
-            Role::Meta => config.meta.and_then(|section| section.member),
-            Role::Scheduler => config.scheduler.and_then(|section| section.member),
-        };
-        members.extend(member.map(|m| (m.id, m.advertise.unwrap_or_else(|| m.listen.to_string()))));
-    }
-    members.sort();
-    Ok(members)
-}
-
-/// Adds the members that are laid out in a state folder and that the others do not know yet.
-pub(crate) async fn complete(context: &Context) -> Result<()> {
-    for role in Role::ALL {
-        let listed = listed(&context.state, role)?;
-        if listed.is_empty() {
-            continue;
-        }
-        let (mut leader, known) = Members::new(context, role, None)?.leader().await?;
-        if known.members.len() == 1 && listed.len() > 1 {
-            need_finished(context, "members beside the first").await?;
-        }
-        for (id, address) in listed {
-            if known.members.iter().any(|member| member.id == id && member.votes) {
-                continue;
-            }
-            let request = AddMemberRequest { id, address };
-            leader.add_member(request).await.map_err(|s| sentence(&s))?;
-        }
-    }
-    Ok(())
 }
 
 /// Runs `ff store`.

@@ -1,14 +1,13 @@
 //! `ff token`: people who do not hold the cluster's secret.
 
-use crate::cmd::run::Span;
-use crate::connect::sentence;
-use crate::context::Global;
 use crate::date::moment;
-use crate::table::table;
 use anyhow::{Context as _, Result};
+use firefly_console::table::table;
+use firefly_context::{Global, sentence};
 use firefly_proto::scheduler::{
     CreateTokenRequest, ListTokensRequest, RevokeTokenRequest, Role, RunsAs, Token,
 };
+use scheduler_client::Span;
 use std::ffi::CString;
 use std::str::FromStr;
 use std::time::{SystemTime, UNIX_EPOCH};

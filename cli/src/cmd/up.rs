@@ -1,18 +1,14 @@
 //! `ff up`: a cluster on this machine.
 
-use crate::cmd::down::STOP_GRACE;
-use crate::cmd::page;
-use crate::cmd::run::is_final;
-use crate::cmd::store;
-use crate::connect::{routing, sentence};
-use crate::context::Global;
-use crate::home::Origin;
-use crate::local::{LocalCluster, Shape};
-use crate::supervise::SUPERVISOR;
 use anyhow::{Context as _, Result, bail};
+use firefly_context::process::SUPERVISOR;
+use firefly_context::{Global, Origin, routing, sentence};
 use firefly_control::ChainHealth;
-use firefly_proto::scheduler::{ListJobsRequest, ListNodesRequest, StopJobRequest};
+use firefly_local::{LocalCluster, STOP_GRACE, Shape, await_agents};
+use firefly_node::members;
+use firefly_proto::scheduler::{ListJobsRequest, StopJobRequest};
 use firefly_store::BackupPlace;
+use scheduler_client::{is_final, web_ui};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -92,7 +88,7 @@ pub async fn up(args: &UpArgs, global: &Global) -> Result<()> {
         // Whoever brings roles back gives them the keys of its own environment: this one is newer.
         cluster.end_role(SUPERVISOR, STOP_GRACE)?;
     }
-    super::down::end_closed_scheduler(&cluster)?;
+    firefly_local::end_closed_scheduler(&cluster)?;
     if args.restart {
         restart(&cluster, args.with.as_deref(), global.json).await?;
         if args.with.is_some() {
@@ -105,14 +101,14 @@ pub async fn up(args: &UpArgs, global: &Global) -> Result<()> {
     let started = start(&cluster, global.json);
     cluster.start_supervisor(&std::env::current_exe()?)?;
     started?;
-    store::complete(&cluster.context()?).await?;
+    members::complete(&cluster.context()?).await?;
     await_data(&cluster, |health| health.down == 0).await;
     for name in await_agents(&cluster).await {
         eprintln!("ff: {name} has not reached the scheduler; see {}", cluster.log_path(&name).display());
     }
     if !global.json {
         println!("\nlogs: {}", cluster.logs().display());
-        if let Some(address) = page::address(&cluster.context()?).await {
+        if let Some(address) = web_ui::address(&cluster.context()?).await {
             println!("page: {address} (`ff page` logs you in)");
         }
         println!("next: ff status; ff fs mount DIR; ff run -n 2 -- hostname; ff down");
@@ -198,30 +194,6 @@ async fn await_data(cluster: &LocalCluster, is_enough: impl Fn(&ChainHealth) -> 
     };
     // What is still down then is for `ff status` to tell.
     tokio::time::timeout(SERVING, whole).await.is_ok()
-}
-
-/// An agent runs a moment before the scheduler knows of it, and until then a job that names its node is refused. Returns
-/// the agents that run and have not come in time.
-pub async fn await_agents(cluster: &LocalCluster) -> Vec<String> {
-    let roles = cluster.roles().unwrap_or_default().into_iter();
-    let mut absent: Vec<(u32, String)> =
-        roles.filter_map(|name| Some((cluster.configuration(&name).ok()?.agent?.node_id, name))).collect();
-    let nodes = async || {
-        let mut scheduler = cluster.context()?.scheduler().await?;
-        anyhow::Ok(scheduler.list_nodes(ListNodesRequest {}).await?.into_inner().nodes)
-    };
-    let all_come = async {
-        while !absent.is_empty() {
-            let known = nodes().await.unwrap_or_default();
-            let has_come = |id: u32| known.iter().any(|node| node.node_id == id && node.state != "lost");
-            absent.retain(|(id, name)| !has_come(*id) && cluster.running(name).is_some());
-            if !absent.is_empty() {
-                tokio::time::sleep(LOOK).await;
-            }
-        }
-    };
-    let _ = tokio::time::timeout(SERVING, all_come).await;
-    absent.into_iter().map(|(_, name)| name).collect()
 }
 
 /// Starts what runs anew. No server is stopped while another one's copies are incomplete.

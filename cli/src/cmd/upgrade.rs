@@ -1,8 +1,7 @@
 //! `ff upgrade`: what this cluster's members may store and say while servers of two releases work together.
 
-use crate::connect::{routing, sentence};
-use crate::context::{Context, Global};
-use anyhow::{Result, bail};
+use anyhow::Result;
+use firefly_context::{Global, routing, sentence};
 use firefly_proto::mgmtd::administer_request::Order;
 use firefly_proto::mgmtd::{AdministerRequest, FinishUpgrade, RoutingTable};
 use fs3_core::format;
@@ -29,16 +28,6 @@ fn old_servers(table: &RoutingTable) -> Vec<String> {
     let is_old = |version| version > 0 && version < format::NEWEST;
     let nodes = table.nodes.iter().filter(|node| node.alive && is_old(node.format_version));
     manager.into_iter().chain(nodes.map(|node| format!("n{}", node.node_id))).collect()
-}
-
-/// Refuses a feature that the first release lacks while that release may still take over.
-pub(crate) async fn need_finished(context: &Context, what: &str) -> Result<()> {
-    if routing(&mut context.manager().await?).await?.format_version < format::SECOND {
-        bail!(
-            "the release before knows no {what}, and may still take this cluster over: `ff upgrade finish` first"
-        );
-    }
-    Ok(())
 }
 
 /// Runs `ff upgrade`.

@@ -2,17 +2,16 @@
 
 mod machine;
 
-use super::run::{is_final, plain, submit};
-use crate::connect::sentence;
-use crate::context::{Context, Global, Usage};
-use crate::table::table;
 use anyhow::{Context as _, Result};
+use firefly_console::table::table;
+use firefly_context::{Context, Global, Usage, sentence};
 use firefly_proto::scheduler::{
     CordonNodeRequest, GetJobRequest, Job, JobSpec, JobState, ListNodesRequest, LogsRequest, Node,
     StopJobRequest,
 };
 use firefly_types::{JobId, NodeId};
 use machine::{Amounts, Outcome, State};
+use scheduler_client::{is_final, plain, submit};
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};

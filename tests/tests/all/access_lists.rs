@@ -1,6 +1,6 @@
 //! Access lists, as `setfacl` sets them, in force on every node.
 
-use firefly_cli::local::Shape;
+use firefly_local::Shape;
 use firefly_tests::Cluster;
 use firefly_tests::member::shell_as;
 use std::ffi::CString;

@@ -1,6 +1,6 @@
 //! The control plane comes back from its backup when its disks are lost.
 
-use firefly_cli::local::Shape;
+use firefly_local::Shape;
 use firefly_tests::{Cluster, eventually};
 use std::time::Duration;
 

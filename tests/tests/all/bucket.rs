@@ -1,6 +1,6 @@
 //! The backup of the control plane in a bucket of a real S3 server.
 
-use firefly_cli::local::Shape;
+use firefly_local::Shape;
 use firefly_tests::servers::S3;
 use firefly_tests::{Cluster, Ran, eventually, ff, ran};
 use serde_json::Value;

@@ -1,7 +1,8 @@
 //! The command line's doors: every wrong input gets one clear sentence and the documented exit
 //! code (1 failed, 2 wrong usage), and changes nothing.
 
-use firefly_cli::local::{Shape, start_ticks};
+use firefly_context::process::start_ticks;
+use firefly_local::Shape;
 use firefly_tests::{Cluster, eventually, ff, ran};
 use std::os::unix::process::ExitStatusExt;
 use std::process::Command;

@@ -1,6 +1,6 @@
 //! Copies that take no time and no room: by the real command and by `cp`, used through two mounts.
 
-use firefly_cli::local::Shape;
+use firefly_local::Shape;
 use firefly_tests::member::{Members, shell_as};
 use firefly_tests::space::{MIB, df, seek};
 use firefly_tests::{Cluster, eventually};

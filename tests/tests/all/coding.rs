@@ -1,6 +1,6 @@
 //! Files that are stored once, with parity: on eight real servers, of which any two may be lost.
 
-use firefly_cli::local::Shape;
+use firefly_local::Shape;
 use firefly_tests::space::{MIB, df};
 use firefly_tests::{Cluster, eventually};
 use serde_json::Value;

@@ -1,8 +1,8 @@
 //! A control plane of several members: whichever is lost, users hardly notice.
 
-use firefly_cli::local::Shape;
-use firefly_cli::serve::NodeConfig;
 use firefly_group::MemberSettings;
+use firefly_local::Shape;
+use firefly_node::NodeConfig;
 use firefly_tests::{Cluster, eventually, ff, observe};
 use serde_json::Value;
 use std::net::SocketAddr;

@@ -1,17 +1,17 @@
 //! `ff csi`, called as Kubernetes calls it: gRPC on its socket, with a real cluster and a real mount.
 
-use firefly_cli::csi::contract::controller_client::ControllerClient;
-use firefly_cli::csi::contract::create_volume_request::Size;
-use firefly_cli::csi::contract::identity_client::IdentityClient;
-use firefly_cli::csi::contract::node_client::NodeClient;
-use firefly_cli::csi::contract::r#use::{AccessMode, Mode, Mount};
-use firefly_cli::csi::contract::{
+use firefly_local::Shape;
+use firefly_tests::{Cluster, eventually, ff};
+use fs3_csi::contract::controller_client::ControllerClient;
+use fs3_csi::contract::create_volume_request::Size;
+use fs3_csi::contract::identity_client::IdentityClient;
+use fs3_csi::contract::node_client::NodeClient;
+use fs3_csi::contract::r#use::{AccessMode, Mode, Mount};
+use fs3_csi::contract::{
     Abilities, CreateVolumeRequest, DeleteVolumeRequest, Empty, PublishRequest, PublishedVolume, Use,
     ValidateRequest,
 };
-use firefly_cli::local::Shape;
-use firefly_cli::mount::{mounts, unmount};
-use firefly_tests::{Cluster, eventually, ff};
+use fs3_mount::{mounts, unmount};
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, symlink};

@@ -1,6 +1,6 @@
 //! Disks that are empty, outdated, foreign or lost, under real servers.
 
-use firefly_cli::local::Shape;
+use firefly_local::Shape;
 use firefly_tests::space::{Disk, MIB};
 use firefly_tests::{Cluster, eventually, ran};
 use serde_json::Value;

@@ -1,9 +1,9 @@
 //! The control plane as a site's etcd shows it: a real one, which fails in every way that they do.
 
-use firefly_cli::connect::routing;
-use firefly_cli::local::Shape;
+use firefly_context::routing;
 use firefly_control::Finder;
 use firefly_etcd::{EtcdSettings, Server, Site, announce};
+use firefly_local::Shape;
 use firefly_tests::servers::Etcd;
 use firefly_tests::{Cluster, WAIT_TIMEOUT, eventually};
 use firefly_types::ClusterId;

@@ -1,7 +1,7 @@
 //! Faults on real processes: servers are ended with SIGKILL under a load that checks itself. The
 //! model is kept apart from the system: a map from file to the content that was acknowledged.
 
-use firefly_cli::local::Shape;
+use firefly_local::Shape;
 use firefly_tests::{Cluster, eventually};
 use firefly_types::{ByteSize, ErrorKind};
 use fs3_client::{ClientOptions, Credentials, Durability, FileRange, Fs3, OpenMode};

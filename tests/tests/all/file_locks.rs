@@ -1,6 +1,6 @@
 //! flock(2) and fcntl(2) between programs on two nodes: two mounts of one cluster, each with a process of its own.
 
-use firefly_cli::local::Shape;
+use firefly_local::Shape;
 use firefly_tests::{Cluster, eventually, project, ran};
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! `ff fs fsck` on real servers: each kind of damage, a server that is down, and changes in the middle of the check.
 
 use crate::faults::client;
-use firefly_cli::local::Shape;
 use firefly_control::{Link, Manager};
+use firefly_local::Shape;
 use firefly_net::{BufPool, Call, CallError, Client, Response, Traffic};
 use firefly_proto::meta::{ListFilesReply, ListFilesRequest};
 use firefly_proto::methods::{meta, storage};

@@ -1,6 +1,6 @@
 //! `ff job` and `ff node` as a person uses them to steer a cluster.
 
-use firefly_cli::local::Shape;
+use firefly_local::Shape;
 use firefly_tests::member::Members;
 use firefly_tests::{Cluster, eventually};
 use firefly_types::testing::skip;

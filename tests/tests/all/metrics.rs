@@ -1,7 +1,7 @@
 //! What every process tells Prometheus, judged by Prometheus' own tool, and the commands that show the same.
 
-use firefly_cli::endpoint::told_by;
-use firefly_cli::local::Shape;
+use firefly_endpoint::told_by;
+use firefly_local::Shape;
 use firefly_metrics::names::{ALL, BACKUP_AGE};
 use firefly_tests::{Cluster, eventually, project};
 use serde_json::Value;

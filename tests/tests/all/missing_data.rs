@@ -1,6 +1,6 @@
 //! Chunks that vanish from every replica: programs get EIO, and holes still read as zeros.
 
-use firefly_cli::local::Shape;
+use firefly_local::Shape;
 use firefly_tests::space::MIB;
 use firefly_tests::{Cluster, eventually};
 use firefly_types::{ChainId, DataId, Generation};

@@ -2,10 +2,10 @@
 
 mod handover;
 
-use firefly_cli::local::Shape;
-use firefly_cli::mount::mounts;
+use firefly_local::Shape;
 use firefly_tests::{Cluster, eventually};
 use fs3_fuse::testing::IoUringOffered;
+use fs3_mount::mounts;
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
@@ -155,7 +155,7 @@ fn a_new_mount_takes_the_place_of_one_that_is_in_use() {
     assert_ne!(fs::metadata(&at).unwrap().dev(), device);
     let there: Vec<_> = mounts().unwrap().into_iter().filter(|mount| mount.mountpoint == at).collect();
     assert!(there.len() == 1 && there[0].options.contains("noexec"), "{there:?}");
-    assert!(!firefly_cli::mount::stats(&at).unwrap().io_uring);
+    assert!(!fs3_mount::stats(&at).unwrap().io_uring);
     drop(offered);
 
     // The file is still open and locked, and what was not synced is there.

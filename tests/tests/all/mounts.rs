@@ -5,11 +5,11 @@
 //!
 //! `make faults SECONDS=600` runs it for longer; a failure prints the command that repeats its seed.
 
-use firefly_cli::mount::MountProcess;
 use firefly_sim::posix::{Answer, Call, History, Hold, Operation, Verdict, check, shared_lock};
 use firefly_tests::programs::{Program, Stage, with_own_descriptors};
 use firefly_tests::rig::{Rig, SERVERS, lossy};
 use firefly_tests::{eventually, ff};
+use fs3_mount::MountProcess;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
 //! Compute nodes that are looked after.
 
-use firefly_cli::local::Shape;
+use firefly_local::Shape;
 use firefly_tests::{Cluster, eventually, ff, ran};
 use serde_json::Value;
 use std::fs;

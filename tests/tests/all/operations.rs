@@ -1,7 +1,7 @@
 //! Operators' work on a cluster that is in use, by the commands that they type; and what those say to
 //! programs.
 
-use firefly_cli::local::Shape;
+use firefly_local::Shape;
 use firefly_tests::Cluster;
 use serde_json::Value;
 use std::path::Path;

@@ -2,7 +2,7 @@
 //! in a network of its own, while files are made, jobs submitted and tables asked for. `make faults` prints the
 //! tables of docs/high-availability.md.
 
-use firefly_cli::local::Shape;
+use firefly_local::Shape;
 use firefly_store::BackupPlace;
 use firefly_tests::netns::{HUB, Lab};
 use firefly_tests::{Cluster, Ran, eventually, ff, ran};

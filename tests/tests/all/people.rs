@@ -1,6 +1,6 @@
 //! People who do not hold the cluster's secret, on a machine that is no member, and what they may do there.
 
-use firefly_cli::local::Shape;
+use firefly_local::Shape;
 use firefly_tests::{Cluster, Ran, eventually, ff, ran};
 use serde_json::Value;
 use std::os::unix::fs::PermissionsExt;

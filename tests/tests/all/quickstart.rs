@@ -1,8 +1,8 @@
 //! `ff quickstart` as a person runs it: the closing table, a second run, Ctrl-C, and the clear
 //! refusals before anything starts.
 
-use firefly_cli::mount::mounts;
 use firefly_tests::{Ran, digits, eventually, ff, python, ran};
+use fs3_mount::mounts;
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::path::Path;

@@ -1,6 +1,6 @@
 //! Limits of directories and users, as programs on two nodes and the commands meet them.
 
-use firefly_cli::local::Shape;
+use firefly_local::Shape;
 use firefly_tests::Cluster;
 use firefly_tests::member::{Members, shell_as};
 use firefly_tests::space::{MIB, df};

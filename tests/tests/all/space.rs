@@ -1,8 +1,8 @@
 //! A disk that fills up, and roles that end by a fault, as a person meets them with `ff up`: everything shares
 //! one small file system.
 
-use firefly_cli::local::LocalCluster;
 use firefly_control::process::start_ticks;
+use firefly_local::LocalCluster;
 use firefly_tests::eventually;
 use firefly_tests::space::{MIB, Up, df, fill, seek};
 use std::fs::{self, File};

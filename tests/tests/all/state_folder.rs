@@ -1,6 +1,6 @@
 //! A state folder that is copied, moved, or broken in part.
 
-use firefly_cli::local::{LocalCluster, Shape};
+use firefly_local::{LocalCluster, Shape};
 use firefly_tests::{Cluster, Ran, eventually, ff, ran};
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,6 +1,6 @@
 //! Removed by mistake, and brought back: through the real mount, by the real commands.
 
-use firefly_cli::local::Shape;
+use firefly_local::Shape;
 use firefly_tests::member::{Members, shell_as};
 use firefly_tests::space::df;
 use firefly_tests::{Cluster, eventually};

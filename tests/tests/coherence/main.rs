@@ -39,7 +39,7 @@ impl Nodes {
         let first = cluster.mount();
         let offered = IoUringOffered::now();
         let mounts = [first, cluster.mount()];
-        assert_eq!(firefly_cli::mount::stats(&mounts[1]).unwrap().io_uring, offered.is_some());
+        assert_eq!(fs3_mount::stats(&mounts[1]).unwrap().io_uring, offered.is_some());
         // SAFETY: the handler takes nothing and does not unwind.
         assert_eq!(unsafe { libc::atexit(end) }, 0);
         Self { cluster, mounts, folders: 0 }

@@ -1,7 +1,6 @@
 //! Writers that are no program on a mount that lives: `ff fs put`, and mounts that die.
 
 use crate::{assert_holds, assert_same, bytes, with_nodes};
-use firefly_cli::mount;
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::os::fd::AsRawFd;
@@ -52,7 +51,7 @@ fn what_a_dead_writer_left_beyond_the_end_does_not_come_back() {
             OpenOptions::new().write(true).open(there.join(name)).unwrap()
         };
         let files = ways.map(|(name, _)| open(name));
-        let before = mount::stats(&dying).unwrap().bytes_written;
+        let before = fs3_mount::stats(&dying).unwrap().bytes_written;
         assert!(nodes.cluster.local.kill_role("meta").unwrap());
         std::thread::scope(|scope| {
             for file in files {
@@ -63,7 +62,7 @@ fn what_a_dead_writer_left_beyond_the_end_does_not_come_back() {
             }
             // A client may as well keep the bytes until somebody hears of them.
             let (started, all) = (Instant::now(), before + (ways.len() * NEW) as u64);
-            while mount::stats(&dying).is_ok_and(|stats| stats.bytes_written < all)
+            while fs3_mount::stats(&dying).is_ok_and(|stats| stats.bytes_written < all)
                 && started.elapsed() < Duration::from_secs(5)
             {
                 std::thread::sleep(Duration::from_millis(20));

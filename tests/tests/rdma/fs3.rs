@@ -1,7 +1,7 @@
 //! The file system over RDMA: processes of their own on the addresses of one device.
 
 use crate::wire::Wire;
-use firefly_cli::local::Shape;
+use firefly_local::Shape;
 use firefly_net::{NetOptions, Transport};
 use firefly_tests::{Cluster, eventually};
 use firefly_types::ByteSize;

@@ -3,7 +3,7 @@
 use crate::fs3::{TARGET_CAPACITY, check, content, write};
 use crate::wire::{PACKET_BYTES, Wire};
 use bytes::Bytes;
-use firefly_cli::local::Shape;
+use firefly_local::Shape;
 use firefly_net::{Call, CallError, Client, Identity, Reply, Request, Response, Server, Service};
 use firefly_tests::{Cluster, eventually};
 use firefly_types::{ClusterId, ClusterSecret, ErrorKind, WireError};

@@ -2,9 +2,9 @@
 
 use super::print;
 use super::threads::join;
-use crate::context::Global;
-use crate::table::table;
 use anyhow::{Context as _, Result, bail};
+use firefly_console::table::table;
+use firefly_context::Global;
 use firefly_types::ByteSize;
 use rustix::fs::{Advice, fadvise};
 use serde_json::{Value, json};

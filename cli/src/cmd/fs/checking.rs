@@ -1,9 +1,9 @@
 //! `ff fs fsck` and `gc`.
 
 use super::{connect, findings, print, recovery};
-use crate::context::Global;
-use crate::table::table;
 use anyhow::{Result, bail};
+use firefly_console::table::table;
+use firefly_context::Global;
 use firefly_types::ByteSize;
 use fs3_client::fsck::Report;
 use fs3_client::path::join;

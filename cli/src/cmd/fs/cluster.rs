@@ -2,11 +2,10 @@
 
 use super::print;
 use super::workers::{order, wait_for};
-use crate::connect::routing;
-use crate::context::{Global, Usage};
-use crate::local::LocalCluster;
-use crate::table::table;
 use anyhow::{Context as _, Result, bail};
+use firefly_console::table::table;
+use firefly_context::{Global, Usage, routing};
+use firefly_local::LocalCluster;
 use firefly_proto::mgmtd::administer_request::Order;
 use firefly_proto::mgmtd::{
     AcceptDisk, AddNode, AdoptTarget, DrainNode, DrainTarget, LocalState, MoveCause, NodeRole, PublicState,

@@ -3,8 +3,8 @@
 use super::tree::{set, told};
 use super::workers::order;
 use super::{connect, myself, say};
-use crate::context::Global;
 use anyhow::Result;
+use firefly_context::Global;
 use firefly_proto::mgmtd::LayGroups;
 use firefly_proto::mgmtd::administer_request::Order;
 use firefly_types::ErrorKind;

@@ -2,9 +2,9 @@
 
 use super::looking::kind_name;
 use super::{connect, myself, print};
-use crate::context::{Global, Usage};
-use crate::out::Out;
 use anyhow::{Context as _, Result, bail};
+use firefly_console::out::Out;
+use firefly_context::{Global, Usage};
 use firefly_types::ByteSize;
 use fs3_client::path::{COPY_BYTES, join};
 use fs3_client::{Cloned, Credentials, Durability, Fs3, InodeKind};

@@ -3,9 +3,9 @@
 use super::cluster::state_name;
 use super::looking::kind_name;
 use super::{connect, myself, print};
-use crate::context::Global;
-use crate::table::table;
 use anyhow::{Result, bail};
+use firefly_console::table::table;
+use firefly_context::Global;
 use firefly_proto::mgmtd::{PublicState, RoutingTable};
 use firefly_types::ByteSize;
 use fs3_client::path::join;

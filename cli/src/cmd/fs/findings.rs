@@ -1,8 +1,8 @@
 //! Output of `ff fs fsck`: the progress bar, and the findings about files, replicas and targets.
 
-use crate::context::Global;
-use crate::table::table;
 use anyhow::{Result, bail};
+use firefly_console::table::table;
+use firefly_context::Global;
 use firefly_types::ByteSize;
 use fs3_client::fsck::{DamagedFile, FileFindings, FileName, Phase, Progress, ReplicaMismatch, Report};
 use fs3_client::{Credentials, Fs3};

@@ -1,10 +1,10 @@
 //! `ff fs ls`, `stat` and `rm`.
 
 use super::{connect, myself, print};
-use crate::context::Global;
 use crate::date::Date;
-use crate::table::table;
 use anyhow::Result;
+use firefly_console::table::table;
+use firefly_context::Global;
 use firefly_types::ByteSize;
 use firefly_types::text::visible;
 use fs3_client::{Entry, Inode, InodeKind};

@@ -27,13 +27,12 @@ pub use quota::QuotaCommand;
 pub use trash::TrashCommand;
 pub use workers::ScrubCommand;
 
-use crate::context::{Context, Global};
-use crate::mount::How;
 use anyhow::Result;
-use fs3_client::{ClientOptions, Credentials, Fs3};
+use firefly_context::Global;
+use fs3_client::Credentials;
+use fs3_mount::{How, connect};
 use serde_json::Value;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// Paths of the file system begin at its root, with or without a leading `/`.
@@ -242,8 +241,8 @@ pub enum FsCommand {
 /// Runs `ff fs …`.
 pub async fn run(command: FsCommand, global: &Global) -> Result<()> {
     match command {
-        FsCommand::Mount { dir, foreground: true, how } => mounting::serve_mount(&dir, how, global).await,
-        FsCommand::Mount { dir, foreground: false, how } => mounting::start_mount(&dir, how, global),
+        FsCommand::Mount { dir, foreground: true, how } => fs3_mount::serve_mount(&dir, how, global).await,
+        FsCommand::Mount { dir, foreground: false, how } => fs3_mount::start_mount(&dir, how, global),
         FsCommand::Remount { dir, anew } => mounting::remount(dir.as_deref(), anew, global),
         FsCommand::Umount { dir } => mounting::umount(&dir, global),
         FsCommand::Ls { path, long } => looking::ls(&path, long, global).await,
@@ -289,16 +288,6 @@ pub async fn run(command: FsCommand, global: &Global) -> Result<()> {
     }
 }
 
-pub(crate) async fn connect(global: &Global, purpose: &str) -> Result<(Context, Arc<Fs3>)> {
-    let context = global.open()?;
-    context.open_network()?;
-    // A client waits for its cluster for longer than a person does.
-    context.manager_link().await?;
-    let identity = context.identity(&format!("ff fs {purpose}"))?;
-    let fs = Fs3::connect(ClientOptions::new(context.cluster.manager.clone(), identity)).await?;
-    Ok((context, fs))
-}
-
 fn myself() -> Result<Credentials> {
     use rustix::process::{getegid, geteuid, getgroups};
     let groups = getgroups()?.into_iter().map(|g| g.as_raw()).collect();
@@ -312,7 +301,7 @@ async fn confirm(question: &str) -> Result<bool> {
         return Ok(false);
     }
     print!("{question} [y/N] ");
-    crate::out::Out.flush()?;
+    firefly_console::out::Out.flush()?;
     let line = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await?.transpose()?;
     Ok(line.is_some_and(|line| ["y", "yes"].contains(&line.trim().to_lowercase().as_str())))
 }

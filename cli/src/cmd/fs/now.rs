@@ -3,16 +3,15 @@
 use super::cluster::role_name;
 use super::mounting::my_mounts;
 use super::print;
-use crate::connect::sentence;
-use crate::context::Global;
-use crate::mount::{self, MountStats, Operation};
-use crate::table::table;
 use crate::watch::{Screen, curve, push};
 use anyhow::{Result, bail};
+use firefly_console::table::table;
+use firefly_context::{Global, sentence};
 use firefly_control::ANSWERED;
 use firefly_metrics::Spread;
 use firefly_proto::mgmtd::{ListWorkersRequest, ServerReport};
 use firefly_types::ByteSize;
+use fs3_mount::{MountStats, Operation};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -29,7 +28,7 @@ struct Counted {
 async fn count(only: Option<&Path>, global: &Global) -> Result<Counted> {
     let at = Instant::now();
     let mounts = my_mounts(only, global)?.into_iter();
-    let mounts = mounts.map(|dir| Ok((dir.clone(), mount::stats(&dir)?))).collect::<Result<_>>()?;
+    let mounts = mounts.map(|dir| Ok((dir.clone(), fs3_mount::stats(&dir)?))).collect::<Result<_>>()?;
     let request = ListWorkersRequest {};
     let mut operator = global.open()?.operator().await?;
     let told = operator.list_workers(request).await.map_err(|s| sentence(&s))?.into_inner();
@@ -196,7 +195,7 @@ pub(super) async fn profile(only: Option<&Path>, lasts: Option<Duration>, global
     let started = Instant::now();
     let before = match lasts {
         Some(lasts) => {
-            let before = mount::stats(&dir)?;
+            let before = fs3_mount::stats(&dir)?;
             if !global.json {
                 eprintln!("watching {} for {} s; Ctrl-C ends it earlier", dir.display(), lasts.as_secs());
             }
@@ -208,7 +207,7 @@ pub(super) async fn profile(only: Option<&Path>, lasts: Option<Duration>, global
         }
         None => MountStats::default(),
     };
-    let mut operations = since(&mount::stats(&dir)?, &before);
+    let mut operations = since(&fs3_mount::stats(&dir)?, &before);
     operations.sort_by(|a, b| b.spread.seconds.total_cmp(&a.spread.seconds));
     let all: f64 = operations.iter().map(|o| o.spread.seconds).sum();
     if global.json {

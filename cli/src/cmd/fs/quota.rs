@@ -2,9 +2,9 @@
 
 use super::{connect, myself, print};
 use crate::cmd::token::Ids;
-use crate::context::{Global, Usage};
-use crate::table::table;
 use anyhow::{Context as _, Result, bail};
+use firefly_console::table::table;
+use firefly_context::{Global, Usage};
 use firefly_types::{ByteSize, ErrorKind};
 use fs3_client::{Credentials, Fs3, InodeKind, Quota};
 use serde_json::{Value, json};

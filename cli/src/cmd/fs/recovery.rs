@@ -1,9 +1,8 @@
 //! Recovery from lost disks: `ff fs chain promote`, and the problems that `ff status` lists.
 
 use super::{connect, myself, print};
-use crate::connect::{routing, sentence};
-use crate::context::{Context, Global};
 use anyhow::{Context as _, Result, bail};
+use firefly_context::{Context, Global, routing, sentence};
 use firefly_proto::mgmtd::administer_request::Order;
 use firefly_proto::mgmtd::{
     AdministerRequest, DownChain, GetRecoveryRequest, PromoteTarget, RecoveryReport, RoutingTable,

@@ -3,16 +3,16 @@
 use super::looking::kind_name;
 use super::tree::{Dir, set, told, walk};
 use super::{connect, myself, print, say};
-use crate::cmd::run::Span;
-use crate::context::Global;
 use crate::date::moment;
-use crate::table::table;
 use anyhow::{Context as _, Result, bail};
+use firefly_console::table::table;
+use firefly_context::Global;
 use firefly_proto::meta::KeptName;
 use firefly_types::{ByteSize, ErrorKind};
 use fs3_client::path::join;
 use fs3_client::{Credentials, Fs3, FsError, InodeKind};
 use futures::future::BoxFuture;
+use scheduler_client::Span;
 use serde_json::json;
 use std::time::Duration;
 

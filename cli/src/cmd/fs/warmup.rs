@@ -2,8 +2,8 @@
 
 use super::print;
 use super::threads::join;
-use crate::context::Global;
 use anyhow::{Context as _, Result};
+use firefly_context::Global;
 use firefly_types::{ByteSize, lock};
 use serde_json::json;
 use std::fs::{self, File};

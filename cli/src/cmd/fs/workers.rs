@@ -2,10 +2,9 @@
 
 use super::cluster::role_name;
 use super::print;
-use crate::connect::{Operator, routing, sentence};
-use crate::context::Global;
-use crate::table::table;
 use anyhow::{Result, bail};
+use firefly_console::table::table;
+use firefly_context::{Global, Operator, routing, sentence};
 use firefly_proto::mgmtd::administer_request::Order;
 use firefly_proto::mgmtd::{
     AdministerRequest, Counter, ListWorkersReply, ListWorkersRequest, PublicState, Rebalance, RoutingTable,

@@ -1,13 +1,13 @@
 //! `ff job acct`: who used how much.
 
-use crate::cmd::run::Span;
-use crate::connect::{Authenticated, sentence};
 use crate::date::Date;
-use crate::table::table;
 use anyhow::{Result, bail};
+use firefly_console::table::table;
+use firefly_context::{Authenticated, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{Account, AccountsRequest};
 use firefly_types::JobId;
+use scheduler_client::Span;
 use std::str::FromStr;
 use std::time::{SystemTime, UNIX_EPOCH};
 

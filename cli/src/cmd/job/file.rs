@@ -1,11 +1,12 @@
 //! A job as a file: what `ff job describe` prints and `ff job submit -f` reads.
 
-use crate::cmd::run::{Nodes, Predecessor, SpecArgs, Wanted};
-use crate::context::{STATE_VARIABLE, Usage};
-use crate::hai::HaiJob;
+use crate::cmd::run::Wanted;
 use anyhow::{Context as _, Result};
+use firefly_context::{STATE_VARIABLE, Usage};
 use firefly_proto::scheduler::JobSpec;
 use firefly_types::JobId;
+use scheduler_client::{Nodes, Predecessor, SpecArgs};
+use scheduler_compat::hai::HaiJob;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;

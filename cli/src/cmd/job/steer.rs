@@ -1,14 +1,13 @@
 //! What a person may want of jobs that exist: each wish is one call, for one job or several.
 
-use super::next_change;
-use super::show::{label, states, to_json};
-use crate::cmd::run::is_final;
-use crate::connect::{Authenticated, sentence};
+use super::show::states;
 use anyhow::Result;
+use firefly_context::{Authenticated, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{
     GetJobRequest, HoldJobRequest, Job, JobState, ReorderJobRequest, StopJobRequest,
 };
+use scheduler_client::{is_final, label, next_change, to_json};
 
 /// What is wanted.
 pub(super) enum Wish {

@@ -1,14 +1,14 @@
 //! `ff job top`: what the ranks of running jobs use, and how fast they go.
 
-use super::show::{duration, label, ran, states};
-use crate::cmd::run::is_final;
-use crate::connect::{Authenticated, sentence};
-use crate::table::table;
+use super::show::{duration, states};
 use crate::watch::{Screen, curve, push};
 use anyhow::Result;
+use firefly_console::table::table;
+use firefly_context::{Authenticated, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{Attempt, Job, JobState, ListJobsRequest, Used};
 use firefly_types::ByteSize;
+use scheduler_client::{is_final, label, ran};
 use serde_json::json;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};

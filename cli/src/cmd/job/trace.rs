@@ -1,13 +1,13 @@
 //! `ff job trace`: one time line of what the scheduler decided for a job and what its ranks did, in the JSON format that
 //! Perfetto and Chrome open.
 
-use super::show::{label, now_ms};
-use crate::connect::{Authenticated, sentence};
 use anyhow::{Context as _, Result};
+use firefly_context::{Authenticated, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{Attempt, Job, LogChunk, LogsRequest, RankTrace, TraceEvent, TraceRequest};
 use firefly_types::NodeId;
 use firefly_types::trace::{RATES, VALUE};
+use scheduler_client::{label, now_ms};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -58,7 +58,7 @@ pub(super) async fn run(
     let text = serde_json::to_vec(&timeline(&job, &notes, &ranks))?;
     let path = args.output.unwrap_or_else(|| PathBuf::from(format!("{id}.trace.json")));
     if json || path == Path::new("-") {
-        crate::out::Out.write_all(&text)?;
+        firefly_console::out::Out.write_all(&text)?;
         return Ok(());
     }
     std::fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;

@@ -1,6 +1,6 @@
 //! The cluster of the durability test, and what its operator does after a fault.
 
-use firefly_cli::local::Shape;
+use firefly_local::Shape;
 use firefly_sim::durability::Workload;
 use firefly_tests::{Cluster, eventually, ff};
 use fs3_client::{ChunkClient, ClientOptions, Fs3};

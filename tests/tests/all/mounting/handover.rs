@@ -86,7 +86,7 @@ struct Unmounts<'a>(&'a Cluster);
 
 impl Drop for Unmounts<'_> {
     fn drop(&mut self) {
-        let _ = self.0.local.unmount_all();
+        let _ = fs3_mount::unmount_all(&self.0.local);
     }
 }
 
@@ -289,7 +289,7 @@ fn locks_stay_held_and_programs_go_on_waiting() {
         let mut killed = program(&at, "exec flock theirs true");
         await_lock_wait(killed.id() as i32);
         // The kernel delivers requests in order, so after this reply the mount has received those of the waiters.
-        firefly_cli::mount::stats(&at).unwrap();
+        fs3_mount::stats(&at).unwrap();
         hand_over(&cluster, &at);
         // A process that asks for the mount and gives up.
         assert_eq!(ask(&address(&at, SUCCESSORS), GREETING).1, 0);
@@ -640,7 +640,7 @@ fn the_new_process_has_port_and_unit_of_the_old_one_and_nothing_of_the_shell() {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = cluster();
     let unmounts = Unmounts(&cluster);
-    let port = firefly_cli::ports::Ports::reserve(0, 1).unwrap().take();
+    let port = firefly_local::Ports::reserve(0, 1).unwrap().take();
     cluster.configure_commands(|commands| commands.metrics.listen = Some(port));
     let at = cluster.dir().join("mnt");
     cluster.ff(&["fs", "mount", "--no-io-uring", at.to_str().unwrap()]).ok();
@@ -652,7 +652,7 @@ fn the_new_process_has_port_and_unit_of_the_old_one_and_nothing_of_the_shell() {
     shell.args(["-c", r#"exec 9>file; "$0" --state "$1" fs remount"#]).current_dir(&at);
     shell.arg(firefly_tests::ff()).arg(cluster.local.state());
     assert!(ran(shell).ok().contains("is handed over"));
-    assert_eq!(firefly_cli::users::users(&at), []);
+    assert_eq!(fs3_mount::users::users(&at), []);
 
     let name = format!("firefly-test-{}.mount", std::process::id());
     let roots = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(Path::new);

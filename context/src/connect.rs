@@ -1,0 +1,101 @@
+//! gRPC connections from the command line to the cluster's servers.
+
+use crate::context::Context;
+use crate::process::SUPERVISOR;
+use crate::state::StateDir;
+use anyhow::{Context as _, Result};
+pub use firefly_control::Authenticated;
+use firefly_control::Link;
+use firefly_proto::mgmtd::manager_client::ManagerClient;
+use firefly_proto::mgmtd::operator_client::OperatorClient;
+use firefly_proto::mgmtd::{GetRoutingRequest, RoutingTable};
+use firefly_proto::scheduler::scheduler_client::SchedulerClient;
+
+/// The fs3 manager, for operators.
+pub type Operator = OperatorClient<Authenticated>;
+
+impl Context {
+    /// Whether a server that does not answer now may do so soon: not where all of them are to run on this machine and no
+    /// process of the cluster does.
+    fn may_come(&self) -> bool {
+        let cluster = StateDir::at(&self.state);
+        let roles = cluster.roles().unwrap_or_default();
+        let mut processes = roles.iter().map(String::as_str).chain([SUPERVISOR]);
+        roles.is_empty() || processes.any(|name| cluster.running(name).is_some())
+    }
+
+    /// The one that leads of the servers at `addresses`, which `what` names. One that is being started or is taking over is
+    /// waited for.
+    async fn link(&self, what: &str, addresses: &str) -> Result<Link> {
+        let connected =
+            Link::connect(addresses, &self.secret, self.may_come()).await.context("cluster.toml")?;
+        connected.with_context(|| format!("the {what} does not answer: is the cluster up? (`ff status`)"))
+    }
+
+    /// The fs3 manager, for any of its services.
+    pub async fn manager_link(&self) -> Result<Link> {
+        self.only_members()?;
+        self.link("fs3 manager", &self.cluster.manager).await
+    }
+
+    /// The scheduler, for any of its services.
+    pub async fn scheduler_link(&self) -> Result<Link> {
+        self.link("scheduler", &self.cluster.scheduler).await
+    }
+
+    /// The fs3 manager.
+    pub async fn manager(&self) -> Result<ManagerClient<Authenticated>> {
+        Ok(self.manager_link().await?.manager())
+    }
+
+    /// What the fs3 manager answers to operators.
+    pub async fn operator(&self) -> Result<Operator> {
+        Ok(self.manager_link().await?.operator())
+    }
+
+    /// The scheduler.
+    pub async fn scheduler(&self) -> Result<SchedulerClient<Authenticated>> {
+        Ok(self.scheduler_link().await?.scheduler())
+    }
+}
+
+/// The sentence of a gRPC error, without the transport's decoration.
+pub fn sentence(status: &tonic::Status) -> anyhow::Error {
+    anyhow::anyhow!("{}", status.message())
+}
+
+/// The routing table as it is now.
+pub async fn routing(manager: &mut ManagerClient<Authenticated>) -> Result<RoutingTable> {
+    let request = GetRoutingRequest { known_version: 0, wait_ms: 0 };
+    Ok(manager.get_routing(request).await.map_err(|s| sentence(&s))?.into_inner())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::process::{ProcessRecord, start_ticks};
+
+    #[test]
+    fn a_server_may_come_unless_nothing_of_the_cluster_runs_where_all_of_it_should() {
+        let dir = tempfile::tempdir().unwrap();
+        let cluster = StateDir::at(dir.path());
+        ["conf", "run"].iter().for_each(|name| std::fs::create_dir(dir.path().join(name)).unwrap());
+        let description = "cluster_id = \"0\"\nmanager = \"127.0.0.1:1\"\nscheduler = \"127.0.0.1:2\"\n";
+        let secret = firefly_types::ClusterSecret::generate().to_hex();
+        for (name, text) in [("cluster.toml", description), ("secret", &secret), ("conf/storage-3.toml", "")]
+        {
+            std::fs::write(dir.path().join(name), text).unwrap();
+        }
+        let context = cluster.context().unwrap();
+        assert!(!context.may_come(), "nothing runs");
+        let pid = std::process::id() as i32;
+        let start_ticks = start_ticks(pid).unwrap();
+        let record = ProcessRecord { name: "storage-3".into(), pid, start_ticks, address: String::new() };
+        cluster.record(&record).unwrap();
+        assert!(context.may_come(), "the cluster is being started or stopped");
+        cluster.record(&ProcessRecord { start_ticks: 1, ..record }).unwrap();
+        assert!(!context.may_come(), "it has ended");
+        std::fs::remove_dir_all(dir.path().join("conf")).unwrap();
+        assert!(context.may_come(), "the servers are on other machines");
+    }
+}

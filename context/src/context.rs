@@ -1,0 +1,227 @@
+//! What every command needs: where the cluster is, whom to prove membership to, how to print.
+
+use crate::etcd;
+use anyhow::{Context as _, Result, bail};
+use firefly_endpoint::MetricsSettings;
+use firefly_etcd::EtcdSettings;
+use firefly_net::{Fabric, NetOptions};
+use firefly_types::{ClusterId, ClusterSecret};
+use serde::{Deserialize, Serialize};
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Once;
+
+/// What a mount calls itself in the table of mounts, before the cluster's identity.
+pub const SOURCE_PREFIX: &str = "fs3:";
+
+/// Options that every command takes.
+#[derive(clap::Args, Clone, Debug)]
+pub struct Global {
+    /// Folder that holds the cluster's description, secret, data and logs [env: FIREFLY_STATE]
+    #[arg(long, global = true, value_name = "DIR")]
+    pub state: Option<PathBuf>,
+
+    /// Print JSON for programs instead of tables for people
+    #[arg(long, global = true)]
+    pub json: bool,
+}
+
+/// How to reach a cluster; `ff up` writes it as `cluster.toml` into the state folder.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ClusterDescription {
+    /// Identity of the cluster, 32 hexadecimal digits.
+    pub cluster_id: String,
+    /// gRPC addresses of the fs3 managers, "host:port", with commas between. Default: those that `[etcd]` knows.
+    #[serde(default = "etcd::any_manager")]
+    pub manager: String,
+    /// gRPC addresses of the schedulers. Default: those that `[etcd]` knows.
+    #[serde(default = "etcd::any_scheduler")]
+    pub scheduler: String,
+    /// A site's etcd, which is asked for servers that are not named. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub etcd: Option<EtcdSettings>,
+    /// How commands on this machine, mounts among them, reach the servers.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub net: NetOptions,
+    /// Where mounts on this machine say how they are.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub metrics: MetricsSettings,
+    /// Tells mounts of a copied cluster from those of the original, which has the same identity.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub copy: String,
+}
+
+impl ClusterDescription {
+    /// What mounts of this cluster call themselves in the table of mounts.
+    pub fn mount_source(&self) -> String {
+        let mark = if self.copy.is_empty() { "" } else { "-" };
+        format!("{SOURCE_PREFIX}{}{mark}{}", self.cluster_id, self.copy)
+    }
+}
+
+/// The cluster that a command talks to.
+#[derive(Clone, Debug)]
+pub struct Context {
+    /// The state folder.
+    pub state: PathBuf,
+    /// Print JSON.
+    pub json: bool,
+    /// Addresses.
+    pub cluster: ClusterDescription,
+    /// Membership. Of a person who is no member, one that opens nothing.
+    pub secret: ClusterSecret,
+    /// Commands show a person's token in place of the secret.
+    pub is_person: bool,
+}
+
+/// Names the state folder, for commands and for those that a job runs.
+pub const STATE_VARIABLE: &str = firefly_types::STATE;
+
+/// Where a machine's administrator puts `cluster.toml` and `secret`, for commands without a folder of their own.
+pub(crate) const MACHINE_STATE: &str = "/etc/firefly";
+
+/// Where the roles of such a machine have their data.
+pub(crate) const MACHINE_DATA: &str = "/var/lib/firefly";
+
+impl Global {
+    /// Takes the state folder from the environment where none was given. The parser would name it in every usage line.
+    pub fn or_from_environment(mut self) -> Self {
+        let named = || std::env::var_os(STATE_VARIABLE).filter(|dir| !dir.is_empty()).map(PathBuf::from);
+        self.state = self.state.or_else(named);
+        self
+    }
+
+    /// The state folder: given, or `$XDG_STATE_HOME/firefly`, or `~/.local/state/firefly`.
+    pub fn state_dir(&self) -> Result<PathBuf> {
+        if let Some(dir) = &self.state {
+            return Ok(std::path::absolute(dir)?);
+        }
+        if let Some(dir) = std::env::var_os("XDG_STATE_HOME").filter(|d| !d.is_empty()) {
+            return Ok(PathBuf::from(dir).join("firefly"));
+        }
+        let home = std::env::var_os("HOME")
+            .filter(|d| !d.is_empty())
+            .context("HOME is not set: say where the cluster's state is with --state DIR")?;
+        Ok(PathBuf::from(home).join(".local/state/firefly"))
+    }
+
+    /// Opens the cluster described in the state folder or, if none was named and there is no cluster in the user's
+    /// own, the one that this machine belongs to.
+    pub fn open(&self) -> Result<Context> {
+        let own = self.state_dir()?;
+        let machines = Path::new(MACHINE_STATE);
+        let is_own = self.state.is_some()
+            || own.join("cluster.toml").exists()
+            || !machines.join("cluster.toml").exists();
+        let state = if is_own { &own } else { machines };
+        // Where addresses are learnt by the machine's servers, who may not write there still reads them.
+        firefly_control::remember_in(if state == machines { MACHINE_DATA.into() } else { state.to_owned() });
+        Context::open(state, self.json)
+    }
+}
+
+/// What to do for who may not read a cluster's files.
+pub(crate) const LET_IN: &str = "who runs the cluster can give you access, or a token (see docs/security.md)";
+
+/// What to say to who can change it, if every user of this machine can read a secret.
+pub fn open_to_all(secret: &Path) -> Option<String> {
+    let others = |path: &Path, bits: u32| std::fs::metadata(path).is_ok_and(|m| m.mode() & bits != 0);
+    let is_mine = std::fs::metadata(secret).is_ok_and(|m| m.uid() == rustix::process::geteuid().as_raw());
+    let is_open = others(secret, 0o004) && secret.parent().is_none_or(|folder| others(folder, 0o001));
+    (is_mine && is_open).then(|| {
+        format!(
+            "every user of this machine can read {0}, and who can is an administrator of the cluster: `chmod 600 {0}`, or \
+             640 and a group for those who may",
+            secret.display()
+        )
+    })
+}
+
+impl Context {
+    /// Opens the cluster described in `state`.
+    pub fn open(state: &Path, json: bool) -> Result<Context> {
+        if let Some(person) = crate::person::open(state, json)? {
+            return Ok(person);
+        }
+        let description = state.join("cluster.toml");
+        match description.try_exists() {
+            Ok(true) => {}
+            Ok(false) => {
+                bail!("no cluster in {}: start one with `ff up`, or point --state at one", state.display())
+            }
+            Err(error) => bail!("cannot read {}: {error}; {LET_IN}", description.display()),
+        }
+        let cluster: ClusterDescription = firefly_types::config::load(&description)?;
+        let site =
+            etcd::open(cluster.etcd.as_ref(), &cluster.cluster_id, [&cluster.manager, &cluster.scheduler]);
+        if site.with_context(|| description.display().to_string())?.is_some() {
+            // Servers that are not named must be known while etcd is away.
+            firefly_control::remember_in(state.to_owned());
+        }
+        let path = state.join("secret");
+        if let Err(error) = std::fs::File::open(&path)
+            && error.kind() == ErrorKind::PermissionDenied
+        {
+            bail!("cannot read {}: {error}; {LET_IN}", path.display());
+        }
+        let secret = ClusterSecret::load(&path)?;
+        static ONCE: Once = Once::new();
+        ONCE.call_once(|| {
+            if let Some(warning) = open_to_all(&path) {
+                eprintln!("ff: {warning}");
+            }
+        });
+        firefly_control::speak_for(&caller());
+        if cluster.net.tls {
+            firefly_control::encrypt_always();
+        }
+        Ok(Context { state: state.to_owned(), json, cluster, secret, is_person: false })
+    }
+
+    /// Refuses what a person's token is not for.
+    pub fn only_members(&self) -> Result<()> {
+        if self.is_person {
+            bail!("this needs the cluster's secret: a person's token is for jobs and nodes; {LET_IN}");
+        }
+        Ok(())
+    }
+
+    /// Opens this process's network as the cluster's description wants it: before the data path is
+    /// used for the first time.
+    pub fn open_network(&self) -> Result<Fabric> {
+        Fabric::install(self.cluster.net.clone()).map_err(anyhow::Error::msg)?;
+        Ok(Fabric::shared())
+    }
+
+    /// Who we are on the data path.
+    pub fn identity(&self, name: &str) -> Result<firefly_net::Identity> {
+        self.only_members()?;
+        let cluster: ClusterId = self.cluster.cluster_id.parse().context("cluster.toml: cluster_id")?;
+        Ok(firefly_net::Identity { cluster, secret: self.secret.clone(), name: name.to_owned() })
+    }
+}
+
+/// Keeps `[net]` and the policy out of files that say nothing about them.
+pub fn is_default<T: Default + PartialEq>(options: &T) -> bool {
+    *options == T::default()
+}
+
+/// Who calls: the process's real user, whatever its environment says.
+pub fn caller() -> String {
+    let uid = rustix::process::getuid().as_raw();
+    firefly_types::account::user_name(uid).unwrap_or_else(|| format!("uid{uid}"))
+}
+
+/// A mistake in how a command was called, found after parsing: exit code 2.
+#[derive(Debug)]
+pub struct Usage(pub String);
+
+impl std::fmt::Display for Usage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Usage {}

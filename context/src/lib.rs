@@ -1,0 +1,22 @@
+//! A command's access to its cluster: the state directory, `cluster.toml`, credentials and gRPC connections.
+
+// The standard macros panic on a closed pipe.
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
+#[macro_use]
+extern crate firefly_console;
+
+mod connect;
+mod context;
+pub mod etcd;
+mod person;
+pub mod process;
+mod state;
+
+pub use connect::{Authenticated, Operator, routing, sentence};
+pub use context::{
+    ClusterDescription, Context, Global, SOURCE_PREFIX, STATE_VARIABLE, Usage, caller, is_default,
+    open_to_all,
+};
+pub use person::{SCHEDULER_VARIABLE, TOKEN_VARIABLE};
+pub use state::{Origin, StateDir, metrics_beside};

@@ -1,0 +1,72 @@
+//! Detached processes, identified by pid and start time.
+
+use anyhow::{Context as _, Result};
+pub use firefly_control::process::start_ticks;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde::{Deserialize, Serialize};
+use std::fs;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// The supervisor's name among the records.
+pub const SUPERVISOR: &str = "supervisor";
+
+/// A role's process as the state folder remembers it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ProcessRecord {
+    /// `manager`, `meta`, `storage-3`, `scheduler`, `agent-1`.
+    pub name: String,
+    /// Process id.
+    pub pid: i32,
+    /// Start time of the process in clock ticks since boot (field 22 of /proc/PID/stat).
+    pub start_ticks: u64,
+    /// The address it listens on, empty if it does not.
+    pub address: String,
+}
+
+/// A command that outlives the terminal: a session of its own, no input, and what it says appended
+/// to the file `log`.
+pub fn detached(program: &Path, log: &Path) -> Result<Command> {
+    let open = fs::OpenOptions::new().create(true).append(true).open(log);
+    let log = open.with_context(|| format!("cannot write {}", log.display()))?;
+    let mut command = Command::new(program);
+    command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+    // SAFETY: setsid is async-signal-safe and touches nothing of the parent's memory.
+    unsafe {
+        command.pre_exec(|| rustix::process::setsid().map(|_| ()).map_err(Into::into));
+    }
+    Ok(command)
+}
+
+pub fn signal(record: &ProcessRecord, signal: i32) -> Result<()> {
+    if start_ticks(record.pid) != Some(record.start_ticks) {
+        return Ok(());
+    }
+    // SAFETY: kill takes no pointers; the pid was just seen to be the process that we started.
+    if unsafe { libc::kill(record.pid, signal) } != 0 {
+        let error = std::io::Error::last_os_error();
+        if error.raw_os_error() != Some(libc::ESRCH) {
+            return Err(error).with_context(|| format!("cannot signal {} (pid {})", record.name, record.pid));
+        }
+    }
+    Ok(())
+}
+
+pub fn wait_gone(record: &ProcessRecord, within: Duration) -> bool {
+    let started = Instant::now();
+    while start_ticks(record.pid) == Some(record.start_ticks) {
+        if started.elapsed() > within {
+            return false;
+        }
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    true
+}
+
+/// A shell's soft limit is 1,024. Each mount takes three of a storage server's descriptors, and each ring two of a mount's.
+pub fn raise_descriptor_limit() {
+    let descriptors = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: descriptors.maximum, ..descriptors });
+}

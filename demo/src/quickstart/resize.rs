@@ -1,0 +1,79 @@
+//! A training run that changes its number of ranks, and ends in the same bits.
+
+use super::{Show, get_job};
+use anyhow::{Context as _, Result, bail};
+use firefly_context::{Authenticated, Context, sentence};
+use firefly_proto::scheduler::scheduler_client::SchedulerClient;
+use firefly_proto::scheduler::{JobSpec, JobState, LogsRequest};
+use firefly_types::JobId;
+use std::path::Path;
+
+/// How the trainer begins what it says of the bits.
+const BITS: &str = "weights and optimizer: ";
+
+/// Trains an epoch on two ranks and the next on one, and both on one rank. Returns the bits of both runs.
+pub(super) async fn show_resize(
+    python: &Path,
+    checkpoints: &Path,
+    show: &mut Show,
+    context: &Context,
+) -> Result<String> {
+    let mut scheduler = context.scheduler().await?;
+    show.step("one run on any number of ranks: it stops on two after an epoch, and goes on with one");
+    let first = submit(context, python, 2, 1, Some(checkpoints)).await?;
+    bits(&mut scheduler, first).await?;
+    let resized = submit(context, python, 1, 2, Some(checkpoints)).await?;
+    let whole = submit(context, python, 1, 2, None).await?;
+    let (resized, whole) = (bits(&mut scheduler, resized).await?, bits(&mut scheduler, whole).await?);
+    if resized != whole {
+        bail!("the run that changed its ranks ended in the bits {resized}, the other in {whole}");
+    }
+    show.line(&format!(
+        "  its weights and optimizer end in the bits {whole}: the same as without a stop, on one rank"
+    ));
+    Ok(whole)
+}
+
+async fn submit(
+    context: &Context,
+    python: &Path,
+    nodes: u32,
+    epochs: u32,
+    checkpoints: Option<&Path>,
+) -> Result<JobId> {
+    let text = |path: &Path| path.to_str().map(str::to_owned).context("the state folder's name is not UTF-8");
+    let mut command = vec![text(python)?];
+    command
+        .extend(["-m", "firefly.examples.digits", "--plan", "reproducible microbatch=16"].map(str::to_owned));
+    command.extend(["--epochs".to_owned(), epochs.to_string()]);
+    if let Some(folder) = checkpoints {
+        command.extend(["--checkpoints".to_owned(), text(folder)?]);
+    }
+    let spec = JobSpec {
+        name: format!("digits-on-{nodes}"),
+        command,
+        env: [("OMP_NUM_THREADS".to_owned(), "1".to_owned())].into(),
+        working_directory: "/".into(),
+        nodes,
+        ranks_per_node: 1,
+        user: "root".into(),
+        ..JobSpec::default()
+    };
+    scheduler_client::submit(context, spec).await
+}
+
+/// Waits for a job's end. Returns the bits of which it speaks.
+async fn bits(scheduler: &mut SchedulerClient<Authenticated>, job: JobId) -> Result<String> {
+    let request = LogsRequest { job: job.to_string(), follow: true, rank: None, tail: 0 };
+    let mut logs = scheduler.logs(request).await.map_err(|s| sentence(&s))?.into_inner();
+    let (mut found, mut last) = (None, String::new());
+    while let Some(chunk) = logs.message().await.map_err(|s| sentence(&s))? {
+        last = String::from_utf8_lossy(&chunk.line).trim_end().to_owned();
+        found = last.split_once(BITS).map(|(_, bits)| bits.to_owned()).or(found);
+    }
+    let state = get_job(scheduler, job.0).await?.state();
+    match found {
+        Some(bits) if state == JobState::Succeeded => Ok(bits),
+        _ => bail!("the job {} ended as {}: {last}", job, state.as_str_name()),
+    }
+}

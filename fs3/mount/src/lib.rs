@@ -1,0 +1,21 @@
+//! Management of fs3 mounts: the serving process, handover, unmounting, `mount.fs3` and `/etc/fstab`.
+
+// The standard macros panic on a closed pipe.
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
+#[macro_use]
+extern crate firefly_console;
+
+mod fstab;
+mod mount;
+pub mod mount_helper;
+pub mod remount;
+mod serve;
+pub mod users;
+
+pub use fstab::mounts_at_boot;
+pub use mount::{
+    How, MountEntry, MountProcess, MountStats, Operation, Unmounted, is_mounted, mount_process, mounts,
+    place, stats, unmount, unmount_all,
+};
+pub use serve::{connect, serve_mount, start_mount, state_and_program};

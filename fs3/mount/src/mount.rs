@@ -1,0 +1,472 @@
+//! The mount as a process of its own, seen from the command line: start it, wait until it serves,
+//! read its counters, take it down.
+
+use crate::users::{User, real_path, users};
+use anyhow::{Context as _, Result, bail};
+use firefly_context::process::{ProcessRecord, detached, signal, start_ticks, wait_gone};
+use firefly_context::{Origin, SOURCE_PREFIX, StateDir};
+use firefly_metrics::Spread;
+use serde::{Deserialize, Serialize};
+use std::ffi::CString;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+/// What programs may do on a mount, and what it keeps.
+#[derive(clap::Args, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct How {
+    /// Refuse changes
+    #[arg(long)]
+    pub read_only: bool,
+    /// Run no programs from it
+    #[arg(long)]
+    pub no_exec: bool,
+    /// Keep access times: a file's first read after a change counts, and one a day
+    #[arg(long)]
+    pub relatime: bool,
+    /// Take requests from /dev/fuse also where the kernel offers io_uring
+    #[arg(long)]
+    pub no_io_uring: bool,
+    /// Take the place of the mount that is there, as `ff fs remount` does it
+    #[arg(long, hide = true, requires = "foreground")]
+    pub replace: bool,
+    /// Have the process of that mount hand it over, if it can
+    #[arg(long, hide = true, requires = "replace")]
+    pub take_over: bool,
+}
+
+impl How {
+    fn flags(&mut self) -> [(&'static str, &mut bool); 6] {
+        let Self { read_only, no_exec, relatime, no_io_uring, replace, take_over } = self;
+        [
+            ("--read-only", read_only),
+            ("--no-exec", no_exec),
+            ("--relatime", relatime),
+            ("--no-io-uring", no_io_uring),
+            ("--replace", replace),
+            ("--take-over", take_over),
+        ]
+    }
+
+    /// What a process that serves a mount was started with.
+    pub(crate) fn of(process: &ProcessRecord) -> Result<Self> {
+        let line = fs::read(format!("/proc/{}/cmdline", process.pid))
+            .with_context(|| format!("the mount on {} has just ended", process.address))?;
+        let mut how = Self::default();
+        for (flag, is_set) in how.flags() {
+            *is_set = line.split(|byte| *byte == 0).any(|word| word == flag.as_bytes());
+        }
+        Ok(how)
+    }
+}
+
+/// What starts the process of a mount, and where that logs.
+pub(crate) fn mount_command(
+    ff: &Path,
+    state: &Path,
+    mountpoint: &Path,
+    mut how: How,
+) -> Result<(Command, PathBuf)> {
+    let logs = StateDir::at(state).logs();
+    fs::create_dir_all(&logs).with_context(|| format!("cannot make {}", logs.display()))?;
+    let log = logs.join("mount.log");
+    let mut command = detached(ff, &log)?;
+    // The folder and the files of whoever typed the command may be on the very mount, which would then be in use for ever.
+    command.current_dir("/");
+    // SAFETY: a system call without pointers. Kernels before 5.11 refuse it, and leave the files open.
+    unsafe {
+        command.pre_exec(|| {
+            libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC);
+            Ok(())
+        });
+    }
+    command
+        .arg("--state")
+        .arg(std::path::absolute(state)?)
+        .args(["fs", "mount", "--foreground"])
+        .arg(mountpoint);
+    command.args(how.flags().into_iter().filter(|(_, is_set)| **is_set).map(|(flag, _)| flag));
+    Ok((command, log))
+}
+
+/// A mounted file system and the process that serves it.
+#[derive(Debug)]
+pub struct MountProcess {
+    mountpoint: PathBuf,
+    child: Option<Child>,
+}
+
+impl MountProcess {
+    /// Runs `ff fs mount --foreground` on `mountpoint`, which is made if it does not exist, and
+    /// waits until it serves.
+    pub fn start(ff: &Path, state: &Path, mountpoint: &Path) -> Result<Self> {
+        Self::start_as(ff, state, mountpoint, How::default())
+    }
+
+    pub(crate) fn start_as(ff: &Path, state: &Path, mountpoint: &Path, how: How) -> Result<Self> {
+        make_folder(mountpoint)?;
+        let mountpoint = &real_path(mountpoint)?;
+        let (mut command, log_path) = mount_command(ff, state, mountpoint, how)?;
+        let mut child = command.spawn().with_context(|| format!("cannot start {}", ff.display()))?;
+        let started = Instant::now();
+        let record = Recorded::name(child.id() as i32);
+        loop {
+            if StateDir::at(state).running(&record).is_some() {
+                return Ok(Self { mountpoint: mountpoint.to_owned(), child: Some(child) });
+            }
+            if let Some(status) = child.try_wait()? {
+                let text = fs::read_to_string(&log_path).unwrap_or_default();
+                let last = text.lines().last().unwrap_or("it said nothing");
+                bail!("mounting {} failed ({status}): {last}", mountpoint.display());
+            }
+            if started.elapsed() > Duration::from_secs(30) {
+                let _ = child.kill();
+                bail!("mounting {} takes too long; see {}", mountpoint.display(), log_path.display());
+            }
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    /// Where it is mounted.
+    pub fn mountpoint(&self) -> &Path {
+        &self.mountpoint
+    }
+
+    /// Sends a signal to the process that serves it.
+    pub fn signal(&self, signal: i32) -> Result<()> {
+        let child = self.child.as_ref().context("the mount was left to itself")?;
+        // SAFETY: kill takes no pointers; the child is not reaped as long as this value holds it.
+        match unsafe { libc::kill(child.id() as i32, signal) } {
+            0 => Ok(()),
+            _ => Err(std::io::Error::last_os_error()).context("cannot signal the mount"),
+        }
+    }
+
+    /// Unmounts, and waits for the process to publish what it still holds and end.
+    pub fn unmount(mut self) -> Result<()> {
+        let result = unmount(&self.mountpoint).map(|_| ());
+        if let Some(mut child) = self.child.take() {
+            let started = Instant::now();
+            while child.try_wait()?.is_none() {
+                if started.elapsed() > Duration::from_secs(10) {
+                    child.kill()?;
+                    child.wait()?;
+                    break;
+                }
+                std::thread::sleep(Duration::from_millis(10));
+            }
+        }
+        result
+    }
+
+    /// Ends the process at once, as a crash would, and takes away what is left of the mount.
+    pub fn kill(mut self) -> Result<()> {
+        if let Some(mut child) = self.child.take() {
+            child.kill()?;
+            child.wait()?;
+        }
+        unmount(&self.mountpoint)?;
+        Ok(())
+    }
+
+    /// Lets the mount outlive this value.
+    pub fn leave_running(mut self) {
+        self.child = None;
+    }
+}
+
+impl Drop for MountProcess {
+    fn drop(&mut self) {
+        if let Some(child) = &mut self.child {
+            let _ = unmount(&self.mountpoint);
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+}
+
+/// One line of the table of mounts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MountEntry {
+    pub mountpoint: PathBuf,
+    /// `fs3:` and the cluster's identity.
+    pub source: String,
+    /// Number of what is mounted: two mounts that one process serves as one have the same.
+    pub device: String,
+    /// Which folder of it; `/` but for parts that are mounted elsewhere.
+    pub root: PathBuf,
+    /// Of this mount, with commas between.
+    pub options: String,
+}
+
+/// Makes the folder for a mount where nothing is. What a killed process has left there cannot be made again.
+pub(crate) fn make_folder(mountpoint: &Path) -> Result<()> {
+    if fs::symlink_metadata(mountpoint).is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
+        fs::create_dir_all(mountpoint).with_context(|| format!("cannot make {}", mountpoint.display()))?;
+    }
+    Ok(())
+}
+
+/// A folder as the table of mounts names it, or would if it existed.
+pub fn place(dir: &Path) -> Result<PathBuf> {
+    match real_path(dir) {
+        Ok(dir) => Ok(dir),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(std::path::absolute(dir)?),
+        Err(error) => Err(error).with_context(|| format!("cannot look at {}", dir.display())),
+    }
+}
+
+/// The fs3 mounts that this process can see.
+pub fn mounts() -> Result<Vec<MountEntry>> {
+    Ok(parse_mountinfo(
+        &fs::read_to_string("/proc/self/mountinfo").context("cannot read the table of mounts")?,
+    ))
+}
+
+/// Lines as proc(5) describes them: optional fields end at a lone `-`; the mount point has spaces
+/// and the like as octal escapes.
+fn parse_mountinfo(text: &str) -> Vec<MountEntry> {
+    let parse = |line: &str| {
+        let (left, right) = line.split_once(" - ")?;
+        let mut fields = left.split(' ').skip(2);
+        let [device, root, mountpoint, options] = [(); 4].map(|()| fields.next());
+        let source = right.split(' ').nth(1).filter(|source| source.starts_with(SOURCE_PREFIX))?;
+        Some(MountEntry {
+            mountpoint: PathBuf::from(unescape(mountpoint?)),
+            source: unescape(source),
+            device: device?.to_owned(),
+            root: PathBuf::from(unescape(root?)),
+            options: options?.to_owned(),
+        })
+    };
+    text.lines().filter_map(parse).collect()
+}
+
+pub(crate) fn unescape(text: &str) -> String {
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let Some((&first, tail)) = rest.split_first() {
+        let octal = (first == b'\\')
+            .then(|| tail.get(..3))
+            .flatten()
+            .and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok());
+        match octal {
+            Some(byte) => {
+                bytes.push(byte);
+                rest = &tail[3..];
+            }
+            None => {
+                bytes.push(first);
+                rest = tail;
+            }
+        }
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// Unmounts `mountpoint`. If it is in use, takes it out of the tree at once and lets the kernel finish
+/// when its last file is closed; returns who uses it.
+pub fn unmount(mountpoint: &Path) -> Result<Vec<User>> {
+    let path = CString::new(mountpoint.as_os_str().as_bytes()).context("a path cannot hold a NUL")?;
+    let mut in_use = Vec::new();
+    for flags in [0, libc::MNT_DETACH] {
+        // SAFETY: `path` is a NUL-terminated string that outlives the call.
+        if unsafe { libc::umount2(path.as_ptr(), flags) } == 0 {
+            return Ok(in_use);
+        }
+        let error = std::io::Error::last_os_error();
+        match error.raw_os_error() {
+            // Not mounted (any more).
+            Some(libc::EINVAL | libc::ENOENT) => return Ok(in_use),
+            Some(libc::EBUSY) if flags == 0 => in_use = users(mountpoint),
+            _ => return Err(error).with_context(|| format!("cannot unmount {}", mountpoint.display())),
+        }
+    }
+    Ok(in_use)
+}
+
+/// Counters of a mount since its process started.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MountStats {
+    /// Payload bytes read from storage servers.
+    pub bytes_read: u64,
+    /// Payload bytes written to storage servers and acknowledged.
+    pub bytes_written: u64,
+    /// Calls repeated after a failure.
+    pub retries: u64,
+    /// Longest time that one retried call took, milliseconds.
+    pub longest_pause_ms: u64,
+    /// Requests come by io_uring, and not by /dev/fuse.
+    pub io_uring: bool,
+    /// What programs asked for.
+    pub operations: Vec<Operation>,
+}
+
+/// What programs asked for of one kind.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Operation {
+    pub operation: String,
+    /// How long they waited.
+    #[serde(flatten)]
+    pub spread: Spread,
+    /// How many ended in an I/O error or a timeout.
+    pub failed: u64,
+    /// Bytes that were written.
+    pub received: u64,
+    /// Bytes that were read.
+    pub sent: u64,
+}
+
+/// Name of the extended attribute on a mount's root that holds its counters as JSON.
+const STATS_XATTR: &str = "user.firefly.stats";
+
+/// Reads the counters of the mount at `mountpoint`.
+pub fn stats(mountpoint: &Path) -> Result<MountStats> {
+    let mut value = vec![0u8; 64 << 10];
+    let length = rustix::fs::getxattr(mountpoint, STATS_XATTR, &mut value).with_context(|| {
+        format!("{} does not tell its counters: is it an fs3 mount?", mountpoint.display())
+    })?;
+    serde_json::from_slice(&value[..length]).context("the mount's counters are malformed")
+}
+
+/// How long a mount may take to publish what it holds, once its cluster is to be stopped.
+const PUBLISHING: Duration = Duration::from_secs(45);
+
+/// The same if the cluster does not run, so that nothing can be published.
+const POINTLESS: Duration = Duration::from_secs(3);
+
+/// The record by which `ff down` finds the process that serves a mount, also one that is unmounted
+/// and still in use. It goes with this value.
+#[derive(Debug)]
+pub(crate) struct Recorded(PathBuf);
+
+impl Recorded {
+    fn name(pid: i32) -> String {
+        format!("mount-{pid}")
+    }
+
+    /// Records this process, which serves a mount, in the state folder `state`.
+    pub(crate) fn new(state: &Path, mountpoint: &Path) -> Result<Self> {
+        let pid = std::process::id() as i32;
+        let record = ProcessRecord {
+            name: Self::name(pid),
+            pid,
+            start_ticks: start_ticks(pid).unwrap_or(0),
+            address: mountpoint.display().to_string(),
+        };
+        let dir = StateDir::at(state).records();
+        fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        let path = dir.join(format!("{}.json", record.name));
+        // Whole or not at all: another process waits for it.
+        let new = path.with_extension("new");
+        fs::write(&new, serde_json::to_vec_pretty(&record)?)
+            .and_then(|()| fs::rename(&new, &path))
+            .with_context(|| format!("cannot write {}", path.display()))?;
+        Ok(Self(path))
+    }
+}
+
+impl Drop for Recorded {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+/// A mount that was taken down with its cluster.
+#[derive(Clone, Debug, Serialize)]
+pub struct Unmounted {
+    pub mountpoint: PathBuf,
+    /// Who used it, and has lost it.
+    pub users: Vec<User>,
+}
+
+/// Unmounts every mount of this cluster, and waits until the processes that served them have
+/// published what they held and ended; programs that still use one get errors from then on.
+pub fn unmount_all(state: &StateDir) -> Result<Vec<Unmounted>> {
+    if !state.exists() || matches!(state.origin()?, Origin::Copied(_)) {
+        return Ok(Vec::new());
+    }
+    let source = state.context()?.cluster.mount_source();
+    let mut unmounted = Vec::new();
+    for entry in mounts()?.into_iter().filter(|m| m.source == source) {
+        let users = unmount(&entry.mountpoint)?;
+        unmounted.push(Unmounted { mountpoint: entry.mountpoint, users });
+    }
+    let processes = mount_processes(state);
+    for process in &processes {
+        signal(process, libc::SIGTERM)?;
+    }
+    let grace = if state.running("manager").is_some() { PUBLISHING } else { POINTLESS };
+    let started = Instant::now();
+    for process in &processes {
+        if !wait_gone(process, grace.saturating_sub(started.elapsed())) {
+            signal(process, libc::SIGKILL)?;
+            wait_gone(process, Duration::from_secs(10));
+        }
+    }
+    Ok(unmounted)
+}
+
+/// Whether a process serves a mount of this cluster at `mountpoint`.
+pub fn is_mounted(state: &StateDir, mountpoint: &Path) -> Result<bool> {
+    Ok(mount_process(state, mountpoint)?.is_some())
+}
+
+/// That process. None: there is none, or it is of the first release, which left no record.
+pub fn mount_process(state: &StateDir, mountpoint: &Path) -> Result<Option<ProcessRecord>> {
+    let Ok(mountpoint) = real_path(mountpoint) else { return Ok(None) };
+    let source = state.context()?.cluster.mount_source();
+    if !mounts()?.iter().any(|m| m.mountpoint == mountpoint && m.source == source) {
+        return Ok(None);
+    }
+    let address = mountpoint.display().to_string();
+    // Earlier ones serve mounts that were taken from the folder and are still used.
+    let there = mount_processes(state).into_iter().filter(|process| process.address == address);
+    Ok(there.max_by_key(|process| process.start_ticks))
+}
+
+/// The processes that serve mounts of this cluster. Records of others are removed.
+fn mount_processes(state: &StateDir) -> Vec<ProcessRecord> {
+    let Ok(records) = fs::read_dir(state.records()) else { return Vec::new() };
+    let mut found = Vec::new();
+    for path in records.flatten().map(|entry| entry.path()) {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let Some(name) = name.strip_suffix(".json").filter(|name| name.starts_with("mount-")) else {
+            continue;
+        };
+        match state.running(name) {
+            Some(record) => found.push(record),
+            None => {
+                let _ = fs::remove_file(&path);
+                let _ = fs::remove_file(state.metrics_of(name));
+            }
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_of_mounts_is_read_as_the_kernel_writes_it() {
+        let text = "22 1 0:21 / /proc rw shared:5 - proc proc rw\n\
+                    90 22 0:50 /c\\040d /mnt/a\\040b ro,nosuid shared:7 master:2 - fuse fs3:feed rw,user_id=0\n\
+                    91 22 0:51 / /mnt/c rw - fuse.sshfs host:/x rw\n";
+        let found = parse_mountinfo(text);
+        let expected = MountEntry {
+            mountpoint: "/mnt/a b".into(),
+            source: "fs3:feed".into(),
+            device: "0:50".into(),
+            root: "/c d".into(),
+            options: "ro,nosuid".into(),
+        };
+        assert_eq!(found, [expected]);
+    }
+}

@@ -1,0 +1,13 @@
+//! The node daemon (`ff serve`): a node's configuration, and the startup and shutdown of the roles that it names.
+
+mod claim;
+mod config;
+mod empty_start;
+pub mod members;
+mod place;
+mod roles;
+pub mod serve;
+mod site;
+
+pub use config::NodeConfig;
+pub use empty_start::create_backup_directory;

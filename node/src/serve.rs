@@ -1,0 +1,152 @@
+//! `ff serve`: runs the roles that a configuration names, on one node of a cluster of any size.
+
+use crate::config::NodeConfig;
+use crate::place::Ending;
+use crate::roles::Node;
+use anyhow::{Context as _, Result, bail};
+use firefly_context::etcd;
+use firefly_context::process::raise_descriptor_limit;
+use firefly_control::{Link, Manager};
+use firefly_endpoint::Endpoint;
+use firefly_net::Fabric;
+use firefly_proto::mgmtd::{CloseSessionRequest, OpenSessionRequest};
+use firefly_types::{ClusterId, ClusterSecret};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+/// Run the roles that a configuration names, on one node
+///
+/// One file may name several roles: sections [manager], [meta], [storage], [scheduler] and
+/// [agent]; [net] says how the node reaches its peers. `deploy/examples` holds files to start from, docs/configuration.md explains the keys.
+/// Ends cleanly at SIGTERM and SIGINT. FIREFLY_LOG sets what is logged (info by default).
+#[derive(clap::Args, Clone, Debug)]
+pub struct ServeArgs {
+    /// The node's configuration (TOML)
+    #[arg(long, value_name = "FILE")]
+    pub config: PathBuf,
+    /// Write this file once every role serves; beside it, metrics/NAME.json tells Prometheus where to ask
+    #[arg(long, value_name = "FILE")]
+    pub ready_file: Option<PathBuf>,
+}
+
+/// Runs `ff serve`.
+pub async fn run(args: &ServeArgs) -> Result<()> {
+    let config: NodeConfig = firefly_types::config::load(&args.config)?;
+    raise_descriptor_limit();
+    let stop = CancellationToken::new();
+    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+    let metrics = args.ready_file.as_deref().map(firefly_context::metrics_beside);
+    let endpoint = Endpoint::open(&config.metrics, metrics).await?;
+    let endings = start(config, &std::path::absolute(&args.config)?, &stop).await?;
+    endpoint.has_begun();
+    if let Some(path) = &args.ready_file {
+        std::fs::write(path, "").with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    let mut all = futures::future::select_all(endings);
+    let mut was_asked = false;
+    loop {
+        tokio::select! {
+            // A role that ends unasked takes the process down, so that whoever watches it sees it.
+            (outcome, _, rest) = &mut all => {
+                outcome?;
+                if !was_asked {
+                    bail!("a role ended by itself; see the log above");
+                }
+                if rest.is_empty() {
+                    break;
+                }
+                all = futures::future::select_all(rest);
+                continue;
+            }
+            _ = terminate.recv(), if !was_asked => {}
+            _ = tokio::signal::ctrl_c(), if !was_asked => {}
+        }
+        was_asked = true;
+        if let Some(path) = &args.ready_file {
+            // For who starts roles again that end by a fault.
+            let _ = std::fs::rename(path, path.with_extension("ended"));
+        }
+        stop.cancel();
+    }
+    endpoint.ends();
+    tracing::info!("stopped");
+    Ok(())
+}
+
+/// Whether a manager answers. One of another cluster is an error: what a server holds would be written under the
+/// wrong identity, and nobody could read it.
+async fn is_of(cluster: ClusterId, manager: &str, secret: &ClusterSecret) -> Result<bool> {
+    let ask = async {
+        let manager = Link::connect(manager, secret, false).await.ok()?.ok()?;
+        let description = "a server that checks its cluster's identity".to_owned();
+        let request = OpenSessionRequest { description, ..Default::default() };
+        let session = manager.open_session(request).await.ok()?;
+        let (client_id, session_epoch) = (session.client_id, session.session_epoch);
+        // It expires by itself otherwise.
+        let _ = manager.close_session(CloseSessionRequest { client_id, session_epoch }).await;
+        Some(session.cluster_id)
+    };
+    match tokio::time::timeout(Duration::from_secs(3), ask).await.ok().flatten() {
+        Some(theirs) if theirs != cluster.to_string() => bail!(
+            "`cluster_id` is {cluster}, and the cluster of the manager at {manager} is {theirs}: correct the configuration"
+        ),
+        answer => Ok(answer.is_some()),
+    }
+}
+
+/// Starts every role of `config`, which is the content of `file`; returns once each serves.
+async fn start(config: NodeConfig, file: &Path, stop: &CancellationToken) -> Result<Vec<Ending>> {
+    let cluster: ClusterId = config.cluster_id.parse().context("cluster_id is not 32 hexadecimal digits")?;
+    let secret = ClusterSecret::load(&config.secret_file)?;
+    if let Some(warning) = firefly_context::open_to_all(&config.secret_file) {
+        tracing::warn!("{warning}");
+    }
+    if let Some(folder) = config.data_dirs().next().and_then(Path::parent) {
+        firefly_control::remember_in(folder.to_owned());
+    }
+    if config.net.tls {
+        firefly_control::encrypt_always();
+    }
+    let site = etcd::open(config.etcd.as_ref(), &config.cluster_id, config.dials())?;
+    let backups = config.all_backups();
+    Fabric::install(config.net).map_err(anyhow::Error::msg)?;
+    let node = Node { cluster, secret, site, backups, stop: stop.clone() };
+    let mut endings: Vec<Ending> = Vec::new();
+    if let Some(section) = config.manager {
+        endings.push(node.manager(section).await?);
+    }
+    let managers = [config.meta.as_ref().map(|s| &s.manager), config.storage.as_ref().map(|s| &s.manager)];
+    if let Some(manager) = managers.into_iter().flatten().next().cloned() {
+        let (secret, stop) = (node.secret.clone(), stop.clone());
+        if !is_of(cluster, &manager, &secret).await? {
+            // Roles wait for the manager, and so does this.
+            endings.push(Box::pin(async move {
+                while !is_of(cluster, &manager, &secret).await? {
+                    tokio::select! {
+                        () = tokio::time::sleep(Duration::from_secs(1)) => {}
+                        () = stop.cancelled() => return Ok(()),
+                    }
+                }
+                stop.cancelled().await;
+                Ok(())
+            }));
+        }
+    }
+    if let Some(section) = config.meta {
+        endings.push(node.meta(section).await?);
+    }
+    if let Some(section) = config.storage {
+        endings.push(node.storage(section).await?);
+    }
+    if let Some(section) = config.scheduler {
+        endings.push(node.scheduler(section, file).await?);
+    }
+    if let Some(section) = config.agent {
+        endings.push(node.agent(section).await?);
+    }
+    if endings.is_empty() {
+        bail!("the configuration names no role: add a section such as [storage]");
+    }
+    Ok(endings)
+}

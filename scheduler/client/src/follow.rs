@@ -1,0 +1,190 @@
+//! Job log streaming that survives scheduler outages.
+
+use crate::status::is_final;
+use anyhow::Result;
+use firefly_console::out::Out;
+use firefly_context::{Context, sentence};
+use firefly_proto::scheduler::{GetJobRequest, LogChunk, LogsRequest};
+use firefly_types::{Backoff, ErrorKind};
+use std::collections::HashMap;
+use std::io::{IsTerminal, Write};
+use std::time::{Duration, Instant};
+
+/// Prints a job's log. When following, an outage of the scheduler is bridged.
+pub async fn follow(context: &Context, request: LogsRequest, printer: &mut Printer) -> Result<()> {
+    let mut seen = Seen::new();
+    let mut outage: Option<Instant> = None;
+    let mut tries = 0;
+    loop {
+        let result = follow_once(context, &request, &mut seen, printer).await;
+        let Err((error, is_outage)) = result else { return Ok(()) };
+        if !(request.follow && is_outage) {
+            return Err(error);
+        }
+        // The cluster may be down for good, but the job is not: keep trying as long as a
+        // scheduler outage may last.
+        let begun = *outage.get_or_insert_with(|| {
+            eprintln!(
+                "ff: the scheduler does not answer; {} goes on, waiting to follow it again",
+                request.job
+            );
+            Instant::now()
+        });
+        if printer.progress() {
+            tries = 0;
+            outage = Some(Instant::now());
+        }
+        tries += 1;
+        let patience =
+            Backoff { most: Duration::from_secs(2), total: Duration::from_secs(600), ..Backoff::CLUSTER };
+        match patience.delay(tries, begun.elapsed(), rand::random()) {
+            Some(delay) => tokio::time::sleep(delay).await,
+            None => return Err(error),
+        }
+    }
+}
+
+/// Lines that were printed; in an array, of each job.
+type Seen = HashMap<Option<u32>, u64>;
+
+/// One stream. The error says whether another try makes sense.
+async fn follow_once(
+    context: &Context,
+    request: &LogsRequest,
+    seen: &mut Seen,
+    printer: &mut Printer,
+) -> std::result::Result<(), (anyhow::Error, bool)> {
+    let retryable = |status: &tonic::Status| {
+        let kind = firefly_proto::status::from_status(status).kind;
+        // A stream that the scheduler's end cut off reads as an internal or cancelled one.
+        kind.is_retryable() || matches!(kind, ErrorKind::Cancelled | ErrorKind::Internal)
+    };
+    let mut scheduler = context.scheduler().await.map_err(|e| (e, true))?;
+    let reply = scheduler.logs(request.clone()).await.map_err(|s| (sentence(&s), retryable(&s)))?;
+    let mut stream = reply.into_inner();
+    let mut skip = seen.clone();
+    loop {
+        match stream.message().await {
+            Ok(Some(chunk)) => {
+                // A new stream begins at the beginning.
+                if let Some(skip) = skip.get_mut(&chunk.array_index).filter(|skip| **skip > 0) {
+                    *skip -= 1;
+                    continue;
+                }
+                *seen.entry(chunk.array_index).or_default() += 1;
+                printer.print(&chunk);
+            }
+            Ok(None) if request.follow => {
+                // The end of the job, or of the scheduler?
+                let job = GetJobRequest { job: request.job.clone() };
+                let job =
+                    scheduler.get_job(job).await.map_err(|s| (sentence(&s), retryable(&s)))?.into_inner();
+                if is_final(&job) {
+                    return Ok(());
+                }
+                return Err((anyhow::anyhow!("the log broke off"), true));
+            }
+            Ok(None) => return Ok(()),
+            Err(status) => return Err((sentence(&status), retryable(&status))),
+        }
+    }
+}
+
+/// Prints lines of a job.
+pub struct Printer {
+    json: bool,
+    prefix: bool,
+    colour: bool,
+    moved: bool,
+    /// Nothing of the system's is shown.
+    pub(crate) quiet: bool,
+}
+
+impl Printer {
+    /// `prefix`: say which rank each line is from.
+    pub fn new(json: bool, prefix: bool) -> Self {
+        let colour = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
+        Self { json, prefix, colour, moved: false, quiet: false }
+    }
+
+    /// Whether anything was printed since the last call.
+    fn progress(&mut self) -> bool {
+        std::mem::take(&mut self.moved)
+    }
+
+    /// Prints one line: the job's output to stdout, its errors and what the system says to stderr.
+    pub fn print(&mut self, chunk: &LogChunk) {
+        self.moved = true;
+        if self.json {
+            let line = serde_json::json!({
+                "number": chunk.array_index,
+                "epoch": chunk.epoch,
+                "rank": (!chunk.is_system).then_some(chunk.rank),
+                "unix_ms": chunk.unix_ms,
+                "stream": if chunk.is_system { "system" } else if chunk.is_stderr { "stderr" } else { "stdout" },
+                "line": String::from_utf8_lossy(&chunk.line),
+            });
+            println!("{line}");
+            return;
+        }
+        if chunk.is_system && self.quiet {
+            return;
+        }
+        // `Out` sees to it that nobody may read; who has closed standard error wants none of it.
+        let _ = if chunk.is_raw {
+            Out.write_all(&chunk.line).and_then(|()| Out.flush())
+        } else if chunk.is_stderr || chunk.is_system {
+            std::io::stderr().write_all(&self.render(chunk))
+        } else {
+            Out.write_all(&self.render(chunk))
+        };
+    }
+
+    fn render(&self, chunk: &LogChunk) -> Vec<u8> {
+        // Six colours that are readable on dark and light ground.
+        const COLOURS: [u8; 6] = [36, 32, 33, 35, 34, 31];
+        let mut text = Vec::with_capacity(chunk.line.len() + 24);
+        // Of an array: which job's line it is.
+        if let Some(number) = chunk.array_index {
+            text.extend_from_slice(format!("[{number}] ").as_bytes());
+        }
+        if chunk.is_system {
+            let (on, off) = if self.colour { ("\x1b[2m", "\x1b[0m") } else { ("", "") };
+            text.extend_from_slice(on.as_bytes());
+            text.extend_from_slice(b"-- ");
+            text.extend_from_slice(&chunk.line);
+            text.extend_from_slice(off.as_bytes());
+        } else {
+            if self.prefix {
+                let rank = chunk.rank;
+                let prefix = if self.colour {
+                    format!("\x1b[{}mr{rank} |\x1b[0m ", COLOURS[rank as usize % COLOURS.len()])
+                } else {
+                    format!("r{rank} | ")
+                };
+                text.extend_from_slice(prefix.as_bytes());
+            }
+            text.extend_from_slice(&chunk.line);
+        }
+        text.push(b'\n');
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_say_whose_they_are() {
+        let printer = Printer { json: false, prefix: true, colour: false, moved: false, quiet: false };
+        let chunk = LogChunk { rank: 3, line: b"loss 0.1".to_vec(), ..LogChunk::default() };
+        assert_eq!(printer.render(&chunk), b"r3 | loss 0.1\n");
+        let alone = Printer { prefix: false, ..printer };
+        assert_eq!(alone.render(&chunk), b"loss 0.1\n");
+        let of_array = LogChunk { array_index: Some(7), ..chunk };
+        assert_eq!(printer.render(&of_array), b"[7] r3 | loss 0.1\n");
+        let system = LogChunk { is_system: true, line: b"attempt 2 starts".to_vec(), ..LogChunk::default() };
+        assert_eq!(alone.render(&system), b"-- attempt 2 starts\n");
+    }
+}

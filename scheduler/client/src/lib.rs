@@ -1,0 +1,24 @@
+//! The scheduler's client library: job specifications, submission, log streaming and job status.
+
+// The standard macros panic on a closed pipe.
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
+#[macro_use]
+extern crate firefly_console;
+
+mod change;
+mod follow;
+mod input;
+pub mod nodes;
+mod spec;
+mod status;
+mod submit;
+pub mod web_ui;
+
+pub use change::next_change;
+pub use follow::{Printer, follow};
+pub use input::{is_given, terminal};
+pub use nodes::Nodes;
+pub use spec::{Array, Predecessor, Span, SpecArgs, clock, is_own, plain, priority, priority_name};
+pub use status::{is_final, label, now_ms, ran, state_word, to_json, why, word};
+pub use submit::{Manner, attend, exit_code, submit};

@@ -1,0 +1,737 @@
+//! What a job asks for, as options of `ff run` and `ff job submit`.
+
+use crate::Nodes;
+use anyhow::{Context as _, Result};
+use firefly_context::{Usage, caller};
+use firefly_proto::scheduler::{Dependency, JobSpec};
+use firefly_types::{ByteSize, JobId};
+use scheduler_core::Numbers;
+use std::collections::HashMap;
+use std::str::FromStr;
+use std::time::Duration;
+
+/// Variables of the caller that a job gets unless told otherwise: what finds programs and
+/// libraries, and what steers the stack below. Everything else stays here; `--env NAME` sends more.
+const PASSED: [&str; 11] = [
+    "PATH",
+    "LD_LIBRARY_PATH",
+    "PYTHONPATH",
+    "PYTHONHOME",
+    "VIRTUAL_ENV",
+    "CONDA_PREFIX",
+    "CONDA_DEFAULT_ENV",
+    "LANG",
+    "LC_ALL",
+    "TZ",
+    "TERM",
+];
+const PASSED_PREFIXES: [&str; 5] = ["FIREFLY_", "TORCH_", "NCCL_", "OMP_", "CUDA_"];
+/// Of those, what belongs to this command and not to the job: the launcher sets some itself.
+const KEPT_BACK: [&str; 17] = [
+    firefly_context::STATE_VARIABLE,
+    firefly_context::TOKEN_VARIABLE,
+    firefly_context::SCHEDULER_VARIABLE,
+    "FIREFLY_SHADOW",
+    firefly_types::trace::FOLDER,
+    "FIREFLY_LOG",
+    "FIREFLY_STATUS",
+    "FIREFLY_NODE_ID",
+    "FIREFLY_JOB_ID",
+    "FIREFLY_EPOCH",
+    "FIREFLY_JOB_SECRET",
+    "FIREFLY_JOB_NAME",
+    "FIREFLY_CONTROL",
+    "FIREFLY_RESUME_STEP",
+    "FIREFLY_RESUME_FROM",
+    "FIREFLY_ARRAY_INDEX",
+    firefly_agent::STEPS,
+];
+
+/// The priority of who says nothing.
+const NORMAL: i32 = 10;
+/// Priorities that have a name, the highest first.
+const PRIORITIES: [(&str, i32); 7] = [
+    ("extreme", 50),
+    ("very-high", 40),
+    ("high", 30),
+    ("above-normal", 20),
+    ("normal", NORMAL),
+    ("below-normal", 5),
+    ("low", 0),
+];
+
+/// What a job asks for; shared by `ff run` and `ff job submit`.
+#[derive(clap::Args, Clone, Debug)]
+pub struct SpecArgs {
+    /// Nodes that the job runs on, all or none [default: 1]
+    ///
+    /// Jobs of several nodes get whole nodes. A job of one node shares it unless --exclusive.
+    ///
+    /// With a range like 2:8 the job waits for 2 nodes, starts on up to 8, and goes on with more or fewer after a fault
+    /// or a suspension. It gets more while it runs only if it can be suspended (--suspendable).
+    #[arg(short = 'n', long, value_name = "NODES")]
+    pub nodes: Option<Nodes>,
+
+    /// Processes (ranks) on each node; each takes one of the node's slots [default: 1]
+    #[arg(short = 'r', long, value_name = "RANKS", value_parser = clap::value_parser!(u32).range(1..))]
+    pub ranks_per_node: Option<u32>,
+
+    /// Jobs of higher priority go first: a name or a number [default: normal]
+    ///
+    /// Names: extreme (50), very-high (40), high (30), above-normal (20), normal (10),
+    /// below-normal (5), low (0). Jobs that can be suspended may have to give way to higher ones;
+    /// `ff job policy` shows the site's rules.
+    #[arg(short = 'p', long, allow_negative_numbers = true, value_parser = priority)]
+    pub priority: Option<i32>,
+
+    /// Name of the job; several may share one, and commands take the newest [default: the program's]
+    #[arg(long)]
+    pub name: Option<String>,
+
+    /// Pool of nodes to run on, as `ff node ls` names them [default: nodes without a group]
+    #[arg(short = 'g', long, value_name = "GROUP", help_heading = "Resources")]
+    pub group: Option<String>,
+
+    /// GPUs on each node; the job sees only its own (CUDA_VISIBLE_DEVICES)
+    #[arg(
+        long,
+        default_value_t = 0,
+        hide_default_value = true,
+        value_name = "N",
+        help_heading = "Resources"
+    )]
+    pub gpus: u32,
+
+    /// Processor cores on each node
+    #[arg(
+        long,
+        default_value_t = 0,
+        hide_default_value = true,
+        value_name = "N",
+        help_heading = "Resources"
+    )]
+    pub cores: u32,
+
+    /// Memory on each node, for example 64GiB. On a node that it shares, the job gets no more
+    #[arg(
+        long,
+        default_value = "0",
+        hide_default_value = true,
+        value_name = "SIZE",
+        help_heading = "Resources"
+    )]
+    pub memory: ByteSize,
+
+    /// A /tmp on each node that only this job has, of this size, for example 200GiB; gone with the job
+    ///
+    /// It is on the node's disk, and its room is the job's from the start. Each attempt begins with an empty one. Without it
+    /// jobs share the node's /tmp, unless the site gives each one of its own.
+    #[arg(
+        long,
+        default_value = "0",
+        hide_default_value = true,
+        value_name = "SIZE",
+        help_heading = "Resources"
+    )]
+    pub tmp: ByteSize,
+
+    /// A whole node, also for a job of one node
+    #[arg(long, help_heading = "Resources")]
+    pub exclusive: bool,
+
+    /// Only on these nodes: ids or host names, as `ff node ls` shows them
+    #[arg(long, value_name = "NODE", value_delimiter = ',', help_heading = "Resources")]
+    pub on: Vec<String>,
+
+    /// Never on these nodes
+    #[arg(long, value_name = "NODE", value_delimiter = ',', help_heading = "Resources")]
+    pub not_on: Vec<String>,
+
+    /// Never on nodes of several zones, even if the site allows it
+    #[arg(long, help_heading = "Resources")]
+    pub one_zone: bool,
+
+    /// The job saves and exits when it is asked to, and goes on from there later
+    ///
+    /// Such a job may also use idle nodes beyond its owner's quota, or nodes that others wait for,
+    /// and gives way when they are needed. With a time (`--suspendable=120`, `--suspendable=5m`) it
+    /// has so long to save; without, what the site grants. How a job is asked: `firefly.job` in
+    /// Python, or the files in $FIREFLY_CONTROL; see docs/jobs.md, "Preemption".
+    #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "0", help_heading = "Scheduling")]
+    pub suspendable: Option<Span>,
+
+    /// End the job when it has run so long, over all attempts: 90s, 30m, 12h, 7d, 1-12:00:00
+    ///
+    /// A number without a unit is seconds; under Slurm's names (`sbatch`, `srun`) it is minutes.
+    #[arg(
+        short = 't',
+        long,
+        value_name = "TIME",
+        allow_negative_numbers = true,
+        help_heading = "Scheduling"
+    )]
+    pub time_limit: Option<Limit>,
+
+    /// Start the job again when it tells of no new step for so long: it counts as hung
+    #[arg(long, value_name = "TIME", help_heading = "Scheduling")]
+    pub progress_timeout: Option<Span>,
+
+    /// How long the job is expected to run; only sites that put short jobs first look at it
+    #[arg(long, value_name = "TIME", help_heading = "Scheduling")]
+    pub expect: Option<Span>,
+
+    /// Start after this job has succeeded; with `:end` after it has ended, with `:fail` only if it fails. May be repeated
+    ///
+    /// JOB is an id or a name; that of an array means all of it, `j12[3]` one job in it. If a job that must
+    /// succeed does not, this one fails without having run.
+    #[arg(long, value_name = "JOB[:end|:fail]", help_heading = "Scheduling")]
+    pub after: Vec<Predecessor>,
+
+    /// Submit many equal jobs as one: so many, or one for each number in a list like 0-99:4 or 1,3,7
+    ///
+    /// Each finds its number in FIREFLY_ARRAY_INDEX; `100` counts from 0 to 99. With `%M` behind it, at most M
+    /// run at a time. All have one id, and commands take it for all of them, `j12[3]` for one.
+    #[arg(long, value_name = "NUMBERS[%M]", help_heading = "Scheduling")]
+    pub array: Option<Array>,
+
+    /// Place among your own jobs of this priority: lower goes first
+    #[arg(
+        long,
+        default_value_t = 0,
+        hide_default_value = true,
+        allow_negative_numbers = true,
+        value_name = "N",
+        help_heading = "Scheduling"
+    )]
+    pub rank: i32,
+
+    /// Submit the job, but do not start it before `ff job resume`
+    #[arg(long, help_heading = "Scheduling")]
+    pub hold: bool,
+
+    /// File that also gets what the job writes, made with your rights on the job's nodes
+    ///
+    /// Names are as in Slurm: %j is the job, %A the array and %a the number in it, %x the job's name, %u the user,
+    /// %t the rank, %n the node of the job and %N its host; `%4j` fills up with zeros. A relative name is one in the
+    /// job's folder. The file begins anew with the job; restarts go on at its end.
+    #[arg(short = 'o', long, value_name = "FILE")]
+    pub output: Option<String>,
+
+    /// The same for standard error alone [default: it goes with the rest]
+    #[arg(long, value_name = "FILE")]
+    pub error: Option<String>,
+
+    /// Variable for the job: `NAME=VALUE`, or `NAME` to pass on the caller's. May be repeated
+    ///
+    /// Without it, the job gets the caller's PATH, LD_LIBRARY_PATH, PYTHONPATH, VIRTUAL_ENV, CONDA_*,
+    /// LANG, LC_ALL, TZ, TERM and what begins with FIREFLY_, TORCH_, NCCL_, OMP_ or CUDA_.
+    #[arg(short = 'e', long = "env", value_name = "NAME[=VALUE]")]
+    pub env: Vec<String>,
+
+    /// Restarts after failures of the job itself; faults of nodes do not count
+    #[arg(long, default_value_t = 0, value_name = "N")]
+    pub max_restarts: u32,
+
+    /// Seconds between SIGTERM and SIGKILL when the job is ended
+    #[arg(long, default_value_t = 10.0, value_name = "SECONDS")]
+    pub grace: f64,
+
+    /// Folder to run in, the same on every node [default: the current one]
+    #[arg(short = 'w', long, value_name = "DIR")]
+    pub workdir: Option<std::path::PathBuf>,
+}
+
+/// A priority by name or number.
+pub fn priority(text: &str) -> Result<i32, String> {
+    let named = PRIORITIES.iter().find(|(name, _)| *name == text).map(|(_, number)| *number);
+    let names: Vec<&str> = PRIORITIES.iter().map(|(name, _)| *name).collect();
+    named
+        .or_else(|| text.parse().ok())
+        .ok_or_else(|| format!("give a number, or one of {}", names.join(", ")))
+}
+
+/// The priority as people say it.
+pub fn priority_name(priority: i32) -> String {
+    let named = PRIORITIES.iter().find(|(_, number)| *number == priority);
+    named.map_or_else(|| priority.to_string(), |(name, _)| (*name).to_owned())
+}
+
+/// A time as people write it: `90`, `90s`, `1.5h`, `7d`, and as Slurm has it: `00:10:00`, `1-12:00:00`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Span(pub Duration);
+
+impl FromStr for Span {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let wrong = || format!("{text:?} is no time: write 90s, 30m, 12h, 7d or 1-12:00:00");
+        if let Some(seconds) = clock(text) {
+            return Ok(Self(Duration::from_secs(seconds)));
+        }
+        let (number, unit) =
+            text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len()));
+        let seconds = match unit {
+            "ms" => 0.001,
+            "" | "s" => 1.0,
+            "m" | "min" => 60.0,
+            "h" => 3_600.0,
+            "d" => 86_400.0,
+            _ => return Err(wrong()),
+        };
+        let number: f64 = number.trim().parse().map_err(|_| wrong())?;
+        Duration::try_from_secs_f64(number * seconds).map(Span).map_err(|_| wrong())
+    }
+}
+
+/// Seconds of `MM:SS`, `HH:MM:SS`, `D-HH`, `D-HH:MM` and `D-HH:MM:SS`; `None` for anything else.
+pub fn clock(text: &str) -> Option<u64> {
+    let (days, time) = match text.split_once('-') {
+        Some((days, time)) => (Some(days), time),
+        None => (None, text),
+    };
+    let number = |text: &str| text.parse::<u64>().ok().filter(|_| text.bytes().all(|b| b.is_ascii_digit()));
+    let parts: Vec<u64> = time.split(':').map(number).collect::<Option<_>>()?;
+    let seconds = match (days, &parts[..]) {
+        (None, [m, s]) => m.checked_mul(60)?.checked_add(*s),
+        (None, [h, m, s]) | (Some(_), [h, m, s]) => {
+            h.checked_mul(3_600)?.checked_add(m.checked_mul(60)?)?.checked_add(*s)
+        }
+        (Some(_), [h, m]) => h.checked_mul(3_600)?.checked_add(m.checked_mul(60)?),
+        (Some(_), [h]) => h.checked_mul(3_600),
+        _ => None,
+    }?;
+    number(days.unwrap_or("0"))?.checked_mul(86_400)?.checked_add(seconds)
+}
+
+/// A time limit. A bare number is seconds, as ever; Slurm's are minutes, so that is said.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limit {
+    span: Span,
+    bare: bool,
+}
+
+impl FromStr for Limit {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        Ok(Self { span: text.parse()?, bare: text.trim().parse::<f64>().is_ok() })
+    }
+}
+
+/// A job that must end first.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Predecessor(pub Dependency);
+
+impl FromStr for Predecessor {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        // Names may have colons, and so may the numbers of an array.
+        let (job, any_end, failure) = match text.rsplit_once(':') {
+            Some((job, "end")) => (job, true, false),
+            Some((job, "fail")) => (job, true, true),
+            Some((job, other)) if job.parse::<JobId>().is_ok() => {
+                return Err(format!("{other:?} after the colon: only `end` and `fail` are known"));
+            }
+            _ => (text, false, false),
+        };
+        if job.is_empty() {
+            return Err("which job? Write its name or id: j3 or j3:end".into());
+        }
+        // The number is for schedulers of the release before, which know no names here.
+        let job_id = job.parse::<JobId>().unwrap_or_default().0;
+        Ok(Self(Dependency { job_id, any_end, failure, job: job.to_owned() }))
+    }
+}
+
+/// `N` jobs, or one for each number of a list; with `%M`, at most `M` at a time.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Array {
+    jobs: u32,
+    numbers: String,
+    parallel: u32,
+}
+
+impl Array {
+    pub fn apply(self, spec: &mut JobSpec) {
+        (spec.array, spec.array_numbers, spec.array_parallel) = (self.jobs, self.numbers, self.parallel);
+    }
+}
+
+impl FromStr for Array {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (jobs, parallel) = text.split_once('%').map_or((text, None), |(n, m)| (n, Some(m)));
+        let number = |text: &str| text.parse().ok().filter(|n| *n > 0);
+        let wrong = || {
+            format!(
+                "{text:?} is no array: write 100, a list like 0-99:4 or 1,3,7, or 100%10 for at most 10 at a time"
+            )
+        };
+        let parallel = parallel.map_or(Some(0), number).ok_or_else(wrong)?;
+        if let Some(jobs) = number(jobs) {
+            return Ok(Self { jobs, numbers: String::new(), parallel });
+        }
+        let numbers: Numbers = jobs.parse().map_err(|_| wrong())?;
+        // A number by itself is a count, and none is no array.
+        let numbers = Some(numbers).filter(|_| jobs.contains(['-', ','])).ok_or_else(wrong)?;
+        let jobs = u32::try_from(numbers.iter().count()).unwrap_or(u32::MAX);
+        Ok(Self { jobs, numbers: numbers.to_string(), parallel })
+    }
+}
+
+fn millis(span: Option<Span>) -> u64 {
+    span.map_or(0, |s| u64::try_from(s.0.as_millis()).unwrap_or(u64::MAX))
+}
+
+impl SpecArgs {
+    /// The wire's form; checks what only the caller's side can know.
+    pub fn to_spec(&self, command: Vec<String>) -> Result<JobSpec> {
+        if command.first().is_none_or(String::is_empty) {
+            return Err(Usage("which command?".into()).into());
+        }
+        if !(0.0..=3600.0).contains(&self.grace) {
+            return Err(Usage("--grace is from 0 to 3600 seconds".into()).into());
+        }
+        if let Some(Limit { span, bare: true }) = self.time_limit {
+            eprintln!(
+                "ff: the time limit is {} seconds; for minutes write {}m",
+                span.0.as_secs_f64(),
+                span.0.as_secs_f64()
+            );
+        }
+        let name = match self.name.as_deref().map(str::trim) {
+            None | Some("") => default_name(&command),
+            Some(name) => name.to_owned(),
+        };
+        let working_directory = match &self.workdir {
+            Some(dir) => std::path::absolute(dir)?,
+            None => std::env::current_dir().context("the current folder is gone: say --workdir")?,
+        };
+        let mut env: HashMap<String, String> = std::env::vars_os()
+            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+            .filter(|(name, _)| is_passed(name))
+            .collect();
+        for item in &self.env {
+            let (name, value) = match item.split_once('=') {
+                Some((name, value)) => (name, value.to_owned()),
+                None => {
+                    let value = std::env::var(item).map_err(|_| {
+                        Usage(format!("--env {item}: the variable is not set here (or write {item}=VALUE)"))
+                    })?;
+                    (item.as_str(), value)
+                }
+            };
+            env.insert(name.to_owned(), value);
+        }
+        let array = self.array.clone().unwrap_or_default();
+        let working_directory = working_directory
+            .into_os_string()
+            .into_string()
+            .map_err(|_| Usage("the working folder's name is not UTF-8".into()))?;
+        // The folder's own signs are no pattern.
+        let place = working_directory.replace('%', "%%");
+        let file = |name: &Option<String>| match name.as_deref() {
+            None | Some("") => String::new(),
+            Some(name) if name.starts_with('/') => name.to_owned(),
+            Some(name) => format!("{place}/{name}"),
+        };
+        let (uid, gid) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
+        let mut spec = JobSpec {
+            name,
+            command,
+            env,
+            umask: umask(),
+            input: false,
+            terminal: None,
+            only_nodes: self.on.clone(),
+            without_nodes: self.not_on.clone(),
+            validates: false,
+            slurm: false,
+            batch: false,
+            begin_unix_ms: 0,
+            append: false,
+            warn_signal: 0,
+            warn_before_ms: 0,
+            warn_script: false,
+            output: file(&self.output),
+            error: file(&self.error),
+            working_directory,
+            nodes: 0,
+            most_nodes: 0,
+            ranks_per_node: self.ranks_per_node.unwrap_or(1),
+            priority: self.priority.unwrap_or(NORMAL),
+            group: self.group.clone().unwrap_or_default(),
+            gpus_per_node: self.gpus,
+            cores_per_node: self.cores,
+            memory_per_node_bytes: self.memory.0,
+            tmp_per_node_bytes: self.tmp.0,
+            exclusive: self.exclusive,
+            suspendable: self.suspendable.is_some(),
+            suspend_grace_ms: u32::try_from(self.suspendable.unwrap_or_default().0.as_millis())
+                .map_err(|_| Usage("--suspendable: the time is too long".into()))?,
+            time_limit_ms: millis(self.time_limit.map(|limit| limit.span)),
+            progress_timeout_ms: millis(self.progress_timeout),
+            expected_ms: millis(self.expect),
+            one_zone: self.one_zone,
+            user_rank: self.rank,
+            after: self.after.iter().map(|a| a.0.clone()).collect(),
+            array: array.jobs,
+            array_numbers: array.numbers,
+            array_parallel: array.parallel,
+            hold: self.hold,
+            max_restarts: self.max_restarts,
+            uid,
+            gid,
+            user: caller(),
+            grace_ms: (self.grace * 1000.0) as u32,
+        };
+        self.nodes.unwrap_or_default().apply(&mut spec);
+        Ok(spec)
+    }
+}
+
+impl SpecArgs {
+    /// The wishes of a batch script, and before them what these options say.
+    pub fn over_script(&self, script: JobSpec) -> Result<JobSpec> {
+        let said = self.to_spec(script.command.clone())?;
+        let unsaid = plain(script.command.clone(), None)?;
+        let mut spec = script;
+        macro_rules! over {
+            ($($field:ident),*) => {
+                $(if said.$field != unsaid.$field {
+                    spec.$field = said.$field;
+                })*
+            };
+        }
+        over!(
+            name,
+            working_directory,
+            max_restarts,
+            grace_ms,
+            group,
+            gpus_per_node,
+            cores_per_node,
+            memory_per_node_bytes,
+            tmp_per_node_bytes,
+            exclusive,
+            suspendable,
+            suspend_grace_ms,
+            time_limit_ms,
+            progress_timeout_ms,
+            one_zone,
+            user_rank,
+            after,
+            array,
+            array_parallel,
+            array_numbers,
+            expected_ms,
+            hold,
+            output,
+            error,
+            only_nodes,
+            without_nodes
+        );
+        // Of these the default may be meant.
+        self.nodes.unwrap_or(Nodes::of(&spec)).apply(&mut spec);
+        spec.ranks_per_node = self.ranks_per_node.unwrap_or(spec.ranks_per_node);
+        spec.priority = self.priority.unwrap_or(spec.priority);
+        spec.env = said.env;
+        Ok(spec)
+    }
+}
+
+/// The program's name, or that of the script that it runs; unless it reads like a job id (`j3`), which no name may.
+fn default_name(command: &[String]) -> String {
+    let base = |path: &str| path.trim_end_matches('/').rsplit('/').next().unwrap_or(path).to_owned();
+    let name = base(command.first().map_or("", String::as_str));
+    let name = script(&name, command.get(1..).unwrap_or_default()).map_or(name, base);
+    if name.parse::<JobId>().is_ok() { format!("run-{name}") } else { name }
+}
+
+/// What an interpreter runs, as far as its arguments show it.
+fn script<'a>(program: &str, arguments: &'a [String]) -> Option<&'a str> {
+    let shell = ["sh", "bash", "zsh", "dash"].contains(&program);
+    let launcher = ["torchrun", "accelerate", "deepspeed", "uv", "env", "time"].contains(&program);
+    let python = program.starts_with("python");
+    let mut arguments = arguments.iter().map(String::as_str);
+    if launcher {
+        return arguments.find(|a| a.ends_with(".py"));
+    }
+    while let Some(argument) = arguments.next().filter(|_| python || shell) {
+        match argument {
+            "-m" if python => return arguments.next(),
+            // These have a value.
+            "-X" | "-W" if python => drop(arguments.next()),
+            "-o" | "-O" if shell => drop(arguments.next()),
+            // The program is an argument, as in `-c` and `-lc`.
+            a if a.starts_with('-') && !a.starts_with("--") && a.ends_with('c') => return None,
+            a if a.starts_with('-') => {}
+            a => return Some(a),
+        }
+    }
+    None
+}
+
+/// Access that new files of the caller do not give.
+fn umask() -> Option<u32> {
+    // Asking the system for it would change it for a moment.
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let umask = status.lines().find_map(|line| line.strip_prefix("Umask:"))?;
+    u32::from_str_radix(umask.trim(), 8).ok()
+}
+
+/// A job as it is without any option, in this folder.
+pub fn plain(command: Vec<String>, workdir: Option<std::path::PathBuf>) -> Result<JobSpec> {
+    #[derive(clap::Parser)]
+    struct Line {
+        #[command(flatten)]
+        spec: SpecArgs,
+    }
+    let Line { spec } = clap::Parser::parse_from(["ff"]);
+    SpecArgs { workdir, ..spec }.to_spec(command)
+}
+
+/// Whether a variable belongs to this command, or to the job that it runs in, and not to a new job.
+pub fn is_own(name: &str) -> bool {
+    KEPT_BACK.contains(&name)
+        || scheduler_core::RESERVED.contains(&name)
+        || name.starts_with("SLURM_")
+        || name == "SLURMD_NODENAME"
+}
+
+fn is_passed(name: &str) -> bool {
+    let known = PASSED.contains(&name) || PASSED_PREFIXES.iter().any(|p| name.starts_with(p));
+    known && !KEPT_BACK.contains(&name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser as _;
+
+    #[derive(clap::Parser)]
+    struct Line {
+        #[command(flatten)]
+        spec: SpecArgs,
+    }
+
+    fn spec(line: &str) -> Result<JobSpec, String> {
+        let parsed =
+            Line::try_parse_from(format!("x {line}").split_whitespace()).map_err(|e| e.to_string())?;
+        parsed.spec.to_spec(vec!["true".into()]).map_err(|e| e.to_string())
+    }
+
+    #[test]
+    fn every_wish_reaches_the_wire() {
+        let got = spec(
+            "-n 4 -p high -g a100 --gpus 8 --cores 16 --memory 64GiB --tmp 1TiB --exclusive --one-zone \
+             --suspendable=2m --time-limit 1.5h --progress-timeout 90 --expect 1h --after j3 --after 4:end --after nightly --array 100%10 \
+             --rank -2 --hold --on n1,n2 --not-on n3",
+        )
+        .unwrap();
+        let after =
+            |job_id, any_end, job: &str| Dependency { job_id, any_end, failure: false, job: job.into() };
+        let wanted = JobSpec {
+            nodes: 4,
+            priority: 30,
+            group: "a100".into(),
+            gpus_per_node: 8,
+            cores_per_node: 16,
+            memory_per_node_bytes: 64 << 30,
+            tmp_per_node_bytes: 1 << 40,
+            exclusive: true,
+            one_zone: true,
+            suspendable: true,
+            suspend_grace_ms: 120_000,
+            time_limit_ms: 5_400_000,
+            progress_timeout_ms: 90_000,
+            expected_ms: 3_600_000,
+            after: vec![after(3, false, "j3"), after(4, true, "4"), after(0, false, "nightly")],
+            array: 100,
+            array_parallel: 10,
+            user_rank: -2,
+            hold: true,
+            only_nodes: vec!["n1".into(), "n2".into()],
+            without_nodes: vec!["n3".into()],
+            ..spec("").unwrap()
+        };
+        assert_eq!(got, wanted);
+        let array = |text: &str| {
+            spec(&format!("--array {text}")).map(|s| (s.array, s.array_numbers, s.array_parallel))
+        };
+        assert_eq!(array("0-9:4%2"), Ok((3, "0-8:4".into(), 2)));
+        assert_eq!(array("7,1,3"), Ok((3, "1,3,7".into(), 0)));
+        assert_eq!(spec("--nodes 2:8").map(|s| (s.nodes, s.most_nodes)), Ok((2, 8)));
+        let plain = spec("--suspendable -p -5").unwrap();
+        assert_eq!((plain.suspendable, plain.suspend_grace_ms, plain.priority), (true, 0, -5));
+        assert_eq!(priority_name(spec("").unwrap().priority), "normal");
+    }
+
+    #[test]
+    fn what_is_no_wish_is_refused_with_an_example() {
+        for (line, told) in [
+            ("-p urgent", "very-high"),
+            ("--time-limit soon", "30m"),
+            ("--time-limit -3", "--time-limit"),
+            ("--time-limit 3w", "7d"),
+            ("--after :end", "j3:end"),
+            ("--after j3:failure", "only `end`"),
+            ("--array 0", "100%10"),
+            ("--array 5%0", "100%10"),
+            ("--array 9-1", "0-99:4"),
+            ("--memory lots", "--memory"),
+            ("-n 8:2", "2:8"),
+            ("-n 0", "at least 1 node"),
+        ] {
+            let error = spec(line).unwrap_err();
+            assert!(error.contains(told), "{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_jobs_environment_is_the_useful_part_of_the_callers() {
+        for name in ["PATH", "FIREFLY_INSTALL_AS", "NCCL_DEBUG", "CUDA_VISIBLE_DEVICES"] {
+            assert!(is_passed(name), "{name}");
+        }
+        for name in ["FIREFLY_STATE", "FIREFLY_JOB_SECRET", "AWS_SECRET_ACCESS_KEY", "RANK", "SSH_AUTH_SOCK"]
+        {
+            assert!(!is_passed(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn times_are_those_of_people_and_of_slurm() {
+        let seconds = |text: &str| text.parse::<Span>().map(|s| s.0.as_secs());
+        for (text, is) in
+            [("10", 10), ("1.5h", 5_400), ("00:10:00", 600), ("10:30", 630), ("1-12:00:00", 129_600)]
+        {
+            assert_eq!(seconds(text), Ok(is), "{text}");
+        }
+        assert_eq!((seconds("2-0"), seconds("1-2:30")), (Ok(172_800), Ok(95_400)));
+        for wrong in ["1:", "-1:00", "1:2:3:4", "1-", "+1:00", "99999999999999999999:00"] {
+            assert!(seconds(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_name_never_reads_like_an_id() {
+        let name = |line: &str| default_name(&line.split(' ').map(str::to_owned).collect::<Vec<_>>());
+        for (line, is) in [
+            ("/usr/bin/python3", "python3"),
+            ("python -u src/train.py --epochs 3", "train.py"),
+            ("python3.12 -X dev train.py data.py", "train.py"),
+            ("python tool", "tool"),
+            ("python -m torch.distributed.run x", "torch.distributed.run"),
+            ("python -c print(1)", "python"),
+            ("bash jobs/a.sh x.py", "a.sh"),
+            ("sh -c true", "sh"),
+            ("torchrun --nproc-per-node 4 t.py", "t.py"),
+            ("./j3", "run-j3"),
+        ] {
+            assert_eq!(name(line), is, "{line}");
+        }
+        assert_eq!((name("./j12"), name("7")), ("run-j12".into(), "run-7".into()));
+    }
+}

@@ -1,0 +1,150 @@
+//! A job's label, state, run time and JSON form.
+
+use crate::Nodes;
+use anyhow::Result;
+use firefly_context::{Authenticated, sentence};
+use firefly_proto::scheduler::scheduler_client::SchedulerClient;
+use firefly_proto::scheduler::{ArrayPart, Attempt, GetJobRequest, Job, JobState, WhyReply};
+use firefly_types::JobId;
+use std::time::Duration;
+
+/// Whether nothing can follow.
+pub fn is_final(job: &Job) -> bool {
+    matches!(job.state(), JobState::Succeeded | JobState::Failed | JobState::Stopped)
+}
+
+/// By which people know it, and commands take it.
+pub fn label(job: &Job) -> String {
+    // Schedulers of the release before do not say it.
+    if job.label.is_empty() { JobId(job.job_id).to_string() } else { job.label.clone() }
+}
+
+/// The state as people say it.
+pub fn state_word(job: &Job) -> &'static str {
+    word(job.state())
+}
+
+pub fn word(state: JobState) -> &'static str {
+    match state {
+        JobState::Unspecified => "unknown",
+        JobState::Pending => "pending",
+        JobState::Starting => "starting",
+        JobState::Running => "running",
+        JobState::Stopping => "stopping",
+        JobState::Succeeded => "succeeded",
+        JobState::Failed => "failed",
+        JobState::Stopped => "stopped",
+        JobState::Held => "held",
+        JobState::Suspending => "suspending",
+    }
+}
+
+/// A job for programs. Variables of its environment are left out: they may hold secrets, and
+/// `describe` shows them to whoever wants them.
+pub fn to_json(job: &Job) -> serde_json::Value {
+    let spec = job.spec.clone().unwrap_or_default();
+    let attempt = |a: &Attempt| {
+        let ranks: Vec<_> = a
+            .ranks
+            .iter()
+            .map(|r| {
+                serde_json::json!({
+                    "rank": r.rank, "node": r.node_id, "state": r.state,
+                    "exit_code": r.exit_code, "signal": r.signal, "pid": r.pid,
+                    "used": r.used.map(|u| serde_json::json!({
+                        "cpu_ms": u.cpu_ms, "memory_bytes": u.memory_bytes, "most_memory_bytes": u.most_memory_bytes,
+                    })),
+                })
+            })
+            .collect();
+        serde_json::json!({
+            "epoch": a.epoch,
+            "started_unix_ms": a.started_unix_ms,
+            "running_unix_ms": a.running_unix_ms,
+            "ended_unix_ms": a.ended_unix_ms,
+            "end_reason": a.end_reason,
+            "step": a.step,
+            "opportunistic": a.opportunistic,
+            "nodes": a.nodes,
+            "suspend": a.suspend.as_ref().map(|s| serde_json::json!({
+                "reason": s.reason, "received": s.received, "saved_step": s.saved_step,
+            })),
+            "ranks": ranks,
+        })
+    };
+    serde_json::json!({
+        "job": JobId(job.job_id).to_string(),
+        "job_id": job.job_id,
+        "name": spec.name,
+        "state": state_word(job),
+        "reason": job.reason,
+        "user": spec.user,
+        "command": spec.command,
+        "working_directory": spec.working_directory,
+        "nodes": spec.nodes,
+        "most_nodes": Nodes::of(&spec).most(),
+        "ranks_per_node": spec.ranks_per_node,
+        "waits_for": job.waits_for,
+        "priority": job.priority,
+        "group": spec.group,
+        "gpus_per_node": spec.gpus_per_node,
+        "cores_per_node": spec.cores_per_node,
+        "memory_per_node_bytes": spec.memory_per_node_bytes,
+        "tmp_per_node_bytes": spec.tmp_per_node_bytes,
+        "exclusive": spec.exclusive,
+        "suspendable": spec.suspendable,
+        "time_limit_ms": spec.time_limit_ms,
+        "suspensions": job.suspensions,
+        "saved_step": job.saved_step,
+        "saved_path": job.saved_path,
+        "max_restarts": spec.max_restarts,
+        "epoch": job.epoch,
+        "restarts": job.restarts,
+        "exit_code": job.exit_code,
+        "submitted_unix_ms": job.submitted_unix_ms,
+        "ended_unix_ms": job.ended_unix_ms,
+        "attempts": job.attempts.iter().map(attempt).collect::<Vec<_>>(),
+        "array": array_json(job),
+    })
+}
+
+/// Of a job in an array, which one it is; of an array, where its jobs stand; of others nothing.
+fn array_json(job: &Job) -> serde_json::Value {
+    let part =
+        |p: &ArrayPart| serde_json::json!({ "state": word(p.state()), "jobs": p.jobs, "numbers": p.numbers });
+    match (job.array_job_id, &job.parts[..]) {
+        (Some(array), _) => serde_json::json!({
+            "job": JobId(array).to_string(), "number": job.array_index, "label": job.label,
+        }),
+        (None, []) => serde_json::Value::Null,
+        (None, parts) => serde_json::json!({
+            "label": job.label, "parts": parts.iter().map(part).collect::<Vec<_>>(),
+        }),
+    }
+}
+
+/// How long its program has run, over all attempts; an array, since the first of its jobs did.
+pub fn ran(job: &Job) -> Duration {
+    let now = now_ms();
+    let until = |end: u64| if end == 0 { now } else { end };
+    if !job.parts.is_empty() {
+        let begun = job.attempts.first().map_or(0, |a| a.running_unix_ms);
+        return Duration::from_millis(if begun == 0 {
+            0
+        } else {
+            until(job.ended_unix_ms).saturating_sub(begun)
+        });
+    }
+    let attempts = job.attempts.iter().filter(|a| a.running_unix_ms > 0);
+    Duration::from_millis(attempts.map(|a| until(a.ended_unix_ms).saturating_sub(a.running_unix_ms)).sum())
+}
+
+pub fn now_ms() -> u64 {
+    firefly_types::clock::unix_ns() / 1_000_000
+}
+
+/// Why a job waits, or what ended it.
+pub async fn why(scheduler: &mut SchedulerClient<Authenticated>, job: &str) -> Result<WhyReply> {
+    let reply = scheduler.why_job(GetJobRequest { job: job.to_owned() }).await;
+    Ok(reply.map_err(|s| sentence(&s))?.into_inner())
+}

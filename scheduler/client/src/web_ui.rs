@@ -1,0 +1,22 @@
+//! The address of the scheduler's web UI, and login links for it.
+
+use anyhow::{Result, bail};
+use firefly_context::{Context, sentence};
+use firefly_control::Link;
+use firefly_proto::scheduler::OpenPageRequest;
+
+/// A link that logs whoever opens it in, once, and what is to be known of it.
+pub async fn link(scheduler: &Link) -> Result<(String, String)> {
+    let reply = scheduler.scheduler().open_page(OpenPageRequest { enter: true }).await;
+    let reply = reply.map_err(|s| sentence(&s))?.into_inner();
+    if reply.address.is_empty() {
+        bail!("the scheduler has no page: its log says why");
+    }
+    Ok((reply.address + &reply.entry, reply.fingerprint))
+}
+
+/// Where the page is, if there is one.
+pub async fn address(context: &Context) -> Option<String> {
+    let reply = context.scheduler().await.ok()?.open_page(OpenPageRequest { enter: false }).await.ok()?;
+    Some(reply.into_inner().address).filter(|address| !address.is_empty())
+}

@@ -1,0 +1,332 @@
+//! HAI's job file, version 2: what it asks for, and what has no counterpart here.
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use std::collections::BTreeMap;
+
+/// Fields by name whose values do not matter.
+type Others = BTreeMap<String, IgnoredAny>;
+
+// Every value is taken as the text that stands there: `"2"` is a number of nodes, and `1.10` a version in a variable.
+#[derive(Deserialize)]
+struct File {
+    version: Option<String>,
+    name: Option<String>,
+    priority: Option<String>,
+    task_type: Option<String>,
+    spec: Option<Spec>,
+    resource: Option<Resource>,
+    services: Option<Vec<IgnoredAny>>,
+    options: Option<Options>,
+    #[serde(flatten)]
+    others: Others,
+}
+
+#[derive(Default, Deserialize)]
+struct Spec {
+    workspace: Option<String>,
+    entrypoint: Option<String>,
+    parameters: Option<String>,
+    environments: Option<BTreeMap<String, Option<String>>>,
+    entrypoint_executable: Option<bool>,
+    git_remote_repo: Option<String>,
+    git_target_revision: Option<String>,
+    #[serde(flatten)]
+    others: Others,
+}
+
+#[derive(Default, Deserialize)]
+struct Resource {
+    image: Option<String>,
+    group: Option<String>,
+    node_count: Option<String>,
+    is_spot: Option<IgnoredAny>,
+    gpu: Option<String>,
+    cpu: Option<String>,
+    memory: Option<String>,
+    #[serde(flatten)]
+    others: Others,
+}
+
+#[derive(Default, Deserialize)]
+struct Options {
+    whole_life_state: Option<String>,
+    // Which file systems a node has is the site's matter; labels have no effect on a job.
+    #[serde(rename = "mount_code")]
+    _mount_code: Option<IgnoredAny>,
+    #[serde(rename = "tags")]
+    _tags: Option<IgnoredAny>,
+    #[serde(flatten)]
+    others: Others,
+}
+
+const FIELDS: [&str; 8] =
+    ["version", "name", "priority", "task_type", "spec", "resource", "services", "options"];
+const SPEC_FIELDS: [&str; 7] = [
+    "workspace",
+    "entrypoint",
+    "parameters",
+    "environments",
+    "entrypoint_executable",
+    "git_remote_repo",
+    "git_target_revision",
+];
+const RESOURCE_FIELDS: [&str; 7] = ["image", "group", "node_count", "is_spot", "gpu", "cpu", "memory"];
+
+/// What a file asks for.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Wanted {
+    pub(super) name: String,
+    /// `None`: HAI was to choose.
+    pub(super) priority: Option<i32>,
+    pub(super) workspace: String,
+    pub(super) entrypoint: String,
+    /// Text for the shell, as HAI takes it.
+    pub(super) parameters: String,
+    /// Values are text for the shell, too.
+    pub(super) environments: Vec<(String, String)>,
+    pub(super) is_program: bool,
+    pub(super) nodes: u32,
+    /// Empty: HAI's default.
+    pub(super) group: String,
+    /// With any of these the job shares its node.
+    pub(super) gpus: u32,
+    pub(super) cores: u32,
+    pub(super) life_state: u64,
+    /// What is not taken over, and why.
+    pub(super) left: Vec<String>,
+}
+
+/// Reads a file. An error names the field or the line.
+pub(super) fn parse(text: &str) -> Result<Wanted, String> {
+    // Copied from a web page or a document: to YAML that is a letter.
+    let text = &text.replace('\u{a0}', " ");
+    let file: File = serde_saphyr::from_str(text).map_err(|e| wrong(text, &e))?;
+    let version = file.version.as_deref().map(str::trim);
+    if version != Some("2") {
+        return Err(match version {
+            None | Some("") => "this is no job file of HAI: those say `version: 2`".into(),
+            Some(other) => format!("version {other:?} of HAI's job files is not known, only 2"),
+        });
+    }
+    let mut left = Vec::new();
+    unknown("", &file.others, &FIELDS, &mut left)?;
+    if let Some(kind) = given(file.task_type).filter(|kind| kind != "training") {
+        return Err(format!("task_type {kind:?}: only jobs of type \"training\" can be taken over"));
+    }
+    let spec = file.spec.ok_or("spec is missing: what shall run?")?;
+    let resource = file.resource.unwrap_or_default();
+    let options = file.options.unwrap_or_default();
+    unknown("spec.", &spec.others, &SPEC_FIELDS, &mut left)?;
+    unknown("resource.", &resource.others, &RESOURCE_FIELDS, &mut left)?;
+    left.extend(
+        given(spec.git_target_revision)
+            .map(|_| "spec.git_target_revision (check it out in the workspace before)".to_owned()),
+    );
+    if let Some(repository) = given(spec.git_remote_repo) {
+        return Err(format!(
+            "spec.git_remote_repo: clone {repository} to a folder that the nodes have, and name that in spec.workspace"
+        ));
+    }
+    let workspace = given(spec.workspace).unwrap_or_default();
+    if workspace.contains("://") {
+        return Err(format!(
+            "spec.workspace: {workspace} is in HAI's own storage; copy it to a folder that the nodes have"
+        ));
+    }
+    let image = given(resource.image).filter(|image| !image.eq_ignore_ascii_case("default"));
+    left.extend(image.map(|_| "resource.image (the job runs in the system of its nodes)".to_owned()));
+    let group = given(resource.group).filter(|group| !group.eq_ignore_ascii_case("default"));
+    let group = group.unwrap_or_default();
+    let (group, zone) = group.split_once('#').unwrap_or((&group, ""));
+    if !zone.is_empty() {
+        left.push(format!("#{zone} in resource.group (`--on` names nodes)"));
+    }
+    if number("resource.memory", resource.memory.as_deref())?.is_some_and(|memory| memory > 0) {
+        left.push("resource.memory (say it with its unit: --memory 64GiB)".into());
+    }
+    if resource.is_spot.is_some() {
+        left.push("resource.is_spot (every job of HAI gives way when asked)".into());
+    }
+    if file.services.is_some_and(|services| !services.is_empty()) {
+        left.push("services (start them in the job itself)".into());
+    }
+    left.extend(options.others.keys().map(|name| match name.as_str() {
+        "py_venv" => "options.py_venv (the job has the Python environment that is active here)".to_owned(),
+        "override_node_resource" => "options.override_node_resource (it has whole nodes)".to_owned(),
+        name => format!("options.{name} (there is no such thing here)"),
+    }));
+    let nodes = number("resource.node_count", resource.node_count.as_deref())?.unwrap_or(1);
+    if nodes == 0 {
+        return Err("resource.node_count: a job has at least 1 node".into());
+    }
+    let entrypoint = given(spec.entrypoint).ok_or("spec.entrypoint is missing: what shall run?")?;
+    let program = entrypoint.rsplit('/').next().unwrap_or(&entrypoint).to_owned();
+    Ok(Wanted {
+        name: given(file.name).unwrap_or(program),
+        priority: match given(file.priority).as_deref() {
+            None | Some("-1") => None,
+            Some(text) => {
+                Some(scheduler_client::priority(text).map_err(|e| format!("priority: {text:?}: {e}"))?)
+            }
+        },
+        workspace,
+        entrypoint,
+        parameters: given(spec.parameters).unwrap_or_default(),
+        environments: variables(spec.environments.unwrap_or_default())?,
+        is_program: spec.entrypoint_executable.unwrap_or_default(),
+        nodes,
+        group: group.to_owned(),
+        gpus: number("resource.gpu", resource.gpu.as_deref())?.unwrap_or(0),
+        cores: number("resource.cpu", resource.cpu.as_deref())?.unwrap_or(0),
+        life_state: number("options.whole_life_state", options.whole_life_state.as_deref())?
+            .unwrap_or(0)
+            .into(),
+        left,
+    })
+}
+
+/// A text that says something.
+fn given(text: Option<String>) -> Option<String> {
+    text.map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
+}
+
+/// Fields that HAI does not know: it passes over them, but one that is nearly a known one is a slip of the hand.
+fn unknown(place: &str, others: &Others, known: &[&str], left: &mut Vec<String>) -> Result<(), String> {
+    for name in others.keys() {
+        let near = |known: &&&str| strsim::normalized_damerau_levenshtein(&name.to_lowercase(), known) >= 0.7;
+        if let Some(meant) = known.iter().find(near) {
+            return Err(format!("{place}{name} is no field of HAI's: is {place}{meant} meant?"));
+        }
+        left.push(format!("{place}{name} (no field of HAI's)"));
+    }
+    Ok(())
+}
+
+fn number(field: &str, text: Option<&str>) -> Result<Option<u32>, String> {
+    let Some(text) = text.map(str::trim).filter(|text| !text.is_empty()) else { return Ok(None) };
+    let whole = text.strip_suffix(".0").unwrap_or(text);
+    whole.parse().map(Some).map_err(|_| format!("{field}: {text:?} is no whole number"))
+}
+
+fn variables(given: BTreeMap<String, Option<String>>) -> Result<Vec<(String, String)>, String> {
+    let is_name = |name: &str| {
+        let plain = name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
+        plain && !name.is_empty() && !name.as_bytes()[0].is_ascii_digit()
+    };
+    let mut all = Vec::new();
+    for (name, value) in given {
+        if !is_name(&name) {
+            return Err(format!("spec.environments: {name:?} is no name of a variable"));
+        }
+        all.push((name, value.unwrap_or_default()));
+    }
+    Ok(all)
+}
+
+/// What the reader found, in one line; a tab is the usual reason, which it does not name.
+fn wrong(text: &str, error: &serde_saphyr::Error) -> String {
+    let error = error.without_snippet();
+    let begins_with_tab =
+        |line: &str| line.trim_start_matches(' ').starts_with('\t') && !line.trim().is_empty();
+    match text.lines().position(begins_with_tab) {
+        Some(line) => format!("line {}: YAML is indented with spaces, and this line with a tab", line + 1),
+        None => error.to_string().trim_end().replace('\n', " "),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    const TEXT: &str = "version: 2
+name: llm
+priority: 30
+spec:
+  workspace: /data/llm   # the code
+  entrypoint: train.py
+  parameters: --config 'a b.yml' --lr 1e-3
+  environments:
+    A: 1.10
+    B: 'x y'
+resource:
+  image: registry/hfai/ubuntu:1
+  group: jd_a100#A
+  node_count: 4
+services:
+- name: custom
+  port: 8123
+options:
+  whole_life_state: 7
+  py_venv: 202111
+  mount_code: 2
+";
+
+    #[test]
+    fn a_file_is_understood_and_what_is_left_out_is_named() {
+        let got = parse(TEXT).unwrap();
+        let left = got.left.join("\n");
+        let wanted = Wanted {
+            name: "llm".into(),
+            priority: Some(30),
+            workspace: "/data/llm".into(),
+            entrypoint: "train.py".into(),
+            parameters: "--config 'a b.yml' --lr 1e-3".into(),
+            environments: vec![("A".into(), "1.10".into()), ("B".into(), "x y".into())],
+            nodes: 4,
+            group: "jd_a100".into(),
+            life_state: 7,
+            left: got.left.clone(),
+            ..Wanted::default()
+        };
+        assert_eq!(got, wanted);
+        for told in ["resource.image", "#A", "services", "options.py_venv"] {
+            assert!(left.contains(told), "{told} is not in: {left}");
+        }
+        assert_eq!(got.left.len(), 4, "{left}");
+        // Numbers as text, and what is empty.
+        let same = TEXT.replace("node_count: 4", "node_count: \"4\"").replace("version: 2", "version: '2'");
+        assert_eq!(parse(&same), Ok(wanted));
+        let short = "{version:\u{a0}2, priority: -1, spec: {entrypoint: b/a.sh, parameters: }, resource: {node_count: 1}}";
+        let short = parse(short).unwrap();
+        assert_eq!(
+            (short.priority, short.nodes, short.left.len(), short.name.as_str()),
+            (None, 1, 0, "a.sh")
+        );
+    }
+
+    #[test]
+    fn what_cannot_be_meant_is_refused_with_its_place() {
+        for (from, to, told) in [
+            ("version: 2", "version: 1", "version \"1\""),
+            ("version: 2\n", "", "version: 2"),
+            ("node_count: 4", "node_count: four", "\"four\""),
+            ("node_count: 4", "node_count: 0", "at least 1"),
+            ("node_count: 4", "node_counts: 4", "resource.node_count meant"),
+            ("priority: 30", "priority: urgent", "very-high"),
+            ("  entrypoint", "\tentrypoint", "line 6: YAML is indented with spaces"),
+            ("/data/llm ", "oss://bucket/llm ", "HAI's own storage"),
+            ("    A: 1", "    A-B: 1", "\"A-B\""),
+            ("  entrypoint: train.py\n", "", "spec.entrypoint"),
+            ("name: llm", "name: llm\ntask_type: jupyter", "jupyter"),
+            ("name: llm", "name: llm\nname: b", "line 3"),
+        ] {
+            assert!(TEXT.contains(from));
+            let error = parse(&TEXT.replacen(from, to, 1)).unwrap_err();
+            assert!(error.contains(told) && !error.contains('\n'), "{to}: {error}");
+        }
+        let more = parse(&TEXT.replace("name: llm", "name: llm\ncolour: red")).unwrap();
+        assert!(more.left.contains(&"colour (no field of HAI's)".to_owned()), "{:?}", more.left);
+    }
+
+    proptest! {
+        #[test]
+        fn no_text_brings_the_reader_down(cut in 0..TEXT.len(), with in "[\\PC\n\t]{0,12}", until in 0..40usize) {
+            let end = (cut + until).min(TEXT.len());
+            if let Ok(got) = parse(&format!("{}{with}{}", &TEXT[..cut], &TEXT[end..])) {
+                prop_assert!(got.nodes > 0 && !got.name.is_empty() && !got.entrypoint.is_empty());
+            }
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! The `--format` of `squeue` and `sinfo`.
+
+use firefly_context::Usage;
+use firefly_types::text::visible;
+
+const WIDEST: usize = 1_000;
+
+/// A column that a command knows.
+pub(super) struct Field<T: ?Sized> {
+    /// Behind the `%` in `--format`.
+    pub(super) sign: char,
+    /// In `--Format`.
+    pub(super) name: &'static str,
+    pub(super) title: &'static str,
+    pub(super) text: fn(&T) -> String,
+}
+
+impl<T: ?Sized> Field<T> {
+    pub(super) const fn new(
+        sign: char,
+        name: &'static str,
+        title: &'static str,
+        text: fn(&T) -> String,
+    ) -> Self {
+        Self { sign, name, title, text }
+    }
+}
+
+enum Width {
+    /// Each cell as wide as its text.
+    Own,
+    Fixed(usize),
+    /// As the longest text of the column.
+    Longest,
+}
+
+struct Column<'a, T: ?Sized> {
+    before: String,
+    right: bool,
+    width: Width,
+    field: &'a Field<T>,
+}
+
+/// Which columns are shown, and how.
+pub(super) struct Columns<'a, T: ?Sized> {
+    columns: Vec<Column<'a, T>>,
+    behind: String,
+}
+
+impl<'a, T: ?Sized> Columns<'a, T> {
+    /// From `%.18i %9P|%R`.
+    pub(super) fn by_signs(format: &str, known: &'a [Field<T>]) -> Result<Self, Usage> {
+        let (mut columns, mut before, mut rest) = (Vec::new(), String::new(), format.chars().peekable());
+        while let Some(c) = rest.next() {
+            if c != '%' {
+                before.push(c);
+                continue;
+            }
+            let right = rest.next_if_eq(&'.').is_some();
+            let digits: String =
+                std::iter::from_fn(|| rest.next_if(|c| c.is_ascii_digit() || *c == '#')).collect();
+            let sign = rest.next().unwrap_or(' ');
+            let field = known
+                .iter()
+                .find(|field| field.sign == sign)
+                .ok_or_else(|| unknown(&format!("%{sign}"), known))?;
+            columns.push(Column { before: std::mem::take(&mut before), right, width: width(&digits), field });
+        }
+        Ok(Self { columns, behind: before })
+    }
+
+    /// From `JobID:.10,Name:30|,State`.
+    pub(super) fn by_names(format: &str, known: &'a [Field<T>]) -> Result<Self, Usage> {
+        let (mut columns, mut before) = (Vec::new(), String::new());
+        for item in format.split(',') {
+            let (name, shape) = item.split_once(':').unwrap_or((item, "20"));
+            let field = known
+                .iter()
+                .find(|f| f.name.eq_ignore_ascii_case(name))
+                .ok_or_else(|| unknown(name, known))?;
+            let (right, shape) = shape.strip_prefix('.').map_or((false, shape), |shape| (true, shape));
+            let (digits, suffix) =
+                shape.split_at(shape.find(|c: char| !c.is_ascii_digit()).unwrap_or(shape.len()));
+            columns.push(Column {
+                before: std::mem::replace(&mut before, suffix.to_owned()),
+                right,
+                width: width(digits),
+                field,
+            });
+        }
+        Ok(Self { columns, behind: before })
+    }
+
+    pub(super) fn fields(&self) -> impl Iterator<Item = &'a Field<T>> {
+        self.columns.iter().map(|column| column.field)
+    }
+
+    /// One line for each row, below the titles if these are wanted.
+    pub(super) fn lines<'r>(&self, rows: impl IntoIterator<Item = &'r T>, titles: bool) -> Vec<String>
+    where
+        T: 'r,
+    {
+        let mut cells: Vec<Vec<String>> = vec![self.fields().map(|field| field.title.to_owned()).collect()];
+        cells.extend(
+            rows.into_iter().map(|row| self.fields().map(|f| visible(&(f.text)(row)).into_owned()).collect()),
+        );
+        let width = |(at, column): (usize, &Column<'a, T>)| match column.width {
+            Width::Own => None,
+            Width::Fixed(width) => Some(width),
+            Width::Longest => cells.iter().map(|row| row[at].chars().count().min(WIDEST)).max(),
+        };
+        let widths: Vec<Option<usize>> = self.columns.iter().enumerate().map(width).collect();
+        let line = |row: &Vec<String>| {
+            let cell = |((column, width), text): ((&Column<'a, T>, &Option<usize>), &String)| match *width {
+                None => format!("{}{text}", column.before),
+                Some(width) if column.right => format!("{}{text:>width$.width$}", column.before),
+                Some(width) => format!("{}{text:<width$.width$}", column.before),
+            };
+            let line: String = self.columns.iter().zip(&widths).zip(row).map(cell).collect();
+            (line + &self.behind).trim_end().to_owned()
+        };
+        cells.iter().skip(usize::from(!titles)).map(line).collect()
+    }
+}
+
+fn width(digits: &str) -> Width {
+    match digits.trim_start_matches('0') {
+        "" => Width::Own,
+        "#" => Width::Longest,
+        digits => Width::Fixed(digits.parse().unwrap_or(WIDEST).min(WIDEST)),
+    }
+}
+
+fn unknown<T: ?Sized>(wanted: &str, known: &[Field<T>]) -> Usage {
+    Usage(format!("{wanted:?} is no column here; these are: {}", legend(known)))
+}
+
+/// All columns, for people.
+pub(super) fn legend<T: ?Sized>(known: &[Field<T>]) -> String {
+    known.iter().map(|field| format!("%{} {}", field.sign, field.name)).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KNOWN: [Field<str>; 2] = [
+        Field::new('j', "Name", "NAME", str::to_owned),
+        Field::new('n', "Length", "N", |name| name.len().to_string()),
+    ];
+
+    #[test]
+    fn columns_are_as_wide_as_they_are_told_to_be() {
+        let rows = ["a long name", "é\n"];
+        let signs = |format: &str| Columns::by_signs(format, &KNOWN).unwrap().lines(rows, true);
+        assert_eq!(signs("%.6j|%3n|%n>"), ["  NAME|N  |N>", "a long|11 |11>", "   é\\n|3  |3>"]);
+        assert_eq!(signs("%#j %n"), ["NAME        N", "a long name 11", "é\\n         3"]);
+        let names = |format: &str| Columns::by_names(format, &KNOWN).unwrap().lines(["a"], false);
+        assert_eq!(names("name,LENGTH"), [format!("{:20}1", "a")]);
+        assert_eq!(names("Name:.3|,Length:;"), ["  a|1;"]);
+        assert!(["%z", "%"].iter().all(|wrong| Columns::by_signs(wrong, &KNOWN).is_err()));
+        assert!(Columns::by_names("Nmae", &KNOWN).err().is_some_and(|e| e.0.contains("%j Name, %n Length")));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn no_format_brings_the_reader_down(format in "(Name|[%.#:,jné0-9]){0,30}") {
+            for columns in [Columns::by_signs(&format, &KNOWN), Columns::by_names(&format, &KNOWN)].into_iter().flatten() {
+                proptest::prop_assert_eq!(columns.lines(["a"], true).len(), 2);
+            }
+        }
+    }
+}

@@ -1,0 +1,276 @@
+//! Jobs as Slurm's commands name, show and choose them.
+
+use super::all_nodes;
+use super::hosts::{self, Hosts, Names};
+use anyhow::Result;
+use firefly_context::{Authenticated, caller, sentence};
+use firefly_proto::scheduler::scheduler_client::SchedulerClient;
+use firefly_proto::scheduler::{Job, JobSpec, JobState, ListJobsRequest};
+use firefly_types::JobId;
+use scheduler_client::{is_final, nodes, ran};
+use scheduler_core::Numbers;
+use std::collections::BTreeSet;
+use std::str::FromStr;
+
+/// Slurm's states, short and long. No job is in the last ones here, but scripts ask for them.
+const STATES: [(&str, &str); 13] = [
+    ("PD", "PENDING"),
+    ("CF", "CONFIGURING"),
+    ("R", "RUNNING"),
+    ("CG", "COMPLETING"),
+    ("CD", "COMPLETED"),
+    ("F", "FAILED"),
+    ("TO", "TIMEOUT"),
+    ("CA", "CANCELLED"),
+    ("S", "SUSPENDED"),
+    ("OOM", "OUT_OF_MEMORY"),
+    ("NF", "NODE_FAIL"),
+    ("PR", "PREEMPTED"),
+    ("RQ", "REQUEUED"),
+];
+
+/// A state that somebody asks for, by its short name; `None` for all.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct State(pub(super) Option<&'static str>);
+
+impl FromStr for State {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let is = |name: &str| text.eq_ignore_ascii_case(name);
+        match STATES.iter().find(|(short, long)| is(short) || is(long)) {
+            None if !is("all") => {
+                Err(format!("states are {} and all", STATES.map(|(_, long)| long).join(", ")))
+            }
+            found => Ok(Self(found.map(|(short, _)| *short))),
+        }
+    }
+}
+
+/// Jobs by their ids, with commas between: `12`, `12_3`, `12_[0-7]`.
+#[derive(Clone, Debug)]
+pub(super) struct Ids(pub(super) Vec<(u64, Option<Numbers>)>);
+
+impl FromStr for Ids {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let one = |item: &str| {
+            // `12.batch` is a step of it, and those are not told apart.
+            let item = item.split('.').next().unwrap_or(item);
+            let (id, numbers) = item.split_at(item.find(['_', '[']).unwrap_or(item.len()));
+            let id = id.parse::<JobId>().map_err(|_| "write ids as 12, 12_3 or 12_[0-7]")?;
+            let numbers =
+                numbers.trim_matches(['_', '[', ']']).split('%').next().filter(|_| !numbers.is_empty());
+            Ok((id.0, numbers.map(str::parse).transpose()?))
+        };
+        hosts::items(text).map(one).collect::<Result<_, String>>().map(Self)
+    }
+}
+
+/// One job, or the jobs of an array that share a line.
+#[derive(Debug)]
+pub(super) struct Shown {
+    /// Without its `spec`.
+    pub(super) job: Job,
+    pub(super) spec: JobSpec,
+    /// In its array.
+    pub(super) numbers: Vec<u32>,
+    /// Where it runs, or ran last.
+    hosts: Vec<String>,
+}
+
+impl Shown {
+    pub(super) fn new(mut job: Job, names: &Names) -> Self {
+        let hosts = places(&job).into_iter().map(|node| names.of(node)).collect();
+        Self {
+            spec: job.spec.take().unwrap_or_default(),
+            numbers: job.array_index.into_iter().collect(),
+            hosts,
+            job,
+        }
+    }
+
+    /// `12`; in an array `12_3` or `12_[4-99%8]`.
+    pub(super) fn id(&self) -> String {
+        match (self.job.array_job_id, &self.numbers[..]) {
+            (None, _) => self.job.job_id.to_string(),
+            (Some(array), [number]) => format!("{array}_{number}"),
+            (Some(array), _) => format!("{array}_[{}]", self.array_numbers()),
+        }
+    }
+
+    pub(super) fn array_numbers(&self) -> String {
+        let numbers: Numbers = self.numbers.iter().copied().collect();
+        match self.spec.array_parallel {
+            most if most > 0 && self.numbers.len() > 1 => format!("{numbers}%{most}"),
+            _ => numbers.to_string(),
+        }
+    }
+
+    pub(super) fn state(&self) -> &'static str {
+        let limit = u128::from(self.spec.time_limit_ms);
+        match self.job.state() {
+            JobState::Pending | JobState::Held | JobState::Unspecified => "PD",
+            JobState::Starting => "CF",
+            JobState::Running => "R",
+            JobState::Stopping | JobState::Suspending => "CG",
+            JobState::Succeeded => "CD",
+            JobState::Failed if limit > 0 && ran(&self.job).as_millis() >= limit => "TO",
+            JobState::Failed => "F",
+            JobState::Stopped => "CA",
+        }
+    }
+
+    pub(super) fn long_state(&self) -> String {
+        STATES.iter().filter(|(short, _)| *short == self.state()).map(|(_, long)| *long).collect()
+    }
+
+    pub(super) fn partition(&self) -> String {
+        partition(&self.spec.group).to_owned()
+    }
+
+    pub(super) fn nodes(&self) -> u32 {
+        nodes::now(&self.job, &self.spec)
+    }
+
+    pub(super) fn cores_per_node(&self) -> u32 {
+        self.spec.cores_per_node.max(self.spec.ranks_per_node)
+    }
+
+    pub(super) fn cores(&self) -> u64 {
+        u64::from(self.cores_per_node()) * u64::from(self.nodes())
+    }
+
+    pub(super) fn host_list(&self) -> String {
+        hosts::list(self.hosts.iter().map(String::as_str))
+    }
+
+    pub(super) fn first_host(&self) -> Option<String> {
+        self.hosts.first().cloned()
+    }
+
+    pub(super) fn seconds(&self) -> u64 {
+        ran(&self.job).as_secs()
+    }
+
+    /// Of the time limit, in seconds.
+    pub(super) fn limit(&self) -> Option<u64> {
+        (self.spec.time_limit_ms > 0).then_some(self.spec.time_limit_ms / 1_000)
+    }
+
+    /// 0 if it has not started.
+    pub(super) fn started_unix_ms(&self) -> u64 {
+        self.job.attempts.first().map_or(0, |attempt| attempt.started_unix_ms)
+    }
+}
+
+/// What Slurm's commands call a group of nodes.
+pub(super) fn partition(group: &str) -> &str {
+    if group.is_empty() { "default" } else { group }
+}
+
+/// `500M`, `64G`.
+pub(super) fn size(bytes: u64) -> String {
+    match bytes.div_ceil(1 << 20) {
+        0 => "0".to_owned(),
+        mebibytes if mebibytes % 1_024 == 0 => format!("{}G", mebibytes / 1_024),
+        mebibytes => format!("{mebibytes}M"),
+    }
+}
+
+fn places(job: &Job) -> BTreeSet<u32> {
+    let newest = job.attempts.last().filter(|attempt| attempt.ended_unix_ms == 0 || is_final(job));
+    newest.into_iter().flat_map(|attempt| &attempt.ranks).map(|rank| rank.node_id).collect()
+}
+
+/// Which jobs a command means: those that pass all of these. What is empty lets all pass.
+#[derive(Debug, Default)]
+pub(super) struct Filter {
+    pub(super) ids: Vec<Ids>,
+    pub(super) users: Vec<String>,
+    /// Only those of who asks, who with a token need not be the user of this machine.
+    pub(super) own: bool,
+    pub(super) names: Vec<String>,
+    pub(super) partitions: Vec<String>,
+    pub(super) states: Vec<State>,
+    pub(super) hosts: Option<Hosts>,
+    /// Also those that have ended.
+    pub(super) ended: bool,
+}
+
+impl Filter {
+    pub(super) async fn list(&self, scheduler: &mut SchedulerClient<Authenticated>) -> Result<Vec<Shown>> {
+        let names = Names::new(&all_nodes(scheduler).await?);
+        let user = match &self.users[..] {
+            _ if self.own => caller(),
+            [user] => user.clone(),
+            _ => String::new(),
+        };
+        let request = ListJobsRequest { all: self.ended, user, arrays: false, brief: true, own: self.own };
+        let jobs = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
+        Ok(jobs
+            .into_iter()
+            .map(|job| Shown::new(job, &names))
+            .filter(|job| self.passes(job, &names))
+            .collect())
+    }
+
+    fn passes(&self, shown: &Shown, names: &Names) -> bool {
+        let job = &shown.job;
+        let among = |wanted: &[String], own: &str| wanted.is_empty() || wanted.iter().any(|one| one == own);
+        let is_meant = |(id, numbers): &(u64, Option<Numbers>)| match numbers {
+            None => *id == job.job_id || Some(*id) == job.array_job_id,
+            Some(numbers) => {
+                Some(*id) == job.array_job_id && job.array_index.is_some_and(|n| numbers.contains(n))
+            }
+        };
+        (self.ended || !is_final(job))
+            && (self.ids.is_empty() || self.ids.iter().flat_map(|ids| &ids.0).any(is_meant))
+            && among(&self.users, &shown.spec.user)
+            && among(&self.names, &shown.spec.name)
+            && among(&self.partitions, partition(&shown.spec.group))
+            && (self.states.is_empty()
+                || self.states.iter().any(|state| state.0.is_none_or(|s| s == shown.state())))
+            && self
+                .hosts
+                .as_ref()
+                .is_none_or(|hosts| places(job).iter().any(|node| names.is_in(*node, hosts)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_has_to_pass_every_filter() {
+        let spec = JobSpec { name: "sweep".into(), user: "ann".into(), ..JobSpec::default() };
+        let job = Job {
+            job_id: 14,
+            array_job_id: Some(12),
+            array_index: Some(2),
+            spec: Some(spec),
+            ..Job::default()
+        };
+        let shown = Shown::new(job, &Names::default());
+        let passes = |ids: &str, state: &str, user: &str| {
+            let (ids, states) = (vec![ids.parse().unwrap()], vec![state.parse().unwrap()]);
+            let filter = Filter {
+                ids,
+                states,
+                users: vec![user.into()],
+                partitions: vec!["default".into()],
+                ..Filter::default()
+            };
+            filter.passes(&shown, &Names::default())
+        };
+        for ids in ["12", "14", "j12", "3,12_2", "12_[0,2-4%2]", "j12[2]", "12.batch"] {
+            assert!(passes(ids, "pd", "ann") && passes(ids, "ALL", "ann"), "{ids}");
+            assert!(!passes(ids, "running", "ann") && !passes(ids, "pd", "bob"), "{ids}");
+        }
+        assert!(["13", "12_3", "14_2"].iter().all(|ids| !passes(ids, "all", "ann")));
+        assert!(["sweep", "12_", "12_[x]"].iter().all(|wrong| wrong.parse::<Ids>().is_err()));
+        assert!("PENDNG".parse::<State>().is_err());
+    }
+}

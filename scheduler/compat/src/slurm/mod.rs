@@ -1,0 +1,154 @@
+//! Slurm's commands, as far as people use them most: `sbatch`, `srun`, `squeue`, `scancel`, `sinfo`, `sacct`, `scontrol`. This
+//! program answers to these names, and `ff sbatch …` is the same.
+
+mod columns;
+mod hosts;
+mod ignored;
+mod jobs;
+mod options;
+mod sacct;
+mod scancel;
+mod script;
+mod signals;
+mod sinfo;
+mod squeue;
+mod submit;
+mod times;
+
+use anyhow::Result;
+use clap::Parser;
+use firefly_context::{Authenticated, Global, Usage, sentence};
+use firefly_proto::scheduler::scheduler_client::SchedulerClient;
+use firefly_proto::scheduler::{ListNodesRequest, Node};
+use std::ffi::OsString;
+use std::process::ExitCode;
+pub use submit::BatchScript;
+
+/// The command that was called.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tool {
+    /// Submits a script.
+    Sbatch,
+    /// Runs a command.
+    Srun,
+    /// Lists jobs.
+    Squeue,
+    /// Ends jobs.
+    Scancel,
+    /// Lists groups of nodes.
+    Sinfo,
+    /// Lists jobs of the past.
+    Sacct,
+    /// Names the hosts of a job.
+    Scontrol,
+}
+
+impl Tool {
+    const ALL: [Self; 7] =
+        [Self::Sbatch, Self::Srun, Self::Squeue, Self::Scancel, Self::Sinfo, Self::Sacct, Self::Scontrol];
+
+    /// What people type.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Sbatch => "sbatch",
+            Self::Srun => "srun",
+            Self::Squeue => "squeue",
+            Self::Scancel => "scancel",
+            Self::Sinfo => "sinfo",
+            Self::Sacct => "sacct",
+            Self::Scontrol => "scontrol",
+        }
+    }
+
+    fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|tool| tool.name() == name)
+    }
+
+    /// The tool by whose name this program was called, or that is its first argument; with its arguments, the first
+    /// of which is the name.
+    pub fn called(mut arguments: Vec<OsString>) -> Option<(Self, Vec<OsString>)> {
+        let name = |argument: &OsString| {
+            Self::named(std::path::Path::new(argument).file_name().and_then(|name| name.to_str())?)
+        };
+        if let Some(tool) = arguments.first().and_then(name) {
+            return Some((tool, arguments));
+        }
+        let tool = Self::named(arguments.get(1)?.to_str()?)?;
+        arguments.remove(0);
+        Some((tool, arguments))
+    }
+}
+
+/// Runs one of the commands.
+pub async fn run(tool: Tool, arguments: Vec<OsString>) -> Result<ExitCode> {
+    // The cluster is that of $FIREFLY_STATE: the options are Slurm's.
+    let global = Global { state: None, json: false }.or_from_environment();
+    if matches!(tool, Tool::Squeue | Tool::Sinfo | Tool::Sacct) {
+        firefly_console::out::only_shows();
+    }
+    match tool {
+        Tool::Sbatch => submit::sbatch(arguments, &global).await,
+        Tool::Srun => submit::srun(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
+        Tool::Squeue => squeue::squeue(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
+        Tool::Sinfo => sinfo::sinfo(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
+        Tool::Sacct => sacct::sacct(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
+        Tool::Scancel => scancel::scancel(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
+        Tool::Scontrol => scontrol(&parse(arguments).unwrap_or_else(|e| e.exit())),
+    }
+}
+
+/// Reads options as Slurm does: the beginning of a name is enough, and of one that is given twice the last counts.
+fn parse<T: Parser>(arguments: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<T, clap::Error> {
+    let command =
+        T::command().version(env!("CARGO_PKG_VERSION")).infer_long_args(true).args_override_self(true);
+    T::from_arg_matches(&command.try_get_matches_from(arguments)?)
+}
+
+/// Name the hosts of a list, one in each line: `scontrol show hostnames`
+///
+/// For the rest see `ff job` and `ff node`: `hold`, `resume`, `rerun`, `priority`, `status`, `drain`.
+#[derive(Parser, Debug)]
+#[command(name = "scontrol")]
+struct Scontrol {
+    /// `show hostnames`, and a list like gpu[01-04],login; without one, the job's
+    #[arg(required = true)]
+    words: Vec<String>,
+}
+
+fn scontrol(args: &Scontrol) -> Result<ExitCode> {
+    let words: Vec<&str> = args.words.iter().map(String::as_str).collect();
+    let ["show", "hostnames" | "hostname", rest @ ..] = &words[..] else {
+        let ours = match words[..] {
+            ["hold", ..] => "ff job hold",
+            ["release", ..] => "ff job resume",
+            ["requeue", ..] => "ff job rerun",
+            ["show", "job", ..] => "ff job status",
+            ["show", "node" | "nodes", ..] => "ff node ls",
+            _ => "ff job …` or `ff node …",
+        };
+        return Err(Usage(format!("`scontrol {}` is `{ours}` here", words.join(" "))).into());
+    };
+    let own = std::env::var("SLURM_JOB_NODELIST").unwrap_or_default();
+    let list = rest.first().copied().unwrap_or(&own);
+    list.parse::<hosts::Hosts>().map_err(Usage)?.0.iter().for_each(|host| println!("{host}"));
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn all_nodes(scheduler: &mut SchedulerClient<Authenticated>) -> Result<Vec<Node>> {
+    Ok(scheduler.list_nodes(ListNodesRequest {}).await.map_err(|s| sentence(&s))?.into_inner().nodes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tool_is_called_by_its_name_or_as_a_command() {
+        let called = |line: &str| Tool::called(line.split(' ').map(OsString::from).collect());
+        let rest = |line: &str| line.split(' ').map(OsString::from).collect::<Vec<_>>();
+        assert_eq!(called("/usr/bin/sbatch a.sh"), Some((Tool::Sbatch, rest("/usr/bin/sbatch a.sh"))));
+        assert_eq!(called("ff squeue -u ann"), Some((Tool::Squeue, rest("squeue -u ann"))));
+        assert_eq!(called("ff run sbatch"), None);
+        assert_eq!(called("ff"), None);
+    }
+}

@@ -1,0 +1,368 @@
+//! Options of `sbatch` and `srun`, and the job that they mean.
+
+use super::hosts::Hosts;
+use super::ignored::Ignored;
+use super::jobs::partition;
+use super::signals::Warning;
+use super::times;
+use anyhow::Result;
+use firefly_context::Usage;
+use firefly_proto::scheduler::{JobSpec, Node};
+use scheduler_client::{Nodes, Predecessor, clock};
+
+/// What both take, on the command line and in `#SBATCH` lines.
+#[derive(clap::Args, Clone, Debug, Default)]
+pub(super) struct Wishes {
+    /// Name of the job
+    #[arg(short = 'J', long)]
+    pub(super) job_name: Option<String>,
+    /// Nodes
+    #[arg(short = 'N', long)]
+    pub(super) nodes: Option<String>,
+    /// Processes in all
+    #[arg(short = 'n', long)]
+    pub(super) ntasks: Option<u32>,
+    /// Processes on each node
+    #[arg(long, visible_alias = "tasks-per-node")]
+    pub(super) ntasks_per_node: Option<u32>,
+    /// Processes for each GPU
+    #[arg(long)]
+    ntasks_per_gpu: Option<u32>,
+    /// Cores for each process
+    #[arg(short = 'c', long)]
+    cpus_per_task: Option<u32>,
+    /// Cores for each GPU
+    #[arg(long)]
+    cpus_per_gpu: Option<u32>,
+    /// Cores on each node, at least
+    #[arg(long)]
+    mincpus: Option<u32>,
+    /// Memory on each node, in MiB or with K, M, G, T
+    #[arg(long)]
+    mem: Option<String>,
+    /// Memory for each core
+    #[arg(long)]
+    mem_per_cpu: Option<String>,
+    /// Memory for each GPU
+    #[arg(long)]
+    mem_per_gpu: Option<String>,
+    /// Size of a /tmp on each node that only the job has, in MiB or with K, M, G, T
+    #[arg(long)]
+    tmp: Option<String>,
+    /// Longest time: minutes, MM:SS, HH:MM:SS, D-HH, D-HH:MM:SS
+    #[arg(short = 't', long)]
+    time: Option<String>,
+    /// Signal for what `srun` runs, or with B: for the script, so many seconds (60) before the end of --time
+    #[arg(long, value_name = "[B:]SIGNAL[@SECONDS]")]
+    pub(super) signal: Option<Warning>,
+    /// Not before this time: 18:00, 2026-12-31T18:00, tomorrow, now+2hours
+    #[arg(short = 'b', long, value_name = "TIME", value_parser = times::next)]
+    begin: Option<u64>,
+    /// Group of nodes; of several with commas, the first that has nodes
+    #[arg(short = 'p', long)]
+    partition: Option<String>,
+    /// GPUs in all
+    #[arg(short = 'G', long)]
+    gpus: Option<String>,
+    /// GPUs on each node
+    #[arg(long)]
+    gpus_per_node: Option<String>,
+    /// GPUs for each process
+    #[arg(long)]
+    gpus_per_task: Option<String>,
+    /// gpu:N or gpu:TYPE:N, on each node
+    #[arg(long)]
+    gres: Option<String>,
+    /// File for the output
+    #[arg(short = 'o', long)]
+    pub(super) output: Option<String>,
+    /// File for standard error
+    #[arg(short = 'e', long)]
+    pub(super) error: Option<String>,
+    /// Whether what is in these files stays
+    #[arg(long, value_parser = ["append", "truncate"])]
+    open_mode: Option<String>,
+    /// afterok:ID[:ID…], afterany:ID[:ID…], afternotok:ID[:ID…] or singleton, several with commas
+    #[arg(short = 'd', long)]
+    dependency: Option<String>,
+    /// Only on these nodes: gpu[01-04],gpu07
+    #[arg(short = 'w', long, default_value = "", hide_default_value = true)]
+    pub(super) nodelist: Hosts,
+    /// Never on these nodes
+    #[arg(short = 'x', long, default_value = "", hide_default_value = true)]
+    pub(super) exclude: Hosts,
+    /// Whole nodes
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "")]
+    exclusive: Option<String>,
+    /// Folder to run in
+    #[arg(short = 'D', long, alias = "workdir")]
+    pub(super) chdir: Option<String>,
+    /// Variables for the job: ALL, NONE, or names and NAME=VALUE
+    #[arg(long, default_value = "ALL")]
+    pub(super) export: String,
+    /// Wait for `scontrol release`, here `ff job resume`
+    #[arg(short = 'H', long)]
+    hold: bool,
+    /// After a fault of a node jobs start again anyway
+    #[arg(long)]
+    requeue: bool,
+    #[command(flatten)]
+    pub(super) ignored: Ignored,
+}
+
+fn wrong(what: String) -> anyhow::Error {
+    Usage(what).into()
+}
+
+impl Wishes {
+    /// Puts the wishes into a job. `known`: the nodes that there are.
+    pub(super) fn apply(&self, spec: &mut JobSpec, known: &[Node]) -> Result<()> {
+        spec.slurm = true;
+        spec.group = group(self.partition.as_deref().unwrap_or_default(), known);
+        (spec.nodes, spec.ranks_per_node) = self.shape(known, &spec.group)?;
+        if let (Some(nodes), None) = (self.range()?, self.ntasks) {
+            nodes.apply(spec);
+        }
+        if let Some(name) = &self.job_name {
+            spec.name.clone_from(name);
+        }
+        let count =
+            |text: &Option<String>| text.as_deref().map(gpus).transpose().map(Option::unwrap_or_default);
+        let gpus = count(&self.gpus_per_node)?
+            .max(self.gres.as_deref().map_or(Ok(0), gpus_among)?)
+            .max(count(&self.gpus_per_task)?.saturating_mul(spec.ranks_per_node))
+            .max(count(&self.gpus)?.div_ceil(spec.nodes));
+        spec.gpus_per_node = gpus;
+        let times = |each: Option<u32>, count: u32| each.unwrap_or(0).saturating_mul(count);
+        spec.ranks_per_node = spec.ranks_per_node.max(times(self.ntasks_per_gpu, gpus));
+        let ranks = spec.ranks_per_node;
+        spec.cores_per_node =
+            times(self.cpus_per_task, ranks).max(times(self.cpus_per_gpu, gpus)).max(times(self.mincpus, 1));
+        let bytes = |each: &Option<String>, count: u32| {
+            let each = each.as_deref().map(mebibytes).transpose()?.unwrap_or(0);
+            Ok::<_, anyhow::Error>(each.saturating_mul(u64::from(count) << 20))
+        };
+        spec.memory_per_node_bytes = bytes(&self.mem, 1)?
+            .max(bytes(&self.mem_per_cpu, spec.cores_per_node.max(ranks))?)
+            .max(bytes(&self.mem_per_gpu, gpus)?);
+        spec.tmp_per_node_bytes = bytes(&self.tmp, 1)?;
+        if let Some(time) = &self.time {
+            spec.time_limit_ms = minutes(time)?.saturating_mul(1_000);
+        }
+        if let Some(Warning { signal, before_s, script }) = self.signal {
+            (spec.warn_signal, spec.warn_before_ms, spec.warn_script) =
+                (signal, u64::from(before_s) * 1_000, script);
+            if spec.time_limit_ms == 0 {
+                eprintln!("ff: without effect unless the job has a time limit: --signal");
+            }
+        }
+        spec.begin_unix_ms = self.begin.unwrap_or(0);
+        spec.after = self.dependency.as_deref().map(dependencies).transpose()?.unwrap_or_default();
+        spec.only_nodes.clone_from(&self.nodelist.0);
+        spec.without_nodes.clone_from(&self.exclude.0);
+        spec.append = self.open_mode.as_deref() == Some("append");
+        spec.exclusive = self.exclusive.is_some();
+        spec.hold = self.hold;
+        let place = spec.working_directory.replace('%', "%%");
+        let file =
+            |name: &str| if name.starts_with('/') { name.to_owned() } else { format!("{place}/{name}") };
+        spec.output = self.output.as_deref().map(file).unwrap_or_default();
+        spec.error = self.error.as_deref().map(file).unwrap_or_default();
+        Ok(())
+    }
+
+    /// Whether the job is to wait for all of its name and user that were submitted before.
+    pub(super) fn is_singleton(&self) -> bool {
+        self.dependency.as_deref().is_some_and(|text| text.split(',').any(|part| part == "singleton"))
+    }
+
+    /// How many nodes are asked for: `2`, or `2-4` for any number from 2 to 4.
+    fn range(&self) -> Result<Option<Nodes>> {
+        let wrong = |text: &str| wrong(format!("--nodes={text}: write 4, or 2-8 for any number from 2 to 8"));
+        let read = |text: &String| text.replacen('-', ":", 1).parse().map_err(|_| wrong(text));
+        self.nodes.as_ref().map(read).transpose()
+    }
+
+    /// The same where a number is needed: of `2-4`, two are enough.
+    pub(super) fn nodes(&self) -> Result<Option<u32>> {
+        Ok(self.range()?.map(Nodes::least))
+    }
+
+    /// Nodes, and processes on each.
+    fn shape(&self, known: &[Node], group: &str) -> Result<(u32, u32)> {
+        let nodes = self.nodes()?;
+        match (nodes, self.ntasks, self.ntasks_per_node) {
+            (nodes, None, each) => {
+                let named = u32::try_from(self.nodelist.0.len()).unwrap_or(u32::MAX);
+                Ok((nodes.unwrap_or(named.max(1)), each.unwrap_or(1)))
+            }
+            (Some(nodes), Some(tasks), _) if tasks % nodes == 0 && tasks > 0 => Ok((nodes, tasks / nodes)),
+            (None, Some(tasks), Some(each)) if each > 0 && tasks > 0 && tasks % each == 0 => {
+                Ok((tasks / each, each))
+            }
+            // As few nodes as have the slots.
+            (None, Some(tasks), None) if tasks > 0 => {
+                let slots =
+                    known.iter().filter(|n| n.group == group).map(|n| n.slots).max().unwrap_or(tasks).max(1);
+                let nodes =
+                    (1..=tasks).find(|nodes| tasks % nodes == 0 && tasks / nodes <= slots).unwrap_or(tasks);
+                Ok((nodes, tasks / nodes))
+            }
+            (_, Some(tasks), _) => {
+                Err(wrong(format!("{tasks} processes cannot be spread evenly: every node gets as many")))
+            }
+        }
+    }
+}
+
+/// The first of a list of partitions that has nodes; where none has, the scheduler says what there is.
+fn group(partitions: &str, known: &[Node]) -> String {
+    let is_there =
+        |name: &str| known.iter().find(|node| partition(&node.group) == name).map(|node| node.group.clone());
+    partitions.split(',').find_map(is_there).unwrap_or_else(|| partitions.to_owned())
+}
+
+/// Slurm's sizes: MiB unless a unit is named.
+fn mebibytes(text: &str) -> Result<u64> {
+    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let number: Option<u64> = text[..digits].parse().ok();
+    let factor = match text[digits..].to_ascii_uppercase().trim_end_matches('B') {
+        "" | "M" => 1.0,
+        "K" => 1.0 / 1024.0,
+        "G" => 1024.0,
+        "T" => 1024.0 * 1024.0,
+        _ => return Err(wrong(format!("{text:?} is no size: write 4000M or 64G"))),
+    };
+    let number = number.ok_or_else(|| wrong(format!("{text:?} is no size: write 4000M or 64G")))?;
+    Ok((number as f64 * factor).ceil() as u64)
+}
+
+/// The number of `4`, `a100:4`, `gpu:4` and `gpu:a100:4`.
+fn gpus(text: &str) -> Result<u32> {
+    let last = text.rsplit([':', '=']).next().unwrap_or(text);
+    let one = text == "gpu" || text.starts_with("gpu:");
+    last.parse().ok().or(one.then_some(1)).ok_or_else(|| wrong(format!("{text:?} names no number of GPUs")))
+}
+
+/// The GPUs in a list of resources like `gpu:4,tmpfs:10G`.
+fn gpus_among(resources: &str) -> Result<u32> {
+    let mut count = 0_u32;
+    for resource in resources.split(',').filter(|resource| *resource != "none") {
+        match resource.trim_start_matches("gres:").trim_start_matches("gres/") {
+            gpu if gpu.split([':', '=']).next() == Some("gpu") => count = count.saturating_add(gpus(gpu)?),
+            _ if resources.contains("gpu") => eprintln!("ff: without effect here: --gres={resource}"),
+            _ => {
+                return Err(wrong(format!(
+                    "--gres={resource}: nodes have only GPUs here; for a disk there is --tmp"
+                )));
+            }
+        }
+    }
+    Ok(count)
+}
+
+/// Seconds of Slurm's times, 0 for no limit: a bare number is minutes.
+fn minutes(text: &str) -> Result<u64> {
+    if ["unlimited", "infinite"].contains(&text.to_ascii_lowercase().as_str()) {
+        return Ok(0);
+    }
+    let seconds =
+        text.parse::<u64>().ok().and_then(|minutes| minutes.checked_mul(60)).or_else(|| clock(text));
+    seconds.ok_or_else(|| wrong(format!("{text:?} is no time: write minutes, 01:30:00 or 1-12:00:00")))
+}
+
+fn dependencies(text: &str) -> Result<Vec<firefly_proto::scheduler::Dependency>> {
+    let mut all = Vec::new();
+    for part in text.split(',').filter(|part| *part != "singleton") {
+        let (kind, jobs) = part.split_once(':').unwrap_or(("afterany", part));
+        let end = match kind {
+            "afterok" => "",
+            "afternotok" => ":fail",
+            "afterany" if jobs.starts_with(|c: char| c.is_ascii_digit()) || part != jobs => ":end",
+            _ => {
+                return Err(wrong(format!(
+                    "--dependency={part}: only afterok:ID, afterany:ID, afternotok:ID and singleton are known"
+                )));
+            }
+        };
+        for job in jobs.split(':') {
+            all.push(format!("{job}{end}").parse::<Predecessor>().map_err(wrong)?.0);
+        }
+    }
+    Ok(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(clap::Parser)]
+    struct Line {
+        #[command(flatten)]
+        wishes: Wishes,
+    }
+
+    fn spec(line: &str) -> Result<JobSpec, String> {
+        let line = crate::slurm::parse::<Line>(format!("x {line}").split(' ')).map_err(|e| e.to_string())?;
+        let mut spec = JobSpec { working_directory: "/w".into(), ..JobSpec::default() };
+        let node = Node { slots: 8, ..Node::default() };
+        line.wishes.apply(&mut spec, &[node]).map_err(|e| e.to_string())?;
+        Ok(spec)
+    }
+
+    #[test]
+    fn wishes_mean_what_they_do_in_slurm() {
+        let got = spec(
+            "-N 2 -n 8 -c 3 --mem=4G --tmp=20G -t 90 --gres=gpu:a100:4 -o a-%j -d afterok:3:4,afterany:5_1,afternotok:6 -x n3 -J x",
+        );
+        let got = got.unwrap();
+        assert_eq!((got.nodes, got.ranks_per_node, got.cores_per_node, got.gpus_per_node), (2, 4, 12, 4));
+        assert_eq!((got.memory_per_node_bytes, got.tmp_per_node_bytes), (4 << 30, 20 << 30));
+        assert_eq!(got.time_limit_ms, 5_400_000);
+        assert_eq!((got.output.as_str(), got.name.as_str()), ("/w/a-%j", "x"));
+        let after: Vec<_> = got.after.iter().map(|d| (d.job.as_str(), d.any_end, d.failure)).collect();
+        assert_eq!(
+            after,
+            [("3", false, false), ("4", false, false), ("5_1", true, false), ("6", true, true)]
+        );
+        let shape = |line: &str| spec(line).map(|s| (s.nodes, s.ranks_per_node));
+        assert_eq!(
+            (shape("-n 24"), shape("-n 5"), shape("--ntasks-per-node=3")),
+            (Ok((3, 8)), Ok((1, 5)), Ok((1, 3)))
+        );
+        assert_eq!(spec("-N 2 -G 8 -t 1-0").map(|s| (s.gpus_per_node, s.time_limit_ms)), Ok((4, 86_400_000)));
+        let range = |line: &str| spec(line).map(|s| (s.nodes, s.most_nodes, s.ranks_per_node));
+        assert_eq!((range("-N 2-8"), range("--nodes=3-3")), (Ok((2, 8, 1)), Ok((3, 0, 1))));
+        assert_eq!(range("-N 2-4 -n 8"), Ok((2, 0, 4)), "so many processes are on so many nodes");
+        let got = spec("--gres=gpu:4 --ntasks-per-gpu=1 --cpus-per-gpu=6 --mem-per-gpu=2G -w n[1-2] -p default -d 7,singleton").unwrap();
+        assert_eq!(
+            (got.nodes, got.ranks_per_node, got.cores_per_node, got.memory_per_node_bytes),
+            (2, 4, 24, 8 << 30)
+        );
+        assert_eq!((got.only_nodes.join(" "), got.group.as_str(), got.after.len()), ("n1 n2".into(), "", 1));
+        let got = spec("-t 5 --time=UNLIMITED --job=x -A me -A you -O --nice --wckey=k --open-mode=append")
+            .unwrap();
+        assert_eq!((got.time_limit_ms, got.name.as_str(), got.append), (0, "x", true));
+        let gpus = |line: &str| spec(line).map(|s| (s.gpus_per_node, s.group));
+        assert_eq!(gpus("--gres=gpu:4,tmpfs:10 -p a100,default"), Ok((4, String::new())));
+        assert_eq!(gpus("--gres=none -p a100"), Ok((0, "a100".into())));
+        for (line, told) in [
+            ("-N 2 -n 3", "evenly"),
+            ("-N 8-2", "2-8"),
+            ("-N 2-", "2-8"),
+            ("-N 0-4", "2-8"),
+            ("-d aftercorr:3", "afterok"),
+            ("-d later", "afterok"),
+            ("-n 0 --ntasks-per-node=2", "evenly"),
+            ("-w n[3-1]", "gpu[01-04"),
+            ("--begin=soon", "now+2hours"),
+            ("--container=/image", "--container"),
+            ("--mem=lots", "64G"),
+            ("-t soon", "minutes"),
+            ("--gres=fpga", "GPUs"),
+        ] {
+            let error = spec(line).unwrap_err();
+            assert!(error.contains(told), "{line}: {error}");
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! `sacct`: jobs of the past in Slurm's columns.
+
+use super::hosts::Hosts;
+use super::jobs::{Filter, Ids, Shown, State, size};
+use super::times::{self, date, full_span};
+use anyhow::Result;
+use clap::Parser;
+use firefly_context::{Global, Usage};
+use firefly_proto::scheduler::Used;
+use firefly_types::text::visible;
+use std::process::ExitCode;
+
+const USUAL: &str = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode";
+const BRIEF: &str = "JobID,State,ExitCode";
+const LONG: &str =
+    "JobID,JobName,Partition,MaxRSS,TotalCPU,NTasks,AllocCPUS,Elapsed,State,ExitCode,ReqMem,AllocTRES%40";
+
+/// Show jobs of the past, as long as they are kept
+#[derive(Parser, Debug)]
+#[command(name = "sacct", after_help = format!("Columns: {}", all_names()))]
+pub(super) struct Sacct {
+    /// Only these jobs: 12, 12_3, 12_[0-7]
+    #[arg(short = 'j', long)]
+    jobs: Vec<Ids>,
+    /// Jobs of these users [default: yours; root gets everybody's]
+    #[arg(short = 'u', long, value_delimiter = ',')]
+    user: Vec<String>,
+    /// Everybody's jobs
+    #[arg(short = 'a', long)]
+    allusers: bool,
+    /// Only jobs in these states
+    #[arg(short = 's', long, value_delimiter = ',')]
+    state: Vec<State>,
+    /// Only jobs of these names
+    #[arg(long, value_delimiter = ',')]
+    name: Vec<String>,
+    /// Only these groups of nodes
+    #[arg(short = 'r', long, value_delimiter = ',')]
+    partition: Vec<String>,
+    /// Only jobs on these nodes
+    #[arg(short = 'N', long)]
+    nodelist: Option<Hosts>,
+    /// Only jobs that had not ended by then: 2026-12-01, 08:00, now-7days [default: today, unless jobs or states are named]
+    #[arg(short = 'S', long, value_name = "TIME", value_parser = times::past)]
+    starttime: Option<u64>,
+    /// Only jobs that were submitted by then
+    #[arg(short = 'E', long, value_name = "TIME", value_parser = times::past)]
+    endtime: Option<u64>,
+    /// Jobs as a whole, which is all that there is here
+    #[arg(short = 'X', long)]
+    allocations: bool,
+    /// No lines of titles
+    #[arg(short = 'n', long)]
+    noheader: bool,
+    /// Columns with | between them
+    #[arg(short = 'P', long)]
+    parsable2: bool,
+    /// Columns with | behind each
+    #[arg(short = 'p', long)]
+    parsable: bool,
+    /// Another text than |
+    #[arg(long, default_value = "|", hide_default_value = true)]
+    delimiter: String,
+    /// Unit of MaxRSS
+    #[arg(long, default_value = "K", value_parser = ["K", "M", "G", "T"])]
+    units: String,
+    /// Few columns
+    #[arg(short = 'b', long)]
+    brief: bool,
+    /// With memory and times
+    #[arg(short = 'l', long)]
+    long: bool,
+    /// Columns, with widths: JobID,JobName%30,Elapsed
+    #[arg(short = 'o', long, env = "SACCT_FORMAT")]
+    format: Option<String>,
+}
+
+/// Title, usual width (below 0: aligned to the left) and text of a column.
+type Field = (&'static str, i16, fn(&Shown, &Sacct) -> String);
+
+const FIELDS: &[Field] = &[
+    ("JobID", -12, |s, _| s.id()),
+    ("JobIDRaw", -12, |s, _| s.job.job_id.to_string()),
+    ("JobName", 10, |s, _| s.spec.name.clone()),
+    ("Partition", 10, |s, _| s.partition()),
+    ("User", 9, |s, _| s.spec.user.clone()),
+    ("State", 10, |s, _| s.long_state()),
+    ("ExitCode", 8, |s, _| match s.job.exit_code.unwrap_or(0) {
+        code if code > 128 => format!("0:{}", code - 128),
+        code => format!("{code}:0"),
+    }),
+    ("Reason", 22, |s, _| s.job.reason.clone()),
+    ("Submit", 19, |s, _| moment(s.job.submitted_unix_ms)),
+    ("Start", 19, |s, _| moment(s.started_unix_ms())),
+    ("End", 19, |s, _| moment(s.job.ended_unix_ms)),
+    ("Elapsed", 10, |s, _| full_span(s.seconds())),
+    ("ElapsedRaw", 10, |s, _| s.seconds().to_string()),
+    ("Timelimit", 10, |s, _| s.limit().map_or_else(|| "UNLIMITED".to_owned(), full_span)),
+    ("NNodes", 8, |s, _| s.nodes().to_string()),
+    ("AllocNodes", 10, |s, _| s.nodes().to_string()),
+    ("NTasks", 8, |s, _| (s.nodes() * s.spec.ranks_per_node).to_string()),
+    ("NodeList", 15, |s, _| s.host_list()),
+    ("AllocCPUS", 10, |s, _| s.cores().to_string()),
+    ("NCPUS", 10, |s, _| s.cores().to_string()),
+    ("ReqCPUS", 8, |s, _| s.cores().to_string()),
+    ("ReqMem", 10, |s, _| size(memory(s))),
+    ("AllocTRES", 10, |s, _| resources(s)),
+    ("ReqTRES", 10, |s, _| resources(s)),
+    ("CPUTime", 10, |s, _| full_span(s.seconds().saturating_mul(s.cores()))),
+    ("TotalCPU", 10, |s, _| full_span(used(s).map(|used| used.cpu_ms).sum::<u64>() / 1_000)),
+    ("MaxRSS", 10, |s, args| {
+        in_units(used(s).map(|used| used.most_memory_bytes).max().unwrap_or(0), &args.units)
+    }),
+    ("Priority", 10, |s, _| s.job.priority.to_string()),
+    ("WorkDir", 20, |s, _| s.spec.working_directory.clone()),
+    // People have these in their aliases; nothing is known of them here.
+    ("Account", 10, |_, _| String::new()),
+    ("QOS", 10, |_, _| String::new()),
+    ("MaxVMSize", 10, |_, _| String::new()),
+];
+
+fn all_names() -> String {
+    FIELDS.iter().map(|field| field.0).collect::<Vec<_>>().join(", ")
+}
+
+fn moment(unix_ms: u64) -> String {
+    date(unix_ms).unwrap_or_else(|| "Unknown".to_owned())
+}
+
+fn used(shown: &Shown) -> impl Iterator<Item = &Used> {
+    shown
+        .job
+        .attempts
+        .last()
+        .into_iter()
+        .flat_map(|attempt| &attempt.ranks)
+        .filter_map(|rank| rank.used.as_ref())
+}
+
+fn memory(shown: &Shown) -> u64 {
+    shown.spec.memory_per_node_bytes.saturating_mul(shown.nodes().into())
+}
+
+fn resources(shown: &Shown) -> String {
+    let (gpus, memory) = (shown.spec.gpus_per_node * shown.nodes(), memory(shown));
+    let gpus = if gpus > 0 { format!(",gres/gpu={gpus}") } else { String::new() };
+    let memory = if memory > 0 { format!(",mem={}", size(memory)) } else { String::new() };
+    format!("cpu={}{gpus}{memory},node={}", shown.cores(), shown.nodes())
+}
+
+fn in_units(bytes: u64, unit: &str) -> String {
+    match "KMGT".find(unit).unwrap_or(0) {
+        0 => format!("{}K", bytes >> 10),
+        power => format!("{:.2}{unit}", bytes as f64 / (1_u64 << (10 * (power + 1))) as f64),
+    }
+}
+
+/// The fields that `format` names, with the widths that it gives them.
+fn columns(format: &str) -> Result<Vec<Field>, Usage> {
+    let column = |wanted: &str| {
+        let (name, width) = wanted.split_once('%').unwrap_or((wanted, ""));
+        let exact = FIELDS.iter().find(|field| field.0.eq_ignore_ascii_case(name));
+        // As in Slurm, the beginning of a name is enough.
+        let begun = || FIELDS.iter().find(|field| field.0.to_lowercase().starts_with(&name.to_lowercase()));
+        let field = exact
+            .or_else(begun)
+            .ok_or_else(|| Usage(format!("--format: {name:?} is none of {}", all_names())))?;
+        Ok((field.0, width.parse().unwrap_or(field.1).clamp(-1_000, 1_000), field.2))
+    };
+    format.split(',').filter(|wanted| !wanted.is_empty()).map(column).collect()
+}
+
+/// Text in a column: what is too long ends with `+`, as in Slurm.
+fn fitted(text: &str, width: i16) -> String {
+    let (left, width) = (width < 0, usize::from(width.unsigned_abs()));
+    match text.chars().count() {
+        length if width > 0 && length > width => format!("{text:.0$}+", width - 1),
+        _ if left => format!("{text:<width$}"),
+        _ => format!("{text:>width$}"),
+    }
+}
+
+pub(super) async fn sacct(args: Sacct, global: &Global) -> Result<ExitCode> {
+    let usual = if args.brief {
+        BRIEF
+    } else if args.long {
+        LONG
+    } else {
+        USUAL
+    };
+    let columns = columns(args.format.as_deref().unwrap_or(usual))?;
+    let others = args.allusers
+        || !args.user.is_empty()
+        || !args.jobs.is_empty()
+        || rustix::process::getuid().is_root();
+    let filter = Filter {
+        ids: args.jobs.clone(),
+        users: args.user.clone(),
+        own: !others,
+        names: args.name.clone(),
+        partitions: args.partition.clone(),
+        states: args.state.clone(),
+        hosts: args.nodelist.clone(),
+        ended: true,
+    };
+    let today = || times::past("today").ok().filter(|_| args.jobs.is_empty() && args.state.is_empty());
+    let (from, until) = (args.starttime.or_else(today).unwrap_or(0), args.endtime.unwrap_or(u64::MAX));
+    let mut jobs = filter.list(&mut global.open()?.scheduler().await?).await?;
+    jobs.retain(|s| {
+        s.job.submitted_unix_ms <= until && (s.job.ended_unix_ms == 0 || s.job.ended_unix_ms >= from)
+    });
+
+    let for_programs = args.parsable || args.parsable2;
+    let print = |text: &dyn Fn(&Field) -> String| {
+        let cells = columns.iter().map(|field| (visible(&text(field)).into_owned(), field.1));
+        if for_programs {
+            let last = args.parsable.then(String::new);
+            println!("{}", cells.map(|(text, _)| text).chain(last).collect::<Vec<_>>().join(&args.delimiter));
+        } else {
+            println!("{}", cells.map(|(text, width)| fitted(&text, width)).collect::<Vec<_>>().join(" "));
+        }
+    };
+    if !args.noheader {
+        print(&|field| field.0.to_owned());
+    }
+    if !args.noheader && !for_programs {
+        print(&|field| "-".repeat(field.1.unsigned_abs().into()));
+    }
+    jobs.iter().for_each(|shown| print(&|field| field.2(shown, &args)));
+    Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn columns_are_found_by_their_beginning_and_say_when_they_are_cut() {
+        let found: Vec<_> =
+            columns("jobid,JobN%30,exit%-4").unwrap().iter().map(|field| (field.0, field.1)).collect();
+        assert_eq!(found, [("JobID", -12), ("JobName", 30), ("ExitCode", -4)]);
+        assert!(
+            [USUAL, BRIEF, LONG].iter().all(|format| columns(format).is_ok()) && columns("Colour").is_err()
+        );
+        assert_eq!(
+            [8, -8, 4, 0].map(|width| fitted("a näme", width)),
+            ["  a näme", "a näme  ", "a n+", "a näme"]
+        );
+        assert_eq!([in_units(3 << 29, "K"), in_units(3 << 29, "G")], ["1572864K", "1.50G"]);
+    }
+}

@@ -1,0 +1,215 @@
+//! `sinfo`: nodes in Slurm's columns.
+
+use super::all_nodes;
+use super::columns::{Columns, Field, legend};
+use super::hosts::{self, Hosts, Names};
+use super::jobs::partition;
+use anyhow::Result;
+use clap::Parser;
+use firefly_context::Global;
+use firefly_proto::scheduler::Node;
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+/// Show groups of nodes and their state
+#[derive(Parser, Debug)]
+#[command(name = "sinfo", disable_help_flag = true, after_help = format!("Columns: {}", legend(FIELDS)))]
+pub(super) struct Sinfo {
+    /// One line for each node
+    #[arg(short = 'N', long = "Node", alias = "node")]
+    each: bool,
+    /// More columns
+    #[arg(short = 'l', long)]
+    long: bool,
+    /// One line for each group: nodes allocated, idle, other, and all
+    #[arg(short = 's', long)]
+    summarize: bool,
+    /// Only nodes that get no jobs, and why
+    #[arg(short = 'R', long)]
+    list_reasons: bool,
+    /// Only these groups
+    #[arg(short = 'p', long, value_delimiter = ',')]
+    partition: Vec<String>,
+    /// Only these nodes
+    #[arg(short = 'n', long)]
+    nodes: Option<Hosts>,
+    /// Only nodes in these states
+    #[arg(short = 't', long, value_delimiter = ',', ignore_case = true)]
+    #[arg(value_parser = ["idle", "mix", "mixed", "alloc", "allocated", "drain", "drained", "drng", "draining", "down"])]
+    states: Vec<String>,
+    /// No line of titles
+    #[arg(short = 'h', long)]
+    noheader: bool,
+    /// Columns by their signs, with widths: "%20N %.4c %G"
+    #[arg(short = 'o', long, env = "SINFO_FORMAT")]
+    format: Option<String>,
+    /// Columns by their names: NodeList:20,Gres,GresUsed
+    #[arg(short = 'O', long = "Format", value_name = "NAMES")]
+    by_names: Option<String>,
+    /// No group is hidden here
+    #[arg(short = 'a', long, hide = true)]
+    all: bool,
+    /// Nodes that differ never share a line here
+    #[arg(short = 'e', long, hide = true)]
+    exact: bool,
+    /// Print help
+    #[arg(long, action = clap::ArgAction::Help)]
+    help: Option<bool>,
+}
+
+/// A node and what it is called. The nodes of a line are alike in all its columns but those that add them up.
+type Named = (Node, String);
+
+/// Signs of the columns that add nodes up.
+const SUMS: &str = "DNFAC";
+
+const FIELDS: &[Field<[Named]>] = &[
+    Field::new('P', "Partition", "PARTITION", |n| {
+        format!("{}{}", group(n), if n[0].0.group.is_empty() { "*" } else { "" })
+    }),
+    Field::new('R', "PartitionName", "PARTITION", group),
+    Field::new('a', "Available", "AVAIL", |_| "up".to_owned()),
+    Field::new('l', "Time", "TIMELIMIT", |_| "infinite".to_owned()),
+    Field::new('t', "StateCompact", "STATE", |n| state(&n[0].0).0.to_owned()),
+    Field::new('T', "StateLong", "STATE", |n| state(&n[0].0).1.to_owned()),
+    Field::new('D', "Nodes", "NODES", |n| n.len().to_string()),
+    Field::new('N', "NodeList", "NODELIST", |n| hosts::list(n.iter().map(|(_, name)| name.as_str()))),
+    Field::new('n', "NodeHost", "HOSTNAMES", |n| n[0].1.clone()),
+    Field::new('o', "NodeAddr", "NODE_ADDR", |n| n[0].0.address.clone()),
+    Field::new('F', "NodeAIOT", "NODES(A/I/O/T)", |n| shares(n, 4, whole)),
+    Field::new('A', "NodeAI", "NODES(A/I)", |n| shares(n, 2, whole)),
+    Field::new('C', "CPUsState", "CPUS(A/I/O/T)", |n| shares(n, 4, |node| (node.slots_used, node.slots))),
+    Field::new('c', "CPUs", "CPUS", |n| n[0].0.cores.to_string()),
+    Field::new('m', "Memory", "MEMORY", |n| (n[0].0.memory_bytes >> 20).to_string()),
+    Field::new('d', "Disk", "TMP_DISK", |n| (n[0].0.tmp_bytes >> 20).to_string()),
+    Field::new('G', "Gres", "GRES", |n| {
+        if n[0].0.gpus == 0 { "(null)".to_owned() } else { format!("gpu:{}", n[0].0.gpus) }
+    }),
+    Field::new('+', "GresUsed", "GRES_USED", |n| format!("gpu:{}", n[0].0.gpus_used)),
+    Field::new('f', "Features", "AVAIL_FEATURES", |_| "(null)".to_owned()),
+    Field::new('E', "Reason", "REASON", |n| reason(&n[0].0)),
+];
+
+fn group(nodes: &[Named]) -> String {
+    partition(&nodes[0].0.group).to_owned()
+}
+
+/// Short and long.
+fn state(node: &Node) -> (&'static str, &'static str) {
+    match node.state.as_str() {
+        "cordoned" if node.jobs.is_empty() => ("drain", "drained"),
+        "cordoned" => ("drng", "draining"),
+        "lost" => ("down*", "down*"),
+        _ if node.slots_used == 0 => ("idle", "idle"),
+        _ if node.slots_used >= node.slots => ("alloc", "allocated"),
+        _ => ("mix", "mixed"),
+    }
+}
+
+fn gets_jobs(node: &Node) -> bool {
+    !["cordoned", "lost"].contains(&node.state.as_str())
+}
+
+fn reason(node: &Node) -> String {
+    match node.reason.as_str() {
+        "" if node.state == "lost" => "Not responding",
+        "" => "none",
+        reason => reason,
+    }
+    .to_owned()
+}
+
+fn whole(node: &Node) -> (u32, u32) {
+    (node.slots_used.min(1), 1)
+}
+
+/// The first `count` of allocated, idle, other and total, where `part` tells what a node uses and has.
+fn shares(nodes: &[Named], count: usize, part: fn(&Node) -> (u32, u32)) -> String {
+    let mut sums = [0_u64; 4];
+    for (node, _) in nodes {
+        let (used, all) = part(node);
+        sums[0] += u64::from(used);
+        sums[if gets_jobs(node) { 1 } else { 2 }] += u64::from(all.saturating_sub(used));
+        sums[3] += u64::from(all);
+    }
+    sums.map(|sum| sum.to_string())[..count].join("/")
+}
+
+pub(super) async fn sinfo(args: Sinfo, global: &Global) -> Result<ExitCode> {
+    let nodes = all_nodes(&mut global.open()?.scheduler().await?).await?;
+    lines(&args, nodes)?.iter().for_each(|line| println!("{line}"));
+    Ok(ExitCode::SUCCESS)
+}
+
+fn lines(args: &Sinfo, nodes: Vec<Node>) -> Result<Vec<String>> {
+    let usual = match args {
+        Sinfo { list_reasons: true, .. } => "%#E %6t %N",
+        Sinfo { summarize: true, .. } => "%#P %.5a %.10l %.16F %N",
+        Sinfo { each: true, long: true, .. } => "%#N %.6D %#P %.11T %.4c %.8m %.8d %#G %E",
+        Sinfo { each: true, .. } => "%#N %.6D %#P %6t",
+        Sinfo { long: true, .. } => "%#P %.5a %.10l %.6D %.11T %N",
+        _ => "%#P %.5a %.10l %.6D %.6t %N",
+    };
+    let columns = match &args.by_names {
+        Some(names) => Columns::by_names(names, FIELDS)?,
+        None => Columns::by_signs(args.format.as_deref().unwrap_or(usual), FIELDS)?,
+    };
+    let names = Names::new(&nodes);
+    let wanted = |node: &Node| {
+        let (short, long) = state(node);
+        // `drain` is both those that are drained and those that are draining.
+        let is_in =
+            |state: &String| short.eq_ignore_ascii_case(state) || long.starts_with(&state.to_lowercase());
+        (args.partition.is_empty() || args.partition.iter().any(|one| one == partition(&node.group)))
+            && (args.states.is_empty() || args.states.iter().any(is_in))
+            && args.nodes.as_ref().is_none_or(|hosts| names.is_in(node.node_id, hosts))
+            && !(args.list_reasons && gets_jobs(node))
+    };
+    let mut lines: BTreeMap<_, Vec<Named>> = BTreeMap::new();
+    for node in nodes.into_iter().filter(wanted) {
+        let (apart, name) = (args.each.then_some(node.node_id), names.of(node.node_id));
+        let alone = [(node, name)];
+        let own: Vec<String> =
+            columns.fields().filter(|f| !SUMS.contains(f.sign)).map(|f| (f.text)(&alone)).collect();
+        lines.entry((apart, own)).or_default().extend(alone);
+    }
+    Ok(columns.lines(lines.values().map(Vec::as_slice), !args.noheader))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_that_are_alike_share_a_line() {
+        let node = |(node_id, state, slots_used): (u32, &str, u32)| Node {
+            node_id,
+            host: format!("gpu{node_id:02}"),
+            state: state.into(),
+            reason: if state == "cordoned" { "fan".into() } else { String::new() },
+            slots: 8,
+            slots_used,
+            gpus: 8,
+            gpus_used: slots_used,
+            ..Node::default()
+        };
+        let nodes =
+            [(1, "ready", 0), (2, "ready", 0), (3, "ready", 3), (4, "cordoned", 0), (5, "lost", 0)].map(node);
+        let shown = |line: &str| lines(&Sinfo::parse_from(line.split(' ')), nodes.to_vec()).unwrap();
+        assert_eq!(
+            shown("sinfo -t idle,MIXED"),
+            [
+                "PARTITION AVAIL  TIMELIMIT  NODES  STATE NODELIST",
+                "default*     up   infinite      2   idle gpu[01-02]",
+                "default*     up   infinite      1    mix gpu03",
+            ]
+        );
+        assert_eq!(shown("sinfo -h -p default -o %F|%C|%G"), ["1/2/2/5|3/21/16/40|gpu:8"]);
+        assert_eq!(shown("sinfo -hR"), ["Not responding down*  gpu05", "fan            drain  gpu04"]);
+        assert_eq!(shown("sinfo -hN -n gpu[02-03] -O NodeList:6,GresUsed"), ["gpu02 gpu:0", "gpu03 gpu:3"]);
+        assert_eq!(
+            ["sinfo -s", "sinfo -l", "sinfo -N", "sinfo -Nl"].map(|line| shown(line).len()),
+            [2, 5, 6, 6]
+        );
+    }
+}

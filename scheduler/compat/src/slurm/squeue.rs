@@ -1,0 +1,287 @@
+//! `squeue`: the queue in Slurm's columns.
+
+use super::columns::{Columns, Field, legend};
+use super::hosts::Hosts;
+use super::jobs::{Filter, Ids, Shown, State, size};
+use super::times::{date, span};
+use anyhow::Result;
+use clap::Parser;
+use firefly_context::{Global, Usage};
+use firefly_proto::scheduler::Dependency;
+use scheduler_client::Nodes;
+use std::collections::HashMap;
+use std::process::ExitCode;
+use std::time::Duration;
+
+const USUAL: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
+const LONG: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R";
+const START: &str = "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R";
+
+/// List jobs that have not ended
+#[derive(Parser, Debug)]
+#[command(name = "squeue", disable_help_flag = true, after_help = format!("Columns: {}", legend(FIELDS)))]
+pub(super) struct Squeue {
+    /// Only jobs of these users
+    #[arg(short = 'u', long, value_delimiter = ',')]
+    user: Vec<String>,
+    /// Only your jobs
+    #[arg(long)]
+    me: bool,
+    /// Only these jobs: 12, 12_3, 12_[0-7]
+    #[arg(short = 'j', long)]
+    jobs: Vec<Ids>,
+    /// Only jobs of these names
+    #[arg(short = 'n', long, value_delimiter = ',')]
+    name: Vec<String>,
+    /// Only jobs in these states, also of those that have ended
+    #[arg(short = 't', long, value_delimiter = ',')]
+    states: Vec<State>,
+    /// Only these groups of nodes
+    #[arg(short = 'p', long, value_delimiter = ',')]
+    partition: Vec<String>,
+    /// Only jobs on these nodes
+    #[arg(short = 'w', long)]
+    nodelist: Option<Hosts>,
+    /// One line for each job of an array, also for those that wait
+    #[arg(short = 'r', long)]
+    array: bool,
+    /// With time limits
+    #[arg(short = 'l', long)]
+    long: bool,
+    /// Only jobs that wait. No times are foretold; `ff job why` says what a job waits for
+    #[arg(long)]
+    start: bool,
+    /// No line of titles
+    #[arg(short = 'h', long)]
+    noheader: bool,
+    /// Columns by their signs, with widths: "%.10i %30j %T"
+    #[arg(short = 'o', long, env = "SQUEUE_FORMAT")]
+    format: Option<String>,
+    /// Columns by their names: JobID:.10,Name:30,State
+    #[arg(short = 'O', long = "Format", value_name = "NAMES")]
+    by_names: Option<String>,
+    /// Signs of the columns to sort by, with - for the largest first: u,-M
+    #[arg(short = 'S', long, value_delimiter = ',', allow_hyphen_values = true)]
+    sort: Vec<String>,
+    /// Show it again every so many seconds
+    #[arg(short = 'i', long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
+    iterate: Option<u64>,
+    /// No group is hidden here
+    #[arg(short = 'a', long, hide = true)]
+    all: bool,
+    /// Print help
+    #[arg(long, action = clap::ArgAction::Help)]
+    help: Option<bool>,
+}
+
+const FIELDS: &[Field<Shown>] = &[
+    Field::new('i', "JobArrayID", "JOBID", Shown::id),
+    Field::new('A', "JobID", "JOBID", |s| s.job.job_id.to_string()),
+    Field::new('F', "ArrayJobID", "ARRAY_JOB_ID", |s| s.job.array_job_id.unwrap_or(s.job.job_id).to_string()),
+    Field::new('K', "ArrayTaskID", "ARRAY_TASK_ID", |s| known(s.job.array_index.map(|_| s.array_numbers()))),
+    Field::new('P', "Partition", "PARTITION", Shown::partition),
+    Field::new('j', "Name", "NAME", |s| s.spec.name.clone()),
+    Field::new('u', "UserName", "USER", |s| s.spec.user.clone()),
+    Field::new('U', "UserID", "UID", |s| s.spec.uid.to_string()),
+    Field::new('t', "StateCompact", "ST", |s| s.state().to_owned()),
+    Field::new('T', "State", "STATE", Shown::long_state),
+    Field::new('M', "TimeUsed", "TIME", |s| span(s.seconds())),
+    Field::new('l', "TimeLimit", "TIME_LIMIT", |s| limited(s.limit())),
+    Field::new('L', "TimeLeft", "TIME_LEFT", |s| limited(left(s))),
+    Field::new('V', "SubmitTime", "SUBMIT_TIME", |s| known(date(s.job.submitted_unix_ms))),
+    Field::new('S', "StartTime", "START_TIME", |s| {
+        known(date(s.started_unix_ms().max(s.spec.begin_unix_ms)))
+    }),
+    Field::new('e', "EndTime", "END_TIME", |s| known(end(s).and_then(date))),
+    Field::new('D', "NumNodes", "NODES", node_count),
+    Field::new('C', "NumCPUs", "CPUS", |s| s.cores().to_string()),
+    Field::new('c', "MinCpus", "MIN_CPUS", |s| s.cores_per_node().to_string()),
+    Field::new('m', "MinMemory", "MIN_MEMORY", |s| size(s.spec.memory_per_node_bytes)),
+    Field::new('b', "tres-per-node", "TRES_PER_NODE", gpus),
+    Field::new('N', "NodeList", "NODELIST", Shown::host_list),
+    Field::new('B', "BatchHost", "EXEC_HOST", |s| known(s.first_host())),
+    Field::new('r', "Reason", "REASON", reason),
+    Field::new('R', "ReasonList", "NODELIST(REASON)", place_or_reason),
+    Field::new('E', "Dependency", "DEPENDENCY", dependencies),
+    Field::new('Q', "PriorityLong", "PRIORITY", |s| s.job.priority.to_string()),
+    Field::new('p', "Priority", "PRIORITY", |s| s.job.priority.to_string()),
+    Field::new('Z', "WorkDir", "WORK_DIR", |s| s.spec.working_directory.clone()),
+    // People have these in their aliases; there is no such thing here.
+    Field::new('a', "Account", "ACCOUNT", |_| NONE.to_owned()),
+    Field::new('q', "QOS", "QOS", |_| NONE.to_owned()),
+    Field::new('k', "Comment", "COMMENT", |_| NONE.to_owned()),
+    Field::new('f', "Feature", "FEATURES", |_| NONE.to_owned()),
+    Field::new('Y', "SchedNodes", "SCHEDNODES", |_| NONE.to_owned()),
+];
+
+const NONE: &str = "(null)";
+
+fn known(text: Option<String>) -> String {
+    text.unwrap_or_else(|| "N/A".to_owned())
+}
+
+fn limited(seconds: Option<u64>) -> String {
+    seconds.map_or_else(|| "UNLIMITED".to_owned(), span)
+}
+
+fn left(shown: &Shown) -> Option<u64> {
+    Some(shown.limit()?.saturating_sub(shown.seconds()))
+}
+
+/// When it ended, or will at the latest.
+fn end(shown: &Shown) -> Option<u64> {
+    if shown.state() != "R" {
+        return Some(shown.job.ended_unix_ms);
+    }
+    left(shown)?.checked_mul(1_000)?.checked_add(scheduler_client::now_ms())
+}
+
+/// As in Slurm, a range while the job waits.
+fn node_count(shown: &Shown) -> String {
+    match shown.state() {
+        "PD" => Nodes::of(&shown.spec).to_string().replace(':', "-"),
+        _ => shown.nodes().to_string(),
+    }
+}
+
+fn gpus(shown: &Shown) -> String {
+    known((shown.spec.gpus_per_node > 0).then(|| format!("gres:gpu:{}", shown.spec.gpus_per_node)))
+}
+
+fn reason(shown: &Shown) -> String {
+    match (shown.state(), shown.job.waits_for.as_str()) {
+        ("PD", "") => "its turn",
+        ("PD", reason) => reason,
+        _ => "None",
+    }
+    .to_owned()
+}
+
+fn place_or_reason(shown: &Shown) -> String {
+    if shown.state() == "PD" { format!("({})", reason(shown)) } else { shown.host_list() }
+}
+
+fn dependencies(shown: &Shown) -> String {
+    let kind = |d: &Dependency| match d.any_end {
+        true if d.failure => "afternotok",
+        true => "afterany",
+        false => "afterok",
+    };
+    let all: Vec<String> = shown.spec.after.iter().map(|d| format!("{}:{}", kind(d), d.job_id)).collect();
+    if all.is_empty() { NONE.to_owned() } else { all.join(",") }
+}
+
+pub(super) async fn squeue(args: Squeue, global: &Global) -> Result<ExitCode> {
+    let usual = if args.start {
+        START
+    } else if args.long {
+        LONG
+    } else {
+        USUAL
+    };
+    let columns = match &args.by_names {
+        Some(names) => Columns::by_names(names, FIELDS)?,
+        None => Columns::by_signs(args.format.as_deref().unwrap_or(usual), FIELDS)?,
+    };
+    let filter = Filter {
+        ids: args.jobs,
+        users: args.user,
+        own: args.me,
+        names: args.name,
+        partitions: args.partition,
+        hosts: args.nodelist,
+        ended: !args.states.is_empty(),
+        states: if args.start && args.states.is_empty() { vec![State(Some("PD"))] } else { args.states },
+    };
+    let mut scheduler = global.open()?.scheduler().await?;
+    loop {
+        let jobs = filter.list(&mut scheduler).await?;
+        let mut jobs = if args.array { jobs } else { waiting_together(jobs) };
+        sort(&mut jobs, &args.sort)?;
+        columns.lines(&jobs, !args.noheader).iter().for_each(|line| println!("{line}"));
+        let Some(seconds) = args.iterate else { return Ok(ExitCode::SUCCESS) };
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        println!("");
+    }
+}
+
+/// The jobs of an array that wait share a line, and so do those that are held.
+fn waiting_together(jobs: Vec<Shown>) -> Vec<Shown> {
+    let (mut lines, mut places) = (Vec::<Shown>::new(), HashMap::new());
+    for shown in jobs {
+        let array = shown.job.array_job_id.filter(|_| shown.state() == "PD");
+        let place =
+            array.map_or(lines.len(), |id| *places.entry((id, shown.job.state)).or_insert(lines.len()));
+        match lines.get_mut(place) {
+            Some(line) => line.numbers.extend(shown.numbers),
+            None => lines.push(shown),
+        }
+    }
+    lines
+}
+
+fn sort(jobs: &mut [Shown], keys: &[String]) -> Result<(), Usage> {
+    // Sorting is stable, so the last key goes first.
+    for key in keys.iter().rev() {
+        let sign = key.trim_start_matches(['+', '-']);
+        let field = FIELDS.iter().find(|field| sign.chars().eq([field.sign]));
+        let field =
+            field.ok_or_else(|| Usage(format!("--sort={key}: write the sign of a column, like i or -M")))?;
+        let value = |shown: &Shown| {
+            let number = match field.sign {
+                'i' => i64::try_from(shown.job.job_id).ok(),
+                'M' => i64::try_from(shown.seconds()).ok(),
+                'l' => Some(shown.limit().and_then(|s| s.try_into().ok()).unwrap_or(i64::MAX)),
+                'L' => Some(left(shown).and_then(|s| s.try_into().ok()).unwrap_or(i64::MAX)),
+                'm' => i64::try_from(shown.spec.memory_per_node_bytes).ok(),
+                'D' => Some(shown.nodes().into()),
+                _ => (field.text)(shown).parse().ok(),
+            };
+            (number, (field.text)(shown))
+        };
+        if key.starts_with('-') {
+            jobs.sort_by_cached_key(|shown| std::cmp::Reverse(value(shown)));
+        } else {
+            jobs.sort_by_cached_key(value);
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::hosts::Names;
+    use super::*;
+    use firefly_proto::scheduler::{Job, JobSpec, JobState};
+
+    #[test]
+    fn what_waits_of_an_array_is_one_line_and_numbers_sort_as_numbers() {
+        let job = |job_id: u64, array_index: Option<u32>, state: JobState, nodes| {
+            let spec = JobSpec { nodes, array_parallel: 2, time_limit_ms: 90_061_000, ..JobSpec::default() };
+            let array_job_id = array_index.map(|_| 10);
+            let job = Job {
+                job_id,
+                array_job_id,
+                array_index,
+                state: state.into(),
+                spec: Some(spec),
+                ..Job::default()
+            };
+            Shown::new(job, &Names::default())
+        };
+        let mut jobs = waiting_together(vec![
+            job(9, None, JobState::Pending, 12),
+            job(10, Some(0), JobState::Running, 3),
+            job(11, Some(1), JobState::Pending, 3),
+            job(12, Some(2), JobState::Pending, 3),
+            job(13, Some(3), JobState::Held, 3),
+        ]);
+        sort(&mut jobs, &["D".into(), "-i".into()]).unwrap();
+        let lines = Columns::by_signs("%i %t %D %l", FIELDS).unwrap().lines(&jobs, false);
+        let expected =
+            ["10_3 PD 3", "10_[1-2%2] PD 3", "10_0 R 3", "9 PD 12"].map(|line| format!("{line} 1-01:01:01"));
+        assert_eq!(lines, expected);
+        assert!(sort(&mut jobs, &["size".into()]).is_err());
+        assert!([USUAL, LONG, START].iter().all(|format| Columns::by_signs(format, FIELDS).is_ok()));
+    }
+}

@@ -1,0 +1,327 @@
+//! `sbatch` and `srun`.
+
+use super::options::Wishes;
+use super::script::Script;
+use super::{all_nodes, parse};
+use anyhow::{Context as _, Result};
+use clap::Parser;
+use firefly_agent::{STEPS, Step, Want};
+use firefly_context::{Context, Global, Usage, sentence};
+use firefly_proto::scheduler::{Dependency, JobSpec, ListJobsRequest};
+use scheduler_client::{Array, Manner, attend, is_final, is_given, is_own, next_change, plain, submit};
+use std::collections::HashMap;
+use std::ffi::OsString;
+use std::io::IsTerminal;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+/// Submit a batch script; its `#SBATCH` lines are options, and those of the command line go before them
+///
+/// The script runs once, on the first node of the job. `srun` in it runs a command in all processes of the job, or in as
+/// many as it says.
+#[derive(Parser, Debug)]
+#[command(name = "sbatch")]
+pub(super) struct Sbatch {
+    #[command(flatten)]
+    wishes: Wishes,
+    /// One job for each number: 0-99, 0-99:4, 1,3,7; with %M, at most M at a time
+    #[arg(short = 'a', long)]
+    array: Option<String>,
+    /// Return when the job has ended, with its exit code
+    #[arg(short = 'W', long)]
+    wait: bool,
+    /// Print the id alone
+    #[arg(long)]
+    parsable: bool,
+    /// Run this shell command instead of a script
+    #[arg(long, conflicts_with = "script")]
+    wrap: Option<String>,
+    /// The script and its arguments [default: standard input]
+    #[arg(trailing_var_arg = true)]
+    script: Vec<String>,
+}
+
+/// Run a command and follow it; in a batch script, run it in the job's processes
+///
+/// In a script it goes on when all processes of the command have ended, with the highest of their exit codes. Several at a
+/// time (`&` and `wait`) get processes of their own, and wait while there are none.
+#[derive(Parser, Debug)]
+#[command(name = "srun")]
+pub(super) struct Srun {
+    #[command(flatten)]
+    wishes: Wishes,
+    /// Give the first process this terminal
+    #[arg(long)]
+    pty: bool,
+    /// Put the number of the process before each line
+    #[arg(short = 'l', long)]
+    label: bool,
+    /// In a script: end all processes when one ends with another code than 0, not only when a signal ends one
+    #[arg(short = 'K', long, num_args = 0..=1, require_equals = true, default_missing_value = "1", default_value_t = 0)]
+    kill_on_bad_exit: u8,
+    /// `-K1` and `-K0`: clap reads the digit as an option of its own
+    #[arg(short = '1', hide = true, requires = "kill_on_bad_exit")]
+    one: bool,
+    #[arg(short = '0', hide = true, requires = "kill_on_bad_exit")]
+    zero: bool,
+    /// In a script: also take processes that other commands use
+    #[arg(long)]
+    overlap: bool,
+    /// In a script: its own job, as without it
+    #[arg(long, hide = true)]
+    jobid: Option<String>,
+    /// Without effect
+    #[arg(short = 'W', long, hide = true)]
+    wait: Option<String>,
+    /// The command
+    #[arg(trailing_var_arg = true, required = true)]
+    command: Vec<String>,
+}
+
+pub(super) async fn sbatch(arguments: Vec<OsString>, global: &Global) -> Result<ExitCode> {
+    let args: Sbatch = parse(&arguments).unwrap_or_else(|e| e.exit());
+    let batch = match (&args.wrap, args.script.split_first()) {
+        (Some(line), _) => {
+            let command = vec!["/bin/sh".to_owned(), "-c".to_owned(), line.clone()];
+            BatchScript { name: "wrap".into(), command, args: Box::new(args) }
+        }
+        (None, Some((path, rest))) => BatchScript::read(path, rest, &arguments[1..])?,
+        (None, None) if std::io::stdin().is_terminal() => return Err(Usage("which script?".into()).into()),
+        (None, None) => {
+            let line = [&arguments[1..], &["/dev/stdin".into()]].concat();
+            BatchScript { name: "sbatch".into(), ..BatchScript::read("/dev/stdin", &[], &line)? }
+        }
+    };
+    batch.args.wishes.ignored.tell("sbatch");
+    let context = global.open()?;
+    let mut spec = batch.spec(&context).await?;
+    let args = batch.args;
+    if spec.output.is_empty() {
+        let name = if args.array.is_some() { "slurm-%A_%a.out" } else { "slurm-%j.out" };
+        spec.output = format!("{}/{name}", spec.working_directory.replace('%', "%%"));
+    }
+    let id = submit(&context, spec).await?;
+    println!("{}{}", if args.parsable { "" } else { "Submitted batch job " }, id.0);
+    if !args.wait {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let mut scheduler = context.scheduler().await?;
+    let mut known_version = 0;
+    loop {
+        let job = next_change(&mut scheduler, id.to_string(), known_version).await?;
+        if is_final(&job) {
+            return Ok(scheduler_client::exit_code(&job));
+        }
+        known_version = job.version;
+    }
+}
+
+/// A batch script with the options in it.
+pub struct BatchScript {
+    /// Of the job, unless an option says another.
+    name: String,
+    command: Vec<String>,
+    args: Box<Sbatch>,
+}
+
+impl BatchScript {
+    /// `line`: what `sbatch` was given, which ends with the script. Its options come last, and so count.
+    fn read(path: &str, arguments: &[String], line: &[OsString]) -> Result<Self> {
+        let Script { options, command } = Script::read(&PathBuf::from(path), arguments)?;
+        let own = ["sbatch".to_owned()].into_iter().chain(options).map(OsString::from);
+        let wrong = |what: &str| Usage(format!("{path}: in its #SBATCH lines: {}", what.trim_end()));
+        let args: Sbatch =
+            parse(own.chain(line.iter().cloned())).map_err(|e| wrong(&e.render().to_string()))?;
+        // All behind such a word would be taken for arguments of a script.
+        if let Some(word) = args.script.first().filter(|_| args.script.len() > arguments.len() + 1) {
+            return Err(wrong(&format!("{word:?} is no option; a value with spaces needs quotes")).into());
+        }
+        Ok(Self { name: path.rsplit('/').next().unwrap_or(path).to_owned(), command, args: Box::new(args) })
+    }
+
+    /// The script that a command line begins with, if that is one for Slurm.
+    pub fn find(command: &[String]) -> Result<Option<Self>> {
+        let Some((path, arguments)) = command.split_first() else { return Ok(None) };
+        if !super::script::is_for_slurm(&PathBuf::from(path)) {
+            return Ok(None);
+        }
+        let line: Vec<OsString> = command.iter().map(OsString::from).collect();
+        let found = Self::read(path, arguments, &line)?;
+        found.args.wishes.ignored.tell("ff");
+        Ok(Some(found))
+    }
+
+    /// The job that it asks for.
+    pub async fn spec(&self, context: &Context) -> Result<JobSpec> {
+        let mut spec = wanted(context, &self.args.wishes, self.command.clone(), Some(&self.name)).await?;
+        spec.batch = true;
+        if let Some(text) = &self.args.array {
+            array(text).map_err(Usage)?.apply(&mut spec);
+            spec.array_parallel = spec.array_parallel.min(spec.array);
+        }
+        Ok(spec)
+    }
+}
+
+/// Here a bare number is the number of one job, not how many there are.
+fn array(text: &str) -> Result<Array, String> {
+    let (numbers, most) =
+        text.split_once('%').map_or((text, String::new()), |(n, most)| (n, format!("%{most}")));
+    let last = if numbers.parse::<u32>().is_ok() { format!("-{numbers}") } else { String::new() };
+    format!("{numbers}{last}{most}").parse()
+}
+
+pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
+    if args.jobid.is_some() && args.jobid != std::env::var("SLURM_JOB_ID").ok() {
+        return Err(Usage("--jobid: commands are started in a job only by its own script".into()).into());
+    }
+    args.wishes.ignored.0.extend(args.wait.as_ref().map(|_| "wait"));
+    let is_in_script = std::env::var_os(STEPS).is_some();
+    args.wishes.ignored.0.extend(args.wishes.signal.filter(|_| is_in_script).map(|_| "signal"));
+    args.wishes.ignored.tell("srun");
+    if is_in_script {
+        let step = in_script(&args)?;
+        let code = firefly_agent::run_step(step).await.map_err(|e| match e.kind() {
+            std::io::ErrorKind::InvalidInput => Usage(e.to_string()).into(),
+            _ => anyhow::Error::from(e),
+        })?;
+        return Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)));
+    }
+    let number = |name: &str| std::env::var(name).ok().and_then(|n| n.parse::<u32>().ok());
+    if let (Some(rank), Some(ranks), Some(_)) = (number("RANK"), number("WORLD_SIZE"), number("SLURM_JOB_ID"))
+    {
+        return step(&args, rank, ranks);
+    }
+    let context = global.open()?;
+    let spec = wanted(&context, &args.wishes, args.command, None).await?;
+    let manner = Manner { json: false, quiet: true, prefix: args.label, pty: args.pty };
+    attend(&context, spec, manner).await
+}
+
+/// The command for processes of the job whose script calls us.
+fn in_script(args: &Srun) -> Result<Step> {
+    let hosts = std::env::var("SLURM_JOB_NODELIST").unwrap_or_default();
+    let numbers = |names: &[String]| {
+        let mut all = Vec::new();
+        for name in names {
+            let known =
+                (0..).zip(hosts.split(',')).filter(|(_, host)| *host == name.as_str()).map(|(n, _)| n);
+            let before = all.len();
+            all.extend(known);
+            if all.len() == before {
+                return Err(Usage(format!("{name} is no node of this job: it has {hosts}")));
+            }
+        }
+        Ok(all)
+    };
+    let wishes = &args.wishes;
+    let want = Want {
+        tasks: wishes.ntasks,
+        nodes: wishes.nodes()?,
+        tasks_per_node: wishes.ntasks_per_node,
+        only: numbers(&wishes.nodelist.0)?,
+        without: numbers(&wishes.exclude.0)?,
+        overlap: args.overlap,
+    };
+    // What belongs to the job goes along in any case.
+    let mut env: HashMap<String, String> = std::env::vars().filter(|(name, _)| is_own(name)).collect();
+    env.extend(environment(&wishes.export)?);
+    if let Ok(path) = std::env::var("PATH") {
+        env.entry("PATH".to_owned()).or_insert(path);
+    }
+    let here = std::env::current_dir().context("the current folder is gone")?;
+    let directory = wishes.chdir.as_ref().map_or(here.clone(), |dir| here.join(dir));
+    Ok(Step {
+        command: args.command.clone(),
+        directory: directory.display().to_string(),
+        env: env.into_iter().collect(),
+        want,
+        label: args.label,
+        kill_on_bad_exit: args.kill_on_bad_exit > 0 && !args.zero,
+        input: is_given(false),
+        output: wishes.output.clone(),
+        error: wishes.error.clone(),
+    })
+}
+
+/// We are one of a job's processes: the command takes our place.
+fn step(args: &Srun, rank: u32, ranks: u32) -> Result<ExitCode> {
+    let wanted = args.wishes.ntasks.unwrap_or(ranks);
+    if wanted > ranks {
+        return Err(Usage(format!("the job has {ranks} processes, not {wanted}")).into());
+    }
+    if rank >= wanted {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let (program, arguments) = args.command.split_first().context("which command?")?;
+    let mut command = std::process::Command::new(program);
+    if let Some(folder) = &args.wishes.chdir {
+        command.current_dir(folder);
+    }
+    let node = std::env::var("SLURM_NODEID").ok().and_then(|n| n.parse().ok()).unwrap_or(0);
+    let file = |pattern: &Option<String>| {
+        let Some(pattern) = pattern else { return Ok(None) };
+        let path = firefly_agent::output_name(pattern, rank, node, "");
+        let file =
+            std::fs::File::create(&path).with_context(|| format!("cannot write to {}", path.display()))?;
+        Ok::<_, anyhow::Error>(Some(file))
+    };
+    if let Some(output) = file(&args.wishes.output)? {
+        command.stderr(output.try_clone()?).stdout(output);
+    }
+    if let Some(errors) = file(&args.wishes.error)? {
+        command.stderr(errors);
+    }
+    Err(command.args(arguments).exec()).with_context(|| format!("cannot run {program}"))
+}
+
+/// `name`: of the job, unless the wishes say another; without one, the program's.
+async fn wanted(
+    context: &Context,
+    wishes: &Wishes,
+    command: Vec<String>,
+    name: Option<&str>,
+) -> Result<JobSpec> {
+    let mut spec = plain(command, wishes.chdir.as_ref().map(PathBuf::from))?;
+    spec.name = name.map_or(spec.name, str::to_owned);
+    spec.env = environment(&wishes.export)?;
+    let mut scheduler = context.scheduler().await?;
+    wishes.apply(&mut spec, &all_nodes(&mut scheduler).await?)?;
+    if wishes.is_singleton() {
+        let request =
+            ListJobsRequest { all: false, user: spec.user.clone(), arrays: true, brief: true, own: true };
+        let own = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
+        let before =
+            own.iter().filter(|job| !is_final(job) && job.spec.as_ref().is_some_and(|s| s.name == spec.name));
+        spec.after.extend(before.map(|job| Dependency {
+            job_id: job.job_id,
+            any_end: true,
+            failure: false,
+            job: String::new(),
+        }));
+    }
+    Ok(spec)
+}
+
+/// What `--export` sends: everything unless told otherwise, as Slurm does; never what belongs to another job.
+fn environment(export: &str) -> Result<HashMap<String, String>> {
+    let mut env = HashMap::new();
+    for item in export.split(',').filter(|item| !item.is_empty()) {
+        match item.split_once('=') {
+            Some((name, value)) => drop(env.insert(name.to_owned(), value.to_owned())),
+            None if item == "ALL" => {
+                let all = std::env::vars_os()
+                    .filter_map(|(n, v)| Some((n.into_string().ok()?, v.into_string().ok()?)));
+                env.extend(all.filter(|(name, _)| !is_own(name)));
+            }
+            None if item == "NONE" || item == "NIL" => {}
+            None => {
+                let value =
+                    std::env::var(item).map_err(|_| Usage(format!("--export: {item} is not set here")))?;
+                env.insert(item.to_owned(), value);
+            }
+        }
+    }
+    Ok(env)
+}
