@@ -46,16 +46,16 @@ pub async fn serve(config: AgentConfig, stop: CancellationToken) -> Result<Runni
         .recursive(true)
         .mode(0o711)
         .create(&dir)
-        .map_err(AgentError::state(format!("make {shown}")))?;
-    let lock = sys::lock(&dir.join("agent.lock")).map_err(AgentError::state("lock it"))?;
+        .map_err(AgentError::state(format!("create {shown}")))?;
+    let lock = sys::lock(&dir.join("agent.lock")).map_err(AgentError::state("lock agent.lock"))?;
     let Some(lock) = lock else { return Err(AgentError::Taken(shown)) };
     let wake = dir.join("wake");
-    mkfifo(&wake).map_err(AgentError::state("make the wake fifo"))?;
+    mkfifo(&wake).map_err(AgentError::state("create the wake FIFO"))?;
     // Opened for both ends: without a writer it would be at its end all the time.
     let mut wake = pipe::OpenOptions::new()
         .read_write(true)
         .open_receiver(&wake)
-        .map_err(AgentError::state("open the wake fifo"))?;
+        .map_err(AgentError::state("open the wake FIFO"))?;
     let mut ranks = Ranks::open(&dir, &config)?;
     let host = Host::find_out();
     let pulse = ranks.pulse.clone();
@@ -98,7 +98,7 @@ async fn await_mounts(config: &AgentConfig) {
         let is_there = || mounted(&config.mount_source).contains(place);
         if !is_there() {
             tracing::warn!(
-                "this node takes no jobs before {} is mounted, as /etc/fstab says",
+                "this node accepts no jobs until {} is mounted, because /etc/fstab lists it",
                 place.display()
             );
         }

@@ -19,17 +19,21 @@ pub struct Place {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct JobLimits {
-    /// Whether the kernel holds jobs to what they asked for, by cgroups. Default: true. Where the agent may not use them,
-    /// `ff node ls` says so.
+    /// Enforce each job's requested resources with cgroups. `ff node ls` reports nodes where the
+    /// agent cannot use cgroups. Default: true.
     pub cgroups: bool,
-    /// Processes and threads that a job may have on the node. Default: half of all that the kernel allows.
+    /// Maximum number of processes and threads per job on the node. Default: half of the kernel's
+    /// limit.
     pub processes: Option<u32>,
-    /// Gives each job a `/tmp` of its own that has not asked for one: in memory, which counts as the job's, of this size at
-    /// most, and gone with the job. Default: they share the node's.
+    /// Size of the private `/tmp` for jobs that do not request one. It is in memory, counts towards
+    /// the job's memory limit, and is deleted when the job ends. Default: these jobs share the
+    /// node's `/tmp`.
     pub tmp: Option<ByteSize>,
-    /// What jobs can ask for as `/tmp` of their own (`--tmp`), all on the node together; 0: nothing. Default: half of the disk.
+    /// Total disk space on the node for private `/tmp` directories requested with `--tmp`. 0
+    /// disables them. Default: half of the disk.
     pub tmp_room: Option<ByteSize>,
-    /// Folder on the disk that this is taken from. Default: in `data_dir`.
+    /// Directory that stores the private `/tmp` directories requested with `--tmp`. Default: in
+    /// `data_dir`.
     pub tmp_folder: Option<PathBuf>,
 }
 
@@ -43,27 +47,29 @@ impl Default for JobLimits {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct CheckSettings {
-    /// Checks that are left out, by the names that `ff node ls` shows. Default: none.
+    /// Health checks to disable, by the names that `ff node ls` shows. Default: none.
     pub off: Vec<String>,
-    /// Time between two looks. Default: a minute.
+    /// Interval between health checks. Default: 1 minute.
     pub every_ms: u64,
-    /// Folder with programs of the site's own that look at the node, in the manner of Nagios' plug-ins: exit code 0 is well, 1
-    /// a warning, 2 keeps jobs away, and the first line of output says why. Default: none.
+    /// Directory of custom health checks in the style of Nagios plugins. Exit code 0 means healthy,
+    /// 1 is a warning, and 2 cordons the node. The first line of output is the reason. Default:
+    /// none.
     pub plugins: Option<PathBuf>,
-    /// Time that each of them has. Default: 30 s.
+    /// Timeout for each plugin. Default: 30 s.
     pub plugin_timeout_ms: u64,
-    /// Whether they run as root, if the agent does. Default: false, they run as nobody.
+    /// Run plugins as root if the agent runs as root. Default: false, which runs them as `nobody`.
     pub plugins_as_root: bool,
-    /// Mounts that jobs need: while one of them fails, the node gets none. Others of the cluster's file system are only told
-    /// of. Default: none.
+    /// Mounts that jobs require. The node is cordoned while one of them fails. A failure of any
+    /// other mount of the cluster's file system is only a warning. Default: none.
     pub mounts: Vec<PathBuf>,
-    /// A mount that does not answer for so long has failed. Default: a minute.
+    /// Time after which an unresponsive mount counts as failed. Default: 1 minute.
     pub mount_timeout_ms: u64,
-    /// Room that must be left on the disk of `data_dir`; a warning comes at sixteen times as much. Default: 16 MiB.
+    /// Minimum free disk space in `data_dir`. Below it the node is cordoned, and below 16 times
+    /// this value there is a warning. Default: 16 MiB.
     pub least_room: ByteSize,
-    /// Difference to the scheduler's clock that is a warning. Default: 1 s.
+    /// Clock offset from the scheduler that causes a warning. Default: 1 s.
     pub clock_off_ms: u64,
-    /// Memory errors that were corrected since the start of the machine and are a warning. Default: 10,000.
+    /// Number of corrected memory errors since boot that causes a warning. Default: 10,000.
     pub corrected_errors: u64,
 }
 

@@ -7,7 +7,7 @@ use firefly_types::ErrorKind;
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
     /// The state folder cannot be used.
-    #[error("cannot use the agent's state folder: {what}: {source}")]
+    #[error("cannot use the agent's state directory: cannot {what}: {source}")]
     State {
         /// What was tried.
         what: String,
@@ -15,10 +15,10 @@ pub enum AgentError {
         source: std::io::Error,
     },
     /// Another agent has the folder.
-    #[error("another agent runs on {0}: stop it, or give each agent a folder of its own")]
+    #[error("another agent is using {0}: stop it, or give each agent its own state directory")]
     Taken(String),
     /// The scheduler's address is not one.
-    #[error("the scheduler's address: {0}")]
+    #[error("invalid scheduler address: {0}")]
     Address(#[from] AddressError),
 }
 

@@ -64,7 +64,7 @@ impl Gpus {
                 *lock(&self.0) = Some((Instant::now(), seen));
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return false,
-            failed => tracing::debug!(?failed, "nvidia-smi does not tell how the GPUs are"),
+            failed => tracing::debug!(?failed, "cannot query the GPUs with nvidia-smi"),
         }
         true
     }

@@ -20,7 +20,7 @@ pub(crate) fn next(ranks: &mut Ranks) -> Vec<wire::AgentLog> {
         let batch = match spool::read(&rank.dir, rank.log_sent, BATCH_BYTES) {
             Ok(batch) => batch,
             Err(e) => {
-                tracing::warn!(rank = %rank.key, error = %e, "cannot read the log");
+                tracing::warn!(rank = %rank.key, error = %e, "cannot read the rank's log");
                 continue;
             }
         };

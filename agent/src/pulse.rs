@@ -37,7 +37,7 @@ impl Pulse {
         });
         let stands = firefly_metrics::stands("agent", move || match stands.is_connected.load(Relaxed) {
             true => Standing::Serves,
-            false => Standing::Waits("no scheduler answers; ranks that run go on".into()),
+            false => Standing::Waits("the scheduler is unreachable; running ranks continue".into()),
         });
         (tells, stands)
     }

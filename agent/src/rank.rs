@@ -261,7 +261,7 @@ impl Ranks {
             .recursive(true)
             .mode(0o711)
             .create(&root)
-            .map_err(AgentError::state(format!("make {}", root.display())))?;
+            .map_err(AgentError::state(format!("create {}", root.display())))?;
         let ended = files::read(&state_dir.join("ended.json"))
             .map_err(AgentError::state("read ended.json"))?
             .unwrap_or_default();
@@ -272,7 +272,7 @@ impl Ranks {
         }
         let groups = config.limits.cgroups.then(|| Groups::open(state_dir, &config.limits)).transpose();
         let groups = groups.unwrap_or_else(|reason| {
-            let told = format!("jobs are not held to what they asked for: {reason}");
+            let told = format!("job resource limits are not enforced: {reason}");
             tracing::warn!("{told}");
             pulse.checks.set("cgroups", Verdict::warning(told), sys::unix_ms());
             None
@@ -299,7 +299,8 @@ impl Ranks {
             match entry.file_name().to_str().and_then(Key::parse) {
                 Some(key) => ranks.adopt(key, dir).map_err(AgentError::state(format!("adopt {key}")))?,
                 // Half made or half removed.
-                None => files::remove_rank(&dir).map_err(AgentError::state("remove a leftover"))?,
+                None => files::remove_rank(&dir)
+                    .map_err(AgentError::state("remove an incomplete rank directory"))?,
             }
         }
         trace::sweep(state_dir, |key| ranks.map.contains_key(&key));
@@ -324,7 +325,7 @@ impl Ranks {
         let prepare: Option<Prepare> = files::read(&dir.join("prepare.json"))?;
         if !is_over && prepare.as_ref().is_some_and(|p| !p.boot.is_empty() && p.boot != sys::boot_id()) {
             // It went down with the machine. A rank that the node does not know is the node's fault, not the job's.
-            tracing::info!(rank = %key, "it ran before the machine was restarted");
+            tracing::info!(rank = %key, "the rank was lost in a reboot");
             return files::remove_rank(&dir);
         }
         tracing::info!(rank = %key, "adopted");
@@ -348,7 +349,7 @@ impl Ranks {
         let pages = self.pages.is_none_or(|at| at.elapsed() >= PAGES);
         for rank in self.map.values_mut() {
             if let Err(e) = refresh(rank) {
-                tracing::warn!(rank = %rank.key, error = %e, "cannot look after the rank");
+                tracing::warn!(rank = %rank.key, error = %e, "cannot refresh the rank's status");
             }
             let running = rank.status.as_ref().filter(|s| s.state == State::Running).and_then(|s| s.process);
             match running {
@@ -407,7 +408,10 @@ impl Ranks {
             return rank.report();
         }
         if self.ended.get(&key.job).is_some_and(|ended| *ended >= key.epoch) {
-            return Some(never_ran(key, format!("attempt {} is over on n{}", key.epoch, self.node_id.0)));
+            return Some(never_ran(
+                key,
+                format!("attempt {} has already ended on n{}", key.epoch, self.node_id.0),
+            ));
         }
         // At most one attempt has effects: the last line of defence, on the node itself.
         let other =
@@ -415,7 +419,7 @@ impl Ranks {
         if let Some(other) = other {
             return Some(never_ran(
                 key,
-                format!("attempt {} of the job still runs on n{}", other.key.epoch, self.node_id.0),
+                format!("attempt {} of the job is still running on n{}", other.key.epoch, self.node_id.0),
             ));
         }
         match self.create(key, order) {
@@ -428,7 +432,11 @@ impl Ranks {
             Err(e) => {
                 let report = never_ran(
                     key,
-                    format!("n{} cannot prepare it in {}: {e}", self.node_id.0, self.state_dir.display()),
+                    format!(
+                        "n{} cannot prepare the rank in {}: {e}",
+                        self.node_id.0,
+                        self.state_dir.display()
+                    ),
                 );
                 Some(wire::RankReport { node_failed: true, ..report })
             }
@@ -438,7 +446,11 @@ impl Ranks {
     fn create(&self, key: Key, order: wire::PrepareRank) -> io::Result<Rank> {
         let held = self.groups.as_ref().map(|groups| groups.hold(key, &order)).transpose();
         let cell = held.unwrap_or_else(|e| {
-            tracing::warn!(rank = %key, error = %e, "it can use more of the node than it asked for");
+            tracing::warn!(
+                rank = %key,
+                error = %e,
+                "cannot create the rank's cgroups; its resource limits are not enforced"
+            );
             None
         });
         let spec = order.spec.unwrap_or_default();
@@ -499,7 +511,11 @@ impl Ranks {
         mkfifo(&making.join("ctl"))?;
         if let Err(e) = files::let_in(&making, &dir, prepare.uid) {
             // It runs all the same; `firefly.job` tells its user.
-            tracing::warn!(rank = %key, error = %e, "the job cannot be told when it shall give way");
+            tracing::warn!(
+                rank = %key,
+                error = %e,
+                "cannot create the rank's control directory; it will not receive preemption requests"
+            );
         }
         let control = files::of_user(&making).join("control");
         files::passage(&control)?;
@@ -538,7 +554,7 @@ impl Ranks {
     pub(crate) fn start(&mut self, order: &wire::StartRank) {
         let key = Key { job: order.job_id, epoch: order.epoch, rank: order.rank };
         let Some(rank) = self.map.get(&key) else {
-            tracing::warn!(rank = %key, "ordered to start, but not here");
+            tracing::warn!(rank = %key, "cannot start the rank: it is not on this node");
             return;
         };
         let start = Start {
@@ -551,7 +567,7 @@ impl Ranks {
             && let Err(e) = files::write(&path, &start, 0o600)
         {
             // The scheduler sees that it does not start and ends the attempt in the end.
-            tracing::error!(rank = %key, error = %e, "cannot open the barrier");
+            tracing::error!(rank = %key, error = %e, "cannot release the rank's start barrier");
         }
         files::ring(&rank.dir.join("ctl"));
     }
@@ -561,7 +577,7 @@ impl Ranks {
     pub(crate) fn suspend(&mut self, order: &wire::SuspendRank) -> Option<wire::RankReport> {
         let key = Key { job: order.job_id, epoch: order.epoch, rank: order.rank };
         let Some(rank) = self.map.get(&key) else {
-            return Some(never_ran(key, format!("it is not on n{}", self.node_id.0)));
+            return Some(never_ran(key, format!("the rank is not on n{}", self.node_id.0)));
         };
         let flag = files::of_user(&rank.dir).join("control").join("suspend");
         if rank.is_over() || flag.exists() {
@@ -575,7 +591,7 @@ impl Ranks {
         };
         if let Err(e) = files::write(&flag, &suspend, 0o644) {
             // The scheduler ends the attempt when the grace is over.
-            tracing::error!(rank = %key, error = %e, "cannot ask the rank to give way");
+            tracing::error!(rank = %key, error = %e, "cannot send the preemption request to the rank");
         }
         None
     }
@@ -599,7 +615,7 @@ impl Ranks {
             Ok(true) => return Some(rank.input_taken()),
             Ok(false) => rank.input_owed = true,
             // The scheduler sends it again.
-            Err(e) => tracing::warn!(rank = %key, error = %e, "cannot keep the rank's input"),
+            Err(e) => tracing::warn!(rank = %key, error = %e, "cannot store the rank's input"),
         }
         None
     }
@@ -659,13 +675,17 @@ impl Ranks {
     pub(crate) fn stop(&mut self, order: &wire::StopRank) -> Option<wire::RankReport> {
         let key = Key { job: order.job_id, epoch: order.epoch, rank: order.rank };
         let Some(rank) = self.map.get_mut(&key) else {
-            return Some(never_ran(key, format!("it is not on n{}", self.node_id.0)));
+            return Some(never_ran(key, format!("the rank is not on n{}", self.node_id.0)));
         };
         let grace = Duration::from_millis(order.grace_ms.into());
         rank.stop_by = Some(Instant::now() + grace + SHIM_STOP);
         let stop = Stop { grace_ms: order.grace_ms.into() };
         if let Err(e) = files::write(&rank.dir.join("stop.json"), &stop, 0o600) {
-            tracing::error!(rank = %key, error = %e, "cannot tell the shim to stop; it will be killed");
+            tracing::error!(
+                rank = %key,
+                error = %e,
+                "cannot send the stop request to the shim; it will be killed"
+            );
         }
         files::ring(&rank.dir.join("ctl"));
         rank.report().filter(|_| rank.is_over())
@@ -721,17 +741,17 @@ impl Ranks {
         }
         // First the memory that it is over, then its files.
         if let Err(e) = files::write(&self.state_dir.join("ended.json"), &self.ended, 0o600) {
-            tracing::warn!(error = %e, "cannot remember which attempts are over");
+            tracing::warn!(error = %e, "cannot save the list of ended attempts to ended.json");
             return;
         }
         for key in gone {
             if let Err(e) = trace::keep(&self.state_dir, key, &self.clock) {
-                tracing::warn!(rank = %key, error = %e, "cannot keep what the rank did");
+                tracing::warn!(rank = %key, error = %e, "cannot save the rank's trace");
             }
             if let Some(rank) = self.map.remove(&key)
                 && let Err(e) = files::remove_rank(&rank.dir)
             {
-                tracing::warn!(rank = %key, error = %e, "cannot remove the rank's folder");
+                tracing::warn!(rank = %key, error = %e, "cannot remove the rank's directory");
             }
         }
         self.sweep_tmp();
@@ -776,7 +796,7 @@ fn refresh(rank: &mut Rank) -> io::Result<()> {
         }
         let detail = match rank.status {
             Some(_) => "its shim was killed",
-            None => "its shim did not start (see shim.log in its folder on the node)",
+            None => "its shim did not start (see shim.log in the rank's directory on the node)",
         };
         rank.bury(detail)?;
     }

@@ -69,7 +69,7 @@ impl Shadows {
         if let Err(error) = removed
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(job, %error, "cannot give back the memory that the job has left");
+            tracing::warn!(job, %error, "cannot remove the job's in-memory checkpoint");
         }
     }
 }
@@ -93,7 +93,7 @@ mod tests {
         shadows.taken(1);
         shadows.left(1, false);
         shadows.sweep();
-        assert!(one.exists() && two.exists(), "the next attempt may come");
+        assert!(one.exists() && two.exists(), "kept for the next attempt");
         shadows.left(1, true);
         assert!(!one.exists() && two.exists() && three.exists());
         let long_ago = Instant::now().checked_sub(KEPT + Duration::from_secs(1)).unwrap();

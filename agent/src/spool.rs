@@ -86,7 +86,7 @@ impl Writer {
     fn write(&mut self, lines: &[Line]) -> io::Result<()> {
         if self.file.is_none() || self.in_segment >= self.segment_bytes {
             if segments(&self.dir)?.len() >= MOST_SEGMENTS {
-                return Err(io::Error::other("the spool is full"));
+                return Err(io::Error::other("the log spool is full"));
             }
             let path = self.dir.join(format!("log.{:016x}", self.end));
             self.file = Some(OpenOptions::new().create(true).append(true).mode(0o600).open(path)?);

@@ -92,8 +92,11 @@ pub(crate) async fn attach(
     };
     send(&up, Report::Hello(hello)).await?;
     let call = tokio::time::timeout(SEND, client.attach(ReceiverStream::new(reports)));
-    let mut orders =
-        call.await.map_err(|_| "no answer to the hello")?.map_err(|e| e.message().to_owned())?.into_inner();
+    let mut orders = call
+        .await
+        .map_err(|_| "the scheduler did not reply to the agent's registration")?
+        .map_err(|e| e.message().to_owned())?
+        .into_inner();
 
     let mut ping = tokio::time::interval(PING);
     let mut look = tokio::time::interval(LOOK);
@@ -152,14 +155,14 @@ pub(crate) async fn attach(
             },
             _ = ping.tick() => {
                 if sys::boottime().saturating_sub(heard) > SILENCE {
-                    return Err(format!("the scheduler has been silent for {} s", SILENCE.as_secs()));
+                    return Err(format!("the scheduler has not responded for {} s", SILENCE.as_secs()));
                 }
                 sequence += 1;
                 pings.push_back((sequence, sys::boottime()));
                 send(&up, Report::Ping(wire::Ping { sequence })).await?;
             }
             read = wake.read(&mut rung) => {
-                read.map_err(|e| format!("the wake fifo: {e}"))?;
+                read.map_err(|e| format!("cannot read the wake FIFO: {e}"))?;
                 look_around(&up, ranks).await?;
             }
             _ = look.tick() => look_around(&up, ranks).await?,
@@ -204,7 +207,7 @@ async fn send(up: &mpsc::Sender<wire::AgentReport>, report: Report) -> Result<()
     match tokio::time::timeout(SEND, up.send(wire::AgentReport { report: Some(report) })).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => Err("the connection broke".into()),
-        Err(_) => Err("the scheduler takes nothing".into()),
+        Err(_) => Err("sending to the scheduler timed out".into()),
     }
 }
 
@@ -212,6 +215,6 @@ async fn send(up: &mpsc::Sender<wire::AgentReport>, report: Report) -> Result<()
 fn relay(config: &AgentConfig, at: Duration) {
     let path = config.state_dir.join("lease");
     if let Err(e) = files::replace(&path, at.as_nanos().to_string().as_bytes(), 0o600, false) {
-        tracing::warn!(error = %e, "cannot relay the scheduler's sign of life to the shims");
+        tracing::warn!(error = %e, "cannot forward the scheduler's heartbeat to the shims");
     }
 }

@@ -61,7 +61,7 @@ impl Tmp {
         let (disk, told) = match Disk::open(state_dir, limits) {
             Ok(disk) => (Some(disk), None),
             Err(why) => {
-                let told = format!("no job can ask for a /tmp of its own: {why}");
+                let told = format!("private /tmp directories (--tmp) are unavailable: {why}");
                 (None, (wants_disk || limits.tmp_folder.is_some()).then_some(told))
             }
         };
@@ -89,13 +89,13 @@ impl Tmp {
                 fs::create_dir_all(&place)?;
                 disk.make(attempt, &place, asked).map(Some)
             }
-            (_, _, None) => Err(io::Error::other("no job can have a /tmp of its own here")),
+            (_, _, None) => Err(io::Error::other("this node does not support private /tmp directories")),
         };
         match make() {
             Ok(made) => Ok(made.map(|()| place)),
             Err(error) => {
                 remove(&self.parts(attempt));
-                Err(io::Error::new(error.kind(), format!("its /tmp of {asked}: {error}")))
+                Err(io::Error::new(error.kind(), format!("cannot create a private /tmp of {asked}: {error}")))
             }
         }
     }
@@ -131,7 +131,7 @@ fn remove(parts: &Parts) {
         if let Err(error) = outcome
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(folder = %parts.place.display(), %error, "cannot remove a job's /tmp");
+            tracing::warn!(folder = %parts.place.display(), %error, "cannot remove a job's private /tmp");
         }
     }
 }
@@ -139,10 +139,10 @@ fn remove(parts: &Parts) {
 /// Why jobs cannot have one of any kind, if that is so.
 fn obstacle(state_dir: &Path) -> Option<&'static str> {
     if !rustix::process::geteuid().is_root() {
-        return Some("only root can give them others");
+        return Some("the agent must run as root to mount a private one");
     }
     // Ranks reach their status there.
-    state_dir.starts_with("/tmp").then_some("the agent's folder is in it")
+    state_dir.starts_with("/tmp").then_some("the agent's state directory is under /tmp")
 }
 
 impl Disk {
@@ -150,9 +150,9 @@ impl Disk {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let folders = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
         let mkfs = folders.map(|folder| folder.join("mkfs.ext4")).find(|file| file.is_file());
-        let mkfs = mkfs.ok_or("there is no mkfs.ext4")?;
+        let mkfs = mkfs.ok_or("mkfs.ext4 is not installed")?;
         if !Path::new("/dev/loop-control").exists() {
-            return Err("the kernel has no loop devices here".into());
+            return Err("loop devices are not available".into());
         }
         let folder = match &limits.tmp_folder {
             // Other agents may use it, too.
@@ -175,7 +175,10 @@ impl Disk {
         let left = (disk.f_bavail * disk.f_frsize).saturating_sub(disk.f_blocks * disk.f_frsize / KEPT);
         if left < bytes {
             let left = ByteSize(left);
-            return Err(io::Error::other(format!("the disk has {left} for it, and the last tenth is kept")));
+            return Err(io::Error::other(format!(
+                "not enough disk space: {left} is available, not counting the reserved 10% of \
+                 the disk"
+            )));
         }
         let path = self.folder.join(attempt);
         let file = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&path)?;
@@ -218,5 +221,8 @@ fn run(command: &mut Command) -> io::Result<()> {
     }
     let name = Path::new(command.get_program()).file_name().map(OsStr::to_string_lossy).unwrap_or_default();
     let said = String::from_utf8_lossy(&output.stderr);
-    Err(io::Error::other(format!("{name}: {}", said.lines().next().unwrap_or("it failed"))))
+    Err(io::Error::other(format!(
+        "{name}: {}",
+        said.lines().next().unwrap_or("failed without an error message")
+    )))
 }

@@ -132,7 +132,7 @@ pub(crate) fn tell(state_dir: &Path, order: &wire::TraceRank, clock: &Clock) -> 
     });
     let missing = |e: io::Error| {
         let missing = match e.kind() {
-            io::ErrorKind::NotFound => "its node does not remember it any more".to_owned(),
+            io::ErrorKind::NotFound => "its node no longer has the trace".to_owned(),
             _ => e.to_string(),
         };
         wire::RankTrace { missing, ..wire::RankTrace::default() }
@@ -197,21 +197,21 @@ mod tests {
         clock.hear(ms(1_000), ms(1_010), 5_000_000_000);
         assert_eq!(offset(&clock), Some(3_995));
         clock.hear(ms(2_000), ms(2_100), 6_000_000_000);
-        assert_eq!(offset(&clock), Some(3_995), "a slow one says less");
+        assert_eq!(offset(&clock), Some(3_995), "a slow reply is ignored");
         clock.hear(ms(3_000), ms(3_002), 7_000_000_000);
         assert_eq!(offset(&clock), Some(3_999));
         clock.hear(ms(4_000), ms(4_000), 0);
-        assert_eq!(offset(&clock), Some(3_999), "a scheduler that does not say it");
+        assert_eq!(offset(&clock), Some(3_999), "a reply without a time is ignored");
         let later = 1_000 * SECOND;
         clock.hear(later, later + ms(20), 1_004_009_000_000);
-        assert_eq!(offset(&clock), Some(3_999), "it may have drifted by as much");
+        assert_eq!(offset(&clock), Some(3_999), "the old estimate may have drifted as much");
         clock.hear(later, later + ms(4), 1_004_001_000_000);
         assert_eq!(offset(&clock), Some(3_999));
         clock.hear(2 * later, 2 * later + ms(4), 2_004_012_000_000);
         assert_eq!(offset(&clock), Some(4_010));
         clock.doubt();
         clock.hear(2 * later, 2 * later + ms(100), 2_009_050_000_000);
-        assert_eq!(offset(&clock), Some(9_000), "another scheduler's");
+        assert_eq!(offset(&clock), Some(9_000), "a new leader's clock replaces the estimate");
     }
 
     #[test]
@@ -232,7 +232,7 @@ mod tests {
         let ended = tell(state.path(), &order, &clock);
         assert_eq!(ended.lanes[0].events[0].duration_ns, live.lanes[0].events[0].duration_ns);
         make_room(&state.path().join("traces"), 0).unwrap();
-        assert!(tell(state.path(), &order, &clock).missing.contains("remember"));
+        assert!(tell(state.path(), &order, &clock).missing.contains("no longer has the trace"));
         let lost = make(state.path(), "j4.a1.r0").unwrap();
         sweep(state.path(), |_| false);
         assert!(!lost.exists());

@@ -12,7 +12,8 @@ pub(crate) fn credentials(prepare: &Prepare) -> Result<Option<Credentials>, Stri
     }
     if ours != 0 {
         return Err(format!(
-            "the agent runs as uid {ours} and cannot run a job of {} (uid {}): run the agent as root, or submit as its user",
+            "the agent runs as uid {ours} and cannot run a job as {} (uid {}): run the agent \
+             as root, or submit the job as the agent's user",
             prepare.user, prepare.uid
         ));
     }

@@ -69,11 +69,13 @@ impl Limits {
         let used = ByteSize(used);
         match self.memory_bytes {
             0 => format!(
-                "out of memory: the node had none left; the job had taken {used}, and had asked for no amount"
+                "out of memory: the node ran out of memory; the job used {used} and has no \
+                 memory limit"
             ),
             asked => {
                 format!(
-                    "out of memory: the job had taken {used} on this node, and had asked for {}",
+                    "out of memory: the job used {used} on this node and requested {}; \
+                     request more with --memory",
                     ByteSize(asked)
                 )
             }
@@ -127,8 +129,12 @@ mod tests {
     fn the_reason_has_both_amounts() {
         let limits = Limits { memory_bytes: 64 << 20, ..Limits::default() };
         let reason = limits.out_of_memory(63 << 20);
-        assert_eq!(reason, "out of memory: the job had taken 63MiB on this node, and had asked for 64MiB");
-        assert!(Limits::default().out_of_memory(1).contains("no amount"));
+        assert_eq!(
+            reason,
+            "out of memory: the job used 63MiB on this node and requested 64MiB; request more \
+             with --memory"
+        );
+        assert!(Limits::default().out_of_memory(1).contains("no memory limit"));
         assert_eq!(number("oom 3\noom_kill 2\n", "oom_kill"), Some(2));
         assert_eq!(number("oom_kill x\noom_kill", "oom_kill"), None);
     }

@@ -52,7 +52,7 @@ impl Groups {
         let (version, trees) = trees(own, &name(state_dir).map_err(|e| e.to_string())?)?;
         let most_processes = limits.processes.unwrap_or_else(sys::half_of_all_processes);
         let groups = Self { version, trees, most_processes };
-        groups.try_out().map_err(|e| format!("the agent may not use the kernel's cgroups: {e}"))?;
+        groups.try_out().map_err(|e| format!("the agent cannot use cgroups: {e}"))?;
         Ok(groups)
     }
 
@@ -244,7 +244,7 @@ fn trees(own: Own, name: &str) -> Result<(Version, Vec<(Vec<String>, PathBuf)>),
         }
     }
     if let Some(missing) = NEEDED.iter().find(|needed| !own.single.contains_key(**needed)) {
-        return Err(format!("the kernel's cgroups have no controller for {missing} here"));
+        return Err(format!("the cgroup controller {missing} is not available"));
     }
     let trees = own.single.into_iter().filter(|(name, _)| ["cpu", "memory", "pids"].contains(&name.as_str()));
     Ok((Version::One, trees.map(|(controller, own)| (vec![controller], own.join(name))).collect()))
@@ -317,7 +317,9 @@ mod tests {
         fs::write(job.join("memory.events"), "max 9\noom 1\noom_kill 1\n").unwrap();
         fs::write(job.join("memory.peak"), "4096\n").unwrap();
         assert!(
-            cell.out_of_memory().unwrap().ends_with("had taken 4KiB on this node, and had asked for 4KiB")
+            cell.out_of_memory()
+                .unwrap()
+                .ends_with("used 4KiB on this node and requested 4KiB; request more with --memory")
         );
     }
 
@@ -327,7 +329,7 @@ mod tests {
         let own = dir.path().join("firefly@node.service");
         fs::create_dir(&own).unwrap();
         let trees = || trees(Own { unified: Some((dir.path().into(), own.clone())), ..Own::default() }, "x");
-        assert!(trees().unwrap_err().contains("memory"), "none of the controllers");
+        assert!(trees().unwrap_err().contains("memory"), "no controller is available");
         fs::write(own.join("cgroup.controllers"), "memory pids").unwrap();
         assert_eq!(trees().unwrap().1[0].1, dir.path().join("x"));
     }
@@ -350,10 +352,10 @@ mod tests {
         });
         groups.sweep(|job, rank| (job, rank) == ("j1.a1", "r0"));
         assert!(!cells[1].folders[0].exists() && cells[0].folders[0].exists());
-        assert!(sleepers[0].try_wait().unwrap().is_none(), "it is known");
+        assert!(sleepers[0].try_wait().unwrap().is_none(), "a known rank keeps running");
         assert!(!sleepers[1].wait().unwrap().success());
         cells[0].remove();
-        assert!(!groups.trees.iter().any(|(_, jobs)| jobs.exists()), "no trace is left");
+        assert!(!groups.trees.iter().any(|(_, jobs)| jobs.exists()), "all cgroups are removed");
         sleepers[0].wait().unwrap();
     }
 
@@ -375,7 +377,7 @@ mod tests {
         assert_eq!(cell.out_of_memory(), None);
         // It keeps all of a line without an end.
         assert!(!run("head -c 100000000 /dev/zero | tail -n 1 > /dev/null").success());
-        assert!(cell.out_of_memory().unwrap().contains("had asked for 16MiB"));
+        assert!(cell.out_of_memory().unwrap().contains("requested 16MiB"));
         cell.remove();
     }
 }

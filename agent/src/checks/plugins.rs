@@ -75,7 +75,7 @@ async fn run(program: &Path, limit: Duration, lower: bool, pulse: &Pulse, check:
     }
     let mut child = match command.spawn() {
         Ok(child) => child,
-        Err(e) => return tell(Verdict::unknown(format!("it cannot be run: {e}"))),
+        Err(e) => return tell(Verdict::unknown(format!("cannot run the plugin: {e}"))),
     };
     let group = child.id().and_then(|pid| i32::try_from(pid).ok()).unwrap_or(0);
     let output = child.stdout.take();
@@ -90,7 +90,7 @@ async fn run(program: &Path, limit: Duration, lower: bool, pulse: &Pulse, check:
         let code = status.ok().and_then(|status| status.code());
         return tell(readings::plugin(code, &String::from_utf8_lossy(&said)));
     }
-    tell(Verdict::unknown(format!("it did not end within {} s", limit.as_secs_f32())));
+    tell(Verdict::unknown(format!("the plugin timed out after {} s", limit.as_secs_f32())));
     sys::signal_group(group, Signal::KILL);
     let _ = child.wait().await;
 }
@@ -127,7 +127,7 @@ mod tests {
         all.start(&settings, &pulse);
         let first = all.running["site/slow"].id();
         all.start(&settings, &pulse);
-        assert_eq!(all.running["site/slow"].id(), first, "it runs already");
+        assert_eq!(all.running["site/slow"].id(), first, "the plugin is still running");
         for task in all.running.values_mut() {
             task.await.unwrap();
         }

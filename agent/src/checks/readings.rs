@@ -10,9 +10,9 @@ use std::time::Duration;
 /// Errors that memory controllers have counted since the machine was started.
 pub(crate) fn memory(corrected: u64, uncorrected: u64, settings: &CheckSettings) -> Verdict {
     match (corrected, uncorrected) {
-        (_, 1..) => Verdict::critical(format!("{uncorrected} memory errors could not be corrected")),
+        (_, 1..) => Verdict::critical(format!("uncorrectable memory errors: {uncorrected}")),
         _ if corrected >= settings.corrected_errors => {
-            Verdict::warning(format!("{corrected} memory errors were corrected: a module is failing"))
+            Verdict::warning(format!("corrected memory errors: {corrected}; a memory module is failing"))
         }
         _ => Verdict::ok(),
     }
@@ -22,13 +22,15 @@ pub(crate) fn memory(corrected: u64, uncorrected: u64, settings: &CheckSettings)
 pub(crate) fn disk(free: Option<u64>, settings: &CheckSettings) -> Verdict {
     let least = settings.least_room.0;
     match free {
-        None => Verdict::critical("the disk of the agent's folder is read-only"),
-        Some(free) if free < least => {
-            Verdict::critical(format!("{} are free on the disk of the agent's folder", ByteSize(free)))
-        }
-        Some(free) if free < least.saturating_mul(16) => {
-            Verdict::warning(format!("only {} are free on the disk of the agent's folder", ByteSize(free)))
-        }
+        None => Verdict::critical("the disk of the agent's state directory is read-only"),
+        Some(free) if free < least => Verdict::critical(format!(
+            "out of disk space: {} free in the agent's state directory",
+            ByteSize(free)
+        )),
+        Some(free) if free < least.saturating_mul(16) => Verdict::warning(format!(
+            "low disk space: {} free in the agent's state directory",
+            ByteSize(free)
+        )),
         Some(_) => Verdict::ok(),
     }
 }
@@ -56,7 +58,7 @@ pub(crate) fn network(best: &mut BTreeMap<String, u64>, now: &BTreeMap<String, L
         match now.get(name).copied().flatten() {
             None => complaints.push(format!("{name} has lost its link")),
             Some(speed) if speed > 0 && speed < *best => {
-                complaints.push(format!("{name} runs at {speed} Mbit/s, and did at {best}"));
+                complaints.push(format!("{name} runs at {speed} Mbit/s, down from {best}"));
             }
             Some(_) => {}
         }
@@ -78,7 +80,7 @@ pub(crate) fn unkillable(status: &str) -> Option<&str> {
 /// Processes that cannot end, and whether they are of jobs: those keep what the next job needs.
 pub(crate) fn processes(stuck: &BTreeMap<(u32, String), bool>) -> Verdict {
     let names = stuck.keys().map(|(pid, name)| format!("{pid} ({name})")).collect::<Vec<_>>().join(", ");
-    let evidence = format!("processes that were killed wait in the kernel and cannot end: {names}");
+    let evidence = format!("killed processes are stuck in uninterruptible sleep: {names}");
     match stuck.values().any(|of_job| *of_job) {
         true => Verdict::critical(evidence),
         false if stuck.is_empty() => Verdict::ok(),
@@ -117,7 +119,7 @@ pub(crate) fn plugin(code: Option<i32>, output: &str) -> Verdict {
     // Figures for graphs follow a bar.
     let line = output.lines().next().unwrap_or_default();
     let text = super::clean(line.split('|').next().unwrap_or_default());
-    let said = if text.is_empty() { "it says nothing".to_owned() } else { text };
+    let said = if text.is_empty() { "the plugin printed no output".to_owned() } else { text };
     Verdict { state, evidence: if state == State::Ok { String::new() } else { said } }
 }
 
@@ -145,7 +147,11 @@ mod tests {
     fn a_clock_is_off_only_if_that_is_sure() {
         let s = Duration::from_secs;
         assert_eq!(clock(s(5), s(0), &settings()).state, State::Warning);
-        assert_eq!(clock(s(5), s(5), &settings()).state, State::Ok, "the answer took as long");
+        assert_eq!(
+            clock(s(5), s(5), &settings()).state,
+            State::Ok,
+            "the offset is within the measurement error"
+        );
     }
 
     #[test]
@@ -155,7 +161,7 @@ mod tests {
         // An adapter that has never had a link is not in use.
         assert_eq!(network(&mut best, &now(Some(1000), None)).state, State::Ok);
         let slow = network(&mut best, &now(Some(100), None));
-        assert_eq!(slow, Verdict::warning("a runs at 100 Mbit/s, and did at 1000"));
+        assert_eq!(slow, Verdict::warning("a runs at 100 Mbit/s, down from 1000"));
         assert_eq!(network(&mut best, &now(None, Some(0))), Verdict::warning("a has lost its link"));
         assert_eq!(network(&mut best, &now(Some(1000), Some(0))).state, State::Ok);
     }
@@ -178,7 +184,7 @@ mod tests {
         let status =
             |state: &str, pending: &str| format!("Name:\tpython\nState:\t{state}\nSigPnd:\t{pending}\n");
         assert_eq!(unkillable(&status("D (disk sleep)", "0000000000000100")), Some("python"));
-        assert_eq!(unkillable(&status("D (disk sleep)", "0000000000000000")), None, "nobody has killed it");
+        assert_eq!(unkillable(&status("D (disk sleep)", "0000000000000000")), None, "no SIGKILL is pending");
         assert_eq!(unkillable(&status("S (sleeping)", "0000000000000100")), None);
         assert_eq!(unkillable("State:\nSigPnd:\tx"), None);
         let stuck =
@@ -194,7 +200,7 @@ mod tests {
         let critical = plugin(Some(2), "FAN \u{7}3 stands|rpm=0\nmore");
         assert_eq!(critical, Verdict::critical("FAN 3 stands"));
         assert_eq!(plugin(Some(0), "fine"), Verdict::ok());
-        assert_eq!(plugin(Some(1), "").evidence, "it says nothing");
+        assert_eq!(plugin(Some(1), "").evidence, "the plugin printed no output");
         assert_eq!([plugin(Some(3), "").state, plugin(None, "").state], [State::Unknown; 2]);
     }
 

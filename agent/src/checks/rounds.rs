@@ -136,7 +136,7 @@ impl Rounds {
             }
         }
         if is_news && let Err(e) = files::write(&self.state_dir.join("kernel.json"), &self.heard, 0o600) {
-            tracing::warn!(error = %e, "cannot keep what the kernel said of the node");
+            tracing::warn!(error = %e, "cannot save the kernel log findings to kernel.json");
         }
         for check in kernel::names() {
             let (verdict, since) = self.heard.verdict(check, unix_ms);
@@ -153,9 +153,9 @@ impl Rounds {
             let (asked, is_there) = (place.clone(), mounted.contains(&place) || self.source.is_empty());
             let ask = move || rustix::fs::statvfs(&asked).map(drop).map_err(|e| e.to_string());
             let reason = match self.questions.ask(&place.display().to_string(), limit, ask).await {
-                Answer::Overdue => format!("has not answered for {} s", limit.as_secs()),
-                Answer::Came(Err(error)) => format!("fails: {error}"),
-                Answer::Came(Ok(())) if !is_there => "is not there".to_owned(),
+                Answer::Overdue => format!("has not responded for {} s", limit.as_secs()),
+                Answer::Came(Err(error)) => format!("failed: {error}"),
+                Answer::Came(Ok(())) if !is_there => "is not mounted".to_owned(),
                 Answer::Came(Ok(())) => continue,
                 Answer::Waits => {
                     waits = true;
@@ -226,8 +226,7 @@ impl Heard {
             return (Verdict::ok(), unix_ms);
         }
         let often = if found.times > 1 { format!(" ({} times)", found.times) } else { String::new() };
-        let verdict =
-            Verdict { state: found.state, evidence: format!("the kernel says: {}{often}", found.text) };
+        let verdict = Verdict { state: found.state, evidence: format!("kernel log: {}{often}", found.text) };
         (verdict, found.first_unix_ms)
     }
 }
@@ -331,7 +330,7 @@ mod tests {
         let mut heard = Heard::default();
         let xid = |code| format!("NVRM: Xid (PCI:0000:b9:00): {code}, pid=1");
         assert!(heard.take(record(5, &xid(63)), 1_000));
-        assert!(!heard.take(record(5, &xid(63)), 1_000), "it is known");
+        assert!(!heard.take(record(5, &xid(63)), 1_000), "the record was already processed");
         let state = |heard: &Heard, at| heard.verdict("gpu-errors", at).0.state;
         assert_eq!(state(&heard, 2_000), State::Warning);
         assert_eq!(state(&heard, 2_000 + millis(WARNED)), State::Ok);

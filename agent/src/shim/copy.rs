@@ -56,14 +56,16 @@ impl Copy {
                 if firefly_types::lock(&failure).is_none()
                     && let Err(e) = file.write_all(&bytes)
                 {
-                    *firefly_types::lock(&failure) =
-                        Some(format!("cannot write to {}: {e}; the job's log has the rest", path.display()));
+                    *firefly_types::lock(&failure) = Some(format!(
+                        "cannot write to {}: {e}; the remaining output is in the job log",
+                        path.display()
+                    ));
                 }
                 waiting.fetch_sub(bytes.len(), Ordering::Release);
             }
         });
         let opened: Result<(), io::Error> =
-            answer.recv().unwrap_or_else(|_| Err(io::Error::other("the thread that opens it has ended")));
+            answer.recv().unwrap_or_else(|_| Err(io::Error::other("the writer thread exited")));
         opened.map_err(|e| format!("cannot write to {shown}: {e}"))?;
         Ok(copy)
     }
@@ -181,6 +183,6 @@ mod tests {
         full.write(b"x");
         full.flush(Duration::from_secs(60));
         assert!(full.complaint().is_some_and(|c| c.contains("/dev/full")));
-        assert_eq!(full.complaint(), None, "said once");
+        assert_eq!(full.complaint(), None, "reported only once");
     }
 }

@@ -91,7 +91,8 @@ impl Ear {
                 self.complaints += 1;
                 let shown: String = line.chars().take(100).collect();
                 complaints.push(format!(
-                    "firefly: {shown:?} means nothing: say `step N`, `received N`, `saved N [PATH]` or `leave N`"
+                    "firefly: invalid status report {shown:?}: expected `step N`, `received \
+                     N`, `saved N [PATH]` or `leave N`"
                 ));
             }
         }

@@ -118,9 +118,9 @@ pub(crate) fn spawn(prepare: &Prepare, start: &Start, dir: &Path) -> Result<Chil
         Some(who) => std::os::unix::fs::chown(&status, Some(who.uid), Some(who.gid)),
         None => Ok(()),
     });
-    made.map_err(|e| fail(126, format!("cannot make {}: {e}", status.display())))?;
+    made.map_err(|e| fail(126, format!("cannot create {}: {e}", status.display())))?;
     let ear = Ear::open(dir, prepare.rank, credentials.as_ref())
-        .map_err(|e| fail(126, format!("cannot open the fifo for the rank's progress: {e}")))?;
+        .map_err(|e| fail(126, format!("cannot open the FIFO for the rank's status reports: {e}")))?;
     let mut env = environment(prepare, start, &theirs);
     // Where the submitter's folder is not, commands find the machine's cluster by themselves.
     if env.get(STATE).is_some_and(|folder| !Path::new(folder).join("cluster.toml").exists()) {
@@ -163,7 +163,7 @@ pub(crate) fn spawn(prepare: &Prepare, start: &Start, dir: &Path) -> Result<Chil
     let terminal =
         prepare.terminal.map(|size| sys::open_terminal(size, uid)).transpose().map_err(no_terminal)?;
     let has_terminal = terminal.is_some();
-    let no_pipes = |e: std::io::Error| fail(126, format!("no pipes for the output: {e}"));
+    let no_pipes = |e: std::io::Error| fail(126, format!("cannot create the output pipes: {e}"));
     let mut together = None;
     if let Some((_, theirs)) = &terminal {
         let theirs = || theirs.try_clone().map(Stdio::from).map_err(no_terminal);
@@ -197,7 +197,7 @@ pub(crate) fn spawn(prepare: &Prepare, start: &Start, dir: &Path) -> Result<Chil
     let child = command.spawn().map_err(|e| {
         let code = if e.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 };
         if code == 127 && !Path::new(directory).exists() {
-            return fail(code, format!("the working folder {directory} does not exist on this node"));
+            return fail(code, format!("the working directory {directory} does not exist on this node"));
         }
         fail(code, format!("cannot run {program:?} in {directory}: {e}"))
     })?;

@@ -48,7 +48,7 @@ pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> ! {
     let dir = match (arguments.next(), arguments.next(), arguments.next()) {
         (Some(flag), Some(dir), None) if flag == "--dir" => PathBuf::from(dir),
         _ => {
-            firefly_types::eprintln!("the shim is started by the agent, with --dir DIR");
+            firefly_types::eprintln!("the shim is an internal command: the agent starts it with --dir DIR");
             std::process::exit(EXIT_USAGE);
         }
     };
@@ -63,7 +63,7 @@ pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> ! {
             }
         },
         Ok(None) => {
-            firefly_types::eprintln!("another shim has {}", dir.display());
+            firefly_types::eprintln!("another shim is using {}", dir.display());
             EXIT_TAKEN
         }
         Err(e) => {
@@ -112,7 +112,10 @@ impl Shim {
             .ok_or_else(|| io::Error::other("prepare.json is missing"))?;
         if let Some(old) = files::read::<Status>(&dir.join("status.json"))? {
             // The rank has had a shim before: it is over, whatever it says.
-            return Err(io::Error::other(format!("the rank has been {:?} under another shim", old.state)));
+            return Err(io::Error::other(format!(
+                "cannot run the rank again: a previous shim left it in state {:?}",
+                old.state
+            )));
         }
         if let Some(umask) = prepare.umask {
             // For what the rank inherits and for its output files; our own say their modes themselves.
@@ -123,7 +126,7 @@ impl Shim {
         let state_dir = dir
             .parent()
             .and_then(Path::parent)
-            .ok_or_else(|| io::Error::other("the folder is not a rank's"))?;
+            .ok_or_else(|| io::Error::other("--dir is not a rank's directory"))?;
         let pid = i32::try_from(std::process::id()).unwrap_or(0);
         Ok(Some(Self {
             dir: dir.to_owned(),
@@ -168,7 +171,7 @@ impl Shim {
             while let Some(signal) = sys::next_signal(&self.signals) {
                 // The machine goes down, or somebody means us: the rank gets its grace.
                 if signal != libc::SIGCHLD {
-                    self.interrupt(self.prepare.grace_ms, format!("its shim got {}", name(signal)));
+                    self.interrupt(self.prepare.grace_ms, format!("its shim received {}", name(signal)));
                 }
             }
             if let Some(stop) = files::read::<Stop>(&self.dir.join("stop.json"))? {
@@ -310,7 +313,8 @@ impl Shim {
         // A later time than now is from before a reboot: it says nothing.
         let told = if told > now { Duration::ZERO } else { told };
         if now.saturating_sub(told.max(self.born)) > lease {
-            let detail = format!("no scheduler was heard for {} s (orphan lease)", lease.as_secs());
+            let detail =
+                format!("no contact with the scheduler for {} s (the orphan lease expired)", lease.as_secs());
             self.interrupt(0, detail);
         }
     }
@@ -335,7 +339,7 @@ impl Shim {
         match ear.pass_on(all) {
             Ok(true) => files::ring(&self.state_dir.join("wake")),
             Ok(false) => {}
-            Err(e) => firefly_types::eprintln!("cannot pass on what the rank says: {e}"),
+            Err(e) => firefly_types::eprintln!("cannot forward the rank's status reports: {e}"),
         }
     }
 
@@ -343,7 +347,7 @@ impl Shim {
     fn pass_input_on(&mut self) {
         match self.feed.as_mut().map(input::Feed::pass_on) {
             Some(Ok(true)) => files::ring(&self.state_dir.join("wake")),
-            Some(Err(e)) => firefly_types::eprintln!("cannot pass on the rank's input: {e}"),
+            Some(Err(e)) => firefly_types::eprintln!("cannot forward the rank's input: {e}"),
             Some(Ok(false)) | None => {}
         }
     }
@@ -474,7 +478,7 @@ impl Shim {
         for _ in 0..50 {
             match self.publish() {
                 Ok(()) => return,
-                Err(e) => firefly_types::eprintln!("cannot record the end of the rank: {e}"),
+                Err(e) => firefly_types::eprintln!("cannot record the rank's exit status: {e}"),
             }
             std::thread::sleep(Duration::from_millis(200));
         }

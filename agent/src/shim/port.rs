@@ -56,7 +56,7 @@ pub(crate) fn claim(job: u64, epoch: u32, two: bool) -> io::Result<Claim> {
             return Ok(Claim { before: Some(Box::new(before)), ..claim });
         }
     }
-    Err(io::Error::other(format!("no free port from {FIRST} to {}", FIRST + COUNT - 1)))
+    Err(io::Error::other(format!("no free port between {FIRST} and {}", FIRST + COUNT - 1)))
 }
 
 fn try_claim(port: u16) -> Option<Claim> {

@@ -51,7 +51,7 @@ impl Desk {
         if self.choose(&want, &all).is_none() {
             let nodes = self.ranks / self.each;
             return Err(format!(
-                "the job has {} on {nodes} node{}, {} on each: that is not enough for this step",
+                "cannot run this step: the job has only {} on {nodes} node{}, {} per node",
                 processes(self.ranks),
                 if nodes == 1 { "" } else { "s" },
                 self.each
@@ -95,9 +95,9 @@ impl Desk {
         let away: Vec<String> =
             (0..self.ranks).filter(|r| !self.here.contains(r)).take(8).map(|r| r.to_string()).collect();
         if away.is_empty() {
-            "other steps use the job's processes (--overlap shares them)".into()
+            "other steps are using the job's processes (use --overlap to share them)".into()
         } else {
-            format!("not all processes of the job have come yet, for example {}", away.join(", "))
+            format!("some of the job's processes have not started yet, including {}", away.join(", "))
         }
     }
 
@@ -215,12 +215,12 @@ mod tests {
         desk.leave(0);
         assert_eq!(desk.grant(), [(2, vec![0])]);
         desk.leave(1);
-        assert!(desk.grant().is_empty(), "the step for all is not passed over for ever");
+        assert!(desk.grant().is_empty(), "smaller steps do not overtake the large one");
         desk.leave(2);
         assert_eq!(desk.grant(), [(3, vec![0, 1])]);
         desk.leave(4);
         desk.ask(5, Want { overlap: true, ..single }).unwrap();
-        assert_eq!(desk.grant(), [(5, vec![0])], "it shares");
+        assert_eq!(desk.grant(), [(5, vec![0])], "an overlapping step shares ranks");
         desk.leave(5);
         assert_eq!(desk.busy.len(), 2);
     }
@@ -231,7 +231,7 @@ mod tests {
         desk.arrive(0);
         desk.ask(1, Want::default()).unwrap();
         assert!(desk.grant().is_empty());
-        assert!(desk.why().ends_with("for example 1"), "{}", desk.why());
+        assert!(desk.why().ends_with("including 1"), "{}", desk.why());
         desk.arrive(1);
         assert_eq!(desk.grant(), [(1, vec![0, 1])]);
     }

@@ -57,18 +57,18 @@ pub async fn run_step(mut step: Step) -> io::Result<i32> {
     }
     // Closed when we end, however that comes: then the processes are free for other steps.
     let mut desk = wire::connect(&place.hub, &place.secret).await.map_err(|e| {
-        io::Error::new(e.kind(), format!("cannot reach the job's script at {}: {e}", place.hub))
+        io::Error::new(e.kind(), format!("cannot connect to the job's batch script at {}: {e}", place.hub))
     })?;
     wire::write(&mut desk, &Say::Ask(step.want.clone()).into()).await?;
     let granted = loop {
         match wire::read(&mut desk).await? {
             Some(Frame::Say(say)) => match *say {
                 Say::Granted(granted) => break granted,
-                Say::Waits(why) => firefly_types::eprintln!("srun: waits: {why}"),
+                Say::Waits(why) => firefly_types::eprintln!("srun: waiting: {why}"),
                 Say::Refused(why) => return Err(io::Error::new(io::ErrorKind::InvalidInput, why)),
                 _ => {}
             },
-            _ => return Err(io::Error::other("the job's script has ended")),
+            _ => return Err(io::Error::other("the job's batch script has ended")),
         }
     };
     if let Some(file) = std::env::var_os("TORCHELASTIC_ERROR_FILE") {
@@ -159,7 +159,7 @@ async fn follow(
                     None if !ended[task] => {
                         ended[task] = true;
                         input.read[task] = u64::MAX;
-                        let detail = "the connection to it has broken".to_owned();
+                        let detail = "the connection broke".to_owned();
                         Some((task, Ended { code: 1, signal: Some(0), detail }))
                     }
                     None => None,
@@ -192,7 +192,7 @@ async fn follow(
         let what = told(&end);
         // Whoever works with a process that was killed would wait for it for ever.
         ending = ended.contains(&false) && (end.signal.is_some() || step.kill_on_bad_exit);
-        let others = if ending { "; the others are ended" } else { "" };
+        let others = if ending { "; terminating the other processes" } else { "" };
         let text = format!("process {task} on {} {what}", screen.host(task));
         firefly_types::eprintln!("srun: {text}{others}");
         leave_word(&text);
@@ -208,13 +208,13 @@ async fn follow(
 fn told(end: &Ended) -> String {
     let detail = if end.detail.is_empty() { String::new() } else { format!(": {}", end.detail) };
     match end.signal {
-        Some(0) => format!("is lost{detail}"),
+        Some(0) => format!("was lost{detail}"),
         Some(number) => {
             let name = Signal::from_named_raw(number).map(|signal| format!("{signal:?}")).unwrap_or_default();
             let name = name.trim_matches('"').trim_start_matches("Signal::");
-            format!("was ended by signal {number} (SIG{name}){detail}")
+            format!("was killed by signal {number} (SIG{name}){detail}")
         }
-        None => format!("ended with code {}{detail}", end.code),
+        None => format!("exited with code {}{detail}", end.code),
     }
 }
 
@@ -460,8 +460,8 @@ mod tests {
     #[test]
     fn an_end_is_told_in_words() {
         let end = |code, signal, detail: &str| told(&Ended { code, signal, detail: detail.into() });
-        assert_eq!(end(3, None, "ValueError: no"), "ended with code 3: ValueError: no");
-        assert_eq!(end(137, Some(9), ""), "was ended by signal 9 (SIGKILL)");
-        assert_eq!(end(1, Some(0), "the connection"), "is lost: the connection");
+        assert_eq!(end(3, None, "ValueError: no"), "exited with code 3: ValueError: no");
+        assert_eq!(end(137, Some(9), ""), "was killed by signal 9 (SIGKILL)");
+        assert_eq!(end(1, Some(0), "the connection"), "was lost: the connection");
     }
 }

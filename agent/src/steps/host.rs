@@ -88,7 +88,10 @@ async fn offer(
             Err(e) if heard.elapsed() > PATIENCE => {
                 return Err(io::Error::new(
                     e.kind(),
-                    format!("process {} cannot reach the job's script at {}: {e}", place.rank, place.hub),
+                    format!(
+                        "process {} cannot connect to the job's batch script at {}: {e}",
+                        place.rank, place.hub
+                    ),
                 ));
             }
             // An `srun` that ended before it said anything, or the hub.
@@ -133,9 +136,9 @@ async fn attend(run: Run, stream: TcpStream, place: &Place, ending: watch::Recei
 }
 
 fn spawn(run: &Run, place: &Place) -> Result<Child, (i32, String)> {
-    let (program, arguments) = run.command.split_first().ok_or((127, "no command".to_owned()))?;
+    let (program, arguments) = run.command.split_first().ok_or((127, "the command is empty".to_owned()))?;
     if !Path::new(&run.directory).is_dir() {
-        return Err((126, format!("the folder {} is not here", run.directory)));
+        return Err((126, format!("the working directory {} does not exist on this node", run.directory)));
     }
     if let Some(file) = place.own.get("TORCHELASTIC_ERROR_FILE") {
         // Of a command before; there is none mostly.

@@ -93,7 +93,8 @@ pub(super) async fn run(place: Place, script: Vec<OsString>) -> io::Result<i32> 
     });
     // The script gets it, too: it is in the same group. What it has started with `srun` gets it from here.
     let mut asked = signal(SignalKind::terminate())?;
-    let (program, arguments) = script.split_first().ok_or_else(|| io::Error::other("no script"))?;
+    let (program, arguments) =
+        script.split_first().ok_or_else(|| io::Error::other("no batch script was given"))?;
     let path = place.commands().unwrap_or_else(|| place.own.get("PATH").cloned().unwrap_or_default());
     let mut command = tokio::process::Command::new(program);
     let mut child = match command.args(arguments).env("PATH", path).spawn() {
@@ -142,7 +143,7 @@ async fn listen(hub: &str) -> io::Result<TcpListener> {
         other => other,
     }
     .and_then(firefly_types::listen::for_many)
-    .map_err(|e| io::Error::new(e.kind(), format!("cannot listen at {hub} for the job's `srun`: {e}")))
+    .map_err(|e| io::Error::new(e.kind(), format!("cannot listen on {hub} for the job's `srun`: {e}")))
 }
 
 async fn serve(hub: Arc<Hub>, listener: TcpListener) {

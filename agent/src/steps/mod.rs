@@ -55,15 +55,15 @@ impl Place {
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
             .collect();
         let text = |name: &str| {
-            own.get(name)
-                .cloned()
-                .ok_or_else(|| io::Error::other(format!("{name} is not set: this is no batch job")))
+            own.get(name).cloned().ok_or_else(|| {
+                io::Error::other(format!("{name} is not set: this command must run inside a batch job"))
+            })
         };
         let number = |name: &str| {
-            text(name)?.parse::<u32>().map_err(|_| io::Error::other(format!("{name} is no number")))
+            text(name)?.parse::<u32>().map_err(|_| io::Error::other(format!("{name} is not a number")))
         };
         let secret = ClusterSecret::from_hex(&text("FIREFLY_JOB_SECRET")?)
-            .ok_or_else(|| io::Error::other("FIREFLY_JOB_SECRET is no secret"))?;
+            .ok_or_else(|| io::Error::other("FIREFLY_JOB_SECRET is not a valid secret"))?;
         Ok(Self {
             rank: number("RANK")?,
             ranks: number("WORLD_SIZE")?,

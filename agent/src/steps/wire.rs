@@ -111,7 +111,8 @@ pub(crate) async fn write(to: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> 
         Frame::Errors(bytes) => (b'2', bytes),
     };
     let length = u32::try_from(bytes.len()).ok().filter(|n| *n <= MOST_BYTES);
-    let length = length.ok_or_else(|| io::Error::other("command and environment are too long"))?;
+    let length =
+        length.ok_or_else(|| io::Error::other("the command and its environment are too large to send"))?;
     let mut whole = Vec::with_capacity(bytes.len() + 5);
     whole.push(letter);
     whole.extend_from_slice(&length.to_le_bytes());
@@ -128,7 +129,7 @@ pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Opti
     };
     let length = u32::from_le_bytes([head[1], head[2], head[3], head[4]]);
     if length > MOST_BYTES {
-        return Err(io::Error::other(format!("a frame of {length} bytes")));
+        return Err(io::Error::other(format!("step protocol error: a frame of {length} bytes is too large")));
     }
     let mut bytes = vec![0; length as usize];
     from.read_exact(&mut bytes).await?;
@@ -137,7 +138,7 @@ pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Opti
         b'0' => Frame::Input(bytes),
         b'1' => Frame::Output(bytes),
         b'2' => Frame::Errors(bytes),
-        other => return Err(io::Error::other(format!("a frame of kind {other}"))),
+        other => return Err(io::Error::other(format!("step protocol error: unknown frame type {other}"))),
     }))
 }
 
@@ -156,7 +157,10 @@ pub(crate) async fn connect(hub: &str, secret: &ClusterSecret) -> io::Result<Tcp
         if secret.verify(&[b"step hub", &theirs, &mine], &proof) {
             Ok(stream)
         } else {
-            Err(io::Error::other("another program answers, which does not hold the job's secret"))
+            Err(io::Error::other(
+                "authentication failed: the program at this address does not hold the job's \
+                 secret",
+            ))
         }
     };
     tokio::time::timeout(HANDSHAKE, shake).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
@@ -172,7 +176,7 @@ pub(crate) async fn accept(stream: &mut TcpStream, secret: &ClusterSecret) -> io
         stream.read_exact(&mut theirs).await?;
         stream.read_exact(&mut proof).await?;
         if !secret.verify(&[b"step client", &mine, &theirs], &proof) {
-            return Err(io::Error::other("a stranger"));
+            return Err(io::Error::other("authentication failed: the peer does not hold the job's secret"));
         }
         stream.write_all(&secret.prove(&[b"step hub", &mine, &theirs])).await
     };

@@ -25,7 +25,7 @@ async fn a_failing_plug_in_sets_the_node_aside_and_a_passing_one_brings_it_back(
     let broken = cluster.dir.path().join("broken");
     fs::write(&broken, "").unwrap();
     let node =
-        until("the node is set aside", async || cluster.node().await.filter(|n| n.state == "cordoned")).await;
+        until("the node is cordoned", async || cluster.node().await.filter(|n| n.state == "cordoned")).await;
     assert_eq!(node.reason, "the check site/fan failed: fan 3 stands");
     assert!(node.checks.iter().any(|check| check.name == "site/fan" && check.since_unix_ms > 0), "{node:?}");
     fs::remove_file(&broken).unwrap();

@@ -8,7 +8,7 @@ use wire::JobState;
 /// `None`, said loudly, where the agent may not use cgroups.
 async fn cluster(settings: &str) -> Option<Cluster> {
     let cluster = Cluster::with_settings(4, |_| settings.to_owned()).await;
-    let uncontained = cluster.agent_logs().contains("jobs are not held to what they asked for");
+    let uncontained = cluster.agent_logs().contains("job resource limits are not enforced");
     if uncontained {
         eprintln!("cgroups cannot be used here: nothing to see");
     }
@@ -29,7 +29,8 @@ async fn a_rank_that_takes_more_memory_than_it_asked_for_is_ended_and_told_why()
     let asked = wire::JobSpec { memory_per_node_bytes: 64 << 20, ..greedy.clone() };
     let job = cluster.submit(asked).await;
     let done = cluster.wait_state(job, JobState::Failed).await;
-    let reason = "out of memory: the job had taken 64MiB on this node, and had asked for 64MiB";
+    let reason = "out of memory: the job used 64MiB on this node and requested 64MiB; request more \
+         with --memory";
     assert_eq!(done.reason, format!("rank 0 on n1 exited with code 137: {reason}"));
     assert!(cluster.lines(job).await.contains(&format!("0: {reason}")));
     // Who asks for none, or has the node for itself, gets what there is.

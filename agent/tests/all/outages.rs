@@ -227,7 +227,7 @@ async fn a_shutdown_of_the_machine_is_no_end_of_the_job() {
     assert!(std::process::Command::new("sh").args(["-c", "kill $0", &shim]).status().unwrap().success());
     let done = cluster.wait_state(job, JobState::Succeeded).await;
     assert_eq!(done.epoch, 2, "{done:?}");
-    assert!(done.attempts[0].end_reason.contains("its shim got SIGTERM"), "{done:?}");
+    assert!(done.attempts[0].end_reason.contains("its shim received SIGTERM"), "{done:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -79,7 +79,7 @@ fn a_node_that_has_just_started_gets_no_job_before_its_mount_is_there() {
     let mut agent = Command::new("unshare");
     agent.args(["--mount", "sh", "-c", boot]).arg(ff()).arg(&fstab).current_dir(state);
     let mut agent = agent.stderr(fs::File::create(&log).unwrap()).spawn().unwrap();
-    let waits = || fs::read_to_string(&log).unwrap().contains("takes no jobs before");
+    let waits = || fs::read_to_string(&log).unwrap().contains("accepts no jobs until");
     eventually("the agent says what it waits for", || waits() || job() != "pending");
     assert_eq!(job(), "pending");
     let there = |what: &str| {
