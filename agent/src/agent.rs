@@ -1,6 +1,6 @@
 //! The agent's life: adopt, connect, serve, connect again.
 
-use crate::checks::{Rounds, mounted};
+use crate::checks::{HealthChecker, mounted};
 use crate::config::AgentConfig;
 use crate::error::AgentError;
 use crate::rank::{Ranks, mkfifo};
@@ -62,9 +62,9 @@ pub async fn serve(config: AgentConfig, stop: CancellationToken) -> Result<Runni
     if host.gpus > 0 {
         tokio::spawn(pulse.clone().watch_gpus(stop.clone()));
     }
-    tokio::spawn(Rounds::new(&config, pulse.clone()).go(stop.clone()));
+    tokio::spawn(HealthChecker::new(&config, pulse.clone()).run(stop.clone()));
     let task = tokio::spawn(async move {
-        let (_lock, _offers) = (lock, pulse.offer());
+        let (_lock, _offers) = (lock, pulse.export());
         // Ranks that run need the scheduler, whatever is mounted.
         if !ranks.any_runs() {
             stop.run_until_cancelled(await_mounts(&config)).await;

@@ -24,7 +24,7 @@
 //!       say             fifo, rank -> shim, its user's alone; see `shim::ear`
 //! ```
 
-use crate::cgroup::Cell;
+use crate::cgroup::RankCgroup;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -74,7 +74,7 @@ pub(crate) struct Prepare {
     /// Id of that array.
     #[serde(default)]
     pub(crate) array: Option<u64>,
-    /// Patterns of files that get the output; see `shim::copy`.
+    /// Patterns of files that get the output; see `shim::output_file`.
     #[serde(default)]
     pub(crate) output: String,
     #[serde(default)]
@@ -111,7 +111,7 @@ pub(crate) struct Prepare {
     pub(crate) boot: String,
     /// Holds its processes to the job's part of the node. `None`: they use what they like.
     #[serde(default)]
-    pub(crate) cell: Option<Cell>,
+    pub(crate) cell: Option<RankCgroup>,
     /// What it finds at `/tmp`. `None`: the node's.
     #[serde(default)]
     pub(crate) tmp: Option<PathBuf>,

@@ -1,4 +1,5 @@
-//! What the node's GPUs do, as `nvidia-smi` tells it. A program of its own: a driver that hangs holds up nobody else.
+//! GPU statistics from `nvidia-smi`. It runs as a separate process, so a hung driver cannot block
+//! the agent.
 
 use firefly_metrics::{Sample, names};
 use firefly_types::lock;
@@ -7,37 +8,37 @@ use std::process::Stdio;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// What is asked for, in the order of [`Gpu`]'s fields.
+/// The queried fields, in the order of [`Gpu`]'s fields.
 const FIELDS: &str = "index,uuid,utilization.gpu,utilization.memory,memory.used,memory.free,temperature.gpu,\
                       power.draw,clocks.sm";
-/// What is older is not told any more.
-const OLD: Duration = Duration::from_secs(150);
+/// Older readings are not reported.
+const MAX_READING_AGE: Duration = Duration::from_secs(150);
 
-/// One GPU. What it does not know of itself is missing.
+/// One GPU. Values that it does not support are `None`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Gpu {
     index: u32,
     uuid: String,
-    /// Percent of time in which it computed, and its memory was used; MiB used and free; °C; W; MHz.
-    figures: [Option<f64>; 7],
+    /// Compute and memory utilisation in percent; MiB used and free; °C; W; MHz.
+    readings: [Option<f64>; 7],
 }
 
-/// Lines of values with commas between; those that a GPU has not are `[N/A]` or `[Not Supported]`.
+/// Parses CSV lines. Unsupported values are `[N/A]` or `[Not Supported]`.
 fn parse(text: &str) -> Vec<Gpu> {
     let gpu = |line: &str| {
         let mut values = line.split(',').map(str::trim);
         let (index, uuid) = (values.next()?.parse().ok()?, values.next()?.to_owned());
-        let mut figures = [None; 7];
-        for (figure, value) in figures.iter_mut().zip(values) {
-            *figure = value.parse().ok().filter(|value: &f64| value.is_finite());
+        let mut readings = [None; 7];
+        for (reading, value) in readings.iter_mut().zip(values) {
+            *reading = value.parse().ok().filter(|value: &f64| value.is_finite());
         }
-        Some(Gpu { index, uuid, figures })
+        Some(Gpu { index, uuid, readings })
     };
     text.lines().filter_map(gpu).collect()
 }
 
-/// Of the GPUs that a job has on the node (a set of bits), those that are one rank's: each has its part, in their order, and
-/// shares one where there are fewer than ranks.
+/// One rank's share of the job's GPUs on this node, both as bit masks. Ranks get consecutive GPUs,
+/// and share them if there are fewer GPUs than ranks.
 pub(crate) fn of_rank(gpus: u64, rank: u32, ranks: u32) -> u64 {
     let all: Vec<u32> = (0..u64::BITS).filter(|bit| gpus >> bit & 1 == 1).collect();
     let (count, rank, ranks) = (all.len(), rank as usize, ranks.max(1) as usize);
@@ -48,13 +49,14 @@ pub(crate) fn of_rank(gpus: u64, rank: u32, ranks: u32) -> u64 {
     all[from..to.max(from + 1)].iter().fold(0, |set, bit| set | 1 << bit)
 }
 
-/// The node's GPUs as they were seen last.
+/// The latest readings of the node's GPUs.
 #[derive(Debug, Default)]
 pub(crate) struct Gpus(Mutex<Option<(Instant, Vec<Gpu>)>>);
 
 impl Gpus {
-    /// Looks once, however long a driver that hangs takes: another look would hang, too. `false`: there is no such program.
-    pub(crate) async fn look(&self, program: &Path) -> bool {
+    /// Queries the GPUs once. There is no timeout, because another query to a hung driver would
+    /// also hang. Returns false if `program` does not exist.
+    pub(crate) async fn poll(&self, program: &Path) -> bool {
         let mut command = tokio::process::Command::new(program);
         command.arg(format!("--query-gpu={FIELDS}")).arg("--format=csv,noheader,nounits");
         command.stdin(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
@@ -71,22 +73,23 @@ impl Gpus {
 
     fn newest(&self) -> Vec<Gpu> {
         let seen = lock(&self.0).clone();
-        seen.filter(|(at, _)| at.elapsed() < OLD).map_or_else(Vec::new, |(_, gpus)| gpus)
+        seen.filter(|(at, _)| at.elapsed() < MAX_READING_AGE).map_or_else(Vec::new, |(_, gpus)| gpus)
     }
 
-    /// How busy these are on average, in percent, and the bytes that they use together. `None`: nobody knows.
+    /// The mean utilisation of `gpus` in percent, and their total memory use in bytes. `None` if
+    /// unknown.
     pub(crate) fn used(&self, gpus: u64) -> Option<(u32, u64)> {
         let seen = self.newest();
         let mine: Vec<&Gpu> =
             seen.iter().filter(|gpu| gpu.index < 64 && gpus >> gpu.index & 1 == 1).collect();
-        let busy: Vec<f64> = mine.iter().filter_map(|gpu| gpu.figures[0]).collect();
-        let mib: f64 = mine.iter().filter_map(|gpu| gpu.figures[2]).sum();
+        let busy: Vec<f64> = mine.iter().filter_map(|gpu| gpu.readings[0]).collect();
+        let mib: f64 = mine.iter().filter_map(|gpu| gpu.readings[2]).sum();
         let average =
             busy.iter().sum::<f64>() / f64::from(u32::try_from(busy.len()).ok().filter(|n| *n > 0)?);
         Some((average.round() as u32, (mib * 1_048_576.0) as u64))
     }
 
-    /// What metrics tell of them, under the names that NVIDIA's own exporter gives.
+    /// The GPU metrics, under the names that NVIDIA's DCGM exporter uses.
     pub(crate) fn samples(&self) -> Vec<Sample> {
         let metrics = [
             &names::GPU_UTIL,
@@ -100,8 +103,8 @@ impl Gpus {
         let mut samples = Vec::new();
         for gpu in self.newest() {
             let index = gpu.index.to_string();
-            for (metric, figure) in metrics.into_iter().zip(gpu.figures) {
-                samples.extend(figure.map(|figure| metric.is(&[&index, &gpu.uuid], figure)));
+            for (metric, reading) in metrics.into_iter().zip(gpu.readings) {
+                samples.extend(reading.map(|reading| metric.is(&[&index, &gpu.uuid], reading)));
             }
         }
         samples
@@ -116,7 +119,7 @@ mod tests {
     const TWO: &str = "0, GPU-a1, 97, 41, 71234, 10325, 61, 512.37, 1980\n1, GPU-b2, 3, 0, 4, 81555, 30, [N/A], [Not Supported]\n";
 
     #[tokio::test]
-    async fn what_the_program_says_is_told_under_dcgms_names() {
+    async fn readings_are_exported_under_dcgm_names() {
         let dir = tempfile::tempdir().unwrap();
         let program = dir.path().join("nvidia-smi");
         std::fs::write(
@@ -126,9 +129,9 @@ mod tests {
         .unwrap();
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
         let gpus = Gpus::default();
-        assert!(!gpus.look(&dir.path().join("absent")).await);
+        assert!(!gpus.poll(&dir.path().join("absent")).await);
         assert!(gpus.samples().is_empty());
-        assert!(gpus.look(&program).await);
+        assert!(gpus.poll(&program).await);
         let samples = gpus.samples();
         assert_eq!(samples.len(), 12, "{samples:?}");
         assert!(samples.contains(&names::GPU_UTIL.is(&["0", "GPU-a1"], 97.0)));
@@ -139,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn each_rank_has_its_part_of_the_gpus() {
+    fn gpus_are_divided_among_ranks() {
         let parts = |gpus, ranks| (0..ranks).map(|rank| of_rank(gpus, rank, ranks)).collect::<Vec<_>>();
         assert_eq!(parts(0b1111, 4), [1, 2, 4, 8]);
         assert_eq!(parts(0b1010, 1), [0b1010]);
@@ -150,10 +153,10 @@ mod tests {
     }
 
     #[test]
-    fn whatever_it_says_does_no_harm() {
+    fn malformed_output_yields_no_readings() {
         for text in ["", ",", "x, y", "0", "0, a, nan, inf", "99999999999, b, 1", "No devices were found\n"] {
             for gpu in parse(text) {
-                assert_eq!(gpu.figures, [None; 7], "{text}");
+                assert_eq!(gpu.readings, [None; 7], "{text}");
             }
         }
     }

@@ -1,14 +1,14 @@
 //! The ranks of this node, as the agent sees them: folders, shims and what was said about them.
 
-use crate::cgroup::{Cell, Groups};
-use crate::checks::{Teller, Verdict};
+use crate::cgroup::{JobCgroups, RankCgroup};
+use crate::checks::{CheckResult, HealthReporter};
 use crate::config::AgentConfig;
 use crate::error::AgentError;
 use crate::files::{self, Phase, Prepare, Said, Start, State, Status, Stop, Suspend};
 use crate::gpu::of_rank;
-use crate::pulse::Pulse;
-use crate::shadow::Shadows;
-use crate::shim::{input, moved_by};
+use crate::memory_checkpoints::MemoryCheckpoints;
+use crate::shim::{input, io_counters};
+use crate::status::AgentStatus;
 use crate::tmp::Tmp;
 use crate::trace::{self, Clock};
 use crate::{signals, spool, stall, sys};
@@ -97,7 +97,7 @@ pub(crate) struct Rank {
     most_memory_bytes: u64,
     /// The node's GPUs that are its own, as a set of bits.
     gpus: u64,
-    cell: Option<Cell>,
+    cell: Option<RankCgroup>,
     batch: bool,
     /// Of the last signal that a person sent it.
     signal_key: u64,
@@ -219,7 +219,7 @@ impl Rank {
     /// The end of a rank that its shim cannot tell: the shim is gone.
     fn bury(&mut self, detail: &str) -> io::Result<()> {
         self.kill();
-        self.cell.iter().for_each(Cell::remove);
+        self.cell.iter().for_each(RankCgroup::remove);
         let mut status = self.status.clone().unwrap_or_default();
         status.state = State::Exited;
         (status.exit_code, status.signal) = (None, None);
@@ -238,17 +238,17 @@ pub(crate) struct Ranks {
     shim_command: Vec<String>,
     pub(crate) map: BTreeMap<Key, Rank>,
     ended: BTreeMap<u64, u32>,
-    shadows: Shadows,
+    shadows: MemoryCheckpoints,
     /// The scheduler's.
     pub(crate) clock: Clock,
     /// When the status pages were last looked at.
     pages: Option<Instant>,
     /// When it was last looked what the ranks use.
     used_at: Option<Instant>,
-    pub(crate) pulse: Arc<Pulse>,
+    pub(crate) pulse: Arc<AgentStatus>,
     /// `None`: jobs are not held to their part of the node.
-    groups: Option<Groups>,
-    pub(crate) checks: Teller,
+    groups: Option<JobCgroups>,
+    pub(crate) checks: HealthReporter,
     pub(crate) tmp: Tmp,
 }
 
@@ -265,16 +265,16 @@ impl Ranks {
         let ended = files::read(&state_dir.join("ended.json"))
             .map_err(AgentError::state("read ended.json"))?
             .unwrap_or_default();
-        let pulse = Arc::<Pulse>::default();
+        let pulse = Arc::<AgentStatus>::default();
         let (tmp, missing) = Tmp::open(state_dir, &config.limits);
         if let Some(reason) = missing {
-            pulse.checks.set("tmp", Verdict::warning(reason), sys::unix_ms());
+            pulse.checks.set("tmp", CheckResult::warning(reason), sys::unix_ms());
         }
-        let groups = config.limits.cgroups.then(|| Groups::open(state_dir, &config.limits)).transpose();
+        let groups = config.limits.cgroups.then(|| JobCgroups::open(state_dir, &config.limits)).transpose();
         let groups = groups.unwrap_or_else(|reason| {
             let told = format!("job resource limits are not enforced: {reason}");
             tracing::warn!("{told}");
-            pulse.checks.set("cgroups", Verdict::warning(told), sys::unix_ms());
+            pulse.checks.set("cgroups", CheckResult::warning(told), sys::unix_ms());
             None
         });
         let mut ranks = Self {
@@ -283,13 +283,13 @@ impl Ranks {
             shim_command: config.shim_command.clone(),
             map: BTreeMap::new(),
             ended,
-            shadows: Shadows::open(state_dir),
+            shadows: MemoryCheckpoints::open(state_dir),
             clock: Clock::default(),
             pages: None,
             used_at: None,
             pulse,
             groups,
-            checks: Teller::new(config.checks.clone()),
+            checks: HealthReporter::new(config.checks.clone()),
             tmp,
         };
         let entries = fs::read_dir(&root).map_err(AgentError::state(format!("list {}", root.display())))?;
@@ -329,15 +329,15 @@ impl Ranks {
             return files::remove_rank(&dir);
         }
         tracing::info!(rank = %key, "adopted");
-        self.shadows.taken(key.job);
+        self.shadows.attempt_started(key.job);
         self.map.insert(key, Rank::new(key, dir, status, prepare.as_ref()));
         Ok(())
     }
 
     /// A new stream knows nothing of what was said on the one before.
     pub(crate) fn new_stream(&mut self) {
-        self.clock.doubt();
-        self.checks.begin_anew();
+        self.clock.invalidate();
+        self.checks.reset();
         for rank in self.map.values_mut() {
             rank.told = None;
             rank.log_wanted = false;
@@ -424,7 +424,7 @@ impl Ranks {
         }
         match self.create(key, order) {
             Ok(mut rank) => {
-                self.shadows.taken(key.job);
+                self.shadows.attempt_started(key.job);
                 rank.log_wanted = true;
                 self.map.insert(key, rank);
                 None
@@ -444,7 +444,7 @@ impl Ranks {
     }
 
     fn create(&self, key: Key, order: wire::PrepareRank) -> io::Result<Rank> {
-        let held = self.groups.as_ref().map(|groups| groups.hold(key, &order)).transpose();
+        let held = self.groups.as_ref().map(|groups| groups.create_for_rank(key, &order)).transpose();
         let cell = held.unwrap_or_else(|e| {
             tracing::warn!(
                 rank = %key,
@@ -622,7 +622,7 @@ impl Ranks {
 
     /// What a rank did.
     pub(crate) fn trace(&self, order: &wire::TraceRank) -> wire::RankTrace {
-        trace::tell(&self.state_dir, order, &self.clock)
+        trace::report(&self.state_dir, order, &self.clock)
     }
 
     /// What the ranks that run use, if that is due.
@@ -640,7 +640,7 @@ impl Ranks {
             let (cpu_ms, memory_bytes) = sys::used_below(shim, &processes);
             rank.most_memory_bytes = rank.most_memory_bytes.max(memory_bytes);
             let [read_bytes, written_bytes] =
-                moved_by(processes).fold([0, 0], |[read, written], (_, [r, w])| [read + r, written + w]);
+                io_counters(processes).fold([0, 0], |[read, written], (_, [r, w])| [read + r, written + w]);
             let gpu = gpus.used(rank.gpus);
             let used = wire::Used {
                 cpu_ms,
@@ -697,7 +697,7 @@ impl Ranks {
             rank.forgotten.get_or_insert_with(Instant::now);
         }
         if !self.map.values().any(|rank| rank.key.job == key.job && !rank.is_over()) {
-            self.shadows.left(key.job, order.job_over);
+            self.shadows.attempt_ended(key.job, order.job_over);
         }
         self.sweep();
     }
@@ -745,7 +745,7 @@ impl Ranks {
             return;
         }
         for key in gone {
-            if let Err(e) = trace::keep(&self.state_dir, key, &self.clock) {
+            if let Err(e) = trace::save(&self.state_dir, key, &self.clock) {
                 tracing::warn!(rank = %key, error = %e, "cannot save the rank's trace");
             }
             if let Some(rank) = self.map.remove(&key)

@@ -1,14 +1,14 @@
-//! Signals that a job's owner asks for: at once, or before the job's time limit.
+//! Signals requested by a job's owner, either immediately or before the time limit.
 
 use crate::files::{Process, Warning};
 use crate::sys;
 use firefly_proto::scheduler::{JobSpec, Receivers};
 use rustix::process::{Pid, Signal, getpgid};
 
-/// A program that has less time left than its warning asks for gets this long to set up its handler.
+/// If the warning is already due at the start, the program gets this long to install its handler.
 const SETUP_MS: u64 = 30_000;
 
-/// When an attempt that may run for `left_ms` is warned.
+/// The warning signal for an attempt that may run for `left_ms`.
 pub(crate) fn warning(spec: &JobSpec, left_ms: u64) -> Option<Warning> {
     let after_ms = match left_ms.saturating_sub(spec.warn_before_ms) {
         0 => SETUP_MS.min(left_ms / 2),
@@ -18,27 +18,27 @@ pub(crate) fn warning(spec: &JobSpec, left_ms: u64) -> Option<Warning> {
     (spec.warn_signal > 0 && left_ms > 0).then_some(warning)
 }
 
-/// Signals processes of the rank whose first one is `first`.
+/// Signals the processes of the rank whose first process is `first`.
 pub(crate) fn send(first: Process, batch: bool, number: u32, receivers: Receivers) {
     let signal = i32::try_from(number).ok().and_then(Signal::from_named_raw);
     let Some(signal) = signal.filter(|_| sys::exists(first)) else { return };
-    // In a batch job the first process is the hub or a host, which must not get it. Of its children the script is in
-    // its group, and each command of `srun` leads a group of its own.
+    // In a batch job the first process is the hub or a host, which must not be signalled. The
+    // script is its child in the same process group, and each `srun` command leads its own group.
     let (scripts, commands) = if batch {
         let group = |pid: i32| getpgid(Some(Pid::from_raw(pid)?)).ok();
         sys::children_of(first.pid).into_iter().partition(|child| group(*child) == Pid::from_raw(first.pid))
     } else {
         (vec![first.pid], vec![first.pid])
     };
-    let alone = |pid: i32| sys::signal(sys::identify(pid), signal);
+    let signal_one = |pid: i32| sys::signal(sys::identify(pid), signal);
     match receivers {
         Receivers::Commands => commands.into_iter().for_each(|leader| sys::signal_group(leader, signal)),
-        Receivers::Script => scripts.into_iter().for_each(alone),
+        Receivers::Script => scripts.into_iter().for_each(signal_one),
         Receivers::ScriptAndChildren => {
             for script in scripts {
                 let below = sys::descendants(script.cast_unsigned());
-                alone(script);
-                below.into_iter().map(u32::cast_signed).for_each(alone);
+                signal_one(script);
+                below.into_iter().map(u32::cast_signed).for_each(signal_one);
             }
         }
     }
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_warning_comes_so_long_before_the_limit_and_never_with_the_start() {
+    fn warning_precedes_the_limit_but_never_comes_at_the_start() {
         let spec = JobSpec { warn_signal: 10, warn_before_ms: 90_000, ..JobSpec::default() };
         let after = |left_ms| warning(&spec, left_ms).map(|warning| warning.after_ms);
         assert_eq!(

@@ -87,7 +87,7 @@ pub(crate) async fn attach(
         spine: config.place.spine.clone(),
         leaf: config.place.leaf.clone(),
         can_suspend: true,
-        tmp_bytes: ranks.tmp.room(),
+        tmp_bytes: ranks.tmp.capacity(),
         last_job_id: ranks.last_job(),
     };
     send(&up, Report::Hello(hello)).await?;
@@ -137,7 +137,7 @@ pub(crate) async fn attach(
                                 // The lease counts from when the ping was sent: the scheduler was
                                 // alive after that, whatever took how long since.
                                 let sent = pings.pop_front().map(|(_, at)| at);
-                                ranks.clock.hear(sent.unwrap_or_default(), now, pong.unix_ns);
+                                ranks.clock.observe(sent.unwrap_or_default(), now, pong.unix_ns);
                                 relay(config, sent.unwrap_or_default());
                             }
                             None
@@ -180,7 +180,7 @@ async fn look_around(up: &mpsc::Sender<wire::AgentReport>, ranks: &mut Ranks) ->
     for report in ranks.used() {
         send(up, Report::Used(report)).await?;
     }
-    if let Some(checks) = ranks.checks.news(&ranks.pulse, &ranks.clock) {
+    if let Some(checks) = ranks.checks.next_report(&ranks.pulse, &ranks.clock) {
         send(up, Report::Checks(checks)).await?;
     }
     for taken in ranks.input_room() {

@@ -1,8 +1,9 @@
-//! What ranks did, for the time line of their job: left by their processes in the node's memory
-//! ([`firefly_types::trace`]), kept on disk for a while after their end, and told on the scheduler's clock.
+//! Rank traces for the job's timeline. Processes record them in shared memory
+//! ([`firefly_types::trace`]). The agent saves them to disk when a rank ends, and converts their
+//! times to the scheduler's clock.
 
+use crate::memory_checkpoints::{MEMORY, prefix};
 use crate::rank::Key;
-use crate::shadow::{MEMORY, prefix};
 use crate::sys::{self, Credentials};
 use firefly_proto::scheduler as wire;
 use firefly_types::trace::{Lane, lanes};
@@ -13,31 +14,31 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// What ended ranks did takes so much of the node's disk; the oldest goes first.
-const MOST_KEPT_BYTES: u64 = 256 << 20;
-/// Events of one rank that are told, so that they fit in one message.
-const MOST_EVENTS: usize = 30_000;
-/// Clocks drift apart by so much at most.
-const DRIFT: f64 = 50e-6;
+/// Disk space for the traces of finished ranks. The oldest are deleted first.
+const MAX_SAVED_BYTES: u64 = 256 << 20;
+/// Maximum events per rank in a report, so that it fits in one message.
+const MAX_EVENTS: usize = 30_000;
+/// Maximum relative clock drift.
+const MAX_DRIFT: f64 = 50e-6;
 
-/// The folder of a rank, while it is here. `key`: the name of its own folder.
-pub(crate) fn folder(state_dir: &Path, key: &str) -> io::Result<PathBuf> {
+/// The trace directory of a running rank. `key` is the name of the rank's state directory.
+pub(crate) fn dir(state_dir: &Path, key: &str) -> io::Result<PathBuf> {
     Ok(Path::new(MEMORY).join(format!("{}{key}", prefix(state_dir)?)))
 }
 
-/// Makes it, for us alone.
+/// Creates the trace directory, accessible only to this process's user.
 pub(crate) fn make(state_dir: &Path, key: &str) -> io::Result<PathBuf> {
-    let folder = folder(state_dir, key)?;
-    fs::DirBuilder::new().mode(0o700).create(&folder)?;
-    Ok(folder)
+    let dir = dir(state_dir, key)?;
+    fs::DirBuilder::new().mode(0o700).create(&dir)?;
+    Ok(dir)
 }
 
-/// Gives it to the rank's user.
-pub(crate) fn hand_over(folder: &Path, user: Option<&Credentials>) -> io::Result<()> {
-    user.map_or(Ok(()), |who| std::os::unix::fs::chown(folder, Some(who.uid), Some(who.gid)))
+/// Transfers ownership of the directory to the rank's user.
+pub(crate) fn hand_over(dir: &Path, user: Option<&Credentials>) -> io::Result<()> {
+    user.map_or(Ok(()), |who| std::os::unix::fs::chown(dir, Some(who.uid), Some(who.gid)))
 }
 
-/// Removes the folders of ranks that are not here.
+/// Removes the trace directories of ranks that are no longer on this node.
 pub(crate) fn sweep(state_dir: &Path, is_here: impl Fn(Key) -> bool) {
     let (Ok(prefix), Ok(entries)) = (prefix(state_dir), fs::read_dir(MEMORY)) else { return };
     for entry in entries.flatten() {
@@ -49,63 +50,69 @@ pub(crate) fn sweep(state_dir: &Path, is_here: impl Fn(Key) -> bool) {
     }
 }
 
-/// By which clocks may differ of which nothing is known: machines of one cluster are set by the same servers.
-const UNKNOWN: Duration = Duration::from_secs(1);
+/// The assumed error of an unmeasured clock. The machines of a cluster use the same time servers.
+const DEFAULT_CLOCK_ERROR: Duration = Duration::from_secs(1);
 
-/// How the scheduler's clock stands to the one that events are taken on.
+/// The offset from the clock of trace events to the scheduler's clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Clock {
-    known: Option<Known>,
+    estimate: Option<Estimate>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Known {
-    /// Its nanoseconds since 1970, less ours since the machine was started.
+struct Estimate {
+    /// The scheduler's Unix time minus our time since boot, in nanoseconds.
     offset: i128,
     error: Duration,
     at: Duration,
 }
 
 impl Clock {
-    /// An answer has come `now` to what was sent at `sent`, and says what time it was there. The quickest ones tell most.
-    pub(crate) fn hear(&mut self, sent: Duration, now: Duration, unix_ns: u64) {
+    /// Records the scheduler's time from the reply to a ping. The shortest round trip gives the
+    /// best estimate.
+    pub(crate) fn observe(&mut self, sent: Duration, now: Duration, unix_ns: u64) {
         let half = now.saturating_sub(sent) / 2;
-        let before = self.known.map(|k| k.error + now.saturating_sub(k.at).mul_f64(DRIFT));
+        let before = self.estimate.map(|k| k.error + now.saturating_sub(k.at).mul_f64(MAX_DRIFT));
         if unix_ns > 0 && before.is_none_or(|before| half < before) {
             let offset = i128::from(unix_ns) - (sent + half).as_nanos().cast_signed();
-            self.known = Some(Known { offset, error: half, at: now });
+            self.estimate = Some(Estimate { offset, error: half, at: now });
         }
     }
 
-    /// Another scheduler may have another clock: its first answer counts more than all before.
-    pub(crate) fn doubt(&mut self) {
-        if let Some(known) = &mut self.known {
-            known.error = UNKNOWN;
+    /// Lets the next reply replace the estimate, because a new leader may have a different clock.
+    pub(crate) fn invalidate(&mut self) {
+        if let Some(estimate) = &mut self.estimate {
+            estimate.error = DEFAULT_CLOCK_ERROR;
         }
     }
 
-    /// What is to be added, and how wrong that may be. Without a word from the scheduler, this machine's own clock counts.
+    /// The offset and its error bound. Without a reply from the scheduler, the local clock is used.
     fn offset(&self) -> (i128, Duration) {
         let now = sys::boottime();
-        match self.known {
-            Some(known) => (known.offset, known.error + now.saturating_sub(known.at).mul_f64(DRIFT)),
-            None => (i128::from(firefly_types::clock::unix_ns()) - now.as_nanos().cast_signed(), UNKNOWN),
+        match self.estimate {
+            Some(estimate) => {
+                (estimate.offset, estimate.error + now.saturating_sub(estimate.at).mul_f64(MAX_DRIFT))
+            }
+            None => (
+                i128::from(firefly_types::clock::unix_ns()) - now.as_nanos().cast_signed(),
+                DEFAULT_CLOCK_ERROR,
+            ),
         }
     }
 
-    /// By how many nanoseconds this machine's clock is behind the scheduler's, and how wrong that may be.
+    /// How far the local clock is behind the scheduler's, in nanoseconds, and the error bound.
     pub(crate) fn behind(&self) -> Option<(i128, Duration)> {
-        self.known?;
+        self.estimate?;
         let (offset, error) = self.offset();
         let here = i128::from(firefly_types::clock::unix_ns()) - sys::boottime().as_nanos().cast_signed();
         Some((offset - here, error))
     }
 
-    fn tell(&self, lanes: Vec<Lane>) -> wire::RankTrace {
+    fn report(&self, lanes: Vec<Lane>) -> wire::RankTrace {
         let (offset, error) = self.offset();
-        let most = MOST_EVENTS / lanes.len().max(1);
+        let max = MAX_EVENTS / lanes.len().max(1);
         let lane = |lane: Lane| {
-            let first = lane.events.len().saturating_sub(most);
+            let first = lane.events.len().saturating_sub(max);
             let events = lane.events.into_iter().skip(first).map(|event| wire::TraceEvent {
                 name: event.name,
                 begin_unix_ns: u64::try_from(i128::from(event.begin) + offset).unwrap_or(0),
@@ -122,11 +129,11 @@ impl Clock {
     }
 }
 
-/// What a rank did, whether it runs or has ended.
-pub(crate) fn tell(state_dir: &Path, order: &wire::TraceRank, clock: &Clock) -> wire::RankTrace {
+/// The trace of a running or finished rank.
+pub(crate) fn report(state_dir: &Path, order: &wire::TraceRank, clock: &Clock) -> wire::RankTrace {
     let key = Key { job: order.job_id, epoch: order.epoch, rank: order.rank }.to_string();
-    let live = folder(state_dir, &key).and_then(|folder| lanes(&folder)).map(|lanes| clock.tell(lanes));
-    let told = live.or_else(|_| {
+    let live = dir(state_dir, &key).and_then(|dir| lanes(&dir)).map(|lanes| clock.report(lanes));
+    let trace = live.or_else(|_| {
         let bytes = fs::read(state_dir.join("traces").join(&key))?;
         wire::RankTrace::decode(&bytes[..]).map_err(io::Error::other)
     });
@@ -138,34 +145,34 @@ pub(crate) fn tell(state_dir: &Path, order: &wire::TraceRank, clock: &Clock) -> 
         wire::RankTrace { missing, ..wire::RankTrace::default() }
     };
     let (job_id, epoch, rank, request) = (order.job_id, order.epoch, order.rank, order.request);
-    wire::RankTrace { job_id, epoch, rank, request, ..told.unwrap_or_else(missing) }
+    wire::RankTrace { job_id, epoch, rank, request, ..trace.unwrap_or_else(missing) }
 }
 
-/// Takes what a rank that has ended did from the node's memory to its disk.
-pub(crate) fn keep(state_dir: &Path, key: Key, clock: &Clock) -> io::Result<()> {
-    let folder = folder(state_dir, &key.to_string())?;
-    let written = match lanes(&folder) {
+/// Moves a finished rank's trace from shared memory to disk.
+pub(crate) fn save(state_dir: &Path, key: Key, clock: &Clock) -> io::Result<()> {
+    let dir = dir(state_dir, &key.to_string())?;
+    let written = match lanes(&dir) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
-        lanes => lanes.and_then(|lanes| write(state_dir, key, &clock.tell(lanes))),
+        lanes => lanes.and_then(|lanes| write(state_dir, key, &clock.report(lanes))),
     };
-    // The memory is given back in any case.
-    fs::remove_dir_all(folder).and(written)
+    // Free the memory even if writing failed.
+    fs::remove_dir_all(dir).and(written)
 }
 
-fn write(state_dir: &Path, key: Key, told: &wire::RankTrace) -> io::Result<()> {
-    let (kept, bytes) = (state_dir.join("traces"), told.encode_to_vec());
+fn write(state_dir: &Path, key: Key, trace: &wire::RankTrace) -> io::Result<()> {
+    let (saved_dir, bytes) = (state_dir.join("traces"), trace.encode_to_vec());
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
-        .create(&kept)
-        .and_then(|()| make_room(&kept, MOST_KEPT_BYTES.saturating_sub(bytes.len() as u64)))
-        .and_then(|()| crate::files::replace(&kept.join(key.to_string()), &bytes, 0o600, false))
+        .create(&saved_dir)
+        .and_then(|()| evict_oldest(&saved_dir, MAX_SAVED_BYTES.saturating_sub(bytes.len() as u64)))
+        .and_then(|()| crate::files::replace(&saved_dir.join(key.to_string()), &bytes, 0o600, false))
 }
 
-/// Removes the oldest files of a folder until the others have no more than `most` bytes.
-fn make_room(folder: &Path, most: u64) -> io::Result<()> {
+/// Removes the oldest files of `folder` until the rest fit in the limit.
+fn evict_oldest(dir: &Path, max: u64) -> io::Result<()> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let meta = entry.metadata()?;
         files.push((meta.modified()?, meta.len(), entry.path()));
@@ -173,7 +180,7 @@ fn make_room(folder: &Path, most: u64) -> io::Result<()> {
     files.sort_unstable();
     let mut all: u64 = files.iter().map(|(_, bytes, _)| bytes).sum();
     for (_, bytes, path) in files {
-        if all <= most {
+        if all <= max {
             break;
         }
         fs::remove_file(path)?;
@@ -190,49 +197,49 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn the_quickest_answer_sets_the_clock_until_it_is_old() {
+    fn the_fastest_reply_sets_the_clock_until_it_drifts() {
         let mut clock = Clock::default();
         let ms = Duration::from_millis;
-        let offset = |clock: &Clock| clock.known.map(|k| k.offset / 1_000_000);
-        clock.hear(ms(1_000), ms(1_010), 5_000_000_000);
+        let offset = |clock: &Clock| clock.estimate.map(|k| k.offset / 1_000_000);
+        clock.observe(ms(1_000), ms(1_010), 5_000_000_000);
         assert_eq!(offset(&clock), Some(3_995));
-        clock.hear(ms(2_000), ms(2_100), 6_000_000_000);
+        clock.observe(ms(2_000), ms(2_100), 6_000_000_000);
         assert_eq!(offset(&clock), Some(3_995), "a slow reply is ignored");
-        clock.hear(ms(3_000), ms(3_002), 7_000_000_000);
+        clock.observe(ms(3_000), ms(3_002), 7_000_000_000);
         assert_eq!(offset(&clock), Some(3_999));
-        clock.hear(ms(4_000), ms(4_000), 0);
+        clock.observe(ms(4_000), ms(4_000), 0);
         assert_eq!(offset(&clock), Some(3_999), "a reply without a time is ignored");
         let later = 1_000 * SECOND;
-        clock.hear(later, later + ms(20), 1_004_009_000_000);
+        clock.observe(later, later + ms(20), 1_004_009_000_000);
         assert_eq!(offset(&clock), Some(3_999), "the old estimate may have drifted as much");
-        clock.hear(later, later + ms(4), 1_004_001_000_000);
+        clock.observe(later, later + ms(4), 1_004_001_000_000);
         assert_eq!(offset(&clock), Some(3_999));
-        clock.hear(2 * later, 2 * later + ms(4), 2_004_012_000_000);
+        clock.observe(2 * later, 2 * later + ms(4), 2_004_012_000_000);
         assert_eq!(offset(&clock), Some(4_010));
-        clock.doubt();
-        clock.hear(2 * later, 2 * later + ms(100), 2_009_050_000_000);
+        clock.invalidate();
+        clock.observe(2 * later, 2 * later + ms(100), 2_009_050_000_000);
         assert_eq!(offset(&clock), Some(9_000), "a new leader's clock replaces the estimate");
     }
 
     #[test]
-    fn what_a_rank_did_is_told_after_its_end_until_others_need_the_room() {
+    fn a_trace_outlives_its_rank_until_evicted() {
         let state = tempfile::tempdir().unwrap();
         let key = Key { job: 3, epoch: 1, rank: 0 };
         let place = make(state.path(), &key.to_string()).unwrap();
         Recorder::create(&place, "steps").unwrap().ended("step 1", SECOND, 7);
         let (order, clock) = (wire::TraceRank { job_id: 3, epoch: 1, rank: 0, request: 9 }, Clock::default());
         let now = sys::unix_ms() * 1_000_000;
-        let live = tell(state.path(), &order, &clock);
+        let live = report(state.path(), &order, &clock);
         let event = &live.lanes[0].events[0];
         assert_eq!((live.request, event.name.as_str(), event.bytes), (9, "step 1", 7));
         assert!((event.begin_unix_ns + event.duration_ns).abs_diff(now) < 5_000_000_000);
         sweep(state.path(), |other| other == key);
-        keep(state.path(), key, &clock).unwrap();
+        save(state.path(), key, &clock).unwrap();
         assert!(!place.exists());
-        let ended = tell(state.path(), &order, &clock);
+        let ended = report(state.path(), &order, &clock);
         assert_eq!(ended.lanes[0].events[0].duration_ns, live.lanes[0].events[0].duration_ns);
-        make_room(&state.path().join("traces"), 0).unwrap();
-        assert!(tell(state.path(), &order, &clock).missing.contains("no longer has the trace"));
+        evict_oldest(&state.path().join("traces"), 0).unwrap();
+        assert!(report(state.path(), &order, &clock).missing.contains("no longer has the trace"));
         let lost = make(state.path(), "j4.a1.r0").unwrap();
         sweep(state.path(), |_| false);
         assert!(!lost.exists());

@@ -1,41 +1,42 @@
-//! What a job may use of its node, in the kernel's words.
+//! A job's resource limits on one node, and their translation to cgroup settings.
 
 use firefly_types::ByteSize;
 use serde::{Deserialize, Serialize};
 
-/// Of the kernel's two kinds of groups.
+/// The cgroup version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Version {
-    /// A tree for each controller.
+    /// One hierarchy per controller.
     One,
-    /// One tree for all.
+    /// One unified hierarchy.
     Two,
 }
 
-/// What a job may use on this node.
+/// A job's resource limits on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Limits {
-    /// 0: it has asked for none, and gets what there is.
+    /// 0 means unlimited.
     pub(crate) memory_bytes: u64,
-    /// Those that it has when all are busy; idle ones it may use besides.
+    /// The job's CPU share under contention. It may also use idle cores.
     pub(crate) cores: u32,
-    /// With threads. 0: any number.
+    /// Includes threads. 0 means unlimited.
     pub(crate) processes: u32,
 }
 
-/// A file of a group, and what to write there.
+/// A cgroup file and the value to write to it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Setting {
     pub(crate) controller: &'static str,
     pub(crate) file: &'static str,
     pub(crate) value: String,
-    /// Kernels without swap have no such file.
+    /// The file may be missing, as on kernels without swap.
     pub(crate) is_optional: bool,
 }
 
 impl Limits {
-    /// What holds a job to them: Documentation/admin-guide of the kernel, cgroup-v1 and cgroup-v2.
+    /// The settings that enforce these limits. See cgroup-v1 and cgroup-v2 in the kernel's
+    /// Documentation/admin-guide.
     pub(crate) fn settings(&self, version: Version) -> Vec<Setting> {
         let set = |controller, file, value: u64| Setting {
             controller,
@@ -46,14 +47,14 @@ impl Limits {
         let cores = u64::from(self.cores.max(1));
         let mut settings = vec![match version {
             Version::One => set("cpu", "cpu.shares", (cores * 1024).min(262_144)),
-            // So that 1000 cores still are more than 999.
+            // The factor keeps weights distinct up to 1000 cores.
             Version::Two => set("cpu", "cpu.weight", (cores * 10).min(10_000)),
         }];
         if self.processes > 0 {
             settings.push(set("pids", "pids.max", self.processes.into()));
         }
         if self.memory_bytes > 0 {
-            // A job that swaps is slow for no reason that its user sees: it is not given swap in place of memory.
+            // Swap is disabled, because a swapping job is slow for no reason that its user can see.
             let (memory, swap, swapped) = match version {
                 Version::One => ("memory.limit_in_bytes", "memory.memsw.limit_in_bytes", self.memory_bytes),
                 Version::Two => ("memory.max", "memory.swap.max", 0),
@@ -64,7 +65,7 @@ impl Limits {
         settings
     }
 
-    /// Why the kernel has ended processes of a job that had taken `used` bytes of memory.
+    /// The message for a job whose processes were OOM-killed after using `used` bytes.
     pub(crate) fn out_of_memory(&self, used: u64) -> String {
         let used = ByteSize(used);
         match self.memory_bytes {
@@ -72,18 +73,18 @@ impl Limits {
                 "out of memory: the node ran out of memory; the job used {used} and has no \
                  memory limit"
             ),
-            asked => {
+            requested => {
                 format!(
                     "out of memory: the job used {used} on this node and requested {}; \
                      request more with --memory",
-                    ByteSize(asked)
+                    ByteSize(requested)
                 )
             }
         }
     }
 }
 
-/// A number from a file with a name and a number in each line.
+/// Looks up `name` in a file of `name value` lines.
 pub(crate) fn number(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok())
 }
@@ -97,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_written_as_each_version_wants_them() {
+    fn limits_map_to_v1_and_v2_files() {
         let limits = Limits { memory_bytes: 1 << 30, cores: 4, processes: 100 };
         let gib = || (1_u64 << 30).to_string();
         let one = [
@@ -117,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asked_for_no_memory_is_not_limited() {
+    fn no_memory_request_means_no_limit() {
         for version in [Version::One, Version::Two] {
             let files = written(Limits::default(), version);
             assert!(files.iter().all(|(file, _)| file.starts_with("cpu.")), "{files:?}");
@@ -126,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reason_has_both_amounts() {
+    fn oom_message_has_usage_and_limit() {
         let limits = Limits { memory_bytes: 64 << 20, ..Limits::default() };
         let reason = limits.out_of_memory(63 << 20);
         assert_eq!(

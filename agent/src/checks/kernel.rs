@@ -1,16 +1,16 @@
-//! What the kernel's messages say of the machine.
+//! Classification of kernel log messages.
 
 use super::State;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Xids after which a GPU computes no more until it is reset, by NVIDIA's catalogue of health checks.
-const BROKEN: [u32; 11] = [46, 48, 62, 64, 79, 95, 119, 120, 140, 143, 158];
-/// Xids that programs cause by their own faults.
-const PROGRAMS: [u32; 4] = [13, 31, 43, 45];
+/// Xids after which a GPU needs a reset, according to NVIDIA's health check catalogue.
+const FATAL_XIDS: [u32; 11] = [46, 48, 62, 64, 79, 95, 119, 120, 140, 143, 158];
+/// Xids caused by application errors.
+const APPLICATION_XIDS: [u32; 4] = [13, 31, 43, 45];
 
-/// Which check a message is of, how bad it is, and what must be in it.
-const SIGNS: &[(&str, State, &[&str])] = &[
+/// The check, the severity, and the substrings that a message must contain.
+const PATTERNS: &[(&str, State, &[&str])] = &[
     ("memory-errors", State::Critical, &["EDAC", " UE "]),
     ("memory-errors", State::Warning, &["Memory failure: 0x"]),
     ("machine-check", State::Warning, &["[Hardware Error]"]),
@@ -26,18 +26,19 @@ const SIGNS: &[(&str, State, &[&str])] = &[
     ("link-flaps", State::Warning, &["Link is Down"]),
     ("link-flaps", State::Warning, &["Link down"]),
     ("hung-tasks", State::Warning, &["INFO: task ", " blocked for more than "]),
-    // Of a job that wants more than it asked for the kernel says "Memory cgroup out of memory".
+    // A job that exceeds its own limit is logged as "Memory cgroup out of memory" and does not
+    // match.
     ("node-memory", State::Warning, &["Out of memory: Killed process "]),
 ];
 
-/// A record of /dev/kmsg: Documentation/ABI/testing/dev-kmsg of the kernel.
+/// A /dev/kmsg record. See the kernel's Documentation/ABI/testing/dev-kmsg.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Record {
-    /// They are numbered from the start of the machine on.
+    /// Sequence number since boot.
     pub(crate) number: u64,
-    /// Since the start of the machine.
+    /// Time since boot.
     pub(crate) at: Duration,
-    /// `None`: it is not the kernel's own.
+    /// `None` if user space wrote the record.
     pub(crate) text: Option<String>,
 }
 
@@ -48,24 +49,24 @@ impl Record {
         let mut prefix = prefix.split(',').map(str::parse::<u64>);
         let mut next = || prefix.next()?.ok();
         let (priority, number, at) = (next()?, next()?, Duration::from_micros(next()?));
-        // Facility 0 is the kernel; what programs write there has another one.
+        // Facility 0 is the kernel. User space cannot write with it.
         let text = (priority >> 3 == 0).then(|| super::clean(text.lines().next().unwrap_or_default()));
         Some(Self { number, at, text })
     }
 }
 
-/// All checks that go by messages.
+/// The names of all checks based on kernel messages.
 pub(crate) fn names() -> BTreeSet<&'static str> {
-    SIGNS.iter().map(|(check, ..)| *check).chain(["gpu-errors", "gpu-switch"]).collect()
+    PATTERNS.iter().map(|(check, ..)| *check).chain(["gpu-errors", "gpu-switch"]).collect()
 }
 
-/// What a message says, if it is of interest: which check, and how bad it is.
-pub(crate) fn judge(text: &str) -> Option<(&'static str, State)> {
+/// The check and the severity of a message, if it is relevant.
+pub(crate) fn classify(text: &str) -> Option<(&'static str, State)> {
     if let Some(xid) = text.split_once("NVRM: Xid ").map(|(_, rest)| rest) {
         let code: u32 = number_after(xid)?;
         return match code {
-            _ if BROKEN.contains(&code) => Some(("gpu-errors", State::Critical)),
-            _ if PROGRAMS.contains(&code) => None,
+            _ if FATAL_XIDS.contains(&code) => Some(("gpu-errors", State::Critical)),
+            _ if APPLICATION_XIDS.contains(&code) => None,
             _ => Some(("gpu-errors", State::Warning)),
         };
     }
@@ -73,11 +74,11 @@ pub(crate) fn judge(text: &str) -> Option<(&'static str, State)> {
         let is_fatal = sxid.split(", ").nth(1) == Some("Fatal");
         return Some(("gpu-switch", if is_fatal { State::Critical } else { State::Warning }));
     }
-    let is_meant = |(_, _, parts): &&(_, _, &[&str])| parts.iter().all(|part| text.contains(part));
-    SIGNS.iter().find(is_meant).map(|(check, state, _)| (*check, *state))
+    let matches = |(_, _, parts): &&(_, _, &[&str])| parts.iter().all(|part| text.contains(part));
+    PATTERNS.iter().find(matches).map(|(check, state, _)| (*check, *state))
 }
 
-/// Of `(PCI:0000:b9:00): 79, pid=…`.
+/// Parses the code from `(PCI:0000:b9:00): 79, pid=…`.
 fn number_after(text: &str) -> Option<u32> {
     let (_, rest) = text.split_once("): ")?;
     rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
@@ -89,18 +90,18 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_record_is_the_kernels_or_a_programs() {
+    fn user_space_records_are_ignored() {
         let kernels = Record::parse(b"3,160,424069,-;nvme nvme0: odd\n DEVICE=b259:0\n");
         let at = Duration::from_micros(424_069);
         assert_eq!(kernels, Some(Record { number: 160, at, text: Some("nvme nvme0: odd".into()) }));
-        // Somebody writes to /dev/kmsg what looks like a broken GPU.
+        // A GPU failure forged by writing to /dev/kmsg.
         let fake = Record::parse(b"12,7,1,-;NVRM: Xid (PCI:0000:b9:00): 79, fake\n").unwrap();
         assert_eq!((fake.number, fake.text), (7, None));
         assert_eq!(Record::parse(b"no record"), None);
     }
 
     #[test]
-    fn messages_are_judged() {
+    fn messages_are_classified() {
         let critical = |check| Some((check, State::Critical));
         let warning = |check| Some((check, State::Warning));
         for (text, wanted) in [
@@ -120,17 +121,17 @@ mod tests {
             ("Memory cgroup out of memory: Killed process 3 (python)", None),
             ("hub: port 3(p13) entered disabled state", None),
         ] {
-            assert_eq!(judge(text), wanted, "{text}");
+            assert_eq!(classify(text), wanted, "{text}");
         }
     }
 
     proptest! {
         #[test]
-        fn any_bytes_do_no_harm(bytes in proptest::collection::vec(any::<u8>(), 0..80), text in "(NVRM: Xid |: SXid [(]|[(): ,0-9a]){0,12}") {
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80), text in "(NVRM: Xid |: SXid [(]|[(): ,0-9a]){0,12}") {
             if let Some(text) = Record::parse(&bytes).and_then(|record| record.text) {
-                let _ = judge(&text);
+                let _ = classify(&text);
             }
-            let _ = judge(&text);
+            let _ = classify(&text);
         }
     }
 }

@@ -1,56 +1,56 @@
-//! The agent looks after its node: what the kernel says, memory, disk, clock, network, mounts, processes that cannot be
-//! ended, and programs of the site's own.
-//!
-//! What figures and messages mean is decided in [`kernel`] and [`readings`], without looking at anything. Only what
-//! surely makes jobs fail is critical: the scheduler gives such a node no work until the same check has passed.
+//! Node health checks: kernel log, memory, disk, clock, network, mounts, unkillable processes and
+//! site plugins.
+//! [`kernel`] and [`readings`] classify messages and measurements without doing I/O. A result is
+//! critical only if jobs are certain to fail. The scheduler then cordons the node until the same
+//! check passes.
 
+mod checker;
 mod kernel;
 mod plugins;
 mod readings;
-mod rounds;
-mod teller;
+mod reporter;
 
+pub(crate) use checker::{HealthChecker, mounted};
 use firefly_metrics::{Sample, names};
 use firefly_types::lock;
-pub(crate) use rounds::{Rounds, mounted};
+pub(crate) use reporter::HealthReporter;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
-pub(crate) use teller::Teller;
 
-/// Most characters of a text that tells what is wrong.
-const EVIDENCE: usize = 200;
+/// Maximum length of a problem description, in characters.
+const MAX_EVIDENCE_CHARS: usize = 200;
 
-/// What a check comes to.
+/// The severity of a check result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum State {
-    /// Nothing is wrong.
+    /// Healthy.
     #[default]
     Ok,
-    /// The check itself does not work.
+    /// The check itself failed.
     Unknown,
-    /// Somebody should look.
+    /// An operator should investigate.
     Warning,
-    /// Jobs fail here.
+    /// Jobs fail on this node.
     Critical,
 }
 
 impl State {
-    /// As it is told to the scheduler.
+    /// The name sent to the scheduler.
     pub(crate) fn word(self) -> &'static str {
         ["ok", "unknown", "warning", "critical"][self as usize]
     }
 }
 
-/// What a check has found.
+/// The result of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Verdict {
+pub(crate) struct CheckResult {
     pub(crate) state: State,
     pub(crate) evidence: String,
 }
 
-impl Verdict {
+impl CheckResult {
     pub(crate) fn ok() -> Self {
         Self::default()
     }
@@ -68,47 +68,47 @@ impl Verdict {
     }
 }
 
-/// A verdict, and since when a check has come to it.
+/// A check result, and the time at which its state began.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Known {
-    pub(crate) verdict: Verdict,
+pub(crate) struct TimedResult {
+    pub(crate) result: CheckResult,
     pub(crate) since_unix_ms: u64,
 }
 
-/// What each check has found last.
+/// The latest result of each check.
 #[derive(Debug, Default)]
-pub(crate) struct Board(Mutex<BTreeMap<String, Known>>);
+pub(crate) struct CheckResults(Mutex<BTreeMap<String, TimedResult>>);
 
-impl Board {
-    /// `unix_ms`: when what it tells of began, if that is news.
-    pub(crate) fn set(&self, check: &str, verdict: Verdict, unix_ms: u64) {
+impl CheckResults {
+    /// Records a result. `unix_ms` is its start time, used only if the state has changed.
+    pub(crate) fn set(&self, check: &str, result: CheckResult, unix_ms: u64) {
         let mut all = lock(&self.0);
         match all.get_mut(check) {
-            Some(known) if known.verdict.state == verdict.state => known.verdict = verdict,
-            _ => _ = all.insert(check.to_owned(), Known { verdict, since_unix_ms: unix_ms }),
+            Some(known) if known.result.state == result.state => known.result = result,
+            _ => _ = all.insert(check.to_owned(), TimedResult { result, since_unix_ms: unix_ms }),
         }
     }
 
-    /// A check is not made any more.
+    /// Removes a check that no longer runs.
     pub(crate) fn remove(&self, check: &str) {
         lock(&self.0).remove(check);
     }
 
-    pub(crate) fn all(&self) -> BTreeMap<String, Known> {
+    pub(crate) fn all(&self) -> BTreeMap<String, TimedResult> {
         lock(&self.0).clone()
     }
 
     pub(crate) fn samples(&self) -> Vec<Sample> {
-        let sample = |(check, known): (String, Known)| {
-            names::CHECK.is(&[&check], f64::from(known.verdict.state as u8))
+        let sample = |(check, known): (String, TimedResult)| {
+            names::CHECK.is(&[&check], f64::from(known.result.state as u8))
         };
         self.all().into_iter().map(sample).collect()
     }
 }
 
-/// A text of the kernel's or a program's as one line for people.
+/// Reduces text from the kernel or a plugin to one printable line.
 pub(crate) fn clean(text: &str) -> String {
-    text.chars().filter(|c| !c.is_control()).take(EVIDENCE).collect::<String>().trim().to_owned()
+    text.chars().filter(|c| !c.is_control()).take(MAX_EVIDENCE_CHARS).collect::<String>().trim().to_owned()
 }
 
 #[cfg(test)]
@@ -116,14 +116,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_is_as_old_as_its_first_sight() {
-        let board = Board::default();
-        for (verdict, at) in [(Verdict::ok(), 1), (Verdict::critical("a"), 2), (Verdict::critical("b"), 3)] {
-            board.set("disk", verdict, at);
+    fn a_state_keeps_its_start_time() {
+        let results = CheckResults::default();
+        for (result, at) in
+            [(CheckResult::ok(), 1), (CheckResult::critical("a"), 2), (CheckResult::critical("b"), 3)]
+        {
+            results.set("disk", result, at);
         }
-        let known = board.all().remove("disk").unwrap();
-        assert_eq!((known.verdict.evidence.as_str(), known.since_unix_ms), ("b", 2));
-        assert!(board.samples().contains(&names::CHECK.is(&["disk"], 3.0)));
+        let known = results.all().remove("disk").unwrap();
+        assert_eq!((known.result.evidence.as_str(), known.since_unix_ms), ("b", 2));
+        assert!(results.samples().contains(&names::CHECK.is(&["disk"], 3.0)));
         assert_eq!(clean("a\u{1b}[31m\tb\n"), "a[31mb");
         assert_eq!(State::Critical.word(), "critical");
     }

@@ -136,7 +136,7 @@ impl Ear {
 
     /// Passes on what is new. Steps alone wait a little unless `all` is wanted. Returns whether the
     /// agent should look.
-    pub(crate) fn pass_on(&mut self, all: bool) -> io::Result<bool> {
+    pub(crate) fn forward(&mut self, all: bool) -> io::Result<bool> {
         if self.said == self.written {
             return Ok(false);
         }
@@ -184,9 +184,9 @@ mod tests {
         assert_eq!(ear.said.saved, saved);
         assert!(say(&mut ear, &"x".repeat(5_000))[0].contains("dropped"));
         assert!(say(&mut ear, "step 9\n").is_empty());
-        assert!(ear.pass_on(true).unwrap());
+        assert!(ear.forward(true).unwrap());
         assert_eq!(files::read::<Said>(&dir.path().join("said.json")).unwrap().unwrap(), ear.said);
-        assert!(!ear.pass_on(true).unwrap(), "nothing new");
+        assert!(!ear.forward(true).unwrap(), "nothing new");
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Standard input of a rank, and its terminal. The agent appends what comes to a file in the rank's folder; from
-//! there the shim gives it to the program, as fast as that reads.
+//! A rank's standard input and terminal size. The agent appends incoming data to a file in the
+//! rank's directory, and the shim forwards it as fast as the program reads.
 
 use crate::sys;
 use rustix::fs::FallocateFlags;
@@ -9,28 +9,29 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Names in the rank's folder: what came, how much of it was read, how much there is in all, and the terminal's size.
+/// Files in the rank's directory: the data, the bytes consumed, the total length, and the terminal
+/// size.
 pub(crate) const DATA: &str = "input";
 pub(crate) const READ: &str = "input.read";
 pub(crate) const END: &str = "input.end";
 pub(crate) const SIZE: &str = "input.size";
-/// End of input, as a terminal has it.
+/// The terminal's end-of-file character.
 const END_OF_TEXT: &[u8] = b"\x04";
 
-/// The way to the program.
-pub(crate) struct Feed {
+/// Forwards input to the program.
+pub(crate) struct InputForwarder {
     dir: PathBuf,
-    /// The pipe, or the terminal; none once all has gone through it.
+    /// The pipe or terminal. `None` once all input has been forwarded.
     program: Option<File>,
     terminal: bool,
     data: Option<File>,
     at: u64,
-    /// The program does not read now.
+    /// The last write would have blocked.
     full: bool,
     size: String,
 }
 
-impl Feed {
+impl InputForwarder {
     pub(crate) fn new(dir: &Path, program: OwnedFd, terminal: bool) -> io::Result<Self> {
         sys::set_nonblocking(&program)?;
         let program = Some(program.into());
@@ -45,13 +46,13 @@ impl Feed {
         })
     }
 
-    /// To wait for, while the program does not read.
+    /// The file to poll while the program is not reading.
     pub(crate) fn blocked(&self) -> Option<&File> {
         self.program.as_ref().filter(|_| self.full)
     }
 
-    /// Passes on what there is. True: the agent may send more.
-    pub(crate) fn pass_on(&mut self) -> io::Result<bool> {
+    /// Forwards the available input. Returns true if the agent may send more.
+    pub(crate) fn forward(&mut self) -> io::Result<bool> {
         let Some(program) = &mut self.program else { return Ok(false) };
         if self.terminal
             && let Ok(size) = fs::read_to_string(self.dir.join(SIZE))
@@ -66,7 +67,7 @@ impl Feed {
         if self.data.is_none() {
             self.data = File::open(self.dir.join(DATA)).ok();
         }
-        // Looked at first: after it nothing more is appended.
+        // Read before the data, because nothing is appended once this file exists.
         let end: Option<u64> =
             fs::read_to_string(self.dir.join(END)).ok().and_then(|end| end.trim().parse().ok());
         let (before, mut buffer) = (self.at, [0; 64 << 10]);
@@ -84,7 +85,7 @@ impl Feed {
                     self.full = true;
                     break;
                 }
-                // It reads no more: what comes is for nobody.
+                // The program has closed its input, so the rest is discarded.
                 Err(_) => {
                     self.at = data.metadata()?.len();
                     closed = true;
@@ -93,7 +94,8 @@ impl Feed {
             }
         }
         if self.at > before {
-            // What was read needs no room; where the file system cannot do that, it goes with the folder.
+            // Free the disk space of consumed input. Without hole punching, it is freed with the
+            // directory.
             if let Some(data) = &self.data {
                 let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
                 let _ = rustix::fs::fallocate(data, flags, before, self.at - before);

@@ -1,11 +1,11 @@
 //! Starting the user's command.
 
 use super::ear::Ear;
-use super::meter::Meter;
+use super::meter::IoMeter;
 use super::{Child, Output};
-use crate::cgroup::{self, Cell};
+use crate::cgroup::{self, RankCgroup};
 use crate::files::{self, Prepare, Start};
-use crate::{shadow, sys, user};
+use crate::{memory_checkpoints, sys, user};
 use firefly_types::STATE;
 use std::collections::BTreeMap;
 use std::ffi::CString;
@@ -128,12 +128,12 @@ pub(crate) fn spawn(prepare: &Prepare, start: &Start, dir: &Path) -> Result<Chil
     }
     let state = dir.ancestors().nth(2).unwrap_or(dir);
     // Without shared memory there is nothing to tell of.
-    if let Ok(folder) = shadow::folder(state, prepare.job) {
+    if let Ok(folder) = memory_checkpoints::dir(state, prepare.job) {
         env.insert("FIREFLY_SHADOW".to_owned(), folder.display().to_string());
     }
     let key = dir.file_name().unwrap_or_default().to_string_lossy();
     // Nor is there where the memory is full.
-    let meter = Meter::open(state, &key, credentials.as_ref()).ok().map(|(folder, meter)| {
+    let meter = IoMeter::open(state, &key, credentials.as_ref()).ok().map(|(folder, meter)| {
         env.insert(firefly_types::trace::FOLDER.to_owned(), folder.display().to_string());
         meter
     });
@@ -178,15 +178,15 @@ pub(crate) fn spawn(prepare: &Prepare, start: &Start, dir: &Path) -> Result<Chil
             command.stdout(Stdio::piped()).stderr(Stdio::piped());
         }
     }
-    let doors = prepare.cell.as_ref().map(Cell::doors).transpose();
-    let doors =
-        doors.map_err(|e| fail(126, format!("cannot open the job's cgroup: {e}")))?.unwrap_or_default();
+    let procs_files = prepare.cell.as_ref().map(RankCgroup::procs_files).transpose();
+    let procs_files =
+        procs_files.map_err(|e| fail(126, format!("cannot open the job's cgroup: {e}")))?.unwrap_or_default();
     let tmp = prepare.tmp.as_ref().map(|folder| CString::new(folder.as_os_str().as_encoded_bytes()));
     let tmp = tmp.transpose().map_err(|_| fail(126, "the name of the job's /tmp contains a NUL".into()))?;
     // SAFETY: all make only async-signal-safe system calls, on memory prepared before the fork.
     unsafe {
         command.pre_exec(move || {
-            cgroup::enter(&doors)?;
+            cgroup::enter(&procs_files)?;
             if let Some(tmp) = &tmp {
                 sys::show_as_tmp(tmp)?;
             }

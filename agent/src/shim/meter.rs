@@ -1,4 +1,4 @@
-//! How much a rank's processes read and write, second by second, for the time line of its job.
+//! Per-second I/O rates of a rank's processes, for the job's timeline.
 
 use crate::sys::{self, Credentials};
 use crate::trace;
@@ -8,48 +8,48 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-const EVERY: Duration = Duration::from_secs(1);
-/// Less is not worth a line.
-const LEAST_BYTES: u64 = 64 << 10;
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Smaller amounts are not recorded.
+const MIN_BYTES: u64 = 64 << 10;
 
-/// Bytes that a process has read and written by system calls, whatever it read from.
-pub(crate) type Moved = [u64; 2];
+/// The bytes that a process has read and written through system calls, on any kind of file.
+pub(crate) type IoCounters = [u64; 2];
 
-/// Looks at the processes below the shim.
-pub(crate) struct Meter {
+/// Samples the shim's descendants.
+pub(crate) struct IoMeter {
     recorder: Recorder,
-    before: HashMap<u32, Moved>,
+    before: HashMap<u32, IoCounters>,
     at: Instant,
 }
 
-impl Meter {
-    /// Makes the folder for what the rank does, in which this is the first lane: once the user has it, we write no new
-    /// file there.
+impl IoMeter {
+    /// Creates the rank's trace directory with the meter's track. The track comes first, because
+    /// the shim must not create files in a directory that the user owns.
     pub(crate) fn open(
         state_dir: &Path,
         key: &str,
         user: Option<&Credentials>,
     ) -> io::Result<(PathBuf, Self)> {
-        let folder = trace::make(state_dir, key)?;
-        let recorder = Recorder::create(&folder, RATES)?;
-        trace::hand_over(&folder, user)?;
-        Ok((folder, Self { recorder, before: HashMap::new(), at: Instant::now() }))
+        let dir = trace::make(state_dir, key)?;
+        let recorder = Recorder::create(&dir, RATES)?;
+        trace::hand_over(&dir, user)?;
+        Ok((dir, Self { recorder, before: HashMap::new(), at: Instant::now() }))
     }
 
-    /// Looks, if it is time to.
-    pub(crate) fn look(&mut self) {
+    /// Takes a sample if one is due.
+    pub(crate) fn sample(&mut self) {
         let took = self.at.elapsed();
-        if took < EVERY {
+        if took < SAMPLE_INTERVAL {
             return;
         }
         self.at = Instant::now();
-        let now: HashMap<u32, Moved> = moved_by(sys::descendants(std::process::id())).collect();
+        let now: HashMap<u32, IoCounters> = io_counters(sys::descendants(std::process::id())).collect();
         for (i, name) in ["read", "written"].into_iter().enumerate() {
-            let bytes = now.iter().map(|(pid, moved)| {
-                moved[i].saturating_sub(self.before.get(pid).map_or(0, |before| before[i]))
+            let bytes = now.iter().map(|(pid, counters)| {
+                counters[i].saturating_sub(self.before.get(pid).map_or(0, |before| before[i]))
             });
             let bytes: u64 = bytes.sum();
-            if bytes >= LEAST_BYTES {
+            if bytes >= MIN_BYTES {
                 self.recorder.ended(name, took, bytes);
             }
         }
@@ -58,16 +58,16 @@ impl Meter {
     }
 }
 
-/// What each of these processes has read and written.
-pub(crate) fn moved_by(processes: Vec<u32>) -> impl Iterator<Item = (u32, Moved)> {
+/// The I/O counters of each process.
+pub(crate) fn io_counters(processes: Vec<u32>) -> impl Iterator<Item = (u32, IoCounters)> {
     processes.into_iter().filter_map(|pid| {
         let text = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
-        Some((pid, moved(&text)))
+        Some((pid, parse_counters(&text)))
     })
 }
 
-/// Of the text of `/proc/PID/io`.
-fn moved(text: &str) -> Moved {
+/// Parses the contents of `/proc/PID/io`.
+fn parse_counters(text: &str) -> IoCounters {
     ["rchar: ", "wchar: "].map(|name| {
         text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap_or_default()
     })
@@ -78,8 +78,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_numbers_are_found() {
-        assert_eq!(moved("rchar: 12\nwchar: 3\nsyscr: 4\nread_bytes: 5\n"), [12, 3]);
-        assert_eq!(moved(""), [0, 0]);
+    fn parses_proc_io() {
+        assert_eq!(parse_counters("rchar: 12\nwchar: 3\nsyscr: 4\nread_bytes: 5\n"), [12, 3]);
+        assert_eq!(parse_counters(""), [0, 0]);
     }
 }

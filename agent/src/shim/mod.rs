@@ -1,27 +1,27 @@
 //! The shim: one small process per rank, in a session of its own. It holds the rank at the
 //! barrier, runs it, keeps its output and records its end. One thread, one poll loop.
 
-mod copy;
 mod ear;
 pub(crate) mod input;
 mod launch;
 mod meter;
 mod output;
+mod output_file;
 pub(crate) mod port;
 mod slurm;
 
-use crate::cgroup::Cell;
+use crate::cgroup::RankCgroup;
 use crate::files::{self, Prepare, Start, State, Status, Stop};
 use crate::spool::Writer;
 use crate::{signals, sys, user};
-use copy::Copy;
-pub(crate) use copy::file_name;
 use ear::Ear;
 use firefly_proto::scheduler::Receivers;
 pub(crate) use launch::error_in;
-use meter::Meter;
-pub(crate) use meter::moved_by;
+use meter::IoMeter;
+pub(crate) use meter::io_counters;
 use output::{Pipe, now_lines};
+use output_file::OutputFile;
+pub(crate) use output_file::file_name;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, Signal, WaitOptions, wait};
 use std::ffi::OsString;
@@ -85,11 +85,11 @@ struct Shim {
     stdout: Option<Pipe>,
     stderr: Option<Pipe>,
     /// Files of the job's own for both.
-    copies: [Option<Copy>; 2],
+    copies: [Option<OutputFile>; 2],
     claim: Option<port::Claim>,
     ear: Option<Ear>,
-    meter: Option<Meter>,
-    feed: Option<input::Feed>,
+    meter: Option<IoMeter>,
+    feed: Option<input::InputForwarder>,
     /// When the rank must be gone.
     deadline: Option<Instant>,
     /// When it is warned of its job's time limit.
@@ -182,7 +182,7 @@ impl Shim {
             self.pump();
             self.pass_input_on();
             self.listen(false);
-            self.meter.iter_mut().for_each(Meter::look);
+            self.meter.iter_mut().for_each(IoMeter::sample);
             if self.status.state == State::Prepared {
                 if let Some(detail) = self.stop_detail.take() {
                     let detail = if detail.is_empty() { "stopped before it started".into() } else { detail };
@@ -219,8 +219,8 @@ impl Shim {
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         let who = user::credentials(&self.prepare)?;
         let open = |pattern: &str| {
-            let name = copy::file_name(pattern, &self.prepare, host.trim());
-            Copy::open(name, *epoch == 1 && !append, who.clone())
+            let name = output_file::file_name(pattern, &self.prepare, host.trim());
+            OutputFile::open(name, *epoch == 1 && !append, who.clone())
         };
         let both = if output.is_empty() { None } else { Some(open(output)?) };
         let errors = if error.is_empty() || error == output { both.clone() } else { Some(open(error)?) };
@@ -235,7 +235,7 @@ impl Shim {
             fds.push(PollFd::new(pipe.file(), PollFlags::IN));
         }
         fds.extend(self.ear.iter().map(|ear| PollFd::new(ear.file(), PollFlags::IN)));
-        let feed = self.feed.as_ref().and_then(input::Feed::blocked);
+        let feed = self.feed.as_ref().and_then(input::InputForwarder::blocked);
         fds.extend(feed.map(|program| PollFd::new(program, PollFlags::OUT)));
         let timeout = rustix::event::Timespec { tv_sec: 0, tv_nsec: TICK.subsec_nanos().into() };
         match poll(&mut fds, Some(&timeout)) {
@@ -270,7 +270,8 @@ impl Shim {
                     }
                 }
                 let terminal = self.prepare.terminal.is_some();
-                self.feed = child.input.map(|fd| input::Feed::new(&self.dir, fd, terminal)).transpose()?;
+                self.feed =
+                    child.input.map(|fd| input::InputForwarder::new(&self.dir, fd, terminal)).transpose()?;
                 self.publish()?;
                 Ok(true)
             }
@@ -336,7 +337,7 @@ impl Shim {
         for complaint in ear.listen() {
             self.log.append(&now_lines(&complaint, true));
         }
-        match ear.pass_on(all) {
+        match ear.forward(all) {
             Ok(true) => files::ring(&self.state_dir.join("wake")),
             Ok(false) => {}
             Err(e) => firefly_types::eprintln!("cannot forward the rank's status reports: {e}"),
@@ -345,7 +346,7 @@ impl Shim {
 
     /// Gives the rank what it may read.
     fn pass_input_on(&mut self) {
-        match self.feed.as_mut().map(input::Feed::pass_on) {
+        match self.feed.as_mut().map(input::InputForwarder::forward) {
             Some(Ok(true)) => files::ring(&self.state_dir.join("wake")),
             Some(Err(e)) => firefly_types::eprintln!("cannot forward the rank's input: {e}"),
             Some(Ok(false)) | None => {}
@@ -362,7 +363,7 @@ impl Shim {
                 *slot = None;
             }
         }
-        for complaint in self.copies.iter().flatten().filter_map(Copy::complaint) {
+        for complaint in self.copies.iter().flatten().filter_map(OutputFile::take_error) {
             lines.extend(now_lines(&complaint, true));
         }
         if !lines.is_empty() {
@@ -373,7 +374,8 @@ impl Shim {
 
     /// After the end: what is left in the pipes.
     fn drain(&mut self) {
-        let flush = |copies: &[Option<Copy>; 2]| copies.iter().flatten().for_each(|copy| copy.flush(COPY));
+        let flush =
+            |copies: &[Option<OutputFile>; 2]| copies.iter().flatten().for_each(|copy| copy.flush(COPY));
         flush(&self.copies);
         let until = Instant::now() + DRAIN;
         while (self.stdout.is_some() || self.stderr.is_some()) && Instant::now() < until {
@@ -387,7 +389,7 @@ impl Shim {
             pipe.flush(&mut lines);
         }
         flush(&self.copies);
-        for complaint in self.copies.iter().flatten().filter_map(Copy::complaint) {
+        for complaint in self.copies.iter().flatten().filter_map(OutputFile::take_error) {
             lines.extend(now_lines(&complaint, true));
         }
         self.log.append(&lines);
@@ -434,7 +436,8 @@ impl Shim {
         loop {
             self.signal_all(Signal::KILL);
             let _ = self.reap();
-            let is_empty = sys::children().is_empty() && self.prepare.cell.as_ref().is_none_or(Cell::kill);
+            let is_empty =
+                sys::children().is_empty() && self.prepare.cell.as_ref().is_none_or(RankCgroup::kill);
             if is_empty || Instant::now() > until {
                 return;
             }
@@ -454,12 +457,12 @@ impl Shim {
         if let Some((code, signal)) = exit {
             (self.status.exit_code, self.status.signal) = (code, signal);
         }
-        let starved = self.prepare.cell.as_ref().and_then(Cell::out_of_memory);
+        let starved = self.prepare.cell.as_ref().and_then(RankCgroup::out_of_memory);
         if let Some(reason) = &starved {
             // Also where the program has gone on without what the kernel ended.
             self.log.append(&now_lines(reason, true));
         }
-        self.prepare.cell.iter().for_each(Cell::remove);
+        self.prepare.cell.iter().for_each(RankCgroup::remove);
         self.status.state = State::Exited;
         (self.status.cpu_ms, self.status.most_memory_bytes) = sys::used_by_children();
         // Mounts and the network go before the shim gets its SIGTERM, and a rank that needs them fails first.
@@ -498,7 +501,7 @@ fn name(signal: i32) -> &'static str {
 pub(crate) struct Child {
     pid: i32,
     ear: Option<Ear>,
-    meter: Option<Meter>,
+    meter: Option<IoMeter>,
     input: Option<OwnedFd>,
     output: Output,
 }

@@ -1,6 +1,6 @@
 //! Output of a rank, cut into lines.
 
-use super::copy::Copy;
+use super::output_file::OutputFile;
 use crate::spool::{Line, MOST_LINE_BYTES};
 use crate::sys;
 use std::fs::File;
@@ -19,20 +19,20 @@ pub(crate) struct Pipe {
     stderr: bool,
     partial: Vec<u8>,
     since: Instant,
-    copy: Option<Copy>,
+    copy: Option<OutputFile>,
     /// It is a terminal: somebody reads along, and every byte matters.
     raw: bool,
 }
 
 impl Pipe {
     /// `copy`: also gets all of it.
-    pub(crate) fn new(fd: OwnedFd, stderr: bool, copy: Option<Copy>) -> io::Result<Self> {
+    pub(crate) fn new(fd: OwnedFd, stderr: bool, copy: Option<OutputFile>) -> io::Result<Self> {
         sys::set_nonblocking(&fd)?;
         Ok(Self { file: fd.into(), stderr, partial: Vec::new(), since: Instant::now(), copy, raw: false })
     }
 
     /// The other end of a rank's terminal.
-    pub(crate) fn terminal(fd: OwnedFd, copy: Option<Copy>) -> io::Result<Self> {
+    pub(crate) fn terminal(fd: OwnedFd, copy: Option<OutputFile>) -> io::Result<Self> {
         Ok(Self { raw: true, ..Self::new(fd, false, copy)? })
     }
 
@@ -42,7 +42,7 @@ impl Pipe {
 
     /// Whether there is room for more; a rank that writes faster than its file takes it has to wait.
     pub(crate) fn is_ready(&self) -> bool {
-        self.copy.as_ref().is_none_or(Copy::is_ready)
+        self.copy.as_ref().is_none_or(OutputFile::is_ready)
     }
 
     /// Takes what is there. False at the end of the pipe.

@@ -1,11 +1,11 @@
-//! Slurm's variables, for jobs that were submitted its way.
+//! Slurm's environment variables, for jobs submitted through the Slurm commands.
 
 use crate::files::{Prepare, Start};
 
-/// Names and values.
+/// The variables' names and values.
 pub(crate) fn variables(prepare: &Prepare, start: &Start) -> Vec<(&'static str, String)> {
-    let (nodes, each) = (prepare.nodes, prepare.local_world_size);
-    let cores = prepare.cores / each.max(1);
+    let (nodes, ranks_per_node) = (prepare.nodes, prepare.local_world_size);
+    let cores = prepare.cores / ranks_per_node.max(1);
     let on_each = |count: u32| if nodes > 1 { format!("{count}(x{nodes})") } else { count.to_string() };
     let mut all = vec![
         ("SLURM_JOB_ID", prepare.job.to_string()),
@@ -23,18 +23,18 @@ pub(crate) fn variables(prepare: &Prepare, start: &Start) -> Vec<(&'static str, 
         ("SLURM_NODELIST", start.hosts.join(",")),
         ("SLURM_NTASKS", prepare.world_size.to_string()),
         ("SLURM_NPROCS", prepare.world_size.to_string()),
-        ("SLURM_NTASKS_PER_NODE", each.to_string()),
-        ("SLURM_TASKS_PER_NODE", on_each(each)),
+        ("SLURM_NTASKS_PER_NODE", ranks_per_node.to_string()),
+        ("SLURM_TASKS_PER_NODE", on_each(ranks_per_node)),
         ("SLURM_PROCID", prepare.rank.to_string()),
         ("SLURM_LOCALID", prepare.local_rank.to_string()),
         ("SLURM_NODEID", prepare.node_rank.to_string()),
         ("SLURM_RESTART_COUNT", prepare.restart_count.to_string()),
-        ("SLURM_CPUS_ON_NODE", prepare.cores.max(each).to_string()),
-        ("SLURM_JOB_CPUS_PER_NODE", on_each(prepare.cores.max(each))),
+        ("SLURM_CPUS_ON_NODE", prepare.cores.max(ranks_per_node).to_string()),
+        ("SLURM_JOB_CPUS_PER_NODE", on_each(prepare.cores.max(ranks_per_node))),
         ("SLURM_LAUNCH_NODE_IPADDR", start.master_address.clone()),
     ];
     all.extend(start.hosts.get(prepare.node_rank as usize).map(|host| ("SLURMD_NODENAME", host.clone())));
-    // By this one programs tell that `srun` has started them; in a script, its `srun` sets it.
+    // Programs use this variable to detect `srun`. In a batch script, the script's `srun` sets it.
     if !prepare.batch {
         all.push(("SLURM_STEP_NODELIST", start.hosts.join(",")));
     }
@@ -67,7 +67,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn a_job_finds_its_node_its_share_and_the_ends_of_its_array() {
+    fn variables_describe_node_resources_and_array_bounds() {
         let prepare = Prepare {
             nodes: 2,
             node_rank: 1,

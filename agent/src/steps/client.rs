@@ -1,8 +1,8 @@
-//! `srun` in a batch script: asks for processes of the job, runs a command in them, and is to the script as if the
-//! command ran here.
+//! `srun` inside a batch script. It requests ranks from the hub, runs a command on them, and
+//! forwards input, output and signals as if the command ran locally.
 
-use super::wire::{self, Ended, Frame, Granted, Run, Say};
-use super::{Place, STEP_ID, Want, environment};
+use super::wire::{self, Ended, Frame, Granted, Message, Run};
+use super::{JobContext, STEP_ID, Want, environment};
 use crate::files::Prepare;
 use crate::shim::file_name;
 use rustix::process::Signal;
@@ -16,87 +16,87 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// Input that was sent and not read yet by the slowest process.
-const MOST_INPUT: u64 = 1 << 20;
-/// Pieces of output that wait for this process to write them; then the command waits.
-const MOST_WAITING: usize = 64;
-/// An unfinished line (a prompt, a progress bar) is shown after this time.
-const PARTIAL: Duration = Duration::from_millis(500);
-/// As a shell tells of a program that wrote to a closed pipe.
+/// Maximum input sent but not yet read by the slowest task.
+const MAX_UNREAD_INPUT: u64 = 1 << 20;
+/// Maximum queued output frames. Beyond it the command blocks.
+const MAX_QUEUED_FRAMES: usize = 64;
+/// An unterminated line (a prompt or a progress bar) is shown after this time.
+const PARTIAL_LINE_DELAY: Duration = Duration::from_millis(500);
+/// The shell's exit code for a program killed by SIGPIPE.
 const BROKEN_PIPE: i32 = 128 + libc::SIGPIPE;
 
-/// A command for processes of the job that this process belongs to.
+/// A command to run on ranks of the current job.
 #[derive(Clone, Debug, Default)]
 pub struct Step {
     /// Program and arguments.
     pub command: Vec<String>,
-    /// Folder to run in; empty: this one.
+    /// The working directory. Empty means the current one.
     pub directory: String,
-    /// The environment that it shall have; what differs between processes is seen to.
+    /// The command's environment. Per-task variables are set automatically.
     pub env: BTreeMap<String, String>,
-    /// Which processes.
+    /// The requested ranks.
     pub want: Want,
-    /// Put the number of the process before each line.
+    /// Whether to prefix each line with the task number.
     pub label: bool,
-    /// The end of one with another code than 0 ends all.
+    /// Whether a non-zero exit of one task terminates all tasks.
     pub kill_on_bad_exit: bool,
-    /// There is standard input to pass on.
+    /// Whether to forward standard input.
     pub input: bool,
-    /// Files for output and errors, with Slurm's signs.
+    /// The output file, with Slurm's filename placeholders.
     pub output: Option<String>,
-    /// The same for errors; else they go where the output goes.
+    /// The error file. By default, errors go to the same place as output.
     pub error: Option<String>,
 }
 
 /// Runs the command; returns the highest exit code of its processes.
 pub async fn run_step(mut step: Step) -> io::Result<i32> {
-    let mut place = Place::find_out()?;
-    if place.own.contains_key(STEP_ID) {
-        // Its own process is busy with the command that calls it.
+    let mut context = JobContext::from_env()?;
+    if context.own.contains_key(STEP_ID) {
+        // A nested step must overlap, because the calling step holds this rank.
         step.want.overlap = true;
     }
-    // Closed when we end, however that comes: then the processes are free for other steps.
-    let mut desk = wire::connect(&place.hub, &place.secret).await.map_err(|e| {
-        io::Error::new(e.kind(), format!("cannot connect to the job's batch script at {}: {e}", place.hub))
+    // This connection closes however `srun` exits, which releases the ranks for other steps.
+    let mut hub = wire::connect(&context.hub, &context.secret).await.map_err(|e| {
+        io::Error::new(e.kind(), format!("cannot connect to the job's batch script at {}: {e}", context.hub))
     })?;
-    wire::write(&mut desk, &Say::Ask(step.want.clone()).into()).await?;
+    wire::write(&mut hub, &Message::Ask(step.want.clone()).into()).await?;
     let granted = loop {
-        match wire::read(&mut desk).await? {
-            Some(Frame::Say(say)) => match *say {
-                Say::Granted(granted) => break granted,
-                Say::Waits(why) => firefly_types::eprintln!("srun: waiting: {why}"),
-                Say::Refused(why) => return Err(io::Error::new(io::ErrorKind::InvalidInput, why)),
+        match wire::read(&mut hub).await? {
+            Some(Frame::Message(message)) => match *message {
+                Message::Granted(granted) => break granted,
+                Message::Waits(why) => firefly_types::eprintln!("srun: waiting: {why}"),
+                Message::Refused(why) => return Err(io::Error::new(io::ErrorKind::InvalidInput, why)),
                 _ => {}
             },
             _ => return Err(io::Error::other("the job's batch script has ended")),
         }
     };
     if let Some(file) = std::env::var_os("TORCHELASTIC_ERROR_FILE") {
-        // The script has gone on after what failed before.
+        // The script has continued, so an earlier step's failure is no longer relevant.
         let _ = std::fs::remove_file(file);
     }
-    let mut screen = Screen::open(&step, &granted, &place)?;
-    let env = environment::sent(std::mem::take(&mut step.env), &granted.given);
-    place.own.clear();
-    let result = follow(&step, &granted, env, &place, &mut screen).await;
+    let mut console = OutputWriter::open(&step, &granted, &context)?;
+    let env = environment::sent(std::mem::take(&mut step.env), &granted.launcher_env);
+    context.own.clear();
+    let result = follow(&step, &granted, env, &context, &mut console).await;
     match result {
         Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Ok(BROKEN_PIPE),
         other => other,
     }
 }
 
-/// What processes say: a frame, or the end of the connection.
-type News = (usize, Option<Frame>);
+/// A task's index and its next frame, or `None` when its connection closes.
+type TaskEvent = (usize, Option<Frame>);
 
 async fn follow(
     step: &Step,
     granted: &Granted,
     env: BTreeMap<String, String>,
-    place: &Place,
-    screen: &mut Screen,
+    context: &JobContext,
+    console: &mut OutputWriter,
 ) -> io::Result<i32> {
     let count = granted.ranks.len();
-    let (news, mut inbox) = mpsc::channel::<News>(MOST_WAITING);
+    let (events, mut inbox) = mpsc::channel::<TaskEvent>(MAX_QUEUED_FRAMES);
     let mut connections = JoinSet::new();
     let mut orders = Vec::with_capacity(count);
     let directory = match step.directory.as_str() {
@@ -115,12 +115,12 @@ async fn follow(
         let (sender, outbox) = mpsc::unbounded_channel();
         orders.push(sender);
         let run = Run { task: u32::try_from(task).unwrap_or(0), ..run.clone() };
-        connections.spawn(talk(place.clone(), *rank, run, outbox, news.clone()));
+        connections.spawn(relay(context.clone(), *rank, run, outbox, events.clone()));
     }
-    drop(news);
-    let tell = |say: Say| {
-        let frame = Frame::from(say);
-        // One that has ended needs to hear nothing.
+    drop(events);
+    let broadcast = |message: Message| {
+        let frame = Frame::from(message);
+        // Sending fails only for tasks that have ended.
         orders.iter().for_each(|order| drop(order.send(frame.clone())));
     };
     let mut signals = Signals::new()?;
@@ -128,27 +128,27 @@ async fn follow(
     let mut ended = vec![false; count];
     let mut highest = 0;
     let mut ending = false;
-    let mut partial = tokio::time::interval(PARTIAL);
+    let mut partial = tokio::time::interval(PARTIAL_LINE_DELAY);
     while ended.contains(&false) {
         let end = tokio::select! {
             event = inbox.recv() => {
                 let Some((task, frame)) = event else { break };
                 match frame {
                     Some(Frame::Output(bytes)) => {
-                        screen.write(task, false, &bytes)?;
+                        console.write(task, false, &bytes)?;
                         None
                     }
                     Some(Frame::Errors(bytes)) => {
-                        screen.write(task, true, &bytes)?;
+                        console.write(task, true, &bytes)?;
                         None
                     }
-                    Some(Frame::Say(say)) => match *say {
-                        Say::Read(read) => {
+                    Some(Frame::Message(message)) => match *message {
+                        Message::Read(read) => {
                             input.read[task] = read;
                             None
                         }
-                        Say::Ended(end) => {
-                            screen.flush(task)?;
+                        Message::Ended(end) => {
+                            console.flush(task)?;
                             ended[task] = true;
                             input.read[task] = u64::MAX;
                             Some((task, end))
@@ -166,46 +166,46 @@ async fn follow(
                 }
             }
             number = signals.next() => {
-                tell(Say::Signal(number));
+                broadcast(Message::Signal(number));
                 ending |= number == libc::SIGTERM;
                 None
             }
             more = input.next() => {
                 match more {
                     Some(bytes) => orders.iter().for_each(|order| drop(order.send(Frame::Input(bytes.clone())))),
-                    None => tell(Say::InputEnd),
+                    None => broadcast(Message::InputEnd),
                 }
                 None
             }
             _ = partial.tick() => {
-                screen.show_partial()?;
+                console.show_partial()?;
                 None
             }
         };
         let Some((task, end)) = end.filter(|(_, end)| end.code != 0) else { continue };
         if ending {
-            // By us, or by a signal that we were sent; then its code is as good as any.
+            // The step is being terminated, so this exit code counts only if there is no other.
             highest = if highest == 0 { end.code } else { highest };
             continue;
         }
         highest = highest.max(end.code);
-        let what = told(&end);
-        // Whoever works with a process that was killed would wait for it for ever.
+        let what = describe_exit(&end);
+        // The peers of a killed task would wait for it forever.
         ending = ended.contains(&false) && (end.signal.is_some() || step.kill_on_bad_exit);
         let others = if ending { "; terminating the other processes" } else { "" };
-        let text = format!("process {task} on {} {what}", screen.host(task));
+        let text = format!("process {task} on {} {what}", console.host(task));
         firefly_types::eprintln!("srun: {text}{others}");
-        leave_word(&text);
+        write_error_file(&text);
         if ending {
-            tell(Say::Signal(libc::SIGTERM));
+            broadcast(Message::Signal(libc::SIGTERM));
         }
     }
-    (0..count).try_for_each(|task| screen.flush(task))?;
+    (0..count).try_for_each(|task| console.flush(task))?;
     Ok(highest)
 }
 
-/// How a process ended, for people.
-fn told(end: &Ended) -> String {
+/// Describes how a task ended.
+fn describe_exit(end: &Ended) -> String {
     let detail = if end.detail.is_empty() { String::new() } else { format!(": {}", end.detail) };
     match end.signal {
         Some(0) => format!("was lost{detail}"),
@@ -218,29 +218,29 @@ fn told(end: &Ended) -> String {
     }
 }
 
-/// Tells the job, too, in the way of torch's elastic agent: if the script fails for it, that is the reason.
-fn leave_word(text: &str) {
+/// Writes torch elastic's error file, which becomes the job's failure reason if the script fails.
+fn write_error_file(text: &str) {
     if let Some(file) = std::env::var_os("TORCHELASTIC_ERROR_FILE")
         && let Ok(mut file) = File::create_new(file)
     {
-        // The job's log has it in any case.
+        // The job log has the message even if this fails.
         let _ = write!(file, "{}", serde_json::json!({ "message": text }));
     }
 }
 
-/// One process: brings it its command and all that follows, and passes on what it says.
-async fn talk(
-    place: Place,
+/// Relays one task's connection: sends the command and later frames, and forwards the replies.
+async fn relay(
+    context: JobContext,
     rank: u32,
     run: Run,
     mut orders: mpsc::UnboundedReceiver<Frame>,
-    news: mpsc::Sender<News>,
+    events: mpsc::Sender<TaskEvent>,
 ) {
     let task = run.task as usize;
     let begin = async {
-        let mut stream = wire::connect(&place.hub, &place.secret).await?;
-        wire::write(&mut stream, &Say::Take(rank).into()).await?;
-        wire::write(&mut stream, &Say::Run(run).into()).await?;
+        let mut stream = wire::connect(&context.hub, &context.secret).await?;
+        wire::write(&mut stream, &Message::Take(rank).into()).await?;
+        wire::write(&mut stream, &Message::Run(run).into()).await?;
         Ok::<_, io::Error>(stream)
     };
     if let Ok(stream) = begin.await {
@@ -251,20 +251,20 @@ async fn talk(
                     return;
                 }
             }
-            // Kept open: its end would be the order to end.
+            // Keep the connection open, because closing it terminates the command.
             std::future::pending::<()>().await;
         });
         while let Ok(Some(frame)) = wire::read(&mut from).await {
-            if news.send((task, Some(frame))).await.is_err() {
+            if events.send((task, Some(frame))).await.is_err() {
                 break;
             }
         }
         writer.abort();
     }
-    let _ = news.send((task, None)).await;
+    let _ = events.send((task, None)).await;
 }
 
-/// Signals that are passed on.
+/// The signals that are forwarded.
 struct Signals([(i32, tokio::signal::unix::Signal); 4]);
 
 impl Signals {
@@ -289,7 +289,7 @@ impl Signals {
     }
 }
 
-/// Standard input, which all processes get.
+/// Standard input, which is sent to all tasks.
 struct Input {
     source: mpsc::Receiver<Vec<u8>>,
     sent: u64,
@@ -301,7 +301,7 @@ impl Input {
     fn new(open: bool, processes: usize) -> Self {
         let (pieces, source) = mpsc::channel(1);
         if open {
-            // Reading cannot be given up, so it has a thread that may stay behind.
+            // A blocking read cannot be cancelled, so it runs on a detached thread.
             std::thread::spawn(move || {
                 let mut buffer = [0; 32 << 10];
                 loop {
@@ -317,10 +317,11 @@ impl Input {
         Self { source, sent: 0, read: vec![0; processes], open }
     }
 
-    /// The next piece once everybody has read enough of those before; `None`: the end. Then never again.
+    /// The next block, once every task has read enough. Returns `None` once at end of input, and
+    /// never completes afterwards.
     async fn next(&mut self) -> Option<Vec<u8>> {
         let slowest = self.read.iter().min().copied().unwrap_or(0);
-        if !self.open || self.sent.saturating_sub(slowest) >= MOST_INPUT {
+        if !self.open || self.sent.saturating_sub(slowest) >= MAX_UNREAD_INPUT {
             return std::future::pending().await;
         }
         let piece = self.source.recv().await;
@@ -330,7 +331,7 @@ impl Input {
     }
 }
 
-/// The file that a pattern with Slurm's signs means for a process of the job that this one belongs to.
+/// Expands Slurm's filename placeholders for a task of the current job.
 pub fn output_name(pattern: &str, task: u32, node: u32, host: &str) -> PathBuf {
     let own = |name: &str| std::env::var(name).unwrap_or_default();
     let number = |name: &str| own(name).parse::<u64>().ok();
@@ -347,28 +348,29 @@ pub fn output_name(pattern: &str, task: u32, node: u32, host: &str) -> PathBuf {
     file_name(pattern, &names, host)
 }
 
-/// Where the output goes: whole lines of one process at a time.
-struct Screen {
+/// The output writer. It writes complete lines, so that tasks do not interleave within a line.
+struct OutputWriter {
     tasks: Vec<Task>,
     label: bool,
 }
 
 struct Task {
     host: String,
-    /// Unfinished lines, whether they have been so for a while, and the files that get them: of output and of errors.
+    /// For output and for errors: the unterminated line, whether it is stale, and the destination
+    /// file.
     lines: [Vec<u8>; 2],
-    old: [bool; 2],
+    stale: [bool; 2],
     files: [Option<Arc<File>>; 2],
 }
 
-impl Screen {
-    fn open(step: &Step, granted: &Granted, place: &Place) -> io::Result<Self> {
-        let hosts = place.own.get("SLURM_JOB_NODELIST").cloned().unwrap_or_default();
+impl OutputWriter {
+    fn open(step: &Step, granted: &Granted, context: &JobContext) -> io::Result<Self> {
+        let hosts = context.own.get("SLURM_JOB_NODELIST").cloned().unwrap_or_default();
         let hosts: Vec<&str> = hosts.split(',').collect();
         let mut opened: BTreeMap<PathBuf, Arc<File>> = BTreeMap::new();
         let mut tasks = Vec::with_capacity(granted.ranks.len());
         for (task, rank) in (0..).zip(&granted.ranks) {
-            let node = rank / granted.each.max(1);
+            let node = rank / granted.ranks_per_node.max(1);
             let host = hosts.get(node as usize).copied().unwrap_or_default().to_owned();
             let mut file = |pattern: &Option<String>| {
                 let Some(pattern) = pattern else { return Ok(None) };
@@ -388,7 +390,7 @@ impl Screen {
             tasks.push(Task {
                 host,
                 lines: [Vec::new(), Vec::new()],
-                old: [false; 2],
+                stale: [false; 2],
                 files: [output, errors],
             });
         }
@@ -402,16 +404,16 @@ impl Screen {
     fn write(&mut self, task: usize, errors: bool, bytes: &[u8]) -> io::Result<()> {
         let end = bytes.iter().rposition(|b| *b == b'\n' || *b == b'\r').map_or(0, |at| at + 1);
         if end > 0 {
-            let mut whole = std::mem::take(&mut self.tasks[task].lines[usize::from(errors)]);
-            whole.extend_from_slice(&bytes[..end]);
-            self.put(task, errors, &whole)?;
+            let mut complete = std::mem::take(&mut self.tasks[task].lines[usize::from(errors)]);
+            complete.extend_from_slice(&bytes[..end]);
+            self.put(task, errors, &complete)?;
         }
         self.tasks[task].lines[usize::from(errors)].extend_from_slice(&bytes[end..]);
-        self.tasks[task].old[usize::from(errors)] = false;
+        self.tasks[task].stale[usize::from(errors)] = false;
         Ok(())
     }
 
-    /// Writes unfinished lines, too.
+    /// Writes the task's unterminated lines.
     fn flush(&mut self, task: usize) -> io::Result<()> {
         for errors in [false, true] {
             let rest = std::mem::take(&mut self.tasks[task].lines[usize::from(errors)]);
@@ -422,11 +424,11 @@ impl Screen {
         Ok(())
     }
 
-    /// Writes unfinished lines that nothing was added to since this was last called.
+    /// Writes the unterminated lines that have not grown since the last call.
     fn show_partial(&mut self) -> io::Result<()> {
         for task in 0..self.tasks.len() {
-            let old = std::mem::replace(&mut self.tasks[task].old, [true; 2]);
-            if old == [true; 2] {
+            let stale = std::mem::replace(&mut self.tasks[task].stale, [true; 2]);
+            if stale == [true; 2] {
                 self.flush(task)?;
             }
         }
@@ -458,8 +460,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_end_is_told_in_words() {
-        let end = |code, signal, detail: &str| told(&Ended { code, signal, detail: detail.into() });
+    fn exit_statuses_are_described() {
+        let end = |code, signal, detail: &str| describe_exit(&Ended { code, signal, detail: detail.into() });
         assert_eq!(end(3, None, "ValueError: no"), "exited with code 3: ValueError: no");
         assert_eq!(end(137, Some(9), ""), "was killed by signal 9 (SIGKILL)");
         assert_eq!(end(1, Some(0), "the connection"), "was lost: the connection");

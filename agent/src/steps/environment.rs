@@ -1,14 +1,13 @@
-//! The environment of a process that `srun` has started. Pure.
-//!
-//! It is the script's, as it is at that moment. What differs between processes is each process's own, and the numbers
-//! that torchrun and Slurm count by are those of the step.
+//! The environment of a task started by `srun`. This module does no I/O.
+//! A task inherits the script's current environment, except for per-rank variables. The rank
+//! numbers and counts of torchrun and Slurm refer to the step.
 
 use super::wire::{Granted, Run};
 use super::{STEP_ID, STEPS};
 use std::collections::BTreeMap;
 
-/// What each process of the job has for itself.
-const OWN: [&str; 11] = [
+/// Variables that each rank keeps from its own environment.
+const PER_RANK: [&str; 11] = [
     "FIREFLY_NODE_ID",
     "FIREFLY_STATUS",
     "FIREFLY_CONTROL",
@@ -21,54 +20,50 @@ const OWN: [&str; 11] = [
     "SLURMD_NODENAME",
     STEPS,
 ];
-/// What the launcher gives and a script may change for all.
-pub(super) const CHANGEABLE: [&str; 4] =
+/// Variables that the launcher sets and that a script may override for all tasks.
+pub(super) const OVERRIDABLE: [&str; 4] =
     ["MASTER_ADDR", "MASTER_PORT", "CUDA_VISIBLE_DEVICES", firefly_types::STATE];
 
-/// Stands in a path that is sent for the sender's folder of commands.
+/// Placeholder in a transmitted `PATH` for the rank's directory of Slurm commands.
 const COMMANDS: &str = "@COMMANDS@";
 
-/// The folder of Slurm's commands, by the process's `FIREFLY_STATUS`.
+/// The directory of Slurm commands, given the rank's `FIREFLY_STATUS`.
 pub(super) fn commands(status: &str) -> String {
     format!("{status}/bin")
 }
 
 fn in_path(env: &mut BTreeMap<String, String>, from: &str, to: &str) {
     if let Some(path) = env.get_mut("PATH") {
-        *path = path
-            .split(':')
-            .map(|folder| if folder == from { to } else { folder })
-            .collect::<Vec<_>>()
-            .join(":");
+        *path = path.split(':').map(|dir| if dir == from { to } else { dir }).collect::<Vec<_>>().join(":");
     }
 }
 
-/// What `srun` sends along of its own environment.
+/// The part of its environment that `srun` sends to tasks.
 pub(super) fn sent(
     mut env: BTreeMap<String, String>,
-    given: &BTreeMap<String, String>,
+    launcher_env: &BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
     if let Some(status) = env.get("FIREFLY_STATUS").cloned() {
         in_path(&mut env, &commands(&status), COMMANDS);
     }
     env.retain(|name, value| {
-        let is_unchanged = CHANGEABLE.contains(&name.as_str()) && given.get(name) == Some(&*value);
-        !OWN.contains(&name.as_str()) && !is_unchanged
+        let is_unchanged = OVERRIDABLE.contains(&name.as_str()) && launcher_env.get(name) == Some(&*value);
+        !PER_RANK.contains(&name.as_str()) && !is_unchanged
     });
     env
 }
 
-/// The environment of the process that `own` is from.
+/// The environment of a task, given the environment of the rank that runs it.
 pub(super) fn of_task(run: &Run, own: &BTreeMap<String, String>) -> BTreeMap<String, String> {
-    let Granted { step, ranks, each, address, port, .. } = &run.step;
+    let Granted { step, ranks, ranks_per_node, address, port, .. } = &run.step;
     let mut env = run.env.clone();
-    for name in OWN {
+    for name in PER_RANK {
         env.extend(own.get(name).map(|value| (name.to_owned(), value.clone())));
     }
     if let Some(status) = own.get("FIREFLY_STATUS") {
         in_path(&mut env, COMMANDS, &commands(status));
     }
-    let node = |rank: u32| rank / (*each).max(1);
+    let node = |rank: u32| rank / (*ranks_per_node).max(1);
     let mine = ranks.get(run.task as usize).copied().unwrap_or(0);
     let mut nodes: Vec<(u32, u32)> = Vec::new();
     for rank in ranks {
@@ -105,7 +100,7 @@ pub(super) fn of_task(run: &Run, own: &BTreeMap<String, String>) -> BTreeMap<Str
     ] {
         env.extend(names.iter().map(|name| ((*name).to_owned(), value.clone())));
     }
-    // What the script has not changed.
+    // Defaults for variables that the script has not overridden.
     for (name, value) in [
         ("MASTER_ADDR", Some(address.clone())),
         ("MASTER_PORT", Some(port.to_string())),
@@ -128,9 +123,10 @@ mod tests {
     }
 
     #[test]
-    fn a_process_has_the_scripts_environment_and_its_own_place() {
-        let given = map(&[("MASTER_ADDR", "a"), ("MASTER_PORT", "1"), ("CUDA_VISIBLE_DEVICES", "0,1")]);
-        let mut script = given.clone();
+    fn a_task_inherits_the_script_environment_except_per_rank_variables() {
+        let launcher_env =
+            map(&[("MASTER_ADDR", "a"), ("MASTER_PORT", "1"), ("CUDA_VISIBLE_DEVICES", "0,1")]);
+        let mut script = launcher_env.clone();
         script.extend(map(&[
             ("LR", "3"),
             ("RANK", "0"),
@@ -142,12 +138,12 @@ mod tests {
         let step = Granted {
             step: 4,
             ranks: vec![1, 2, 3],
-            each: 2,
+            ranks_per_node: 2,
             address: "b".into(),
             port: 7,
-            given: given.clone(),
+            launcher_env: launcher_env.clone(),
         };
-        let run = Run { env: sent(script, &given), step, task: 2, ..Run::default() };
+        let run = Run { env: sent(script, &launcher_env), step, task: 2, ..Run::default() };
         let own = map(&[
             ("FIREFLY_CONTROL", "/r3"),
             ("FIREFLY_STATUS", "/r3/status"),

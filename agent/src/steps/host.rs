@@ -1,7 +1,7 @@
-//! A process of the job that waits for what `srun` gives it, and runs that.
+//! The step host: a rank of a batch job that runs the commands that `srun` sends.
 
-use super::wire::{self, Ended, Frame, Run, Say};
-use super::{Place, environment};
+use super::wire::{self, Ended, Frame, Message, Run};
+use super::{JobContext, environment};
 use crate::shim::error_in;
 use crate::sys;
 use rustix::process::Signal;
@@ -18,90 +18,94 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-/// Without the hub for so long, a host gives up; the job's next attempt may have better nodes.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// Between two tries to reach it.
-const AGAIN: Duration = Duration::from_millis(200);
-/// Between SIGTERM and SIGKILL for a command whose `srun` has gone. The job's own grace ends it sooner or not at all.
-const GRACE: Duration = Duration::from_secs(10);
-/// How long output of what a command has left behind is awaited.
-const DRAIN: Duration = Duration::from_millis(500);
+/// A host fails after this time without the hub. The job's next attempt may get better nodes.
+const HUB_TIMEOUT: Duration = Duration::from_secs(120);
+/// The delay between connection attempts.
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
+/// The delay between SIGTERM and SIGKILL for a command whose `srun` has exited. The job's own grace
+/// period may end it sooner.
+const KILL_GRACE: Duration = Duration::from_secs(10);
+/// How long to wait for output from a finished command's background processes.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Waits for commands until the script has ended; returns the exit code.
-pub(super) async fn wait_for_steps(place: Place) -> io::Result<i32> {
-    // For what it runs; without them there is only less to call.
-    let _ = place.commands();
+/// Runs commands until the script has ended, and returns the exit code.
+pub(super) async fn wait_for_steps(context: JobContext) -> io::Result<i32> {
+    // On failure, the commands that run here only lack the Slurm commands.
+    let _ = context.commands();
     let end = Arc::new(watch::channel(false).0);
-    let mut asked = signal(SignalKind::terminate())?;
-    let mut serving = std::pin::pin!(serve(Arc::new(place), end.clone()));
+    let mut sigterm = signal(SignalKind::terminate())?;
+    let mut serving = std::pin::pin!(serve(Arc::new(context), end.clone()));
     loop {
         tokio::select! {
             result = &mut serving => return result.map(|()| 0),
-            // The hub stays until all have ended, and takes what they write: so does this.
-            _ = asked.recv() => drop(end.send_replace(true)),
+            // Keep serving, like the hub, so that terminating commands can still deliver their
+            // output.
+            _ = sigterm.recv() => drop(end.send_replace(true)),
         }
     }
 }
 
-/// Runs commands until the script has ended and none is left. Once `end` is true, those that run are ended.
-pub(super) async fn serve(place: Arc<Place>, end: Arc<watch::Sender<bool>>) -> io::Result<()> {
+/// Runs commands until the script and all commands have ended. Setting `end` terminates running
+/// commands.
+pub(super) async fn serve(context: Arc<JobContext>, end: Arc<watch::Sender<bool>>) -> io::Result<()> {
     let running = Arc::new(watch::channel(0_usize).0);
-    let farewell = offer(&place, &end, &running).await;
+    let connection = offer(&context, &end, &running).await;
     end.send_replace(true);
     let _ = running.subscribe().wait_for(|running| *running == 0).await;
-    // Only now the hub hears that we have gone.
-    farewell.map(drop)
+    // Closing the connection tells the hub that this host has finished.
+    connection.map(drop)
 }
 
-/// Takes one command after the other, each to run beside those before it. Returns with the script's end, and the
-/// connection on which that was said.
+/// Accepts commands and runs them concurrently. When the script ends, returns the connection that
+/// reported it.
 async fn offer(
-    place: &Arc<Place>,
+    context: &Arc<JobContext>,
     end: &Arc<watch::Sender<bool>>,
     running: &Arc<watch::Sender<usize>>,
 ) -> io::Result<Option<TcpStream>> {
-    let mut heard = Instant::now();
+    let mut last_contact = Instant::now();
     loop {
         let next = async {
-            let mut stream = wire::connect(&place.hub, &place.secret).await?;
-            wire::write(&mut stream, &Say::Offer(place.rank).into()).await?;
-            // It may take as long as the script likes; a connection that breaks meanwhile is made anew.
+            let mut stream = wire::connect(&context.hub, &context.secret).await?;
+            wire::write(&mut stream, &Message::Offer(context.rank).into()).await?;
+            // No timeout, because the script may wait any time between steps. A broken connection
+            // is reopened.
             let frame = wire::read(&mut stream).await.unwrap_or(None);
-            heard = Instant::now();
+            last_contact = Instant::now();
             Ok::<_, io::Error>((stream, frame))
         };
         match next.await {
-            Ok((stream, Some(Frame::Say(say)))) => match *say {
-                Say::Over => return Ok(Some(stream)),
-                Say::Run(run) => {
-                    let (place, ending, running) = (place.clone(), end.subscribe(), running.clone());
+            Ok((stream, Some(Frame::Message(message)))) => match *message {
+                Message::Over => return Ok(Some(stream)),
+                Message::Run(run) => {
+                    let (context, ending, running) = (context.clone(), end.subscribe(), running.clone());
                     running.send_modify(|n| *n += 1);
                     tokio::spawn(async move {
-                        attend(run, stream, &place, ending).await;
+                        run_command(run, stream, &context, ending).await;
                         running.send_modify(|n| *n -= 1);
                     });
                 }
                 _ => {}
             },
-            // The hub has gone, and is not awaited by who shall end.
+            // A host that is terminating does not wait for a lost hub.
             Err(_) if *end.borrow() => return Ok(None),
-            Err(e) if heard.elapsed() > PATIENCE => {
+            Err(e) if last_contact.elapsed() > HUB_TIMEOUT => {
                 return Err(io::Error::new(
                     e.kind(),
                     format!(
                         "process {} cannot connect to the job's batch script at {}: {e}",
-                        place.rank, place.hub
+                        context.rank, context.hub
                     ),
                 ));
             }
-            // An `srun` that ended before it said anything, or the hub.
-            Ok(_) | Err(_) => sleep(AGAIN).await,
+            // An `srun` exited before sending its command, or the hub is unreachable.
+            Ok(_) | Err(_) => sleep(RECONNECT_DELAY).await,
         }
     }
 }
 
-/// Runs one command and tells its `srun` all about it.
-async fn attend(run: Run, stream: TcpStream, place: &Place, ending: watch::Receiver<bool>) {
+/// Runs one command, and sends its output and exit status to its `srun`.
+async fn run_command(run: Run, stream: TcpStream, context: &JobContext, ending: watch::Receiver<bool>) {
     let (mut from, mut to) = stream.into_split();
     let (frames, mut outbox) = mpsc::channel::<Frame>(8);
     let sender = tokio::spawn(async move {
@@ -112,46 +116,46 @@ async fn attend(run: Run, stream: TcpStream, place: &Place, ending: watch::Recei
         }
         let _ = to.shutdown().await;
     });
-    let ended = match spawn(&run, place) {
+    let ended = match spawn(&run, context) {
         Ok(mut child) => {
             let (orders, inbox) = mpsc::channel(8);
             let listener = tokio::spawn(async move {
-                // The sender of orders goes with the connection: that is the order to end.
+                // A closed connection drops the sender, which terminates the command.
                 while let Ok(Some(frame)) = wire::read(&mut from).await {
                     if orders.send(frame).await.is_err() {
                         return;
                     }
                 }
             });
-            let ended = look_after(&mut child, inbox, &frames, ending).await;
+            let ended = supervise(&mut child, inbox, &frames, ending).await;
             listener.abort();
-            let detail = place.own.get("TORCHELASTIC_ERROR_FILE").filter(|_| ended.code != 0);
+            let detail = context.own.get("TORCHELASTIC_ERROR_FILE").filter(|_| ended.code != 0);
             Ended { detail: detail.and_then(|file| error_in(Path::new(file))).unwrap_or_default(), ..ended }
         }
         Err((code, detail)) => Ended { code, signal: None, detail },
     };
-    let _ = frames.send(Say::Ended(ended).into()).await;
+    let _ = frames.send(Message::Ended(ended).into()).await;
     drop(frames);
     let _ = sender.await;
 }
 
-fn spawn(run: &Run, place: &Place) -> Result<Child, (i32, String)> {
+fn spawn(run: &Run, context: &JobContext) -> Result<Child, (i32, String)> {
     let (program, arguments) = run.command.split_first().ok_or((127, "the command is empty".to_owned()))?;
     if !Path::new(&run.directory).is_dir() {
         return Err((126, format!("the working directory {} does not exist on this node", run.directory)));
     }
-    if let Some(file) = place.own.get("TORCHELASTIC_ERROR_FILE") {
-        // Of a command before; there is none mostly.
+    if let Some(file) = context.own.get("TORCHELASTIC_ERROR_FILE") {
+        // Remove the error file of an earlier command, if there is one.
         let _ = std::fs::remove_file(file);
     }
     let mut command = Command::new(program);
     command
         .args(arguments)
         .env_clear()
-        .envs(environment::of_task(run, &place.own))
+        .envs(environment::of_task(run, &context.own))
         .current_dir(&run.directory);
     command.stdin(if run.input { Stdio::piped() } else { Stdio::null() });
-    // A group of its own, so that it can be ended with all that it starts.
+    // A separate process group, so that signals also reach its children.
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
     command.spawn().map_err(|e| {
         let code = if e.kind() == io::ErrorKind::NotFound { 127 } else { 126 };
@@ -159,8 +163,8 @@ fn spawn(run: &Run, place: &Place) -> Result<Child, (i32, String)> {
     })
 }
 
-/// Looks after a command until it has ended, and nothing of it is left.
-async fn look_after(
+/// Supervises a command until it exits, then kills the rest of its process group.
+async fn supervise(
     child: &mut Child,
     mut orders: mpsc::Receiver<Frame>,
     frames: &mpsc::Sender<Frame>,
@@ -175,14 +179,14 @@ async fn look_after(
     if let Some(pipe) = child.stderr.take() {
         output.spawn(pump(pipe, frames.clone(), Frame::Errors, is_over));
     }
-    // Bounded by what `srun` sends before it hears that it was read.
+    // Bounded by `srun`, which limits unacknowledged input.
     let (sender, bytes) = mpsc::unbounded_channel();
     let mut input = Some(sender);
     let feed = child.stdin.take().map(|pipe| tokio::spawn(feed(pipe, bytes, frames.clone())));
-    // Once asked to end, it is not asked again: programs take a second SIGTERM for impatience.
+    // SIGTERM is sent only once, because many programs abort on a second one.
     let mut deadline = None;
-    let mut asked = false;
-    let mut alone = false;
+    let mut sigterm = false;
+    let mut is_disconnected = false;
     let status = loop {
         let overdue = async move {
             match deadline {
@@ -190,7 +194,7 @@ async fn look_after(
                 None => std::future::pending().await,
             }
         };
-        let told_to_end = async { drop(ending.wait_for(|end| *end).await) };
+        let end_requested = async { drop(ending.wait_for(|end| *end).await) };
         let end = tokio::select! {
             status = child.wait() => break status,
             () = overdue => {
@@ -198,21 +202,21 @@ async fn look_after(
                 deadline = None;
                 false
             }
-            order = orders.recv(), if !alone => match order {
+            order = orders.recv(), if !is_disconnected => match order {
                 Some(Frame::Input(bytes)) => {
-                    // It may read no more; that is its business.
+                    // The command may have closed its input.
                     let _ = input.as_ref().map(|input| input.send(bytes));
                     false
                 }
-                Some(Frame::Say(say)) => match *say {
-                    Say::Signal(libc::SIGTERM) => true,
-                    Say::Signal(number) => {
+                Some(Frame::Message(message)) => match *message {
+                    Message::Signal(libc::SIGTERM) => true,
+                    Message::Signal(number) => {
                         if let Some(signal) = Signal::from_named_raw(number) {
                             sys::signal_group(group, signal);
                         }
                         false
                     }
-                    Say::InputEnd => {
+                    Message::InputEnd => {
                         input = None;
                         false
                     }
@@ -220,18 +224,18 @@ async fn look_after(
                 },
                 Some(_) => false,
                 None => {
-                    alone = true;
-                    deadline = Some(Instant::now() + GRACE);
+                    is_disconnected = true;
+                    deadline = Some(Instant::now() + KILL_GRACE);
                     true
                 }
             },
-            () = told_to_end, if !asked => {
-                deadline = Some(Instant::now() + GRACE);
+            () = end_requested, if !sigterm => {
+                deadline = Some(Instant::now() + KILL_GRACE);
                 true
             }
         };
-        if end && !asked {
-            asked = true;
+        if end && !sigterm {
+            sigterm = true;
             sys::signal_group(group, Signal::TERM);
         }
     };
@@ -247,8 +251,8 @@ async fn look_after(
     Ended { code: code.or(signal.map(|signal| 128 + signal)).unwrap_or(1), signal, detail: String::new() }
 }
 
-/// Passes output on until its end; once the command is `over`, until there has been none for a moment: something that
-/// it has left behind may keep the pipe open.
+/// Forwards output until end of file. Once the command is `over`, a short silence also ends it,
+/// because a background process may keep the pipe open.
 async fn pump(
     mut pipe: impl AsyncRead + Unpin,
     frames: mpsc::Sender<Frame>,
@@ -259,7 +263,7 @@ async fn pump(
     loop {
         let quiet = async {
             let _ = over.wait_for(|over| *over).await;
-            sleep(DRAIN).await;
+            sleep(DRAIN_TIMEOUT).await;
         };
         let n = tokio::select! {
             biased;
@@ -272,7 +276,7 @@ async fn pump(
     }
 }
 
-/// Passes input on, and says how much was read.
+/// Forwards input, and acknowledges the bytes written.
 async fn feed(
     mut pipe: ChildStdin,
     mut bytes: mpsc::UnboundedReceiver<Vec<u8>>,
@@ -280,9 +284,9 @@ async fn feed(
 ) {
     let mut read = 0;
     while let Some(bytes) = bytes.recv().await {
-        // It reads no more: whatever comes is for nobody.
+        // If the command has closed its input, acknowledge everything.
         read = if pipe.write_all(&bytes).await.is_ok() { read + bytes.len() as u64 } else { u64::MAX };
-        if frames.send(Say::Read(read).into()).await.is_err() || read == u64::MAX {
+        if frames.send(Message::Read(read).into()).await.is_err() || read == u64::MAX {
             return;
         }
     }

@@ -1,8 +1,8 @@
-//! Rank 0 of a batch job: runs the script, and brings `srun` and hosts together.
+//! The step hub: rank 0 of a batch job. It runs the script and connects each `srun` to hosts.
 
-use super::choice::Desk;
-use super::wire::{self, Frame, Granted, Say};
-use super::{Place, environment, host};
+use super::allocator::Allocator;
+use super::wire::{self, Frame, Granted, Message};
+use super::{JobContext, environment, host};
 use crate::shim::port;
 use firefly_types::lock;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,48 +17,49 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
-/// An `srun` that has to wait for longer is told why.
-const TELL: Duration = Duration::from_secs(2);
-/// How long the hosts of a job that is being ended have to end what they run; the agents know its own grace.
-const FAREWELL: Duration = Duration::from_secs(30);
-/// Where the job is being ended, one that has not come by then has ended before.
-const COME: Duration = Duration::from_secs(1);
+/// An `srun` that waits longer than this is sent the reason.
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(2);
+/// How long the hosts of a terminating job have to stop their commands. The agents enforce the
+/// job's own grace period.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
+/// In a terminating job, a host that has not connected by then is assumed to have exited.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct Hub {
-    place: Arc<Place>,
+    context: Arc<JobContext>,
     state: Mutex<State>,
-    /// Grows whenever hosts come or go.
+    /// Incremented whenever a host finishes.
     changed: watch::Sender<u64>,
 }
 
 struct State {
-    desk: Desk,
+    allocator: Allocator,
     ranks: usize,
     steps: u64,
-    /// Steps that have their processes, and wait to hear of it.
+    /// Notifies each waiting step of its allocation.
     waiting: BTreeMap<u64, oneshot::Sender<Vec<u32>>>,
-    /// Hosts that have nothing to do, and what wants to talk to one.
+    /// The idle hosts, and the `srun` connections that wait for a host.
     hosts: BTreeMap<u32, TcpStream>,
-    takers: BTreeMap<u32, Vec<oneshot::Sender<TcpStream>>>,
-    /// Where each host called from.
+    waiters: BTreeMap<u32, Vec<oneshot::Sender<TcpStream>>>,
+    /// The source address of each host.
     addresses: BTreeMap<u32, String>,
-    /// The script has ended; hosts that are told so, and those that have gone then.
+    /// Whether the script has ended, the hosts notified of that, and the hosts that have finished.
     over: bool,
-    told: BTreeSet<u32>,
-    gone: BTreeSet<u32>,
+    notified: BTreeSet<u32>,
+    finished: BTreeSet<u32>,
 }
 
 impl State {
-    /// Whether every host has gone.
-    fn is_alone(&self) -> bool {
-        self.gone.len() >= self.ranks
+    /// Whether every host has finished.
+    fn all_hosts_finished(&self) -> bool {
+        self.finished.len() >= self.ranks
     }
 
-    /// Tells steps whose turn has come.
+    /// Notifies the steps that can start now.
     fn grant(&mut self) {
-        for (step, ranks) in self.desk.grant() {
+        for (step, ranks) in self.allocator.grant() {
             if let Some(waiting) = self.waiting.remove(&step) {
-                // It may have gone; then it leaves the desk next.
+                // If the step has disconnected, its connection task releases the ranks.
                 let _ = waiting.send(ranks);
             }
         }
@@ -66,36 +67,38 @@ impl State {
 }
 
 /// Runs the script; returns its exit code.
-pub(super) async fn run(place: Place, script: Vec<OsString>) -> io::Result<i32> {
-    let place = Arc::new(place);
-    let listener = listen(&place.hub).await?;
+pub(super) async fn run(context: JobContext, script: Vec<OsString>) -> io::Result<i32> {
+    let context = Arc::new(context);
+    let listener = listen(&context.hub).await?;
     let state = State {
-        desk: Desk::new(place.ranks, place.each),
-        ranks: place.ranks as usize,
+        allocator: Allocator::new(context.ranks, context.ranks_per_node),
+        ranks: context.ranks as usize,
         steps: 0,
         waiting: BTreeMap::new(),
         hosts: BTreeMap::new(),
-        takers: BTreeMap::new(),
+        waiters: BTreeMap::new(),
         addresses: BTreeMap::new(),
         over: false,
-        told: BTreeSet::new(),
-        gone: BTreeSet::new(),
+        notified: BTreeSet::new(),
+        finished: BTreeSet::new(),
     };
-    let hub = Arc::new(Hub { place: place.clone(), state: Mutex::new(state), changed: watch::channel(0).0 });
+    let hub =
+        Arc::new(Hub { context: context.clone(), state: Mutex::new(state), changed: watch::channel(0).0 });
     tokio::spawn(serve(hub.clone(), listener));
-    // This process of the job takes its part in steps like the others.
+    // Rank 0 also serves as a host.
     let end = Arc::new(watch::channel(false).0);
-    let mine = host::serve(place.clone(), end.clone());
+    let mine = host::serve(context.clone(), end.clone());
     tokio::spawn(async move {
         if let Err(e) = mine.await {
             firefly_types::eprintln!("firefly: {e}");
         }
     });
-    // The script gets it, too: it is in the same group. What it has started with `srun` gets it from here.
-    let mut asked = signal(SignalKind::terminate())?;
+    // The script receives SIGTERM through the shared process group. The hub forwards it to the
+    // steps.
+    let mut sigterm = signal(SignalKind::terminate())?;
     let (program, arguments) =
         script.split_first().ok_or_else(|| io::Error::other("no batch script was given"))?;
-    let path = place.commands().unwrap_or_else(|| place.own.get("PATH").cloned().unwrap_or_default());
+    let path = context.commands().unwrap_or_else(|| context.own.get("PATH").cloned().unwrap_or_default());
     let mut command = tokio::process::Command::new(program);
     let mut child = match command.args(arguments).env("PATH", path).spawn() {
         Ok(child) => child,
@@ -107,25 +110,26 @@ pub(super) async fn run(place: Place, script: Vec<OsString>) -> io::Result<i32> 
     let status = loop {
         tokio::select! {
             status = child.wait() => break status?,
-            _ = asked.recv() => { end.send_replace(true); }
+            _ = sigterm.recv() => { end.send_replace(true); }
         }
     };
     let mut is_ended = end.send_replace(true);
-    hub.say_goodbye();
+    hub.notify_script_ended();
     if !is_ended {
         is_ended = tokio::select! {
-            () = hub.until(State::is_alone) => false,
-            _ = asked.recv() => true,
+            () = hub.until(State::all_hosts_finished) => false,
+            _ = sigterm.recv() => true,
         };
     }
-    if is_ended && timeout(COME, hub.until(State::is_alone)).await.is_err() {
-        let _ = timeout(FAREWELL, hub.until(|state| state.gone.len() >= state.told.len())).await;
+    if is_ended && timeout(CONNECT_TIMEOUT, hub.until(State::all_hosts_finished)).await.is_err() {
+        let _ =
+            timeout(SHUTDOWN_TIMEOUT, hub.until(|state| state.finished.len() >= state.notified.len())).await;
     }
-    Ok(as_it_ended(status))
+    Ok(exit_code(status))
 }
 
-/// The script's exit code; if a signal has ended it, the same ends us.
-fn as_it_ended(status: ExitStatus) -> i32 {
+/// The script's exit code. If a signal killed the script, this process raises the same signal.
+fn exit_code(status: ExitStatus) -> i32 {
     if let Some(signal) = status.signal() {
         crate::sys::end_by(signal);
         return 128 + signal;
@@ -133,7 +137,7 @@ fn as_it_ended(status: ExitStatus) -> i32 {
     status.code().unwrap_or(1)
 }
 
-/// Listens where the others of the job reach this node; everywhere, if that address is not the machine's own.
+/// Listens on the node's advertised address, or on all addresses if that one is not local.
 async fn listen(hub: &str) -> io::Result<TcpListener> {
     match TcpListener::bind(hub).await {
         Err(e) if e.kind() == io::ErrorKind::AddrNotAvailable => {
@@ -155,27 +159,27 @@ async fn serve(hub: Arc<Hub>, listener: TcpListener) {
         };
         let hub = hub.clone();
         tokio::spawn(async move {
-            if wire::accept(&mut stream, &hub.place.secret).await.is_err() {
+            if wire::accept(&mut stream, &hub.context.secret).await.is_err() {
                 return;
             }
-            let Ok(Some(Frame::Say(say))) = wire::read(&mut stream).await else { return };
-            match *say {
-                Say::Offer(rank) => hub.offered(rank, from.ip().to_string(), stream).await,
-                Say::Ask(want) => {
+            let Ok(Some(Frame::Message(message))) = wire::read(&mut stream).await else { return };
+            match *message {
+                Message::Offer(rank) => hub.handle_offer(rank, from.ip().to_string(), stream).await,
+                Message::Ask(want) => {
                     let step = {
                         let mut state = lock(&hub.state);
                         state.steps += 1;
                         state.steps - 1
                     };
-                    let _ = hub.asked(step, want, stream).await;
+                    let _ = hub.handle_request(step, want, stream).await;
                     let mut state = lock(&hub.state);
                     state.waiting.remove(&step);
-                    state.desk.leave(step);
+                    state.allocator.release(step);
                     state.grant();
                 }
-                Say::Take(rank) => {
+                Message::Take(rank) => {
                     if let Some(mut host) = hub.host(rank).await {
-                        // Ends when one of both has gone.
+                        // Ends when either side disconnects.
                         let _ = tokio::io::copy_bidirectional(&mut stream, &mut host).await;
                     }
                 }
@@ -186,55 +190,55 @@ async fn serve(hub: Arc<Hub>, listener: TcpListener) {
 }
 
 impl Hub {
-    /// A host has nothing to do, or one thing more can be done beside the others.
-    async fn offered(&self, rank: u32, address: String, mut stream: TcpStream) {
+    /// Handles a host that is ready for another command.
+    async fn handle_offer(&self, rank: u32, address: String, mut stream: TcpStream) {
         {
             let mut state = lock(&self.state);
             if !state.over {
                 state.addresses.insert(rank, address);
-                let mut takers = state.takers.remove(&rank).unwrap_or_default();
-                let taker = (!takers.is_empty()).then(|| takers.remove(0));
-                if !takers.is_empty() {
-                    state.takers.insert(rank, takers);
+                let mut waiters = state.waiters.remove(&rank).unwrap_or_default();
+                let waiter = (!waiters.is_empty()).then(|| waiters.remove(0));
+                if !waiters.is_empty() {
+                    state.waiters.insert(rank, waiters);
                 }
-                match taker {
-                    // If it has gone meanwhile, the host sees the end and offers itself again.
-                    Some(taker) => drop(taker.send(stream)),
+                match waiter {
+                    // If the `srun` has exited, the host sees the connection close and reconnects.
+                    Some(waiter) => drop(waiter.send(stream)),
                     None => drop(state.hosts.insert(rank, stream)),
                 }
-                state.desk.arrive(rank);
+                state.allocator.register(rank);
                 state.grant();
                 return;
             }
-            state.told.insert(rank);
+            state.notified.insert(rank);
         }
-        let _ = wire::write(&mut stream, &Say::Over.into()).await;
-        // It closes the connection when nothing is left there.
+        let _ = wire::write(&mut stream, &Message::Over.into()).await;
+        // The host closes the connection once its commands have ended.
         let _ = wire::read(&mut stream).await;
-        lock(&self.state).gone.insert(rank);
+        lock(&self.state).finished.insert(rank);
         self.changed.send_modify(|n| *n += 1);
     }
 
-    /// The connection to a host that waits, now or when it has come.
+    /// Waits for an idle connection of the host `rank`.
     async fn host(&self, rank: u32) -> Option<TcpStream> {
         let waiting = {
             let mut state = lock(&self.state);
             if let Some(host) = state.hosts.remove(&rank) {
                 return Some(host);
             }
-            let (taker, waiting) = oneshot::channel();
-            state.takers.entry(rank).or_default().push(taker);
+            let (waiter, waiting) = oneshot::channel();
+            state.waiters.entry(rank).or_default().push(waiter);
             waiting
         };
         waiting.await.ok()
     }
 
-    /// Gives a step its processes, and waits for its end.
-    async fn asked(&self, step: u64, want: super::Want, mut stream: TcpStream) -> io::Result<()> {
+    /// Allocates ranks to a step, and waits until the step ends.
+    async fn handle_request(&self, step: u64, want: super::Want, mut stream: TcpStream) -> io::Result<()> {
         let (sender, mut granted) = oneshot::channel();
         let refused = {
             let mut state = lock(&self.state);
-            let refused = state.desk.ask(step, want).err();
+            let refused = state.allocator.enqueue(step, want).err();
             if refused.is_none() {
                 state.waiting.insert(step, sender);
                 state.grant();
@@ -242,63 +246,65 @@ impl Hub {
             refused
         };
         if let Some(why) = refused {
-            return wire::write(&mut stream, &Say::Refused(why).into()).await;
+            return wire::write(&mut stream, &Message::Refused(why).into()).await;
         }
-        let mut told = false;
+        let mut notified = false;
         let ranks = loop {
             tokio::select! {
                 ranks = &mut granted => break ranks.map_err(io::Error::other)?,
-                // It says nothing more: this is its end.
+                // `srun` sends nothing more, so this means that it has exited.
                 _ = wire::read(&mut stream) => return Ok(()),
-                () = tokio::time::sleep(TELL), if !told => {
-                    told = true;
-                    let why = lock(&self.state).desk.why();
-                    wire::write(&mut stream, &Say::Waits(why).into()).await?;
+                () = tokio::time::sleep(WAIT_NOTICE_DELAY), if !notified => {
+                    notified = true;
+                    let why = lock(&self.state).allocator.why();
+                    wire::write(&mut stream, &Message::Waits(why).into()).await?;
                 }
             }
         };
-        // The number is the step's as long as it lives; the port itself is for its processes.
-        let job = self.place.own.get("FIREFLY_JOB_ID").and_then(|id| id.parse().ok()).unwrap_or(0);
+        // The port number stays reserved while the step runs, but the socket is released for its
+        // tasks.
+        let job = self.context.own.get("FIREFLY_JOB_ID").and_then(|id| id.parse().ok()).unwrap_or(0);
         let mut claim = port::claim(job, u32::try_from(step).unwrap_or(0).wrapping_add(7), false)?;
         claim.release_socket();
-        let given = |name: &&str| self.place.own.get(*name).map(|value| ((*name).to_owned(), value.clone()));
+        let launcher_env =
+            |name: &&str| self.context.own.get(*name).map(|value| ((*name).to_owned(), value.clone()));
         let first = ranks.first().copied().unwrap_or(0);
-        let master = self.place.own.get("MASTER_ADDR").cloned().unwrap_or_default();
+        let master = self.context.own.get("MASTER_ADDR").cloned().unwrap_or_default();
         let address = match lock(&self.state).addresses.get(&first) {
-            Some(address) if first >= self.place.each => address.clone(),
+            Some(address) if first >= self.context.ranks_per_node => address.clone(),
             _ => master,
         };
         let granted = Granted {
             step,
             ranks,
-            each: self.place.each,
+            ranks_per_node: self.context.ranks_per_node,
             address,
             port: claim.port(),
-            given: environment::CHANGEABLE.iter().filter_map(given).collect(),
+            launcher_env: environment::OVERRIDABLE.iter().filter_map(launcher_env).collect(),
         };
-        wire::write(&mut stream, &Say::Granted(granted).into()).await?;
-        // Its end.
+        wire::write(&mut stream, &Message::Granted(granted).into()).await?;
+        // Wait for `srun` to exit.
         let _ = wire::read(&mut stream).await;
         Ok(())
     }
 
-    /// Tells every host that the script has ended.
-    fn say_goodbye(self: &Arc<Self>) {
+    /// Notifies every host that the script has ended.
+    fn notify_script_ended(self: &Arc<Self>) {
         let hosts = {
             let mut state = lock(&self.state);
             state.over = true;
-            state.takers.clear();
+            state.waiters.clear();
             std::mem::take(&mut state.hosts)
         };
         for (rank, stream) in hosts {
             let hub = self.clone();
-            tokio::spawn(async move { hub.offered(rank, String::new(), stream).await });
+            tokio::spawn(async move { hub.handle_offer(rank, String::new(), stream).await });
         }
     }
 
-    async fn until(&self, is_so: impl Fn(&State) -> bool) {
+    async fn until(&self, condition: impl Fn(&State) -> bool) {
         let mut changed = self.changed.subscribe();
-        // Fails only without a sender, and that is ours.
-        let _ = changed.wait_for(|_| is_so(&lock(&self.state))).await;
+        // Cannot fail, because the hub owns the sender.
+        let _ = changed.wait_for(|_| condition(&lock(&self.state))).await;
     }
 }

@@ -1,27 +1,28 @@
-//! Batch scripts: the script runs once, in rank 0, and what it starts with `srun` runs in the job's processes.
+//! Batch scripts and job steps. The script runs once, in rank 0, and its `srun` commands run on the
+//! job's ranks.
 //!
 //! ```text
 //! rank 0:   shim -> hub -> script -> srun ---+
-//!                    ^                       | one connection for each process, passed on by the hub
+//!                    ^                       | one connection per task, relayed by the hub
 //! rank r:   shim -> host -> the command <----+
 //! ```
 //!
-//! Hub and hosts are this program, run by the shims in place of the job's command, as the job's user ([`steps_main`]).
-//! A host offers itself to the hub; `srun` ([`run_step`]) asks the hub for processes, gets those that no other step has,
-//! and talks to their hosts. Whoever connects proves that it belongs to the attempt, by the job's secret.
+//! The shims run the hub and the hosts ([`steps_main`]) as the job's user, in place of the job's
+//! command. Each host registers with the hub. `srun` ([`run_step`]) requests free ranks from the hub
+//! and then talks to their hosts. Every connection is authenticated with the job's secret.
 //!
-//! * The end of an `srun`, however it comes, ends its command everywhere.
-//! * The end of the script ends all hosts, with code 0: what the job comes to is what the script does.
-//! * What a shim asks of its rank (SIGTERM, the files in `control/`) reaches what runs there.
+//! * When an `srun` exits for any reason, its command is terminated on all ranks.
+//! * When the script ends, all hosts exit with code 0, so the script determines the job's result.
+//! * A shim's requests to its rank (SIGTERM, the files in `control/`) reach the running commands.
 
-mod choice;
+mod allocator;
 mod client;
 mod environment;
 mod host;
 mod hub;
 mod wire;
 
-pub use choice::Want;
+pub use allocator::Want;
 pub use client::{Step, output_name, run_step};
 
 use firefly_types::ClusterSecret;
@@ -29,28 +30,28 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 
-/// Where the hub listens, for `srun` and hosts: `address:port`.
+/// The variable that holds the hub's `address:port`, for `srun` and hosts.
 pub const STEPS: &str = "FIREFLY_STEPS";
-/// Names of Slurm's that this program answers to.
+/// The Slurm commands that this program implements.
 const COMMANDS: [&str; 7] = ["srun", "sbatch", "squeue", "scancel", "sinfo", "sacct", "scontrol"];
-/// Set in what `srun` has started.
+/// Set in tasks started by `srun`.
 pub(crate) const STEP_ID: &str = "SLURM_STEP_ID";
 
-/// What a process of a batch job knows of itself and the others, from its environment.
+/// A batch job's layout and this rank's position in it, read from the environment.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct JobContext {
     pub(crate) rank: u32,
     pub(crate) ranks: u32,
-    /// Processes on each node.
-    pub(crate) each: u32,
+    /// Ranks per node.
+    pub(crate) ranks_per_node: u32,
     pub(crate) hub: String,
     pub(crate) secret: ClusterSecret,
-    /// The environment that the launcher gave.
+    /// The environment set by the launcher.
     pub(crate) own: BTreeMap<String, String>,
 }
 
-impl Place {
-    pub(crate) fn find_out() -> io::Result<Self> {
+impl JobContext {
+    pub(crate) fn from_env() -> io::Result<Self> {
         let own: BTreeMap<String, String> = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
             .collect();
@@ -67,33 +68,38 @@ impl Place {
         Ok(Self {
             rank: number("RANK")?,
             ranks: number("WORLD_SIZE")?,
-            each: number("LOCAL_WORLD_SIZE")?.max(1),
+            ranks_per_node: number("LOCAL_WORLD_SIZE")?.max(1),
             hub: text(STEPS)?,
             secret,
             own,
         })
     }
 
-    /// Makes a folder in which the job finds Slurm's commands; returns the path to look for programs. The commands are
-    /// this very process's program: its file may lie where the job's user cannot go, or have been replaced.
+    /// Creates a directory of links to the Slurm commands, and returns a `PATH` that includes it.
+    /// The links point to `/proc/PID/exe`, because the binary may be inaccessible to the user or
+    /// may have been replaced.
     fn commands(&self) -> Option<String> {
-        let folder = environment::commands(self.own.get("FIREFLY_STATUS")?);
+        let dir = environment::commands(self.own.get("FIREFLY_STATUS")?);
         let program = format!("/proc/{}/exe", std::process::id());
-        std::fs::create_dir(&folder).ok()?;
-        let link = |name: &&str| std::os::unix::fs::symlink(&program, format!("{folder}/{name}"));
+        std::fs::create_dir(&dir).ok()?;
+        let link = |name: &&str| std::os::unix::fs::symlink(&program, format!("{dir}/{name}"));
         COMMANDS.iter().try_for_each(link).ok()?;
         let path = self.own.get("PATH").map(String::as_str).unwrap_or_default();
-        Some(format!("{folder}:{path}"))
+        Some(format!("{dir}:{path}"))
     }
 }
 
-/// Runs the hub with the job's script, or a host if there is none, until the script has ended.
+/// Runs the hub with `script`, or a host if `script` is empty, until the job's script ends.
 pub fn steps_main(script: Vec<OsString>) -> ! {
     let run = || {
-        let place = Place::find_out()?;
+        let context = JobContext::from_env()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let code = runtime.block_on(async {
-            if script.is_empty() { host::wait_for_steps(place).await } else { hub::run(place, script).await }
+            if script.is_empty() {
+                host::wait_for_steps(context).await
+            } else {
+                hub::run(context, script).await
+            }
         });
         runtime.shutdown_background();
         code

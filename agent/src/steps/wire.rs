@@ -1,7 +1,7 @@
-//! What `srun`, hub and hosts say to each other over one TCP connection each.
-//!
-//! First both prove that they hold the job's secret, bound to fresh numbers of both. Then frames follow: a letter, the
-//! length (u32, little endian), and so many bytes: `j` JSON ([`Say`]), `0` input, `1` output, `2` errors.
+//! The TCP protocol between `srun`, the hub and the hosts.
+//! Both sides first prove that they hold the job's secret, using nonces from both. Each frame then
+//! has a type byte, a length (u32, little endian) and a payload. The types are `j` for JSON
+//! ([`Message`]), `0` for input, `1` for output and `2` for errors.
 
 use super::Want;
 use firefly_types::ClusterSecret;
@@ -13,114 +13,116 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Largest frame: a command with its environment is below it by far.
-const MOST_BYTES: u32 = 8 << 20;
-/// Whoever does not prove itself within this time is nobody.
-const HANDSHAKE: Duration = Duration::from_secs(10);
+/// The maximum frame size, far above that of a command with its environment.
+const MAX_FRAME_BYTES: u32 = 8 << 20;
+/// A peer must authenticate within this time.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Say {
-    /// Host to hub: this process of the job can be given a command.
+pub(crate) enum Message {
+    /// Host to hub: this rank can accept a command.
     Offer(u32),
-    /// `srun` to hub.
+    /// `srun` to hub: a request for ranks.
     Ask(Want),
-    /// `srun` to hub: what follows is for this process, and what comes back from it.
+    /// `srun` to hub: relay the rest of this connection to the given rank.
     Take(u32),
-    /// Hub to `srun`: for what it waits.
+    /// Hub to `srun`: the reason why the step is waiting.
     Waits(String),
-    /// Hub to `srun`: never.
+    /// Hub to `srun`: the request can never be satisfied.
     Refused(String),
-    /// Hub to `srun`: go on.
+    /// Hub to `srun`: the step's allocation.
     Granted(Granted),
-    /// `srun` to host.
+    /// `srun` to host: the command.
     Run(Run),
     /// `srun` to host: a signal for the command.
     Signal(i32),
-    /// `srun` to host: there is no more input.
+    /// `srun` to host: end of input.
     InputEnd,
-    /// Host to `srun`: so much of the input was read.
+    /// Host to `srun`: the number of input bytes consumed.
     Read(u64),
-    /// Host to `srun`: the command's end. The last frame.
+    /// Host to `srun`: the exit status. This is the last frame.
     Ended(Ended),
     /// Hub to host: the script has ended.
     Over,
 }
 
-/// A step and its processes.
+/// A step's allocation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Granted {
     pub(crate) step: u64,
     pub(crate) ranks: Vec<u32>,
-    /// Processes of the job on each node.
-    pub(crate) each: u32,
-    /// Where its first process can be reached, and a port there that nobody else has.
+    /// The job's ranks per node.
+    #[serde(rename = "each")]
+    pub(crate) ranks_per_node: u32,
+    /// The address of the step's first task, and a port reserved for the step.
     pub(crate) address: String,
     pub(crate) port: u16,
-    /// What the launcher gave to the script, of that which differs between processes or steps: a script that changed
-    /// it means it.
-    pub(crate) given: BTreeMap<String, String>,
+    /// The launcher's values of the overridable variables, used to detect which ones the script
+    /// changed.
+    #[serde(rename = "given")]
+    pub(crate) launcher_env: BTreeMap<String, String>,
 }
 
-/// A command for one process of a step.
+/// The command for one task of a step.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Run {
     pub(crate) command: Vec<String>,
     pub(crate) directory: String,
-    /// The script's environment, without what differs between processes.
+    /// The script's environment, without per-rank variables.
     pub(crate) env: BTreeMap<String, String>,
     pub(crate) step: Granted,
-    /// Its number in the step.
+    /// The task's index in the step.
     pub(crate) task: u32,
     pub(crate) input: bool,
 }
 
-/// How a command ended.
+/// A command's exit status.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Ended {
-    /// As a shell tells it: 128 and the signal if one ended it.
+    /// The exit code, or 128 plus the signal number, as in a shell.
     pub(crate) code: i32,
     pub(crate) signal: Option<i32>,
-    /// What it left in its error file, or why it could not be run.
+    /// The contents of its error file, or the reason why it could not start.
     pub(crate) detail: String,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Frame {
-    Say(Box<Say>),
+    Message(Box<Message>),
     Input(Vec<u8>),
     Output(Vec<u8>),
     Errors(Vec<u8>),
 }
 
-impl From<Say> for Frame {
-    fn from(say: Say) -> Self {
-        Self::Say(Box::new(say))
+impl From<Message> for Frame {
+    fn from(message: Message) -> Self {
+        Self::Message(Box::new(message))
     }
 }
 
 pub(crate) async fn write(to: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> io::Result<()> {
     let json;
-    let (letter, bytes) = match frame {
-        Frame::Say(say) => {
-            json = serde_json::to_vec(say).map_err(io::Error::other)?;
+    let (kind, bytes) = match frame {
+        Frame::Message(message) => {
+            json = serde_json::to_vec(message).map_err(io::Error::other)?;
             (b'j', &json)
         }
         Frame::Input(bytes) => (b'0', bytes),
         Frame::Output(bytes) => (b'1', bytes),
         Frame::Errors(bytes) => (b'2', bytes),
     };
-    let length = u32::try_from(bytes.len()).ok().filter(|n| *n <= MOST_BYTES);
+    let length = u32::try_from(bytes.len()).ok().filter(|n| *n <= MAX_FRAME_BYTES);
     let length =
         length.ok_or_else(|| io::Error::other("the command and its environment are too large to send"))?;
-    let mut whole = Vec::with_capacity(bytes.len() + 5);
-    whole.push(letter);
-    whole.extend_from_slice(&length.to_le_bytes());
-    whole.extend_from_slice(bytes);
-    to.write_all(&whole).await
+    let mut encoded = Vec::with_capacity(bytes.len() + 5);
+    encoded.push(kind);
+    encoded.extend_from_slice(&length.to_le_bytes());
+    encoded.extend_from_slice(bytes);
+    to.write_all(&encoded).await
 }
 
-/// The next frame; `None` at the end of the connection.
+/// Reads the next frame. Returns `None` when the connection closes.
 pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Frame>> {
     let mut head = [0; 5];
     match from.read_exact(&mut head).await {
@@ -128,13 +130,13 @@ pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Opti
         other => other?,
     };
     let length = u32::from_le_bytes([head[1], head[2], head[3], head[4]]);
-    if length > MOST_BYTES {
+    if length > MAX_FRAME_BYTES {
         return Err(io::Error::other(format!("step protocol error: a frame of {length} bytes is too large")));
     }
     let mut bytes = vec![0; length as usize];
     from.read_exact(&mut bytes).await?;
     Ok(Some(match head[0] {
-        b'j' => Frame::Say(serde_json::from_slice(&bytes).map_err(io::Error::other)?),
+        b'j' => Frame::Message(serde_json::from_slice(&bytes).map_err(io::Error::other)?),
         b'0' => Frame::Input(bytes),
         b'1' => Frame::Output(bytes),
         b'2' => Frame::Errors(bytes),
@@ -142,12 +144,12 @@ pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Opti
     }))
 }
 
-/// Connects to the hub; both sides have proven themselves then.
+/// Connects to the hub, with mutual authentication.
 pub(crate) async fn connect(hub: &str, secret: &ClusterSecret) -> io::Result<TcpStream> {
-    let shake = async {
+    let handshake = async {
         let mut stream = TcpStream::connect(hub).await?;
         set_up(&stream)?;
-        let mine = fresh();
+        let mine = nonce();
         let mut theirs = [0; 32];
         stream.read_exact(&mut theirs).await?;
         stream.write_all(&mine).await?;
@@ -163,14 +165,16 @@ pub(crate) async fn connect(hub: &str, secret: &ClusterSecret) -> io::Result<Tcp
             ))
         }
     };
-    tokio::time::timeout(HANDSHAKE, shake).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
+        .await
+        .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
 
-/// The hub's side of it.
+/// The hub's side of the handshake.
 pub(crate) async fn accept(stream: &mut TcpStream, secret: &ClusterSecret) -> io::Result<()> {
-    let shake = async {
+    let handshake = async {
         set_up(stream)?;
-        let mine = fresh();
+        let mine = nonce();
         let (mut theirs, mut proof) = ([0; 32], [0; 32]);
         stream.write_all(&mine).await?;
         stream.read_exact(&mut theirs).await?;
@@ -180,10 +184,12 @@ pub(crate) async fn accept(stream: &mut TcpStream, secret: &ClusterSecret) -> io
         }
         stream.write_all(&secret.prove(&[b"step hub", &mine, &theirs])).await
     };
-    tokio::time::timeout(HANDSHAKE, shake).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
+        .await
+        .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
 
-/// Hosts may have nothing to do for days: the connection must not be forgotten on the way.
+/// Enables keepalive, because hosts may be idle for days and firewalls drop idle connections.
 fn set_up(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
@@ -192,8 +198,8 @@ fn set_up(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// 32 bytes that were never used before.
-fn fresh() -> [u8; 32] {
+/// A 32-byte nonce.
+fn nonce() -> [u8; 32] {
     ClusterSecret::generate().prove(&[b"nonce"])
 }
 
@@ -203,7 +209,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     #[tokio::test]
-    async fn only_who_holds_the_jobs_secret_is_heard() {
+    async fn only_peers_with_the_job_secret_are_accepted() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let hub = listener.local_addr().unwrap().to_string();
         let (ours, other) = (ClusterSecret::generate(), ClusterSecret::generate());
@@ -214,7 +220,7 @@ mod tests {
             });
             assert_eq!((client.is_ok(), server.is_ok()), (known, known));
             if let (Ok(mut client), Ok(mut server)) = (client, server) {
-                for frame in [Say::Over.into(), Frame::Output(b"a\n".to_vec()), Say::Take(3).into()] {
+                for frame in [Message::Over.into(), Frame::Output(b"a\n".to_vec()), Message::Take(3).into()] {
                     write(&mut client, &frame).await.unwrap();
                     assert_eq!(read(&mut server).await.unwrap(), Some(frame));
                 }

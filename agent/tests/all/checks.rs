@@ -1,11 +1,11 @@
-//! Nodes that are looked after.
+//! Tests of node health checks.
 
 use crate::support::{Cluster, until};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failing_plug_in_sets_the_node_aside_and_a_passing_one_brings_it_back() {
+async fn a_failing_plugin_cordons_the_node_until_it_passes() {
     let cluster = Cluster::with_settings(1, |dir| {
         // The plug-in runs as nobody.
         fs::set_permissions(dir, fs::Permissions::from_mode(0o755)).unwrap();

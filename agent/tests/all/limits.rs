@@ -1,11 +1,11 @@
-//! Jobs that are held to their part of the node.
+//! Tests of job resource limits.
 
 use crate::support::{Cluster, alive, kill, running, script, until};
 use firefly_proto::scheduler as wire;
 use std::path::PathBuf;
 use wire::JobState;
 
-/// `None`, said loudly, where the agent may not use cgroups.
+/// Starts a cluster, or skips the test if the agent cannot use cgroups.
 async fn cluster(settings: &str) -> Option<Cluster> {
     let cluster = Cluster::with_settings(4, |_| settings.to_owned()).await;
     let uncontained = cluster.agent_logs().contains("job resource limits are not enforced");
@@ -15,25 +15,25 @@ async fn cluster(settings: &str) -> Option<Cluster> {
     (!uncontained).then_some(cluster)
 }
 
-/// The groups of a process, in all trees.
+/// The cgroups of a process in all hierarchies.
 fn groups(pid: u32) -> Vec<PathBuf> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
     text.lines().filter(|line| line.contains("/firefly-")).map(PathBuf::from).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rank_that_takes_more_memory_than_it_asked_for_is_ended_and_told_why() {
+async fn a_rank_over_its_memory_limit_is_killed_with_a_reason() {
     let Some(cluster) = cluster("{}").await else { return };
-    // It keeps all of a line without an end.
+    // `tail` buffers the whole unterminated line.
     let greedy = script(1, 1, "head -c 200000000 /dev/zero | tail > /dev/null");
-    let asked = wire::JobSpec { memory_per_node_bytes: 64 << 20, ..greedy.clone() };
-    let job = cluster.submit(asked).await;
+    let limited = wire::JobSpec { memory_per_node_bytes: 64 << 20, ..greedy.clone() };
+    let job = cluster.submit(limited).await;
     let done = cluster.wait_state(job, JobState::Failed).await;
     let reason = "out of memory: the job used 64MiB on this node and requested 64MiB; request more \
          with --memory";
     assert_eq!(done.reason, format!("rank 0 on n1 exited with code 137: {reason}"));
     assert!(cluster.lines(job).await.contains(&format!("0: {reason}")));
-    // Who asks for none, or has the node for itself, gets what there is.
+    // A job without a memory request, or with whole nodes, has no limit.
     let job = cluster.submit(greedy.clone()).await;
     cluster.wait_state(job, JobState::Succeeded).await;
     let job =
@@ -54,7 +54,7 @@ async fn a_fork_bomb_stops_at_the_limit_and_ends_with_its_job() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_daemon_without_a_trace_of_its_job_ends_with_it_even_if_the_shim_was_killed() {
+async fn a_detached_daemon_ends_with_its_job_even_if_the_shim_was_killed() {
     let Some(mut cluster) = cluster("{}").await else { return };
     let file = cluster.dir.path().join("daemon");
     let text = format!(
@@ -67,7 +67,7 @@ async fn a_daemon_without_a_trace_of_its_job_ends_with_it_even_if_the_shim_was_k
         until("there is a daemon", async || std::fs::read_to_string(&file).ok()?.trim().parse().ok()).await;
     let held = groups(daemon);
     assert!(!held.is_empty() && held == groups(rank), "{held:?}");
-    // Another agent goes on with what is there.
+    // A new agent adopts the running rank.
     cluster.kill_agent(1);
     cluster.start_agent(1, 4, None);
     cluster.nodes_ready(1).await;
@@ -81,13 +81,13 @@ async fn a_daemon_without_a_trace_of_its_job_ends_with_it_even_if_the_shim_was_k
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_job_has_the_tmp_that_it_asks_for_to_itself_and_it_is_gone_with_it() {
+async fn a_requested_tmp_is_private_limited_and_removed() {
     let cluster = Cluster::with_settings(4, |_| r#"{"limits": {"tmp_room": "100MiB"}}"#.into()).await;
     if cluster.node().await.unwrap().tmp_bytes == 0 {
         return eprintln!("needs root, loop devices and mkfs.ext4: nothing to see here");
     }
     let wants = |mib: u64, text: &str| wire::JobSpec { tmp_per_node_bytes: mib << 20, ..script(1, 1, text) };
-    // All that was asked for can be used, by any user, and not much more.
+    // Any user can use the full requested size, but not much more.
     let greedy = cluster
         .submit(wants(
             60,
@@ -96,10 +96,10 @@ async fn a_job_has_the_tmp_that_it_asks_for_to_itself_and_it_is_gone_with_it() {
         ))
         .await;
     assert_eq!(cluster.lines(greedy).await, ["0: 1777", "0: enough", "0: full", "0: others go on"]);
-    let [places, files] = ["tmp", "tmp-files"].map(|name| cluster.agent_dir(1).join(name));
-    let is_empty = |folder: &PathBuf| std::fs::read_dir(folder).is_ok_and(|mut files| files.next().is_none());
-    until("it is gone", async || (is_empty(&places) && is_empty(&files)).then_some(())).await;
-    // What others have has to be waited for.
+    let [mounts, files] = ["tmp", "tmp-files"].map(|name| cluster.agent_dir(1).join(name));
+    let is_empty = |dir: &PathBuf| std::fs::read_dir(dir).is_ok_and(|mut files| files.next().is_none());
+    until("it is gone", async || (is_empty(&mounts) && is_empty(&files)).then_some(())).await;
+    // A job waits while other jobs hold the space.
     let first = cluster.submit(wants(60, "exec sleep 1000")).await;
     cluster.wait(first, "it runs", running).await;
     let second = cluster.submit(wants(60, "exec sleep 1000")).await;
@@ -110,11 +110,11 @@ async fn a_job_has_the_tmp_that_it_asks_for_to_itself_and_it_is_gone_with_it() {
         let request = wire::StopJobRequest { job: job.to_string(), reason: String::new() };
         cluster.client().await.stop_job(request).await.unwrap();
     }
-    until("nothing is left", async || (is_empty(&places) && is_empty(&files)).then_some(())).await;
+    until("nothing is left", async || (is_empty(&mounts) && is_empty(&files)).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ranks_of_a_job_share_a_small_tmp_of_their_own() {
+async fn ranks_of_a_job_share_the_default_private_tmp() {
     if !rustix::process::geteuid().is_root() {
         return eprintln!("needs root to mount: nothing to see here");
     }
@@ -126,6 +126,6 @@ async fn ranks_of_a_job_share_a_small_tmp_of_their_own() {
     lines.retain(|line| !line.contains("No space"));
     lines.sort();
     assert_eq!(lines, ["0: full", "1: hello"]);
-    let folder = cluster.agent_dir(1).join("tmp");
-    until("it is gone", async || (std::fs::read_dir(&folder).ok()?.count() == 0).then_some(())).await;
+    let dir = cluster.agent_dir(1).join("tmp");
+    until("it is gone", async || (std::fs::read_dir(&dir).ok()?.count() == 0).then_some(())).await;
 }

@@ -1,4 +1,4 @@
-//! Agents, shims and ranks as real processes. One program, since each more costs another link.
+//! Tests with real agents, shims and ranks. They form one binary to save link time.
 
 mod checks;
 mod jobs;

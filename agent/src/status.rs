@@ -1,0 +1,56 @@
+//! The agent's status, shared with the metrics and health endpoints.
+
+use crate::checks::CheckResults;
+use crate::gpu::Gpus;
+use firefly_metrics::{Offer, Standing, names};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+/// The GPU polling interval while ranks run.
+const BUSY_POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval on an idle node is longer, because a query may wake the GPUs.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+pub(crate) struct AgentStatus {
+    /// True while the scheduler is reachable.
+    pub(crate) is_connected: AtomicBool,
+    /// The number of running ranks.
+    pub(crate) ranks: AtomicU64,
+    pub(crate) gpus: Gpus,
+    /// The health check results.
+    pub(crate) checks: CheckResults,
+}
+
+impl AgentStatus {
+    /// Exports the agent's metrics and health until the returned guards are dropped.
+    pub(crate) fn export(self: &Arc<Self>) -> (Offer, Offer) {
+        let (for_metrics, for_health) = (self.clone(), self.clone());
+        let metrics = firefly_metrics::offer(move || {
+            let mut samples = for_metrics.gpus.samples();
+            samples.extend(for_metrics.checks.samples());
+            samples.push(names::RANKS.counts(&[], for_metrics.ranks.load(Relaxed)));
+            std::future::ready(samples)
+        });
+        let health = firefly_metrics::stands("agent", move || match for_health.is_connected.load(Relaxed) {
+            true => Standing::Serves,
+            false => Standing::Waits("the scheduler is unreachable; running ranks continue".into()),
+        });
+        (metrics, health)
+    }
+
+    /// Polls the GPUs until `stop`.
+    pub(crate) async fn watch_gpus(self: Arc<Self>, stop: CancellationToken) {
+        let polling = async {
+            while self.gpus.poll(Path::new("nvidia-smi")).await {
+                let pause =
+                    if self.ranks.load(Relaxed) > 0 { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
+                tokio::time::sleep(pause).await;
+            }
+        };
+        tokio::select! { () = stop.cancelled() => {}, () = polling => {} }
+    }
+}
