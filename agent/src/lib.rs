@@ -33,6 +33,7 @@ mod config;
 mod error;
 mod files;
 mod gpu;
+mod key;
 mod logs;
 mod memory_checkpoints;
 mod rank;

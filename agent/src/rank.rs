@@ -6,6 +6,7 @@ use crate::config::AgentConfig;
 use crate::error::AgentError;
 use crate::files::{self, Phase, Prepare, Said, Start, State, Status, Stop, Suspend};
 use crate::gpu::of_rank;
+use crate::key::Key;
 use crate::memory_checkpoints::MemoryCheckpoints;
 use crate::shim::{input, io_counters};
 use crate::status::AgentStatus;
@@ -39,36 +40,6 @@ const MOST_INPUT: u64 = 1 << 20;
 const PAGES: Duration = Duration::from_secs(2);
 /// Jobs of which it is remembered which attempts are over here.
 const ENDED_KEPT: usize = 10_000;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Key {
-    pub(crate) job: u64,
-    pub(crate) epoch: u32,
-    pub(crate) rank: u32,
-}
-
-impl std::fmt::Display for Key {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "j{}.a{}.r{}", self.job, self.epoch, self.rank)
-    }
-}
-
-impl Key {
-    /// Names the attempt.
-    pub(crate) fn attempt(&self) -> String {
-        format!("j{}.a{}", self.job, self.epoch)
-    }
-
-    pub(crate) fn parse(name: &str) -> Option<Self> {
-        let mut parts = name.split('.');
-        let key = Key {
-            job: parts.next()?.strip_prefix('j')?.parse().ok()?,
-            epoch: parts.next()?.strip_prefix('a')?.parse().ok()?,
-            rank: parts.next()?.strip_prefix('r')?.parse().ok()?,
-        };
-        (key.to_string() == name).then_some(key)
-    }
-}
 
 /// What there is to tell of a rank.
 type News = (Status, Said, Option<wire::Stall>);

@@ -2,8 +2,8 @@
 //! ([`firefly_types::trace`]). The agent saves them to disk when a rank ends, and converts their
 //! times to the scheduler's clock.
 
+use crate::key::Key;
 use crate::memory_checkpoints::{MEMORY, prefix};
-use crate::rank::Key;
 use crate::sys::{self, Credentials};
 use firefly_proto::scheduler as wire;
 use firefly_types::trace::{Lane, lanes};

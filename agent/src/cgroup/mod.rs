@@ -14,7 +14,7 @@ mod layout;
 mod limits;
 
 use crate::config::JobLimits;
-use crate::rank::Key;
+use crate::key::Key;
 use crate::sys;
 use firefly_proto::scheduler as wire;
 use layout::OwnCgroups;
