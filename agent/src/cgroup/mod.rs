@@ -360,7 +360,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let groups = match JobCgroups::open(dir.path(), &JobLimits::default()) {
             Ok(groups) => groups,
-            Err(reason) => return eprintln!("nothing to see here: {reason}"),
+            Err(reason) => return firefly_types::testing::skip(&reason),
         };
         let cgroups = ["r0", "r1"].map(|rank| groups.create("j1.a1", rank, Limits::default()).unwrap());
         let mut sleepers = cgroups.each_ref().map(|cgroup| {
@@ -383,7 +383,10 @@ mod tests {
     #[test]
     fn an_oom_kill_is_reported() {
         let dir = tempfile::tempdir().unwrap();
-        let Ok(groups) = JobCgroups::open(dir.path(), &JobLimits::default()) else { return };
+        let groups = match JobCgroups::open(dir.path(), &JobLimits::default()) {
+            Ok(groups) => groups,
+            Err(reason) => return firefly_types::testing::skip(&reason),
+        };
         let cgroup =
             groups.create("j1.a1", "r0", Limits { memory_bytes: 16 << 20, cores: 1, processes: 9 }).unwrap();
         let run = |text: &str| {

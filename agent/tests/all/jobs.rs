@@ -180,7 +180,7 @@ async fn requests_that_make_no_sense_are_refused_with_words() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rank_runs_as_its_user_without_new_privileges() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("needs root to change the user: nothing to see here");
+        firefly_types::testing::skip("needs root to change the user");
         return;
     }
     let cluster = Cluster::start(quick(), &[1]).await;

@@ -10,7 +10,7 @@ async fn cluster(settings: &str) -> Option<Cluster> {
     let cluster = Cluster::with_settings(4, |_| settings.to_owned()).await;
     let uncontained = cluster.agent_logs().contains("job resource limits are not enforced");
     if uncontained {
-        eprintln!("cgroups cannot be used here: nothing to see");
+        firefly_types::testing::skip("cgroups cannot be used here");
     }
     (!uncontained).then_some(cluster)
 }
@@ -84,7 +84,7 @@ async fn a_detached_daemon_ends_with_its_job_even_if_the_shim_was_killed() {
 async fn a_requested_tmp_is_private_limited_and_removed() {
     let cluster = Cluster::with_settings(4, |_| r#"{"limits": {"tmp_room": "100MiB"}}"#.into()).await;
     if cluster.node().await.unwrap().tmp_bytes == 0 {
-        return eprintln!("needs root, loop devices and mkfs.ext4: nothing to see here");
+        return firefly_types::testing::skip("needs root, loop devices and mkfs.ext4");
     }
     let wants = |mib: u64, text: &str| wire::JobSpec { tmp_per_node_bytes: mib << 20, ..script(1, 1, text) };
     // Any user can use the full requested size, but not much more.
@@ -116,7 +116,7 @@ async fn a_requested_tmp_is_private_limited_and_removed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ranks_of_a_job_share_the_default_private_tmp() {
     if !rustix::process::geteuid().is_root() {
-        return eprintln!("needs root to mount: nothing to see here");
+        return firefly_types::testing::skip("needs root to mount");
     }
     let cluster = Cluster::with_settings(4, |_| r#"{"limits": {"tmp": "1MiB"}}"#.into()).await;
     let text = "if [ $RANK = 0 ]; then ls -A /tmp; echo hello > /tmp/new; mv /tmp/new /tmp/word; head -c 2000000 /dev/zero > /tmp/much || echo full

@@ -125,7 +125,7 @@ async fn who_does_not_save_in_time_is_ended_and_goes_on_from_the_last_checkpoint
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rank_of_another_user_is_heard_and_nobody_else_is() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("needs root to change the user: nothing to see here");
+        firefly_types::testing::skip("needs root to change the user");
         return;
     }
     let cluster = Cluster::start(quick(), &[2]).await;
