@@ -33,7 +33,7 @@ fn main() {
     let run = |ranks: usize, bytes, options: &Options| {
         all_reduce(&network, &node, ranks / node.ranks, bytes, options).expect("the model runs")
     };
-    println!("all-reduce of {mib} MiB, GB/s (messages of a node; bytes between zones by the message's)");
+    println!("all-reduce of {mib} MiB, GB/s (messages per node; bytes between zones / message size)");
     print!("{:>6}", "ranks");
     ALGORITHMS.iter().for_each(|algorithm| print!("{:>22}", algorithm.name()));
     println!("{:>10}{:>8}", "HFReduce", "NCCL");

@@ -57,7 +57,7 @@ fn launch() -> Result<(), Box<dyn std::error::Error>> {
     for mut child in children {
         let status = child.wait()?;
         if !status.success() {
-            return Err(format!("a rank ended with {status}").into());
+            return Err(format!("a rank exited with {status}").into());
         }
     }
     Ok(())

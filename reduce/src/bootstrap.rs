@@ -147,16 +147,17 @@ pub(crate) fn form(config: &Config, store: &dyn Store) -> Result<Parts, ReduceEr
     let (rank, size) = (config.rank, config.size);
     if size == 0 || size > MOST_RANKS || rank >= size {
         return Err(ReduceError::invalid(format!(
-            "rank {rank} of {size}: the group has 1 to {MOST_RANKS} ranks, numbered from 0"
+            "invalid rank {rank} of {size}: a group has 1 to {MOST_RANKS} ranks, numbered \
+             from 0"
         )));
     }
     if size > 1 {
         allow_descriptors(size);
     }
     let address = match &config.bind_address {
-        Some(address) => address
-            .parse()
-            .map_err(|_| ReduceError::invalid(format!("{address:?} is no IP address to bind to")))?,
+        Some(address) => address.parse().map_err(|_| {
+            ReduceError::invalid(format!("invalid bind address {address:?}: expected an IP address"))
+        })?,
         None => default_address(config.master_address.as_deref()),
     };
     let names = Arc::new(Names { group: config.group.clone(), rank, size, address });
@@ -212,11 +213,12 @@ pub(crate) fn form(config: &Config, store: &dyn Store) -> Result<Parts, ReduceEr
         .iter()
         .enumerate()
         .map(|(r, card)| {
-            Card::decode(card).ok_or_else(|| fail(format!("rank {r} published a card of another version")))
+            Card::decode(card)
+                .ok_or_else(|| fail(format!("rank {r} runs an incompatible version of firefly-reduce")))
         })
         .collect::<Result<_, _>>()?;
     if cards.len() != size as usize {
-        return Err(fail(format!("rank 0 forms a group of {} ranks", cards.len())));
+        return Err(fail(format!("group size mismatch: rank 0 has a group of {} ranks", cards.len())));
     }
     check_own_card(&cards, rank, &card).map_err(&fail)?;
     let tag = generation(&config.group, &cards);
@@ -336,7 +338,7 @@ fn shared_secret(
     std::str::from_utf8(&bytes)
         .ok()
         .and_then(ClusterSecret::from_hex)
-        .ok_or_else(|| StoreError::Failed("rank 0 published something else than a secret".into()))
+        .ok_or_else(|| StoreError::Failed("rank 0 published an invalid secret".into()))
 }
 
 fn hello(rank: u32, tag: u32) -> [u8; 32] {
@@ -389,7 +391,7 @@ fn connect_remote(
         let accepted = accept_remote(higher, tag, listener, (secret, options), deadline, &over);
         let mut channels = Vec::new();
         for made in dialling {
-            channels.extend(made.join().map_err(|_| "a thread that dials has panicked".to_owned())??);
+            channels.extend(made.join().map_err(|_| "a connection thread panicked".to_owned())??);
         }
         channels.extend(accepted?);
         Ok(channels)
@@ -422,7 +424,7 @@ fn accept_remote(
                 expected.retain(|&r| r != peer);
                 channels.push((peer, channel));
             }
-            _ => tracing::warn!("refused a channel of another group"),
+            _ => tracing::warn!("rejected a connection from another group"),
         }
     }
     Ok(channels)

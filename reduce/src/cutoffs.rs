@@ -170,7 +170,7 @@ impl Cutoffs {
                 pair[0].most < pair[1].most || fallback && pair[0].most == pair[1].most
             };
             if !mine.windows(2).all(grows) {
-                return Err(format!("{collective}: sizes must grow from row to row"));
+                return Err(format!("{collective}: sizes must increase from row to row"));
             }
             if last.most != usize::MAX
                 || last.nodes != usize::MAX
@@ -268,10 +268,12 @@ impl FromStr for Cutoffs {
                     })?;
                     let most = match most {
                         "max" => usize::MAX,
-                        _ => most.parse().map_err(|_| format!("{most:?} is no number of bytes"))?,
+                        _ => most.parse().map_err(|_| format!("{most:?} is not a number of bytes"))?,
                     };
                     let nodes = match nodes {
-                        [nodes] => nodes.parse().map_err(|_| format!("{nodes:?} is no number of nodes"))?,
+                        [nodes] => {
+                            nodes.parse().map_err(|_| format!("{nodes:?} is not a number of nodes"))?
+                        }
                         _ => usize::MAX,
                     };
                     rows.push(few(nodes, collective, *found, most));
@@ -333,14 +335,14 @@ mod tests {
             ("", "empty"),
             ("all_reduce gather 10", "last row"),
             ("all_reduce direct max 16", "last row"),
-            ("all_reduce direct max few", "no number"),
+            ("all_reduce direct max few", "not a number"),
             ("all_reduce ring max", "last row"),
             ("all_reduce gather 10\nall_reduce halving 10\nall_reduce direct max", "grow"),
             ("all_reduce swing max", "no algorithm"),
             ("broadcast ring max", "no algorithm"),
             ("all_gather direct max", "no algorithm"),
-            ("all_reduce gather ten", "no number"),
-            ("hypercube tree max", "no collective"),
+            ("all_reduce gather ten", "not a number"),
+            ("hypercube tree max", "unknown collective"),
             ("all_reduce max", "is not"),
         ] {
             let error = text.parse::<Cutoffs>().unwrap_err();

@@ -52,7 +52,7 @@ impl Deck<'_> {
 
     /// What rank 0 has published.
     pub(crate) fn read(&self) -> Result<Vec<Vec<u8>>, StoreError> {
-        let odd = || StoreError::Failed("rank 0 published something else than the ranks' cards".into());
+        let odd = || StoreError::Failed("rank 0 published invalid connection details for the group".into());
         let parts = String::from_utf8(self.get("all")?).ok().and_then(|count| count.parse::<u32>().ok());
         let mut all = Vec::new();
         for nth in 0..parts.ok_or_else(odd)? {

@@ -221,7 +221,8 @@ impl ReduceOp {
         } else {
             Err(ReduceError::Unsupported {
                 detail: format!(
-                    "{self} has no meaning for {dtype}; convert the elements or choose another one"
+                    "{self} is not supported for {dtype}; convert the elements or choose \
+                     another reduction"
                 ),
             })
         }

@@ -26,7 +26,7 @@ pub(crate) fn report(us: &str, error: &ReduceError) {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
     match write(&path, us, error, seconds) {
         Ok(()) => WRITTEN.store(true, Ordering::Relaxed),
-        Err(e) => tracing::warn!(path = %path.display(), error = %e, "the error file cannot be written"),
+        Err(e) => tracing::warn!(path = %path.display(), error = %e, "cannot write the error file"),
     }
 }
 

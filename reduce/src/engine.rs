@@ -198,7 +198,7 @@ impl Engine {
             issued: 0,
             completed: 0,
             page: Page::create()
-                .inspect_err(|error| tracing::warn!(%error, "this rank has no status page"))
+                .inspect_err(|error| tracing::warn!(%error, "cannot create the rank's status page"))
                 .ok(),
             trace,
             last_done: now,

@@ -33,7 +33,8 @@ pub fn bind_address_from_env() -> Result<Option<String>, ReduceError> {
                     addresses.iter().map(|a| format!("{} ({})", a.interface, a.ip)).collect();
                 there.dedup();
                 Err(ReduceError::invalid(format!(
-                    "{name}={given} names no interface that is up and has an address; there are {}",
+                    "{name}={given} matches no interface that is up and has an address; \
+                     available interfaces: {}",
                     there.join(", ")
                 )))
             }

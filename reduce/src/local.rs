@@ -82,8 +82,8 @@ impl Meeting<'_> {
 
     fn fail(&self, peer: u32, what: &str, e: impl std::fmt::Display) -> ReduceError {
         ReduceError::bootstrap(format!(
-            "rank {peer} of this node cannot be met: {what}: {e}; ranks that do not share a network namespace need \
-             different FIREFLY_NODE_ID"
+            "cannot connect to rank {peer} on this node: {what}: {e}; ranks that do not share \
+             a network namespace need different FIREFLY_NODE_ID values"
         ))
     }
 
@@ -97,7 +97,7 @@ impl Meeting<'_> {
         let mut peers = Vec::new();
         for &peer in self.local.iter().filter(|&&r| r < self.rank) {
             let address = SocketAddr::from_abstract_name(self.socket_of(peer))
-                .map_err(|e| self.fail(peer, "its socket's name", e))?;
+                .map_err(|e| self.fail(peer, "socket name", e))?;
             let stream = UnixStream::connect_addr(&address).map_err(|e| self.fail(peer, "connect", e))?;
             self.limit(&stream, self.left());
             self.send(&stream, peer, segment, doorbell).map_err(|e| self.fail(peer, "sending", e))?;
@@ -105,9 +105,9 @@ impl Meeting<'_> {
         }
         let mut met = Vec::new();
         for (peer, stream) in peers {
-            let (from, fds) = self.receive(&stream).map_err(|e| self.fail(peer, "its answer", e))?;
+            let (from, fds) = self.receive(&stream).map_err(|e| self.fail(peer, "handshake", e))?;
             if from != peer {
-                return Err(self.fail(peer, "its answer", "it is another rank"));
+                return Err(self.fail(peer, "handshake", "another rank replied"));
             }
             met.push(self.open(peer, stream, fds)?);
         }
@@ -122,8 +122,8 @@ impl Meeting<'_> {
                     met.push(self.open(peer, stream, fds)?);
                     expected.retain(|&r| r != peer);
                 }
-                Ok((peer, _)) => tracing::warn!(peer, "refused a local rank that is not expected"),
-                Err(error) => tracing::warn!(%error, "refused a local stranger"),
+                Ok((peer, _)) => tracing::warn!(peer, "rejected a connection from an unexpected local rank"),
+                Err(error) => tracing::warn!(%error, "rejected a local connection"),
             }
         }
         Ok(met)
@@ -184,11 +184,11 @@ impl Meeting<'_> {
         let mut hello = [0; HELLO_BYTES];
         let (received, fds) = descriptors::receive(stream, &mut hello)?;
         if received != HELLO_BYTES || hello[..8] != MAGIC {
-            return Err(refuse("it does not speak this version"));
+            return Err(refuse("it uses another protocol version"));
         }
         let from = u32::from_le_bytes([hello[8], hello[9], hello[10], hello[11]]);
         if !self.local.contains(&from) || from == self.rank {
-            return Err(refuse("it claims an impossible rank"));
+            return Err(refuse("it sent an invalid rank"));
         }
         let fresh = [
             b"reduce local v1".as_slice(),
@@ -201,7 +201,8 @@ impl Meeting<'_> {
         if !self.secret.verify(&fresh, &hello[12..]) {
             return Err(refuse("it does not hold the group's secret"));
         }
-        let fds: [OwnedFd; 2] = fds.try_into().map_err(|_| refuse("it did not pass its segment"))?;
+        let fds: [OwnedFd; 2] =
+            fds.try_into().map_err(|_| refuse("it did not send its shared memory segment"))?;
         Ok((from, fds))
     }
 

@@ -85,7 +85,7 @@ fn from_nccl(
                 })
                 .collect();
             if options.devices.is_empty() {
-                tracing::warn!("NCCL_IB_HCA={text} names no adapter of this machine: TCP is used");
+                tracing::warn!("NCCL_IB_HCA={text} matches no adapter on this machine: falling back to TCP");
                 options.transport = Transport::Tcp;
             }
         }
@@ -120,7 +120,7 @@ fn install() {
         match installed {
             None | Some(Ok(())) => {}
             Some(Err(FabricError::InUse)) => {
-                tracing::warn!("NCCL_IB_* have no effect: the process's network was in use before");
+                tracing::warn!("NCCL_IB_* have no effect: the process's network was already initialised");
             }
             Some(Err(error)) => tracing::warn!(%error, "NCCL_IB_* have no effect"),
         }
@@ -131,7 +131,7 @@ fn install() {
 /// know why.
 pub(crate) fn tell_of_tcp(options: &ChannelOptions, why: &str) {
     if options.fabric.options().transport != Transport::Tcp && !devices().is_empty() {
-        tracing::warn!("other nodes are reached by TCP, though this machine has RDMA adapters: {why}");
+        tracing::warn!("using TCP between nodes although this machine has RDMA adapters: {why}");
     }
 }
 
@@ -150,7 +150,10 @@ pub(crate) fn options(config: &Config, remote: usize) -> Result<ChannelOptions, 
         None => Near::cores(),
     };
     if let (Some(address), false) = (&device, options.near.is_known()) {
-        tracing::warn!("there is no device at the PCI address {address:?}: any RDMA adapter counts as near");
+        tracing::warn!(
+            "no device found at PCI address {address:?}: RDMA adapters are selected without \
+             regard to locality"
+        );
     }
     options.common = Some(Common::new(remote));
     Ok(options)

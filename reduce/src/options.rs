@@ -70,10 +70,10 @@ impl FromStr for Options {
         let switch = |text: &str| match text {
             "0" => Ok(false),
             "1" => Ok(true),
-            other => Err(format!("a switch is {other:?}")),
+            other => Err(format!("expected 0 or 1, not {other:?}")),
         };
         let mut words = line.splitn(3, ' ');
-        let mut next = || words.next().ok_or("the options are cut short");
+        let mut next = || words.next().ok_or("the options are truncated");
         Ok(Self { checksums: switch(next()?)?, deterministic: switch(next()?)?, cutoffs: next()?.parse()? })
     }
 }

@@ -107,7 +107,7 @@ impl FromStr for Collective {
         let plain = name.trim_end_matches("_perf");
         Self::ALL.into_iter().find(|c| c.name() == plain).ok_or_else(|| {
             let known: Vec<_> = Self::ALL.iter().map(|c| c.name()).collect();
-            format!("{name:?} is no collective; there are {}", known.join(", "))
+            format!("unknown collective {name:?}: use one of {}", known.join(", "))
         })
     }
 }
@@ -439,13 +439,13 @@ fn check(group: &Communicator, spec: &Spec) -> Result<(), ReduceError> {
     }
     if spec.root >= group.size() {
         return Err(ReduceError::invalid(format!(
-            "root {} is no rank of a group of {}",
+            "root {} is out of range for a group of {}",
             spec.root,
             group.size()
         )));
     }
     if !TYPES.iter().any(|(_, dtype)| *dtype == spec.dtype) {
-        return Err(ReduceError::invalid(format!("elements of {} are not measured", spec.dtype)));
+        return Err(ReduceError::invalid(format!("the benchmark does not support the dtype {}", spec.dtype)));
     }
     Ok(())
 }
@@ -456,7 +456,8 @@ fn check(group: &Communicator, spec: &Spec) -> Result<(), ReduceError> {
 pub fn tune(group: &Communicator, sizes: &[usize], iterations: u32) -> Result<Cutoffs, ReduceError> {
     if group.stats().remote_peers == 0 {
         return Err(ReduceError::invalid(
-            "the group is on one node: only the way between nodes can be tuned",
+            "cannot tune a group on a single node: tuning applies only to communication \
+             between nodes",
         ));
     }
     let mut groups = Vec::new();

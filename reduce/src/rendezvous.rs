@@ -83,7 +83,7 @@ impl Rendezvous {
         let mut proof = [0; 32];
         stream
             .read_exact(&mut proof)
-            .map_err(|_| failed("it refused this rank: the job's secret differs (FIREFLY_JOB_SECRET)"))?;
+            .map_err(|_| failed("authentication failed: the job's secret differs (FIREFLY_JOB_SECRET)"))?;
         if !secret.verify(&[b"rendezvous server", &theirs, &mine], &proof) {
             return Err(failed("it does not hold the job's secret"));
         }
@@ -109,7 +109,7 @@ impl Rendezvous {
             .map_err(|e| failed(format!("rank 0, which serves the rendezvous, is gone ({e})")))?;
         let len = u32::from_le_bytes([head[1], head[2], head[3], head[4]]) as usize;
         if len > MOST_VALUE {
-            return Err(failed(format!("an answer of {len} bytes")));
+            return Err(failed(format!("the reply is too large: {len} bytes")));
         }
         let mut value = vec![0; len];
         stream.read_exact(&mut value).map_err(failed)?;
@@ -132,9 +132,10 @@ impl Store for Rendezvous {
 }
 
 fn resolve(address: &str) -> Result<SocketAddr, StoreError> {
-    let mut addresses =
-        address.to_socket_addrs().map_err(|e| failed(format!("{address} is no address to meet at: {e}")))?;
-    addresses.next().ok_or_else(|| failed(format!("{address} has no address")))
+    let mut addresses = address
+        .to_socket_addrs()
+        .map_err(|e| failed(format!("invalid rendezvous address {address}: {e}")))?;
+    addresses.next().ok_or_else(|| failed(format!("{address} does not resolve to an IP address")))
 }
 
 /// Where to listen for those who are told `address`. Many hosts call themselves 127.0.1.1 in /etc/hosts, while others
@@ -203,7 +204,7 @@ fn talk(stream: &mut TcpStream, store: &MemoryStore, secret: &ClusterSecret) -> 
     stream.read_exact(&mut theirs)?;
     stream.read_exact(&mut proof)?;
     if !secret.verify(&[b"rendezvous client", &mine, &theirs], &proof) {
-        tracing::warn!(peer = ?stream.peer_addr(), "refused at the rendezvous: another secret");
+        tracing::warn!(peer = ?stream.peer_addr(), "rejected a rendezvous client with the wrong secret");
         return Ok(());
     }
     stream.write_all(&secret.prove(&[b"rendezvous server", &mine, &theirs]))?;

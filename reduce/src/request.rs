@@ -174,7 +174,7 @@ impl Request<'_> {
                     buffer.count.checked_mul(self.dtype.size()).is_some_and(|b| b <= isize::MAX as usize);
                 if !fits || (buffer.ptr.is_null() && buffer.count > 0) {
                     return Err(invalid(format!(
-                        "the {what} of {} elements at {:?} is no memory",
+                        "the {what} of {} elements at {:?} is not a valid buffer",
                         buffer.count, buffer.ptr
                     )));
                 }
@@ -199,7 +199,7 @@ impl Request<'_> {
     fn equal(&self, input: RawBuf, output: RawBuf) -> Result<usize, ReduceError> {
         if input.count != output.count {
             return Err(invalid(format!(
-                "input and output must have equally many elements, not {} and {}",
+                "input and output must have the same number of elements, not {} and {}",
                 input.count, output.count
             )));
         }
@@ -229,7 +229,7 @@ impl Request<'_> {
         if root < size {
             Ok(root)
         } else {
-            Err(invalid(format!("root {root} is no rank of a group of {size}")))
+            Err(invalid(format!("root {root} is out of range for a group of {size}")))
         }
     }
 
@@ -264,16 +264,17 @@ impl Request<'_> {
                     ReduceOp::Avg => ReduceOp::AvgOf(number),
                     _ => {
                         return Err(invalid(format!(
-                            "leaves can be summed and averaged, not reduced by {op}"
+                            "a reduction over leaves supports only sum and average, not {op}"
                         )));
                     }
                 };
                 if number == 0 {
-                    return Err(invalid("a tree has at least one leaf".into()));
+                    return Err(invalid("the number of leaves must be at least one".into()));
                 }
                 if !shape.options.deterministic {
                     return Err(ReduceError::Unsupported {
-                        detail: "this group may add in any order (FIREFLY_REDUCE_DETERMINISTIC=0), a tree over leaves not"
+                        detail: "a reduction over leaves requires a deterministic group, but \
+                             FIREFLY_REDUCE_DETERMINISTIC=0 is set"
                             .into(),
                     });
                 }
@@ -282,14 +283,15 @@ impl Request<'_> {
                 if wanted != got {
                     let Range { start, end } = leaves.of(me);
                     return Err(invalid(format!(
-                        "rank {me} of {size} stands for the leaves {start}..{end} of {number}, which are {wanted} \
-                         whole subtrees; it gave {got} partial results"
+                        "rank {me} of {size} owns leaves {start}..{end} of {number}, which \
+                         form {wanted} whole subtrees, but it passed {got} partial results"
                     )));
                 }
                 if partial(self.dtype) != self.dtype && number != size {
                     return Err(ReduceError::Unsupported {
                         detail: format!(
-                            "partial results of {} are {}: convert them, so that nothing is rounded twice",
+                            "partial results of {} must be {}: convert them to avoid rounding \
+                             twice",
                             self.dtype,
                             partial(self.dtype)
                         ),
@@ -538,7 +540,7 @@ impl Request<'_> {
             if division(blocks.iter().map(|b| b.count)) == 0 {
                 return Ok(());
             }
-            let detail = "unequal blocks do not go from and to devices; copy them to the host".into();
+            let detail = "unequal blocks are not supported for device tensors; copy them to the host".into();
             Err(ReduceError::Unsupported { detail })
         };
         let pointers = |blocks: &[RawBuf]| blocks.iter().map(|b| b.ptr).collect::<Vec<_>>();
@@ -595,7 +597,7 @@ impl Request<'_> {
             }
             _ => {
                 let detail =
-                    "this operation does not go from and to devices; copy its data to the host".into();
+                    "this operation does not support device tensors; copy its data to the host".into();
                 return Err(ReduceError::Unsupported { detail });
             }
         };
@@ -705,7 +707,7 @@ impl Request<'_> {
 
     fn peer(&self, peer: u32, shape: &Shape) -> Result<u32, ReduceError> {
         if peer >= shape.size {
-            return Err(invalid(format!("peer {peer} is no rank of a group of {}", shape.size)));
+            return Err(invalid(format!("peer {peer} is out of range for a group of {}", shape.size)));
         }
         Ok(peer)
     }

@@ -139,7 +139,11 @@ impl Scratch {
         match unsafe { Region::register(fabric, ptr, len) } {
             Ok(region) => Some(region),
             Err(error) => {
-                tracing::warn!(%error, len, "staging memory is not registered: payloads are copied instead");
+                tracing::warn!(
+                    %error,
+                    len,
+                    "cannot register the staging memory for RDMA: payloads are copied instead"
+                );
                 // Asked once; the limit will not go away.
                 self.fabric = None;
                 None

@@ -61,7 +61,7 @@ impl Communicator {
             .all(|&r| seen.get_mut(r as usize).is_some_and(|seen| !std::mem::replace(seen, true)));
         // Said before anything is sent, but the others still get this rank's part.
         let wrong = if !sound {
-            Some(format!("{ranks:?} is no list of different ranks of a group of {}", parent.size))
+            Some(format!("invalid split: {ranks:?} must list distinct ranks of a group of {}", parent.size))
         } else if !ranks.is_empty() && position.is_none() {
             Some(format!(
                 "rank {} is not among the ranks {ranks:?} of the group that it wants to join",
@@ -146,8 +146,8 @@ fn agree(firsts: &[u8], ranks: &[u32], plan: u64) -> Result<(), ReduceError> {
     }
     Err(ReduceError::Mismatch {
         detail: format!(
-            "ranks disagree about a split: a group of the ranks {ranks:?} is to be formed, but not by ranks {}; all \
-             ranks of a new group must give the same name and list",
+            "ranks disagree about a split: the group of ranks {ranks:?} was not requested by \
+             ranks {}; all ranks of a new group must pass the same name and list",
             others.join(", ")
         ),
     })
@@ -165,7 +165,9 @@ impl Exchange<'_> {
         let mut entry = vec![0; ENTRY];
         let (k, v) = (key.len(), value.len());
         if 4 + k + v > ENTRY {
-            return Err(ReduceError::invalid(format!("a card of {v} bytes is too long for a split")));
+            return Err(ReduceError::invalid(format!(
+                "cannot split the group: the connection details of {v} bytes are too long"
+            )));
         }
         entry[..2].copy_from_slice(&(k as u16).to_le_bytes());
         entry[2..4].copy_from_slice(&(v as u16).to_le_bytes());

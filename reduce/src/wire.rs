@@ -473,7 +473,8 @@ impl Wire {
                         let header = Header::decode(&incoming.header);
                         let Some(header) = header.filter(|h| h.group == self.group) else {
                             return Err(ReduceError::protocol(format!(
-                                "rank {rank} sent a message that is not one of this group and version"
+                                "rank {rank} sent a message for another group or protocol \
+                                 version"
                             )));
                         };
                         self.arrive(rank, header, incoming.len)?;
@@ -510,7 +511,7 @@ impl Wire {
         };
         if !bounded || payload as u64 != if carries { header.len } else { 0 } {
             return Err(ReduceError::protocol(format!(
-                "rank {rank} sent a {:?} message of {payload} bytes that announces {}",
+                "rank {rank} sent a {:?} message of {payload} bytes whose header declares {}",
                 header.kind, header.len
             )));
         }
@@ -542,7 +543,7 @@ impl Wire {
                 None if header.kind == MessageKind::Eager => keep(header, payload),
                 None => {
                     return Err(ReduceError::protocol(format!(
-                        "rank {rank} sent data that nobody asked for"
+                        "rank {rank} sent data that was not requested"
                     )));
                 }
             },
@@ -568,7 +569,7 @@ impl Wire {
                 Some((id, place)) if place.len == payload => (InFlight::P2pReceived { id }, place.ptr),
                 _ => {
                     return Err(ReduceError::protocol(format!(
-                        "rank {rank} sent data that nobody asked for"
+                        "rank {rank} sent data that was not requested"
                     )));
                 }
             },
@@ -746,8 +747,9 @@ impl Wire {
             return Ok(());
         }
         Err(ReduceError::protocol(format!(
-            "{} bytes from rank {rank} arrived at rank {} damaged (checksum {got:08x}, sent {:08x}): memory, a network \
-             card or a cable on the way corrupts data; check both hosts before you go on",
+            "{} bytes from rank {rank} arrived at rank {} damaged (checksum {got:08x}, sent \
+             {:08x}): memory, a network card or a cable is corrupting data; check both hosts \
+             before continuing",
             expected.len, self.rank, expected.checksum
         )))
     }

@@ -211,7 +211,7 @@ unsafe fn create(config: *const FfrConfig) -> Result<Communicator, ReduceError> 
             unsafe { std::ptr::copy_nonoverlapping(c.secret, bytes.as_mut_ptr(), 32) };
             Some(ClusterSecret::from_bytes(bytes))
         }
-        _ => return Err(bad("a secret is 32 bytes")),
+        _ => return Err(bad("the secret must be 32 bytes long")),
     };
     if size == 1 {
         return Communicator::create(&made, &firefly_reduce::MemoryStore::default());
@@ -487,13 +487,14 @@ unsafe fn submit(
     if args.flags & !(SUBMIT_INLINE | SUBMIT_WAIT_FOLLOWS) != 0 {
         return Err(bad(format!("flags {:#x} are unknown", args.flags)));
     }
-    let dtype = DType::from_code(args.dtype).ok_or_else(|| bad(format!("{} is no dtype", args.dtype)))?;
+    let dtype = DType::from_code(args.dtype).ok_or_else(|| bad(format!("invalid dtype {}", args.dtype)))?;
     let redop = || {
         ReduceOp::from_code(args.redop, args.factor)
-            .ok_or_else(|| bad(format!("{} is no reduction", args.redop)))
+            .ok_or_else(|| bad(format!("invalid reduction {}", args.redop)))
     };
-    let rank =
-        |what: &str, value: i32| u32::try_from(value).map_err(|_| bad(format!("{what} {value} is no rank")));
+    let rank = |what: &str, value: i32| {
+        u32::try_from(value).map_err(|_| bad(format!("invalid {what} rank {value}")))
+    };
     let operation = match args.kind {
         0 => Operation::AllReduce(redop()?),
         1 => Operation::Reduce { op: redop()?, root: rank("root", args.root)? },
@@ -508,7 +509,7 @@ unsafe fn submit(
         10 => Operation::RecvAny { tag: args.tag },
         11 => Operation::Barrier,
         12 => Operation::AllReduceLeaves { op: redop()?, leaves: args.tag },
-        other => return Err(bad(format!("{other} is no operation"))),
+        other => return Err(bad(format!("invalid operation {other}"))),
     };
     // SAFETY: arrays of that length by the caller's promise.
     let (input, output) = unsafe { (buffers(args.input, args.in_n)?, buffers(args.output, args.out_n)?) };
@@ -550,7 +551,7 @@ unsafe fn buffers(bufs: *const FfrBuf, n: usize) -> Result<Vec<RawBuf>, ReduceEr
         return Ok(Vec::new());
     }
     if bufs.is_null() || n > 4096 {
-        return Err(bad("an array of buffers is NULL or longer than a group can be"));
+        return Err(bad("an array of buffers is NULL or exceeds the maximum group size"));
     }
     // SAFETY: an array of n by the caller's promise.
     let bufs = unsafe { std::slice::from_raw_parts(bufs, n) };

@@ -67,8 +67,8 @@ impl Engine {
                 return Err(ReduceError::PeerDied {
                     rank,
                     detail: format!(
-                        "rank {rank} gave no sign of life for {limit:?}: its host is down, its network is cut or its \
-                         process is stopped"
+                        "rank {rank} sent no heartbeat for {limit:?}: its host is down, its \
+                         network is disconnected or its process is stopped"
                     ),
                 });
             }
@@ -97,7 +97,7 @@ impl Engine {
             !active.peers(&self.names).any(|rank| wire.may_send(rank)) && wire.cancel_p2p(id)
         });
         for (_, active) in in_vain {
-            let detail = format!("{} was closed, and nobody has served its {}", self.names.us(), active.what);
+            let detail = format!("{} was closed before its {} completed", self.names.us(), active.what);
             self.finished.push((active.op, Err(ReduceError::Aborted { detail })));
         }
     }
@@ -143,7 +143,7 @@ impl Engine {
         {
             let error = ReduceError::PeerDied {
                 rank,
-                detail: format!("rank {rank} died: its process has ended without leaving the group"),
+                detail: format!("rank {rank} died: its process exited without leaving the group"),
             };
             self.fail(error);
         }
@@ -182,7 +182,10 @@ impl Engine {
         self.drain(now);
         match self.awaited_but_left() {
             Some(rank) => Err(ReduceError::Aborted {
-                detail: format!("rank {rank} has left the group (destroyed it) without doing its part"),
+                detail: format!(
+                    "rank {rank} has left the group (destroyed it) before completing this \
+                     operation"
+                ),
             }),
             None => Ok(()),
         }
@@ -286,7 +289,7 @@ fn name(missing: &[u32], said: &[Option<Waits>]) -> String {
     let answer = if silent.is_empty() {
         String::new()
     } else {
-        format!("; stopped or cut off, since they do not answer: {}", list(&silent))
+        format!("; not responding (stopped or disconnected): {}", list(&silent))
     };
     format!("missing ranks: {}{answer}", list(missing))
 }

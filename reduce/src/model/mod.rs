@@ -202,7 +202,7 @@ pub fn all_reduce(
     let Some(end) = ends.collect::<Option<Vec<u64>>>().and_then(|ends| ends.into_iter().max()) else {
         let waits = |r: &Rank| r.done.is_none();
         let stuck = world.ranks.iter().position(waits).unwrap_or(0);
-        return Err(ReduceError::protocol(format!("rank {stuck} of the model waits for ever")));
+        return Err(ReduceError::protocol(format!("deadlock in the model: rank {stuck} never completes")));
     };
     Ok(Outcome { time: Duration::from_nanos(end), messages: world.messages, crossed: world.links.crossed })
 }

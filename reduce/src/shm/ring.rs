@@ -114,7 +114,7 @@ impl RingLink {
         let tail = self.mine.ring_control(self.peer_local).tail.0.load(Ordering::Acquire);
         let used = self.head.wrapping_sub(tail);
         if used > RING_BYTES as u64 {
-            return Err(ChannelError::Protocol("the peer's read position is impossible".into()));
+            return Err(ChannelError::Protocol("the peer's read position is invalid".into()));
         }
         Ok(RING_BYTES - used as usize)
     }
@@ -123,7 +123,7 @@ impl RingLink {
         let head = self.theirs.ring_control(self.my_local).head.0.load(Ordering::Acquire);
         let available = head.wrapping_sub(self.tail);
         if available > RING_BYTES as u64 {
-            return Err(ChannelError::Protocol("the peer's write position is impossible".into()));
+            return Err(ChannelError::Protocol("the peer's write position is invalid".into()));
         }
         Ok(available as usize)
     }
@@ -291,9 +291,9 @@ impl Channel for RingLink {
                 self.landing = Some(Landing { token, ptr, len, read: 0 });
                 Ok(())
             }
-            _ => {
-                Err(ChannelError::Protocol("a receive was posted for no peeked message of its length".into()))
-            }
+            _ => Err(ChannelError::Protocol(
+                "a posted receive does not match the length of the next message".into(),
+            )),
         }
     }
 

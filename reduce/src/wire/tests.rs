@@ -187,7 +187,7 @@ fn a_message_of_another_forming_of_the_group_is_refused() {
     // The control: of this forming it is taken.
     assert!(transfer(&mut pair([7, 7], false), d, d, &sent).is_ok());
     let error = transfer(&mut pair([6, 7], false), d, d, &sent).unwrap_err();
-    assert!(error.to_string().contains("rank 0 sent a message that is not one of this group"), "{error}");
+    assert!(error.to_string().contains("rank 0 sent a message for another group"), "{error}");
 }
 
 #[test]

@@ -233,7 +233,7 @@ fn a_tree_over_leaves_gives_the_same_bits_on_any_number_of_ranks() {
             let (mut one, mut two) = (Memory::zeroed(4), Memory::zeroed(4));
             let all = Operation::AllReduceLeaves { op: ReduceOp::Sum, leaves: rank.size };
             let error = run(&group, all, d, &[one.buf(d), two.buf(d)], &[one.buf(d)]).unwrap_err();
-            assert!(error.to_string().contains("it gave 2 partial results"), "{error}");
+            assert!(error.to_string().contains("it passed 2 partial results"), "{error}");
             group.barrier().unwrap();
         });
     }

@@ -449,7 +449,7 @@ fn at_the_end_a_receive_waits_for_a_late_sender_and_not_for_those_who_end_too() 
             match receive.wait() {
                 Ok(()) if (rank.rank, nth) == (1, 2) => assert_eq!(memory[2].bytes(), [7; 8]),
                 Err(ReduceError::Aborted { detail }) if (rank.rank, nth) != (1, 2) => {
-                    assert!(detail.contains("nobody has served"), "{detail}");
+                    assert!(detail.contains("was closed before its"), "{detail}");
                 }
                 other => panic!("receive {nth}: {other:?}"),
             }
@@ -770,7 +770,7 @@ fn a_rank_of_another_version_is_named() {
         }
         let error = rank.create(&rank.config("g")).err().expect("formed with another version");
         assert!(matches!(error, ReduceError::Bootstrap { .. }), "{error:?}");
-        assert!(error.to_string().contains("rank 1 published a card of another version"), "{error}");
+        assert!(error.to_string().contains("rank 1 runs an incompatible version"), "{error}");
     });
 }
 

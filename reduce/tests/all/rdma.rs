@@ -183,7 +183,7 @@ fn a_death_in_mid_allreduce_is_named() {
                 assert!(matches!(error, ReduceError::PeerDied { rank: VICTIM, .. }), "{error:?}");
                 // By the end of its connections, not by its silence.
                 let text = error.to_string();
-                assert!(text.contains("rank 1") && !text.contains("no sign of life"), "{text}");
+                assert!(text.contains("rank 1") && !text.contains("no heartbeat"), "{text}");
                 // And it stays broken, with the same cause.
                 let again = group.allreduce_f32(&mut data, ReduceOp::Avg).unwrap_err();
                 assert!(matches!(again, ReduceError::PeerDied { rank: VICTIM, .. }), "{again:?}");

@@ -62,7 +62,7 @@ fn what_ranks_disagree_about_is_said_and_harms_nobody() {
             if rank.rank == 2 {
                 let error = split.err().expect("rank 1 did not come");
                 assert!(matches!(error, ReduceError::Mismatch { .. }), "{error:?}");
-                assert!(error.to_string().contains("not by ranks 1"), "{error}");
+                assert!(error.to_string().contains("not requested by ranks 1"), "{error}");
             } else {
                 split.unwrap().unwrap().barrier().unwrap();
             }
