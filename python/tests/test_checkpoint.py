@@ -509,7 +509,7 @@ def test_an_older_attempt_cannot_save_any_more(tmp_path):
 
     for kind, text in run(1, body)[0]:
         assert kind == "CheckpointError"
-        assert "so this run cannot save here any more" in text
+        assert "cannot save a checkpoint in" in text and "has started saving there" in text
 
 
 def test_a_program_that_ends_has_its_last_checkpoint(tmp_path):

@@ -105,7 +105,7 @@ def test_damage_is_named_by_file_and_sample(tmp_path):
     with open(path, "r+b") as file:
         file.seek(-1000, os.SEEK_END)
         file.write(b"wrong")
-    with pytest.raises(ValueError, match=r"1-of-2\.records: is damaged: its index is wrong for samples 1110 to 1199"):
+    with pytest.raises(ValueError, match=r"1-of-2\.records: is damaged: its index is invalid for samples 1110 to 1199"):
         records[1150]
     os.truncate(path, 5000)
     with pytest.raises(ValueError, match=r"1-of-2\.records: was cut while it was open"):
@@ -165,7 +165,7 @@ def test_what_a_sample_can_be(tmp_path):
     assert list(Records(tmp_path / "rows", json.loads)) == rows
     with pytest.raises(TypeError, match="new: sample 1 is str, not bytes: give `encode`"):
         write_records(tmp_path / "new", [b"a", "b"])
-    with pytest.raises(ValueError, match="new: sample 1 has 4294967296 bytes, and a sample can have 4294967295"):
+    with pytest.raises(ValueError, match="new: sample 1 has 4294967296 bytes, but the limit is 4294967295"):
         write_records(tmp_path / "new", [b"a", numpy.empty(1 << 32, numpy.uint8)])
     with pytest.raises(ValueError, match="part 2 of 2 does not exist"):
         write_records(tmp_path / "new", [], part=2, parts=2)
@@ -173,7 +173,7 @@ def test_what_a_sample_can_be(tmp_path):
         Records(tmp_path / "nowhere")
     (tmp_path / "text").write_text("This is a text, and holds no samples.")
     for other in ("text", ""):
-        with pytest.raises(ValueError, match="holds no packed samples"):
+        with pytest.raises(ValueError, match="contains no packed samples"):
             Records(tmp_path / other)
 
 
@@ -237,7 +237,7 @@ def test_opening_does_not_read_the_index(tmp_path):
     os.truncate(path, index + -(-number // 510) * 4096)
     records = Records(path)
     assert len(records) == number
-    with pytest.raises(ValueError, match="its index is wrong for samples 99999780 to 99999999"):
+    with pytest.raises(ValueError, match="its index is invalid for samples 99999780 to 99999999"):
         records[-1]
 
 
@@ -262,7 +262,7 @@ def test_commands(tmp_path, monkeypatch, capsys):
         (("pack", "folder", "packed"), "packed: exists already"),
         (("pack", "folder", "folder/packed"), "folder/packed: lies in the folder"),
         (("pack", "nowhere", "other"), "nowhere"),
-        (("check", "folder"), "folder: holds no packed samples"),
+        (("check", "folder"), "folder: contains no packed samples"),
     ):
         code, said = command(*arguments)
         assert code == 1 and what in said

@@ -32,10 +32,7 @@ pub(crate) fn sync(folder: &Path) -> Result<()> {
 }
 
 fn superseded(folder: &Path, by: &str) -> Error {
-    Error {
-        kind: Kind::Superseded,
-        text: format!("{}: {by}, so this run cannot save here any more", folder.display()),
-    }
+    Error { kind: Kind::Superseded, text: format!("cannot save a checkpoint in {}: {by}", folder.display()) }
 }
 
 /// Begins a run, the newest from now on, and gives its number.
@@ -58,7 +55,10 @@ pub(crate) fn begin(folder: &Path, job: u64, attempt: u64) -> Result<u64> {
         let text = names::claim(&before, job, attempt).map_err(|Superseded { by }| {
             superseded(
                 folder,
-                &format!("this is attempt {attempt} of job {job}, and attempt {by} has begun to save"),
+                &format!(
+                    "this is attempt {attempt} of job {job}, and the newer attempt {by} has \
+                     started saving there"
+                ),
             )
         })?;
         let run = newest.unwrap_or(0) + 1;
@@ -108,7 +108,7 @@ fn finish(folder: &Path, this: Checkpoint, ranks: u64, given_up: impl Fn() -> bo
             continue;
         }
         if given_up() {
-            let text = format!("{}: rank {rank} has not written its part", partial.display());
+            let text = format!("cannot commit {}: rank {rank} has not written its part", partial.display());
             return Err(Error { kind: Kind::Unfinished, text });
         }
         std::thread::sleep(pause);
@@ -116,7 +116,7 @@ fn finish(folder: &Path, this: Checkpoint, ranks: u64, given_up: impl Fn() -> bo
     }
     sync(partial)?;
     if names::newest_run(&list(folder)?).is_some_and(|newest| newest > this.run) {
-        return Err(superseded(folder, "another run has begun to save"));
+        return Err(superseded(folder, "another run has started saving there"));
     }
     let path = folder.join(Name::Saved(this).to_string());
     fs::rename(partial, &path).map_err(at(&path))?;

@@ -64,7 +64,7 @@ impl Link {
         match patiently(&given_up, || stream.read(&mut answer))? {
             0 => Err(ErrorKind::UnexpectedEof.into()),
             _ if answer == [0] => Ok(()),
-            _ => Err(io::Error::other("the other node has no room for the copy")),
+            _ => Err(io::Error::other("the other node has no space for the in-memory checkpoint")),
         }
     }
 }

@@ -87,7 +87,7 @@ impl Save {
         let run = move || {
             // A bug must not leave the trainer waiting.
             let ended = catch_unwind(AssertUnwindSafe(|| work(&theirs)));
-            let text = || "a thread that writes a checkpoint has failed".to_owned();
+            let text = || "the checkpoint writer thread panicked".to_owned();
             let result = ended.unwrap_or_else(|_| Err(Error { kind: Kind::Unfinished, text: text() }));
             theirs.change(|progress| match result {
                 Ok(warning) => {

@@ -60,8 +60,8 @@ impl Header {
         let version = u32_at(bytes, 8);
         if version != VERSION {
             return Err(format!(
-                "has version {version} of the format, and this release of firefly reads version {VERSION}: \
-                 take a newer release"
+                "has format version {version}, but this release of firefly reads version \
+                 {VERSION}: upgrade firefly"
             ));
         }
         let header =
@@ -69,10 +69,11 @@ impl Header {
         let whole = header.samples.div_ceil(ROWS as u64).checked_mul(PAGE as u64);
         match whole.and_then(|pages| pages.checked_add(header.index)) {
             Some(whole) if whole == length => Ok(Some(header)),
-            Some(whole) => {
-                Err(format!("was cut or changed: it has {length} bytes, and was written with {whole}"))
-            }
-            None => Err("is damaged: its header names more samples than a file can hold".into()),
+            Some(whole) => Err(format!(
+                "is truncated or modified: it has {length} bytes, but was written with \
+                     {whole}"
+            )),
+            None => Err("is damaged: its header declares more samples than a file can hold".into()),
         }
     }
 }

@@ -19,17 +19,17 @@ pub(super) fn parts(names: Vec<String>) -> Result<Vec<PathBuf>, String> {
     ours.sort_unstable();
     if let Some(&(_, parts)) = ours.first() {
         if let Some((_, other)) = ours.iter().find(|found| found.1 != parts) {
-            return Err(format!("holds parts of two data sets: one has {parts}, the other {other}"));
+            return Err(format!("contains parts of two data sets: one has {parts} parts, the other {other}"));
         }
         if let Some(missing) = (0..parts).find(|number| ours.binary_search(&(*number, parts)).is_err()) {
-            return Err(format!("part {missing} of {parts} is missing: it was not written to its end"));
+            return Err(format!("part {missing} of {parts} is missing: its writer did not finish"));
         }
         return Ok(ours.iter().map(|found| part(found.0, parts).into()).collect());
     }
     let mut foreign: Vec<PathBuf> =
         names.into_iter().filter(|name| name.ends_with(".ffr")).map(Into::into).collect();
     foreign.sort_unstable();
-    if foreign.is_empty() { Err("holds no packed samples".into()) } else { Ok(foreign) }
+    if foreign.is_empty() { Err("contains no packed samples".into()) } else { Ok(foreign) }
 }
 
 #[cfg(test)]

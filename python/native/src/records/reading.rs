@@ -58,7 +58,7 @@ impl Source {
             Some(header) => Format::Ours(header),
             None => {
                 let foreign = Foreign::decode(&start, length)
-                    .ok_or_else(|| wrong(&path, "holds no packed samples, or was cut or damaged"))?;
+                    .ok_or_else(|| wrong(&path, "contains no packed samples, or is truncated or damaged"))?;
                 Format::Foreign(foreign)
             }
         };
@@ -70,7 +70,7 @@ impl Source {
             && foreign.samples > 0
             && source.entries(0)?[0].offset != foreign.data()
         {
-            return Err(wrong(&source.path, "holds no packed samples, or was damaged"));
+            return Err(wrong(&source.path, "contains no packed samples, or is damaged"));
         }
         Ok(source)
     }
@@ -99,7 +99,7 @@ impl Source {
 
     fn unread(&self, error: io::Error) -> Error {
         match error.kind() {
-            io::ErrorKind::UnexpectedEof => wrong(&self.path, "was cut while it was open"),
+            io::ErrorKind::UnexpectedEof => wrong(&self.path, "was truncated while it was open"),
             _ => at(&self.path)(error),
         }
     }
@@ -121,7 +121,7 @@ impl Source {
         };
         entries.ok_or_else(|| {
             let (first, last) = (self.first + first, self.first + first + count as u64 - 1);
-            wrong(&self.path, &format!("is damaged: its index is wrong for samples {first} to {last}"))
+            wrong(&self.path, &format!("is damaged: its index is invalid for samples {first} to {last}"))
         })
     }
 
@@ -278,7 +278,7 @@ impl Records {
         memory.try_reserve_exact(total as usize).map_err(|_| Error {
             kind: Kind::System(rustix::io::Errno::NOMEM.raw_os_error()),
             text: format!(
-                "there is no memory for {} samples of {total} bytes: take smaller batches",
+                "out of memory reading {} samples ({total} bytes): use smaller batches",
                 wanted.len()
             ),
         })?;
@@ -382,8 +382,7 @@ impl Records {
     }
 
     fn damaged(&self, source: usize, sample: u64) -> Error {
-        let text =
-            format!("sample {sample} is damaged: its content has another checksum than when it was written");
+        let text = format!("sample {sample} is damaged: checksum mismatch");
         wrong(&self.sources[source].path, &text)
     }
 

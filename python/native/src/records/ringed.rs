@@ -102,7 +102,7 @@ impl Open {
                     let Some(place) = nth.checked_sub(first).and_then(|nth| places.get(nth)) else {
                         return Err(io::Error::new(
                             ErrorKind::InvalidData,
-                            "the mount's answer is to no question",
+                            "the mount completed an unknown request",
                         ));
                     };
                     let to = &mut *parts[nth].to;

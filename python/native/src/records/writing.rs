@@ -66,7 +66,7 @@ impl Writer {
         let bytes = u32::try_from(sample.len()).map_err(|_| Error {
             kind: Kind::Refused,
             text: format!(
-                "{}: sample {} has {} bytes, and a sample can have {}: cut it",
+                "{}: sample {} has {} bytes, but the limit is {}: split the sample",
                 self.path.display(),
                 self.samples,
                 sample.len(),
@@ -120,7 +120,7 @@ impl Writer {
 }
 
 fn exists(path: &Path) -> Error {
-    let text = format!("{}: exists already: remove it first, or take another name", path.display());
+    let text = format!("{}: exists already: remove it first, or choose another name", path.display());
     Error { kind: Kind::System(rustix::io::Errno::EXIST.raw_os_error()), text }
 }
 
