@@ -90,7 +90,7 @@ async function work() {
   await page.goto(`${address}/jobs`);
   await page.getByLabel("Your token").fill("fft_00");
   await page.getByRole("button", { name: "Log in" }).click();
-  await page.getByText("this token is wrong").waitFor();
+  await page.getByText("this token is invalid").waitFor();
   await page.getByLabel("Your token").fill(run("token", "create", "root", "--role", "admin"));
   await page.keyboard.press("Enter");
   await page.getByRole("heading", { name: "Jobs" }).waitFor();
@@ -106,17 +106,17 @@ async function work() {
   await page.getByText("<b>lane</b>").waitFor();
   assert.equal(await page.getByRole("img", { name: "<b>lane</b>" }).locator("title").innerHTML().then((text) => text.includes("&lt;img src=x")), true);
   assert.equal(await page.locator("main img, main b").count(), 0, "a text of a user became markup");
-  await page.getByLabel("Find in the output").fill("LINE 17 <B");
+  await page.getByLabel("Search the output").fill("LINE 17 <B");
   await log.getByText("line 17 <b>").waitFor();
   assert.equal(await log.locator("p").count(), 1);
-  await page.getByLabel("Find in the output").fill("");
+  await page.getByLabel("Search the output").fill("");
 
   // The scheduler is started anew under the open page.
   // First who would bring it back before anybody notices.
   for (const name of ["supervisor", "scheduler"]) process.kill(JSON.parse(readFileSync(join(state, "run", `${name}.json`))).pid, "SIGKILL");
-  await page.getByText("The scheduler does not answer").waitFor();
+  await page.getByText("The scheduler is not responding").waitFor();
   run("up");
-  await page.getByText("The scheduler does not answer").waitFor({ state: "detached" });
+  await page.getByText("The scheduler is not responding").waitFor({ state: "detached" });
   const lines = await log.locator("p").count();
   await page.waitForFunction((before) => document.querySelectorAll(".log p").length > before, lines);
 
@@ -129,7 +129,7 @@ async function work() {
   assert.equal(await page.locator(".title .state").innerText(), "running");
   await page.getByRole("button", { name: "Stop …" }).click();
   await page.keyboard.type("seen enough");
-  await page.getByRole("button", { name: "Stop it" }).click();
+  await page.getByRole("button", { name: "Stop job" }).click();
   await page.locator(".title .stopped").waitFor();
 
   // The queue: one's own order.
@@ -141,9 +141,9 @@ async function work() {
   await page.getByRole("link", { name: "held" }).click();
   await page.getByRole("button", { name: "Resume" }).click();
   await page.locator(".title .held").waitFor({ state: "detached" });
-  await page.getByRole("link", { name: "Audit" }).click();
+  await page.getByRole("link", { name: "Audit log" }).click();
   await page.getByRole("cell", { name: "seen enough" }).first().waitFor();
-  assert.equal(await page.evaluate(() => document.title), "Audit · Firefly");
+  assert.equal(await page.evaluate(() => document.title), "Audit log · Firefly");
 
   run("node", "cordon", "n2", "--reason", "fan");
   await questions(address);
@@ -166,14 +166,14 @@ async function work() {
 const QUESTIONS = [
   ["Where is the output of my job?", ["Jobs", "train"], ["log", /loss is 2/]],
   ["Does it learn?", ["Jobs", "train"], ["img", /^loss: /]],
-  ["Why does my job wait?", ["Queue"], ["row", /waits-long.*large enough node/]],
+  ["Why does my job wait?", ["Queue"], ["row", /waits-long.*node.* of sufficient size/]],
   ["What would start it?", ["Queue", "waits-long"], ["paragraph", /^To start it: /]],
   ["Who is next?", ["Queue"], ["row", /waits-long/]],
-  ["Who holds the nodes?", [/jobs run/], ["row", /train.*root/]],
+  ["Who holds the nodes?", [/^[\d,]+\s*running$/], ["row", /train.*root/]],
   ["Which jobs failed, and why?", [], ["row", /breaks.*exited with code 3/]],
   ["Which nodes are not in service, and why?", [], ["row", /n2.*fan/]],
-  ["Who did that?", ["Audit"], ["row", /cordon.*fan/]],
-  ["How much have I used?", ["Accounts"], ["row", /root/]],
+  ["Who did that?", ["Audit log"], ["row", /cordon.*fan/]],
+  ["How much have I used?", ["Usage"], ["row", /root/]],
   ["Is there room for my data?", ["Files"], ["paragraph", /used, .* free/]],
   ["Who keeps the disks busy?", ["Files"], ["row", /busy-disk.*\/s/]],
 ];

@@ -101,7 +101,7 @@ async function show() {
   }
   if (!found) {
     title("Not found");
-    fill(main, el("h1", {}, "There is no such page"), el("p", {}, el("a", { href: "/" }, "To the overview")));
+    fill(main, el("h1", {}, "Page not found"), el("p", {}, el("a", { href: "/" }, "Go to the overview")));
     return;
   }
   const { page, match } = found;
@@ -139,8 +139,8 @@ async function show() {
       }
       failures += 1;
       const link = error.status === 503 ? (await ask("/api/elsewhere", { signal }).catch(() => ({}))).link : null;
-      fill(news, `${error.message} `, link ? el("a", { href: link + location.pathname + location.search }, "Go there.")
-        : "What you see is what it said last; the page goes on when it is back.");
+      fill(news, `${error.message} `, link ? el("a", { href: link + location.pathname + location.search }, "Open the leader's web UI.")
+        : "The data shown may be out of date. This page reconnects automatically.");
     }
     if (page.every === 0 && failures === 0 && !due) await pause(2 ** 31 - 1, signal);
     else if (!due) await pause(failures ? Math.min(MOST_PAUSE, 500 * 2 ** failures) : page.every, signal);
@@ -156,7 +156,7 @@ function greet() {
   menu.hidden = me === null;
   if (!me) return fill(who);
   const left = duration(me.expires - Date.now());
-  const text = el("span", { class: "quiet", title: `until ${moment(me.expires)}, for ${left} more` }, `${me.user} (${me.role})`);
+  const text = el("span", { class: "quiet", title: `Session expires ${moment(me.expires)}, in ${left}` }, `${me.user} (${me.role})`);
   const leave = async () => {
     await ask("/api/session", { method: "DELETE" }).catch(() => null);
     me = null;
@@ -187,12 +187,12 @@ function logIn(why) {
     }
   };
   const open = !isSecureContext && el("p", { class: "notice bad" },
-    "This connection is not encrypted: who listens on the way can use your token. Ask for an address that begins with https.");
+    "This connection is not encrypted: your token could be intercepted. Ask your administrator for an https address.");
   main.replaceChildren(el("div", { class: "login" },
     el("h1", {}, "Log in"),
     el("form", { onsubmit: enter }, el("label", { for: "token" }, "Your token"), field, said, el("button", { class: "main" }, "Log in")),
-    el("p", { class: "quiet" }, "An administrator makes tokens: ", el("code", {}, "ff token create NAME"), "."),
-    el("p", { class: "quiet" }, "Where ", el("code", {}, "ff"), " works for you, ", el("code", {}, "ff page"), " prints a link that logs you in."),
+    el("p", { class: "quiet" }, "An administrator creates tokens with ", el("code", {}, "ff token create NAME"), "."),
+    el("p", { class: "quiet" }, "If you have command-line access, ", el("code", {}, "ff page"), " prints a login link."),
     open || null));
   field.focus();
 }
@@ -205,7 +205,7 @@ async function enterByLink() {
   try {
     await ask("/api/session", { send: { token: entry } });
   } catch (error) {
-    const why = error instanceof Refused && error.status !== 401 ? error.message : "This link was used already, or is too old.";
+    const why = error instanceof Refused && error.status !== 401 ? error.message : "This login link has expired or was already used.";
     fill(news, `${why} \`ff page\` prints a new one.`);
   }
 }

@@ -1,6 +1,6 @@
 // The file system: how full it is, whether all of it is safe, and who is busy.
 
-import { ask, bar, bytes, count, duration, el, jobLink, state, table } from "./parts.js";
+import { ask, bar, bytes, count, counted, duration, el, jobLink, state, table } from "./parts.js";
 
 /** What was counted before, and when. @type {{ at: number, counts: Map<string, number[]> }} */
 let before = { at: 0, counts: new Map() };
@@ -27,9 +27,9 @@ const speed = (rate) => (rate >= 1 ? `${bytes(rate)}/s` : "");
 
 /** @param {{ whole: number, degraded: number, down: number }} chains */
 function health({ whole, degraded, down }) {
-  if (down > 0) return el("p", {}, state("failed", `${count(down)} of ${count(whole + degraded + down)} parts cannot be read now`), " Their servers are away: `ff fs target ls` names them.");
-  if (degraded > 0) return el("p", {}, state("suspending", `${count(degraded)} of ${count(whole + degraded)} parts lack a copy`), " Everything can be read; the copies are made anew.");
-  return el("p", {}, state("succeeded", "all data has all its copies"));
+  if (down > 0) return el("p", {}, state("failed", `${count(down)} of ${count(whole + degraded + down)} chains are unavailable`), " Their storage servers are offline. Run `ff fs target ls` to list them.");
+  if (degraded > 0) return el("p", {}, state("suspending", `${count(degraded)} of ${count(whole + degraded)} chains are degraded`), " All data is readable, and the missing replicas are being rebuilt.");
+  return el("p", {}, state("succeeded", "healthy: all data is fully replicated"));
 }
 
 /** @type {import("./app.js").Page} */
@@ -38,36 +38,36 @@ export const files = {
   every: 2000,
   load: ({ signal }) => ask("/api/files", { signal }),
   show: ({ volume: told, jobs }) => {
-    if (!told) return [el("h1", {}, "Files"), el("p", {}, "This scheduler knows no file system: ", el("code", {}, "manager"), " in its section of the configuration names one.")];
+    if (!told) return [el("h1", {}, "Files"), el("p", {}, "No file system is configured. Set ", el("code", {}, "manager"), " in the scheduler's configuration.")];
     const all = told.used + told.free;
     const percent = all ? Math.round((100 * told.used) / all) : 0;
     const rate = rates(told.servers.map((/** @type {any} */ server) => [server.node, server.counts]));
     return [
       el("h1", {}, "Files"),
-      el("p", {}, el("strong", {}, `${bytes(told.used)} used, ${bytes(told.free)} free`), " ", el("span", { class: "quiet" }, `${percent} % full, ${told.copies} copies of everything`)),
+      el("p", {}, el("strong", {}, `${bytes(told.used)} used, ${bytes(told.free)} free`), " ", el("span", { class: "quiet" }, `${percent} % full, ${counted(told.copies, "replica")}`)),
       bar(`${percent} % full`, [["runs", told.used], ["free", told.free]]),
       health(told.chains),
       told.blocked.length > 0 && el("ul", { class: "because" }, told.blocked.map((/** @type {string} */ line) => el("li", {}, line))),
-      el("h2", {}, "Who reads and writes most"),
-      jobs.length === 0 ? el("p", { class: "quiet" }, "No job runs that has read or written much.") : table("Jobs that read and write most", [
+      el("h2", {}, "Top jobs by I/O"),
+      jobs.length === 0 ? el("p", { class: "quiet" }, "No running job has done significant I/O.") : table("Top jobs by I/O", [
         ["job", (job) => jobLink(job.job), "short"],
         ["name", (job) => job.name, "name"],
         ["user", (job) => job.user, "wide"],
         ["reads", (job) => speed(job.reads), "number"],
         ["writes", (job) => speed(job.writes), "number"],
-        ["in all", (job) => `${bytes(job.read)} read, ${bytes(job.written)} written`, "wide"],
+        ["total", (job) => `${bytes(job.read)} read, ${bytes(job.written)} written`, "wide"],
       ], jobs),
-      jobs.length > 0 && el("p", { class: "quiet" }, "Everything that their processes read and write counts, from whatever disk."),
+      jobs.length > 0 && el("p", { class: "quiet" }, "These figures include all I/O of the jobs' processes, on any file system."),
       el("h2", {}, "Servers"),
       table("Servers", [
         ["server", (server) => server.node, "short"],
-        ["of", (server) => server.role, "short wide"],
-        ["state", (server) => (!server.alive ? state("lost") : server.draining ? state("suspending", "is emptied") : state("running", "serves")), "short"],
-        ["holds", (server) => (server.holds ? bytes(server.holds) : ""), "number"],
+        ["role", (server) => (server.role === "names" ? "metadata" : "storage"), "short wide"],
+        ["state", (server) => (!server.alive ? state("lost") : server.draining ? state("suspending", "draining") : state("running", "serving")), "short"],
+        ["used", (server) => (server.holds ? bytes(server.holds) : ""), "number"],
         ["requests", (server) => `${count(Math.round(rate(server.node)[0] || 0))}/s`, "number"],
-        ["takes in", (server) => speed(rate(server.node)[2]), "number wide"],
-        ["gives out", (server) => speed(rate(server.node)[3]), "number wide"],
-        ["why", (server) => (server.alive ? "" : `not heard for ${duration(server.silent)}`)],
+        ["received", (server) => speed(rate(server.node)[2]), "number wide"],
+        ["sent", (server) => speed(rate(server.node)[3]), "number wide"],
+        ["reason", (server) => (server.alive ? "" : `no heartbeat for ${duration(server.silent)}`)],
       ], told.servers),
     ];
   },

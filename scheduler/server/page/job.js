@@ -1,6 +1,6 @@
 // One job, or an array of them: where it stands, why, what it did, and what it writes.
 
-import { ago, ask, asked, bar, bytes, count, duration, el, jobLink, moment, Refused, state, sure, svg, table } from "./parts.js";
+import { ago, ask, asked, bar, bytes, count, counted, duration, el, jobLink, moment, Refused, state, sure, svg, table } from "./parts.js";
 import { standing } from "./jobs.js";
 import { lanes } from "./lanes.js";
 import { output } from "./output.js";
@@ -28,15 +28,15 @@ function wishes(job, place) {
     place.again();
   };
   const stop = async () => {
-    const saved = job.saved[0] > 0 ? ` What it has done since step ${job.saved[0]}, which it saved, is lost.` : "";
+    const saved = job.saved[0] > 0 ? ` Progress since the checkpoint at step ${job.saved[0]} will be lost.` : "";
     const busy = some("running", "starting", "suspending");
-    const what = busy ? `Its processes are ended, and it does not start again.${saved}` : "It leaves the queue for good.";
-    const reason = await sure(`Stop ${job.name} (${job.job})?`, what, "Stop it");
+    const what = busy ? `The job's processes will be terminated, and it will not restart.${saved}` : "The job will be removed from the queue.";
+    const reason = await sure(`Stop ${job.name} (${job.job})?`, what, "Stop job");
     if (reason !== null) await wish("stop", { reason })();
   };
   const rank = async () => {
     const field = el("input", { name: "priority", type: "number", required: true, value: job.priority });
-    const said = await asked(`Priority of ${job.name} (${job.job})`, el("label", {}, "Higher goes first", field), "Change it", "main");
+    const said = await asked(`Priority of ${job.name} (${job.job})`, el("label", {}, "Priority (higher runs first)", field), "Set priority", "main");
     if (said) await wish("priority", { priority: Number(said.priority) })();
   };
   // However often it is clicked, there is one new job.
@@ -54,10 +54,10 @@ function wishes(job, place) {
   return el("div", {},
     el("div", { class: "tools" },
       some("held") && el("button", { class: "main", onclick: wish("resume", {}) }, "Resume"),
-      job.suspendable && some("running") && el("button", { onclick: wish("suspend", {}), title: "It saves, gives its nodes back, and waits for Resume" }, "Suspend"),
-      some("pending") && el("button", { onclick: wish("hold", {}), title: "It does not start before somebody resumes it" }, "Hold"),
+      job.suspendable && some("running") && el("button", { onclick: wish("suspend", {}), title: "Save a checkpoint, release the nodes and hold the job until it is resumed" }, "Suspend"),
+      some("pending") && el("button", { onclick: wish("hold", {}), title: "Keep the job from starting until it is resumed" }, "Hold"),
       some("pending", "held") && el("button", { onclick: rank }, "Priority …"),
-      over && el("button", { onclick: again, title: "Submits the same once more, as a new job" }, "Run again"),
+      over && el("button", { onclick: again, title: "Submit a new job with the same settings" }, "Run again"),
       !over && !states.every((/** @type {string} */ name) => name === "stopping") && el("button", { class: "ends", onclick: stop }, "Stop …")),
     el("p", { id: "said", class: "bad", role: "alert", "data-own": true }));
 }
@@ -82,21 +82,21 @@ function timeLine(job) {
   }
   until(end, ENDED.includes(job.state) ? "free" : "kept");
   const sum = (/** @type {string} */ kind) => parts.filter(([name]) => name === kind).reduce((all, [, ms]) => all + ms, 0);
-  const words = /** @type {const} */ ([["kept", "waited"], ["turns", "started"], ["runs", "ran"]]);
+  const words = /** @type {const} */ ([["kept", "waiting"], ["turns", "starting"], ["runs", "running"]]);
   const text = words.filter(([kind]) => sum(kind) >= 1000).map(([kind, word]) => [kind, `${word} ${duration(sum(kind))}`]);
   const ran = (/** @type {any} */ attempt) => (attempt.running ? duration((attempt.ended || end) - attempt.running) : "");
   return [
-    el("h2", {}, "Time line"),
-    bar(`Time line: ${text.map(([, what]) => what).join(", ")}`, parts),
+    el("h2", {}, "Timeline"),
+    bar(`Timeline: ${text.map(([, what]) => what).join(", ")}`, parts),
     el("ul", { class: "legend" }, text.map(([kind, what]) =>
       el("li", {}, svg("svg", { viewBox: "0 0 1 1", "aria-hidden": "true" }, svg("rect", { class: kind, width: 1, height: 1 })), what))),
     job.attempts.length > 0 && table("Attempts", [
       ["attempt", (attempt) => attempt.number, "short"],
-      ["began", (attempt) => el("time", { datetime: new Date(attempt.placed).toISOString() }, moment(attempt.placed)), "short wide"],
-      ["ran", ran, "short"],
+      ["started", (attempt) => el("time", { datetime: new Date(attempt.placed).toISOString() }, moment(attempt.placed)), "short wide"],
+      ["run time", ran, "short"],
       ["nodes", (attempt) => attempt.nodes || "", "number"],
       ["step", (attempt) => (attempt.step ? count(attempt.step) : ""), "number wide"],
-      ["how it ended", (attempt) => attempt.why || (attempt.suspend ? `gives way: ${attempt.suspend}` : attempt.gives_way ? "on idle nodes: gives way on demand" : "")],
+      ["outcome", (attempt) => attempt.why || (attempt.suspend ? `suspending: ${attempt.suspend}` : attempt.gives_way ? "on idle nodes: can be preempted at any time" : "")],
     ], [...job.attempts].reverse()),
   ];
 }
@@ -112,19 +112,19 @@ function ranks(job) {
   const kind = (/** @type {any[]} */ [, , name, ended]) =>
     name === "exited" ? (ended === "code 0" ? "stopped" : "failed") : name === "held" || name === "preparing" ? "starting" : name;
   return [
-    el("h2", {}, `Ranks: ${told}${all > shown.length ? ` of the first ${count(shown.length)}; there are ${count(all)}` : ""}`),
+    el("h2", {}, `Ranks: ${told}${all > shown.length ? ` (first ${count(shown.length)} of ${count(all)})` : ""}`),
     shown.length > 1 && el("div", { class: "grid", "aria-hidden": "true" }, shown.map((/** @type {any[]} */ rank) =>
       el("span", { class: kind(rank), title: `rank ${rank[0]} on ${rank[1]}: ${rank[2]} ${rank[3]}` }))),
     el("details", {},
-      el("summary", {}, "Where they are and what they use"),
+      el("summary", {}, "Placement and resource usage"),
       table("Ranks", [
         ["rank", (rank) => rank[0], "short"],
         ["node", (rank) => el("a", { href: `/nodes?find=${rank[1]}` }, rank[1]), "short"],
         ["state", (rank) => [state(kind(rank), rank[2]), " ", rank[3]]],
-        ["processor time", (rank) => (rank[4] ? duration(rank[4]) : ""), "number wide"],
+        ["CPU time", (rank) => (rank[4] ? duration(rank[4]) : ""), "number wide"],
         ["memory", (rank) => (rank[5] ? bytes(rank[5]) : ""), "number"],
       ], shown.slice(0, LISTED)),
-      shown.length > LISTED && el("p", { class: "quiet" }, `The first ${LISTED}; `, el("code", {}, `ff job status ${job.job}`), " lists all.")),
+      shown.length > LISTED && el("p", { class: "quiet" }, `Showing the first ${LISTED}. `, el("code", {}, `ff job status ${job.job}`), " lists all.")),
   ];
 }
 
@@ -135,10 +135,10 @@ function explained(job) {
   // How attempts ended stands in the time line, and that a job runs above all this.
   const all = [...job.stalls, ...lines.filter((/** @type {string} */ line) => !/^attempt \d+ ended: /.test(line))];
   if (all.length === 0 || (job.state === "running" && all.length === 1 && !job.stalls.length)) return null;
-  const title = waits ? "Why it waits" : job.stalls.length ? "It stands still" : ENDED.includes(job.state) ? "How it ended" : "Where it stands";
+  const title = waits ? "Pending reason" : job.stalls.length ? "Stalled" : ENDED.includes(job.state) ? "Result" : "Status";
   return el("section", { class: "explained" },
     el("h2", {}, title),
-    waits && change && el("p", {}, el("strong", {}, "To start it: "), change, latest ? ` At the latest in ${duration(latest)}.` : ""),
+    waits && change && el("p", {}, el("strong", {}, "To start it: "), change, latest ? ` It starts within ${duration(latest)}.` : ""),
     el("ul", { class: "because" }, all.map((/** @type {string} */ line) => el("li", {}, line))));
 }
 
@@ -146,26 +146,26 @@ function explained(job) {
 function facts(job) {
   const [least, most] = job.nodes_wanted;
   const each = [
-    `${job.ranks_per_node} rank${job.ranks_per_node === 1 ? "" : "s"}`,
-    job.gpus_per_node && `${job.gpus_per_node} GPUs`,
-    job.cores_per_node && `${job.cores_per_node} cores`,
+    counted(job.ranks_per_node, "rank"),
+    job.gpus_per_node && counted(job.gpus_per_node, "GPU"),
+    job.cores_per_node && counted(job.cores_per_node, "core"),
     job.memory_per_node && bytes(job.memory_per_node),
     job.tmp_per_node && `${bytes(job.tmp_per_node)} at /tmp`,
   ].filter(Boolean).join(", ");
   /** @type {[string, import("./parts.js").Child][]} */
   const all = [
     ["User", job.user],
-    ["Nodes", `${most > least ? `${least} to ${most}` : least}${job.group ? ` of ${job.group}` : ""}, each ${each}`],
+    ["Nodes", `${most > least ? `${least} to ${most}` : least}${job.group ? ` in ${job.group}` : ""}, each with ${each}`],
     ["Submitted", ago(job.submitted)],
     ["Ended", ago(job.ended)],
     ["Priority", job.priority],
     ["Time limit", job.time_limit && duration(job.time_limit)],
-    ["Restarts", job.restarts && `${job.restarts}${job.suspensions ? `, ${job.suspensions} after it gave way` : ""}`],
-    ["Saved", job.saved[0] && `step ${count(job.saved[0])}${job.saved[1] ? `: ${job.saved[1]}` : ""}`],
-    ["Waits for it", job.follows.length && job.follows.map((/** @type {string} */ label) => [jobLink(label), " "])],
-    ["Folder", job.folder],
+    ["Restarts", job.restarts && `${job.restarts}${job.suspensions ? ` (${count(job.suspensions)} after preemption or suspension)` : ""}`],
+    ["Last checkpoint", job.saved[0] && `step ${count(job.saved[0])}${job.saved[1] ? `: ${job.saved[1]}` : ""}`],
+    ["Dependent jobs", job.follows.length && job.follows.map((/** @type {string} */ label) => [jobLink(label), " "])],
+    ["Working directory", job.folder],
   ];
-  return el("dl", { class: "facts" }, all.filter(([, value]) => value || value === 0 && false).map(([name, value]) =>
+  return el("dl", { class: "facts" }, all.filter(([, value]) => value).map(([name, value]) =>
     el("div", {}, el("dt", {}, name), el("dd", {}, value))));
 }
 
@@ -184,14 +184,14 @@ export const job = {
       facts(job),
       el("code", { class: "command", tabindex: "0", "aria-label": "Command" }, job.command.join(" ")),
       job.members && [
-        el("h2", {}, "Its jobs"),
+        el("h2", {}, "Array jobs"),
         table("Jobs of the array", [
           ["job", ([label]) => jobLink(label), "short"],
           ["state", ([, name]) => state(name), "short"],
-          ["why", ([, , why]) => why],
+          ["reason", ([, , why]) => why],
         ], job.members),
         job.parts.reduce((/** @type {number} */ sum, /** @type {[string, number]} */ [, jobs]) => sum + jobs, 0) > job.members.length &&
-          el("p", { class: "quiet" }, `The first ${count(job.members.length)} of them.`)],
+          el("p", { class: "quiet" }, `Showing the first ${count(job.members.length)}.`)],
       !job.members && timeLine(job),
       !job.members && job.attempts.length > 0 && lanes(job, place.signal),
       ranks(job),

@@ -2,7 +2,7 @@
 
 import { ago, ask, choices, count, duration, el, finder, jobLink, pager, query, state, table } from "./parts.js";
 
-const KINDS = /** @type {const} */ ([["", "not ended"], ["running", "running"], ["waiting", "waiting"], ["ended", "ended"], ["all", "all"]]);
+const KINDS = /** @type {const} */ ([["", "active"], ["running", "running"], ["waiting", "waiting"], ["ended", "finished"], ["all", "all"]]);
 
 /**
  * Where a job stands; of an array, how many of its jobs stand where.
@@ -35,11 +35,11 @@ export const jobs = {
     return [
       el("h1", {}, me.only_own ? "Your jobs" : "Jobs"),
       el("div", { class: "tools" },
-        finder("Find by name, user, group or state", find, (text) => narrow(`/jobs${query({ find: text, state: new URLSearchParams(location.search).get("state") })}`)),
+        finder("Search by name, user, group or state", find, (text) => narrow(`/jobs${query({ find: text, state: new URLSearchParams(location.search).get("state") })}`)),
         choices("State", KINDS.map(([name, text]) =>
           [`${text} ${count(many[name])}`, `/jobs${query({ find, state: name })}`, name === kind]))),
       list.jobs.length === 0
-        ? el("p", {}, find ? "Nothing is found." : "There are none. ", !find && el("code", {}, "ff run -- COMMAND"), !find && " starts one.")
+        ? el("p", {}, find ? "No jobs match." : "No jobs. ", !find && el("code", {}, "ff run -- COMMAND"), !find && " starts one.")
         : table("Jobs", [
           ["job", (job) => jobLink(job.id, job.job), "short wide"],
           ["name", (job) => [jobLink(job.id, job.name), el("span", { class: "quiet narrow" }, job.job)], "name"],
@@ -47,8 +47,8 @@ export const jobs = {
           ["state", standing, "short"],
           ["nodes", (job) => count(job.nodes), "number"],
           ["GPUs", (job) => (job.gpus ? count(job.gpus) : ""), "number wide"],
-          ["for", lasted, "short wide"],
-          ["waits for, or why", (job) => job.why, "wide"],
+          ["time", lasted, "short wide"],
+          ["reason", (job) => job.why, "wide"],
         ], list.jobs),
       pager(list, (from) => `/jobs${query({ find, state: kind, from })}`),
     ];

@@ -102,17 +102,17 @@ export function lanes(now, signal) {
       const shown = ranks.filter((/** @type {any} */ rank) => rank.lanes.length + rank.curves.length > 0);
       const missing = new Set(ranks.flatMap((/** @type {any} */ rank) => rank.missing));
       fill(place,
-        el("h2", {}, "What it did"),
-        el("div", { class: "tools" }, el("ul", { class: "choices", "aria-label": "Time shown" }, LENGTHS.filter(([, ms]) => ms < all).map(([text, ms]) =>
+        el("h2", {}, "Activity"),
+        el("div", { class: "tools" }, el("ul", { class: "choices", "aria-label": "Time range" }, LENGTHS.filter(([, ms]) => ms < all).map(([text, ms]) =>
           el("li", {}, el("button", { "aria-pressed": String(ms === length), onclick: () => { length = ms; void look(); } }, ms ? `last ${text}` : text))))),
         attempts(job, from, until, parts),
         shown.map((/** @type {any} */ rank) => [
           el("h3", {}, `Rank ${rank.rank}`, el("span", { class: "quiet" }, ` on ${rank.nodes.join(", ")}`)),
           rank.curves.map((/** @type {any} */ each) => curve(each.name, parts, each.points)),
           rank.lanes.map((/** @type {any} */ each) => lane(each.name, parts, each.bars))]),
-        shown.length === 0 && el("p", { class: "quiet" }, "Its ranks have done nothing in this time that is known."),
-        missing.size > 0 && el("p", { class: "quiet" }, `Some of it is missing: ${[...missing].join("; ")}.`),
-        el("p", { class: "quiet" }, "For each event by itself: ", el("code", {}, `ff job trace ${job.job}`)));
+        shown.length === 0 && el("p", { class: "quiet" }, "No activity recorded."),
+        missing.size > 0 && el("p", { class: "quiet" }, `Some traces are missing: ${[...missing].join("; ")}.`),
+        el("p", { class: "quiet" }, "For individual events, run ", el("code", {}, `ff job trace ${job.job}`)));
     } catch (error) {
       if (signal.aborted) return;
       fill(place, el("p", { class: "quiet" }, error instanceof Refused ? error.message : String(error)));

@@ -1,8 +1,8 @@
 // The nodes: what they have, what is on them, why some are not used.
 
-import { ask, asked, bar, bytes, choices, count, duration, el, finder, jobLink, pager, query, Refused, state, table } from "./parts.js";
+import { ask, asked, bar, bytes, choices, count, counted, duration, el, finder, jobLink, pager, query, Refused, state, table } from "./parts.js";
 
-const KINDS = /** @type {const} */ ([["", "all"], ["busy", "busy"], ["idle", "idle"], ["cordoned", "set aside"], ["lost", "lost"]]);
+const KINDS = /** @type {const} */ ([["", "all"], ["busy", "busy"], ["idle", "idle"], ["cordoned", "cordoned"], ["lost", "lost"]]);
 const COLOURS = /** @type {const} */ ([["busy", "runs"], ["idle", "free"], ["cordoned", "aside"], ["lost", "away"]]);
 
 /**
@@ -32,25 +32,25 @@ const local = (ms) => new Date(ms - new Date(ms).getTimezoneOffset() * 60_000).t
 function wishes(node, place) {
   const path = `/api/nodes/${node.node}/`;
   if (node.state === "cordoned") {
-    return el("button", { class: "small", onclick: () => wish(place, `${path}uncordon`, { send: {} }), "aria-label": `Use again: ${node.node}` }, "Use again");
+    return el("button", { class: "small", onclick: () => wish(place, `${path}uncordon`, { send: {} }), "aria-label": `Uncordon: ${node.node}` }, "Uncordon");
   }
   const change = async () => {
     const choice = (/** @type {string} */ value, /** @type {string} */ text, /** @type {boolean} */ first = false) =>
       el("label", { class: "choice" }, el("input", { type: "radio", name: "verb", value, checked: first }), text);
-    const said = await asked(`Set ${node.node} (${node.host}) aside?`, el("fieldset", {},
-      el("legend", { class: "skip" }, "How"),
-      choice("drain", "Empty it: jobs that can be suspended go on elsewhere, others run to their end", true),
-      choice("cordon", "Give it nothing new; what runs there goes on"),
-      node.state === "lost" && choice("remove", "Forget it: it is gone for good"),
-      choice("maintain", "Keep it free for maintenance"),
+    const said = await asked(`Take ${node.node} (${node.host}) out of service?`, el("fieldset", {},
+      el("legend", { class: "skip" }, "Action"),
+      choice("drain", "Drain: move suspendable jobs to other nodes, and let the others finish", true),
+      choice("cordon", "Cordon: start no new jobs, and let running jobs continue"),
+      node.state === "lost" && choice("remove", "Remove: delete the node from the cluster"),
+      choice("maintain", "Schedule maintenance"),
       el("div", { class: "tools window" },
-        el("label", {}, "from", el("input", { type: "datetime-local", name: "from", value: local(Date.now()) })),
-        el("label", {}, "for so many hours", el("input", { type: "number", name: "hours", min: "0.1", step: "any", value: "2" })))), "Do it");
+        el("label", {}, "start", el("input", { type: "datetime-local", name: "from", value: local(Date.now()) })),
+        el("label", {}, "duration in hours", el("input", { type: "number", name: "hours", min: "0.1", step: "any", value: "2" })))), "Apply");
     if (!said) return;
     const from = new Date(said.from).getTime() || Date.now();
     await wish(place, path + said.verb, { send: { reason: said.reason, from, until: from + Math.round(Number(said.hours) * 3_600_000) } });
   };
-  return el("button", { class: "small", onclick: change, "aria-label": `Set aside … ${node.node}` }, "Set aside …");
+  return el("button", { class: "small", onclick: change, "aria-label": `Cordon or drain … ${node.node}` }, "Cordon or drain …");
 }
 
 /**
@@ -64,12 +64,12 @@ function planned(windows, place) {
     el("h2", {}, "Maintenance"),
     table("Maintenance", [
       ["nodes", (window) => window.nodes.join(" ")],
-      ["begins", (window) => (window.from > Date.now() ? `in ${duration(window.from - Date.now())}` : "has begun"), "short"],
+      ["start", (window) => (window.from > Date.now() ? `in ${duration(window.from - Date.now())}` : "in progress"), "short"],
       // A drained node stays so until a person takes it back.
-      ["lasts", (window) => (window.until - window.from > 31_536_000_000 ? "until it is used again" : duration(window.until - window.from)), "short"],
-      ["why", (window) => window.reason],
+      ["duration", (window) => (window.until - window.from > 31_536_000_000 ? "until uncordoned" : duration(window.until - window.from)), "short"],
+      ["reason", (window) => window.reason],
       ...(place.me.steers_nodes ? [/** @type {import("./parts.js").Column} */ (["", (/** @type {any} */ window) =>
-        el("button", { class: "small", onclick: () => wish(place, `/api/windows/${window.id}`, { method: "DELETE" }), "aria-label": `Drop the window of ${window.nodes.join(" ")}` }, "Drop"), "short"])] : []),
+        el("button", { class: "small", onclick: () => wish(place, `/api/windows/${window.id}`, { method: "DELETE" }), "aria-label": `Cancel the maintenance of ${window.nodes.join(" ")}` }, "Cancel"), "short"])] : []),
     ], windows)];
 }
 
@@ -89,24 +89,24 @@ export const nodes = {
     return [
       el("h1", {}, "Nodes"),
       el("div", { class: "tools" },
-        finder("Find by name, place, group or reason", find, (text) => narrow(`/nodes${query({ find: text, state: new URLSearchParams(location.search).get("state") })}`)),
+        finder("Search by name, location, group or reason", find, (text) => narrow(`/nodes${query({ find: text, state: new URLSearchParams(location.search).get("state") })}`)),
         choices("State", KINDS.map(([name, text]) => [`${text} ${count(many[name])}`, `/nodes${query({ find, state: name })}`, name === kind]))),
       list.places.length > 0 && el("details", { open: list.places.length <= 24 },
-        el("summary", {}, `By place: ${count(list.places.length)}`),
+        el("summary", {}, `Locations: ${count(list.places.length)}`),
         el("ul", { class: "places" }, list.places.map((/** @type {[string, Record<string, number>]} */ [name, kinds]) =>
-          el("li", {}, el("a", { href: `/nodes${query({ find: name })}` }, name || "unknown place",
+          el("li", {}, el("a", { href: `/nodes${query({ find: name })}` }, name || "unknown location",
             bar(COLOURS.map(([state]) => `${kinds[state] ?? 0} ${state}`).join(", "), COLOURS.map(([state, colour]) => [colour, kinds[state] ?? 0]), "thin")))))),
       el("p", { id: "said", class: "bad", role: "alert", "data-own": true }),
-      list.nodes.length === 0 ? el("p", {}, find ? "Nothing is found." : "There are none.") : table("Nodes", [
+      list.nodes.length === 0 ? el("p", {}, find ? "No nodes match." : "No nodes.") : table("Nodes", [
         ["node", (node) => node.node, "short"],
         ["host", (node) => node.host, "wide"],
-        ["state", (node) => state(node.state, node.state === "cordoned" ? "set aside" : node.state), "short"],
+        ["state", (node) => state(node.state), "short"],
         ["GPUs", (node) => used(node.gpus), "number wide"],
         ["slots", (node) => used(node.slots), "number wide"],
-        ["has", (node) => `${node.cores} cores, ${bytes(node.memory)}`, "wide"],
-        ["place", (node) => [node.group, node.group && node.place && " · ", node.place], "wide"],
-        ["jobs", (node) => [node.jobs.map((/** @type {string} */ job) => [jobLink(job), " "]), node.others > 0 && `${node.others} ${node.jobs.length ? "more" : "of others"}`]],
-        ["why", (node) => node.reason || (node.silent > 0 ? `not heard for ${duration(node.silent)}` : "")],
+        ["resources", (node) => `${counted(node.cores, "core")}, ${bytes(node.memory)}`, "wide"],
+        ["location", (node) => [node.group, node.group && node.place && " · ", node.place], "wide"],
+        ["jobs", (node) => [node.jobs.map((/** @type {string} */ job) => [jobLink(job), " "]), node.others > 0 && `${node.others} ${node.jobs.length ? "more" : "of other users"}`]],
+        ["reason", (node) => node.reason || (node.silent > 0 ? `no heartbeat for ${duration(node.silent)}` : "")],
         ...(me.steers_nodes ? [/** @type {import("./parts.js").Column} */ (["", (/** @type {any} */ node) => wishes(node, place), "short"])] : []),
       ], list.nodes),
       planned(list.windows, place),

@@ -1,6 +1,6 @@
 // What a job writes: its end first, more on demand, new lines as they come.
 
-import { ask, count, duration, el, moment, query, Refused } from "./parts.js";
+import { ask, counted, duration, el, moment, query, Refused } from "./parts.js";
 
 /** Lines that the browser holds; the oldest go while new ones come. */
 const MOST_LINES = 5000;
@@ -54,7 +54,7 @@ export function output(job, signal) {
   const path = `/api/jobs/${encodeURIComponent(job.job)}/output`;
   const several = job.nodes * job.ranks_per_node > 1;
   const lines = el("div", { class: "log", role: "log", tabindex: "0", "aria-label": "Output", "aria-live": "off" });
-  const find = el("input", { type: "search", "aria-label": "Find in the output", placeholder: "Find in the output", spellcheck: "false" });
+  const find = el("input", { type: "search", "aria-label": "Search the output", placeholder: "Search the output", spellcheck: "false" });
   const rank = el("input", { type: "number", min: "0", id: "rank", placeholder: "all" });
   const more = el("button", { type: "button" }, "Earlier lines");
   const said = el("span", { class: "quiet", role: "status" });
@@ -92,7 +92,7 @@ export function output(job, signal) {
       more.hidden = from === null;
       const first = piece.lines[0]?.[0];
       const back = from !== null && first ? `, back to ${duration(Date.now() - first)} ago` : "";
-      said.textContent = wanted().find ? `${count(lines.childElementCount)} lines found${back}` : "";
+      said.textContent = wanted().find ? `${counted(lines.childElementCount, "line")} found${back}` : "";
       return piece.until;
     } finally {
       more.disabled = false;

@@ -1,15 +1,15 @@
 // The site at a glance.
 
-import { ago, ask, bar, count, duration, el, jobLink, state, svg, table } from "./parts.js";
+import { ago, ask, bar, count, counted, duration, el, jobLink, state, svg, table } from "./parts.js";
 
 /** What becomes of the parts of a pool, in the order in which the scheduler counts them. */
 const PARTS = /** @type {const} */ ([
-  ["runs", "used by programs that run"],
-  ["turns", "held by jobs that start, save or end"],
-  ["kept", "kept for the job that goes next"],
+  ["runs", "used by running jobs"],
+  ["turns", "used by jobs that are starting, suspending or stopping"],
+  ["kept", "reserved for the next job"],
   ["free", "free"],
-  ["aside", "set aside"],
-  ["away", "on nodes that are lost"],
+  ["aside", "on cordoned nodes"],
+  ["away", "on lost nodes"],
 ]);
 
 /** @param {any} pool */
@@ -21,15 +21,15 @@ function poolOf(pool) {
       `${count(pool.parts[i])} ${what} `, el("span", { class: "quiet" }, share(pool.parts[i]))));
   const next = pool.next;
   return el("section", { class: "pool" },
-    el("h3", {}, pool.group || "All nodes without a group", " ",
-      el("span", { class: "quiet" }, `${count(all)} ${pool.unit} on ${count(pool.nodes)} nodes, ${count(pool.ready)} in service`)),
+    el("h3", {}, pool.group || "Nodes without a group", " ",
+      el("span", { class: "quiet" }, `${counted(all, pool.unit.replace(/s$/, ""))} on ${counted(pool.nodes, "node")}, ${count(pool.ready)} in service`)),
     bar(`${pool.group || "Nodes"}: ${PARTS.map(([, what], i) => `${pool.parts[i]} ${what}`).join(", ")}`,
       PARTS.map(([kind], i) => [kind, pool.parts[i]])),
     el("ul", { class: "legend" }, legend),
     (pool.idle.length > 0 || next) && el("ul", { class: "because" },
       pool.idle.map((/** @type {string} */ line) => el("li", {}, line)),
-      next && el("li", {}, "Next is ", next.seen ? jobLink(next.job) : next.job,
-        ` on ${count(next.nodes)} node${next.nodes === 1 ? "" : "s"}. It waits for ${next.waits_for || "its turn"}`)));
+      next && el("li", {}, "Next in the queue is ", next.seen ? jobLink(next.job) : next.job,
+        ` on ${counted(next.nodes, "node")}. It is waiting for ${next.waits_for || "its turn"}`)));
 }
 
 /** @type {import("./app.js").Page} */
@@ -40,35 +40,35 @@ export const overview = {
   show: (site) => {
     const tile = (/** @type {string} */ address, /** @type {number} */ number, /** @type {string} */ what) =>
       el("li", {}, el("a", { href: address }, el("strong", {}, count(number)), what));
-    const troubles = [...site.stalled.map((/** @type {any} */ job) => ({ ...job, kind: "stands still" })),
+    const troubles = [...site.stalled.map((/** @type {any} */ job) => ({ ...job, kind: "stalled" })),
       ...site.failed.map((/** @type {any} */ job) => ({ ...job, kind: "failed" }))];
     return [
       el("h1", {}, "Overview"),
       el("ul", { class: "tiles" },
-        tile("/jobs?state=running", site.jobs.running, "jobs run"),
-        tile("/queue", site.jobs.waiting, "jobs wait"),
-        tile("/jobs?state=ended", site.jobs.ended, "jobs have ended")),
-      el("h2", {}, "What the nodes do"),
-      site.pools.length ? site.pools.map(poolOf) : el("p", {}, "No node has joined yet: an agent joins by ", el("code", {}, "ff serve"), "."),
+        tile("/jobs?state=running", site.jobs.running, "running"),
+        tile("/queue", site.jobs.waiting, "waiting"),
+        tile("/jobs?state=ended", site.jobs.ended, "finished")),
+      el("h2", {}, "Utilization"),
+      site.pools.length ? site.pools.map(poolOf) : el("p", {}, "No node has joined yet. Start an agent with ", el("code", {}, "ff serve"), "."),
       troubles.length > 0 && [
-        el("h2", {}, "Jobs that need a look"),
-        table("Jobs that need a look", [
+        el("h2", {}, "Failed and stalled jobs"),
+        table("Failed and stalled jobs", [
           ["job", (job) => jobLink(job.job), "short"],
           ["name", (job) => job.name, "name"],
-          ["what", (job) => (job.kind === "failed" ? state("failed") : state("lost", job.kind)), "short"],
-          ["why", (job) => job.why],
-          ["when", (job) => ago(job.at), "short wide"],
+          ["state", (job) => (job.kind === "failed" ? state("failed") : state("lost", job.kind)), "short"],
+          ["reason", (job) => job.why],
+          ["time", (job) => ago(job.at), "short wide"],
         ], troubles)],
       site.broken.length > 0 && [
-        el("h2", {}, "Nodes that are not in service"),
-        table("Nodes that are not in service", [
+        el("h2", {}, "Unavailable nodes"),
+        table("Unavailable nodes", [
           ["node", (node) => el("a", { href: `/nodes?find=${node.node}` }, node.node), "short"],
           ["host", (node) => node.host, "wide"],
           ["state", (node) => state(node.state), "short"],
-          ["why", (node) => node.reason || (node.silent > 0 ? `not heard for ${duration(node.silent)}` : "")],
+          ["reason", (node) => node.reason || (node.silent > 0 ? `no heartbeat for ${duration(node.silent)}` : "")],
         ], site.broken),
-        el("p", {}, el("a", { href: "/nodes?state=lost" }, "All that are lost"), " · ",
-          el("a", { href: "/nodes?state=cordoned" }, "all that are set aside"))],
+        el("p", {}, el("a", { href: "/nodes?state=lost" }, "All lost nodes"), " · ",
+          el("a", { href: "/nodes?state=cordoned" }, "All cordoned nodes"))],
     ];
   },
 };

@@ -121,12 +121,12 @@ export async function ask(path, { method, send, signal } = {}) {
     });
   } catch (error) {
     if (signal?.aborted) throw error;
-    throw new Refused(0, "The scheduler does not answer.");
+    throw new Refused(0, "The scheduler is not responding.");
   }
   edition.now = response.headers.get("firefly-page") ?? edition.now;
   edition.first ||= edition.now;
   const answer = await response.json().catch(() => ({}));
-  if (!response.ok) throw new Refused(response.status, answer.error ?? `The scheduler answers with ${response.status}.`);
+  if (!response.ok) throw new Refused(response.status, answer.error ?? `The scheduler returned HTTP status ${response.status}.`);
   return answer;
 }
 
@@ -189,6 +189,13 @@ export function bytes(count) {
 export const count = (n) => n.toLocaleString("en");
 
 /**
+ * A count with its noun, such as "1 node" or "2 nodes".
+ * @param {number} n
+ * @param {string} noun
+ */
+export const counted = (n, noun) => `${count(n)} ${noun}${n === 1 ? "" : "s"}`;
+
+/**
  * A state, by colour, shape and word.
  * @param {string} name
  * @param {string} [text]
@@ -226,9 +233,9 @@ export function table(caption, columns, rows) {
 export function pager({ from, page, found }, address) {
   if (found <= page && from === 0) return null;
   const last = Math.min(from + page, found);
-  return el("nav", { class: "tools", "aria-label": "Parts of the list" },
-    from > 0 && el("a", { href: address(Math.max(0, from - page)) }, "← before"),
-    el("span", { class: "quiet" }, found > from ? `${count(from + 1)} to ${count(last)} of ${count(found)}` : `${count(found)} in all`),
+  return el("nav", { class: "tools", "aria-label": "Pagination" },
+    from > 0 && el("a", { href: address(Math.max(0, from - page)) }, "← previous"),
+    el("span", { class: "quiet" }, found > from ? `${count(from + 1)} to ${count(last)} of ${count(found)}` : `${count(found)} in total`),
     last < found && el("a", { href: address(last) }, "next →"));
 }
 
@@ -291,7 +298,7 @@ export function asked(title, what, verb, kind = "ends") {
     const form = el("form", { method: "dialog" },
       el("h2", { id: "asked" }, title),
       what,
-      el("label", {}, "Reason, for the record", reason),
+      el("label", {}, "Reason (for the audit log)", reason),
       el("div", { class: "tools" }, kind === "ends" ? [cancel, go] : [go, cancel]));
     const dialog = el("dialog", { "aria-labelledby": "asked" }, form);
     dialog.onclose = () => {

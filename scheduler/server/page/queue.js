@@ -36,16 +36,16 @@ function line(group, place) {
     return [arrow("↑", "up", at > 0, own[at - 1]?.id), " ", arrow("↓", "down", at < own.length - 1, own[at + 2]?.id ?? null)];
   };
   return [
-    el("h2", {}, group.group || "Nodes without a group", " ", el("span", { class: "quiet" }, `${count(group.waiting)} wait for room`)),
+    el("h2", {}, group.group || "Nodes without a group", " ", el("span", { class: "quiet" }, `${count(group.waiting)} waiting for resources`)),
     table(`Queue of ${group.group || "nodes without a group"}`, [
-      ["place", ([at]) => count(at), "number"],
+      ["position", ([at]) => count(at), "number"],
       ["job", ([, job]) => jobLink(job.id, job.job), "short wide"],
       ["name", ([, job]) => jobLink(job.id, job.name), "name"],
       ["user", ([, job]) => job.user, "wide"],
       ["nodes", ([, job]) => count(job.nodes), "number"],
       ["priority", ([, job]) => job.priority, "number wide"],
-      ["waits", ([, job]) => duration(Date.now() - job.submitted), "short wide"],
-      ["for", ([, job]) => job.why, "wide"],
+      ["wait time", ([, job]) => duration(Date.now() - job.submitted), "short wide"],
+      ["waiting for", ([, job]) => job.why, "wide"],
       ["", arrows, "short"],
     ], group.jobs),
   ];
@@ -59,18 +59,18 @@ export const queue = {
   show: (found, place) => [
     el("h1", {}, "Queue"),
     el("p", { class: "quiet" },
-      "The order is that of the site's rules; among equals whoever has had least goes first, so places change with every start. The arrows change the order among jobs of one user."),
+      "Jobs are ordered by the scheduling policy. Fair share breaks ties, so positions can change whenever a job starts. Use the arrows to reorder one user's jobs."),
     el("p", { id: "said", role: "status", "data-own": true }),
-    found.groups.length === 0 && el("p", {}, "Nothing waits for room."),
+    found.groups.length === 0 && el("p", {}, "No jobs are waiting for resources."),
     found.groups.map((/** @type {any} */ group) => line(group, place)),
     found.others.length > 0 && [
-      el("h2", {}, "What waits for something else ", el("span", { class: "quiet" }, count(found.others_found))),
-      table("Jobs that wait for something else than room", [
+      el("h2", {}, "Held and blocked jobs ", el("span", { class: "quiet" }, count(found.others_found))),
+      table("Held and blocked jobs", [
         ["job", (job) => jobLink(job.id, job.job), "short wide"],
         ["name", (job) => jobLink(job.id, job.name), "name"],
         ["user", (job) => job.user, "wide"],
         ["state", (job) => state(job.state), "short"],
-        ["for", (job) => job.why],
+        ["waiting for", (job) => job.why],
       ], found.others)],
     pager({ ...found, found: Math.max(found.others_found, ...found.groups.map((/** @type {any} */ group) => group.found)) },
       (from) => `/queue${query({ from })}`),

@@ -2,8 +2,8 @@
 
 import { ago, ask, bar, choices, count, el, finder, jobLink, query, table } from "./parts.js";
 
-const BY = /** @type {const} */ ([["user", "user"], ["group", "group of nodes"], ["job", "job"], ["day", "day"]]);
-const DAYS = /** @type {const} */ ([[1, "today"], [7, "7 days"], [30, "30 days"], [365, "a year"]]);
+const BY = /** @type {const} */ ([["user", "user"], ["group", "node group"], ["job", "job"], ["day", "day"]]);
+const DAYS = /** @type {const} */ ([[1, "today"], [7, "7 days"], [30, "30 days"], [365, "1 year"]]);
 const HOUR = 3_600_000;
 
 /** @param {number} ms */
@@ -11,7 +11,7 @@ const hours = (ms) => (ms ? (ms / HOUR).toLocaleString("en", { maximumFractionDi
 
 /** @type {import("./app.js").Page} */
 export const accounts = {
-  title: "Accounts",
+  title: "Usage",
   every: 30_000,
   load: ({ query: asked, signal }) => ask(`/api/accounts${query({ by: asked.get("by"), days: asked.get("days") })}`, { signal }),
   show: ({ by, days, lines, found, all }) => {
@@ -20,17 +20,17 @@ export const accounts = {
     const key = (/** @type {any[]} */ line) => {
       if (by === "day") return new Date(line[0] * 24 * HOUR).toISOString().slice(0, 10);
       if (by === "job" && line[0]) return [jobLink(line[0]), " ", line[1]];
-      return line[0] || line[1] || el("span", { class: "quiet" }, "without a name");
+      return line[0] || line[1] || el("span", { class: "quiet" }, "unnamed");
     };
     const share = (/** @type {any[]} */ line) => bar(`${hours(line[what]) || 0} of ${hours(all[what - 2]) || 0} hours`,
       [["runs", line[what]], ["free", all[what - 2] - line[what]]], "thin");
     return [
-      el("h1", {}, "Accounts"),
-      el("p", { class: "quiet" }, "What jobs held, times how long. Days are those of UTC."),
+      el("h1", {}, "Usage"),
+      el("p", { class: "quiet" }, "Allocated resources multiplied by run time. Days are in UTC."),
       el("div", { class: "tools" },
-        choices("By", BY.map(([name, text]) => [text, `/accounts${query({ by: name, days })}`, name === by])),
-        choices("Since", DAYS.map(([many, text]) => [text, `/accounts${query({ by, days: many })}`, many === days]))),
-      lines.length === 0 ? el("p", {}, "No job held anything in this time.") : table("Accounts", [
+        choices("Group by", BY.map(([name, text]) => [text, `/accounts${query({ by: name, days })}`, name === by])),
+        choices("Period", DAYS.map(([many, text]) => [text, `/accounts${query({ by, days: many })}`, many === days]))),
+      lines.length === 0 ? el("p", {}, "No usage in this period.") : table("Usage", [
         [by, key, by === "job" ? "name" : ""],
         ["share", share, "wide"],
         ["GPU hours", (line) => hours(line[2]), "number"],
@@ -38,34 +38,34 @@ export const accounts = {
         ["slot hours", (line) => hours(line[4]), "number"],
         ["node hours", (line) => hours(line[5]), "number wide"],
       ], lines),
-      found > lines.length && el("p", { class: "quiet" }, `The first ${count(lines.length)} of ${count(found)}; `, el("code", {}, "ff job acct"), " lists all."),
+      found > lines.length && el("p", { class: "quiet" }, `Showing the first ${count(lines.length)} of ${count(found)}. `, el("code", {}, "ff job acct"), " lists all."),
     ];
   },
 };
 
 /** @type {import("./app.js").Page} */
 export const audit = {
-  title: "Audit",
+  title: "Audit log",
   every: 10_000,
   load: ({ query: asked, signal }) => ask(`/api/audit${query({ about: asked.get("about"), before: asked.get("before") })}`, { signal }),
   show: ({ acts }, { query: asked, narrow }) => {
     const about = asked.get("about") ?? "";
     const to = (/** @type {any} */ act) => (/^j\d/.test(act.to) ? jobLink(act.to) : act.to);
-    const who = (/** @type {any} */ act) => [act.user || "a member", " ",
-      el("span", { class: "quiet" }, act.token ? `by token ${act.token}` : "by the cluster's secret")];
+    const who = (/** @type {any} */ act) => [act.user || "cluster member", " ",
+      el("span", { class: "quiet" }, act.token ? `with token ${act.token}` : "with the cluster secret")];
     const oldest = acts.at(-1)?.number;
     return [
-      el("h1", {}, "Audit"),
-      el("p", { class: "quiet" }, "Who did what to which job or node."),
-      el("div", { class: "tools" }, finder("A job, a node or a user: j3, n2, ann", about, (text) => narrow(`/audit${query({ about: text })}`))),
-      acts.length === 0 ? el("p", {}, "Nothing is found.") : table("Acts", [
-        ["when", (act) => ago(act.at), "short"],
-        ["who", who],
-        ["did", (act) => act.did],
-        ["to", to],
+      el("h1", {}, "Audit log"),
+      el("p", { class: "quiet" }, "Actions on jobs, nodes and tokens, newest first."),
+      el("div", { class: "tools" }, finder("Search by job, node or user: j3, n2, ann", about, (text) => narrow(`/audit${query({ about: text })}`))),
+      acts.length === 0 ? el("p", {}, "No entries match.") : table("Audit entries", [
+        ["time", (act) => ago(act.at), "short"],
+        ["user", who],
+        ["action", (act) => act.did],
+        ["target", to],
         ["owner", (act) => act.owner, "wide"],
-        ["more", (act) => act.detail, "wide"],
-        ["from", (act) => act.from, "wide"],
+        ["details", (act) => act.detail, "wide"],
+        ["address", (act) => act.from, "wide"],
       ], acts),
       acts.length === 100 && el("p", {}, el("a", { href: `/audit${query({ about, before: oldest })}` }, "older →")),
     ];
