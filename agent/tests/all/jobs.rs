@@ -81,7 +81,7 @@ async fn a_killed_rank_is_named_and_the_job_runs_again() {
     kill(victim);
     let done = cluster.wait_state(job, JobState::Succeeded).await;
     assert_eq!((done.epoch, done.restarts), (2, 1));
-    assert_eq!(done.attempts[0].end_reason, "rank 1 on n2 was ended by signal 9 (SIGKILL)");
+    assert_eq!(done.attempts[0].end_reason, "rank 1 on n2 was killed by signal 9 (SIGKILL)");
     assert!(!alive(other), "the whole attempt was ended");
     let lines = cluster.lines(job).await;
     for rank in 0..2 {
@@ -161,7 +161,7 @@ async fn requests_that_make_no_sense_are_refused_with_words() {
     // More than there is waits while nodes are still coming, and says for what.
     let job = cluster.submit(script(3, 1, "true")).await;
     let why = client.why_job(wire::GetJobRequest { job: job.to_string() }).await.unwrap().into_inner();
-    assert!(why.lines.join("\n").contains("2 more with at least 1 slots are needed"), "{why:?}");
+    assert!(why.lines.join("\n").contains("it needs 2 more with at least 1 slot"), "{why:?}");
     // The same key is the same job.
     let request = || wire::SubmitRequest { spec: Some(script(1, 1, "true")), idempotency_key: "once".into() };
     let first = client.submit(request()).await.unwrap().into_inner().job_id;

@@ -183,7 +183,7 @@ async fn a_node_that_is_gone_loses_its_attempt_and_the_next_waits_for_the_orphan
     cluster.kill_agent(2);
     cluster.start_agent(3, 1, None);
     let lost = cluster.wait(job, "the attempt has ended", |j| j.attempts[0].ended_unix_ms > 0).await;
-    assert!(lost.attempts[0].end_reason.contains("n2 has been silent"), "{:?}", lost.attempts[0]);
+    assert!(lost.attempts[0].end_reason.contains("n2 has not responded"), "{:?}", lost.attempts[0]);
     let why = cluster.client().await.why_job(wire::GetJobRequest { job: job.to_string() }).await.unwrap();
     let why = why.into_inner().lines.join("\n");
     assert!(why.contains("rank 1 of attempt 1 may still run on n2"), "{why}");
@@ -301,7 +301,7 @@ async fn a_second_agent_with_the_number_of_one_that_lives_is_refused() {
         gateway.attach(tokio_stream::once(report)).await
     };
     let refused = attach(&cluster).await.unwrap_err();
-    assert!(refused.message().contains("n1 is another agent"), "{refused:?}");
+    assert!(refused.message().contains("n1 is already in use by a running agent"), "{refused:?}");
     std::fs::write(&go, "").unwrap();
     assert_eq!(cluster.wait_state(job, JobState::Succeeded).await.epoch, 1);
     // Once the first has gone, it may be the node.

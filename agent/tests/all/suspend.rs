@@ -109,7 +109,9 @@ async fn who_does_not_save_in_time_is_ended_and_goes_on_from_the_last_checkpoint
     cluster.client().await.suspend_job(request).await.unwrap();
     let held = cluster.wait_state(id, JobState::Held).await;
     assert!(
-        held.attempts[0].end_reason.contains("not over after 300 ms: the request was not even seen"),
+        held.attempts[0]
+            .end_reason
+            .contains("the grace period of 300 ms expired: the job did not acknowledge the request"),
         "{held:?}"
     );
     assert_eq!(held.attempts[0].ranks[0].signal, None, "SIGTERM came before SIGKILL");

@@ -1,5 +1,6 @@
 //! Amounts of what a node has, and of what jobs used.
 
+use crate::text::counted;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -67,12 +68,12 @@ impl Amount {
 
 impl fmt::Display for Amount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut parts = vec![format!("{} free slots", self.slots)];
+        let mut parts = vec![counted(self.slots, "free slot")];
         if self.gpus > 0 {
-            parts.push(format!("{} GPUs", self.gpus));
+            parts.push(counted(self.gpus, "GPU"));
         }
         if self.cores > 0 {
-            parts.push(format!("{} cores", self.cores));
+            parts.push(counted(self.cores, "core"));
         }
         if self.memory_bytes > 0 {
             parts.push(format!("{} MiB of memory", self.memory_bytes >> 20));

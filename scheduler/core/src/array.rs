@@ -41,10 +41,10 @@ impl FromStr for Numbers {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} are no numbers of an array: write 0-99, 0-99:4 or 1,3,7");
-        let most = || format!("{text:?} are more than {MOST_ARRAY} numbers, the most that an array can have");
+        let wrong = || format!("invalid array indices {text:?}: use a form like 0-99, 0-99:4 or 1,3,7");
+        let most = || format!("invalid array indices {text:?}: an array can have at most {MOST_ARRAY} jobs");
         if text.len() > MOST_LIST_BYTES {
-            return Err(format!("a list of numbers has at most {MOST_LIST_BYTES} bytes"));
+            return Err(format!("the list of array indices is longer than {MOST_LIST_BYTES} bytes"));
         }
         let mut numbers = BTreeSet::new();
         for part in text.split(',') {

@@ -156,7 +156,7 @@ impl Core {
                 continue;
             }
             reached!(self, "growths");
-            let reason = format!("{nodes} nodes are free for it instead of {}", job.nodes());
+            let reason = format!("it can grow from {} to {nodes} nodes", job.nodes());
             return self.suspend(id, reason, false, now, out);
         }
     }
@@ -167,7 +167,7 @@ impl Core {
         let nodes = Some(self.could_have(job, now)).filter(|nodes| *nodes > job.nodes() as usize)?;
         let at = self.grows_at(job, nodes, since, now)?;
         let left = at.since(now.mono).as_secs();
-        Some(format!("more nodes are idle: if they stay so, it is asked to go on with {nodes}, in {left} s"))
+        Some(format!("more nodes are idle: if they stay idle, it restarts on {nodes} nodes in {left} s"))
     }
 
     /// A job may have waited for long enough to have more nodes.

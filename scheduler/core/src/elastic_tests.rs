@@ -71,7 +71,7 @@ fn wrong_ranges_are_refused_and_a_large_one_is_not() {
     let said = |b: &mut Bench, least, most| refusal(b, elastic(least, most, "a")).to_string();
     assert!(said(&mut b, 8, 2).contains("2:8"));
     assert!(said(&mut b, 0, 4).contains("at least one node"));
-    assert!(said(&mut b, 5, 8).contains("the job wants 5 nodes, and there are 4"));
+    assert!(said(&mut b, 5, 8).contains("the job requests 5 nodes, but the cluster has only 4"));
     let job = b.submit_spec(elastic(4, 800, "a"));
     assert_eq!(b.nodes(job), 4);
 }
@@ -178,7 +178,7 @@ fn a_job_goes_on_with_more_nodes_once_they_have_been_idle_for_long_enough() {
     // One node has to be idle for as long as three pause: 60 s.
     b.wait(59);
     assert_eq!(b.state(job), JobState::Running);
-    assert!(b.core.why(job, b.now).iter().any(|l| l.contains("go on with 4, in 1 s")));
+    assert!(b.core.why(job, b.now).iter().any(|l| l.contains("restarts on 4 nodes in 1 s")));
     // Whoever needs it meanwhile gets it, and the time begins anew.
     let short = b.submit_spec(firm(1, "c", 0));
     b.run(short);

@@ -353,7 +353,7 @@ pub enum Refusal {
     #[error("no node {0}: `ff node ls` lists them")]
     NoNode(NodeId),
     /// No such pool of nodes.
-    #[error("no group {group:?}: there are {known}")]
+    #[error("no group {group:?}: {}", known_groups(known))]
     NoGroup {
         /// What was asked.
         group: String,
@@ -362,7 +362,8 @@ pub enum Refusal {
     },
     /// More than the site has, even when all of it is there.
     #[error(
-        "the job wants {wanted} nodes, and there are {nodes}{} when all are up: ask for less; if more will come, the policy can say how many (groups.NAME.nodes)",
+        "the job requests {wanted} nodes, but the cluster has only {nodes}{}: request fewer, \
+         or declare nodes that will join later in the policy (groups.NAME.nodes)",
         of_group(group)
     )]
     TooLarge {
@@ -375,12 +376,15 @@ pub enum Refusal {
     },
     /// Too few nodes are as large as the job wants them, even when they are idle.
     #[error(
-        "{0}; if larger nodes will come, the policy can say how many there are to be (groups.NAME.nodes)"
+        "{0}; if larger nodes will join later, declare the group's size in the policy \
+         (groups.NAME.nodes)"
     )]
     NoSuchNode(String),
     /// The quota can never be enough.
     #[error(
-        "the job wants {wanted}, the quota of {owner} is {most}, and only jobs that can be suspended borrow, where the site lends: ask for less, or for more quota"
+        "the job requests {wanted}, but the quota of {owner} is {most}: request less, or ask \
+         for a higher quota (only suspendable jobs may exceed a quota, if the policy allows \
+         borrowing)"
     )]
     BeyondQuota {
         /// What was asked.
@@ -401,6 +405,13 @@ pub enum Refusal {
 /// Nodes that have not said of which group they are have none.
 fn of_group(group: &str) -> String {
     if group.is_empty() { String::new() } else { format!(" in group {group:?}") }
+}
+
+fn known_groups(known: &str) -> String {
+    match known {
+        "none" => "this cluster has no node groups; submit without a group (`-p` in Slurm commands)".into(),
+        _ => format!("the groups are {known}"),
+    }
 }
 
 impl Refusal {

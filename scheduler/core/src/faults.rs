@@ -5,6 +5,7 @@ use crate::event::{Answer, Now, Record, Refusal};
 use crate::job::{EndCause, Job, RankState, Stage};
 use crate::machine::{Core, Out, planted, reached};
 use crate::node::Node;
+use crate::text::duration;
 use crate::timers::Timer;
 use firefly_types::{AttemptEpoch, JobId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -107,7 +108,7 @@ impl Core {
                 Some(Stage::Ended) | None => {}
                 Some(Stage::Ending) => self.end_if_over(job, now, out),
                 _ => {
-                    let reason = format!("{id} is off, says {by}; rank {} ran there", rank.0);
+                    let reason = format!("{by} reports that {id} is powered off; rank {} ran there", rank.0);
                     self.blame(id, job, &reason, now, out);
                     self.begin_end(job, EndCause::NodeLost, reason, now, out);
                 }
@@ -137,7 +138,8 @@ impl Core {
         node.strikes.retain(|(at, other)| now.mono.since(*at) < window && *other != job);
         node.strikes.push((now.mono, job));
         if node.strikes.len() >= self.policy.strikes && self.policy.strikes > 0 {
-            let reason = format!("{} jobs came to harm here; the last: {reason}", node.strikes.len());
+            let reason =
+                format!("{} jobs failed on this node; the last failure: {reason}", node.strikes.len());
             self.auto_cordon(id, &reason, now, out);
         }
     }
@@ -239,7 +241,7 @@ impl Core {
         let running = job.attempt().is_some_and(|a| matches!(a.stage, Stage::Running | Stage::Suspending));
         let limit = job.spec.time_limit_ms;
         if running && limit > 0 && job.ran(now.mono) >= limit {
-            let reason = format!("it ran for its whole time limit of {limit} ms");
+            let reason = format!("it reached its time limit of {}", duration(limit));
             self.begin_end(id, EndCause::TimeLimit, reason, now, out);
         }
     }
@@ -253,7 +255,11 @@ impl Core {
             self.policy.demotions.iter().find(|r| r.from == job.priority && ran >= r.after_ms).copied();
         if let Some(rule) = rule {
             reached!(self, "demotions");
-            let text = format!("its priority is {} from now on: it has run for {ran} ms", rule.to);
+            let text = format!(
+                "its priority was lowered to {} after {} of running",
+                rule.to,
+                duration(ran / 1_000 * 1_000)
+            );
             out.notes.push((id, epoch, text));
             self.change_order(id, now, out, |j| j.priority = rule.to);
             self.watch_attempt(id, now);
@@ -262,7 +268,7 @@ impl Core {
 
     pub(crate) fn maintain(&mut self, window: Maintenance, now: Now, out: &mut Out) {
         if window.until_unix_ms <= window.from_unix_ms || window.until_unix_ms <= now.unix_ms {
-            let what = "a maintenance window must end after it begins, and in the future";
+            let what = "invalid maintenance window: its end must be after its start and in the future";
             return out.refuse(Refusal::Invalid(what.into()));
         }
         if let Some(unknown) = window.nodes.iter().find(|n| !self.nodes.contains_key(n)) {

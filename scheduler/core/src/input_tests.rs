@@ -12,13 +12,15 @@ fn impossible_requests_are_refused_with_the_reason() {
     let mut b = bench(1, policy);
     let of = |spec: JobSpec| JobSpec { group: "a100".into(), ..spec };
     let said = |b: &mut Bench, spec| refusal(b, spec).to_string();
-    assert!(said(&mut b, JobSpec { group: "h100".into(), ..firm(1, "b", 0) }).contains("there are a100"));
-    assert!(said(&mut b, of(firm(5, "b", 0))).contains("there are 4 in group \"a100\" when"));
+    assert!(
+        said(&mut b, JobSpec { group: "h100".into(), ..firm(1, "b", 0) }).contains("the groups are a100")
+    );
+    assert!(said(&mut b, of(firm(5, "b", 0))).contains("has only 4 in group \"a100\":"));
     // As many as have come, where nobody says how many will.
     let early = b.submit_spec(firm(2, "b", 0));
     assert_eq!(b.state(early), JobState::Pending, "others may be starting, too");
     b.wait(60);
-    assert!(said(&mut b, firm(2, "b", 0)).contains("wants 2 nodes, and there are 1 when all are up"));
+    assert!(said(&mut b, firm(2, "b", 0)).contains("requests 2 nodes, but the cluster has only 1"));
     // Where it is said how many there will be, nobody waits for more once they are there. Who comes all the same counts.
     let groups = [(String::new(), GroupPolicy { nodes: 2, standbys: 0 })].into();
     let two = Policy { groups, ..Policy::default() };

@@ -470,7 +470,7 @@ pub struct Exit {
 impl fmt::Display for Exit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.signal, self.code) {
-            (Some(signal), _) => write!(f, "was ended by signal {signal} ({})", signal_name(signal))?,
+            (Some(signal), _) => write!(f, "was killed by signal {signal} ({})", signal_name(signal))?,
             (None, Some(code)) => write!(f, "exited with code {code}")?,
             (None, None) => return write!(f, "ended: {}", self.detail),
         }

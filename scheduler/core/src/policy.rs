@@ -12,117 +12,124 @@ use std::time::Duration;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Policy {
-    /// Milliseconds of silence after which a node is shown as lost and gets no new ranks.
-    /// Default 5 s: agents report every second. 0: a node is heard as long as it is connected, and
-    /// silence counts from [`Event::Gone`](crate::Event::Gone): a simulator needs no beats then.
+    /// Time without a heartbeat after which a node is shown as lost and gets no new ranks. Default:
+    /// 5 s; agents report every second. With 0, a node counts as alive while it is connected, so a
+    /// simulator needs no heartbeats.
     pub silent_after_ms: u64,
-    /// Milliseconds of silence after which the attempts on a node are ended. Default 60 s:
-    /// longer than the restart of an agent, which must cost nothing.
+    /// Time without a heartbeat after which the attempts on a node are ended. Default: 60 s, so
+    /// that restarting an agent ends no job.
     pub agent_lease_ms: u64,
-    /// Milliseconds after which a rank's shim ends it when it has heard from no scheduler.
-    /// Default 10 min: longer than any scheduler outage that must cost nothing.
+    /// Time without contact with a scheduler after which a rank's shim kills the rank. Default: 10
+    /// min. Jobs survive shorter scheduler outages.
     pub orphan_lease_ms: u64,
-    /// Milliseconds granted to a shim to end its rank once the orphan lease is over. Default 30 s.
+    /// Extra time for a shim to kill its rank after the orphan lease expires. Default: 30 s.
     pub orphan_margin_ms: u64,
-    /// Milliseconds in which all ranks of an attempt must be prepared. Default 2 min.
+    /// Timeout for preparing all ranks of an attempt. Default: 2 min.
     pub start_timeout_ms: u64,
-    /// Milliseconds before the first restart. Default 1 s; it doubles with each attempt that
-    /// did not reach `stable_after_ms`.
+    /// Delay before the first restart. It doubles with each attempt that ends before
+    /// `stable_after_ms`. Default: 1 s.
     pub restart_first_ms: u64,
-    /// Milliseconds beyond which the delay of a restart does not grow. Default 5 min.
+    /// Maximum delay before a restart. Default: 5 min.
     pub restart_most_ms: u64,
-    /// Milliseconds of running after which an attempt counts as stable and the delays start
-    /// over. Default 10 min.
+    /// Run time after which an attempt counts as stable, which resets the restart delay. Default:
+    /// 10 min.
     pub stable_after_ms: u64,
-    /// Unstable attempts in a row that end by faults of nodes before the job is given up.
-    /// Default 20: such faults do not count against `max_restarts`, but must not loop for ever.
+    /// Maximum number of consecutive unstable attempts that end by node failures before the job
+    /// fails. These failures do not count towards `max_restarts`. Default: 20.
     pub most_unstable: u32,
-    /// How long finished jobs stay listed, with their logs. Default 30 days.
+    /// Retention time of finished jobs and their logs. Default: 30 days.
     pub finished_kept_ms: u64,
-    /// Finished jobs that stay listed of each user, whatever others submit; the oldest go first, arrays as a
-    /// whole. Default 10,000, the largest array: each costs the scheduler a few kilobytes of memory.
+    /// Maximum number of finished jobs kept per user. The oldest are removed first, and an array is
+    /// removed as a whole. Each job uses a few kilobytes of the scheduler's memory. Default:
+    /// 10,000, the size of the largest array.
     pub finished_jobs_kept: usize,
 
-    /// How waiting jobs are ordered: rules by name, the first that tells two jobs apart decides.
-    /// Default: overdue, priority, recovering, due, time-slice, fair-share, user-rank, age.
+    /// Rules that order the queue. The first rule that distinguishes two jobs decides. Default:
+    /// overdue, priority, recovering, due, time-slice, fair-share, user-rank, age.
     pub order: Vec<OrderBy>,
-    /// What may start past a job that waits for nodes. Default: opportunistic.
+    /// Backfill mode: which jobs may start ahead of a job that is waiting for nodes. Default:
+    /// opportunistic.
     pub backfill: Backfill,
-    /// Thousandths of a group's nodes up to which a job may take nodes that a gang at the head of the line
-    /// waits for, as long as that has to wait for others anyway. Default 1: one node of a thousand does not
-    /// keep it waiting. Without effect in smaller groups; 0: nowhere.
+    /// Size limit, in thousandths of a group's nodes, for jobs that may use nodes reserved for the
+    /// job at the head of the queue while that job must wait for other nodes anyway. Default: 1,
+    /// which has no effect in groups of fewer than 1,000 nodes. 0 disables it.
     pub passing_permille: u32,
-    /// Whom a waiting job may displace: rules by name, any one suffices. Default: opportunistic,
-    /// lower-priority, overdue, due, time-slice.
+    /// Preemption rules. A pending job may preempt a running job if any rule allows it. Default:
+    /// opportunistic, lower-priority, overdue, due, time-slice.
     pub displace: Vec<Displace>,
-    /// How nodes are chosen. Default: topology.
+    /// Node selection strategy. Default: topology.
     pub packing: Packing,
-    /// Limits per user, group and priority. Default: none.
+    /// Resource limits per user, group and priority. Default: none.
     pub quotas: Vec<Quota>,
-    /// Whether jobs beyond their quota may use idle capacity and give way on demand. Default
-    /// true: idle nodes help nobody.
+    /// Allow suspendable jobs to exceed their quota on idle capacity, where they can be preempted
+    /// at any time. Default: true.
     pub borrow: bool,
-    /// Pools of nodes by name. A pool that is not named here is taken as it comes.
+    /// Node groups (partitions) by name. A group that is not listed consists of the nodes that join
+    /// it.
     pub groups: BTreeMap<String, GroupPolicy>,
-    /// Teams and their shares. A user without a team is a team of its own with one share.
+    /// Teams and their fair-share weights. A user without a team counts as a team with one share.
     pub teams: BTreeMap<String, Team>,
-    /// Milliseconds after which past usage counts half in fair share. Default 1 h: a burst in
-    /// the morning is forgiven by the afternoon.
+    /// Half-life of past usage in fair share. Default: 1 h, so a burst in the morning no longer
+    /// counts in the afternoon.
     pub half_life_ms: u64,
-    /// Milliseconds of waiting after which a job goes before all others, oldest first. Default
-    /// 24 h; 0: never. This bounds every wait.
+    /// Wait time after which a job goes ahead of all others, oldest first. This prevents
+    /// starvation. Default: 24 h. 0 disables it.
     pub overdue_after_ms: u64,
-    /// Milliseconds that an attempt may run at least before it is displaced (opportunistic ones
-    /// excepted). Default 10 min.
+    /// Minimum run time of an attempt before it can be preempted. It does not apply to
+    /// opportunistic attempts. Default: 10 min.
     pub quantum_ms: u64,
-    /// The quantum is at least so many times the job's measured cost of a suspension. Default 30:
-    /// at most 1/30 of the time is lost to sharing.
+    /// Minimum run time before preemption, as a multiple of the job's measured suspension cost.
+    /// Default: 30, so preemption costs at most 1/30 of the time.
     pub quantum_costs: u32,
-    /// Milliseconds of running after which equals that have had less take their turn, and again after
-    /// 4, 16, 64 and 256 times as long, for a job on a twentieth of its group's nodes; a smaller one runs
-    /// longer and a larger one shorter, in proportion. Where that would be more than half a day, until a job has
-    /// run for longer than all but one in a hundred of its size. Otherwise jobs on parts of nodes run eight
-    /// times as long while together they hold little of the group. Default 30 min: who holds little hardly ever
-    /// gives way, since that would help few.
+    /// First time slice of a job that uses a twentieth of its group's nodes. After it, equal jobs
+    /// that have run less take their turn. Further slices end after 4, 16, 64 and 256 times as
+    /// long. Slices are inversely proportional to job size. If a slice would exceed 12 hours, it
+    /// lasts until the job has run longer than 99% of the jobs of its size. Otherwise, jobs on
+    /// partial nodes get slices eight times as long while together they use little of the group.
+    /// Default: 30 min, so small jobs are rarely preempted.
     pub time_slice_ms: u64,
-    /// Jobs of this priority and above are displaced by nobody. Default 50.
+    /// Jobs with at least this priority are never preempted. Default: 50.
     pub exempt_priority: i32,
-    /// Suspensions of one job in an hour. Default 4: beyond it the job is left alone, and does
-    /// not start where it would have to give way.
+    /// Maximum number of suspensions of one job per hour. A job at this limit is not preempted, and
+    /// does not start opportunistically. Default: 4.
     pub suspensions_per_hour: u32,
-    /// Milliseconds that a suspended job has to save. Default 60 s.
+    /// Time for a suspended job to save a checkpoint and exit. Default: 60 s.
     pub suspend_grace_ms: u32,
-    /// Milliseconds assumed for a suspension until a job's own has been measured. Default 20 s: fs3 saves
-    /// and loads in seconds.
+    /// Assumed cost of suspending a job until its own cost has been measured. Default: 20 s,
+    /// because fs3 saves and loads checkpoints in seconds.
     pub suspend_cost_ms: u64,
-    /// Exit code by which a rank says that it saved and gives way. Default 85.
+    /// Exit code with which a rank reports that it saved a checkpoint and released its resources.
+    /// Default: 85.
     pub suspended_exit_code: i32,
-    /// Lowers the priority of jobs that have run for a while. Default none.
+    /// Rules that lower the priority of long-running jobs. Default: none.
     pub demotions: Vec<Demotion>,
-    /// Jobs at a time that may span zones. Default 1: few links join zones.
+    /// Maximum number of running jobs that span zones. Default: 1, because few links connect zones.
     pub cross_zone_jobs: u32,
-    /// Fast failures in a row after which a job displaces nobody any more. Default 3.
+    /// Number of consecutive fast failures after which a job no longer preempts others. Default: 3.
     pub crash_loop: u32,
-    /// Attempts in a row without a new saved step after which a job that reports steps is held.
-    /// Default 3.
+    /// Number of consecutive attempts without a new checkpoint after which a job that reports steps
+    /// is held. Default: 3.
     pub no_progress: u32,
-    /// Milliseconds that a job is kept away from a node whose fault ended it. Default 24 h.
+    /// Time for which a job avoids a node whose failure ended its attempt. Default: 24 h.
     pub avoid_ms: u64,
-    /// Nodes that one job is kept away from, at most. Default 16.
+    /// Maximum number of nodes that one job avoids. Default: 16.
     pub most_avoided: usize,
-    /// Strikes of different jobs within `strike_window_ms` that cordon a node. Default 3.
+    /// Number of different jobs that must fail on a node within `strike_window_ms` to cordon it.
+    /// Default: 3.
     pub strikes: usize,
-    /// Default 24 h.
+    /// Time window for `strikes`. Default: 24 h.
     pub strike_window_ms: u64,
-    /// Percent of a group's nodes (at least one) that the scheduler cordons by itself within
-    /// `auto_cordon_window_ms`. Default 5: more alarms than that mean that the checker is broken.
+    /// Maximum percentage of a group's nodes (at least one node) that the scheduler cordons
+    /// automatically within `auto_cordon_window_ms`. Default: 5, because more alarms suggest a
+    /// faulty health check.
     pub auto_cordon_percent: u32,
-    /// The same for one leaf. Default 20: more means that the switch is broken.
+    /// The same limit for the nodes of one leaf switch. Default: 20, because more alarms suggest a
+    /// faulty switch.
     pub auto_cordon_leaf_percent: u32,
-    /// Default 1 h.
+    /// Time window for the limits on automatic cordons. Default: 1 h.
     pub auto_cordon_window_ms: u64,
-    /// Milliseconds before a maintenance window from which jobs that could run into it and cannot
-    /// be suspended are kept away. Default 24 h.
+    /// Time before a maintenance window from which its nodes accept no job that could overlap the
+    /// window and cannot be suspended. Default: 24 h.
     pub maintenance_lead_ms: u64,
 }
 
@@ -154,9 +161,11 @@ pub enum Packing {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct GroupPolicy {
-    /// Nodes that it has when all are there: jobs that ask for more are refused. 0: as many as have come.
+    /// Number of nodes in the complete group. Larger jobs are rejected. 0: the number of nodes that
+    /// have joined.
     pub nodes: u32,
-    /// Nodes kept free for jobs that a fault has ended; only jobs that give way use them.
+    /// Number of idle nodes reserved for jobs that restart after a failure. Only preemptible jobs
+    /// may use them meanwhile.
     pub standbys: u32,
 }
 
@@ -164,9 +173,9 @@ pub struct GroupPolicy {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Team {
-    /// Its part of the cluster, relative to other teams'.
+    /// The team's share of the cluster, relative to other teams.
     pub shares: u32,
-    /// Its users with their shares of the team's part.
+    /// The team's users, each with a share relative to the other members.
     pub users: BTreeMap<String, u32>,
 }
 
@@ -180,11 +189,11 @@ impl Default for Team {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Demotion {
-    /// Jobs of this priority.
+    /// Priority of the jobs that this rule applies to.
     pub from: i32,
-    /// Get this one.
+    /// Priority that these jobs are lowered to.
     pub to: i32,
-    /// After so many milliseconds of running.
+    /// Run time after which the priority is lowered.
     pub after_ms: u64,
 }
 
@@ -258,22 +267,27 @@ impl Policy {
     pub fn validate(&self) -> Result<(), String> {
         let mut seen = std::collections::BTreeSet::new();
         if let Some(twice) = self.order.iter().find(|piece| !seen.insert(format!("{piece:?}"))) {
-            return Err(format!("the order names {twice:?} twice: the second could decide nothing"));
+            return Err(format!("`order` lists the rule {twice:?} twice: remove one"));
         }
         if self.order.len() > crate::order::MOST_PIECES {
-            return Err(format!("an order has at most {} rules", crate::order::MOST_PIECES));
+            return Err(format!("`order` can have at most {} rules", crate::order::MOST_PIECES));
         }
         if self.half_life_ms < 1_000 {
-            return Err("a half-life below 1000 ms forgets faster than jobs start: use at least 1000".into());
+            return Err("`half_life_ms` must be at least 1000".into());
         }
         for (name, team) in &self.teams {
             if team.shares == 0 || team.users.values().any(|s| *s == 0) {
-                return Err(format!("team {name:?} has a share of 0: leave the entry out, or give it 1"));
+                return Err(format!(
+                    "team {name:?} has a share of 0: remove the entry, or set it to at least 1"
+                ));
             }
         }
         for rule in &self.demotions {
             if rule.to >= rule.from {
-                return Err(format!("a demotion from priority {} to {} is none", rule.from, rule.to));
+                return Err(format!(
+                    "invalid demotion from priority {} to {}: `to` must be lower than `from`",
+                    rule.from, rule.to
+                ));
             }
         }
         let mut users = std::collections::BTreeSet::new();

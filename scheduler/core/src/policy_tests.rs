@@ -265,7 +265,7 @@ fn equals_take_turns_by_time_slice() {
     };
     assert_eq!(asked_at(&mut b, 30), [first].into(), "for one who has had no slice yet");
     let why = b.core.why(first, b.now).join(" ");
-    assert!(why.contains("giving way: j2"), "{why}");
+    assert!(why.contains("being suspended: j2"), "{why}");
     b.end(first, 85);
     b.run(second);
     // The first has used up one slice, too: the second has its own and four times as long.
@@ -608,7 +608,7 @@ fn loops_are_broken() {
     }
     let j = b.core.job(job).unwrap();
     assert_eq!(j.state, JobState::Held);
-    assert!(j.reason.contains("3 attempts in a row ended without a new saved step"), "{}", j.reason);
+    assert!(j.reason.contains("3 consecutive attempts ended without a new checkpoint"), "{}", j.reason);
     assert_eq!(b.explain(job).change, Change::Resume);
     b.step(Event::Resume { job });
     assert_eq!(b.state(job), JobState::Starting);
@@ -803,7 +803,10 @@ fn who_has_had_much_gives_way_also_to_those_behind_a_head_that_must_wait() {
     assert_eq!(asked(&b.wait(1_200)), [old].into());
     assert_eq!(b.state(old), JobState::Suspending);
     let why = b.explain(early);
-    assert!(why.lines.iter().any(|l| l.starts_with(&format!("{old} is (are) leaving for it"))), "{why:?}");
+    assert!(
+        why.lines.iter().any(|l| l.starts_with("it takes over") && l.ends_with(&format!("from {old}"))),
+        "{why:?}"
+    );
     let (late, nobody) = asked_for(&mut b, gang(1, "e", 0));
     assert_eq!(nobody, [].into());
     let both = [early, late];

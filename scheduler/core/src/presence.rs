@@ -110,11 +110,16 @@ impl Core {
     pub(crate) fn remove_node(&mut self, id: NodeId, out: &mut Out) {
         let Some(node) = self.nodes.get(&id) else { return out.refuse(Refusal::NoNode(id)) };
         if node.connected {
-            return out.refuse(Refusal::NotNow(format!("{id} is connected: stop its agent first")));
+            return out.refuse(Refusal::NotNow(format!(
+                "cannot remove {id}: it is connected; stop its agent first"
+            )));
         }
         if !node.idle() {
             let jobs: Vec<String> = node.jobs().map(|job| job.to_string()).collect();
-            let what = format!("{id} may still run {}: stop that first", jobs.join(", "));
+            let what = format!(
+                "cannot remove {id}: it may still be running {}; stop those jobs first",
+                jobs.join(", ")
+            );
             return out.refuse(Refusal::NotNow(what));
         }
         self.forget_node(id);

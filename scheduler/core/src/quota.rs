@@ -1,6 +1,7 @@
 //! Quotas: how much a user may hold of a group at a priority, and who holds what.
 
 use crate::job::Job;
+use crate::text::counted;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,17 +11,17 @@ use std::fmt;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Quota {
-    /// Whose; `*`: each user's.
+    /// User that the quota applies to. `*`: each user.
     pub user: String,
-    /// Of which pool; `*`: of each.
+    /// Node group that the quota applies to. `*`: each group.
     pub group: String,
-    /// At which priority; none: at each.
+    /// Priority that the quota applies to. Default: each priority.
     pub priority: Option<i32>,
-    /// Most whole nodes at a time.
+    /// Maximum number of whole nodes in use at once.
     pub nodes: Option<u32>,
-    /// Most accelerators at a time, those of whole nodes included.
+    /// Maximum number of GPUs in use at once, including those of whole nodes.
     pub gpus: Option<u32>,
-    /// Most cores at a time, those of whole nodes included.
+    /// Maximum number of cores in use at once, including those of whole nodes.
     pub cores: Option<u32>,
 }
 
@@ -32,9 +33,9 @@ impl Default for Quota {
 
 impl fmt::Display for Quota {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let parts = [("nodes", self.nodes), ("GPUs", self.gpus), ("cores", self.cores)];
+        let parts = [("node", self.nodes), ("GPU", self.gpus), ("core", self.cores)];
         let named: Vec<String> =
-            parts.into_iter().filter_map(|(what, n)| n.map(|n| format!("{n} {what}"))).collect();
+            parts.into_iter().filter_map(|(what, n)| n.map(|n| counted(n, what))).collect();
         f.write_str(&if named.is_empty() { "unlimited".into() } else { named.join(", ") })
     }
 }

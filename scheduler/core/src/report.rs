@@ -3,6 +3,7 @@
 use crate::event::{Now, Order, RankKey, RankReport, Reported};
 use crate::job::{DETAIL_BYTES, EndCause, Exit, RankState, Stage};
 use crate::machine::{Core, Out, planted};
+use crate::text::counted;
 use firefly_types::NodeId;
 use std::time::Duration;
 
@@ -73,7 +74,8 @@ impl Core {
             }
             (RankState::Assigned | RankState::Held, Reported::Running) => {
                 if stage == Stage::Preparing {
-                    let reason = format!("rank {} on {from} runs although it was not started", key.rank.0);
+                    let reason =
+                        format!("rank {} on {from} is running although it was not started", key.rank.0);
                     attempt.set(key.rank, RankState::Running);
                     self.begin_end(key.job, EndCause::RankFailed, reason, now, out);
                 } else {
@@ -150,7 +152,7 @@ impl Core {
             }
             RankState::Lost => self.set_state(key, RankState::Fenced, now, out),
             RankState::Assigned | RankState::Held | RankState::Running => {
-                let detail = format!("{from} came back without it (the node was restarted?)");
+                let detail = format!("{from} reconnected without the rank; the node may have rebooted");
                 let exit = Exit { detail, ..Exit::default() };
                 let reason = format!("rank {} on {from} {exit}", key.rank.0);
                 self.set_state(key, RankState::Exited(exit), now, out);
@@ -196,7 +198,7 @@ impl Core {
             Stage::Preparing if exit.code.is_none() && exit.signal.is_none() => {
                 self.blame(from, key.job, &reason, now, out);
                 if exit.node_failed {
-                    let told = format!("{}; `ff node uncordon {from}` once that is mended", exit.detail);
+                    let told = format!("{}; run `ff node uncordon {from}` once this is fixed", exit.detail);
                     self.auto_cordon(from, &told, now, out);
                 }
                 self.begin_end(key.job, EndCause::HostFault, reason, now, out);
@@ -248,9 +250,9 @@ impl Core {
         }
         let waited = now.unix_ms.saturating_sub(attempt.started_unix_ms);
         let text = format!(
-            "attempt {} runs: all {} ranks were ready after {waited} ms",
+            "attempt {} is running: {} ready after {waited} ms",
             epoch.0,
-            attempt.ranks.len()
+            counted(attempt.ranks.len(), "rank")
         );
         if let Some(half) = job.half_cost_ms.take() {
             // A suspension costs the way out and the way back.

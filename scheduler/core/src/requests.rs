@@ -11,6 +11,7 @@ use crate::policy::{Backfill, Policy};
 use crate::queue::{Applicant, Queue};
 use crate::quota::{Held, Limits, Owner};
 use crate::spec::JobSpec;
+use crate::text::counted;
 use crate::timers::Timer;
 use crate::users::Users;
 use firefly_types::{JobId, Nanos, NodeId};
@@ -27,7 +28,7 @@ impl Core {
             return;
         }
         if key.len() > 256 {
-            return out.refuse(Refusal::Invalid("an idempotency key has at most 256 bytes".into()));
+            return out.refuse(Refusal::Invalid("an idempotency key can have at most 256 bytes".into()));
         }
         if let Err(refusal) = spec.validate().and_then(|()| self.possible(&spec, now)) {
             return out.refuse(refusal);
@@ -105,7 +106,7 @@ impl Core {
             }
             if self.outcome(dependency) == Some(false) {
                 return Err(Refusal::NotNow(format!(
-                    "{} has ended without {} already: the job could never start",
+                    "{} has already ended without {}, so this job could never start",
                     self.label_of(dependency),
                     if dependency.failure { "a failure" } else { "success" }
                 )));
@@ -144,8 +145,9 @@ impl Core {
             let wanted = of_group.filter(|n| spec.wants(n)).count();
             if wanted < spec.nodes as usize && !grows {
                 let what = format!(
-                    "the job wants {} nodes, and {wanted} of its group are left by the names it gives",
-                    spec.nodes
+                    "the job requests {}, but the included and excluded nodes leave only \
+                     {wanted} in its group",
+                    counted(spec.nodes, "node")
                 );
                 return Err(Refusal::Invalid(what));
             }
@@ -176,7 +178,8 @@ impl Core {
         let most = |of: fn(&Amount) -> u64| kinds().map(|(has, _)| of(has)).max().unwrap_or(0);
         let (mib, tmp) = (|a: &Amount| a.memory_bytes >> 20, |a: &Amount| a.tmp_bytes >> 20);
         if wanted.tmp_bytes > 0 && kinds().all(|(has, _)| has.tmp_bytes == 0) {
-            let what = "no node can give a job a /tmp of its own: that takes an agent that runs as root, loop devices and mkfs.ext4";
+            let what = "no node supports a private /tmp: it requires an agent running as root, loop \
+                 devices and mkfs.ext4";
             return Err(Refusal::NoSuchNode(what.into()));
         }
         let wishes: [(u64, u64, &str); 5] = [
@@ -184,15 +187,19 @@ impl Core {
             (wanted.slots.into(), most(|a| a.slots.into()), "slots for ranks"),
             (wanted.cores.into(), most(|a| a.cores.into()), "cores"),
             (mib(&wanted), most(mib), "MiB of memory"),
-            (tmp(&wanted), most(tmp), "MiB for a /tmp of its own"),
+            (tmp(&wanted), most(tmp), "MiB for a private /tmp"),
         ];
         let beyond: Vec<String> = wishes
             .iter()
             .filter(|(wanted, most, _)| wanted > most)
-            .map(|(wanted, most, what)| format!("no node has {wanted} {what}: the most is {most}"))
+            .map(|(wanted, most, what)| format!("no node has {wanted} {what}: the maximum is {most}"))
             .collect();
         Err(Refusal::NoSuchNode(if beyond.is_empty() {
-            format!("the job wants {} nodes with {wanted} each, and {large} are that large", spec.nodes)
+            format!(
+                "the job requests {} with {wanted} each, but the number of nodes that large \
+                 is {large}",
+                counted(spec.nodes, "node")
+            )
         } else {
             beyond.join("; ")
         }))
@@ -204,7 +211,7 @@ impl Core {
         if job.state.is_final() || job.stop.is_some() {
             return;
         }
-        let reason = if reason.is_empty() { "stopped by a person".to_owned() } else { reason };
+        let reason = if reason.is_empty() { "stopped by a user".to_owned() } else { reason };
         job.stop = Some(reason.clone());
         out.dirty_jobs.insert(id);
         if matches!(job.state, JobState::Pending | JobState::Held) {
@@ -239,10 +246,9 @@ impl Core {
     pub(crate) fn hold(&mut self, id: JobId, reason: String, now: Now, out: &mut Out) {
         let Some(job) = self.jobs.get_mut(&id) else { return out.refuse(Refusal::NoJob(id)) };
         if job.state.is_final() {
-            return out
-                .refuse(Refusal::NotNow(format!("{} has ended: nothing is left to hold", job.label())));
+            return out.refuse(Refusal::NotNow(format!("cannot hold {}: it has already ended", job.label())));
         }
-        job.hold = Some(if reason.is_empty() { "held by a person".to_owned() } else { reason });
+        job.hold = Some(if reason.is_empty() { "held by a user".to_owned() } else { reason });
         job.version += 1;
         out.dirty_jobs.insert(id);
         out.answer = Some(Answer::Job(id));
@@ -273,7 +279,7 @@ impl Core {
     pub(crate) fn reorder(&mut self, id: JobId, now: Now, out: &mut Out, change: impl FnOnce(&mut Job)) {
         let Some(job) = self.jobs.get(&id) else { return out.refuse(Refusal::NoJob(id)) };
         if job.state.is_final() {
-            let what = format!("{} has ended: it has no place in the queue", job.label());
+            let what = format!("cannot reorder {}: it has already ended", job.label());
             return out.refuse(Refusal::NotNow(what));
         }
         self.change_order(id, now, out, change);

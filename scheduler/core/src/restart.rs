@@ -114,7 +114,7 @@ impl Core {
             Verdict::Own if job.failures >= job.spec.max_restarts => {
                 let reason = match job.spec.max_restarts {
                     0 => evidence,
-                    n => format!("{evidence} (all {n} restarts are used up)"),
+                    n => format!("{evidence} (the restart limit of {n} is reached)"),
                 };
                 return self.finish(id, JobState::Failed, reason, now, out);
             }
@@ -123,7 +123,7 @@ impl Core {
                 delay = self.policy.restart_delay(job.unstable);
             }
             Verdict::Foreign if job.unstable >= self.policy.most_unstable => {
-                let reason = format!("{evidence} ({} attempts in a row came to nothing)", job.unstable);
+                let reason = format!("{evidence} ({} consecutive attempts ended early)", job.unstable);
                 return self.finish(id, JobState::Failed, reason, now, out);
             }
             Verdict::Foreign => {
@@ -138,7 +138,8 @@ impl Core {
         {
             reached!(self, "no-progress breakers");
             job.hold = Some(format!(
-                "{} attempts in a row ended without a new saved step; the last: {evidence}. Mend it, then `ff job resume {}`",
+                "{} consecutive attempts ended without a new checkpoint; the last: \
+                 {evidence}. Fix the cause, then run `ff job resume {}`",
                 job.no_progress,
                 job.label()
             ));
@@ -195,12 +196,9 @@ impl Core {
             reached!(self, "failed dependencies");
             let (state, reason) = if dependency.failure {
                 let other = self.label_of(dependency);
-                (JobState::Stopped, format!("it was to run after a failure of {other}, and there was none"))
+                (JobState::Stopped, format!("it depended on a failure of {other}, which did not fail"))
             } else {
-                (
-                    JobState::Failed,
-                    format!("it needed {} to succeed, and that did not happen", self.label(other)),
-                )
+                (JobState::Failed, format!("it depended on {}, which did not succeed", self.label(other)))
             };
             self.finish_one(id, state, reason, now, out);
             return true;
@@ -261,7 +259,7 @@ impl Core {
             job.version += 1;
             out.dirty_jobs.insert(id);
             let reason =
-                format!("{node} has been silent for {} s; rank {} ran there", silence.as_secs(), rank.0);
+                format!("{node} has not responded for {} s; rank {} ran there", silence.as_secs(), rank.0);
             self.blame(node, id, &reason, now, out);
             self.forgive(node, id);
             self.begin_end(id, EndCause::NodeLost, reason, now, out);

@@ -230,7 +230,7 @@ impl JobSpec {
         }
         if self.most_nodes > 0 && self.most_nodes < self.nodes {
             return refuse(format!(
-                "{0}:{1} nodes are none: write the smaller number first, {1}:{0}",
+                "invalid node range {0}:{1}: put the smaller number first, as in {1}:{0}",
                 self.nodes, self.most_nodes
             ));
         }
@@ -240,22 +240,28 @@ impl JobSpec {
             || nodes.saturating_mul(self.ranks_per_node) > MOST_RANKS
         {
             return refuse(format!(
-                "{} nodes with {} ranks each are beyond the limits ({MOST_NODES} nodes, {MOST_RANKS_PER_NODE} ranks per node, {MOST_RANKS} ranks)",
+                "the job is too large (nodes: {}, ranks per node: {}); the limits are \
+                 {MOST_NODES} nodes, {MOST_RANKS_PER_NODE} ranks per node and {MOST_RANKS} \
+                 ranks",
                 nodes, self.ranks_per_node
             ));
         }
         if self.name.len() > 255 || self.name.chars().any(is_unseen) {
-            return refuse("a job's name has at most 255 bytes, and none that ends or turns lines".into());
+            return refuse(
+                "a job name can have at most 255 bytes, and no control or text direction \
+                 characters"
+                    .into(),
+            );
         }
         if self.name.parse::<JobId>().is_ok() {
-            return refuse(format!("the name {:?} reads like a job id: choose another", self.name));
+            return refuse(format!("the name {:?} looks like a job id: choose another", self.name));
         }
         if !self.working_directory.is_empty() && !self.working_directory.starts_with('/') {
             return refuse(format!("working directory {:?} is not absolute", self.working_directory));
         }
         for file in [&self.output, &self.error] {
             if !file.is_empty() && !file.starts_with('/') {
-                return refuse(format!("the name of the output file {file:?} is not absolute"));
+                return refuse(format!("the path of the output file {file:?} is not absolute"));
             }
         }
         let text = self.command.iter().map(String::len).sum::<usize>()
@@ -265,7 +271,8 @@ impl JobSpec {
             + self.error.len();
         if text > MOST_TEXT_BYTES {
             return refuse(format!(
-                "command and environment have {text} bytes, the limit is {MOST_TEXT_BYTES}"
+                "the command and environment are too large: {text} bytes, but the limit is \
+                 {MOST_TEXT_BYTES}"
             ));
         }
         let parts = self.command.iter().chain(self.env.keys()).chain(self.env.values());
@@ -277,14 +284,17 @@ impl JobSpec {
         }
         for key in self.env.keys() {
             if key.is_empty() || key.contains('=') {
-                return refuse(format!("{key:?} cannot name an environment variable"));
+                return refuse(format!("{key:?} is not a valid environment variable name"));
             }
             if RESERVED.contains(&key.as_str()) {
                 return refuse(format!("{key} is set by the launcher for each rank: do not set it"));
             }
         }
         if self.grace_ms > MOST_GRACE_MS {
-            return refuse(format!("a grace of {} ms is beyond the limit of {MOST_GRACE_MS}", self.grace_ms));
+            return refuse(format!(
+                "the grace period of {} ms exceeds the limit of {MOST_GRACE_MS} ms",
+                self.grace_ms
+            ));
         }
         self.validate_policy()
     }
@@ -295,51 +305,51 @@ impl JobSpec {
         let names = [("group", &self.group), ("user", &self.user)];
         for (what, name) in names {
             if name.len() > 255 || name.chars().any(is_unseen) || name == "*" {
-                return refuse(format!("{name:?} cannot be a {what}'s name"));
+                return refuse(format!("{name:?} is not a valid {what} name"));
             }
         }
         if self.gpus_per_node > MOST_GPUS {
-            return refuse(format!(
-                "{} GPUs on a node are beyond the limit of {MOST_GPUS}",
-                self.gpus_per_node
-            ));
+            return refuse(format!("{} GPUs per node exceed the limit of {MOST_GPUS}", self.gpus_per_node));
         }
         if self.suspend_grace_ms > MOST_GRACE_MS {
             return refuse(format!(
-                "a grace of {} ms for a save is beyond the limit of {MOST_GRACE_MS}",
+                "the suspend grace period of {} ms exceeds the limit of {MOST_GRACE_MS} ms",
                 self.suspend_grace_ms
             ));
         }
         if self.suspend_grace_ms > 0 && !self.suspendable {
-            return refuse("a grace for saving without `suspendable`: say which of both is meant".into());
+            return refuse("a suspend grace period requires `suspendable`: set both or neither".into());
         }
         if self.warn_signal > LAST_SIGNAL {
-            return refuse(format!("{} is no signal: they are 1 to {LAST_SIGNAL}", self.warn_signal));
+            return refuse(format!(
+                "invalid signal {}: use a number from 1 to {LAST_SIGNAL}",
+                self.warn_signal
+            ));
         }
         let limit = self.time_limit_ms;
         for (what, ms) in [
-            ("the grace for a save", u64::from(self.suspend_grace_ms)),
+            ("the suspend grace period", u64::from(self.suspend_grace_ms)),
             ("the progress timeout", self.progress_timeout_ms),
         ] {
             if limit > 0 && ms >= limit {
                 return refuse(format!(
-                    "{what} of {ms} ms is not shorter than the time limit of {limit} ms: it could never matter"
+                    "{what} of {ms} ms must be shorter than the time limit of {limit} ms"
                 ));
             }
         }
         if self.array > MOST_ARRAY {
-            return refuse(format!("an array of {} jobs is beyond the limit of {MOST_ARRAY}", self.array));
+            return refuse(format!("an array of {} jobs exceeds the limit of {MOST_ARRAY}", self.array));
         }
         let jobs = self.numbers()?.map_or(1, |numbers| numbers.iter().count());
         if self.array_parallel as usize > jobs {
             return refuse(format!(
-                "{} of an array of {jobs} jobs cannot run at a time",
+                "the concurrency limit of {} exceeds the array's size of {jobs}",
                 self.array_parallel
             ));
         }
         if self.after.len() > MOST_DEPENDENCIES {
             return refuse(format!(
-                "{} dependencies are beyond the limit of {MOST_DEPENDENCIES}",
+                "{} dependencies exceed the limit of {MOST_DEPENDENCIES}",
                 self.after.len()
             ));
         }

@@ -53,8 +53,8 @@ impl Core {
         let list: Vec<String> = nodes.iter().take(64).map(NodeId::to_string).collect();
         let more = if nodes.len() > 64 { format!(" and {} more", nodes.len() - 64) } else { String::new() };
         let way = match opportunistic {
-            Some(Opportunistic::OverQuota) => ", beyond its quota: it gives way on demand",
-            Some(Opportunistic::Fill) => ", on nodes that others wait for: it gives way on demand",
+            Some(Opportunistic::OverQuota) => ", over its quota: it can be preempted at any time",
+            Some(Opportunistic::Fill) => ", as backfill on reserved nodes: it can be preempted at any time",
             None => "",
         };
         out.notes.push((id, epoch, format!("attempt {} starts on {}{more}{way}", epoch.0, list.join(" "))));

@@ -12,6 +12,7 @@
 use crate::event::{Now, Order, RankKey, Refusal};
 use crate::job::{EndCause, Exit, Job, JobState, Stage, Suspend, millis};
 use crate::machine::{Core, Out, reached};
+use crate::text::duration;
 use crate::{Answer, RankState};
 use firefly_types::{AttemptEpoch, JobId};
 use std::time::Duration;
@@ -49,23 +50,30 @@ impl Core {
     pub(crate) fn suspend_for_person(&mut self, id: JobId, reason: String, now: Now, out: &mut Out) {
         let Some(job) = self.jobs.get(&id) else { return out.refuse(Refusal::NoJob(id)) };
         let label = job.label();
-        let reason = if reason.is_empty() { "suspended by a person".to_owned() } else { reason };
+        let reason = if reason.is_empty() { "suspended by a user".to_owned() } else { reason };
         match job.state {
             JobState::Pending | JobState::Held => return self.hold(id, reason, now, out),
             JobState::Running | JobState::Suspending => {}
             _ => {
-                let what = format!("{label} does not run: `ff job hold` keeps it from starting");
+                let what = format!(
+                    "cannot suspend {label}: it is not running; use `ff job hold` to keep it \
+                     from starting"
+                );
                 return out.refuse(Refusal::NotNow(what));
             }
         }
         let attempt = job.attempt().filter(|a| matches!(a.stage, Stage::Running | Stage::Suspending));
         let Some(attempt) = attempt else {
-            return out.refuse(Refusal::NotNow(format!("{label} is being ended already")));
+            return out.refuse(Refusal::NotNow(format!("cannot suspend {label}: it is already stopping")));
         };
         if !self.can_suspend(job, attempt) {
-            let who = if job.spec.suspendable { "the agents of its nodes do" } else { "the job does" };
+            let who = if job.spec.suspendable {
+                "the agents on its nodes do not support suspension"
+            } else {
+                "it was not submitted as suspendable"
+            };
             return out.refuse(Refusal::NotNow(format!(
-                "{label} cannot be suspended: {who} not take part in the suspend handshake; `ff job stop` ends it"
+                "{label} cannot be suspended: {who}; use `ff job stop` to stop it"
             )));
         }
         if attempt.stage == Stage::Running {
@@ -95,7 +103,7 @@ impl Core {
         job.reason.clone_from(&reason);
         job.version += 1;
         let epoch = attempt.epoch;
-        out.notes.push((id, epoch, format!("attempt {} is asked to give way: {reason}", epoch.0)));
+        out.notes.push((id, epoch, format!("attempt {} is being suspended: {reason}", epoch.0)));
         out.dirty_jobs.insert(id);
         let Some(job) = self.jobs.get(&id) else { return };
         let grace = self.suspend_grace(job);
@@ -167,10 +175,14 @@ impl Core {
         reached!(self, "forced suspensions");
         let came = match (suspend.received, suspend.saved) {
             (_, Some(step)) => format!("step {step} was saved"),
-            (true, None) => "the request was seen, nothing was saved".into(),
-            (false, None) => "the request was not even seen".into(),
+            (true, None) => "the job received the request but saved nothing".into(),
+            (false, None) => "the job did not acknowledge the request".into(),
         };
-        let reason = format!("{}; not over after {} ms: {came}", suspend.reason, grace.as_millis());
+        let reason = format!(
+            "{}; the grace period of {} expired: {came}",
+            suspend.reason,
+            duration(u64::try_from(grace.as_millis()).unwrap_or(u64::MAX))
+        );
         self.begin_end(id, EndCause::SuspendForced, reason, now, out);
     }
 

@@ -140,7 +140,7 @@ fn a_death_is_named_and_the_job_restarts_with_the_next_epoch() {
     assert!(matches!(orders(&d)[..], [Order::Stop { key: RankKey { rank: Rank(0), .. }, .. }]), "{d:?}");
     b.say(job, 0, exit(143));
     let j = b.core.job(job).unwrap();
-    assert_eq!(j.attempts[0].end_reason, "rank 1 on n2 was ended by signal 9 (SIGKILL)");
+    assert_eq!(j.attempts[0].end_reason, "rank 1 on n2 was killed by signal 9 (SIGKILL)");
     assert_eq!(j.state, JobState::Pending);
     b.pass(Duration::from_secs(2), &[1, 2]);
     assert_eq!(b.core.job(job).unwrap().epoch(), AttemptEpoch(2));
@@ -149,7 +149,7 @@ fn a_death_is_named_and_the_job_restarts_with_the_next_epoch() {
     b.say(job, 1, exit(0));
     let j = b.core.job(job).unwrap();
     assert_eq!((j.state, j.failures), (JobState::Failed, 1));
-    assert_eq!(j.reason, "rank 0 on n1 exited with code 3 (all 1 restarts are used up)");
+    assert_eq!(j.reason, "rank 0 on n1 exited with code 3 (the restart limit of 1 is reached)");
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn a_large_job_is_not_starved_by_small_ones_behind_it() {
     let why = b.core.why(small, b.now).join("\n");
     assert!(why.contains(&format!("{large} (priority 0) is ahead of it")), "{why}");
     let why = b.core.why(large, b.now).join("\n");
-    assert!(why.contains("n1: 0 of 2 slots free (taken by j1)"), "{why}");
+    assert!(why.contains("n1: 0 of 2 slots free (used by j1)"), "{why}");
     // Higher priority goes first.
     let urgent = b.submit(1, 1, 5, 0);
     assert_eq!(b.state(urgent), JobState::Starting);
@@ -210,7 +210,7 @@ fn a_job_larger_than_the_cluster_waits_without_holding_back_others() {
     let small = b.submit(1, 1, 0, 0);
     assert_eq!([b.state(huge), b.state(small)], [JobState::Pending, JobState::Starting]);
     let why = b.core.why(huge, b.now).join("\n");
-    assert!(why.contains("2 more with at least 1 slots are needed"), "{why}");
+    assert!(why.contains("it needs 2 more with at least 1 slot"), "{why}");
 }
 
 #[test]
@@ -327,7 +327,7 @@ fn a_node_is_removed_once_nothing_can_run_on_it() {
     };
     refused(&mut b, "is connected");
     b.step(Event::Gone { node });
-    refused(&mut b, "may still run j1");
+    refused(&mut b, "may still be running j1");
     b.say(job, 0, exit(0));
     b.say(job, 1, exit(0));
     b.step(Event::Gone { node });
@@ -408,12 +408,12 @@ fn what_no_node_can_ever_give_is_refused_once_nodes_have_stopped_coming() {
     assert_eq!(refused(&mut b, spec(1, 9, 0, 0)), "", "more may come");
     b.pass(Duration::from_secs(61), &[1, 2]);
     for (wanted, told) in [
-        (spec(1, 9, 0, 0), "no node has 9 slots for ranks: the most is 4"),
-        (spec(2, 3, 0, 0), "1 are that large"),
+        (spec(1, 9, 0, 0), "no node has 9 slots for ranks: the maximum is 4"),
+        (spec(2, 3, 0, 0), "nodes that large is 1"),
         (JobSpec { gpus_per_node: 1, ..spec(1, 1, 0, 0) }, "no node has 1 GPUs"),
         (JobSpec { cores_per_node: 5, ..spec(1, 1, 0, 0) }, "no node has 5 cores"),
         (JobSpec { memory_per_node_bytes: 1 << 40, ..spec(1, 1, 0, 0) }, "1048576 MiB of memory"),
-        (JobSpec { tmp_per_node_bytes: 1, ..spec(1, 1, 0, 0) }, "no node can give a job a /tmp of its own"),
+        (JobSpec { tmp_per_node_bytes: 1, ..spec(1, 1, 0, 0) }, "no node supports a private /tmp"),
     ] {
         let refusal = refused(&mut b, wanted);
         assert!(refusal.contains(told), "{told:?} is not in {refusal:?}");
@@ -471,7 +471,7 @@ fn a_job_runs_where_it_wants_to_and_says_so_when_that_is_taken() {
     let third = b.submit_spec(on(&[], &["n1", "gpu2"]));
     assert_eq!((place(&b, first), place(&b, second), place(&b, third)), (Some(2), None, Some(3)));
     let why = b.core.why(second, b.now).join("\n");
-    assert!(why.contains("does not want it"), "{why}");
+    assert!(why.contains("excluded by the job's node list"), "{why}");
     // Others go on past it.
     let plain = b.submit_spec(spec(1, 1, 0, 0));
     assert_eq!(place(&b, plain), Some(1));

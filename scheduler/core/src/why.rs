@@ -14,6 +14,7 @@ use crate::preempt::Grip;
 use crate::quota::{self, Owner};
 use crate::reserve::Plan;
 use crate::spec::After;
+use crate::text::counted;
 use firefly_types::{JobId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -144,17 +145,22 @@ impl Core {
                 }
             }
             JobState::Suspending => {
-                lines.push(format!("{label} is giving way: {}; it goes on when its turn comes", job.reason));
+                lines.push(format!(
+                    "{label} is being suspended: {}; it resumes when it is scheduled again",
+                    job.reason
+                ));
             }
             JobState::Running => match job.attempt().filter(|a| !a.end_reason.is_empty()) {
                 Some(a) => lines.push(format!(
-                    "attempt {} of {label} is being ended: {}; then it is tried again or given up",
+                    "attempt {} of {label} is stopping: {}; the job will then restart or fail",
                     a.epoch.0, a.end_reason
                 )),
                 None if self.opportunistic.contains(&id) => {
-                    lines.push(format!("{label} runs on idle capacity: it gives way on demand"));
+                    lines.push(format!(
+                        "{label} is running on idle capacity: it can be preempted at any time"
+                    ));
                 }
-                None => lines.push(format!("{label} runs")),
+                None => lines.push(format!("{label} is running")),
             },
             JobState::Stopping => {
                 lines.push(format!("{label} is being stopped: {}", job.reason));
@@ -199,7 +205,7 @@ impl Core {
     ) -> (Binding, Change, Option<Duration>) {
         match obstacle {
             Obstacle::Held => {
-                lines.push(format!("it is held: `ff job resume {}` lets it go on", job.label()));
+                lines.push(format!("it is held: release it with `ff job resume {}`", job.label()));
                 (Binding::Held, Change::Resume, None)
             }
             Obstacle::Dependency(other) => {
@@ -212,7 +218,7 @@ impl Core {
                     let states: Vec<JobState> =
                         self.members(d.job).filter(|j| !d.only || j.id == d.job).map(|j| j.state).collect();
                     let state = match states[..] {
-                        [] => "gone now".to_owned(),
+                        [] => "no longer kept".to_owned(),
                         [state] => format!("{state:?} now").to_lowercase(),
                         _ => {
                             let ended = states.iter().filter(|s| s.is_final()).count();
@@ -232,8 +238,14 @@ impl Core {
                     latest = latest.max(left);
                     if nodes.insert(slot.node) && nodes.len() <= NAMED {
                         lines.push(format!(
-                            "rank {} of attempt {} may still run on {}, which is silent: the next attempt starts when {} is back, or in {} s",
-                            slot.rank.0, job.epoch().0, slot.node, slot.node, left.as_secs()
+                            "rank {} of attempt {} may still run on {}, which is not \
+                             responding: the next attempt starts when {} reconnects, or in {} \
+                             s",
+                            slot.rank.0,
+                            job.epoch().0,
+                            slot.node,
+                            slot.node,
+                            left.as_secs()
                         ));
                     }
                 }
@@ -243,9 +255,10 @@ impl Core {
                 let left = job.not_before.since(now.mono);
                 let seconds = left.as_secs() + 1;
                 lines.push(match job.attempt() {
-                    None => format!("may start in {seconds} s, as it was submitted"),
+                    None => format!("may start in {seconds} s, at its requested start time"),
                     Some(_) => format!(
-                        "restarts in {seconds} s: {} attempts in a row ended early, and the delay grows with each",
+                        "restarts in {seconds} s: the delay grows with each consecutive \
+                         attempt that ends early ({} so far)",
                         job.unstable
                     ),
                 });
@@ -261,7 +274,7 @@ impl Core {
         lines: &mut Vec<String>,
     ) -> (Binding, Change, Option<Duration>) {
         if self.closed {
-            lines.push("the cluster is being taken down: nothing starts before `ff up`".into());
+            lines.push("the cluster is shutting down: no job starts until `ff up`".into());
             return (Binding::Maintenance, Change::Wait, None);
         }
         let id = job.id;
@@ -272,7 +285,8 @@ impl Core {
                 Some(other) => {
                     let priority = self.jobs.get(&other).map_or(0, |j| j.priority);
                     lines.push(format!(
-                        "it would fit, but {} (priority {priority}) is ahead of it and waits for nodes",
+                        "it would fit, but {} (priority {priority}) is ahead of it and is \
+                         waiting for nodes",
                         self.label(other)
                     ));
                     (Binding::Behind(other), Change::End(other), None)
@@ -283,8 +297,10 @@ impl Core {
                 }
             },
             Err(Block::Array) => {
-                lines
-                    .push(format!("{} jobs of its array run, as many as it allows", job.spec.array_parallel));
+                lines.push(format!(
+                    "its array has reached its limit of running jobs ({})",
+                    job.spec.array_parallel
+                ));
                 let first = job.array.map(|(first, _)| first);
                 let mates = self
                     .active
@@ -296,7 +312,8 @@ impl Core {
             Err(Block::CrossZone) => {
                 let names: Vec<String> = self.crossing.iter().map(|j| self.label(*j)).collect();
                 lines.push(format!(
-                    "no zone has {} nodes, and {} job(s) may span zones at a time: {} do(es)",
+                    "no single zone has {} nodes, and the limit of jobs that span zones ({}) \
+                     is reached by {}",
                     job.spec.nodes,
                     self.policy.cross_zone_jobs,
                     names.join(" ")
@@ -321,7 +338,8 @@ impl Core {
         let quota = self.limits.of(&owner);
         let limit = quota.map(ToString::to_string).unwrap_or_default();
         lines.push(format!(
-            "the quota of {:?} in group {:?} at priority {} is {limit}; {} nodes, {} GPUs, {} cores are held",
+            "the quota of {:?} in group {:?} at priority {} is {limit}; {} nodes, {} GPUs, {} \
+             cores are in use",
             owner.user, owner.group, owner.priority, held.nodes, held.gpus, held.cores
         ));
         let mates = self.active.iter().filter_map(|j| self.jobs.get(j)).filter(|j| Owner::of(j) == owner);
@@ -329,12 +347,20 @@ impl Core {
         let jobs = fewest(quota, held, crate::requests::least_held(&job.spec), mates);
         let latest = self.latest_end(&jobs, None, now);
         if self.policy.borrow && job.spec.suspendable {
-            lines.push("it may also start beyond its quota, on idle nodes that can suspend".into());
+            lines.push("it may also start over its quota, on idle nodes that support suspension".into());
         }
         if jobs.is_empty() {
-            lines.push("the quota can never be enough for it: ask for more quota, or for fewer nodes".into());
+            lines.push(
+                "the job exceeds the quota on its own: ask for a higher quota, or request \
+                 fewer nodes"
+                    .into(),
+            );
         } else {
-            lines.push(format!("it starts when {} of the same owner end(s)", self.names(&jobs)));
+            lines.push(format!(
+                "it starts after the same user's {} {}",
+                self.names(&jobs),
+                if jobs.len() == 1 { "ends" } else { "end" }
+            ));
         }
         (Binding::Quota, Change::Quota { user: owner.user, jobs }, latest)
     }
@@ -370,13 +396,16 @@ impl Core {
             let reason = last.map(|w| format!(" ({})", w.reason)).unwrap_or_default();
             let left = last.map(|w| Duration::from_millis(w.until_unix_ms.saturating_sub(now.unix_ms)));
             lines.push(format!(
-                "maintenance{reason} keeps {} from it: it starts when that is over, in {} s",
+                "maintenance{reason} makes {} unavailable: the job starts after the \
+                 maintenance, in {} s",
                 node_names(&maintained),
                 left.unwrap_or_default().as_secs()
             ));
             if maintained.iter().filter_map(|n| self.nodes.get(n)).any(Node::in_service) {
                 lines.push(
-                    "with a time limit that ends before the maintenance begins it could start earlier".into(),
+                    "it could start earlier with a time limit that ends before the \
+                     maintenance begins"
+                        .into(),
                 );
             }
             return (Binding::Maintenance, Change::Wait, left);
@@ -384,12 +413,13 @@ impl Core {
         let missing = missing(&zones);
         let zone = if may_cross || zones.len() < 2 { "" } else { " in one zone" };
         let what = if each.gpus + each.cores == 0 && each.memory_bytes + each.tmp_bytes == 0 {
-            format!("{} slots", each.slots)
+            counted(each.slots, "slot")
         } else {
             each.to_string()
         };
         lines.push(format!(
-            "it cannot start on the nodes that are ready now: {missing} more with at least {what} are needed{zone}"
+            "it cannot start on the nodes that are ready now: it needs {missing} more with at \
+             least {what}{zone}"
         ));
         (Binding::TooFewNodes, Change::MoreNodes(missing), None)
     }
@@ -409,12 +439,15 @@ impl Core {
         }
         let standbys = self.policy.standbys(&job.spec.group) as usize;
         if block == Block::Standby {
-            lines.push(format!("{standbys} idle node(s) are kept for jobs that a fault has ended"));
+            lines.push(format!(
+                "the policy reserves {} for jobs that restart after a failure",
+                counted(standbys, "idle node")
+            ));
         }
         if let Some(claim) = self.claims.get(&job.id) {
             let nodes: BTreeSet<NodeId> = claim.nodes.iter().copied().collect();
             let jobs = nodes.iter().filter_map(|n| self.nodes.get(n)).flat_map(|n| n.jobs()).collect();
-            lines.push(format!("{} is (are) leaving for it, on {}", self.names(&jobs), node_names(&nodes)));
+            lines.push(format!("it takes over {} from {}", node_names(&nodes), self.names(&jobs)));
             let latest = self.longest_grace(&jobs);
             return (Binding::NoRoom, Change::Free { jobs, nodes }, latest);
         }
@@ -429,17 +462,18 @@ impl Core {
             |grip| occupants.iter().filter(move |o| o.grip == grip).map(|o| o.job).collect::<BTreeSet<_>>();
         let (leaving, loose, firm) = (of(Grip::Leaving), of(Grip::Loose), of(Grip::Firm));
         if !leaving.is_empty() {
-            lines.push(format!("{} is (are) leaving", self.names(&leaving)));
+            lines.push(format!("releasing nodes now: {}", self.names(&leaving)));
         }
         if !loose.is_empty() {
-            lines.push(format!("{} give(s) way as soon as that is enough", self.names(&loose)));
+            lines
+                .push(format!("{} will be preempted as soon as that frees enough nodes", self.names(&loose)));
         }
         let next = ahead.is_none().then_some(job);
         let latest =
             if firm.is_empty() { self.longest_grace(&jobs) } else { self.latest_end(&firm, next, now) };
         if !firm.is_empty() {
             let when = latest.map(|l| format!(", in {} s at the latest", l.as_secs())).unwrap_or_default();
-            lines.push(format!("{} must leave first{when}", self.names(&firm)));
+            lines.push(format!("{} must finish first{when}", self.names(&firm)));
         }
         lines.push(if jobs.is_empty() {
             "it starts with the next free nodes".into()
@@ -498,9 +532,11 @@ impl Core {
         } else {
             self.capacity.with_room(group, &each)
         };
-        let kind = if job.spec.whole() { "whole nodes" } else { "nodes" };
+        let kind = if job.spec.whole() { "whole node" } else { "node" };
         lines.push(format!(
-            "needs {want} {kind} with {each} each; {ready} are ready, {large} are large enough, {free} have that free"
+            "needs {} with {each} each; free nodes: {free} of {ready} ready, \
+             {large} large enough",
+            counted(want, kind)
         ));
         for node in self.nodes.values().filter(|n| n.record.info.group == *group).take(NAMED) {
             let id = node.record.id;
@@ -509,23 +545,21 @@ impl Core {
                     Some(reason) => format!("{id} is cordoned: {reason}"),
                     None => format!("{id} is under maintenance"),
                 },
-                NodeState::Lost => format!("{id} has not been heard of lately"),
+                NodeState::Lost => format!("{id} is not responding"),
                 NodeState::Ready => {
                     let jobs: Vec<String> = node.jobs().map(|j| self.label(j)).collect();
                     let by = if !node.strays.is_empty() {
-                        format!(" (ranks of unknown jobs are being ended: {})", node.strays.len())
+                        format!(" (ranks of unknown jobs still stopping: {})", node.strays.len())
                     } else if jobs.is_empty() {
                         String::new()
                     } else {
-                        format!(" (taken by {})", jobs.join(" "))
+                        format!(" (used by {})", jobs.join(" "))
                     };
                     let not_for_it = match job.avoid.get(&id) {
-                        _ if !job.spec.wants(node) => "; the job does not want it",
-                        _ if closing.contains(&id) => {
-                            "; its maintenance begins before this job would be over"
-                        }
+                        _ if !job.spec.wants(node) => "; excluded by the job's node list",
+                        _ if closing.contains(&id) => "; its maintenance begins before this job would end",
                         Some(until) if *until > now.unix_ms => {
-                            "; avoided, if others will do: an attempt failed there"
+                            "; avoided if possible, because an attempt failed there"
                         }
                         _ => "",
                     };

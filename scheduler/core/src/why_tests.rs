@@ -265,7 +265,7 @@ fn maintenance_is_named_while_it_comes_and_while_it_lasts() {
         let why = b.explain(job);
         assert_eq!((&why.binding, &why.change), (&Binding::Maintenance, &Change::Wait), "{why:#?}");
         assert_eq!(why.latest.map(|l| l.as_secs()), Some(left));
-        assert!(why.lines.iter().any(|line| line.contains("(fans) keeps")), "{why:#?}");
+        assert!(why.lines.iter().any(|line| line.contains("(fans) makes")), "{why:#?}");
     }
     // Maintenance is not what a job waits for that is too large without it, too.
     let large = b.submit_spec(firm(3, "a", 0));

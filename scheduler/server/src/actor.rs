@@ -226,7 +226,7 @@ pub(crate) fn spawn(state: State, stop: CancellationToken) -> (Handle, tokio::ta
             {
                 // What is in memory is ahead of what is durable: going on would break promises,
                 // starting again will not.
-                tracing::error!(%error, "the scheduler cannot record its decisions and stops");
+                tracing::error!(%error, "the scheduler is stopping because it cannot write its journal");
                 stop.cancel();
                 break;
             }
@@ -276,7 +276,7 @@ impl Actor {
             if let Decision::Persist(Record::Job(job)) = decision
                 && let Err(bug) = self.state.core.check_job(job.id)
             {
-                tracing::error!(%bug, "the scheduler contradicts itself: please report this line");
+                tracing::error!(%bug, "scheduler invariant violated; this is a bug, please report this line");
                 debug_assert!(false, "{bug}");
             }
         }

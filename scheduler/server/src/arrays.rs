@@ -83,7 +83,7 @@ fn reason_of(jobs: &[&Job]) -> String {
         [one] if jobs.len() == 1 => one.reason.clone(),
         [first, ..] => {
             let (count, all) = (failed.len(), jobs.len());
-            format!("{count} of {all} failed: {}; the first: {}", numbers(&failed), first.reason)
+            format!("{count} of {all} failed: {}; first failure: {}", numbers(&failed), first.reason)
         }
     }
 }
@@ -115,7 +115,7 @@ pub(crate) fn explain(selected: &Selection, view: View<'_>) -> Option<(JobId, Ex
     if let Selection::Of { .. } = selected {
         let said = |p: wire::ArrayPart| format!("{} {}", p.jobs, format!("{:?}", p.state()).to_lowercase());
         let counts: Vec<String> = parts(&jobs).into_iter().map(said).collect();
-        explanation.lines.insert(0, format!("{}; of {}:", counts.join(", "), view.core.label(job)));
+        explanation.lines.insert(0, format!("{}; details for {}:", counts.join(", "), view.core.label(job)));
     }
     Some((job, explanation))
 }

@@ -12,16 +12,16 @@ pub enum SchedulerError {
     #[error("cannot listen on {address}: {source}")]
     Listen { address: SocketAddr, source: std::io::Error },
     /// The state cannot be read or written.
-    #[error("the scheduler's state: {0}")]
+    #[error("cannot access the scheduler's state: {0}")]
     Store(#[from] StoreError),
     /// The state holds something that this version cannot read.
-    #[error("the scheduler's state is damaged or from a newer version: {0}")]
+    #[error("the scheduler's state is corrupt or from a newer version: {0}")]
     Damaged(String),
     /// A folder cannot be used.
     #[error("cannot use {path}: {source}")]
     Folder { path: String, source: std::io::Error },
     /// The site's policy contradicts itself.
-    #[error("the configuration's [scheduler.policy]: {0}")]
+    #[error("invalid [scheduler.policy]: {0}")]
     Policy(String),
     /// The managers of the file system have no such addresses.
     #[error("[scheduler] manager: {0}")]

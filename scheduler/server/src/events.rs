@@ -159,7 +159,11 @@ impl Writer {
     fn attempt(&mut self, work: impl FnOnce(&mut Self) -> io::Result<()>) {
         if let Err(error) = work(self) {
             if !self.told {
-                tracing::warn!(dir = %self.dir.display(), %error, "the event log has a gap");
+                tracing::warn!(
+                    dir = %self.dir.display(),
+                    %error,
+                    "cannot write the event log; it will have a gap"
+                );
             }
             self.told = true;
             self.close();

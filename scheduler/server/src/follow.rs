@@ -21,7 +21,7 @@ const LAST_LINES: Duration = Duration::from_secs(3);
 const MOST_TAIL: usize = 100_000;
 
 fn disk(error: &std::io::Error) -> Status {
-    convert::status(ErrorKind::Unavailable, format!("the log cannot be read: {error}"))
+    convert::status(ErrorKind::Unavailable, format!("cannot read the job's log: {error}"))
 }
 
 /// One reader of the logs of one job, or of several of an array.

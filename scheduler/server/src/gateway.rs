@@ -147,7 +147,8 @@ impl Gateway {
             let Some((host, heard)) = other else { return Ok(()) };
             if heard > came {
                 let what = format!(
-                    "{} is another agent, on {host}, which lives: give this one a `node_id` of its own",
+                    "{} is already in use by a running agent on {host}: give this agent a \
+                     different `node_id`",
                     NodeId(hello.node_id)
                 );
                 return Err(convert::status(ErrorKind::AlreadyExists, what));
@@ -170,7 +171,7 @@ impl Gateway {
 }
 
 fn disk(error: &std::io::Error) -> Status {
-    convert::status(ErrorKind::Unavailable, format!("the scheduler cannot keep logs: {error}"))
+    convert::status(ErrorKind::Unavailable, format!("the scheduler cannot store job logs: {error}"))
 }
 
 fn log_ack(job_id: u64, epoch: u32, rank: u32, offset: u64) -> wire::AgentOrder {
@@ -220,7 +221,7 @@ impl Serve {
                     let offset = {
                         let newest = lock(&self.newest);
                         if *newest != self.session.number {
-                            return Err(Status::cancelled("the node has a newer stream"));
+                            return Err(Status::cancelled("the node has opened a newer connection"));
                         }
                         log.append(epoch, rank, message).map_err(|e| disk(&e))?
                     };

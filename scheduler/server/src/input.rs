@@ -56,7 +56,7 @@ impl Feed {
         let (wanted, caller) = (first.job.clone(), self.caller.clone());
         let found = self.actor.query(move |view| Selection::find(view.core, &wanted, &caller)).await??;
         let Selection::One(job) = found else {
-            let what = "an array has no standard input: its jobs would share it";
+            let what = "cannot send standard input to an array: select one of its jobs";
             return Err(convert::status(ErrorKind::InvalidArgument, what));
         };
         let Some((epoch, node)) = self.starts(job).await? else { return Ok(()) };

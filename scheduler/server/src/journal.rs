@@ -164,8 +164,7 @@ impl Journal {
                 // What is removed has come as `None`.
                 Some(Fact::RemoveToken(_) | Fact::RemoveAct(_)) | None => Ok(Vec::new()),
             };
-            let bytes =
-                encoded.map_err(|e| StoreError::Failed(format!("a record cannot be encoded: {e}")))?;
+            let bytes = encoded.map_err(|e| StoreError::Failed(format!("cannot encode a record: {e}")))?;
             if bytes_in_txn > 0 && bytes_in_txn + bytes.len() > TXN_BYTES {
                 std::mem::replace(&mut txn, self.kv.begin()).commit().await?;
                 bytes_in_txn = 0;

@@ -170,7 +170,11 @@ impl JobLogs {
         for job in to_empty(&ended, &sizes, most_bytes) {
             match self.job(job).and_then(|log| log.empty()) {
                 Ok(()) => {
-                    tracing::info!(%job, "its log was removed: the logs of its user's ended jobs are full")
+                    tracing::info!(
+                        %job,
+                        "removed the job's log, because its user's finished jobs exceed the log size \
+                         limit"
+                    )
                 }
                 Err(e) => tracing::warn!(%job, error = %e, "cannot remove the job's log"),
             }
@@ -240,7 +244,11 @@ impl JobLog {
             at += used;
         }
         if at < whole {
-            tracing::warn!(path = %path.display(), bytes = whole - at, "cut off a torn end");
+            tracing::warn!(
+                path = %path.display(),
+                bytes = whole - at,
+                "truncated an incomplete record at the end of the log"
+            );
             OpenOptions::new().write(true).open(&path)?.set_len(at)?;
         }
         Ok(at)
@@ -492,7 +500,9 @@ impl JobLog {
     fn told_cut(&self, gone: u64, next: Option<&wire::LogChunk>) -> wire::LogChunk {
         let (gone, most) = (ByteSize(gone), ByteSize(self.segment_bytes * SEGMENTS));
         let line = format!(
-            "the beginning of this log was cut: {gone} of output are gone. The newest {most} of a job are kept, and what has room of each user's ended jobs; `ff run --output FILE` keeps all"
+            "the start of this log was truncated: {gone} of output were removed. The \
+             scheduler keeps the newest {most} per job and limits the total for each user's \
+             finished jobs; use `ff run --output FILE` to keep everything"
         );
         let (epoch, unix_ms) = next.map_or((0, 0), |c| (c.epoch, c.unix_ms));
         wire::LogChunk { epoch, unix_ms, line: line.into_bytes(), is_system: true, ..Default::default() }
@@ -607,7 +617,7 @@ mod tests {
         assert!(size <= 4 * 4096 + 4 * 200, "{size}");
         let got = all_of(&log);
         assert_eq!(got.last().unwrap(), "line 2999");
-        assert!(got[0].contains("was cut") && !got[1].contains("was cut"), "{:?}", &got[..2]);
+        assert!(got[0].contains("was truncated") && !got[1].contains("was truncated"), "{:?}", &got[..2]);
         assert!(got.len() > 300 && got.len() < 3_000, "{}", got.len());
         // Positions survive the segments in which they were reached.
         let log = JobLogs::open(dir.path().into(), 4 * 4096).unwrap().job(JobId(1)).unwrap();
@@ -704,7 +714,7 @@ mod tests {
         for job in [1, 2] {
             let log = logs.job(JobId(job)).unwrap();
             let got = all_of(&log);
-            assert!(got.len() == 1 && got[0].contains("was cut"), "{got:?}");
+            assert!(got.len() == 1 && got[0].contains("was truncated"), "{got:?}");
             assert!(log.bytes() < EMPTY_BYTES);
         }
         assert_eq!(logs.job(JobId(1)).unwrap().offset(1, 0), 10_000, "its positions stay");

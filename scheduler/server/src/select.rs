@@ -30,7 +30,8 @@ impl Selection {
         let nothing = || {
             let what = match wanted.parse::<JobId>() {
                 Ok(id) if core.is_past(id) => format!(
-                    "{id} is no longer kept: finished jobs and their logs are for {} days, and the newest {} of each user (`ff job policy`)",
+                    "{id} is no longer kept: finished jobs and their logs are kept for {} \
+                     days, up to {} jobs per user (see `ff job policy`)",
                     core.policy().finished_kept_ms / 86_400_000,
                     core.policy().finished_jobs_kept
                 ),
@@ -42,7 +43,7 @@ impl Selection {
         let wrong = |what: String| status(ErrorKind::InvalidArgument, what);
         let jobs = match Self::named(core, array, caller).ok_or_else(nothing)? {
             Self::Of { jobs, .. } => jobs,
-            Self::One(id) => return Err(wrong(format!("{} is no array", core.label(id)))),
+            Self::One(id) => return Err(wrong(format!("{} is not an array", core.label(id)))),
         };
         let numbers: Numbers = numbers.parse().map_err(wrong)?;
         let jobs: Vec<&Job> = jobs.into_iter().filter_map(|id| core.job(id)).collect();
@@ -50,7 +51,7 @@ impl Selection {
         match jobs.iter().filter(number).map(|j| j.id).collect::<Vec<_>>()[..] {
             [] => {
                 let all: Numbers = jobs.iter().filter_map(|j| Some(j.array?.1)).collect();
-                let what = format!("{array} has no job {numbers}: its jobs are {all}");
+                let what = format!("{array} has no job {numbers}: its indices are {all}");
                 Err(status(ErrorKind::NotFound, what))
             }
             [id] => Ok(Self::One(id)),
@@ -169,9 +170,9 @@ mod tests {
             ("", "no job"),
             ("j9", "no job"),
             ("j9[1]", "no job"),
-            ("j2[1]", "its jobs are 0-8:4"),
-            ("j2[x]", "no numbers"),
-            ("j1[0]", "no array"),
+            ("j2[1]", "its indices are 0-8:4"),
+            ("j2[x]", "invalid array indices"),
+            ("j1[0]", "not an array"),
         ] {
             let error = Selection::find(&core, wrong, &member).unwrap_err();
             assert!(error.message().contains(told), "{wrong}: {}", error.message());

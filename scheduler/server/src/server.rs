@@ -174,7 +174,7 @@ pub async fn serve_on(
     let task = tokio::spawn(async move {
         let _offer = offer;
         if let Err(error) = server.serve_with_incoming_shutdown(incoming, stop.cancelled()).await {
-            tracing::error!(%error, "the scheduler's server ends");
+            tracing::error!(%error, "the scheduler's gRPC server failed");
         }
         stop.cancel();
         if let Some(page) = config.page {
@@ -183,7 +183,7 @@ pub async fn serve_on(
         // The store's folder is free once the actor has let go of it.
         let _ = actor.await;
     });
-    tracing::info!(%addr, "the scheduler serves");
+    tracing::info!(%addr, "the scheduler is listening");
     Ok(Running { addr, task })
 }
 

@@ -147,13 +147,14 @@ impl Scheduler for Service {
     ) -> Result<Response<wire::SubmitReply>, Status> {
         let caller = Caller::of(&request)?;
         let wire::SubmitRequest { spec, idempotency_key } = request.into_inner();
-        let mut spec =
-            spec.ok_or_else(|| convert::status(ErrorKind::InvalidArgument, "the job has no description"))?;
+        let mut spec = spec.ok_or_else(|| {
+            convert::status(ErrorKind::InvalidArgument, "the request has no job specification")
+        })?;
         let key = own(&mut spec, idempotency_key, &caller)?;
         if spec.validates && caller.only_own() {
             return Err(convert::status(
                 ErrorKind::PermissionDenied,
-                "only operators look whether nodes are well",
+                "permission denied: `ff node validate` requires the operator role",
             ));
         }
         let after = spec.after.clone();
@@ -167,7 +168,9 @@ impl Scheduler for Service {
         let event = Event::Submit { spec, key };
         match self.answered(event, act).await? {
             Answer::Job(id) => Ok(Response::new(wire::SubmitReply { job_id: id.0 })),
-            _ => Err(convert::status(ErrorKind::Internal, "the submit got no job")),
+            _ => {
+                Err(convert::status(ErrorKind::Internal, "internal error: the submission returned no job id"))
+            }
         }
     }
 
@@ -289,7 +292,7 @@ impl Scheduler for Service {
         let wire::StopJobRequest { job, reason } = request.into_inner();
         self.change(job, &caller, caller.act("stop", "", &reason), |job| Event::Stop {
             job,
-            reason: reason.clone(),
+            reason: caller.reason_or_name("stopped", &reason),
         })
         .await
     }
@@ -319,7 +322,7 @@ impl Scheduler for Service {
         let wire::HoldJobRequest { job, reason } = request.into_inner();
         self.change(job, &caller, caller.act("suspend", "", &reason), |job| Event::Suspend {
             job,
-            reason: reason.clone(),
+            reason: caller.reason_or_name("suspended", &reason),
         })
         .await
     }
@@ -329,7 +332,7 @@ impl Scheduler for Service {
         let wire::HoldJobRequest { job, reason } = request.into_inner();
         self.change(job, &caller, caller.act("hold", "", &reason), |job| Event::Hold {
             job,
-            reason: reason.clone(),
+            reason: caller.reason_or_name("held", &reason),
         })
         .await
     }
@@ -348,7 +351,7 @@ impl Scheduler for Service {
         let wire::ReorderJobRequest { job, priority, user_rank } = request.into_inner();
         let selected = self.select(job, &caller).await?;
         if priority.is_none() && user_rank.is_none() {
-            let what = "say which priority, or which rank among the user's own jobs";
+            let what = "specify a priority, or a position among the user's own jobs";
             return Err(convert::status(ErrorKind::InvalidArgument, what));
         }
         if let Some(priority) = priority {
@@ -581,7 +584,10 @@ impl Scheduler for Service {
         let caller = Caller::of(&request)?;
         let wire::Maintenance { node_ids, from_unix_ms, until_unix_ms, reason, .. } = request.into_inner();
         if node_ids.is_empty() {
-            return Err(convert::status(ErrorKind::InvalidArgument, "a maintenance window needs nodes"));
+            return Err(convert::status(
+                ErrorKind::InvalidArgument,
+                "a maintenance window needs at least one node",
+            ));
         }
         let nodes: BTreeSet<NodeId> = node_ids.into_iter().map(NodeId).collect();
         let reason: String = reason.chars().take(200).collect();
@@ -610,7 +616,7 @@ impl Scheduler for Service {
         let mut request = request.into_inner();
         if caller.only_own() {
             if !request.user.is_empty() && request.user != caller.user {
-                let what = "your token shows you your own account only";
+                let what = "permission denied: the user role can see only its own usage";
                 return Err(convert::status(ErrorKind::PermissionDenied, what));
             }
             request.user.clone_from(&caller.user);
@@ -634,8 +640,8 @@ impl Scheduler for Service {
         let file = self.policy_file.clone();
         if request.into_inner().reload {
             let path = file.clone().ok_or_else(|| {
-                let what =
-                    "this scheduler was started without a configuration file: there is nothing to read again";
+                let what = "cannot reload the policy: this scheduler was started without a \
+                     configuration file";
                 convert::status(ErrorKind::Unsupported, what)
             })?;
             let over = self.policy_over.clone();
@@ -643,17 +649,20 @@ impl Scheduler for Service {
             let read = tokio::task::spawn_blocking(load).await;
             let policy =
                 read.map_err(|e| convert::status(ErrorKind::Internal, e.to_string()))?.map_err(|e| {
-                    convert::status(ErrorKind::InvalidArgument, format!("{e}; the policy stays as it was"))
+                    convert::status(
+                        ErrorKind::InvalidArgument,
+                        format!("{e}; the current policy is unchanged"),
+                    )
                 })?;
             let act = caller.act("read the policy again", "site", "");
             self.answered(Event::Configure(Box::new(policy)), act).await?;
-            tracing::info!("the policy was read again");
+            tracing::info!("reloaded the policy");
         }
         let policy = self.actor.query(|view| serde_json::to_string(view.core.policy())).await?;
         let policy = policy.map_err(|e| convert::status(ErrorKind::Internal, e.to_string()))?;
         let mut file = file.map(|f| f.display().to_string()).unwrap_or_default();
         if let Some(over) = self.policy_over.as_ref().filter(|over| over.exists()) {
-            file += &format!(" with {} over it", over.display());
+            file += &format!(", overridden by {}", over.display());
         }
         Ok(Response::new(wire::PolicyReply { policy, file }))
     }
@@ -664,8 +673,9 @@ impl Scheduler for Service {
     ) -> Result<Response<wire::CreateTokenReply>, Status> {
         let caller = Caller::of(&request)?;
         let request = request.into_inner();
-        let role = Role::from_wire(request.role())
-            .ok_or_else(|| convert::status(ErrorKind::InvalidArgument, "a token has a role"))?;
+        let role = Role::from_wire(request.role()).ok_or_else(|| {
+            convert::status(ErrorKind::InvalidArgument, "cannot create a token without a role")
+        })?;
         let secret = fresh();
         let act = caller.act("create", "", format!("for {}, {}", request.user, role.name()));
         let wish = Wish::Create(New {
@@ -743,7 +753,8 @@ fn own(spec: &mut wire::JobSpec, key: String, caller: &Caller) -> Result<String,
     let Some(token) = &caller.token else { return Ok(key) };
     let Some((uid, gid)) = token.runs_as else {
         let what = format!(
-            "this token submits no jobs, since nobody has said which user of the nodes {} is (`ff token create --uid`)",
+            "this token cannot submit jobs, because it has no uid for {}: create one with `ff \
+             token create --uid`",
             token.user
         );
         return Err(convert::status(ErrorKind::PermissionDenied, what));

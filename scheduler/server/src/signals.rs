@@ -15,7 +15,7 @@ pub(crate) fn orders(
 ) -> Result<Vec<(NodeId, wire::AgentOrder)>, Status> {
     let wire::SignalJobRequest { signal, receivers, key, .. } = *request;
     if !(1..=LAST_SIGNAL).contains(&signal) {
-        let what = format!("{signal} is no signal: they are 1 to {LAST_SIGNAL}");
+        let what = format!("invalid signal {signal}: use a number from 1 to {LAST_SIGNAL}");
         return Err(convert::status(ErrorKind::InvalidArgument, what));
     }
     let jobs = selected.jobs().iter().filter_map(|id| core.job(*id));
@@ -26,7 +26,8 @@ pub(crate) fn orders(
             attempt.ranks.iter().filter(|slot| matches!(slot.state, RankState::Held | RankState::Running))
         {
             if !core.node(slot.node).is_some_and(|node| node.connected) {
-                let what = format!("{} of {} does not answer: no signal was sent", slot.node, job.label());
+                let what =
+                    format!("no signal was sent: node {} of {} is not connected", slot.node, job.label());
                 return Err(convert::status(ErrorKind::Unsupported, what));
             }
             let (job_id, epoch, rank) = (job.id.0, attempt.epoch.0, slot.rank.0);
@@ -42,7 +43,7 @@ pub(crate) fn orders(
         }
     }
     if orders.is_empty() {
-        let what = format!("{} does not run: no signal was sent", selected.label(core));
+        let what = format!("no signal was sent: {} is not running", selected.label(core));
         return Err(convert::status(ErrorKind::Unsupported, what));
     }
     Ok(orders)

@@ -80,7 +80,7 @@ impl Traces {
             }
         }
         for Place { job, epoch, rank, node } in waiting.into_values() {
-            let missing = format!("{node} does not answer");
+            let missing = format!("{node} did not respond");
             let trace = wire::RankTrace {
                 job_id: job.0,
                 epoch,
@@ -99,13 +99,15 @@ impl Traces {
 fn places(view: View<'_>, request: &wire::TraceRequest, caller: &Caller) -> Result<Vec<Place>, Status> {
     let wrong = |what: String| convert::status(ErrorKind::InvalidArgument, what);
     let Selection::One(id) = Selection::find(view.core, &request.job, caller)? else {
-        return Err(wrong("an array has no time line of its own: name one of its jobs, like j12[3]".into()));
+        return Err(wrong(
+            "an array has no combined timeline: select one of its jobs, such as j12[3]".into(),
+        ));
     };
     let gone = || convert::status(ErrorKind::NotFound, "the job is no longer kept");
     let job = view.core.job(id).ok_or_else(gone)?;
     let ranks = job.attempts.iter().map(|a| a.ranks.len()).max().unwrap_or(0);
     if let Some(rank) = request.ranks.iter().find(|rank| **rank as usize >= ranks && ranks > 0) {
-        return Err(wrong(format!("{id} has no rank {rank}: they are 0 to {}", ranks - 1)));
+        return Err(wrong(format!("{id} has no rank {rank}: its ranks are 0 to {}", ranks - 1)));
     }
     let is_wanted = |rank: u32| match &request.ranks[..] {
         [] => rank < RANKS,

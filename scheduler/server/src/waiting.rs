@@ -1,7 +1,7 @@
 //! What each pending job of a list waits for, in a few words. `ff job why` tells the whole.
 
 use crate::actor::View;
-use scheduler_core::{Binding, Change, Core, Explanation, Job, JobState};
+use scheduler_core::{Binding, Change, Core, Explanation, Job, JobState, counted};
 use std::collections::HashMap;
 
 /// Different requests that one list explains. A long queue has many jobs and few kinds of them;
@@ -72,27 +72,29 @@ impl Reasons {
 fn short(explanation: &Explanation, job: &Job, core: &Core) -> String {
     match (&explanation.binding, &explanation.change) {
         (Binding::None, _) => "nothing: it starts now".into(),
-        (Binding::Held, _) => "a person: held".into(),
+        (Binding::Held, _) => "release of its hold".into(),
         (Binding::Dependency(_), _) => {
             format!("the end of {}", job.waits_for.first().map(|d| core.label_of(d)).unwrap_or_default())
         }
-        (Binding::Unproven, _) => "proof that its last attempt is over".into(),
+        (Binding::Unproven, _) => "confirmation that its last attempt has ended".into(),
         (Binding::Delay, _) => match explanation.latest {
             Some(left) if job.attempts.is_empty() => {
-                format!("its time to begin, in {} s", left.as_secs() + 1)
+                format!("its start time, in {} s", left.as_secs() + 1)
             }
             Some(left) => format!("its restart in {} s", left.as_secs() + 1),
             None => "its restart".into(),
         },
-        (Binding::Array, _) => "others of its array".into(),
+        (Binding::Array, _) => "other jobs of its array".into(),
         (Binding::Quota, Change::Quota { user, .. }) if !user.is_empty() => format!("quota of {user}"),
         (Binding::Quota, _) => "quota".into(),
-        (Binding::CrossZone, _) => "room in one zone".into(),
-        (Binding::TooFewNodes, Change::MoreNodes(more)) => format!("{more} more large enough node(s)"),
-        (Binding::TooFewNodes, _) => "more large enough nodes".into(),
+        (Binding::CrossZone, _) => "free nodes in one zone".into(),
+        (Binding::TooFewNodes, Change::MoreNodes(more)) => {
+            format!("{} of sufficient size", counted(more, "more node"))
+        }
+        (Binding::TooFewNodes, _) => "more nodes of sufficient size".into(),
         (Binding::Maintenance, _) => "the end of maintenance".into(),
-        (Binding::Standbys, _) => "nodes: the free ones are kept for recoveries".into(),
-        (Binding::Behind(other), _) => format!("{}, which goes first", core.label(*other)),
+        (Binding::Standbys, _) => "nodes: the free ones are reserved for restarts".into(),
+        (Binding::Behind(other), _) => format!("{}, which is ahead in the queue", core.label(*other)),
         (Binding::NoRoom, Change::Free { jobs, .. }) if !jobs.is_empty() => {
             let first: Vec<String> = jobs.iter().take(3).map(|j| core.label(*j)).collect();
             let more = if jobs.len() > 3 { " …" } else { "" };

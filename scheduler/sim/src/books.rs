@@ -33,8 +33,8 @@ impl Use {
             Use::Useful => "useful work",
             Use::Lost => "work lost to faults",
             Use::Start => "starting and loading",
-            Use::Save => "saving to give way",
-            Use::Stuck => "standing still",
+            Use::Save => "checkpointing for preemption",
+            Use::Stuck => "stalled",
             Use::Stop => "stopping",
         }
     }

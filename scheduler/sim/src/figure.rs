@@ -29,28 +29,29 @@ pub fn figures(report: &Report) -> Vec<Figure> {
     vec![
         Figure {
             name: "gpu-time",
-            title: "What the GPUs did",
-            caption: "Parts of all GPU time in the window, broken nodes included. What is neither used \
-                      nor out of service was idle.",
+            title: "GPU time by activity",
+            caption: "Shares of all GPU time in the window, including failed nodes. Time that is \
+                 neither used nor out of service was idle.",
             svg: gpu_time(report),
         },
         Figure {
             name: "waits",
-            title: "How long jobs waited",
-            caption: "All waiting from submission to the end, also after giving way and after faults. \
-                      The line goes from the median to the 99th percentile, the dot is the mean.",
+            title: "Job wait times",
+            caption: "Total wait from submission to completion, including waits after preemptions \
+                 and failures. The line spans the median to the 99th percentile, and the dot \
+                 is the mean.",
             svg: waits(report),
         },
         Figure {
             name: "occupancy",
             title: "GPUs in use over time",
-            caption: "Part of all GPUs that jobs held.",
+            caption: "Share of all GPUs allocated to jobs.",
             svg: curves(report, "GPUs held, %", |p| p.held * 100.0, Some(100.0)),
         },
         Figure {
             name: "queue",
             title: "Jobs waiting over time",
-            caption: "Suspended jobs wait, too.",
+            caption: "Suspended jobs count as waiting.",
             svg: curves(report, "jobs waiting", |p| p.waiting, None),
         },
     ]
@@ -183,7 +184,7 @@ fn gpu_time(report: &Report) -> String {
         bottom + 32.0,
         "middle",
         SOFT,
-        "part of all GPU time (right: held by jobs)",
+        "share of all GPU time (right: allocated to jobs)",
     );
     c.height = bottom + 42.0;
     c.done()

@@ -124,7 +124,7 @@ impl std::str::FromStr for Mix {
             "rsc" => Ok(Mix::Rsc),
             "acme" => Ok(Mix::Acme),
             "philly" => Ok(Mix::Philly),
-            _ => Err(format!("no workload {name:?}: there are rsc, acme and philly")),
+            _ => Err(format!("unknown workload {name:?}: use rsc, acme or philly")),
         }
     }
 }

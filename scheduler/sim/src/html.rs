@@ -139,7 +139,7 @@ pub fn page(report: &Report) -> String {
     for figure in figures(report) {
         let _ = write!(page, "<h2>{}</h2><p>{}</p>{}", figure.title, figure.caption, figure.svg);
     }
-    page.push_str("<h2>By size of the job</h2><p>Unfinished jobs count with the time that has passed.</p>");
+    page.push_str("<h2>By job size</h2><p>Unfinished jobs count with their elapsed time.</p>");
     table(&mut page, &SIZE_HEAD, size_rows(report).into_iter().map(|(p, row)| (p == ours, row)));
     page.push_str("</html>\n");
     page

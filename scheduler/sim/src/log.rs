@@ -155,7 +155,7 @@ pub fn describe(decisions: &[Decision]) -> Vec<String> {
                 let verb = match order {
                     Order::Prepare { .. } => "starts",
                     Order::Start { .. } => "passes its barrier",
-                    Order::Suspend { .. } => "is asked to give way",
+                    Order::Suspend { .. } => "is preempted",
                     Order::Stop { .. } => "is stopped",
                     Order::Forget { .. } => "is forgotten",
                 };

@@ -80,7 +80,7 @@ impl std::str::FromStr for Named {
             ("ours", Named::Ours),
         ];
         let found = all.iter().find(|(n, _)| *n == name).map(|(_, p)| *p);
-        found.ok_or_else(|| format!("no policy {name:?}: there are fifo, easy, las, oracle and ours"))
+        found.ok_or_else(|| format!("unknown policy {name:?}: use fifo, easy, las, oracle or ours"))
     }
 }
 

@@ -33,7 +33,10 @@ pub struct Plan {
 
 /// The simulator's books do not balance: a bug in it, or in the core.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the simulation of {policy:?} contradicts itself: {what}; please report it with the command line")]
+#[error(
+    "the simulation of {policy:?} is inconsistent: {what}; this is a bug, please report it \
+     with the command line"
+)]
 pub struct Broken {
     /// Which policy's run.
     pub policy: Named,

@@ -83,7 +83,7 @@ impl<'a> Table<'a> {
         table.separator = separator;
         let records = table.records(TITLES)?;
         if found == 0 {
-            let what = format!("there is no header: columns are named {}", known.join(", "));
+            let what = format!("no header found: the expected columns are {}", known.join(", "));
             return Err(TraceError::File {
                 file: file.into(),
                 line: records.first().map(|(line, _)| *line),
@@ -94,7 +94,7 @@ impl<'a> Table<'a> {
         for (place, name) in header.iter().enumerate() {
             match field(known, name) {
                 Some(name) if table.columns.iter().any(|(_, other)| *other == name) => {
-                    return Err(table.wrong(*line, name, "there are two columns of this name".into()));
+                    return Err(table.wrong(*line, name, "two columns have this name".into()));
                 }
                 Some(name) => table.columns.push((place, name)),
                 None if name.trim().is_empty() => {}
@@ -133,8 +133,10 @@ impl<'a> Table<'a> {
         for (line, text) in (1..).zip(self.text.lines()) {
             let cell = text.split(char::from(self.separator)).next().unwrap_or_default().trim();
             if is_formula_error(cell) {
-                let what =
-                    format!("{cell} is a formula without a value, not a comment: mend or remove the row");
+                let what = format!(
+                    "{cell} is a spreadsheet formula error, not a comment: fix or remove \
+                         the row"
+                );
                 return Err(TraceError::File { file: self.file.into(), line: Some(line), what });
             }
         }
@@ -151,7 +153,7 @@ impl<'a> Table<'a> {
         if (read && !last) || !means_total(cell) {
             return Ok(());
         }
-        let what = format!("{cell:?} begins a row of sums, not of data: remove the row");
+        let what = format!("{cell:?} starts a row of totals, not data: remove the row");
         Err(TraceError::File { file: self.file.into(), line: Some(line), what })
     }
 
@@ -193,7 +195,7 @@ impl<'a> Table<'a> {
             let value = cell(columns[at].0);
             let wrong = |what: &str| self.wrong(line, columns[at].1, format!("{value:?}: {what}"));
             if self.separator != b',' && may_be_thousands(value) {
-                return Err(wrong("these may be thousands or decimals: write the number with digits alone"));
+                return Err(wrong("these may be thousands or decimals: write the number with digits only"));
             }
             let Some(other) = self.other_spelling(&cells[at]).filter(|_| !tried[at]) else {
                 return Err(wrong(&what));
@@ -402,7 +404,7 @@ mod tests {
             ("nodes,user\n1\n", "line 2: 1 columns, the header has 2"),
             ("nodes,user\n1,a,b\n", "line 2: 3 columns, the header has 2"),
             ("nodes,user,Nodes\n1,a,2\n", "two columns"),
-            ("1,a\n2,b\n", "line 1: there is no header: columns are named nodes, user, hours"),
+            ("1,a\n2,b\n", "line 1: no header found: the expected columns are nodes, user, hours"),
             ("nodes,user\n", "no row below the header"),
             ("", "no header"),
         ] {

@@ -67,10 +67,14 @@ pub fn read_jobs(input: impl Read, file: &str) -> Result<Vec<Task>, TraceError> 
             return Err(("nodes", "a job needs at least one node".to_owned()));
         }
         if task.run_s == 0 {
-            return Err(("run_s", "a job that runs for 0 s is none".to_owned()));
+            return Err(("run_s", "the run time must be at least 1 s".to_owned()));
         }
         if task.limit_s > 0 && task.limit_s < task.run_s {
-            let what = format!("the limit is below the run time of {} s: the job could not end", task.run_s);
+            let what = format!(
+                "the time limit is shorter than the run time of {} s, so the job could not \
+                 finish",
+                task.run_s
+            );
             return Err(("limit_s", what));
         }
         Ok(())
@@ -242,11 +246,11 @@ mod tests {
         let bad = read_openb_jobs(pods.as_bytes(), "pods", &cluster, 1.0, 1.0, 1).unwrap_err();
         assert_eq!(
             bad.to_string(),
-            "pods, line 4: \"Total\" begins a row of sums, not of data: remove the row"
+            "pods, line 4: \"Total\" starts a row of totals, not data: remove the row"
         );
         let more = format!("{nodes}SUBTOTAL:,128000,2048,4\nc,64000,1024,2\n");
         let bad = read_openb_nodes(more.as_bytes(), "nodes").unwrap_err().to_string();
-        assert!(bad.starts_with("nodes, line 4: \"SUBTOTAL:\" begins a row of sums"), "{bad}");
+        assert!(bad.starts_with("nodes, line 4: \"SUBTOTAL:\" starts a row of totals"), "{bad}");
         let jobs = "user,submit_s,nodes,gpus,run_s\nsum,0,1,8,60\nann,5,1,8,60\n";
         assert_eq!(read_jobs(jobs.as_bytes(), "x").unwrap()[0].user, "sum");
         assert!(refused(&format!("{jobs}Total,5,2,16,120\n")).starts_with("jobs.csv, line 4: \"Total\""));

@@ -76,7 +76,7 @@ fn jobs_larger_than_the_cluster_are_refused_and_named() {
     for p in &report.policies {
         assert_eq!((p.jobs.refused, p.jobs.submitted), (1, 49), "{:?}", p.policy);
         let why = p.first_refusal.as_deref().unwrap();
-        assert!(why.contains("wants 61 nodes") && why.contains("there are 60 "), "{why}");
+        assert!(why.contains("requests 61 nodes") && why.contains("has only 60:"), "{why}");
     }
 }
 

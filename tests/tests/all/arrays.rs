@@ -61,7 +61,7 @@ fn an_array_is_one_thing_to_wait_for_to_list_to_read_and_to_stop() {
     assert_eq!(state("j5[0]"), "held");
     assert_eq!(ff(&["job", "stop", "--wait", "j5[1]"]), "j5[1] stopped\n");
     assert_eq!(ff(&["job", "stop", "--wait", "j5"]), "j5[0-2] 3 stopped\n");
-    cluster.ff(&["job", "status", "j5[7]"]).fails(1, "its jobs are 0-2");
+    cluster.ff(&["job", "status", "j5[7]"]).fails(1, "its indices are 0-2");
     // One failure says which, and what needs the success of all fails with it.
     let fails = ["run", "--array", "3", "--", "sh", "-c", "exit $FIREFLY_ARRAY_INDEX"];
     cluster.ff(&fails).fails(1, "2 of 3 failed: 1-2");

@@ -21,7 +21,7 @@ fn jobs_are_held_reordered_explained_suspended_and_run_again() {
     assert_eq!(first, "j1\n");
     let listed = json(&cluster, &["job", "ls"]);
     assert_eq!((&listed[0]["state"], &listed[0]["priority"]), (&"held".into(), &30.into()), "{listed:#}");
-    assert!(ff(&["job", "ls"]).contains("a person: held"));
+    assert!(ff(&["job", "ls"]).contains("release of its hold"));
     assert_eq!(json(&cluster, &["job", "why", "j1"])["change"]["kind"], "resume");
     ff(&["job", "priority", "first", "--rank=-2", "very-high"]);
     assert_eq!(json(&cluster, &["job", "status", "first"])["priority"], 40);
@@ -62,7 +62,7 @@ fn jobs_are_held_reordered_explained_suspended_and_run_again() {
     cluster.ff(&["job", "acct", "--since", "1d", "--until", "2d"]).fails(1, "no day is in between");
 
     // What cannot be, is refused with the reason.
-    cluster.ff(&["job", "suspend", "j3"]).fails(1, "does not run");
+    cluster.ff(&["job", "suspend", "j3"]).fails(1, "is not running");
     cluster.ff(&["job", "resume", "j3"]).fails(1, "not held");
     cluster.ff(&["job", "submit", "--after", "j99", "--", "true"]).fails(1, "j99");
     cluster.ff(&["job", "submit", "-g", "h100", "--", "true"]).fails(1, "h100");
@@ -124,7 +124,7 @@ fn nodes_are_drained_and_maintained_and_the_policy_is_read_again() {
     assert_eq!(state(0), "ready");
     cluster.ff(&["node", "maintenance", "rm", "1"]).fails(1, "no maintenance window 1");
     cluster.ff(&["node", "maintenance", "add", "n9", "--for", "1h"]).fails(1, "n9");
-    cluster.ff(&["node", "maintenance", "add", "n1", "--for", "0s"]).fails(1, "end after it begins");
+    cluster.ff(&["node", "maintenance", "add", "n1", "--for", "0s"]).fails(1, "end must be after its start");
 
     // The policy: checked, refused with its place, taken into use without a restart.
     let path = cluster.local.state().join("conf/scheduler.toml");
@@ -132,12 +132,12 @@ fn nodes_are_drained_and_maintained_and_the_policy_is_read_again() {
     let name = path.to_str().unwrap();
     std::fs::write(&path, format!("{before}\n[scheduler.policy]\nquantum = 1\n")).unwrap();
     cluster.ff(&["job", "policy", "--check", name]).fails(1, "quantum");
-    cluster.ff(&["job", "policy", "--reload"]).fails(1, "stays as it was");
+    cluster.ff(&["job", "policy", "--reload"]).fails(1, "policy is unchanged");
     std::fs::write(&path, format!("{before}\n[[scheduler.policy.quotas]]\nnodes = 0\ncores = 0\n[scheduler.policy.groups.a100]\nnodes = 4\n")).unwrap();
     cluster.ff(&["job", "policy", "--check", name]).ok();
     cluster.ff(&["job", "policy", "--reload"]).ok();
     assert_eq!(json(&cluster, &["job", "policy"])["quotas"][0]["nodes"], 0);
-    cluster.ff(&["job", "submit", "-g", "a100", "-n", "5", "--", "true"]).fails(2, "there are 4");
+    cluster.ff(&["job", "submit", "-g", "a100", "-n", "5", "--", "true"]).fails(2, "has only 4");
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn jobs_start_again_after_a_down_that_was_interrupted() {
     down.kill().unwrap();
     down.wait().unwrap();
     cluster.ff(&["run", "-d", "--", "true"]).ok();
-    assert!(cluster.ff(&["job", "why", "j2"]).ok().contains("nothing starts before `ff up`"));
+    assert!(cluster.ff(&["job", "why", "j2"]).ok().contains("no job starts until `ff up`"));
     cluster.ff(&["up"]).ok();
     eventually("the next one has run", || state("j2") == "succeeded");
     cluster.ff(&["job", "stop", "--wait", "j1"]).ok();
@@ -236,7 +236,7 @@ fn a_jobs_own_file_has_all_that_it_wrote_with_its_users_rights() {
     let out_of_order = (0..20_000).zip(text.lines()).find(|(i, line)| *line != format!("{filler} line {i}"));
     assert_eq!((out_of_order, text.lines().count()), (None, 20_000));
     let log = cluster.ff(&["job", "logs", "many"]);
-    assert!(log.err.contains("the beginning of this log was cut"), "{}", log.err);
+    assert!(log.err.contains("the start of this log was truncated"), "{}", log.err);
     assert!(!log.out.contains("line 0\n") && log.out.contains("line 19999\n"));
     // Where the user may not write, the job fails and says why; root's rights do not help.
     // SAFETY: no arguments, no memory.
@@ -330,7 +330,7 @@ fn run_says_what_it_waits_for_and_ends_as_the_program_did() {
     eventually("it says that it waits", || said().contains("waits:"));
     std::fs::write(script.with_extension("go"), "").unwrap();
     assert!(waits.wait().unwrap().success());
-    assert!(said().contains("must leave first"), "{}", said());
+    assert!(said().contains("must finish first"), "{}", said());
 }
 
 #[test]

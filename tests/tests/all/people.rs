@@ -28,7 +28,7 @@ fn a_person_with_a_token_works_from_elsewhere_whichever_scheduler_leads() {
         (made["id"].to_string(), made["token"].as_str().unwrap().to_owned())
     };
     cluster.ff(&["token", "create", "no-such-user"]).fails(1, "--uid");
-    cluster.ff(&["token", "create", "nobody", "--expires", "0s"]).fails(1, "lasts for some time");
+    cluster.ff(&["token", "create", "nobody", "--expires", "0s"]).fails(1, "lifetime must be more than zero");
     let (id, token) = create(&["nobody", "--expires", "1h"]);
     let person = |args: &[&str]| with_token(&cluster, home.path(), &token, args);
 
@@ -46,12 +46,12 @@ fn a_person_with_a_token_works_from_elsewhere_whichever_scheduler_leads() {
     assert!(listed.contains("own") && !listed.contains("roots"), "{listed}");
     // "Mine" are those of the token's user, whoever uses it on this machine.
     assert_eq!(person(&["squeue", "--me", "-h", "-o", "%j"]).ok(), "own\n");
-    person(&["job", "stop", roots.trim()]).fails(1, "somebody else's job");
-    person(&["node", "cordon", "n1"]).fails(1, "the role operator");
-    person(&["token", "ls"]).fails(1, "the role admin");
+    person(&["job", "stop", roots.trim()]).fails(1, "belongs to another user");
+    person(&["node", "cordon", "n1"]).fails(1, "the operator role");
+    person(&["token", "ls"]).fails(1, "the admin role");
     person(&["fs", "ls", "/"]).fails(1, "the cluster's secret");
     with_token(&cluster, home.path(), "hush", &["job", "ls"]).fails(1, "holds no token");
-    with_token(&cluster, home.path(), "fft_00", &["job", "ls"]).fails(1, "this token is wrong");
+    with_token(&cluster, home.path(), "fft_00", &["job", "ls"]).fails(1, "this token is invalid");
 
     // Another scheduler leads now. An operator's token is in a file, beside the cluster's description.
     let (_, operator) = create(&["root", "--role", "operator"]);

@@ -20,7 +20,7 @@ fn assert_shows_everything(run: Ran) -> String {
     for shown in [
         "accuracy on held-out digits",
         "ff job why j2",
-        "j1 must leave first",
+        "j1 must finish first",
         "SIGKILL to rank 1",
         "SIGKILL to storage server n4",
         "resuming",

@@ -107,7 +107,7 @@ fn jobs_of_a_chain_wait_for_their_time_and_for_each_other_and_share_a_file() {
     cluster.up();
     std::fs::write(place.join("go"), "").unwrap();
     eventually("both have ended", || queue().lines().count() == 1);
-    assert!(run(&["squeue", "--start"]).contains("its time to begin"));
+    assert!(run(&["squeue", "--start"]).contains("its start time"));
     let log = std::fs::read_to_string(place.join("log")).unwrap();
     assert_eq!(log, "begins one\nends one\nbegins two\nends two\n");
 
@@ -285,11 +285,11 @@ fn scancel_signals_the_commands_the_script_or_both_and_the_job_goes_on() {
     });
     assert!(cluster.ff(&["audit", "j1"]).ok().contains("signal"));
 
-    run(&["scancel", "-s", "USR1", "2"]).fails(1, "does not run");
+    run(&["scancel", "-s", "USR1", "2"]).fails(1, "is not running");
     run(&["scancel", "-s", "USR3", "1"]).fails(2, "no signal");
     assert!(cluster.local.kill_role("agent-2").unwrap());
     eventually("its node is missed", || cluster.ff(&["node", "ls"]).ok().contains("lost"));
-    run(&["scancel", "-s", "USR1", "1"]).fails(1, "n2 of j1 does not answer");
+    run(&["scancel", "-s", "USR1", "1"]).fails(1, "n2 of j1 is not connected");
     cluster.up();
     assert!(queue().contains("1 R") && !place.join("got").exists(), "{}", queue());
     run(&["scancel", "-s", "KILL", "1", "2"]).ok();

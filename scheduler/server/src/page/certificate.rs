@@ -125,7 +125,10 @@ impl Current {
                 Ok(_) => {}
                 // Perhaps only one of both files has been replaced yet.
                 Err(error) => {
-                    tracing::warn!(%error, "the web page keeps its certificate: the new one cannot be used")
+                    tracing::warn!(
+                        %error,
+                        "cannot load the new certificate; the web UI keeps the current one"
+                    )
                 }
             }
         }

@@ -30,10 +30,10 @@ fn described(server: &str, page: &str, here: SocketAddr) -> Elsewhere {
     let own_machine = is_local(page.split_once("://").map_or("", |(_, address)| address));
     // What listens on the loopback address of another machine is reached from there alone.
     let is_near = !own_machine || (is_local(server) && here.ip().is_loopback());
-    let only = if is_near { "" } else { ", on that machine only" };
+    let only = if is_near { "" } else { ", reachable only from that machine" };
     let text = match page {
-        "" => format!("The scheduler at {server} leads now, and has no page."),
-        page => format!("The scheduler at {server} leads now. Its page is {page}{only}."),
+        "" => format!("The leader is now the scheduler at {server}, which has no web UI."),
+        page => format!("The leader is now the scheduler at {server}. Its web UI is at {page}{only}."),
     };
     Elsewhere { text, link: (is_near && !page.is_empty()).then(|| page.to_owned()) }
 }

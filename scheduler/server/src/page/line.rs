@@ -114,7 +114,7 @@ fn moved(
     let before = before.map(first).transpose()?;
     // The first of an array may have ended.
     let job = core.members(moves).find(|job| job.state == JobState::Pending);
-    let job = job.ok_or_else(|| not_now("the job does not wait any more"))?;
+    let job = job.ok_or_else(|| not_now("cannot move the job: it is no longer pending"))?;
     let (user, priority) = (job.spec.user.clone(), job.priority);
     let mates = |other: &Job| other.spec.user == user && other.priority == priority;
     let all = core.line(&job.spec.group, view.now);
@@ -122,8 +122,9 @@ fn moved(
     let rank =
         |(_, jobs): &Entry| jobs.first().and_then(|id| core.job(*id)).map_or(0, |job| job.spec.user_rank);
     let ranks: Vec<(JobId, i32)> = line.iter().map(|entry| (entry.0, rank(entry))).collect();
-    let changed = ranked(&ranks, moves, before)
-        .ok_or_else(|| not_now("both jobs must wait for room, with one owner and one priority"))?;
+    let changed = ranked(&ranks, moves, before).ok_or_else(|| {
+        not_now("cannot move the job: both jobs must be queued, with the same user and priority")
+    })?;
     let events = changed.iter().flat_map(|(first, rank)| {
         let jobs =
             line.iter().find(|(id, _)| id == first).map(|(_, jobs)| jobs.as_slice()).unwrap_or_default();

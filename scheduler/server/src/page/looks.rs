@@ -12,7 +12,7 @@ use crate::uses::Flow;
 use crate::waiting::Reasons;
 use firefly_proto::scheduler as wire;
 use firefly_types::{JobId, NodeId, lock};
-use scheduler_core::{Amount, Job, JobState, Node, NodeState, Pool};
+use scheduler_core::{Amount, Job, JobState, Node, NodeState, Pool, counted};
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -252,16 +252,18 @@ fn change_text(change: &wire::Change, view: View<'_>) -> String {
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     let jobs = format!("{}{more}", jobs.join(", "));
     match change.kind.as_str() {
-        "resume" => "Somebody must let it go on: Resume.".into(),
+        "resume" => "Resume the job.".into(),
         "end" => format!("{jobs} must end."),
         "one-of" => format!("One of these must end: {jobs}."),
-        "quota" if change.jobs.is_empty() => format!("The quota of {} must be raised.", change.user),
-        "quota" => format!("{jobs} must end, or the quota of {} be raised.", change.user),
+        "quota" if change.jobs.is_empty() => format!("Raise the quota of {}.", change.user),
+        "quota" => format!("Wait for {jobs} to end, or raise the quota of {}.", change.user),
         "free" if change.jobs.is_empty() => String::new(),
-        "free" => format!("{jobs} must leave {} node(s).", change.nodes.len()),
-        "proof" => format!("{} node(s) must come back, or time pass.", change.nodes.len()),
-        "wait" => "Time must pass.".into(),
-        "more-nodes" => format!("{} more large enough node(s) must be there.", change.more_nodes),
+        "free" => format!("{jobs} must release {}.", counted(change.nodes.len(), "node")),
+        "proof" => format!("{} must reconnect or time out.", counted(change.nodes.len(), "node")),
+        "wait" => "No action is needed.".into(),
+        "more-nodes" => {
+            format!("The cluster needs {} of sufficient size.", counted(change.more_nodes, "more node"))
+        }
         _ => String::new(),
     }
 }
@@ -402,26 +404,27 @@ fn pool_line(name: &str, pool: &Pool, view: View<'_>, caller: &Caller, reasons: 
 
 /// Why nodes of a pool stand idle.
 fn idle_because(pool: &Pool, next: Option<String>) -> Vec<String> {
-    let nodes = |n: usize| if n == 1 { "1 node".to_owned() } else { format!("{n} nodes") };
+    let nodes = |n: usize| counted(n, "node");
     let mut lines = Vec::new();
     let mut open = pool.idle - pool.kept.min(pool.idle);
     if pool.kept > 0 {
         let job = next.unwrap_or_else(|| "a job".into());
         lines.push(format!(
-            "{} kept for {job}, which goes next and needs more than is free",
+            "{} reserved for {job}, which is next and needs more nodes than are free",
             nodes(pool.kept)
         ));
     }
     if pool.standbys > 0 && open > 0 {
         let standbys = pool.standbys.min(open);
         open -= standbys;
-        lines.push(format!("{} kept for jobs that a fault ends", nodes(standbys)));
+        lines.push(format!("{} reserved for jobs that restart after a failure", nodes(standbys)));
     }
     if open > 0 {
         lines.push(match pool.waiting {
-            0 => format!("{} idle: no job waits for them", nodes(open)),
+            0 => format!("{} idle: no jobs are pending", nodes(open)),
             waiting => format!(
-                "{} idle: what waits ({waiting}) does not fit there, or its owners have all that their quotas allow",
+                "{} idle: the pending jobs ({waiting}) do not fit, or their users have \
+                 reached their quotas",
                 nodes(open)
             ),
         });
@@ -460,11 +463,14 @@ mod tests {
     fn idle_nodes_have_reasons_that_add_up() {
         let pool = Pool { idle: 9, kept: 4, standbys: 2, waiting: 3, ..Pool::default() };
         let lines = idle_because(&pool, Some("j7".into()));
-        assert!(lines[0].starts_with("4 nodes kept for j7") && lines[1].starts_with("2 nodes kept for jobs"));
-        assert!(lines[2].starts_with("3 nodes idle: what waits (3)"), "{lines:?}");
+        assert!(
+            lines[0].starts_with("4 nodes reserved for j7")
+                && lines[1].starts_with("2 nodes reserved for jobs")
+        );
+        assert!(lines[2].starts_with("3 nodes idle: the pending jobs (3)"), "{lines:?}");
         assert_eq!(
             idle_because(&Pool { idle: 1, ..Pool::default() }, None),
-            ["1 node idle: no job waits for them"]
+            ["1 node idle: no jobs are pending"]
         );
         assert!(idle_because(&Pool::default(), None).is_empty());
     }

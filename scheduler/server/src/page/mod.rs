@@ -102,18 +102,22 @@ impl Page {
             Ok(bound) => bound,
             Err(error) => {
                 let at = listen.unwrap_or(local(near));
-                tracing::error!(%at, %error, "the web page cannot listen there; the scheduler serves without it");
+                tracing::error!(
+                    %at,
+                    %error,
+                    "the web UI cannot listen on this address; the scheduler runs without it"
+                );
                 return None;
             }
         };
         let certificate = match Current::open(certificate, at) {
             Ok(certificate) => Some(certificate),
             Err(error) if at.ip().is_loopback() => {
-                tracing::warn!(%error, "the web page does without TLS");
+                tracing::warn!(%error, "cannot load a certificate; the web UI runs without TLS");
                 None
             }
             Err(error) => {
-                tracing::error!(%error, "the web page has no certificate; the scheduler serves without the page");
+                tracing::error!(%error, "cannot load a certificate; the scheduler runs without the web UI");
                 return None;
             }
         };
@@ -125,9 +129,9 @@ impl Page {
         let server = server.add_routes(routes::all(page.clone()).into());
         tokio::spawn(async move {
             let served = server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()).await;
-            served.unwrap_or_else(|error| tracing::error!(%error, "the web page's server ends"));
+            served.unwrap_or_else(|error| tracing::error!(%error, "the web UI's server failed"));
         });
-        tracing::info!(address = page.address(), "the web page is there");
+        tracing::info!(address = page.address(), "the web UI is listening");
         Some(page)
     }
 

@@ -56,7 +56,7 @@ fn line(chunk: &LogChunk) -> Value {
 }
 
 fn disk(error: &std::io::Error) -> Refusal {
-    Refusal(status(ErrorKind::Unavailable, format!("the log cannot be read: {error}")))
+    Refusal(status(ErrorKind::Unavailable, format!("cannot read the job's log: {error}")))
 }
 
 /// Work that waits for the disk.
@@ -75,7 +75,7 @@ pub(super) async fn answer(visitor: &Visitor, job: String, query: &Query) -> Res
     let find = move |view: crate::actor::View<'_>| match Selection::find(view.core, &job, &caller)? {
         Selection::One(id) => Ok((id, view.core.job(id).is_none_or(|job| job.state.is_final()))),
         Selection::Of { .. } => {
-            Err(status(ErrorKind::InvalidArgument, "each job of an array has a log of its own"))
+            Err(status(ErrorKind::InvalidArgument, "an array has no combined log: select one of its jobs"))
         }
     };
     let (id, is_over) = visitor.site.actor.query(find).await??;

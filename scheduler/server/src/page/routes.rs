@@ -92,7 +92,7 @@ async fn file(request: Request) -> Answer {
 }
 
 async fn unknown() -> Answer {
-    Err(Refusal(status(ErrorKind::NotFound, "the page asks for something that is not there")))
+    Err(Refusal(status(ErrorKind::NotFound, "unknown API endpoint")))
 }
 
 /// What stands behind the `?` of an address.

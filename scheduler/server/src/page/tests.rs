@@ -188,6 +188,10 @@ async fn a_persons_jobs_are_theirs_whatever_they_claim_and_a_token_ends_at_once(
     let others = wire::AccountsRequest { user: "root".into(), ..Default::default() };
     assert_eq!(ann.accounts(others).await.unwrap_err().code(), Code::PermissionDenied);
 
+    let unwanted = submit(&mut ann, job("unwanted", ""), "").await;
+    let request = wire::StopJobRequest { job: unwanted.to_string(), reason: String::new() };
+    assert_eq!(ann.stop_job(request).await.unwrap().into_inner().reason, "stopped by ann");
+
     // The same after a restart; it is in the audit who did what.
     bench.end().await;
     let bench = Bench::start(dir.path(), Policy::default()).await;
@@ -303,7 +307,7 @@ async fn the_page_wants_a_log_in_and_takes_orders_from_itself_only() {
     let entry = ann.open_page(wire::OpenPageRequest { enter: true }).await.unwrap().into_inner().entry;
     let entry = entry.strip_prefix("/#").unwrap();
     let stray = bench.person(entry).get_job(by_id(own)).await.unwrap_err();
-    assert_eq!(stray.message(), "this token is for the web page");
+    assert_eq!(stray.message(), "this token is only valid for the web UI");
     let second = bench.log_in(entry).await;
     assert_eq!(bench.get("/api/me", &second).await.1["role"], "user");
     assert_eq!(bench.post("/api/session", "", &format!("{{\"token\":\"{entry}\"}}")).await.0, 401);
@@ -323,7 +327,7 @@ async fn the_page_wants_a_log_in_and_takes_orders_from_itself_only() {
     // While another scheduler leads, the page says so.
     bench.page.show(None);
     let (status, said) = bench.get("/api/me", &admin).await;
-    assert!(status == 503 && said["error"].as_str().unwrap().contains("does not lead"), "{said}");
+    assert!(status == 503 && said["error"].as_str().unwrap().contains("is not the leader"), "{said}");
     bench.end().await;
 }
 

@@ -107,14 +107,16 @@ fn is_own(parts: &Parts) -> Result<(), Refusal> {
     if from.is_some_and(|from| !from.is_empty() && from == host(parts)) {
         return Ok(());
     }
-    let what = "this request does not come from the page itself; a proxy before the page must pass on the header Host";
+    let what = "request rejected: its Origin is not the web UI; a reverse proxy must forward the \
+         Host header";
     Err(Refusal(status(ErrorKind::PermissionDenied, what)))
 }
 
 fn leading(page: &Page) -> Result<Arc<Site>, Refusal> {
     let stands_by = || {
         let known = lock(&page.0.elsewhere).text.clone();
-        let what = "This scheduler does not lead now. If another one does, `ff page` prints the address of its page.";
+        let what = "This scheduler is not the leader. Run `ff page` to get the address of the \
+             leader's web UI.";
         Refusal(status(ErrorKind::Unavailable, if known.is_empty() { what.to_owned() } else { known }))
     };
     page.site().ok_or_else(stands_by)

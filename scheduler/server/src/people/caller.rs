@@ -23,7 +23,7 @@ impl Caller {
     /// Who sent a request. One that did not come through the gate is refused.
     pub(crate) fn of<T>(request: &Request<T>) -> Result<Self, Status> {
         let caller = request.extensions().get::<Self>().cloned();
-        caller.ok_or_else(|| status(ErrorKind::Unauthenticated, "nobody has said who asks"))
+        caller.ok_or_else(|| status(ErrorKind::Unauthenticated, "the request is not authenticated"))
     }
 
     /// Of a person.
@@ -55,7 +55,7 @@ impl Caller {
         if self.sees(&job.spec.user) {
             return Ok(());
         }
-        let what = format!("{} is somebody else's job, and your token is for your own", job.label());
+        let what = format!("permission denied: {} belongs to another user", job.label());
         Err(status(ErrorKind::PermissionDenied, what))
     }
 
@@ -84,6 +84,15 @@ impl Caller {
             to: to.to_string(),
             detail: detail.to_string(),
             ..Act::default()
+        }
+    }
+
+    /// `reason`, or the caller's name if it is empty, as in "stopped by ann".
+    pub(crate) fn reason_or_name(&self, verb: &str, reason: &str) -> String {
+        if reason.is_empty() && !self.user.is_empty() {
+            format!("{verb} by {}", self.user)
+        } else {
+            reason.to_owned()
         }
     }
 

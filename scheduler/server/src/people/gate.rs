@@ -75,7 +75,7 @@ impl Gate {
         };
         // What browsers hold and links carry is no more than that.
         if token.kind != Kind::Person {
-            return Err(status(ErrorKind::Unauthenticated, "this token is for the web page"));
+            return Err(status(ErrorKind::Unauthenticated, "this token is only valid for the web UI"));
         }
         let caller = Caller { user: token.user.clone(), token: Some(token), from };
         allowed(caller.role(), path)?;

@@ -102,11 +102,11 @@ pub(crate) fn may(role: Option<Role>, path: &str) -> Option<String> {
     let role = role?;
     let needed = match right {
         Some((_, Least(least))) if role >= *least => return None,
-        Some((_, Least(least))) => format!("the role {}", least.name()),
+        Some((_, Least(least))) => format!("the {} role", least.name()),
         // What the table does not know is nobody's but the members'.
-        Some((_, Members)) | None => "the cluster's secret".to_owned(),
+        Some((_, Members)) | None => "the cluster secret".to_owned(),
     };
-    Some(format!("this needs {needed}, and your token has the role {}", role.name()))
+    Some(format!("permission denied: this requires {needed}, but your token has the {} role", role.name()))
 }
 
 #[cfg(test)]

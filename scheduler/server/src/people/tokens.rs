@@ -154,7 +154,7 @@ impl People {
     pub(crate) fn find(&self, hash: &str, unix_ms: u64) -> Result<Arc<Token>, Refused> {
         let why = |why: &str| Refused(ErrorKind::Unauthenticated, why.to_owned());
         let known = self.by_hash.get(hash).and_then(|id| self.tokens.get(id));
-        let token = known.ok_or_else(|| why("this token is wrong: nobody here has made it"))?;
+        let token = known.ok_or_else(|| why("this token is invalid: it was not issued by this cluster"))?;
         match token.revoked_unix_ms {
             0 if token.is_alive(unix_ms) => Ok(token.clone()),
             0 => Err(why("this token has expired: ask an administrator for a new one (`ff token create`)")),
@@ -188,7 +188,7 @@ impl People {
                     Kind::Login => {
                         return Err(Refused(
                             ErrorKind::Unauthenticated,
-                            "this is no token of a person".into(),
+                            "cannot log in with a session cookie: use a user token".into(),
                         ));
                     }
                 };
@@ -212,10 +212,10 @@ impl People {
             || user == "*"
             || user.chars().any(|c| c.is_control() || c == ' ')
         {
-            return wrong(format!("{user:?} cannot be a user's name"));
+            return wrong(format!("{user:?} is not a valid user name"));
         }
         if lasts.is_zero() || lasts > LONGEST {
-            return wrong("a token lasts for some time, and for ten years at most".into());
+            return wrong("a token's lifetime must be more than zero and at most ten years".into());
         }
         if kind != Kind::Person {
             let own = |t: &&Arc<Token>| {
@@ -227,7 +227,10 @@ impl People {
             }
         }
         if self.tokens.len() >= MOST_TOKENS {
-            let what = format!("there are {MOST_TOKENS} tokens, as many as can be: revoke some first");
+            let what = format!(
+                "cannot create a token: the limit of {MOST_TOKENS} is reached; revoke some \
+                 first"
+            );
             return Err(Refused(ErrorKind::TooLarge, what));
         }
         let token = Arc::new(Token {
@@ -321,7 +324,7 @@ mod tests {
         step(new("ann", "a", 3), 0).unwrap();
         let (bob, people) = step(new("bob", "b", 30), 0).unwrap();
         assert_eq!((why(&people, "a", DAY), why(&people, "b", DAY)), ("ann".into(), "bob".into()));
-        assert!(why(&people, "c", DAY).contains("wrong"));
+        assert!(why(&people, "c", DAY).contains("invalid"));
         assert!(why(&people, "a", 3 * DAY).contains("expired"));
         // Log-ins end with what opened them, and open nothing themselves.
         let (_, people) = step(log_in("a", "browser"), DAY).unwrap();
