@@ -1,14 +1,22 @@
 //! Targets that servers hold and the manager does not know, because it was restored from an older backup.
 //!
 //! A target that has served has a label that names its chain. The manager adopts it without a command in two cases: its
-//! erasure-coding chain is unknown, or its chain has not restarted since the restore. An adopted target is an additional
-//! member. Surplus members are removed once enough others serve.
+//! erasure-coding chain is unknown, or it is newer than the backup and its chain has not restarted since the restore. An
+//! adopted target is an additional member. Surplus members are removed once enough others serve.
 
 use crate::coding::Coding;
 use crate::event::{UnknownTarget, Write};
 use crate::state::{ChainEntry, ManagerState, Work};
 use firefly_types::{ChainId, ChainVersion, ErrorKind, NodeId, TargetId, WireError};
 use fs3_core::chain::{Chain, Member, PublicState, add_member, remove_member};
+
+impl ChainEntry {
+    /// Whether an unknown target may hold writes that the members lack. One that is older than the backup had left the
+    /// chain by then: it is a leftover on a disk that came back, and must never replace a member.
+    fn may_have_lost(&self, target: TargetId) -> bool {
+        self.is_doubtful && target.0 >= self.backup_next_target
+    }
+}
 
 impl ManagerState {
     /// All unknown targets of running servers.
@@ -28,7 +36,8 @@ impl ManagerState {
     pub(crate) fn adopt_reported(&mut self, node: NodeId, work: &mut Work) {
         let reported = self.contacts.get(&node).map(|contact| contact.unknown.clone()).unwrap_or_default();
         for found in reported {
-            let is_undisputed = |id| self.chains.get(&id).is_none_or(|entry| entry.is_doubtful);
+            let is_undisputed =
+                |id| self.chains.get(&id).is_none_or(|entry| entry.may_have_lost(found.target));
             if self.is_unknown(node, found.target) && found.chain.is_some_and(is_undisputed) {
                 // A target that cannot be adopted stays in the report.
                 let _ = self.take_in(node, found, work);
@@ -71,17 +80,23 @@ impl ManagerState {
                 let mut next = next.ok_or(format!(
                     "chain {id} serves without it; run `ff fs fsck`, then remove the target's directory on {node}"
                 ))?;
-                if entry.is_doubtful {
+                if entry.may_have_lost(target) {
                     // It has served since the backup, so it is as good a candidate as those that served before.
                     next.members.pop();
-                    next.members.insert(0, Member { target, state: PublicState::LastSrv });
+                    // Newest first: the successor of an erasure-coding target begins empty, so their watermarks
+                    // cannot be compared, and the order decides.
+                    let is_newer = |m: &&Member| m.state == PublicState::LastSrv && m.target > target;
+                    let place = next.members.iter().take_while(is_newer).count();
+                    next.members.insert(place, Member { target, state: PublicState::LastSrv });
                 }
+                // The backup does not say whether the target's rebuild had finished.
+                entry.coding.iter_mut().for_each(|coding| coding.refilling = true);
                 entry.preferred.push(target);
                 next
             }
             None => {
                 let (group, scheme) = coding.ok_or(format!("the cluster has no chain {id}"))?;
-                let coding = Some(Coding { group, scheme, refilling: false });
+                let coding = Some(Coding { group, scheme, refilling: true });
                 self.chains.insert(id, ChainEntry::new(id, vec![target], coding));
                 // A restore raises the routing version past every chain version that was published before.
                 Chain { version: ChainVersion(self.routing_version.0 + 1), ..Chain::new(id, &[target]) }

@@ -37,7 +37,7 @@ impl ManagerState {
             }
             let entry = self.chains.get_mut(&id).filter(|entry| entry.is_doubtful);
             if let Some(entry) = entry.filter(|_| next.in_state(PublicState::Serving).next().is_some()) {
-                entry.is_doubtful = false;
+                (entry.is_doubtful, entry.backup_next_target) = (false, 0);
                 next = next.led_by_one();
                 // After a restore, nothing proves that the others hold every acknowledged write.
                 let leader = next.complete().next();

@@ -348,3 +348,52 @@ fn unknown_targets_are_adopted_or_reported() {
     assert_eq!(lab.chain()[0], (TargetId(51), Serving));
     assert!(lab.bench.state.tables().next_target > 51);
 }
+
+/// Restarts everything with a manager whose backup had assigned the target ids below `backup_next_target`.
+fn restore_manager(lab: &mut Lab, backup_next_target: u32) {
+    for node in [3, 4, 5] {
+        lab.server(node).is_running = false;
+    }
+    for entry in lab.bench.state.chains.values_mut() {
+        entry.chain.members.iter_mut().for_each(|member| member.state = LastSrv);
+        (entry.is_doubtful, entry.backup_next_target) = (true, backup_next_target);
+    }
+    lab.power_cut(lab.servers[&3].clone());
+}
+
+#[test]
+fn a_leftover_target_from_before_the_backup_replaces_no_member() {
+    let scheme = Scheme::new(2, 1).unwrap();
+    for (chain, coding) in [(1, None), (7, Some((1, scheme)))] {
+        // The second case is the control: the same target counts if the backup is older than it.
+        for (backup_next_target, is_adopted) in [(51, false), (50, true)] {
+            let mut lab = Lab::new(2);
+            lab.order(Order::LayGroups(scheme)).unwrap();
+            lab.write(20);
+            let member = lab.members(chain)[0].0;
+            let found = UnknownTarget { target: TargetId(50), chain: Some(ChainId(chain)), coding };
+            lab.server(5).unknown = vec![found];
+            restore_manager(&mut lab, backup_next_target);
+            let first = if is_adopted { found.target } else { member };
+            assert_eq!(lab.members(chain)[0], (first, Serving), "chain {chain}");
+            assert_eq!(lab.bench.state.unknown_targets().count(), usize::from(!is_adopted));
+        }
+    }
+}
+
+#[test]
+fn the_newest_erasure_coding_target_is_adopted_and_its_rebuild_is_repeated() {
+    let scheme = Scheme::new(2, 1).unwrap();
+    for targets in [[50, 60], [60, 50]] {
+        let mut lab = Lab::new(2);
+        lab.order(Order::LayGroups(scheme)).unwrap();
+        lab.write(20);
+        for (node, target) in [4, 5].into_iter().zip(targets) {
+            let (chain, coding) = (Some(ChainId(7)), Some((1, scheme)));
+            lab.server(node).unknown = vec![UnknownTarget { target: TargetId(target), chain, coding }];
+        }
+        restore_manager(&mut lab, 40);
+        assert_eq!(lab.members(7), [(TargetId(60), Serving)]);
+        assert!(lab.bench.state.chains[&ChainId(7)].coding.unwrap().refilling);
+    }
+}

@@ -89,6 +89,8 @@ struct ChainRecord {
     standbys: Vec<u32>,
     #[prost(bool, tag = "17")]
     accepts_empty: bool,
+    #[prost(uint32, tag = "18")]
+    backup_next_target: u32,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -198,13 +200,14 @@ pub async fn skip(kv: &dyn Kv) -> Result<(), MgmtdError> {
 async fn skip_at(kv: &dyn Kv, now: Duration) -> Result<(), MgmtdError> {
     let millis = u64::try_from(now.as_millis()).unwrap_or(0);
     transact(kv, |txn| {
+        let counters = counters(txn)?;
         for (id, bytes) in under(txn, CHAIN)? {
             let mut chain = ChainRecord::decode(bytes.as_slice())
                 .map_err(|e| MgmtdError::Corrupt(format!("cannot decode a chain: {e}")))?;
-            chain.doubt();
+            chain.doubt(counters.as_ref().map_or(0, |counters| counters.next_target));
             txn.put(&key(CHAIN, &id), &chain.encode_to_vec());
         }
-        let Some(mut counters) = counters(txn)? else { return Ok(()) };
+        let Some(mut counters) = counters else { return Ok(()) };
         for counter in [&mut counters.routing_version, &mut counters.next_client, &mut counters.next_epoch] {
             *counter = (*counter + 1000).max(millis);
         }
@@ -257,6 +260,7 @@ impl ChainRecord {
             move_cause: entry.moving.map_or(0, |m| m.cause as u32),
             retiring: entry.moving.is_some_and(|m| m.retiring),
             is_doubtful: entry.is_doubtful,
+            backup_next_target: entry.backup_next_target,
             group: entry.coding.map_or(0, |c| c.group),
             data_chunks: entry.coding.map_or(0, |c| c.scheme.data()),
             parity_chunks: entry.coding.map_or(0, |c| c.scheme.parity()),
@@ -268,7 +272,7 @@ impl ChainRecord {
     }
 
     /// Nobody serves until the manager has chosen whose data count.
-    fn doubt(&mut self) {
+    fn doubt(&mut self, next_target: u32) {
         // One that has never served has no data.
         if self.version == 1 {
             return;
@@ -281,7 +285,10 @@ impl ChainRecord {
         let state = |is_behind| if is_behind { PublicState::Offline } else { PublicState::LastSrv };
         self.states = members.iter().map(|(is_behind, _)| state_code(state(*is_behind))).collect();
         self.targets = members.into_iter().map(|(_, target)| target).collect();
-        self.is_doubtful = true;
+        // A chain that has not restarted since an earlier restore still lacks the targets that that one lost.
+        if !std::mem::replace(&mut self.is_doubtful, true) {
+            self.backup_next_target = next_target;
+        }
         // The chain may have acknowledged writes since the backup.
         self.standbys.clear();
         self.accepts_empty = false;
@@ -333,7 +340,8 @@ impl ChainRecord {
             standbys: self.standbys.iter().copied().map(TargetId).collect(),
             accepts_empty: self.accepts_empty,
         };
-        Ok(ChainEntry { chain, preferred, moving, is_doubtful: self.is_doubtful, coding, replicas })
+        let Self { is_doubtful, backup_next_target, .. } = *self;
+        Ok(ChainEntry { chain, preferred, moving, is_doubtful, backup_next_target, coding, replicas })
     }
 }
 
@@ -769,7 +777,13 @@ mod tests {
             let members = members.iter().map(|&(t, state)| Member { target: TargetId(t), state }).collect();
             let chain = Chain { id: ChainId(7), version: ChainVersion(version), members };
             let preferred = vec![TargetId(1), TargetId(2), TargetId(3)];
-            ChainEntry { chain, is_doubtful: version > 1000, ..ChainEntry::new(ChainId(7), preferred, None) }
+            let (is_doubtful, backup_next_target) = if version > 1000 { (true, 40) } else { (false, 0) };
+            ChainEntry {
+                chain,
+                is_doubtful,
+                backup_next_target,
+                ..ChainEntry::new(ChainId(7), preferred, None)
+            }
         };
         use PublicState::{LastSrv, Offline, Serving, Syncing};
         for (before, after) in [
@@ -783,8 +797,11 @@ mod tests {
             ),
         ] {
             let mut record = ChainRecord::new(&before, |_| NodeId(1));
-            record.doubt();
+            record.doubt(40);
+            let first_restore = after.backup_next_target;
             assert_eq!(record.entry(ChainId(7)), Ok(after));
+            record.doubt(2000);
+            assert_eq!(record.backup_next_target, first_restore);
         }
     }
 

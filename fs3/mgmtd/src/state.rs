@@ -40,6 +40,8 @@ pub struct ChainEntry {
     pub moving: Option<Move>,
     /// The manager has lost its newest changes, and one of the members that served last may have missed writes since.
     pub is_doubtful: bool,
+    /// While `is_doubtful`: the first target id that the restored backup had not assigned. Zero if that is not known.
+    pub backup_next_target: u32,
     /// The chain is for erasure-coded data.
     pub coding: Option<Coding>,
     /// What is known about the contents of its targets.
@@ -718,7 +720,8 @@ impl ChainEntry {
     /// A chain that has never served, with its targets in the preferred order.
     pub(crate) fn new(id: ChainId, preferred: Vec<TargetId>, coding: Option<Coding>) -> Self {
         let chain = Chain::new(id, &preferred);
-        Self { chain, preferred, moving: None, is_doubtful: false, coding, replicas: Replicas::default() }
+        let replicas = Replicas::default();
+        Self { chain, preferred, moving: None, is_doubtful: false, backup_next_target: 0, coding, replicas }
     }
 
     /// Whether somebody else is to take the place of a member in this state, if that lasts. Of other chains than those for coded
