@@ -256,14 +256,19 @@ pub(crate) async fn refill(
     let idle = || Status::idle("no erasure-coded target needs a rebuild");
     let last = Arc::new(Mutex::new(idle()));
     report.tell_of(Shown { name: "parity", throttle: "one target at a time".into() }, &last);
+    let mut previous = None;
     loop {
         let next = {
             let (layout, filled) = (meta.layout(), lock(&meta.refilled));
-            layout.refilling.iter().copied().find(|(_, target)| !filled.contains(target))
+            next_in_turn(
+                layout.refilling.iter().copied().filter(|(_, target)| !filled.contains(target)),
+                previous,
+            )
         };
         let mut pause = LOOKS;
         if let Some((chain, target)) = next {
             let detail = format!("rebuilding the lost or damaged chunks of {chain}");
+            previous = Some(chain);
             *lock(&last) = Status { activity: Activity::Working, done: 0, total: 1, detail };
             let refilled = tokio::select! {
                 refilled = meta.refill(chunks.as_ref(), chain) => refilled,
@@ -292,7 +297,29 @@ pub(crate) async fn refill(
     }
 }
 
+/// Chains take turns, so that one whose rebuild keeps failing does not hold up the others.
+fn next_in_turn(
+    pending: impl Iterator<Item = (ChainId, TargetId)>,
+    previous: Option<ChainId>,
+) -> Option<(ChainId, TargetId)> {
+    pending.min_by_key(|(chain, _)| (Some(*chain) <= previous, *chain))
+}
+
 /// Those that the manager has not heard of yet.
 pub(crate) fn forget_refilled(meta: &Meta, still: &[(ChainId, TargetId)]) {
     lock(&meta.refilled).retain(|target| still.iter().any(|(_, lacks)| lacks == target));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_chain_that_stays_pending_does_not_hold_up_the_others() {
+        let pending = [4, 9, 7].map(|id| (ChainId(id), TargetId(id)));
+        let next = |previous| next_in_turn(pending.into_iter(), previous).map(|(chain, _)| chain);
+        let order: Vec<u32> =
+            std::iter::successors(next(None), |chain| next(Some(*chain))).map(|c| c.0).take(4).collect();
+        assert_eq!(order, [4, 7, 9, 4]);
+    }
 }
