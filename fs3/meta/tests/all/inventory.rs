@@ -30,8 +30,7 @@ async fn damaged_records_are_listed_with_their_cause_and_hide_no_other_file() {
     let request = ListFilesRequest { caller: root.same(), check_inline: true, ..Default::default() };
     let reply: ListFilesReply = call(&meta, method::LIST_FILES, &request).await.unwrap();
     assert_eq!((reply.files.len(), reply.inodes, reply.next), (5, 6, 0));
-    for (file, cause) in reply.files.iter().zip(["there is none", "2 bytes are stored", "checksum", "inode"])
-    {
+    for (file, cause) in reply.files.iter().zip(["is missing", "2 bytes are stored", "checksum", "inode"]) {
         assert!(file.damage.contains(cause), "{cause}: {}", file.damage);
     }
     assert_eq!(reply.files[4].damage, "");
