@@ -159,7 +159,7 @@ impl Meta {
             after = keys::after(last);
             let mut leaving = self.readers.leaving(self.clock.monotonic());
             // Nobody has to be asked: who has the files open still, has sessions of its own.
-            let mut claim = self.presence.claim(client);
+            let mut claim = self.recaller.claim(client);
             let _running = self.quotas.begin();
             let mut discounts = self.quotas.discounts.lock().await;
             let (closed, garbage, taken, usage) = transact(self.kv.as_ref(), |tx| {

@@ -1,19 +1,20 @@
-//! Erasure coding as a worker does it: files of directories that ask for it are coded when nobody has written to them for a
-//! while, and chains whose target was lost get again what that held.
+//! Erasure-coding workers. One encodes the cold files of directories that have erasure coding on. The other
+//! rebuilds the chunks of chains whose target was lost.
 //!
-//! What a file holds is made shared data first, which nobody changes. So it can be read and written while it is coded, however
-//! long that takes; at the end the file refers to the coded data where it still referred to what was read.
+//! A file's chunks first become shared data, which is immutable. The file can therefore be read and written
+//! during the encoding, however long that takes. At the end, the ranges that still refer to the source data
+//! are switched to the encoded data.
 
 use crate::clock::stamp;
 use crate::error::MetaError;
 use crate::garbage::ChunkRemover;
 use crate::meta::Meta;
 use crate::op::PAGE;
-use crate::ops::coding::{Job, Next, begin, discard, finish, is_idle, look_into};
+use crate::ops::coding::{Job, Next, apply_scheme, begin, discard, finish, is_idle};
 use crate::perm::Cred;
 use crate::schema::records::decode_coded;
 use crate::schema::{InodeRecord, Kind, keys};
-use crate::shown::Shown;
+use crate::status_worker::StatusWorker;
 use firefly_control::{Activity, Report, Status};
 use firefly_types::{ByteSize, ChainId, ClientId, DataId, InodeId, TargetId, lock};
 use fs3_core::coding::{CODED, Coded};
@@ -21,28 +22,28 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Between two looks.
-const LOOKS: Duration = Duration::from_secs(2);
+/// Interval between passes.
+const INTERVAL: Duration = Duration::from_secs(2);
 
-/// The same after something has failed.
-const AGAIN: Duration = Duration::from_secs(10);
+/// Interval after a failure.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What one pass over the queue did.
+/// The result of one pass over the queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pass {
-    /// Parts of files that are coded now.
+    /// File ranges that were encoded.
     pub coded: u64,
-    /// Their bytes.
+    /// Their size in bytes.
     pub bytes: u64,
-    /// Files that are written, or were a short while ago.
+    /// Files that are open for writing or were written recently.
     pub waiting: u64,
-    /// Files that could not be coded yet, and why one could not.
+    /// Files that could not be encoded, and the last error.
     pub failed: u64,
     pub why: String,
 }
 
 impl Meta {
-    /// Codes files that nobody has written to for so long.
+    /// Encodes the files that have not been written for `idle`.
     pub async fn code_files(&self, chunks: &dyn ChunkRemover, idle: Duration) -> Result<Pass, MetaError> {
         let mut pass = Pass::default();
         let (mut from, to) = keys::all_uncoded();
@@ -52,7 +53,7 @@ impl Meta {
             from = keys::after(last);
             for (key, _) in &page {
                 let id = keys::uncoded_inode(key)?;
-                if let Err(error) = self.code(id, chunks, idle, &mut pass).await {
+                if let Err(error) = self.encode_file(id, chunks, idle, &mut pass).await {
                     tracing::warn!(%error, "cannot erasure-code {id}; retrying later");
                     (pass.failed, pass.why) = (pass.failed + 1, error.to_string());
                 }
@@ -60,7 +61,7 @@ impl Meta {
         }
     }
 
-    async fn code(
+    async fn encode_file(
         &self,
         id: InodeId,
         chunks: &dyn ChunkRemover,
@@ -69,13 +70,13 @@ impl Meta {
     ) -> Result<(), MetaError> {
         let stored = self.kv.begin().get(&keys::inode(id))?;
         let inode = stored.map(|stored| InodeRecord::decode(id, &stored)).transpose()?;
-        let is_young = |inode: &InodeRecord| !is_idle(inode, stamp(self.clock.tick()), idle);
-        if inode.is_some_and(|inode| inode.kind == Kind::File && is_young(&inode)) {
+        let is_recent = |inode: &InodeRecord| !is_idle(inode, stamp(self.clock.tick()), idle);
+        if inode.is_some_and(|inode| inode.kind == Kind::File && is_recent(&inode)) {
             pass.waiting += 1;
             return Ok(());
         }
         loop {
-            match self.next_of(id, idle).await? {
+            match self.next_step(id, idle).await? {
                 Next::Done => return Ok(()),
                 Next::Later => {
                     pass.waiting += 1;
@@ -84,49 +85,50 @@ impl Meta {
                 Next::Directory => {
                     let mut after = Vec::new();
                     let root = Cred::root();
-                    while let Some(next) = self.alone(&root, |op| look_into(op, id, &after)).await? {
+                    while let Some(next) = self.internal_txn(&root, |op| apply_scheme(op, id, &after)).await?
+                    {
                         after = next;
                     }
                     return Ok(());
                 }
                 Next::Code(job) => {
-                    pass.bytes += self.carry_out(&job, chunks).await?;
+                    pass.bytes += self.encode(&job, chunks).await?;
                     pass.coded += 1;
                 }
             }
         }
     }
 
-    /// Looks what comes next of a file, once others have given up what stands against that.
-    async fn next_of(&self, id: InodeId, idle: Duration) -> Result<Next, MetaError> {
+    /// Determines the next step for a file, after resolving conflicting leases, tails and shares.
+    async fn next_step(&self, id: InodeId, idle: Duration) -> Result<Next, MetaError> {
         let (root, cluster) = (Cred::root(), self.layout());
         let _allocating = self.ids.pin();
         let new = [self.ids.for_data(self.kv.as_ref()).await?, self.ids.for_data(self.kv.as_ref()).await?];
-        let mut claim = self.presence.claim(ClientId(0));
+        let mut claim = self.recaller.claim(ClientId(0));
         loop {
-            match self.alone(&root, |op| begin(op, id, idle, &cluster, new)).await {
-                Err(MetaError::Tail(id)) => drop(self.alone_with(id, &mut claim).await?),
+            match self.internal_txn(&root, |op| begin(op, id, idle, &cluster, new)).await {
+                Err(MetaError::Tail(id)) => drop(self.take_exclusive(id, &mut claim).await?),
                 Err(MetaError::Shared(id, need)) => self.unshare(id, need, &mut claim).await?,
                 next => return next,
             }
         }
     }
 
-    /// Returns how many bytes were coded.
-    async fn carry_out(&self, job: &Job, chunks: &dyn ChunkRemover) -> Result<u64, MetaError> {
+    /// Returns the number of bytes encoded.
+    async fn encode(&self, job: &Job, chunks: &dyn ChunkRemover) -> Result<u64, MetaError> {
         let root = Cred::root();
         let (file, coded) = (&job.file, &job.coded);
         if let Err(error) = chunks.encode(&file.shares, &file.holes, &file.layout, job.data, coded).await {
             self.discard(job.data, coded).await?;
             return Err(MetaError::Unavailable(error));
         }
-        let has_some = self.alone(&root, |op| finish(op, job)).await?;
+        let is_used = self.internal_txn(&root, |op| finish(op, job)).await?;
         let begin = u64::from(coded.first()) * u64::from(coded.chunk_bytes());
-        Ok(if has_some { coded.length() - begin } else { 0 })
+        Ok(if is_used { coded.length() - begin } else { 0 })
     }
 
-    /// Some coded data, from a key on, which is then where the next ones begin. Empty: there are no more.
-    fn some_coded(&self, from: &mut Vec<u8>) -> Result<Vec<(DataId, Coded)>, MetaError> {
+    /// One page of placement records, starting at `from`, which advances to the next page. Empty at the end.
+    fn placements_page(&self, from: &mut Vec<u8>) -> Result<Vec<(DataId, Coded)>, MetaError> {
         let page = self.kv.begin().snapshot_range(from, &keys::all_coded().1, PAGE)?;
         if let Some((last, _)) = page.last() {
             *from = keys::after(last);
@@ -135,18 +137,19 @@ impl Meta {
     }
 
     async fn discard(&self, data: DataId, coded: &Coded) -> Result<(), MetaError> {
-        self.alone(&Cred::root(), |op| discard(op, data, coded)).await
+        self.internal_txn(&Cred::root(), |op| discard(op, data, coded)).await
     }
 
-    /// Forgets coded data that no file got, since the server ended while it wrote them. To be called before any are written.
+    /// Discards encoded data that no file refers to, because the server stopped during the encoding. Call
+    /// this before encoding anything.
     pub async fn drop_unfinished(&self) -> Result<(), MetaError> {
         let (mut next, _) = keys::all_coded();
         loop {
-            let some = self.some_coded(&mut next)?;
-            if some.is_empty() {
+            let page = self.placements_page(&mut next)?;
+            if page.is_empty() {
                 return Ok(());
             }
-            for (data, coded) in some {
+            for (data, coded) in page {
                 // Only a shortcut: the transaction checks again.
                 let (from, to) = keys::holders((data, CODED));
                 let has_file = !self.kv.begin().snapshot_range(&from, &to, 1)?.is_empty();
@@ -157,26 +160,27 @@ impl Meta {
         }
     }
 
-    /// Writes again what a chain lacks of coded data. Returns how many chunks that were.
+    /// Rebuilds the missing chunks of encoded data on a chain. Returns the number of chunks written.
     pub async fn refill(&self, chunks: &dyn ChunkRemover, chain: ChainId) -> Result<u64, MetaError> {
         let (mut written, (mut next, _)) = (0, keys::all_coded());
         loop {
-            let some = self.some_coded(&mut next)?;
-            if some.is_empty() {
+            let page = self.placements_page(&mut next)?;
+            if page.is_empty() {
                 return Ok(written);
             }
-            for (data, coded) in some.into_iter().filter(|(_, coded)| coded.chains().contains(&chain)) {
+            for (data, coded) in page.into_iter().filter(|(_, coded)| coded.chains().contains(&chain)) {
                 written += chunks.refill(data, &coded, chain).await.map_err(MetaError::Unavailable)?;
-                // The last file may have gone meanwhile, and its chunks before these were written.
-                let is_there = self.kv.begin().get(&keys::coded(data))?.is_some();
-                if !is_there {
+                // The last holder may have been deleted meanwhile, with its chunks removed before these were
+                // written.
+                let exists = self.kv.begin().get(&keys::coded(data))?.is_some();
+                if !exists {
                     self.discard(data, &coded).await?;
                 }
             }
         }
     }
 
-    /// Targets that have everything again, for the manager.
+    /// The rebuilt targets, to report to the manager.
     pub(crate) fn refilled(&self) -> Vec<u32> {
         lock(&self.refilled).iter().map(|target| target.0).collect()
     }
@@ -191,7 +195,7 @@ fn status(pass: &Pass) -> Status {
     Status { activity, done: 0, total: pass.failed + pass.waiting, detail }
 }
 
-/// Codes files, until `stop`.
+/// Encodes files until `stop`.
 pub(crate) async fn run(
     meta: Arc<Meta>,
     chunks: Arc<dyn ChunkRemover>,
@@ -200,8 +204,8 @@ pub(crate) async fn run(
     stop: CancellationToken,
 ) {
     let last = Arc::new(Mutex::new(status(&Pass::default())));
-    report.tell_of(Shown { name: "coding", throttle: "one file at a time".into() }, &last);
-    let mut is_tidy = false;
+    report.tell_of(StatusWorker { name: "coding", throttle: "one file at a time".into() }, &last);
+    let mut is_recovered = false;
     loop {
         let began = Instant::now();
         let work = async {
@@ -213,9 +217,9 @@ pub(crate) async fn run(
                 let failed = meta.kv.begin().snapshot_range(&from, &to, PAGE)?.len() as u64;
                 return Ok(Pass { failed, why: "the metadata backup is lagging".into(), ..Pass::default() });
             }
-            if !is_tidy {
+            if !is_recovered {
                 meta.drop_unfinished().await?;
-                is_tidy = true;
+                is_recovered = true;
             }
             meta.code_files(chunks.as_ref(), idle).await
         };
@@ -223,17 +227,17 @@ pub(crate) async fn run(
             done = work => done,
             () = stop.cancelled() => return,
         };
-        let mut pause = LOOKS;
+        let mut pause = INTERVAL;
         match done {
             Ok(pass) => {
                 if pass.coded > 0 {
                     tracing::info!(files = pass.coded, bytes = %ByteSize(pass.bytes), "erasure-coded");
                 } else {
-                    // To look at many files that wait takes a while.
+                    // Scanning many waiting files is slow, so limit the duty cycle.
                     pause = pause.max(10 * began.elapsed());
                 }
                 if pass.failed > 0 {
-                    pause = pause.max(AGAIN);
+                    pause = pause.max(RETRY_INTERVAL);
                 }
                 *lock(&last) = status(&pass);
             }
@@ -246,7 +250,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Has targets of coded data get what they lack, until `stop`.
+/// Rebuilds erasure-coded targets until `stop`.
 pub(crate) async fn refill(
     meta: Arc<Meta>,
     chunks: Arc<dyn ChunkRemover>,
@@ -255,7 +259,7 @@ pub(crate) async fn refill(
 ) {
     let idle = || Status::idle("no erasure-coded target needs a rebuild");
     let last = Arc::new(Mutex::new(idle()));
-    report.tell_of(Shown { name: "parity", throttle: "one target at a time".into() }, &last);
+    report.tell_of(StatusWorker { name: "parity", throttle: "one target at a time".into() }, &last);
     let mut previous = None;
     loop {
         let next = {
@@ -265,7 +269,7 @@ pub(crate) async fn refill(
                 previous,
             )
         };
-        let mut pause = LOOKS;
+        let mut pause = INTERVAL;
         if let Some((chain, target)) = next {
             let detail = format!("rebuilding the lost or damaged chunks of {chain}");
             previous = Some(chain);
@@ -284,7 +288,7 @@ pub(crate) async fn refill(
                     tracing::warn!(%chain, %error, "cannot rebuild lost chunks; retrying later");
                     let detail = format!("cannot rebuild the chunks of {chain}: {error}");
                     *lock(&last) = Status { activity: Activity::Blocked, done: 0, total: 1, detail };
-                    pause = AGAIN;
+                    pause = RETRY_INTERVAL;
                 }
             }
         } else {
@@ -305,9 +309,9 @@ fn next_in_turn(
     pending.min_by_key(|(chain, _)| (Some(*chain) <= previous, *chain))
 }
 
-/// Those that the manager has not heard of yet.
-pub(crate) fn forget_refilled(meta: &Meta, still: &[(ChainId, TargetId)]) {
-    lock(&meta.refilled).retain(|target| still.iter().any(|(_, lacks)| lacks == target));
+/// Keeps only the rebuilt targets that the manager still lists as incomplete.
+pub(crate) fn forget_refilled(meta: &Meta, incomplete: &[(ChainId, TargetId)]) {
+    lock(&meta.refilled).retain(|target| incomplete.iter().any(|(_, listed)| listed == target));
 }
 
 #[cfg(test)]

@@ -4,10 +4,10 @@
 use crate::caller::Caller;
 use crate::error::MetaError;
 use crate::limits::{MAX_REQUEST, MAX_SET_XATTR_REQUEST, check_number};
-use crate::ops::acl::List;
+use crate::ops::acl::AclKind;
+use crate::ops::dir_attr::DirAttr;
 use crate::ops::open::Written;
-use crate::ops::own::Own;
-use crate::ops::{attr, clone, create, hold, names, orphan, quota, readdir, rename, trash, xattr};
+use crate::ops::{attr, clone, create, delegation, names, orphan, quota, readdir, rename, trash, xattr};
 use firefly_proto::meta as wire;
 use firefly_proto::methods::meta as method;
 use firefly_types::InodeId;
@@ -127,9 +127,9 @@ pub(crate) enum Change {
     /// Sets or ends a quota.
     SetQuota(quota::Wanted),
     /// Brings a removed name back.
-    Restore(trash::Return),
+    Restore(trash::Restore),
     /// Removes kept names for good: these of this directory, or the oldest.
-    EmptyTrash(InodeId, Vec<trash::Removed>),
+    EmptyTrash(InodeId, Vec<trash::TrashKey>),
 }
 
 impl Change {
@@ -168,7 +168,8 @@ impl Change {
     /// Whether servers of the first release would not heed it.
     pub(crate) fn is_newer(&self) -> bool {
         let is_newer = |name: &[u8]| {
-            matches!(Own::named(name), Some(Own::Trash | Own::Coding)) || List::named(name).is_some()
+            matches!(DirAttr::named(name), Some(DirAttr::Trash | DirAttr::Coding))
+                || AclKind::named(name).is_some()
         };
         self.has_small() || matches!(self, Self::SetXattr { name, .. } if is_newer(name))
     }
@@ -298,7 +299,7 @@ pub(crate) fn look(number: u16, head: &[u8]) -> Result<Asked, MetaError> {
         }
         method::RESTORE => {
             let mut r: wire::RestoreRequest = decode(head)?;
-            change(r.caller.take(), Change::Restore(trash::Return::from_wire(r)?))
+            change(r.caller.take(), Change::Restore(trash::Restore::from_wire(r)?))
         }
         method::EMPTY_TRASH => {
             let mut r: wire::EmptyTrashRequest = decode(head)?;
@@ -352,7 +353,7 @@ pub(crate) fn look(number: u16, head: &[u8]) -> Result<Asked, MetaError> {
         }
         method::REMOVE_NAMES => {
             let mut r: wire::RemoveNamesRequest = decode(head)?;
-            hold::check(&r)?;
+            delegation::check(&r)?;
             change(r.caller.take(), Change::RemoveNames(r))
         }
         method::ADOPT => {

@@ -6,7 +6,7 @@ use crate::op::PAGE;
 use crate::ops::inherit::{Cursor, push_down};
 use crate::perm::Cred;
 use crate::schema::keys;
-use crate::shown::Shown;
+use crate::status_worker::StatusWorker;
 use firefly_control::{Activity, Report, Status};
 use firefly_types::lock;
 use std::sync::{Arc, Mutex};
@@ -30,7 +30,7 @@ impl Meta {
 
     async fn push_directory_down(&self, key: &[u8]) -> Result<(), MetaError> {
         let (dir, root, mut cursor) = (keys::inode_number(key)?, Cred::root(), Cursor::default());
-        while let Some(next) = self.alone(&root, |op| push_down(op, dir, &cursor)).await? {
+        while let Some(next) = self.internal_txn(&root, |op| push_down(op, dir, &cursor)).await? {
             cursor = next;
             tokio::task::yield_now().await;
         }
@@ -42,8 +42,10 @@ impl Meta {
 pub(crate) async fn run(meta: Arc<Meta>, report: Arc<Report>, stop: CancellationToken) {
     let idle = || Status::idle("no moved directory has settings left to inherit");
     let status = Arc::new(Mutex::new(idle()));
-    report
-        .tell_of(Shown { name: "inheritance", throttle: format!("{PAGE} entries per transaction") }, &status);
+    report.tell_of(
+        StatusWorker { name: "inheritance", throttle: format!("{PAGE} entries per transaction") },
+        &status,
+    );
     let work = async {
         let mut done = 0;
         loop {

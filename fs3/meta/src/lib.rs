@@ -23,21 +23,22 @@
 //! Creating names in one directory does not conflict: the directory's times are written blindly
 //! beside its inode, its link count is a record of its own, and the totals are counted per lane.
 
-mod alone;
 mod caller;
 mod census;
 mod clients;
 pub mod clock;
 mod coding;
-mod counting;
 mod door;
 mod error;
+mod exclusive;
 pub mod garbage;
 mod gate;
-mod holds;
 mod ids;
 mod inheritance;
+mod inline;
+mod internal_txn;
 pub mod layout;
+mod lease_holders;
 mod ledger;
 pub mod limits;
 pub mod locks;
@@ -47,19 +48,18 @@ mod op;
 mod ops;
 mod orphans;
 mod perm;
-mod presence;
-mod present;
+mod quota_scan;
 mod quotas;
 mod readers;
+mod recalls;
 mod reservations;
 mod retention;
 pub mod schema;
 mod serve;
 mod service;
 mod shares;
-mod shown;
-mod small;
 mod space;
+mod status_worker;
 mod trash;
 mod trees;
 

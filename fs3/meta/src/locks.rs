@@ -1,12 +1,13 @@
-//! File locks: the table of [`fs3_core::locks`] as calls. It lies in memory; a request that waits is a call that is
-//! held for a while and then repeated, so nothing hangs on a connection.
+//! The lock service: RPC access to the in-memory table of [`fs3_core::locks`]. A blocked request is a long
+//! poll that the client repeats, so no state depends on a connection.
 //!
-//! Of a client that is silent for [`LAPSE`] the locks are given on. Clients stop using theirs before that, since they
-//! count from the sending of a request that was answered.
+//! The locks of a client that is unresponsive for [`LAPSE`] are released. The client stops using them
+//! earlier, because it measures from the time at which it sent its last answered request.
 //!
-//! After a restart, clients have [`RECOVERY`] to claim what they had. Two things must outlast a restart for that, and
-//! stand in the store: since when locks have been given on (who has not claimed its own from the last server has none),
-//! and whose were taken away since. While no client uses locks nothing is stored, and no restart costs anybody time.
+//! After a restart, clients have [`RECOVERY`] to reclaim their locks. Two facts are stored for this: the time
+//! since which locks have been granted (a client that did not reclaim from the previous server has none), and
+//! the clients whose locks were revoked since then. While no client uses locks, nothing is stored and a
+//! restart causes no delay.
 
 use crate::caller::Caller;
 use crate::clock::Clock;
@@ -28,28 +29,30 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// A client that is silent for so long is given up, and its locks with it.
+/// A client that is unresponsive for this long loses its lock session and its locks.
 pub const LAPSE: Duration = Duration::from_secs(4);
-/// For so long after a start clients may claim what they had. They notice a restart within a second or two.
+/// Grace period after a start, in which clients can reclaim their locks. They notice a restart within a
+/// second or two.
 pub const RECOVERY: Duration = Duration::from_secs(5);
-/// Who has stood behind others for so long takes a lock that is free: its owner may be what the others' turn depends on.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Longest time for which a call is held, whatever the client asks for.
-const MOST_HELD: Duration = Duration::from_secs(30);
-/// Time between two looks for silent clients.
-const LOOK: Duration = Duration::from_millis(500);
+/// A request that has queued for this long may bypass the queue if the lock is free, because the requests
+/// ahead of it may depend on its owner.
+const QUEUE_BYPASS_DELAY: Duration = Duration::from_secs(5);
+/// Upper limit for a long poll, whatever the client requests.
+const MAX_POLL_TIME: Duration = Duration::from_secs(30);
+/// Interval between checks for unresponsive clients.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A request that waits.
+/// A blocked request.
 struct Waiting {
-    /// Cancelled when the request does not wait any more.
-    over: CancellationToken,
+    /// Cancelled when the request is no longer blocked.
+    unblocked: CancellationToken,
     since: Nanos,
 }
 
 struct State {
     desk: Desk,
     waiting: HashMap<(ClientId, u32), Waiting>,
-    heard: HashMap<ClientId, Nanos>,
+    last_seen: HashMap<ClientId, Nanos>,
 }
 
 /// The locks of a running server.
@@ -57,11 +60,11 @@ pub(crate) struct Locks {
     kv: Arc<dyn Kv>,
     clock: Arc<dyn Clock>,
     state: Mutex<State>,
-    /// A number that grows from one start to the next.
+    /// A number that increases with each start.
     opened: u64,
-    /// Clients may claim what they had until then.
-    recovers_until: Nanos,
-    /// Held while what the store says about locks changes: whether it says that there are any.
+    /// End of the grace period.
+    grace_until: Nanos,
+    /// Whether the store records that locks may exist. Held while the stored lock records change.
     stored: tokio::sync::Mutex<bool>,
 }
 
@@ -77,42 +80,42 @@ fn decode<M: Message + Default>(head: &[u8]) -> Result<M, MetaError> {
 }
 
 impl State {
-    /// Lets the calls go on whose requests do not wait any more.
-    fn ring(&mut self) {
-        for asked in self.desk.news() {
-            self.stop_waiting(asked);
+    /// Wakes the calls whose requests are no longer blocked.
+    fn wake_waiters(&mut self) {
+        for request in self.desk.news() {
+            self.stop_waiting(request);
         }
     }
 
-    fn stop_waiting(&mut self, asked: (ClientId, u32)) {
-        if let Some(waiting) = self.waiting.remove(&asked) {
-            waiting.over.cancel();
+    fn stop_waiting(&mut self, request: (ClientId, u32)) {
+        if let Some(waiting) = self.waiting.remove(&request) {
+            waiting.unblocked.cancel();
         }
     }
 
-    fn give_up(&mut self, client: ClientId) {
+    fn end_session(&mut self, client: ClientId) {
         self.desk.gone(client);
-        self.heard.remove(&client);
+        self.last_seen.remove(&client);
         let lost: Vec<_> = self.waiting.keys().filter(|(of, _)| *of == client).copied().collect();
-        for asked in lost {
-            self.stop_waiting(asked);
+        for request in lost {
+            self.stop_waiting(request);
         }
-        self.ring();
+        self.wake_waiters();
     }
 }
 
 impl Locks {
     pub(crate) fn open(kv: Arc<dyn Kv>, clock: Arc<dyn Clock>) -> Result<Self, MetaError> {
-        // Who has no locks is not waited for.
+        // No grace period is needed if no client had locks.
         let recovers = number(kv.begin().get(&keys::locks_since())?)?.is_some();
         let (opened, now) = (clock.tick(), clock.monotonic());
         let desk = Desk::new(opened, recovers);
-        let state = Mutex::new(State { desk, waiting: HashMap::new(), heard: HashMap::new() });
+        let state = Mutex::new(State { desk, waiting: HashMap::new(), last_seen: HashMap::new() });
         let stored = tokio::sync::Mutex::new(recovers);
-        Ok(Self { kv, clock, state, opened, recovers_until: now.after(RECOVERY), stored })
+        Ok(Self { kv, clock, state, opened, grace_until: now.after(RECOVERY), stored })
     }
 
-    /// Whether a method is one of these.
+    /// Whether a method belongs to the lock service.
     pub(crate) fn serves(number: u16) -> bool {
         (method::JOIN..=method::LEAVE).contains(&number)
     }
@@ -121,7 +124,7 @@ impl Locks {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Carries out one request.
+    /// Handles one request.
     pub(crate) async fn handle(&self, number: u16, head: &[u8]) -> Result<Vec<u8>, MetaError> {
         if head.len() > MAX_REQUEST {
             let (got, most) = (head.len() as u64, MAX_REQUEST as u64);
@@ -139,7 +142,7 @@ impl Locks {
                     r.locks.iter().map(|lock| want(client, lock)).collect::<Result<_, _>>()?;
                 let mut state = self.state();
                 let kept = state.desk.claim(client, r.tenure, &locks) == Ok(true);
-                state.ring();
+                state.wake_waiters();
                 wire::LockClaimReply { kept }.encode_to_vec()
             }
             method::RENEW => {
@@ -168,13 +171,14 @@ impl Locks {
         })
     }
 
-    /// Looks at who asks. A client that is refused is not heard of, so that its locks end.
+    /// Validates the caller. A rejected request does not count as a sign of life, so that client's locks
+    /// expire.
     fn admit(&self, caller: Option<wire::Caller>) -> Result<Caller, MetaError> {
         let caller = Caller::from_wire(caller)?;
         gate::pass(&mut self.kv.begin(), &caller, false)?;
         let now = self.clock.monotonic();
-        if let Some(heard) = self.state().heard.get_mut(&caller.client) {
-            *heard = now;
+        if let Some(last_seen) = self.state().last_seen.get_mut(&caller.client) {
+            *last_seen = now;
         }
         Ok(caller)
     }
@@ -188,7 +192,8 @@ impl Locks {
         self.recover().await?;
         let mut stored = self.stored.lock().await;
         if !*stored {
-            // Before the first lock. Who had some earlier has lost them, and that is written nowhere any more.
+            // This precedes the first lock. It invalidates earlier lock sessions, whose revocations are no
+            // longer stored.
             let since = self.clock.tick().to_be_bytes();
             self.store(|tx| tx.put(&keys::locks_since(), &since)).await?;
             *stored = true;
@@ -200,10 +205,10 @@ impl Locks {
         };
         let mut state = self.state();
         let joined = state.desk.join(client, number, before, self.clock.tick(), survives);
-        state.ring();
+        state.wake_waiters();
         let joined = joined
             .map_err(|_| MetaError::Invalid("this client has already opened a newer lock session".into()))?;
-        state.heard.insert(client, self.clock.monotonic());
+        state.last_seen.insert(client, self.clock.monotonic());
         let lapse_ms = LAPSE.as_millis() as u32;
         Ok(wire::LockJoinReply { tenure: joined.tenure, keeps: joined.keeps, lapse_ms })
     }
@@ -218,31 +223,31 @@ impl Locks {
             }
             _ => Ask::Lock { want: want(client, lock)?, waits: r.waits },
         };
-        let held = Held::new(r.hold_ms);
+        let deadline = PollDeadline::new(r.hold_ms);
         loop {
             self.recover().await?;
-            let over = {
+            let unblocked = {
                 let mut state = self.state();
                 let answer = if r.cancel {
                     state.desk.cancel(client, r.tenure, lane)
                 } else {
                     state.desk.ask(client, r.tenure, lane, ask)
                 };
-                state.ring();
+                state.wake_waiters();
                 match answer {
                     Ok(Answer::Waits) => {
                         let now = self.clock.monotonic();
-                        let over = CancellationToken::new();
+                        let unblocked = CancellationToken::new();
                         let waiting = state
                             .waiting
                             .entry((client, lane.channel))
-                            .or_insert(Waiting { over, since: now });
-                        let over = waiting.over.clone();
-                        if now.since(waiting.since) >= PATIENCE {
+                            .or_insert(Waiting { unblocked, since: now });
+                        let unblocked = waiting.unblocked.clone();
+                        if now.since(waiting.since) >= QUEUE_BYPASS_DELAY {
                             state.desk.hurry(client, lane);
-                            state.ring();
+                            state.wake_waiters();
                         }
-                        Some(over)
+                        Some(unblocked)
                     }
                     Err(Refused::Recovering) => None,
                     Err(Refused::Stranger) => return Ok(wire::LockAnswer::Stranger),
@@ -263,7 +268,7 @@ impl Locks {
                     }
                 }
             };
-            if !held.wait(over).await {
+            if !deadline.wait(unblocked).await {
                 return Ok(wire::LockAnswer::Waits);
             }
         }
@@ -276,7 +281,7 @@ impl Locks {
     ) -> Result<wire::LockFindReply, MetaError> {
         let lock =
             r.lock.as_ref().ok_or_else(|| MetaError::Invalid("the request contains no lock".into()))?;
-        let (want, held) = (want(client, lock)?, Held::new(r.hold_ms));
+        let (want, deadline) = (want(client, lock)?, PollDeadline::new(r.hold_ms));
         let answer =
             |answer: wire::LockAnswer| wire::LockFindReply { answer: answer.into(), ..Default::default() };
         loop {
@@ -286,10 +291,10 @@ impl Locks {
                 Ok(None) => return Ok(answer(wire::LockAnswer::Done)),
                 Ok(Some(found)) => {
                     let client_id = found.owner.client.0;
-                    let lock = Some(shown(want.file, &found));
+                    let lock = Some(to_wire(want.file, &found));
                     return Ok(wire::LockFindReply { lock, client_id, ..answer(wire::LockAnswer::Done) });
                 }
-                Err(Refused::Recovering) if held.wait(None).await => {}
+                Err(Refused::Recovering) if deadline.wait(None).await => {}
                 Err(Refused::Recovering) => return Ok(answer(wire::LockAnswer::Waits)),
                 Err(_) => return Ok(answer(wire::LockAnswer::Stranger)),
             }
@@ -300,14 +305,14 @@ impl Locks {
         {
             let mut state = self.state();
             if state.desk.tenure(client) == Some(tenure) {
-                state.give_up(client);
+                state.end_session(client);
             }
         }
         self.forget_if_unused().await
     }
 
-    /// A client does not answer: what it had goes to others.
-    async fn client_lapsed(&self, client: ClientId) -> Result<(), MetaError> {
+    /// Releases the locks of an unresponsive client.
+    async fn expire_client(&self, client: ClientId) -> Result<(), MetaError> {
         let (tenure, locks) = {
             let state = self.state();
             let Some(tenure) = state.desk.tenure(client) else { return Ok(()) };
@@ -315,29 +320,30 @@ impl Locks {
         };
         if locks > 0 {
             tracing::warn!(%client, locks, "a client is not responding: releasing its file locks");
-            // First, so that no later server lets it claim them.
+            // Stored first, so that no later server lets the client reclaim them.
             self.store(|tx| tx.put(&keys::locks_revoked(client), &tenure.to_be_bytes())).await?;
         }
         {
             let mut state = self.state();
             if state.desk.tenure(client) == Some(tenure) {
-                state.give_up(client);
+                state.end_session(client);
             }
         }
         self.forget_if_unused().await
     }
 
-    /// Without clients that use locks, a restart has nothing to wait for.
+    /// Deletes the stored records if no client uses locks, so that a restart needs no grace period.
     async fn forget_if_unused(&self) -> Result<(), MetaError> {
         let mut stored = self.stored.lock().await;
         let is_used = {
             let state = self.state();
-            !state.heard.is_empty() || state.desk.is_recovering()
+            !state.last_seen.is_empty() || state.desk.is_recovering()
         };
         if *stored && !is_used {
             let (from, to) = keys::locks();
             loop {
-                // The first page says that there may be locks: without that, the rest means nothing.
+                // The first page holds the marker that locks may exist. Without it, the other records are
+                // ignored.
                 let page = self.kv.begin().range(&from, &to, crate::op::PAGE)?;
                 if page.is_empty() {
                     break;
@@ -349,15 +355,15 @@ impl Locks {
         Ok(())
     }
 
-    /// Ends the time for claims when it is over.
+    /// Ends the grace period if it has expired.
     async fn recover(&self) -> Result<(), MetaError> {
-        let is_over = || self.clock.monotonic() >= self.recovers_until;
+        let is_over = || self.clock.monotonic() >= self.grace_until;
         if !self.state().desk.is_recovering() || !is_over() {
             return Ok(());
         }
-        let _alone = self.stored.lock().await;
+        let _guard = self.stored.lock().await;
         if self.state().desk.is_recovering() {
-            // From now on others get what was not claimed.
+            // From now on, locks that were not reclaimed can be granted to others.
             let since = self.opened.to_be_bytes();
             self.store(|tx| tx.put(&keys::locks_since(), &since)).await?;
             self.state().desk.recovered();
@@ -373,25 +379,25 @@ impl Locks {
         .await
     }
 
-    async fn give_up_silent(&self, stop: CancellationToken) {
-        let mut looked = self.clock.monotonic();
+    async fn expire_clients(&self, stop: CancellationToken) {
+        let mut last_check = self.clock.monotonic();
         loop {
             tokio::select! {
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
                 () = stop.cancelled() => return,
             }
             let now = self.clock.monotonic();
-            // While this server stood still it heard nobody: that is no client's silence.
-            let stood_still = now.since(looked).saturating_sub(2 * LOOK);
-            looked = now;
-            let silent: Vec<ClientId> = {
+            // A stall of this server must not count against its clients.
+            let stalled = now.since(last_check).saturating_sub(2 * CHECK_INTERVAL);
+            last_check = now;
+            let expired: Vec<ClientId> = {
                 let mut state = self.state();
-                state.heard.values_mut().for_each(|heard| *heard = heard.after(stood_still));
-                let silent = state.heard.iter().filter(|(_, heard)| now.since(**heard) >= LAPSE);
-                silent.map(|(client, _)| *client).collect()
+                state.last_seen.values_mut().for_each(|last_seen| *last_seen = last_seen.after(stalled));
+                let expired = state.last_seen.iter().filter(|(_, last_seen)| now.since(**last_seen) >= LAPSE);
+                expired.map(|(client, _)| *client).collect()
             };
-            for client in silent {
-                if let Err(error) = self.client_lapsed(client).await {
+            for client in expired {
+                if let Err(error) = self.expire_client(client).await {
                     tracing::error!(%error, %client, "cannot release the locks of an unresponsive client");
                 }
             }
@@ -400,35 +406,35 @@ impl Locks {
 }
 
 impl Meta {
-    /// Gives the locks of clients that are silent to others, until `stop`.
+    /// Releases the locks of unresponsive clients, until `stop`.
     pub async fn give_up_silent_locks(&self, stop: CancellationToken) {
-        self.locks.give_up_silent(stop).await;
+        self.locks.expire_clients(stop).await;
     }
 
-    /// A client does not answer: gives its file locks on.
-    pub async fn give_up_locks(&self, client: ClientId) -> Result<(), MetaError> {
-        self.locks.client_lapsed(client).await
+    /// Releases the file locks of an unresponsive client.
+    pub async fn expire_locks(&self, client: ClientId) -> Result<(), MetaError> {
+        self.locks.expire_client(client).await
     }
 }
 
-/// For how long a call may still be held.
-struct Held(tokio::time::Instant);
+/// The deadline of a long poll.
+struct PollDeadline(tokio::time::Instant);
 
-impl Held {
+impl PollDeadline {
     fn new(hold_ms: u32) -> Self {
-        Self(tokio::time::Instant::now() + Duration::from_millis(hold_ms.into()).min(MOST_HELD))
+        Self(tokio::time::Instant::now() + Duration::from_millis(hold_ms.into()).min(MAX_POLL_TIME))
     }
 
-    /// Waits until it is worth looking again; false: the call is to be answered now.
-    async fn wait(&self, over: Option<CancellationToken>) -> bool {
-        let look_again = async {
-            match over {
-                Some(over) => over.cancelled().await,
-                // Clients still claim what they had.
+    /// Waits until the request should be checked again. Returns false if the deadline has passed.
+    async fn wait(&self, unblocked: Option<CancellationToken>) -> bool {
+        let wakeup = async {
+            match unblocked {
+                Some(unblocked) => unblocked.cancelled().await,
+                // The grace period is still running.
                 None => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         };
-        tokio::time::timeout_at(self.0, look_again).await.is_ok()
+        tokio::time::timeout_at(self.0, wakeup).await.is_ok()
     }
 }
 
@@ -459,7 +465,7 @@ fn want(client: ClientId, lock: &wire::FileLock) -> Result<Want, MetaError> {
     Ok(Want { file: file(lock), owner: owner(client, lock), pid: lock.pid, range: range(lock)?, mode })
 }
 
-fn shown(file: File, found: &Found) -> wire::FileLock {
+fn to_wire(file: File, found: &Found) -> wire::FileLock {
     wire::FileLock {
         inode_id: file.inode.0,
         whole: file.family == Family::Whole,

@@ -7,27 +7,27 @@ use crate::clients::LastSeen;
 use crate::clock::{Clock, stamp};
 use crate::door::{self, Change, Question};
 use crate::error::MetaError;
+use crate::exclusive::Holds;
 use crate::garbage::ChunkRemover;
 use crate::gate;
-use crate::holds::Holds;
 use crate::ids::Ids;
+use crate::inline::InlineLimit;
 use crate::layout::ClusterLayout;
+use crate::lease_holders::LeaseHolders;
 use crate::locks::Locks;
 use crate::op::{ANSWERS, Fresh, Op, ROOT};
 use crate::ops::inventory;
 use crate::ops::tree::{self, Survey};
 use crate::ops::{
-    attr, clone, create, hold, link, names, open, orphan, quota, readdir, rename, sharing, small, statfs,
-    trash, xattr,
+    attr, clone, create, delegation, inline, link, names, open, orphan, quota, readdir, rename, sharing,
+    statfs, trash, xattr,
 };
 use crate::perm::Cred;
-use crate::presence::{Claim, Presence, Standing};
-use crate::present::Present;
 use crate::quotas::{Proposal, Quotas, Taken};
 use crate::readers::{Leaving, Readers};
+use crate::recalls::{Claim, Liveness, Recaller};
 use crate::retention::Retention;
 use crate::schema::{InodeRecord, Kind, LaneReply, QuotaRecord, Tally, Usage, keys};
-use crate::small::Most;
 use crate::space::DiskSpace;
 use firefly_proto::meta as wire;
 use firefly_proto::methods::meta as method;
@@ -64,15 +64,15 @@ pub struct Meta {
     pub(crate) condemned: Notify,
     pub(crate) seen: LastSeen,
     pub(crate) readers: Arc<Readers>,
-    pub(crate) presence: Arc<Presence>,
-    pub(crate) present: Present,
+    pub(crate) recaller: Arc<Recaller>,
+    pub(crate) lease_holders: LeaseHolders,
     pub(crate) holds: Holds,
     /// Cuts files on storage; there is none in tests without storage.
-    pub(crate) cutter: OnceLock<Arc<dyn ChunkRemover>>,
+    pub(crate) chunk_store: OnceLock<Arc<dyn ChunkRemover>>,
     pub(crate) locks: Locks,
     pub(crate) quotas: Quotas,
     pub(crate) space: DiskSpace,
-    pub(crate) most_small: Most,
+    pub(crate) inline_limit: InlineLimit,
     /// Targets of coded data that have everything again, until the manager knows.
     pub(crate) refilled: Mutex<BTreeSet<TargetId>>,
     /// What the cluster's members may store and say ([`fs3_core::format`]); 0: the manager has not said so yet.
@@ -117,7 +117,7 @@ impl Meta {
                 return Ok(false);
             }
             let mut leaving = Readers::new(now, true).leaving(now);
-            let mut claim = Presence::new(clock.clone(), true, HashSet::new()).claim(ClientId(0));
+            let mut claim = Recaller::new(clock.clone(), true, HashSet::new()).claim(ClientId(0));
             let quotas = Quotas::default();
             let mut op = running(tx, (&cred, &quotas), (ClientId(0), 0), tick, &mut leaving, &mut claim);
             let mut inode = op.new_inode(ROOT, Kind::Directory, root.uid, root.gid, root.mode);
@@ -129,8 +129,8 @@ impl Meta {
         })
         .await?;
         let (seen, readers) = (LastSeen::new(now), Readers::new(now, is_new));
-        let present = Present::load(kv.as_ref())?;
-        let presence = Presence::new(clock.clone(), is_new, present.known());
+        let lease_holders = LeaseHolders::load(kv.as_ref())?;
+        let recaller = Recaller::new(clock.clone(), is_new, lease_holders.known());
         let locks = Locks::open(kv.clone(), clock.clone())?;
         let quotas = Quotas::load(kv.as_ref())?;
         let ids = Ids::open(kv.as_ref(), tick)?;
@@ -143,14 +143,14 @@ impl Meta {
             condemned: Notify::new(),
             seen,
             readers,
-            presence,
-            present,
+            recaller,
+            lease_holders,
             holds: Holds::default(),
-            cutter: OnceLock::new(),
+            chunk_store: OnceLock::new(),
             locks,
             quotas,
             space: DiskSpace::default(),
-            most_small: Most::default(),
+            inline_limit: InlineLimit::default(),
             refilled: Mutex::default(),
             format: watch::Sender::new(format::NEWEST),
             dedupe: AtomicBool::new(true),
@@ -266,19 +266,19 @@ impl Meta {
                 self.settle_data(caller, *inode, *read_only).await?;
             }
             Question::StatFs { .. } | Question::ListQuotas => self.discount_unlinked().await?,
-            Question::Room { inode, length } => self.prepare_room(caller, *inode, *length).await?,
+            Question::Room { inode, length } => self.prepare_max_length(caller, *inode, *length).await?,
             _ => {}
         }
-        let has_others = self.presence.has_others(caller.client);
+        let has_others = self.recaller.has_others(caller.client);
         let mut looked = Writers::new();
         loop {
             let (reply, mut writers) = match self.answer(caller, question, has_others) {
                 Err(MetaError::Small(id)) => {
-                    self.to_chains(id, &mut self.presence.claim(caller.client)).await?;
+                    self.to_chains(id, &mut self.recaller.claim(caller.client)).await?;
                     continue;
                 }
                 Err(MetaError::Shared(id, need)) => {
-                    self.unshare(id, need, &mut self.presence.claim(caller.client)).await?;
+                    self.unshare(id, need, &mut self.recaller.claim(caller.client)).await?;
                     continue;
                 }
                 answer => answer?,
@@ -290,7 +290,7 @@ impl Meta {
                 // A writer may have fallen silent while it was waited for.
                 match question {
                     Question::GetAttr { inode, settled: true, read_only: false, .. }
-                        if self.was_left(*inode, caller.client)? =>
+                        if self.has_dead_writer(*inode, caller.client)? =>
                     {
                         self.settle_data(caller, *inode, false).await?;
                         continue;
@@ -298,7 +298,7 @@ impl Meta {
                     _ => return reply,
                 }
             }
-            if !self.presence.look(&writers).await {
+            if !self.recaller.flush_writers(&writers).await {
                 let why = "another node is still flushing its writes to this file: try again";
                 return Err(MetaError::Unavailable(why.into()));
             }
@@ -314,12 +314,12 @@ impl Meta {
         question: &Question,
         has_others: bool,
     ) -> Result<(Result<Vec<u8>, MetaError>, Writers), MetaError> {
-        let since = self.presence.mark();
+        let since = self.recaller.mark();
         let mut tx = self.kv.begin();
         gate::pass(&mut tx, caller, false)?;
         let now = self.clock.monotonic();
         self.seen.note(caller.client, now);
-        let (mut leaving, mut claim) = (self.readers.leaving(now), self.presence.claim(caller.client));
+        let (mut leaving, mut claim) = (self.readers.leaving(now), self.recaller.claim(caller.client));
         let asker = (caller.client, caller.epoch);
         let mut op = running(&mut tx, (&caller.cred, &self.quotas), asker, 0, &mut leaving, &mut claim);
         let op = &mut op;
@@ -341,7 +341,7 @@ impl Meta {
             let others = if has_others { self.other_writers(op, id, inode.kind())? } else { Vec::new() };
             let may_read = caller.knows_shares || inode.shares.is_empty();
             if others.is_empty() && holders.is_empty() && caller.answers && may_read {
-                inode.lease_ms = self.presence.grant(caller.client, id, since);
+                inode.lease_ms = self.recaller.grant(caller.client, id, since);
             }
             inode.shared = !others.is_empty() && inode.kind() == wire::InodeKind::File;
             writers.extend(others.into_iter().map(|client| (client, unwritten(inode))));
@@ -364,7 +364,7 @@ impl Meta {
             Question::GetAttr { inode, settled, with_small, on_chains, need, .. } => {
                 let record = op.inode(*inode)?;
                 if *on_chains {
-                    small::need_none(&record)?;
+                    inline::need_none(&record)?;
                 }
                 if *settled {
                     sharing::need_known(op, &record)?;
@@ -375,7 +375,7 @@ impl Meta {
                 let mut inode = op.show(&record);
                 tell(op, &mut inode)?;
                 if *with_small {
-                    inode.small = small::get(op, &record)?.map(wire::Small::from);
+                    inode.small = inline::get(op, &record)?.map(wire::Small::from);
                 }
                 wire::InodeReply { inode: Some(inode) }.encode_to_vec()
             }
@@ -398,7 +398,7 @@ impl Meta {
             Question::StatFs { inode } => statfs::statfs(op, *inode)?.encode_to_vec(),
             Question::ListQuotas => quota::list(op)?.encode_to_vec(),
             Question::Room { inode, length } => {
-                wire::RoomReply { length: quota::room(op, *inode, *length)? }.encode_to_vec()
+                wire::RoomReply { length: quota::max_length(op, *inode, *length)? }.encode_to_vec()
             }
             Question::ListPending { after } => {
                 orphan::list_pending(op, after, self.ids.data_horizon())?.encode_to_vec()
@@ -440,7 +440,7 @@ impl Meta {
             .into_iter()
             .filter(|(_, session)| session.write && session.client != op.client)
             .map(|(_, session)| session.client)
-            .filter(|client| self.presence.standing(*client) != Standing::Gone)
+            .filter(|client| self.recaller.liveness(*client) != Liveness::Dead)
             .collect();
         others.sort_unstable();
         others.dedup();
@@ -449,7 +449,7 @@ impl Meta {
 
     fn hear(&self, caller: &Caller) {
         if !caller.answers {
-            self.presence.heard(caller.client);
+            self.recaller.note_legacy(caller.client);
         }
     }
 
@@ -459,7 +459,7 @@ impl Meta {
         // Before its record is written, whatever becomes of this call.
         self.seen.note(caller.client, self.clock.monotonic());
         if caller.answers {
-            self.presence.settled().await;
+            self.recaller.settled().await;
         }
         let mut adoption = match change {
             Change::Adopt(wanted) => {
@@ -496,11 +496,11 @@ impl Meta {
         };
         let mut made_garbage = false;
         let mut leaving = self.readers.leaving(self.clock.monotonic());
-        let mut claim = self.presence.claim(caller.client);
+        let mut claim = self.recaller.claim(caller.client);
         let (mut told, mut is_shared, mut has_condemned) = (None, false, false);
         let mut told_small = None;
         let takes_small = change.has_small() && self.small_bytes() > 0;
-        let has_others = self.presence.has_others(caller.client);
+        let has_others = self.recaller.has_others(caller.client);
         let survey = match change {
             Change::RemoveTree { parent, name } => self.survey(&caller.cred, *parent, name).await,
             _ => Ok(Survey::default()),
@@ -558,7 +558,7 @@ impl Meta {
             match outcome {
                 Err(MetaError::Recalling) => self.settle(&mut claim).await?,
                 // Who left it may only be known to the transaction that met it.
-                Err(MetaError::Tail(id)) => drop(self.alone_with(id, &mut claim).await?),
+                Err(MetaError::Tail(id)) => drop(self.take_exclusive(id, &mut claim).await?),
                 Err(MetaError::Small(id)) => drop(self.to_chains(id, &mut claim).await?),
                 Err(MetaError::Shared(id, need)) => self.unshare(id, need, &mut claim).await?,
                 Err(MetaError::Quota(_)) if reclaimed.is_none() => {
@@ -599,7 +599,7 @@ impl Meta {
                 if let (Some(proposal), Some((number, record))) = (proposal, quota_set) {
                     proposal.accept(number, record);
                     // Reservations were granted under the old limits. A client that answers late still gets the recall.
-                    self.presence.recall_quotas(wire::QuotaRecall::default()).await;
+                    self.recaller.recall_quotas(wire::QuotaRecall::default()).await;
                 }
                 let lease_ms = claim.committed(told.filter(|_| caller.answers && !is_shared));
                 if lease_ms > 0 || told_small.is_some() {
@@ -738,8 +738,8 @@ fn run(
             let survey = survey.as_ref().map_err(Clone::clone)?;
             plain(wire::RemoveTreeReply { removed: tree::detach(op, *parent, name, survey)? })
         }
-        Change::HoldNames { inode } => plain(hold::open(op, *inode, fresh.session, layout)?),
-        Change::RemoveNames(request) => plain(hold::remove(op, request)?),
+        Change::HoldNames { inode } => plain(delegation::open(op, *inode, fresh.session, layout)?),
+        Change::RemoveNames(request) => plain(delegation::remove(op, request)?),
         Change::Restore(wanted) => plain(wire::RestoreReply { done: trash::restore(op, wanted)? }),
         Change::EmptyTrash(dir, names) => {
             let removed = if dir.0 == 0 {

@@ -6,9 +6,9 @@ use crate::error::MetaError;
 use crate::ids::restore_boundary;
 use crate::ops::{acl, coding, reclaim, restored, sharing};
 use crate::perm::Cred;
-use crate::presence::{Claim, Standing};
 use crate::quotas::Quotas;
 use crate::readers::{BRIEF_READERS, Leaving, brief_session};
+use crate::recalls::{Claim, Liveness};
 use crate::schema::{
     DentryRecord, DirTimes, FileLayout, InodeRecord, Kind, Limited, Lists, SessionRecord, Stamp, Tally, keys,
 };
@@ -79,7 +79,7 @@ impl Op<'_> {
     pub(crate) fn stored(&mut self, id: InodeId) -> Result<InodeRecord, MetaError> {
         match self.tx.get(&keys::inode(id))? {
             Some(bytes) => {
-                let mut inode = acl::with_list(self.tx, InodeRecord::decode(id, &bytes)?)?;
+                let mut inode = acl::with_acl(self.tx, InodeRecord::decode(id, &bytes)?)?;
                 inode.codings = coding::codings(self.tx, &inode.shares)?;
                 let floor = self.version_floor()?;
                 if inode.kind != Kind::Directory {
@@ -263,9 +263,9 @@ impl Op<'_> {
                 continue;
             }
             // Who asks is there, and knows what it has missed once it polls again.
-            if self.claim.stop(session.client, inode.id) == Standing::Gone && !is_own {
+            if self.claim.stop(session.client, inode.id) == Liveness::Dead && !is_own {
                 // Its session stays: should it come back, it has the file open as before.
-                gone |= self.claim.pass_over(session.client, inode.id);
+                gone |= self.claim.fence(session.client, inode.id);
             }
         }
         if gone {
@@ -281,7 +281,7 @@ impl Op<'_> {
     /// first, and answers for no more.
     pub(crate) fn settle_names(&mut self, dir: InodeId) -> Result<(), MetaError> {
         for (key, session) in self.sessions(dir)? {
-            if session.client != self.client && self.claim.stop(session.client, dir) == Standing::Gone {
+            if session.client != self.client && self.claim.stop(session.client, dir) == Liveness::Dead {
                 // What it has answered for and not done is void.
                 self.tx.delete(&keys::client_session(session.client, keys::session_id(&key)?));
                 self.tx.delete(&key);
@@ -450,7 +450,7 @@ impl Op<'_> {
         if self.tx.range(&from, &to, 1)?.is_empty() { self.remove_inode(inode) } else { self.condemn(inode) }
     }
 
-    /// A directory ceases to exist though it has names: those are removed later ([`Meta::dismantle`](crate::Meta::dismantle)).
+    /// A directory ceases to exist though it has names: those are removed later ([`Meta::delete_condemned`](crate::Meta::delete_condemned)).
     pub(crate) fn condemn(&mut self, inode: &InodeRecord) -> Result<(), MetaError> {
         self.remove_inode(inode)?;
         self.tx.put(&keys::condemned(inode.id), &[]);

@@ -69,12 +69,12 @@ impl Meta {
             }
             Ok((condemned, in_use))
         };
-        let (condemned, in_use): (Vec<Garbage>, u32) = self.alone(&caller.cred, step).await?;
+        let (condemned, in_use): (Vec<Garbage>, u32) = self.internal_txn(&caller.cred, step).await?;
         condemned.iter().for_each(|garbage| census.note_condemned((garbage.data, garbage.generation)));
         drop(census);
         // No delay is needed: no file has these data open, and no backup refers to them.
         let mut chunks = 0;
-        if let Some(remover) = self.cutter.get().filter(|_| !condemned.is_empty()) {
+        if let Some(remover) = self.chunk_store.get().filter(|_| !condemned.is_empty()) {
             let removal = self.remove_garbage(remover.as_ref(), &condemned);
             if let Ok(pass) = tokio::time::timeout(REMOVAL_TIMEOUT, removal).await {
                 chunks = pass?.chunks;

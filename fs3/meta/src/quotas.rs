@@ -1,8 +1,9 @@
-//! What quotas allow and how much of it is used, in memory: each operation asks, and the store has it in pieces, by lane.
+//! In-memory quota limits and usage. Every operation consults them, and the store holds usage only as one
+//! delta per client channel.
 //!
-//! A change takes what it will use before it commits, and gives back what it frees afterwards: so what is used is never more than
-//! what is allowed, however many changes run. Buffered writes and deferred creates are never refused: clients reserve quota for
-//! them beforehand ([`crate::reservations`]).
+//! A change takes the quota that it needs before it commits, and returns what it frees afterwards. Usage
+//! therefore never exceeds a limit, however many changes run concurrently. Buffered writes and deferred
+//! creates are never refused: clients reserve quota for them beforehand ([`crate::reservations`]).
 
 use crate::error::MetaError;
 use crate::ledger::{Account, Ledger, Resource, Scope, Totals};
@@ -16,13 +17,13 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGua
 use std::time::Duration;
 use tokio::sync::{MutexGuard, Notify};
 
-/// How often is looked whether earlier operations have ended.
-const LOOKS: Duration = Duration::from_millis(5);
+/// Interval between checks whether earlier operations have ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Clone)]
 struct Quota {
     record: QuotaRecord,
-    /// Nobody knows yet whether it will be one.
+    /// The transaction that creates the quota has not committed yet.
     is_proposed: bool,
     used: Arc<Mutex<Usage>>,
     last_recall: LastRecall,
@@ -42,11 +43,11 @@ struct Known {
 #[derive(Default)]
 pub(crate) struct Quotas {
     known: RwLock<Known>,
-    /// Held while one is set.
+    /// Held while a quota is being set.
     setting: tokio::sync::Mutex<()>,
-    /// Held by every operation that runs.
+    /// Every running operation holds a reference.
     running: Mutex<Arc<()>>,
-    /// Rung when a quota has something to count.
+    /// Signalled when a quota needs a scan.
     pub(crate) work: Notify,
     /// Locked before `known` and `used`, so that usage and reservations are compared with a limit in one step.
     ledger: Mutex<Ledger>,
@@ -79,7 +80,7 @@ impl Quota {
 }
 
 impl Quotas {
-    /// As the store has them.
+    /// Loads the quotas and their usage from the store.
     pub(crate) fn load(kv: &dyn Kv) -> Result<Self, MetaError> {
         let tx = kv.begin();
         let all = |(mut from, to): keys::KeyRange| {
@@ -118,7 +119,7 @@ impl Quotas {
         self.known.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// There is this quota, or it has changed.
+    /// Adds or updates a quota.
     pub(crate) fn put(&self, number: u64, record: QuotaRecord) {
         self.insert(number, record, false);
     }
@@ -133,7 +134,7 @@ impl Quotas {
         known.quotas.insert(number, Quota { record, is_proposed, used, last_recall });
     }
 
-    /// There is no such quota any more.
+    /// Removes a quota.
     pub(crate) fn forget(&self, number: u64) {
         let mut known = self.write();
         if let Some(Quota { record: QuotaRecord { of: Limited::User(uid), .. }, .. }) =
@@ -150,14 +151,14 @@ impl Quotas {
         Some((quota.record, used))
     }
 
-    /// All that are set.
+    /// All committed quotas.
     pub(crate) fn all(&self) -> Vec<(u64, QuotaRecord, Usage)> {
         let known = self.read();
         let set = known.quotas.iter().filter(|(_, quota)| !quota.is_proposed);
         set.map(|(number, quota)| (*number, quota.record, *lock(&quota.used))).collect()
     }
 
-    /// The number of the quota of somebody, and whether it still counts.
+    /// The number of a user's or directory's quota, and whether its scan is still running.
     pub(crate) fn find(&self, of: Limited) -> Option<(u64, bool)> {
         let known = self.read();
         let number = match of {
@@ -216,7 +217,7 @@ impl Quotas {
         }
     }
 
-    /// Attributes as a client is told them.
+    /// The attributes to send to a client.
     pub(crate) fn show(&self, inode: &InodeRecord) -> wire::Inode {
         let mut shown = inode.to_wire();
         shown.is_limited |= self.find(Limited::User(inode.uid)).is_some();
@@ -230,7 +231,7 @@ impl Quotas {
         }
     }
 
-    /// What a change is going to use. `strict`: refused if that is more than is allowed.
+    /// Takes the quota that a change will use. With `strict`, fails if that exceeds a limit.
     pub(crate) fn take<'a>(&'a self, charges: &Tally, strict: bool) -> Result<Taken<'a>, MetaError> {
         let mut taken = Taken { quotas: self, more: Vec::new(), less: Vec::new() };
         if charges.quotas.is_empty() {
@@ -255,10 +256,10 @@ impl Quotas {
         Ok(taken)
     }
 
-    /// A quota is about to be set. Until that is decided, no other one is; and changes that see a new one in the store find it
-    /// here as well.
+    /// Starts setting a quota. No other quota can be set until the proposal ends. A change that sees the new
+    /// quota in the store also finds it here.
     pub(crate) async fn propose<'a>(&'a self, wanted: &Wanted, number: u64) -> Proposal<'a> {
-        let alone = self.setting.lock().await;
+        let guard = self.setting.lock().await;
         let is_new = self.find(wanted.of).is_none() && !wanted.remove;
         if is_new {
             let work = match wanted.of {
@@ -267,29 +268,29 @@ impl Quotas {
             };
             self.insert(number, QuotaRecord { of: wanted.of, bytes: 0, inodes: 0, work }, true);
         }
-        Proposal { quotas: self, number, is_new, _alone: alone }
+        Proposal { quotas: self, number, is_new, _guard: guard }
     }
 
-    /// An operation begins. What is returned is held until it has committed.
+    /// Registers an operation. Hold the result until the operation has committed.
     pub(crate) fn begin(&self) -> Arc<()> {
         lock(&self.running).clone()
     }
 
-    /// Waits until every operation has ended that began before: all that run now know of all quotas.
+    /// Waits until all earlier operations have ended, so that every running operation knows all quotas.
     pub(crate) async fn settled(&self) {
         let before = std::mem::take(&mut *lock(&self.running));
         while Arc::strong_count(&before) > 1 {
-            tokio::time::sleep(LOOKS).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// A quota that is being set. Dropped, it is none.
+/// A quota that is being set. Dropping this cancels it.
 pub(crate) struct Proposal<'a> {
     quotas: &'a Quotas,
     number: u64,
     is_new: bool,
-    _alone: MutexGuard<'a, ()>,
+    _guard: MutexGuard<'a, ()>,
 }
 
 impl Proposal<'_> {
@@ -297,7 +298,7 @@ impl Proposal<'_> {
         self.number
     }
 
-    /// The store has it, or not any more.
+    /// Records that the store has committed the change.
     pub(crate) fn accept(mut self, number: u64, record: QuotaRecord) {
         self.is_new = false;
         match (record.of, record.work) {
@@ -316,7 +317,7 @@ impl Drop for Proposal<'_> {
     }
 }
 
-/// What a running change uses. Dropped, it is given back.
+/// The quota taken by a running change. Dropping this returns it.
 pub(crate) struct Taken<'a> {
     quotas: &'a Quotas,
     more: Vec<(u64, Usage)>,
@@ -324,7 +325,7 @@ pub(crate) struct Taken<'a> {
 }
 
 impl Taken<'_> {
-    /// The change has committed.
+    /// Records that the change has committed.
     pub(crate) fn commit(mut self) {
         self.more.clear();
         self.less.iter().for_each(|(number, less)| self.quotas.add(*number, *less));
@@ -365,7 +366,7 @@ mod tests {
         assert!(quotas.take(&of(60), true).is_err());
         drop(first);
         quotas.take(&of(60), true).unwrap().commit();
-        // What is freed counts when that is sure.
+        // Freed quota becomes available only after the commit.
         let frees = quotas.take(&of(-60), true).unwrap();
         assert!(quotas.take(&of(60), true).is_err());
         frees.commit();

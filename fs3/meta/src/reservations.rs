@@ -13,8 +13,8 @@ use crate::meta::{Meta, running};
 use crate::op::{Op, PAGE};
 use crate::ops::quota;
 use crate::perm::Cred;
-use crate::presence::Standing;
 use crate::readers::BRIEF_READERS;
+use crate::recalls::Liveness;
 use crate::schema::{InodeRecord, keys};
 use firefly_proto::meta as wire;
 use firefly_types::{ClientId, InodeId};
@@ -45,7 +45,7 @@ impl Meta {
             unlimited,
         };
         let reported = self.quotas.report(client, scope, Totals { granted, returned });
-        // The answer to a recall comes this way, so it must not wait for the locks.
+        // The response to a recall arrives this way, so it must not wait for the locks.
         if request.wanted <= reported.granted {
             return Ok(reply(reported, false));
         }
@@ -94,7 +94,7 @@ impl Meta {
                 Account::User(uid) => recall.uids.push(uid),
             }
         }
-        if !self.presence.recall_quotas(recall).await {
+        if !self.recaller.recall_quotas(recall).await {
             let why = "the quota is nearly used up, and a client is still flushing data that counts against it: \
                  try again";
             return Err(MetaError::Unavailable(why.into()));
@@ -105,24 +105,26 @@ impl Meta {
         Ok(())
     }
 
-    /// A silent client has stopped using its reservations. If it returns, its buffered data are accepted all the same.
+    /// An unresponsive client has stopped using its reservations. If it returns, its buffered data is still
+    /// accepted.
     pub(crate) fn drop_reservations_of_silent_clients(&self) {
-        self.quotas.drop_reservations(|client| self.presence.standing(client) == Standing::Gone);
+        self.quotas.drop_reservations(|client| self.recaller.liveness(client) == Liveness::Dead);
     }
 
     /// Makes the usage exact before a client of 6c8025c is told that its file may not reach `length`.
     ///
     /// A length that is being published counts as usage already, while the stored inode still has the old one. The client's
     /// own publication must finish first, or its bytes would count twice.
-    pub(crate) async fn prepare_room(
+    pub(crate) async fn prepare_max_length(
         &self,
         caller: &Caller,
         id: InodeId,
         length: u64,
     ) -> Result<(), MetaError> {
-        let (room, inode) = self.snapshot(|op| Ok((quota::room(op, id, length)?, op.stored(id)?)))?;
-        if room < length && caller.answers {
-            self.presence.look(&[(caller.client, inode.to_wire())]).await;
+        let (max_length, inode) =
+            self.snapshot(|op| Ok((quota::max_length(op, id, length)?, op.stored(id)?)))?;
+        if max_length < length && caller.answers {
+            self.recaller.flush_writers(&[(caller.client, inode.to_wire())]).await;
             self.reclaim(self.quotas.numbers(inode.quota, inode.uid)).await?;
         }
         Ok(())
@@ -160,7 +162,7 @@ impl Meta {
     ) -> Result<T, MetaError> {
         let (mut tx, cred) = (self.kv.begin(), Cred::root());
         let mut leaving = self.readers.leaving(self.clock.monotonic());
-        let mut claim = self.presence.claim(ClientId(0));
+        let mut claim = self.recaller.claim(ClientId(0));
         step(&mut running(&mut tx, (&cred, &self.quotas), (ClientId(0), 0), 0, &mut leaving, &mut claim))
     }
 }

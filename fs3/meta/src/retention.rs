@@ -4,7 +4,7 @@
 //! Retention has two limits: an age, and free disk space. A broken backup must not stop a cluster by filling its disks.
 
 use crate::meta::Meta;
-use crate::shown::Shown;
+use crate::status_worker::StatusWorker;
 use crate::trash::missing_bytes;
 use firefly_control::{Activity, Link, Manager, Report, Space, Status};
 use firefly_proto::mgmtd::GetRoutingRequest;
@@ -172,7 +172,7 @@ pub(crate) async fn run(meta: Arc<Meta>, manager: Link, report: Arc<Report>, sto
     let idle = || Status::idle("no deleted data is waiting for the backup");
     let last = Arc::new(Mutex::new(idle()));
     let throttle = format!("checks every {} s", INTERVAL.as_secs());
-    report.tell_of(Shown { name: "retention", throttle }, &last);
+    report.tell_of(StatusWorker { name: "retention", throttle }, &last);
     let released = report.counter("deletions ahead of the backup");
     let watch = async {
         loop {

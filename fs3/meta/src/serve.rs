@@ -7,7 +7,7 @@ use crate::limits::MAX_SMALL;
 use crate::manager::{self, Myself};
 use crate::meta::{Meta, RootOwner};
 use crate::service::MetaService;
-use crate::{coding, counting, retention, trash, trees};
+use crate::{coding, quota_scan, retention, trash, trees};
 use firefly_control::{AddressError, Link, Report};
 use firefly_net::{Identity, Server};
 use firefly_store::{Kv, Store, StoreError, StoreOptions};
@@ -104,7 +104,7 @@ impl MetaSettings {
     }
 
     /// `is_safe`: a lost disk takes no more with it than where data lie on their chains.
-    fn most_small(&self, is_safe: bool) -> usize {
+    fn inline_limit(&self, is_safe: bool) -> usize {
         match self.small_files {
             Some(most) => usize::try_from(most.0).unwrap_or(usize::MAX),
             None if is_safe => MAX_SMALL,
@@ -222,7 +222,7 @@ async fn start(
         mode: settings.root_mode & 0o7777,
     };
     let is_copied = store.backup().is_some() || store.members().await.is_ok_and(|members| members.len() > 1);
-    let small = settings.most_small(is_copied || config.listen.ip().is_loopback());
+    let small = settings.inline_limit(is_copied || config.listen.ip().is_loopback());
     let stopped = store.failure();
     let meta = Meta::open(store, Arc::new(WallClock::default()), root).await?;
 
@@ -273,7 +273,7 @@ async fn start(
         report.clone(),
         stop.clone(),
     ));
-    tasks.spawn(counting::run(meta.clone(), report.clone(), stop.clone()));
+    tasks.spawn(quota_scan::run(meta.clone(), report.clone(), stop.clone()));
     tasks.spawn(trash::run(meta.clone(), manager.clone(), report.clone(), stop.clone()));
     tasks.spawn(retention::run(meta.clone(), manager.clone(), report.clone(), stop.clone()));
     // Storage servers need a heartbeat or two to hand freed blocks to other targets.
@@ -335,8 +335,8 @@ mod tests {
     #[test]
     fn data_lie_with_names_where_those_are_safe_or_the_site_says_so() {
         let usual = MetaSettings::default();
-        assert_eq!([false, true].map(|is_safe| usual.most_small(is_safe)), [0, MAX_SMALL]);
+        assert_eq!([false, true].map(|is_safe| usual.inline_limit(is_safe)), [0, MAX_SMALL]);
         let wanted = MetaSettings { small_files: Some(ByteSize(4096)), ..usual };
-        assert_eq!([false, true].map(|is_safe| wanted.most_small(is_safe)), [4096; 2]);
+        assert_eq!([false, true].map(|is_safe| wanted.inline_limit(is_safe)), [4096; 2]);
     }
 }

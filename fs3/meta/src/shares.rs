@@ -1,5 +1,5 @@
-//! Shared data as the server handles them: chunks that a file is to write are copied for it, and those that no file refers to
-//! any more are removed, though others of the same data stay.
+//! Storage operations on shared data: copy-on-write of the chunks that a file is about to modify, and
+//! deletion of individual chunks that no file refers to any more.
 
 use crate::error::MetaError;
 use crate::garbage::ChunkRemover;
@@ -7,7 +7,7 @@ use crate::meta::{Meta, running};
 use crate::op::PAGE;
 use crate::ops::{coding, holes, sharing};
 use crate::perm::Cred;
-use crate::presence::Claim;
+use crate::recalls::Claim;
 use crate::retention::Verdict;
 use crate::schema::{DroppedRecord, InodeRecord, keys};
 use firefly_store::transact;
@@ -17,29 +17,32 @@ use fs3_core::shares::{Data, Need, Span, Step, uncovered};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-/// Most bytes that are copied before the file's record says so. Whoever waits for more gets it in steps, and a client that has
-/// given up waiting goes on from the last one.
-const AT_ONCE: u32 = 4 << 20;
+/// Bytes copied per step before the file's record is updated. A larger copy proceeds in steps, so a client
+/// that times out resumes from the last one.
+const MAX_STEP_BYTES: u32 = 4 << 20;
 
 /// The time that an operation may take from its tick to its commit, for comparisons with the backup's moment.
 const COMMIT_MARGIN: Duration = Duration::from_secs(2);
 
 impl Meta {
-    /// Has a file do without shared data as far as it needs that.
+    /// Unshares the chunks of a file that `need` requires.
     ///
-    /// Copies are durable before the file refers to them. One that was cut short is made again, and nobody has written there.
+    /// A copy is durable before the file refers to it. An interrupted copy is repeated, which is safe because
+    /// nothing has been written there.
     pub(crate) async fn unshare(&self, id: InodeId, need: Need, claim: &mut Claim) -> Result<(), MetaError> {
         let is_write = matches!(need, Need::Copies(_));
         // A write that spans two shared data would otherwise swap them for ever.
         let mut may_swap = is_write;
         loop {
-            let Some(inode) = self.alone_with(id, claim).await? else { return Ok(()) };
-            let most = AT_ONCE / inode.layout.chunk_bytes.max(1);
-            let Some(step @ Step { share, copies }) = inode.shares.next(need, most) else { return Ok(()) };
+            let Some(inode) = self.take_exclusive(id, claim).await? else { return Ok(()) };
+            let max_chunks = MAX_STEP_BYTES / inode.layout.chunk_bytes.max(1);
+            let Some(step @ Step { share, copies }) = inode.shares.next(need, max_chunks) else {
+                return Ok(());
+            };
             if is_write && self.take_back(&inode, share.data, false, claim).await? {
                 continue;
             }
-            if let Some(chunks) = self.cutter.get().filter(|_| copies) {
+            if let Some(chunks) = self.chunk_store.get().filter(|_| copies) {
                 let (own, coded) = ((inode.data, inode.generation), inode.codings.get(&share.data.0));
                 // A copy only overwrites as much as its source stores. An interrupted copy, or a write that a restore has
                 // undone, may have left more in its place.
@@ -61,7 +64,7 @@ impl Meta {
                 }
                 copied.map_err(|error| MetaError::NoCopy(id, error))?;
             }
-            match self.let_go(&inode, step, claim).await {
+            match self.drop_share(&inode, step, claim).await {
                 Err(MetaError::Recalling) => self.settle(claim).await?,
                 taken => taken?,
             }
@@ -76,12 +79,12 @@ impl Meta {
         may_swap: bool,
         claim: &mut Claim,
     ) -> Result<bool, MetaError> {
-        let (cred, asker, cutoffs) = (Cred::root(), claim.client(), self.cutoffs(COMMIT_MARGIN));
+        let (cred, requester, cutoffs) = (Cred::root(), claim.client(), self.cutoffs(COMMIT_MARGIN));
         let mut leaving = self.readers.leaving(self.clock.monotonic());
         loop {
             let taken = transact(self.kv.as_ref(), |tx| {
-                let who = (&cred, &self.quotas);
-                let mut op = running(tx, who, (asker, 0), self.clock.tick(), &mut leaving, claim);
+                let context = (&cred, &self.quotas);
+                let mut op = running(tx, context, (requester, 0), self.clock.tick(), &mut leaving, claim);
                 let mut inode = op.inode(known.id)?;
                 let is_taken = sharing::take_back(&mut op, &mut inode, data, may_swap, &cutoffs)?;
                 op.claim.check()?;
@@ -94,13 +97,14 @@ impl Meta {
         }
     }
 
-    /// The file has its own data in the place of these chunks. Nobody else reads or writes it meanwhile.
-    async fn let_go(&self, known: &InodeRecord, step: Step, claim: &mut Claim) -> Result<(), MetaError> {
-        let (cred, asker) = (Cred::root(), claim.client());
+    /// Switches these chunks of the file from shared data to its own. The caller has exclusive access to the
+    /// file.
+    async fn drop_share(&self, known: &InodeRecord, step: Step, claim: &mut Claim) -> Result<(), MetaError> {
+        let (cred, requester) = (Cred::root(), claim.client());
         let mut leaving = self.readers.leaving(self.clock.monotonic());
         transact(self.kv.as_ref(), |tx| {
-            let who = (&cred, &self.quotas);
-            let mut op = running(tx, who, (asker, 0), self.clock.tick(), &mut leaving, claim);
+            let context = (&cred, &self.quotas);
+            let mut op = running(tx, context, (requester, 0), self.clock.tick(), &mut leaving, claim);
             let mut inode = op.inode(known.id)?;
             let is_same = |inode: &InodeRecord| (inode.data, inode.generation, inode.shares.clone());
             if is_same(&inode) != is_same(known) {
@@ -124,8 +128,8 @@ impl Meta {
         .await
     }
 
-    /// Removes chunks of shared data that files have done with, as far as no other one refers to them. Nobody ever will again:
-    /// a file gets shared data only from one that refers to them.
+    /// Deletes the chunks of shared data that files have dropped, unless another file refers to them. No
+    /// reference can appear later, because a file gets shared data only from a file that refers to it.
     pub async fn remove_dropped(
         &self,
         chunks: &dyn ChunkRemover,
@@ -172,7 +176,7 @@ impl Meta {
         let mut tx = self.kv.begin();
         let (mut from, to) = keys::holders(data);
         let mut has_holder = false;
-        // Of thousands of clones the first ones mostly need them still.
+        // Among thousands of clones, the first few usually still need the chunks.
         while !spans.is_empty() {
             let page = tx.snapshot_range(&from, &to, PAGE)?;
             let Some((last, _)) = page.last() else { break };

@@ -68,7 +68,7 @@ impl DiskSpace {
 impl Meta {
     /// Takes a usage report: the bytes that can be written before the first chain is nearly full.
     pub fn set_free_space(&self, free_bytes: u64) {
-        let report = Report { number: self.clock.tick(), free_bytes, clients: self.presence.clients().len() };
+        let report = Report { number: self.clock.tick(), free_bytes, clients: self.recaller.clients().len() };
         let mut state = lock(&self.space.0);
         state.report = Some(report);
         state.earlier_writers = std::mem::take(&mut state.writers).len();

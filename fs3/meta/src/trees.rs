@@ -1,11 +1,11 @@
-//! Directories that are removed with everything in them: what has to be known before, and the worker that removes what they
-//! held, in bounded steps. The store says what is left, so a new server goes on where the last one ended.
+//! Recursive directory removal: the scan that precedes it, and the worker that deletes the contents in
+//! bounded steps. Progress is stored, so a new leader resumes the work.
 
 use crate::error::MetaError;
 use crate::meta::Meta;
 use crate::op::{Op, PAGE};
-use crate::ops::acl::with_list;
-use crate::ops::tree::{Survey, take_apart};
+use crate::ops::acl::with_acl;
+use crate::ops::tree::{Survey, delete_page};
 use crate::perm::{Cred, Right, S_ISVTX};
 use crate::schema::{DentryRecord, InodeRecord, Kind, keys};
 use firefly_control::{Activity, Report, Status, Worker};
@@ -16,15 +16,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Most keys that the right to remove a tree may rest on: one transaction looks at all of them. Two for each directory;
-/// whoever removes more removes them one by one.
-const MOST_GROUNDS: usize = 32_768;
+/// Limit on the keys on which the permission to remove a tree depends, because one transaction checks them
+/// all. Each directory adds two. A larger tree must be removed entry by entry.
+const MAX_PRECONDITIONS: usize = 32_768;
 
-/// Pause after a step that failed.
-const AGAIN: Duration = Duration::from_secs(1);
+/// Pause after a failed step.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Meta {
-    /// Looks at everything in a directory that `cred` wants to remove: how much it is, and whether they may.
+    /// Scans a directory tree that `cred` wants to remove, to count its entries and check the permissions.
     pub(crate) async fn survey(
         &self,
         cred: &Cred,
@@ -46,11 +46,11 @@ impl Meta {
                 let Some((last, _)) = page.last() else { break };
                 from = keys::after(last);
                 if std::mem::take(&mut is_first) && !cred.is_root() {
-                    let inode = survey.rest_on(&mut tx, dir)?;
-                    // A name that comes later may be somebody else's.
+                    let inode = survey.depend_on(&mut tx, dir)?;
+                    // An entry that is created later may belong to another user.
                     let times = keys::dir_times(dir);
                     let held = tx.get(&times)?;
-                    survey.grounds.push((times, held));
+                    survey.preconditions.push((times, held));
                     for right in [Right::Read, Right::Write, Right::Execute] {
                         cred.need(&inode, right)?;
                     }
@@ -58,15 +58,15 @@ impl Meta {
                 }
                 for (_, value) in &page {
                     let entry = DentryRecord::decode(value)?;
-                    if is_others_sticky && !cred.owns(&survey.rest_on(&mut tx, entry.inode)?) {
+                    if is_others_sticky && !cred.owns(&survey.depend_on(&mut tx, entry.inode)?) {
                         let wanted = "remove another user's entry from a sticky directory";
                         return Err(MetaError::Permission { uid: cred.uid, wanted });
                     }
                     dirs.extend((entry.kind == Kind::Directory).then_some(entry.inode));
                 }
                 survey.names += page.len() as u64;
-                if survey.grounds.len() > MOST_GROUNDS {
-                    let (got, most) = (survey.grounds.len() as u64, MOST_GROUNDS as u64);
+                if survey.preconditions.len() > MAX_PRECONDITIONS {
+                    let (got, most) = (survey.preconditions.len() as u64, MAX_PRECONDITIONS as u64);
                     return Err(MetaError::TooLarge { what: "a directory tree", got, most });
                 }
                 drop(tx);
@@ -76,30 +76,30 @@ impl Meta {
         Ok(survey)
     }
 
-    /// Removes what condemned directories hold. Returns how many names that were.
-    pub async fn dismantle(&self) -> Result<u64, MetaError> {
+    /// Deletes the contents of condemned directories. Returns the number of entries deleted.
+    pub async fn delete_condemned(&self) -> Result<u64, MetaError> {
         let removed = AtomicU64::new(0);
-        self.dismantle_counting(&removed).await?;
+        self.delete_condemned_counting(&removed).await?;
         Ok(removed.into_inner())
     }
 
-    async fn dismantle_counting(&self, removed: &AtomicU64) -> Result<(), MetaError> {
+    async fn delete_condemned_counting(&self, removed: &AtomicU64) -> Result<(), MetaError> {
         let (from, to) = keys::all_condemned();
         loop {
             let next = self.kv.begin().snapshot_range(&from, &to, 1)?;
             let Some((key, _)) = next.first() else { return Ok(()) };
             let dir = keys::condemned_inode(key)?;
-            while let Some(names) = self.take_apart(dir).await? {
+            while let Some(names) = self.delete_page(dir).await? {
                 removed.fetch_add(names, Ordering::Relaxed);
             }
         }
     }
 
-    /// One step. `None`: the directory held nothing any more, and is forgotten.
-    async fn take_apart(&self, dir: InodeId) -> Result<Option<u64>, MetaError> {
+    /// Runs one step. Returns `None` when the directory is empty and has left the queue.
+    async fn delete_page(&self, dir: InodeId) -> Result<Option<u64>, MetaError> {
         let cred = Cred::root();
-        let step = |op: &mut Op<'_>| Ok((take_apart(op, dir)?, -op.usage.all.inodes));
-        let (has_more, inodes) = self.alone(&cred, step).await?;
+        let step = |op: &mut Op<'_>| Ok((delete_page(op, dir)?, -op.usage.all.inodes));
+        let (has_more, inodes) = self.internal_txn(&cred, step).await?;
         Ok(has_more.then_some(u64::try_from(inodes).unwrap_or(0)))
     }
 }
@@ -110,17 +110,17 @@ impl Survey {
         self.retention.add(tx, &InodeRecord::decode(dir, &stored)?)
     }
 
-    /// The inode as it is stored now; the removal goes through only if it still is so then.
-    fn rest_on(&mut self, tx: &mut Txn, id: InodeId) -> Result<InodeRecord, MetaError> {
+    /// Reads an inode, and makes the removal conditional on its record staying unchanged.
+    fn depend_on(&mut self, tx: &mut Txn, id: InodeId) -> Result<InodeRecord, MetaError> {
         let key = keys::inode(id);
         let held = tx.get(&key)?.ok_or(MetaError::NoInode(id))?;
-        let inode = with_list(tx, InodeRecord::decode(id, &held)?)?;
-        self.grounds.push((key, Some(held)));
+        let inode = with_acl(tx, InodeRecord::decode(id, &held)?)?;
+        self.preconditions.push((key, Some(held)));
         Ok(inode)
     }
 }
 
-/// The worker, as people see it.
+/// The worker's entry in `ff fs workers`.
 struct Removal;
 
 impl Worker<AtomicU64> for Removal {
@@ -143,27 +143,27 @@ impl Worker<AtomicU64> for Removal {
     }
 }
 
-/// Removes what removed directories held, until `stop`.
+/// Deletes the contents of removed directories until `stop`.
 pub(crate) async fn run(meta: Arc<Meta>, report: Arc<Report>, stop: CancellationToken) {
     let removed = Arc::new(AtomicU64::new(0));
     report.tell_of(Removal, &removed);
     loop {
         let pass = tokio::select! {
-            pass = meta.dismantle_counting(&removed) => pass,
+            pass = meta.delete_condemned_counting(&removed) => pass,
             () = stop.cancelled() => return,
         };
         removed.store(0, Ordering::Relaxed);
-        let news = async {
+        let wakeup = async {
             match pass {
                 Ok(()) => meta.condemned.notified().await,
                 Err(error) => {
                     tracing::warn!(%error, "cannot delete the contents of a removed directory; retrying later");
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }
         };
         tokio::select! {
-            () = news => {}
+            () = wakeup => {}
             () = stop.cancelled() => return,
         }
     }

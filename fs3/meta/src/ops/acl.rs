@@ -1,5 +1,4 @@
-//! Access lists: which an inode has, and what they say together with its mode. What they grant is decided in
-//! [`fs3_core::acl`].
+//! Storage of POSIX ACLs, and their consistency with the mode. [`fs3_core::acl`] evaluates them.
 
 use crate::error::MetaError;
 use crate::op::Op;
@@ -12,16 +11,16 @@ use std::sync::Arc;
 const ACCESS: &[u8] = b"system.posix_acl_access";
 const DEFAULT: &[u8] = b"system.posix_acl_default";
 
-/// One of the two lists.
+/// The two kinds of ACL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum List {
-    /// Decides about access.
+pub(crate) enum AclKind {
+    /// Controls access.
     Access,
-    /// What new names in a directory begin with.
+    /// Inherited by new entries of a directory.
     Default,
 }
 
-impl List {
+impl AclKind {
     pub(crate) fn named(name: &[u8]) -> Option<Self> {
         match name {
             ACCESS => Some(Self::Access),
@@ -37,8 +36,8 @@ impl List {
         }
     }
 
-    /// Whether the inode has it.
-    pub(crate) fn is_of(self, inode: &InodeRecord) -> bool {
+    /// Whether the inode has an ACL of this kind.
+    pub(crate) fn is_set_on(self, inode: &InodeRecord) -> bool {
         match self {
             Self::Access => inode.lists.access,
             Self::Default => inode.lists.default,
@@ -53,64 +52,64 @@ impl List {
     }
 }
 
-/// The inode with the list that decides about access, if it has one.
-pub(crate) fn with_list(tx: &mut Txn, mut inode: InodeRecord) -> Result<InodeRecord, MetaError> {
+/// Loads the inode's access ACL, if it has one.
+pub(crate) fn with_acl(tx: &mut Txn, mut inode: InodeRecord) -> Result<InodeRecord, MetaError> {
     if inode.lists.access {
-        inode.access = Some(Arc::new(List::Access.read(tx, &inode)?));
+        inode.access = Some(Arc::new(AclKind::Access.read(tx, &inode)?));
     }
     Ok(inode)
 }
 
-/// The inode gets this list, or none. Whoever calls stores the inode.
-fn put(op: &mut Op<'_>, inode: &mut InodeRecord, list: List, acl: Option<Acl>) {
-    let key = keys::xattr(inode.id, list.name());
+/// Sets or clears an ACL. The caller stores the inode.
+fn put(op: &mut Op<'_>, inode: &mut InodeRecord, kind: AclKind, acl: Option<Acl>) {
+    let key = keys::xattr(inode.id, kind.name());
     match &acl {
         Some(acl) => op.tx.put(&key, &acl.encode()),
         None => op.tx.delete(&key),
     }
-    match list {
-        List::Access => (inode.lists.access, inode.access) = (acl.is_some(), acl.map(Arc::new)),
-        List::Default => inode.lists.default = acl.is_some(),
+    match kind {
+        AclKind::Access => (inode.lists.access, inode.access) = (acl.is_some(), acl.map(Arc::new)),
+        AclKind::Default => inode.lists.default = acl.is_some(),
     }
 }
 
-/// Sets a list from the value of its attribute, and the mode that goes with it.
+/// Sets an ACL from the value of its extended attribute, and updates the mode to match.
 pub(crate) fn set(
     op: &mut Op<'_>,
     inode: &mut InodeRecord,
-    list: List,
+    kind: AclKind,
     value: &[u8],
 ) -> Result<(), MetaError> {
     let acl =
         Acl::parse(value).ok_or_else(|| MetaError::Invalid("the value is not a valid POSIX ACL".into()))?;
-    if list == List::Access {
+    if kind == AclKind::Access {
         inode.mode = inode.mode & !0o777 | acl.mode();
         if !op.cred.is_root() && !op.cred.in_group(inode.gid) {
             inode.mode &= !S_ISGID;
         }
     }
-    let says_more = list == List::Default || !acl.is_mode();
-    put(op, inode, list, says_more.then_some(acl));
+    let is_extended = kind == AclKind::Default || !acl.is_mode();
+    put(op, inode, kind, is_extended.then_some(acl));
     Ok(())
 }
 
-/// Takes a list away; the mode stays.
-pub(crate) fn remove(op: &mut Op<'_>, inode: &mut InodeRecord, list: List) {
-    if list.is_of(inode) {
-        put(op, inode, list, None);
+/// Removes an ACL. The mode is unchanged.
+pub(crate) fn remove(op: &mut Op<'_>, inode: &mut InodeRecord, kind: AclKind) {
+    if kind.is_set_on(inode) {
+        put(op, inode, kind, None);
     }
 }
 
-/// The mode has changed: the list follows.
+/// Updates the access ACL after a change of the mode.
 pub(crate) fn follow_mode(op: &mut Op<'_>, inode: &mut InodeRecord) {
     if let Some(acl) = inode.access.clone() {
         let mut acl = Arc::unwrap_or_clone(acl);
         acl.set_mode(inode.mode);
-        put(op, inode, List::Access, Some(acl));
+        put(op, inode, AclKind::Access, Some(acl));
     }
 }
 
-/// Something new in `dir` begins with that one's default list, if there is one. `asked`: the mode before the umask.
+/// Applies the default ACL of `dir`, if it has one, to a new inode. `asked` is the mode before the umask.
 pub(crate) fn inherit(
     op: &mut Op<'_>,
     dir: &InodeRecord,
@@ -120,14 +119,14 @@ pub(crate) fn inherit(
     if !dir.lists.default || inode.kind == Kind::Symlink {
         return Ok(());
     }
-    let default = List::Default.read(op.tx, dir)?;
+    let default = AclKind::Default.read(op.tx, dir)?;
     let acl = default.for_new(asked);
     inode.mode = inode.mode & !0o777 | acl.mode();
     if !acl.is_mode() {
-        put(op, inode, List::Access, Some(acl));
+        put(op, inode, AclKind::Access, Some(acl));
     }
     if inode.kind == Kind::Directory {
-        put(op, inode, List::Default, Some(default));
+        put(op, inode, AclKind::Default, Some(default));
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Changing an inode's attributes, by the rules of chmod, chown, utimensat and truncate.
 
-use super::{acl, sharing, small};
+use super::{acl, inline, sharing};
 use crate::error::MetaError;
 use crate::ids;
 use crate::limits::MAX_LENGTH;
@@ -119,7 +119,7 @@ fn set_length(op: &mut Op<'_>, inode: &mut InodeRecord, length: u64, opened: boo
         return replace_data(op, inode);
     }
     if inode.is_small() && length <= inode.length {
-        small::cut(op, inode, length)?;
+        inline::cut(op, inode, length)?;
     } else if length < inode.length {
         sharing::cut(op, inode, length)?;
         op.leave_tail(inode);
@@ -128,7 +128,7 @@ fn set_length(op: &mut Op<'_>, inode: &mut InodeRecord, length: u64, opened: boo
     }
     op.count_bytes(inode, length)?;
     if length > inode.length {
-        small::need_none(inode)?;
+        inline::need_none(inode)?;
         inode.set_holes(true);
         inode.holes.add(std::iter::once(inode.length..length));
     }

@@ -1,7 +1,7 @@
-//! Copies that share their data with the original until one of the two is written.
+//! Clones: copy-on-write copies of files and directories.
 
 use super::attr::{may_write, note_truncation};
-use super::{coding, inherit, names, sharing, small};
+use super::{coding, inherit, inline, names, sharing};
 use crate::error::MetaError;
 use crate::limits::check_number;
 use crate::op::{ANSWERS, Op};
@@ -12,14 +12,15 @@ use firefly_proto::meta::{CloneReply, CloneRequest, FillRequest};
 use firefly_types::{DataId, Generation, InodeId};
 use fs3_core::shares::{Need, Shares};
 
-/// Bytes of attributes and small files after which a transaction ends: the client asks again for the rest. One inode may have
-/// a MiB more.
-const MANY_BYTES: usize = 1 << 20;
+/// A transaction ends after this many bytes of attributes and inline data, and the client requests the rest.
+/// A single inode may add another MiB.
+const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// What one copy needs: its inode, data for what is written to it, and data for what is written to the original.
+/// The ids for one clone: its inode, the data id for writes to the clone, and the data id for writes to the
+/// original.
 pub(crate) type Numbers = (InodeId, [DataId; 2]);
 
-/// A request that the door has looked at.
+/// A validated clone request.
 #[derive(Clone, Debug)]
 pub(crate) struct Copies {
     parent: InodeId,
@@ -27,7 +28,7 @@ pub(crate) struct Copies {
 }
 
 impl Copies {
-    /// Looks at a request.
+    /// Validates a request.
     pub(crate) fn from_wire(request: CloneRequest) -> Result<Self, MetaError> {
         check_number("a file count", request.originals.len())?;
         let originals = request.originals.into_iter().map(|original| {
@@ -42,7 +43,8 @@ impl Copies {
     }
 }
 
-/// Makes the copies, in order, until the transaction has enough. Of a directory it is an empty one with the same attributes.
+/// Creates the clones in order, until the transaction is full. The clone of a directory is empty and has the
+/// same attributes.
 pub(crate) fn clone(op: &mut Op<'_>, wanted: &Copies, numbers: &[Numbers]) -> Result<CloneReply, MetaError> {
     let dir = op.directory(wanted.parent)?;
     op.cred.need(&dir, Right::Execute)?;
@@ -50,7 +52,7 @@ pub(crate) fn clone(op: &mut Op<'_>, wanted: &Copies, numbers: &[Numbers]) -> Re
     op.cred.need(&dir, Right::Write)?;
     let (mut inode_ids, mut bytes) = (Vec::with_capacity(wanted.count()), 0);
     for ((original, name), numbers) in wanted.originals.iter().zip(numbers) {
-        if bytes > MANY_BYTES {
+        if bytes > MAX_BATCH_BYTES {
             break;
         }
         if op.entry(dir.id, name)?.is_some() {
@@ -64,20 +66,20 @@ pub(crate) fn clone(op: &mut Op<'_>, wanted: &Copies, numbers: &[Numbers]) -> Re
             }
             Err(error) => return Err(error),
         };
-        let mut copy = like(op, &from, &dir, numbers.0)?;
+        let mut copy = new_like(op, &from, &dir, numbers.0)?;
         bytes += copy_attributes(op, &from, &copy)?;
         if from.kind == Kind::File {
             let [own, rest] = numbers.1;
-            let held = hold(op, &mut from, rest)?;
+            let contents = freeze(op, &mut from, rest)?;
             (copy.data, copy.length) = (own, from.length);
-            match held {
-                Held::Nothing => {}
-                Held::Small(small) => {
+            match contents {
+                Contents::Empty => {}
+                Contents::Small(small) => {
                     bytes += small.data.len();
                     op.tx.put(&keys::small(copy.id), &small.encode());
                     copy.set_small(true);
                 }
-                Held::Shared(all) => {
+                Contents::Shared(all) => {
                     sharing::refer(op, &mut copy, all)?;
                     copy.set_holes(from.has_holes());
                     copy.holes = from.holes.clone();
@@ -97,8 +99,9 @@ pub(crate) fn clone(op: &mut Op<'_>, wanted: &Copies, numbers: &[Numbers]) -> Re
     Ok(CloneReply { inode_ids })
 }
 
-/// Something new that is as `from`, but for its data. It belongs to who makes it, unless that one may give it to the owner.
-fn like(
+/// A new inode with the attributes of `from`. It keeps the owner if the caller may assign that owner, and
+/// belongs to the caller otherwise.
+fn new_like(
     op: &mut Op<'_>,
     from: &InodeRecord,
     dir: &InodeRecord,
@@ -137,13 +140,13 @@ fn like(
     Ok(copy)
 }
 
-/// Returns how many bytes that were.
+/// Returns the number of bytes copied.
 fn copy_attributes(op: &mut Op<'_>, from: &InodeRecord, to: &InodeRecord) -> Result<usize, MetaError> {
     let (first, end) = keys::xattrs(from.id);
     let mut bytes = 0;
     for (key, value) in op.all(first, end)? {
         let name = keys::xattr_name(&key)?;
-        // Those are for root to set.
+        // Only root may set these.
         if name.starts_with(b"trusted.") && !op.cred.is_root() {
             continue;
         }
@@ -154,15 +157,15 @@ fn copy_attributes(op: &mut Op<'_>, from: &InodeRecord, to: &InodeRecord) -> Res
     Ok(bytes)
 }
 
-/// All that a file holds, for another one to refer to.
-pub(crate) enum Held {
-    Nothing,
+/// The contents of a file, in a form that another file can refer to.
+pub(crate) enum Contents {
+    Empty,
     Small(SmallRecord),
     Shared(Shares),
 }
 
-/// What programs have written so far is part of it, and nothing of what follows: that goes to `data` from now on.
-pub(crate) fn hold(op: &mut Op<'_>, from: &mut InodeRecord, data: DataId) -> Result<Held, MetaError> {
+/// Freezes the file's contents, including all writes so far. Later writes go to `data`.
+pub(crate) fn freeze(op: &mut Op<'_>, from: &mut InodeRecord, data: DataId) -> Result<Contents, MetaError> {
     let last = from.length.div_ceil(from.layout.chunk_bytes.max(1).into()).checked_sub(1);
     let last = last.map(|last| u32::try_from(last).unwrap_or(u32::MAX));
     let all = last.map(|last| from.shares.with_all((from.data, from.generation), last));
@@ -186,10 +189,10 @@ pub(crate) fn hold(op: &mut Op<'_>, from: &mut InodeRecord, data: DataId) -> Res
             return Err(MetaError::Tail(from.id));
         }
     }
-    if let Some(small) = small::get(op, from)? {
-        return Ok(Held::Small(small));
+    if let Some(small) = inline::get(op, from)? {
+        return Ok(Contents::Small(small));
     }
-    let Some(all) = all else { return Ok(Held::Nothing) };
+    let Some(all) = all else { return Ok(Contents::Empty) };
     if from.shares.next(Need::Clone, 1).is_some() {
         return Err(MetaError::Shared(from.id, Need::Clone));
     }
@@ -198,10 +201,10 @@ pub(crate) fn hold(op: &mut Op<'_>, from: &mut InodeRecord, data: DataId) -> Res
         (from.data, from.generation) = (data, Generation(0));
         op.save(from);
     }
-    Ok(Held::Shared(all))
+    Ok(Contents::Shared(all))
 }
 
-/// A part of a file that another one is to have, too.
+/// A validated request to clone a range of a file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Part {
     from: InodeId,
@@ -211,14 +214,15 @@ pub(crate) struct Part {
 }
 
 impl Part {
-    /// Looks at a request.
+    /// Converts a request.
     pub(crate) fn from_wire(request: &FillRequest) -> Self {
         let FillRequest { inode_id, from, at, length, .. } = *request;
         Self { from: InodeId(from), to: InodeId(inode_id), at, end: at.saturating_add(length) }
     }
 }
 
-/// A file that ends where the part begins gets it, or as much of it as whole chunks hold.
+/// Appends the range to a file that ends where the range starts. Only whole chunks are cloned, except at the
+/// end of the source.
 pub(crate) fn fill(op: &mut Op<'_>, part: &Part, data: [DataId; 2]) -> Result<InodeRecord, MetaError> {
     let (mut from, mut to) = (op.inode(part.from)?, op.inode(part.to)?);
     for inode in [&from, &to] {
@@ -232,7 +236,7 @@ pub(crate) fn fill(op: &mut Op<'_>, part: &Part, data: [DataId; 2]) -> Result<In
     }
     op.claim.take_data(to.id);
     op.stop_writers(&mut to, false)?;
-    let held = hold(op, &mut from, data[1])?;
+    let contents = freeze(op, &mut from, data[1])?;
     op.need_clean_tail(&to)?;
     let chunk_bytes = u64::from(from.layout.chunk_bytes.max(1));
     let end = if part.end < from.length { part.end / chunk_bytes * chunk_bytes } else { from.length };
@@ -241,10 +245,10 @@ pub(crate) fn fill(op: &mut Op<'_>, part: &Part, data: [DataId; 2]) -> Result<In
         && end > part.at
         && part.at.is_multiple_of(chunk_bytes)
         && (part.at == 0 || (to.layout.lies_as(&from.layout) && !to.is_small()));
-    let no =
+    let unsupported =
         || MetaError::Unsupported(format!("cannot clone this range into {} from {}", part.to, part.from));
     if !is_possible {
-        return Err(no());
+        return Err(unsupported());
     }
     if part.at == 0 {
         op.discard_data(&mut to)?;
@@ -252,19 +256,20 @@ pub(crate) fn fill(op: &mut Op<'_>, part: &Part, data: [DataId; 2]) -> Result<In
         to.set_holes(false);
         to.data = data[0];
     }
-    match held {
-        Held::Small(small) if end == from.length => {
+    match contents {
+        Contents::Small(small) if end == from.length => {
             op.tx.put(&keys::small(to.id), &small.encode());
             to.set_small(true);
         }
-        Held::Shared(all) => {
+        Contents::Shared(all) => {
             let chunk = |at: u64| u32::try_from(at / chunk_bytes).unwrap_or(u32::MAX);
-            let shares = to.shares.followed_by(&all, (chunk(part.at), chunk(end - 1))).ok_or_else(no)?;
+            let shares =
+                to.shares.followed_by(&all, (chunk(part.at), chunk(end - 1))).ok_or_else(unsupported)?;
             sharing::refer(op, &mut to, shares)?;
             to.set_holes(to.has_holes() || from.has_holes());
             to.holes.add(from.holes.ranges().within(part.at..end));
         }
-        Held::Small(_) | Held::Nothing => return Err(no()),
+        Contents::Small(_) | Contents::Empty => return Err(unsupported()),
     }
     op.count_bytes(&to, end)?;
     to.length = end;

@@ -1,6 +1,7 @@
-//! Erasure coding as far as names know of it: where coded data lie, which files are to be coded, and the steps of that.
+//! The metadata side of erasure coding: placement records, the queue of files to encode, and the transactions
+//! of an encoding.
 
-use super::clone::hold;
+use super::clone::freeze;
 use super::sharing::{has_other_holder, refer};
 use super::{reclaim, restored};
 use crate::error::MetaError;
@@ -16,11 +17,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Where those of shared data lie that are coded.
+/// The placements of the erasure-coded data among `shares`.
 pub(crate) fn codings(tx: &Txn, shares: &Shares) -> Result<Codings, MetaError> {
     let coded: BTreeSet<Data> =
         shares.iter().map(|share| share.data).filter(|data| is_coded(*data)).collect();
-    let place = |(data, _): Data| {
+    let placement = |(data, _): Data| {
         let missing = || MetaError::Corrupt {
             what: "erasure-coded data",
             why: format!("the placement record of {data} is missing"),
@@ -28,16 +29,16 @@ pub(crate) fn codings(tx: &Txn, shares: &Shares) -> Result<Codings, MetaError> {
         let stored = tx.snapshot_get(&keys::coded(data))?.ok_or_else(missing)?;
         Ok((data, Arc::new(decode_coded(&stored)?)))
     };
-    coded.into_iter().map(place).collect()
+    coded.into_iter().map(placement).collect()
 }
 
-/// As the garbage worker needs it.
+/// The layout that the garbage worker needs to delete the chunks.
 pub(crate) fn layout_of(coded: &Coded) -> FileLayout {
     let chains = coded.chains().iter().map(|chain| chain.get()).collect();
     FileLayout { chunk_bytes: coded.chunk_bytes(), chains, ..FileLayout::default() }
 }
 
-/// The file is written, or will be: afterwards a worker looks whether something is to be coded.
+/// Queues a file that is being written, so that the worker considers it for encoding later.
 pub(crate) fn note(op: &mut Op<'_>, inode: &InodeRecord) {
     if inode.kind == Kind::File && inode.layout.coding.is_some() {
         op.tx.put(&keys::uncoded(inode.id), &[]);
@@ -70,7 +71,7 @@ fn skipping_clones(op: &mut Op<'_>, inode: &InodeRecord) -> Result<Shares, MetaE
     Ok(Shares::new(shares).expect("the spans are those of valid shares"))
 }
 
-/// Part of a file, which nobody changes, and where it is to lie.
+/// An immutable range of a file, and the placement of its encoded form.
 #[derive(Clone, Debug)]
 pub(crate) struct Job {
     pub(crate) file: InodeRecord,
@@ -79,23 +80,24 @@ pub(crate) struct Job {
     pub(crate) coded: Coded,
 }
 
-/// What comes next of a file or directory that a worker was to look at.
+/// The next step for a queued file or directory.
 pub(crate) enum Next {
-    /// Nothing, and it is forgotten.
+    /// Nothing to do. The entry has left the queue.
     Done,
-    /// It is written, or was a moment ago.
+    /// The file is open for writing or was written recently.
     Later,
-    /// Its files are to be looked at.
+    /// The directory's files must be queued.
     Directory,
     Code(Box<Job>),
 }
 
-/// Whether nobody has changed the inode for so long.
+/// Whether the inode has been unchanged for `idle`.
 pub(crate) fn is_idle(inode: &InodeRecord, now: Stamp, idle: Duration) -> bool {
     now.in_nanos() - inode.ctime.in_nanos() >= idle.as_nanos() as i128
 }
 
-/// Looks what is to be coded of a file. `new`: numbers for what is written to it from now on, and for the coded data.
+/// Chooses the next range of a file to encode. `new` holds the data ids for later writes to the file and for
+/// the encoded data.
 pub(crate) fn begin(
     op: &mut Op<'_>,
     id: InodeId,
@@ -103,7 +105,7 @@ pub(crate) fn begin(
     cluster: &ClusterLayout,
     new: [DataId; 2],
 ) -> Result<Next, MetaError> {
-    // Whoever opens the file for writing meanwhile notes it anew, which is a conflict.
+    // A concurrent open for writing queues the file again, which conflicts with this read.
     let key = keys::uncoded(id);
     if op.tx.get(&key)?.is_none() {
         return Ok(Next::Done);
@@ -120,8 +122,8 @@ pub(crate) fn begin(
         return Ok(Next::Later);
     }
     let chunk_bytes = u64::from(inode.layout.chunk_bytes.max(1));
-    let may_be = inode.nlink > 0 && !inode.has_holes() && !inode.is_small();
-    let last = inode.length.div_ceil(chunk_bytes).checked_sub(1).filter(|_| may_be);
+    let is_eligible = inode.nlink > 0 && !inode.has_holes() && !inode.is_small();
+    let last = inode.length.div_ceil(chunk_bytes).checked_sub(1).filter(|_| is_eligible);
     let skipped = skipping_clones(op, &inode)?;
     let next = inode.layout.coding.zip(last).and_then(|(scheme, last)| {
         let last = u32::try_from(last).unwrap_or(u32::MAX);
@@ -139,7 +141,7 @@ pub(crate) fn begin(
     if restored::has_tail(op.tx, &inode)? {
         return Err(MetaError::Tail(id));
     }
-    hold(op, &mut inode, rest)?;
+    freeze(op, &mut inode, rest)?;
     op.tx.put(&keys::coded(data), &encode_coded(&coded));
     Ok(Next::Code(Box::new(Job { file: inode, span, data, coded })))
 }
@@ -148,7 +150,8 @@ pub(crate) fn no_chains(scheme: fs3_core::coding::Scheme) -> MetaError {
     MetaError::Invalid(format!("there are no chains for {scheme} yet: create them with `ff fs coding on`"))
 }
 
-/// The coded data are written: the file has them, as far as nobody has written to it meanwhile. Returns whether it has some.
+/// Switches the file to the encoded data, except for ranges that were overwritten meanwhile. Returns whether
+/// the file uses any of it.
 pub(crate) fn finish(op: &mut Op<'_>, job: &Job) -> Result<bool, MetaError> {
     let data = (job.data, CODED);
     if op.tx.get(&keys::coded(job.data))?.is_none() {
@@ -188,8 +191,9 @@ pub(crate) fn discard(op: &mut Op<'_>, data: DataId, coded: &Coded) -> Result<()
     reclaim::condemn(op, (data, CODED), layout_of(coded)).map(drop)
 }
 
-/// Files in a directory are to be coded as that says now. Returns behind which key others follow; `None`: these were all.
-pub(crate) fn look_into(op: &mut Op<'_>, id: InodeId, after: &[u8]) -> Result<Option<Vec<u8>>, MetaError> {
+/// Applies a directory's coding scheme to one page of its files. Returns the cursor for the next page, or
+/// `None` at the end.
+pub(crate) fn apply_scheme(op: &mut Op<'_>, id: InodeId, after: &[u8]) -> Result<Option<Vec<u8>>, MetaError> {
     let dir = match op.directory(id) {
         Ok(dir) => dir,
         Err(MetaError::NoInode(_)) => {
@@ -217,7 +221,7 @@ pub(crate) fn look_into(op: &mut Op<'_>, id: InodeId, after: &[u8]) -> Result<Op
     if let Some((last, _)) = page.last().filter(|_| page.len() == PAGE) {
         return Ok(Some(last.clone()));
     }
-    // Set anew meanwhile, it is noted again, which is a conflict with this.
+    // A concurrent change of the setting queues the directory again, which conflicts with this read.
     op.tx.get(&keys::uncoded(id))?;
     op.tx.delete(&keys::uncoded(id));
     Ok(None)

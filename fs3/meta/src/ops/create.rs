@@ -1,7 +1,7 @@
 //! Making something new under a name: files, directories, symbolic links, pipes, sockets, devices.
 
 use super::open::prepare;
-use super::{acl, names, small};
+use super::{acl, inline, names};
 use crate::error::MetaError;
 use crate::layout::ClusterLayout;
 use crate::op::{ANSWERS, Fresh, Op};
@@ -101,7 +101,7 @@ impl New {
             chunk_bytes: request.chunk_bytes,
             made,
             mtime: if request.mtime.is_some() { stamp(request.mtime)? } else { made },
-            small: request.small.map(small::check).transpose()?,
+            small: request.small.map(inline::check).transpose()?,
             is_reserved: request.reserved,
         };
         if born.inode.0 == 0 || born.session == 0 || Layout::new(born.chunk_bytes, vec![ChainId(0)]).is_err()
@@ -201,7 +201,7 @@ fn take_over(op: &mut Op<'_>, inode: &mut InodeRecord, born: &Born) -> Result<()
     (inode.atime, inode.btime) = (born.made, born.made);
     (inode.mtime, inode.ctime) = (born.mtime, born.mtime);
     if let Some(small) = &born.small {
-        small::put(op, inode, small)?;
+        inline::put(op, inode, small)?;
         inode.length = small.data.len() as u64;
     }
     Ok(())
@@ -225,7 +225,7 @@ fn existing(op: &mut Op<'_>, new: &New, id: InodeId, session: u64) -> Result<Cre
     }
     prepare(op, &mut inode, new.write, new.truncate)?;
     if new.write || new.read {
-        op.told_small = small::to_open(op, &inode, session & ANSWERS != 0)?;
+        op.told_small = inline::to_open(op, &inode, session & ANSWERS != 0)?;
     }
     let session = open(op, new, &inode, session);
     Ok(CreateReply { inode: Some(op.show(&inode)), created: false, session, truncated: new.truncate })

@@ -2,7 +2,7 @@
 //!
 //! Each page is one snapshot. Two pages are not, so the client verifies whatever it concludes from several.
 
-use super::{coding, small};
+use super::{coding, inline};
 use crate::error::MetaError;
 use crate::op::Op;
 use crate::schema::{DentryRecord, InodeRecord, KeptRecord, Kind, SessionRecord, keys};
@@ -78,7 +78,7 @@ pub(crate) fn files(
 /// Adds the placement of erasure-coded data, and verifies inline data if that is wanted.
 fn complete(op: &mut Op<'_>, inode: &mut InodeRecord, check_inline: bool) -> Result<(), MetaError> {
     inode.codings = coding::codings(op.tx, &inode.shares)?;
-    let inline = if check_inline { small::get(op, inode)? } else { None };
+    let inline = if check_inline { inline::get(op, inode)? } else { None };
     match inline.map(|inline| inline.data.len() as u64) {
         Some(stored) if stored != inode.length => {
             let why = format!("{stored} bytes are stored for a length of {}", inode.length);

@@ -7,7 +7,7 @@
 
 use super::attr::{may_write, replace_data};
 use super::holes::HoleReport;
-use super::small;
+use super::inline;
 use crate::error::MetaError;
 use crate::limits::MAX_LENGTH;
 use crate::op::{ANSWERS, Op};
@@ -47,7 +47,7 @@ pub(crate) fn open_briefly(
     answers: bool,
 ) -> Result<OpenReply, MetaError> {
     let inode = allowed(op, request)?;
-    let small = small::to_open(op, &inode, answers)?;
+    let small = inline::to_open(op, &inode, answers)?;
     Ok(OpenReply { inode: Some(wire::Inode { small, ..op.show(&inode) }), session: 0 })
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn open_briefly(
 pub(crate) fn open(op: &mut Op<'_>, request: &OpenRequest, session: u64) -> Result<OpenReply, MetaError> {
     let mut inode = allowed(op, request)?;
     prepare(op, &mut inode, request.write, request.truncate)?;
-    op.told_small = small::to_open(op, &inode, session & ANSWERS != 0)?;
+    op.told_small = inline::to_open(op, &inode, session & ANSWERS != 0)?;
     op.open_session(&inode, session, request.write);
     Ok(OpenReply { inode: Some(op.show(&inode)), session })
 }
@@ -114,7 +114,7 @@ impl Written {
 
     fn with(mut self, mtime: Option<wire::Time>, small: Option<wire::Small>) -> Result<Self, MetaError> {
         self.mtime = mtime.map(Stamp::from_wire).transpose()?;
-        self.small = small.map(small::check).transpose()?;
+        self.small = small.map(inline::check).transpose()?;
         if let Some(small) = &self.small {
             self.length = Some(small.data.len() as u64);
         }
@@ -224,8 +224,8 @@ fn publish(op: &mut Op<'_>, inode: &mut InodeRecord, written: &Written, known: u
     let (old_length, is_current) = (inode.length, known == inode.truncates);
     if is_current && let Some(length) = written.length {
         match &written.small {
-            Some(data) => small::put(op, inode, data)?,
-            None if length > inode.length => small::need_none(inode)?,
+            Some(data) => inline::put(op, inode, data)?,
+            None if length > inode.length => inline::need_none(inode)?,
             None => {}
         }
         if length > inode.length {

@@ -1,4 +1,4 @@
-//! Data without a file, as they are left when the names are lost or go back to a backup.
+//! Orphaned data: chunks without a file, as left by a loss of metadata or a restore from a backup.
 
 use super::attr::note_truncation;
 use crate::error::MetaError;
@@ -13,7 +13,7 @@ use firefly_types::{DataId, Generation, InodeId};
 use fs3_core::coding::CODED;
 use fs3_core::shares::Data;
 
-/// Records that one step looks at.
+/// Records read per step.
 const PAGE: usize = 4096;
 
 /// A validated request to delete orphaned data.
@@ -48,7 +48,7 @@ fn valid_layout(layout: Option<wire::Layout>) -> Option<FileLayout> {
     (chunk_layout(&layout).is_ok() && layout.chains.len() <= MAX_STRIPE as usize).then_some(layout)
 }
 
-/// An empty file gets these data.
+/// A validated request to attach orphaned data to an empty file.
 #[derive(Clone, Debug)]
 pub(crate) struct Adoption {
     pub(crate) inode: InodeId,
@@ -59,7 +59,7 @@ pub(crate) struct Adoption {
 }
 
 impl Adoption {
-    /// Looks at a request.
+    /// Validates a request.
     pub(crate) fn from_wire(request: wire::AdoptRequest) -> Result<Self, MetaError> {
         let is_valid = request.data_id > 0 && request.generation != CODED.0 && request.length <= MAX_LENGTH;
         let Some(layout) = valid_layout(request.layout).filter(|_| is_valid) else {

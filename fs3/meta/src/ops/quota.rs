@@ -1,8 +1,8 @@
-//! Quotas: what counts for which, and setting them.
+//! Quota accounting and configuration.
 //!
-//! An inode that counts for a directory's quota has its number, which new names in the directory take over. So whatever is moved
-//! to where another quota holds would have to be marked anew: a file is, a directory is not moved (EXDEV; `mv` copies then). What
-//! a user owns is known by its owner.
+//! An inode under a directory quota stores the quota's number, and new entries inherit it from their
+//! directory. A move into another quota would have to update every inode. A file is updated, but moving a
+//! directory fails with EXDEV, so that `mv` copies it. User quotas go by the inode's owner.
 
 use crate::error::MetaError;
 use crate::op::{Op, PAGE};
@@ -10,12 +10,13 @@ use crate::schema::{DentryRecord, InodeRecord, KeptRecord, Kind, Limited, QuotaR
 use firefly_proto::meta as wire;
 use firefly_types::InodeId;
 
-/// A writer that asks how long its file may become is told this part of what is left, so that it need not ask each time...
-const PART: u64 = 16;
-/// ...or this much, if there is as much.
-const LEAST: u64 = 1 << 20;
+/// A writer that asks how far its file may grow is granted this fraction of the remaining quota, so that it
+/// rarely asks.
+const GRANT_DIVISOR: u64 = 16;
+/// The smallest such grant, if that much remains.
+const MIN_GRANT_BYTES: u64 = 1 << 20;
 
-/// A request that the door has looked at.
+/// A validated request to set or remove a quota.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Wanted {
     pub(crate) of: Limited,
@@ -25,7 +26,7 @@ pub(crate) struct Wanted {
 }
 
 impl Wanted {
-    /// Looks at a request.
+    /// Validates a request.
     pub(crate) fn from_wire(request: wire::SetQuotaRequest) -> Result<Self, MetaError> {
         let wire::Quota { inode_id, uid, bytes, inodes, .. } = request.quota.unwrap_or_default();
         let of = if inode_id == 0 { Limited::User(uid) } else { Limited::Directory(InodeId(inode_id)) };
@@ -40,14 +41,14 @@ impl Wanted {
 }
 
 impl Op<'_> {
-    /// The inode counts for its quotas so much more.
+    /// Adds usage to the quotas of an inode.
     pub(crate) fn charge(&mut self, inode: &InodeRecord, inodes: i64, bytes: i64) -> Result<(), MetaError> {
         let usage = Usage { inodes, bytes };
         if inode.quota != 0 {
             self.usage.charge(inode.quota, usage);
         }
         if let Some((number, counts)) = self.quotas.find(Limited::User(inode.uid)) {
-            // Whoever counts what there is comes to those with higher numbers later.
+            // A scan in progress reaches inodes with higher numbers later.
             let is_counted = match counts {
                 true => self.counted(number)?.is_some_and(|through| inode.id.0 <= through),
                 false => true,
@@ -67,23 +68,23 @@ impl Op<'_> {
         })
     }
 
-    /// The quota of that number, or none if there is none any more.
-    fn present(&self, number: u64) -> u64 {
+    /// `number` if that quota still exists, otherwise 0.
+    fn existing_quota(&self, number: u64) -> u64 {
         if number != 0 && self.quotas.get(number).is_some() { number } else { 0 }
     }
 
-    /// `inode`, which has `others` other names, gets one in a directory where this quota holds.
+    /// Accounts for a new link to `inode` in a directory under `quota`. The inode has `others` other links.
     pub(crate) fn enter_quota(
         &mut self,
         inode: &mut InodeRecord,
         quota: u64,
         others: u32,
     ) -> Result<(), MetaError> {
-        if self.present(inode.quota) == self.present(quota) {
+        if self.existing_quota(inode.quota) == self.existing_quota(quota) {
             return Ok(());
         }
         if inode.kind == Kind::Directory {
-            // One that has a quota of its own takes that along.
+            // A directory with its own quota keeps it.
             let own = self.quotas.get(inode.quota).map(|(record, _)| record.of);
             return if own == Some(Limited::Directory(inode.id)) {
                 Ok(())
@@ -114,13 +115,14 @@ impl Op<'_> {
         Ok(())
     }
 
-    /// Attributes as a client is told them.
+    /// The attributes to send to a client.
     pub(crate) fn show(&self, inode: &InodeRecord) -> wire::Inode {
         self.quotas.show(inode)
     }
 }
 
-/// Sets, changes or ends a quota. `number`: of a new one. Returns its number, and what it is now.
+/// Sets, changes or removes a quota. `number` is used for a new one. Returns the quota's number and its new
+/// record.
 pub(crate) fn set(op: &mut Op<'_>, wanted: &Wanted, number: u64) -> Result<(u64, QuotaRecord), MetaError> {
     if !op.cred.is_root() {
         return Err(MetaError::Permission { uid: op.cred.uid, wanted: "set quotas" });
@@ -165,8 +167,8 @@ pub(crate) fn set(op: &mut Op<'_>, wanted: &Wanted, number: u64) -> Result<(u64,
     Ok((number, record))
 }
 
-/// A quota as it is told.
-pub(crate) fn tell(record: &QuotaRecord, used: Usage) -> wire::Quota {
+/// The wire form of a quota.
+pub(crate) fn to_wire(record: &QuotaRecord, used: Usage) -> wire::Quota {
     let (inode_id, uid) = match record.of {
         Limited::Directory(inode) => (inode.0, 0),
         Limited::User(uid) => (0, uid),
@@ -183,24 +185,24 @@ pub(crate) fn tell(record: &QuotaRecord, used: Usage) -> wire::Quota {
     }
 }
 
-/// All quotas of directories that are there, and of users those that the caller may know of.
+/// The quotas of existing directories, and the user quotas that the caller may see.
 pub(crate) fn list(op: &mut Op<'_>) -> Result<wire::ListQuotasReply, MetaError> {
     let mut quotas = Vec::new();
     for (_, record, used) in op.quotas.all() {
-        let is_shown = match record.of {
+        let is_visible = match record.of {
             Limited::User(uid) => op.cred.is_root() || uid == op.cred.uid,
-            // Otherwise it is in the trash, or gone.
+            // Otherwise the directory is in the trash or deleted.
             Limited::Directory(inode) => op.tx.get(&keys::inode(inode))?.is_some(),
         };
-        if is_shown {
-            quotas.push(tell(&record, used));
+        if is_visible {
+            quotas.push(to_wire(&record, used));
         }
     }
     Ok(wire::ListQuotasReply { quotas })
 }
 
-/// How long a file may become. For clients of 6c8025c, which make no reservations.
-pub(crate) fn room(op: &mut Op<'_>, id: InodeId, wanted: u64) -> Result<u64, MetaError> {
+/// The length to which a file may grow. For clients of 6c8025c, which make no reservations.
+pub(crate) fn max_length(op: &mut Op<'_>, id: InodeId, wanted: u64) -> Result<u64, MetaError> {
     let inode = op.stored(id)?;
     let mut length = u64::MAX;
     for number in op.quotas.numbers(inode.quota, inode.uid) {
@@ -208,19 +210,20 @@ pub(crate) fn room(op: &mut Op<'_>, id: InodeId, wanted: u64) -> Result<u64, Met
             continue;
         };
         let left = record.bytes.saturating_sub(u64::try_from(used.bytes).unwrap_or(0));
-        let more = (left / PART).max(LEAST).max(wanted.saturating_sub(inode.length)).min(left);
+        let more =
+            (left / GRANT_DIVISOR).max(MIN_GRANT_BYTES).max(wanted.saturating_sub(inode.length)).min(left);
         length = length.min(inode.length.saturating_add(more));
     }
     Ok(length)
 }
 
-/// Has an inode count for `to` instead of `from`. Returns whether it did not yet.
-pub(crate) fn move_own(op: &mut Op<'_>, id: InodeId, (from, to): (u64, u64)) -> Result<bool, MetaError> {
+/// Moves an inode from quota `from` to quota `to`. Returns whether it changed.
+pub(crate) fn move_inode(op: &mut Op<'_>, id: InodeId, (from, to): (u64, u64)) -> Result<bool, MetaError> {
     let mut inode = match op.stored(id) {
         Err(MetaError::NoInode(_)) => return Ok(false),
         inode => inode?,
     };
-    let moves = op.present(inode.quota) == from;
+    let moves = op.existing_quota(inode.quota) == from;
     if moves {
         op.mark(&mut inode, to)?;
         op.tx.put(&keys::inode(id), &inode.encode());
@@ -228,11 +231,11 @@ pub(crate) fn move_own(op: &mut Op<'_>, id: InodeId, (from, to): (u64, u64)) -> 
     Ok(moves)
 }
 
-/// Whether something changed, the directories among the names, and where to go on.
+/// Whether anything changed, the subdirectories found, and the cursor for the next page.
 pub(crate) type Moved = (bool, Vec<InodeId>, Option<Vec<u8>>);
 
-/// Has some names of a directory, those behind `after`, count for `to` instead of `from`.
-pub(crate) fn move_some(
+/// Moves one page of a directory's entries, those after `after`, from quota `from` to quota `to`.
+pub(crate) fn move_page(
     op: &mut Op<'_>,
     dir: InodeId,
     (from, to): (u64, u64),
@@ -240,7 +243,7 @@ pub(crate) fn move_some(
 ) -> Result<Moved, MetaError> {
     let (mut has_changed, mut dirs) = (false, Vec::new());
     let (names, kept) = (keys::dentries(dir), keys::all_kept(dir));
-    // Names that are kept come after those that are there.
+    // Trash entries follow the live entries.
     let is_kept = after.starts_with(&kept.0);
     let (start, end) = if is_kept { kept.clone() } else { names };
     let start = if after.len() > start.len() { keys::after(after) } else { start };
@@ -257,10 +260,10 @@ pub(crate) fn move_some(
             _ => op.stored(id)?,
         };
         let is_directory = inode.kind == Kind::Directory;
-        if op.present(inode.quota) == from {
+        if op.existing_quota(inode.quota) == from {
             has_changed = true;
             match removed.as_mut().and_then(|record| record.directory.as_mut()) {
-                // It does not count as long as it is removed.
+                // A directory in the trash is not charged.
                 Some(directory) => {
                     inode.quota = to;
                     directory.inode = inode.encode();
@@ -286,8 +289,8 @@ pub(crate) fn move_some(
     Ok((has_changed, dirs, next))
 }
 
-/// Counts some inodes of a user, those behind the last one that was counted. True: all are.
-pub(crate) fn count_some(op: &mut Op<'_>, number: u64) -> Result<bool, MetaError> {
+/// Counts the next page of inodes towards a user quota. Returns true when the scan is complete.
+pub(crate) fn count_page(op: &mut Op<'_>, number: u64) -> Result<bool, MetaError> {
     let Some(bytes) = op.tx.get(&keys::quota(number))? else { return Ok(true) };
     let mut record = QuotaRecord::decode(&bytes)?;
     let (Limited::User(uid), Work::Count(through)) = (record.of, record.work) else { return Ok(true) };

@@ -1,4 +1,4 @@
-//! Which files refer to shared data, and what becomes of chunks that one of them has done with.
+//! Reference tracking for shared data, and the release of chunks that a file no longer uses.
 
 use super::coding::{codings, discard};
 use super::{reclaim, restored};
@@ -11,9 +11,10 @@ use fs3_core::coding::is_coded;
 use fs3_core::shares::{Data, Need, Shares, Span, uncovered};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// From now on these chunks of the file are shared, and no others. Whoever calls stores the inode.
+/// Replaces the file's shares. The caller stores the inode.
 ///
-/// With the last file that refers to some data these are garbage. Where others remain, a worker looks which chunks they need.
+/// Data that loses its last holder becomes garbage. If other holders remain, a worker determines which chunks
+/// they still need.
 pub(crate) fn refer(op: &mut Op<'_>, inode: &mut InodeRecord, shares: Shares) -> Result<(), MetaError> {
     let before = std::mem::replace(&mut inode.shares, shares);
     let known = codings(op.tx, &before)?;
@@ -42,7 +43,7 @@ pub(crate) fn refer(op: &mut Op<'_>, inode: &mut InodeRecord, shares: Shares) ->
             op.tx.put(&keys::dropped(data, op.tick, inode.id), &record.encode());
         }
         op.made_garbage = true;
-        // Such a record is as large as a few of them.
+        // Such a record is about as large as a few attributes.
         op.removed_attributes += 4;
     }
     Ok(())
@@ -102,7 +103,7 @@ pub(crate) fn take_back(
     Ok(true)
 }
 
-/// A client that does not know shared data would find holes in their place.
+/// Rejects a client that does not support shared data, because it would read holes in its place.
 pub(crate) fn need_known(op: &Op<'_>, inode: &InodeRecord) -> Result<(), MetaError> {
     if inode.shares.is_empty() || op.knows_shares {
         return Ok(());
@@ -111,7 +112,8 @@ pub(crate) fn need_known(op: &Op<'_>, inode: &InodeRecord) -> Result<(), MetaErr
     Err(MetaError::Unsupported(format!("{} {why}", inode.id)))
 }
 
-/// The file gets shorter, but not empty. The chunk in which it ends is cut, so it must be the file's own.
+/// Truncates the shares of a file to a length above 0. A partial last chunk is modified, so it must be
+/// unshared first.
 pub(crate) fn cut(op: &mut Op<'_>, inode: &mut InodeRecord, length: u64) -> Result<(), MetaError> {
     let chunk_bytes = u64::from(inode.layout.chunk_bytes.max(1));
     if let Ok(last) = u32::try_from(length / chunk_bytes)

@@ -10,7 +10,7 @@ use firefly_types::InodeId;
 /// The totals, and the quota for which this inode counts, if one is named.
 pub(crate) fn statfs(op: &mut Op<'_>, id: InodeId) -> Result<StatFsReply, MetaError> {
     let quota = match op.stored(id) {
-        Ok(inode) => op.quotas.get(inode.quota).map(|(record, used)| quota::tell(&record, used)),
+        Ok(inode) => op.quotas.get(inode.quota).map(|(record, used)| quota::to_wire(&record, used)),
         Err(MetaError::NoInode(_)) => None,
         Err(error) => return Err(error),
     };

@@ -1,12 +1,14 @@
-//! Removed names that can be brought back.
+//! The trash: deleted entries that can be restored.
 //!
-//! A directory says for how long (`fs3.trash`). What is removed from it then goes on existing: a file is held as by a reader
-//! that has it open, and of a directory only the inode's record goes, so that nobody can use it. Each such name is a key below
-//! the directory that it was in, so the content of a removed directory hangs below it as well, whether it was removed with it or
-//! name by name before (`rm -r`). When such a directory is to come back, those names are put into it first, while nobody can
-//! see it.
+//! A directory's `fs3.trash` attribute sets the retention period. A deleted file is kept alive by a session,
+//! as if a reader had it open. Of a deleted directory only the inode record is removed, so that it cannot be
+//! used.
+//!
+//! Each trash entry is keyed by its former parent. The contents of a deleted directory therefore stay
+//! attached to it, whether they were deleted with it or one by one before it (`rm -r`). To restore such a
+//! directory, its entries are first relinked while it is still invisible.
 
-use super::hold::MANY_ATTRIBUTES;
+use super::delegation::MAX_REMOVED_ATTRIBUTES;
 use super::{inherit, names};
 use crate::error::MetaError;
 use crate::limits::{MAX_READDIR_BYTES, check_number};
@@ -18,27 +20,28 @@ use firefly_store::Txn;
 use firefly_types::{ClientId, Generation, InodeId};
 use prost::Message;
 
-/// Whose session keeps a removed file: one for each file, whose epoch counts the kept names. No client has this number.
+/// The reserved client id of the session that keeps a deleted file alive. The session's epoch counts the
+/// file's trash entries.
 const TRASH: ClientId = ClientId(u64::MAX);
 const HOLD: u64 = u64::MAX;
 
-/// Names that were removed one after the other with no longer pause were removed in one go.
-const PAUSE: u64 = 60 * SECOND;
+/// Deletions that are at most this far apart belong to one batch, and are restored together.
+const MAX_BATCH_GAP: u64 = 60 * SECOND;
 const SECOND: u64 = 1_000_000_000;
 
-/// Kept names that one request looks at, whoever may see them.
-const MOST_LOOKED_AT: usize = 4096;
+/// Trash entries scanned per request, including those that the caller may not see.
+const MAX_SCANNED_ENTRIES: usize = 4096;
 
-/// A removal.
+/// The key of a trash entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Removed {
+pub(crate) struct TrashKey {
     pub(crate) dir: InodeId,
     pub(crate) at: u64,
     pub(crate) name: Vec<u8>,
 }
 
-impl Removed {
-    /// Looks at what a request says.
+impl TrashKey {
+    /// Validates the fields of a request.
     pub(crate) fn from_wire(dir: u64, at: u64, name: Vec<u8>) -> Result<Self, MetaError> {
         names::check_own(&name)?;
         Ok(Self { dir: InodeId(dir), at, name })
@@ -62,27 +65,27 @@ impl Removed {
     }
 }
 
-/// A request to bring something back.
+/// A validated request to restore a trash entry.
 #[derive(Clone, Debug)]
-pub(crate) struct Return {
-    pub(crate) removed: Removed,
+pub(crate) struct Restore {
+    pub(crate) removed: TrashKey,
     pub(crate) parent: InodeId,
     pub(crate) name: Vec<u8>,
 }
 
-impl Return {
-    /// Looks at a request.
+impl Restore {
+    /// Validates a request.
     pub(crate) fn from_wire(request: wire::RestoreRequest) -> Result<Self, MetaError> {
         names::check_own(&request.new_name)?;
-        let removed = Removed::from_wire(request.inode_id, request.removed, request.name)?;
+        let removed = TrashKey::from_wire(request.inode_id, request.removed, request.name)?;
         Ok(Self { removed, parent: InodeId(request.new_parent), name: request.new_name })
     }
 }
 
-/// Looks at a request to remove kept names for good.
-pub(crate) fn check_empty(request: wire::EmptyTrashRequest) -> Result<(InodeId, Vec<Removed>), MetaError> {
+/// Validates a request to purge trash entries.
+pub(crate) fn check_empty(request: wire::EmptyTrashRequest) -> Result<(InodeId, Vec<TrashKey>), MetaError> {
     check_number("an entry count", request.names.len())?;
-    let removed = |kept: wire::KeptName| Removed::from_wire(request.inode_id, kept.removed, kept.name);
+    let removed = |kept: wire::KeptName| TrashKey::from_wire(request.inode_id, kept.removed, kept.name);
     Ok((InodeId(request.inode_id), request.names.into_iter().map(removed).collect::<Result<_, _>>()?))
 }
 
@@ -107,8 +110,9 @@ impl Retention {
     }
 }
 
-/// `name` in `dir` has just ceased to lead to `inode`. If the directory keeps it, a file stays whatever becomes of its other
-/// names, and a directory must not be removed any further: true.
+/// Puts the entry `name`, which was just removed from `dir`, into the trash if that is enabled. Returns
+/// whether it did. A file then survives the loss of its other links, and the caller must not delete a
+/// directory's contents.
 pub(crate) fn keep(
     op: &mut Op<'_>,
     dir: &InodeRecord,
@@ -136,7 +140,7 @@ pub(crate) fn keep_tree(
     if expires <= op.tick {
         return Ok(false);
     }
-    let removed = Removed { dir: dir.id, at: op.tick, name: name.to_vec() };
+    let removed = TrashKey { dir: dir.id, at: op.tick, name: name.to_vec() };
     let mut record = KeptRecord { inode: inode.id, kind: inode.kind, expires, directory: None };
     if inode.kind == Kind::Directory {
         let inode = op.hide_directory(inode)?;
@@ -153,8 +157,8 @@ pub(crate) fn keep_tree(
     Ok(true)
 }
 
-/// One kept name of a file fewer holds it.
-fn let_go(op: &mut Op<'_>, inode: &InodeRecord) -> Result<(), MetaError> {
+/// Drops one trash reference to a file.
+fn drop_reference(op: &mut Op<'_>, inode: &InodeRecord) -> Result<(), MetaError> {
     let key = keys::session(inode.id, HOLD);
     let Some(held) = op.tx.get(&key)? else { return Ok(()) };
     let mut held = SessionRecord::decode(&held)?;
@@ -166,8 +170,8 @@ fn let_go(op: &mut Op<'_>, inode: &InodeRecord) -> Result<(), MetaError> {
     op.close_session(inode, TRASH, HOLD).map(drop)
 }
 
-/// What a kept name led to, as it would be now.
-fn look(op: &mut Op<'_>, record: &KeptRecord) -> Result<InodeRecord, MetaError> {
+/// The current state of the inode that a trash entry refers to.
+fn current_inode(op: &mut Op<'_>, record: &KeptRecord) -> Result<InodeRecord, MetaError> {
     let Some(directory) = &record.directory else { return op.stored(record.inode) };
     let mut inode = InodeRecord::decode(record.inode, &directory.inode)?;
     if let Some(times) = op.tx.get(&keys::dir_times(inode.id))? {
@@ -177,8 +181,8 @@ fn look(op: &mut Op<'_>, record: &KeptRecord) -> Result<InodeRecord, MetaError> 
     Ok(inode)
 }
 
-/// Whether the caller may see a kept name, bring it back, and remove it for good.
-fn is_for(op: &mut Op<'_>, dir: InodeId, inode: &InodeRecord) -> Result<bool, MetaError> {
+/// Whether the caller may list, restore and purge a trash entry.
+fn may_access(op: &mut Op<'_>, dir: InodeId, inode: &InodeRecord) -> Result<bool, MetaError> {
     if op.cred.owns(inode) {
         return Ok(true);
     }
@@ -189,15 +193,15 @@ fn is_for(op: &mut Op<'_>, dir: InodeId, inode: &InodeRecord) -> Result<bool, Me
     }
 }
 
-fn need_own(op: &mut Op<'_>, removed: &Removed, record: &KeptRecord) -> Result<(), MetaError> {
-    let inode = look(op, record)?;
-    if is_for(op, removed.dir, &inode)? {
+fn need_access(op: &mut Op<'_>, removed: &TrashKey, record: &KeptRecord) -> Result<(), MetaError> {
+    let inode = current_inode(op, record)?;
+    if may_access(op, removed.dir, &inode)? {
         return Ok(());
     }
     Err(MetaError::Permission { uid: op.cred.uid, wanted: "restore or purge another user's trash entry" })
 }
 
-/// Lists kept names of a directory.
+/// Lists the trash of a directory.
 pub(crate) fn list(
     op: &mut Op<'_>,
     request: &wire::ListTrashRequest,
@@ -207,8 +211,8 @@ pub(crate) fn list(
     op.cred.need(&dir, Right::Execute)?;
     let (first, end) = keys::all_kept(dir.id);
     let from = if request.cursor.is_empty() { first } else { keys::after(&request.cursor).max(first) };
-    let found = if from < end { op.tx.snapshot_range(&from, &end, MOST_LOOKED_AT)? } else { Vec::new() };
-    let is_all = found.len() < MOST_LOOKED_AT;
+    let found = if from < end { op.tx.snapshot_range(&from, &end, MAX_SCANNED_ENTRIES)? } else { Vec::new() };
+    let is_all = found.len() < MAX_SCANNED_ENTRIES;
     let keep_s = inherit::effective(op, &dir)?.keep_s.unwrap_or(0);
     let mut reply = wire::ListTrashReply { keep_s, ..Default::default() };
     let mut bytes = 0;
@@ -216,8 +220,8 @@ pub(crate) fn list(
         let (removed, name) = keys::kept_name(&key)?;
         if request.name.is_empty() || request.name == name {
             let record = KeptRecord::decode(&value)?;
-            let inode = look(op, &record)?;
-            if is_for(op, dir.id, &inode)? {
+            let inode = current_inode(op, &record)?;
+            if may_access(op, dir.id, &inode)? {
                 let inode = wire::Inode { layout: None, hole_map: None, ..inode.to_wire() };
                 let kept = wire::KeptName {
                     name: name.to_vec(),
@@ -240,19 +244,19 @@ pub(crate) fn list(
     Ok(reply)
 }
 
-/// How far a removed directory is from being whole.
+/// Progress in relinking the contents of a deleted directory.
 pub(crate) enum Gathered {
-    /// It is.
+    /// All entries are relinked.
     All,
-    /// There may be more behind this key.
+    /// More entries may follow this key.
     Some(Vec<u8>),
-    /// This directory in it comes first.
-    Needs(Removed),
+    /// This subdirectory must be relinked first.
+    Needs(TrashKey),
 }
 
-/// Puts names back into a removed directory that were removed from it in one go with it; those behind the key `after`. Whoever may
-/// have the outermost one back gets all that was in it ([`check_return`]).
-pub(crate) fn gather(op: &mut Op<'_>, removed: &Removed, after: &[u8]) -> Result<Gathered, MetaError> {
+/// Relinks one page of the entries that were deleted in the same batch as their directory, starting after the
+/// key `after`. A caller who may restore the outermost directory gets all its contents ([`check_restore`]).
+pub(crate) fn gather(op: &mut Op<'_>, removed: &TrashKey, after: &[u8]) -> Result<Gathered, MetaError> {
     let mut record = removed.find(op)?;
     let dir = record.inode;
     let Some(directory) = record.directory.as_mut().filter(|directory| !directory.is_whole) else {
@@ -264,14 +268,14 @@ pub(crate) fn gather(op: &mut Op<'_>, removed: &Removed, after: &[u8]) -> Result
     let mut gathered = if found.len() < PAGE { Gathered::All } else { Gathered::Some(Vec::new()) };
     for (key, value) in found {
         let (at, name) = keys::kept_name(&key)?;
-        if directory.since.saturating_sub(at) > PAUSE {
+        if directory.since.saturating_sub(at) > MAX_BATCH_GAP {
             gathered = Gathered::All;
             break;
         }
-        let inner = Removed { dir, at, name: name.to_vec() };
+        let inner = TrashKey { dir, at, name: name.to_vec() };
         let kept = KeptRecord::decode(&value)?;
         let mut since = at;
-        // Of several with one name the newest counts.
+        // If several entries have the same name, the newest wins.
         if op.entry(dir, name)?.is_none() {
             match &kept.directory {
                 Some(inside) if !inside.is_whole => {
@@ -281,7 +285,7 @@ pub(crate) fn gather(op: &mut Op<'_>, removed: &Removed, after: &[u8]) -> Result
                 Some(inside) => since = inside.since,
                 None => {}
             }
-            bring_back(op, &inner, &kept, dir, name)?;
+            relink(op, &inner, &kept, dir, name)?;
         }
         directory.since = directory.since.min(since);
         if let Gathered::Some(after) = &mut gathered {
@@ -293,10 +297,10 @@ pub(crate) fn gather(op: &mut Op<'_>, removed: &Removed, after: &[u8]) -> Result
     Ok(gathered)
 }
 
-/// `name` in `parent` leads to what was removed.
-fn bring_back(
+/// Links a trash entry as `name` in `parent`.
+fn relink(
     op: &mut Op<'_>,
-    removed: &Removed,
+    removed: &TrashKey,
     record: &KeptRecord,
     parent: InodeId,
     name: &[u8],
@@ -307,7 +311,7 @@ fn bring_back(
         op.add_dir_link(parent, 1)?;
     }
     let mut inode = op.inode(record.inode)?;
-    // Names that are gathered return to a directory that is still in the trash, and keep their settings.
+    // Entries that are relinked into a directory that is still in the trash keep their settings.
     if let Some(to) = inherit::existing(op, parent)? {
         inherit::enter(op, &mut inode, &to)?;
     }
@@ -321,30 +325,31 @@ fn bring_back(
     inode.ctime = op.now;
     op.put_entry(parent, name, &inode);
     op.save(&mut inode);
-    if inode.kind == Kind::Directory { Ok(()) } else { let_go(op, &inode) }
+    if inode.kind == Kind::Directory { Ok(()) } else { drop_reference(op, &inode) }
 }
 
-/// Refuses what [`restore`] would refuse.
-pub(crate) fn check_return(op: &mut Op<'_>, wanted: &Return) -> Result<KeptRecord, MetaError> {
+/// Performs the checks of [`restore`].
+pub(crate) fn check_restore(op: &mut Op<'_>, wanted: &Restore) -> Result<KeptRecord, MetaError> {
     let to = op.directory(wanted.parent)?;
     op.cred.need(&to, Right::Execute)?;
     let record = wanted.removed.find(op)?;
-    need_own(op, &wanted.removed, &record)?;
+    need_access(op, &wanted.removed, &record)?;
     if op.entry(to.id, &wanted.name)?.is_some() {
         return Err(MetaError::exists(to.id, &wanted.name));
     }
     op.cred.need(&to, Right::Write)?;
     if record.directory.is_some() {
-        // Whoever stands in a directory below one that was removed could have that one put into itself.
+        // A caller whose working directory is below a deleted directory could otherwise restore it into
+        // itself.
         names::climb(op, to, |_| Ok(()))?;
     }
     Ok(record)
 }
 
-/// Brings back what was removed, if nothing is missing in it: true.
-pub(crate) fn restore(op: &mut Op<'_>, wanted: &Return) -> Result<bool, MetaError> {
+/// Restores a trash entry. Returns false if it is a directory whose contents are not fully relinked yet.
+pub(crate) fn restore(op: &mut Op<'_>, wanted: &Restore) -> Result<bool, MetaError> {
     op.settle_names(wanted.parent)?;
-    let record = check_return(op, wanted)?;
+    let record = check_restore(op, wanted)?;
     if record.directory.as_ref().is_some_and(|directory| !directory.is_whole) {
         return Ok(false);
     }
@@ -352,14 +357,14 @@ pub(crate) fn restore(op: &mut Op<'_>, wanted: &Return) -> Result<bool, MetaErro
         let quota = op.directory(wanted.parent)?.quota;
         enter_quota(op, &record, quota)?;
     }
-    bring_back(op, &wanted.removed, &record, wanted.parent, &wanted.name)?;
+    relink(op, &wanted.removed, &record, wanted.parent, &wanted.name)?;
     op.touch_directory(wanted.parent);
     Ok(true)
 }
 
-/// What comes back counts for the quota of its new place.
+/// Charges a restored inode to the quota of its new parent.
 fn enter_quota(op: &mut Op<'_>, record: &KeptRecord, quota: u64) -> Result<(), MetaError> {
-    let mut inode = look(op, record)?;
+    let mut inode = current_inode(op, record)?;
     let others = inode.nlink;
     op.enter_quota(&mut inode, quota, others)?;
     if inode.kind != Kind::Directory {
@@ -368,39 +373,40 @@ fn enter_quota(op: &mut Op<'_>, record: &KeptRecord, quota: u64) -> Result<(), M
     Ok(())
 }
 
-/// Removes a kept name for good. False: it is gone.
-pub(crate) fn purge(op: &mut Op<'_>, removed: &Removed) -> Result<bool, MetaError> {
+/// Permanently deletes a trash entry. Returns false if it no longer exists.
+pub(crate) fn purge(op: &mut Op<'_>, removed: &TrashKey) -> Result<bool, MetaError> {
     let record = match removed.find(op) {
         Err(MetaError::NoEntry { .. }) => return Ok(false),
         record => record?,
     };
-    need_own(op, removed, &record)?;
+    need_access(op, removed, &record)?;
     removed.forget(op, &record);
-    let inode = look(op, &record)?;
+    let inode = current_inode(op, &record)?;
     if inode.kind == Kind::Directory {
-        // Quotas count it no more since it was removed.
+        // Its quota charge was already released when it was deleted.
         op.charge(&inode, 1, 0)?;
         op.condemn(&inode)?;
     } else {
-        let_go(op, &inode)?;
+        drop_reference(op, &inode)?;
     }
     Ok(true)
 }
 
-/// Removes these kept names for good. Returns how many were there.
-pub(crate) fn purge_all(op: &mut Op<'_>, names: &[Removed]) -> Result<u64, MetaError> {
+/// Permanently deletes these trash entries. Returns how many existed.
+pub(crate) fn purge_all(op: &mut Op<'_>, names: &[TrashKey]) -> Result<u64, MetaError> {
     names.iter().try_fold(0, |gone, removed| Ok(gone + u64::from(purge(op, removed)?)))
 }
 
-/// What was removed for good.
+/// The result of a purge.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Purged {
     pub(crate) names: u64,
-    /// What their files take. Of directories with names in them nobody knows it before those are gone.
+    /// The size of the purged files. The size of a directory's contents is unknown until they are deleted.
     pub(crate) bytes: u64,
 }
 
-/// Removes some kept names for good that expire by `until`, the first ones first, and no more when that gives `bytes` back.
+/// Purges one page of the trash entries that expire by `until`, earliest first. Stops early once `bytes` are
+/// freed.
 pub(crate) fn purge_oldest(op: &mut Op<'_>, until: u64, bytes: u64) -> Result<Purged, MetaError> {
     if !op.cred.is_root() {
         return Err(MetaError::Permission { uid: op.cred.uid, wanted: "empty the trash of all users" });
@@ -409,11 +415,11 @@ pub(crate) fn purge_oldest(op: &mut Op<'_>, until: u64, bytes: u64) -> Result<Pu
     let mut purged = Purged::default();
     for (key, _) in op.tx.range(&from, &to, PAGE)? {
         let (expires, dir, at, name) = keys::kept_until_name(&key)?;
-        if expires > until || purged.bytes >= bytes || op.removed_attributes >= MANY_ATTRIBUTES {
+        if expires > until || purged.bytes >= bytes || op.removed_attributes >= MAX_REMOVED_ATTRIBUTES {
             break;
         }
         let before = op.usage.all.bytes;
-        purge(op, &Removed { dir, at, name: name.to_vec() })?;
+        purge(op, &TrashKey { dir, at, name: name.to_vec() })?;
         op.tx.delete(&key);
         purged.names += 1;
         purged.bytes += u64::try_from(before - op.usage.all.bytes).unwrap_or(0);
@@ -421,13 +427,13 @@ pub(crate) fn purge_oldest(op: &mut Op<'_>, until: u64, bytes: u64) -> Result<Pu
     Ok(purged)
 }
 
-/// Some kept names of a directory that is gone for good.
-pub(crate) fn left_in(op: &mut Op<'_>, dir: InodeId) -> Result<Vec<Removed>, MetaError> {
+/// One page of the trash entries of a permanently deleted directory.
+pub(crate) fn left_in(op: &mut Op<'_>, dir: InodeId) -> Result<Vec<TrashKey>, MetaError> {
     let (from, to) = keys::all_kept(dir);
     let found = op.tx.range(&from, &to, PAGE)?;
     let removed = |(key, _): &(Vec<u8>, Vec<u8>)| {
         let (at, name) = keys::kept_name(key)?;
-        Ok(Removed { dir, at, name: name.to_vec() })
+        Ok(TrashKey { dir, at, name: name.to_vec() })
     };
     found.iter().map(removed).collect()
 }
@@ -452,7 +458,7 @@ pub(crate) fn parse_keep(value: &[u8]) -> Result<u32, MetaError> {
     seconds.filter(|seconds| (1..=3650 * 86_400).contains(seconds)).ok_or_else(bad)
 }
 
-/// As [`parse_keep`] reads it.
+/// Formats seconds in the syntax of [`parse_keep`].
 pub(crate) fn show_keep(seconds: u32) -> String {
     let units = [(86_400, 'd'), (3600, 'h'), (60, 'm')];
     let (unit, letter) =

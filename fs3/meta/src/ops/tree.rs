@@ -1,7 +1,7 @@
-//! Removing a directory with everything in it: its own name and inode go in one transaction, so that nothing in it can be
-//! reached or made any more; what it held goes in later ones.
+//! Recursive removal of a directory. One transaction removes its entry and inode, so that nothing in it can
+//! be reached or created. Later transactions delete its contents.
 
-use super::hold::MANY_ATTRIBUTES;
+use super::delegation::MAX_REMOVED_ATTRIBUTES;
 use super::link::removable;
 use super::trash;
 use crate::error::MetaError;
@@ -9,18 +9,18 @@ use crate::op::{Op, PAGE};
 use crate::schema::{DentryRecord, Kind, keys};
 use firefly_types::InodeId;
 
-/// What was found in a directory that is to be removed.
+/// The result of scanning a directory tree before its removal.
 #[derive(Debug, Default)]
 pub(crate) struct Survey {
-    /// Names in it, and its own.
+    /// The number of entries, including the directory's own.
     pub(crate) names: u64,
-    /// What the right to remove them rests on: keys and what they held.
-    pub(crate) grounds: Vec<(Vec<u8>, Option<Vec<u8>>)>,
-    /// What the trash settings of all its directories ask for.
+    /// The keys and values on which the permission check depends.
+    pub(crate) preconditions: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+    /// The retention that the trash settings of its directories require.
     pub(crate) retention: trash::Retention,
 }
 
-/// Takes the directory out of the namespace. Returns how many names it had.
+/// Detaches the directory from the namespace. Returns its number of entries.
 pub(crate) fn detach(
     op: &mut Op<'_>,
     parent: InodeId,
@@ -31,9 +31,9 @@ pub(crate) fn detach(
     if inode.kind != Kind::Directory {
         return Err(MetaError::NotDirectory(inode.id));
     }
-    for (key, held) in &survey.grounds {
+    for (key, held) in &survey.preconditions {
         if op.tx.get(key)? != *held {
-            // Looked at again when the client repeats it.
+            // The tree is scanned again when the client retries.
             return Err(MetaError::Conflict);
         }
     }
@@ -46,8 +46,8 @@ pub(crate) fn detach(
     Ok(survey.names)
 }
 
-/// Removes some of what a condemned directory holds. False: there was nothing left.
-pub(crate) fn take_apart(op: &mut Op<'_>, dir: InodeId) -> Result<bool, MetaError> {
+/// Deletes one page of a condemned directory's contents. Returns false if nothing was left.
+pub(crate) fn delete_page(op: &mut Op<'_>, dir: InodeId) -> Result<bool, MetaError> {
     let (from, to) = keys::dentries(dir);
     let page = op.tx.range(&from, &to, PAGE)?;
     if page.is_empty() {
@@ -57,7 +57,7 @@ pub(crate) fn take_apart(op: &mut Op<'_>, dir: InodeId) -> Result<bool, MetaErro
             return Ok(false);
         }
         for removed in &kept {
-            if op.removed_attributes >= MANY_ATTRIBUTES {
+            if op.removed_attributes >= MAX_REMOVED_ATTRIBUTES {
                 break;
             }
             trash::purge(op, removed)?;
@@ -65,7 +65,7 @@ pub(crate) fn take_apart(op: &mut Op<'_>, dir: InodeId) -> Result<bool, MetaErro
         return Ok(true);
     }
     for (key, value) in &page {
-        if op.removed_attributes >= MANY_ATTRIBUTES {
+        if op.removed_attributes >= MAX_REMOVED_ATTRIBUTES {
             break;
         }
         let (name, entry) = (keys::dentry_name(key)?, DentryRecord::decode(value)?);

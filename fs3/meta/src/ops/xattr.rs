@@ -1,9 +1,9 @@
 //! Extended attributes: `user.`, `trusted.` and `security.`, kept as blobs, the two POSIX ACLs ([`acl`]),
-//! and those of directories that say what is done with files in them ([`Own`]).
+//! and those of directories that say what is done with files in them ([`DirAttr`]).
 
-use super::acl::{self, List};
+use super::acl::{self, AclKind};
+use super::dir_attr::DirAttr;
 use super::inherit;
-use super::own::Own;
 use crate::error::MetaError;
 use crate::layout::ClusterLayout;
 use crate::limits::{MAX_XATTR_LIST, MAX_XATTR_NAME, MAX_XATTR_TOTAL, MAX_XATTR_VALUE};
@@ -23,15 +23,15 @@ enum Space {
     User,
     Trusted,
     Security,
-    Acl(List),
-    Own(Own),
+    Acl(AclKind),
+    Own(DirAttr),
 }
 
 fn space(name: &[u8]) -> Result<Space, MetaError> {
-    if let Some(own) = Own::named(name) {
+    if let Some(own) = DirAttr::named(name) {
         return Ok(Space::Own(own));
     }
-    if let Some(list) = List::named(name) {
+    if let Some(list) = AclKind::named(name) {
         return Ok(Space::Acl(list));
     }
     match name {
@@ -117,7 +117,7 @@ fn need_set(op: &mut Op<'_>, inode: &InodeRecord, space: Space) -> Result<(), Me
 fn to_change(op: &mut Op<'_>, id: InodeId, space: Space) -> Result<InodeRecord, MetaError> {
     let inode = op.inode(id)?;
     need_set(op, &inode, space)?;
-    if matches!(space, Space::Own(Own::Trash | Own::Coding)) {
+    if matches!(space, Space::Own(DirAttr::Trash | DirAttr::Coding)) {
         inherit::need_settled(op, &inode)?;
     }
     if inode.kind == Kind::Directory {
@@ -138,7 +138,7 @@ pub(crate) fn set(
 ) -> Result<(), MetaError> {
     let space = space(name)?;
     let mut inode = to_change(op, id, space)?;
-    if space == Space::Acl(List::Default) && inode.kind != Kind::Directory {
+    if space == Space::Acl(AclKind::Default) && inode.kind != Kind::Directory {
         return Err(MetaError::Access {
             inode: id,
             uid: op.cred.uid,
@@ -146,7 +146,7 @@ pub(crate) fn set(
         });
     }
     let present = match space {
-        Space::Acl(list) => list.is_of(&inode),
+        Space::Acl(list) => list.is_set_on(&inode),
         Space::Own(own) => own.get(&inode).is_some(),
         _ => op.tx.get(&keys::xattr(id, name))?.is_some(),
     };
@@ -192,8 +192,8 @@ fn need_room(op: &mut Op<'_>, id: InodeId, name: &[u8], value: &[u8]) -> Result<
 }
 
 /// Files that are in the directory already follow it, too.
-fn look_at_files(op: &mut Op<'_>, dir: InodeId, changed: Own) {
-    if changed == Own::Coding {
+fn look_at_files(op: &mut Op<'_>, dir: InodeId, changed: DirAttr) {
+    if changed == DirAttr::Coding {
         op.tx.put(&keys::uncoded(dir), &[]);
     }
 }
@@ -207,7 +207,7 @@ pub(crate) fn get(op: &mut Op<'_>, id: InodeId, name: &[u8]) -> Result<Vec<u8>, 
         Space::User => op.cred.need(&inode, Right::Read)?,
         // To others, trusted attributes do not exist.
         Space::Trusted if !op.cred.is_root() => return Err(no_attribute(id, name)),
-        Space::Acl(list) if !list.is_of(&inode) => return Err(no_attribute(id, name)),
+        Space::Acl(list) if !list.is_set_on(&inode) => return Err(no_attribute(id, name)),
         Space::Own(own) => {
             return own.get(&inherit::resolved(op, inode)?).ok_or_else(|| no_attribute(id, name));
         }
@@ -224,7 +224,7 @@ pub(crate) fn list(op: &mut Op<'_>, id: InodeId) -> Result<Vec<Vec<u8>>, MetaErr
     if !op.cred.is_root() {
         all.retain(|name| !name.starts_with(b"trusted."));
     }
-    let own = Own::ALL.into_iter().filter(|own| own.get(&inode).is_some());
+    let own = DirAttr::ALL.into_iter().filter(|own| own.get(&inode).is_some());
     Ok(own.map(|own| own.name().into()).chain(all).collect())
 }
 

@@ -1,4 +1,4 @@
-//! Records of quotas and of what counts towards them.
+//! Stored records of quotas and their usage.
 
 use super::codec::{Reader, Writer};
 use super::records::{Usage, V1};
@@ -6,46 +6,46 @@ use crate::error::MetaError;
 use firefly_types::InodeId;
 use std::collections::BTreeMap;
 
-/// Format of a lane's usage where quotas have a part in it.
+/// Format of a channel's usage record that includes quota usage.
 const V2: u8 = 2;
 
-/// Whose use is limited.
+/// The subject of a quota.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Limited {
-    /// What is in this directory and in those in it, but for those that have a quota of their own.
+    /// This directory tree, except subtrees that have their own quota.
     Directory(InodeId),
-    /// What this user owns.
+    /// The inodes that this user owns.
     User(u32),
 }
 
-/// What is to be done before a quota counts all that it is about.
+/// The scan that must finish before a quota's usage is complete.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Work {
-    /// Nothing.
+    /// No scan is pending.
     Done,
-    /// Of a user: inodes up to this number are counted.
+    /// For a user: inodes up to this number are counted.
     Count(u64),
-    /// Of a directory: what is in it counts for this quota still, or for none (0).
+    /// For a directory: its contents are still charged to this other quota, or to none (0).
     Join(u64),
-    /// The quota ends: what is in its directory is to count for this one, or for none (0).
+    /// The quota is being removed: its contents move to this other quota, or to none (0).
     Leave(u64),
 }
 
 /// A quota.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct QuotaRecord {
-    /// Whose.
+    /// Its subject.
     pub of: Limited,
-    /// Most bytes, as lengths of files; 0: any number.
+    /// Limit on the sum of file lengths; 0 means unlimited.
     pub bytes: u64,
-    /// Most inodes; 0: any number.
+    /// Limit on the number of inodes; 0 means unlimited.
     pub inodes: u64,
-    /// What is still to be done.
+    /// The pending scan.
     pub work: Work,
 }
 
 impl QuotaRecord {
-    /// As stored.
+    /// Encodes the record.
     pub fn encode(&self) -> Vec<u8> {
         let (kind, number) = match self.of {
             Limited::Directory(inode) => (1, inode.0),
@@ -61,7 +61,7 @@ impl QuotaRecord {
         w.u8(kind).u64(number).u64(self.bytes).u64(self.inodes).u8(work).u64(number_of_work).finish()
     }
 
-    /// From the store.
+    /// Decodes a stored record.
     pub fn decode(bytes: &[u8]) -> Result<Self, MetaError> {
         let mut r = Reader::new("quota", bytes, V1)?;
         let of = match (r.u8()?, r.u64()?) {
@@ -71,7 +71,7 @@ impl QuotaRecord {
             }
             (kind, _) => return Err(r.bad(format!("unknown kind {kind}"))),
         };
-        let (most_bytes, inodes) = (r.u64()?, r.u64()?);
+        let (max_bytes, inodes) = (r.u64()?, r.u64()?);
         let work = match (r.u8()?, r.u64()?) {
             (0, 0) => Work::Done,
             (1, through) => Work::Count(through),
@@ -80,21 +80,21 @@ impl QuotaRecord {
             (work, number) => return Err(r.bad(format!("invalid task {work} with argument {number}"))),
         };
         r.end()?;
-        Ok(Self { of, bytes: most_bytes, inodes, work })
+        Ok(Self { of, bytes: max_bytes, inodes, work })
     }
 }
 
-/// What some requests have added, net: to the totals of the file system, and to those of quotas by their numbers.
+/// The net usage added by some requests, for the whole file system and by quota number.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Tally {
-    /// To the file system's.
+    /// Usage of the whole file system.
     pub all: Usage,
-    /// To quotas'. None of them is zero.
+    /// Usage by quota. No entry is zero.
     pub quotas: BTreeMap<u64, Usage>,
 }
 
 impl Tally {
-    /// Adds what counts towards a quota.
+    /// Adds usage to a quota.
     pub fn charge(&mut self, quota: u64, usage: Usage) {
         let sum = self.quotas.get(&quota).copied().unwrap_or_default().plus(usage);
         match sum == Usage::default() {
@@ -103,13 +103,13 @@ impl Tally {
         };
     }
 
-    /// Adds the other one.
+    /// Adds another tally.
     pub fn add(&mut self, other: &Tally) {
         self.all = self.all.plus(other.all);
         other.quotas.iter().for_each(|(quota, usage)| self.charge(*quota, *usage));
     }
 
-    /// As stored.
+    /// Encodes the record.
     pub fn encode(&self) -> Vec<u8> {
         if self.quotas.is_empty() {
             return self.all.encode();
@@ -122,7 +122,7 @@ impl Tally {
         w.finish()
     }
 
-    /// From the store.
+    /// Decodes a stored record.
     pub fn decode(bytes: &[u8]) -> Result<Self, MetaError> {
         if bytes.first() != Some(&V2) {
             return Ok(Self { all: Usage::decode(bytes)?, quotas: BTreeMap::new() });

@@ -52,14 +52,14 @@ impl Settings {
         self.or(new.except(old))
     }
 
-    /// As stored.
+    /// Encodes the record.
     pub fn encode(&self) -> Vec<u8> {
         let (data, parity) =
             self.coding.map_or((0, 0), |scheme| (scheme.data() as u8, scheme.parity() as u8));
         Writer::new(V1).u32(self.keep_s.unwrap_or(0)).u8(data).u8(parity).finish()
     }
 
-    /// From the store.
+    /// Decodes a stored record.
     pub fn decode(bytes: &[u8]) -> Result<Self, MetaError> {
         let mut r = Reader::new("inherited settings", bytes, V1)?;
         let keep_s = Some(r.u32()?).filter(|seconds| *seconds > 0);

@@ -1,4 +1,4 @@
-//! Files that share their data: what each holds whatever is done to the others, and what is left on storage of all that.
+//! Clones: isolation between files that share data, and the release of their chunks.
 
 use crate::common::{self, Client, HandClock, ROOT, call, count, kind, small, stored_small};
 use firefly_proto::meta::*;
@@ -22,7 +22,7 @@ use std::time::Duration;
 
 pub(crate) const CHUNK: usize = 4096;
 
-/// Chunks on their chains. Copies may end half-way.
+/// In-memory storage, in which a copy can fail halfway.
 #[derive(Default)]
 pub(crate) struct Chains {
     pub(crate) chunks: Mutex<BTreeMap<(u64, u32, u32), Vec<u8>>>,
@@ -87,7 +87,7 @@ impl ChunkRemover for Chains {
         Box::pin(async { Ok(()) })
     }
 
-    /// Parity chunks hold nothing here: what is computed from them is for others to test.
+    /// Parity chunks are empty here. Other tests cover reconstruction.
     fn encode<'a>(
         &'a self,
         from: &'a Shares,
@@ -135,7 +135,7 @@ impl ChunkRemover for Chains {
     }
 }
 
-pub(crate) struct World {
+pub(crate) struct Fixture {
     pub(crate) kv: Arc<MemKv>,
     pub(crate) clock: Arc<HandClock>,
     pub(crate) chains: Arc<Chains>,
@@ -143,7 +143,7 @@ pub(crate) struct World {
     pub(crate) client: Client,
 }
 
-impl World {
+impl Fixture {
     pub(crate) async fn new() -> Self {
         let (kv, clock, chains) = (Arc::new(MemKv::new()), Arc::default(), Arc::default());
         let meta = start(&kv, &clock, &chains).await;
@@ -157,7 +157,7 @@ impl World {
         self.clock.let_readers_end();
     }
 
-    pub(crate) async fn look(&self, inode_id: u64, own: Option<Chunks>) -> Result<Inode, MetaError> {
+    pub(crate) async fn get_attr(&self, inode_id: u64, own: Option<Chunks>) -> Result<Inode, MetaError> {
         let request =
             GetAttrRequest { caller: self.client.same(), inode_id, settled: true, own, ..Default::default() };
         Ok(call::<_, InodeReply>(&self.meta, method::GET_ATTR, &request).await?.inode.unwrap())
@@ -184,12 +184,12 @@ impl World {
         id
     }
 
-    /// As a client does it.
+    /// Writes as a client does.
     pub(crate) async fn write(&mut self, id: u64, at: usize, bytes: &[u8]) -> Result<(), MetaError> {
         let end = at + bytes.len();
         let (first, last) = ((at / CHUNK) as u32, ((end - 1) / CHUNK) as u32);
         let own = Chunks { first, last, empty: false };
-        let inode = self.look(id, Some(own)).await?;
+        let inode = self.get_attr(id, Some(own)).await?;
         for (nth, byte) in bytes.iter().enumerate() {
             let (index, place) = ((at + nth) / CHUNK, (at + nth) % CHUNK);
             let mut chunks = self.chains.chunks.lock().unwrap();
@@ -203,7 +203,7 @@ impl World {
     }
 
     pub(crate) async fn read(&self, id: u64) -> Vec<u8> {
-        let inode = self.look(id, None).await.unwrap();
+        let inode = self.get_attr(id, None).await.unwrap();
         let (mut bytes, chunks) = (vec![0; inode.length as usize], self.chains.chunks.lock().unwrap());
         for (index, part) in bytes.chunks_mut(CHUNK).enumerate() {
             let index = index as u32;
@@ -218,19 +218,19 @@ impl World {
         bytes
     }
 
-    pub(crate) async fn cut(&mut self, inode_id: u64, length: u64) -> Result<(), MetaError> {
+    pub(crate) async fn truncate(&mut self, inode_id: u64, length: u64) -> Result<(), MetaError> {
         let request = SetAttrRequest { inode_id, length: Some(length), ..Default::default() };
         self.client.setattr(&self.meta, request).await.map(drop)
     }
 
     pub(crate) async fn work(&self) {
         let chains = &*self.chains;
-        self.meta.dismantle().await.unwrap();
+        self.meta.delete_condemned().await.unwrap();
         self.meta.remove_dropped(chains, Duration::ZERO).await.unwrap();
         self.meta.collect_garbage(chains, Duration::ZERO).await.unwrap();
     }
 
-    /// Data of files that are there, or were a moment ago.
+    /// The data ids of existing and recently deleted files.
     pub(crate) async fn known(&self) -> BTreeSet<u64> {
         let mut known = BTreeSet::new();
         for removed in [false, true] {
@@ -242,16 +242,16 @@ impl World {
         known
     }
 
-    /// All files are coded that can be, two chunks with one for parity.
+    /// Encodes all eligible files with the scheme 2+1.
     pub(crate) async fn code(&mut self) -> CodingPass {
         let meta = self.meta.clone();
         self.client.setxattr(&meta, ROOT, b"fs3.coding", b"2+1", 0).await.unwrap();
-        // The first one finds the files.
+        // The first pass queues the files.
         meta.code_files(&*self.chains, Duration::ZERO).await.unwrap();
         meta.code_files(&*self.chains, Duration::ZERO).await.unwrap()
     }
 
-    /// Nothing is left of files that are gone.
+    /// Whether no chunk or record of deleted files remains.
     pub(crate) fn is_empty(&self) -> bool {
         let left = [b'G', b'H', b'Y', b'O'].map(|tag| count(&*self.kv, tag));
         left == [0; 4] && self.chains.chunks.lock().unwrap().is_empty()
@@ -277,47 +277,48 @@ pub(crate) async fn start(
 }
 
 #[tokio::test]
-async fn neither_side_notices_what_is_done_to_the_other() {
-    let mut world = World::new().await;
+async fn a_clone_and_its_original_are_independent() {
+    let mut fixture = Fixture::new().await;
     let text = vec![b'a'; 3 * CHUNK + 5];
-    let one = world.make("one", &text).await;
-    let stored = world.chains.chunks.lock().unwrap().len();
-    let two = world.clone(ROOT, &[(one, "two")]).await.unwrap()[0];
-    assert_eq!((world.read(one).await, world.read(two).await), (text.clone(), text.clone()));
-    assert_eq!(world.chains.chunks.lock().unwrap().len(), stored, "nothing was copied");
+    let one = fixture.make("one", &text).await;
+    let stored = fixture.chains.chunks.lock().unwrap().len();
+    let two = fixture.clone(ROOT, &[(one, "two")]).await.unwrap()[0];
+    assert_eq!((fixture.read(one).await, fixture.read(two).await), (text.clone(), text.clone()));
+    assert_eq!(fixture.chains.chunks.lock().unwrap().len(), stored, "nothing was copied");
 
-    world.write(two, CHUNK + 7, b"two").await.unwrap();
-    assert_eq!(world.read(one).await, text);
-    assert_eq!(world.chains.chunks.lock().unwrap().len(), stored + 1, "one chunk was");
-    world.write(one, 3 * CHUNK + 5, b"more").await.unwrap();
-    assert_eq!(world.read(one).await, [&text[..], b"more"].concat());
-    assert_eq!(world.read(two).await.len(), text.len());
+    fixture.write(two, CHUNK + 7, b"two").await.unwrap();
+    assert_eq!(fixture.read(one).await, text);
+    assert_eq!(fixture.chains.chunks.lock().unwrap().len(), stored + 1, "one chunk was");
+    fixture.write(one, 3 * CHUNK + 5, b"more").await.unwrap();
+    assert_eq!(fixture.read(one).await, [&text[..], b"more"].concat());
+    assert_eq!(fixture.read(two).await.len(), text.len());
 
-    // What was cut off does not come back.
-    world.cut(one, CHUNK as u64 + 3).await.unwrap();
-    world.cut(one, 3 * CHUNK as u64).await.unwrap();
+    // Truncated bytes do not reappear.
+    fixture.truncate(one, CHUNK as u64 + 3).await.unwrap();
+    fixture.truncate(one, 3 * CHUNK as u64).await.unwrap();
     let mut cut = text[..CHUNK + 3].to_vec();
     cut.resize(3 * CHUNK, 0);
-    assert_eq!(world.read(one).await, cut);
+    assert_eq!(fixture.read(one).await, cut);
     let mut other = text.clone();
     other[CHUNK + 7..CHUNK + 10].copy_from_slice(b"two");
-    assert_eq!(world.read(two).await, other);
+    assert_eq!(fixture.read(two).await, other);
 
-    world.client.unlink(&world.meta.clone(), ROOT, b"one", false).await.unwrap();
-    world.work().await;
-    assert_eq!(world.read(two).await, other);
-    assert_eq!(world.chains.chunks.lock().unwrap().len(), 4, "what only the other one needed is gone");
-    world.client.unlink(&world.meta.clone(), ROOT, b"two", false).await.unwrap();
-    world.work().await;
-    assert!(world.is_empty());
+    fixture.client.unlink(&fixture.meta.clone(), ROOT, b"one", false).await.unwrap();
+    fixture.work().await;
+    assert_eq!(fixture.read(two).await, other);
+    assert_eq!(fixture.chains.chunks.lock().unwrap().len(), 4, "what only the other one needed is gone");
+    fixture.client.unlink(&fixture.meta.clone(), ROOT, b"two", false).await.unwrap();
+    fixture.work().await;
+    assert!(fixture.is_empty());
 }
 
-/// Files are written, cloned, coded, cut and removed at random, copies fail half-way, and the server starts anew now and then.
+/// Files are written, cloned, encoded, truncated and deleted at random. Copies fail halfway, and the server
+/// restarts occasionally.
 #[tokio::test]
-async fn every_file_holds_its_own_and_the_last_one_takes_all_with_it() {
+async fn random_operations_keep_contents_and_leak_no_chunks() {
     for seed in 0..40 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let mut world = World::new().await;
+        let mut fixture = Fixture::new().await;
         // Name, inode and content.
         let mut files: Vec<(String, u64, Vec<u8>)> = Vec::new();
         for nth in 0..150 {
@@ -326,12 +327,12 @@ async fn every_file_holds_its_own_and_the_last_one_takes_all_with_it() {
             match rng.random_range(0..20) {
                 _ if files.is_empty() => {
                     let bytes = vec![b'0'; rng.random_range(0..6 * CHUNK)];
-                    let id = world.make(&name, &bytes).await;
+                    let id = fixture.make(&name, &bytes).await;
                     files.push((name, id, bytes));
                 }
                 0..5 if files.len() < 8 => {
                     let (_, id, bytes) = files[which].clone();
-                    let copy = world.clone(ROOT, &[(id, &name)]).await.unwrap()[0];
+                    let copy = fixture.clone(ROOT, &[(id, &name)]).await.unwrap()[0];
                     files.push((name, copy, bytes));
                 }
                 0..13 => {
@@ -339,67 +340,70 @@ async fn every_file_holds_its_own_and_the_last_one_takes_all_with_it() {
                     let at = rng.random_range(0..=bytes.len() + CHUNK);
                     let new = vec![nth as u8; [3, 3, 3, CHUNK, 2 * CHUNK][rng.random_range(0..5)]];
                     if rng.random_bool(0.1) {
-                        world.chains.fails.store(true, Relaxed);
+                        fixture.chains.fails.store(true, Relaxed);
                     }
-                    let mut written = world.write(*id, at, &new).await;
+                    let mut written = fixture.write(*id, at, &new).await;
                     if written.is_err() {
                         assert_eq!(kind(written), ErrorKind::NoSpace);
-                        written = world.write(*id, at, &new).await;
+                        written = fixture.write(*id, at, &new).await;
                     }
                     written.unwrap();
-                    world.chains.fails.store(false, Relaxed);
+                    fixture.chains.fails.store(false, Relaxed);
                     bytes.resize(bytes.len().max(at + new.len()), 0);
                     bytes[at..at + new.len()].copy_from_slice(&new);
                 }
                 13..15 => {
                     let (_, id, bytes) = &mut files[which];
                     let length = rng.random_range(0..=bytes.len() + CHUNK);
-                    world.cut(*id, length as u64).await.unwrap();
+                    fixture.truncate(*id, length as u64).await.unwrap();
                     bytes.resize(length, 0);
                 }
                 15 => {
                     let (_, id, bytes) = &mut files[which];
                     let first = rng.random_range(0..6);
                     let holes = Chunks { first, last: first + 1, empty: true };
-                    let inode = world.look(*id, Some(holes)).await.unwrap();
-                    // As the client does it then.
+                    let inode = fixture.get_attr(*id, Some(holes)).await.unwrap();
+                    // The client then removes the chunks.
                     let of = (inode.data_id, inode.generation);
-                    world.chains.keep(|data, index| data != of || !(first..first + 2).contains(&index));
+                    fixture.chains.keep(|data, index| data != of || !(first..first + 2).contains(&index));
                     let (from, to) = (first as usize * CHUNK, (first as usize + 2) * CHUNK);
                     let end = bytes.len().min(to);
                     bytes.get_mut(from..end).unwrap_or_default().fill(0);
                 }
                 16 => {
                     let (name, ..) = files.swap_remove(which);
-                    let meta = world.meta.clone();
-                    world.client.unlink(&meta, ROOT, name.as_bytes(), false).await.unwrap();
+                    let meta = fixture.meta.clone();
+                    fixture.client.unlink(&meta, ROOT, name.as_bytes(), false).await.unwrap();
                 }
-                17 => world.restart().await,
-                18 => drop(world.code().await),
-                _ => world.work().await,
+                17 => fixture.restart().await,
+                18 => drop(fixture.code().await),
+                _ => fixture.work().await,
             }
-            let (known, chains) = (world.known().await, world.chains.clone());
+            let (known, chains) = (fixture.known().await, fixture.chains.clone());
             let is_known = chains.chunks.lock().unwrap().keys().all(|(data, ..)| known.contains(data));
-            assert!(is_known, "seed {seed}, step {nth}: somebody could take data for lost");
+            assert!(is_known, "seed {seed}, step {nth}: live data could be mistaken for orphans");
             for (name, id, bytes) in &files {
-                assert!(world.read(*id).await == *bytes, "seed {seed}, step {nth}: {name} is another");
+                assert!(
+                    fixture.read(*id).await == *bytes,
+                    "seed {seed}, step {nth}: {name} has wrong contents"
+                );
             }
         }
         for (name, ..) in files {
-            world.client.unlink(&world.meta.clone(), ROOT, name.as_bytes(), false).await.unwrap();
+            fixture.client.unlink(&fixture.meta.clone(), ROOT, name.as_bytes(), false).await.unwrap();
         }
-        world.work().await;
-        assert!(world.is_empty(), "seed {seed}: {:?}", world.chains.chunks.lock().unwrap().keys());
+        fixture.work().await;
+        assert!(fixture.is_empty(), "seed {seed}: {:?}", fixture.chains.chunks.lock().unwrap().keys());
     }
 }
 
 #[tokio::test]
-async fn a_copy_is_like_its_original() {
-    let mut world = World::new().await;
-    let meta = world.meta.clone();
-    let dir = world.client.mkdir(&meta, ROOT, b"dir").await.unwrap();
-    let file = world.make("file", b"text").await;
-    world.client.setxattr(&meta, file, b"user.note", b"of root", 0).await.unwrap();
+async fn a_clone_has_the_attributes_of_its_original() {
+    let mut fixture = Fixture::new().await;
+    let meta = fixture.meta.clone();
+    let dir = fixture.client.mkdir(&meta, ROOT, b"dir").await.unwrap();
+    let file = fixture.make("file", b"text").await;
+    fixture.client.setxattr(&meta, file, b"user.note", b"of root", 0).await.unwrap();
     let change = SetAttrRequest {
         inode_id: file,
         mode: Some(0o4755),
@@ -408,66 +412,66 @@ async fn a_copy_is_like_its_original() {
         mtime: Some(Time { seconds: 5, nanos: 6 }),
         ..Default::default()
     };
-    // Whoever gets a file loses its set-user-id.
-    world.client.setattr(&meta, SetAttrRequest { mode: None, ..change.clone() }).await.unwrap();
-    world.client.setattr(&meta, SetAttrRequest { uid: None, gid: None, ..change }).await.unwrap();
-    let before = world.client.statfs(&meta).await;
-    let copies = world.clone(dir, &[(file, "a"), (dir, "b"), (12_345, "c")]).await.unwrap();
+    // A change of owner clears the set-user-id bit.
+    fixture.client.setattr(&meta, SetAttrRequest { mode: None, ..change.clone() }).await.unwrap();
+    fixture.client.setattr(&meta, SetAttrRequest { uid: None, gid: None, ..change }).await.unwrap();
+    let before = fixture.client.statfs(&meta).await;
+    let copies = fixture.clone(dir, &[(file, "a"), (dir, "b"), (12_345, "c")]).await.unwrap();
     assert_eq!(copies[2], 0, "there is no such inode");
-    let copy = world.client.getattr(&meta, copies[0]).await.unwrap();
+    let copy = fixture.client.getattr(&meta, copies[0]).await.unwrap();
     let told = |inode: &Inode| (inode.mode, inode.uid, inode.gid, inode.mtime, inode.length, inode.nlink);
     assert_eq!(told(&copy), (0o4755, 7, 8, Some(Time { seconds: 5, nanos: 6 }), 4, 1));
-    assert_eq!(world.client.getxattr(&meta, copies[0], b"user.note").await.unwrap(), b"of root");
-    let inner = world.client.getattr(&meta, copies[1]).await.unwrap();
+    assert_eq!(fixture.client.getxattr(&meta, copies[0], b"user.note").await.unwrap(), b"of root");
+    let inner = fixture.client.getattr(&meta, copies[1]).await.unwrap();
     assert_eq!((inner.kind(), inner.parent, inner.nlink), (InodeKind::Directory, dir, 2));
-    assert_eq!(world.client.getattr(&meta, dir).await.unwrap().nlink, 3);
-    let after = world.client.statfs(&meta).await;
+    assert_eq!(fixture.client.getattr(&meta, dir).await.unwrap().nlink, 3);
+    let after = fixture.client.statfs(&meta).await;
     assert_eq!((after.inodes, after.logical_bytes), (before.inodes + 2, before.logical_bytes + 4));
 
-    // Somebody else's copy is theirs.
+    // Another user's clone belongs to that user.
     let mut user = Client::new(2, 1, 1000);
-    std::mem::swap(&mut user, &mut world.client);
-    let copy = world.clone(ROOT, &[(file, "theirs")]).await.unwrap()[0];
-    let copy = world.client.getattr(&meta, copy).await.unwrap();
+    std::mem::swap(&mut user, &mut fixture.client);
+    let copy = fixture.clone(ROOT, &[(file, "theirs")]).await.unwrap()[0];
+    let copy = fixture.client.getattr(&meta, copy).await.unwrap();
     assert_eq!((copy.mode, copy.uid, copy.gid), (0o755, 1000, 1000));
 }
 
 #[tokio::test]
-async fn small_files_are_copied_as_they_are() {
-    let mut world = World::new().await;
-    let id = world.make("a", b"").await;
-    let caller = world.client.next();
+async fn inline_data_is_copied() {
+    let mut fixture = Fixture::new().await;
+    let id = fixture.make("a", b"").await;
+    let caller = fixture.client.next();
     let request = SyncRequest { caller, inode_id: id, small: Some(small(b"text")), ..Default::default() };
-    call::<_, InodeReply>(&world.meta, method::SYNC, &request).await.unwrap();
-    let copy = world.clone(ROOT, &[(id, "b")]).await.unwrap()[0];
-    assert_eq!(stored_small(&*world.kv), [(id, b"text".to_vec()), (copy, b"text".to_vec())].into());
+    call::<_, InodeReply>(&fixture.meta, method::SYNC, &request).await.unwrap();
+    let copy = fixture.clone(ROOT, &[(id, "b")]).await.unwrap()[0];
+    assert_eq!(stored_small(&*fixture.kv), [(id, b"text".to_vec()), (copy, b"text".to_vec())].into());
 }
 
 #[tokio::test]
-async fn what_cannot_be_cloned_is_refused() {
-    let mut world = World::new().await;
-    let meta = world.meta.clone();
-    let file = world.make("file", &[1; 2 * CHUNK]).await;
-    assert_eq!(kind(world.clone(ROOT, &[(file, "file")]).await), ErrorKind::AlreadyExists);
-    assert_eq!(kind(world.clone(file, &[(file, "a")]).await), ErrorKind::NotDirectory);
-    assert_eq!(kind(world.clone(ROOT, &[(file, "..")]).await), ErrorKind::InvalidArgument);
-    assert_eq!(kind(world.clone(ROOT, &vec![(file, "a"); 1025]).await), ErrorKind::TooLarge);
+async fn invalid_clones_are_rejected() {
+    let mut fixture = Fixture::new().await;
+    let meta = fixture.meta.clone();
+    let file = fixture.make("file", &[1; 2 * CHUNK]).await;
+    assert_eq!(kind(fixture.clone(ROOT, &[(file, "file")]).await), ErrorKind::AlreadyExists);
+    assert_eq!(kind(fixture.clone(file, &[(file, "a")]).await), ErrorKind::NotDirectory);
+    assert_eq!(kind(fixture.clone(ROOT, &[(file, "..")]).await), ErrorKind::InvalidArgument);
+    assert_eq!(kind(fixture.clone(ROOT, &vec![(file, "a"); 1025]).await), ErrorKind::TooLarge);
     let private = SetAttrRequest { inode_id: file, mode: Some(0o600), ..Default::default() };
-    world.client.setattr(&meta, private).await.unwrap();
+    fixture.client.setattr(&meta, private).await.unwrap();
     let mut user = Client::new(2, 1, 1000);
-    std::mem::swap(&mut user, &mut world.client);
-    assert_eq!(kind(world.clone(ROOT, &[(file, "a")]).await), ErrorKind::AccessDenied);
-    std::mem::swap(&mut user, &mut world.client);
-    // As long as the release before may come back, there is nothing that it could not read.
+    std::mem::swap(&mut user, &mut fixture.client);
+    assert_eq!(kind(fixture.clone(ROOT, &[(file, "a")]).await), ErrorKind::AccessDenied);
+    std::mem::swap(&mut user, &mut fixture.client);
+    // While a rollback is possible, nothing is stored that the older release cannot read.
     meta.set_format(format::FIRST);
-    assert_eq!(kind(world.clone(ROOT, &[(file, "a")]).await), ErrorKind::Unsupported);
+    assert_eq!(kind(fixture.clone(ROOT, &[(file, "a")]).await), ErrorKind::Unsupported);
     meta.set_format(format::NEWEST);
 
-    // Whoever knows nothing of shared data would find holes in their place.
-    world.clone(ROOT, &[(file, "a")]).await.unwrap();
+    // A client without support for shared data would read holes in its place.
+    fixture.clone(ROOT, &[(file, "a")]).await.unwrap();
     let mut old = Client::new(3, 1, 0);
     for leases in [true, false] {
-        // One that hears of no changes would not learn when chunks are elsewhere.
+        // A client without recalls would not learn that chunks have moved.
         (old.caller.leases, old.caller.shares) = (leases, !leases);
         for write in [false, true] {
             assert_eq!(kind(old.open(&meta, file, write).await), ErrorKind::Unsupported);
@@ -475,31 +479,35 @@ async fn what_cannot_be_cloned_is_refused() {
     }
     let open = OpenRequest { caller: old.next(), inode_id: file, brief: true, ..Default::default() };
     assert_eq!(kind(call::<_, OpenReply>(&meta, method::OPEN, &open).await), ErrorKind::Unsupported);
-    assert_eq!(old.getattr(&meta, file).await.unwrap().length, 2 * CHUNK as u64, "they may look at it");
-    let other = world.make("other", b"text").await;
+    assert_eq!(
+        old.getattr(&meta, file).await.unwrap().length,
+        2 * CHUNK as u64,
+        "old clients can still stat it"
+    );
+    let other = fixture.make("other", b"text").await;
     old.open(&meta, other, false).await.unwrap();
-    assert_eq!(kind(world.clone(ROOT, &[(other, "b")]).await), ErrorKind::Unsupported, "it is open there");
+    assert_eq!(kind(fixture.clone(ROOT, &[(other, "b")]).await), ErrorKind::Unsupported, "it is open there");
 }
 
 #[tokio::test]
-async fn a_file_is_filled_from_another_in_steps() {
-    let mut world = World::new().await;
+async fn ranges_are_cloned_in_steps() {
+    let mut fixture = Fixture::new().await;
     let text: Vec<u8> = (0..4 * CHUNK + 9).map(|n| (n / 100) as u8).collect();
-    let (from, to) = (world.make("from", &text).await, world.make("to", b"").await);
-    let fill = async |world: &mut World, at: usize, length: usize| {
-        let (caller, at, length) = (world.client.next(), at as u64, length as u64);
+    let (from, to) = (fixture.make("from", &text).await, fixture.make("to", b"").await);
+    let fill = async |fixture: &mut Fixture, at: usize, length: usize| {
+        let (caller, at, length) = (fixture.client.next(), at as u64, length as u64);
         let request = FillRequest { caller, inode_id: to, from, at, length };
         Ok::<_, MetaError>(
-            call::<_, InodeReply>(&world.meta, method::FILL, &request).await?.inode.unwrap().length,
+            call::<_, InodeReply>(&fixture.meta, method::FILL, &request).await?.inode.unwrap().length,
         )
     };
-    assert_eq!(kind(fill(&mut world, CHUNK, CHUNK).await), ErrorKind::Unsupported, "it does not end there");
-    assert_eq!(kind(fill(&mut world, 0, CHUNK - 1).await), ErrorKind::Unsupported, "no chunk is whole");
-    assert_eq!(fill(&mut world, 0, 2 * CHUNK + 5).await.unwrap(), 2 * CHUNK as u64);
-    assert_eq!(world.read(to).await, text[..2 * CHUNK]);
-    assert_eq!(fill(&mut world, 2 * CHUNK, usize::MAX).await.unwrap(), text.len() as u64);
-    assert_eq!(world.read(to).await, text);
-    assert_eq!(world.look(to, None).await.unwrap().shares.len(), 1);
-    world.write(from, 0, b"other").await.unwrap();
-    assert_eq!(world.read(to).await, text);
+    assert_eq!(kind(fill(&mut fixture, CHUNK, CHUNK).await), ErrorKind::Unsupported, "it does not end there");
+    assert_eq!(kind(fill(&mut fixture, 0, CHUNK - 1).await), ErrorKind::Unsupported, "no complete chunk");
+    assert_eq!(fill(&mut fixture, 0, 2 * CHUNK + 5).await.unwrap(), 2 * CHUNK as u64);
+    assert_eq!(fixture.read(to).await, text[..2 * CHUNK]);
+    assert_eq!(fill(&mut fixture, 2 * CHUNK, usize::MAX).await.unwrap(), text.len() as u64);
+    assert_eq!(fixture.read(to).await, text);
+    assert_eq!(fixture.get_attr(to, None).await.unwrap().shares.len(), 1);
+    fixture.write(from, 0, b"other").await.unwrap();
+    assert_eq!(fixture.read(to).await, text);
 }

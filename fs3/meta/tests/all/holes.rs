@@ -10,7 +10,7 @@ fn ranges(bounds: &[u64]) -> Option<ByteRanges> {
     Some(ByteRanges { bounds: bounds.to_vec() })
 }
 
-/// Publishes, and returns the file's holes.
+/// Commits a report, and returns the file's holes.
 async fn sync(
     meta: &std::sync::Arc<Meta>,
     client: &mut Client,
@@ -52,7 +52,7 @@ async fn only_current_reports_fill_holes() {
 #[tokio::test]
 async fn an_older_client_leaves_every_byte_a_possible_hole_unless_it_reports_none() {
     let (_, meta) = in_memory().await;
-    // The second release has leases and flags sparse files; the first has neither.
+    // Clients of 6c8025c have leases and flag sparse files; those of e8f8e46 do neither.
     for (nth, (is_second, made_holes, holes)) in
         [(true, false, vec![]), (true, true, vec![0, 100]), (false, false, vec![0, 100])]
             .into_iter()

@@ -1,4 +1,4 @@
-//! What one client was told is taken back before another's change commits.
+//! Lease recalls: a client's cached state is invalidated before another client's change commits.
 
 use crate::common::OPEN_ROOT;
 use firefly_proto::meta::*;
@@ -13,16 +13,20 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::task::AbortHandle;
 
-/// A client that answers recalls, and remembers them.
+/// A client that acknowledges and records its recalls.
 struct Client {
     id: u64,
     meta: Arc<Meta>,
     sequence: AtomicU64,
     recalls: Arc<Mutex<Vec<Recall>>>,
-    listening: AbortHandle,
+    watcher: AbortHandle,
 }
 
-async fn ask<R: Message + Default>(meta: &Meta, number: u16, request: &impl Message) -> Result<R, MetaError> {
+async fn call<R: Message + Default>(
+    meta: &Meta,
+    number: u16,
+    request: &impl Message,
+) -> Result<R, MetaError> {
     Ok(R::decode(meta.handle(number, &request.encode_to_vec()).await?.as_slice()).unwrap())
 }
 
@@ -34,30 +38,24 @@ impl Client {
     async fn start(meta: &Arc<Meta>, id: u64) -> Self {
         let recalls = Arc::new(Mutex::new(Vec::new()));
         let first: WatchReply =
-            ask(meta, method::WATCH, &WatchRequest { caller: caller(id, 0), ..Default::default() })
+            call(meta, method::WATCH, &WatchRequest { caller: caller(id, 0), ..Default::default() })
                 .await
                 .unwrap();
-        let (heard, server, instance) = (recalls.clone(), meta.clone(), first.instance);
-        let listening = tokio::spawn(async move {
+        let (recalled, server, instance) = (recalls.clone(), meta.clone(), first.instance);
+        let watcher = tokio::spawn(async move {
             let mut received = instance;
             loop {
                 let request =
                     WatchRequest { caller: caller(id, 0), received, instance, ..Default::default() };
-                let reply: WatchReply = ask(&server, method::WATCH, &request).await.unwrap();
+                let reply: WatchReply = call(&server, method::WATCH, &request).await.unwrap();
                 let ids: Vec<u64> = reply.recalls.iter().map(|recall| recall.id).collect();
                 received = received.max(ids.iter().copied().max().unwrap_or(0));
-                heard.lock().unwrap().extend(reply.recalls);
+                recalled.lock().unwrap().extend(reply.recalls);
                 let done = RecalledRequest { caller: caller(id, 0), ids };
-                let _: RecalledReply = ask(&server, method::RECALLED, &done).await.unwrap();
+                let _: RecalledReply = call(&server, method::RECALLED, &done).await.unwrap();
             }
         });
-        Self {
-            id,
-            meta: meta.clone(),
-            sequence: AtomicU64::new(1),
-            recalls,
-            listening: listening.abort_handle(),
-        }
+        Self { id, meta: meta.clone(), sequence: AtomicU64::new(1), recalls, watcher: watcher.abort_handle() }
     }
 
     fn next(&self) -> Option<Caller> {
@@ -75,17 +73,17 @@ impl Client {
             open_write,
             ..Default::default()
         };
-        ask(&self.meta, method::CREATE, &request).await.unwrap()
+        call(&self.meta, method::CREATE, &request).await.unwrap()
     }
 
     async fn lookup(&self, name: &str) -> Result<Inode, MetaError> {
         let request = LookupRequest { caller: caller(self.id, 0), parent: 1, name: name.into() };
-        Ok(ask::<InodeReply>(&self.meta, method::LOOKUP, &request).await?.inode.unwrap())
+        Ok(call::<InodeReply>(&self.meta, method::LOOKUP, &request).await?.inode.unwrap())
     }
 
     async fn open(&self, inode_id: u64, write: bool, truncate: bool) -> Result<OpenReply, MetaError> {
         let request = OpenRequest { caller: self.next(), inode_id, write, truncate, ..Default::default() };
-        ask(&self.meta, method::OPEN, &request).await
+        call(&self.meta, method::OPEN, &request).await
     }
 
     async fn sync(&self, inode_id: u64, length: u64, release: bool) -> Result<InodeReply, MetaError> {
@@ -98,17 +96,17 @@ impl Client {
             release,
             ..Default::default()
         };
-        ask(&self.meta, method::SYNC, &request).await
+        call(&self.meta, method::SYNC, &request).await
     }
 
     async fn unlink(&self, name: &str) {
         let request = UnlinkRequest { caller: self.next(), parent: 1, name: name.into(), directory: false };
-        let _: UnlinkReply = ask(&self.meta, method::UNLINK, &request).await.unwrap();
+        let _: UnlinkReply = call(&self.meta, method::UNLINK, &request).await.unwrap();
     }
 
     async fn link(&self, inode_id: u64, name: &str) {
         let request = LinkRequest { caller: self.next(), inode_id, parent: 1, name: name.into() };
-        let _: InodeReply = ask(&self.meta, method::LINK, &request).await.unwrap();
+        let _: InodeReply = call(&self.meta, method::LINK, &request).await.unwrap();
     }
 
     async fn rename(&self, name: &str, new_name: &str) {
@@ -121,17 +119,17 @@ impl Client {
             new_name,
             ..Default::default()
         };
-        let _: RenameReply = ask(&self.meta, method::RENAME, &request).await.unwrap();
+        let _: RenameReply = call(&self.meta, method::RENAME, &request).await.unwrap();
     }
 
-    fn heard(&self) -> Vec<Recall> {
+    fn take_recalls(&self) -> Vec<Recall> {
         std::mem::take(&mut self.recalls.lock().unwrap())
     }
 }
 
 impl Drop for Client {
     fn drop(&mut self) {
-        self.listening.abort();
+        self.watcher.abort();
     }
 }
 
@@ -149,47 +147,51 @@ async fn server_on(kv: Arc<MemKv>) -> Arc<Meta> {
     meta
 }
 
-/// Longer than a change keeps others from getting a lease.
+/// Longer than the time for which a change blocks new leases.
 const QUIET: Duration = Duration::from_millis(3100);
 
 #[tokio::test]
-async fn what_a_change_makes_old_is_recalled_before_it_returns() {
+async fn leases_are_recalled_before_a_change_returns() {
     let meta = server().await;
     let (a, b) = (Client::start(&meta, 1).await, Client::start(&meta, 2).await);
     let file = a.create("f", false).await.inode.unwrap();
-    assert!(file.lease_ms > 0, "its maker may believe it");
+    assert!(file.lease_ms > 0, "its creator gets a lease");
     assert_eq!(b.lookup("f").await.unwrap().lease_ms, 0, "it has just been changed elsewhere");
     tokio::time::sleep(QUIET).await;
     assert!(b.lookup("f").await.unwrap().lease_ms > 0 && a.lookup("f").await.unwrap().lease_ms > 0);
     a.unlink("f").await;
-    let heard = b.heard();
-    let recall = heard.iter().find(|recall| recall.inode_id == file.inode_id).expect("b had a lease on it");
+    let recalled = b.take_recalls();
+    let recall =
+        recalled.iter().find(|recall| recall.inode_id == file.inode_id).expect("b had a lease on it");
     assert_eq!(recall.names, [Name { parent: 1, name: b"f".to_vec() }]);
-    assert!(a.heard().iter().all(|recall| recall.inode_id != file.inode_id), "a did it itself");
+    assert!(a.take_recalls().iter().all(|recall| recall.inode_id != file.inode_id), "a did it itself");
     b.lookup("f").await.unwrap_err();
 }
 
 #[tokio::test]
-async fn a_name_is_recalled_from_who_has_forgotten_all_else_of_the_file() {
+async fn a_name_is_recalled_even_after_the_attributes_were() {
     let meta = server().await;
     let (a, b) = (Client::start(&meta, 1).await, Client::start(&meta, 2).await);
     let file = a.create("f", false).await.inode.unwrap().inode_id;
     tokio::time::sleep(QUIET).await;
     assert!(b.lookup("f").await.unwrap().lease_ms > 0);
-    let names = |heard: Vec<Recall>| -> Vec<Vec<u8>> {
-        let of_file = heard.into_iter().filter(|recall| recall.inode_id == file);
+    let names = |recalled: Vec<Recall>| -> Vec<Vec<u8>> {
+        let of_file = recalled.into_iter().filter(|recall| recall.inode_id == file);
         of_file.flat_map(|recall| recall.names).map(|name| name.name).collect()
     };
     a.link(file, "g").await;
-    let heard = b.heard();
-    assert!(heard.iter().any(|recall| recall.inode_id == file), "its links are counted anew: {heard:?}");
-    assert!(names(heard).is_empty(), "f still leads to it");
+    let recalled = b.take_recalls();
+    assert!(
+        recalled.iter().any(|recall| recall.inode_id == file),
+        "its link count has changed: {recalled:?}"
+    );
+    assert!(names(recalled).is_empty(), "f still leads to it");
     a.rename("f", "h").await;
-    assert_eq!(names(b.heard()), [b"f"]);
+    assert_eq!(names(b.take_recalls()), [b"f"]);
 }
 
 #[tokio::test]
-async fn a_file_that_is_replaced_can_be_opened_by_who_has_just_found_it() {
+async fn a_replaced_file_can_be_opened_after_a_recent_lookup() {
     let meta = server().await;
     let (a, b) = (Client::start(&meta, 1).await, Client::start(&meta, 2).await);
     for (name, is_found) in [("unseen", false), ("seen", true)] {
@@ -204,29 +206,29 @@ async fn a_file_that_is_replaced_can_be_opened_by_who_has_just_found_it() {
 }
 
 #[tokio::test]
-async fn recalls_reach_who_knows_a_server_whose_clock_was_ahead() {
+async fn recalls_arrive_after_a_server_whose_clock_was_ahead() {
     let meta = server().await;
     let (a, b) = (Client::start(&meta, 1).await, Client::start(&meta, 2).await);
     let file = b.create("f", false).await.inode.unwrap().inode_id;
-    b.listening.abort();
+    b.watcher.abort();
     let (instance, received) = (u64::MAX / 2, u64::MAX / 2);
     let mut known = WatchRequest { caller: caller(b.id, 0), instance, received, ..Default::default() };
-    let heard = async {
+    let recalled = async {
         loop {
-            let reply: WatchReply = ask(&meta, method::WATCH, &known).await.unwrap();
+            let reply: WatchReply = call(&meta, method::WATCH, &known).await.unwrap();
             if let Some(recall) = reply.recalls.first() {
                 return recall.inode_id;
             }
             (known.instance, known.received) = (reply.instance, known.received.min(reply.instance));
         }
     };
-    let heard = tokio::time::timeout(Duration::from_secs(20), heard);
-    let (heard, ()) = tokio::join!(heard, a.unlink("f"));
-    assert_eq!(heard, Ok(file));
+    let recalled = tokio::time::timeout(Duration::from_secs(20), recalled);
+    let (recalled, ()) = tokio::join!(recalled, a.unlink("f"));
+    assert_eq!(recalled, Ok(file));
 }
 
 #[tokio::test]
-async fn a_client_alone_is_asked_nothing() {
+async fn a_single_client_gets_no_recalls() {
     let meta = server().await;
     let a = Client::start(&meta, 1).await;
     let file = a.create("f", true).await.inode.unwrap().inode_id;
@@ -236,52 +238,52 @@ async fn a_client_alone_is_asked_nothing() {
     }
     a.open(file, true, false).await.unwrap();
     a.unlink("f").await;
-    assert_eq!(a.heard(), []);
+    assert_eq!(a.take_recalls(), []);
 }
 
 #[tokio::test]
-async fn a_look_at_a_file_that_is_written_elsewhere_has_it_published_first() {
+async fn a_lookup_flushes_the_writer_on_another_client() {
     let meta = server().await;
     let (a, b) = (Client::start(&meta, 1).await, Client::start(&meta, 2).await);
     let file = a.create("f", true).await.inode.unwrap().inode_id;
     assert_eq!(b.lookup("f").await.unwrap().lease_ms, 0, "a may write at any time");
-    let heard = a.heard();
-    assert!(heard.len() == 1 && heard[0].look && heard[0].inode_id == file, "{heard:?}");
-    // Opened for writing elsewhere, too: a is not alone any more and has to go to storage from now on.
+    let recalled = a.take_recalls();
+    assert!(recalled.len() == 1 && recalled[0].look && recalled[0].inode_id == file, "{recalled:?}");
+    // With a second writer, a must write through to storage from now on.
     assert_eq!(b.open(file, true, false).await.unwrap().inode.unwrap().lease_ms, 0);
-    let heard = a.heard();
-    assert!(heard.iter().any(|recall| !recall.look && recall.inode_id == file), "{heard:?}");
+    let recalled = a.take_recalls();
+    assert!(recalled.iter().any(|recall| !recall.look && recall.inode_id == file), "{recalled:?}");
     assert_eq!(a.lookup("f").await.unwrap().lease_ms, 0);
 }
 
 #[tokio::test]
-async fn who_answers_for_removals_carries_them_out_before_another_looks_or_changes() {
+async fn a_delegation_is_recalled_before_other_clients_read_or_change() {
     let meta = server().await;
     let (a, b) = (Client::start(&meta, 1).await, Client::start(&meta, 2).await);
     for name in ["x", "y", "z"] {
         a.create(name, false).await;
     }
     let hold = HoldNamesRequest { caller: a.next(), inode_id: 1 };
-    let held: HoldNamesReply = ask(&meta, method::HOLD_NAMES, &hold).await.unwrap();
-    assert!(held.wait_ms > 0, "b may believe for a while what it was told of names");
+    let held: HoldNamesReply = call(&meta, method::HOLD_NAMES, &hold).await.unwrap();
+    assert!(held.wait_ms > 0, "b may still have cached entries");
     let remove = async |names: &[&str]| -> Result<u32, MetaError> {
         let names = names.iter().map(|name| name.as_bytes().to_vec()).collect();
         let (parent, session) = (1, held.session);
         let request = RemoveNamesRequest { caller: a.next(), parent, session, names, mtime: None };
-        Ok(ask::<RemoveNamesReply>(&meta, method::REMOVE_NAMES, &request).await?.removed)
+        Ok(call::<RemoveNamesReply>(&meta, method::REMOVE_NAMES, &request).await?.removed)
     };
     assert_eq!(remove(&["x", "never"]).await.unwrap(), 2);
     b.lookup("x").await.unwrap_err();
-    a.heard();
-    let wanted = |heard: &[Recall], look| heard.iter().any(|r| r.inode_id == 1 && r.look == look);
+    a.take_recalls();
+    let wanted = |recalled: &[Recall], look| recalled.iter().any(|r| r.inode_id == 1 && r.look == look);
     assert_eq!(b.lookup("y").await.unwrap().lease_ms, 0, "a may remove it at any time");
-    let heard = a.heard();
-    assert!(wanted(&heard, true) && !wanted(&heard, false), "{heard:?}");
+    let recalled = a.take_recalls();
+    assert!(wanted(&recalled, true) && !wanted(&recalled, false), "{recalled:?}");
     b.create("x", false).await;
-    assert!(wanted(&a.heard(), false), "whether it is there, only a knows");
+    assert!(wanted(&a.take_recalls(), false), "only a knows whether it exists");
 
-    // Others go on without a client that does not answer. What it has answered for and not done is void.
-    a.listening.abort();
+    // Others proceed without an unresponsive client, and its deferred operations become invalid.
+    a.watcher.abort();
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(6) {
         let _ = b.lookup("y").await;
@@ -294,59 +296,59 @@ async fn who_answers_for_removals_carries_them_out_before_another_looks_or_chang
 }
 
 #[tokio::test]
-async fn who_makes_files_for_the_server_hears_of_new_access_lists() {
+async fn a_change_of_the_default_acl_recalls_the_delegation() {
     let meta = server().await;
     let (a, b) = (Client::start(&meta, 1).await, Client::start(&meta, 2).await);
     let hold = HoldNamesRequest { caller: a.next(), inode_id: 1 };
-    let _: HoldNamesReply = ask(&meta, method::HOLD_NAMES, &hold).await.unwrap();
-    // What a was told of the directory itself has lapsed.
+    let _: HoldNamesReply = call(&meta, method::HOLD_NAMES, &hold).await.unwrap();
+    // The lease of a on the directory itself has expired.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    a.heard();
+    a.take_recalls();
     // Version 2: the owner, the group and others.
     let entries = [(1u16, 7u16), (4, 5), (0x20, 0)];
     let entries = entries.iter().flat_map(|(tag, may)| [*tag, *may, u16::MAX, u16::MAX]);
     let value = [2u32.to_le_bytes().to_vec(), entries.flat_map(u16::to_le_bytes).collect()].concat();
     let name = b"system.posix_acl_default".to_vec();
     let set = SetXattrRequest { caller: b.next(), inode_id: 1, name: name.clone(), value, flags: 0 };
-    let _: XattrReply = ask(&meta, method::SET_XATTR, &set).await.unwrap();
-    let is_stopped = |heard: &[Recall]| heard.iter().any(|recall| recall.inode_id == 1 && !recall.look);
-    let heard = a.heard();
-    assert!(is_stopped(&heard), "{heard:?}");
+    let _: XattrReply = call(&meta, method::SET_XATTR, &set).await.unwrap();
+    let is_stopped = |recalled: &[Recall]| recalled.iter().any(|recall| recall.inode_id == 1 && !recall.look);
+    let recalled = a.take_recalls();
+    assert!(is_stopped(&recalled), "{recalled:?}");
     let remove = RemoveXattrRequest { caller: b.next(), inode_id: 1, name };
-    let _: XattrReply = ask(&meta, method::REMOVE_XATTR, &remove).await.unwrap();
-    let heard = a.heard();
-    assert!(is_stopped(&heard), "{heard:?}");
+    let _: XattrReply = call(&meta, method::REMOVE_XATTR, &remove).await.unwrap();
+    let recalled = a.take_recalls();
+    assert!(is_stopped(&recalled), "{recalled:?}");
 }
 
 #[tokio::test]
-async fn one_appends_at_a_time() {
+async fn appends_are_serialised() {
     let meta = server().await;
     let (a, b) = (Client::start(&meta, 1).await, Client::start(&meta, 2).await);
     let file = a.create("f", true).await.inode.unwrap().inode_id;
     b.open(file, true, false).await.unwrap();
     let hold = move |id| HoldRequest { caller: caller(id, 0), inode_id: file };
-    let _: InodeReply = ask(&meta, method::HOLD, &hold(1)).await.unwrap();
+    let _: InodeReply = call(&meta, method::HOLD, &hold(1)).await.unwrap();
     let other = {
         let meta = meta.clone();
-        tokio::spawn(async move { ask::<InodeReply>(&meta, method::HOLD, &hold(2)).await })
+        tokio::spawn(async move { call::<InodeReply>(&meta, method::HOLD, &hold(2)).await })
     };
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(!other.is_finished(), "b waits for a");
     a.sync(file, 10, true).await.unwrap();
     assert_eq!(other.await.unwrap().unwrap().inode.unwrap().length, 10, "b sees what a has appended");
-    // Repeated, since its answer was lost: it is the same hold.
-    let _: InodeReply = ask(&meta, method::HOLD, &hold(2)).await.unwrap();
+    // A retry after a lost reply gets the same hold.
+    let _: InodeReply = call(&meta, method::HOLD, &hold(2)).await.unwrap();
     b.sync(file, 20, true).await.unwrap();
     a.open(file, true, true).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_answer_is_gone_without_after_its_time() {
+async fn an_unresponsive_writer_is_fenced_after_its_timeout() {
     let meta = server().await;
     let (a, b) = (Client::start(&meta, 1).await, Client::start(&meta, 2).await);
     let file = a.create("f", true).await.inode.unwrap().inode_id;
     let length = b.lookup("f").await.unwrap().length;
-    a.listening.abort();
+    a.watcher.abort();
     let begun = Instant::now();
     let opened = loop {
         match b.open(file, true, false).await {
@@ -357,56 +359,56 @@ async fn a_client_that_does_not_answer_is_gone_without_after_its_time() {
         }
     };
     assert!(begun.elapsed() > Duration::from_secs(3), "not before its time: {:?}", begun.elapsed());
-    // What it measured before is void: it may have been cut since.
+    // The fenced client's length is ignored, because the file may have been truncated since.
     let late = a.sync(file, 100, false).await.unwrap().inode.unwrap();
     assert_eq!((late.length, late.truncate_version), (length, opened.truncate_version));
 }
 
 #[tokio::test]
-async fn a_server_that_takes_over_waits_only_for_leases_that_it_is_not_told_of() {
+async fn a_new_leader_waits_only_for_unreported_leases() {
     let kv = Arc::new(MemKv::new());
-    for (name, tells) in [("told", true), ("untold", false)] {
+    for (name, reports) in [("told", true), ("untold", false)] {
         let before = server_on(kv.clone()).await;
         let (a, b) = (Client::start(&before, 1).await, Client::start(&before, 2).await);
-        a.sequence.store(if tells { 1 } else { 100 }, Ordering::Relaxed);
+        a.sequence.store(if reports { 1 } else { 100 }, Ordering::Relaxed);
         let file = a.create(name, false).await.inode.unwrap().inode_id;
         drop((a, b));
 
         let (began, meta) = (Instant::now(), server_on(kv.clone()).await);
         let a = Client::start(&meta, 1).await;
-        a.sequence.store(if tells { 50 } else { 150 }, Ordering::Relaxed);
+        a.sequence.store(if reports { 50 } else { 150 }, Ordering::Relaxed);
         let mut b = None;
-        if tells {
+        if reports {
             let first: WatchReply =
-                ask(&meta, method::WATCH, &WatchRequest { caller: caller(2, 0), ..Default::default() })
+                call(&meta, method::WATCH, &WatchRequest { caller: caller(2, 0), ..Default::default() })
                     .await
                     .unwrap();
             let (instance, held) = (first.instance, vec![file]);
-            let told =
+            let report =
                 WatchRequest { caller: caller(2, 0), instance, held, more: true, ..Default::default() };
-            let _: WatchReply = ask(&meta, method::WATCH, &told).await.unwrap();
+            let _: WatchReply = call(&meta, method::WATCH, &report).await.unwrap();
             b = Some(Client::start(&meta, 2).await);
         }
         a.unlink(name).await;
-        assert_eq!(began.elapsed() < Duration::from_secs(1), tells, "{:?}", began.elapsed());
+        assert_eq!(began.elapsed() < Duration::from_secs(1), reports, "{:?}", began.elapsed());
         if let Some(b) = b {
             assert!(
-                b.heard().iter().any(|recall| recall.inode_id == file),
-                "its lease was not its successor's"
+                b.take_recalls().iter().any(|recall| recall.inode_id == file),
+                "the new leader did not inherit the lease"
             );
         }
     }
 }
 
 #[tokio::test]
-async fn a_server_that_takes_over_does_not_wait_for_clients_that_left() {
+async fn a_new_leader_does_not_wait_for_clients_that_left() {
     let kv = Arc::new(MemKv::new());
     let before = server_on(kv.clone()).await;
     let (a, b) = (Client::start(&before, 1).await, Client::start(&before, 2).await);
     a.create("file", false).await;
     drop((a, b));
     let leaving = WatchRequest { caller: caller(2, 0), leaving: true, ..Default::default() };
-    let _: WatchReply = ask(&before, method::WATCH, &leaving).await.unwrap();
+    let _: WatchReply = call(&before, method::WATCH, &leaving).await.unwrap();
 
     let (began, meta) = (Instant::now(), server_on(kv.clone()).await);
     let a = Client::start(&meta, 1).await;

@@ -1,4 +1,4 @@
-//! File locks as clients ask for them: two clients, a server that restarts, one that is given up.
+//! File locks: conflicts between clients, server restarts, and session expiry.
 
 use crate::common::{self, Client, HandClock, call, kind, open};
 use firefly_proto::meta::*;
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 const LAST: u64 = i64::MAX as u64;
 
-/// A client that has joined.
+/// A client with a lock session.
 struct Locker {
     client: Client,
     joins: u64,
@@ -34,7 +34,7 @@ impl Locker {
         this
     }
 
-    /// Whether it keeps what it had.
+    /// Returns whether it may reclaim its locks.
     async fn rejoin(&mut self, meta: &Arc<Meta>) -> bool {
         self.joins += 1;
         let request = LockJoinRequest { caller: self.client.same(), number: self.joins, before: self.tenure };
@@ -57,7 +57,7 @@ impl Locker {
         Ok(call::<_, LockReply>(meta, method::LOCK, request).await?.answer())
     }
 
-    /// A new request; it waits for `hold_ms` if that is not 0.
+    /// Sends a new request, which blocks for `hold_ms` unless that is 0.
     async fn ask(&mut self, meta: &Arc<Meta>, lock: FileLock, hold_ms: u32) -> LockAnswer {
         self.client.next();
         self.send(meta, &self.request(lock, hold_ms)).await.unwrap()
@@ -78,7 +78,7 @@ async fn fresh() -> (Arc<MemKv>, Arc<HandClock>, Arc<Meta>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_waits_is_woken_at_once_and_may_stop_waiting() {
+async fn a_waiter_is_woken_promptly_and_can_cancel() {
     let (_, _, meta) = fresh().await;
     let (mut a, mut b) = (Locker::join(&meta, 1).await, Locker::join(&meta, 2).await);
     assert_eq!(a.ask(&meta, exclusive(0, 9), 0).await, LockAnswer::Done);
@@ -87,7 +87,7 @@ async fn who_waits_is_woken_at_once_and_may_stop_waiting() {
     let found = b.find(&meta, exclusive(0, LAST)).await;
     assert_eq!((found.client_id, found.lock), (1, Some(exclusive(0, 9))));
 
-    // Held for a moment only: the client repeats it.
+    // A short long poll, which the client then repeats.
     assert_eq!(b.ask(&meta, exclusive(5, 5), 10).await, LockAnswer::Waits);
     let request = b.request(exclusive(5, 5), 20_000);
     let (server, begun) = (meta.clone(), Instant::now());
@@ -99,7 +99,7 @@ async fn who_waits_is_woken_at_once_and_may_stop_waiting() {
     assert_eq!(answer, LockAnswer::Done);
     assert!(begun.elapsed() < Duration::from_secs(5), "woken after {:?}", begun.elapsed());
 
-    // One that is cancelled does not get the lock later.
+    // A cancelled request does not get the lock later.
     assert_eq!(b.ask(&meta, exclusive(6, 6), 10).await, LockAnswer::Waits);
     let cancel = LockRequest { cancel: true, ..b.request(exclusive(6, 6), 10) };
     assert_eq!(b.send(&meta, &cancel).await.unwrap(), LockAnswer::Cancelled);
@@ -108,7 +108,7 @@ async fn who_waits_is_woken_at_once_and_may_stop_waiting() {
 }
 
 #[tokio::test]
-async fn a_restart_lets_nobody_in_before_the_holders_have_claimed() {
+async fn no_lock_is_granted_during_the_grace_period() {
     let (kv, clock, meta) = fresh().await;
     let (mut a, mut b) = (Locker::join(&meta, 1).await, Locker::join(&meta, 2).await);
     let mut c = Locker::join(&meta, 3).await;
@@ -124,26 +124,27 @@ async fn a_restart_lets_nobody_in_before_the_holders_have_claimed() {
     clock.let_readers_end();
     assert_eq!(b.ask(&meta, exclusive(0, 9), 0).await, LockAnswer::Conflict);
     assert_eq!(b.ask(&meta, exclusive(10, 19), 0).await, LockAnswer::Done);
-    // Who comes after that has lost its locks: others may have had them since.
+    // A client that returns after the grace period has lost its locks, because others may have held them
+    // since.
     let meta = open(kv.clone(), clock.clone()).await;
     assert!(b.rejoin(&meta).await);
     clock.let_readers_end();
     assert_eq!(b.ask(&meta, exclusive(0, 9), 0).await, LockAnswer::Done);
     assert!(!a.rejoin(&meta).await);
-    // Who had slept through that server has lost them as well.
+    // So has a client that missed that server entirely.
     let meta = open(kv, clock).await;
     assert!(!c.rejoin(&meta).await);
 }
 
 #[tokio::test]
-async fn the_locks_of_a_client_that_is_given_up_go_to_others_for_good() {
+async fn the_locks_of_an_expired_client_cannot_be_reclaimed() {
     let (kv, clock, meta) = fresh().await;
     let (mut a, mut b) = (Locker::join(&meta, 1).await, Locker::join(&meta, 2).await);
     assert_eq!(a.ask(&meta, exclusive(0, 9), 0).await, LockAnswer::Done);
-    meta.give_up_locks(ClientId(1)).await.unwrap();
+    meta.expire_locks(ClientId(1)).await.unwrap();
     assert_eq!(b.ask(&meta, exclusive(0, 9), 0).await, LockAnswer::Done);
     assert_eq!(a.ask(&meta, unlocked(&exclusive(0, 9)), 0).await, LockAnswer::Stranger);
-    // Though it has not noticed when the server restarts.
+    // This holds even if the client has not noticed before the server restarts.
     let meta = open(kv.clone(), clock.clone()).await;
     assert!(!a.rejoin(&meta).await);
     assert!(!a.claim(&meta, vec![exclusive(0, 9)]).await);
@@ -152,7 +153,7 @@ async fn the_locks_of_a_client_that_is_given_up_go_to_others_for_good() {
 }
 
 #[tokio::test]
-async fn a_restart_costs_no_time_where_nobody_uses_locks() {
+async fn a_restart_without_locks_has_no_grace_period() {
     let (kv, clock, meta) = fresh().await;
     let mut a = Locker::join(&meta, 1).await;
     assert_eq!(a.ask(&meta, exclusive(0, 9), 0).await, LockAnswer::Done);
@@ -166,12 +167,12 @@ async fn a_restart_costs_no_time_where_nobody_uses_locks() {
 }
 
 #[tokio::test]
-async fn who_had_locks_before_everybody_left_has_lost_them() {
+async fn revoked_locks_stay_lost_after_the_records_are_deleted() {
     let (kv, clock, meta) = fresh().await;
     let mut a = Locker::join(&meta, 1).await;
     assert_eq!(a.ask(&meta, exclusive(0, 9), 0).await, LockAnswer::Done);
-    // Nobody uses locks now, and nothing is stored of them.
-    meta.give_up_locks(ClientId(1)).await.unwrap();
+    // No client uses locks now, so no lock record is stored.
+    meta.expire_locks(ClientId(1)).await.unwrap();
     let mut b = Locker::join(&meta, 2).await;
     assert_eq!(b.ask(&meta, exclusive(0, 9), 0).await, LockAnswer::Done);
     assert_eq!(b.ask(&meta, unlocked(&exclusive(0, 9)), 0).await, LockAnswer::Done);
@@ -181,7 +182,7 @@ async fn who_had_locks_before_everybody_left_has_lost_them() {
 }
 
 #[tokio::test]
-async fn requests_without_sense_are_refused() {
+async fn invalid_requests_are_rejected() {
     let (_, _, meta) = fresh().await;
     let mut a = Locker::join(&meta, 1).await;
     a.client.next();
@@ -205,6 +206,6 @@ async fn requests_without_sense_are_refused() {
     assert_eq!(kind(junk), ErrorKind::InvalidArgument);
     let huge = meta.handle(method::CLAIM, &[0; 70_000]).await;
     assert_eq!(kind(huge), ErrorKind::TooLarge);
-    // The server goes on.
+    // The server still works.
     assert_eq!(a.ask(&meta, exclusive(0, LAST), 0).await, LockAnswer::Done);
 }

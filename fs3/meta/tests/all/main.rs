@@ -1,15 +1,16 @@
-//! The metadata server as its clients and its disk see it. One program, since each more costs another link.
+//! Integration tests of the metadata server. They are one binary, to save link time.
 
+mod acl;
 mod clones;
 mod coding;
 mod common;
 mod door;
 mod exactly_once;
 mod holes;
+mod inline;
 mod inventory;
 mod leases;
 mod lifetime;
-mod lists;
 mod locks;
 mod model;
 mod orphans;
@@ -17,7 +18,6 @@ mod quotas;
 mod restore;
 mod served;
 mod settings;
-mod small;
 mod sole_holder;
 mod trash;
 mod trees;

@@ -1,6 +1,6 @@
 //! Deletion and adoption of orphaned data: the server checks every claim of a client.
 
-use crate::clones::{CHUNK, World};
+use crate::clones::{CHUNK, Fixture};
 use crate::common::{self, Client, ROOT, call, count, kind};
 use firefly_proto::meta::*;
 use firefly_proto::methods::meta as method;
@@ -19,7 +19,7 @@ fn layout() -> Option<Layout> {
     Some(Layout { chunk_bytes: CHUNK as u32, chains: vec![1, 2] })
 }
 
-impl World {
+impl Fixture {
     pub(crate) async fn discard(&self, data: &[Data], rescan: bool) -> Result<DiscardReply, MetaError> {
         let candidate =
             |&(data_id, generation): &Data| OrphanedData { data_id, generation, layout: layout() };
@@ -57,7 +57,7 @@ impl World {
     }
 
     /// Stores a chunk that no file refers to.
-    fn plant(&self, data: Data) -> Data {
+    fn store_orphan(&self, data: Data) -> Data {
         self.chains.chunks.lock().unwrap().insert((data.0, data.1, 0), vec![b'o'; CHUNK]);
         data
     }
@@ -68,7 +68,7 @@ impl World {
         let data = self.own(id).await;
         self.client.unlink(&self.meta.clone(), ROOT, b"gone", false).await.unwrap();
         self.work().await;
-        self.plant(data)
+        self.store_orphan(data)
     }
 
     async fn list(&self, after: Vec<u8>) -> ListDataReply {
@@ -79,30 +79,30 @@ impl World {
 
 /// Proposes all data on storage for deletion. Returns whether each kind of file is intact: plain, in the trash, cloned, coded.
 async fn intact_after_discarding_everything(checks: bool) -> [bool; 4] {
-    let mut world = World::new().await;
-    let meta = world.meta.clone();
+    let mut fixture = Fixture::new().await;
+    let meta = fixture.meta.clone();
     let text = vec![b'a'; 4 * CHUNK];
-    let coded = world.make("coded", &text).await;
-    world.code().await;
-    world.work().await;
-    let orphan = world.orphan().await;
-    let [plain, trashed] = [world.make("plain", &text).await, world.make("trashed", &text).await];
-    let original = world.make("original", &text).await;
-    let clone = world.clone(ROOT, &[(original, "clone")]).await.unwrap()[0];
-    world.client.setxattr(&meta, ROOT, b"fs3.trash", b"1h", 0).await.unwrap();
-    world.client.unlink(&meta, ROOT, b"trashed", false).await.unwrap();
+    let coded = fixture.make("coded", &text).await;
+    fixture.code().await;
+    fixture.work().await;
+    let orphan = fixture.orphan().await;
+    let [plain, trashed] = [fixture.make("plain", &text).await, fixture.make("trashed", &text).await];
+    let original = fixture.make("original", &text).await;
+    let clone = fixture.clone(ROOT, &[(original, "clone")]).await.unwrap()[0];
+    fixture.client.setxattr(&meta, ROOT, b"fs3.trash", b"1h", 0).await.unwrap();
+    fixture.client.unlink(&meta, ROOT, b"trashed", false).await.unwrap();
     if !checks {
         meta.switch_off_orphan_check();
     }
-    let reply = world.discard(&world.stored(), true).await.unwrap();
-    world.work().await;
-    assert!(!world.stored().contains(&orphan));
+    let reply = fixture.discard(&fixture.stored(), true).await.unwrap();
+    fixture.work().await;
+    assert!(!fixture.stored().contains(&orphan));
     if checks {
         assert_eq!(reply, DiscardReply { pending: false, in_use: 4, chunks: 1 });
     }
     let mut intact = [false; 4];
     for (intact, id) in intact.iter_mut().zip([plain, trashed, clone, coded]) {
-        *intact = world.read(id).await == text;
+        *intact = fixture.read(id).await == text;
     }
     intact
 }
@@ -116,63 +116,66 @@ async fn only_data_without_any_reference_are_deleted() {
 
 #[tokio::test]
 async fn data_that_get_a_reference_after_the_scan_are_kept() {
-    let mut world = World::new().await;
-    let rewritten = world.make("rewritten", b"old").await;
-    let (old, orphan) = (world.own(rewritten).await, world.orphan().await);
-    world.discard(&[], true).await.unwrap();
+    let mut fixture = Fixture::new().await;
+    let rewritten = fixture.make("rewritten", b"old").await;
+    let (old, orphan) = (fixture.own(rewritten).await, fixture.orphan().await);
+    fixture.discard(&[], true).await.unwrap();
 
-    let new = world.make("new", b"new").await;
-    world.cut(rewritten, 0).await.unwrap();
-    world.write(rewritten, 0, b"again").await.unwrap();
-    assert_ne!(world.own(rewritten).await.0, old.0, "a sealed id gets no further generation");
-    let found = world.make("found", b"").await;
-    world.adopt(found, orphan).await.unwrap();
+    let new = fixture.make("new", b"new").await;
+    fixture.truncate(rewritten, 0).await.unwrap();
+    fixture.write(rewritten, 0, b"again").await.unwrap();
+    assert_ne!(fixture.own(rewritten).await.0, old.0, "a sealed id gets no further generation");
+    let found = fixture.make("found", b"").await;
+    fixture.adopt(found, orphan).await.unwrap();
 
-    assert_eq!(world.discard(&world.stored(), false).await.unwrap().in_use, 3);
-    world.work().await;
-    assert_eq!((world.read(new).await, world.read(rewritten).await), (b"new".to_vec(), b"again".to_vec()));
-    assert_eq!(world.read(found).await, [b'o'; CHUNK]);
+    assert_eq!(fixture.discard(&fixture.stored(), false).await.unwrap().in_use, 3);
+    fixture.work().await;
+    assert_eq!(
+        (fixture.read(new).await, fixture.read(rewritten).await),
+        (b"new".to_vec(), b"again".to_vec())
+    );
+    assert_eq!(fixture.read(found).await, [b'o'; CHUNK]);
 }
 
 #[tokio::test]
 async fn an_adoption_through_another_server_invalidates_the_scan() {
-    let mut world = World::new().await;
-    let (orphan, found) = (world.orphan().await, world.make("found", b"").await);
-    world.discard(&[], true).await.unwrap();
-    let first = world.meta.clone();
-    world.restart().await;
-    world.adopt(found, orphan).await.unwrap();
-    world.meta = first;
-    assert_eq!(world.discard(&[orphan], false).await.unwrap().in_use, 1);
-    assert_eq!(world.read(found).await, [b'o'; CHUNK]);
+    let mut fixture = Fixture::new().await;
+    let (orphan, found) = (fixture.orphan().await, fixture.make("found", b"").await);
+    fixture.discard(&[], true).await.unwrap();
+    let first = fixture.meta.clone();
+    fixture.restart().await;
+    fixture.adopt(found, orphan).await.unwrap();
+    fixture.meta = first;
+    assert_eq!(fixture.discard(&[orphan], false).await.unwrap().in_use, 1);
+    assert_eq!(fixture.read(found).await, [b'o'; CHUNK]);
 }
 
 #[tokio::test]
 async fn other_generations_of_a_file_are_orphans_once_rollback_is_impossible() {
-    let mut world = World::new().await;
-    let file = world.make("file", b"text").await;
-    let id = world.own(file).await.0;
-    let (next, later) = (world.plant((id, 1)), world.plant((id, 2)));
-    world.meta.set_format(format::SECOND);
-    assert_eq!(world.discard(&[next], true).await.unwrap().in_use, 1);
-    world.meta.set_format(format::NEWEST);
-    assert_eq!(world.discard(&[(id, 0), later], true).await.unwrap().chunks, 1);
-    assert_eq!(world.read(file).await, b"text");
+    let mut fixture = Fixture::new().await;
+    let file = fixture.make("file", b"text").await;
+    let id = fixture.own(file).await.0;
+    let (next, later) = (fixture.store_orphan((id, 1)), fixture.store_orphan((id, 2)));
+    fixture.meta.set_format(format::SECOND);
+    assert_eq!(fixture.discard(&[next], true).await.unwrap().in_use, 1);
+    fixture.meta.set_format(format::NEWEST);
+    assert_eq!(fixture.discard(&[(id, 0), later], true).await.unwrap().chunks, 1);
+    assert_eq!(fixture.read(file).await, b"text");
 
     // The file must not run into the generation that another file has adopted.
-    let found = world.make("found", b"").await;
-    world.adopt(found, next).await.unwrap();
-    world.cut(file, 0).await.unwrap();
-    world.write(file, 0, b"new").await.unwrap();
-    assert_eq!(world.read(found).await, [b'o'; CHUNK]);
+    let found = fixture.make("found", b"").await;
+    fixture.adopt(found, next).await.unwrap();
+    fixture.truncate(file, 0).await.unwrap();
+    fixture.write(file, 0, b"new").await.unwrap();
+    assert_eq!(fixture.read(found).await, [b'o'; CHUNK]);
 }
 
 #[tokio::test]
 async fn data_that_are_being_encoded_are_kept() {
-    let mut world = World::new().await;
-    world.make("file", &[1; 4 * CHUNK]).await;
-    let (meta, chains) = (world.meta.clone(), world.chains.clone());
-    world.client.setxattr(&meta, ROOT, b"fs3.coding", b"2+1", 0).await.unwrap();
+    let mut fixture = Fixture::new().await;
+    fixture.make("file", &[1; 4 * CHUNK]).await;
+    let (meta, chains) = (fixture.meta.clone(), fixture.chains.clone());
+    fixture.client.setxattr(&meta, ROOT, b"fs3.coding", b"2+1", 0).await.unwrap();
     meta.code_files(&*chains, Duration::from_secs(3600)).await.unwrap();
     chains.hangs.store(true, Relaxed);
     assert!(
@@ -180,59 +183,59 @@ async fn data_that_are_being_encoded_are_kept() {
             .await
             .is_err()
     );
-    assert_eq!(world.discard(&world.stored(), true).await.unwrap().in_use, 2);
-    assert_eq!((world.stored().len(), count(&*world.kv, b'O')), (2, 1));
+    assert_eq!(fixture.discard(&fixture.stored(), true).await.unwrap().in_use, 2);
+    assert_eq!((fixture.stored().len(), count(&*fixture.kv, b'O')), (2, 1));
 }
 
 #[tokio::test]
 async fn only_orphans_are_adopted() {
-    let mut world = World::new().await;
-    let meta = world.meta.clone();
-    let (orphan, deleted) = (world.orphan().await, world.orphan().await);
-    let [live, removed] = [world.make("live", b"text").await, world.make("removed", b"text").await];
-    let (live, removed) = (world.own(live).await, world.own(removed).await);
-    world.client.unlink(&meta, ROOT, b"removed", false).await.unwrap();
-    let [one, two] = [world.make("one", b"").await, world.make("two", b"").await];
-    world.discard(&[deleted], true).await.unwrap();
+    let mut fixture = Fixture::new().await;
+    let meta = fixture.meta.clone();
+    let (orphan, deleted) = (fixture.orphan().await, fixture.orphan().await);
+    let [live, removed] = [fixture.make("live", b"text").await, fixture.make("removed", b"text").await];
+    let (live, removed) = (fixture.own(live).await, fixture.own(removed).await);
+    fixture.client.unlink(&meta, ROOT, b"removed", false).await.unwrap();
+    let [one, two] = [fixture.make("one", b"").await, fixture.make("two", b"").await];
+    fixture.discard(&[deleted], true).await.unwrap();
     for refused in [deleted, live, removed, (u64::MAX, 0)] {
-        assert_eq!(kind(world.adopt(one, refused).await), ErrorKind::InvalidArgument, "{refused:?}");
+        assert_eq!(kind(fixture.adopt(one, refused).await), ErrorKind::InvalidArgument, "{refused:?}");
     }
-    world.adopt(one, orphan).await.unwrap();
-    assert_eq!(kind(world.adopt(two, orphan).await), ErrorKind::InvalidArgument);
+    fixture.adopt(one, orphan).await.unwrap();
+    assert_eq!(kind(fixture.adopt(two, orphan).await), ErrorKind::InvalidArgument);
     meta.switch_off_orphan_check();
-    world.adopt(two, live).await.unwrap();
+    fixture.adopt(two, live).await.unwrap();
 
-    world.client = Client::new(2, 1, 1000);
-    assert_eq!(kind(world.discard(&[orphan], true).await), ErrorKind::PermissionDenied);
-    assert_eq!(kind(world.adopt(two, orphan).await), ErrorKind::PermissionDenied);
+    fixture.client = Client::new(2, 1, 1000);
+    assert_eq!(kind(fixture.discard(&[orphan], true).await), ErrorKind::PermissionDenied);
+    assert_eq!(kind(fixture.adopt(two, orphan).await), ErrorKind::PermissionDenied);
 }
 
 /// Fills the namespace with clones of an empty file.
-async fn add_files(world: &mut World, count: usize) {
-    let empty = world.make("empty", b"").await;
+async fn add_files(fixture: &mut Fixture, count: usize) {
+    let empty = fixture.make("empty", b"").await;
     let names: Vec<String> = (0..count).map(|nth| nth.to_string()).collect();
     for names in names.chunks(500) {
         let originals: Vec<(u64, &str)> = names.iter().map(|name| (empty, name.as_str())).collect();
-        world.clone(ROOT, &originals).await.unwrap();
+        fixture.clone(ROOT, &originals).await.unwrap();
     }
 }
 
 /// The previous release's `ff fs gc` deletes all data that this listing omits.
 #[tokio::test]
 async fn the_listing_includes_data_that_move_to_an_earlier_inode() {
-    let mut world = World::new().await;
-    let best = world.make("best", b"").await;
-    add_files(&mut world, 4200).await;
-    let latest = world.make("latest", &[7; CHUNK]).await;
-    let moved = world.own(latest).await.0;
-    let first = world.list(Vec::new()).await;
+    let mut fixture = Fixture::new().await;
+    let best = fixture.make("best", b"").await;
+    add_files(&mut fixture, 4200).await;
+    let latest = fixture.make("latest", &[7; CHUNK]).await;
+    let moved = fixture.own(latest).await.0;
+    let first = fixture.list(Vec::new()).await;
     assert!(!first.next.is_empty() && moved < first.newest);
-    world.fill(best, latest).await;
-    world.cut(latest, 0).await.unwrap();
-    world.client.unlink(&world.meta.clone(), ROOT, b"latest", false).await.unwrap();
+    fixture.fill(best, latest).await;
+    fixture.truncate(latest, 0).await.unwrap();
+    fixture.client.unlink(&fixture.meta.clone(), ROOT, b"latest", false).await.unwrap();
     // Even a new server, with a new snapshot, continues correctly.
-    world.restart().await;
-    let second = world.list(first.next).await;
+    fixture.restart().await;
+    let second = fixture.list(first.next).await;
     assert!(second.next.is_empty() && second.data_ids.contains(&moved));
 }
 
@@ -252,23 +255,23 @@ impl Clock for SlowClock {
 
 #[tokio::test]
 async fn a_long_scan_resumes_on_its_snapshot() {
-    let mut world = World::new().await;
-    let best = world.make("best", b"").await;
-    add_files(&mut world, 2100).await;
-    let (orphan, latest) = (world.orphan().await, world.make("latest", &[7; CHUNK]).await);
-    let candidates = [orphan, world.own(latest).await];
-    let fast = world.meta.clone();
-    let slow = fs3_meta::Meta::open(world.kv.clone(), Arc::new(SlowClock::default()), common::OPEN_ROOT);
+    let mut fixture = Fixture::new().await;
+    let best = fixture.make("best", b"").await;
+    add_files(&mut fixture, 2100).await;
+    let (orphan, latest) = (fixture.orphan().await, fixture.make("latest", &[7; CHUNK]).await);
+    let candidates = [orphan, fixture.own(latest).await];
+    let fast = fixture.meta.clone();
+    let slow = fs3_meta::Meta::open(fixture.kv.clone(), Arc::new(SlowClock::default()), common::OPEN_ROOT);
     let slow = slow.await.unwrap();
-    slow.cut_with(world.chains.clone());
-    world.meta = slow.clone();
-    assert!(world.discard(&candidates, true).await.unwrap().pending);
+    slow.cut_with(fixture.chains.clone());
+    fixture.meta = slow.clone();
+    assert!(fixture.discard(&candidates, true).await.unwrap().pending);
 
-    world.meta = fast;
-    world.fill(best, latest).await;
-    world.client.unlink(&world.meta.clone(), ROOT, b"latest", false).await.unwrap();
-    world.meta = slow;
-    assert!(world.discard(&candidates, true).await.unwrap().pending);
-    let reply = world.discard(&candidates, true).await.unwrap();
+    fixture.meta = fast;
+    fixture.fill(best, latest).await;
+    fixture.client.unlink(&fixture.meta.clone(), ROOT, b"latest", false).await.unwrap();
+    fixture.meta = slow;
+    assert!(fixture.discard(&candidates, true).await.unwrap().pending);
+    let reply = fixture.discard(&candidates, true).await.unwrap();
     assert_eq!(reply, DiscardReply { pending: false, in_use: 1, chunks: 1 });
 }

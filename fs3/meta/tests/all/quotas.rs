@@ -1,4 +1,4 @@
-//! What directories and users may use.
+//! Directory and user quotas.
 
 use crate::common::{self, Client, HandClock, ROOT, call, kind};
 use firefly_proto::meta::*;
@@ -27,7 +27,7 @@ impl Client {
         self.setattr(meta, SetAttrRequest { inode_id, length: Some(length), ..Default::default() }).await
     }
 
-    async fn room(&self, meta: &Arc<Meta>, inode_id: u64, length: u64) -> u64 {
+    async fn max_length(&self, meta: &Arc<Meta>, inode_id: u64, length: u64) -> u64 {
         let request = RoomRequest { caller: self.same(), inode_id, length };
         call::<_, RoomReply>(meta, method::ROOM, &request).await.unwrap().length
     }
@@ -46,7 +46,7 @@ fn of_user(uid: u32, bytes: u64, inodes: u64) -> Quota {
 }
 
 #[tokio::test]
-async fn a_directory_holds_no_more_than_it_may() {
+async fn a_directory_quota_is_enforced() {
     let (kv, clock) = (Arc::new(MemKv::new()), Arc::new(HandClock::default()));
     let meta = common::open(kv.clone(), clock.clone()).await;
     let mut root = Client::root();
@@ -55,7 +55,7 @@ async fn a_directory_holds_no_more_than_it_may() {
     let old = root.file(&meta, inner, b"old").await.unwrap();
     root.grow(&meta, old, 600).await.unwrap();
 
-    // What is there already is counted, but hinders nobody.
+    // Existing files are counted.
     root.limit(&meta, of_dir(top, 1000, 5)).await.unwrap();
     meta.count_for_quotas().await.unwrap();
     assert_eq!(root.used(&meta).await, [(3, 600)]);
@@ -64,12 +64,15 @@ async fn a_directory_holds_no_more_than_it_may() {
     let new = root.file(&meta, inner, b"new").await.unwrap();
     assert_eq!(kind(root.grow(&meta, new, 401).await), ErrorKind::QuotaExceeded);
     root.grow(&meta, new, 300).await.unwrap();
-    assert_eq!([root.room(&meta, new, 400).await, root.room(&meta, new, 1 << 40).await], [400, 400]);
-    // It was written: nobody is served by losing it.
+    assert_eq!(
+        [root.max_length(&meta, new, 400).await, root.max_length(&meta, new, 1 << 40).await],
+        [400, 400]
+    );
+    // Data that is already written is accepted beyond the limit.
     let session = root.open(&meta, new, true).await.unwrap().session;
     root.close(&meta, new, session, Some(900)).await.unwrap();
     assert_eq!(root.used(&meta).await, [(4, 1500)]);
-    assert_eq!(root.room(&meta, new, 901).await, 900);
+    assert_eq!(root.max_length(&meta, new, 901).await, 900);
     root.grow(&meta, new, 0).await.unwrap();
 
     root.file(&meta, top, b"5").await.unwrap();
@@ -77,10 +80,10 @@ async fn a_directory_holds_no_more_than_it_may() {
     assert_eq!(kind(root.mkdir(&meta, top, b"6").await), ErrorKind::QuotaExceeded);
     let outside = root.file(&meta, ROOT, b"outside").await.unwrap();
     assert!(!root.getattr(&meta, outside).await.unwrap().is_limited);
-    assert_eq!(root.room(&meta, outside, 1).await, u64::MAX);
+    assert_eq!(root.max_length(&meta, outside, 1).await, u64::MAX);
     assert_eq!(kind(root.rename(&meta, (ROOT, b"outside"), (top, b"6"), 0).await), ErrorKind::QuotaExceeded);
 
-    // All of it is in the store.
+    // The usage survives a restart.
     let meta = common::open(kv, clock.clone()).await;
     clock.let_readers_end();
     assert_eq!(root.used(&meta).await, [(5, 600)]);
@@ -90,7 +93,7 @@ async fn a_directory_holds_no_more_than_it_may() {
     assert_eq!(root.used(&meta).await, [(5, 1000)]);
     root.rename(&meta, (top, b"in"), (ROOT, b"out"), 0).await.unwrap();
     assert_eq!(root.used(&meta).await, [(4, 600)]);
-    // What has names on both sides, or much below it, is copied.
+    // Hard links and directory moves across a quota boundary fail, so that `mv` copies.
     assert_eq!(kind(root.link(&meta, outside, top, b"link").await), ErrorKind::CrossDevice);
     assert_eq!(kind(root.rename(&meta, (top, b"inner"), (ROOT, b"x"), 0).await), ErrorKind::CrossDevice);
     root.rename(&meta, (inner, b"old"), (top, b"old"), 0).await.unwrap();
@@ -101,7 +104,7 @@ async fn a_directory_holds_no_more_than_it_may() {
     let shown = shown.quota.unwrap();
     assert_eq!((shown.inode_id, shown.bytes, shown.used_bytes, shown.inodes), (top, 1000, 600, 5));
 
-    // Its end frees everybody.
+    // Removing the quota lifts its limits.
     let quota = Some(of_dir(top, 0, 0));
     let request = SetQuotaRequest { caller: root.next(), quota, remove: true };
     call::<_, SetQuotaReply>(&meta, method::SET_QUOTA, &request).await.unwrap();
@@ -115,7 +118,7 @@ async fn a_directory_holds_no_more_than_it_may() {
 }
 
 #[tokio::test]
-async fn a_user_owns_no_more_than_they_may() {
+async fn a_user_quota_is_enforced() {
     let (kv, meta) = common::in_memory().await;
     let (mut root, mut ann) = (Client::root(), Client::new(2, 1, 1000));
     for name in [b"a", b"b"] {
@@ -130,14 +133,14 @@ async fn a_user_owns_no_more_than_they_may() {
     assert_eq!(kind(ann.file(&meta, ROOT, b"d").await), ErrorKind::QuotaExceeded);
     assert_eq!(kind(ann.grow(&meta, file, 51).await), ErrorKind::QuotaExceeded);
     assert!(ann.getattr(&meta, file).await.unwrap().is_limited);
-    // What root gives her counts as hers, and what is taken not.
+    // A change of owner moves the usage.
     let theirs = root.file(&meta, ROOT, b"e").await.unwrap();
     let give = |inode_id, uid| SetAttrRequest { inode_id, uid: Some(uid), ..Default::default() };
     assert_eq!(kind(root.setattr(&meta, give(theirs, 1000)).await), ErrorKind::QuotaExceeded);
     root.setattr(&meta, give(file, 0)).await.unwrap();
     root.setattr(&meta, give(theirs, 1000)).await.unwrap();
     assert_eq!(ann.used(&meta).await, [(3, 200)]);
-    // More than is used already: nothing is lost, and nothing new comes.
+    // A limit below the usage deletes nothing, but prevents growth.
     root.limit(&meta, of_user(1000, 50, 0)).await.unwrap();
     assert_eq!(kind(ann.grow(&meta, theirs, 1).await), ErrorKind::QuotaExceeded);
     ann.unlink(&meta, ROOT, b"a", false).await.unwrap();
@@ -146,8 +149,9 @@ async fn a_user_owns_no_more_than_they_may() {
     assert_eq!(ann.used(&meta).await, [(2, 100)]);
 }
 
-/// How long a file may become, asked while a commit of its new length is in flight. The limit is 1000 bytes.
-async fn room_during_a_commit(answers_recalls: bool) -> Vec<u64> {
+/// The lengths to which a file may grow, requested while a commit of its new length is in flight. The limit
+/// is 1000 bytes.
+async fn max_lengths_during_a_commit(answers_recalls: bool) -> Vec<u64> {
     let dir = tempfile::tempdir().unwrap();
     let meta = common::open(Store::open(dir.path(), StoreOptions::default()).unwrap(), Arc::default()).await;
     let mut root = Client::root();
@@ -161,10 +165,10 @@ async fn room_during_a_commit(answers_recalls: bool) -> Vec<u64> {
     let (instance, mut answers) = (poll(0, 0).await.instance, Vec::new());
     for length in (10..500).step_by(10) {
         let sync = SyncRequest { caller: root.next(), inode_id, length: Some(length), ..Default::default() };
-        let room = RoomRequest { caller: caller.clone(), inode_id, length: 1000 };
+        let max_length = RoomRequest { caller: caller.clone(), inode_id, length: 1000 };
         let mut commit = Box::pin(call::<_, InodeReply>(&meta, method::SYNC, &sync).fuse());
         let is_done = futures::poll!(&mut commit).is_ready();
-        // As a mount does, it answers a recall only after its own commit.
+        // Like a mount, it acknowledges a recall only after its own commit.
         let answer_recalls = async {
             if !is_done {
                 (&mut commit).await.unwrap();
@@ -177,7 +181,7 @@ async fn room_during_a_commit(answers_recalls: bool) -> Vec<u64> {
         };
         tokio::select! {
             biased;
-            reply = call::<_, RoomReply>(&meta, method::ROOM, &room) => answers.push(reply.unwrap().length),
+            reply = call::<_, RoomReply>(&meta, method::ROOM, &max_length) => answers.push(reply.unwrap().length),
             _ = answer_recalls => {}
         }
         if !commit.is_terminated() {
@@ -189,13 +193,13 @@ async fn room_during_a_commit(answers_recalls: bool) -> Vec<u64> {
 
 #[tokio::test]
 async fn a_length_that_is_being_committed_does_not_count_twice() {
-    assert!(room_during_a_commit(true).await.iter().all(|length| *length == 1000));
+    assert!(max_lengths_during_a_commit(true).await.iter().all(|length| *length == 1000));
     // Negative control: without the recall, the bytes in flight are missing from the answer.
-    assert!(room_during_a_commit(false).await.contains(&990));
+    assert!(max_lengths_during_a_commit(false).await.contains(&990));
 }
 
 #[tokio::test]
-async fn only_root_sets_quotas_that_make_sense_and_the_release_before_never_meets_one() {
+async fn quotas_need_root_valid_limits_and_a_finalised_upgrade() {
     let (_, meta) = common::in_memory().await;
     let (mut root, mut ann) = (Client::root(), Client::new(2, 1, 1000));
     assert_eq!(kind(ann.limit(&meta, of_user(1000, 0, 1)).await), ErrorKind::PermissionDenied);

@@ -1,4 +1,4 @@
-//! Removed names that can be brought back.
+//! The trash: listing, restore and purge.
 
 use crate::common::{self, Client, HandClock, ROOT, call, count, garbage, in_memory, kind, stored_inodes};
 use firefly_control::Space;
@@ -19,7 +19,7 @@ impl Client {
         Ok(call::<_, ListTrashReply>(meta, method::LIST_TRASH, &request).await?.names)
     }
 
-    /// Brings the last removal of `name` back, to the same place.
+    /// Restores the newest trash entry of `name` to its original place.
     pub(crate) async fn restore(&mut self, meta: &Arc<Meta>, dir: u64, name: &[u8]) -> Result<(), MetaError> {
         let kept = Client::root().removed(meta, dir).await?;
         let removed = kept.iter().find(|kept| kept.name == name).map_or(0, |kept| kept.removed);
@@ -41,7 +41,7 @@ impl Client {
             new_name: new_name.into(),
         };
         for _ in 0..2 {
-            // The second one is a copy that comes late.
+            // The second request is a late duplicate.
             let reply: RestoreReply = call(meta, method::RESTORE, &request).await?;
             assert!(reply.done);
         }
@@ -62,8 +62,8 @@ fn names(kept: &[KeptName]) -> Vec<&str> {
     kept.iter().map(|kept| std::str::from_utf8(&kept.name).unwrap()).collect()
 }
 
-/// A file system that keeps what is removed for a day.
-async fn keeping() -> (Arc<MemKv>, Arc<HandClock>, Arc<Meta>, Client) {
+/// A file system with a trash retention of one day.
+async fn with_trash() -> (Arc<MemKv>, Arc<HandClock>, Arc<Meta>, Client) {
     let (kv, clock) = (Arc::new(MemKv::new()), Arc::new(HandClock::default()));
     clock.set(DAY);
     let meta = common::open(kv.clone(), clock.clone()).await;
@@ -79,8 +79,8 @@ async fn restart(kv: &Arc<MemKv>, clock: &Arc<HandClock>) -> Arc<Meta> {
 }
 
 #[tokio::test]
-async fn a_removed_file_comes_back_as_it_was() {
-    let (kv, clock, meta, mut root) = keeping().await;
+async fn a_deleted_file_is_restored_unchanged() {
+    let (kv, clock, meta, mut root) = with_trash().await;
     let file = root.create(&meta, ROOT, b"a").await.unwrap().inode.unwrap();
     root.setxattr(&meta, file.inode_id, b"user.x", b"y", 0).await.unwrap();
     root.link(&meta, file.inode_id, ROOT, b"b").await.unwrap();
@@ -106,14 +106,14 @@ async fn a_removed_file_comes_back_as_it_was() {
     assert_eq!(root.lookup(&meta, ROOT, b"c").await.unwrap().nlink, 2);
     assert_eq!((count(kv.as_ref(), b'S'), garbage(kv.as_ref()).len()), (0, 0));
 
-    // Replaced by a rename, a file is gone.
+    // A file that a rename replaces does not go to the trash.
     root.rename(&meta, (ROOT, b"b"), (ROOT, b"a"), 0).await.unwrap();
     assert!(root.removed(&meta, ROOT).await.unwrap().is_empty());
 }
 
 #[tokio::test]
-async fn a_tree_that_was_removed_name_by_name_comes_back_whole() {
-    let (kv, clock, meta, mut root) = keeping().await;
+async fn a_tree_deleted_entry_by_entry_is_restored_completely() {
+    let (kv, clock, meta, mut root) = with_trash().await;
     let mut user = Client::new(2, 1, 1000);
     let top = user.mkdir(&meta, ROOT, b"top").await.unwrap();
     let inner = user.mkdir(&meta, top, b"inner").await.unwrap();
@@ -125,21 +125,21 @@ async fn a_tree_that_was_removed_name_by_name_comes_back_whole() {
         user.create(&meta, inner, format!("{n}").as_bytes()).await.unwrap();
     }
     let pass = |seconds| clock.set(clock.now() + seconds * SECOND);
-    // By itself, some time before.
+    // Deleted separately, some time earlier.
     user.unlink(&meta, top, b"old", false).await.unwrap();
     pass(100);
-    // `rm -r`, slow, but never for long at one place.
+    // A slow `rm -r`, without any long pause.
     user.unlink(&meta, top, b"one", false).await.unwrap();
     for n in 0..many {
         pass(1);
         user.unlink(&meta, inner, format!("{n}").as_bytes(), false).await.unwrap();
     }
-    // Made and removed again meanwhile: the newest counts.
+    // Recreated and deleted again meanwhile: the newest entry wins.
     user.unlink(&meta, inner, b"two", false).await.unwrap();
     let newest = user.create(&meta, inner, b"two").await.unwrap().inode.unwrap();
     user.unlink(&meta, inner, b"two", false).await.unwrap();
     user.unlink(&meta, inner, b"old", false).await.unwrap();
-    // Whose the things in it were does not matter.
+    // The owners of the contents do not matter.
     root.mkdir(&meta, top, b"theirs").await.unwrap();
     user.unlink(&meta, top, b"theirs", true).await.unwrap();
     user.unlink(&meta, top, b"inner", true).await.unwrap();
@@ -158,11 +158,11 @@ async fn a_tree_that_was_removed_name_by_name_comes_back_whole() {
     assert_eq!(names(&user.removed(&meta, top).await.unwrap()), ["old"], "removed by itself");
     assert_eq!(names(&user.removed(&meta, inner).await.unwrap()), ["two"], "the one before");
     user.restore(&meta, top, b"old").await.unwrap();
-    // As one: with `ff fs rm -r`.
+    // Removed in one request, as by `ff fs rm -r`.
     let request = RemoveTreeRequest { caller: root.next(), parent: ROOT, name: b"top".into() };
     let _: RemoveTreeReply = call(&meta, method::REMOVE_TREE, &request).await.unwrap();
-    assert_eq!(meta.dismantle().await.unwrap(), 0);
-    // Nobody puts a directory into itself, whoever still stands in it.
+    assert_eq!(meta.delete_condemned().await.unwrap(), 0);
+    // A directory cannot be restored into itself, even by a caller who is still inside it.
     let removed = root.removed(&meta, ROOT).await.unwrap()[0].removed;
     let into_itself = root.restore_as(&meta, (ROOT, b"top", removed), (inner, b"x")).await;
     assert_eq!(kind(into_itself), ErrorKind::NotFound);
@@ -172,8 +172,8 @@ async fn a_tree_that_was_removed_name_by_name_comes_back_whole() {
 }
 
 #[tokio::test]
-async fn what_is_kept_goes_when_its_time_is_over_or_somebody_wants_the_room() {
-    let (kv, clock, meta, mut root) = keeping().await;
+async fn the_trash_is_purged_on_expiry_on_request_and_on_full_disks() {
+    let (kv, clock, meta, mut root) = with_trash().await;
     let before = stored_inodes(kv.as_ref());
     let fill = async |root: &mut Client| {
         let dir = root.mkdir(&meta, ROOT, b"dir").await.unwrap();
@@ -185,7 +185,7 @@ async fn what_is_kept_goes_when_its_time_is_over_or_somebody_wants_the_room() {
         (file.data_id, 0)
     };
     let nothing_left = async |root: &Client| {
-        meta.dismantle().await.unwrap();
+        meta.delete_condemned().await.unwrap();
         assert_eq!(stored_inodes(kv.as_ref()), before);
         for tag in [b'U', b'V', b'S', b'D', b'Z'] {
             assert_eq!(count(kv.as_ref(), tag), 0, "keys m{}", tag as char);
@@ -194,15 +194,15 @@ async fn what_is_kept_goes_when_its_time_is_over_or_somebody_wants_the_room() {
         assert_eq!(root.statfs(&meta).await, totals(1, 0));
     };
     let first = fill(&mut root).await;
-    assert_eq!(root.statfs(&meta).await, totals(3, 1000), "it takes its room");
-    assert_eq!(meta.expire_kept().await.unwrap(), 0);
+    assert_eq!(root.statfs(&meta).await, totals(3, 1000), "it still uses space");
+    assert_eq!(meta.expire_trash().await.unwrap(), 0);
     assert!(garbage(kv.as_ref()).is_empty());
     clock.set(clock.now() + DAY);
-    assert_eq!(meta.expire_kept().await.unwrap(), 2);
+    assert_eq!(meta.expire_trash().await.unwrap(), 2);
     assert_eq!(garbage(kv.as_ref()), [first].into());
     nothing_left(&root).await;
 
-    // By hand: the directory, with what was removed from it.
+    // A manual purge of the directory includes its own trash.
     let second = fill(&mut root).await;
     let kept = root.removed(&meta, ROOT).await.unwrap();
     assert_eq!(root.empty(&meta, ROOT, kept.clone()).await.unwrap(), 1);
@@ -210,19 +210,19 @@ async fn what_is_kept_goes_when_its_time_is_over_or_somebody_wants_the_room() {
     nothing_left(&root).await;
     assert_eq!(garbage(kv.as_ref()), [first, second].into());
 
-    // Disks are nearly full: what is missing goes, the first ones first.
+    // On nearly full disks, the oldest entries are purged until enough space is free.
     for _ in 0..3 {
         fill(&mut root).await;
     }
     let disks = |free| Space { used: 50_000 - free, free };
-    assert!(!meta.make_room(disks(5000)).await.unwrap());
-    assert!(meta.make_room(disks(3500)).await.unwrap());
+    assert!(!meta.free_trash_space(disks(5000)).await.unwrap());
+    assert!(meta.free_trash_space(disks(3500)).await.unwrap());
     assert_eq!(root.statfs(&meta).await.logical_bytes, 1000);
-    assert!(meta.make_room(disks(0)).await.unwrap());
+    assert!(meta.free_trash_space(disks(0)).await.unwrap());
     nothing_left(&root).await;
-    assert!(!meta.make_room(disks(0)).await.unwrap(), "there is nothing to give");
+    assert!(!meta.free_trash_space(disks(0)).await.unwrap(), "the trash is empty");
 
-    // Switched off: a directory stays only as long as the names that were in its trash already.
+    // With the trash off, a directory is kept only as long as the entries that were already in its trash.
     root.mkdir(&meta, ROOT, b"dir").await.unwrap();
     let dir = root.lookup(&meta, ROOT, b"dir").await.unwrap().inode_id;
     root.create(&meta, dir, b"file").await.unwrap();
@@ -232,15 +232,15 @@ async fn what_is_kept_goes_when_its_time_is_over_or_somebody_wants_the_room() {
     }
     clock.set(clock.now() + DAY / 2);
     root.unlink(&meta, ROOT, b"dir", true).await.unwrap();
-    assert_eq!(meta.expire_kept().await.unwrap(), 0);
+    assert_eq!(meta.expire_trash().await.unwrap(), 0);
     clock.set(clock.now() + DAY / 2 + SECOND);
-    assert_eq!(meta.expire_kept().await.unwrap(), 2);
+    assert_eq!(meta.expire_trash().await.unwrap(), 2);
     nothing_left(&root).await;
 }
 
 #[tokio::test]
-async fn each_sees_and_restores_what_was_theirs() {
-    let (_, _, meta, mut root) = keeping().await;
+async fn users_list_and_restore_only_their_own_entries() {
+    let (_, _, meta, mut root) = with_trash().await;
     let (mut ann, mut bob) = (Client::new(2, 1, 1000), Client::new(3, 1, 1001));
     let shared = root.mkdir(&meta, ROOT, b"shared").await.unwrap();
     let mode = SetAttrRequest { inode_id: shared, mode: Some(0o777), ..Default::default() };
@@ -260,12 +260,12 @@ async fn each_sees_and_restores_what_was_theirs() {
     assert_eq!(kind(bob.empty(&meta, shared, kept).await), ErrorKind::PermissionDenied);
     assert_eq!(kind(bob.empty(&meta, 0, vec![]).await), ErrorKind::PermissionDenied);
     ann.restore(&meta, shared, b"ann").await.unwrap();
-    // Where one may not make names, nothing comes back.
+    // A restore needs permission to create entries in the destination.
     let removed = root.removed(&meta, shared).await.unwrap()[0].removed;
     let moved = bob.restore_as(&meta, (shared, b"bob", removed), (own, b"bob")).await;
     assert_eq!(kind(moved), ErrorKind::AccessDenied);
     bob.restore(&meta, shared, b"bob").await.unwrap();
-    // The owner of a directory says what is done there.
+    // Only the owner of a directory may change its settings.
     let set = bob.setxattr(&meta, own, b"fs3.trash", b"7d", 0).await;
     assert_eq!(kind(set), ErrorKind::PermissionDenied);
     ann.setxattr(&meta, own, b"fs3.trash", b"7d", 0).await.unwrap();
@@ -276,7 +276,7 @@ async fn each_sees_and_restores_what_was_theirs() {
 }
 
 #[tokio::test]
-async fn nothing_is_kept_that_the_release_before_would_not_know() {
+async fn the_trash_needs_a_finalised_upgrade() {
     let (kv, meta) = in_memory().await;
     let mut root = Client::root();
     meta.set_format(format::FIRST);

@@ -1,4 +1,4 @@
-//! Directories that are removed with everything in them.
+//! Recursive removal of directories.
 
 use crate::common::{self, Client, HandClock, ROOT, call, count, garbage, in_memory, kind, stored_inodes};
 use firefly_proto::meta::*;
@@ -14,8 +14,8 @@ async fn remove(meta: &Arc<Meta>, client: &mut Client, parent: u64, name: &[u8])
     Ok(call::<_, RemoveTreeReply>(meta, method::REMOVE_TREE, &request).await?.removed)
 }
 
-/// Three levels of directories with ten files each. Returns all of them.
-async fn plant(meta: &Arc<Meta>, client: &mut Client, name: &[u8]) -> (Vec<u64>, BTreeSet<(u64, u32)>) {
+/// Creates three levels of directories with ten files each. Returns the directories and the files' data.
+async fn create_tree(meta: &Arc<Meta>, client: &mut Client, name: &[u8]) -> (Vec<u64>, BTreeSet<(u64, u32)>) {
     let (mut dirs, mut data) = (vec![client.mkdir(meta, ROOT, name).await.unwrap()], BTreeSet::new());
     for depth in 0..3 {
         let dir = dirs[depth];
@@ -29,13 +29,13 @@ async fn plant(meta: &Arc<Meta>, client: &mut Client, name: &[u8]) -> (Vec<u64>,
 }
 
 #[tokio::test]
-async fn a_tree_is_gone_at_once_and_its_content_whoever_serves_then() {
+async fn a_tree_is_detached_at_once_and_deleted_even_after_a_restart() {
     let (kv, clock) = (Arc::new(MemKv::new()), Arc::new(HandClock::default()));
     let meta = common::open(kv.clone(), clock.clone()).await;
     let (mut root, other) = (Client::root(), Client::new(2, 1, 0));
     let before = stored_inodes(kv.as_ref());
-    let (dirs, mut data) = plant(&meta, &mut root, b"tree").await;
-    // One file has another name outside, one is open.
+    let (dirs, mut data) = create_tree(&meta, &mut root, b"tree").await;
+    // One file has a hard link outside the tree, and one is open.
     let linked = root.lookup(&meta, dirs[1], b"f3").await.unwrap();
     root.link(&meta, linked.inode_id, ROOT, b"outside").await.unwrap();
     let open = root.lookup(&meta, dirs[2], b"f4").await.unwrap();
@@ -43,7 +43,7 @@ async fn a_tree_is_gone_at_once_and_its_content_whoever_serves_then() {
 
     let request = RemoveTreeRequest { caller: root.next(), parent: ROOT, name: b"tree".to_vec() };
     for _ in 0..2 {
-        // The second one is a copy that comes late.
+        // The second request is a late duplicate.
         let reply: RemoveTreeReply = call(&meta, method::REMOVE_TREE, &request).await.unwrap();
         assert_eq!(reply.removed, 34);
     }
@@ -54,8 +54,8 @@ async fn a_tree_is_gone_at_once_and_its_content_whoever_serves_then() {
 
     let meta = common::open(kv.clone(), clock.clone()).await;
     clock.let_readers_end();
-    assert_eq!(meta.dismantle().await.unwrap(), 31, "two files are still there");
-    assert_eq!(meta.dismantle().await.unwrap(), 0);
+    assert_eq!(meta.delete_condemned().await.unwrap(), 31, "two files are still there");
+    assert_eq!(meta.delete_condemned().await.unwrap(), 0);
     assert_eq!(root.getattr(&meta, linked.inode_id).await.unwrap().nlink, 1);
     assert_eq!(root.getattr(&meta, open.inode_id).await.unwrap().nlink, 0);
     data.remove(&(linked.data_id, 0));
@@ -70,12 +70,12 @@ async fn a_tree_is_gone_at_once_and_its_content_whoever_serves_then() {
 }
 
 #[tokio::test]
-async fn a_user_removes_only_trees_that_they_could_remove_name_by_name() {
+async fn recursive_removal_needs_permission_for_every_entry() {
     let (_, meta) = in_memory().await;
     let (mut root, mut user) = (Client::root(), Client::new(2, 1, 1000));
-    let (own, _) = plant(&meta, &mut user, b"own").await;
+    let (own, _) = create_tree(&meta, &mut user, b"own").await;
     let mode = |inode_id, mode| SetAttrRequest { inode_id, mode: Some(mode), ..Default::default() };
-    // Somebody else's file in a directory of one's own is no hindrance; one in their own directory is.
+    // Another user's file can be removed from one's own directory, but not from that user's directory.
     root.create(&meta, own[2], b"theirs").await.unwrap();
     let theirs = root.mkdir(&meta, own[1], b"theirs").await.unwrap();
     assert_eq!(remove(&meta, &mut root, own[1], b"theirs").await.unwrap(), 1);
@@ -85,7 +85,7 @@ async fn a_user_removes_only_trees_that_they_could_remove_name_by_name() {
     assert_eq!(kind(remove(&meta, &mut user, ROOT, b"own").await), ErrorKind::AccessDenied);
     assert_eq!(user.names(&meta, own[0], 0).await.unwrap().len(), 11, "nothing is removed");
     root.unlink(&meta, theirs_too, b"file", false).await.unwrap();
-    // In a sticky directory of somebody else only one's own.
+    // In another user's sticky directory, only one's own files can be removed.
     let sticky = root.mkdir(&meta, own[1], b"sticky").await.unwrap();
     root.setattr(&meta, mode(sticky, 0o1777)).await.unwrap();
     root.create(&meta, sticky, b"file").await.unwrap();
@@ -93,7 +93,7 @@ async fn a_user_removes_only_trees_that_they_could_remove_name_by_name() {
     root.unlink(&meta, sticky, b"file", false).await.unwrap();
     user.create(&meta, sticky, b"file").await.unwrap();
     assert_eq!(remove(&meta, &mut user, ROOT, b"own").await.unwrap(), 38);
-    // The directory above decides about the tree's own name.
+    // The parent's permissions govern the tree's own entry.
     root.mkdir(&meta, ROOT, b"closed").await.unwrap();
     let closed = root.lookup(&meta, ROOT, b"closed").await.unwrap().inode_id;
     root.mkdir(&meta, closed, b"empty").await.unwrap();

@@ -1,31 +1,31 @@
-//! The part of the model that says what becomes of removed names where they are kept.
+//! The reference model of the trash.
 
 use super::posix::{Node, Posix, Refusals, Sort, When, Who};
 use firefly_types::ErrorKind::*;
 
-/// Steps without a removal that end one go: a minute.
+/// The longest gap within one batch of deletions, in steps: a minute.
 const PAUSE: u64 = 60_000;
 
-/// A removed name.
+/// A trash entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kept {
     pub dir: u64,
     pub name: Vec<u8>,
     pub id: u64,
-    /// The step that removed it, and the tick of which the server speaks.
+    /// The step that deleted it, and the tick that the server reports.
     pub step: u64,
     pub tick: u64,
 }
 
 impl Posix {
-    /// What was removed from a directory, newest first.
+    /// The trash of a directory, newest first.
     pub fn kept_of(&self, dir: u64) -> Vec<Kept> {
         let mut kept: Vec<Kept> = self.kept.iter().filter(|kept| kept.dir == dir).cloned().collect();
         kept.sort_by(|a, b| b.step.cmp(&a.step).then_with(|| a.name.cmp(&b.name)));
         kept
     }
 
-    /// `id` has lost this name.
+    /// Records that `id` has lost this name.
     pub(super) fn lose(&mut self, dir: u64, name: &[u8], id: u64) {
         if !self.keeps {
             return self.sweep(id);
@@ -50,7 +50,7 @@ impl Posix {
         }
     }
 
-    /// A directory is gone for good.
+    /// Purges the trash of a permanently deleted directory.
     pub(super) fn purge_of(&mut self, dir: u64) {
         self.kept_of(dir).iter().for_each(|kept| self.purge(kept));
     }
@@ -59,7 +59,7 @@ impl Posix {
         self.hidden.get(&id).unwrap_or_else(|| &self.nodes[&id])
     }
 
-    /// Whether it is this user's to decide about.
+    /// Whether this user may restore or purge the entry.
     pub fn is_for(&self, who: &Who, kept: &Kept) -> bool {
         let owners = [Some(self.lost(kept.id).uid), self.nodes.get(&kept.dir).map(|dir| dir.uid)];
         who.uid == 0 || owners.contains(&Some(who.uid))
@@ -94,7 +94,7 @@ impl Posix {
         dir.get_mut(&parent).unwrap().names.insert(name.to_vec(), kept.id);
     }
 
-    /// A removed directory gets back what went in one go with it. Returns when that began.
+    /// Relinks the entries that were deleted in one batch with a directory. Returns the batch's first step.
     fn gather(&mut self, dir: &Kept) -> u64 {
         let mut since = dir.step;
         if !self.hidden.contains_key(&dir.id) {

@@ -74,7 +74,7 @@ impl Target for Meta {
     }
 
     async fn work(&self) -> Result<(), MetaError> {
-        self.dismantle().await?;
+        self.delete_condemned().await?;
         self.collect_small().await?;
         self.count_for_quotas().await
     }

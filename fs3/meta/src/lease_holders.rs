@@ -1,5 +1,5 @@
-//! Clients that may have leases on inodes, as the store remembers them. A server that takes over asks these what its
-//! predecessor let them believe, and a change need not wait for anybody else.
+//! The stored list of clients that may hold leases. After a failover, the new leader asks these clients for
+//! their leases, and changes need not wait for any other client.
 
 use crate::error::MetaError;
 use crate::meta::Meta;
@@ -12,14 +12,15 @@ use std::collections::HashSet;
 use std::sync::Mutex;
 use tokio::sync::{RwLock, RwLockReadGuard};
 
-/// What the store says.
-pub(crate) struct Present {
+/// An in-memory copy of the stored list.
+pub(crate) struct LeaseHolders {
     known: Mutex<HashSet<ClientId>>,
-    /// Held for writing by who removes clients from the list: no client begins to have leases meanwhile.
+    /// Locked for writing while clients are removed from the list, so that no client gets its first lease
+    /// meanwhile.
     removing: RwLock<()>,
 }
 
-impl Present {
+impl LeaseHolders {
     pub(crate) fn load(kv: &dyn Kv) -> Result<Self, MetaError> {
         let (tx, mut known) = (kv.begin(), HashSet::new());
         let (mut from, to) = keys::presents();
@@ -40,30 +41,30 @@ impl Present {
 }
 
 impl Meta {
-    /// Has the store remember the client, which may get leases as long as the guard is held or it is present.
+    /// Adds the client to the stored list. It can get leases while the guard is held or while it is live.
     async fn remember(&self, client: ClientId) -> Result<RwLockReadGuard<'_, ()>, MetaError> {
-        let guard = self.present.removing.read().await;
-        if !lock(&self.present.known).contains(&client) {
+        let guard = self.lease_holders.removing.read().await;
+        if !lock(&self.lease_holders.known).contains(&client) {
             transact(self.kv.as_ref(), |tx| {
                 tx.put(&keys::present(client), &[]);
                 Ok::<_, MetaError>(())
             })
             .await?;
-            lock(&self.present.known).insert(client);
+            lock(&self.lease_holders.known).insert(client);
         }
         Ok(guard)
     }
 
-    /// A client's poll: says that it is there, and returns what it is asked to do.
+    /// Handles a client's poll: records that it is alive, and returns its recalls.
     pub(crate) async fn watch(
         &self,
         client: ClientId,
         poll: &wire::WatchRequest,
     ) -> Result<wire::WatchReply, MetaError> {
         let remembered = self.remember(client).await?;
-        self.presence.poll(client, poll);
+        self.recaller.poll(client, poll);
         drop(remembered);
-        let recalls = self.presence.recalls(client, poll).await;
+        let recalls = self.recaller.recalls(client, poll).await;
         Ok(wire::WatchReply {
             small_bytes: self.small_bytes(),
             has_quotas: !self.quotas.is_empty(),
@@ -73,28 +74,28 @@ impl Meta {
         })
     }
 
-    /// Has the store forget clients that have no leases any more.
+    /// Removes clients without leases from the stored list.
     pub(crate) async fn forget_absent(&self) -> Result<(), MetaError> {
         self.drop_reservations_of_silent_clients();
-        self.forget(|client| self.presence.is_absent(client)).await
+        self.forget(|client| self.recaller.is_absent(client)).await
     }
 
-    /// Has the store forget clients.
+    /// Removes clients from the stored list.
     pub(crate) async fn forget(&self, is_gone: impl Fn(ClientId) -> bool) -> Result<(), MetaError> {
         let all = |known: &HashSet<ClientId>| -> Vec<ClientId> {
             known.iter().copied().filter(|client| is_gone(*client)).take(PAGE).collect()
         };
-        if all(&lock(&self.present.known)).is_empty() {
+        if all(&lock(&self.lease_holders.known)).is_empty() {
             return Ok(());
         }
-        let _alone = self.present.removing.write().await;
-        let gone = all(&lock(&self.present.known));
+        let _guard = self.lease_holders.removing.write().await;
+        let gone = all(&lock(&self.lease_holders.known));
         transact(self.kv.as_ref(), |tx| {
             gone.iter().for_each(|client| tx.delete(&keys::present(*client)));
             Ok::<_, MetaError>(())
         })
         .await?;
-        lock(&self.present.known).retain(|client| !gone.contains(client));
+        lock(&self.lease_holders.known).retain(|client| !gone.contains(client));
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Work on names that no request stands for.
+//! Metadata transactions that the server starts itself, outside any client request.
 
 use crate::error::MetaError;
 use crate::gate;
@@ -10,15 +10,15 @@ use firefly_store::transact;
 use firefly_types::ClientId;
 
 impl Meta {
-    /// Runs one step as a transaction, once others have given up what it makes old.
-    pub(crate) async fn alone<T>(
+    /// Runs one step as a transaction, after recalling the leases that it invalidates.
+    pub(crate) async fn internal_txn<T>(
         &self,
         cred: &Cred,
         mut step: impl FnMut(&mut Op<'_>) -> Result<T, MetaError>,
     ) -> Result<T, MetaError> {
         let _running = self.quotas.begin();
         let mut leaving = self.readers.leaving(self.clock.monotonic());
-        let mut claim = self.presence.claim(ClientId(0));
+        let mut claim = self.recaller.claim(ClientId(0));
         loop {
             let done = transact(self.kv.as_ref(), |tx| {
                 let mut op = running(

@@ -1,15 +1,15 @@
-//! What a worker last said of itself, as people see it.
+//! A worker that reports its last recorded status.
 
 use firefly_control::{Status, Worker};
 use firefly_types::lock;
 use std::sync::Mutex;
 
-pub(crate) struct Shown {
+pub(crate) struct StatusWorker {
     pub(crate) name: &'static str,
     pub(crate) throttle: String,
 }
 
-impl Worker<Mutex<Status>> for Shown {
+impl Worker<Mutex<Status>> for StatusWorker {
     fn name(&self) -> &'static str {
         self.name
     }

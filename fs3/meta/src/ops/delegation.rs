@@ -1,6 +1,6 @@
-//! New files and removals that a client answers before they are here: a program that removes one file after the other waits
-//! for none of them, and one that makes them waits for their data only. The client's session on the directory tells
-//! everybody else to have it finish first.
+//! Directory delegations: a client acknowledges creates and unlinks locally and commits them later. A program
+//! that unlinks files then waits for nothing, and one that creates files waits only for their data. The
+//! client's session on the directory makes other clients wait until it has committed.
 
 use super::trash;
 use crate::error::MetaError;
@@ -13,16 +13,16 @@ use firefly_proto::meta::{HoldNamesReply, RemoveNamesReply, RemoveNamesRequest};
 use firefly_types::InodeId;
 use fs3_core::leases::LEASE;
 
-/// A transaction that has removed so many extended attributes ends: the client asks again for the rest.
-pub(crate) const MANY_ATTRIBUTES: usize = 16_384;
+/// A transaction ends after removing this many extended attributes, and the client requests the rest.
+pub(crate) const MAX_REMOVED_ATTRIBUTES: usize = 16_384;
 
-/// Looks at a request.
+/// Validates a request.
 pub(crate) fn check(request: &RemoveNamesRequest) -> Result<(), MetaError> {
     check_number("an entry count", request.names.len())?;
     request.names.iter().try_for_each(|name| super::names::check_own(name))
 }
 
-/// From now on the client may answer for names in the directory.
+/// Grants the client a delegation for the directory.
 pub(crate) fn open(
     op: &mut Op<'_>,
     id: InodeId,
@@ -32,7 +32,7 @@ pub(crate) fn open(
     op.directory(id)?;
     op.settle_names(id)?;
     let dir = op.inode(id)?;
-    // Nobody else may go on believing when it has changed.
+    // Other clients must stop caching the directory's times.
     op.claim.touch(id);
     op.open_session(&dir, session, true);
     let wait_ms = if op.has_others { LEASE.as_millis() as u32 } else { 0 };
@@ -40,7 +40,7 @@ pub(crate) fn open(
     Ok(HoldNamesReply { inode: Some(dir.to_wire()), session, wait_ms, chunk_bytes })
 }
 
-/// Removes names, in order, until the transaction has enough. Returns how many are done.
+/// Removes entries in order, until the transaction is full. Returns the number of entries processed.
 pub(crate) fn remove(op: &mut Op<'_>, request: &RemoveNamesRequest) -> Result<RemoveNamesReply, MetaError> {
     let parent = InodeId(request.parent);
     let dir = op.directory(parent)?;
@@ -56,7 +56,7 @@ pub(crate) fn remove(op: &mut Op<'_>, request: &RemoveNamesRequest) -> Result<Re
     op.cred.need(&dir, Right::Write)?;
     let mut removed = 0;
     for name in &request.names {
-        if op.removed_attributes >= MANY_ATTRIBUTES {
+        if op.removed_attributes >= MAX_REMOVED_ATTRIBUTES {
             break;
         }
         removed += 1;
@@ -71,7 +71,7 @@ pub(crate) fn remove(op: &mut Op<'_>, request: &RemoveNamesRequest) -> Result<Re
         op.drop_link(&mut inode)?;
     }
     let at = request.mtime.map(Stamp::from_wire).transpose()?.unwrap_or(op.now);
-    // Clocks differ, and times of a directory do not go back.
+    // Clocks differ, and a directory's times must not go backwards.
     let at = at.max(op.inode(parent)?.mtime);
     op.touch_directory_at(parent, at);
     Ok(RemoveNamesReply { removed })

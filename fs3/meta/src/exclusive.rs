@@ -1,5 +1,5 @@
-//! One client at a time at a file's data: for appends to a file that several nodes write, and while bytes beyond a
-//! file's length are cut.
+//! Exclusive access to a file's data: for appends from several nodes, and for removing bytes beyond the end
+//! of a file.
 
 use crate::caller::Caller;
 use crate::door::Caching;
@@ -10,7 +10,7 @@ use crate::meta::{Meta, running};
 use crate::op::{ANSWERS, PAGE};
 use crate::ops::restored;
 use crate::perm::Cred;
-use crate::presence::{Claim, Presence, Standing};
+use crate::recalls::{Claim, Liveness, Recaller};
 use crate::schema::{InodeRecord, Kind, SessionRecord, keys};
 use firefly_proto::meta as wire;
 use firefly_store::transact;
@@ -22,23 +22,23 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A client that is there ends its hold when its write has succeeded or was given up, which takes half of this.
-const LONGEST: Duration = Duration::from_secs(60);
+/// A live client ends its hold when its write succeeds or times out, which takes at most half of this.
+const MAX_HOLD_TIME: Duration = Duration::from_secs(60);
 
-/// Files that a client keeps others from.
+/// The files to which a client has exclusive access.
 #[derive(Default)]
 pub(crate) struct Holds(Mutex<HashMap<InodeId, Hold>>);
 
 struct Hold {
     client: ClientId,
     since: Instant,
-    /// Ends with this.
+    /// Released when the hold is dropped.
     #[expect(dead_code, reason = "held, not read")]
     claim: Claim,
 }
 
 impl Holds {
-    /// `client` is done with the file.
+    /// Ends the hold of `client` on the file.
     pub(crate) fn end(&self, inode: InodeId, client: ClientId) {
         let mut holds = lock(&self.0);
         let ended = if holds.get(&inode).is_some_and(|hold| hold.client == client) {
@@ -47,47 +47,48 @@ impl Holds {
             None
         };
         drop(holds);
-        // Its end takes another lock.
+        // Dropping the claim takes another lock.
         drop(ended);
     }
 
-    fn end_those_of_the_gone(&self, presence: &Presence) {
-        let is_over =
-            |hold: &Hold| hold.since.elapsed() > LONGEST || presence.standing(hold.client) == Standing::Gone;
-        let over: Vec<Hold> =
-            lock(&self.0).extract_if(|_, hold| is_over(hold)).map(|(_, hold)| hold).collect();
-        drop(over);
+    fn end_expired(&self, recaller: &Recaller) {
+        let is_expired = |hold: &Hold| {
+            hold.since.elapsed() > MAX_HOLD_TIME || recaller.liveness(hold.client) == Liveness::Dead
+        };
+        let expired: Vec<Hold> =
+            lock(&self.0).extract_if(|_, hold| is_expired(hold)).map(|(_, hold)| hold).collect();
+        drop(expired);
     }
 }
 
 impl Meta {
-    /// Gives the namespace the means to cut files on storage.
-    pub fn cut_with(&self, cutter: Arc<dyn ChunkRemover>) {
+    /// Sets the storage client with which the server truncates, copies and removes chunks.
+    pub fn cut_with(&self, chunk_store: Arc<dyn ChunkRemover>) {
         // Set once, by the one call of `serve`.
-        let _ = self.cutter.set(cutter);
+        let _ = self.chunk_store.set(chunk_store);
     }
 
-    /// Carries out what a client says about its caches.
+    /// Handles a cache coherence request.
     pub(crate) async fn caching(&self, caller: &Caller, caching: &Caching) -> Result<Vec<u8>, MetaError> {
         gate::pass(&mut self.kv.begin(), caller, false)?;
         self.seen.note(caller.client, self.clock.monotonic());
         Ok(match caching {
             Caching::Watch(poll) if poll.leaving => {
-                self.presence.leave(caller.client);
+                self.recaller.leave(caller.client);
                 self.quotas.drop_reservations(|client| client == caller.client);
                 self.seen.leave(caller.client, self.clock.monotonic());
-                // The next server would wait for it until its leases had ended.
+                // Otherwise the next leader would wait until the client's leases expire.
                 self.forget(|client| client == caller.client).await?;
                 wire::WatchReply::default().encode_to_vec()
             }
             Caching::Watch(poll) => self.watch(caller.client, poll).await?.encode_to_vec(),
             Caching::Recalled { ids } => {
-                self.presence.recalled(caller.client, ids);
+                self.recaller.recalled(caller.client, ids);
                 wire::RecalledReply {}.encode_to_vec()
             }
             Caching::Numbers => {
                 let (inode_id, session, count) = self.ids.give(self.kv.as_ref()).await?;
-                // As all sessions of clients that answer recalls.
+                // The flag marks all sessions of clients that respond to recalls.
                 wire::NumbersReply { count, inode_id, session: session | ANSWERS }.encode_to_vec()
             }
             Caching::Reserve(request) => self.reserve(caller.client, request).await?.encode_to_vec(),
@@ -101,9 +102,9 @@ impl Meta {
         })
     }
 
-    /// Has others do what `claim` waits for.
+    /// Performs the recalls that `claim` is waiting for.
     pub(crate) async fn settle(&self, claim: &mut Claim) -> Result<(), MetaError> {
-        self.holds.end_those_of_the_gone(&self.presence);
+        self.holds.end_expired(&self.recaller);
         claim.settle().await
     }
 
@@ -114,26 +115,26 @@ impl Meta {
         id: InodeId,
         read_only: bool,
     ) -> Result<(), MetaError> {
-        self.holds.end_those_of_the_gone(&self.presence);
-        if !self.presence.wait_for_data(id).await {
+        self.holds.end_expired(&self.recaller);
+        if !self.recaller.wait_for_data(id).await {
             return Err(MetaError::Unavailable("another node is still changing this file: try again".into()));
         }
         if self.kv.begin().get(&keys::tail(id))?.is_some()
-            || (!read_only && self.was_left(id, caller.client)?)
+            || (!read_only && self.has_dead_writer(id, caller.client)?)
         {
-            self.alone_with(id, &mut self.presence.claim(caller.client)).await?;
+            self.take_exclusive(id, &mut self.recaller.claim(caller.client)).await?;
         }
         Ok(())
     }
 
-    /// Whether another client had the file open for writing when it fell silent: it may have sent more than it published,
-    /// which would show as soon as somebody makes the file longer.
-    pub(crate) fn was_left(&self, id: InodeId, by: ClientId) -> Result<bool, MetaError> {
+    /// Whether another client had the file open for writing when it became unresponsive. It may have written
+    /// beyond the committed length, and those bytes would appear when the file is extended.
+    pub(crate) fn has_dead_writer(&self, id: InodeId, by: ClientId) -> Result<bool, MetaError> {
         let (from, to) = keys::sessions(id);
         for (key, value) in self.kv.begin().snapshot_range(&from, &to, PAGE)? {
             let (number, session) = (keys::session_id(&key)?, SessionRecord::decode(&value)?);
             let is_writer = session.write && number & ANSWERS != 0 && session.client != by;
-            if is_writer && self.presence.has_left(session.client, id) {
+            if is_writer && self.recaller.has_left(session.client, id) {
                 return Ok(true);
             }
         }
@@ -141,38 +142,38 @@ impl Meta {
     }
 
     async fn hold(&self, caller: &Caller, id: InodeId) -> Result<InodeRecord, MetaError> {
-        self.presence.settled().await;
-        if self.presence.standing(caller.client) == Standing::Gone {
-            let why = "cannot grant a delegation to a client that is not watching for recalls: try again after it \
-                 reconnects";
+        self.recaller.settled().await;
+        if self.recaller.liveness(caller.client) == Liveness::Dead {
+            let why = "cannot grant exclusive file access to a client that is not watching for recalls: try \
+                 again after it reconnects";
             return Err(MetaError::Unavailable(why.into()));
         }
-        // A repeated request: the answer to the first one was lost.
+        // This may be a retry after a lost reply.
         self.holds.end(id, caller.client);
-        let mut claim = self.presence.claim(caller.client);
-        // It is going to write to the chains, where the file ends.
+        let mut claim = self.recaller.claim(caller.client);
+        // The client will append to the file's chunks, so inline data must move there first.
         let mut inode = self.to_chains(id, &mut claim).await?;
         if let Some(InodeRecord { layout, length, shares, .. }) = &inode
             && let Ok(last) = u32::try_from(length / u64::from(layout.chunk_bytes.max(1)))
             && shares.touches((last, last))
         {
             self.unshare(id, Need::Copies((last, last)), &mut claim).await?;
-            inode = self.alone_with(id, &mut claim).await?;
+            inode = self.take_exclusive(id, &mut claim).await?;
         }
         let hold = Hold { client: caller.client, since: Instant::now(), claim };
         lock(&self.holds.0).insert(id, hold);
         inode.ok_or(MetaError::NoInode(id))
     }
 
-    /// Returns once all other writers of the file have published what they had and nobody starts anew, and nothing
-    /// lies beyond its end.
-    pub(crate) async fn alone_with(
+    /// Takes exclusive access to a file. Returns once all other writers have flushed and stopped, and no
+    /// bytes remain beyond the end of the file.
+    pub(crate) async fn take_exclusive(
         &self,
         id: InodeId,
         claim: &mut Claim,
     ) -> Result<Option<InodeRecord>, MetaError> {
         loop {
-            match self.stop_all(id, claim).await {
+            match self.stop_all_writers(id, claim).await {
                 Err(MetaError::Recalling) => self.settle(claim).await?,
                 Ok(Some((inode, true))) => self.cut(&inode).await?,
                 Ok(found) => return Ok(found.map(|(inode, _)| inode)),
@@ -181,18 +182,19 @@ impl Meta {
         }
     }
 
-    /// Returns the file, and whether something lies beyond its end.
-    async fn stop_all(
+    /// Returns the file, and whether it has bytes beyond its end.
+    async fn stop_all_writers(
         &self,
         id: InodeId,
         claim: &mut Claim,
     ) -> Result<Option<(InodeRecord, bool)>, MetaError> {
-        let asker = (claim.client(), 0);
+        let requester = (claim.client(), 0);
         let cred = Cred::root();
         let mut leaving = self.readers.leaving(self.clock.monotonic());
         let _running = self.quotas.begin();
         let found = transact(self.kv.as_ref(), |tx| {
-            let mut op = running(tx, (&cred, &self.quotas), asker, self.clock.tick(), &mut leaving, claim);
+            let mut op =
+                running(tx, (&cred, &self.quotas), requester, self.clock.tick(), &mut leaving, claim);
             let mut inode = match op.inode(id) {
                 Ok(inode) if inode.kind == Kind::File => inode,
                 Ok(_) => return Err(MetaError::Invalid(format!("{id} is not a file"))),
@@ -203,32 +205,32 @@ impl Meta {
             op.stop_writers(&mut inode, false)?;
             let tail = op.has_tail(&inode)?;
             if tail {
-                // What the client that asks has sent to storage and not published lies there, too.
+                // The requesting client's own uncommitted writes are beyond the end too.
                 op.stop_writers(&mut inode, true)?;
             }
             op.claim.check()?;
             Ok(Some((inode, tail)))
         })
         .await?;
-        claim.passed_over();
+        claim.fenced();
         Ok(found)
     }
 
-    /// Cuts what lies beyond the file's length, if there may be something.
+    /// Removes the bytes beyond the file's length, if it may have any.
     pub(crate) async fn cut_tail(&self, id: InodeId, claim: &mut Claim) -> Result<(), MetaError> {
         if self.kv.begin().get(&keys::tail(id))?.is_some() {
-            self.alone_with(id, claim).await?;
+            self.take_exclusive(id, claim).await?;
         }
         Ok(())
     }
 
     async fn cut(&self, inode: &InodeRecord) -> Result<(), MetaError> {
-        if let Some(cutter) = self.cutter.get() {
+        if let Some(chunk_store) = self.chunk_store.get() {
             let length = if inode.is_small() { 0 } else { inode.length };
             let is_restored = restored::has_tail(&mut self.kv.begin(), inode)?;
             let shared = restored::shared_end(inode).filter(|_| is_restored);
             for (data, generation) in shared.into_iter().chain([(inode.data, inode.generation)]) {
-                let cut = cutter.cut(data, generation, &inode.layout, length).await;
+                let cut = chunk_store.cut(data, generation, &inode.layout, length).await;
                 cut.map_err(|error| {
                     MetaError::Unavailable(format!("cannot truncate {} yet: {error}", inode.id))
                 })?;
@@ -244,12 +246,12 @@ impl Meta {
         .await
     }
 
-    /// Cuts what writers that are gone have left, to give its space back.
+    /// Removes the tails that dead writers have left, to free their space.
     pub(crate) async fn cut_tails(&self) -> Result<(), MetaError> {
         let (from, to) = keys::tails();
         for (key, _) in self.kv.begin().snapshot_range(&from, &to, PAGE)? {
             let id = keys::tail_inode(&key)?;
-            if let Err(error) = self.cut_tail(id, &mut self.presence.claim(ClientId(0))).await {
+            if let Err(error) = self.cut_tail(id, &mut self.recaller.claim(ClientId(0))).await {
                 tracing::debug!(inode = %id, %error, "cannot remove the bytes beyond the end of a file yet");
             }
         }

@@ -1,4 +1,4 @@
-//! Files whose data lie with their inodes, and how those get to the chains when somebody wants them there.
+//! Inline data, and its move to chunks.
 
 use crate::common::{Client, ROOT, call, garbage, kind, open, small, stored_small};
 use firefly_proto::meta::*;
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
-/// Files as they lie on chains. They may refuse to take any.
+/// In-memory chunk storage, which can reject writes.
 #[derive(Default)]
 struct Chains {
     files: Mutex<BTreeMap<(u64, u32), Vec<u8>>>,
@@ -53,7 +53,7 @@ impl ChunkRemover for Chains {
         bytes: &'a [u8],
     ) -> BoxFuture<'a, Result<(), String>> {
         let fails = self.fails.load(Relaxed);
-        // One that fails may have got there in part.
+        // A failed write may have stored part of its data.
         let some = if fails { &bytes[..bytes.len() / 2] } else { bytes };
         let before = self.files.lock().unwrap().insert((data.0, generation.0), some.to_vec());
         assert!(before.is_none_or(|bytes| bytes.is_empty()), "there was something");
@@ -61,7 +61,7 @@ impl ChunkRemover for Chains {
     }
 }
 
-/// A store whose disk has room for names only, when it is told so.
+/// A store that can be told to have disk space for metadata only.
 #[derive(Default)]
 struct Filling(MemKv, AtomicBool);
 
@@ -75,14 +75,14 @@ impl Kv for Filling {
     }
 }
 
-struct World {
+struct Fixture {
     kv: Arc<Filling>,
     chains: Arc<Chains>,
     meta: Arc<Meta>,
     client: Client,
 }
 
-impl World {
+impl Fixture {
     async fn new() -> Self {
         let (kv, chains) = (Arc::new(Filling::default()), Arc::new(Chains::default()));
         let meta = open(kv.clone(), Arc::default()).await;
@@ -90,7 +90,7 @@ impl World {
         Self { kv, chains, meta, client: Self::knowing(1) }
     }
 
-    /// A client that knows small files.
+    /// A client with support for inline data.
     fn knowing(id: u64) -> Client {
         let mut client = Client::new(id, 1, 0);
         client.caller.leases = true;
@@ -144,135 +144,135 @@ fn held(inode: Option<Inode>) -> Option<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn data_come_with_the_inode_to_who_uses_them() {
-    let mut world = World::new().await;
-    let inode = world.small(b"a", b"text").await;
+async fn inline_data_is_returned_with_the_inode() {
+    let mut fixture = Fixture::new().await;
+    let inode = fixture.small(b"a", b"text").await;
     assert_eq!((inode.length, inode.is_small, inode.small), (4, true, None));
-    let (id, meta) = (inode.inode_id, world.meta.clone());
+    let (id, meta) = (inode.inode_id, fixture.meta.clone());
     let wanted = GetAttrRequest { inode_id: id, ..Default::default() };
-    assert_eq!(held(Some(world.look(wanted.clone()).await.unwrap())), None, "for stat they are not read");
+    assert_eq!(held(Some(fixture.look(wanted.clone()).await.unwrap())), None, "for stat they are not read");
     let with = GetAttrRequest { with_small: true, ..wanted.clone() };
-    assert_eq!(held(Some(world.look(with).await.unwrap())).unwrap(), b"text");
+    assert_eq!(held(Some(fixture.look(with).await.unwrap())).unwrap(), b"text");
     let settled = GetAttrRequest { settled: true, ..wanted };
-    assert_eq!(held(Some(world.look(settled).await.unwrap())).unwrap(), b"text");
+    assert_eq!(held(Some(fixture.look(settled).await.unwrap())).unwrap(), b"text");
     for (write, brief) in [(false, true), (false, false), (true, false)] {
-        let caller = world.client.next();
+        let caller = fixture.client.next();
         let request = OpenRequest { caller, inode_id: id, write, brief, ..Default::default() };
         let reply: OpenReply = call(&meta, method::OPEN, &request).await.unwrap();
         assert_eq!(held(reply.inode).unwrap(), b"text", "write {write}, brief {brief}");
         if brief {
             continue;
         }
-        // A repeated answer is without them: they would have been stored once more.
+        // A repeated reply omits the data, which would otherwise be stored twice.
         let again: OpenReply = call(&meta, method::OPEN, &request).await.unwrap();
         assert_eq!((again.session, held(again.inode)), (reply.session, None));
-        world.client.close(&meta, id, reply.session, None).await.unwrap();
+        fixture.client.close(&meta, id, reply.session, None).await.unwrap();
     }
-    world.small(b"b", b"more").await;
-    world.client.unlink(&meta, ROOT, b"b", false).await.unwrap();
-    assert_eq!(stored_small(&*world.kv).len(), 2, "the removal has not waited for them");
+    fixture.small(b"b", b"more").await;
+    fixture.client.unlink(&meta, ROOT, b"b", false).await.unwrap();
+    assert_eq!(stored_small(&*fixture.kv).len(), 2, "the removal has not waited for them");
     assert_eq!((meta.collect_small().await.unwrap(), meta.collect_small().await.unwrap()), (1, 0));
-    assert_eq!(stored_small(&*world.kv), [(id, b"text".to_vec())].into());
-    assert!(garbage(&*world.kv).is_empty(), "it had nothing on its chains");
+    assert_eq!(stored_small(&*fixture.kv), [(id, b"text".to_vec())].into());
+    assert!(garbage(&*fixture.kv).is_empty(), "it had nothing on its chains");
 }
 
 #[tokio::test]
-async fn whoever_knows_no_small_files_finds_their_data_on_the_chains() {
-    let mut world = World::new().await;
-    let meta = world.meta.clone();
+async fn inline_data_moves_to_chunks_for_old_clients() {
+    let mut fixture = Fixture::new().await;
+    let meta = fixture.meta.clone();
     for (name, brief) in [(b"a", true), (b"b", false)] {
-        let inode = world.small(name, b"text").await;
+        let inode = fixture.small(name, b"text").await;
         let mut old = Client::new(2, 1 + u32::from(brief), 0);
         let request =
             OpenRequest { caller: old.next(), inode_id: inode.inode_id, brief, ..Default::default() };
         let told = call::<_, OpenReply>(&meta, method::OPEN, &request).await.unwrap().inode.unwrap();
         assert!(!told.is_small && told.small.is_none() && told.length == 4, "{told:?}");
-        assert_eq!(world.on_chains(&inode).unwrap(), b"text");
+        assert_eq!(fixture.on_chains(&inode).unwrap(), b"text");
     }
-    assert!(stored_small(&*world.kv).is_empty());
-    // One that has an empty file open would never learn that there is something in it.
-    let (inode, _) = world.make(b"c").await;
+    assert!(stored_small(&*fixture.kv).is_empty());
+    // An old client that has an empty file open would never see its inline data.
+    let (inode, _) = fixture.make(b"c").await;
     Client::new(3, 1, 0).open(&meta, inode.inode_id, false).await.unwrap();
-    assert_eq!(kind(world.sync(inode.inode_id, b"text").await), ErrorKind::Unsupported);
-    assert!(stored_small(&*world.kv).is_empty());
+    assert_eq!(kind(fixture.sync(inode.inode_id, b"text").await), ErrorKind::Unsupported);
+    assert!(stored_small(&*fixture.kv).is_empty());
 }
 
 #[tokio::test]
-async fn files_that_get_larger_move_and_shorter_ones_stay() {
-    let mut world = World::new().await;
-    let meta = world.meta.clone();
-    let inode = world.small(b"a", b"some text").await;
+async fn growing_files_move_to_chunks_and_shrinking_ones_stay_inline() {
+    let mut fixture = Fixture::new().await;
+    let meta = fixture.meta.clone();
+    let inode = fixture.small(b"a", b"some text").await;
     let id = inode.inode_id;
     let set = |length| SetAttrRequest { inode_id: id, length: Some(length), ..Default::default() };
-    let cut = world.client.setattr(&meta, set(4)).await.unwrap();
+    let cut = fixture.client.setattr(&meta, set(4)).await.unwrap();
     assert!(cut.is_small && cut.length == 4);
-    assert_eq!(stored_small(&*world.kv)[&id], b"some");
-    let longer = world.client.setattr(&meta, set(100)).await.unwrap();
+    assert_eq!(stored_small(&*fixture.kv)[&id], b"some");
+    let longer = fixture.client.setattr(&meta, set(100)).await.unwrap();
     assert!(!longer.is_small && longer.has_holes && longer.length == 100);
-    assert_eq!((world.on_chains(&inode).unwrap(), stored_small(&*world.kv).len()), (b"some".to_vec(), 0));
-    assert_eq!(kind(world.sync(id, &[1; 200]).await), ErrorKind::Unsupported, "it lies on the chains");
+    assert_eq!((fixture.on_chains(&inode).unwrap(), stored_small(&*fixture.kv).len()), (b"some".to_vec(), 0));
+    assert_eq!(kind(fixture.sync(id, &[1; 200]).await), ErrorKind::Unsupported, "it is stored in chunks");
 
-    let inode = world.small(b"b", b"text").await;
+    let inode = fixture.small(b"b", b"text").await;
     let wanted = GetAttrRequest { inode_id: inode.inode_id, on_chains: true, ..Default::default() };
-    let moved = world.look(wanted).await.unwrap();
+    let moved = fixture.look(wanted).await.unwrap();
     assert!(!moved.is_small && moved.length == 4 && moved.version > inode.version);
-    assert_eq!(world.on_chains(&inode).unwrap(), b"text");
+    assert_eq!(fixture.on_chains(&inode).unwrap(), b"text");
 
-    // Emptied, it may be small once more.
+    // After a truncation to 0, the file can be inline again.
     let set = SetAttrRequest { inode_id: id, length: Some(0), ..Default::default() };
-    world.client.setattr(&meta, set).await.unwrap();
-    assert!(world.sync(id, b"new").await.unwrap().is_small);
+    fixture.client.setattr(&meta, set).await.unwrap();
+    assert!(fixture.sync(id, b"new").await.unwrap().is_small);
 }
 
 #[tokio::test]
-async fn a_move_that_fails_leaves_the_file_as_it_was() {
-    let mut world = World::new().await;
-    let inode = world.small(b"a", b"some text").await;
+async fn a_failed_move_leaves_the_file_unchanged() {
+    let mut fixture = Fixture::new().await;
+    let inode = fixture.small(b"a", b"some text").await;
     let wanted = GetAttrRequest { inode_id: inode.inode_id, on_chains: true, ..Default::default() };
-    world.chains.fails.store(true, Relaxed);
-    assert_eq!(kind(world.look(wanted.clone()).await), ErrorKind::Unavailable);
-    assert_eq!(stored_small(&*world.kv)[&inode.inode_id], b"some text");
-    // What has got there does not show, also if the file is shorter by then.
-    assert_eq!(world.on_chains(&inode).unwrap(), b"some");
+    fixture.chains.fails.store(true, Relaxed);
+    assert_eq!(kind(fixture.look(wanted.clone()).await), ErrorKind::Unavailable);
+    assert_eq!(stored_small(&*fixture.kv)[&inode.inode_id], b"some text");
+    // The partially written chunk stays invisible, even if the file is shorter by then.
+    assert_eq!(fixture.on_chains(&inode).unwrap(), b"some");
     let set = SetAttrRequest { inode_id: inode.inode_id, length: Some(2), ..Default::default() };
-    world.client.setattr(&world.meta.clone(), set).await.unwrap();
-    world.chains.fails.store(false, Relaxed);
-    world.look(wanted).await.unwrap();
-    assert_eq!(world.on_chains(&inode).unwrap(), b"so");
+    fixture.client.setattr(&fixture.meta.clone(), set).await.unwrap();
+    fixture.chains.fails.store(false, Relaxed);
+    fixture.look(wanted).await.unwrap();
+    assert_eq!(fixture.on_chains(&inode).unwrap(), b"so");
 }
 
 #[tokio::test]
-async fn a_disk_that_fills_takes_data_of_no_more_files() {
-    let mut world = World::new().await;
-    let old = world.small(b"a", b"text").await.inode_id;
-    let (new, _) = world.make(b"b").await;
-    let watch = async |world: &World| {
-        let request = WatchRequest { caller: world.client.same(), ..Default::default() };
-        call::<_, WatchReply>(&world.meta, method::WATCH, &request).await.unwrap().small_bytes
+async fn a_nearly_full_store_accepts_no_new_inline_files() {
+    let mut fixture = Fixture::new().await;
+    let old = fixture.small(b"a", b"text").await.inode_id;
+    let (new, _) = fixture.make(b"b").await;
+    let watch = async |fixture: &Fixture| {
+        let request = WatchRequest { caller: fixture.client.same(), ..Default::default() };
+        call::<_, WatchReply>(&fixture.meta, method::WATCH, &request).await.unwrap().small_bytes
     };
-    assert_eq!(watch(&world).await, MAX_SMALL as u32);
-    world.kv.1.store(true, Relaxed);
-    assert_eq!(watch(&world).await, 0);
-    assert_eq!(kind(world.sync(new.inode_id, b"text").await), ErrorKind::Unsupported);
-    assert!(world.sync(old, b"other text").await.unwrap().is_small, "this one is there already");
-    world.kv.1.store(false, Relaxed);
-    assert!(world.sync(new.inode_id, b"text").await.unwrap().is_small);
+    assert_eq!(watch(&fixture).await, MAX_SMALL as u32);
+    fixture.kv.1.store(true, Relaxed);
+    assert_eq!(watch(&fixture).await, 0);
+    assert_eq!(kind(fixture.sync(new.inode_id, b"text").await), ErrorKind::Unsupported);
+    assert!(fixture.sync(old, b"other text").await.unwrap().is_small, "this one is there already");
+    fixture.kv.1.store(false, Relaxed);
+    assert!(fixture.sync(new.inode_id, b"text").await.unwrap().is_small);
 }
 
 #[tokio::test]
-async fn a_file_that_its_client_has_made_comes_with_what_it_holds() {
-    let mut world = World::new().await;
-    let meta = world.meta.clone();
+async fn a_deferred_create_includes_its_inline_data() {
+    let mut fixture = Fixture::new().await;
+    let meta = fixture.meta.clone();
     let numbers = async |client: &Client| {
         let request = NumbersRequest { caller: client.same() };
         call::<_, NumbersReply>(&meta, method::NUMBERS, &request).await.unwrap()
     };
-    let (some, others) = (numbers(&world.client).await, numbers(&world.client).await);
+    let (some, others) = (numbers(&fixture.client).await, numbers(&fixture.client).await);
     assert!(some.inode_id + some.count <= others.inode_id && some.session + some.count <= others.session);
     let time = |seconds| Some(Time { seconds, nanos: 5 });
     let mut ask = async |name: &[u8], nth: u64, data: Option<&[u8]>| -> Result<Inode, MetaError> {
         let request = NewFileRequest {
-            caller: world.client.next(),
+            caller: fixture.client.next(),
             parent: ROOT,
             name: name.to_vec(),
             mode: 0o640,
@@ -298,32 +298,36 @@ async fn a_file_that_its_client_has_made_comes_with_what_it_holds() {
     assert!(empty.length == 0 && !empty.is_small && empty.data_id != made.data_id);
     assert_eq!(kind(ask(b"a", 2, Some(b"other")).await), ErrorKind::AlreadyExists);
     assert_eq!(kind(ask(b"c", 0, None).await), ErrorKind::InvalidArgument, "the number is taken");
-    assert_eq!(stored_small(&*world.kv), [(made.inode_id, b"text".to_vec())].into());
-    let totals = world.client.statfs(&meta).await;
+    assert_eq!(stored_small(&*fixture.kv), [(made.inode_id, b"text".to_vec())].into());
+    let totals = fixture.client.statfs(&meta).await;
     assert_eq!((totals.inodes, totals.logical_bytes), (3, 4));
-    // Its maker has it open: it stays when its name goes.
-    world.client.unlink(&meta, ROOT, b"a", false).await.unwrap();
+    // Its creator has it open, so it survives the unlink.
+    fixture.client.unlink(&meta, ROOT, b"a", false).await.unwrap();
     meta.collect_small().await.unwrap();
-    assert_eq!(stored_small(&*world.kv).len(), 1);
-    world.client.close(&meta, made.inode_id, some.session, None).await.unwrap();
+    assert_eq!(stored_small(&*fixture.kv).len(), 1);
+    fixture.client.close(&meta, made.inode_id, some.session, None).await.unwrap();
     meta.collect_small().await.unwrap();
-    assert!(stored_small(&*world.kv).is_empty());
+    assert!(stored_small(&*fixture.kv).is_empty());
 }
 
 #[tokio::test]
-async fn what_makes_no_sense_is_refused() {
-    let mut world = World::new().await;
-    let id = world.small(b"a", b"text").await.inode_id;
-    assert_eq!(kind(world.sync(id, b"").await), ErrorKind::InvalidArgument);
-    assert_eq!(kind(world.sync(id, b"tex").await), ErrorKind::InvalidArgument, "only a truncation cuts");
-    assert_eq!(kind(world.sync(id, &[1; MAX_SMALL + 1]).await), ErrorKind::TooLarge);
-    world.sync(id, &[1; MAX_SMALL]).await.unwrap();
+async fn invalid_inline_data_is_rejected() {
+    let mut fixture = Fixture::new().await;
+    let id = fixture.small(b"a", b"text").await.inode_id;
+    assert_eq!(kind(fixture.sync(id, b"").await), ErrorKind::InvalidArgument);
+    assert_eq!(
+        kind(fixture.sync(id, b"tex").await),
+        ErrorKind::InvalidArgument,
+        "only a truncation shortens a file"
+    );
+    assert_eq!(kind(fixture.sync(id, &[1; MAX_SMALL + 1]).await), ErrorKind::TooLarge);
+    fixture.sync(id, &[1; MAX_SMALL]).await.unwrap();
     let damaged = Small { crc32c: 1, ..small(b"more text") };
-    let caller = world.client.next();
+    let caller = fixture.client.next();
     let request = SyncRequest { caller, inode_id: id, small: Some(damaged), ..Default::default() };
-    let refused: Result<InodeReply, _> = call(&world.meta, method::SYNC, &request).await;
+    let refused: Result<InodeReply, _> = call(&fixture.meta, method::SYNC, &request).await;
     assert_eq!(kind(refused), ErrorKind::Unavailable, "it is to be sent again");
-    // As long as the release before may come back, nothing is stored that it cannot read.
-    world.meta.set_format(fs3_core::format::FIRST);
-    assert_eq!(kind(world.sync(id, b"text").await), ErrorKind::Unsupported);
+    // While a rollback is possible, nothing is stored that the older release cannot read.
+    fixture.meta.set_format(fs3_core::format::FIRST);
+    assert_eq!(kind(fixture.sync(id, b"text").await), ErrorKind::Unsupported);
 }

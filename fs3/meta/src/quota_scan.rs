@@ -1,8 +1,9 @@
-//! Has quotas count what was there before them, in bounded steps. The store says what is left, so a new server goes on.
+//! The worker that counts existing files towards a new quota, in bounded steps. Its progress is stored, so a
+//! new leader resumes it.
 
 use crate::error::MetaError;
 use crate::meta::Meta;
-use crate::ops::quota::{count_some, move_own, move_some};
+use crate::ops::quota::{count_page, move_inode, move_page};
 use crate::perm::Cred;
 use crate::schema::{Limited, QuotaRecord, Work, keys};
 use firefly_control::{Activity, Report, Status, Worker};
@@ -12,22 +13,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Pause after a step that failed.
-const AGAIN: Duration = Duration::from_secs(1);
+/// Pause after a failed step.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Meta {
-    /// Counts for each quota what it does not count yet.
+    /// Completes the usage of every quota that has a pending scan.
     pub async fn count_for_quotas(&self) -> Result<(), MetaError> {
         let has_work = |(_, record, _): &(u64, QuotaRecord, _)| record.work != Work::Done;
         while let Some((number, record, _)) = self.quotas.all().into_iter().find(has_work) {
-            // Nobody changes anything without knowing of it.
+            // Wait for operations that started before the quota existed.
             self.quotas.settled().await;
             let cred = Cred::root();
             match (record.of, record.work) {
-                (Limited::Directory(dir), Work::Join(from)) => self.move_all(dir, (from, number)).await?,
+                (Limited::Directory(dir), Work::Join(from)) => self.move_tree(dir, (from, number)).await?,
                 (Limited::Directory(dir), Work::Leave(to)) => {
-                    self.move_all(dir, (number, to)).await?;
-                    self.alone(&cred, |op| {
+                    self.move_tree(dir, (number, to)).await?;
+                    self.internal_txn(&cred, |op| {
                         op.tx.delete(&keys::quota(number));
                         Ok(())
                     })
@@ -35,9 +36,9 @@ impl Meta {
                     self.quotas.forget(number);
                     continue;
                 }
-                _ => while !self.alone(&cred, |op| count_some(op, number)).await? {},
+                _ => while !self.internal_txn(&cred, |op| count_page(op, number)).await? {},
             }
-            let done = self.alone(&cred, |op| {
+            let done = self.internal_txn(&cred, |op| {
                 // Its limits may have changed meanwhile.
                 let Some(bytes) = op.tx.get(&keys::quota(number))? else { return Ok(None) };
                 let now = QuotaRecord::decode(&bytes)?;
@@ -56,19 +57,20 @@ impl Meta {
         Ok(())
     }
 
-    /// Has all that is in a directory count for another quota. What moves about meanwhile is met the next time.
-    async fn move_all(&self, top: InodeId, (from, to): (u64, u64)) -> Result<(), MetaError> {
+    /// Moves a whole tree to another quota. It repeats until a pass changes nothing, to catch concurrent
+    /// renames.
+    async fn move_tree(&self, top: InodeId, (from, to): (u64, u64)) -> Result<(), MetaError> {
         let cred = Cred::root();
         loop {
-            let mut has_changed = self.alone(&cred, |op| move_own(op, top, (from, to))).await?;
+            let mut has_changed = self.internal_txn(&cred, |op| move_inode(op, top, (from, to))).await?;
             let mut dirs = vec![top];
             while let Some(dir) = dirs.pop() {
                 let mut after = Some(Vec::new());
-                while let Some(place) = after {
-                    let (changed, inner, next) =
-                        self.alone(&cred, |op| move_some(op, dir, (from, to), &place)).await?;
+                while let Some(cursor) = after {
+                    let (changed, subdirs, next) =
+                        self.internal_txn(&cred, |op| move_page(op, dir, (from, to), &cursor)).await?;
                     has_changed |= changed;
-                    dirs.extend(inner);
+                    dirs.extend(subdirs);
                     after = next;
                 }
             }
@@ -79,10 +81,10 @@ impl Meta {
     }
 }
 
-/// The worker, as people see it.
-struct Counting;
+/// The worker's entry in `ff fs workers`.
+struct QuotaScan;
 
-impl Worker<AtomicU64> for Counting {
+impl Worker<AtomicU64> for QuotaScan {
     fn name(&self) -> &'static str {
         "quotas"
     }
@@ -104,10 +106,10 @@ impl Worker<AtomicU64> for Counting {
     }
 }
 
-/// Counts whenever there is a new quota, until `stop`.
+/// Scans whenever a quota is added or removed, until `stop`.
 pub(crate) async fn run(meta: Arc<Meta>, report: Arc<Report>, stop: CancellationToken) {
     let running = Arc::new(AtomicU64::new(0));
-    report.tell_of(Counting, &running);
+    report.tell_of(QuotaScan, &running);
     loop {
         running.store(1, Ordering::Relaxed);
         let counted = tokio::select! {
@@ -115,17 +117,17 @@ pub(crate) async fn run(meta: Arc<Meta>, report: Arc<Report>, stop: Cancellation
             () = stop.cancelled() => return,
         };
         running.store(0, Ordering::Relaxed);
-        let news = async {
+        let wakeup = async {
             match counted {
                 Ok(()) => meta.quotas.work.notified().await,
                 Err(error) => {
                     tracing::warn!(%error, "cannot count the usage of a quota; retrying later");
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }
         };
         tokio::select! {
-            () = news => {}
+            () = wakeup => {}
             () = stop.cancelled() => return,
         }
     }

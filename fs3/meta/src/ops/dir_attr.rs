@@ -1,5 +1,5 @@
-//! Extended attributes of directories that say what is done with files in them. They are part of the inode, and directories
-//! that are made in such a one begin with the same.
+//! The `fs3.*` extended attributes of directories, which control how their files are stored. They are part of
+//! the inode, and new subdirectories inherit them.
 
 use super::coding::no_chains;
 use super::trash::{parse_keep, show_keep};
@@ -10,19 +10,19 @@ use firefly_types::{ByteSize, DataId};
 use fs3_core::coding::Scheme;
 use fs3_core::layout::{MAX_CHUNK_BYTES, MIN_CHUNK_BYTES};
 
-/// One of them.
+/// One of these attributes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Own {
+pub(crate) enum DirAttr {
     /// Layout of new files, as text: `chunk=4MiB stripe=8`, either part may be absent.
     Layout,
-    /// How long removed names can be brought back: `7d`.
+    /// Retention period of the trash, such as `7d`.
     Trash,
-    /// How files are erasure-coded: `6+2`.
+    /// Erasure-coding scheme, such as `6+2`.
     Coding,
 }
 
-impl Own {
-    pub(crate) const ALL: [Own; 3] = [Self::Layout, Self::Trash, Self::Coding];
+impl DirAttr {
+    pub(crate) const ALL: [DirAttr; 3] = [Self::Layout, Self::Trash, Self::Coding];
 
     pub(crate) fn name(self) -> &'static str {
         match self {

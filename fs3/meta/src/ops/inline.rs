@@ -1,8 +1,8 @@
-//! Small files: their data lie beside the inode, so that one transaction makes them durable with the file's length, and one
-//! answer brings them to who opens it.
+//! Inline data: the contents of a small file, stored next to its inode. One transaction makes the data and
+//! the length durable, and the reply to an open contains the data.
 //!
-//! Such a file is exactly as long as these data, and has nothing on its chains; what a writer that is gone or a move there
-//! may have left on them counts as a tail.
+//! Such a file is exactly as long as its inline data and has no chunks. Chunks left by a dead writer or an
+//! interrupted move count as a tail.
 
 use super::sharing;
 use crate::error::MetaError;
@@ -13,7 +13,7 @@ use crate::schema::{InodeRecord, SmallRecord, keys};
 use firefly_proto::meta::Small;
 use fs3_core::target::payload_crc;
 
-/// Looks at what a writer sends.
+/// Validates the data from a writer.
 pub(crate) fn check(small: Small) -> Result<SmallRecord, MetaError> {
     let Small { data, crc32c } = small;
     if data.is_empty() {
@@ -29,7 +29,7 @@ pub(crate) fn check(small: Small) -> Result<SmallRecord, MetaError> {
     Ok(SmallRecord { crc32c, data })
 }
 
-/// The file holds these data from now on. Its length is for the caller to change.
+/// Stores inline data for the file. The caller updates its length.
 pub(crate) fn put(op: &mut Op<'_>, inode: &mut InodeRecord, small: &SmallRecord) -> Result<(), MetaError> {
     let why = if inode.length > 0 && !inode.is_small() {
         "the file already has data in chunks"
@@ -47,7 +47,7 @@ pub(crate) fn put(op: &mut Op<'_>, inode: &mut InodeRecord, small: &SmallRecord)
     Err(MetaError::Unsupported(format!("cannot store the data of {} inline: {why}", inode.id)))
 }
 
-/// Whether a client has the file open that knows nothing of small ones.
+/// Whether a client without support for inline data has the file open.
 fn is_open_elsewhere(op: &mut Op<'_>, inode: &InodeRecord) -> Result<bool, MetaError> {
     for (key, session) in op.sessions(inode.id)? {
         let is_other = session.client != op.client && session.client != BRIEF_READERS;
@@ -58,7 +58,7 @@ fn is_open_elsewhere(op: &mut Op<'_>, inode: &InodeRecord) -> Result<bool, MetaE
     Ok(false)
 }
 
-/// What the file holds, if it is small.
+/// The file's inline data, if it has any.
 pub(crate) fn get(op: &mut Op<'_>, inode: &InodeRecord) -> Result<Option<SmallRecord>, MetaError> {
     if !inode.is_small() {
         return Ok(None);
@@ -71,8 +71,8 @@ pub(crate) fn get(op: &mut Op<'_>, inode: &InodeRecord) -> Result<Option<SmallRe
     SmallRecord::decode(&stored).map(Some)
 }
 
-/// The same for who opens it, and can find the file's data. Clients that do not answer recalls are of the release before, or
-/// behave so: they look for all of them on the chains.
+/// The inline data for the reply to an open, after checking that the client can read the file. Clients that
+/// do not respond to recalls are of release e8f8e46 or behave like it: they read only chunks.
 pub(crate) fn to_open(
     op: &mut Op<'_>,
     inode: &InodeRecord,
@@ -85,12 +85,12 @@ pub(crate) fn to_open(
     Ok(get(op, inode)?.map(Small::from))
 }
 
-/// What comes next cannot be done with a small file.
+/// Fails if the file has inline data, which the next step cannot handle.
 pub(crate) fn need_none(inode: &InodeRecord) -> Result<(), MetaError> {
     if inode.is_small() { Err(MetaError::Small(inode.id)) } else { Ok(()) }
 }
 
-/// The file gets shorter, but not empty.
+/// Truncates inline data to a length above 0.
 pub(crate) fn cut(op: &mut Op<'_>, inode: &InodeRecord, length: u64) -> Result<(), MetaError> {
     if let Some(SmallRecord { mut data, .. }) = get(op, inode)? {
         data.truncate(usize::try_from(length).unwrap_or(usize::MAX));

@@ -1,0 +1,552 @@
+//! Lease recalls and client liveness. Before a change commits, every other client that may have cached the
+//! affected state must drop it. [`fs3_core::leases`] decides whom to recall. This module delivers the recalls
+//! and waits for the acknowledgements.
+
+use crate::clock::Clock;
+use crate::error::MetaError;
+use firefly_proto::meta as wire;
+use firefly_types::{ClientId, InodeId, Nanos, lock};
+use fs3_core::leases::{ClaimId, LEASE, Leases, Mark, Old, PRESENCE};
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// How long a poll is held open when there is nothing to recall. Well below a client's request timeout.
+const POLL_TIME: Duration = Duration::from_secs(1);
+
+/// Longest wait for a live client to flush its writes. Below a client's request timeout, so that the waiting
+/// client retries instead of failing.
+const RECALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Readers stop waiting for a client that has not flushed after this long, because its storage is not
+/// responding.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The pending recalls of one client.
+#[derive(Default)]
+struct Mailbox {
+    unacknowledged: Vec<(Instant, wire::Recall)>,
+    arrived: Arc<Notify>,
+}
+
+#[derive(Default)]
+struct State {
+    leases: Leases,
+    mailboxes: HashMap<ClientId, Mailbox>,
+    /// Clients that may hold leases from an earlier server and have not reported them yet.
+    awaited: HashSet<ClientId>,
+    recalls: u64,
+    /// Clients of release e8f8e46, which cannot receive recalls, with the time of their last request.
+    legacy: HashMap<ClientId, Nanos>,
+    /// For each unresponsive client, the files on which its buffered writes were fenced. Cleared when it
+    /// returns.
+    fenced: HashMap<ClientId, HashSet<InodeId>>,
+}
+
+/// The live clients, their leases and their pending recalls.
+pub(crate) struct Recaller {
+    clock: Arc<dyn Clock>,
+    /// Differs after each start.
+    instance: u64,
+    /// The time by which all leases from an earlier server have expired.
+    settled: Instant,
+    /// The time by which every live client has polled.
+    all_polled_by: Nanos,
+    state: Mutex<State>,
+    /// Signalled when a recall is acknowledged or a claim ends.
+    changed: Notify,
+}
+
+/// The liveness of a client.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Liveness {
+    /// It responds to recalls.
+    Alive,
+    /// It is alive, but of release e8f8e46, so it cannot receive recalls.
+    Legacy,
+    /// It is unresponsive. Its uncommitted writes are lost.
+    Dead,
+}
+
+/// A recall to send to one client.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct PendingRecall {
+    client: ClientId,
+    inode: InodeId,
+    /// The client may have dirty data, so the expiry of its lease is not enough.
+    writes: bool,
+}
+
+impl Recaller {
+    /// `awaited` are the clients that may hold leases from an earlier server.
+    pub(crate) fn new(clock: Arc<dyn Clock>, is_new: bool, awaited: HashSet<ClientId>) -> Arc<Self> {
+        let (now, instance) = (clock.monotonic(), clock.tick());
+        let state = State { leases: Leases::new(now), awaited, ..State::default() };
+        Arc::new(Self {
+            clock,
+            instance,
+            settled: Instant::now() + LEASE,
+            all_polled_by: if is_new { now } else { now.after(PRESENCE) },
+            state: Mutex::new(state),
+            changed: Notify::new(),
+        })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    /// Waits until the leases from an earlier server have expired or been reported.
+    pub(crate) async fn settled(&self) {
+        while Instant::now() < self.settled {
+            let changed = self.changed.notified();
+            if self.lock().awaited.is_empty() {
+                return;
+            }
+            // Check again after a wake-up or a timeout.
+            let _ = tokio::time::timeout_at(self.settled, changed).await;
+        }
+    }
+
+    /// Whether the client has no leases from this or any earlier server.
+    pub(crate) fn is_absent(&self, client: ClientId) -> bool {
+        Instant::now() >= self.settled && !self.lock().leases.is_present(client, self.clock.monotonic())
+    }
+
+    /// Take this before reading a reply from the store.
+    pub(crate) fn mark(&self) -> Mark {
+        self.lock().leases.mark()
+    }
+
+    /// Whether another client may have cached or buffered data.
+    pub(crate) fn has_others(&self, client: ClientId) -> bool {
+        let now = self.clock.monotonic();
+        now < self.all_polled_by || self.lock().leases.has_others(client, now)
+    }
+
+    /// Records a request from a client of release e8f8e46.
+    pub(crate) fn note_legacy(&self, client: ClientId) {
+        let now = self.clock.monotonic();
+        self.lock().legacy.insert(client, now);
+    }
+
+    /// The liveness of the client.
+    pub(crate) fn liveness(&self, client: ClientId) -> Liveness {
+        let now = self.clock.monotonic();
+        let state = self.lock();
+        if state.leases.is_present(client, now) {
+            Liveness::Alive
+        } else if state.legacy.get(&client).is_some_and(|last_seen| now.since(*last_seen) < PRESENCE) {
+            Liveness::Legacy
+        } else if now < self.all_polled_by {
+            Liveness::Alive
+        } else {
+            Liveness::Dead
+        }
+    }
+
+    /// Grants `client` a lease on `inode` if possible. Returns its duration in milliseconds, or 0.
+    pub(crate) fn grant(&self, client: ClientId, inode: InodeId, since: Mark) -> u32 {
+        let granted = self.lock().leases.grant(client, inode, since, self.clock.monotonic());
+        if granted { LEASE.as_millis() as u32 } else { 0 }
+    }
+
+    /// Records a client's poll.
+    pub(crate) fn poll(&self, client: ClientId, poll: &wire::WatchRequest) {
+        let (mut state, now) = (self.lock(), self.clock.monotonic());
+        if !state.leases.is_present(client, now) {
+            state.fenced.remove(&client);
+        }
+        state.leases.poll(client, now);
+        if poll.instance == self.instance {
+            let held: Vec<InodeId> = poll.held.iter().copied().map(InodeId).collect();
+            state.leases.inherit(client, &held, now);
+            if !poll.more && state.awaited.remove(&client) {
+                drop(state);
+                self.changed.notify_waiters();
+            }
+        }
+    }
+
+    /// Waits for recalls for a polling client, and returns them.
+    pub(crate) async fn recalls(&self, client: ClientId, poll: &wire::WatchRequest) -> wire::WatchReply {
+        let (instance, presence_ms) = (self.instance, PRESENCE.as_millis() as u32);
+        if poll.instance != instance || poll.more {
+            return wire::WatchReply { instance, presence_ms, ..Default::default() };
+        }
+        let deadline = Instant::now() + POLL_TIME;
+        let arrived = self.lock().mailboxes.entry(client).or_default().arrived.clone();
+        loop {
+            let notified = arrived.notified();
+            let recalls: Vec<wire::Recall> = {
+                let state = self.lock();
+                let unacknowledged = state.mailboxes.get(&client).map(|mailbox| &mailbox.unacknowledged);
+                let recalls = unacknowledged.into_iter().flatten().map(|(_, recall)| recall);
+                recalls.filter(|recall| recall.id > poll.received).cloned().collect()
+            };
+            if !recalls.is_empty() || Instant::now() >= deadline {
+                return wire::WatchReply { instance, presence_ms, recalls, ..Default::default() };
+            }
+            let _ = tokio::time::timeout_at(deadline, notified).await;
+        }
+    }
+
+    /// Records that the client has completed these recalls.
+    pub(crate) fn recalled(&self, client: ClientId, ids: &[u64]) {
+        let mut state = self.lock();
+        let Some(mailbox) = state.mailboxes.get_mut(&client) else { return };
+        let mut forgotten = Vec::new();
+        mailbox.unacknowledged.retain(|(_, recall)| {
+            let done = ids.contains(&recall.id);
+            if done && !recall.look {
+                forgotten.push(InodeId(recall.inode_id));
+            }
+            !done
+        });
+        for inode in forgotten {
+            state.leases.forgotten(client, inode);
+        }
+        drop(state);
+        self.changed.notify_waiters();
+    }
+
+    /// Records that the client has shut down cleanly.
+    pub(crate) fn leave(&self, client: ClientId) {
+        let mut state = self.lock();
+        state.leases.leave(client);
+        state.mailboxes.remove(&client);
+        state.awaited.remove(&client);
+        drop(state);
+        self.changed.notify_waiters();
+    }
+
+    fn send(&self, pending: &PendingRecall, recall: wire::Recall) -> u64 {
+        let mut state = self.lock();
+        state.recalls += 1;
+        // The id is never 0, a client's initial value, and exceeds all ids of an earlier server.
+        let id = self.instance + state.recalls;
+        let mailbox = state.mailboxes.entry(pending.client).or_default();
+        mailbox
+            .unacknowledged
+            .push((Instant::now(), wire::Recall { id, inode_id: pending.inode.0, ..recall }));
+        mailbox.arrived.notify_waiters();
+        mailbox.arrived.notify_one();
+        id
+    }
+
+    fn is_acknowledged(&self, client: ClientId, id: u64) -> bool {
+        let state = self.lock();
+        !state
+            .mailboxes
+            .get(&client)
+            .is_some_and(|m| m.unacknowledged.iter().any(|(_, recall)| recall.id == id))
+    }
+
+    /// Sends recalls and waits until they are acknowledged or no longer needed. Returns false if a live
+    /// client has not finished in time.
+    async fn recall_and_wait(
+        &self,
+        to_recall: &[PendingRecall],
+        kind: &wire::Recall,
+        names: &HashMap<InodeId, Vec<wire::Name>>,
+    ) -> bool {
+        let recall = |pending: &PendingRecall| wire::Recall {
+            names: names.get(&pending.inode).cloned().unwrap_or_default(),
+            ..kind.clone()
+        };
+        let sent: Vec<(u64, &PendingRecall)> =
+            to_recall.iter().map(|pending| (self.send(pending, recall(pending)), pending)).collect();
+        let started = Instant::now();
+        for (id, pending) in sent {
+            loop {
+                let changed = self.changed.notified();
+                tokio::pin!(changed);
+                changed.as_mut().enable();
+                if self.is_acknowledged(pending.client, id) {
+                    break;
+                }
+                let gone = self.liveness(pending.client) != Liveness::Alive;
+                // No lease has been granted since the claim, so a reader's last lease has expired by now.
+                if gone || (!pending.writes && started.elapsed() >= LEASE) {
+                    let mut state = self.lock();
+                    if gone {
+                        tracing::warn!(client = %pending.client, inode = %pending.inode, "a client did not respond to a recall: revoking its leases");
+                        state.leases.leave(pending.client);
+                        state.mailboxes.remove(&pending.client);
+                    } else if !kind.look {
+                        state.leases.forgotten(pending.client, pending.inode);
+                    }
+                    break;
+                }
+                if started.elapsed() >= RECALL_TIMEOUT {
+                    return false;
+                }
+                let _ = tokio::time::timeout(Duration::from_millis(50), changed).await;
+            }
+        }
+        true
+    }
+
+    /// Whether the client is dead and its writes to the file have not been fenced yet.
+    pub(crate) fn has_left(&self, client: ClientId, inode: InodeId) -> bool {
+        let is_fenced = |state: &State| state.fenced.get(&client).is_some_and(|files| files.contains(&inode));
+        self.liveness(client) == Liveness::Dead && !is_fenced(&self.lock())
+    }
+
+    /// Whether a recall of this file has been pending at the client for [`STALL_TIMEOUT`].
+    fn is_stalled(&self, pending: &PendingRecall) -> bool {
+        let state = self.lock();
+        let unacknowledged = state.mailboxes.get(&pending.client).map(|mailbox| &mailbox.unacknowledged);
+        let of_file = |recall: &wire::Recall| recall.inode_id == pending.inode.0;
+        unacknowledged
+            .into_iter()
+            .flatten()
+            .any(|(since, recall)| of_file(recall) && since.elapsed() >= STALL_TIMEOUT)
+    }
+
+    /// Makes other clients flush their writes to these files. Stalled clients are skipped, so that a `stat`
+    /// does not hang because another node's storage is not responding. Returns false if the caller must
+    /// retry.
+    pub(crate) async fn flush_writers(&self, writers: &[(ClientId, wire::Inode)]) -> bool {
+        let pending = |(client, inode): &(ClientId, wire::Inode)| PendingRecall {
+            client: *client,
+            inode: InodeId(inode.inode_id),
+            writes: true,
+        };
+        let to_recall: Vec<PendingRecall> = writers.iter().map(pending).collect();
+        let (stalled, to_recall): (Vec<PendingRecall>, Vec<PendingRecall>) =
+            to_recall.into_iter().partition(|pending| self.is_stalled(pending));
+        if !stalled.is_empty() {
+            tracing::debug!(?stalled, "not waiting for these stalled clients to flush");
+        }
+        self.recall_and_wait(&to_recall, &wire::Recall { look: true, ..Default::default() }, &HashMap::new())
+            .await
+    }
+
+    /// The clients that respond to recalls.
+    pub(crate) fn clients(&self) -> Vec<ClientId> {
+        self.lock().leases.present(self.clock.monotonic())
+    }
+
+    /// Makes all clients return their unused reservations. False: some are still flushing, so ask again.
+    ///
+    /// Clients without a reservation are asked too: their deferred unlinks and closes may free quota. Clients of 6c8025c
+    /// see a recall of inode 0, and answer at once.
+    pub(crate) async fn recall_quotas(&self, quotas: wire::QuotaRecall) -> bool {
+        let to_recall = self.clients().into_iter().map(|client| PendingRecall {
+            client,
+            inode: InodeId(0),
+            writes: true,
+        });
+        let to_recall: Vec<PendingRecall> = to_recall.filter(|pending| !self.is_stalled(pending)).collect();
+        let recall = wire::Recall { look: true, quotas: Some(quotas), ..Default::default() };
+        self.recall_and_wait(&to_recall, &recall, &HashMap::new()).await
+    }
+
+    /// Waits until no client has exclusive access to the data of `inode`. Returns false on timeout.
+    pub(crate) async fn wait_for_data(&self, inode: InodeId) -> bool {
+        let deadline = Instant::now() + RECALL_TIMEOUT;
+        loop {
+            let changed = self.changed.notified();
+            if !self.lock().leases.is_data_claimed(inode) {
+                return true;
+            }
+            if tokio::time::timeout_at(deadline, changed).await.is_err() {
+                return false;
+            }
+        }
+    }
+
+    /// Starts a change on behalf of `client`.
+    pub(crate) fn claim(self: &Arc<Self>, client: ClientId) -> Claim {
+        let id = self.lock().leases.begin();
+        Claim {
+            recaller: self.clone(),
+            id,
+            by: client,
+            inodes: Vec::new(),
+            to_recall: Vec::new(),
+            stopped: Vec::new(),
+            fenced: Vec::new(),
+            names: HashMap::new(),
+            unnamed: HashMap::new(),
+            data: Vec::new(),
+            busy: None,
+        }
+    }
+}
+
+/// The inodes that a running change touches. No lease on them is granted until this is dropped.
+pub(crate) struct Claim {
+    recaller: Arc<Recaller>,
+    id: ClaimId,
+    by: ClientId,
+    inodes: Vec<InodeId>,
+    /// The recalls that must complete before the change can commit.
+    to_recall: Vec<PendingRecall>,
+    /// Writers that have flushed and stopped.
+    stopped: Vec<(ClientId, InodeId)>,
+    /// Dead writers, whose buffered writes are fenced once the change commits.
+    fenced: Vec<(ClientId, InodeId)>,
+    names: HashMap<InodeId, Vec<wire::Name>>,
+    /// How many of an inode's names each client has invalidated.
+    unnamed: HashMap<(ClientId, InodeId), usize>,
+    /// Files to whose data this change has exclusive access.
+    data: Vec<InodeId>,
+    /// A file to whose data another change has exclusive access.
+    busy: Option<InodeId>,
+}
+
+impl Claim {
+    fn note(&mut self, pending: PendingRecall) {
+        match self.to_recall.iter_mut().find(|a| a.client == pending.client && a.inode == pending.inode) {
+            Some(known) => known.writes |= pending.writes,
+            None => self.to_recall.push(pending),
+        }
+    }
+
+    pub(crate) fn client(&self) -> ClientId {
+        self.by
+    }
+
+    /// Declares that the change will modify `inode`.
+    pub(crate) fn touch(&mut self, inode: InodeId) {
+        if !self.inodes.contains(&inode) {
+            self.inodes.push(inode);
+        }
+        let now = self.recaller.clock.monotonic();
+        let holders = self.recaller.lock().leases.claim(self.id, self.by, inode, Old::Inode, now);
+        for client in holders {
+            self.note(PendingRecall { client, inode, writes: false });
+        }
+    }
+
+    /// Declares that the change will remove the entry `name` in `parent`, which refers to `inode`.
+    pub(crate) fn unname(&mut self, parent: InodeId, name: &[u8], inode: InodeId) {
+        let names = self.names.entry(inode).or_default();
+        let known = names.iter().position(|known| known.parent == parent.0 && known.name == name);
+        let nth = known.unwrap_or_else(|| {
+            names.push(wire::Name { parent: parent.0, name: name.to_vec() });
+            names.len() - 1
+        });
+        self.touch(inode);
+        let now = self.recaller.clock.monotonic();
+        let holders = self.recaller.lock().leases.claim(self.id, self.by, inode, Old::Name, now);
+        for client in holders {
+            if self.unnamed.get(&(client, inode)).is_none_or(|forgotten| *forgotten <= nth) {
+                self.note(PendingRecall { client, inode, writes: false });
+            }
+        }
+    }
+
+    /// Whether another client had cached a name of `inode`.
+    pub(crate) fn was_known(&self, inode: InodeId) -> bool {
+        self.unnamed.keys().any(|(_, known)| *known == inode)
+    }
+
+    /// Requests that `client`, which has the file open for writing, flush its writes and revalidate before it
+    /// continues. Returns its liveness.
+    pub(crate) fn stop(&mut self, client: ClientId, inode: InodeId) -> Liveness {
+        let liveness = self.recaller.liveness(client);
+        if liveness == Liveness::Alive && !self.stopped.contains(&(client, inode)) {
+            self.note(PendingRecall { client, inode, writes: true });
+        }
+        liveness
+    }
+
+    /// Declares that the change fences a dead client's writes to the file. Returns false if they are already
+    /// fenced and the client has not returned since.
+    pub(crate) fn fence(&mut self, client: ClientId, inode: InodeId) -> bool {
+        let known = self.recaller.lock().fenced.get(&client).is_some_and(|files| files.contains(&inode));
+        if !known {
+            self.fenced.push((client, inode));
+        }
+        !known
+    }
+
+    /// Records that a transaction that fenced writers has committed.
+    pub(crate) fn fenced(&mut self) {
+        let (mut state, now) = (self.recaller.lock(), self.recaller.clock.monotonic());
+        for (client, inode) in self.fenced.drain(..) {
+            // A client that has returned may have written since.
+            if !state.leases.is_present(client, now) {
+                state.fenced.entry(client).or_default().insert(inode);
+            }
+        }
+    }
+
+    /// Takes exclusive access to the file's data until the change ends.
+    pub(crate) fn take_data(&mut self, inode: InodeId) {
+        self.touch(inode);
+        if self.data.contains(&inode) {
+            return;
+        }
+        if self.recaller.lock().leases.claim_data(self.id, inode) {
+            self.data.push(inode);
+            // Writers that stopped earlier may have resumed since.
+            self.stopped.retain(|(_, stopped)| *stopped != inode);
+        } else {
+            self.busy = Some(inode);
+        }
+    }
+
+    /// Whether another change has exclusive access to a file that this one needs. Taking more files in that
+    /// state could deadlock.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.busy.is_some()
+    }
+
+    /// Fails if recalls are needed before the change can commit. [`Claim::settle`] performs them.
+    pub(crate) fn check(&self) -> Result<(), MetaError> {
+        if self.to_recall.is_empty() && self.busy.is_none() { Ok(()) } else { Err(MetaError::Recalling) }
+    }
+
+    /// Performs the recalls that the change is waiting for.
+    pub(crate) async fn settle(&mut self) -> Result<(), MetaError> {
+        let late =
+            |what| MetaError::Unavailable(format!("another node is still {what} this file: try again"));
+        let to_recall = std::mem::take(&mut self.to_recall);
+        if let Some(inode) = self.busy.take() {
+            // Writers that are stopped now could resume before this change has the data.
+            return if self.recaller.wait_for_data(inode).await { Ok(()) } else { Err(late("changing")) };
+        }
+        if !self.recaller.recall_and_wait(&to_recall, &wire::Recall::default(), &self.names).await {
+            return Err(late("flushing its writes to"));
+        }
+        for pending in &to_recall {
+            let names = self.names.get(&pending.inode).map_or(0, Vec::len);
+            self.unnamed.insert((pending.client, pending.inode), names);
+        }
+        self.stopped.extend(
+            to_recall.iter().filter(|pending| pending.writes).map(|pending| (pending.client, pending.inode)),
+        );
+        Ok(())
+    }
+
+    /// Ends a committed change whose reply contains the new state of `returned`. Returns the lease on that inode
+    /// in milliseconds.
+    pub(crate) fn committed(mut self, returned: Option<InodeId>) -> u32 {
+        if self.end(true, returned) { LEASE.as_millis() as u32 } else { 0 }
+    }
+
+    fn end(&mut self, committed: bool, returned: Option<InodeId>) -> bool {
+        let (now, inodes) = (self.recaller.clock.monotonic(), std::mem::take(&mut self.inodes));
+        if inodes.is_empty() {
+            return false;
+        }
+        if committed {
+            self.fenced();
+        }
+        let granted = self.recaller.lock().leases.end(self.id, self.by, &inodes, committed, returned, now);
+        self.recaller.changed.notify_waiters();
+        granted
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.end(false, None);
+    }
+}
