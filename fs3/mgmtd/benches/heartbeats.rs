@@ -1,15 +1,15 @@
-//! How soon a manager answers heartbeats while others keep it busy.
+//! Heartbeat latency of a manager under load.
 //!
 //! ```text
 //! cargo bench -p fs3-mgmtd --bench heartbeats -- [--dir DIR] [--seconds S] [--clients N]
 //! ```
 //!
-//! Manager, clients and whoever keeps the disk busy are processes of their own. Ten servers beat ten times a second, over
-//! loopback, in a cluster of a hundred storage nodes.
+//! The manager, the clients and the disk load are separate processes. Ten servers send ten heartbeats a second
+//! over loopback, in a cluster of a hundred storage nodes.
 //!
-//! * `table`: a new routing table each second, and N clients (1,000) wait for it.
-//! * `sync`: clients open sessions all the time, each of which has to become durable, on a disk that somebody else writes
-//!   to and syncs without a pause.
+//! * `table`: a new routing table each second, for which N clients (1,000) wait.
+//! * `sync`: clients continuously open sessions, each of which must become durable, while another process
+//!   continuously writes to the same disk and syncs it.
 
 use firefly_control::{Link, Manager};
 use firefly_net::Identity;
@@ -24,29 +24,29 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 const SERVERS: u32 = 10;
-const EVERY: Duration = Duration::from_millis(100);
-/// Between two routing tables, where they change.
-const TABLE_EVERY: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between routing tables in the case `table`.
+const TABLE_INTERVAL: Duration = Duration::from_secs(1);
 
 fn secret() -> ClusterSecret {
     ClusterSecret::from_bytes([5; 32])
 }
 
-/// A process of this program that is ended with this value.
+/// A child process of this program, which is killed on drop.
 struct Helper(Child);
 
 impl Helper {
-    fn start(words: &[&str]) -> Self {
+    fn start(args: &[&str]) -> Self {
         let mut command = Command::new(std::env::current_exe().expect("this program"));
-        let child = command.args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let child = command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         Self(child.expect("another process of it"))
     }
 
-    /// The line that it says when it is ready.
+    /// The line that it prints when it is ready.
     fn ready(&mut self) -> String {
         let mut line = String::new();
         let out = self.0.stdout.as_mut().expect("a pipe");
-        BufReader::new(out).read_line(&mut line).expect("its word");
+        BufReader::new(out).read_line(&mut line).expect("its ready line");
         line.trim().to_owned()
     }
 }
@@ -58,9 +58,9 @@ impl Drop for Helper {
     }
 }
 
-fn say(line: &str) {
+fn print_line(line: &str) {
     println!("{line}");
-    std::io::stdout().flush().expect("somebody listens");
+    std::io::stdout().flush().expect("an open stdout");
 }
 
 async fn manager(dir: &Path) {
@@ -72,8 +72,8 @@ async fn manager(dir: &Path) {
         settings: MgmtdSettings::new(nodes),
     };
     let running = serve(config, CancellationToken::new()).await.expect("a manager");
-    say(&running.addr.to_string());
-    running.finished().await.expect("it goes on");
+    print_line(&running.addr.to_string());
+    running.finished().await.expect("the manager keeps running");
 }
 
 /// Clients that wait for new tables, forty on each connection.
@@ -89,20 +89,20 @@ async fn wait_for_tables(address: &str, clients: usize) {
                     let request = GetRoutingRequest { known_version, wait_ms: 10_000 };
                     match link.get_routing(request).await {
                         Ok(table) => known_version = table.version,
-                        Err(_) => tokio::time::sleep(EVERY).await,
+                        Err(_) => tokio::time::sleep(HEARTBEAT_INTERVAL).await,
                     }
                 }
             });
         }
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
-    say("ready");
+    print_line("ready");
     while all.join_next().await.is_some() {}
 }
 
 async fn open_sessions(address: &str) {
     let link = Link::open(address, &secret()).expect("an address");
-    say("ready");
+    print_line("ready");
     let mut all = JoinSet::new();
     for _ in 0..8 {
         let link = link.clone();
@@ -113,11 +113,11 @@ async fn open_sessions(address: &str) {
 
 fn sync_disk(dir: &Path) {
     let (data, path) = (vec![1; 4 << 20], dir.join("busy"));
-    say("ready");
+    print_line("ready");
     loop {
         let mut file = std::fs::File::create(&path).expect("a file");
         for _ in 0..16 {
-            file.write_all(&data).expect("room");
+            file.write_all(&data).expect("disk space");
             file.sync_all().expect("a sound disk");
         }
     }
@@ -134,14 +134,14 @@ fn beat(node_id: u32, role: NodeRole, address: String) -> HeartbeatRequest {
     }
 }
 
-/// Milliseconds until each heartbeat was answered.
+/// The latency of each heartbeat, in milliseconds.
 async fn beats(link: &Link, time: Duration, changes: bool) -> Vec<f64> {
     let until = Instant::now() + time;
     let mut servers = JoinSet::new();
     for server in 0..SERVERS {
         let mut manager = link.manager();
         servers.spawn(async move {
-            let (mut took, mut every) = (Vec::new(), tokio::time::interval(EVERY));
+            let (mut took, mut every) = (Vec::new(), tokio::time::interval(HEARTBEAT_INTERVAL));
             while Instant::now() < until {
                 every.tick().await;
                 let began = Instant::now();
@@ -155,8 +155,8 @@ async fn beats(link: &Link, time: Duration, changes: bool) -> Vec<f64> {
     let mut manager = link.manager();
     let moving = tokio::spawn(async move {
         for port in (2000..3000).cycle() {
-            tokio::time::sleep(TABLE_EVERY).await;
-            // Each new address is a new table.
+            tokio::time::sleep(TABLE_INTERVAL).await;
+            // Each new address causes a new routing table.
             let address = format!("127.0.0.1:{}", if changes { port } else { 2000 });
             let _ = manager.heartbeat(beat(2, NodeRole::Meta, address)).await;
         }
@@ -171,9 +171,9 @@ async fn beats(link: &Link, time: Duration, changes: bool) -> Vec<f64> {
 }
 
 fn main() {
-    let words: Vec<String> = std::env::args().skip(1).filter(|word| word != "--bench").collect();
+    let args: Vec<String> = std::env::args().skip(1).filter(|arg| arg != "--bench").collect();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+    match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["manager", dir] => return runtime.block_on(manager(Path::new(dir))),
         ["clients", address, number] => {
             return runtime.block_on(wait_for_tables(address, number.parse().expect("a number")));
@@ -182,10 +182,10 @@ fn main() {
         ["disk", dir] => return sync_disk(Path::new(dir)),
         _ => {}
     }
-    let option = |name: &str| words.iter().position(|word| word == name).and_then(|at| words.get(at + 1));
+    let option = |name: &str| args.iter().position(|arg| arg == name).and_then(|at| args.get(at + 1));
     let time = Duration::from_secs(option("--seconds").map_or(10, |text| text.parse().expect("seconds")));
     let clients = option("--clients").map_or("1000", String::as_str);
-    let scratch = tempfile::tempdir().expect("a scratch folder");
+    let scratch = tempfile::tempdir().expect("a scratch directory");
     let dir = option("--dir").map_or_else(|| scratch.path().to_owned(), PathBuf::from).join("manager");
     let mut manager = Helper::start(&["manager", &dir.display().to_string()]);
     let address = manager.ready();

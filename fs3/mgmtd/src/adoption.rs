@@ -40,7 +40,7 @@ impl ManagerState {
                 |id| self.chains.get(&id).is_none_or(|entry| entry.may_have_lost(found.target));
             if self.is_unknown(node, found.target) && found.chain.is_some_and(is_undisputed) {
                 // A target that cannot be adopted stays in the report.
-                let _ = self.take_in(node, found, work);
+                let _ = self.add_unknown(node, found, work);
             }
         }
     }
@@ -55,13 +55,18 @@ impl ManagerState {
                 "no server reports it as unknown; `ff status` lists the unknown targets",
             )
         })?;
-        let id = self.take_in(node, found, work).map_err(|why| refusal(ErrorKind::Conflict, &why))?;
+        let id = self.add_unknown(node, found, work).map_err(|why| refusal(ErrorKind::Conflict, &why))?;
         Ok(format!(
             "{target} on {node} is a member of chain {id}; `ff fs chain promote {id}` restarts the chain"
         ))
     }
 
-    fn take_in(&mut self, node: NodeId, found: UnknownTarget, work: &mut Work) -> Result<ChainId, String> {
+    fn add_unknown(
+        &mut self,
+        node: NodeId,
+        found: UnknownTarget,
+        work: &mut Work,
+    ) -> Result<ChainId, String> {
         let UnknownTarget { target, chain, coding } = found;
         let id =
             chain.ok_or("it has no label that names its chain, so it has never served under this release")?;

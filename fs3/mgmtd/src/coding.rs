@@ -1,9 +1,9 @@
-//! Chains for erasure-coded data. Each has one target, and they form groups: a stripe of such data has one chunk on each chain of
-//! a group, so those lie on different nodes.
+//! Chains for erasure-coded data. Each has one target, and they form groups. A stripe has one chunk on each
+//! chain of a group, so these chains are on different nodes.
 //!
-//! A target that has been out for `rebuild_after_ms` is given up, and an empty one takes its place. That happens only where the
-//! other chains of the group suffice to compute what was lost; otherwise the chain waits for its target. The meta server writes
-//! again what the new one lacks, and says with its heartbeats when it has everything.
+//! A target that has been offline for `rebuild_after_ms` is replaced by an empty one, but only if the rest of
+//! its group can reconstruct its data. Otherwise the chain waits for it. The metadata server rebuilds the new
+//! target's chunks, and reports the completion in its heartbeats.
 
 use crate::event::Write;
 use crate::state::{ChainEntry, ManagerState, Work};
@@ -14,14 +14,14 @@ use fs3_core::chain::{Chain, Member, PublicState};
 use fs3_core::coding::Scheme;
 use fs3_core::format;
 
-/// What a chain for coded data is part of.
+/// The erasure-coding group of a chain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Coding {
-    /// The group, from 1 on.
+    /// The group number, starting at 1.
     pub group: u32,
-    /// How the data that lie there are coded.
+    /// The group's scheme.
     pub scheme: Scheme,
-    /// Its target may lack chunks: it is a new one, or some are damaged.
+    /// Its target may lack chunks, because it is new or some are damaged.
     pub refilling: bool,
 }
 
@@ -30,29 +30,29 @@ fn common_divisor(a: usize, b: usize) -> usize {
 }
 
 impl ChainEntry {
-    /// The chain is for coded data and waits for its only target.
+    /// Whether this is an erasure-coded chain whose only target is offline.
     pub(crate) fn is_lost(&self) -> bool {
         self.coding.is_some() && self.is_down() && !self.chain.is_new()
     }
 }
 
 impl ManagerState {
-    /// Copies that the chain has when it is whole.
+    /// The number of replicas of the chain when it is healthy.
     pub(crate) fn copies(&self, id: ChainId) -> usize {
         let is_coded = self.chains.get(&id).is_some_and(|entry| entry.coding.is_some());
         if is_coded { 1 } else { self.replication as usize }
     }
 
-    /// Nodes that no further target of the chain may come to.
-    pub(crate) fn taken_by(&self, id: ChainId) -> Vec<NodeId> {
+    /// The nodes on which no further target of the chain may be placed.
+    pub(crate) fn excluded_nodes(&self, id: ChainId) -> Vec<NodeId> {
         let group_of = |entry: &ChainEntry| entry.coding.map(|coding| coding.group);
         let Some(group) = self.chains.get(&id).and_then(group_of) else { return self.nodes_of(id).collect() };
         let members = self.chains.iter().filter(|(_, entry)| group_of(entry) == Some(group));
         members.flat_map(|(id, _)| self.nodes_of(*id)).collect()
     }
 
-    /// Makes chains for data that are coded so, unless there are some. Each node has as many as any other.
-    pub(crate) fn lay_groups(&mut self, scheme: Scheme, work: &mut Work) -> Result<String, WireError> {
+    /// Creates the chains for a scheme unless they exist. Every node gets the same number.
+    pub(crate) fn create_groups(&mut self, scheme: Scheme, work: &mut Work) -> Result<String, WireError> {
         if self.format < format::SECOND {
             let why = "erasure coding is disabled until the upgrade is finalised, because a manager of an older \
                  release would place replicated files on these chains; run `ff upgrade finish` first";
@@ -98,24 +98,25 @@ impl ManagerState {
         ))
     }
 
-    /// Whether what lies on the chain can be computed from the rest of its group.
-    fn can_spare(&self, id: ChainId) -> bool {
+    /// Whether the chain's data can be reconstructed from the rest of its group.
+    fn is_recoverable(&self, id: ChainId) -> bool {
         let Some(own) = self.chains.get(&id).and_then(|entry| entry.coding) else { return false };
-        let is_whole = |(other, entry): &(&ChainId, &ChainEntry)| {
-            let is_near = entry.coding.is_some_and(|coding| coding.group == own.group && !coding.refilling);
-            **other != id && is_near && entry.chain.in_state(PublicState::Serving).next().is_some()
+        let is_healthy = |(other, entry): &(&ChainId, &ChainEntry)| {
+            let is_in_group =
+                entry.coding.is_some_and(|coding| coding.group == own.group && !coding.refilling);
+            **other != id && is_in_group && entry.chain.in_state(PublicState::Serving).next().is_some()
         };
-        self.chains.iter().filter(is_whole).count() >= own.scheme.data() as usize
+        self.chains.iter().filter(is_healthy).count() >= own.scheme.data() as usize
     }
 
-    /// Puts an empty target in the place of what the chain has. Returns that one.
-    pub(crate) fn give_up(
+    /// Replaces the chain's target with an empty one on `node`, and returns the new target.
+    pub(crate) fn replace_coded_target(
         &mut self,
         id: ChainId,
         node: NodeId,
         work: &mut Work,
     ) -> Result<TargetId, WireError> {
-        if !self.can_spare(id) {
+        if !self.is_recoverable(id) {
             let why = format!(
                 "cannot rebuild {id}: too few other chains of its group are available; bring its server back"
             );
@@ -144,8 +145,8 @@ impl ManagerState {
         Ok(new)
     }
 
-    /// A scrub is over. What it has found damaged of coded data is computed as if it were lost.
-    pub(crate) fn mend_coded(&mut self, pass: u64, work: &mut Work) {
+    /// After a scrub, starts a rebuild of the erasure-coded chains in which it found damage.
+    pub(crate) fn repair_coded(&mut self, pass: u64, work: &mut Work) {
         let is_bad = |entry: &ChainEntry| {
             let found = entry.chain.members.iter().filter_map(|member| self.target_status(member.target));
             found.map(|status| status.scrub).any(|scrub| scrub.pass == pass && scrub.chunks_bad > 0)
@@ -163,7 +164,7 @@ impl ManagerState {
         }
     }
 
-    /// A meta server has written again what these targets lacked.
+    /// Records that a metadata server has rebuilt these targets.
     pub(crate) fn refilled(&mut self, targets: &[TargetId], work: &mut Work) {
         for target in targets {
             let Some((_, id)) = self.owners.get(target).copied() else { continue };
@@ -177,7 +178,7 @@ impl ManagerState {
         }
     }
 
-    /// Lost chains, and whether the time is over in which their targets may come back.
+    /// The lost chains, their targets, and whether `rebuild_after_ms` has passed.
     fn lost_chains(&self) -> impl Iterator<Item = (ChainId, TargetId, bool)> {
         let after = crate::config::ms(self.timing.rebuild_after_ms);
         self.chains.iter().filter(|(_, entry)| entry.is_lost()).filter_map(move |(id, entry)| {
@@ -186,8 +187,8 @@ impl ManagerState {
         })
     }
 
-    /// Where a new target for it may be: its own node, too, if that lives without it.
-    fn place_for(&self, target: TargetId) -> Result<NodeId, String> {
+    /// A node for the target's replacement. Its own node qualifies if it is alive.
+    fn replacement_node(&self, target: TargetId) -> Result<NodeId, String> {
         self.destination(target).or_else(|why| {
             let own = self.owners.get(&target).map(|(node, _)| *node);
             own.filter(|node| self.nodes.get(node).is_some_and(|node| node.alive && !node.draining))
@@ -196,7 +197,7 @@ impl ManagerState {
     }
 }
 
-/// Has lost targets of coded data replaced.
+/// The worker that replaces lost erasure-coded targets.
 pub(crate) struct Refill;
 
 impl Worker<ManagerState> for Refill {
@@ -213,13 +214,13 @@ impl Worker<ManagerState> for Refill {
         let refilling =
             state.chains.values().filter(|e| e.coding.is_some_and(|c| c.refilling)).count() as u64;
         let lost: Vec<_> = state.lost_chains().collect();
-        let over = || lost.iter().filter(|(.., is_over)| *is_over);
-        let needed = over().find(|(id, ..)| !state.can_spare(*id));
+        let overdue = || lost.iter().filter(|(.., is_overdue)| *is_overdue);
+        let needed = overdue().find(|(id, ..)| !state.is_recoverable(*id));
         let stuck = match needed {
             Some((id, ..)) => Some(format!(
                 "{id} must come back: too few other chains of its group are available to rebuild it"
             )),
-            None => over().find_map(|(_, target, _)| state.place_for(*target).err()),
+            None => overdue().find_map(|(_, target, _)| state.replacement_node(*target).err()),
         };
         match (refilling, lost.len() as u64, stuck) {
             (_, total, Some(detail)) => Status { activity: Activity::Blocked, done: 0, total, detail },
@@ -237,11 +238,11 @@ impl Worker<ManagerState> for Refill {
 
 impl ManagerWorker for Refill {
     fn work(&self, state: &mut ManagerState, work: &mut Work) {
-        let over: Vec<_> = state.lost_chains().filter(|(.., is_over)| *is_over).collect();
-        for (id, target, _) in over {
-            if let Ok(node) = state.place_for(target) {
-                // One that the group cannot spare is waited for.
-                let _ = state.give_up(id, node, work);
+        let overdue: Vec<_> = state.lost_chains().filter(|(.., is_overdue)| *is_overdue).collect();
+        for (id, target, _) in overdue {
+            if let Ok(node) = state.replacement_node(target) {
+                // If the group cannot reconstruct the target, the chain keeps waiting for it.
+                let _ = state.replace_coded_target(id, node, work);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Chains for erasure-coded data, one by one, without a clock.
+//! Erasure-coded chains, tested step by step without a clock.
 
 use crate::event::{Event, Heartbeat, Order, Reply, Role, ScrubProgress};
 use crate::state::ManagerState;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 const ALL: [(u32, u64); 4] = [(3, 1), (4, 1), (5, 1), (6, 1)];
 
-/// Four storage nodes that have come.
+/// Four running storage nodes.
 fn bench() -> Bench {
     let mut settings = MgmtdSettings::new(ALL.iter().map(|(node, _)| NodeId(*node)).collect());
     settings.timing.rebuild_after_ms = 20_000;
@@ -25,7 +25,7 @@ fn bench() -> Bench {
 }
 
 impl Bench {
-    fn lay(&mut self, scheme: &str) -> Result<String, ErrorKind> {
+    fn create_groups(&mut self, scheme: &str) -> Result<String, ErrorKind> {
         match self.step(Event::Order(Order::LayGroups(scheme.parse().unwrap()))).reply {
             Ok(Reply::Accepted(message)) => Ok(message),
             Ok(other) => panic!("{other:?}"),
@@ -33,7 +33,7 @@ impl Bench {
         }
     }
 
-    /// Chains for coded data: group, node, state, and whether the target may lack chunks.
+    /// The erasure-coded chains: group, node, state, and whether the target may lack chunks.
     fn coded(&self) -> Vec<(ChainId, u32, u32, PublicState, bool)> {
         let chains = self.state.chains.iter().filter_map(|(id, entry)| {
             let (coding, member) = (entry.coding?, entry.chain.members[0]);
@@ -51,36 +51,36 @@ impl Bench {
 }
 
 #[test]
-fn chunks_of_a_stripe_lie_on_different_nodes() {
+fn chunks_of_a_stripe_are_on_different_nodes() {
     let mut bench = bench();
     let before = wire::routing_table(&bench.state, bench.now).stripe_chains;
-    assert_eq!(bench.lay("6+2"), Err(ErrorKind::InvalidArgument), "four nodes are too few");
-    bench.lay("2+1").unwrap();
-    let laid = bench.coded();
-    bench.lay("2+1").unwrap();
-    assert_eq!(bench.coded(), laid, "once is enough");
+    assert_eq!(bench.create_groups("6+2"), Err(ErrorKind::InvalidArgument), "four nodes are too few");
+    bench.create_groups("2+1").unwrap();
+    let created = bench.coded();
+    bench.create_groups("2+1").unwrap();
+    assert_eq!(bench.coded(), created, "once is enough");
     bench.run(1000, &ALL);
-    assert_eq!(laid.len(), 12, "each node has three");
+    assert_eq!(created.len(), 12, "each node has three");
     for group in 1..=4 {
         let of_group = |(_, of, node, ..): &(_, u32, u32, _, _)| (*of == group).then_some(*node);
-        let nodes: BTreeSet<u32> = laid.iter().filter_map(of_group).collect();
+        let nodes: BTreeSet<u32> = created.iter().filter_map(of_group).collect();
         assert_eq!(nodes.len(), 3);
     }
     assert!(bench.coded().iter().all(|(.., state, refilling)| *state == PublicState::Serving && !refilling));
     assert_eq!(
         wire::routing_table(&bench.state, bench.now).stripe_chains,
         before,
-        "other files do not lie there"
+        "replicated files do not use these chains"
     );
-    bench.lay("3+1").unwrap();
+    bench.create_groups("3+1").unwrap();
     assert_eq!(bench.coded().len(), 16);
     assert!(bench.coded()[12..].iter().all(|(_, group, ..)| *group == 5));
 }
 
 #[test]
-fn a_lost_target_is_replaced_and_filled_as_long_as_the_others_suffice() {
+fn a_lost_target_is_rebuilt_only_if_it_is_recoverable() {
     let mut bench = bench();
-    bench.lay("2+1").unwrap();
+    bench.create_groups("2+1").unwrap();
     bench.run(1000, &ALL);
     let (id, lost) = bench.chain_on(6);
     let left = &ALL[..3];
@@ -96,7 +96,7 @@ fn a_lost_target_is_replaced_and_filled_as_long_as_the_others_suffice() {
     assert_eq!(nodes.iter().collect::<BTreeSet<_>>().len(), 3, "still all on different nodes");
     assert!(bench.state.graves.contains_key(&lost));
 
-    // While it is filled, nothing else in its group can be spared.
+    // During its rebuild, no other target of its group is recoverable.
     let other = nodes.iter().copied().find(|other| *other != node).unwrap();
     let still: Vec<(u32, u64)> = left.iter().copied().filter(|(node, _)| *node != other).collect();
     bench.run(30_000, &still);
@@ -107,7 +107,7 @@ fn a_lost_target_is_replaced_and_filled_as_long_as_the_others_suffice() {
     assert_eq!(worker.state(), WorkerState::Blocked);
     assert!(worker.detail.contains("must come back"), "{}", worker.detail);
 
-    // A meta server has filled it; that outlives a restart.
+    // A metadata server reports the rebuild, and that survives a restart.
     let refilled = bench.state.chains[&id].chain.members[0].target;
     bench.run(1000, left);
     let beat = Heartbeat {
@@ -123,11 +123,11 @@ fn a_lost_target_is_replaced_and_filled_as_long_as_the_others_suffice() {
 }
 
 #[test]
-fn a_target_of_coded_data_moves_with_what_it_holds_or_begins_anew() {
+fn an_erasure_coded_target_is_copied_or_rebuilt() {
     let mut bench = bench();
-    bench.lay("2+1").unwrap();
+    bench.create_groups("2+1").unwrap();
     bench.run(1000, &ALL);
-    // Its disk has been exchanged: what was there is computed.
+    // Its disk was replaced, so its data is reconstructed.
     let (id, lost) = bench.chain_on(4);
     let mut beat = bench.heartbeat(4, 1);
     beat.targets.insert(lost, status(LocalState::Offline, 0));
@@ -139,7 +139,7 @@ fn a_target_of_coded_data_moves_with_what_it_holds_or_begins_anew() {
     assert!(entry.coding.unwrap().refilling && entry.chain.state_of(lost).is_none());
     assert_eq!(bench.states(id.0), [PublicState::Serving]);
 
-    // One that serves is copied. There is one node that its group does not lie on.
+    // A serving target is copied. One node has no target of its group.
     let (id, target) = bench.chain_on(3);
     bench.step(Event::Order(Order::DrainTarget(target))).reply.unwrap();
     assert_eq!(
@@ -150,9 +150,9 @@ fn a_target_of_coded_data_moves_with_what_it_holds_or_begins_anew() {
 }
 
 #[test]
-fn what_a_scrub_finds_damaged_is_computed() {
+fn damage_found_by_a_scrub_is_rebuilt() {
     let mut bench = bench();
-    bench.lay("2+1").unwrap();
+    bench.create_groups("2+1").unwrap();
     bench.run(1000, &ALL);
     bench.step(Event::Order(Order::Scrub { start: true, rate_bytes: 0 })).reply.unwrap();
     let (id, target) = bench.chain_on(5);
@@ -175,8 +175,8 @@ fn what_a_scrub_finds_damaged_is_computed() {
 }
 
 #[test]
-fn as_long_as_the_release_before_may_come_back_there_are_none() {
+fn erasure_coding_needs_a_finalised_upgrade() {
     let mut bench = bench();
     bench.state.format = format::FIRST;
-    assert_eq!(bench.lay("2+1"), Err(ErrorKind::Unsupported));
+    assert_eq!(bench.create_groups("2+1"), Err(ErrorKind::Unsupported));
 }

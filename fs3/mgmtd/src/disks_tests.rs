@@ -269,7 +269,7 @@ fn a_standby_takes_over_from_a_lost_last_replica() {
     lab.power_cut(Lab::empty(30, "/data"));
     assert_eq!(lab.chain(), [(T2, Serving), (T1, Syncing)]);
 
-    // A server that is only away gets the time that a rebuild waits.
+    // A server that is only offline gets `rebuild_after_ms` to return.
     let mut lab = Lab::new(2);
     lab.stop(4);
     lab.stop(3);

@@ -45,6 +45,7 @@ mod disks_tests;
 mod error;
 mod event;
 mod full;
+mod metrics;
 mod moves;
 #[cfg(test)]
 mod ops_tests;
@@ -58,7 +59,6 @@ mod stalls;
 mod state;
 #[cfg(test)]
 mod state_tests;
-mod told;
 mod wire;
 mod workers;
 

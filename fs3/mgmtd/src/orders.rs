@@ -39,7 +39,7 @@ impl ManagerState {
                     );
                 }
                 let new = match self.chains.get(&id).is_some_and(ChainEntry::is_lost) {
-                    true => self.give_up(id, node, work)?,
+                    true => self.replace_coded_target(id, node, work)?,
                     false => self.begin_move(target, node, Cause::Replace, work)?,
                 };
                 Ok(format!("{new} on {node} is replacing {target}; `ff fs workers` shows the progress"))
@@ -55,7 +55,7 @@ impl ManagerState {
                 }
                 Ok(format!("{} targets to move; `ff fs workers` shows the progress", self.excess()))
             }
-            Order::LayGroups(scheme) => self.lay_groups(scheme, work),
+            Order::LayGroups(scheme) => self.create_groups(scheme, work),
             Order::FinishUpgrade => self.finish_upgrade(work),
             Order::AcceptDisk(id) => self.accept_disk(id, work),
             Order::Promote(target) => self.promote(target, work),

@@ -35,7 +35,7 @@ impl ManagerState {
                 if let Some(node) =
                     node.filter(|node| is_defective && self.nodes.get(node).is_some_and(|n| n.alive))
                 {
-                    let _ = self.give_up(id, node, work);
+                    let _ = self.replace_coded_target(id, node, work);
                 }
             } else if let Some(standby) = self.standby(id).filter(|_| is_defective || is_overdue) {
                 work.note(format!(

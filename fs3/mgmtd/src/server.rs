@@ -6,7 +6,7 @@
 
 use crate::event::{Event, Fence, Reply, Write};
 use crate::state::ManagerState;
-use crate::{MgmtdConfig, MgmtdError, bootstrap, persist, told, wire};
+use crate::{MgmtdConfig, MgmtdError, bootstrap, metrics, persist, wire};
 use firefly_control::{CheckToken, Directory, Timed, directory, process};
 use firefly_proto::methods::MANAGER;
 use firefly_proto::mgmtd as pb;
@@ -125,7 +125,7 @@ pub async fn serve_on(
             if let (Ok(table), Ok(workers)) =
                 (asked.ask(Message::Table).await, asked.ask(Message::Workers).await)
             {
-                samples.extend(told::samples(&table, &workers));
+                samples.extend(metrics::samples(&table, &workers));
             }
             samples
         }

@@ -103,7 +103,7 @@ impl ManagerState {
         let Some((_, id)) = self.owners.get(&target).copied() else {
             return Err(format!("there is no target {target}: `ff fs target ls` lists the targets"));
         };
-        let (members, taken) = (self.nodes_of(id).collect::<Vec<_>>(), self.taken_by(id));
+        let (members, taken) = (self.nodes_of(id).collect::<Vec<_>>(), self.excluded_nodes(id));
         let mut last_reason = "every live node that is not being drained holds a copy already: add one \
                                with `ff fs node add`";
         let mut candidates = Vec::new();
@@ -363,7 +363,7 @@ impl Rebalance {
             let may_go = |(target, (owner, id)): &(&TargetId, &(NodeId, ChainId))| {
                 *owner == from
                     && state.chains.get(id).is_some_and(|e| e.moving.is_none() && !e.chain.is_new())
-                    && !state.taken_by(*id).contains(&to)
+                    && !state.excluded_nodes(*id).contains(&to)
                     && state.has_room(to, **target)
                     && !state.failed_moves.contains_key(&(*id, to))
             };
@@ -510,7 +510,7 @@ impl ManagerWorker for Scrub {
             state.tasks.scrubbing = false;
             work.writes.insert(Write::Tasks);
             work.publishes = true;
-            state.mend_coded(sum.pass, work);
+            state.repair_coded(sum.pass, work);
             work.note(format!(
                 "scrub {} is done: {} chunks, {} blocks repaired, {} chunks beyond repair",
                 sum.pass, sum.chunks_checked, sum.blocks_repaired, sum.chunks_bad

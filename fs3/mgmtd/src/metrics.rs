@@ -1,4 +1,4 @@
-//! What metrics tell of the file system as a whole.
+//! Metrics of the file system as a whole.
 
 use firefly_control::ChainHealth;
 use firefly_metrics::{Sample, names};
@@ -17,7 +17,7 @@ pub(crate) fn samples(table: &RoutingTable, workers: &[WorkerInfo]) -> Vec<Sampl
     let mut samples: Vec<Sample> =
         workers.iter().map(|worker| firefly_control::blocked("manager", worker)).collect();
 
-    // Those that there are none of are told, too: an alert must see them come.
+    // Zero counts are reported too, so that an alert sees them rise.
     let ChainHealth { whole, degraded, down } = ChainHealth::of(table);
     for (health, count) in [("whole", whole), ("degraded", degraded), ("down", down)] {
         samples.push(names::CHAINS.counts(&[health], count as u64));
@@ -35,13 +35,13 @@ pub(crate) fn samples(table: &RoutingTable, workers: &[WorkerInfo]) -> Vec<Sampl
         }
     }
 
-    let mut room: BTreeMap<u32, [u64; 2]> = BTreeMap::new();
+    let mut space: BTreeMap<u32, [u64; 2]> = BTreeMap::new();
     for target in &table.targets {
-        let [used, all] = room.entry(target.node_id).or_default();
+        let [used, all] = space.entry(target.node_id).or_default();
         *used = used.saturating_add(target.used_bytes);
         *all = all.saturating_add(target.capacity_bytes);
     }
-    for (node, [used, all]) in room {
+    for (node, [used, all]) in space {
         let node = format!("n{node}");
         samples.push(names::SPACE_USED.counts(&[&node], used));
         samples.push(names::SPACE_ALL.counts(&[&node], all));
