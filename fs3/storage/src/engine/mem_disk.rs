@@ -132,11 +132,6 @@ impl MemDisk {
         self.lock().fault = Some((writes, fault));
     }
 
-    /// Whether the planted fault has happened.
-    pub fn is_fault_spent(&self) -> bool {
-        self.lock().fault.is_none()
-    }
-
     /// Power cut: each unsynced sector holds something that was written to it since the last sync,
     /// or what it held then. `random(n)` returns a number below n.
     pub fn crash(&self, mut random: impl FnMut(u64) -> u64) {
@@ -176,11 +171,6 @@ impl MemDisk {
     /// Bytes that take room on it.
     pub fn taken(&self) -> u64 {
         self.lock().room()
-    }
-
-    /// Nothing was ever written to it.
-    pub fn is_blank(&self) -> bool {
-        self.lock().bytes.is_empty()
     }
 }
 

@@ -201,11 +201,6 @@ impl ReadPlan {
         self.handed_over
     }
 
-    /// Takes it back: the bytes were damaged.
-    pub fn verify_here(&mut self) {
-        self.handed_over = false;
-    }
-
     fn verify(&self, index: u32, ptr: BlockPtr, block: &[u8]) -> Result<(), EngineError> {
         if self.believe || self.handed_over || is_intact(self.id, index, ptr, block) {
             return Ok(());
