@@ -232,7 +232,7 @@ fn a_block_device_is_used_as_it_is_and_its_sector_is_found_out() {
         std::fs::create_dir(&path).unwrap();
         std::fs::File::create(&image).unwrap().set_len(64 << 20).unwrap();
         let Some(device) = Loop::attach(&image, sector) else {
-            println!("not tested: losetup needs root and loop devices");
+            firefly_types::testing::skip("losetup needs root and loop devices");
             return;
         };
         std::os::unix::fs::symlink(&device.0, path.join("volume")).unwrap();
@@ -291,7 +291,7 @@ fn xfs_works_with_either_sector() {
         let dir = tempfile::tempdir().unwrap();
         let xfs = match Xfs::mount(dir.path(), sector) {
             Ok(xfs) => xfs,
-            Err(reason) => return println!("not tested: {reason}"),
+            Err(reason) => return firefly_types::testing::skip(reason),
         };
         let path = xfs.at.join("t7");
         let disk = FileDisk::open(&path).unwrap();
