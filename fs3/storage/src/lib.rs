@@ -25,13 +25,13 @@ mod labels;
 mod listing;
 mod manager;
 mod map;
+mod metrics;
 mod node;
 mod planted;
 mod removal;
 mod scrub;
 mod serve;
 mod service;
-mod told;
 mod wire;
 
 pub use serve::{Running, ServeError, StorageConfig, serve};

@@ -1,4 +1,4 @@
-//! What a target stores, whoever it belongs to: for those who look for data without a file.
+//! Listing of all chunks of a target, for the search for orphaned data.
 
 use crate::node::Node;
 use crate::wire;
@@ -8,11 +8,11 @@ use firefly_types::{ChainVersion, ChunkId, DataId, Generation, TargetId, WireErr
 use fs3_core::target::Meta;
 use prost::Message;
 
-/// Chunks in an answer: it fits in a head.
-const MOST: usize = 1024;
+/// Chunks per reply, so that it fits in the head of a frame.
+const MAX_CHUNKS: usize = 1024;
 
-/// Answers a [`pb::ListChunksRequest`].
-pub(crate) fn answer(node: &Node, request: &Request) -> Result<Reply, WireError> {
+/// Handles a [`pb::ListChunksRequest`].
+pub(crate) fn handle(node: &Node, request: &Request) -> Result<Reply, WireError> {
     let message: pb::ListChunksRequest = wire::decode(&request.head)?;
     let host = node.host(TargetId(message.target_id))?;
     let context = wire::context(message.context.as_ref())?;
@@ -22,7 +22,7 @@ pub(crate) fn answer(node: &Node, request: &Request) -> Result<Reply, WireError>
         index: key.index,
     });
     let last = DataId(message.last_data_id.unwrap_or(u64::MAX));
-    let limit = if message.limit == 0 { MOST } else { MOST.min(message.limit as usize) };
+    let limit = if message.limit == 0 { MAX_CHUNKS } else { MAX_CHUNKS.min(message.limit as usize) };
     let found = host.list_all(&context, ChainVersion(message.chain_version), after, last, limit)?;
     let stored = |(chunk, meta): &(ChunkId, Meta)| pb::StoredChunk {
         data_id: chunk.data.get(),

@@ -1,5 +1,5 @@
-//! All chunks of many files in one call. Each file is removed as if it had been asked for alone; what they share is the
-//! way here and back, and that the disks hear of all at once.
+//! Batched removal of all chunks of many files. Each file is removed independently, but they share one round
+//! trip and reach the disks together.
 
 use crate::node::Node;
 use crate::service::unexpected;
@@ -11,16 +11,16 @@ use fs3_core::target::{Answer, Context, Event};
 use futures::future::join_all;
 use prost::Message;
 
-/// Most files in one call: bounds what waits for the disks at once.
-const MOST: usize = 512;
+/// Files per call, which bounds the work queued for the disks.
+const MAX_FILES: usize = 512;
 
 pub(crate) async fn remove_files(node: &Node, request: &Request) -> Result<Reply, WireError> {
     let message: pb::RemoveFilesRequest = wire::decode(&request.head)?;
-    if message.files.len() > MOST {
-        return Err(bad(format!("the call has {} files: the limit is {MOST}", message.files.len())));
+    if message.files.len() > MAX_FILES {
+        return Err(bad(format!("the call has {} files: the limit is {MAX_FILES}", message.files.len())));
     }
     let host = node.host(TargetId(message.target_id))?;
-    // Nobody writes them again, so a copy of the request that comes late does no harm: nothing need remember it.
+    // Nothing writes these chunks again, so a late duplicate is harmless and needs no deduplication.
     let context = Context { channel: 0, sequence: 0, ..wire::context(message.context.as_ref())? };
     let chain_version = ChainVersion(message.chain_version);
     let removals = message.files.iter().map(|file| {
@@ -28,19 +28,19 @@ pub(crate) async fn remove_files(node: &Node, request: &Request) -> Result<Reply
         host.ask(move |reply| Event::RemoveRange { reply, chain_version, context, from })
     });
     let mut reply = pb::RemoveFilesReply::default();
-    for (place, answer) in join_all(removals).await.into_iter().enumerate() {
-        let place = place as u32;
+    for (index, answer) in join_all(removals).await.into_iter().enumerate() {
+        let index = index as u32;
         match answer {
             Ok(Answer::Removed { chunks, remaining }) => {
                 reply.removed += chunks;
-                reply.left.extend(remaining.then_some(place));
+                reply.left.extend(remaining.then_some(index));
             }
             other => {
                 let error = other.map_or_else(|error| error, |answer| unexpected(&answer));
                 if reply.error_kind == 0 {
                     (reply.error_kind, reply.error) = (error.kind.code().into(), error.message);
                 }
-                reply.left.push(place);
+                reply.left.push(index);
             }
         }
     }

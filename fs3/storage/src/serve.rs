@@ -3,9 +3,9 @@
 use crate::engine::is_full;
 use crate::labels::DataDir;
 use crate::manager;
+use crate::metrics;
 use crate::node::Node;
 use crate::service::StorageService;
-use crate::told;
 use firefly_control::{AddressError, Link};
 use firefly_metrics::Calls;
 use firefly_net::{Identity, Server, ServerOptions, Traffic};
@@ -126,7 +126,7 @@ async fn start(config: StorageConfig, stop: CancellationToken) -> Result<Running
         .map_err(|source| ServeError::Listen { addr: config.listen, source })?;
     let addr = server.local_addr();
     tracing::info!(node = %config.node_id, %addr, incarnation, "the storage server is listening");
-    let offers = told::offer(&node);
+    let offers = metrics::offer(&node);
     let tick = {
         let (node, stop) = (Arc::clone(&node), stop.clone());
         async move {

@@ -426,7 +426,7 @@ impl<B: Payload> Core<B> {
         shared.state.alloc.reclaim();
         shared.shrinks = shared.failed.is_none() && writer.has_excess(self, &mut shared);
         // New data cannot use the blocks that are kept for checkpoints and overwrites, so `df` must not show them as free.
-        let kept = u64::from(writer.reserve(&shared)) + u64::from(super::room::headroom(&shared));
+        let kept = u64::from(writer.reserve(&shared)) + u64::from(super::space::headroom(&shared));
         let alloc = &shared.state.alloc;
         let used_bytes = u64::from(alloc.used().saturating_sub(log + 2)) * block;
         Usage {

@@ -59,7 +59,7 @@ mod read;
 mod reader;
 mod recovery;
 mod ring;
-mod room;
+mod space;
 mod state;
 mod writer;
 

@@ -31,7 +31,7 @@ use super::format::{
 use super::leaf::{BlockPtr, Leaf};
 use super::log::{Log, read_frames};
 use super::plan::is_intact;
-use super::room::bytes_of;
+use super::space::bytes_of;
 use super::state::{LeafAt, Next, State, leaves_touched};
 use super::writer::Writer;
 use super::{BLOCK_BYTES, Extent};
@@ -114,7 +114,7 @@ impl<B: Payload> Core<B> {
         let recovered = state.recovered();
         let writer = Writer::new(log, header.seed(), superblock.generation);
         let mut shared = Shared { log_position, ..Shared::new(state) };
-        find_room(disk, &writer, &mut shared);
+        ensure_space(disk, &writer, &mut shared);
         Ok((Self { header, options, shared: Mutex::new(shared), writer: Mutex::new(writer) }, recovered))
     }
 
@@ -167,7 +167,7 @@ impl<B: Payload> Core<B> {
 
 /// Free blocks may have lost their room before, see [`super::alloc`]. Those that a checkpoint may need get it
 /// here, from the last part of the disk if need be; others when they are needed.
-fn find_room<D: Disk + ?Sized, B: Payload>(disk: &D, writer: &Writer<B>, shared: &mut Shared<B>) {
+fn ensure_space<D: Disk + ?Sized, B: Payload>(disk: &D, writer: &Writer<B>, shared: &mut Shared<B>) {
     let needed = writer.reserve(shared) + FIRST_BLOCKS as u32;
     let state = &mut shared.state;
     state.alloc.doubt_room();

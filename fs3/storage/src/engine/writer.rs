@@ -19,7 +19,7 @@ use super::format::{self, LogRecord, MAX_VERSION, PageKind, PagePtr, page_crc};
 use super::leaf::Leaf;
 use super::log::Log;
 use super::plan::{Base, Plan, WriteOp, is_intact, plan};
-use super::room::{RoomAsked, headroom};
+use super::space::{SpaceRequest, headroom};
 use super::state::{LeafAt, Next};
 use super::{BLOCK_BYTES, Extent};
 use firefly_types::{ChunkId, lock};
@@ -77,7 +77,7 @@ pub(super) enum Step {
 pub(super) enum Waits {
     Leaf { item: usize, part: usize, number: u32, at: PagePtr },
     Old { item: usize, index: u32 },
-    Room(RoomAsked),
+    Room(SpaceRequest),
     Group,
     Checkpoint,
 }
@@ -273,7 +273,7 @@ impl<B: Payload> Writer<B> {
                     None => work.fate = Fate::Corrupt(index),
                 }
             }
-            (Waits::Room(asked), result) => self.room_changed(core, asked, result),
+            (Waits::Room(asked), result) => self.space_changed(core, asked, result),
             (Waits::Group, Ok(())) => buf.into_iter().for_each(|buf| self.spare.put(buf)),
             (Waits::Checkpoint, Ok(())) => {
                 buf.into_iter().for_each(|buf| self.spare.put(buf));
@@ -474,7 +474,7 @@ impl<B: Payload> Writer<B> {
         }
         if wanted > 0 {
             self.headroom = if adds { headroom(&lock(&core.shared)) } else { 0 };
-            self.find_room(core, wanted + u64::from(self.headroom), pages);
+            self.ensure_space(core, wanted + u64::from(self.headroom), pages);
         }
     }
 

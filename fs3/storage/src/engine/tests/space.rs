@@ -1,4 +1,4 @@
-//! What volumes take of their disk, and what they give back.
+//! Allocation and release of a volume's disk space.
 
 use super::*;
 
@@ -23,7 +23,7 @@ fn remove(engine: &Engine, disk: &MemDisk, indices: std::ops::Range<u32>) {
     engine.run(disk);
 }
 
-/// What a server does with each heartbeat, until it changes nothing any more.
+/// Repeats the usage check of a server's heartbeat until the volume stops shrinking.
 fn settle(engine: &Engine, disk: &MemDisk) {
     for _ in 0..20 {
         engine.usage(disk);
@@ -32,11 +32,11 @@ fn settle(engine: &Engine, disk: &MemDisk) {
         }
         engine.run(disk);
     }
-    panic!("it never has enough");
+    panic!("the volume never stops shrinking");
 }
 
 #[test]
-fn a_volume_takes_what_it_holds_and_some() {
+fn a_volume_allocates_little_more_than_its_data() {
     let disk = MemDisk::default();
     let (engine, _) = open(&disk, EngineOptions::default());
     assert!(disk.taken() < 6 * MIB, "{} bytes for nothing", disk.taken());
@@ -49,14 +49,14 @@ fn a_volume_takes_what_it_holds_and_some() {
     engine.run(&disk);
     engine.audit(&disk).unwrap();
     drop(engine);
-    // The log has moved with it.
+    // The log has moved as the volume grew.
     let (engine, recovered) = open(&disk, EngineOptions::default());
     assert_eq!(recovered.committed.len(), 90);
     assert!(content(&engine, &disk, chunk(89)).unwrap().iter().all(|byte| *byte == 90));
 }
 
 #[test]
-fn a_disk_with_room_refuses_no_write_of_a_group() {
+fn a_disk_with_free_space_accepts_every_write_of_a_group() {
     let disk = MemDisk::default();
     let (engine, _) = open(&disk, EngineOptions { grow_bytes: 4096, ..EngineOptions::default() });
     for index in 0..8 {
@@ -67,22 +67,22 @@ fn a_disk_with_room_refuses_no_write_of_a_group() {
 }
 
 #[test]
-fn what_was_removed_goes_back_to_the_disk_and_the_volume_ends_earlier() {
+fn removal_releases_space_and_truncates_the_volume() {
     let disk = MemDisk::default();
     let (engine, _) = open(&disk, EngineOptions { log_bytes: 16 * MIB, ..EngineOptions::default() });
     fill(&engine, &disk, 0..100).unwrap();
     settle(&engine, &disk);
     let size = disk.size().unwrap();
-    // Holes first, then everything behind the first few.
+    // First punch holes, then remove everything after the first few chunks.
     for (removed, held) in [(10..50, 60), (50..100, 10)] {
         remove(&engine, &disk, removed);
         settle(&engine, &disk);
         engine.audit(&disk).unwrap();
-        // What it holds, its log, a quarter for the next writes, and what a checkpoint may need.
+        // Its data, its log, a quarter for the next writes, and the checkpoint reserve.
         let most = (held + 16) * MIB * 5 / 4 + 2 * MIB;
         assert!(disk.taken() < most, "{} bytes for {held} MiB", disk.taken());
     }
-    assert!(disk.size().unwrap() < size, "the end is cut off");
+    assert!(disk.size().unwrap() < size, "the volume is truncated");
     drop(engine);
     let (engine, recovered) = open(&disk, EngineOptions::default());
     assert_eq!(recovered.committed.len(), 10);
@@ -94,9 +94,9 @@ fn what_was_removed_goes_back_to_the_disk_and_the_volume_ends_earlier() {
     }
 }
 
-/// As releases before this one left it: a large log from the start, and all that was free had room.
+/// A volume as e8f8e46 left it: with a large log from the start, and all free blocks allocated.
 #[test]
-fn a_volume_that_kept_everything_gives_it_back_when_it_is_opened() {
+fn a_fully_allocated_volume_releases_space_after_opening() {
     let disk = MemDisk::default();
     let old = EngineOptions { first_log_bytes: 32 << 20, ..EngineOptions::default() };
     let (engine, _) = open(&disk, old);
@@ -126,7 +126,7 @@ fn a_full_disk_and_a_quota_refuse_writes_and_nothing_else() {
         assert!(held > 25, "{held} MiB of 40 were used");
         engine.run(&disk);
         drop(engine);
-        // Others have taken the last bytes: it opens, reads and removes all the same.
+        // Others have used the last bytes. The volume still opens, reads and removes.
         disk.set_limit(Some(disk.taken()));
         let (engine, recovered) = open(&disk, EngineOptions::default());
         assert_eq!(recovered.committed.len() as u32, held);
@@ -141,7 +141,7 @@ fn a_full_disk_and_a_quota_refuse_writes_and_nothing_else() {
 }
 
 #[test]
-fn what_a_full_disk_holds_can_be_overwritten_any_number_of_times() {
+fn data_on_a_full_disk_can_be_overwritten_repeatedly() {
     let disk = MemDisk::with_limit(40 * MIB);
     let (engine, _) = open(&disk, EngineOptions::default());
     assert_eq!(fill(&engine, &disk, 0..100), Err(WriteError::NoSpace));
@@ -153,7 +153,7 @@ fn what_a_full_disk_holds_can_be_overwritten_any_number_of_times() {
         }
     }
     disk.set_limit(Some(disk.taken()));
-    // So many that the log alone would use up what is free.
+    // Enough writes that the log alone would use up the free space.
     for nth in 0..3000 {
         apply(&engine, &disk, u64::from(1 + nth / held), block(nth % held, nth / held * 4096, 0)).unwrap();
         if nth % 500 == 0 {
@@ -168,16 +168,16 @@ fn what_a_full_disk_holds_can_be_overwritten_any_number_of_times() {
 }
 
 #[test]
-fn disks_leave_an_eighth_and_a_gibibyte_at_most() {
+fn the_disk_reserve_is_an_eighth_and_at_most_a_gibibyte() {
     let gib = 1u64 << 30;
     for (total, reserve) in [(0, 0), (2 * gib, gib / 4), (8 * gib, gib), (40 * gib, gib), (5000 * gib, gib)] {
         assert_eq!(reserve_of(total), reserve, "{total}");
     }
 }
 
-/// A file system tells what a file takes.
+/// Checks the allocated size that a real file system reports.
 #[test]
-fn files_have_holes_where_nothing_is() {
+fn volume_files_are_sparse() {
     use std::os::unix::fs::MetadataExt;
     let dir = tempfile::tempdir().unwrap();
     let disk = FileDisk::open(dir.path()).unwrap();
@@ -195,7 +195,7 @@ fn files_have_holes_where_nothing_is() {
 }
 
 #[test]
-fn the_last_part_of_a_disk_is_only_for_who_must_have_it() {
+fn only_essential_allocations_use_the_disk_reserve() {
     let dir = tempfile::tempdir().unwrap();
     let run = |command: &str, args: &[&str]| {
         std::process::Command::new(command)
@@ -205,7 +205,7 @@ fn the_last_part_of_a_disk_is_only_for_who_must_have_it() {
             .is_ok_and(|done| done.success())
     };
     if !run("mount", &["-t", "tmpfs", "-o", "size=64m", "none"]) {
-        return println!("not tested: mounting a tmpfs needs root");
+        return firefly_types::testing::skip("mounting a tmpfs needs root");
     }
     let tried = std::panic::catch_unwind(|| {
         let disk = FileDisk::open(dir.path()).unwrap();

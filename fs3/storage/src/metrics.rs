@@ -1,4 +1,4 @@
-//! What metrics tell of a storage server.
+//! Metrics and readiness of a storage server.
 
 use crate::clock::now;
 use crate::node::Node;
@@ -6,18 +6,18 @@ use firefly_metrics::{Offer, Sample, Standing, names};
 use firefly_proto::mgmtd::LocalState;
 use std::sync::Arc;
 
-/// Tells of the node as long as this is kept.
+/// Exports the node's metrics and readiness until the result is dropped.
 pub(crate) fn offer(node: &Arc<Node>) -> (Offer, Offer) {
-    let (told, stands) = (Arc::downgrade(node), Arc::downgrade(node));
-    let tells = firefly_metrics::offer(move || {
-        let node = told.upgrade();
+    let (for_samples, readiness) = (Arc::downgrade(node), Arc::downgrade(node));
+    let samples_offer = firefly_metrics::offer(move || {
+        let node = for_samples.upgrade();
         async move { node.map_or_else(Vec::new, |node| samples(&node)) }
     });
-    let stands = firefly_metrics::stands("storage", move || match stands.upgrade() {
+    let readiness = firefly_metrics::stands("storage", move || match readiness.upgrade() {
         Some(node) if node.lease_until() > now() => Standing::Serves,
         _ => Standing::Waits("it has no lease, because the manager is not responding".into()),
     });
-    (tells, stands)
+    (samples_offer, readiness)
 }
 
 fn samples(node: &Node) -> Vec<Sample> {
