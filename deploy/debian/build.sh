@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Makes a Debian package of a program that is built: deploy/debian/build.sh target/release/ff OUTPUT-FOLDER
+# Builds a Debian package from a prebuilt binary: deploy/debian/build.sh target/release/ff OUTPUT-DIR
 set -euo pipefail
 ff=$(realpath "$1")
 mkdir -p "$2"
 output=$(realpath "$2")
 cd "$(dirname "$0")/../.."
 
-# The later commit is the later version.
+# A later commit gets a higher version.
 version=$("$ff" --version | cut -d ' ' -f 2)
 if commit=$(TZ=UTC git log -1 --date=format-local:%Y%m%d%H%M --format=%cd.%h 2>/dev/null); then version+=+$commit; fi
 date=$(git log -1 --format=%cD 2>/dev/null || date -R)
@@ -25,7 +25,7 @@ firefly ($version) unstable; urgency=medium
  -- $(sed -n 's/^Maintainer: //p' deploy/debian/control)  $date
 END
 command -v dh > /dev/null || { echo "debhelper is missing: deploy/setup.sh deb installs it" >&2; exit 1; }
-# Compilers are not looked for: nothing is compiled.
+# Nothing is compiled, so build dependencies are not checked.
 (cd "$tree" && dpkg-buildpackage --build=binary --unsigned-changes --no-check-builddeps) > "$output/log" 2>&1 ||
     { cat "$output/log" >&2; exit 1; }
 rm -r "$tree"

@@ -1,4 +1,4 @@
-"""Makes a container image of ff without a container engine: deploy/image/build.py target/release/ff OUTPUT.tar
+"""Builds a container image of ff without a container engine: deploy/image/build.py target/release/ff OUTPUT.tar
 
 The image holds ff, the C library, what RDMA needs, and the certificates of public authorities, all from the Debian packages of
 this machine's release; no shell. The archive is what `podman load`, `docker load`, `ctr images import` and skopeo read.
@@ -21,7 +21,7 @@ PACKAGES = [
     *["base-files", "libc6", "libgcc-s1", "ca-certificates"],
     *["libibverbs1", "ibverbs-providers", "libnl-3-200", "libnl-route-3-200"],
 ]
-# Only programs of other languages and people who look around would use these.
+# ff does not use these.
 NOT_NEEDED = [
     "usr/lib/*/gconv",
     "usr/lib/*/audit",
@@ -41,15 +41,15 @@ def output(*command: str | Path) -> str:
 
 
 def lay_out(root: Path, ff: Path) -> None:
-    """Everything that the container sees."""
+    """Creates the container's root file system."""
     with tempfile.TemporaryDirectory() as downloads:
-        # Whoever fetches packages as root does so as another user, who may not write here.
+        # Run as root, apt-get downloads as another user, who cannot write here.
         fetch = ["apt-get", "-qq", "-o", "APT::Sandbox::User=root", "download", *PACKAGES]
         if subprocess.run(fetch, check=False, cwd=downloads).returncode != 0:
-            sys.exit("The image is made of Debian's packages, which apt-get did not get: run `apt-get update` first.")
+            sys.exit("cannot download the Debian packages for the image: run `apt-get update` first.")
         for package in sorted(Path(downloads).iterdir()):
             subprocess.run(["dpkg-deb", "--extract", package, root], check=True)
-    # As every Debian since 12 has them.
+    # The same as in Debian 12 and later.
     for name in ["bin", "lib", "lib64", "sbin"]:
         old, new = root / name, root / "usr" / name
         if old.is_dir() and not old.is_symlink():
@@ -73,7 +73,7 @@ def lay_out(root: Path, ff: Path) -> None:
 
 
 def layer(root: Path, made: int) -> bytes:
-    """The folder as an archive that depends on nothing but its content."""
+    """A reproducible archive of the directory."""
     archive = io.BytesIO()
 
     def plain(entry: tarfile.TarInfo) -> tarfile.TarInfo:
@@ -107,7 +107,7 @@ class Image:
 
 
 def write(path: Path, files: bytes, version: str, made: int) -> None:
-    """The archive: OCI's layout, and beside it the list that older versions of `docker load` look for."""
+    """Writes the archive: the OCI layout, and the manifest that older versions of `docker load` need."""
     about = {
         "architecture": ARCHITECTURES[platform.machine()],
         "os": "linux",

@@ -1,5 +1,5 @@
-# The file system's servers: one manager, meta server and scheduler, three storage servers, two copies of all data.
-# Before this, the secret: docs/kubernetes.md. A second cluster needs another namespace, below and in the addresses, and
+# The file system's servers: one manager, metadata server and scheduler, and three storage servers with two replicas.
+# Create the secret first (docs/kubernetes.md). A second cluster needs another namespace, below and in the addresses, and
 # another `cluster_id`.
 apiVersion: v1
 kind: Namespace
@@ -28,7 +28,7 @@ data:
     advertise = "control-0.control.firefly:7400"
     [manager.settings]
     storage_nodes = [3, 4, 5]    # read at the first start
-    replication = 2              # the same
+    replication = 2              # read at the first start
 
     [scheduler]
     data_dir = "/var/lib/firefly/scheduler"
@@ -75,7 +75,7 @@ data:
     advertise = "storage-2.storage.firefly:7403"
     manager = "control-0.control.firefly:7400"
 ---
-# Gives the pods names. One that is starting must be found by the others, too.
+# DNS names for the pods, including those that are still starting.
 apiVersion: v1
 kind: Service
 metadata:
@@ -163,7 +163,7 @@ metadata:
   namespace: firefly
 spec:
   serviceName: storage
-  # One more: a file for it above, then `ff fs node add 6; ff fs rebalance`.
+  # To add a server: add its file above, then run `ff fs node add 6; ff fs rebalance`.
   replicas: 3
   podManagementPolicy: Parallel
   selector:
@@ -179,7 +179,7 @@ spec:
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
-        # The usual profile refuses io_uring; without it, the server's threads wait for each of its writes.
+        # The default profile blocks io_uring, without which the server falls back to blocking writes.
         seccompProfile: {type: Unconfined}
       affinity:
         podAntiAffinity:
@@ -224,7 +224,7 @@ spec:
         resources:
           requests: {storage: 100Gi}
 ---
-# A drained node takes one copy at a time.
+# Node drains may evict only one replica at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

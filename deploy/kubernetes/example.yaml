@@ -9,7 +9,7 @@ spec:
   resources:
     requests: {storage: 1Ti}
 ---
-# A folder that is there already: /data/images of the file system, for reading.
+# An existing directory of the file system, /data/images, mounted read-only.
 apiVersion: v1
 kind: PersistentVolume
 metadata:
@@ -37,14 +37,14 @@ kind: Pod
 metadata:
   name: trainer
 spec:
-  # OnRootMismatch: Kubernetes looks at the volume's folder, and not at every file in it at each start.
+  # OnRootMismatch: Kubernetes checks only the volume's root directory at each start, not every file.
   securityContext: {runAsUser: 1000, runAsGroup: 1000, fsGroup: 1000, fsGroupChangePolicy: OnRootMismatch}
   containers:
     - name: trainer
       image: debian:12
       command: [sh, -c, "date >> /scratch/log; ls /images; sleep infinity"]
       volumeMounts:
-        # With this, a program sees its volumes again after the mount of its node was made anew.
+        # Lets the container see its volumes again after its node's mount is restarted.
         - {name: scratch, mountPath: /scratch, mountPropagation: HostToContainer}
         - {name: images, mountPath: /images, mountPropagation: HostToContainer}
   volumes:

@@ -1,4 +1,4 @@
-# Volumes of the file system for pods: the driver of docs/kubernetes.md. The servers may run in Kubernetes (cluster.yaml) or
+# The CSI driver (docs/kubernetes.md), which provides volumes for pods. The servers may run in Kubernetes (cluster.yaml) or
 # elsewhere: the ConfigMap and the Secret `firefly` say where.
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
@@ -7,7 +7,7 @@ metadata:
 spec:
   attachRequired: false
   podInfoOnMount: false
-  # A pod's fsGroup gets its volume, also where many nodes write.
+  # Apply a pod's fsGroup to its volume, even if many nodes write to it.
   fsGroupPolicy: File
   volumeLifecycleModes: [Persistent]
 ---
@@ -18,8 +18,8 @@ metadata:
 provisioner: fs3.firefly
 reclaimPolicy: Delete
 ---
-# Each node's mount, of which all volumes there are parts. It has a pod of its own, so that they outlive the driver's. A new
-# release comes when you delete the pod: drain its node first, since programs lose what they have open.
+# The mount of each node, which backs all its volumes. It has its own pod, so that volumes survive a driver restart.
+# To upgrade it, delete the pod. Drain the node first, because programs lose their open files.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -46,7 +46,7 @@ spec:
           securityContext: {privileged: true}
           volumeMounts:
             - {name: plugin, mountPath: /var/lib/kubelet/plugins/fs3.firefly, mountPropagation: Bidirectional}
-            # As files: the process writes beside them.
+            # Mounted as single files, because the process writes to their directory.
             - {name: settings, mountPath: /etc/firefly/cluster.toml, subPath: cluster.toml}
             - {name: secret, mountPath: /etc/firefly/secret, subPath: secret}
       volumes:
@@ -57,7 +57,7 @@ spec:
         - name: secret
           secret: {secretName: firefly, defaultMode: 0400}
 ---
-# Gives pods their parts of it. Holds no secret.
+# The node plugin, which mounts volumes into pods. It holds no secret.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -105,7 +105,7 @@ spec:
         - name: registration
           hostPath: {path: /var/lib/kubelet/plugins_registry, type: Directory}
 ---
-# Makes and removes volumes.
+# The controller, which creates and deletes volumes.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -121,7 +121,7 @@ spec:
     spec:
       enableServiceLinks: false
       serviceAccountName: volumes
-      # One user, since only that of the driver may call it.
+      # One user for the whole pod, because only the driver's user may call it.
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532}
       containers:
         - name: driver

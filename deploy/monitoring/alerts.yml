@@ -1,4 +1,4 @@
-# Alerts for a Firefly cluster. `runbook` names the section that says what to do.
+# Alerts for a Firefly cluster. `runbook` links to the troubleshooting section for each.
 groups:
   - name: firefly
     rules:
@@ -7,42 +7,42 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.process }} at {{ $labels.instance }} does not answer"
+          summary: "{{ $labels.process }} at {{ $labels.instance }} is not responding"
           runbook: docs/troubleshooting.md#process-down-or-not-ready
       - alert: FireflyRoleNotReady
         expr: firefly_role_ready == 0
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "The {{ $labels.role }} at {{ $labels.instance }} runs, and cannot do its work"
+          summary: "The {{ $labels.role }} at {{ $labels.instance }} is running but not ready"
           runbook: docs/troubleshooting.md#process-down-or-not-ready
       - alert: FireflyNobodyLeads
         expr: sum by (role) (firefly_role_leads) == 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "No {{ $labels.role }} answers: what needs it waits"
+          summary: "The {{ $labels.role }} has no leader: requests to it are blocked"
           runbook: docs/troubleshooting.md#control-plane-member-missing
       - alert: FireflyMemberMissing
         expr: firefly_store_member_answers == 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Member {{ $labels.member }} of the {{ $labels.role }}s is silent: the next loss may stop the others"
+          summary: "Member {{ $labels.member }} of the {{ $labels.role }} group is not responding: another failure may lose the quorum"
           runbook: docs/troubleshooting.md#control-plane-member-missing
       - alert: FireflyDataNotServed
         expr: firefly_chains{health="down"} > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} chains have no copy that serves: programs that use their files wait"
+          summary: "{{ $value }} chains have no serving replica: I/O to their files is blocked"
           runbook: docs/troubleshooting.md#replicas-missing
       - alert: FireflyCopiesMissing
         expr: firefly_chains{health="degraded"} > 0
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} chains lack copies"
+          summary: "{{ $value }} chains are missing replicas"
           runbook: docs/troubleshooting.md#replicas-missing
       - alert: FireflySpaceLow
         expr: firefly_fs_used_bytes / (firefly_fs_capacity_bytes > 0) > 0.9
@@ -56,7 +56,7 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "A disk at {{ $labels.instance }} is full: writes that need room are refused"
+          summary: "A disk at {{ $labels.instance }} is full: writes that need more space are rejected"
           runbook: docs/troubleshooting.md#disk-full
       - alert: FireflyDiskSlow
         expr: >-
@@ -70,13 +70,13 @@ groups:
         expr: increase(firefly_server_events_total{event="blocks repaired from another copy"}[1h]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "Data on the disks at {{ $labels.instance }} was damaged, and repaired from another copy"
+          summary: "Data on the disks at {{ $labels.instance }} was corrupt and has been repaired from another replica"
           runbook: docs/troubleshooting.md#corrupt-blocks-repaired
       - alert: FireflyDataMissing
         expr: increase(firefly_client_missing_chunks_total[1h]) > 0
         labels: { severity: critical }
         annotations:
-          summary: "Programs on {{ $labels.instance }} got EIO because file data are missing"
+          summary: "Programs on {{ $labels.instance }} got EIO because file data is missing"
           runbook: docs/troubleshooting.md#file-data-missing
       - alert: FireflyBackupOld
         expr: firefly_backup_age_seconds > 600
@@ -103,14 +103,14 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.worker }} ({{ $labels.role }}) has work that it cannot do"
+          summary: "The {{ $labels.worker }} worker of the {{ $labels.role }} is blocked"
           runbook: docs/troubleshooting.md#requests-failing-or-workers-blocked
       - alert: FireflyRequestsFail
         expr: sum by (role, instance) (rate(firefly_request_failures_total[5m])) > 0.1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "The {{ $labels.role }} at {{ $labels.instance }} fails {{ $value | humanize }} requests a second"
+          summary: "The {{ $labels.role }} at {{ $labels.instance }} is failing {{ $value | humanize }} requests per second"
           runbook: docs/troubleshooting.md#requests-failing-or-workers-blocked
       - alert: FireflyMountFails
         expr: sum by (instance) (rate(firefly_mount_operation_failures_total[5m])) > 0
@@ -124,7 +124,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} compute nodes are not heard"
+          summary: "{{ $value }} compute nodes are not responding"
           runbook: docs/troubleshooting.md#compute-nodes-lost-or-idle
       - alert: FireflyGpusIdle
         expr: sum(firefly_gpus{use="free"}) > 0 and on () firefly_job_longest_wait_seconds > 3600

@@ -33,14 +33,14 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: firefly, process: storage-3, instance: "127.0.0.1:7602" }
             exp_annotations:
-              summary: "storage-3 at 127.0.0.1:7602 does not answer"
+              summary: "storage-3 at 127.0.0.1:7602 is not responding"
               runbook: docs/troubleshooting.md#process-down-or-not-ready
       - alertname: FireflyDataNotServed
         eval_time: 8m
         exp_alerts:
           - exp_labels: { severity: critical, health: down }
             exp_annotations:
-              summary: "2 chains have no copy that serves: programs that use their files wait"
+              summary: "2 chains have no serving replica: I/O to their files is blocked"
               runbook: docs/troubleshooting.md#replicas-missing
       - alertname: FireflyCopiesMissing
         eval_time: 15m
@@ -53,7 +53,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, role: manager }
             exp_annotations:
-              summary: "No manager answers: what needs it waits"
+              summary: "The manager has no leader: requests to it are blocked"
               runbook: docs/troubleshooting.md#control-plane-member-missing
       - alertname: FireflySpaceLow
         eval_time: 20m
