@@ -124,14 +124,22 @@ class FireflyBackend : public c10d::Backend {
 
   void abort() override {
     shared_->hooks.ending(); // they are for errors
+    shared_->aborted = true;
     if (auto comm = held()) ffr_comm_abort(comm.get(), "abort() of the process group was called");
   }
 
   // Finishes what was submitted; abort() breaks it off.
   void shutdown() override {
+    abortAfterFailure();
     holder_->finish(milliseconds(timeoutMs_.load()));
     shared_->hooks.ending();
     holder_->drop();
+    if (Failure::raisesAtShutdown(number_))
+      C10_THROW_ERROR(
+          DistBackendError,
+          c10::str("ffreduce shutdown: a collective on device tensors failed in this process, so results computed since "
+                   "then are invalid. To recover, call firefly.clear_failure() before destroy_process_group(). Cause: ",
+                   Failure::cause().value_or("")));
   }
 
   // -- hooks, which torch's flight recorder uses
@@ -436,7 +444,7 @@ class FireflyBackend : public c10d::Backend {
     out["rdma_bytes_received"] = s.rdma_bytes_received;
     out["copied_bytes"] = s.copied_bytes;
     out["reduced_bytes"] = s.reduced_bytes;
-    const auto stager = holder_->stager(false);
+    const auto stager = holder_->stager();
     const uint64_t detours = stager ? stager->detours() : 0;
     out["memory_read"] = s.memory_read + detours;
     out["memory_written"] = s.memory_written + detours;
@@ -479,7 +487,7 @@ class FireflyBackend : public c10d::Backend {
     auto comm = held();
     if (!comm)
       C10_THROW_ERROR(
-          DistBackendError, c10::str("ffreduce: the process group of rank ", rank_, " was shut down; make a new one"));
+          DistBackendError, c10::str("ffreduce: the process group of rank ", rank_, " was shut down; create a new one"));
     return comm;
   }
 
@@ -526,7 +534,7 @@ class FireflyBackend : public c10d::Backend {
       if (opts.config && !opts.config->empty()) warnOfConfig();
   }
   static void warnOfConfig() {
-    TORCH_WARN_ONCE("`config=` of a collective has no effect on ffreduce, which FIREFLY_REDUCE_TUNING tunes");
+    TORCH_WARN_ONCE("`config=` of a collective has no effect on ffreduce; use FIREFLY_REDUCE_TUNING instead");
   }
 
   static void setOp(Call& call, const c10d::ReduceOp& op) {
@@ -612,11 +620,12 @@ class FireflyBackend : public c10d::Backend {
 
   c10::intrusive_ptr<c10d::Work> submit(
       OpType type, Call* calls, size_t n, milliseconds timeout, bool asyncOp, const Tensors& inputs) {
+    abortAfterFailure();
     auto comm = this->comm();
     const int kind = calls[0].args.kind;
-    const auto stager = holder_->stager(!calls[0].device.is_cpu());
+    const auto stager = holder_->stager(calls[0].device);
     if (stager && (!calls[0].device.is_cpu() || stager->behind(kind)))
-      return submitStaged(*stager, type, calls, n, timeout, asyncOp, inputs);
+      return submitStaged(*stager, type, calls, n, timeout, inputs);
     auto work = c10::make_intrusive<FireflyWork>(rank_, type, titles_[kind], optional(inputs), kind, n, shared_);
     prepare(*work, calls, n, timeout);
     work->ops_.reserve(n);
@@ -647,7 +656,7 @@ class FireflyBackend : public c10d::Backend {
 
   // Tensors of a device, and what was issued behind them.
   c10::intrusive_ptr<c10d::Work> submitStaged(
-      Stager& stager, OpType type, Call* calls, size_t n, milliseconds timeout, bool asyncOp, const Tensors& inputs) {
+      Stager& stager, OpType type, Call* calls, size_t n, milliseconds timeout, const Tensors& inputs) {
     const int kind = calls[0].args.kind;
     const c10::Device device = calls[0].device;
     if (!device.is_cpu()) {
@@ -668,7 +677,7 @@ class FireflyBackend : public c10d::Backend {
       pieces += cuts.back().pieces();
     }
     auto work = c10::make_intrusive<StagedWork>(
-        rank_, size_, type, titles_[kind], optional(inputs), kind, pieces, shared_, device, asyncOp);
+        rank_, size_, type, titles_[kind], optional(inputs), kind, pieces, shared_, device);
     prepare(*work, calls, n, timeout);
     stager.submit(work, calls, cuts);
     return gathered(work);
@@ -694,7 +703,15 @@ class FireflyBackend : public c10d::Backend {
 
   // Returns when the core has every collective issued before: for what goes to it by another way.
   void settle() {
-    if (const auto stager = holder_->stager(false)) stager->settle();
+    abortAfterFailure();
+    if (const auto stager = holder_->stager()) stager->settle();
+  }
+
+  // Keeps invalid data from reaching other ranks, which get the cause instead of a timeout.
+  void abortAfterFailure() {
+    if (!Failure::breaks(number_)) return;
+    const auto reason = "an earlier collective on device tensors failed: " + Failure::cause().value_or("");
+    if (const auto comm = held()) ffr_comm_abort(comm.get(), reason.c_str());
   }
 
   // Notes the Work while operations are coalesced.
@@ -704,6 +721,7 @@ class FireflyBackend : public c10d::Backend {
   }
 
   const std::string name_;
+  const uint64_t number_ = Failure::nextGroup();
   bool ncclOnDevices_ = false;
   std::atomic<c10::DeviceIndex> usedDevice_{-1}; // by the last operation on one
   std::atomic<int64_t> timeoutMs_;

@@ -80,7 +80,7 @@ inline c10::intrusive_ptr<c10d::Store> newConnection(c10d::Store& store, millise
   C10_THROW_ERROR(
       DistBackendError,
       c10::str("the group could not be formed within ", timeout.count(), " ms: its store cannot be reached: ", why,
-               "; is rank 0, or whoever holds the store, alive?"));
+               "; check that the process hosting the store, usually rank 0, is running"));
 }
 
 // Connections of our own to torch's stores: the given one may be in use, and blocking on it would hold up others. They
@@ -171,7 +171,7 @@ class Meeting {
     const ffr_status status = ffr_comm_create(&config, &comm);
     if (status == FFR_OK) return comm;
     std::string message = lastError();
-    if (!bridge.error.empty()) message += " (the store said: " + bridge.error + ")";
+    if (!bridge.error.empty()) message += " (store error: " + bridge.error + ")";
     // Rank 0 publishes its own card only after all have come: do not blame it for who has not.
     const std::string absent = status == FFR_ERR_UNAVAILABLE ? notSeen(attempt) : "";
     if (!absent.empty()) fail("missing ranks: " + absent);

@@ -42,15 +42,15 @@ class Holder : public std::enable_shared_from_this<Holder> {
     return comm_;
   }
 
-  // Who carries device tensors, if there have been any yet or `make` says that there is one.
-  std::shared_ptr<Stager> stager(bool make) {
+  // The carrier of device tensors. The first call with an accelerator creates it.
+  std::shared_ptr<Stager> stager(c10::Device device = at::kCPU) {
     std::lock_guard<std::mutex> guard(mutex_);
-    if (!stager_ && make) {
+    if (!stager_ && !device.is_cpu()) {
       stager_ = std::make_shared<Stager>([weak = weak_from_this()] {
         const auto holder = weak.lock();
         return holder ? holder->get() : nullptr;
       });
-      stager_->start();
+      stager_->start(device);
     }
     return stager_;
   }
@@ -63,12 +63,13 @@ class Holder : public std::enable_shared_from_this<Holder> {
     if (Py_IsInitialized() && PyGILState_Check()) noGil.emplace();
     const auto until = steady_clock::now() + limit;
     // The core does not know of steps that are still to come: of pieces on a device, of a sparse sum.
-    const auto stager = this->stager(false);
+    const auto stager = this->stager();
     const auto busy = [&] { return shared_->counters.givesMore() || (stager && stager->busy()); };
     while (busy() && ffr_comm_error(comm.get(), nullptr, 0) == FFR_OK && steady_clock::now() < until)
       std::this_thread::sleep_for(milliseconds(1));
     // A receive that nobody serves is no fault now.
     if (ffr_comm_error(comm.get(), nullptr, 0) == FFR_OK) shared_->hooks.ending();
+    shared_->closing = true;
     const auto left = std::chrono::duration_cast<milliseconds>(until - steady_clock::now());
     ffr_comm_finish(comm.get(), std::max<int64_t>(1, left.count()));
   }
@@ -81,7 +82,7 @@ class Holder : public std::enable_shared_from_this<Holder> {
       last.swap(comm_);
     }
     last.reset();
-    if (const auto stager = this->stager(false)) stager->stop(true);
+    if (const auto stager = this->stager()) stager->stop(true);
   }
 
  private:

@@ -17,7 +17,8 @@
 //   errors.h     statuses to exceptions            work.h      what torch waits for
 //   completions.h  threads for callbacks and hooks
 //   buffers.h    tensors to buffers                sparse.h    all-reduce of sparse tensors
-//   feeding.h    copies of device tensors that the core orders
+//   copies.h     copies of device tensors          hazards.h   collectives that share device memory
+//   failure.h    the process's failed collective
 //   pieces.h     other device tensors, cut         staging.h   their way through host memory
 //   bootstrap.h  meeting through torch's store     monitored_barrier.h
 //   comm.h       who owns the core's group         backend.h   the c10d::Backend
@@ -38,17 +39,19 @@ PYBIND11_MODULE(_C, m) {
   m.doc() = "The native part of firefly's torch backend.";
   if (ffr_abi_version() != FFR_ABI_VERSION)
     throw std::runtime_error(
-        "libffreduce.so has ABI version " + std::to_string(ffr_abi_version()) + ", this build wants " +
-        std::to_string(FFR_ABI_VERSION) + ": install firefly again");
+        "libffreduce.so has ABI version " + std::to_string(ffr_abi_version()) + ", but this build needs " +
+        std::to_string(FFR_ABI_VERSION) + "; reinstall firefly");
   py::module_::import("torch._C._distributed_c10d");
   m.def("version", [] { return std::string(ffr_version()); }, "Version of libffreduce.");
   m.def("shutdown_all", &firefly::Live::shutdown, py::call_guard<py::gil_scoped_release>(), "Shuts every group down.");
+  m.def("failure", &firefly::Failure::cause, "The error of this process's first failed collective, or None.");
+  m.def("clear_failure", &firefly::Failure::clear, "Forgets the failed collective.");
   py::class_<FireflyBackend, c10::intrusive_ptr<FireflyBackend>, c10d::Backend>(m, "FireflyBackend")
       .def(py::init<const c10::intrusive_ptr<c10d::Store>&, int, int, milliseconds, std::string, const std::string&,
                     bool>(),
            py::arg("store"), py::arg("rank"), py::arg("size"), py::arg("timeout"), py::arg("name") = "ffreduce",
            py::arg("group_name") = "default", py::arg("shares_store") = false, py::call_guard<py::gil_scoped_release>())
-      .def("_serve_also", &FireflyBackend::serveAlso, py::arg("name"), "The second name that the group was asked for by.")
+      .def("_serve_also", &FireflyBackend::serveAlso, py::arg("name"), "Adds the group's second backend name.")
       .def("_split", &FireflyBackend::splitOff, py::arg("ranks"), py::arg("timeout"), py::arg("name"),
            py::arg("group_name"), py::call_guard<py::gil_scoped_release>(),
            "A group of some ranks of this one; collective over this one.")

@@ -161,6 +161,8 @@ struct Shared {
   Extensions extensions;
   Hooks hooks;
   std::atomic<bool> timing{false}; // durations are asked for
+  std::atomic<bool> aborted{false}; // by the program
+  std::atomic<bool> closing{false}; // shutdown is abandoning unmatched receives
 };
 
 } // namespace firefly

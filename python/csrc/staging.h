@@ -1,13 +1,13 @@
-// Operations on tensors of an accelerator. The core takes most of them as they are, and orders copies (feeding.h). Data of
-// the others pass through pinned host memory in pieces, and what happens to them there is what happens to any host memory:
+// Operations on accelerator tensors. The core takes most of them as they are and requests copies (copies.h). The others
+// pass through pinned host memory in pieces, where the core treats them like any host memory:
 //
-//   caller's stream ─event→ stream "down" ─event, polled→ the core ─callback→ stream "up" ─event→ who waits
+//   caller's stream ─event, polled→ stream "down" ─event, polled→ the core ─callback→ stream "up" ─event→ waiting stream
 //
-// Only torch's device-generic streams, events and copies are used, so that this needs no toolkit of any
-// vendor, and no kernel runs. The price: the host has to see that a piece has come down before the core
-// may have it, and a stream cannot wait for an event that is not recorded yet. So wait() blocks the caller until
-// the last copy up is enqueued, and makes the stream wait for the copy itself. Only who calls an operation without asking for
-// a Work goes on at once, where streams can wait for numbers (turnstile.h): an error comes with his next call.
+// Only torch's device-generic streams, events and copies are used, so no vendor toolkit is needed and no kernel runs.
+//
+// wait() blocks the caller until the last copy up is enqueued, and then makes its stream wait for that copy. A stream must
+// never wait for work that is not enqueued yet: CUDA blocks all enqueuing while it loads a kernel or its launch queue is
+// full, so that work might never be enqueued.
 //
 // The core matches collectives by their order, so operations on host memory that are issued behind ones
 // which still have to come down wait here, too.
@@ -19,12 +19,11 @@
 #include <condition_variable>
 #include <deque>
 #include <functional>
-#include <map>
 #include <thread>
 
-#include "feeding.h"
+#include "copies.h"
+#include "hazards.h"
 #include "pieces.h"
-#include "turnstile.h"
 #include "work.h"
 
 namespace firefly {
@@ -35,8 +34,8 @@ constexpr size_t kPiecesInFlight = 4;
 class StagedWork : public PartedWork {
  public:
   StagedWork(int rank, int size, c10d::OpType type, const char* title, const std::optional<Tensors>& inputs, int kind,
-             size_t parts, std::shared_ptr<Shared> shared, c10::Device device, bool asyncOp)
-      : PartedWork(rank, type, title, inputs, kind, parts, std::move(shared)), size_(size), asyncOp_(asyncOp) {
+             size_t parts, std::shared_ptr<Shared> shared, c10::Device device)
+      : PartedWork(rank, type, title, inputs, kind, parts, std::move(shared)), size_(size) {
     if (device.is_cpu()) return;
     devices_ = {device};
     getFuture(); // one that is made later would note the streams of whoever asks
@@ -52,7 +51,6 @@ class StagedWork : public PartedWork {
 
   // Returns when everything is enqueued; the current stream waits for the rest.
   bool wait(milliseconds timeout) override {
-    if (!asyncOp_ && timeout == kNoTimeout && letStreamWait()) return true;
     waitForCompletion(timeout, kKindNames[kind_]);
     synchronize();
     letGo();
@@ -64,12 +62,12 @@ class StagedWork : public PartedWork {
   }
 
   void blockCurrentStream() override {
-    if (!letStreamWait()) wait(kNoTimeout);
+    wait(kNoTimeout);
   }
 
   int sourceRank() const override {
     std::lock_guard<std::mutex> lock(opsMutex_);
-    TORCH_CHECK(!ops_.empty(), "the operation has not begun: it has no source rank yet");
+    TORCH_CHECK(!ops_.empty(), "ffreduce: the source rank is not known before the receive has started; call wait() first");
     return ffr_op_source(ops_.front());
   }
 
@@ -85,37 +83,14 @@ class StagedWork : public PartedWork {
     return c10::impl::VirtualGuardImpl(devices_[0].type()).getStream(devices_[0]);
   }
 
-  // Unless the operation is over, or the device's streams cannot. Messages come in any order: one that a stream waits for
-  // could be behind one that waits for the stream.
-  bool letStreamWait() {
-    if (devices_.empty() || kind_ == FFR_SEND || kind_ == FFR_RECV || kind_ == FFR_RECV_ANY) return false;
-    std::lock_guard<std::mutex> lock(turnstileMutex_);
-    return !passed_ && turnstile_.close(currentStream());
-  }
-
   // Called with the stream of the copies up as the current one.
   void succeeding() override {
     if (devices_.empty()) return;
     up_.emplace(devices_[0].type());
     up_->record(currentStream());
-    std::lock_guard<std::mutex> lock(turnstileMutex_);
-    turnstile_.open(currentStream());
-    passed_ = true;
-  }
-
-  void failing(const std::exception_ptr& error) override {
-    std::lock_guard<std::mutex> lock(turnstileMutex_);
-    passed_ = true;
-    if (turnstile_.open())
-      fprintf(stderr, "ffreduce: an operation that the device waited for has failed, and its result is void: %s\n",
-              firstLineOf(error).c_str());
   }
 
   const int size_;               // of the group
-  const bool asyncOp_;
-  std::mutex turnstileMutex_;    // both that follow
-  Turnstile turnstile_;
-  bool passed_ = false;
   std::optional<c10::Event> up_; // written before the Work is complete
   mutable std::mutex opsMutex_;  // held while the core is given a part, so that who sees it done sees its handle
   std::vector<ffr_op*> ops_;
@@ -127,8 +102,9 @@ class Stager : public std::enable_shared_from_this<Stager> {
   // `comm`: the group, or nothing once it is shut down.
   explicit Stager(std::function<std::shared_ptr<ffr_comm>()> comm) : comm_(std::move(comm)) {}
 
-  void start() {
-    std::thread([self = shared_from_this()] { self->run(); }).detach();
+  // `device`: that of the group's first operation.
+  void start(c10::Device device) {
+    std::thread([self = shared_from_this(), device] { self->run(device); }).detach();
   }
 
   // Whether what is issued now must go through here to keep its place.
@@ -150,7 +126,7 @@ class Stager : public std::enable_shared_from_this<Stager> {
 
   // Bytes that the processor has copied because memory is not registered.
   uint64_t detours() const {
-    return feeder_.detours();
+    return copies_.bouncedBytes();
   }
 
   // An operation of `cuts.size()` calls; `work` has a part for each piece.
@@ -160,8 +136,12 @@ class Stager : public std::enable_shared_from_this<Stager> {
     for (size_t i = 0; i < cuts.size(); i++) {
       const bool fed = isFed(calls[i], work->size_);
       auto operation = std::make_shared<Operation>(work, std::move(calls[i]), cuts[i], fed);
-      if (!operation->device.is_cpu()) operation->streams.emplace(streams(operation->device, fed ? 2 : Stager::lane(calls[0].args.kind)));
-      if (const auto comm = fed ? comm_() : nullptr) feeder_.prepare(comm.get(), operation->device);
+      if (const c10::Device device = operation->device; !device.is_cpu()) {
+        operation->streams = CopyStreams::of(device);
+        operation->issued.record(c10::impl::VirtualGuardImpl(device.type()).getStream(device));
+        if (&lane == &lanes_[0]) hazards_.add(operation, operation->call);
+      }
+      if (const auto comm = fed ? comm_() : nullptr) copies_.prepare(comm.get(), operation->device);
       // What need not come down first, and is behind nothing that must, keeps its place by itself.
       if (fed && lane.waiting == 0)
         give(flight(lane, operation));
@@ -187,7 +167,7 @@ class Stager : public std::enable_shared_from_this<Stager> {
     stopping_ = news_ = true;
     wake_.notify_one();
     if (!wait || insideDone || std::this_thread::get_id() == thread_) return;
-    const auto ended = [&] { settled_.wait_for(lock, kDeviceHangs, [this] { return ended_; }); };
+    const auto ended = [&] { settled_.wait_for(lock, kDeviceTimeout, [this] { return ended_; }); };
     if (!Py_IsInitialized() || !PyGILState_Check()) return ended();
     lock.unlock();
     pybind11::gil_scoped_release noGil;
@@ -197,7 +177,7 @@ class Stager : public std::enable_shared_from_this<Stager> {
   }
 
  private:
-  struct Operation : Fed {
+  struct Operation : DeviceOperation {
     Operation(c10::intrusive_ptr<StagedWork> its, Call&& given, const Cut& cut, bool fed)
         : work(std::move(its)), call(std::move(given)), cut(cut), fed(fed) {
       device = call.device;
@@ -218,7 +198,8 @@ class Stager : public std::enable_shared_from_this<Stager> {
     std::shared_ptr<Operation> operation;
     Piece piece;
     Tensor memory;
-    Watched copies; // the last one enqueued
+    bool started = false; // the copies down are enqueued, if there are any
+    StreamMarker copies;  // the last one enqueued
     std::exception_ptr error;
   };
   using Flights = std::deque<std::unique_ptr<Flight>>;
@@ -239,46 +220,31 @@ class Stager : public std::enable_shared_from_this<Stager> {
     return kind == FFR_SEND || kind == FFR_RECV || kind == FFR_RECV_ANY;
   }
 
-  // `of`: operations that the core feeds, those of one lane, or of the other. What waits on a stream may wait for an
-  // operation of another kind, of which copies are still to be enqueued: they must not come behind it.
-  Streams streams(c10::Device device, int of) {
-    const c10::impl::VirtualGuardImpl guard(device.type());
-    auto issued = std::make_shared<c10::Event>(device.type());
-    issued->record(guard.getStream(device));
-    std::lock_guard<std::mutex> lock(mutex_);
-    auto found = pairs_.find({device.index(), of});
-    if (found == pairs_.end()) {
-      // The copies are what everybody waits for: before others where the device has priorities.
-      const auto stream = [&] { return guard.getStreamFromGlobalPool(device, true); };
-      found = pairs_.emplace(std::make_pair(device.index(), of), std::make_pair(stream(), stream())).first;
-    }
-    return {found->second.first, found->second.second, std::move(issued)};
-  }
-
-  void run() {
+  void run(c10::Device device) {
     // After the last movement this looks again at once for a while: copies of small tensors take microseconds.
     constexpr auto kEager = std::chrono::microseconds(200), kPause = std::chrono::microseconds(50);
     auto moved = steady_clock::now();
-    std::optional<ApartFromCaptures> apart;
-    if (const auto type = at::accelerator::getAccelerator()) apart.emplace(*type);
+    // A new thread is on device 0, where its first runtime call would create a context.
+    c10::impl::VirtualGuardImpl(device.type()).uncheckedSetDevice(device);
+    const CaptureModeGuard captureMode(device.type());
     Flights leaving;
     std::unique_lock<std::mutex> lock(mutex_);
     thread_ = std::this_thread::get_id();
-    while (!stopping_ || lanes_[0].busy() || lanes_[1].busy() || feeder_.busy()) {
+    while (!stopping_ || lanes_[0].busy() || lanes_[1].busy() || copies_.busy()) {
       news_ = false;
       for (auto& flight : returning_) leaving.push_back(std::move(flight));
       returning_.clear();
       lock.unlock();
-      bool any = feeder_.advance();
+      bool any = copies_.advance();
       for (Lane& lane : lanes_) any |= advance(lane);
-      while (!leaving.empty() && (leaving.front()->copies.ended() || leaving.front()->copies.hangs())) {
+      while (!leaving.empty() && (leaving.front()->copies.reached() || leaving.front()->copies.deviceFailed())) {
         lanes_[lane(leaving.front()->operation->call.args.kind)].flying--;
         leaving.pop_front();
         any = true;
       }
       const auto now = steady_clock::now();
       if (any) moved = now;
-      const bool polls = feeder_.busy() || !leaving.empty() || !lanes_[0].coming.empty() || !lanes_[1].coming.empty();
+      const bool polls = copies_.busy() || !leaving.empty() || !lanes_[0].coming.empty() || !lanes_[1].coming.empty();
       if (polls && !any && now - moved < kEager) std::this_thread::yield();
       lock.lock();
       const auto news = [this] { return news_; };
@@ -311,6 +277,12 @@ class Stager : public std::enable_shared_from_this<Stager> {
       lane.coming.push_back(bring(lane, operation));
       any = true;
     }
+    for (auto& flight : lane.coming) {
+      if (flight->started || flight->error) continue;
+      if (!flight->operation->ready()) break;
+      copyDown(*flight);
+      any = true;
+    }
     while (!lane.coming.empty() && here(*lane.coming.front())) {
       auto flight = std::move(lane.coming.front());
       lane.coming.pop_front();
@@ -336,7 +308,7 @@ class Stager : public std::enable_shared_from_this<Stager> {
     return flight;
   }
 
-  // Begins to copy the next piece down.
+  // Takes the next piece of an operation.
   std::unique_ptr<Flight> bring(Lane& lane, const std::shared_ptr<Operation>& operation) {
     auto flight = this->flight(lane, operation);
     const uint64_t number = operation->next++;
@@ -345,25 +317,29 @@ class Stager : public std::enable_shared_from_this<Stager> {
       lane.issued.pop_front();
     }
     flight->error = failure();
-    if (flight->error || !operation->streams || operation->fed) return flight;
-    flight->piece = operation->cut.piece(number);
-    try {
-      const c10::StreamGuard guard(operation->streams->down);
-      flight->memory = pinned(flight->piece.bytes);
-      copy(*flight, flight->piece.down, operation->streams->down, false);
-    } catch (const std::exception&) {
-      flight->error = std::current_exception();
-    }
+    flight->started = !operation->streams || operation->fed;
+    if (!flight->started) flight->piece = operation->cut.piece(number);
     return flight;
+  }
+
+  static void copyDown(Flight& flight) {
+    flight.started = true;
+    try {
+      const c10::Stream& stream = flight.operation->streams->down;
+      const c10::StreamGuard guard(stream);
+      flight.memory = pinned(flight.piece.bytes);
+      copy(flight, flight.piece.down, stream, false);
+    } catch (const std::exception&) {
+      flight.error = std::current_exception();
+    }
   }
 
   // Enqueues copies between the device and the piece's host memory.
   static void copy(Flight& flight, const std::vector<Stretch>& stretches, const c10::Stream& stream, bool up) {
     if (stretches.empty()) return;
-    flight.operation->streams->issued->block(stream);
     for (const Stretch& stretch : stretches) {
       const int64_t bytes = stretch.bytes;
-      const Tensor there = onDevice(stretch.device, bytes, flight.operation->device);
+      const Tensor there = deviceView(stretch.device, bytes, flight.operation->device);
       const Tensor here = flight.memory.narrow(0, stretch.at, bytes);
       if (up)
         there.copy_(here, true);
@@ -375,10 +351,10 @@ class Stager : public std::enable_shared_from_this<Stager> {
 
   // Whether a piece has come down, or never will.
   bool here(Flight& flight) {
-    if (flight.error || flight.copies.ended()) return true;
+    if (flight.error || (flight.started && flight.copies.reached())) return true;
     const Operation& operation = *flight.operation;
-    if (flight.copies.hangs()) {
-      flight.error = asException(FFR_ERR_INTERNAL, Feeder::silent(operation));
+    if (flight.copies.deviceFailed() || operation.issued.deviceFailed()) {
+      flight.error = operation.deviceError();
       return true;
     }
     const auto now = steady_clock::now();
@@ -387,7 +363,7 @@ class Stager : public std::enable_shared_from_this<Stager> {
     flight.error = failure();
     if (flight.error) return true;
     if (now < operation.deadline) return false;
-    flight.error = asException(FFR_ERR_TIMEOUT, Feeder::late(operation));
+    flight.error = operation.timeoutError();
     return true;
   }
 
@@ -443,7 +419,7 @@ class Stager : public std::enable_shared_from_this<Stager> {
   static void order(void* context, const ffr_copy* copy) {
     const Flight& flight = *static_cast<const Flight*>(context);
     Stager& stager = *flight.stager;
-    stager.feeder_.order(flight.operation, *copy);
+    stager.copies_.request(flight.operation, *copy);
     {
       std::lock_guard<std::mutex> lock(stager.mutex_);
       stager.news_ = true;
@@ -478,6 +454,7 @@ class Stager : public std::enable_shared_from_this<Stager> {
       }
     }
     const std::exception_ptr error = flight->error;
+    if (error) operation->failed = true;
     {
       std::lock_guard<std::mutex> lock(mutex_);
       returning_.push_back(std::move(flight));
@@ -489,13 +466,13 @@ class Stager : public std::enable_shared_from_this<Stager> {
 
   const std::function<std::shared_ptr<ffr_comm>()> comm_;
   const pid_t process_ = getpid();
-  Feeder feeder_{[this](const std::exception_ptr& error) { abort(error); }};
+  Hazards hazards_;
+  CopyQueue copies_{[this](const std::exception_ptr& error) { abort(error); }};
   Lane lanes_[2];
   steady_clock::time_point lookAgain_; // at a piece that does not come down
 
   std::mutex mutex_; // what follows, and what is issued in the lanes
   std::condition_variable wake_, settled_;
-  std::map<std::pair<c10::DeviceIndex, int>, std::pair<c10::Stream, c10::Stream>> pairs_;
   Flights returning_;
   std::thread::id thread_;
   bool news_ = false, stopping_ = false, ended_ = false;

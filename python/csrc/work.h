@@ -12,6 +12,7 @@
 
 #include "completions.h"
 #include "errors.h"
+#include "failure.h"
 #include "shared.h"
 
 namespace firefly {
@@ -79,6 +80,7 @@ class BaseWork : public c10d::Work {
  protected:
   void complete(std::exception_ptr error) {
     error_ = error;
+    if (error) recordFailure();
     duration_ = std::chrono::duration<float, std::milli>(steady_clock::now() - started_).count();
 #if FIREFLY_COMPLETION_HOOKS
     if (!error) shared_->hooks.completed(key_, duration_);
@@ -130,7 +132,7 @@ class BaseWork : public c10d::Work {
     C10_THROW_ERROR(
         DistBackendError,
         c10::str("ffreduce ", what, " on rank ", rank_, " is not complete after wait(", timeout.count(),
-                 " ms); the operation goes on"));
+                 " ms); the operation is still running"));
   }
 
   std::shared_ptr<Shared> shared_;
@@ -139,6 +141,13 @@ class BaseWork : public c10d::Work {
   std::vector<c10::Device> devices_; // of the results; none for host memory
 
  private:
+  // Runs before any waiter wakes up. Rejected arguments and operations without outputs leave no invalid data.
+  void recordFailure() const {
+    if (results_.empty() || is<c10::ValueError>(error_) || is<c10::NotImplementedError>(error_)) return;
+    if (shared_->closing && (opType_ == c10d::OpType::RECV || opType_ == c10d::OpType::RECVANYSOURCE)) return;
+    Failure::record(firstLineOf(error_), !devices_.empty() && !shared_->aborted);
+  }
+
   void settle(Future& future) {
     if (error_)
       future.setError(error_);
@@ -230,13 +239,11 @@ class PartedWork : public BaseWork {
     } catch (const std::exception&) {
       end = std::current_exception();
     }
-    if (end) failing(end);
     complete(end);
   }
 
-  // One of these runs once, before anybody learns how the parts have ended.
+  // Runs once after all parts have succeeded, before any waiter wakes up.
   virtual void succeeding() {}
-  virtual void failing(const std::exception_ptr&) {}
 
   const int kind_;
   std::vector<uint64_t> extensions_;
@@ -289,7 +296,7 @@ class FireflyWork : public PartedWork {
   }
 
   int sourceRank() const override {
-    TORCH_CHECK(!ops_.empty(), "no operation, no source rank");
+    TORCH_CHECK(!ops_.empty(), "ffreduce: the receive was never submitted, so it has no source rank");
     return ffr_op_source(ops_.front());
   }
 

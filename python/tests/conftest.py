@@ -8,6 +8,10 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 sys.path.insert(0, os.path.dirname(__file__))
 
+# Without a GPU, test_gpu.py runs these on the CUDA stand-in.
+if "FIREFLY_CUDA_STANDIN" not in os.environ and not os.path.exists("/dev/nvidiactl"):
+    collect_ignore = ["gpu"]
+
 
 def pytest_terminal_summary(terminalreporter):
     """What was not tested for want of hardware is said, also where skips are not listed."""

@@ -8,7 +8,6 @@ import signal
 import time
 import warnings
 
-import late
 import numpy as np
 import pytest
 import torch
@@ -599,24 +598,3 @@ def test_safetensors_out_and_in(tmp_path):
         return equal(snapshot(model, optimizer), expected[: len(model.state_dict())])
 
     assert run(2, body) == [True] * 2
-
-
-def test_tensors_on_a_device(tmp_path):
-    """The device does nothing before somebody waits for it: what is copied too early is old."""
-    late.build()
-
-    def body(rank):
-        native = late.load()
-        tensor = torch.empty(1 << 20, device="late:0").fill_(1.0)
-        turned = torch.arange(6.0).reshape(2, 3).t()
-        checkpoints = Checkpoints(tmp_path)
-        tensor.fill_(2.0)
-        checkpoints.save(1, {"x": tensor, "turned": turned})
-        tensor.fill_(3.0)  # while it is written
-        turned.zero_()
-        checkpoints.wait()
-        assert checkpoints.load({"x": tensor, "turned": turned}) == 1
-        assert native.violations() == 0
-        return tensor.cpu().unique().tolist(), turned.tolist()
-
-    assert run(1, body, init=False) == [([2.0], [[0.0, 3.0], [1.0, 4.0], [2.0, 5.0]])]

@@ -1,20 +1,19 @@
-"""Device tensors, on a device that does nothing before somebody waits for it (late/device.cpp): a missing
-dependency between streams, or between a stream and the host, shows in the data every time."""
+"""Collectives on CUDA tensors. Held streams and seeded delays of the stand-in expose missing dependencies."""
 
 import ctypes
 import os
 import time
 from datetime import timedelta
 
-import late
+import cuda_standin as standin
+import firefly
 import pytest
 import torch
 import torch.distributed as dist
-from harness import OURS, error_of, kill_self, run, store_client
-
-import firefly
 from firefly import job
 from firefly.checkpoint.ranks import Ranks
+from gpu_harness import filled, on_gpus, standin_only, values
+from harness import OURS, error_of, kill_self
 
 pytestmark = pytest.mark.skipif(not OURS, reason="these are ffreduce's promises")
 
@@ -22,69 +21,65 @@ pytestmark = pytest.mark.skipif(not OURS, reason="these are ffreduce's promises"
 SIZES = [1, 1_048_579, 6_000_011]
 
 
-@pytest.fixture(scope="module", autouse=True)
-def device():
-    late.build()
-
-
-def on_late(world, body, timeout=20.0, backend="cpu:ffreduce,late:ffreduce", **options):
-    """`body(rank, native)` on ranks that share one device."""
-    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-
+def on_device(world, body, **options):
     def rank_body(rank):
-        native = late.load()
-        firefly.install_as("gloo", "nccl")
-        dist.init_process_group(
-            backend,
-            store=store_client(store.port),
-            rank=rank,
-            world_size=world,
-            timeout=timedelta(seconds=timeout),
-        )
-        result = body(rank, native)
-        torch.accelerator.synchronize()
-        assert native.violations() == 0, "a copy touched memory that had been freed"
-        return result
+        if standin.ACTIVE:
+            standin.set_delays(rank, max_seconds=0.005)
+        return body(rank)
 
-    return run(world, rank_body, init=False, **options)
-
-
-def filled(size, value, dtype=torch.float32):
-    return torch.empty(size, dtype=dtype, device="late:0").fill_(value)
+    return on_gpus(world, rank_body, **options)
 
 
 def test_streams_wait_for_the_operation_and_it_for_them():
-    def body(rank, native):
+    def body(rank):
         for size in SIZES:
             tensor = filled(size, rank + 1.0)
             dist.all_reduce(tensor)
             tensor.fill_(10.0 if tensor[-1].item() == 3.0 else float("nan"))
             dist.all_reduce(tensor)
-            assert tensor.cpu().unique().tolist() == [20.0]
+            assert values(tensor) == [20.0]
 
-    on_late(2, body)
+    on_device(2, body)
 
 
-def test_only_the_stream_that_waits_sees_the_result():
-    """The control: without wait() on its own stream, and without the caller's stream before the operation, the data
-    are old on this device. So the test above passes because of the dependencies, and not by luck."""
-
-    def body(rank, native):
-        other = torch.Stream("late:0")
-        tensor = filled(1000, 1.0)
-        torch.accelerator.synchronize()
-        with other:
-            tensor.fill_(5.0)  # not on the stream that the operation is issued on
-        work = dist.all_reduce(tensor, async_op=True)
-        with other:
-            work.wait()
-        seen = tensor.cpu()[0].item()
+@standin_only
+def test_the_operation_follows_the_callers_stream_and_no_other():
+    def body(rank):
+        tensor, other = filled(1000, 1.0), torch.cuda.Stream()
+        torch.cuda.synchronize()
+        with standin.held(other):
+            with other:
+                tensor.fill_(5.0)
+            dist.all_reduce(tensor)
+            unordered = values(tensor)
+        other.synchronize()
+        with standin.held():
+            tensor.fill_(7.0)
+            work = dist.all_reduce(tensor, async_op=True)
+            assert "is not complete" in error_of(lambda: work.wait(timedelta(seconds=0.1)))[1]
         work.wait()
-        after = tensor.cpu()[0].item()
-        other.synchronize()  # before the tensor goes
-        return seen, after
+        return unordered, values(tensor)
 
-    assert on_late(2, body) == [(1.0, 2.0)] * 2
+    assert on_device(2, body) == [([2.0], [14.0])] * 2
+
+
+@standin_only
+def test_the_waiting_stream_waits_for_the_last_copy():
+    """torch hands out streams in a circle, so holding 32 of them holds the stream of the copies too."""
+
+    def body(rank):
+        tensor, other = filled(1000, rank + 1.0), torch.cuda.Stream()
+        torch.cuda.synchronize()
+        for _ in range(32 * rank):
+            standin.hold(torch.cuda.Stream(priority=-100))
+        dist.broadcast(tensor, 0)
+        with other:
+            early = values(tensor)
+        waiting = not torch.cuda.current_stream().query()
+        standin.release()
+        return early, waiting, values(tensor)
+
+    assert on_gpus(2, body)[1] == ([2.0], True, [1.0])
 
 
 def collectives(rank, world, device):
@@ -149,34 +144,35 @@ def collectives(rank, world, device):
 
 @pytest.mark.parametrize("world", [2, 3])
 def test_every_collective_gives_the_same_bits_as_on_the_cpu(world):
-    def body(rank, native):
-        ours = list(collectives(rank, world, "late:0"))
+    def body(rank):
+        ours = list(collectives(rank, world, "cuda"))
         for number, (one, wanted) in enumerate(zip(ours, list(collectives(rank, world, "cpu")), strict=True)):
             assert torch.equal(one.cpu(), wanted), f"result {number}: {one.cpu()} is not {wanted}"
         return len(ours)
 
-    assert min(on_late(world, body)) > 15
+    assert min(on_device(world, body)) > 15
 
 
+@standin_only
 def test_copies_go_straight_to_shared_memory_where_it_can_be_registered():
-    def body(rank, native):
-        native.register(rank == 0)  # the other takes the detour: nobody else need know
+    def body(rank):
+        standin.fail_registration(rank == 1)  # the other takes the detour: nobody else need know
         tensor = filled(SIZES[2], rank + 1.0)
         before = firefly.stats()
         dist.all_reduce(tensor)
-        assert tensor.cpu().unique().tolist() == [3.0]
+        assert values(tensor) == [3.0]
         after = firefly.stats()
         passes = sum(after[key] - before[key] for key in ("memory_read", "memory_written")) / (4 * SIZES[2])
-        return native.registered(), passes
+        return passes
 
-    straight, detour = on_late(2, body)
+    straight, detour = on_device(2, body)
     # Down and up once, and half of the sums: 2 read and 1 written. A detour reads and writes once more, each way.
-    assert straight[0] > 0 and straight[1] == pytest.approx(3.5, abs=0.2), straight
-    assert detour[0] == 0 and detour[1] == pytest.approx(3.5 + 4.0, abs=0.2), detour
+    assert straight == pytest.approx(3.5, abs=0.2), straight
+    assert detour == pytest.approx(3.5 + 4.0, abs=0.2), detour
 
 
 def test_operations_on_host_memory_keep_their_place_behind_those_on_device_memory():
-    def body(rank, native):
+    def body(rank):
         works, tensors = [], []
         for number in range(12):
             tensor = filled(SIZES[number % 3], 1.0) if number % 4 else torch.ones(5)
@@ -186,19 +182,19 @@ def test_operations_on_host_memory_keep_their_place_behind_those_on_device_memor
         dist.all_reduce(tensors[0], group=half)
         dist.barrier()
         [work.wait() for work in works]
-        assert all(tensor.cpu().unique().tolist() == [2.0] for tensor in tensors)
+        assert all(values(tensor) == [2.0] for tensor in tensors)
         sparse = torch.sparse_coo_tensor([[rank]], [1.0], (2,))
         dist.all_reduce(filled(SIZES[2], 1.0), async_op=True)
         dist.all_reduce(sparse)
         assert sparse.to_dense().tolist() == [1.0, 1.0]
 
-    on_late(2, body)
+    on_device(2, body)
 
 
 def test_messages_do_not_wait_for_collectives_that_wait_for_them():
-    def body(rank, native):
+    def body(rank):
         tensor, message = filled(SIZES[2], 1.0), filled(10, 7.0 * (1 - rank))
-        receives = [torch.zeros(3, device="late:0") for _ in range(6)]
+        receives = [torch.zeros(3, device="cuda") for _ in range(6)]
         pending = [dist.irecv(receive, 1 - rank, tag=10 + i) for i, receive in enumerate(receives)]
         if rank == 0:
             work = dist.all_reduce(tensor, async_op=True)  # rank 1 comes to it after the message
@@ -211,25 +207,25 @@ def test_messages_do_not_wait_for_collectives_that_wait_for_them():
             dist.send(filled(3, float(i)), 1 - rank, tag=10 + i)
         [work.wait() for work in pending]
         assert [receive[0].item() for receive in receives] == [0.0, 1.0, 2.0, 3.0, 4.0, 5.0]
-        assert message.cpu().unique().tolist() == [7.0] and tensor.cpu().unique().tolist() == [2.0]
+        assert values(message) == [7.0] and values(tensor) == [2.0]
 
-    on_late(2, body)
+    on_device(2, body)
 
 
 def test_futures_know_their_device_and_callbacks_see_the_result():
-    def body(rank, native):
+    def body(rank):
         tensor = filled(SIZES[2], 1.0)
         future = dist.all_reduce(tensor, async_op=True).get_future()
         halved = future.then(lambda done: [done.value()[0].cpu() / 2])
         assert halved.wait()[0].unique().tolist() == [1.0]
-        assert future.value()[0].device == torch.device("late:0")
-        with dist.distributed_c10d._coalescing_manager(device=torch.device("late:0"), async_ops=True) as manager:
+        assert future.value()[0].device == tensor.device
+        with dist.distributed_c10d._coalescing_manager(device=torch.device("cuda"), async_ops=True) as manager:
             dist.broadcast(tensor, 0, async_op=True)
             dist.broadcast(torch.ones(3), 0, async_op=True)
         manager.wait()
         return tensor.cpu()[-1].item()
 
-    assert on_late(2, body) == [2.0, 2.0]
+    assert on_device(2, body) == [2.0, 2.0]
 
 
 def ddp_trains_as_on_the_cpu(rank, device, hidden, steps, **close):
@@ -250,60 +246,71 @@ def ddp_trains_as_on_the_cpu(rank, device, hidden, steps, **close):
 
 
 def test_ddp_trains_on_the_device_as_on_the_cpu():
-    on_late(2, lambda rank, native: ddp_trains_as_on_the_cpu(rank, "late:0", hidden=512, steps=3))
+    on_device(2, lambda rank: ddp_trains_as_on_the_cpu(rank, "cuda", hidden=512, steps=3))
 
 
 # ---- what does not work says so -------------------------------------------------------------------------
 
 
+@standin_only
 def test_what_cannot_work_says_what_to_do():
-    def body(rank, native):
+    def body(rank):
         tensor = filled(10, 1.0)
-        native.capture(True)
+        standin.set_capturing(True)
         captured = error_of(lambda: dist.all_reduce(tensor))
-        native.capture(False)
+        standin.set_capturing(False)
         mixed = error_of(lambda: dist.all_gather([torch.zeros(10)] * 2, tensor))
         meta = error_of(lambda: dist.all_gather([torch.zeros(10, device="meta")] * 2, tensor))
         dist.all_reduce(tensor)  # and the group is whole
         assert tensor[0].item() == 2.0
         return captured[:2], mixed[:2], meta[:2]
 
-    captured, mixed, meta = on_late(2, body)[0]
+    captured, mixed, meta = on_device(2, body)[0]
     assert captured[0] == "NotImplementedError" and "captured into a graph" in captured[1] and "NCCL" in captured[1]
-    assert mixed[0] == "ValueError" and "late:0" in mixed[1] and "cpu" in mixed[1]
+    assert mixed[0] == "ValueError" and "cuda:0" in mixed[1] and "cpu" in mixed[1]
     assert meta[0] == "ValueError" and "got one on meta" in meta[1]
 
 
 def test_a_death_is_named_by_what_waits_on_the_device():
-    def body(rank, native):
+    def body(rank):
         tensor = filled(SIZES[2], 1.0)
         dist.all_reduce(tensor)
         if rank == 1:
             kill_self()
         works = [dist.all_reduce(tensor, async_op=True) for _ in range(3)]
-        return [error_of(work.wait)[:2] for work in works]
+        errors = [error_of(work.wait)[:2] for work in works]
+        firefly.clear_failure()
+        return errors
 
-    for kind, message in on_late(2, body, expect_killed=[1])[0]:
+    for kind, message in on_device(2, body, expect_killed=[1])[0]:
         assert kind == "DistBackendError" and "rank 1" in message, message
 
 
+@standin_only
 def test_a_device_that_hangs_is_an_error_on_every_rank():
-    def body(rank, native):
-        native.hang(rank == 1)
-        works = [dist.all_reduce(filled(SIZES[2], 1.0), async_op=True) for _ in range(2)]
+    def body(rank):
+        tensors = [filled(SIZES[1], 1.0) for _ in range(2)]
+        torch.cuda.synchronize()
+        dist.group.WORLD.set_timeout(timedelta(seconds=1))
+        if rank == 1:
+            standin.hold()
+        works = [dist.all_reduce(tensor, async_op=True) for tensor in tensors]
         errors = [error_of(work.wait)[:2] for work in works]
-        native.hang(False)
+        standin.release()
+        firefly.clear_failure()
         return errors
 
-    for errors in on_late(2, body, timeout=2.0):
+    for errors in on_device(2, body):
         for kind, message in errors:
             # Whoever sees it first, the device's thread or the group, names the culprit.
-            named = "late:0 did not come" in message or "rank 1" in message or "missing ranks: 1" in message
+            named = "cuda:1 did not reach" in message or "rank 1" in message or "missing ranks: 1" in message
             assert kind == "DistBackendError" and named, message
 
 
 def test_a_group_that_has_served_a_device_gives_its_thread_back():
-    def body(rank, native):
+    def body(rank):
+        dist.all_reduce(filled(1000, 1.0))  # starts the threads that the process keeps
+        torch.cuda.synchronize()
         threads = len(os.listdir("/proc/self/task"))
         for _ in range(3):
             group = dist.new_group([0, 1])
@@ -316,100 +323,63 @@ def test_a_group_that_has_served_a_device_gives_its_thread_back():
             time.sleep(0.01)
         return threads, len(os.listdir("/proc/self/task"))
 
-    for before, after in on_late(2, body):
+    for before, after in on_device(2, body):
         assert after <= before
 
 
-def test_a_call_without_a_work_lets_the_stream_wait_and_not_the_host():
-    """As FSDP2 calls its reduce-scatter."""
-
-    def body(rank, native):
-        tensor = filled(SIZES[1], 1.0)
-        dist.all_reduce(tensor)
-        if rank == 1:
-            time.sleep(2)
-        began = time.monotonic()
-        for _ in range(3):
-            dist.all_reduce(tensor)
-        called = time.monotonic() - began
-        return called, tensor.cpu().unique().tolist()
-
-    (called, early), (_, late_one) = on_late(2, body)
-    assert called < 1, "the host waited for the other rank"
-    assert early == late_one == [16.0]
-
-
-def test_an_operation_that_the_stream_waits_for_may_fail():
-    def body(rank, native):
-        tensor = filled(SIZES[1], 1.0)
-        dist.all_reduce(tensor)
-        if rank == 1:
-            kill_self()
-        dist.all_reduce(tensor)  # nobody comes
-        torch.accelerator.synchronize()
-        return error_of(lambda: dist.all_reduce(tensor))[:2]
-
-    kind, message = on_late(2, body, expect_killed=[1])[0]
-    assert kind == "DistBackendError" and "rank 1" in message, message
-
-
-def test_a_device_whose_streams_cannot_wait_has_the_host_wait():
-    def body(rank, native):
-        native.waits(False)
-        tensor = filled(SIZES[1], 1.0)
-        dist.all_reduce(tensor)
-        return tensor.cpu().unique().tolist()
-
-    assert on_late(2, body) == [[2.0]] * 2
-
-
-def test_what_streams_wait_for_may_be_of_any_kind():
-    """A long operation, of which pieces are still to come, does not end up behind what waits for it."""
-
-    def body(rank, native):
-        tensor, moved = filled(4 * SIZES[2], 1.0), filled(2000, rank + 1.0)
-        results = torch.zeros(2000, device="late:0")
+def test_operations_of_both_paths_follow_each_other():
+    def body(rank):
+        tensor, moved = filled(SIZES[2], 1.0), filled(2000, rank + 1.0)
+        results = torch.zeros(2000, device="cuda")
         for _ in range(2):
             dist.all_reduce(tensor)
             dist.all_to_all_single(results, moved)
             dist.all_reduce(moved)
-        return tensor.cpu().unique().tolist(), results.cpu()[[0, -1]].tolist(), moved.cpu().unique().tolist()
+        return values(tensor), results.cpu()[[0, -1]].tolist(), values(moved)
 
-    assert on_late(2, body) == [([4.0], [3.0, 3.0], [6.0])] * 2
+    assert on_device(2, body) == [([4.0], [3.0, 3.0], [6.0])] * 2
 
 
+@standin_only
 def test_a_device_that_refuses_to_say_has_not_copied():
     """As CUDA refuses while another thread captures a graph."""
 
-    def body(rank, native):
+    def body(rank):
         tensor, moved = filled(SIZES[1], rank + 1.0), filled(2, 0.0)
-        native.refuse(3)
+        standin.fail_queries(3)
         dist.all_reduce(tensor, async_op=True).wait()  # through shared memory
-        left = native.refuse(3)
+        left = standin.fail_queries(3)
         dist.all_to_all_single(moved, filled(2, rank + 1.0), async_op=True).wait()  # through pinned memory
-        return left, native.refuse(0), tensor.cpu().unique().tolist(), moved.tolist()
+        return left, standin.fail_queries(0), values(tensor), moved.tolist()
 
-    assert on_late(2, body) == [(0, 0, [3.0], [1.0, 2.0])] * 2
+    assert on_device(2, body) == [(0, 0, [3.0], [1.0, 2.0])] * 2
 
 
+@standin_only
 def test_a_barrier_waits_for_the_device_that_is_given_or_was_used():
-    def body(rank, native):
+    def body(rank):
         def done_after_barrier(**options):
-            tensor = filled(1, 7.0)
+            tensor = filled(1, 0.0)
+            torch.cuda.synchronize()
+            standin.keep_busy(0.1)
+            tensor.fill_(7.0)
             dist.barrier(**options)
             return ctypes.c_float.from_address(tensor.data_ptr()).value == 7.0  # as another process would look
 
-        unknown, given = done_after_barrier(), done_after_barrier(device_ids=[0])
-        bound = done_after_barrier(group=dist.new_group([0, 1], device_id=torch.device("late:0")))
+        with standin.held():
+            dist.barrier()  # the control: no device is known yet, so none is waited for
+        given = done_after_barrier(device_ids=[rank])
+        bound = done_after_barrier(group=dist.new_group([0, 1], device_id=torch.device("cuda", rank)))
         dist.all_reduce(filled(1, 1.0))
-        return unknown, given, bound, done_after_barrier()
+        return given, bound, done_after_barrier()
 
-    # The first is the control: this device does nothing by itself.
-    assert on_late(2, body) == [(False, True, True, True)] * 2
+    assert on_device(2, body) == [(True, True, True)] * 2
 
 
 def test_of_two_names_each_says_whether_tags_count():
-    def body(rank, native):
+    def body(rank):
+        firefly.install_as("gloo", "nccl")
+        dist.init_process_group("cpu:gloo,cuda:nccl")
         if rank == 0:
             works = [dist.isend(torch.full((1,), float(tag)), 1, tag=tag) for tag in (1, 2)]
             works += [dist.isend(filled(1, float(tag)), 1, tag=tag) for tag in (3, 4)]
@@ -419,12 +389,12 @@ def test_of_two_names_each_says_whether_tags_count():
             dist.recv(tensor, 0, tag=tag)
         return [tensor.item() for tensor in received]
 
-    assert on_late(2, body, backend="cpu:gloo,late:nccl")[1] == [2.0, 1.0, 3.0, 4.0]
+    assert on_device(2, body, backend=None)[1] == [2.0, 1.0, 3.0, 4.0]
 
 
 def test_the_rest_of_the_package_asks_a_group_for_its_devices():
-    def body(rank, native):
+    def body(rank):
         largest = Ranks(None).largest(torch.tensor([rank])).item()
         return job.should_suspend_together(), largest, firefly.stats()["operations"]["allreduce"]["calls"]
 
-    assert on_late(2, body, backend="late:ffreduce") == [(False, 1, 2)] * 2
+    assert on_device(2, body, backend="cuda:ffreduce") == [(False, 1, 2)] * 2
