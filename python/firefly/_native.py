@@ -26,8 +26,8 @@ def functions(*signatures: tuple[str, object, tuple[object, ...]]) -> ctypes.CDL
     path = Path(__file__).resolve().parent / LIBRARY
     if not path.exists():
         raise ImportError(
-            f"this firefly was installed without {LIBRARY}: `cargo build --release -p firefly-checkpoint` makes it,"
-            " then install the package again"
+            f"firefly was installed without {LIBRARY}; build it with `cargo build --release -p firefly-checkpoint`"
+            " and reinstall the package"
         )
     library = ctypes.CDLL(str(path))
     for name, result, arguments in signatures:

@@ -22,7 +22,7 @@ def _native():
         from ._build import TORCH_VERSION
     except ImportError:
         raise ImportError(
-            "firefly's native part is missing: this is a source folder, or an incomplete installation. "
+            "firefly's native part is missing: this is a source directory or an incomplete installation. "
             "Run `pip install ./python` in Firefly's repository"
         ) from None
     # Within a minor version torch keeps what the native part uses.
@@ -30,7 +30,7 @@ def _native():
     if torch.__version__.split(".")[:2] != built_for.split("."):
         raise ImportError(
             f"firefly was built for torch {TORCH_VERSION}, but torch {torch.__version__} is installed now. "
-            f"Run `pip install 'torch=={built_for}.*'`; or install a wheel of firefly that was made for this torch, "
+            f"Run `pip install 'torch=={built_for}.*'`; or install a wheel of firefly that was built for this torch, "
             "as `pip install --force-reinstall --no-deps ./python` in Firefly's repository does"
         )
     first = "_C" not in globals()
@@ -59,11 +59,11 @@ def _serving(group, native):
 def _creator(name: str):
     def create(options, backend_options):
         if getattr(backend_options, "encryption_psk", None) is not None:
-            raise NotImplementedError("ffreduce cannot encrypt what it sends: use NCCL where encryption_psk is needed")
+            raise NotImplementedError("ffreduce does not support encryption; use NCCL where encryption_psk is needed")
         if backend_options is not None:
             _environment.warn_of_options(backend_options)
         if options.enable_reconfigure:
-            raise NotImplementedError("ffreduce cannot reconfigure a group; make a new one instead")
+            raise NotImplementedError("ffreduce cannot reconfigure a group; create a new one instead")
         _environment.warn_once()
         timeout = options.timeout
         if not isinstance(timeout, timedelta):
@@ -106,12 +106,15 @@ def register() -> None:
 
 
 def install_as(*names: str) -> None:
-    """Serves further backend names, `install_as("nccl", "gloo")`: groups made from now on under such a
-    name are ffreduce's, and `get_backend()` still answers the name. CPU and device tensors are served."""
+    """Makes other backend names select ffreduce, as in `install_as("nccl", "gloo")`.
+
+    It applies to groups created afterwards, for CPU and device tensors. `get_backend()` still returns the
+    requested name.
+    """
     for name in names:
         name = name.lower()
         if not name.replace("-", "_").isidentifier():
-            raise ValueError(f"{name!r} cannot be the name of a torch.distributed backend")
+            raise ValueError(f"{name!r} is not a valid torch.distributed backend name")
         # As a custom backend, whatever the name: for the types GLOO and NCCL torch casts to its own
         # classes (DDP's logger) and makes device tensors (barrier).
         dist.Backend.register_backend(name, _creator(name), extended_api=True, devices=_devices())
@@ -120,11 +123,11 @@ def install_as(*names: str) -> None:
 
 
 def stats(group: dist.ProcessGroup | None = None) -> dict:
-    """Counters of one group (default: all ranks) since it was made, on this rank.
+    """Returns this rank's counters for a group (default: all ranks) since its creation.
 
-    transport                 "shm", "rdma", "tcp", several with "+" between, or "none" (a group of one)
+    transport                 "shm", "rdma", "tcp", several joined by "+", or "none" (a group of one)
     shm_bytes_*, tcp_bytes_*, rdma_bytes_*  bytes moved through shared memory, TCP and RDMA
-    copied_bytes  payload bytes copied in user space on their way through the network
+    copied_bytes  payload bytes copied in user space for network transfers
     reduced_bytes             input bytes that this rank has reduced
     memory_read, memory_written  passes over memory by this rank's threads and devices, in bytes
     ops_*                     operations submitted, completed, failed
@@ -136,5 +139,5 @@ def stats(group: dist.ProcessGroup | None = None) -> dict:
         raise ValueError("no process group: call torch.distributed.init_process_group first")
     backend = _serving(group, _native())
     if backend is None:
-        raise ValueError(f"the group's backend is {group.name()!r}, not ffreduce, which alone has these counters")
+        raise ValueError(f"the group's backend is {group.name()!r}, but only ffreduce groups have counters")
     return backend.stats()

@@ -322,8 +322,8 @@ def test_what_does_not_fit_is_refused_before_anything_is_changed(tmp_path):
     def longer():
         return nn.Sequential(*net(), nn.Linear(5, 1))
 
-    refused(tmp_path, wider, "model.2.weight is float32[700, 11] there and float32[701, 11] here", world=2)
-    refused(tmp_path, lambda: net().double(), "model.0.weight is float32[11, 6] there and float64[11, 6] here")
+    refused(tmp_path, wider, "model.2.weight is float32[700, 11] in the checkpoint but float32[701, 11] in the state", world=2)
+    refused(tmp_path, lambda: net().double(), "model.0.weight is float32[11, 6] in the checkpoint but float64[11, 6] in the state")
     refused(tmp_path, longer, "it has no model.4.weight; it has no model.4.bias")
     refused(tmp_path, lambda: net()[:3], "it has model.3.bias; it has model.3.weight", world=2)
     refused(tmp_path, None, "has no checkpoint of step 3", step=3)
@@ -334,7 +334,7 @@ def test_what_does_not_fit_is_refused_before_anything_is_changed(tmp_path):
         model, optimizer = alone(net())
         return error_of(lambda: Checkpoints(tmp_path).load({"optimizer": optimizer}))
 
-    assert "give the model itself beside its optimizer" in run(1, part)[0][1]
+    assert "put the model itself into the state" in run(1, part)[0][1]
 
     def another_kind(rank):
         model = net()
@@ -343,7 +343,7 @@ def test_what_does_not_fit_is_refused_before_anything_is_changed(tmp_path):
         return said[1], optimizer.param_groups[0]["lr"]
 
     ((said, rate),) = run(1, another_kind)
-    assert "optimizer was saved by another kind of optimizer: it has betas=" in said and rate == 1.0
+    assert "optimizer was saved by another kind of optimizer: the checkpoint has betas=" in said and rate == 1.0
 
 
 def test_damage_is_found_and_named(tmp_path):
@@ -358,7 +358,7 @@ def test_damage_is_found_and_named(tmp_path):
     file = tmp_path / "step-2.1" / "1.safetensors"
     content = file.read_bytes()
     file.write_bytes(content[:-5000] + bytes([content[-5000] ^ 1]) + content[-4999:])
-    refused(tmp_path, None, f"{file} is damaged (the content of ", world=2)
+    refused(tmp_path, None, f"{file} is damaged (checksum mismatch in ", world=2)
     file.write_bytes(content[:-1])
     refused(tmp_path, None, f"{file} is damaged (it has {len(content) - 1} bytes instead of")
     file.write_bytes(b"")
@@ -388,8 +388,8 @@ def test_what_cannot_be_saved_is_said_on_every_rank(tmp_path):
     first, second = run(2, body)
     assert first[0] == ("CheckpointError", "rank 1: " + second[0][1])
     assert second[0][0] == "TypeError"
-    assert second[0][1].startswith("x is a object, and a checkpoint holds")
-    assert first[1] == second[1] == ("ValueError", "the ranks save different steps: 0 to 1")
+    assert second[0][1].startswith("cannot save x, which has type object: a checkpoint holds")
+    assert first[1] == second[1] == ("ValueError", "cannot save: the ranks passed different steps, 0 to 1")
     assert first[2] == second[2] == ("ValueError", "x is float32[2] on rank 1 and float32[1] on rank 0")
 
 

@@ -85,9 +85,9 @@ def test_ranks_that_do_not_fit_together_are_named():
     whole = Held("float32", (4,), (Box((0,), (4,)),))
     with pytest.raises(ValueError, match=r"w is float32\[5\] on rank 1 and float32\[4\] on rank 0"):
         share([{"w": whole}, {"w": Held("float32", (5,), (Box((0,), (5,)),))}])
-    with pytest.raises(ValueError, match="w has 4 elements, and the ranks hold 2"):
+    with pytest.raises(ValueError, match="w has 4 elements, but the ranks hold 2"):
         share([{"w": Held("float32", (4,), (Box((0,), (2,)),))}])
-    with pytest.raises(ValueError, match="w has 4 elements, and the ranks hold 6"):
+    with pytest.raises(ValueError, match="w has 4 elements, but the ranks hold 6"):
         share([{"w": whole}, {"w": Held("float32", (4,), (Box((0,), (2,)),))}])
 
 
@@ -223,7 +223,7 @@ def test_foreign_files():
     index = parse_foreign("f", text, len(text) + 12)
     assert index.tensors["w"].dtype == "bfloat16"
     for wrong in (text[:-1], text.replace(b"4]", b"5]"), text.replace(b"BF16", b"Q9"), b"[]", b'{"w":3}'):
-        with pytest.raises(CheckpointError, match="f is no whole safetensors file"):
+        with pytest.raises(CheckpointError, match="f is not a valid safetensors file"):
             parse_foreign("f", wrong, len(text) + 12)
     with pytest.raises(CheckpointError):
         parse_foreign("f", text, len(text) + 11)
@@ -241,8 +241,8 @@ def test_small_values_come_back_as_they_were():
     back = decode(json.loads(json.dumps(encode(values, ""))))
     assert repr(back) == repr(values)
     assert math.isnan(decode(encode(math.nan, "")))
-    with pytest.raises(TypeError, match=r"state.here\[1\] is a Random"):
+    with pytest.raises(TypeError, match=r"state.here\[1\], which has type Random"):
         encode({"here": [0, Random()]}, "state")
     for wrong in ({"$x": 1}, {"$array": ["O", [1], ""]}, {"$dtype": "nn"}, {"$bytes": "%"}):
-        with pytest.raises(ValueError, match="no value of a checkpoint"):
+        with pytest.raises(ValueError, match="invalid value in a checkpoint"):
             decode(wrong)

@@ -51,7 +51,7 @@ def test_a_nan_gradient_stops_all_ranks_before_the_step(plan):
 
     for message in run(2, body):
         assert message == (
-            "the gradient of first.weight is not finite; what the model returned was not finite on rank 1. "
+            "the gradient of first.weight is not finite; the model's output was not finite on rank 1. "
             "No step was taken"
         )
 

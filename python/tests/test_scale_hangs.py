@@ -134,7 +134,7 @@ LATE = {
     "a rank that computes for long": (computes_for_long, "computes"),
     "a lock that another thread holds": (waits_for_a_lock, "its thread writer is at"),
     "an exception in one rank, whose handler waits": (handles_an_exception, "after ValueError: label 12 of 10"),
-    "a cut link": (is_cut_off, " is cut or slow: they have come, and hear nothing of each other"),
+    "a cut link": (is_cut_off, " is down or slow: the ranks are in the operation, but no data arrives"),
 }
 OTHER_GROUP = "a rank that waits for another group's operation"
 
@@ -323,7 +323,7 @@ def test_data_that_move_are_no_hang():
 
 def test_a_link_is_told_from_those_who_wait_behind_it():
     places = {0: waits(8, 1, 2, operation="barrier"), 1: waits(7, 0, 2), 2: waits(8, 0, 1, operation="barrier")}
-    assert explain(places).text.startswith("the link between rank 1 and ranks 0 and 2 is cut or slow")
+    assert explain(places).text.startswith("the link between rank 1 and ranks 0 and 2 is down or slow")
 
 
 def test_backends_that_do_not_say_whom_they_wait_for():
@@ -353,7 +353,7 @@ def main():
         print(f"| {name} | at once | error: {said[0].rpartition(' failed: ')[2]} |")
     for name, text in reported.items():
         (head, seconds), culprit = text.splitlines()[0].rsplit(", for ", 1), text.splitlines()[1]
-        line = head if "cut or slow" in head else culprit.strip()
+        line = head if "down or slow" in head else culprit.strip()
         # What would change with each run, or with this file.
         line = re.sub(rf"{Path(__file__).name}:\d+ in ", "", line)
         line = re.sub("((?<=process )|(?<=CONT ))[0-9]+", "…", line)

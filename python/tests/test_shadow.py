@@ -154,7 +154,7 @@ def test_a_copy_is_never_half_of_one_step_and_half_of_another(folder):
 def test_without_room_training_goes_on_without_copies(folder, monkeypatch):
     def go(rank):
         monkeypatch.setattr("firefly.checkpoint.shadow.room", lambda: 1000)
-        with pytest.warns(UserWarning, match="can be spared"):
+        with pytest.warns(UserWarning, match="GB are available"):
             return train(folder, 5)
 
     run(1, go)

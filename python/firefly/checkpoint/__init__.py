@@ -1,4 +1,4 @@
-"""Checkpoints that cost a training run next to nothing: docs/checkpoint.md is the manual."""
+"""Asynchronous, atomic checkpoints of distributed training state. See docs/checkpoint.md."""
 
 from .checkpoints import Checkpoints
 from .layout import CheckpointError

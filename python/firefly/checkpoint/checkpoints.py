@@ -1,4 +1,4 @@
-"""Checkpoints that cost a training run next to nothing.
+"""Asynchronous, atomic checkpoints of distributed training state.
 
     from firefly.checkpoint import Checkpoints
 
@@ -6,7 +6,7 @@
     state = {"model": model, "optimizer": optimizer, "data": batches}
     step = checkpoints.load(state) or 0             # in place; on any number of ranks, under any plan
     ...
-    checkpoints.follow(step, state)                 # after each step: a copy in memory, for after a fault
+    checkpoints.follow(step, state)                 # after each step: an in-memory checkpoint
     checkpoints.save(step, state)                   # returns when the state is copied
 
 docs/checkpoint.md is the manual.
@@ -38,7 +38,7 @@ _lane = _trace.Lane("saves and loads")
 
 
 class Checkpoints:
-    """The checkpoints in a folder that all ranks see. `save`, `load` and `wait` are called on every rank."""
+    """The checkpoints in a directory that all ranks can access. Every rank must make the same calls."""
 
     def __init__(
         self,
@@ -47,17 +47,18 @@ class Checkpoints:
         group: dist.ProcessGroup | None = None,
         shadow: bool = True,
     ) -> None:
-        """
-        keep    how many checkpoints stay; older ones are removed
+        """Creates no files before the first `save` or `follow`.
+
+        keep    the number of checkpoints to retain; older ones are deleted
         group   the ranks that save together; by default all
-        shadow  whether `follow` copies anything, and `load` looks for such copies
+        shadow  whether `follow` takes in-memory checkpoints and `load` uses them
         """
         if not isinstance(keep, int) or keep < 1:
-            raise ValueError(f"`keep` is a whole number from 1 up, not {keep!r}")
+            raise ValueError(f"`keep` must be an integer of at least 1, got {keep!r}")
         self.folder, self.keep = os.path.abspath(folder), keep
         self._group = group
         self.saved: int | None = None
-        """The last step that was loaded from the folder, or committed there."""
+        """The last step that was loaded from the directory or committed to it."""
         self._memory = Memory()
         self._run, self._step = 0, -1
         self._share: Share | None = None
@@ -68,9 +69,10 @@ class Checkpoints:
         self._shadow = Shadow(self.folder) if shadow else None
 
     def save(self, step: int, state: MutableMapping[str, Any]) -> None:
-        """Saves `state`: models, optimizers, tensors, small values, and what has `state_dict` and `load_state_dict`.
+        """Saves `state`: models, optimizers, tensors, small values, and objects with `state_dict` and
+        `load_state_dict`.
 
-        Returns as soon as the state has been copied. What goes wrong afterwards, the next call raises.
+        Returns as soon as the state is copied to host memory. The next call raises any error from writing it.
         """
         with _lane.during(f"save {step}"):
             self._save(step, state)
@@ -83,7 +85,7 @@ class Checkpoints:
             ranks, self._written() or taken.problem, changed, taken.step, -taken.step
         )
         if most != -least:
-            raise ValueError(f"the ranks save different steps: {-least} to {most}")
+            raise ValueError(f"cannot save: the ranks passed different steps, {-least} to {most}")
         if any_changed:
             self._plan(ranks, taken)
         self._step = step
@@ -95,10 +97,13 @@ class Checkpoints:
             self._problem = error
 
     def follow(self, step: int, state: MutableMapping[str, Any], still: bool = True) -> None:
-        """To be called after each step: copies `state` to the memory of two nodes while the next step is computed.
+        """Takes an in-memory checkpoint: copies `state` to the memory of two nodes during the next step.
 
-        After a fault `load` goes on from there. Where there is no room for the copies, this does nothing.
-        still  weights and optimizer stay as they are until `optimizer.step()`; if not, this returns when all is copied
+        Call it after each step. After a failure, `load` resumes from the copy. If memory is short, it warns once
+        and does nothing.
+
+        still  the caller leaves weights and optimizer state unchanged until `optimizer.step()`;
+               if false, the call returns when the copy is complete
         """
         shadow = self._shadow
         if shadow is None:
@@ -110,7 +115,7 @@ class Checkpoints:
             taken.problem, changed, shadow.is_busy(), shadow.problem is not None, taken.step, -taken.step
         )
         if most != -least:
-            raise ValueError(f"the ranks are at different steps: {-least} to {most}")
+            raise ValueError(f"cannot follow: the ranks passed different steps, {-least} to {most}")
         if busy:
             return
         problem = None
@@ -130,13 +135,15 @@ class Checkpoints:
         shadow.remove()
         if ranks.rank == 0:
             warnings.warn(
-                f"no copies in memory, so a fault costs the steps since the last save: {problem}", stacklevel=2
+                f"in-memory checkpoints are disabled, so a failure loses all steps since the last save: {problem}",
+                stacklevel=2,
             )
 
     def load(self, state: MutableMapping[str, Any], step: int | None = None, partial: bool = False) -> int | None:
-        """Fills `state` in place with the latest checkpoint, or that of `step`, and gives its step; None if there is none.
+        """Loads the latest checkpoint, or that of `step`, into `state` in place. Returns its step, or None if there
+        is none.
 
-        Either everything is loaded or nothing is changed. `partial`: leave out tensors that the models have not.
+        A failed load changes nothing. `partial` skips saved tensors that the state lacks.
         """
         with _lane.during("load"):
             return self._load_latest(state, step, partial)
@@ -191,13 +198,13 @@ class Checkpoints:
             self._load(ranks, state, found.path, found.index(), partial, found)
         except (OSError, TypeError, ValueError) as error:
             if ranks.rank == 0:
-                warnings.warn(f"the copy in memory is not used: {error}", stacklevel=3)
+                warnings.warn(f"cannot load the in-memory checkpoint, falling back to disk: {error}", stacklevel=3)
             return None
         shadow.goes_on_from(found.copy)
         return found.copy.step
 
     def wait(self) -> None:
-        """Returns when the last save is committed; raises what went wrong with it."""
+        """Waits until the last save is committed, and raises its error if it failed."""
         self._settle(Ranks(self._group), self._written())
 
     def _written(self) -> Exception | None:
@@ -227,7 +234,7 @@ class Checkpoints:
             if self._shadow is not None:
                 self._shadow.saved(self._step)
             if saving.warning:
-                warnings.warn(f"old checkpoints stay: {saving.warning}", stacklevel=3)
+                warnings.warn(f"cannot delete old checkpoints: {saving.warning}", stacklevel=3)
             return largest
         finally:
             self._saving = None
@@ -251,7 +258,7 @@ class Checkpoints:
         run = ranks.from_first(run)
         if not self._has_begun(run):
             problem = CheckpointError(
-                f"this rank does not see what rank 0 writes to {self.folder}: give a folder of all nodes"
+                f"this rank does not see what rank 0 writes to {self.folder}; use a directory that all nodes have mounted"
             )
         ranks.agree(problem)
         everybody: list[Holds] = ranks.gather((taken.holds, taken.values))
@@ -325,7 +332,7 @@ class Checkpoints:
             return
         taken = ranks.largest(torch.tensor([name in parts.tensors for name in names], dtype=torch.int32))
         left = [f"it has {name}" for name, one in zip(names, taken.tolist(), strict=True) if not one]
-        wrong = listed(f"{path} holds more than the state has (`partial=True` leaves that out)", left)
+        wrong = listed(f"{path} has tensors that the state lacks (pass `partial=True` to skip them)", left)
         if wrong:
             raise CheckpointError(wrong)
 
@@ -359,5 +366,5 @@ class _Taken:
 
 def _whole(step: int) -> int:
     if not isinstance(step, int) or isinstance(step, bool) or not 0 <= step < 1 << 63:
-        raise ValueError(f"a step is a whole number from 0 up, not {step!r}")
+        raise ValueError(f"`step` must be a non-negative integer, got {step!r}")
     return step

@@ -1,4 +1,4 @@
-"""For users of torch.distributed.checkpoint: the same calls, with our files below.
+"""Storage classes that let torch.distributed.checkpoint write and read Firefly's checkpoints.
 
 dcp.save(state, storage_writer=StorageWriter(folder, step))     # was: checkpoint_id=f"{folder}/{step}"
 dcp.load(state, storage_reader=StorageReader(folder))           # the latest
@@ -42,7 +42,7 @@ __all__ = ["StorageReader", "StorageWriter"]
 
 
 class StorageWriter(storage.StorageWriter):
-    """Writes a checkpoint of `step` into `folder`, where `keep` of them stay."""
+    """Writes a checkpoint of `step` to the directory `folder`, and retains the latest `keep` checkpoints."""
 
     def __init__(self, folder: str | os.PathLike[str], step: int, keep: int = 3) -> None:
         self.folder, self.step, self.keep = os.path.abspath(folder), step, keep
@@ -55,9 +55,7 @@ class StorageWriter(storage.StorageWriter):
 
     def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
         if not kwargs.get("use_collectives", True):
-            raise ValueError(
-                "ranks that save without collectives cannot commit together: leave out use_collectives=False"
-            )
+            raise ValueError("cannot save: an atomic commit needs collectives; remove use_collectives=False")
 
     def prepare_local_plan(self, plan: SavePlan) -> SavePlan:
         return plan
@@ -108,7 +106,9 @@ class StorageWriter(storage.StorageWriter):
 
 
 class StorageReader(storage.StorageReader):
-    """Reads the latest checkpoint in `folder`, or that of `step`; `Checkpoints` may have saved it, too."""
+    """Reads the latest checkpoint in the directory `folder`, or that of `step`. It also reads those of
+    `Checkpoints`.
+    """
 
     def __init__(self, folder: str | os.PathLike[str], step: int | None = None) -> None:
         self.folder, self.step = os.path.abspath(folder), step
@@ -123,7 +123,9 @@ class StorageReader(storage.StorageReader):
     def read_metadata(self, *args: Any, **kwargs: Any) -> Metadata:
         found = native.find(self.folder, self.step)
         if found is None:
-            raise CheckpointError(f"{self.folder} has no such checkpoint")
+            raise CheckpointError(
+                f"{self.folder} has no checkpoint" + ("" if self.step is None else f" of step {self.step}")
+            )
         # Nobody removes the checkpoint while this is open.
         self._lock = None if found.lock is None else io.FileIO(found.lock)
         self._index = index = read_index(found.path)

@@ -37,7 +37,7 @@ __all__ = [
 
 
 class CheckpointError(ValueError):
-    """A checkpoint could not be saved or loaded. What was there before is as it was."""
+    """A checkpoint could not be saved or loaded. Earlier checkpoints and the state are unchanged."""
 
 
 VERSION = 1
@@ -166,8 +166,8 @@ def share(ranks: Sequence[Mapping[str, Held]]) -> list[list[Part]]:
     for name, (_, held) in first.items():
         if covered.get(name, 0) != math.prod(held.shape):
             raise ValueError(
-                f"{name} has {math.prod(held.shape)} elements, and the ranks hold {covered.get(name, 0)} in parts that "
-                "do not make one tensor: it is cut on some ranks and whole on others, or a rank is missing"
+                f"{name} has {math.prod(held.shape)} elements, but the ranks hold {covered.get(name, 0)}: "
+                "it is sharded on some ranks and not on others, or a rank is missing"
             )
 
     shares: list[list[Part]] = [[] for _ in ranks]
@@ -359,7 +359,7 @@ def parse(file: str, text: bytes, file_bytes: int, crc32c: Callable[[bytes], int
     """What the file with this header holds."""
     end = len(_START) + 8
     if not text.startswith(_START):
-        raise damaged(file, "its header is not one of a checkpoint")
+        raise damaged(file, "it has no checkpoint header")
     unsealed = len(text).to_bytes(8, "little") + _START + b"0" * 8 + text[end:]
     if text[len(_START) : end] != b"%08x" % crc32c(unsealed):
         raise damaged(file, "the checksum of its header is wrong")
@@ -368,7 +368,7 @@ def parse(file: str, text: bytes, file_bytes: int, crc32c: Callable[[bytes], int
     except CheckpointError:
         raise
     except (AttributeError, IndexError, KeyError, TypeError, ValueError, RecursionError) as error:
-        raise damaged(file, f"its header makes no sense: {type(error).__name__}, {error}"[:300]) from None
+        raise damaged(file, f"its header is invalid: {type(error).__name__}, {error}"[:300]) from None
 
 
 def _parse(file: str, text: bytes, file_bytes: int) -> Index:
@@ -377,8 +377,8 @@ def _parse(file: str, text: bytes, file_bytes: int) -> Index:
     place = json.loads(metadata["firefly"])
     if _count(place["version"]) > VERSION:
         raise CheckpointError(
-            f"{file} was saved by a later release of firefly (format {place['version']}, and this release reads up to "
-            f"{VERSION}): go on with that release or a newer one"
+            f"{file} was saved by a later release of firefly (format {place['version']}; this one reads up to "
+            f"{VERSION}): resume with that release or a newer one"
         )
     step, run, rank, ranks = (_count(place[name]) for name in ("step", "run", "rank", "ranks"))
     if rank >= ranks:
@@ -386,7 +386,7 @@ def _parse(file: str, text: bytes, file_bytes: int) -> Index:
     digits = metadata["crc32c"]
     described = json.loads(metadata["tensors"])
     if len(digits) != 8 * len(entries) or set(described) != set(entries):
-        raise ValueError("tensors and checksums do not fit")
+        raise ValueError("the tensors and the checksums do not match")
     tensors: dict[str, Saved] = {}
     base = 8 + len(text)
     at = 0
@@ -395,12 +395,12 @@ def _parse(file: str, text: bytes, file_bytes: int) -> Index:
         box = Box(_counts(offset), _counts(size))
         start, end = _counts(entry["data_offsets"])
         if start != at or end - start != box.elements * ITEM_BYTES[dtype]:
-            raise ValueError(f"{key} has no place of its size")
+            raise ValueError(f"the offsets of {key} do not match its size")
         at = end
         path = _path(path)
         saved = tensors.setdefault(name_of(path), Saved(path, dtype, _counts(shape)))
         if (saved.dtype, saved.shape) != (dtype, _counts(shape)) or not _fits(box, saved.shape):
-            raise ValueError(f"{key} is no part of its tensor")
+            raise ValueError(f"{key} does not fit into its tensor")
         checksum = int(digits[8 * number : 8 * number + 8], 16)
         saved.places.append(Place(file, base + start, end - start, checksum, box))
     if base + at != file_bytes:
@@ -411,7 +411,7 @@ def _parse(file: str, text: bytes, file_bytes: int) -> Index:
 
 def _count(number: Any) -> int:
     if type(number) is not int or not 0 <= number < 1 << 63:
-        raise ValueError(f"{str(number)[:50]} is no count")
+        raise ValueError(f"{str(number)[:50]} is not a non-negative integer")
     return number
 
 
@@ -421,7 +421,7 @@ def _counts(numbers: Any) -> tuple[int, ...]:
 
 def _path(path: Any) -> Path:
     if not isinstance(path, list) or not all(type(key) in (str, int) for key in path):
-        raise ValueError(f"{str(path)[:50]} is no path")
+        raise ValueError(f"{str(path)[:50]} is not a list of keys")
     return tuple(path)
 
 
@@ -442,11 +442,11 @@ def parse_foreign(file: str, text: bytes, file_bytes: int) -> Index:
             box = Box((0,) * len(shape), shape)
             start, end = _counts(entry["data_offsets"])
             if end - start != box.elements * ITEM_BYTES[dtype] or 8 + len(text) + end > file_bytes:
-                raise ValueError(f"{name} has no place of its size")
+                raise ValueError(f"the offsets of {name} do not match its size or the file's")
             place = Place(file, 8 + len(text) + start, end - start, None, box)
             index.tensors[name] = Saved((name,), dtype, shape, [place])
     except (AttributeError, KeyError, TypeError, ValueError, RecursionError) as error:
-        raise CheckpointError(f"{file} is no whole safetensors file: {type(error).__name__} {error}"[:300]) from None
+        raise CheckpointError(f"{file} is not a valid safetensors file: {type(error).__name__} {error}"[:300]) from None
     return index
 
 
@@ -463,11 +463,11 @@ def merge(files: Sequence[Index]) -> Index:
         for name, saved in index.tensors.items():
             known = whole.tensors.setdefault(name, Saved(saved.path, saved.dtype, saved.shape))
             if (known.dtype, known.shape) != (saved.dtype, saved.shape):
-                raise ValueError(f"the file of rank {rank} has another type or shape of {name} than those before")
+                raise ValueError(f"the file of rank {rank} disagrees with earlier files on the type or shape of {name}")
             known.places.extend(saved.places)
         whole.values.update(index.values)
     for name, saved in whole.tensors.items():
         stored = sum(place.box.elements for place in saved.places)
         if stored != math.prod(saved.shape):
-            raise ValueError(f"{stored} of the {math.prod(saved.shape)} elements of {name} are stored")
+            raise ValueError(f"only {stored} of the {math.prod(saved.shape)} elements of {name} are stored")
     return whole

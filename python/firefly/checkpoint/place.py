@@ -49,7 +49,9 @@ class Place:
             seen = folder.lstat()
             # Everybody can make files there.
             if not stat.S_ISDIR(seen.st_mode) or seen.st_uid != os.getuid():
-                raise PermissionError(f"{folder} belongs to somebody else")
+                raise PermissionError(
+                    f"{folder} is not a directory owned by this user; remove it or set FIREFLY_SHADOW"
+                )
         if self._lock is None:
             self._lock = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
             fcntl.lockf(self._lock, fcntl.LOCK_SH)

@@ -24,10 +24,11 @@ class Ranks:
         if dist.is_available() and dist.is_initialized():
             self.rank, self.size = dist.get_rank(group), dist.get_world_size(group)
             if self.rank < 0:
-                raise ValueError("this process is not in the `group` that saves together")
+                raise ValueError("cannot use checkpoints: this process is not a member of `group`")
         elif int(os.environ.get("WORLD_SIZE") or 1) > 1:
             raise RuntimeError(
-                "the ranks cannot save together: call torch.distributed.init_process_group before the first save or load"
+                "cannot use checkpoints: WORLD_SIZE is above 1, but there is no process group; "
+                "call torch.distributed.init_process_group before the first save or load"
             )
 
     def largest(self, numbers: torch.Tensor) -> torch.Tensor:

@@ -39,7 +39,7 @@ def read_header(file: str) -> tuple[bytes, int]:
             size = os.fstat(stream.fileno()).st_size
             length = int.from_bytes(stream.read(8), "little")
             if size < 8 or not 2 <= length <= min(size - 8, _MOST_HEADER):
-                raise damaged(file, f"it has {size} bytes, and no header")
+                raise damaged(file, f"it has {size} bytes and no valid header")
             return stream.read(length), size
     except FileNotFoundError:
         raise damaged(file, "it is missing") from None
@@ -70,14 +70,15 @@ def misfits(state: State, index: Index, where: str) -> str | None:
             faults.append(f"it has no {name}")
         elif (saved.dtype, saved.shape) != (tensor.held.dtype, tensor.held.shape):
             faults.append(
-                f"{name} is {saved.dtype}{list(saved.shape)} there and {tensor.held.dtype}{list(tensor.held.shape)} here"
+                f"{name} is {saved.dtype}{list(saved.shape)} in the checkpoint "
+                f"but {tensor.held.dtype}{list(tensor.held.shape)} in the state"
             )
     faults += [
         f"it has no {name}"
         for name, value in state.values.items()
         if value.absent is None and index.value(name) is None
     ]
-    return listed(f"{where} is of another model", faults)
+    return listed(f"{where} does not match the model", faults)
 
 
 def listed(what: str, faults: list[str]) -> str | None:
@@ -201,4 +202,4 @@ def _read(file: str, pieces: list[tuple[str, Place, torch.Tensor]]) -> None:
         ],
     )
     if wrong is not None:
-        raise damaged(file, f"the content of {pieces[wrong][0]} has another checksum than when it was saved")
+        raise damaged(file, f"checksum mismatch in {pieces[wrong][0]}")

@@ -88,7 +88,7 @@ class Shadow:
             wanted, spared = sum(need for need, _, _ in there), min(free for _, free, _ in there)
             if wanted > spared:
                 return (
-                    f"they would take {wanted / 1e9:.1f} GB of a node's memory, and {spared / 1e9:.1f} GB can be spared"
+                    f"they need {wanted / 1e9:.1f} GB of a node's memory, but only {spared / 1e9:.1f} GB are available"
                 )
         if nodes.index(where) == ranks.rank:
             here_too = {rank for rank, home in enumerate(homes) if home and nodes[home.rank] == where}

@@ -44,9 +44,9 @@ _WRAPPERS = ("_orig_mod.", "_checkpoint_wrapped_module.")
 
 
 class RandomState:
-    """The random generators of the trainer: torch (CPU and the current GPU), numpy, random.
+    """The trainer's random generators: torch (CPU and the current GPU), numpy and `random`.
 
-    Each rank has its own. On a rank that did not exist when they were saved, new ones follow from the first rank's.
+    Each rank saves its own. A rank that did not exist at the save derives new states from those of rank 0.
     """
 
     def state_dict(self) -> dict[str, Any]:
@@ -63,7 +63,7 @@ class RandomState:
             torch.cuda.set_rng_state(torch.from_numpy(state["cuda"]))
 
     def follow(self, state: Mapping[str, Any], rank: int) -> None:
-        """Makes `rank` generators of its own from those of another."""
+        """Derives generator states for `rank` from those of another rank."""
         self.load_state_dict(state)
         seed = int(np.random.SeedSequence([random.getrandbits(64), rank]).generate_state(1, np.uint64)[0])
         torch.manual_seed(seed)
@@ -194,7 +194,7 @@ class _Walk:
     def mapping(self, path: Path, values: MutableMapping[Any, Any]) -> None:
         for key, value in values.items():
             if not isinstance(key, (str, int)):
-                raise TypeError(f"{name_of((*path, str(key)))}: a key is text or a whole number, not {key!r}")
+                raise TypeError(f"{name_of((*path, str(key)))}: a key must be a string or an integer, got {key!r}")
             self.item((*path, key), value, _setter(values, key))
 
     def item(self, path: Path, value: Any, put: Callable[[Any], None]) -> None:
@@ -221,7 +221,7 @@ class _Walk:
             for at, each in enumerate(value):
                 self.item((*path, at), each, _setter(value, at))
         else:
-            raise TypeError(f"{name_of(path)} is a {type(value).__name__} with tensors: give a list or a dictionary")
+            raise TypeError(f"{name_of(path)} is a {type(value).__name__} that contains tensors; use a list or a dict")
 
     def tensor(self, path: Path, tensor: torch.Tensor, still: bool = False) -> None:
         name = name_of(path)
@@ -231,7 +231,7 @@ class _Walk:
         if dtype not in ITEM_BYTES or tensor.layout != torch.strided:
             raise TypeError(f"{name} is a {tensor.layout} tensor of {tensor.dtype}, which a checkpoint cannot hold")
         if tensor.is_meta:
-            raise ValueError(f"{name} has no memory yet: call `to_empty` on the model first")
+            raise ValueError(f"{name} is on the meta device; call `to_empty` on the model first")
         boxes, local = [], []
         for box, memory in _parts(name, tensor.detach()):
             if box.elements or tensor.numel() == 0:
@@ -260,7 +260,7 @@ class _Walk:
             self.into.tensors.update(known)
             return
         if any(type(each).__name__ == "FullyShardedDataParallel" for each in module.modules()):
-            raise TypeError(f"{name_of(path)} is wrapped by FSDP's first version: use torch's fully_shard")
+            raise TypeError(f"{name_of(path)} is wrapped by FSDP1, which is not supported; use torch's fully_shard")
         before = len(self.into.tensors)
         buffers = {name for name, _ in module.named_buffers(remove_duplicate=False)}
         extras: dict[str, Any] = {}
@@ -328,8 +328,8 @@ class _Walk:
         saved = {} if settings is None else decode(settings)
         for name in sorted(_OF_SOME_KINDS.intersection(saved).difference(optimizer.defaults, *optimizer.param_groups)):
             raise CheckpointError(
-                f"{name_of(path)} was saved by another kind of optimizer: it has {name}={saved[name]} there, which "
-                f"{type(optimizer).__name__} does not know"
+                f"{name_of(path)} was saved by another kind of optimizer: the checkpoint has {name}={saved[name]}, "
+                f"which {type(optimizer).__name__} does not use"
             )
 
     def moments(self, path: Path, parameter: torch.Tensor, group: dict[str, Any], optimizer: Optimizer) -> None:
@@ -368,8 +368,8 @@ class _Walk:
             names.update({each: prefix + name for each, name in named.items()})
         if len(names) < len(wanted):
             raise ValueError(
-                f"{name_of(path)} has {len(wanted) - len(names)} parameters that no model in the state has: give the "
-                "model itself beside its optimizer, since parameters are known by their names there"
+                f"{name_of(path)} has {len(wanted) - len(names)} parameters that no model in the state has; put the "
+                "model itself into the state, because parameters are saved under their names in the model"
             )
         return names
 

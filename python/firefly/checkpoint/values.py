@@ -39,8 +39,8 @@ def encode(value: Any, where: str) -> Any:
     if kind is torch.dtype:
         return {"$dtype": str(value).removeprefix("torch.")}
     raise TypeError(
-        f"{where} is a {kind.__name__}, and a checkpoint holds tensors, numbers, text, bytes, lists, dictionaries, and "
-        "what has `state_dict` and `load_state_dict`"
+        f"cannot save {where}, which has type {kind.__name__}: a checkpoint holds tensors, numbers, strings, bytes, "
+        "lists, dicts, and objects with `state_dict` and `load_state_dict`"
     )
 
 
@@ -56,7 +56,7 @@ def decode(value: Any) -> Any:
     try:
         return _DECODERS[kind](content)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise ValueError(f"no value of a checkpoint: {str(value)[:100]}") from error
+        raise ValueError(f"invalid value in a checkpoint: {str(value)[:100]}") from error
 
 
 def _text(content: bytes | bytearray) -> str:

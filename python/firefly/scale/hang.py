@@ -146,12 +146,12 @@ def explain(places: Mapping[int, Place]) -> Hang | None:
         common = {rank for rank in ends if all(rank in pair for pair in cut)}
         who = ranks_in_words(ends)
         between = " and ".join(map(ranks_in_words, (common, ends - common))) if len(common) == 1 else who
-        head = f"the link between {between} is cut or slow: they have come, and hear nothing of each other"
+        head = f"the link between {between} is down or slow: the ranks are in the operation, but no data arrives"
     else:
         who = ranks_in_words(waits)
         alone = len({wait.operation for wait in waits.values()}) == 1 and not pairs
         why = (
-            "in one operation: their tensors may differ in size, or a link is cut"
+            "in one operation: their tensors may differ in size, or a link is down"
             if alone
             else "in different operations"
         )
@@ -159,7 +159,7 @@ def explain(places: Mapping[int, Place]) -> Hang | None:
     head += f", for {seconds:.1f} s so far"
     lines = [head]
     for rank in sorted(absent):
-        place = places.get(rank, Place("does not answer"))
+        place = places.get(rank, Place("does not respond"))
         lines.append(f"rank {rank} {place.doing}{place.line and f' at {place.line}'}{place.more}")
     # Many ranks wait at the same line.
     alike: dict[tuple[str, str], list[int]] = {}

@@ -31,10 +31,10 @@ _LOADERS = (_TORCH + "utils/data", _FIREFLY + "data")
 _DEBUGGERS = ("bdb", "pdb", "pydevd", "_pydevd_bundle", "debugpy")
 _TRACE_BYTES = 1024
 _STATES = {
-    "T": "is stopped (`kill -CONT {pid}` lets it go on)",
+    "T": "is stopped (`kill -CONT {pid}` resumes it)",
     "t": "is stopped by a debugger",
-    "Z": "has ended",
-    "": "has ended",
+    "Z": "has exited",
+    "": "has exited",
 }
 
 
@@ -82,9 +82,9 @@ def outside(pid: int, trace: int, *, silent: bool = False) -> Place | None:
     if doing is None:
         if not silent:
             return None
-        doing = f"does not answer: {'a disk or a device' if state == 'D' else 'native code'} may hold Python's lock"
+        doing = f"does not respond: {'disk or device I/O' if state == 'D' else 'native code'} may be holding the GIL"
     line = Trace.read(pid, trace)
-    return Place(f"(process {pid}) {doing.format(pid=pid)}{line and ', and was lately'}", line)
+    return Place(f"(process {pid}) {doing.format(pid=pid)}{line and ', and was last seen'}", line)
 
 
 class Look:
@@ -127,7 +127,7 @@ class Look:
         elif wait and not computes:
             return Place("waits", _user_line(frames), wait=wait, numbers=numbers)
         elif not any(map(_is_users, frames)):
-            doing = "has come to the end of its program"
+            doing = "has reached the end of its program"
         else:
             doing = "computes" if computes else "sleeps or waits"
         more = self._error(ended=not any(map(_is_users, frames)))

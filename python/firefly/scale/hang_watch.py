@@ -158,7 +158,7 @@ class _Watcher(threading.Thread):
                 place = self._seen_outside.get(rank)
                 if place is None and rank in self._near:
                     place = outside(*self._near[rank], silent=True)
-                self._places[rank] = place or Place("does not answer: it is stopped, or its machine cut off")
+                self._places[rank] = place or Place("does not respond: it is stopped, or its machine is unreachable")
         hang = explain(self._places)
         # A rank that was stopped may find old calls for help, which another one has seen to.
         if hang is None or self._rank not in self._desks:

@@ -20,7 +20,9 @@ def names_of(parts: Iterable[nn.Module]) -> dict[nn.Parameter, str]:
 
 
 class Parameters(list[nn.Parameter]):
-    """Those that an optimizer is made for. `names` has their names in the whole model, to sort them into groups by."""
+    """The parameters for an optimizer. `names` maps them to their names in the unsharded model, for parameter
+    groups.
+    """
 
     def __init__(self, names: dict[nn.Parameter, str]) -> None:
         super().__init__(param for param in names if param.requires_grad)
@@ -28,7 +30,7 @@ class Parameters(list[nn.Parameter]):
 
 
 class NotFinite(ArithmeticError):
-    """A gradient is infinite or not a number. The weights are as they were before the step."""
+    """A gradient is infinite or NaN. The optimizer has not changed the weights."""
 
 
 class Watch:
@@ -58,9 +60,9 @@ class Watch:
         name = next(name for name, _ in everyone if name is not None)
         ranks = [str(rank) for rank, (_, finite) in enumerate(everyone) if not finite]
         where = (
-            f"what the model returned was not finite on rank {', '.join(ranks)}"
+            f"the model's output was not finite on rank {', '.join(ranks)}"
             if ranks
-            else "what the model returned was finite on every rank, so it arose in backward()"
+            else "the model's output was finite on every rank, so the cause is in backward()"
         )
         raise NotFinite(f"the gradient of {name} is not finite; {where}. No step was taken")
 

@@ -15,7 +15,7 @@ __all__ = ["Mismatch", "agree", "expert_mesh", "gather", "join", "make_mesh"]
 
 
 class Mismatch(RuntimeError):
-    """Ranks that were not started alike."""
+    """The ranks have different plans, or different versions of torch or firefly."""
 
 
 def join(backend: str | None) -> torch.device:
