@@ -1,4 +1,4 @@
-"""What torch's process groups can carry, whoever serves them. Imports torch only when it is asked."""
+"""Properties of process groups, for any backend. torch is imported only on use."""
 
 from typing import TYPE_CHECKING
 
@@ -7,8 +7,10 @@ if TYPE_CHECKING:
 
 
 def device_of(group: "ProcessGroup | None") -> str:
-    """The type of device that a few numbers go through the group on. A backend's name does not tell: there are several
-    of NCCL, and FIREFLY_INSTALL_AS gives them to groups of CPUs."""
+    """The device type on which to send a few numbers through a group.
+
+    The backend's name is no guide: NCCL has several names, and FIREFLY_INSTALL_AS gives them to CPU groups.
+    """
     import torch.distributed as dist
 
     kinds = [device.type for device in getattr(group or dist.group.WORLD, "_device_types", ())]

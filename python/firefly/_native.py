@@ -1,4 +1,4 @@
-"""The library in Rust that this package was built with (python/native): what works without Python's lock."""
+"""The loader of the bundled Rust library (python/native), whose functions run without the GIL."""
 
 import ctypes
 import os
@@ -15,14 +15,14 @@ TEXT_BYTES = 4096
 
 
 class Text(Structure):
-    """Where the library puts a text for people."""
+    """A buffer for a message from the library."""
 
     _fields_ = (("at", c_void_p), ("bytes", c_size_t))
 
 
 def functions(*signatures: tuple[str, object, tuple[object, ...]]) -> ctypes.CDLL:
-    """The library, with these functions declared: name, result and arguments."""
-    # As with libffreduce.so: the one that was built with the package.
+    """The library, with the given functions declared by name, result type and argument types."""
+    # As with libffreduce.so, only the copy that was built with the package is used.
     path = Path(__file__).resolve().parent / LIBRARY
     if not path.exists():
         raise ImportError(
@@ -36,14 +36,14 @@ def functions(*signatures: tuple[str, object, tuple[object, ...]]) -> ctypes.CDL
     return library
 
 
-def call(refusal: type[Exception], function: Callable[..., int], *arguments: object) -> None:
-    """Raises what went wrong: what the system said as an OSError, all else as a `refusal`."""
+def call(error_type: type[Exception], function: Callable[..., int], *arguments: object) -> None:
+    """Calls `function`. Raises OSError for a system error, and `error_type` for any other."""
     buffer = ctypes.create_string_buffer(TEXT_BYTES)
     code = function(*arguments, Text(ctypes.addressof(buffer), TEXT_BYTES))
     if code == 0:
         return
     text = buffer.value.decode(errors="replace")
-    raise refusal(text) if code < 0 else OSError(code, text)
+    raise error_type(text) if code < 0 else OSError(code, text)
 
 
 def table(rows: Sequence[tuple[int, ...]], width: int) -> np.ndarray:
@@ -51,6 +51,6 @@ def table(rows: Sequence[tuple[int, ...]], width: int) -> np.ndarray:
 
 
 def threads() -> int:
-    """How many threads a rank takes for copying and for the disk: ranks of one node share its cores."""
+    """The number of threads for copying and disk I/O. The ranks of a node share its cores."""
     cores = len(os.sched_getaffinity(0))
     return max(1, min(8, cores // int(os.environ.get("LOCAL_WORLD_SIZE", "1"))))

@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from . import _environment, _nearness
+from . import _environment, _affinity
 
 NAME = "ffreduce"
 # Ranks of a job in which each has a connection of its own to the store, besides torch's. The store's server may be in
@@ -83,7 +83,7 @@ def _creator(name: str):
         else:
             world = dist.get_world_size() if dist.is_initialized() else options.group_size
             shares = world > _MOST_WITH_TWO_CONNECTIONS
-            with _nearness.told(options.process_group):
+            with _affinity.device_hint(options.process_group):
                 backend = native.FireflyBackend(
                     options.store, options.group_rank, options.group_size, timeout, name, options.group_id, shares
                 )

@@ -39,7 +39,7 @@ class Request(NamedTuple):
 
 Answer = tuple[int, int, Any]
 
-_lane = _trace.Lane("samples")
+_lane = _trace.Track("samples")
 
 
 class Reader(Dataset[Answer]):

@@ -44,7 +44,7 @@ __all__ = [
 # What a fifo takes in one piece.
 _MOST_BYTES = 4096
 
-_steps = _trace.Lane("steps")
+_steps = _trace.Track("steps")
 _curves: dict[str, _trace.Curve] = {}
 _step = 0
 # When the step before was told of.

@@ -40,7 +40,7 @@ def net(seed=0):
 
 
 def train(model, optimizer, steps=1, seed=0):
-    """Every rank sees the same, so that the ranks' mean is what one rank alone would have."""
+    """Every rank gets the same data, so the ranks' mean equals the result of one rank."""
     generator = torch.Generator().manual_seed(seed)
     for _ in range(steps):
         optimizer.zero_grad()
@@ -99,7 +99,7 @@ def tensor_parallel(model):
 
 
 def both(model):
-    """Cuts some tensors twice along the same dimension."""
+    """Shards some tensors twice along the same dimension."""
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("dp", "tp"))
     model = parallelize_module(model, mesh["tp"], {"2": ColwiseParallel(), "3": RowwiseParallel()})
     return alone(fully_shard(model, mesh=mesh["dp"]))
@@ -133,7 +133,7 @@ class Saved(Checkpoints):
 
 
 def test_any_plan_loads_what_any_other_has_saved(tmp_path):
-    """One state goes from plan to plan, and comes back as it was."""
+    """One state passes through all plans and stays unchanged."""
     folders = [tmp_path / "first"]
     expected = save_first(folders[0])
     for way, world in ((ddp, 2), (fsdp, 3), (hybrid, 4), (tensor_parallel, 2), (zero, 2), (both, 4), (fsdp, 2)):
@@ -190,7 +190,7 @@ def test_a_model_within_another_module_has_the_same_names_with_and_without_ddp(t
     assert equal(run(1, lambda rank: body(5, lambda model: model))[0], saved)
 
 
-def test_all_of_a_run_goes_on_as_if_nothing_had_been(tmp_path):
+def test_a_resumed_run_equals_an_uninterrupted_one(tmp_path):
     """Weights, optimizer, learning rate, data, random numbers."""
 
     def trainer():
@@ -228,7 +228,7 @@ def test_all_of_a_run_goes_on_as_if_nothing_had_been(tmp_path):
     assert run(1, first) == run(1, second)
 
 
-def test_an_object_that_refuses_its_state_leaves_everything_as_it_was(tmp_path):
+def test_an_object_that_rejects_its_state_leaves_everything_unchanged(tmp_path):
     def state(length):
         schedule = torch.optim.lr_scheduler.StepLR(torch.optim.SGD([torch.zeros(1)]), 3)
         return {"x": torch.ones(3), "n": 1, "schedule": schedule, "data": Batches(range(length), 2)}
@@ -293,11 +293,11 @@ def test_each_rank_can_have_another_part_of_the_model(tmp_path):
     assert equal([each for _, part in loaded for each in part], saved[0][:4] + saved[1][:4])
 
 
-# ---- what is refused ----
+# ---- rejected loads and saves ----
 
 
 def refused(folder, make=None, expected=None, world=1, **arguments):
-    """The error of loading, after which nothing is changed; on each rank."""
+    """Checks on each rank that loading fails and changes nothing."""
 
     def body(rank):
         model, optimizer = alone((make or net)())
@@ -313,7 +313,7 @@ def refused(folder, make=None, expected=None, world=1, **arguments):
         assert expected in text
 
 
-def test_what_does_not_fit_is_refused_before_anything_is_changed(tmp_path):
+def test_a_mismatch_is_rejected_before_anything_is_changed(tmp_path):
     save_first(tmp_path)
 
     def wider():
@@ -374,7 +374,7 @@ def test_damage_is_found_and_named(tmp_path):
     assert run(1, earlier) == [1]
 
 
-def test_what_cannot_be_saved_is_said_on_every_rank(tmp_path):
+def test_unsupported_state_raises_on_every_rank(tmp_path):
     def body(rank):
         checkpoints = Checkpoints(tmp_path)
         odd = {"x": object()} if rank == 1 else {"x": 1}
@@ -393,11 +393,11 @@ def test_what_cannot_be_saved_is_said_on_every_rank(tmp_path):
     assert first[2] == second[2] == ("ValueError", "x is float32[2] on rank 1 and float32[1] on rank 0")
 
 
-# ---- what happens while it is written ----
+# ---- failures during a save ----
 
 
-def test_a_full_disk_is_said_by_the_next_call_on_every_rank(tmp_path):
-    """A limit on the size of files stands for the disk."""
+def test_a_full_disk_is_raised_by_the_next_call_on_every_rank(tmp_path):
+    """A file size limit simulates the full disk."""
 
     def body(rank):
         state = {"x": torch.ones(1 << 20)}
@@ -423,8 +423,8 @@ def test_a_full_disk_is_said_by_the_next_call_on_every_rank(tmp_path):
     assert sorted(os.listdir(tmp_path)) == ["run-1", "step-1.1", "step-4.1"]
 
 
-def test_a_rank_that_dies_leaves_the_checkpoint_before(tmp_path):
-    """It dies before its part is there; the others cannot commit theirs."""
+def test_a_rank_that_dies_leaves_the_previous_checkpoint(tmp_path):
+    """The rank dies before it has written its part, so the others cannot commit."""
 
     def body(rank):
         model, optimizer = ddp(net())
@@ -450,8 +450,8 @@ def test_a_rank_that_dies_leaves_the_checkpoint_before(tmp_path):
     assert run(1, load) == [1]
 
 
-def test_a_program_that_is_killed_at_any_moment_leaves_a_whole_checkpoint(tmp_path):
-    """The latest is never older than what `wait` has promised."""
+def test_a_program_that_is_killed_at_any_moment_leaves_a_complete_checkpoint(tmp_path):
+    """The latest checkpoint is never older than the one that `wait` confirmed."""
 
     def save_for_ever(first, promised):
         checkpoints = Checkpoints(tmp_path, keep=1)
@@ -511,8 +511,8 @@ def test_an_older_attempt_cannot_save_any_more(tmp_path):
         assert "cannot save a checkpoint in" in text and "has started saving there" in text
 
 
-def test_a_program_that_ends_has_its_last_checkpoint(tmp_path):
-    """It does not wait itself. The last ones are kept, also of a run that went back."""
+def test_an_exiting_program_completes_its_last_checkpoint(tmp_path):
+    """The program never calls `wait`. The latest saves are retained, even after a rollback to an earlier step."""
 
     def body(rank):
         checkpoints, state = Checkpoints(tmp_path, keep=2), {"x": torch.ones(1 << 22)}
@@ -585,7 +585,7 @@ def test_optimizers_for_torch_distributed_checkpoint(tmp_path):
     assert run(1, body) == [True]
 
 
-def test_safetensors_out_and_in(tmp_path):
+def test_safetensors_export_and_import(tmp_path):
     expected = save_first(tmp_path / "run")
     file = tmp_path / "model.safetensors"
     export_safetensors(tmp_path / "run", file)

@@ -1,4 +1,4 @@
-"""Who writes what, the header of a file, small values: pure functions, tested without ranks or files."""
+"""The assignment of parts, file headers and small values: pure functions, tested without ranks or files."""
 
 import json
 import math
@@ -46,7 +46,7 @@ def elements(box, shape):
     return numbers[tuple(slice(at, at + size) for at, size in zip(box.offset, box.size, strict=True))]
 
 
-def test_each_element_is_written_once_by_somebody_who_has_it():
+def test_each_element_is_written_once_by_a_rank_that_has_it():
     for run in range(100):
         random = Random(run)
         ranks = random.randint(1, 6)
@@ -81,7 +81,7 @@ def test_replicas_write_equal_shares():
         assert max(loads) < 1.01 * min(loads)
 
 
-def test_ranks_that_do_not_fit_together_are_named():
+def test_inconsistent_ranks_are_named():
     whole = Held("float32", (4,), (Box((0,), (4,)),))
     with pytest.raises(ValueError, match=r"w is float32\[5\] on rank 1 and float32\[4\] on rank 0"):
         share([{"w": whole}, {"w": Held("float32", (5,), (Box((0,), (5,)),))}])
@@ -91,7 +91,7 @@ def test_ranks_that_do_not_fit_together_are_named():
         share([{"w": whole}, {"w": Held("float32", (4,), (Box((0,), (2,)),))}])
 
 
-def test_what_lies_in_one_piece():
+def test_contiguous_parts():
     for run in range(2000):
         random = Random(run)
         shape = tuple(random.randint(1, 4) for _ in range(random.randint(1, 4)))
@@ -146,7 +146,7 @@ def test_headers_are_read_as_they_are_written():
 
 
 def test_golden_header():
-    """What a release has stored opens in every later one."""
+    """Every later release must read this format."""
     text, _ = sealed(values=[(("epoch",), 3)])
     assert text.rstrip() == (
         b'\xf8\x0f\0\0\0\0\0\0{"__metadata__":{"check":"61ce97fd","crc32c":"0000000000000000",'
@@ -176,7 +176,7 @@ def test_a_changed_header_is_refused():
 
 
 def mutate(random, value):
-    """Something else in the place of some part of a JSON value."""
+    """A JSON value with one part replaced."""
     if isinstance(value, dict) and value and random.random() < 0.9:
         key = random.choice(list(value))
         return {**value, key: mutate(random, value[key])}
@@ -188,8 +188,8 @@ def mutate(random, value):
     return random.choice([None, -1, 0, 5, 1 << 70, 1.5, "", "x", "float32", [], [0], [[0]], {}, {"a": 1}, True])
 
 
-def test_headers_that_somebody_made_are_refused_or_make_sense():
-    """With a right checksum: nothing but one kind of error, and no place outside the file."""
+def test_mutated_headers_are_rejected_or_valid():
+    """With a valid checksum, parsing raises only CheckpointError and returns no offset outside the file."""
     text, size = sealed(values=[(("epoch",), 3)])
     refused = 0
     for run in range(5000):
@@ -211,7 +211,7 @@ def test_headers_that_somebody_made_are_refused_or_make_sense():
     assert refused > 2000
 
 
-def test_a_later_format_is_said():
+def test_a_later_format_is_rejected():
     text, size = sealed()
     later = seal(text.replace(b'\\"version\\": 1', b'\\"version\\": 2'))
     with pytest.raises(CheckpointError, match="later release"):
@@ -229,7 +229,7 @@ def test_foreign_files():
         parse_foreign("f", text, len(text) + 11)
 
 
-def test_small_values_come_back_as_they_were():
+def test_small_values_survive_encoding():
     values = {
         "plain": [1, 2.5, "x", None, True, 1 << 80, math.inf],
         "tuple": ((1, "a"), [b"\0\xff"]),

@@ -1,4 +1,4 @@
-"""What happens when operations end: callbacks that take their time, groups that end or stand still meanwhile."""
+"""The completion of operations: slow callbacks, and groups that shut down or pause meanwhile."""
 
 import ctypes
 import os
@@ -30,8 +30,8 @@ def test_a_callback_may_wait_for_another_operation(future):
     assert run(2, body) == [2.0] * 2
 
 
-def test_operations_go_on_while_python_holds_its_lock():
-    """As a long call into a library does. Whoever lets go of a tensor that Python knows needs that lock, too."""
+def test_operations_progress_while_the_gil_is_held():
+    """A long native call holds the GIL. Freeing a tensor that has a Python object needs the GIL too."""
 
     def body(rank):
         gathered, summed, sparse = torch.zeros(2), torch.ones(3), torch.ones(3).to_sparse()
@@ -86,7 +86,7 @@ def test_power_sgd_trains():
 
 
 @pytest.mark.parametrize("how", ["all_reduce", "isend", "irecv", "sparse"])
-def test_the_end_of_a_group_waits_for_what_was_submitted(how):
+def test_shutdown_waits_for_submitted_operations(how):
     def body(rank):
         data = torch.full((1 << 20,), 1.0 + rank)
         if how == "sparse":
@@ -106,12 +106,12 @@ def test_the_end_of_a_group_waits_for_what_was_submitted(how):
 
 
 @pytest.mark.skipif(not OURS, reason="Gloo has no such hooks")
-def test_wrong_arguments_and_an_end_with_receives_that_nobody_serves_are_no_faults():
+def test_wrong_arguments_and_unmatched_receives_at_shutdown_are_not_failures():
     def body(rank):
         hook = threading.Event()
         dist.group.WORLD.register_abort_hook(1 << 40, hook.set)  # as the flight recorder does, to write its trace
         error_of(lambda: dist.all_reduce(torch.ones(2), dist.ReduceOp.BAND))
-        # As of threads that listen for a word to stop.
+        # Such receives come from threads that wait for a stop message.
         works = [dist.irecv(torch.zeros(1), 1 - rank), dist.irecv(torch.zeros(1), tag=1)]
         began = time.monotonic()
         dist.destroy_process_group()
@@ -140,7 +140,7 @@ def test_a_death_is_named_within_a_second_and_before_hooks_have_run(tmp_path):
     run(2, body, expect_killed=[1])
 
 
-def test_a_job_that_stood_still_goes_on():
+def test_a_paused_job_continues():
     """As `scontrol suspend` and `docker pause` do it, for longer than operations may take."""
 
     def body(rank):

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from harness import OURS, error_of, kill_self, run, store_client
 from torch.distributed import distributed_c10d
 
-from firefly import _nearness
+from firefly import _affinity
 
 pytestmark = pytest.mark.skipif(not OURS, reason="these are ffreduce's promises")
 
@@ -563,8 +563,8 @@ def test_settings_without_effect_are_named_once():
 def test_the_core_is_told_where_the_device_is(monkeypatch):
     gpus = ["0000:17:00.0", "0000:65:00.0", "0000:ca:00.0"]
     device = type("Properties", (), {"pci_domain_id": 0, "pci_bus_id": 0xCA, "pci_device_id": 0})
-    assert _nearness._address(device) == gpus[2]
-    assert _nearness._address(object()) is None
+    assert _affinity._address(device) == gpus[2]
+    assert _affinity._address(object()) is None
     for environment, found in [
         ({"LOCAL_RANK": "1"}, gpus[1]),
         ({"LOCAL_RANK": "1", "CUDA_VISIBLE_DEVICES": "2,0"}, gpus[0]),
@@ -573,15 +573,15 @@ def test_the_core_is_told_where_the_device_is(monkeypatch):
         ({"CUDA_VISIBLE_DEVICES": "GPU-8f6d"}, None),
         ({}, None),
     ]:
-        assert _nearness._by_local_rank(gpus, environment) == found, environment
-    monkeypatch.delenv(_nearness.VARIABLE, raising=False)
-    monkeypatch.setattr(_nearness, "_find", lambda _: gpus[0])
-    with _nearness.told(None):
-        assert os.environ[_nearness.VARIABLE] == gpus[0]
-    assert _nearness.VARIABLE not in os.environ
-    monkeypatch.setenv(_nearness.VARIABLE, gpus[1])
-    with _nearness.told(None):
-        assert os.environ[_nearness.VARIABLE] == gpus[1], "the user's word counts"
+        assert _affinity._by_local_rank(gpus, environment) == found, environment
+    monkeypatch.delenv(_affinity.VARIABLE, raising=False)
+    monkeypatch.setattr(_affinity, "_find", lambda _: gpus[0])
+    with _affinity.device_hint(None):
+        assert os.environ[_affinity.VARIABLE] == gpus[0]
+    assert _affinity.VARIABLE not in os.environ
+    monkeypatch.setenv(_affinity.VARIABLE, gpus[1])
+    with _affinity.device_hint(None):
+        assert os.environ[_affinity.VARIABLE] == gpus[1], "the user's word counts"
 
 
 @pytest.mark.skipif(not dist.is_nccl_available(), reason="this torch has no NCCL, whose options are given here")

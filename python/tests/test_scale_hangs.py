@@ -26,15 +26,15 @@ import torch
 import torch._dynamo  # scale.start imports it: once here instead of in every rank
 import torch.distributed as dist
 from firefly import scale
-from firefly.scale.hang import Flow, Hang, Place, Reports, Wait, explain, ranks_in_words
+from firefly.scale.hang import Hang, RankStatus, Reports, Traffic, Wait, explain, format_ranks
 from harness import BACKEND, OURS, run, store_client
 from torch.utils.data import DataLoader, Dataset
 
 SO_ATTACH_FILTER, SO_DETACH_FILTER = 26, 27
 
 
-# What a rank does while the others are in an all-reduce. `gate` is a semaphore that is released when the wait has been
-# reported.
+# The activities of a rank while the others are in an all-reduce. `gate` is a semaphore that is released when the wait
+# has been reported.
 
 
 def has_fewer_batches(gate):
@@ -106,13 +106,13 @@ def is_cut_off(gate):
     for link in links:
         link.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)
 
-    def mend():
+    def repair():
         gate.acquire()
         for link in links:
             link.setsockopt(socket.SOL_SOCKET, SO_DETACH_FILTER, 0)
             link.close()
 
-    threading.Thread(target=mend).start()
+    threading.Thread(target=repair).start()
 
 
 def connections():
@@ -140,14 +140,14 @@ OTHER_GROUP = "a rank that waits for another group's operation"
 
 
 def share_of_a_core(seconds):
-    """What the thread that watches has used."""
-    (watcher,) = (thread for thread in threading.enumerate() if "watches for hangs" in thread.name)
+    """The CPU time of the hang monitor, as a share of one core."""
+    (watcher,) = (thread for thread in threading.enumerate() if "hang monitor" in thread.name)
     used = int(Path(f"/proc/self/task/{watcher.native_id}/schedstat").read_text().split()[0])
     return used / 1e9 / seconds
 
 
 def reports_of_late_ranks():
-    """By way to hang: what the terminal says. One group goes through all of them."""
+    """The report for each kind of hang. One group goes through all of them."""
     gates = {name: multiprocessing.Semaphore(0) for name in [*LATE, OTHER_GROUP]}
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
 
@@ -225,11 +225,11 @@ ERRORS = {
     "operations in another order": (other_order, ("allreduce sum f32 x 10", "broadcast f32 x 10")),
     "an early exit": (early_exit, ("rank 1 ",)),
 }
-"""What the backend itself knows: an exception in each rank that waits, at its line."""
+"""Errors that the backend detects. Each waiting rank raises at its own line."""
 
 
 def errors():
-    """By way to hang: what the ranks raise."""
+    """The ranks' exceptions for each kind of error."""
 
     def body(program, rank):
         scale.start()
@@ -253,7 +253,7 @@ def test_every_late_rank_is_named_with_its_line():
 
 
 @pytest.mark.skipif(not OURS, reason="other backends hang")
-def test_what_cannot_go_on_is_an_error():
+def test_mismatched_operations_are_errors():
     for name, said in errors().items():
         assert len(said) >= 2, name
         for expected in ERRORS[name][1]:
@@ -261,21 +261,21 @@ def test_what_cannot_go_on_is_an_error():
 
 
 def waits(number, *missing, group="0", operation="allreduce", line="train.py:5"):
-    return Place("waits", line, "", Wait(operation, group, number, 1.2, missing), {group: number})
+    return RankStatus("waits", line, "", Wait(operation, group, number, 1.2, missing), {group: number})
 
 
-def test_who_waits_is_not_to_blame():
-    places = {
+def test_a_waiting_rank_is_not_blamed():
+    statuses = {
         0: waits(7, 1),
         1: waits(3, 2, group="pair"),
-        2: Place("computes", "data.py:9", numbers={"0": 6, "pair": 2}),
+        2: RankStatus("computes", "data.py:9", numbers={"0": 6, "pair": 2}),
     }
-    assert explain(places).text == (
+    assert explain(statuses).text == (
         "rank 2 keeps ranks 0 and 1 waiting, for 1.2 s so far\n"
         "    rank 2 computes at data.py:9\n"
         "    ranks 0 and 1 wait in allreduce at train.py:5"
     )
-    assert explain({2: places[2]}) is None
+    assert explain({2: statuses[2]}) is None
 
 
 def test_ranks_that_wait_for_each_other():
@@ -294,7 +294,7 @@ def test_a_hang_is_reported_once_and_a_usual_one_only_when_it_takes_longer():
     assert reports.end() is None
     assert reports.add(hang(1.0)) == ("text", 0.0)
     assert reports.add(hang(1.5, "data.py:10")) == (None, 0.0)
-    reports.goes_on(3.0)
+    reports.wait_ended(3.0)
     assert reports.end() == "the wait for rank 1 is over, after 3.0 s"
     assert reports.add(hang(1.0)) == (None, 5.0)
     assert reports.end() is None
@@ -303,7 +303,7 @@ def test_a_hang_is_reported_once_and_a_usual_one_only_when_it_takes_longer():
     assert reports.add(hang(6.0)) == ("text", 0.0)
 
 
-def test_ranks_that_have_all_come_are_looked_at_twice():
+def test_a_hang_without_a_late_rank_is_checked_twice():
     def hang(line):
         return Hang(frozenset({(2, line)}), 1.2, "ranks 0 and 2", "text", late=False)
 
@@ -313,31 +313,31 @@ def test_ranks_that_have_all_come_are_looked_at_twice():
     assert reports.add(hang("train.py:2")) == ("text", 0.0)
 
 
-def test_data_that_move_are_no_hang():
-    flow = Flow()
-    flow.look(10.0, 5_000_000)
-    assert flow.look(10.25, 6_000_000)
-    assert flow.look(10.3, 6_000_000), "too soon to know"
-    assert not flow.look(10.5, 6_000_200), "signs of life"
+def test_a_transfer_is_not_a_hang():
+    traffic = Traffic()
+    traffic.is_flowing(10.0, 5_000_000)
+    assert traffic.is_flowing(10.25, 6_000_000)
+    assert traffic.is_flowing(10.3, 6_000_000), "too soon to know"
+    assert not traffic.is_flowing(10.5, 6_000_200), "signs of life"
 
 
-def test_a_link_is_told_from_those_who_wait_behind_it():
-    places = {0: waits(8, 1, 2, operation="barrier"), 1: waits(7, 0, 2), 2: waits(8, 0, 1, operation="barrier")}
-    assert explain(places).text.startswith("the link between rank 1 and ranks 0 and 2 is down or slow")
+def test_a_broken_link_is_distinguished_from_the_ranks_behind_it():
+    statuses = {0: waits(8, 1, 2, operation="barrier"), 1: waits(7, 0, 2), 2: waits(8, 0, 1, operation="barrier")}
+    assert explain(statuses).text.startswith("the link between rank 1 and ranks 0 and 2 is down or slow")
 
 
-def test_backends_that_do_not_say_whom_they_wait_for():
+def test_backends_that_do_not_report_missing_ranks():
     def gloo(number, operation="all_reduce"):
-        return Place("waits", "train.py:5", "", Wait(operation, "", number, 1.2, None), {"0": number})
+        return RankStatus("waits", "train.py:5", "", Wait(operation, "", number, 1.2, None), {"0": number})
 
-    late = Place("computes", "data.py:9", numbers={"0": 6})
+    late = RankStatus("computes", "data.py:9", numbers={"0": 6})
     assert explain({0: gloo(7), 1: late, 2: gloo(7)}).text.startswith("rank 1 keeps ranks 0 and 2 waiting")
     assert "may differ in size" in explain({0: gloo(7), 1: gloo(7)}).text
     assert "in different operations" in explain({0: gloo(7), 1: gloo(7, "broadcast")}).text
 
 
-def test_ranks_in_words():
-    assert [ranks_in_words(ranks) for ranks in ([3], [0, 1], [4, 0, 1, 2], [1, 3, 5])] == [
+def test_format_ranks():
+    assert [format_ranks(ranks) for ranks in ([3], [0, 1], [4, 0, 1, 2], [1, 3, 5])] == [
         "rank 3",
         "ranks 0 and 1",
         "ranks 0 to 2 and 4",

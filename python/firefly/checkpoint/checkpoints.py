@@ -23,18 +23,18 @@ import torch.distributed as dist
 from firefly import _trace
 
 from . import native
-from .homes import Holds, first_owners
+from .in_memory import FoundSnapshot, InMemoryCheckpoints
 from .layout import CheckpointError, Held, Index, Path, share
 from .memory import Memory
 from .ranks import Ranks
-from .reading import Loaded, files_for, listed, misfits, read_index
-from .shadow import Found, Shadow
-from .state import Seen, State, take_apart
+from .reading import Loaded, files_for, listed, mismatches, read_index
+from .replicas import RankContent, first_owners
+from .state import State, TensorCache, flatten
 from .writing import Share, write
 
 __all__ = ["Checkpoints"]
 
-_lane = _trace.Lane("saves and loads")
+_track = _trace.Track("saves and loads")
 
 
 class Checkpoints:
@@ -62,11 +62,11 @@ class Checkpoints:
         self._memory = Memory()
         self._run, self._step = 0, -1
         self._share: Share | None = None
-        self._for: tuple[int, dict[str, Held], frozenset[str]] | None = None
+        self._planned_for: tuple[int, dict[str, Held], frozenset[str]] | None = None
         self._saving: native.Save | None = None
         self._problem: Exception | None = None
-        self._seen = Seen()
-        self._shadow = Shadow(self.folder) if shadow else None
+        self._cache = TensorCache()
+        self._in_memory = InMemoryCheckpoints(self.folder) if shadow else None
 
     def save(self, step: int, state: MutableMapping[str, Any]) -> None:
         """Saves `state`: models, optimizers, tensors, small values, and objects with `state_dict` and
@@ -74,23 +74,23 @@ class Checkpoints:
 
         Returns as soon as the state is copied to host memory. The next call raises any error from writing it.
         """
-        with _lane.during(f"save {step}"):
+        with _track.during(f"save {step}"):
             self._save(step, state)
 
     def _save(self, step: int, state: MutableMapping[str, Any]) -> None:
         ranks = Ranks(self._group)
-        taken = _Taken(self._seen, ranks, step, state)
-        changed = not taken.fits(self._for) or taken.step <= self._step
-        any_changed, most, least = self._settle(
-            ranks, self._written() or taken.problem, changed, taken.step, -taken.step
+        flat = _FlatState(self._cache, ranks, step, state)
+        changed = not flat.fits(self._planned_for) or flat.step <= self._step
+        any_changed, highest, lowest = self._finish_save(
+            ranks, self._write_error() or flat.problem, changed, flat.step, -flat.step
         )
-        if most != -least:
-            raise ValueError(f"cannot save: the ranks passed different steps, {-least} to {most}")
+        if highest != -lowest:
+            raise ValueError(f"cannot save: the ranks passed different steps, {-lowest} to {highest}")
         if any_changed:
-            self._plan(ranks, taken)
+            self._plan(ranks, flat)
         self._step = step
         try:
-            self._start(ranks, step, taken)
+            self._start(ranks, step, flat)
         except Exception as error:
             if ranks.size == 1:
                 raise
@@ -105,34 +105,34 @@ class Checkpoints:
         still  the caller leaves weights and optimizer state unchanged until `optimizer.step()`;
                if false, the call returns when the copy is complete
         """
-        shadow = self._shadow
-        if shadow is None:
+        in_memory = self._in_memory
+        if in_memory is None:
             return
         ranks = Ranks(self._group)
-        taken = _Taken(self._seen, ranks, step, state)
-        changed = not shadow.planned or not taken.fits(self._for) or taken.step <= shadow.step
-        any_changed, busy, broken, most, least = ranks.agree(
-            taken.problem, changed, shadow.is_busy(), shadow.problem is not None, taken.step, -taken.step
+        flat = _FlatState(self._cache, ranks, step, state)
+        changed = not in_memory.planned or not flat.fits(self._planned_for) or flat.step <= in_memory.step
+        any_changed, busy, broken, highest, lowest = ranks.agree(
+            flat.problem, changed, in_memory.is_busy(), in_memory.problem is not None, flat.step, -flat.step
         )
-        if most != -least:
-            raise ValueError(f"cannot follow: the ranks passed different steps, {-least} to {most}")
+        if highest != -lowest:
+            raise ValueError(f"cannot follow: the ranks passed different steps, {-lowest} to {highest}")
         if busy:
             return
         problem = None
         if broken:
-            texts = ranks.gather(None if shadow.problem is None else str(shadow.problem))
+            texts = ranks.gather(None if in_memory.problem is None else str(in_memory.problem))
             problem = next(f"rank {rank}: {text}" for rank, text in enumerate(texts) if text is not None)
         elif any_changed:
-            # A new run ends the saves of the one before.
-            self._settle(ranks, self._written())
-            problem = self._plan(ranks, taken, follows=True)
+            # A new run fences the saves of the previous one.
+            self._finish_save(ranks, self._write_error())
+            problem = self._plan(ranks, flat, follows=True)
         if problem is None:
-            shadow.start(step, self._run, ranks, taken.parts, taken.encoded)
+            in_memory.start(step, self._run, ranks, flat.parts, flat.encoded)
             if not still:
-                shadow.wait()
+                in_memory.wait()
             return
-        self._shadow = None
-        shadow.remove()
+        self._in_memory = None
+        in_memory.remove()
         if ranks.rank == 0:
             warnings.warn(
                 f"in-memory checkpoints are disabled, so a failure loses all steps since the last save: {problem}",
@@ -145,7 +145,7 @@ class Checkpoints:
 
         A failed load changes nothing. `partial` skips saved tensors that the state lacks.
         """
-        with _lane.during("load"):
+        with _track.during("load"):
             return self._load_latest(state, step, partial)
 
     def _load_latest(self, state: MutableMapping[str, Any], step: int | None, partial: bool) -> int | None:
@@ -161,9 +161,9 @@ class Checkpoints:
         lock = found and found.lock
         try:
             ranks.agree(problem)
-            found = ranks.from_first(found)
-            if step is None and self._shadow is not None:
-                copied = self._load_copy(ranks, state, self._shadow, found, partial)
+            found = ranks.broadcast(found)
+            if step is None and self._in_memory is not None:
+                copied = self._load_copy(ranks, state, self._in_memory, found, partial)
                 if copied is not None:
                     return copied
             if found is None:
@@ -177,7 +177,7 @@ class Checkpoints:
                 except (OSError, ValueError) as error:
                     problem = error
             ranks.agree(problem)
-            self._load(ranks, state, found.path, ranks.from_first(index), partial)
+            self._load(ranks, state, found.path, ranks.broadcast(index), partial)
             self.saved = found.step
             return found.step
         finally:
@@ -185,14 +185,19 @@ class Checkpoints:
                 os.close(lock)
 
     def _load_copy(
-        self, ranks: Ranks, state: MutableMapping[str, Any], shadow: Shadow, disk: native.Found | None, partial: bool
+        self,
+        ranks: Ranks,
+        state: MutableMapping[str, Any],
+        in_memory: InMemoryCheckpoints,
+        disk: native.Found | None,
+        partial: bool,
     ) -> int | None:
-        """Loads the latest copy in memory if it is newer than what is on `disk`."""
-        found = shadow.find(ranks)
+        """Loads the latest in-memory checkpoint if it is newer than the one on `disk`."""
+        found = in_memory.find(ranks)
         if found is None or (disk is not None and (disk.run, disk.step) >= (found.copy.run, found.copy.step)):
             return None
-        # Whoever empties the folder wants to start anew.
-        if not ranks.agree(None, self._has_begun(found.copy.run))[0]:
+        # A user who has emptied the directory wants to start from scratch.
+        if not ranks.agree(None, self._run_exists(found.copy.run))[0]:
             return None
         try:
             self._load(ranks, state, found.path, found.index(), partial, found)
@@ -200,15 +205,15 @@ class Checkpoints:
             if ranks.rank == 0:
                 warnings.warn(f"cannot load the in-memory checkpoint, falling back to disk: {error}", stacklevel=3)
             return None
-        shadow.goes_on_from(found.copy)
+        in_memory.resume_from(found.copy)
         return found.copy.step
 
     def wait(self) -> None:
         """Waits until the last save is committed, and raises its error if it failed."""
-        self._settle(Ranks(self._group), self._written())
+        self._finish_save(Ranks(self._group), self._write_error())
 
-    def _written(self) -> Exception | None:
-        """What went wrong with this rank's part of the last save, when that is over."""
+    def _write_error(self) -> Exception | None:
+        """Waits until this rank's part of the last save is written, and returns its error."""
         problem, self._problem = self._problem, None
         if self._saving is not None and problem is None:
             try:
@@ -217,22 +222,22 @@ class Checkpoints:
                 problem = error
         return problem
 
-    def _settle(self, ranks: Ranks, problem: Exception | None, *numbers: int) -> list[int]:
-        """Ends the last save on all ranks, or raises why it failed; gives the largest of each number."""
+    def _finish_save(self, ranks: Ranks, problem: Exception | None, *numbers: int) -> list[int]:
+        """Completes the last save on all ranks, or raises its error. Returns the maximum of each number."""
         saving = self._saving
         try:
             largest = ranks.agree(problem, *numbers)
             if saving is None:
                 return largest
-            # All parts are there, so this is short.
+            # All parts are written, so the commit is quick.
             try:
                 saving.wait(committed=True)
             except (CheckpointError, OSError) as error:
                 problem = error
             ranks.agree(problem)
             self.saved = self._step
-            if self._shadow is not None:
-                self._shadow.saved(self._step)
+            if self._in_memory is not None:
+                self._in_memory.saved(self._step)
             if saving.warning:
                 warnings.warn(f"cannot delete old checkpoints: {saving.warning}", stacklevel=3)
             return largest
@@ -241,12 +246,15 @@ class Checkpoints:
             if saving is not None:
                 saving.close()
 
-    def _has_begun(self, run: int) -> bool:
+    def _run_exists(self, run: int) -> bool:
         return os.path.exists(os.path.join(self.folder, f"run-{run}"))
 
-    def _plan(self, ranks: Ranks, taken: "_Taken", follows: bool = False) -> str | None:
-        """Begins a run in the folder, and shares out who writes what. Gives the reason if nothing can follow in memory."""
-        self._for = None
+    def _plan(self, ranks: Ranks, flat: "_FlatState", follows: bool = False) -> str | None:
+        """Starts a run in the directory and assigns the parts to ranks.
+
+        Returns the reason if in-memory checkpoints are impossible.
+        """
+        self._planned_for = None
         problem: Exception | None = None
         run = 0
         if ranks.rank == 0:
@@ -255,30 +263,30 @@ class Checkpoints:
             except (CheckpointError, OSError) as error:
                 problem = error
         ranks.agree(problem)
-        run = ranks.from_first(run)
-        if not self._has_begun(run):
+        run = ranks.broadcast(run)
+        if not self._run_exists(run):
             problem = CheckpointError(
                 f"this rank does not see what rank 0 writes to {self.folder}; use a directory that all nodes have mounted"
             )
         ranks.agree(problem)
-        everybody: list[Holds] = ranks.gather((taken.holds, taken.values))
-        shares = share([tensors for tensors, _ in everybody])
-        writes = first_owners(everybody)[ranks.rank]
-        self._share = Share(ranks.rank, shares[ranks.rank], taken.holds, writes, taken.paths)
-        self._run, self._for = run, (ranks.size, taken.holds, taken.values)
-        if self._shadow is not None and (follows or self._shadow.planned):
-            return self._shadow.plan(ranks, everybody, shares, taken.paths)
+        contents: list[RankContent] = ranks.gather((flat.holds, flat.values))
+        shares = share([tensors for tensors, _ in contents])
+        writes = first_owners(contents)[ranks.rank]
+        self._share = Share(ranks.rank, shares[ranks.rank], flat.holds, writes, flat.paths)
+        self._run, self._planned_for = run, (ranks.size, flat.holds, flat.values)
+        if self._in_memory is not None and (follows or self._in_memory.planned):
+            return self._in_memory.plan(ranks, contents, shares, flat.paths)
         return None
 
-    def _start(self, ranks: Ranks, step: int, taken: "_Taken") -> None:
-        """Copies this rank's share and has it written."""
+    def _start(self, ranks: Ranks, step: int, flat: "_FlatState") -> None:
+        """Copies this rank's share and starts to write it."""
         assert self._share is not None
         self._saving = write(
             self.folder,
             {"step": step, "run": self._run, "rank": ranks.rank, "ranks": ranks.size},
             self._share.content,
-            self._share.tensors(taken.parts),
-            [taken.encoded[name] for name in self._share.values],
+            self._share.tensors(flat.parts),
+            [flat.encoded[name] for name in self._share.values],
             self._memory,
             commits=ranks.rank == 0,
             keep=self.keep,
@@ -291,66 +299,66 @@ class Checkpoints:
         path: str,
         index: Index,
         partial: bool,
-        copy: Found | None = None,
+        copy: FoundSnapshot | None = None,
     ) -> None:
         problem: Exception | None = None
         parts = State()
         try:
             with torch.no_grad():
-                parts = take_apart(state, ranks.rank, index)
-            wrong = misfits(parts, index, path)
+                parts = flatten(state, ranks.rank, index)
+            wrong = mismatches(parts, index, path)
             if wrong:
                 raise CheckpointError(wrong)
-        except Exception as error:  # noqa: BLE001 - the other ranks must hear of it
+        except Exception as error:  # noqa: BLE001 - raised on all ranks below
             problem = error
         ranks.agree(problem)
         if not partial:
-            self._nothing_left_over(ranks, state, parts, path, index)
+            self._check_all_used(ranks, state, parts, path, index)
         if copy is not None:
             copy.fetch(ranks, files_for(parts, index))
         loaded = None
         try:
             loaded = Loaded(parts, index, self._memory)
-            loaded.offer()
-        except Exception as error:  # noqa: BLE001 - as above
+            loaded.load_objects()
+        except Exception as error:  # noqa: BLE001 - raised on all ranks below
             problem = error
         try:
             ranks.agree(problem)
         except Exception:
             if loaded is not None:
-                loaded.take_back()
+                loaded.restore_objects()
             raise
         assert loaded is not None
         loaded.install()
 
-    def _nothing_left_over(
+    def _check_all_used(
         self, ranks: Ranks, state: MutableMapping[str, Any], parts: State, path: str, index: Index
     ) -> None:
-        """Of what `state` names, all tensors that were saved must go somewhere, on some rank."""
+        """Raises unless every saved tensor under the keys of `state` is loaded by some rank."""
         names = sorted(name for name, saved in index.tensors.items() if saved.path[0] in state)
         if not names:
             return
-        taken = ranks.largest(torch.tensor([name in parts.tensors for name in names], dtype=torch.int32))
-        left = [f"it has {name}" for name, one in zip(names, taken.tolist(), strict=True) if not one]
+        used = ranks.largest(torch.tensor([name in parts.tensors for name in names], dtype=torch.int32))
+        left = [f"it has {name}" for name, one in zip(names, used.tolist(), strict=True) if not one]
         wrong = listed(f"{path} has tensors that the state lacks (pass `partial=True` to skip them)", left)
         if wrong:
             raise CheckpointError(wrong)
 
 
-class _Taken:
-    """The state, taken apart on this rank. What is wrong with it, the other ranks must hear, too."""
+class _FlatState:
+    """This rank's flattened state. An error is kept in `problem`, so that all ranks can raise it."""
 
-    def __init__(self, seen: Seen, ranks: Ranks, step: int, state: MutableMapping[str, Any]) -> None:
+    def __init__(self, cache: TensorCache, ranks: Ranks, step: int, state: MutableMapping[str, Any]) -> None:
         self.step, self._ranks = -1, ranks.size
         self.parts = State()
         self.encoded: dict[str, tuple[Path, Any]] = {}
         self.problem: Exception | None = None
         try:
             with torch.no_grad():
-                self.parts = take_apart(state, ranks.rank, seen=seen)
+                self.parts = flatten(state, ranks.rank, cache=cache)
             self.encoded = self.parts.encoded()
-            self.step = _whole(step)
-        except Exception as error:  # noqa: BLE001 - as said above
+            self.step = _checked_step(step)
+        except Exception as error:  # noqa: BLE001 - the caller raises it on all ranks
             self.problem = error
         self.holds = {name: tensor.held for name, tensor in self.parts.tensors.items()}
         self.values = frozenset(self.parts.values)
@@ -360,11 +368,11 @@ class _Taken:
         return {name: tensor.path for name, tensor in self.parts.tensors.items()}
 
     def fits(self, plan: tuple[int, dict[str, Held], frozenset[str]] | None) -> bool:
-        """Whether the ranks are as many as then, and this one holds what it held."""
+        """Whether the number of ranks and this rank's content are those of `plan`."""
         return plan == (self._ranks, self.holds, self.values)
 
 
-def _whole(step: int) -> int:
+def _checked_step(step: int) -> int:
     if not isinstance(step, int) or isinstance(step, bool) or not 0 <= step < 1 << 63:
         raise ValueError(f"`step` must be a non-negative integer, got {step!r}")
     return step

@@ -36,7 +36,7 @@ from .layout import Box, CheckpointError, Content, Index, Path, Place, Stored, n
 from .memory import Memory
 from .reading import read_index, read_place, within
 from .values import decode
-from .writing import in_order, write
+from .writing import file_order, write
 
 __all__ = ["StorageReader", "StorageWriter"]
 
@@ -84,7 +84,7 @@ class StorageWriter(storage.StorageWriter):
                 dtype = str(data.dtype).removeprefix("torch.")
                 pieces.append((Stored(path, dtype, tuple(item.tensor_data.size), box), data.detach()))
                 results.append(storage.WriteResult(item.index, data.nbytes, None))
-        pieces.sort(key=lambda piece: in_order(piece[0]))
+        pieces.sort(key=lambda piece: file_order(piece[0]))
         content, tensors = Content(stored for stored, _ in pieces), [tensor for _, tensor in pieces]
         save = write(
             self.folder, plan.storage_data, content, tensors, values, self._memory, commits=False, keep=self.keep
@@ -126,7 +126,7 @@ class StorageReader(storage.StorageReader):
             raise CheckpointError(
                 f"{self.folder} has no checkpoint" + ("" if self.step is None else f" of step {self.step}")
             )
-        # Nobody removes the checkpoint while this is open.
+        # The open lock protects the checkpoint from deletion.
         self._lock = None if found.lock is None else io.FileIO(found.lock)
         self._index = index = read_index(found.path)
         described: dict[str, TensorStorageMetadata | BytesStorageMetadata] = {}
@@ -181,7 +181,7 @@ class StorageReader(storage.StorageReader):
 
 
 def _leaves(path: Path, value: Any) -> Iterator[tuple[Path, Any]]:
-    """As torch.distributed.checkpoint saves a dictionary: item by item."""
+    """The items of nested dicts, which torch.distributed.checkpoint saves separately."""
     if isinstance(value, Mapping) and value:
         for key, each in value.items():
             yield from _leaves((*path, str(key)), each)

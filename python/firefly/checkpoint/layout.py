@@ -1,6 +1,6 @@
-"""Who writes what, and how a file of a checkpoint is laid out. docs/formats.md has the format. Pure functions.
+"""The assignment of tensor parts to ranks, and the layout of checkpoint files (docs/formats.md). Pure functions.
 
-Every file is a safetensors file that holds one rank's share. What else we know of it stands in its metadata.
+Every file is a safetensors file with one rank's share. Its metadata holds all other information.
 """
 
 import json
@@ -42,12 +42,12 @@ class CheckpointError(ValueError):
 
 VERSION = 1
 ALIGNMENT = 4096
-"""The data of a file begins at a multiple of it, so that it can be written past the page cache."""
-_CUT = 1 << 20
-"""Replicas share out a tensor from this many bytes on; smaller ones go whole to whoever has least."""
+"""The alignment of a file's data, which direct I/O needs."""
+_MIN_SPLIT_BYTES = 1 << 20
+"""Replicas split tensors of at least this size. Smaller ones go to the rank with the least to write."""
 
 Path = tuple[str | int, ...]
-"""Where a value is in the state: keys of dictionaries, places in lists."""
+"""The location of a value in the state: dict keys and list indices."""
 
 ITEM_BYTES = {
     **dict.fromkeys(("bool", "uint8", "int8"), 1),
@@ -82,22 +82,22 @@ _CODES = {ours: code for code, ours in SAFETENSORS.items()}
 
 
 _START = b'{"__metadata__":{"check":"'
-"""Of each header; then come the 8 digits of its own checksum."""
+"""The start of each header. The 8 digits of the header's checksum follow."""
 
 
 def file_name(rank: int) -> str:
-    """The file of a checkpoint that has the part of a rank."""
+    """The name of a rank's file in a checkpoint."""
     return f"{rank}.safetensors"
 
 
 def name_of(path: Path) -> str:
-    """As torch.distributed.checkpoint names it."""
+    """The flat name of a path, as in torch.distributed.checkpoint."""
     return ".".join(map(str, path))
 
 
 @dataclass(frozen=True, order=True)
 class Box:
-    """A part of a tensor: what lies from `offset` on, `size` in each dimension."""
+    """A rectangular part of a tensor."""
 
     offset: tuple[int, ...]
     size: tuple[int, ...]
@@ -108,7 +108,7 @@ class Box:
 
 
 def overlap(one: Box, other: Box) -> Box | None:
-    """What two parts of a tensor have in common."""
+    """The intersection of two boxes."""
     offset = tuple(map(max, one.offset, other.offset))
     ends = [min(a + n, b + m) for a, n, b, m in zip(one.offset, one.size, other.offset, other.size, strict=True)]
     size = tuple(end - start for start, end in zip(offset, ends, strict=True))
@@ -116,20 +116,20 @@ def overlap(one: Box, other: Box) -> Box | None:
 
 
 def contiguous(part: Box, whole: Box) -> int | None:
-    """At which element of `whole`, row by row, the elements of `part` begin, if they stand there in one piece."""
+    """The row-major offset of `part` within `whole`, or None if it is not contiguous there."""
     varies = False
     place = 0
-    for at, length, start, room in zip(part.offset, part.size, whole.offset, whole.size, strict=True):
-        if varies and length != room:
+    for at, length, start, extent in zip(part.offset, part.size, whole.offset, whole.size, strict=True):
+        if varies and length != extent:
             return None
         varies = varies or length != 1
-        place = place * room + at - start
+        place = place * extent + at - start
     return place
 
 
 @dataclass(frozen=True)
 class Held:
-    """What a rank holds of a tensor."""
+    """A rank's parts of a tensor."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -138,7 +138,7 @@ class Held:
 
 @dataclass(frozen=True)
 class Part:
-    """What a rank writes of a tensor: `box` lies in the tensor's `held`th box on that rank."""
+    """A part that a rank writes. `box` is within that rank's box number `held`."""
 
     name: str
     held: int
@@ -146,7 +146,7 @@ class Part:
 
 
 def share(ranks: Sequence[Mapping[str, Held]]) -> list[list[Part]]:
-    """What each rank writes, so that everything is written once and all write about as much."""
+    """The parts that each rank writes. Everything is written once, and the load is balanced."""
     first: dict[str, tuple[int, Held]] = {}
     covered: dict[str, int] = {}
     owners: dict[tuple[str, Box], list[tuple[int, int]]] = {}
@@ -175,14 +175,14 @@ def share(ranks: Sequence[Mapping[str, Held]]) -> list[list[Part]]:
     whole = []
     for (name, box), owned in owners.items():
         width = ITEM_BYTES[first[name][1].dtype]
-        if len(owned) == 1 or box.elements * width < _CUT:
+        if len(owned) == 1 or box.elements * width < _MIN_SPLIT_BYTES:
             whole.append((box.elements * width, name, box, owned))
             continue
-        for (rank, number), piece in zip(owned, _cut(box, len(owned)), strict=True):
+        for (rank, number), piece in zip(owned, _split(box, len(owned)), strict=True):
             if piece.elements:
                 shares[rank].append(Part(name, number, piece))
                 load[rank] += piece.elements * width
-    # Those without a choice first, then the largest.
+    # Parts with a single owner first, then by falling size.
     for size, name, box, owned in sorted(whole, key=lambda each: (len(each[3]) > 1, -each[0], each[1], each[2])):
         rank, number = min(owned, key=lambda owner: (load[owner[0]], owner[0]))
         shares[rank].append(Part(name, number, box))
@@ -190,8 +190,8 @@ def share(ranks: Sequence[Mapping[str, Held]]) -> list[list[Part]]:
     return shares
 
 
-def _cut(box: Box, count: int) -> Iterable[Box]:
-    """`count` parts of about the same size. Each lies in memory in one piece where the box does."""
+def _split(box: Box, count: int) -> Iterable[Box]:
+    """`count` parts of similar size. Each is contiguous if the box is."""
     along = next((at for at, length in enumerate(box.size) if length > 1), 0)
     for number in range(count):
         start, end = (box.size[along] * n // count for n in (number, number + 1))
@@ -215,7 +215,7 @@ class Stored:
     path: Path
     dtype: str
     shape: tuple[int, ...]
-    """Of the whole tensor."""
+    """The shape of the whole tensor."""
     box: Box
 
 
@@ -224,24 +224,24 @@ class Header:
     """The beginning of a file that is about to be written."""
 
     text: bytes
-    """Zeros stand for the checksums."""
+    """The checksums are still zeros."""
     check_at: int
     checksums_at: int
 
 
 class Content:
-    """The parts of tensors in a file: what stays the same from save to save."""
+    """The tensor parts in a file. They stay the same from save to save."""
 
     def __init__(self, parts: Iterable[Stored]) -> None:
-        """Parts go by falling size of their elements, so that each is aligned."""
+        """`parts` must be sorted by falling element size, so that each is aligned."""
         entries: dict[str, Any] = {}
         tensors: dict[str, Any] = {}
         self.places: list[tuple[int, int]] = []
-        """Offset in the data and bytes of each part."""
+        """The offset in the data and the size of each part."""
         self.bytes = 0
         for part in parts:
             name = name_of(part.path)
-            if name in entries or name == "__metadata__":  # two parts of a tensor, or an unlucky name
+            if name in entries or name == "__metadata__":  # a tensor's second part, or the reserved name
                 name = f"{name}#{len(entries)}"
             size = part.box.elements * ITEM_BYTES[part.dtype]
             code = _CODES.get(part.dtype)
@@ -274,13 +274,13 @@ class Content:
 
 @dataclass(frozen=True)
 class Place:
-    """Where a part of a tensor is stored."""
+    """The location of a stored part of a tensor."""
 
     file: str
     offset: int
     bytes: int
     crc32c: int | None
-    """None where the file does not say."""
+    """None if the file has no checksums."""
     box: Box
 
 
@@ -296,7 +296,7 @@ class Saved:
 
 @dataclass
 class Index:
-    """What a checkpoint, or one file of it, holds."""
+    """The contents of a checkpoint or of one of its files."""
 
     step: int
     run: int
@@ -307,7 +307,7 @@ class Index:
     """Still encoded."""
 
     def value(self, name: str) -> Any:
-        """The encoded value with that name, put together where its items were saved one by one, or None."""
+        """The encoded value with that name, or None. Items that were saved separately are reassembled."""
         exact = self.values.get(name)
         if exact is not None:
             return exact[1]
@@ -321,11 +321,11 @@ class Index:
 
     @cached_property
     def _items(self) -> dict[str, list[tuple[Path, Any]]]:
-        """By the beginning of their names: the values, and the rest of their paths."""
+        """By name prefix: the values and the rest of their paths."""
         items: dict[str, list[tuple[Path, Any]]] = {}
         for path, value in self.values.values():
             for at, key in enumerate(path):
-                # Programs differ in where a path has one key with dots, and where several keys.
+                # Programs differ in whether a path has one dotted key or several keys.
                 words = str(key).split(".")
                 for word in range(0 if at else 1, len(words)):
                     start = name_of((*path[:at], *words[:word]))
@@ -333,7 +333,7 @@ class Index:
         return items
 
     def under(self, name: str) -> tuple[dict[str, Saved], dict[str, Any]]:
-        """The tensors and the values with one more word in their names."""
+        """The tensors and values directly below `name`."""
         return self._children.get(name, ({}, {}))
 
     @cached_property
@@ -349,14 +349,14 @@ class Index:
 
 
 def damaged(path: str, why: str) -> CheckpointError:
-    """The one error of everything that is wrong with a file, or with the whole checkpoint."""
+    """The error for any corruption of a file or a checkpoint."""
     rank = path.rpartition("/")[2].removesuffix(".safetensors")
     writer = f"; rank {rank} wrote it" if rank.isdigit() else ""
     return CheckpointError(f"{path} is damaged ({why}{writer}): load an earlier checkpoint")
 
 
 def parse(file: str, text: bytes, file_bytes: int, crc32c: Callable[[bytes], int]) -> Index:
-    """What the file with this header holds."""
+    """The index of the file with this header."""
     end = len(_START) + 8
     if not text.startswith(_START):
         raise damaged(file, "it has no checkpoint header")
@@ -427,12 +427,12 @@ def _path(path: Any) -> Path:
 
 def _fits(box: Box, shape: tuple[int, ...]) -> bool:
     return len(box.offset) == len(box.size) == len(shape) and all(
-        at + length <= room for at, length, room in zip(box.offset, box.size, shape, strict=True)
+        at + length <= extent for at, length, extent in zip(box.offset, box.size, shape, strict=True)
     )
 
 
 def parse_foreign(file: str, text: bytes, file_bytes: int) -> Index:
-    """What a safetensors file of another program holds: tensors by their names, without checksums."""
+    """The index of another program's safetensors file. It has no checksums."""
     index = Index(0, 0, 0, 1, {}, {})
     try:
         for name, entry in json.loads(text).items():
@@ -451,7 +451,7 @@ def parse_foreign(file: str, text: bytes, file_bytes: int) -> Index:
 
 
 def merge(files: Sequence[Index]) -> Index:
-    """The whole checkpoint, from the files of all its ranks. A ValueError if they do not make one."""
+    """The index of a checkpoint, from those of its files. Raises ValueError if they are inconsistent."""
     first = files[0]
     whole = Index(first.step, first.run, 0, first.ranks, {}, {})
     for rank, index in enumerate(files):

@@ -1,4 +1,4 @@
-"""Host memory that every save and load uses again: new memory costs more time than the copy."""
+"""Host memory for saves and loads. It is reused, because allocating takes longer than copying."""
 
 import io
 import mmap
@@ -14,14 +14,14 @@ __all__ = ["Memory", "SharedFile", "copy", "is_plain", "pack"]
 
 
 class Memory:
-    """Room for the state, pinned where there is an accelerator."""
+    """The staging buffer, pinned if there is an accelerator."""
 
     def __init__(self) -> None:
         self._bytes = torch.empty(0, dtype=torch.uint8)
         self._process = os.getpid()
 
-    def room(self, size: int) -> torch.Tensor:
-        """`size` bytes or more, of which the first is at a multiple of the alignment; what was there may be lost."""
+    def reserve(self, size: int) -> torch.Tensor:
+        """An aligned buffer of at least `size` bytes. Its previous content may be lost."""
         if self._bytes.numel() < size or self._process != os.getpid():
             self._bytes = torch.empty(0, dtype=torch.uint8)
             self._bytes, self._process = _allocate(size + size // 64), os.getpid()
@@ -29,25 +29,25 @@ class Memory:
 
 
 class SharedFile:
-    """A file in shared memory: what is in it outlives the process."""
+    """A file in shared memory, whose content outlives the process."""
 
     def __init__(self, path: str) -> None:
         self.path = path
         self._file = io.FileIO(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600), "r+")
         self._bytes = torch.empty(0, dtype=torch.uint8)
 
-    def room(self, size: int) -> torch.Tensor:
-        """The file, which has so many bytes now. What was there is void."""
+    def reserve(self, size: int) -> torch.Tensor:
+        """Invalidates the file, resizes it and returns its mapping."""
         file = self._file.fileno()
         os.pwrite(file, bytes(8), 0)
         if os.fstat(file).st_size < size:
-            # Memory that is short shows here, as an error, and not when it is written to.
+            # A lack of memory raises here, instead of causing SIGBUS at a later write.
             os.posix_fallocate(file, 0, size)
         os.truncate(file, size)
         if self._bytes.numel() < size:
-            # All of it at once: one by one, pages take longer than what is written to them.
-            room = mmap.mmap(file, 0, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
-            self._bytes = torch.frombuffer(room, dtype=torch.uint8)
+            # Faulting pages in one by one takes longer than writing them.
+            mapping = mmap.mmap(file, 0, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
+            self._bytes = torch.frombuffer(mapping, dtype=torch.uint8)
         return self._bytes[:size]
 
     def close(self) -> None:
@@ -57,7 +57,7 @@ class SharedFile:
         self.close()
 
     def content(self) -> torch.Tensor:
-        """All that is in the file."""
+        """A mapping of the whole file."""
         return torch.frombuffer(mmap.mmap(self._file.fileno(), 0, flags=mmap.MAP_SHARED), dtype=torch.uint8)
 
 
@@ -68,16 +68,16 @@ def _allocate(size: int) -> torch.Tensor:
         return pinned[-pinned.data_ptr() % ALIGNMENT :]
     memory = mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     try:
-        # After a fork, a worker of a data loader for instance, the kernel would copy each page that we write to, and a
-        # direct write under way could take the wrong one (open(2), O_DIRECT).
+        # After a fork, such as of a data loader worker, the kernel would copy each page that we write to. A direct
+        # write in flight could then use the wrong page (open(2), O_DIRECT).
         memory.madvise(mmap.MADV_DONTFORK)
-    except (AttributeError, OSError):  # not every system can
+    except (AttributeError, OSError):  # not supported everywhere
         pass
     return torch.frombuffer(memory, dtype=torch.uint8)
 
 
 def pack(contents: Sequence[torch.Tensor], places: Sequence[tuple[int, int]], memory: torch.Tensor) -> None:
-    """Copies tensors into `memory`: offset and bytes of each are given."""
+    """Copies tensors into `memory`. `places` has the offset and size of each."""
     start = memory.data_ptr()
     plain, others = [], []
     for content, (offset, size) in zip(contents, places, strict=True):
@@ -108,5 +108,5 @@ def _copy(plain: list[tuple[int, int, int]], others: list[tuple[torch.Tensor, to
 
 
 def is_plain(tensor: torch.Tensor) -> bool:
-    """Whether its elements stand in the computer's memory as they are, one after the other."""
+    """Whether the tensor is contiguous in host memory, so that memcpy can copy it."""
     return tensor.is_cpu and tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg()

@@ -1,4 +1,4 @@
-"""The part in Rust (python/native): copies, writes, commits and reads without Python's lock."""
+"""Bindings to the Rust library (python/native), which copies, writes, commits and reads without the GIL."""
 
 import atexit
 import ctypes
@@ -16,10 +16,10 @@ import numpy as np
 from .._native import TEXT_BYTES, Text, call, functions, table, threads
 from .layout import CheckpointError
 
-__all__ = ["Found", "Link", "Save", "Shadow", "begin", "commit", "copy", "crc32c", "find", "keep", "read"]
+__all__ = ["Found", "Link", "MemoryCopy", "Save", "begin", "commit", "copy", "crc32c", "find", "keep", "read"]
 
-_PATIENCE_AT_EXIT = 30.0
-"""Seconds that a process which ends waits for the parts of other ranks."""
+_EXIT_TIMEOUT = 30.0
+"""Seconds that an exiting process waits for the parts of other ranks."""
 
 
 class _Request(Structure):
@@ -32,7 +32,7 @@ class _Request(Structure):
     )
 
 
-class _ShadowRequest(Structure):
+class _CopyRequest(Structure):
     _fields_ = (
         ("place", c_char_p),
         *((name, c_uint64) for name in ("file", "bytes", "header", "check_at", "checksums_at")),
@@ -50,7 +50,7 @@ _library = functions(
     ("ffc_open", c_int, (c_char_p, c_int64, c_void_p, Text)),
     ("ffc_read", c_int, (c_char_p, c_void_p, c_size_t, c_size_t, POINTER(c_int64), Text)),
     ("ffc_save", c_int, (POINTER(_Request), POINTER(c_void_p), Text)),
-    ("ffc_shadow", c_int, (POINTER(_ShadowRequest), POINTER(c_void_p), Text)),
+    ("ffc_shadow", c_int, (POINTER(_CopyRequest), POINTER(c_void_p), Text)),
     ("ffc_keep", c_int, (c_int, c_char_p, c_char_p, Text)),
     ("ffc_link", c_int, (c_char_p, c_char_p, POINTER(c_void_p), Text)),
     ("ffc_unlink", None, (c_void_p,)),
@@ -64,7 +64,7 @@ _call = partial(call, CheckpointError)
 
 
 def copy(pieces: Sequence[tuple[int, int, int]]) -> None:
-    """Copies memory: from, to and bytes of each piece."""
+    """Copies memory. Each piece has a source address, a target address and a size."""
     rows = table(pieces, 3)
     _library.ffc_copy(rows.ctypes.data, len(rows), threads())
 
@@ -74,7 +74,7 @@ def crc32c(content: bytes) -> int:
 
 
 def begin(folder: str) -> int:
-    """Begins a run that saves here, as the newest."""
+    """Registers a new run in the directory, which fences older runs."""
     run = c_uint64()
     job, attempt = (int(os.environ.get(name) or 0) for name in ("FIREFLY_JOB_ID", "FIREFLY_EPOCH"))
     _call(_library.ffc_begin, os.fsencode(folder), job, attempt, byref(run))
@@ -86,7 +86,7 @@ class Found(NamedTuple):
 
     path: str
     lock: int | None
-    """What keeps it from being removed until it is closed."""
+    """A descriptor that protects the checkpoint from deletion until it is closed."""
     run: int
     step: int
 
@@ -102,7 +102,7 @@ def find(folder: str, step: int | None) -> Found | None:
 
 
 def read(file: str, pieces: Sequence[tuple[int, int, int, int]]) -> int | None:
-    """Reads offset, address and bytes of each piece; gives the first that does not have its CRC-32C."""
+    """Reads pieces (offset, address, size, CRC-32C). Returns the index of the first with a wrong checksum."""
     wrong = c_int64()
     rows = table(pieces, 4)
     _call(_library.ffc_read, os.fsencode(file), rows.ctypes.data, len(rows), threads(), byref(wrong))
@@ -110,7 +110,7 @@ def read(file: str, pieces: Sequence[tuple[int, int, int, int]]) -> int | None:
 
 
 def commit(folder: str, run: int, step: int, ranks: int, keep: int) -> str:
-    """Commits what saves without `commits` have written; gives a warning, or nothing."""
+    """Commits the parts of saves without `commits`. Returns a warning, or an empty string."""
     warning = ctypes.create_string_buffer(TEXT_BYTES)
     text = Text(ctypes.addressof(warning), TEXT_BYTES)
     _call(_library.ffc_commit, os.fsencode(folder), run, step, ranks, keep, text)
@@ -118,12 +118,12 @@ def commit(folder: str, run: int, step: int, ranks: int, keep: int) -> str:
 
 
 def keep(listener: socket.socket, folder: str, secret: bytes) -> None:
-    """Keeps files that come to a socket, as long as the process lives. `secret` has 32 bytes."""
+    """Stores the files that arrive at a socket, until the process exits. `secret` has 32 bytes."""
     _call(_library.ffc_keep, listener.detach(), os.fsencode(folder), secret)
 
 
 class Link:
-    """The way to the rank that keeps our files."""
+    """The connection to the rank that stores the replicas of our files."""
 
     def __init__(self, address: str, secret: bytes) -> None:
         self.handle = c_void_p()
@@ -135,7 +135,7 @@ class Link:
 
 
 class _Work:
-    """What threads do, for which `owner` is kept: it has the memory."""
+    """Work on native threads. It keeps `owner` alive, which owns the memory."""
 
     commits = False
 
@@ -145,27 +145,27 @@ class _Work:
         handle = c_void_p()
         _call(function, byref(request), byref(handle))
         self._handle: c_void_p | None = handle
-        _under_way.add(self)
+        _in_flight.add(self)
 
     def wait(self, committed: bool) -> None:
-        """Returns when the part is written, or all `committed`; raises what ended the save."""
+        """Waits until this part is written, or until the checkpoint is `committed`. Raises the save's error."""
         warning = ctypes.create_string_buffer(TEXT_BYTES)
         text = Text(ctypes.addressof(warning), TEXT_BYTES)
         _call(_library.ffc_wait, self._handle, committed and self.commits, text)
         self.warning = warning.value.decode(errors="replace")
 
-    def is_over(self) -> bool:
-        """Whether nothing of it runs any more."""
+    def is_done(self) -> bool:
+        """Whether its threads have finished."""
         return self._handle is None or bool(_library.ffc_is_over(self._handle))
 
     def give_up(self, seconds: float = 0) -> None:
-        """After that time it is not committed any more if a rank's part is missing."""
+        """Abandons the commit if a rank's part is still missing after `seconds`."""
         _library.ffc_give_up(self._handle, int(seconds * 1000))
 
     def close(self) -> None:
-        """Waits until nothing of it runs any more."""
+        """Waits until its threads have finished."""
         handle, self._handle = self._handle, None
-        if handle is not None and os.getpid() == self._process:  # threads are not in a forked child
+        if handle is not None and os.getpid() == self._process:  # a forked child has no such threads
             _library.ffc_free(handle)
 
     def __del__(self) -> None:
@@ -200,7 +200,7 @@ class Save(_Work):
         super().__init__(_library.ffc_save, request, owner)
 
 
-class Shadow(_Work):
+class MemoryCopy(_Work):
     """A rank's part that is being copied to shared memory."""
 
     def __init__(
@@ -214,33 +214,33 @@ class Shadow(_Work):
         to: tuple[Link, int, int] | None = None,
     ) -> None:
         """
-        pieces  rows of address, or 0 for what is in its place; offset and bytes in the file
-        to      who keeps the file, too: in which slot, as the file of which rank
+        pieces  rows of address, or 0 if already in the file; offset and size in the file
+        to      the replica: its link, its slot and the rank number of the file
         """
         link, slot, number = to or (None, 0, 0)
         at, size, header = file
-        request = _ShadowRequest(
+        request = _CopyRequest(
             place=os.fsencode(path), file=at, bytes=size, header=header, check_at=check_at, checksums_at=checksums_at,
             pieces=pieces.ctypes.data, count=len(pieces), threads=threads(), link=link and link.handle, slot=slot, number=number,
         )  # fmt: skip
         super().__init__(_library.ffc_shadow, request, (owner, link))
 
 
-_under_way: weakref.WeakSet[_Work] = weakref.WeakSet()
+_in_flight: weakref.WeakSet[_Work] = weakref.WeakSet()
 
 
 @atexit.register
 def _finish() -> None:
-    """A process that ends has its last checkpoint written first."""
-    for save in list(_under_way):
+    """Completes the last checkpoint before the process exits."""
+    for save in list(_in_flight):
         if save._handle is None or save._process != os.getpid():
             continue
         try:
             save.wait(committed=False)
-            save.give_up(_PATIENCE_AT_EXIT)
+            save.give_up(_EXIT_TIMEOUT)
             save.wait(committed=True)
         except (CheckpointError, OSError) as error:
-            # Copies in memory end with the ranks that they go to.
+            # An in-memory checkpoint is expected to fail when its receiver exits.
             if isinstance(save, Save):
                 print(f"firefly: the last checkpoint was not saved: {error}", file=sys.stderr)
         save.close()

@@ -1,4 +1,4 @@
-"""The ranks that save and load together."""
+"""Communication between the ranks that save and load together."""
 
 import os
 from typing import Any, NoReturn
@@ -11,12 +11,12 @@ from .layout import CheckpointError
 
 __all__ = ["Ranks"]
 
-_PIECE = 64 << 20
-"""Bytes that are sent at once."""
+_MAX_MESSAGE_BYTES = 64 << 20
+"""Larger content is split, to bound the device memory that a transfer needs."""
 
 
 class Ranks:
-    """All calls are made on every rank, in the same order."""
+    """A group of ranks. Every rank must make the same calls in the same order."""
 
     def __init__(self, group: dist.ProcessGroup | None) -> None:
         self._group = group
@@ -32,7 +32,7 @@ class Ranks:
             )
 
     def largest(self, numbers: torch.Tensor) -> torch.Tensor:
-        """The largest of all ranks, number by number."""
+        """The elementwise maximum over all ranks."""
         if self.size == 1:
             return numbers
         there = numbers.to(device_of(self._group))
@@ -40,19 +40,19 @@ class Ranks:
         return there.cpu()
 
     def send(self, content: torch.Tensor, to: int) -> None:
-        """Gives another rank what it waits for with `receive`."""
-        for piece in content.split(_PIECE):
+        """Sends to a rank that calls `receive`."""
+        for piece in content.split(_MAX_MESSAGE_BYTES):
             dist.send(piece.to(device_of(self._group)), group=self._group, group_dst=to)
 
-    def receive(self, into: torch.Tensor, giver: int) -> None:
-        for piece in into.split(_PIECE):
+    def receive(self, into: torch.Tensor, sender: int) -> None:
+        for piece in into.split(_MAX_MESSAGE_BYTES):
             there = piece.to(device_of(self._group))
-            dist.recv(there, group=self._group, group_src=giver)
+            dist.recv(there, group=self._group, group_src=sender)
             if there is not piece:
                 piece.copy_(there)
 
     def agree(self, problem: BaseException | None, *numbers: int) -> list[int]:
-        """The largest of each number. If any rank has a problem, every rank raises it."""
+        """Returns the maximum of each number. If any rank has a problem, every rank raises."""
         if self.size == 1:
             if problem is not None:
                 raise problem
@@ -69,15 +69,15 @@ class Ranks:
         raise CheckpointError("; ".join(f"rank {rank}: {text}" for rank, text in enumerate(texts) if text is not None))
 
     def gather(self, value: Any) -> list[Any]:
-        """What every rank gives, on every rank."""
+        """The values of all ranks, on every rank."""
         if self.size == 1:
             return [value]
         values: list[Any] = [None] * self.size
         dist.all_gather_object(values, value, group=self._group)
         return values
 
-    def from_first(self, value: Any) -> Any:
-        """What rank 0 gives."""
+    def broadcast(self, value: Any) -> Any:
+        """The value of rank 0."""
         if self.size == 1:
             return value
         values = [value]

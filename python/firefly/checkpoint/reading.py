@@ -1,4 +1,4 @@
-"""Reads a checkpoint into tensors that may be cut otherwise than those that were saved."""
+"""The reading of a checkpoint into tensors that may be sharded differently from the saved ones."""
 
 import os
 from collections.abc import Callable
@@ -24,21 +24,21 @@ from .memory import Memory, copy
 from .state import State, Tensor, Value
 from .values import decode
 
-__all__ = ["Loaded", "files_for", "listed", "misfits", "read_header", "read_index", "read_place", "within"]
+__all__ = ["Loaded", "files_for", "listed", "mismatches", "read_header", "read_index", "read_place", "within"]
 
-_MOST_HEADER = 1 << 30
+_MAX_HEADER_BYTES = 1 << 30
 _UNKNOWN_CRC = 1 << 32
-_SHOWN = 5
-"""How many faults of a kind an error lists."""
+_MAX_LISTED = 5
+"""The number of mismatches that an error lists."""
 
 
 def read_header(file: str) -> tuple[bytes, int]:
-    """The header of a safetensors file, and how large the file is."""
+    """The header and the size of a safetensors file."""
     try:
         with open(file, "rb") as stream:
             size = os.fstat(stream.fileno()).st_size
             length = int.from_bytes(stream.read(8), "little")
-            if size < 8 or not 2 <= length <= min(size - 8, _MOST_HEADER):
+            if size < 8 or not 2 <= length <= min(size - 8, _MAX_HEADER_BYTES):
                 raise damaged(file, f"it has {size} bytes and no valid header")
             return stream.read(length), size
     except FileNotFoundError:
@@ -52,7 +52,7 @@ def _read_file(folder: str, rank: int) -> Index:
 
 
 def read_index(folder: str) -> Index:
-    """What the checkpoint in `folder` holds."""
+    """The index of the checkpoint in `folder`."""
     first = _read_file(folder, 0)
     files = [first, *(_read_file(folder, rank) for rank in range(1, first.ranks))]
     try:
@@ -61,8 +61,8 @@ def read_index(folder: str) -> Index:
         raise damaged(folder, str(error)) from None
 
 
-def misfits(state: State, index: Index, where: str) -> str | None:
-    """What of `state` the checkpoint cannot fill, in words."""
+def mismatches(state: State, index: Index, where: str) -> str | None:
+    """A description of the parts of `state` that the checkpoint cannot fill, or None."""
     faults = []
     for name, tensor in state.tensors.items():
         saved = index.tensors.get(name)
@@ -84,12 +84,12 @@ def misfits(state: State, index: Index, where: str) -> str | None:
 def listed(what: str, faults: list[str]) -> str | None:
     if not faults:
         return None
-    more = f", and {len(faults) - _SHOWN} more" if len(faults) > _SHOWN else ""
-    return f"{what}: {'; '.join(faults[:_SHOWN])}{more}"
+    more = f", and {len(faults) - _MAX_LISTED} more" if len(faults) > _MAX_LISTED else ""
+    return f"{what}: {'; '.join(faults[:_MAX_LISTED])}{more}"
 
 
 class Loaded:
-    """All that a state needs from a checkpoint, read and verified. Nothing of the state is changed yet."""
+    """The data that a state needs from a checkpoint, read and verified. The state is not changed yet."""
 
     def __init__(self, state: State, index: Index, memory: Memory) -> None:
         self._after = state.after
@@ -100,25 +100,25 @@ class Loaded:
             saved = index.value(name)
             if saved is None and value.absent is not None:
                 self._values.append((value.absent, None))
-            elif value.may_refuse:
+            elif value.validates:
                 self._objects.append((value, decode(saved)))
             else:
                 self._values.append((value.put, decode(saved)))
         self._pairs = _fetch_tensors(state, index, memory)
 
-    def offer(self) -> None:
-        """Gives objects what was saved of them. They may raise an error: it does not fit."""
+    def load_objects(self) -> None:
+        """Loads the saved state into objects, which may reject it with an exception."""
         for value, saved in self._objects:
             value.put(saved)
             self._given.append(value)
 
-    def take_back(self) -> None:
-        """Gives objects what they had before."""
+    def restore_objects(self) -> None:
+        """Restores the previous state of those objects."""
         for value in self._given:
             value.put(value.value)
 
     def install(self) -> None:
-        """Puts everything else in its place."""
+        """Loads the tensors and the remaining values."""
         with torch.no_grad():
             copy(self._pairs)
         for put, value in self._values:
@@ -128,7 +128,7 @@ class Loaded:
 
 
 def files_for(state: State, index: Index) -> set[str]:
-    """The files that have something of what this rank holds."""
+    """The files that contain parts of this rank's tensors."""
     return {
         place.file
         for name, tensor in state.tensors.items()
@@ -138,7 +138,7 @@ def files_for(state: State, index: Index) -> set[str]:
 
 
 def _fetch_tensors(state: State, index: Index, memory: Memory) -> list[tuple[torch.Tensor, torch.Tensor]]:
-    """What was saved, beside the tensors that it is for."""
+    """Pairs of a staged tensor and its destination."""
     targets = []
     size = 0
     for name, tensor in state.tensors.items():
@@ -146,14 +146,14 @@ def _fetch_tensors(state: State, index: Index, memory: Memory) -> list[tuple[tor
             length = box.elements * ITEM_BYTES[tensor.held.dtype]
             targets.append((name, tensor, box, local, size, length))
             size += -(-length // 64) * 64
-    room = memory.room(size)
+    buffer = memory.reserve(size)
 
     pairs = []
-    # What can be read to where it belongs, by file.
+    # By file: the parts that can be read directly into the staging buffer.
     direct: dict[str, list[tuple[str, Place, torch.Tensor]]] = {}
-    detours: list[tuple[str, Place, Box, torch.Tensor]] = []
+    indirect: list[tuple[str, Place, Box, torch.Tensor]] = []
     for name, tensor, box, local, at, length in targets:
-        staged = room[at : at + length]
+        staged = buffer[at : at + length]
         shaped = _shaped(staged, tensor, box)
         pairs.append((shaped, local))
         for place in index.tensors[name].places:
@@ -162,19 +162,19 @@ def _fetch_tensors(state: State, index: Index, memory: Memory) -> list[tuple[tor
                 continue
             start = contiguous(place.box, box) if common == place.box else None
             if start is None:
-                detours.append((name, place, common, within(shaped, common, box)))
+                indirect.append((name, place, common, within(shaped, common, box)))
             else:
                 start *= ITEM_BYTES[tensor.held.dtype]
                 direct.setdefault(place.file, []).append((name, place, staged[start : start + place.bytes]))
     for file, pieces in direct.items():
         _read(file, pieces)
-    for name, place, common, target in detours:
+    for name, place, common, target in indirect:
         target.copy_(within(read_place(name, index.tensors[name], place), common, place.box))
     return pairs
 
 
 def read_place(name: str, saved: Saved, place: Place) -> torch.Tensor:
-    """All that a file has of a tensor."""
+    """One stored part of a tensor."""
     content = torch.empty(place.bytes, dtype=torch.uint8)
     _read(place.file, [(name, place, content)])
     return content.view(getattr(torch, saved.dtype)).view(place.box.size)

@@ -11,8 +11,8 @@ from torch import nn
 from . import native
 from .layout import ITEM_BYTES, SAFETENSORS, Box, CheckpointError, Held, Index, name_of, parse_foreign
 from .memory import Memory
-from .reading import Loaded, misfits, read_header, read_index
-from .state import State, Tensor, take_apart
+from .reading import Loaded, mismatches, read_header, read_index
+from .state import State, Tensor, flatten
 
 __all__ = ["export_safetensors", "import_safetensors"]
 
@@ -86,8 +86,8 @@ def import_safetensors(
         index.tensors.update(parse_foreign(path, *read_header(path)).tensors)
     named = dict(model.state_dict()) if isinstance(model, nn.Module) else model
     with torch.no_grad():
-        state = take_apart(named)
-    wrong = misfits(state, index, ", ".join(paths))
+        state = flatten(named)
+    wrong = mismatches(state, index, ", ".join(paths))
     if wrong:
         raise CheckpointError(wrong)
     Loaded(state, index, Memory()).install()

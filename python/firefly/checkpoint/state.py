@@ -1,7 +1,6 @@
-"""What a trainer's state consists of: tensors, or this rank's parts of them, and small values, each under a name.
+"""The flattening of a trainer's state into named tensors, or this rank's parts of them, and small values.
 
-Models and optimizers are taken apart here. Names and shapes are those of the whole model, so they do not depend on how it
-is spread over ranks.
+Names and shapes are those of the unsharded model, so they do not depend on the parallelism plan.
 """
 
 import operator
@@ -24,10 +23,10 @@ from torch.optim import Optimizer
 from .layout import ITEM_BYTES, Box, CheckpointError, Held, Index, Path, Saved, name_of
 from .values import decode, encode
 
-__all__ = ["RandomState", "Seen", "State", "Tensor", "Value", "take_apart"]
+__all__ = ["RandomState", "State", "Tensor", "TensorCache", "Value", "flatten"]
 
-# Settings by which an optimizer's kind is known: others come and go with torch's releases, or are a schedule's.
-_OF_SOME_KINDS = {
+# Settings that identify an optimizer's kind. Others vary with torch's version or belong to a scheduler.
+_KIND_SETTINGS = {
     "betas",
     "momentum",
     "dampening",
@@ -39,7 +38,7 @@ _OF_SOME_KINDS = {
     "beta2_decay",
     "ns_steps",
 }
-# What wrappers put into the names of parameters.
+# Prefixes that wrappers add to parameter names.
 _WRAPPERS = ("_orig_mod.", "_checkpoint_wrapped_module.")
 
 
@@ -73,32 +72,32 @@ class RandomState:
 
 @dataclass
 class Tensor:
-    """A tensor, or what this rank has of it."""
+    """A tensor, or this rank's parts of it."""
 
     path: Path
     held: Held
     local: list[torch.Tensor]
-    """For each box that is held, the memory that has it."""
-    still: bool = False
+    """The data of each held box."""
+    stable: bool = False
     """Only an optimizer's step changes it."""
 
 
 @dataclass
 class Value:
-    """A small value, or what an object says of itself."""
+    """A small value, or an object's `state_dict()`."""
 
     path: Path
     value: Any
     put: Callable[[Any], None]
     absent: Callable[[Any], None] | None = None
-    """Called with None instead if it was not saved; where there is nothing to call, that is an error."""
-    may_refuse: bool = False
-    """Whether `put` looks if the value fits, and raises an error if it does not."""
+    """Called with None instead of `put` if the value was not saved. Without it, a missing value is an error."""
+    validates: bool = False
+    """Whether `put` checks the value and may raise."""
 
 
 @dataclass
 class State:
-    """A trainer's state taken apart."""
+    """A trainer's flattened state."""
 
     tensors: dict[str, Tensor] = field(default_factory=dict)
     values: dict[str, Value] = field(default_factory=dict)
@@ -108,7 +107,7 @@ class State:
 
     def encoded(self) -> dict[str, tuple[Path, Any]]:
         """The values, ready to be written."""
-        # Many parameters have the very same settings.
+        # Many parameters share one settings object.
         done: dict[int, Any] = {}
         for name, value in self.values.items():
             if id(value.value) not in done:
@@ -116,23 +115,23 @@ class State:
         return {name: (value.path, done[id(value.value)]) for name, value in self.values.items()}
 
 
-class Seen:
-    """What was found in models and optimizers. It is looked for again only when they have other tensors."""
+class TensorCache:
+    """The flattened tensors of models and optimizers, valid until those get other tensors."""
 
     def __init__(self) -> None:
         self._known: dict[str, tuple[Callable[[], list[Any]], list[Any], list[int], Any]] = {}
 
-    def again(self, name: str, *owners: object) -> Any:
-        """What was found, or None if something has changed since."""
-        look, before, addresses, found = self._known.get(name, (list, [self], [], None))
-        now = [*owners, *look()]
+    def get(self, name: str, *owners: object) -> Any:
+        """The cached result, or None if it is out of date."""
+        sources, before, addresses, found = self._known.get(name, (list, [self], [], None))
+        now = [*owners, *sources()]
         same = len(now) == len(before) and all(map(operator.is_, now, before)) and _addresses(now) == addresses
         return found if same else None
 
-    def note(self, name: str, look: Callable[[], list[Any]], found: Any, *owners: object) -> None:
-        """`look` gives all in which there could be other tensors. The same objects mean that nothing has changed."""
-        now = [*owners, *look()]
-        self._known[name] = look, now, _addresses(now), found
+    def put(self, name: str, sources: Callable[[], list[Any]], found: Any, *owners: object) -> None:
+        """Caches `found`. It stays valid while `sources` returns the same objects."""
+        now = [*owners, *sources()]
+        self._known[name] = sources, now, _addresses(now), found
 
 
 def _addresses(items: list[Any]) -> list[int]:
@@ -143,16 +142,16 @@ def _local(tensor: torch.Tensor) -> torch.Tensor:
     return tensor._local_tensor if isinstance(tensor, DTensor) else tensor
 
 
-def take_apart(
-    state: MutableMapping[str, Any], rank: int = 0, index: Index | None = None, seen: Seen | None = None
+def flatten(
+    state: MutableMapping[str, Any], rank: int = 0, index: Index | None = None, cache: TensorCache | None = None
 ) -> State:
-    """Gives every tensor and value in `state` its name.
+    """Names every tensor and value in `state`.
 
-    With the `index` of a checkpoint that is about to be loaded, optimizers get the tensors that they would make at their
-    first step. `seen` saves time where that is done often.
+    With the `index` of a checkpoint to load, optimizers get the tensors that they would create at their first
+    step. `cache` speeds up repeated calls.
     """
     parts = State()
-    _Walk(parts, _modules(state, ()), rank, index, seen or Seen()).mapping((), state)
+    _Walk(parts, _modules(state, ()), rank, index, cache or TensorCache()).mapping((), state)
     return parts
 
 
@@ -165,7 +164,7 @@ def _modules(value: Any, path: Path) -> list[tuple[Path, nn.Module]]:
 
 
 def _clean(name: str, replicated: Sequence[str] = ()) -> str:
-    """A parameter's name without what wrappers add. `replicated`: the modules in DDP."""
+    """A parameter's name without wrapper prefixes. `replicated` names the modules that DDP wraps."""
     for prefix in replicated:
         if name.startswith(f"{prefix}.module."):
             name = prefix + name.removeprefix(f"{prefix}.module")
@@ -187,9 +186,9 @@ def _unwrap(module: nn.Module) -> nn.Module:
 
 class _Walk:
     def __init__(
-        self, into: State, modules: list[tuple[Path, nn.Module]], rank: int, index: Index | None, seen: Seen
+        self, into: State, modules: list[tuple[Path, nn.Module]], rank: int, index: Index | None, cache: TensorCache
     ) -> None:
-        self.into, self.modules, self.rank, self.index, self.seen = into, modules, rank, index, seen
+        self.into, self.modules, self.rank, self.index, self.cache = into, modules, rank, index, cache
 
     def mapping(self, path: Path, values: MutableMapping[Any, Any]) -> None:
         for key, value in values.items():
@@ -212,7 +211,7 @@ class _Walk:
                 self.mapping(path, content)
                 self.into.after.append(lambda: value.load_state_dict(content))
             else:
-                self.value(path, content, value.load_state_dict, may_refuse=True)
+                self.value(path, content, value.load_state_dict, validates=True)
         elif not _has_tensors(value):
             self.value(path, value, put)
         elif isinstance(value, MutableMapping):
@@ -223,7 +222,7 @@ class _Walk:
         else:
             raise TypeError(f"{name_of(path)} is a {type(value).__name__} that contains tensors; use a list or a dict")
 
-    def tensor(self, path: Path, tensor: torch.Tensor, still: bool = False) -> None:
+    def tensor(self, path: Path, tensor: torch.Tensor, stable: bool = False) -> None:
         name = name_of(path)
         if name in self.into.tensors or name in self.into.values:
             raise ValueError(f"two parts of the state have the name {name}")
@@ -238,7 +237,7 @@ class _Walk:
                 boxes.append(box)
                 local.append(memory)
         if boxes:
-            self.into.tensors[name] = Tensor(path, Held(dtype, tuple(tensor.shape), tuple(boxes)), local, still)
+            self.into.tensors[name] = Tensor(path, Held(dtype, tuple(tensor.shape), tuple(boxes)), local, stable)
 
     def value(
         self,
@@ -246,16 +245,16 @@ class _Walk:
         value: Any,
         put: Callable[[Any], None],
         absent: Callable[[Any], None] | None = None,
-        may_refuse: bool = False,
+        validates: bool = False,
     ) -> None:
         name = name_of(path)
         if name in self.into.tensors or name in self.into.values:
             raise ValueError(f"two parts of the state have the name {name}")
-        self.into.values[name] = Value(path, value, put, absent, may_refuse)
+        self.into.values[name] = Value(path, value, put, absent, validates)
 
     def module(self, path: Path, module: nn.Module) -> None:
         module = _unwrap(module)
-        known = self.seen.again(name_of(path), module)
+        known = self.cache.get(name_of(path), module)
         if known is not None:
             self.into.tensors.update(known)
             return
@@ -267,7 +266,7 @@ class _Walk:
         replicated = _replicated(module)
         for name, value in module.state_dict().items():
             if isinstance(value, torch.Tensor):
-                self.tensor((*path, _clean(name, replicated)), value, still=name not in buffers)
+                self.tensor((*path, _clean(name, replicated)), value, stable=name not in buffers)
             else:  # of modules with `get_extra_state`
                 self.item((*path, _clean(name, replicated)), value, _setter(extras, name))
         if extras:
@@ -279,32 +278,32 @@ class _Walk:
             return
         holders = [each for part in module.modules() for each in (part._parameters, part._buffers, part._modules)]
 
-        def look() -> list[Any]:
+        def sources() -> list[Any]:
             return [value for each in holders for value in each.values()]
 
         found = dict(islice(self.into.tensors.items(), before, None))
-        # Some modules make what they save when they are asked.
-        own = {_local(each).untyped_storage().data_ptr() for each in look() if isinstance(each, torch.Tensor)}
+        # Some modules create new tensors in every `state_dict()` call. Those cannot be cached.
+        own = {_local(each).untyped_storage().data_ptr() for each in sources() if isinstance(each, torch.Tensor)}
         if all(part.untyped_storage().data_ptr() in own for each in found.values() for part in each.local):
-            self.seen.note(name_of(path), look, found, module)
+            self.cache.put(name_of(path), sources, found, module)
 
     def optimizer(self, path: Path, optimizer: Optimizer) -> None:
         self.into.optimizers.append(optimizer)
-        # ZeroRedundancyOptimizer has one for the parameters that are this rank's to update.
+        # ZeroRedundancyOptimizer has an inner optimizer for the parameters that this rank updates.
         inner = getattr(optimizer, "optim", None)
         inner = inner if isinstance(inner, Optimizer) else optimizer
         models = [module for _, module in self.modules]
         key = " ".join(name_of(place) for place in (path, *(place for place, _ in self.modules)))
-        names, tensors = self.seen.again(key, optimizer, *models) or (self.parameters(path, optimizer), None)
+        names, tensors = self.cache.get(key, optimizer, *models) or (self.parameters(path, optimizer), None)
         if self.index is not None:
-            self.same_kind(
+            self.check_kind(
                 path, optimizer, self.index.value(name_of((*path, "param_groups", *list(names.values())[:1])))
             )
         for group in optimizer.param_groups:
             settings = {key: _number(value) for key, value in group.items() if key != "params"}
             put = _settings(group)
             for parameter in group["params"]:
-                # Each parameter has them, since other ranks may have others in the group.
+                # Settings are saved for each parameter, because other ranks may have other parameters in the group.
                 self.value((*path, "param_groups", names[parameter]), settings, put)
         if tensors is not None:
             self.into.tensors.update(tensors)
@@ -312,28 +311,30 @@ class _Walk:
         before = len(self.into.tensors)
         for group in inner.param_groups:
             for parameter in group["params"]:
-                self.moments((*path, "state", names[parameter]), parameter, group, inner)
+                self.optimizer_state((*path, "state", names[parameter]), parameter, group, inner)
 
-        def look() -> list[Any]:
+        def sources() -> list[Any]:
             params = [parameter for group in optimizer.param_groups for parameter in group["params"]]
             return params + [value for each in inner.state.values() for value in each.values()]
 
-        if self.index is None and all(isinstance(each, torch.Tensor) for each in look()):
+        if self.index is None and all(isinstance(each, torch.Tensor) for each in sources()):
             found = dict(islice(self.into.tensors.items(), before, None))
-            self.seen.note(key, look, (names, found), optimizer, *models)
+            self.cache.put(key, sources, (names, found), optimizer, *models)
 
     @staticmethod
-    def same_kind(path: Path, optimizer: Optimizer, settings: Any) -> None:
-        """Refuses what another kind of optimizer has saved: this one would go on with its rate, and without a memory."""
+    def check_kind(path: Path, optimizer: Optimizer, settings: Any) -> None:
+        """Rejects the state of another kind of optimizer. This one would adopt its learning rate but get no
+        moments.
+        """
         saved = {} if settings is None else decode(settings)
-        for name in sorted(_OF_SOME_KINDS.intersection(saved).difference(optimizer.defaults, *optimizer.param_groups)):
+        for name in sorted(_KIND_SETTINGS.intersection(saved).difference(optimizer.defaults, *optimizer.param_groups)):
             raise CheckpointError(
                 f"{name_of(path)} was saved by another kind of optimizer: the checkpoint has {name}={saved[name]}, "
                 f"which {type(optimizer).__name__} does not use"
             )
 
-    def moments(self, path: Path, parameter: torch.Tensor, group: dict[str, Any], optimizer: Optimizer) -> None:
-        """What an optimizer remembers of a parameter."""
+    def optimizer_state(self, path: Path, parameter: torch.Tensor, group: dict[str, Any], optimizer: Optimizer) -> None:
+        """Adds the optimizer's state for one parameter."""
         known: dict[str, Any] = dict(optimizer.state.get(parameter, {}))
         if self.index is not None:
             tensors, values = self.index.under(name_of(path))
@@ -347,7 +348,7 @@ class _Walk:
             self.into.after.append(lambda: optimizer.state.__setitem__(parameter, known))
         if all(isinstance(each, torch.Tensor) for each in known.values()):
             for key, tensor in known.items():
-                self.tensor((*path, key), tensor, still=True)
+                self.tensor((*path, key), tensor, stable=True)
         else:
             self.mapping(path, known)
 
@@ -401,17 +402,17 @@ def _number(value: Any) -> Any:
 
 
 def _like(parameter: torch.Tensor, saved: Saved, group: Mapping[str, Any]) -> torch.Tensor:
-    """Room for something that an optimizer remembers of a parameter."""
+    """An empty tensor for one item of a parameter's optimizer state."""
     dtype = getattr(torch, saved.dtype)
     if saved.shape == tuple(parameter.shape) and saved.shape:
         return torch.zeros_like(parameter, dtype=dtype, requires_grad=False)
-    # Counts of steps stay on the CPU, unless the optimizer reads them on the device.
+    # Step counts stay on the CPU, unless the optimizer reads them on the device.
     on_device = saved.shape or group.get("capturable") or group.get("fused")
     return torch.zeros(saved.shape, dtype=dtype, device=parameter.device if on_device else "cpu")
 
 
 def _has_tensors(value: Any) -> bool:
-    """Whether something in it is more than a small value."""
+    """Whether `value` contains a tensor or an object with a `state_dict`."""
     if isinstance(value, Mapping):
         return any(_has_tensors(each) for each in value.values())
     if isinstance(value, (list, tuple)):
@@ -420,7 +421,7 @@ def _has_tensors(value: Any) -> bool:
 
 
 def _parts(name: str, tensor: torch.Tensor) -> Iterator[tuple[Box, torch.Tensor]]:
-    """What this rank has of a tensor, and where."""
+    """This rank's parts of a tensor, with their positions."""
     if not isinstance(tensor, DTensor):
         shape = tuple(tensor.shape)
         yield Box((0,) * len(shape), shape), tensor
@@ -434,7 +435,7 @@ def _parts(name: str, tensor: torch.Tensor) -> Iterator[tuple[Box, torch.Tensor]
         return
     place = (tensor.shape, tensor.device_mesh, tensor.placements)
     if any(type(placement).__name__ == "_StridedShard" for placement in tensor.placements):
-        # Cut twice along the same dimension: several pieces, of which some may be empty.
+        # Sharded twice along one dimension, which gives several pieces. Some may be empty.
         from torch.distributed.tensor._utils import compute_local_shape_and_chunks
 
         _, offsets, starts, sizes = compute_local_shape_and_chunks(*place)

@@ -1,4 +1,4 @@
-"""Small Python values as JSON and back, with nothing lost and nothing executed."""
+"""Lossless JSON encoding of small Python values. Decoding executes no code."""
 
 import base64
 import io
@@ -12,11 +12,11 @@ import torch
 __all__ = ["decode", "encode"]
 
 _MARK = "$"
-"""Begins the only key of a dictionary that stands for what JSON does not know."""
+"""The prefix of the single key of a dict that encodes a type which JSON lacks."""
 
 
 def encode(value: Any, where: str) -> Any:
-    """`value` as JSON has it, or a TypeError that says where in the state something else stands."""
+    """Returns `value` in JSON's types. `where` names it in the TypeError for an unsupported type."""
     kind = type(value)
     if value is None or kind in (bool, int, str):
         return value
@@ -45,7 +45,7 @@ def encode(value: Any, where: str) -> Any:
 
 
 def decode(value: Any) -> Any:
-    """What `encode` was given. A ValueError if it did not make this."""
+    """The inverse of `encode`. Raises ValueError for other input."""
     if isinstance(value, list):
         return [decode(each) for each in value]
     if not isinstance(value, dict):
@@ -79,7 +79,7 @@ def _numbers(name: str) -> np.dtype:
 def _dtype(name: str) -> torch.dtype:
     dtype = getattr(torch, name)
     if not isinstance(dtype, torch.dtype):
-        raise ValueError(name)  # noqa: TRY004 one kind for all
+        raise ValueError(name)  # noqa: TRY004 - `decode` raises only ValueError
     return dtype
 
 
@@ -91,6 +91,6 @@ _DECODERS = {
     "$bytes": lambda content: base64.b64decode(content, validate=True),
     "$array": _array,
     "$dtype": _dtype,
-    # What torch.distributed.checkpoint makes of a value. Only plain types are loaded.
+    # The encoding of torch.distributed.checkpoint. Only plain types are loaded.
     "$pickle": lambda content: torch.load(io.BytesIO(base64.b64decode(content)), weights_only=True),
 }

@@ -1,4 +1,4 @@
-"""Copies a rank's share of a checkpoint and has it written, to a disk or to shared memory."""
+"""The writing of a rank's share of a checkpoint, to disk or to shared memory."""
 
 import operator
 from collections.abc import Iterable, Mapping, Sequence
@@ -13,16 +13,16 @@ from .memory import Memory, SharedFile, is_plain, pack
 from .reading import within
 from .state import State, Tensor
 
-__all__ = ["Share", "follow", "in_order", "write"]
+__all__ = ["Share", "file_order", "follow", "write"]
 
 
-def in_order(part: Stored) -> Any:
+def file_order(part: Stored) -> Any:
     """The order of parts in a file."""
     return -ITEM_BYTES[part.dtype], name_of(part.path), part.box
 
 
 class Share:
-    """What goes into the file of a rank, from the tensors of the rank that writes it."""
+    """The content of one rank's file, as parts of the writing rank's tensors."""
 
     def __init__(
         self, rank: int, parts: list[Part], holds: Mapping[str, Held], values: set[str], paths: dict[str, Path]
@@ -31,18 +31,18 @@ class Share:
         for part in parts:
             held = holds[part.name]
             described.append((Stored(paths[part.name], held.dtype, held.shape, part.box), part))
-        described.sort(key=lambda each: in_order(each[0]))
+        described.sort(key=lambda each: file_order(each[0]))
         self.rank, self.values = rank, sorted(values)
         self._parts = [part for _, part in described]
         self.content = Content(stored for stored, _ in described)
         self._sources: _Sources | None = None
 
     def tensors(self, state: State) -> list[torch.Tensor]:
-        """The content."""
+        """The tensors to write, in file order."""
         return self.sources(state).tensors
 
     def sources(self, state: State) -> "_Sources":
-        """Where the content is. That is found out anew only if the state has other tensors than before."""
+        """The source tensors. They are looked up again only if the state's tensors have changed."""
         now = [state.tensors[part.name] for part in self._parts]
         if self._sources is None or not all(map(operator.is_, now, self._sources.of)):
             self._sources = _Sources(now, self._parts, self.content)
@@ -50,7 +50,7 @@ class Share:
 
 
 class _Sources:
-    """Tensors of a share, and where they are to go."""
+    """The tensors of a share and their places in the file."""
 
     def __init__(self, of: list[Tensor], parts: list[Part], content: Content) -> None:
         self.of = of
@@ -58,12 +58,12 @@ class _Sources:
             within(each.local[part.held], part.box, each.held.boxes[part.held])
             for each, part in zip(of, parts, strict=True)
         ]
-        later = [each.still and is_plain(tensor) for each, tensor in zip(of, self.tensors, strict=True)]
-        self.at_once = [at for at, waits in enumerate(later) if not waits]
-        """Those that must be copied before the trainer goes on."""
+        later = [each.stable and is_plain(tensor) for each, tensor in zip(of, self.tensors, strict=True)]
+        self.immediate = [at for at, waits in enumerate(later) if not waits]
+        """The indices of tensors that must be copied before training continues."""
         addresses = [tensor.data_ptr() if waits else 0 for tensor, waits in zip(self.tensors, later, strict=True)]
         self.rows = table([(at, *place) for at, place in zip(addresses, content.places, strict=True)], 3)
-        """Address of each tensor, or 0 for those; its offset in the data, and its bytes."""
+        """For each tensor: its address (0 if it is copied in another way), its offset in the data, and its size."""
 
 
 def write(
@@ -76,14 +76,14 @@ def write(
     commits: bool,
     keep: int,
 ) -> native.Save:
-    """Returns when all is copied. `place` is step, run, rank and ranks; `values` are encoded.
+    """Copies the tensors and starts to write them. The save owns `memory` until it is done.
 
-    Until the save is over, `memory` belongs to it.
+    `place` has step, run, rank and ranks. `values` are encoded.
     """
     head = content.header(place, list(values))
     start = len(head.text)
     places = [(start + offset, size) for offset, size in content.places]
-    file = memory.room(start + content.bytes)
+    file = memory.reserve(start + content.bytes)
     file[:start] = torch.frombuffer(bytearray(head.text), dtype=torch.uint8)
     with torch.no_grad():
         pack(tensors, places, file)
@@ -107,23 +107,24 @@ def follow(
     values: Iterable[tuple[Path, Any]],
     memory: SharedFile,
     to: tuple[native.Link, int, int] | None = None,
-) -> native.Shadow:
-    """Returns before all is copied: what only an optimizer's step changes must stay as it is until then. `to`: as in
-    `Shadow`."""
+) -> native.MemoryCopy:
+    """Starts an in-memory checkpoint. Stable tensors must not change until it is written. `to` is as in
+    `MemoryCopy`.
+    """
     head = share.content.header(place, list(values))
     start = len(head.text)
-    file = memory.room(start + share.content.bytes)
+    file = memory.reserve(start + share.content.bytes)
     file[8:start] = torch.frombuffer(bytearray(head.text), dtype=torch.uint8)[8:]
     sources = share.sources(state)
     rows = sources.rows.copy()
     rows[:, 1] += start
     with torch.no_grad():
         pack(
-            [sources.tensors[at] for at in sources.at_once],
-            [(int(rows[at, 1]), int(rows[at, 2])) for at in sources.at_once],
+            [sources.tensors[at] for at in sources.immediate],
+            [(int(rows[at, 1]), int(rows[at, 2])) for at in sources.immediate],
             file,
         )
-    return native.Shadow(
+    return native.MemoryCopy(
         memory.path,
         file=(file.data_ptr(), start + share.content.bytes, start),
         check_at=head.check_at,

@@ -1,13 +1,13 @@
-"""What is said of a hang: who keeps the others waiting, and which line of Python each rank is at. No clock, no I/O."""
+"""The text of hang reports: which ranks keep others waiting, and at which line. No clock, no I/O."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-__all__ = ["Flow", "Hang", "Place", "Reports", "Wait", "explain", "ranks_in_words"]
+__all__ = ["Hang", "RankStatus", "Reports", "Traffic", "Wait", "explain", "format_ranks"]
 
 
-_LOOKS_AGAIN = 0.3
-"""Seconds from one look to the next at ranks that have all come."""
+_RECHECK_SECONDS = 0.3
+"""Seconds between two checks of ranks that have all reached the operation."""
 
 
 @dataclass(frozen=True)
@@ -17,89 +17,89 @@ class Wait:
     operation: str
     group: str
     number: int
-    """Of the operation in its group; 0 for messages between two ranks."""
+    """The operation's sequence number in its group; 0 for point-to-point messages."""
     seconds: float
     missing: tuple[int, ...] | None
-    """Whom it waits for, or None where the backend does not tell."""
+    """The ranks that it waits for, or None if the backend does not report them."""
 
 
 @dataclass(frozen=True)
-class Place:
-    """Where a rank is."""
+class RankStatus:
+    """A rank's current activity and location."""
 
-    doing: str
+    activity: str
     """As in "rank 1 computes"."""
     line: str = ""
-    """Of the user's program."""
-    more: str = ""
+    """The current line of the user's program."""
+    details: str = ""
     wait: Wait | None = None
     numbers: Mapping[str, int] = field(default_factory=dict)
-    """By group that this rank is in: how many operations it has begun."""
+    """For each of the rank's groups, the number of operations that it has started."""
 
 
 @dataclass(frozen=True)
 class Hang:
-    """What to say, and how to know the same hang again."""
+    """A report, and the key by which a recurring hang is recognised."""
 
     culprits: frozenset[tuple[int, str]]
-    """Ranks with what they do and where. If nobody is missing, those that wait for each other."""
+    """The late ranks with their activity and line. If none is late, the ranks that wait for each other."""
     seconds: float
     who: str
     text: str
     late: bool = True
-    """Somebody has not come to the operation. Otherwise all have, and may be about to go on."""
+    """Some rank has not reached the operation. Otherwise all have, and may be about to continue."""
 
 
-class Flow:
-    """Whether a group moves data: a large operation on a slow network is no hang."""
+class Traffic:
+    """A group's data transfer. A large operation on a slow network is not a hang."""
 
-    # Signs of life between nodes are some hundred bytes a second.
-    _EVERY, _LEAST = 0.2, 1 << 16
+    # Heartbeats between nodes are a few hundred bytes a second.
+    _INTERVAL, _MIN_BYTES = 0.2, 1 << 16
 
     def __init__(self) -> None:
-        self._at, self._bytes, self._moves = 0.0, 0, False
+        self._at, self._bytes, self._flowing = 0.0, 0, False
 
-    def look(self, now: float, carried: int) -> bool:
-        """`carried`: bytes that have gone to and fro until now."""
-        if now - self._at >= self._EVERY:
-            self._moves = carried - self._bytes >= self._LEAST
-            self._at, self._bytes = now, carried
-        return self._moves
+    def is_flowing(self, now: float, total_bytes: int) -> bool:
+        """`total_bytes` is the number of bytes sent and received so far."""
+        if now - self._at >= self._INTERVAL:
+            self._flowing = total_bytes - self._bytes >= self._MIN_BYTES
+            self._at, self._bytes = now, total_bytes
+        return self._flowing
 
 
 class Reports:
-    """What is said when: each hang once, and a line when it is over."""
+    """The schedule of reports: each hang is reported once, and once more when it ends."""
 
     def __init__(self) -> None:
         self.open: Hang | None = None
-        """What has been reported, and is not over."""
+        """The reported hang that has not ended yet."""
         self._lasted = 0.0
-        # Where all have come: who waited at the last look.
-        self._came: frozenset[tuple[int, str]] = frozenset()
-        # How long each took before.
+        # If no rank is late: the ranks that waited at the last check.
+        self._arrived: frozenset[tuple[int, str]] = frozenset()
+        # The previous duration of each hang.
         self._usual: dict[frozenset[tuple[int, str]], float] = {}
 
     def add(self, hang: Hang) -> tuple[str | None, float]:
-        """What to say of it, or in how many seconds to look again, if it lasts (0: not)."""
+        """Returns the text to print, and the seconds until the next check (0 for none)."""
         if self.open and {rank for rank, _ in hang.culprits} <= {rank for rank, _ in self.open.culprits}:
             return None, 0.0
-        # A rank that was stopped or slow is not through at once, on a busy machine.
-        before, self._came = self._came, frozenset() if hang.late else hang.culprits
+        # On a busy machine, a rank that was stopped or slow needs time to complete the operation.
+        before, self._arrived = self._arrived, frozenset() if hang.late else hang.culprits
         if not hang.late and before != hang.culprits:
-            return None, _LOOKS_AGAIN
-        # What has come and gone before, as a file that one rank writes, is news only when it takes much longer.
-        news = 2 * self._usual.get(hang.culprits, 0.0)
-        if hang.seconds < news:
-            return None, news - hang.seconds
+            return None, _RECHECK_SECONDS
+        # A recurring wait, such as for a rank that writes a file, is reported again only if it takes much longer.
+        threshold = 2 * self._usual.get(hang.culprits, 0.0)
+        if hang.seconds < threshold:
+            return None, threshold - hang.seconds
         self.open, self._lasted = hang, hang.seconds
         return hang.text, 0.0
 
-    def goes_on(self, waited: float) -> None:
-        """A rank has waited for so long, and does not any more."""
+    def wait_ended(self, waited: float) -> None:
+        """Records that a rank has stopped waiting after `waited` seconds."""
         self._lasted = max(self._lasted, waited)
 
     def end(self) -> str | None:
-        """What to say when nobody waits any more."""
+        """The text to print when no rank waits any more."""
         if self.open is None:
             return None
         hang, self.open = self.open, None
@@ -107,7 +107,7 @@ class Reports:
         return f"the wait for {hang.who} is over, after {self._lasted:.1f} s"
 
 
-def ranks_in_words(ranks: Iterable[int]) -> str:
+def format_ranks(ranks: Iterable[int]) -> str:
     """`rank 3`, `ranks 0 to 2 and 5`."""
     spans: list[list[int]] = []
     for rank in sorted(ranks):
@@ -124,31 +124,31 @@ def ranks_in_words(ranks: Iterable[int]) -> str:
     return f"{'rank' if len(parts) == 1 and parts[0].isdigit() else 'ranks'} {words}"
 
 
-def explain(places: Mapping[int, Place]) -> Hang | None:
-    """What hangs, as told by every rank's place; None if nobody waits."""
-    waits = {rank: place.wait for rank, place in places.items() if place.wait}
+def explain(statuses: Mapping[int, RankStatus]) -> Hang | None:
+    """The hang that the ranks' statuses show, or None if no rank waits."""
+    waits = {rank: status.wait for rank, status in statuses.items() if status.wait}
     if not waits:
         return None
-    missing = {rank: _missing(rank, wait, places) for rank, wait in waits.items()}
+    missing = {rank: _missing(rank, wait, statuses) for rank, wait in waits.items()}
     pairs = [(rank, other) for rank, others in missing.items() for other in others]
-    # Who waits is not to blame, but whom that leads to; nor is who has done its part and gone on.
-    absent = {other for rank, other in pairs if other not in waits and not _came(places, other, waits[rank])}
-    came = [(rank, other) for rank, other in pairs if _came(places, other, waits[rank])]
-    # Those who are through with the operation have sent their part; others may lack a third one's.
-    cut = [(rank, other) for rank, other in came if not _same(waits.get(other), waits[rank])] or came
+    # A rank is not to blame if it waits itself, or if it has already done its part.
+    absent = {other for rank, other in pairs if other not in waits and not _arrived(statuses, other, waits[rank])}
+    arrived = [(rank, other) for rank, other in pairs if _arrived(statuses, other, waits[rank])]
+    # Ranks that have completed the operation have sent their part. Others may be waiting for a third rank.
+    unreachable = [(rank, other) for rank, other in arrived if not _same(waits.get(other), waits[rank])] or arrived
     seconds = max(wait.seconds for wait in waits.values())
     if absent:
-        who = ranks_in_words(absent)
-        head = f"{who} {'keep' if len(absent) > 1 else 'keeps'} {ranks_in_words(waits)} waiting"
-    elif cut:
-        ends = {rank for pair in cut for rank in pair}
-        # Where one rank's links are all cut, it is the one to look at.
-        common = {rank for rank in ends if all(rank in pair for pair in cut)}
-        who = ranks_in_words(ends)
-        between = " and ".join(map(ranks_in_words, (common, ends - common))) if len(common) == 1 else who
+        who = format_ranks(absent)
+        head = f"{who} {'keep' if len(absent) > 1 else 'keeps'} {format_ranks(waits)} waiting"
+    elif unreachable:
+        ends = {rank for pair in unreachable for rank in pair}
+        # If all broken links have one rank in common, that rank is the suspect.
+        common = {rank for rank in ends if all(rank in pair for pair in unreachable)}
+        who = format_ranks(ends)
+        between = " and ".join(map(format_ranks, (common, ends - common))) if len(common) == 1 else who
         head = f"the link between {between} is down or slow: the ranks are in the operation, but no data arrives"
     else:
-        who = ranks_in_words(waits)
+        who = format_ranks(waits)
         alone = len({wait.operation for wait in waits.values()}) == 1 and not pairs
         why = (
             "in one operation: their tensors may differ in size, or a link is down"
@@ -159,15 +159,17 @@ def explain(places: Mapping[int, Place]) -> Hang | None:
     head += f", for {seconds:.1f} s so far"
     lines = [head]
     for rank in sorted(absent):
-        place = places.get(rank, Place("does not respond"))
-        lines.append(f"rank {rank} {place.doing}{place.line and f' at {place.line}'}{place.more}")
+        status = statuses.get(rank, RankStatus("does not respond"))
+        lines.append(f"rank {rank} {status.activity}{status.line and f' at {status.line}'}{status.details}")
     # Many ranks wait at the same line.
     alike: dict[tuple[str, str], list[int]] = {}
     for rank, wait in sorted(waits.items()):
-        alike.setdefault((wait.operation, places[rank].line), []).append(rank)
+        alike.setdefault((wait.operation, statuses[rank].line), []).append(rank)
     for (operation, line), ranks in alike.items():
-        lines.append(f"{ranks_in_words(ranks)} {'wait' if len(ranks) > 1 else 'waits'} in {operation} at {line}")
-    culprits = frozenset((rank, places[rank].doing + places[rank].line) for rank in absent or waits if rank in places)
+        lines.append(f"{format_ranks(ranks)} {'wait' if len(ranks) > 1 else 'waits'} in {operation} at {line}")
+    culprits = frozenset(
+        (rank, statuses[rank].activity + statuses[rank].line) for rank in absent or waits if rank in statuses
+    )
     return Hang(culprits, seconds, who, "\n    ".join(lines), late=bool(absent))
 
 
@@ -175,18 +177,18 @@ def _same(one: Wait | None, other: Wait) -> bool:
     return one is not None and (one.group, one.number) == (other.group, other.number)
 
 
-def _came(places: Mapping[int, Place], rank: int, wait: Wait) -> bool:
-    """Whether a rank has begun the operation in which another one waits for it."""
-    return rank in places and places[rank].numbers.get(wait.group, 0) >= wait.number > 0
+def _arrived(statuses: Mapping[int, RankStatus], rank: int, wait: Wait) -> bool:
+    """Whether a rank has started the operation in which another rank waits for it."""
+    return rank in statuses and statuses[rank].numbers.get(wait.group, 0) >= wait.number > 0
 
 
-def _missing(rank: int, wait: Wait, places: Mapping[int, Place]) -> tuple[int, ...]:
+def _missing(rank: int, wait: Wait, statuses: Mapping[int, RankStatus]) -> tuple[int, ...]:
     if wait.missing is not None:
         return wait.missing
-    # In the groups that both are in, whoever has begun fewer operations. One that says nothing may be in any.
-    mine = places[rank].numbers
+    # The ranks that have started fewer operations in a common group. A silent rank may be in any group.
+    mine = statuses[rank].numbers
     return tuple(
         other
-        for other, place in places.items()
-        if not place.numbers or any(place.numbers.get(group, number) < number for group, number in mine.items())
+        for other, status in statuses.items()
+        if not status.numbers or any(status.numbers.get(group, number) < number for group, number in mine.items())
     )

@@ -17,7 +17,7 @@ from .backward import InBackward
 from .canonical import Reproducible, digest
 from .ddp import inner
 from .experts import balance, moe_layers
-from .hang_watch import watch
+from .hang_monitor import monitor_hangs
 from .initial import broadcast_weights
 from .loop import Checkpointer
 from .memory import format_bytes, parameter_bytes
@@ -26,7 +26,7 @@ from .plan import Plan, PlanError
 from .shard import shard_module
 from .step import Part, Worker
 from .tree import count_samples, map_tensors
-from .watch import Parameters, Watch, names_of
+from .watch import GradientCheck, Parameters, names_of
 from .world import agree, expert_mesh, join, make_mesh
 
 __all__ = ["Run", "start"]
@@ -41,7 +41,7 @@ def start(plan: str | Plan | None = None, *, backend: str | None = None) -> "Run
     text = os.environ.get("FIREFLY_PLAN", "") if plan is None else str(plan)
     device = join(backend)
     agree(text)
-    watch()
+    monitor_hangs()
     return Run(Plan.parse(text).for_ranks(dist.get_world_size()), device)
 
 
@@ -136,9 +136,9 @@ class Run:
             optimizer.attach(made, names, worker)
             self._steps_in_backward = True
         alike = self.plan.dp == dist.get_world_size() and not self.plan.zero and self.plan.ep == 1
-        watch = Watch(names, self.device, everywhere=alike)
-        parts[-1].register_forward_hook(lambda module, inputs, output: watch.output(output))
-        made.register_step_pre_hook(watch)
+        check = GradientCheck(names, self.device, everywhere=alike)
+        parts[-1].register_forward_hook(lambda module, inputs, output: check.output(output))
+        made.register_step_pre_hook(check)
         if moe_layers(*parts):
             made.register_step_post_hook(lambda *_: balance(parts, self.mesh["dp"].get_group()))
         if self._reproducible:

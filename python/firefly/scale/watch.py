@@ -1,4 +1,4 @@
-"""Stops a run before its optimizer takes a step with gradients that are no numbers, and says where they came from."""
+"""The check that stops a run before an optimizer step with non-finite gradients, and names their origin."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -11,11 +11,11 @@ from .ddp import inner
 from .tree import local, tensors
 from .world import gather
 
-__all__ = ["NotFinite", "Parameters", "Watch", "names_of"]
+__all__ = ["GradientCheck", "NotFinite", "Parameters", "names_of"]
 
 
 def names_of(parts: Iterable[nn.Module]) -> dict[nn.Parameter, str]:
-    """The parameters with their names in the whole model."""
+    """The parameters with their names in the unsharded model."""
     return {param: name for part in parts for name, param in inner(part).named_parameters()}
 
 
@@ -33,29 +33,29 @@ class NotFinite(ArithmeticError):
     """A gradient is infinite or NaN. The optimizer has not changed the weights."""
 
 
-class Watch:
-    """Looks at the gradients before each step of the optimizer."""
+class GradientCheck:
+    """An optimizer pre-step hook that checks the gradients."""
 
     def __init__(self, names: dict[nn.Parameter, str], device: torch.device, everywhere: bool) -> None:
-        """everywhere: every rank sees all gradients, so that the ranks need not ask each other."""
+        """`everywhere` means that every rank has all gradients, so the ranks need not communicate."""
         self._names, self._device, self._everywhere = names, device, everywhere
         self._outputs: list[torch.Tensor] = []
 
     def output(self, output: Any) -> None:
-        """Takes note of what the model returned on this rank, in case that it is needed."""
+        """Records the model's output on this rank, for the error message."""
         real = [tensor.detach() for tensor in tensors(output) if tensor.is_floating_point()]
         self._outputs = [local(tensor).sum() for tensor in real]
 
     def __call__(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
-        wrong = self._wrong()
+        wrong = self._first_non_finite()
         if not self._everywhere:
-            fine = torch.tensor(float(wrong is None), device=self._device)
-            dist.all_reduce(fine, dist.ReduceOp.MIN)
-            if fine.item():
+            finite = torch.tensor(float(wrong is None), device=self._device)
+            dist.all_reduce(finite, dist.ReduceOp.MIN)
+            if finite.item():
                 return
         elif wrong is None:
             return
-        # All ranks have come here.
+        # All ranks reach this point together.
         everyone = gather((wrong, all(bool(value.isfinite()) for value in self._outputs)))
         name = next(name for name, _ in everyone if name is not None)
         ranks = [str(rank) for rank, (_, finite) in enumerate(everyone) if not finite]
@@ -66,13 +66,13 @@ class Watch:
         )
         raise NotFinite(f"the gradient of {name} is not finite; {where}. No step was taken")
 
-    def _wrong(self) -> str | None:
+    def _first_non_finite(self) -> str | None:
         """The first parameter whose gradient is not finite."""
         grads = [(param, param.grad) for param in self._names if param.grad is not None]
         mine = [local(grad) for _, grad in grads]
         if not mine or bool(torch.stack([norm.float() for norm in torch._foreach_norm(mine)]).isfinite().all()):
             return None
-        # Squares can be infinite where the numbers are not.
+        # A norm can overflow although all elements are finite.
         for (param, _), grad in zip(grads, mine, strict=True):
             if not bool(grad.isfinite().all()):
                 return self._names[param]

@@ -1,4 +1,4 @@
-"""The ranks of a run: they find each other, make sure that all were started alike, and form a mesh."""
+"""The start of a run: the process group, the check that all ranks match, and the device mesh."""
 
 import os
 from typing import Any
@@ -19,7 +19,7 @@ class Mismatch(RuntimeError):
 
 
 def join(backend: str | None) -> torch.device:
-    """Forms the group of all ranks, unless the caller has; the device that this rank computes on."""
+    """Forms the default group unless the caller has, and returns this rank's device."""
     accelerator = torch.accelerator.current_accelerator(check_available=True)
     device = accelerator or torch.device("cpu")
     if accelerator is not None:
@@ -38,14 +38,14 @@ def join(backend: str | None) -> torch.device:
 
 
 def gather(value: Any) -> list[Any]:
-    """What every rank gives, on every rank."""
+    """The values of all ranks, on every rank."""
     everyone: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(everyone, value)
     return everyone
 
 
 def agree(plan: str) -> None:
-    """Raises on every rank if one of them has another plan, or another release of what they run."""
+    """Raises on every rank if any rank has another plan, or another version of torch or firefly."""
     mine = {"the plan": plan, "torch": torch.__version__, "firefly": firefly.__version__}
     everyone = gather(mine)
     for rank, other in enumerate(everyone):
@@ -55,13 +55,14 @@ def agree(plan: str) -> None:
 
 
 def make_mesh(plan: Plan, device: torch.device) -> DeviceMesh:
-    """The mesh of a plan whose `dp` is known. It has `dp` always, `pp` and `tp` where the plan has them.
+    """The mesh of a plan whose `dp` is known. It always has `dp`, and `pp` and `tp` if the plan does.
 
-    With copies, `dp` is flattened from `copies` and `shard`, and all three can be asked for."""
+    With `copies`, `dp` is flattened from `copies` and `shard`, and all three dimensions are available.
+    """
     sizes = {"pp": plan.pp, "copies": plan.copies, "shard": plan.dp // plan.copies, "tp": plan.tp}
     if plan.copies == 1:
         sizes = {"pp": plan.pp, "dp": plan.dp, "tp": plan.tp}
-    # Each dimension costs groups, also one of a single rank.
+    # Each dimension costs process groups, even if its size is 1.
     sizes = {name: size for name, size in sizes.items() if size > 1 or name in ("dp", "shard")}
     mesh = init_device_mesh(device.type, tuple(sizes.values()), mesh_dim_names=tuple(sizes))
     if plan.copies > 1:
@@ -70,7 +71,7 @@ def make_mesh(plan: Plan, device: torch.device) -> DeviceMesh:
 
 
 def expert_mesh(plan: Plan, mesh: DeviceMesh) -> DeviceMesh | None:
-    """The `dp` ranks as (`replicas`, `ep`): those of one row share the experts of a layer."""
+    """The `dp` ranks as (`replicas`, `ep`). The ranks of one row share the experts of a layer."""
     if plan.ep == 1:
         return None
     return mesh["dp"]._unflatten(0, (plan.dp // plan.ep, plan.ep), ("replicas", "ep"))

@@ -1,4 +1,4 @@
-"""Where a rank is: asked of its own process, and looked at from outside where it cannot answer."""
+"""A rank's status, read in its own process, or from outside if it cannot respond."""
 
 import json
 import linecache
@@ -19,9 +19,9 @@ from torch.distributed import distributed_c10d
 
 import firefly
 
-from .hang import Flow, Place, Wait
+from .hang import RankStatus, Traffic, Wait
 
-__all__ = ["Look", "Trace", "machine", "outside"]
+__all__ = ["LastLine", "Probe", "inspect_process", "machine"]
 
 # Layout of a status page: reduce's `firefly_types::rank_status`.
 _PAGE, _MAGIC, _HEAD = "/memfd:firefly-status", 0x3174_6174_5352_4646, struct.Struct("<QQIIIIQQQQQQI")
@@ -29,7 +29,7 @@ _TORCH, _FIREFLY = (os.path.dirname(os.path.abspath(module.__file__ or "")) + os
 _LIBRARIES = tuple({sysconfig.get_path(name) + os.sep for name in ("stdlib", "platstdlib", "purelib", "platlib")})
 _LOADERS = (_TORCH + "utils/data", _FIREFLY + "data")
 _DEBUGGERS = ("bdb", "pdb", "pydevd", "_pydevd_bundle", "debugpy")
-_TRACE_BYTES = 1024
+_LINE_BYTES = 1024
 _STATES = {
     "T": "is stopped (`kill -CONT {pid}` resumes it)",
     "t": "is stopped by a debugger",
@@ -39,7 +39,7 @@ _STATES = {
 
 
 def machine() -> str:
-    """The same text for processes that find each other in /proc."""
+    """A key that is equal for processes that see each other in /proc."""
     with open("/proc/sys/kernel/random/boot_id") as file:
         return file.read().strip() + os.readlink("/proc/self/ns/pid")
 
@@ -52,88 +52,88 @@ def _state(path: str) -> str:
         return ""
 
 
-class Trace:
-    """The line that a rank was at lately, for those who look at it from outside: a file in memory, found in /proc."""
+class LastLine:
+    """A rank's most recent line, in a memory file that other ranks can read through /proc."""
 
     def __init__(self) -> None:
         self.file = os.memfd_create("firefly-line", os.MFD_CLOEXEC)
         self._last = b""
 
-    def leave(self, frame: FrameType | None) -> None:
+    def update(self, frame: FrameType | None) -> None:
         if frame:
             now = json.dumps([frame.f_code.co_filename, frame.f_code.co_name, frame.f_lineno]).encode()
             if now != self._last:
                 self._last = now
-                os.pwrite(self.file, now.ljust(_TRACE_BYTES)[:_TRACE_BYTES], 0)
+                os.pwrite(self.file, now.ljust(_LINE_BYTES)[:_LINE_BYTES], 0)
 
     @staticmethod
     def read(pid: int, file: int) -> str:
         try:
             with open(f"/proc/{pid}/fd/{file}", "rb") as trace:
-                return _line(*json.loads(trace.read(_TRACE_BYTES)))
-        except (OSError, ValueError, TypeError):  # it has ended, or is another's
+                return _line(*json.loads(trace.read(_LINE_BYTES)))
+        except (OSError, ValueError, TypeError):  # it has exited, or belongs to another user
             return ""
 
 
-def outside(pid: int, trace: int, *, silent: bool = False) -> Place | None:
-    """What a process does that cannot say so itself; None if it should be able to and is not known to be silent."""
+def inspect_process(pid: int, trace: int, *, silent: bool = False) -> RankStatus | None:
+    """The status of a process that cannot respond. None if it should be able to and is not known to be `silent`."""
     state = _state(str(pid))
-    doing = _STATES.get(state)
-    if doing is None:
+    activity = _STATES.get(state)
+    if activity is None:
         if not silent:
             return None
-        doing = f"does not respond: {'disk or device I/O' if state == 'D' else 'native code'} may be holding the GIL"
-    line = Trace.read(pid, trace)
-    return Place(f"(process {pid}) {doing.format(pid=pid)}{line and ', and was last seen'}", line)
+        activity = f"does not respond: {'disk or device I/O' if state == 'D' else 'native code'} may be holding the GIL"
+    line = LastLine.read(pid, trace)
+    return RankStatus(f"(process {pid}) {activity.format(pid=pid)}{line and ', and was last seen'}", line)
 
 
-class Look:
-    """At one thread of this process: the one that made it."""
+class Probe:
+    """A probe of the thread that creates it."""
 
     def __init__(self) -> None:
         self._thread, self._task = threading.get_ident(), f"self/task/{threading.get_native_id()}"
-        self._pages: dict[int, Flow] = {}
+        self._pages: dict[int, Traffic] = {}
         self._groups: list[str] = []
-        # For backends without pages: where the thread was last, and since when.
+        # For backends without status pages: the thread's last position, and since when it has been there.
         self._seen: tuple[object, ...] = ()
         self._since = 0.0
 
     def frame(self) -> FrameType | None:
-        """The thread's innermost one in the user's program."""
+        """The thread's innermost frame in the user's program."""
         return next(filter(_is_users, self._frames()), None)
 
     def wait(self) -> Wait | None:
-        """The operation that the thread may be waiting in. Cheap, for it is called all the time."""
+        """The operation that the thread may be waiting in. It is polled, so it must be cheap."""
         groups = [str(group.group_name) for group in _groups()]
         if groups != self._groups:
-            self._groups, self._pages = groups, {page: Flow() for page in _own_pages()}
+            self._groups, self._pages = groups, {page: Traffic() for page in _own_pages()}
         if not self._pages:
             return self._wait_by_frames()
-        found = [wait for page, flow in self._pages.items() if (wait := _read(page, flow))]
-        # The last that was begun is what the thread itself waits for.
+        found = [wait for page, traffic in self._pages.items() if (wait := _read(page, traffic))]
+        # The thread itself waits for the most recently started operation.
         return min(found, key=lambda wait: wait.seconds, default=None)
 
-    def place(self) -> Place:
-        """What the thread does. Takes some milliseconds."""
+    def status(self) -> RankStatus:
+        """The thread's status. Takes a few milliseconds."""
         frames = self._frames()
         wait, computes = self.wait(), self.computes()
         numbers = {str(group.group_name): _number(group) for group in _groups()}
         files = [frame.f_code.co_filename for frame in frames]
         if any(map(_is_debuggers, frames)):
             frames = list(dropwhile(lambda frame: not _is_debuggers(frame), frames))
-            doing = "is in a debugger"
+            activity = "is in a debugger"
         elif distributed_c10d.__file__ not in files and any(file.startswith(_LOADERS) for file in files):
-            doing = "waits for its data loader"
+            activity = "waits for its data loader"
         elif wait and not computes:
-            return Place("waits", _user_line(frames), wait=wait, numbers=numbers)
+            return RankStatus("waits", _user_line(frames), wait=wait, numbers=numbers)
         elif not any(map(_is_users, frames)):
-            doing = "has reached the end of its program"
+            activity = "has reached the end of its program"
         else:
-            doing = "computes" if computes else "sleeps or waits"
-        more = self._error(ended=not any(map(_is_users, frames)))
-        if doing not in ("computes", "is in a debugger"):
-            more += "".join(f"; its thread {name} is at {at}" for name, at in self._others())
-        return Place(doing, _user_line(frames), more, numbers=numbers)
+            activity = "computes" if computes else "sleeps or waits"
+        details = self._error(ended=not any(map(_is_users, frames)))
+        if activity not in ("computes", "is in a debugger"):
+            details += "".join(f"; its thread {name} is at {at}" for name, at in self._others())
+        return RankStatus(activity, _user_line(frames), details, numbers=numbers)
 
     def computes(self) -> bool:
         """Whether the thread keeps a core busy."""
@@ -144,7 +144,7 @@ class Look:
         return running > 2
 
     def _frames(self) -> list[FrameType]:
-        """The innermost first."""
+        """The thread's frames, innermost first."""
         frame = sys._current_frames().get(self._thread)
         frames = []
         while frame:
@@ -153,7 +153,7 @@ class Look:
         return frames
 
     def _others(self) -> Iterator[tuple[str, str]]:
-        """Other threads of the user's: they may hold what this one waits for."""
+        """The user's other threads, which may hold a lock that this one waits for."""
         names = {thread.ident: thread.name for thread in threading.enumerate()}
         for ident, frame in list(sys._current_frames().items())[:20]:
             if ident not in (self._thread, threading.get_ident()) and (line := _user_line(_outwards(frame))):
@@ -176,7 +176,7 @@ class Look:
         return f", after {type(error).__name__}: {str(error)[:100]}{line and f' ({line})'}"
 
     def _wait_by_frames(self) -> Wait | None:
-        """For other backends: the thread stands in a function of torch.distributed, in backward() or in a `wait()`."""
+        """For other backends: the thread stays in a torch.distributed function, in backward() or in a `wait()`."""
         frames = self._frames()
         numbers = [_number(group) for group in _groups()]
         now = (numbers, [(id(frame), frame.f_lasti) for frame in frames])
@@ -196,7 +196,7 @@ class Look:
 
 
 def _groups() -> dict[dist.ProcessGroup, dict[int, int]]:
-    """Those that this rank is in, and which place each rank has there."""
+    """This rank's groups, each with its map from global ranks to group ranks."""
     found = list(distributed_c10d._world.pg_group_ranks.items())
     return {group: ranks for group, ranks in found if isinstance(group, dist.ProcessGroup)}
 
@@ -217,21 +217,21 @@ def _own_pages() -> Iterator[int]:
             pass
 
 
-def _read(page: int, flow: Flow) -> Wait | None:
+def _read(page: int, traffic: Traffic) -> Wait | None:
     """The operation that a group of ffreduce is stuck in."""
     try:
         data = os.pread(page, 1024, 0)
-        magic, turn, _, _, _, failed, begun, done, sent, received, _, since, many = _HEAD.unpack_from(data)
+        magic, version, _, _, _, failed, begun, done, sent, received, _, since, missing_count = _HEAD.unpack_from(data)
     except (OSError, struct.error):  # the group is gone
         return None
-    if magic != _MAGIC or turn % 2 or failed or flow.look(time.monotonic(), sent + received) or not since:
+    if magic != _MAGIC or version % 2 or failed or traffic.is_flowing(time.monotonic(), sent + received) or not since:
         return None
     name, operation = (
         data[at + 2 : at + 2 + int.from_bytes(data[at : at + 2], "little")].decode() for at in (212, 340)
     )
     ranks = next((ranks for group, ranks in _groups().items() if group.group_name == name), {})
     theirs = {at: rank for rank, at in ranks.items()}
-    missing = struct.unpack_from(f"<{min(many, 32)}I", data, 84)
+    missing = struct.unpack_from(f"<{min(missing_count, 32)}I", data, 84)
     seconds = (time.clock_gettime_ns(time.CLOCK_BOOTTIME) - since) / 1e9
     return Wait(operation, name, done + 1 if begun > done else 0, seconds, tuple(theirs.get(at, at) for at in missing))
 

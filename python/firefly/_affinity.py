@@ -1,4 +1,4 @@
-"""Which device a group's tensors will be on, for the core to choose network adapters near to it."""
+"""The PCI address of a group's device, from which the core chooses nearby network adapters."""
 
 import contextlib
 import os
@@ -18,7 +18,7 @@ def _address(properties) -> str | None:
 
 
 def _by_local_rank(gpus: list[str], environment: Mapping[str, str]) -> str | None:
-    """The GPU that a rank takes which has not chosen one yet: the one of its own number among those it may use."""
+    """The likely GPU of a rank that has not selected one yet: the visible GPU with its local rank."""
     visible = environment.get("CUDA_VISIBLE_DEVICES")
     if visible is not None:
         numbers = visible.split(",")
@@ -37,15 +37,15 @@ def _find(group) -> str | None:
         return None
     if torch.cuda.is_initialized():
         return _address(torch.cuda.get_device_properties(device))
-    # To ask torch would wake the device, which a process that forks cannot use then.
+    # Asking torch would initialise CUDA, which forked children could then not use.
     with contextlib.suppress(OSError):
         return _by_local_rank(sorted(os.listdir("/proc/driver/nvidia/gpus")), os.environ)
     return None
 
 
 @contextlib.contextmanager
-def told(group) -> Iterator[None]:
-    """The core reads the device from the environment while a group is formed here, unless the user has named one."""
+def device_hint(group) -> Iterator[None]:
+    """Passes the device to the core through the environment while a group is formed, unless the user has set one."""
     address = None if os.environ.get(VARIABLE) else _find(group)
     if address is None:
         yield

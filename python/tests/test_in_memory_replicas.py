@@ -1,8 +1,16 @@
-"""Who keeps which copies, and which copy counts: pure functions."""
+"""The placement of replicas and the choice of the snapshot: pure functions."""
 
 import pytest
-from firefly.checkpoint.homes import Copy, Home, first_owners, newest, relocate, second_homes, size_of
 from firefly.checkpoint.layout import Box, Held, share
+from firefly.checkpoint.replicas import (
+    Replica,
+    Snapshot,
+    first_owners,
+    latest_complete,
+    place_replicas,
+    relocate,
+    size_of,
+)
 
 
 def whole(size):
@@ -32,28 +40,28 @@ def test_each_file_is_on_two_nodes(kind, nodes):
     held = holds(kind, ranks)
     shares = share([tensors for tensors, _ in held])
     where = [rank // 2 for rank in range(ranks)]
-    homes = second_homes(held, shares, where)
+    replicas = place_replicas(held, shares, where)
     if nodes == 1:
-        assert homes == [None, None]
+        assert replicas == [None, None]
         return
     sizes = [0] * ranks
-    for rank, home in enumerate(homes):
-        assert where[home.rank] != where[rank]
-        found = [relocate(part, held[home.rank][0]) for part in shares[rank]]
-        assert home.has == all(found) == kind.startswith("copies")
-        sizes[home.rank] += size_of(shares[rank], held[rank][0])
+    for rank, replica in enumerate(replicas):
+        assert where[replica.rank] != where[rank]
+        found = [relocate(part, held[replica.rank][0]) for part in shares[rank]]
+        assert replica.local == all(found) == kind.startswith("copies")
+        sizes[replica.rank] += size_of(shares[rank], held[rank][0])
     assert max(sizes) <= 1.01 * min(sizes)
 
 
-def test_of_values_that_several_have_the_first_counts():
+def test_the_first_rank_writes_shared_values():
     held = [({}, {"a", "b"}), ({}, {"b", "c"}), ({}, {"c"})]
     assert first_owners(held) == [{"a", "b"}, {"c"}, set()]
-    # What only one rank has must be sent.
-    assert second_homes(held, [[], [], []], [0, 1, 1]) == [Home(1, False), Home(0, False), Home(0, True)]
+    # A value that only one rank has must be sent.
+    assert place_replicas(held, [[], [], []], [0, 1, 1]) == [Replica(1, False), Replica(0, False), Replica(0, True)]
 
 
-def test_the_latest_whole_copy_counts():
-    old, new, torn = Copy(1, 40, 2, 0), Copy(2, 7, 2, 1), Copy(2, 8, 2, 0)
-    assert newest([[], []]) is None
-    assert newest([[(old, 0), (old, 1), (new, 1), (torn, 0)], [(new, 0), (torn, 0)]]) == (new, [[1], [0]])
-    assert newest([[(torn, 1)], []]) is None
+def test_the_latest_complete_snapshot_is_chosen():
+    old, new, torn = Snapshot(1, 40, 2, 0), Snapshot(2, 7, 2, 1), Snapshot(2, 8, 2, 0)
+    assert latest_complete([[], []]) is None
+    assert latest_complete([[(old, 0), (old, 1), (new, 1), (torn, 0)], [(new, 0), (torn, 0)]]) == (new, [[1], [0]])
+    assert latest_complete([[(torn, 1)], []]) is None

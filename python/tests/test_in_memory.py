@@ -1,4 +1,4 @@
-"""Copies in memory after each step: what is left of them when ranks or nodes are lost."""
+"""In-memory checkpoints, and recovery from them after the loss of ranks or nodes."""
 
 import copy
 import gc
@@ -15,7 +15,7 @@ import torch._dynamo  # as in test_checkpoint.py
 import torch.distributed as dist
 from firefly import scale
 from firefly.checkpoint import Checkpoints, RandomState
-from firefly.checkpoint.state import Seen, take_apart
+from firefly.checkpoint.state import TensorCache, flatten
 from firefly.scale.loop import Checkpointer
 from harness import error_of, kill_self, run
 from test_job import Shim
@@ -28,7 +28,7 @@ from torch.utils.data import TensorDataset
 
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
-    """A folder of checkpoints, and shared memory that goes with it."""
+    """A checkpoint directory with its own shared memory."""
     memory = f"/dev/shm/firefly-test-{os.getpid()}"
     monkeypatch.setenv("FIREFLY_SHADOW", memory)
     yield tmp_path / "checkpoints"
@@ -48,12 +48,12 @@ def trainer(plan=None):
 
 
 def train(folder, until, loses=None, save_at=(), plan=None):
-    """Goes on from wherever there is something. Gives where that was, and the weights at the end."""
+    """Resumes from the latest checkpoint. Returns its step and the final weights."""
     model, optimizer = trainer(plan)
     checkpoints = Checkpoints(folder)
     state = {"model": model, "optimizer": optimizer, "random": RandomState()}
     if plan == "ddp":
-        # What every rank has: then nothing needs to be sent.
+        # With only replicated state, nothing needs to be sent.
         del state["random"]
         model.eval()
     first = checkpoints.load(state) or 0
@@ -73,7 +73,7 @@ def train(folder, until, loses=None, save_at=(), plan=None):
     return first, [each.clone() for each in weights]
 
 
-def test_a_killed_rank_goes_on_from_its_last_step(folder):
+def test_a_killed_rank_resumes_from_its_last_step(folder):
     [[_, expected]] = run(1, lambda rank: train(folder.with_name("undisturbed"), 12))
     run(1, lambda rank: train(folder, 12, loses=4), expect_killed=[0])
     run(1, lambda rank: train(folder, 12, loses=9, save_at=[6]), expect_killed=[0])
@@ -102,7 +102,7 @@ def test_a_lost_node_costs_at_most_one_step(folder, plan):
     lost = run(2, lambda rank: error_of(lambda: on_two_nodes(rank, folder, 10, loses.get(rank))), expect_killed=[1])
     assert lost[0][0] == "DistBackendError"
     shutil.rmtree(f"{memory}.1")
-    # What is left is enough for any number of ranks.
+    # The remaining files are enough for any number of ranks.
     if plan == "fsdp":
         [[first, _]] = run(1, lambda rank: on_two_nodes(rank, folder, 0))
         assert first >= 5
@@ -151,9 +151,9 @@ def test_a_copy_is_never_half_of_one_step_and_half_of_another(folder):
     assert not wrong
 
 
-def test_without_room_training_goes_on_without_copies(folder, monkeypatch):
+def test_training_continues_without_copies_if_memory_is_short(folder, monkeypatch):
     def go(rank):
-        monkeypatch.setattr("firefly.checkpoint.shadow.room", lambda: 1000)
+        monkeypatch.setattr("firefly.checkpoint.in_memory.available_bytes", lambda: 1000)
         with pytest.warns(UserWarning, match="GB are available"):
             return train(folder, 5)
 
@@ -180,15 +180,15 @@ def test_a_run_that_is_killed_before_its_last_save_still_makes_it(folder, monkey
     run(1, lambda rank: go(True), expect_killed=[0])
     assert not any(line.startswith("saved") for line in shim.heard())
     assert run(1, lambda rank: go(False)) == [(5, 5)]
-    # The scheduler hears that the job has come forward, and then that all is on disk.
+    # The scheduler is told that the job has made progress, and then that it is on disk.
     first, *_, last = shim.heard()
     assert first in ("saved 4", "saved 5")
     assert last == "saved 5"
 
 
-def test_what_is_remembered_of_a_state_is_what_it_has(folder):
+def test_the_tensor_cache_follows_the_state(folder):
     class Makes(nn.Linear):
-        """Saves what it makes then."""
+        """Creates new tensors in every `state_dict()` call."""
 
         def _save_to_state_dict(self, destination, prefix, keep_vars):
             destination[prefix + "weight"] = self.weight.detach() * 2
@@ -214,7 +214,7 @@ def test_what_is_remembered_of_a_state_is_what_it_has(folder):
 
     def go(rank):
         model, optimizer = trainer()
-        state, seen = {"model": model, "optimizer": optimizer}, Seen()
+        state, cache = {"model": model, "optimizer": optimizer}, TensorCache()
         changes = [replace_data, replace_buffer, load_optimizer, set_rate, make_more, change_what_is_made]
         for change in [None, None, *changes]:
             if change is None:
@@ -222,7 +222,7 @@ def test_what_is_remembered_of_a_state_is_what_it_has(folder):
                 optimizer.step()
             else:
                 change(model, optimizer)
-            found, right = take_apart(state, seen=seen), take_apart(state)
+            found, right = flatten(state, cache=cache), flatten(state)
             assert found.tensors.keys() == right.tensors.keys()
             for name, tensor in found.tensors.items():
                 assert all(map(torch.equal, tensor.local, right.tensors[name].local)), (change, name)
@@ -231,7 +231,7 @@ def test_what_is_remembered_of_a_state_is_what_it_has(folder):
     run(1, go)
 
 
-def test_weights_may_change_at_once_if_that_is_said(folder):
+def test_weights_may_change_at_once_with_still_false(folder):
     def go(rank):
         model = nn.Linear(2000, 2000)
         state = {"model": model}
