@@ -90,7 +90,7 @@ impl ChunkIo {
                 let answers = self.read_batch(address, batch.bytes, reads).await;
                 let answers = batch.reads.into_iter().zip(answers);
                 answers
-                    .map(|(nth, data)| (nth, data.filter(|data| wanted[nth].is_answered(data)).map(Ok)))
+                    .map(|(nth, data)| (nth, data.filter(|data| wanted[nth].is_complete(data)).map(Ok)))
                     .collect()
             }));
         }

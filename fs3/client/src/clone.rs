@@ -1,7 +1,7 @@
-//! Copies that share their data with the original until one of the two is written.
+//! Copy-on-write clones of files and directory trees.
 
-use crate::lease::Answer;
-use crate::names::fitting;
+use crate::delegation::batch_len;
+use crate::lease::ReplyKind;
 use crate::path::about;
 use crate::{Credentials, Entry, File, Fs3, FsError, Inode, InodeKind, ROOT, SetAttr, SetTime};
 use firefly_proto::meta::{CloneReply, CloneRequest, FillRequest, InodeReply, Original};
@@ -9,30 +9,31 @@ use firefly_proto::methods::meta as method;
 use firefly_types::ErrorKind;
 use std::collections::HashMap;
 
-/// Names that are copied in one transaction.
-const AT_ONCE: u32 = 256;
+/// Directory entries cloned per transaction.
+const BATCH_SIZE: u32 = 256;
 
-/// For renameat2: the new name must be free.
+/// `RENAME_NOREPLACE` of renameat2(2).
 const NOREPLACE: u32 = 1;
 
 /// The owner's permission to read, write and search a directory.
 const OWNER_RWX: u32 = 0o700;
 
-/// What was copied.
+/// Totals of a clone operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Cloned {
-    /// Files, directories and whatever else has a name.
+    /// Directory entries of any type.
     pub names: u64,
-    /// Length of all files together.
+    /// Sum of the file sizes.
     pub bytes: u64,
 }
 
 impl File {
-    /// Makes the file longer by what `from` has between this one's end, which must be at `at`, and `at + len`; it shares the data.
-    /// Returns how many bytes that were. `None`: they are to be copied.
+    /// Appends up to `len` bytes of `from`, starting at offset `at`, by sharing its chunks. `at`
+    /// must be this file's size. Returns the number of bytes, or `None` if the caller must copy
+    /// them.
     pub async fn fill(&self, from: &File, at: u64, len: u64) -> Result<Option<u64>, FsError> {
         let (inode, source) = (&self.inode, &from.inode);
-        if inode.id == source.id || inode.shared.leases.is_old() {
+        if inode.id == source.id || inode.shared.leases.is_disabled() {
             return Ok(None);
         }
         source.flush().await?;
@@ -42,7 +43,7 @@ impl File {
         if self.length() != at {
             return Ok(None);
         }
-        let asked = inode.shared.leases.ask();
+        let sent = inode.shared.leases.stamp();
         let request = |caller| FillRequest {
             caller: Some(caller),
             inode_id: inode.id,
@@ -50,7 +51,7 @@ impl File {
             at,
             length: len,
         };
-        // Whoever has the files open was let in by the server.
+        // The server checked permissions when the files were opened.
         let (what, who) = ("cloning a file range", Credentials::ROOT);
         let filled = inode.quietly(inode.shared.meta.change(what, method::FILL, &who, request)).await;
         let attr = match filled {
@@ -60,14 +61,15 @@ impl File {
             Err(error) => return Err(error),
         };
         inode.reset(&attr);
-        inode.told(&attr, asked, Answer::Settled);
+        inode.told(&attr, sent, ReplyKind::Settled);
         inode.shared.leases.recall(inode.id);
         Ok(Some(attr.length.saturating_sub(at)))
     }
 }
 
 impl Fs3 {
-    /// Copies inodes into a directory. Of a directory the copy is an empty one. Returns their numbers, and 0 for each that is gone.
+    /// Clones inodes into a directory; a cloned directory is empty. Returns the new inode numbers,
+    /// with 0 for each source that no longer exists.
     async fn clone_inodes(
         &self,
         who: &Credentials,
@@ -76,8 +78,8 @@ impl Fs3 {
     ) -> Result<Vec<u64>, FsError> {
         let mut copies = Vec::with_capacity(originals.len());
         while !originals.is_empty() {
-            let some = &originals[..fitting(originals.iter().map(|original| &original.name))];
-            let request = |caller| CloneRequest { caller: Some(caller), parent, originals: some.to_vec() };
+            let batch = &originals[..batch_len(originals.iter().map(|original| &original.name))];
+            let request = |caller| CloneRequest { caller: Some(caller), parent, originals: batch.to_vec() };
             let reply: CloneReply =
                 self.shared.meta.change("cloning files", method::CLONE, who, request).await?;
             originals = match originals.get(reply.inode_ids.len()..) {
@@ -89,11 +91,12 @@ impl Fs3 {
         Ok(copies)
     }
 
-    /// Makes `to` a copy of the file or directory `from`. It shares the data, so it takes no time for them and no room until
-    /// one of the two is written. There must be nothing at `to` yet.
+    /// Clones the file or directory `from` to the new path `to`. No data are copied, and the clone
+    /// uses no disk space until either side is written.
     ///
-    /// Of a file the copy has all that was written before the call, by whatever client, and nothing of what is written after its
-    /// return. In a directory that holds for each file by itself, and the copy has its name when it is whole.
+    /// A cloned file contains every write, by any client, that returned before the call, and none
+    /// that starts after the call returns. A directory tree is not a snapshot: this holds for each
+    /// file separately. The tree appears at `to` only when it is complete.
     pub async fn clone_path(&self, who: &Credentials, from: &str, to: &str) -> Result<Cloned, FsError> {
         let original = self.stat_path(who, from, true).await?;
         let (parent, name) = self.parent_of(who, to).await?;
@@ -127,21 +130,21 @@ impl Fs3 {
         original: &Inode,
         (parent, name): (u64, &str),
     ) -> Result<Cloned, FsError> {
-        let mut above = parent;
-        while above != original.inode_id && above != ROOT {
-            above = self.getattr(above).await?.parent;
+        let mut ancestor = parent;
+        while ancestor != original.inode_id && ancestor != ROOT {
+            ancestor = self.getattr(ancestor).await?.parent;
         }
-        if above == original.inode_id {
+        if ancestor == original.inode_id {
             let why = "a directory cannot be cloned into itself";
             return Err(FsError::invalid(ErrorKind::InvalidArgument, why));
         }
-        // Nobody is to take a part of it for the whole.
+        // Build under a hidden name, so that a partial clone is never mistaken for a complete one.
         let short = &name.as_bytes()[..name.len().min(200)];
         let hidden = [b".", short, format!(".clone-{:08x}", rand::random::<u32>()).as_bytes()].concat();
         let one = [Original { inode_id: original.inode_id, name: hidden.clone() }];
         let copy = self.clone_inodes(who, parent, &one).await?.first().copied().unwrap_or(0);
         let cloned = async {
-            let cloned = self.clone_names(who, original, copy).await?;
+            let cloned = self.clone_entries(who, original, copy).await?;
             self.rename(who, (parent, &hidden), (parent, name.as_bytes()), NOREPLACE).await?;
             Ok(cloned)
         };
@@ -156,10 +159,10 @@ impl Fs3 {
         cloned
     }
 
-    /// Copies all that a directory holds into the empty directory `copy`.
-    async fn clone_names(&self, who: &Credentials, original: &Inode, copy: u64) -> Result<Cloned, FsError> {
+    /// Clones a directory's contents recursively into the empty directory `copy`.
+    async fn clone_entries(&self, who: &Credentials, original: &Inode, copy: u64) -> Result<Cloned, FsError> {
         let mut cloned = Cloned { names: 1, bytes: 0 };
-        // Copies of files with several names, by their originals.
+        // Clones of hard-linked files, by source inode.
         let mut linked: HashMap<u64, u64> = HashMap::new();
         let mut dirs = vec![(original.clone(), copy)];
         let mut final_modes = Vec::new();
@@ -173,15 +176,16 @@ impl Fs3 {
             }
             let mut cursor = Vec::new();
             loop {
-                let page = self.readdir(who, from.inode_id, &cursor, AT_ONCE, true).await?;
+                let page = self.readdir(who, from.inode_id, &cursor, BATCH_SIZE, true).await?;
                 let Some(last) = page.entries.last() else { break };
                 cursor.clone_from(&last.cursor);
-                // Another name of what is copied already, or with this page.
+                // Further hard links to a file are linked to its clone instead of being cloned
+                // again.
                 let (new, links): (Vec<&Entry>, Vec<&Entry>) = page.entries.iter().partition(|entry| {
-                    let has_more = entry.kind() == InodeKind::File
+                    let has_hard_links = entry.kind() == InodeKind::File
                         && entry.inode.as_ref().is_some_and(|inode| inode.nlink > 1);
-                    let is_known = has_more && linked.contains_key(&entry.inode_id);
-                    if has_more && !is_known {
+                    let is_known = has_hard_links && linked.contains_key(&entry.inode_id);
+                    if has_hard_links && !is_known {
                         linked.insert(entry.inode_id, 0);
                     }
                     !is_known
@@ -216,7 +220,7 @@ impl Fs3 {
             let mtime = from.mtime.map(SetTime::At);
             self.setattr(who, to, &SetAttr { mtime, ..SetAttr::default() }).await?;
         }
-        // Only now, so that a clone that fails can still be removed.
+        // Restrict the modes last, so that a failed clone can still be removed.
         for (dir, mode) in final_modes {
             self.setattr(who, dir, &SetAttr { mode: Some(mode), ..SetAttr::default() }).await?;
         }

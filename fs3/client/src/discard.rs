@@ -1,4 +1,4 @@
-//! Removal of all chunks of many files at once, for who empties the garbage queue.
+//! Batched deletion of the chunks of many files, for garbage collection.
 
 use crate::FsError;
 use crate::chunkio::{ChunkIo, MOST_PATIENCE, decode};
@@ -14,37 +14,38 @@ use prost::Message;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-/// Files in one call.
-const AT_ONCE: usize = 128;
+/// Files per request.
+const BATCH_SIZE: usize = 128;
 
-type File = (DataId, Generation);
+type DataKey = (DataId, Generation);
 
-/// What came of removing files.
+/// The result of a batched deletion.
 #[derive(Debug, Default)]
 pub struct RemovedFiles {
-    /// Chunks that are gone, of all files together.
+    /// Total number of deleted chunks.
     pub chunks: u64,
-    /// Files that still have chunks, by their places in the request, and why. One may stand here for each chain.
+    /// Files that still have chunks, by their index in the request, with the cause. A file can
+    /// appear once per chain.
     pub left: Vec<(usize, FsError)>,
 }
 
 impl ChunkIo {
-    /// Removes all chunks of files that nobody writes again.
+    /// Deletes all chunks of files that will never be written again.
     pub(crate) async fn remove_files(&self, files: &[(DataId, Generation, Layout)]) -> RemovedFiles {
         let mut chains: BTreeMap<ChainId, Vec<usize>> = BTreeMap::new();
-        for (place, (.., layout)) in files.iter().enumerate() {
+        for (index, (.., layout)) in files.iter().enumerate() {
             for chain in layout.chains() {
-                let places = chains.entry(*chain).or_default();
+                let indices = chains.entry(*chain).or_default();
                 // A layout may name a chain twice.
-                if places.last() != Some(&place) {
-                    places.push(place);
+                if indices.last() != Some(&index) {
+                    indices.push(index);
                 }
             }
         }
         let mut calls: Vec<BoxFuture<'_, RemovedFiles>> = Vec::new();
-        for (chain, places) in &chains {
-            for places in places.chunks(AT_ONCE) {
-                calls.push(Box::pin(self.remove_from_chain(*chain, files, places)));
+        for (chain, indices) in &chains {
+            for indices in indices.chunks(BATCH_SIZE) {
+                calls.push(Box::pin(self.remove_from_chain(*chain, files, indices)));
             }
         }
         let mut removed = RemovedFiles::default();
@@ -59,14 +60,14 @@ impl ChunkIo {
         &self,
         chain: ChainId,
         files: &[(DataId, Generation, Layout)],
-        places: &[usize],
+        indices: &[usize],
     ) -> RemovedFiles {
-        let (mut chunks, mut left): (u64, Vec<usize>) = (0, places.to_vec());
-        let what = format!("removal of the chunks of {} files on chain {chain}", places.len());
+        let (mut chunks, mut left): (u64, Vec<usize>) = (0, indices.to_vec());
+        let what = format!("removal of the chunks of {} files on chain {chain}", indices.len());
         let mut retry = Retry::new(&what, &self.stats, &self.session);
         while !left.is_empty() {
             let version = self.routing().current().version();
-            let wanted: Vec<File> = left.iter().map(|place| (files[*place].0, files[*place].1)).collect();
+            let wanted: Vec<DataKey> = left.iter().map(|index| (files[*index].0, files[*index].1)).collect();
             let error = match self.remove_once(&what, chain, &wanted).await {
                 Ok(reply) => {
                     chunks += u64::from(reply.removed);
@@ -80,7 +81,7 @@ impl ChunkIo {
                         u16::try_from(reply.error_kind).map_or(ErrorKind::Internal, ErrorKind::from_code);
                     FsError::Remote { what: what.clone(), error: WireError::new(kind, reply.error) }
                 }
-                // Servers of the release before.
+                // Servers of e8f8e46 have no batched deletion.
                 Err(error) if error.kind() == ErrorKind::Unsupported => {
                     return self.remove_one_by_one(chain, files, &left, chunks).await;
                 }
@@ -93,7 +94,7 @@ impl ChunkIo {
             if let Some(error) = last {
                 return RemovedFiles {
                     chunks,
-                    left: left.into_iter().map(|place| (place, error.clone())).collect(),
+                    left: left.into_iter().map(|index| (index, error.clone())).collect(),
                 };
             }
         }
@@ -105,7 +106,7 @@ impl ChunkIo {
         &self,
         what: &(dyn Display + Sync),
         chain: ChainId,
-        files: &[File],
+        files: &[DataKey],
     ) -> Result<RemoveFilesReply, FsError> {
         let routing = self.routing().current();
         let Some((chain_version, head)) =
@@ -135,21 +136,21 @@ impl ChunkIo {
         &self,
         chain: ChainId,
         files: &[(DataId, Generation, Layout)],
-        places: &[usize],
+        indices: &[usize],
         mut chunks: u64,
     ) -> RemovedFiles {
         let mut calls: Vec<BoxFuture<'_, (usize, Result<u64, FsError>)>> = Vec::new();
-        for &place in places {
-            let (data, generation, _) = &files[place];
+        for &index in indices {
+            let (data, generation, _) = &files[index];
             calls.push(Box::pin(async move {
-                (place, self.remove_range((data.get(), generation.get()), chain, 0, true).await)
+                (index, self.remove_range((data.get(), generation.get()), chain, 0, true).await)
             }));
         }
         let mut left = Vec::new();
-        for (place, removed) in all(calls).await {
+        for (index, removed) in all(calls).await {
             match removed {
                 Ok(removed) => chunks += removed,
-                Err(error) => left.push((place, error)),
+                Err(error) => left.push((index, error)),
             }
         }
         RemovedFiles { chunks, left }

@@ -4,8 +4,8 @@ use crate::budget::MOST_AT_ONCE;
 use crate::hold::{Hold, SharedHold};
 use crate::inode::{Access, OpenInode};
 use crate::missing::to_wire;
-use crate::pattern::Pattern;
-use crate::sending::Source;
+use crate::read_pattern::ReadPattern;
+use crate::writeback::Source;
 use crate::{Credentials, FsError};
 use firefly_net::Buf;
 use firefly_proto::meta::{CloseReply, CloseRequest, Inode};
@@ -37,7 +37,7 @@ pub struct File {
     seen_error: AtomicU64,
     wrote: AtomicBool,
     closed: AtomicBool,
-    pub(crate) pattern: Mutex<Pattern>,
+    pub(crate) pattern: Mutex<ReadPattern>,
 }
 
 impl File {
@@ -101,9 +101,9 @@ impl File {
     }
 
     /// The handle comes from another process, where the file's last failure was this one.
-    pub(crate) fn inherit(&self, failure: FsError, is_told: bool) {
+    pub(crate) fn inherit(&self, failure: FsError, is_reported: bool) {
         self.inode.state().error = Some((1, failure));
-        self.seen_error.store(is_told.into(), Ordering::Release);
+        self.seen_error.store(is_reported.into(), Ordering::Release);
     }
 
     fn check_write(&self, offset: u64, len: usize) -> Result<(), FsError> {
@@ -122,7 +122,7 @@ impl File {
             ));
         }
         self.wrote.store(true, Ordering::Release);
-        self.inode.owed.wrote(len);
+        self.inode.pending_zeros.wrote(len);
         if offset > self.length() {
             self.inode.made_holes.store(true, Ordering::Relaxed);
         }
@@ -169,14 +169,14 @@ impl File {
     /// Writes `data` at `offset`.
     pub async fn write_at(&self, offset: u64, data: &[u8], durability: Durability) -> Result<(), FsError> {
         let (_shared, access) = self.ready(offset, data.len(), durability == Durability::Direct).await?;
-        self.write_gated(offset, Source::Lent(data), durability, access).await
+        self.write_gated(offset, Source::Borrowed(data), durability, access).await
     }
 
     /// As [`File::write_at`], from memory of [`Fs3::buffer`](crate::Fs3::buffer): what goes to storage at
     /// once is sent from where it lies, without a copy.
     pub async fn write_buf(&self, offset: u64, data: &Buf, durability: Durability) -> Result<(), FsError> {
         let (_shared, access) = self.ready(offset, data.len(), durability != Durability::Buffered).await?;
-        self.write_gated(offset, Source::Kept(data), durability, access).await
+        self.write_gated(offset, Source::Pooled(data), durability, access).await
     }
 
     /// Lets a write begin. `direct`: it goes to the chains at once.
@@ -220,7 +220,7 @@ impl File {
                     continue;
                 }
             }
-            self.write_gated(offset, Source::Lent(data), durability, access).await?;
+            self.write_gated(offset, Source::Borrowed(data), durability, access).await?;
             return Ok(offset);
         }
     }
@@ -230,7 +230,9 @@ impl File {
     async fn append_held(&self, data: &[u8], durability: Durability) -> Result<u64, FsError> {
         let appended = async {
             let offset = self.length();
-            self.write_gated(offset, Source::Lent(data), durability, Access::Direct).await.map(|()| offset)
+            self.write_gated(offset, Source::Borrowed(data), durability, Access::Direct)
+                .await
+                .map(|()| offset)
         };
         let offset = self.inode.held(appended).await?;
         self.report()?;
@@ -250,7 +252,7 @@ impl File {
         }
         let end = offset + data.len() as u64;
         self.inode.reserve(end).await?;
-        if durability == Durability::Direct || (durability > Durability::Direct && data.is_kept()) {
+        if durability == Durability::Direct || (durability > Durability::Direct && data.is_pooled()) {
             self.inode.write_through(offset, data).await?;
             return self.publish_as(end, durability).await;
         }
@@ -291,7 +293,8 @@ impl File {
         let is_covered = {
             let state = self.inode.state();
             let is_known = |length| end <= length;
-            state.is_on_chains() && (is_known(state.attr.length) || state.publishable().is_some_and(is_known))
+            state.is_on_chains()
+                && (is_known(state.attr.length) || state.committable_length().is_some_and(is_known))
         };
         if is_covered {
             self.inode.publish().await?;
@@ -398,9 +401,9 @@ async fn close(inode: Arc<OpenInode>, hold: SharedHold, writes: bool) -> Result<
         if writes {
             inode.have_small().await?;
         }
-        let (news, asked) = (inode.unpublished(), inode.shared.leases.ask());
-        if !inode.shared.leases.is_old() && (!writes || news.is_nothing()) {
-            inode.shared.meta.closings.add(&inode.shared, inode.id, session);
+        let (news, asked) = (inode.unpublished(), inode.shared.leases.stamp());
+        if !inode.shared.leases.is_disabled() && (!writes || news.is_empty()) {
+            inode.shared.meta.deferred_closes.add(&inode.shared, inode.id, session);
             break;
         }
         let reply: Result<CloseReply, FsError> = inode

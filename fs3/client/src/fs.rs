@@ -1,14 +1,14 @@
 //! The file system at inode level: what the mount calls.
 
-use crate::beside::AGAIN;
+use crate::dentry_cache::cursor_before;
 use crate::file::File;
 use crate::hold::Hold;
-use crate::lease::{self, Answer, Asked, Cache, Lease, Telling};
-use crate::listings::cursor_before;
+use crate::lease::{self, Cache, Lease, LeaseView, ReplyKind, RequestStamp};
 use crate::options::ClientOptions;
 use crate::routing::{RoutingCache, open_session};
 use crate::shared::Shared;
 use crate::stats::{ClientStats, Stats};
+use crate::torn_reads::MAX_READ_RETRIES;
 use crate::world::{self, World};
 use crate::{Credentials, FsError};
 use firefly_net::BufMut;
@@ -217,13 +217,13 @@ impl Fs3 {
     }
 
     /// To be called before a question whose answer the caller keeps: see [`Fs3::leases`].
-    pub fn asking(&self) -> Asked {
-        self.shared.leases.ask()
+    pub fn asking(&self) -> RequestStamp {
+        self.shared.leases.stamp()
     }
 
     /// For how long answers may be believed. No recall ends while this is held.
-    pub fn leases(&self) -> Telling<'_> {
-        self.shared.leases.telling()
+    pub fn leases(&self) -> LeaseView<'_> {
+        self.shared.leases.view()
     }
 
     /// From now on `cache` hears of every recall.
@@ -240,7 +240,9 @@ impl Fs3 {
     /// The inode that `name` in `parent` leads to.
     pub async fn lookup(&self, who: &Credentials, parent: u64, name: &[u8]) -> Result<Inode, FsError> {
         check_name(name)?;
-        if *who == Credentials::ROOT && self.shared.meta.names.lacks(&self.shared, parent, name) {
+        if *who == Credentials::ROOT
+            && self.shared.meta.delegations.is_known_missing(&self.shared, parent, name)
+        {
             return Err(FsError::invalid(
                 ErrorKind::NotFound,
                 format!("{:?}: no such file or directory", shown(name)),
@@ -271,7 +273,7 @@ impl Fs3 {
                 .await?;
             let attr = inode(&what, reply.inode)?;
             if !self.is_outdated(attr.inode_id, asked) && !self.is_mixed(&attr, asked, nth) {
-                return Ok(self.with_room(self.view(attr)).await);
+                return Ok(self.with_disk_usage(self.view(attr)).await);
             }
         }
         unreachable!("the loop retries until it has a reply")
@@ -280,29 +282,31 @@ impl Fs3 {
     /// What a lookup has found that did not wait for this client's removals. Where one of them may have been another name of the
     /// file, it comes without a lease: whoever wants to know its attributes asks for them, and that waits.
     async fn found_early(&self, mut attr: Inode) -> Inode {
-        if self.shared.meta.names.may_lack_removals(&attr) {
+        if self.shared.meta.delegations.may_have_stale_nlink(&attr) {
             attr.lease_ms = 0;
         }
-        self.with_room(self.view(attr)).await
+        self.with_disk_usage(self.view(attr)).await
     }
 
     /// As [`Fs3::lookup`], where this client answers for names: new ones need not be made first, nor others removed.
     async fn lookup_held(&self, parent: u64, name: &[u8]) -> Result<Option<Inode>, FsError> {
         let Shared { meta, .. } = &*self.shared;
-        if let Some(open) =
-            meta.names.find_new(&self.shared, parent, name).and_then(|id| self.shared.find(id))
+        if let Some(open) = meta
+            .delegations
+            .find_pending_create(&self.shared, parent, name)
+            .and_then(|id| self.shared.find(id))
         {
             return Ok(Some(open.state().view()));
         }
-        let Some(since) = meta.names.may_look(&self.shared, parent) else { return Ok(None) };
+        let Some(since) = meta.delegations.begin_lookup(&self.shared, parent) else { return Ok(None) };
         let (what, asked) = (format!("looking up {:?}", shown(name)), self.asking());
-        let is_settled = meta.names.is_settled();
+        let is_flushed = meta.delegations.is_flushed();
         let request = |caller| LookupRequest { caller: Some(caller), parent, name: name.to_vec() };
         let limit = self.shared.options.call_timeout;
         match meta.ask_within(limit, &what, method::LOOKUP, &Credentials::ROOT, request).await {
             // Its times may lack removals.
             Ok(InodeReply { inode: Some(attr), .. })
-                if attr.kind() == InodeKind::Directory && !is_settled =>
+                if attr.kind() == InodeKind::Directory && !is_flushed =>
             {
                 Ok(None)
             }
@@ -314,7 +318,7 @@ impl Fs3 {
             Ok(_) => Ok(None),
             Err(error) => {
                 if error.kind() == ErrorKind::NotFound {
-                    meta.names.is_missing(&self.shared, (parent, name), since);
+                    meta.delegations.cache_missing(&self.shared, (parent, name), since);
                 }
                 Err(error)
             }
@@ -324,23 +328,23 @@ impl Fs3 {
     /// What is known of a name, by itself or after a look at those that follow it.
     async fn lookup_listed(&self, parent: u64, name: &[u8]) -> Result<Option<Inode>, FsError> {
         let Shared { meta, leases, .. } = &*self.shared;
-        if meta.names.is_removed(&self.shared, parent, name) {
+        if meta.delegations.is_removed(&self.shared, parent, name) {
             return Err(FsError::invalid(
                 ErrorKind::NotFound,
                 format!("{:?}: no such file or directory", shown(name)),
             ));
         }
-        if leases.is_old() {
+        if leases.is_disabled() {
             return Ok(None);
         }
-        if let Some(known) = meta.listings.find(leases, parent, name) {
+        if let Some(known) = meta.dentries.find(leases, parent, name) {
             return Ok(Some(known));
         }
-        let limit = meta.listings.ahead(parent);
+        let limit = meta.dentries.prefetch_count(parent);
         if limit == 0 {
             return Ok(None);
         }
-        let (before, asked) = (meta.listings.before(), self.asking());
+        let (before, asked) = (meta.dentries.stamp(), self.asking());
         let request = |caller| ReadDirRequest {
             caller: Some(caller),
             inode_id: parent,
@@ -354,32 +358,32 @@ impl Fs3 {
             .ask_within(limit, "prefetching directory entries", method::READ_DIR, &Credentials::ROOT, request)
             .await;
         if let Ok(listed) = listed {
-            meta.listings.fill(before, asked, parent, &listed.entries, lease::now());
+            meta.dentries.fill(before, asked, parent, &listed.entries, lease::now());
         }
-        Ok(meta.listings.find(leases, parent, name))
+        Ok(meta.dentries.find(leases, parent, name))
     }
 
     /// Attributes of an inode.
     pub async fn getattr(&self, id: u64) -> Result<Inode, FsError> {
-        if let Some(attr) = self.shared.meta.names.attributes(&self.shared, id) {
+        if let Some(attr) = self.shared.meta.delegations.attributes(&self.shared, id) {
             return Ok(attr);
         }
         if let Some(open) = self.shared.find(id).filter(|open| open.is_unborn()) {
             return Ok(open.state().view());
         }
         let Shared { meta, .. } = &*self.shared;
-        meta.names.settle().await;
+        meta.delegations.flush().await;
         for nth in 0.. {
-            let before = meta.listings.before();
-            let (asked, attr) = (self.asking(), self.shared.look_at(id, false).await?);
+            let before = meta.dentries.stamp();
+            let (asked, attr) = (self.asking(), self.shared.fetch_attr(id, false).await?);
             if let Some(open) = self.shared.find(id) {
-                open.told(&attr, asked, Answer::Look);
+                open.told(&attr, asked, ReplyKind::Stat);
             }
             if !self.is_outdated(id, asked) && !self.is_mixed(&attr, asked, nth) {
                 if attr.kind() == InodeKind::Directory {
-                    meta.names.learn(&meta.listings, before, &attr);
+                    meta.delegations.cache_attributes(&meta.dentries, before, &attr);
                 }
-                return Ok(self.with_room(self.view(attr)).await);
+                return Ok(self.with_disk_usage(self.view(attr)).await);
             }
         }
         unreachable!("the loop retries until it has a reply")
@@ -387,22 +391,22 @@ impl Fs3 {
 
     /// The answer to a question of that moment may lack what this client had written then: it has published that since,
     /// and closed the file.
-    fn is_outdated(&self, id: u64, asked: Asked) -> bool {
+    fn is_outdated(&self, id: u64, asked: RequestStamp) -> bool {
         self.shared.find(id).is_none() && self.shared.leases.is_recalled(id, asked)
     }
 
     /// Others write the file, too, and it has grown here since the question: with that, the answer would show a length
     /// that the file has never had. `nth`: how often that was so.
-    fn is_mixed(&self, attr: &Inode, asked: Asked, nth: u32) -> bool {
-        let is_shared = attr.lease_ms == 0 && !self.shared.leases.is_old();
-        let open = if is_shared && nth < AGAIN { self.shared.find(attr.inode_id) } else { None };
+    fn is_mixed(&self, attr: &Inode, asked: RequestStamp, nth: u32) -> bool {
+        let is_shared = attr.lease_ms == 0 && !self.shared.leases.is_disabled();
+        let open = if is_shared && nth < MAX_READ_RETRIES { self.shared.find(attr.inode_id) } else { None };
         open.is_some_and(|open| open.state().has_grown_since(asked))
     }
 
     /// Changes attributes.
     pub async fn setattr(&self, who: &Credentials, id: u64, change: &SetAttr) -> Result<Inode, FsError> {
         let what = format!("setting attributes of inode {id}");
-        self.shared.meta.names.differs(id);
+        self.shared.meta.delegations.invalidate_defaults(id);
         let Some(length) = change.length else {
             let open = self.shared.find(id);
             if let Some(open) = &open {
@@ -444,13 +448,13 @@ impl Fs3 {
         change.mtime.get_or_insert(SetTime::Now);
         let asked = self.asking();
         let attr = open.quietly(self.send_setattr(&what, who, id, &change)).await?;
-        if self.shared.leases.is_old() {
+        if self.shared.leases.is_disabled() {
             // Servers of the first release leave the chunks to the client.
             let before = open.state().length();
             open.cut(before, length).await?;
         }
         open.reset(&attr);
-        open.told(&attr, asked, Answer::Settled);
+        open.told(&attr, asked, ReplyKind::Settled);
         // What others here were told of the file before is old, and nobody may know better soon.
         self.shared.leases.recall(id);
         Ok(Inode { lease_ms: attr.lease_ms, ..open.state().view() })
@@ -498,7 +502,7 @@ impl Fs3 {
     ) -> Result<CreateReply, FsError> {
         check_name(name)?;
         let what = format!("creating {:?}", shown(name));
-        let _coming = self.shared.meta.names.coming(parent, name);
+        let _coming = self.shared.meta.delegations.track_new_name(parent, name);
         self.shared
             .meta
             .change(&what, method::CREATE, who, |caller| CreateRequest {
@@ -586,7 +590,7 @@ impl Fs3 {
         }
         let file = File::new(self.shared.opened(&attr)?, Hold::Session(reply.session), open.write);
         let is_new = reply.created || reply.truncated;
-        file.inode.told(&attr, asked, Answer::of_open(is_new, open.write));
+        file.inode.told(&attr, asked, ReplyKind::of_open(is_new, open.write));
         Ok((Inode { lease_ms: attr.lease_ms, ..file.attributes() }, file))
     }
 
@@ -604,18 +608,18 @@ impl Fs3 {
         if name.is_empty() {
             return None;
         }
-        let names = &self.shared.meta.names;
-        let (attr, birth) = names.make(&self.shared, who, (parent, name), mode)?;
-        let session = Hold::Session(birth.session);
+        let delegations = &self.shared.meta.delegations;
+        let (attr, pending_create) = delegations.create(&self.shared, who, (parent, name), mode)?;
+        let session = Hold::Session(pending_create.session);
         // Nobody else knows the number.
         let inode = self.shared.opened(&attr).ok()?;
-        let birth = Arc::new(birth);
+        let pending_create = Arc::new(pending_create);
         {
             let mut state = inode.state();
-            state.birth = Some(birth.clone());
-            state.lease = Lease::alone();
+            state.pending_create = Some(pending_create.clone());
+            state.lease = Lease::unlimited();
         }
-        names.expect(&birth, &inode);
+        delegations.add_pending_create(&pending_create, &inode);
         let file = File::new(inode, session, open.write);
         Some((attr, file))
     }
@@ -653,14 +657,14 @@ impl Fs3 {
             let reply = open.quietly(send()).await?;
             let attr = inode(&what, reply.inode)?;
             open.reset(&attr);
-            open.told(&attr, asked, Answer::Settled);
+            open.told(&attr, asked, ReplyKind::Settled);
             return Ok((attr, File::new(open.clone(), Hold::Session(reply.session), mode.write)));
         }
         let reply = send().await?;
         let attr = inode(&what, reply.inode)?;
         let hold = if brief && reply.session == 0 { Hold::Brief } else { Hold::Session(reply.session) };
         let file = File::new(self.shared.opened(&attr)?, hold, mode.write);
-        file.inode.told(&attr, asked, Answer::of_open(mode.truncate, mode.write));
+        file.inode.told(&attr, asked, ReplyKind::of_open(mode.truncate, mode.write));
         if brief {
             self.shared.readers.add(id, &file.hold);
         }
@@ -671,7 +675,7 @@ impl Fs3 {
     pub async fn link(&self, who: &Credentials, id: u64, parent: u64, name: &[u8]) -> Result<Inode, FsError> {
         check_name(name)?;
         let what = format!("linking inode {id} as {:?}", shown(name));
-        let _coming = self.shared.meta.names.coming(parent, name);
+        let _coming = self.shared.meta.delegations.track_new_name(parent, name);
         let reply: InodeReply = self
             .shared
             .meta
@@ -688,20 +692,20 @@ impl Fs3 {
     /// Removes a name of something that is no directory, where the caller knows that it is there and may be removed: the
     /// kernel does. False: it is to be removed by [`Fs3::unlink`], which waits for the server.
     pub fn unlink_seen(&self, parent: u64, name: &[u8]) -> bool {
-        self.shared.meta.names.take(&self.shared, parent, name)
+        self.shared.meta.delegations.unlink(&self.shared, parent, name)
     }
 
     /// A program reads the file `attr`: within a second or two it gets a new access time, if it is due by the rules of
     /// `relatime`.
     pub fn accessed(&self, attr: &Inode) {
-        if !self.shared.leases.is_old() {
-            self.shared.meta.accesses.note(attr);
+        if !self.shared.leases.is_disabled() {
+            self.shared.meta.atimes.record(attr);
         }
     }
 
     /// Waits until every name that was removed is gone durably.
     pub async fn sync_names(&self) {
-        self.shared.meta.names.settle().await;
+        self.shared.meta.delegations.flush().await;
     }
 
     /// Removes a directory with everything in it, in one step as far as its name goes; the room comes back later. Returns how
@@ -749,7 +753,7 @@ impl Fs3 {
         check_name(name)?;
         check_name(new_name)?;
         let what = format!("renaming {:?} to {:?}", shown(name), shown(new_name));
-        let _coming = self.shared.meta.names.coming(new_parent, new_name);
+        let _coming = self.shared.meta.delegations.track_new_name(new_parent, new_name);
         let _: RenameReply = self
             .shared
             .meta
@@ -775,7 +779,7 @@ impl Fs3 {
         with_attributes: bool,
     ) -> Result<Page, FsError> {
         let what = format!("listing inode {id}");
-        let (before, asked) = (self.shared.meta.listings.before(), self.asking());
+        let (before, asked) = (self.shared.meta.dentries.stamp(), self.asking());
         let reply: ReadDirReply = self
             .shared
             .meta
@@ -789,7 +793,7 @@ impl Fs3 {
             .await?;
         let mut entries = reply.entries;
         if with_attributes {
-            self.shared.meta.listings.fill(before, asked, id, &entries, lease::now());
+            self.shared.meta.dentries.fill(before, asked, id, &entries, lease::now());
         }
         for entry in &mut entries {
             if let Some(attr) = entry.inode.take() {
@@ -811,7 +815,7 @@ impl Fs3 {
         value: &[u8],
         flags: u32,
     ) -> Result<(), FsError> {
-        self.shared.meta.names.differs(id);
+        self.shared.meta.delegations.invalidate_defaults(id);
         let _: XattrReply = self
             .shared
             .meta
@@ -855,7 +859,7 @@ impl Fs3 {
 
     /// Removes an extended attribute.
     pub async fn removexattr(&self, who: &Credentials, id: u64, name: &[u8]) -> Result<(), FsError> {
-        self.shared.meta.names.differs(id);
+        self.shared.meta.delegations.invalidate_defaults(id);
         let _: XattrReply = self
             .shared
             .meta

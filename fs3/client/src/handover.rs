@@ -1,9 +1,10 @@
-//! One client goes on in another process, under the same number and session.
+//! Client handover: another process continues this client with the same id and session.
 //!
-//! Servers see no difference, so open files, file locks and leases stay as they are. The process before publishes what it
-//! holds ([`Fs3::settle`]) and then rests ([`Resting`]): it changes nothing, joins no server of locks and carries no recall
-//! out, so what it has told of itself stays true. It still polls the meta server and renews its locks, which both processes
-//! may do at once. Recalls wait at the server for whichever of the two goes on.
+//! The servers see no difference, so open files, file locks and leases are preserved. The old
+//! process flushes ([`Fs3::flush_for_handover`]) and then quiesces ([`Quiesced`]). It makes no
+//! changes, opens no lock session and handles no recalls, so its exported state stays valid. It
+//! still polls the metadata server and renews its locks, which both processes may do at once.
+//! Recalls wait on the server for the process that continues.
 
 use crate::hold::Hold;
 use crate::lanes::LaneState;
@@ -11,7 +12,7 @@ use crate::locks::LocksState;
 use crate::routing::{RoutingCache, keep_session};
 use crate::shared::Shared;
 use crate::stats::Stats;
-use crate::{File, Fs3, FsError, Inode, Tenure};
+use crate::{File, Fs3, FsError, Inode, LockSession};
 use firefly_types::ErrorKind;
 use prost::Message;
 use std::mem::ManuallyDrop;
@@ -20,7 +21,7 @@ use std::time::Duration;
 use tokio::sync::OwnedRwLockWriteGuard;
 use tokio_util::sync::CancellationToken;
 
-/// What servers know a client by, and what they remember of it.
+/// A client's identity, and the state that the servers associate with it.
 #[derive(Clone, PartialEq, Message)]
 pub struct ClientState {
     #[prost(uint64, tag = "1")]
@@ -33,12 +34,12 @@ pub struct ClientState {
     update_lanes: Vec<LaneState>,
     #[prost(message, required, tag = "5")]
     locks: LocksState,
-    /// Inodes that there may be leases on: a meta server that takes over asks for them.
+    /// Inodes that may be leased. A new metadata leader asks for them.
     #[prost(uint64, repeated, tag = "6")]
     leased: Vec<u64>,
 }
 
-/// An open file of which everything is published.
+/// An open file that is fully flushed.
 #[derive(Clone, PartialEq, Message)]
 pub struct FileState {
     #[prost(message, required, boxed, tag = "1")]
@@ -51,16 +52,16 @@ pub struct FileState {
     failure: Option<Failure>,
 }
 
-/// A file's last failure in the background.
+/// A file's last background write error.
 #[derive(Clone, PartialEq, Message)]
 struct Failure {
     #[prost(uint32, tag = "1")]
     kind: u32,
     #[prost(string, tag = "2")]
     message: String,
-    /// The handle has reported it.
+    /// The handle has already returned this error.
     #[prost(bool, tag = "3")]
-    is_told: bool,
+    is_reported: bool,
 }
 
 pub(crate) fn malformed(what: &str) -> FsError {
@@ -68,13 +69,13 @@ pub(crate) fn malformed(what: &str) -> FsError {
 }
 
 impl Fs3 {
-    /// Whether the meta server recalls what this client was told. Only then can another process go on with it.
+    /// Whether the metadata server grants and recalls leases. A handover requires that.
     pub fn has_leases(&self) -> bool {
-        !self.shared.leases.is_old()
+        !self.shared.leases.is_disabled()
     }
 
-    /// Has the servers learn all that only this process knows. Must not be dropped before it has ended.
-    pub async fn settle(&self) -> Result<(), FsError> {
+    /// Sends the servers all state that only this process has. Not cancellation-safe.
+    pub async fn flush_for_handover(&self) -> Result<(), FsError> {
         let shared = &self.shared;
         let flushed = shared.flush_everything().await;
         for open in shared.all_open() {
@@ -85,12 +86,14 @@ impl Fs3 {
         flushed
     }
 
-    /// Has the client rest, if it is settled and nothing is on its way. Nobody may use it meanwhile.
-    pub fn rest(&self) -> Option<Resting> {
+    /// Quiesces the client, if it is flushed and has no request in flight. It must not be used
+    /// while the guard exists.
+    pub fn quiesce(&self) -> Option<Quiesced> {
         let shared = &self.shared;
         let gate = shared.meta.gate.clone().try_write_owned().ok()?;
-        let is_settled = shared.all_open().iter().all(|open| !open.has_dirty() && open.owed.bytes() == 0);
-        if !shared.meta.names.is_given_back() || !is_settled {
+        let is_flushed =
+            shared.all_open().iter().all(|open| !open.has_dirty() && open.pending_zeros.bytes() == 0);
+        if !shared.meta.delegations.is_empty() || !is_flushed {
             return None;
         }
         let state = ClientState {
@@ -98,13 +101,14 @@ impl Fs3 {
             epoch: shared.session.epoch(),
             meta_lanes: shared.meta.lanes.state()?,
             update_lanes: shared.io.lanes.state()?,
-            locks: shared.locks.handed_over()?,
+            locks: shared.locks.export()?,
             leased: shared.leases.all_held(),
         };
-        Some(Resting { state, gate, stop: shared.stop.clone() })
+        Some(Quiesced { state, gate, stop: shared.stop.clone() })
     }
 
-    /// A client of the same cluster, with the same options, that goes on where one of another process rests.
+    /// Builds a client, with this one's cluster and options, that continues a quiesced client of
+    /// another process.
     pub async fn successor(&self, state: &ClientState) -> Result<Successor, FsError> {
         let (options, net) = (self.shared.options.clone(), self.shared.meta.net.clone());
         let (stop, stats) = (CancellationToken::new(), Arc::new(Stats::default()));
@@ -121,14 +125,14 @@ impl Fs3 {
     }
 }
 
-/// A client that changes nothing. It goes on when this is dropped.
-pub struct Resting {
+/// A client that makes no changes. It resumes when this guard is dropped.
+pub struct Quiesced {
     state: ClientState,
     gate: OwnedRwLockWriteGuard<()>,
     stop: CancellationToken,
 }
 
-impl Resting {
+impl Quiesced {
     /// For [`Fs3::successor`].
     pub fn state(&self) -> ClientState {
         self.state.clone()
@@ -137,28 +141,28 @@ impl Resting {
     /// For [`Successor::file`]. `None`: the file has no session yet.
     pub fn file(&self, file: &File) -> Option<FileState> {
         let Hold::Session(session) = *file.hold.try_lock().ok()? else { return None };
-        let failure = file.failure().map(|(error, is_told)| {
+        let failure = file.failure().map(|(error, is_reported)| {
             let kind = match &error {
-                // To programs that is an I/O error, whatever the last try ended in.
+                // Programs must see an I/O error, whatever the last attempt returned.
                 FsError::GaveUp { kind, .. } if *kind != ErrorKind::Timeout => ErrorKind::Unavailable,
                 other => other.kind(),
             };
-            Failure { kind: kind.code().into(), message: error.to_string(), is_told }
+            Failure { kind: kind.code().into(), message: error.to_string(), is_reported }
         });
         Some(FileState { attr: Box::new(file.attributes()), session, writes: file.writable(), failure })
     }
 
-    /// The other process goes on. This one rests for good: handles that are dropped close nothing.
-    pub fn leave(self) {
+    /// Completes the handover. This client stays quiesced, so dropping its handles closes nothing.
+    pub fn retire(self) {
         std::mem::forget(self.gate);
         self.stop.cancel();
     }
 }
 
-/// A client that has not begun.
+/// A client that has inherited state and is not running yet.
 pub struct Successor {
     fs: Arc<Fs3>,
-    /// Stays closed if this is dropped: the files are still those of the process before.
+    /// Stays locked if this is dropped, because the files still belong to the old process.
     gate: ManuallyDrop<OwnedRwLockWriteGuard<()>>,
 }
 
@@ -168,24 +172,25 @@ impl Successor {
         self.fs.clone()
     }
 
-    /// A handle that the process before had.
+    /// Restores a file handle of the old process.
     pub fn file(&self, state: &FileState) -> Result<File, FsError> {
-        // The server's first answer replaces them: the release before may not have known all their fields.
+        // Version 0 makes the server's first reply replace the attributes. An older release may not
+        // have known all their fields.
         let inode = self.fs.shared.opened(&Inode { version: 0, ..(*state.attr).clone() })?;
         let file = File::new(inode, Hold::Session(state.session), state.writes);
-        if let Some(Failure { kind, message, is_told }) = &state.failure {
+        if let Some(Failure { kind, message, is_reported }) = &state.failure {
             let kind = u16::try_from(*kind).map_or(ErrorKind::Internal, ErrorKind::from_code);
-            file.inherit(FsError::invalid(kind, message), *is_told);
+            file.inherit(FsError::invalid(kind, message), *is_reported);
         }
         Ok(file)
     }
 
-    /// That of the locks which the process before held.
-    pub fn tenure(&self) -> Arc<Tenure> {
-        self.fs.shared.locks.current_tenure()
+    /// The session of the inherited locks.
+    pub fn lock_session(&self) -> Arc<LockSession> {
+        self.fs.shared.locks.current_session()
     }
 
-    /// To be called when it is certain that the process before does not go on.
+    /// Starts the client. Call it only when the old process is certain not to resume.
     pub fn begin(self) {
         drop(ManuallyDrop::into_inner(self.gate));
         let shared = self.fs.shared.clone();
@@ -199,8 +204,8 @@ impl Successor {
             }
             let listens = shared.listens.clone();
             drop(shared);
-            // As to a server that has taken over, which this one may have: it is told of the inherited leases, and repeats
-            // the recalls that nobody has answered.
+            // Treat the server as a new leader, which it may be: it learns of the inherited leases
+            // and repeats unacknowledged recalls.
             Shared::watch(weak, 0, listens).await;
         });
     }

@@ -1,8 +1,8 @@
-//! Where a file has content and where holes: SEEK_DATA and SEEK_HOLE, and what the file takes.
+//! `SEEK_DATA`, `SEEK_HOLE` and the disk usage of sparse files.
 //!
-//! The storage servers are asked, stripe by stripe: a few chunks of each chain at first, so that who looks for
-//! something near gets it soon, then more and more. A hole is a chunk or a block that was never written or was
-//! punched out; zeros that a program wrote are content.
+//! The client queries the storage servers a few stripes at a time and then widens the window, so
+//! that a nearby result is found quickly. A hole is a chunk or block that was never written or was
+//! punched. Zeros that a program wrote count as data.
 
 use crate::chunkio::{ChunkIo, decode};
 use crate::inode::OpenInode;
@@ -19,14 +19,14 @@ use prost::Message;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// Chunks of each chain that the first question is about.
-const FIRST: u32 = 16;
-/// And the later ones at most.
-const MOST: u32 = 4096;
+/// Chunks per chain in the first query.
+const INITIAL_STRIPES: u32 = 16;
+/// Limit on chunks per chain in later queries.
+const MAX_STRIPES: u32 = 4096;
 
 /// Chunks of a file on one chain.
 #[derive(Clone, Copy, Debug)]
-struct Part {
+struct ChainChunks {
     chain: ChainId,
     data: (u64, u32),
     from: u32,
@@ -36,8 +36,8 @@ struct Part {
 }
 
 impl ChunkIo {
-    /// How many of these chunks the answer covers, and where they have content.
-    async fn map(&self, part: Part) -> Result<(u32, Vec<Range<u64>>), FsError> {
+    /// Returns how many of the chunks the reply covers, and their data extents.
+    async fn map(&self, part: ChainChunks) -> Result<(u32, Vec<Range<u64>>), FsError> {
         let what = format!("reading the extent map of data d{} on chain {}", part.data.0, part.chain);
         let head = self
             .ask_tail(&what, part.chain, method::MAP, |chain_version, target| {
@@ -64,24 +64,25 @@ impl ChunkIo {
     }
 }
 
-/// The first place from `at` on that is content, or that is none; `None` if there is none before `end`.
-/// `stretches` are those with content, in order.
-fn find(mut at: u64, end: u64, content: bool, stretches: &[Range<u64>]) -> Option<u64> {
-    for stretch in stretches {
-        if content && stretch.end > at {
-            at = at.max(stretch.start);
+/// The first offset in `at..end` that is data if `content`, or a hole otherwise. `extents` are the
+/// sorted data extents.
+fn find(mut at: u64, end: u64, content: bool, extents: &[Range<u64>]) -> Option<u64> {
+    for extent in extents {
+        if content && extent.end > at {
+            at = at.max(extent.start);
             return (at < end).then_some(at);
         }
-        if stretch.contains(&at) {
-            at = stretch.end;
+        if extent.contains(&at) {
+            at = extent.end;
         }
     }
     (!content && at < end).then_some(at)
 }
 
 impl OpenInode {
-    /// Content between the chunk `first` and the end that is returned, which is at most so many stripes away.
-    pub(crate) async fn stretches(
+    /// The data extents from chunk `first` to the returned end offset, which is at most `stripes`
+    /// stripes away.
+    pub(crate) async fn data_extents(
         &self,
         first: u32,
         stripes: u32,
@@ -93,83 +94,83 @@ impl OpenInode {
         };
         let data = shared.map_or(own, |(data, generation)| (data.get(), generation.get()));
         let (chunk_bytes, stride) = (layout.chunk_bytes(), layout.chains().len() as u32);
-        // Behind that they lie among other data.
+        // Later chunks belong to another data id.
         let length = length.min((u64::from(last) + 1) * u64::from(chunk_bytes));
         if shared.is_some_and(is_coded) {
-            // Only files without holes are coded.
+            // Only files without holes are erasure-coded.
             let whole = u64::from(first) * u64::from(chunk_bytes)..length;
             return Ok((length, vec![whole]));
         }
         let chunks = u32::try_from(layout.chunk_count(length)).unwrap_or(u32::MAX);
-        let mut asked: Vec<BoxFuture<'_, _>> = Vec::new();
+        let mut requests: Vec<BoxFuture<'_, _>> = Vec::new();
         for from in (first..chunks).take(stride as usize) {
             let count = (chunks - from).div_ceil(stride).min(stripes);
-            let part = Part { chain: layout.chain_of(from), data, from, stride, count, chunk_bytes };
-            asked.push(Box::pin(async move { (part, self.shared.io.map(part).await) }));
+            let part = ChainChunks { chain: layout.chain_of(from), data, from, stride, count, chunk_bytes };
+            requests.push(Box::pin(async move { (part, self.shared.io.map(part).await) }));
         }
         let bytes = u64::from(chunk_bytes);
         let mut end = length;
         let mut found = Vec::new();
-        for (part, answer) in all(asked).await {
-            let (count, stretches) = answer?;
+        for (part, reply) in all(requests).await {
+            let (count, extents) = reply?;
             if count < part.count || count == stripes {
                 end = end.min((u64::from(part.from) + u64::from(count) * u64::from(stride)) * bytes);
             }
-            for stretch in stretches {
-                // Neighbours on the chain are a stripe apart in the file.
-                for nth in stretch.start / bytes..stretch.end.div_ceil(bytes) {
-                    let place = (u64::from(part.from) + nth * u64::from(stride)) * bytes;
-                    let within = stretch.start.max(nth * bytes) - nth * bytes;
-                    let to = stretch.end.min((nth + 1) * bytes) - nth * bytes;
-                    found.push(place + within..(place + to).min(length));
+            for extent in extents {
+                // Consecutive chunks of a chain are one stripe apart in the file.
+                for nth in extent.start / bytes..extent.end.div_ceil(bytes) {
+                    let chunk_start = (u64::from(part.from) + nth * u64::from(stride)) * bytes;
+                    let within = extent.start.max(nth * bytes) - nth * bytes;
+                    let to = extent.end.min((nth + 1) * bytes) - nth * bytes;
+                    found.push(chunk_start + within..(chunk_start + to).min(length));
                 }
             }
         }
-        found.sort_unstable_by_key(|stretch| stretch.start);
+        found.sort_unstable_by_key(|extent| extent.start);
         let covered = u32::try_from(end.div_ceil(bytes)).unwrap_or(u32::MAX);
         let lost = self.lost_ranges(first..covered, &found).await?;
         found.extend(lost);
-        found.sort_unstable_by_key(|stretch| stretch.start);
+        found.sort_unstable_by_key(|extent| extent.start);
         Ok((end, found))
     }
 
     /// As [`File::seek`].
     pub(crate) async fn seek(&self, offset: u64, content: bool) -> Result<Option<u64>, FsError> {
-        // As before a read: what others have written is on storage, and nobody cuts the file meanwhile. So is what
-        // waits here, since the servers know only what they have.
+        // As for a read, make other clients flush and block truncation. This client's buffer is
+        // flushed below, because the servers report only what they store.
         let (_gate, _) = self.enter(false).await?;
         if !self.state().is_on_chains() {
-            // Small files have no holes.
+            // Inline data have no holes.
             let length = self.state().length();
             return Ok((offset < length).then_some(if content { offset } else { length }));
         }
         self.flush_data().await;
-        let (mut at, mut stripes) = (offset, FIRST);
+        let (mut at, mut stripes) = (offset, INITIAL_STRIPES);
         loop {
             let length = self.state().length();
             if at >= length {
                 return Ok((!content && offset < length).then_some(length));
             }
             let (first, _) = self.state().layout().locate(at)?;
-            let (end, stretches) = match self.stretches(first, stripes).await {
-                // Servers of the release before know no holes.
+            let (end, extents) = match self.data_extents(first, stripes).await {
+                // Servers of e8f8e46 do not report holes.
                 Err(error) if error.kind() == ErrorKind::Unsupported => {
                     return Ok(Some(if content { at } else { length }));
                 }
-                answer => answer?,
+                reply => reply?,
             };
-            if let Some(found) = find(at, end, content, &stretches) {
+            if let Some(found) = find(at, end, content, &extents) {
                 return Ok(Some(found));
             }
-            (at, stripes) = (end, (stripes * 4).min(MOST));
+            (at, stripes) = (end, (stripes * 4).min(MAX_STRIPES));
         }
     }
 }
 
 impl Fs3 {
-    /// The attributes with what the file takes, if its length does not say so. In whole chunks and beginnings of
-    /// chunks, which servers know without a look at the disk.
-    pub(crate) async fn with_room(&self, mut inode: Inode) -> Inode {
+    /// Adds the disk usage to the attributes of a sparse file. It is the sum of the chunk lengths,
+    /// which the servers know without disk I/O.
+    pub(crate) async fn with_disk_usage(&self, mut inode: Inode) -> Inode {
         if inode.has_holes {
             match self.stored_bytes(&inode).await {
                 // Lost data count too: `tar --sparse` does not read a file that takes no space.
@@ -184,7 +185,7 @@ impl Fs3 {
         inode
     }
 
-    /// Shared data count as a whole, but no file takes more than it is long.
+    /// Shared data count in full, up to the file's size.
     async fn stored_bytes(&self, inode: &Inode) -> Result<u64, FsError> {
         let layout = layout_of(inode)?;
         let chunks = usize::try_from(layout.chunk_count(inode.length)).unwrap_or(usize::MAX);
@@ -197,10 +198,10 @@ impl Fs3 {
         let shared = shared.map(|share| (share.data_id, share.generation));
         let data: BTreeSet<(u64, u32)> = shared.chain([(inode.data_id, inode.generation)]).collect();
         let chains = layout.chains().iter().copied().take(chunks);
-        let mut asked: Vec<BoxFuture<'_, Result<u64, FsError>>> = Vec::new();
+        let mut requests: Vec<BoxFuture<'_, Result<u64, FsError>>> = Vec::new();
         for (chain, data) in chains.flat_map(|chain| data.iter().map(move |data| (chain, *data))) {
             let what = &what;
-            asked.push(Box::pin(async move {
+            requests.push(Box::pin(async move {
                 let request = |chain_version, target: TargetId| {
                     let request = QueryLastChunkRequest {
                         context: Some(io.context((0, 0))),
@@ -216,15 +217,15 @@ impl Fs3 {
                 Ok(decode::<QueryLastChunkReply>(what, &head)?.bytes)
             }));
         }
-        let stored: u64 = all(asked).await.into_iter().sum::<Result<_, _>>()?;
+        let stored: u64 = all(requests).await.into_iter().sum::<Result<_, _>>()?;
         let stored = stored.saturating_add(coded.saturating_mul(layout.chunk_bytes().into()));
         Ok(if inode.shares.is_empty() { stored } else { stored.min(inode.length) })
     }
 }
 
 impl File {
-    /// The first place from `offset` on with content, or without. `None` if there is no content any more;
-    /// behind its end every file is a hole.
+    /// The first offset from `offset` on that is data if `content`, or a hole otherwise. `None`: no
+    /// data follow. The end of the file counts as a hole.
     pub async fn seek(&self, offset: u64, content: bool) -> Result<Option<u64>, FsError> {
         let found = self.inode.seek(offset, content).await?;
         self.report()?;
@@ -237,8 +238,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn content_and_holes_are_found_from_any_place() {
-        let stretches = [10..20, 20..30, 50..60];
+    fn data_and_holes_are_found_from_any_offset() {
+        let extents = [10..20, 20..30, 50..60];
         for (at, content, hole) in [
             (0, Some(10), Some(0)),
             (10, Some(10), Some(30)),
@@ -247,10 +248,10 @@ mod tests {
             (59, Some(59), Some(60)),
             (60, None, Some(60)),
         ] {
-            assert_eq!(find(at, 100, true, &stretches), content, "content from {at}");
-            assert_eq!(find(at, 100, false, &stretches), hole, "a hole from {at}");
+            assert_eq!(find(at, 100, true, &extents), content, "content from {at}");
+            assert_eq!(find(at, 100, false, &extents), hole, "a hole from {at}");
         }
-        assert_eq!(find(50, 60, false, &stretches), None, "what is behind the end is another question");
-        assert_eq!((find(5, 9, true, &stretches), find(5, 9, false, &[])), (None, Some(5)));
+        assert_eq!(find(50, 60, false, &extents), None, "offsets past the end are not reported");
+        assert_eq!((find(5, 9, true, &extents), find(5, 9, false, &[])), (None, Some(5)));
     }
 }

@@ -6,12 +6,12 @@
 //!
 //! The length that is published never covers bytes that are not on storage: others would read zeros in their place.
 
-use crate::lease::{Answer, Asked, Lease};
+use crate::delegation::PendingCreate;
+use crate::fallocate::PendingZeros;
+use crate::lease::{Lease, ReplyKind, RequestStamp};
 use crate::missing::to_wire;
-use crate::names::Birth;
-use crate::reserve::Owed;
 use crate::shared::Shared;
-use crate::state::{News, State};
+use crate::state::{DirtyAttrs, State};
 use crate::{Credentials, FsError};
 use firefly_proto::meta::{
     Chunks, CreateReply, GetAttrRequest, HoldRequest, Inode, InodeReply, NewFileRequest, SyncRequest,
@@ -37,7 +37,7 @@ pub(crate) struct OpenInode {
     quieted: Notify,
     /// Handles that are open for writing.
     pub(crate) writers: AtomicUsize,
-    pub(crate) owed: Owed,
+    pub(crate) pending_zeros: PendingZeros,
     /// It is among those that [`Shared::flush_in_background`] looks at.
     pub(crate) is_buffering: AtomicBool,
     state: Mutex<State>,
@@ -64,7 +64,7 @@ impl OpenInode {
             quiet: AtomicBool::new(false),
             quieted: Notify::new(),
             writers: AtomicUsize::new(0),
-            owed: Owed::default(),
+            pending_zeros: PendingZeros::default(),
             is_buffering: AtomicBool::new(false),
             state: Mutex::new(State::new(attr)?),
         })
@@ -92,12 +92,12 @@ impl OpenInode {
             if attr.version == state.attr.version {
                 (state.attr.is_limited, state.attr.quota_id) = (attr.is_limited, attr.quota_id);
             }
-            return state.take_small(attr);
+            return state.update_inline(attr);
         }
         if attr.truncate_version != state.attr.truncate_version {
-            if self.quiet.load(Ordering::Acquire) || leases.is_old() || !state.has_dirty() {
+            if self.quiet.load(Ordering::Acquire) || leases.is_disabled() || !state.has_dirty() {
                 state.forget_lengths();
-            } else if !leases.is_present() {
+            } else if !leases.is_active() {
                 drop(state);
                 return self.give_up(Some(attr));
             } else if state.data() != (attr.data_id, attr.generation) {
@@ -107,18 +107,18 @@ impl OpenInode {
             }
         }
         state.blocks.clear();
-        state.take(attr);
+        state.set_attr(attr);
     }
 
     /// Attributes that an answer brought, with their lease.
-    pub(crate) fn told(&self, attr: &Inode, asked: Asked, answer: Answer) {
+    pub(crate) fn told(&self, attr: &Inode, asked: RequestStamp, answer: ReplyKind) {
         self.learn(attr);
         self.believe(attr, asked, answer);
     }
 
-    fn believe(&self, attr: &Inode, asked: Asked, answer: Answer) {
+    fn believe(&self, attr: &Inode, asked: RequestStamp, answer: ReplyKind) {
         // A recall that comes now takes the lease away after this.
-        let telling = self.shared.leases.telling();
+        let telling = self.shared.leases.view();
         let mut state = self.state();
         state.lease = telling.lease(attr, asked, answer, state.lease);
     }
@@ -128,10 +128,10 @@ impl OpenInode {
     pub(crate) async fn enter(&self, write: bool) -> Result<(RwLockReadGuard<'_, ()>, Access), FsError> {
         let leases = &self.shared.leases;
         loop {
-            leases.present().await?;
+            leases.wait_active().await?;
             let gate = self.gate.read().await;
             let lease = self.state().lease;
-            if leases.is_old() || lease.is_writable() || (!write && lease.is_cached()) {
+            if leases.is_disabled() || lease.is_writable() || (!write && lease.is_cached()) {
                 return Ok((gate, Access::Cached));
             }
             if write && lease.is_direct() {
@@ -144,10 +144,10 @@ impl OpenInode {
                 self.publish().await?;
                 continue;
             }
-            let (asked, read_only) = (leases.ask(), !write && self.writers.load(Ordering::Acquire) == 0);
+            let (asked, read_only) = (leases.stamp(), !write && self.writers.load(Ordering::Acquire) == 0);
             let attr = self.settled_attributes(read_only).await?;
             let gate = self.gate.read().await;
-            self.told(&attr, asked, if read_only { Answer::Look } else { Answer::Settled });
+            self.told(&attr, asked, if read_only { ReplyKind::Stat } else { ReplyKind::Settled });
             if leases.is_recalled(self.id, asked) {
                 continue;
             }
@@ -159,7 +159,7 @@ impl OpenInode {
     /// The attributes once nobody is truncating the file. The caller does not hold the gate.
     pub(crate) async fn settled_attributes(&self, read_only: bool) -> Result<Inode, FsError> {
         let wanted = GetAttrRequest { inode_id: self.id, settled: true, read_only, ..Default::default() };
-        self.shared.look_with(wanted).await.map_err(|error| match error.kind() {
+        self.shared.fetch_attr_with(wanted).await.map_err(|error| match error.kind() {
             // As long as the server counts on this client, it keeps what is open here.
             ErrorKind::NotFound => FsError::invalid(
                 ErrorKind::Stale,
@@ -172,7 +172,7 @@ impl OpenInode {
     /// Whether a write may be buffered without asking anybody.
     pub(crate) fn may_buffer(&self) -> bool {
         let leases = &self.shared.leases;
-        leases.is_old() || (leases.is_present() && self.state().lease.is_writable())
+        leases.is_disabled() || (leases.is_active() && self.state().lease.is_writable())
     }
 
     /// Whether a write there needs no decision where the file's data are to lie.
@@ -180,7 +180,7 @@ impl OpenInode {
         let state = self.state();
         match state.is_on_chains() {
             true => state.is_own(offset, end),
-            false => state.stays_small(offset, end, self.shared.leases.small_bytes()),
+            false => state.stays_inline(offset, end, self.shared.leases.max_inline_bytes()),
         }
     }
 
@@ -243,13 +243,13 @@ impl OpenInode {
         self.drop_waiting();
         let known = self.state().attr.clone();
         self.reset(attr.unwrap_or(&known));
-        self.record(self.lost_to_others());
+        self.record(self.lost_writes_error());
     }
 
     /// The file was cut or has other data: nothing counts that was known of the old ones, or written to them.
     pub(crate) fn reset(&self, attr: &Inode) {
         let dropped = self.state().reset(attr);
-        self.owed.remove(&(attr.length..u64::MAX));
+        self.pending_zeros.remove(&(attr.length..u64::MAX));
         self.shared.budget.give(dropped);
     }
 
@@ -280,7 +280,7 @@ impl OpenInode {
     }
 
     pub(crate) fn is_unborn(&self) -> bool {
-        self.state().birth.is_some()
+        self.state().pending_create.is_some()
     }
 
     /// Publishes length and modification time if they changed.
@@ -290,30 +290,30 @@ impl OpenInode {
 
     /// As [`OpenInode::publish`]; `release` ends our hold on the file, also where there is no news.
     pub(crate) async fn publish_and(&self, release: bool) -> Result<(), FsError> {
-        let (begun_before, _) = self.state().publications;
+        let (begun_before, _) = self.state().commits;
         let _one = self.publishing.lock().await;
         // Many that write at once wait for each other here. One publication that began since is enough for all of them.
-        if !release && self.state().publications.1 > begun_before {
+        if !release && self.state().commits.1 > begun_before {
             return Ok(());
         }
         loop {
             self.have_small().await?;
-            let (news, birth, number) = {
+            let (news, pending_create, number) = {
                 let news = self.unpublished();
                 let mut state = self.state();
-                state.publications.0 += 1;
-                (news, state.birth.clone(), state.publications.0)
+                state.commits.0 += 1;
+                (news, state.pending_create.clone(), state.commits.0)
             };
-            if news.is_nothing() && birth.is_none() && !release {
+            if news.is_empty() && pending_create.is_none() && !release {
                 return Ok(());
             }
-            let asked = self.shared.leases.ask();
-            if let Some(birth) = birth {
-                match self.make(&birth, &news).await {
+            let asked = self.shared.leases.stamp();
+            if let Some(pending_create) = pending_create {
+                match self.make(&pending_create, &news).await {
                     Ok(reply) => drop(self.published(reply.inode.as_ref(), &news, asked)?),
-                    Err(error) => self.create_failed(&birth, &news, error).await?,
+                    Err(error) => self.create_failed(&pending_create, &news, error).await?,
                 }
-                self.born(&birth);
+                self.born(&pending_create);
                 continue;
             }
             let reply: Result<InodeReply, FsError> = self
@@ -335,37 +335,45 @@ impl OpenInode {
                 .await;
             let reply = reply.inspect_err(|error| self.refused(&news, error))?;
             if self.published(reply.inode.as_ref(), &news, asked)? {
-                self.state().publications.1 = number;
+                self.state().commits.1 = number;
                 return Ok(());
             }
         }
     }
 
     /// Has the meta server make the file, with what it holds if that is to lie with its inode.
-    async fn make(&self, birth: &Birth, news: &News) -> Result<CreateReply, FsError> {
+    async fn make(&self, pending_create: &PendingCreate, news: &DirtyAttrs) -> Result<CreateReply, FsError> {
         let (leases, chunk_bytes) = (&self.shared.leases, self.state().layout().chunk_bytes());
-        leases.present().await?;
+        leases.wait_active().await?;
         let request = |caller| NewFileRequest {
             caller: Some(caller),
-            parent: birth.parent,
-            name: birth.name.clone(),
-            mode: birth.mode & !birth.who.umask,
-            asked_mode: birth.mode,
+            parent: pending_create.parent,
+            name: pending_create.name.clone(),
+            mode: pending_create.mode & !pending_create.who.umask,
+            asked_mode: pending_create.mode,
             inode_id: self.id,
-            session: birth.session,
+            session: pending_create.session,
             chunk_bytes,
-            made: Some(birth.made),
+            made: Some(pending_create.made),
             mtime: news.mtime,
             small: news.small(),
             reserved: true,
         };
-        self.shared.meta.change("committing a deferred create", method::NEW_FILE, &birth.who, request).await
+        self.shared
+            .meta
+            .change("committing a deferred create", method::NEW_FILE, &pending_create.who, request)
+            .await
     }
 
     /// Handles a failure of the deferred create. `Ok`: the file exists, because an earlier request got through.
     ///
     /// A refusal is final. Creating the file later, when the name is free again, would let two exclusive creates succeed.
-    async fn create_failed(&self, birth: &Birth, news: &News, error: FsError) -> Result<(), FsError> {
+    async fn create_failed(
+        &self,
+        pending_create: &PendingCreate,
+        news: &DirtyAttrs,
+        error: FsError,
+    ) -> Result<(), FsError> {
         use ErrorKind::*;
         if !matches!(
             error.kind(),
@@ -380,7 +388,7 @@ impl OpenInode {
             self.refused(news, &error);
             return Err(error);
         }
-        match self.shared.look_at(self.id, false).await {
+        match self.shared.fetch_attr(self.id, false).await {
             Ok(attr) => {
                 self.learn(&attr);
                 return Ok(());
@@ -390,12 +398,12 @@ impl OpenInode {
         }
         // Only servers of 6c8025c refuse for quota or space. The other errors would make no sense from `write` or `close`.
         let kind = if matches!(error.kind(), QuotaExceeded | NoSpace) { error.kind() } else { Internal };
-        let name = String::from_utf8_lossy(&birth.name);
+        let name = String::from_utf8_lossy(&pending_create.name);
         let lost = FsError::invalid(
             kind,
             format!("the deferred create of {name:?} failed, and its data are lost: {error}"),
         );
-        self.born(birth);
+        self.born(pending_create);
         self.drop_waiting();
         let known = self.state().attr.clone();
         self.reset(&known);
@@ -404,17 +412,17 @@ impl OpenInode {
     }
 
     /// The create is no longer pending.
-    fn born(&self, birth: &Birth) {
+    fn born(&self, pending_create: &PendingCreate) {
         let mut state = self.state();
-        state.birth = None;
-        state.lease.lives_on();
+        state.pending_create = None;
+        state.lease.end_unlimited();
         drop(state);
-        self.shared.meta.names.expect_no_more(birth, self.id);
-        self.shared.reservations.end_create(birth);
+        self.shared.meta.delegations.remove_pending_create(pending_create, self.id);
+        self.shared.reservations.end_create(pending_create);
     }
 
     /// The meta server has not taken `news`. If it does not want the data of this file, they go to the chains.
-    pub(crate) fn refused(&self, news: &News, error: &FsError) {
+    pub(crate) fn refused(&self, news: &DirtyAttrs, error: &FsError) {
         let mut state = self.state();
         if news.small.is_some() && error.kind() == ErrorKind::Unsupported && !state.attr.is_small {
             tracing::debug!(inode = self.id, %error, "cannot store the file inline; writing it to the storage servers");
@@ -425,7 +433,7 @@ impl OpenInode {
     /// Whether the data of the file are known that lie with its inode, or need not be.
     fn lacks_small(&self) -> bool {
         let state = self.state();
-        !state.is_on_chains() && state.published().is_none()
+        !state.is_on_chains() && state.committed_inline().is_none()
     }
 
     /// Gets the data that lie with the file's inode, if something is written that is to be laid over them.
@@ -439,7 +447,7 @@ impl OpenInode {
     /// Asks for the data that lie with the file's inode.
     pub(crate) async fn fetch_small(&self) -> Result<(), FsError> {
         let wanted = GetAttrRequest { inode_id: self.id, with_small: true, ..GetAttrRequest::default() };
-        let attr = self.shared.look_with(wanted).await?;
+        let attr = self.shared.fetch_attr_with(wanted).await?;
         if attr.small.as_ref().is_some_and(|small| payload_crc(&small.data) != small.crc32c) {
             let damaged = format!("the inline data of inode {} were corrupted in transit", self.id);
             return Err(FsError::invalid(ErrorKind::Corrupt, damaged));
@@ -488,48 +496,53 @@ impl OpenInode {
                 return Ok(());
             }
             self.flush().await?;
-            let asked = self.shared.leases.ask();
+            let asked = self.shared.leases.stamp();
             let wanted =
                 GetAttrRequest { inode_id: self.id, settled: true, on_chains, own, ..Default::default() };
-            let attr = self.quietly(self.shared.look_with(wanted)).await?;
-            self.told(&attr, asked, Answer::Settled);
+            let attr = self.quietly(self.shared.fetch_attr_with(wanted)).await?;
+            self.told(&attr, asked, ReplyKind::Settled);
         }
     }
 
     /// What is unpublished now, for a close that publishes it on its way.
-    pub(crate) fn unpublished(&self) -> News {
+    pub(crate) fn unpublished(&self) -> DirtyAttrs {
         let state = self.state();
-        News {
-            small: state.content(),
-            length: state.publishable(),
+        DirtyAttrs {
+            small: state.dirty_inline(),
+            length: state.committable_length(),
             mtime: state.dirty_mtime,
             truncate_version: state.attr.truncate_version,
-            tail: state.leaves_tail,
+            tail: state.has_stale_tail,
             filled: state.unrecorded(),
             filled_serial: state.filled.is_dirty().then(|| state.filled.serial()),
             serial: state.dirty_serial,
-            era: state.era,
+            truncate_epoch: state.truncate_epoch,
         }
     }
 
     /// The meta server has answered `news` with `attr`. False: it has not taken the length, which still counts and is to
     /// be published again.
-    pub(crate) fn published(&self, attr: Option<&Inode>, news: &News, asked: Asked) -> Result<bool, FsError> {
+    pub(crate) fn published(
+        &self,
+        attr: Option<&Inode>,
+        news: &DirtyAttrs,
+        asked: RequestStamp,
+    ) -> Result<bool, FsError> {
         let Some(attr) = attr else {
             return Err(FsError::protocol(&"committing a file's size", "the reply has no inode"));
         };
         let mut state = self.state();
-        if state.era != news.era {
+        if state.truncate_epoch != news.truncate_epoch {
             // What was measured is of a file that is cut by now.
             drop(state);
             self.learn(attr);
             return Ok(true);
         }
-        if attr.truncate_version != news.truncate_version && !self.shared.leases.is_old() {
+        if attr.truncate_version != news.truncate_version && !self.shared.leases.is_disabled() {
             drop(state);
             self.learn(attr);
             state = self.state();
-            if state.era != news.era {
+            if state.truncate_epoch != news.truncate_epoch {
                 return Ok(true);
             }
             if news.length.is_some() || news.small.is_some() {
@@ -544,20 +557,20 @@ impl OpenInode {
         if state.dirty_serial == news.serial && state.length() <= attr.length {
             state.dirty_mtime = None;
         }
-        state.leaves_tail &= !news.tail;
+        state.has_stale_tail &= !news.tail;
         state.filled.acknowledge(news.filled_serial.unwrap_or(0));
         // Our own publication changes nothing that read-ahead holds.
         if attr.version >= state.attr.version {
-            state.take(attr);
+            state.set_attr(attr);
             if let Some(small) = &news.small {
-                state.has_published(attr.version, small.clone());
+                state.set_committed_inline(attr.version, small.clone());
             }
         }
         drop(state);
         if attr.lease_ms > 0 {
-            self.believe(attr, asked, Answer::Look);
+            self.believe(attr, asked, ReplyKind::Stat);
         }
-        if !news.is_nothing() {
+        if !news.is_empty() {
             // Whoever asked before may be told of the file as it was, when nobody here knows better any more.
             self.shared.leases.recall(self.id);
         }
@@ -580,7 +593,7 @@ impl OpenInode {
         let waits = self.flush_data().await;
         let is_known = {
             let state = self.state();
-            let is_recorded = !state.leaves_tail && !state.filled.has_unreported_chunk();
+            let is_recorded = !state.has_stale_tail && !state.filled.has_unreported_chunk();
             state.is_on_chains() && state.length() <= state.attr.length && is_recorded
         };
         if waits || !is_known { self.flush().await } else { Ok(()) }
@@ -601,10 +614,10 @@ impl OpenInode {
 impl Drop for OpenInode {
     fn drop(&mut self) {
         let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
-        if let Some(birth) = state.birth.take() {
+        if let Some(pending_create) = state.pending_create.take() {
             // Whoever closed it has heard why.
-            self.shared.meta.names.expect_no_more(&birth, self.id);
-            self.shared.reservations.end_create(&birth);
+            self.shared.meta.delegations.remove_pending_create(&pending_create, self.id);
+            self.shared.reservations.end_create(&pending_create);
         }
         let lost: usize = state.chunks.values().map(|c| c.dirty.bytes()).sum();
         if lost > 0 {

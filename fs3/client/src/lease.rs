@@ -1,10 +1,12 @@
-//! What this client may believe without asking, and the recalls that end it.
+//! Client side of inode leases: cache validity and recalls.
 //!
-//! The meta server says with each inode for how long it may be used ([`fs3_core::leases`]). Before another client's
-//! change commits, it recalls the inode: this client then waits for its own reads and writes that are on their way,
-//! sends and publishes what it holds, forgets, and answers. A client that cannot poll the server any more stops using
-//! its caches and sending data before others go on without it. A server that takes over knows nothing of earlier leases:
-//! it is told which inodes they may be on.
+//! The metadata server returns each inode with a lease time ([`fs3_core::leases`]). Before another
+//! client's change commits, the server recalls the inode. This client then waits for its I/O in
+//! flight, flushes, invalidates its caches and acknowledges.
+//!
+//! Polling keeps the client *active*. If its polls fail, the client expires: it stops using its
+//! caches and sending data before the server proceeds without it. A new leader knows no earlier
+//! leases, so the client reclaims them.
 
 use crate::metaio::MetaIo;
 use crate::shared::Shared;
@@ -25,72 +27,75 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Longest time for which it matters that an inode was recalled: no question takes longer.
-const REMEMBERED: Duration = Duration::from_secs(120);
+/// How long a recall is remembered. No request takes longer.
+const RECALL_RETENTION: Duration = Duration::from_secs(120);
 
-/// Longest wait for the meta server before a read or write fails: that of a call with its retries.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a read or write waits for an expired client to become active. It matches a call with
+/// its retries.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Longest wait for the answer to a poll, which the server holds for a second. After one that was lost there is time for
-/// another before the server goes on without this client.
-const LISTENING: Duration = Duration::from_secs(2);
+/// Timeout of a poll, which the server holds for a second. After a lost poll there is time for
+/// another before the client expires.
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Inodes in one message to a server that takes over: it takes 64 KiB at most, and a number ten bytes.
-const HELD_AT_ONCE: usize = 4096;
+/// Inodes per reclaim message. A message holds 64 KiB, and an inode number takes up to ten bytes.
+const RECLAIM_BATCH_SIZE: usize = 4096;
 
-/// The time, of a clock that goes on while the machine is suspended: leases end then, too.
+/// The lease clock. It advances while the machine is suspended, because leases expire then too.
 pub(crate) fn now() -> Nanos {
     if let Some(clock) = world::clock() {
         return clock();
     }
     static START: OnceLock<(Instant, Nanos)> = OnceLock::new();
     let (start, booted) = *START.get_or_init(|| (Instant::now(), boottime()));
-    // The runtime's clock is ahead where tests let its time pass.
+    // The runtime's clock is ahead in tests that advance it.
     Nanos::ZERO.after(start.elapsed().max(boottime().since(booted)))
 }
 
-/// Whoever keeps what this client says, as the kernel does above a mount.
+/// A cache on top of this client, such as the kernel's above a mount.
 pub trait Cache: Send + Sync + 'static {
-    /// `names` do not lead to `inode` any more, and what was told of it is old. Returns when nothing of it is used.
-    fn forget<'a>(&'a self, inode: u64, names: &'a [Name]) -> BoxFuture<'a, ()>;
+    /// Invalidates `inode` and the directory entries `names`. Returns when they are no longer in
+    /// use.
+    fn invalidate<'a>(&'a self, inode: u64, names: &'a [Name]) -> BoxFuture<'a, ()>;
 }
 
-/// When a question was asked. An answer is worth a lease only if the inode was not recalled since.
+/// The time at which a request was sent. Its reply carries a lease only if the inode was not
+/// recalled since.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Asked {
+pub struct RequestStamp {
     at: Nanos,
     recalls: u64,
 }
 
 #[derive(Default)]
-struct Recalled {
+struct RecallLog {
     count: u64,
-    /// When the last server took over: what its predecessor answers since carries no lease.
+    /// The recall count at the last failover. Replies to earlier requests carry no lease.
     all: u64,
-    /// The newest recall of each inode, and when it was.
+    /// The number and time of each inode's newest recall.
     inodes: HashMap<u64, (u64, Nanos)>,
 }
 
-impl Recalled {
-    /// Whether the inode was recalled after the question.
-    fn is_newer(&self, inode: u64, asked: Asked) -> bool {
-        self.all > asked.recalls || self.inodes.get(&inode).is_some_and(|(nth, _)| *nth > asked.recalls)
+impl RecallLog {
+    /// Whether the inode was recalled after the request was sent.
+    fn is_newer(&self, inode: u64, sent: RequestStamp) -> bool {
+        self.all > sent.recalls || self.inodes.get(&inode).is_some_and(|(nth, _)| *nth > sent.recalls)
     }
 }
 
-/// Inodes that leases were given on, in two halves that take turns: no lease is older than both.
+/// Inodes that may be leased, in two rotating generations. No lease outlives both.
 #[derive(Default)]
-struct Held {
+struct LeasedInodes {
     young: HashSet<u64>,
     old: HashSet<u64>,
-    turned: Nanos,
+    rotated_at: Nanos,
 }
 
-impl Held {
+impl LeasedInodes {
     fn note(&mut self, inode: u64, now: Nanos) {
-        if now.since(self.turned) >= LEASE {
+        if now.since(self.rotated_at) >= LEASE {
             self.old = std::mem::take(&mut self.young);
-            self.turned = now;
+            self.rotated_at = now;
         }
         self.young.insert(inode);
     }
@@ -99,57 +104,58 @@ impl Held {
 /// Leases of one client.
 #[derive(Default)]
 pub(crate) struct Leases {
-    /// Until when the server counts on our answers, in nanoseconds. 0: not yet or no more.
-    present: AtomicU64,
+    /// The client is active until this time, in nanoseconds. 0: not yet, or no longer.
+    active_until: AtomicU64,
     renewed: Notify,
-    /// How often others may have gone on without us.
-    lapses: AtomicU64,
-    /// Most bytes of a file whose data may lie with its inode.
-    small_bytes: AtomicU32,
-    recalled: RwLock<Recalled>,
-    held: Mutex<Held>,
+    /// How often the client has expired, so that others may have proceeded without it.
+    expiries: AtomicU64,
+    /// The size limit for inline data.
+    max_inline_bytes: AtomicU32,
+    recalled: RwLock<RecallLog>,
+    held: Mutex<LeasedInodes>,
     cache: OnceLock<Arc<dyn Cache>>,
-    /// The server was of the first release, or one may take its place: that knows no leases, and everything may be
-    /// believed.
-    is_old: OnceLock<()>,
+    /// Set if the server is, or may be replaced by, one of e8f8e46. That release has no leases, so
+    /// cached state never expires.
+    is_disabled: OnceLock<()>,
 }
 
-impl Asked {
-    /// Whether something that has happened at `moment` may have come after the question.
+impl RequestStamp {
+    /// Whether an event at `moment` may have happened after the request was sent.
     pub(crate) fn is_before(self, moment: Nanos) -> bool {
         self.at <= moment
     }
 }
 
 impl Leases {
-    /// To be taken before a question is sent.
-    pub(crate) fn ask(&self) -> Asked {
+    /// Call it before sending a request.
+    pub(crate) fn stamp(&self) -> RequestStamp {
         let recalls = self.recalled.read().unwrap_or_else(PoisonError::into_inner).count;
-        Asked { at: now(), recalls }
+        RequestStamp { at: now(), recalls }
     }
 
-    pub(crate) fn is_old(&self) -> bool {
-        self.is_old.get().is_some()
+    pub(crate) fn is_disabled(&self) -> bool {
+        self.is_disabled.get().is_some()
     }
 
-    fn present_until(&self) -> Nanos {
-        Nanos(self.present.load(Ordering::Acquire))
+    fn active_until(&self) -> Nanos {
+        Nanos(self.active_until.load(Ordering::Acquire))
     }
 
-    /// Whether the server counts on our answers: only then may we use caches and send data.
-    pub(crate) fn is_present(&self) -> bool {
-        self.is_old() || now() < self.present_until()
+    /// Whether the server still waits for this client's acknowledgements. Only then may it use
+    /// caches and send data.
+    pub(crate) fn is_active(&self) -> bool {
+        self.is_disabled() || now() < self.active_until()
     }
 
-    /// Waits for that.
-    pub(crate) async fn present(&self) -> Result<(), FsError> {
+    /// Waits until the client is active.
+    pub(crate) async fn wait_active(&self) -> Result<(), FsError> {
         let begun = Instant::now();
         loop {
             let renewed = self.renewed.notified();
-            if self.is_present() {
+            if self.is_active() {
                 return Ok(());
             }
-            if tokio::time::timeout_at(begun + PATIENCE, renewed).await.is_err() {
+            if tokio::time::timeout_at(begun + RENEWAL_TIMEOUT, renewed).await.is_err() {
                 return Err(FsError::NoServer {
                     what: "reading or writing a file".into(),
                     missing: "the metadata server does not respond".into(),
@@ -158,38 +164,38 @@ impl Leases {
         }
     }
 
-    /// A number that is good for [`Leases::has_stayed`].
-    pub(crate) fn lapses(&self) -> u64 {
-        self.lapses.load(Ordering::Acquire)
+    /// The expiry count, for [`Leases::is_active_since`].
+    pub(crate) fn expiries(&self) -> u64 {
+        self.expiries.load(Ordering::Acquire)
     }
 
-    /// Whether the server has counted on our answers ever since.
-    pub(crate) fn has_stayed(&self, since: u64) -> bool {
-        self.is_present() && self.lapses() == since
+    /// Whether the client has been active without interruption since the expiry count was `since`.
+    pub(crate) fn is_active_since(&self, since: u64) -> bool {
+        self.is_active() && self.expiries() == since
     }
 
-    /// Waits until the server does not count on our answers any more.
-    pub(crate) async fn lapsed(&self) {
-        if self.is_old() {
+    /// Waits until the client expires.
+    pub(crate) async fn expired(&self) {
+        if self.is_disabled() {
             std::future::pending::<()>().await;
         }
-        while self.is_present() {
-            tokio::time::sleep(self.present_until().since(now()).max(Duration::from_millis(1))).await;
+        while self.is_active() {
+            tokio::time::sleep(self.active_until().since(now()).max(Duration::from_millis(1))).await;
         }
     }
 
-    fn believed_until(&self, recalled: &Recalled, inode: &Inode, asked: Asked) -> Nanos {
-        if self.is_old() {
+    fn valid_until(&self, recalled: &RecallLog, inode: &Inode, sent: RequestStamp) -> Nanos {
+        if self.is_disabled() {
             return Nanos(u64::MAX);
         }
-        if inode.lease_ms == 0 || recalled.is_newer(inode.inode_id, asked) {
+        if inode.lease_ms == 0 || recalled.is_newer(inode.inode_id, sent) {
             return Nanos::ZERO;
         }
         lock(&self.held).note(inode.inode_id, now());
-        asked.at.after(Duration::from_millis(inode.lease_ms.into())).min(self.present_until())
+        sent.at.after(Duration::from_millis(inode.lease_ms.into())).min(self.active_until())
     }
 
-    /// Inodes that there may be leases on. What was asked before and is answered later brings none.
+    /// All inodes that may be leased. Replies to requests in flight will carry no lease.
     pub(crate) fn all_held(&self) -> Vec<u64> {
         let mut recalled = self.recalled.write().unwrap_or_else(PoisonError::into_inner);
         recalled.count += 1;
@@ -198,140 +204,144 @@ impl Leases {
         held.young.union(&held.old).copied().collect()
     }
 
-    /// The process before this one may have had leases on these inodes.
+    /// Adds the inodes that the old process of a handover may have leased.
     pub(crate) fn inherit(&self, inodes: &[u64]) {
         let (mut held, now) = (lock(&self.held), now());
         inodes.iter().for_each(|inode| held.note(*inode, now));
     }
 
-    pub(crate) fn telling(&self) -> Telling<'_> {
-        Telling { leases: self, recalled: self.recalled.read().unwrap_or_else(PoisonError::into_inner) }
+    pub(crate) fn view(&self) -> LeaseView<'_> {
+        LeaseView { leases: self, recalled: self.recalled.read().unwrap_or_else(PoisonError::into_inner) }
     }
 
-    /// Whether the inode was recalled since.
-    pub(crate) fn is_recalled(&self, inode: u64, asked: Asked) -> bool {
-        self.recalled.read().unwrap_or_else(PoisonError::into_inner).is_newer(inode, asked)
+    /// Whether the inode was recalled after the request was sent.
+    pub(crate) fn is_recalled(&self, inode: u64, sent: RequestStamp) -> bool {
+        self.recalled.read().unwrap_or_else(PoisonError::into_inner).is_newer(inode, sent)
     }
 
     pub(crate) fn set_cache(&self, cache: Arc<dyn Cache>) {
-        // Set once, by whoever connected this client.
+        // Set once, by the owner of this client.
         let _ = self.cache.set(cache);
     }
 
-    /// Answers to questions that were asked before carry no lease on the inode.
+    /// Voids the lease on the inode in replies to all earlier requests.
     pub(crate) fn recall(&self, inode: u64) {
         let (mut recalled, now) = (self.recalled.write().unwrap_or_else(PoisonError::into_inner), now());
         recalled.count += 1;
         let nth = recalled.count;
         recalled.inodes.insert(inode, (nth, now));
         if recalled.inodes.len().is_power_of_two() {
-            recalled.inodes.retain(|_, (_, at)| now.since(*at) < REMEMBERED);
+            recalled.inodes.retain(|_, (_, at)| now.since(*at) < RECALL_RETENTION);
         }
     }
 
-    /// The server has answered a poll that was sent at `asked`.
-    fn renew(&self, asked: Nanos, reply: &WatchReply) {
-        self.small_bytes.store(reply.small_bytes, Ordering::Relaxed);
-        let until = asked.after(Duration::from_millis(reply.presence_ms.into()));
-        self.present.store(until.0, Ordering::Release);
+    /// Handles the reply to a poll that was sent at `sent`.
+    fn renew(&self, sent: Nanos, reply: &WatchReply) {
+        self.max_inline_bytes.store(reply.small_bytes, Ordering::Relaxed);
+        let until = sent.after(Duration::from_millis(reply.presence_ms.into()));
+        self.active_until.store(until.0, Ordering::Release);
         self.renewed.notify_waiters();
     }
 
-    /// Most bytes of a file whose data may lie with its inode from now on.
-    pub(crate) fn small_bytes(&self) -> u64 {
-        self.small_bytes.load(Ordering::Relaxed).into()
+    /// The current size limit for inline data.
+    pub(crate) fn max_inline_bytes(&self) -> u64 {
+        self.max_inline_bytes.load(Ordering::Relaxed).into()
     }
 }
 
-/// Somebody is passing answers on.
-pub struct Telling<'a> {
+/// A view of the leases that holds off recalls while replies are passed to a cache.
+pub struct LeaseView<'a> {
     leases: &'a Leases,
-    recalled: RwLockReadGuard<'a, Recalled>,
+    recalled: RwLockReadGuard<'a, RecallLog>,
 }
 
-impl Telling<'_> {
-    /// What an answer allows, to who has had the lease `before`.
-    pub(crate) fn lease(&self, inode: &Inode, asked: Asked, answer: Answer, before: Lease) -> Lease {
-        if self.recalled.is_newer(inode.inode_id, asked) {
+impl LeaseView<'_> {
+    /// The lease that results from a reply, given the previous lease `before`.
+    pub(crate) fn lease(&self, inode: &Inode, sent: RequestStamp, kind: ReplyKind, before: Lease) -> Lease {
+        if self.recalled.is_newer(inode.inode_id, sent) {
             return Lease::default();
         }
-        let direct = if answer == Answer::Settled { asked.at.after(DIRECT) } else { Nanos::ZERO };
-        let is_clean = answer != Answer::Look || before.is_writable();
-        Lease { cached: self.leases.believed_until(&self.recalled, inode, asked), direct, is_clean }
+        let direct = if kind == ReplyKind::Settled { sent.at.after(DIRECT_WRITE_TTL) } else { Nanos::ZERO };
+        let is_clean = kind != ReplyKind::Stat || before.is_writable();
+        Lease { cached: self.leases.valid_until(&self.recalled, inode, sent), direct, is_clean }
     }
 
-    /// For how long `inode`, the answer to a question asked at `asked`, may be believed.
-    pub fn left(&self, inode: &Inode, asked: Asked) -> Duration {
-        self.leases.believed_until(&self.recalled, inode, asked).since(now())
+    /// The remaining lease time of `inode`, which is the reply to the request stamped `sent`.
+    pub fn remaining(&self, inode: &Inode, sent: RequestStamp) -> Duration {
+        self.leases.valid_until(&self.recalled, inode, sent).since(now())
     }
 }
 
-/// Recalls that were carried out and not reported yet.
+/// Recalls that were handled and not acknowledged yet.
 #[derive(Default)]
-struct Done {
+struct PendingAcks {
     ids: Mutex<Vec<u64>>,
     more: Notify,
 }
 
 impl Shared {
-    /// Polls the meta server once, so that leases hold from the beginning.
+    /// Polls the metadata server once, so that the client is active from the start.
     pub(crate) async fn begin_watching(&self) -> Result<u64, FsError> {
         if !self.options.leases {
-            let _ = self.leases.is_old.set(());
+            let _ = self.leases.is_disabled.set(());
             return Ok(0);
         }
-        let asked = now();
+        let sent = now();
         match poll(&self.meta, WatchRequest::default()).await {
             Ok(reply) => {
-                self.take_limits(&reply);
-                self.leases.renew(asked, &reply);
+                self.apply_limits(&reply);
+                self.leases.renew(sent, &reply);
                 Ok(reply.instance)
             }
             Err(error) if error.kind() == ErrorKind::Unsupported => {
                 self.meta.answers_nothing();
-                let _ = self.leases.is_old.set(());
+                let _ = self.leases.is_disabled.set(());
                 Ok(0)
             }
             Err(error) => Err(error),
         }
     }
 
-    fn take_limits(&self, reply: &WatchReply) {
+    fn apply_limits(&self, reply: &WatchReply) {
         self.reservations.set_has_quotas(reply.has_quotas);
         self.space_grant.renew(reply);
     }
 
-    /// Others need not wait for our answers any more. If the meta server is lost in this moment, the next one hears it.
+    /// Tells the server to stop waiting for this client. After a failover, the request goes to the
+    /// new leader.
     pub(crate) async fn stop_watching(&self) {
         let leaving = poll(&self.meta, WatchRequest { leaving: true, ..Default::default() });
-        if !self.leases.is_old() && !matches!(tokio::time::timeout(LISTENING, leaving).await, Ok(Ok(_))) {
+        if !self.leases.is_disabled()
+            && !matches!(tokio::time::timeout(POLL_TIMEOUT, leaving).await, Ok(Ok(_)))
+        {
             tracing::debug!("cannot notify the metadata server of this client's shutdown");
         }
     }
 
-    /// Tells the server that has taken over what its predecessor let us believe.
-    async fn tell_held(&self, instance: u64) -> Result<(), FsError> {
-        for held in self.leases.all_held().chunks(HELD_AT_ONCE) {
+    /// Reports the leases of the previous leader to the new one.
+    async fn reclaim_leases(&self, instance: u64) -> Result<(), FsError> {
+        for held in self.leases.all_held().chunks(RECLAIM_BATCH_SIZE) {
             let held = held.to_vec();
-            let told = WatchRequest { instance, held, more: true, ..Default::default() };
-            // Should yet another one answer, the next poll shows it.
-            poll(&self.meta, told).await?;
+            let request = WatchRequest { instance, held, more: true, ..Default::default() };
+            // The next poll detects another failover.
+            poll(&self.meta, request).await?;
         }
         Ok(())
     }
 
-    /// Carries recalls out until `stop`. `instance`: the server that leases are from.
+    /// Polls for recalls and handles them until `stop`. `instance` identifies the server that
+    /// granted the leases.
     pub(crate) async fn watch(shared: Weak<Self>, mut instance: u64, stop: CancellationToken) {
-        // The client ends when nobody else holds it.
+        // Hold no strong reference, so that the client ends with its last user.
         let meta = match shared.upgrade() {
-            Some(shared) if !shared.leases.is_old() => shared.meta.clone(),
+            Some(shared) if !shared.leases.is_disabled() => shared.meta.clone(),
             _ => return,
         };
-        let done = Arc::new(Done::default());
-        tokio::spawn(report(meta.clone(), done.clone(), stop.clone()));
+        let acks = Arc::new(PendingAcks::default());
+        tokio::spawn(send_acks(meta.clone(), acks.clone(), stop.clone()));
         let (mut failures, mut received, mut is_writing) = (0, instance, false);
         loop {
-            let asked = now();
+            let sent = now();
             let request = WatchRequest { instance, received, is_writing, ..Default::default() };
             let reply = tokio::select! {
                 reply = poll(&meta, request) => reply,
@@ -351,19 +361,19 @@ impl Shared {
             };
             failures = 0;
             is_writing = shared.space_grant.was_used();
-            shared.take_limits(&reply);
-            if !shared.leases.is_present() || reply.instance != instance {
+            shared.apply_limits(&reply);
+            if !shared.leases.is_active() || reply.instance != instance {
                 shared.reset_reservations();
             }
-            if !shared.leases.is_present() {
+            if !shared.leases.is_active() {
                 tracing::warn!("the session with the metadata server expired; revalidating all open files");
-                if !shared.return_after_lapse().await {
+                if !shared.revalidate_after_expiry().await {
                     continue;
                 }
             }
             if reply.instance != instance {
-                match shared.tell_held(reply.instance).await {
-                    // Its recalls have numbers from there on.
+                match shared.reclaim_leases(reply.instance).await {
+                    // The new leader numbers its recalls from there.
                     Ok(()) => (instance, received) = (reply.instance, reply.instance),
                     Err(error) => {
                         tracing::debug!(%error, "cannot reclaim leases from the new metadata server")
@@ -372,25 +382,25 @@ impl Shared {
             }
             for recall in &reply.recalls {
                 received = received.max(recall.id);
-                let (shared, done, recall) = (shared.clone(), done.clone(), recall.clone());
+                let (shared, acks, recall) = (shared.clone(), acks.clone(), recall.clone());
                 tokio::spawn(async move {
-                    shared.carry_out(&recall).await;
-                    lock(&done.ids).push(recall.id);
-                    done.more.notify_one();
+                    shared.handle_recall(&recall).await;
+                    lock(&acks.ids).push(recall.id);
+                    acks.more.notify_one();
                 });
             }
-            shared.leases.renew(asked, &reply);
+            shared.leases.renew(sent, &reply);
         }
     }
 
-    async fn carry_out(self: &Arc<Self>, recall: &Recall) {
+    async fn handle_recall(self: &Arc<Self>, recall: &Recall) {
         let _awake = self.meta.gate.read().await;
         if let Some(quotas) = &recall.quotas {
             return self.answer_quota_recall(quotas).await;
         }
         if recall.look {
-            self.meta.names.finish(recall.inode_id).await;
-            self.meta.closings.finish(recall.inode_id).await;
+            self.meta.delegations.flush_directory(recall.inode_id).await;
+            self.meta.deferred_closes.flush_inode(recall.inode_id).await;
             if let Some(open) = self.find(recall.inode_id)
                 && let Err(error) = open.flush().await
             {
@@ -398,22 +408,22 @@ impl Shared {
             }
             return;
         }
-        // In this order: who opens the file at this moment either finds that it was recalled or is found.
+        // Order matters: a concurrent open either sees the recall or is found below.
         self.leases.recall(recall.inode_id);
-        self.meta.names.stop(self, recall.inode_id).await;
-        self.meta.closings.finish(recall.inode_id).await;
+        self.meta.delegations.recall(self, recall.inode_id).await;
+        self.meta.deferred_closes.flush_inode(recall.inode_id).await;
         if let Some(open) = self.find(recall.inode_id) {
             open.stop().await;
         }
         if let Some(cache) = self.leases.cache.get() {
-            cache.forget(recall.inode_id, &recall.names).await;
+            cache.invalidate(recall.inode_id, &recall.names).await;
         }
     }
 
-    /// Others may have changed files that we have written to and not published: that data is void. False if that cannot
-    /// be found out now.
-    async fn return_after_lapse(&self) -> bool {
-        self.leases.lapses.fetch_add(1, Ordering::AcqRel);
+    /// Discards buffered writes to files that other clients changed while this one was expired.
+    /// False: the check failed and must be repeated.
+    async fn revalidate_after_expiry(&self) -> bool {
+        self.leases.expiries.fetch_add(1, Ordering::AcqRel);
         for open in self.all_open() {
             self.leases.recall(open.id);
             open.state().lease = Lease::default();
@@ -421,7 +431,7 @@ impl Shared {
             if open.is_unborn() || !open.has_dirty() {
                 continue;
             }
-            match self.look_at(open.id, false).await {
+            match self.fetch_attr(open.id, false).await {
                 Ok(attr) => open.learn(&attr),
                 Err(error) if error.kind() == ErrorKind::NotFound => open.give_up(None),
                 Err(error) => {
@@ -433,13 +443,14 @@ impl Shared {
         true
     }
 
-    /// Attributes from the server. `settled`: for reading or writing the file.
-    pub(crate) async fn look_at(&self, inode_id: u64, settled: bool) -> Result<Inode, FsError> {
-        self.look_with(GetAttrRequest { inode_id, settled, ..GetAttrRequest::default() }).await
+    /// Fetches attributes from the server. `settled`: the caller is about to read or write the
+    /// file.
+    pub(crate) async fn fetch_attr(&self, inode_id: u64, settled: bool) -> Result<Inode, FsError> {
+        self.fetch_attr_with(GetAttrRequest { inode_id, settled, ..GetAttrRequest::default() }).await
     }
 
-    /// As [`Shared::look_at`], with what else is wanted.
-    pub(crate) async fn look_with(&self, wanted: GetAttrRequest) -> Result<Inode, FsError> {
+    /// [`Shared::fetch_attr`] with further request options.
+    pub(crate) async fn fetch_attr_with(&self, wanted: GetAttrRequest) -> Result<Inode, FsError> {
         let inode_id = wanted.inode_id;
         let what = format!("reading attributes of inode {inode_id}");
         let reply: InodeReply = self
@@ -455,80 +466,83 @@ impl Shared {
 
 async fn poll(meta: &MetaIo, request: WatchRequest) -> Result<WatchReply, FsError> {
     let request = |caller| WatchRequest { caller: Some(caller), ..request.clone() };
-    meta.ask_within(LISTENING, "polling for lease recalls", method::WATCH, &Credentials::ROOT, request).await
+    meta.ask_within(POLL_TIMEOUT, "polling for lease recalls", method::WATCH, &Credentials::ROOT, request)
+        .await
 }
 
-/// Tells the server what was carried out, as much as there is at once.
-async fn report(meta: Arc<MetaIo>, done: Arc<Done>, stop: CancellationToken) {
+/// Acknowledges handled recalls in batches.
+async fn send_acks(meta: Arc<MetaIo>, acks: Arc<PendingAcks>, stop: CancellationToken) {
     loop {
         tokio::select! {
-            () = done.more.notified() => {}
+            () = acks.more.notified() => {}
             () = stop.cancelled() => return,
         }
-        let ids = std::mem::take(&mut *lock(&done.ids));
+        let ids = std::mem::take(&mut *lock(&acks.ids));
         let request = |caller| RecalledRequest { caller: Some(caller), ids: ids.clone() };
-        let told: Result<RecalledReply, _> =
+        let reply: Result<RecalledReply, _> =
             meta.ask("acknowledging lease recalls", method::RECALLED, &Credentials::ROOT, request).await;
-        if let Err(error) = told {
+        if let Err(error) = reply {
             tracing::warn!(%error, "cannot acknowledge lease recalls to the metadata server");
         }
     }
 }
 
-/// What an open file's handles may do without asking.
+/// The rights that an open file's handles have without a request.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Lease {
-    /// Attributes and data may be kept, and written data buffered, until then.
+    /// Attributes and data may be cached, and writes buffered, until this time.
     cached: Nanos,
-    /// Others write the file, too. Until then writes may go to storage without asking again.
+    /// The file has other writers. Writes may go directly to storage until this time.
     direct: Nanos,
-    /// Nothing lies on storage beyond the file's end, and nobody has been able to write since: it may be made longer.
+    /// Storage has no bytes past the end of the file, and no other client has written since. So the
+    /// file may be extended.
     is_clean: bool,
 }
 
-/// What an answer says of a file beside its attributes.
+/// The guarantees that a reply gives in addition to the attributes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Answer {
-    /// Nothing: it came to who looks at the file.
-    Look,
-    /// It was made ready to be written.
-    Ready,
-    /// The same, and nobody was cutting it, or the answer would have been recalled since: any other may be of the
-    /// moment before a truncation.
+pub(crate) enum ReplyKind {
+    /// None: the reply to a `stat` or a read-only open.
+    Stat,
+    /// The server has prepared the file for writing.
+    Writable,
+    /// As `Writable`, and no truncation was in progress, or the reply would have been recalled.
+    /// Other replies may predate a truncation.
     Settled,
 }
 
-impl Answer {
-    /// Of opening a file. Only who makes or cuts it knows that nobody else is cutting it.
+impl ReplyKind {
+    /// The kind of an open's reply. Only a create or truncate rules out a concurrent truncation.
     pub(crate) fn of_open(is_new: bool, write: bool) -> Self {
         match (is_new, write) {
             (true, _) => Self::Settled,
-            (false, true) => Self::Ready,
-            (false, false) => Self::Look,
+            (false, true) => Self::Writable,
+            (false, false) => Self::Stat,
         }
     }
 }
 
-/// For how long a client that is not alone goes on without looking whether it is alone again.
-const DIRECT: Duration = Duration::from_secs(1);
+/// How long a client writes directly before it checks whether it is the only writer again.
+const DIRECT_WRITE_TTL: Duration = Duration::from_secs(1);
 
 impl Lease {
     pub(crate) fn is_cached(&self) -> bool {
         self.cached.0 == u64::MAX || now() < self.cached
     }
 
-    /// Whether written data may be buffered.
+    /// Whether writes may be buffered.
     pub(crate) fn is_writable(&self) -> bool {
         self.is_clean && self.is_cached()
     }
 
-    /// On a file that no server knows: there is nobody to take it back.
-    pub(crate) fn alone() -> Self {
+    /// The lease of a pending create. No server knows the file, so none can recall it.
+    pub(crate) fn unlimited() -> Self {
         Self { cached: Nanos(u64::MAX), direct: Nanos::ZERO, is_clean: true }
     }
 
-    /// The server knows the file now. If it has not said how long this counts, it does not.
-    pub(crate) fn lives_on(&mut self) {
+    /// Ends an unlimited lease once the create is committed. Only a lease from the server counts
+    /// then.
+    pub(crate) fn end_unlimited(&mut self) {
         if self.cached.0 == u64::MAX {
             *self = Self::default();
         }

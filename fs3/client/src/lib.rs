@@ -17,23 +17,26 @@
 //!   before another client's change commits: after that change has returned, every look sees it.
 //!
 //! Layers, lower ones first: [`world`] (servers and the manager), [`attempt`], `lanes`, `retry`, `routing` → `chunkio`, `metaio`
-//! (one request with its retries) → `discard` (chunks of many files), `listings`, `names`, `closings` and `accesses` (names), `batch` (many reads) → `extents`, `blocks`, `beside`, `state`, `inode` (buffers of one
-//! file) → `file`, `read`, `fs`, `path`, `handover`.
+//! (one request with its retries) → `discard` (chunks of many files), `dentry_cache`, `delegation`, `deferred_close` and `atime`
+//! (metadata), `batch` (many reads) → `extents`, `blocks`, `torn_reads`, `state`, `inode` (buffers of one file) → `file`, `read`,
+//! `fs`, `path`, `handover`.
 
-mod accesses;
+mod atime;
 pub mod attempt;
 mod batch;
-mod beside;
 mod blocks;
 mod budget;
 mod chunk_client;
 mod chunkio;
 mod clone;
-mod closings;
 mod coding;
+mod deferred_close;
+mod delegation;
+mod dentry_cache;
 mod discard;
 mod error;
 mod extents;
+mod fallocate;
 mod file;
 mod fs;
 pub mod fsck;
@@ -43,32 +46,30 @@ mod holes;
 mod inode;
 mod lanes;
 mod lease;
-mod listings;
 mod locks;
 mod metaio;
 mod missing;
-mod names;
 mod options;
 mod orphans;
 mod parallel;
 pub mod path;
-mod pattern;
 mod punch;
 mod quota;
 mod read;
+mod read_pattern;
 mod reclaim;
 mod reservations;
-mod reserve;
 mod retry;
 pub mod routing;
-mod sending;
 mod shared;
 mod space;
 mod space_grant;
 mod state;
 mod stats;
+mod torn_reads;
 mod trash;
 pub mod world;
+mod writeback;
 
 pub use chunk_client::ChunkClient;
 pub use clone::Cloned;
@@ -77,9 +78,9 @@ pub use error::FsError;
 pub use file::{Durability, File};
 pub use firefly_proto::meta::{Entry, Inode, InodeKind, Name, Quota, Time};
 pub use fs::{Fs3, NAME_MAX, NewNode, OpenMode, Page, ROOT, SetAttr, SetTime, symlink_target};
-pub use handover::{ClientState, FileState, Resting, Successor};
-pub use lease::{Asked, Cache, Telling};
-pub use locks::{FileLock, LockError, LockFamily, LockMode, LockOwner, LockRange, Tenure};
+pub use handover::{ClientState, FileState, Quiesced, Successor};
+pub use lease::{Cache, LeaseView, RequestStamp};
+pub use locks::{FileLock, LockError, LockFamily, LockMode, LockOwner, LockRange, LockSession};
 pub use metaio::Credentials;
 pub use missing::hole_map;
 pub use options::ClientOptions;

@@ -1,15 +1,16 @@
-//! File locks that hold on all nodes. The meta server has them; this client keeps a list of what its programs hold, to
-//! claim it after a restart of the server.
+//! Cluster-wide file locks. The metadata server owns the lock table. The client records its own
+//! locks so that it can reclaim them after a server restart.
 //!
-//! * A lock is a task of its own, so that whoever asked may stop waiting for it at any moment: the task goes on until
-//!   it knows what the server has made of the request.
-//! * What was written to the file under a lock is published before the lock is given up: whoever gets it next finds
-//!   that even if this node dies.
-//! * While this client has locks it says every second that it lives. If it cannot, the server gives its locks on after
-//!   a while; before that the [`Tenure`] of each is in doubt, and whoever writes under it must wait.
+//! * Each request runs in its own task, so the caller may stop waiting at any time. The task
+//!   continues until it knows the outcome.
+//! * Writes are flushed before a lock is released, so the next holder sees them even if this node
+//!   crashes.
+//! * The client renews its [`LockSession`] every second. If renewals fail, the server eventually
+//!   grants the locks to others. Before that, the session stops being valid and I/O under its locks
+//!   must wait.
 
 mod handover;
-mod keeper;
+mod session;
 
 use crate::lanes::Lanes;
 use crate::shared::Shared;
@@ -20,53 +21,53 @@ use firefly_types::ErrorKind;
 pub use fs3_core::locks::{Family as LockFamily, Mode as LockMode, Range as LockRange};
 use fs3_core::locks::{MOST_LOCKS, Ranges};
 pub(crate) use handover::LocksState;
-pub use keeper::Tenure;
+pub use session::LockSession;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-/// How long a program that was interrupted may wait to hear whether it has got the lock at the last moment.
-const LAST_MOMENT: Duration = Duration::from_secs(2);
+/// How long an interrupted caller waits to learn whether the lock was granted after all.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whose locks on what.
+/// A lock owner on one file.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct LockOwner {
     /// The file.
     pub inode: u64,
-    /// Of flock(2) or of fcntl(2).
+    /// flock(2) or fcntl(2).
     pub family: LockFamily,
-    /// The process or open file, by any number that is its own within this client.
+    /// Identifies the process or open file description within this client.
     pub owner: u64,
 }
 
-/// A lock that somebody wants or has.
+/// A requested or held lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FileLock {
-    /// Which bytes.
+    /// The locked bytes.
     pub range: LockRange,
     pub mode: LockMode,
     /// The process; 0 if it is on another node.
     pub pid: u32,
 }
 
-/// Why there is no lock.
+/// The reason why a lock request failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LockError {
-    /// Another owner has one that conflicts.
+    /// Another owner holds a conflicting lock.
     #[error("cannot lock the file: another owner holds a conflicting lock")]
-    Taken,
-    /// Waiting would never end.
+    Conflict,
+    /// Waiting would deadlock.
     #[error("cannot lock the file: waiting for the lock would deadlock")]
     Deadlock,
-    /// Over the limit.
+    /// The limit on locks is reached.
     #[error("cannot lock the file: the limit of {MOST_LOCKS} locks per file or per node is reached")]
     Full,
-    /// Whoever asked does not want it any more.
+    /// The caller cancelled the request.
     #[error("interrupted")]
     Interrupted,
-    /// The server cannot be asked.
+    /// The request to the server failed.
     #[error(transparent)]
     Failed(#[from] FsError),
 }
@@ -75,11 +76,11 @@ impl LockError {
     /// The errno (Linux numbers) that a program gets.
     pub fn errno(&self) -> i32 {
         match self {
-            Self::Taken => 11,      // EAGAIN
+            Self::Conflict => 11,   // EAGAIN
             Self::Deadlock => 35,   // EDEADLK
             Self::Full => 37,       // ENOLCK
             Self::Interrupted => 4, // EINTR
-            // EAGAIN would say that somebody has the lock.
+            // EAGAIN would claim that another owner holds the lock.
             Self::Failed(error) if error.kind().is_retryable() => 5, // EIO
             Self::Failed(error) => error.kind().errno(),
         }
@@ -89,21 +90,21 @@ impl LockError {
 pub(crate) struct Locks {
     lanes: Lanes,
     state: Mutex<State>,
-    /// The server's number for our tenure; 0: none at present.
-    tenure: watch::Sender<u64>,
-    /// Rung for the keeper: somebody needs a tenure.
+    /// The server's id of the lock session; 0: none is open.
+    session_id: watch::Sender<u64>,
+    /// Wakes the renewal task when a session is needed.
     wanted: Notify,
 }
 
 #[derive(Default)]
 struct State {
     held: HashMap<LockOwner, Held>,
-    /// Of everything in `held`.
-    tenure: Arc<Tenure>,
-    is_kept: bool,
-    /// How often this client has tried to join, and what the server answered last.
+    /// The session of all locks in `held`.
+    session: Arc<LockSession>,
+    is_renewing: bool,
+    /// The number of attempts to open a session. The next two fields are from the last reply.
     joins: u64,
-    last_tenure: u64,
+    last_session: u64,
     lapse_ms: u32,
 }
 
@@ -113,26 +114,26 @@ struct Held {
     ranges: Ranges,
 }
 
-/// What is asked of the server.
+/// A lock or unlock request.
 #[derive(Clone, Copy)]
 struct Change {
     of: LockOwner,
     range: LockRange,
-    /// `None` gives it up.
+    /// `None` unlocks.
     mode: Option<LockMode>,
     pid: u32,
     waits: bool,
 }
 
-type Told = oneshot::Receiver<Result<Arc<Tenure>, LockError>>;
+type ResultReceiver = oneshot::Receiver<Result<Arc<LockSession>, LockError>>;
 
 impl Default for Locks {
     fn default() -> Self {
         Self {
-            // Never the limit: the server refuses more waiting requests than this.
+            // This limit is never reached, because the server refuses that many blocked requests.
             lanes: Lanes::new(2 * MOST_LOCKS),
             state: Mutex::default(),
-            tenure: watch::Sender::new(0),
+            session_id: watch::Sender::new(0),
             wanted: Notify::new(),
         }
     }
@@ -143,15 +144,15 @@ impl Locks {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes down what the server has answered. `None` if that is void.
-    fn note(
+    /// Records the server's reply. `None`: it belongs to an ended session.
+    fn apply_reply(
         &self,
         change: Change,
-        tenure: u64,
+        session: u64,
         answer: LockAnswer,
-    ) -> Option<Result<Arc<Tenure>, LockError>> {
+    ) -> Option<Result<Arc<LockSession>, LockError>> {
         let mut state = self.state();
-        if answer == LockAnswer::Stranger || *self.tenure.borrow() != tenure {
+        if answer == LockAnswer::Stranger || *self.session_id.borrow() != session {
             return None;
         }
         Some(match answer {
@@ -163,9 +164,9 @@ impl Locks {
                 } else if held.ranges.is_empty() {
                     state.held.remove(&change.of);
                 }
-                Ok(state.tenure.clone())
+                Ok(state.session.clone())
             }
-            LockAnswer::Conflict => Err(LockError::Taken),
+            LockAnswer::Conflict => Err(LockError::Conflict),
             LockAnswer::Deadlock => Err(LockError::Deadlock),
             LockAnswer::Full => Err(LockError::Full),
             _ => Err(LockError::Interrupted),
@@ -173,7 +174,7 @@ impl Locks {
     }
 }
 
-fn on_wire(of: LockOwner, range: LockRange, mode: Option<LockMode>, pid: u32) -> wire::FileLock {
+fn to_wire(of: LockOwner, range: LockRange, mode: Option<LockMode>, pid: u32) -> wire::FileLock {
     let mode = match mode {
         None => wire::LockMode::Unspecified,
         Some(LockMode::Shared) => wire::LockMode::Shared,
@@ -192,23 +193,23 @@ fn on_wire(of: LockOwner, range: LockRange, mode: Option<LockMode>, pid: u32) ->
 
 impl State {
     /// Every lock that is held.
-    fn on_wire(&self) -> Vec<wire::FileLock> {
+    fn to_wire(&self) -> Vec<wire::FileLock> {
         let of_owner = self.held.iter().flat_map(|(of, held)| {
-            held.ranges.iter().map(|(range, mode)| on_wire(*of, range, Some(mode), held.pid))
+            held.ranges.iter().map(|(range, mode)| to_wire(*of, range, Some(mode), held.pid))
         });
         of_owner.collect()
     }
 }
 
 impl Change {
-    /// The change takes something from what the owner has, whatever comes of it.
-    fn loses(&self, held: Option<&Held>) -> bool {
+    /// Whether the request releases or downgrades a held lock, whatever its outcome.
+    fn releases(&self, held: Option<&Held>) -> bool {
         let Some(held) = held else { return false };
         let of_range = |(range, mode): (LockRange, LockMode)| range.overlaps(self.range).then_some(mode);
         let mut had = held.ranges.iter().filter_map(of_range);
         match self.mode {
             None => had.next().is_some(),
-            // flock(2) lets go of the lock that it has before it takes another one.
+            // flock(2) releases the old lock before it takes the new one.
             Some(mode) if self.of.family == LockFamily::Whole => had.any(|had| had != mode),
             Some(mode) => had.any(|had| mode < had),
         }
@@ -216,60 +217,62 @@ impl Change {
 }
 
 impl Shared {
-    /// Publishes what this client has written to the file, for whoever gets the lock next.
-    async fn publish_for_next(&self, inode: u64) {
+    /// Flushes this client's writes, so that the next lock holder sees them.
+    async fn flush_before_unlock(&self, inode: u64) {
         if let Some(open) = self.find(inode)
             && open.has_dirty()
             && let Err(error) = open.flush().await
         {
-            // The file's own handles report it; others must not wait for the lock for ever.
+            // The file's handles report the error. Other owners must not wait for the lock forever.
             tracing::warn!(inode, %error, "cannot flush the file before unlocking it; the next lock holder may miss these writes");
         }
     }
 
-    /// Has a change made; what comes of it is sent back.
-    fn start_change(self: &Arc<Self>, change: Change, unwanted: CancellationToken) -> Told {
-        let (told, hears) = oneshot::channel();
-        // Taken here, so that the client does not rest between a change and the one that undoes it.
+    /// Spawns a request and returns the receiver of its result.
+    fn start_change(self: &Arc<Self>, change: Change, cancellation: CancellationToken) -> ResultReceiver {
+        let (sender, receiver) = oneshot::channel();
+        // Take the gate here, so that the client cannot quiesce between a request and the one that
+        // undoes it.
         let (shared, awake) = (self.clone(), self.meta.gate.clone().try_read_owned());
         self.runtime.spawn(async move {
             let _awake = match awake {
                 Ok(awake) => awake,
                 Err(_) => shared.meta.gate.clone().read_owned().await,
             };
-            shared.change_lock(change, unwanted, told).await;
+            shared.change_lock(change, cancellation, sender).await;
         });
-        hears
+        receiver
     }
 
-    /// What the server makes of a change. `unwanted` fires when nobody wants it any more.
+    /// Runs a request until its outcome is known. `cancellation` fires when the caller stops
+    /// waiting.
     async fn change_lock(
         self: Arc<Self>,
         change: Change,
-        unwanted: CancellationToken,
-        told: oneshot::Sender<Result<Arc<Tenure>, LockError>>,
+        cancellation: CancellationToken,
+        sender: oneshot::Sender<Result<Arc<LockSession>, LockError>>,
     ) {
-        // What is to be given up goes, whoever waits for it.
-        let unwanted = if change.mode.is_some() { unwanted } else { CancellationToken::new() };
-        let mut told = Some(told);
-        // False: nobody listens any more, or has been told something else.
-        let mut tell = |result| told.take().is_some_and(|told| told.send(result).is_ok());
-        let lets_go = change.loses(self.locks.state().held.get(&change.of));
-        if lets_go {
-            self.publish_for_next(change.of.inode).await;
+        // An unlock is never cancelled.
+        let cancellation = if change.mode.is_some() { cancellation } else { CancellationToken::new() };
+        let mut sender = Some(sender);
+        // False: the caller is gone, or already has a result.
+        let mut respond = |result| sender.take().is_some_and(|sender| sender.send(result).is_ok());
+        let is_release = change.releases(self.locks.state().held.get(&change.of));
+        if is_release {
+            self.flush_before_unlock(change.of.inode).await;
         }
-        let converts = lets_go && change.mode.is_some() && change.of.family == LockFamily::Whole;
+        let converts = is_release && change.mode.is_some() && change.of.family == LockFamily::Whole;
         loop {
-            let tenure = tokio::select! {
-                tenure = self.tenure_number() => tenure,
-                () = unwanted.cancelled() => {
-                    tell(Err(LockError::Interrupted));
+            let session = tokio::select! {
+                session = self.session_id() => session,
+                () = cancellation.cancelled() => {
+                    respond(Err(LockError::Interrupted));
                     return;
                 }
                 () = self.stop.cancelled() => return,
             };
-            let Some(tenure) = tenure else {
-                tell(Err(no_answer().into()));
+            let Some(session) = session else {
+                respond(Err(timeout_error().into()));
                 if change.mode.is_some() {
                     return;
                 }
@@ -281,43 +284,44 @@ impl Shared {
             let lane = self.locks.lanes.take().await;
             let (channel, sequence) = (lane.channel(), lane.sequence());
             let answer = loop {
-                let cancel = unwanted.is_cancelled();
-                let asked = self.ask_for_lock(change, tenure, (channel, sequence), cancel);
+                let cancel = cancellation.is_cancelled();
+                let request = self.send_lock_request(change, session, (channel, sequence), cancel);
                 let answer = tokio::select! {
-                    answer = asked => answer,
-                    // Asks again, to cancel.
-                    () = unwanted.cancelled(), if !cancel => continue,
+                    answer = request => answer,
+                    // Resend the request as a cancellation.
+                    () = cancellation.cancelled(), if !cancel => continue,
                     () = self.stop.cancelled() => return,
                 };
                 match answer {
                     Ok(LockAnswer::Waits) => {}
                     Ok(answer) => break answer,
-                    // The server may or may not have done it: nobody is kept waiting, but it must be known.
+                    // The outcome is unknown. Release the caller, but retry until it is known.
                     Err(error @ FsError::GaveUp { .. }) => {
-                        tell(Err(error.into()));
+                        respond(Err(error.into()));
                         if change.mode.is_some() {
-                            unwanted.cancel();
+                            cancellation.cancel();
                         }
                     }
                     Err(error) => {
-                        // It was refused.
+                        // The server rejected the request.
                         lane.answered();
-                        tell(Err(error.into()));
+                        respond(Err(error.into()));
                         return;
                     }
                 }
             };
             lane.answered();
-            let Some(result) = self.locks.note(change, tenure, answer) else {
-                // What it answered under a tenure that is over is void.
-                self.tenure_over(tenure);
+            let Some(result) = self.locks.apply_reply(change, session, answer) else {
+                // A reply from an ended session is void.
+                self.forget_session(session);
                 continue;
             };
             let was_cancelled = matches!(result, Err(LockError::Interrupted));
             let has_lock = change.mode.is_some() && result.is_ok();
-            let is_known = tell(result);
-            if (has_lock && !is_known) || (converts && was_cancelled) {
-                // Nobody knows of the lock; or the request was cancelled before the server let go of the old one.
+            let is_delivered = respond(result);
+            if (has_lock && !is_delivered) || (converts && was_cancelled) {
+                // The caller does not know that it holds the lock, or a conversion was cancelled
+                // before the server released the old lock.
                 let none = Change { mode: None, waits: false, ..change };
                 drop(self.start_change(none, CancellationToken::new()));
             }
@@ -325,10 +329,10 @@ impl Shared {
         }
     }
 
-    async fn ask_for_lock(
+    async fn send_lock_request(
         &self,
         change: Change,
-        tenure: u64,
+        session: u64,
         (channel, sequence): (u32, u64),
         cancel: bool,
     ) -> Result<LockAnswer, FsError> {
@@ -337,8 +341,8 @@ impl Shared {
             .meta
             .ask("locking a file", method::LOCK, &Credentials::ROOT, |caller| LockRequest {
                 caller: Some(wire::Caller { channel, sequence, ..caller }),
-                tenure,
-                lock: Some(on_wire(change.of, change.range, change.mode, change.pid)),
+                tenure: session,
+                lock: Some(to_wire(change.of, change.range, change.mode, change.pid)),
                 waits: change.waits,
                 hold_ms,
                 cancel,
@@ -348,7 +352,7 @@ impl Shared {
     }
 }
 
-fn no_answer() -> FsError {
+fn timeout_error() -> FsError {
     let message = "the metadata server does not respond".to_owned();
     FsError::Call { what: "locking a file".into(), kind: ErrorKind::Timeout, message }
 }
@@ -358,28 +362,28 @@ impl Fs3 {
         &self,
         change: Change,
         interrupted: impl Future<Output = ()>,
-    ) -> Result<Arc<Tenure>, LockError> {
-        let unwanted = CancellationToken::new();
-        // Also if this future is dropped.
-        let guard = unwanted.clone().drop_guard();
-        let mut hears = self.shared.start_change(change, unwanted);
+    ) -> Result<Arc<LockSession>, LockError> {
+        let cancellation = CancellationToken::new();
+        // Cancels the request if this future is dropped.
+        let guard = cancellation.clone().drop_guard();
+        let mut receiver = self.shared.start_change(change, cancellation);
         let closed = || Err(LockError::Interrupted);
-        let heard = tokio::select! {
-            heard = &mut hears => Some(heard),
+        let received = tokio::select! {
+            received = &mut receiver => Some(received),
             () = interrupted => None,
         };
-        if let Some(heard) = heard {
+        if let Some(received) = received {
             guard.disarm();
-            return heard.unwrap_or_else(|_| closed());
+            return received.unwrap_or_else(|_| closed());
         }
         drop(guard);
-        match tokio::time::timeout(LAST_MOMENT, hears).await {
+        match tokio::time::timeout(CANCEL_TIMEOUT, receiver).await {
             Ok(Ok(result)) => result,
             _ => closed(),
         }
     }
 
-    /// Whether the meta server has locks. One of the first release has none.
+    /// Whether the metadata server supports file locks. Servers of e8f8e46 do not.
     pub async fn offers_locks(&self) -> bool {
         let renew = |caller| wire::LockRenewRequest { caller: Some(caller), tenure: 0 };
         let what = "checking for file lock support";
@@ -388,23 +392,23 @@ impl Fs3 {
         !reply.is_err_and(|error| error.kind() == ErrorKind::Unsupported)
     }
 
-    /// Takes a lock, or changes the one that the owner has. `waits`: until it is free, or `interrupted` resolves.
-    /// The lock lasts as long as the tenure that this returns.
+    /// Takes or converts a lock. If `waits`, it blocks until the lock is free or `interrupted`
+    /// resolves. The lock lasts as long as the returned session.
     pub async fn lock(
         &self,
         of: LockOwner,
         lock: FileLock,
         waits: bool,
         interrupted: impl Future<Output = ()>,
-    ) -> Result<Arc<Tenure>, LockError> {
+    ) -> Result<Arc<LockSession>, LockError> {
         let FileLock { range, mode, pid } = lock;
         self.change_lock(Change { of, range, mode: Some(mode), pid, waits }, interrupted).await
     }
 
-    /// Gives up what the owner has of these bytes.
+    /// Releases the owner's locks on this range.
     pub async fn unlock(&self, of: LockOwner, range: LockRange) -> Result<(), LockError> {
         let change = Change { of, range, mode: None, pid: 0, waits: false };
-        if !change.loses(self.shared.locks.state().held.get(&of)) {
+        if !change.releases(self.shared.locks.state().held.get(&of)) {
             return Ok(());
         }
         self.change_lock(change, std::future::pending()).await.map(drop)
@@ -415,29 +419,29 @@ impl Fs3 {
         self.shared.locks.state().held.contains_key(&of)
     }
 
-    /// Gives up everything that the owner has: it ends, or closes the file.
+    /// Releases all of the owner's locks on the file, when it exits or closes the file.
     pub async fn release_owner(&self, of: LockOwner) -> Result<(), LockError> {
         self.unlock(of, LockRange::ALL).await
     }
 
-    /// The lock that keeps the owner from having this one now.
+    /// A lock that conflicts with the given one, as for `F_GETLK`.
     pub async fn get_lock(&self, of: LockOwner, lock: FileLock) -> Result<Option<FileLock>, LockError> {
         let shared = &self.shared;
         let hold_ms = (shared.options.call_timeout * 2 / 3).as_millis() as u32;
         loop {
-            let tenure = shared.tenure_number().await.ok_or_else(no_answer)?;
+            let session = shared.session_id().await.ok_or_else(timeout_error)?;
             let reply: LockFindReply = shared
                 .meta
                 .ask("querying a file's locks", method::FIND, &Credentials::ROOT, |caller| LockFindRequest {
                     caller: Some(caller),
-                    tenure,
-                    lock: Some(on_wire(of, lock.range, Some(lock.mode), lock.pid)),
+                    tenure: session,
+                    lock: Some(to_wire(of, lock.range, Some(lock.mode), lock.pid)),
                     hold_ms,
                 })
                 .await?;
             match reply.answer() {
                 LockAnswer::Waits => {}
-                LockAnswer::Stranger => shared.tenure_over(tenure),
+                LockAnswer::Stranger => shared.forget_session(session),
                 _ => {
                     let is_ours = reply.client_id == self.client_id();
                     return Ok(reply.lock.and_then(|found| {

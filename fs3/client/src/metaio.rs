@@ -1,12 +1,12 @@
 //! Calls to the meta server, retried; changes travel on exactly-once lanes.
 
 use crate::FsError;
-use crate::accesses::Accesses;
+use crate::atime::PendingAtimes;
 use crate::chunkio::decode;
-use crate::closings::Closings;
+use crate::deferred_close::DeferredCloses;
+use crate::delegation::Delegations;
+use crate::dentry_cache::DentryCache;
 use crate::lanes::Lanes;
-use crate::listings::Listings;
-use crate::names::Names;
 use crate::options::ClientOptions;
 use crate::retry::Retry;
 use crate::routing::RoutingCache;
@@ -61,10 +61,10 @@ pub(crate) struct MetaIo {
     /// This client answers recalls.
     leases: AtomicBool,
     stats: Arc<Stats>,
-    pub(crate) names: Names,
-    pub(crate) closings: Closings,
-    pub(crate) accesses: Accesses,
-    pub(crate) listings: Listings,
+    pub(crate) delegations: Delegations,
+    pub(crate) deferred_closes: DeferredCloses,
+    pub(crate) atimes: PendingAtimes,
+    pub(crate) dentries: DentryCache,
 }
 
 /// Whether the answer depends on names that this client has made or removed, as far as its programs know.
@@ -126,10 +126,10 @@ impl MetaIo {
             timeout: options.call_timeout,
             leases: AtomicBool::new(options.leases),
             stats,
-            names: Names::default(),
-            closings: Closings::default(),
-            accesses: Accesses::default(),
-            listings: Listings::default(),
+            delegations: Delegations::default(),
+            deferred_closes: DeferredCloses::default(),
+            atimes: PendingAtimes::default(),
+            dentries: DentryCache::default(),
         }
     }
 
@@ -164,15 +164,15 @@ impl MetaIo {
         request: impl Fn(Caller) -> Q,
     ) -> Result<R, FsError> {
         if follows_names(method) {
-            self.names.settle().await;
+            self.delegations.flush().await;
         }
         self.ask_within(self.timeout, what, method, who, request).await
     }
 
     /// This client is about to change something, or has done so: what it remembers may be old.
     pub(crate) fn forget(&self) {
-        self.listings.forget();
-        self.names.changed();
+        self.dentries.invalidate();
+        self.delegations.invalidate_attributes();
     }
 
     /// As [`MetaIo::ask`], where the server takes its time for an answer.
@@ -213,17 +213,17 @@ impl MetaIo {
         request: impl Fn(Caller) -> Q,
     ) -> Result<R, FsError> {
         if follows_names(method) {
-            self.names.settle().await;
+            self.delegations.flush().await;
         }
         if matches!(method, method::UNLINK | method::RENAME | method::REMOVE_NAMES) {
             // A file that is removed while it has a session takes one more transaction.
-            self.closings.hurry();
+            self.deferred_closes.expedite();
         }
         if changes_others(method) {
             self.forget();
         }
         if brings_names(method) {
-            self.names.named();
+            self.delegations.invalidate_entries();
         }
         let _awake = self.gate.read().await;
         let lane = self.lanes.take().await;
@@ -242,7 +242,7 @@ impl MetaIo {
             self.forget();
         }
         if brings_names(method) {
-            self.names.named();
+            self.delegations.invalidate_entries();
         }
         result
     }

@@ -27,9 +27,11 @@ pub(crate) fn to_wire(ranges: &ByteRanges) -> wire::ByteRanges {
     wire::ByteRanges { bounds: ranges.bounds() }
 }
 
-/// The ranges that this client has stored in holes or beyond the published length, since the last truncation or punch.
+/// The ranges that this client has stored in holes or beyond the committed size, since the last
+/// truncation or punch.
 ///
-/// They are kept after they were reported: a server whose map is full records them later, when holes have closed.
+/// They are kept after they were reported: a server whose map is full records them later, when
+/// holes have closed.
 #[derive(Default)]
 pub(crate) struct Filled {
     ranges: ByteRanges,
@@ -80,7 +82,7 @@ impl State {
     pub(crate) fn note_filled(&mut self, chunk_start: u64, end: u64) {
         let required = self.required(chunk_start..end);
         // Bytes behind a failed write are cut off later.
-        if required == end || self.lost_from.is_some_and(|lost| end > lost) {
+        if required == end || self.failed_from.is_some_and(|lost| end > lost) {
             return;
         }
         self.filled.ranges.insert(chunk_start..end);
@@ -90,7 +92,7 @@ impl State {
         }
     }
 
-    /// The filled ranges for the next publication.
+    /// The filled ranges for the next commit.
     pub(crate) fn unrecorded(&self) -> ByteRanges {
         self.hole_map.unrecorded(&self.filled.ranges, self.attr.length)
     }
@@ -164,8 +166,8 @@ impl OpenInode {
             for index in chunks {
                 let start = u64::from(index) * bytes;
                 let required = state.required(start..start + bytes);
-                let before = &content[..content.partition_point(|stretch| stretch.start < required)];
-                let found = before.last().map_or(start, |stretch| stretch.end.max(start));
+                let before = &content[..content.partition_point(|extent| extent.start < required)];
+                let found = before.last().map_or(start, |extent| extent.end.max(start));
                 if found < required {
                     let (chunk, chain) = (state.source(index), state.layout.chain_of(index));
                     let last_byte = Wanted::new(chunk, chain, ((required - 1 - start) as u32, 1), None);
@@ -176,12 +178,12 @@ impl OpenInode {
         // Blocks that were punched inside a chunk have no content either, but the chunk keeps its length.
         let (ranges, probes): (Vec<_>, Vec<_>) = suspects.into_iter().unzip();
         let (mut lost, mut result) = (Vec::new(), Ok(()));
-        let mut land = |nth: usize, probe: Result<firefly_net::Buf, FsError>| match probe {
+        let mut collect = |nth: usize, probe: Result<firefly_net::Buf, FsError>| match probe {
             Ok(byte) if byte.is_empty() => lost.push(ranges[nth].clone()),
             Ok(_) => {}
             Err(error) => result = Err(error),
         };
-        self.shared.io.read_many(&probes, &mut land).await;
+        self.shared.io.read_many(&probes, &mut collect).await;
         result.map(|()| lost)
     }
 }

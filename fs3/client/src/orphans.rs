@@ -1,5 +1,5 @@
-//! Data on storage servers that no file has: left when the names were lost, or went back to a backup. They can get files
-//! again, since each chunk knows which data it is a part of, and where in them it lies.
+//! Orphaned data: chunks that belong to no file, after the metadata were lost or restored from a
+//! backup. They can be salvaged, because each chunk records its data id and index.
 
 use firefly_types::{ChainId, DataId, Generation};
 use fs3_core::coding::CODED;
@@ -7,62 +7,67 @@ use fs3_core::layout::Layout;
 use fs3_core::shares::Data;
 use std::collections::BTreeSet;
 
-/// Chains that one file is striped over at most.
-const MOST_CHAINS: usize = 128;
+/// Limit on the chains that one file is striped over.
+const MAX_CHAINS: usize = 128;
 
-/// Nobody cuts files into smaller chunks than this.
-const LEAST_CHUNK: u32 = 64 << 10;
+/// The smallest chunk size that is inferred from stored chunks.
+const MIN_CHUNK_BYTES: u32 = 64 << 10;
 
-/// Data without a file.
+/// Stored data that belong to no file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Orphan {
-    /// Which data.
+    /// The data id.
     pub data: DataId,
-    /// Which generation of them.
+    /// Its generation.
     pub generation: Generation,
-    /// How long the file was at least: up to the last byte that was written.
+    /// A lower bound on the file's size: the end of the last stored byte.
     pub length: u64,
-    /// What is stored.
+    /// Stored bytes.
     pub bytes: u64,
-    /// Where the chunks lie.
+    /// The inferred layout.
     pub layout: Layout,
 }
 
-/// A chunk's place in its data, its chain and its length.
-pub(crate) type Found = (u32, ChainId, u32);
+/// A chunk's index, chain and length.
+pub(crate) type FoundChunk = (u32, ChainId, u32);
 
-/// Erasure-coded data. How long the file was, nobody can say: they can only be removed.
-fn coded(data: DataId, found: &[Found], usual: u32) -> Option<Orphan> {
+/// An erasure-coded orphan. Its size is unknown, so it can only be deleted.
+fn coded(data: DataId, found: &[FoundChunk], default_chunk_bytes: u32) -> Option<Orphan> {
     let chains: BTreeSet<ChainId> = found.iter().map(|(_, chain, _)| *chain).collect();
-    let layout = Layout::new(usual, chains.into_iter().collect()).ok()?;
+    let layout = Layout::new(default_chunk_bytes, chains.into_iter().collect()).ok()?;
     let bytes = found.iter().map(|(.., length)| u64::from(*length)).sum();
     Some(Orphan { data, generation: CODED, length: 0, bytes, layout })
 }
 
-/// From where its chunks were found: `None` if they cannot be those of one file. `usual`: bytes in a chunk where nobody
-/// wanted it otherwise.
-fn orphan(data: DataId, generation: Generation, mut found: Vec<Found>, usual: u32) -> Option<Orphan> {
+/// Infers size and layout from the chunks. `None`: they cannot belong to one file.
+fn orphan(
+    data: DataId,
+    generation: Generation,
+    mut found: Vec<FoundChunk>,
+    default_chunk_bytes: u32,
+) -> Option<Orphan> {
     found.sort_unstable();
     let (last, _, end) = *found.last()?;
     let longest = found.iter().map(|(.., length)| *length).max()?;
-    // Of data in one piece all chunks but the last are full. Where one is shorter, only that may have ended early.
+    // In a file without holes, all chunks but the last are full, which reveals the chunk size.
     let (first, before_last) = (found[0].2, &found[..found.len() - 1]);
-    let is_whole = !before_last.is_empty() && found.len() as u64 == u64::from(last) + 1;
-    let is_full = first >= LEAST_CHUNK && first.is_power_of_two() && before_last.iter().all(|c| c.2 == first);
-    let chunk_bytes = match is_whole && is_full {
+    let is_contiguous = !before_last.is_empty() && found.len() as u64 == u64::from(last) + 1;
+    let is_full =
+        first >= MIN_CHUNK_BYTES && first.is_power_of_two() && before_last.iter().all(|c| c.2 == first);
+    let chunk_bytes = match is_contiguous && is_full {
         true => first,
-        false => usual.max(longest.checked_next_power_of_two()?),
+        false => default_chunk_bytes.max(longest.checked_next_power_of_two()?),
     };
-    // Chunk i lies on chain i of the list, which begins anew at its end.
-    let chains = (1..=MOST_CHAINS).find_map(|width| {
+    // Chunk i is stored on chain i modulo the number of chains.
+    let chains = (1..=MAX_CHAINS).find_map(|width| {
         let mut chains = vec![None; width];
         for (index, chain, _) in &found {
-            let place: &mut Option<ChainId> = &mut chains[*index as usize % width];
-            if place.get_or_insert(*chain) != chain {
+            let slot: &mut Option<ChainId> = &mut chains[*index as usize % width];
+            if slot.get_or_insert(*chain) != chain {
                 return None;
             }
         }
-        // Where nothing was written any chain is right.
+        // Any chain will do for a slot without chunks.
         Some(chains.into_iter().map(|chain| chain.unwrap_or(found[0].1)).collect::<Vec<_>>())
     })?;
     let length = u64::from(last) * u64::from(chunk_bytes) + u64::from(end);
@@ -71,11 +76,15 @@ fn orphan(data: DataId, generation: Generation, mut found: Vec<Found>, usual: u3
     Some(Orphan { data, generation, length, bytes, layout })
 }
 
-/// Reconstructs data without a file from their chunks. `None`: the chunks cannot be those of one file.
-pub(crate) fn reconstruct((data, generation): Data, found: Vec<Found>, usual: u32) -> Option<Orphan> {
+/// Reconstructs an orphan from its chunks. `None`: they cannot belong to one file.
+pub(crate) fn reconstruct(
+    (data, generation): Data,
+    found: Vec<FoundChunk>,
+    default_chunk_bytes: u32,
+) -> Option<Orphan> {
     match generation {
-        CODED => coded(data, &found, usual),
-        generation => orphan(data, generation, found, usual),
+        CODED => coded(data, &found, default_chunk_bytes),
+        generation => orphan(data, generation, found, default_chunk_bytes),
     }
 }
 
@@ -83,27 +92,27 @@ pub(crate) fn reconstruct((data, generation): Data, found: Vec<Found>, usual: u3
 mod tests {
     use super::*;
 
-    const USUAL: u32 = 1 << 20;
+    const DEFAULT: u32 = 1 << 20;
     const SMALL: u32 = 1 << 16;
 
     #[test]
-    fn chunks_say_how_their_file_lay() {
+    fn the_layout_is_inferred_from_the_chunks() {
         let found = |chunks: &[(u32, u32, u32)]| -> Option<(u64, u32, Vec<u32>)> {
             let found =
                 chunks.iter().map(|(index, chain, length)| (*index, ChainId(*chain), *length)).collect();
-            let orphan = orphan(DataId(1), Generation(0), found, USUAL)?;
+            let orphan = orphan(DataId(1), Generation(0), found, DEFAULT)?;
             let chains = orphan.layout.chains().iter().map(|chain| chain.get()).collect();
             Some((orphan.length, orphan.layout.chunk_bytes(), chains))
         };
-        assert_eq!(found(&[(0, 5, 7)]), Some((7, USUAL, vec![5])));
-        // Smaller chunks than usual, over two chains, in whatever order they were found.
+        assert_eq!(found(&[(0, 5, 7)]), Some((7, DEFAULT, vec![5])));
+        // Smaller chunks than the default, on two chains, in any order.
         let whole = [(2, 5, SMALL), (0, 5, SMALL), (1, 6, SMALL), (3, 6, 9)];
         assert_eq!(found(&whole), Some((3 * u64::from(SMALL) + 9, SMALL, vec![5, 6])));
         // A few bytes at the beginning of each chunk.
-        assert_eq!(found(&[(0, 5, 10), (1, 6, 10)]), Some((u64::from(USUAL) + 10, USUAL, vec![5, 6])));
-        // With holes, every chunk is still found where it lies.
-        let (length, _, chains) = found(&[(1, 6, USUAL), (7, 8, 30), (300, 6, 1)]).unwrap();
-        assert_eq!(length, 300 * u64::from(USUAL) + 1);
+        assert_eq!(found(&[(0, 5, 10), (1, 6, 10)]), Some((u64::from(DEFAULT) + 10, DEFAULT, vec![5, 6])));
+        // Despite holes, each chunk maps to its chain.
+        let (length, _, chains) = found(&[(1, 6, DEFAULT), (7, 8, 30), (300, 6, 1)]).unwrap();
+        assert_eq!(length, 300 * u64::from(DEFAULT) + 1);
         assert_eq!([1, 7, 300].map(|index| chains[index % chains.len()]), [6, 8, 6]);
         assert_eq!(found(&[]), None);
         assert_eq!(found(&[(0, 5, 7), (0, 6, 7)]), None, "one chunk on two chains");

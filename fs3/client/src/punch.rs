@@ -13,30 +13,31 @@ use firefly_types::ErrorKind;
 use futures::future::BoxFuture;
 use std::ops::Range;
 
-/// Chunks of a hole whose requests are made at a time: a terabyte has a million.
-const PUNCHED_AT_ONCE: usize = 1024;
+/// Bounds the requests in flight: a terabyte has a million chunks.
+const MAX_CONCURRENT_PUNCHES: usize = 1024;
 
 impl OpenInode {
     /// Zeros a range on storage. The caller holds the gate exclusively and has flushed.
     ///
-    /// `is_only_writer`: whole chunks are removed. Beside other writers they are emptied and keep their length, since a
-    /// write that races with a removal would leave the hole map vouching for a chunk that is gone.
+    /// If `is_only_writer`, whole chunks are removed. Otherwise they are emptied and keep their
+    /// length, because a write that races with a removal would leave the hole map claiming a chunk
+    /// that is gone.
     pub(crate) async fn punch(&self, offset: u64, len: u64, is_only_writer: bool) -> Result<(), FsError> {
-        self.owed.remove(&(offset..offset.saturating_add(len)));
+        self.pending_zeros.remove(&(offset..offset.saturating_add(len)));
         let (layout, end) = {
             let state = self.state();
             let (length, chunk_bytes) = (state.length(), state.layout.chunk_bytes());
             if offset >= length {
                 return Ok(());
             }
-            // To the end of the last chunk: another node may be making the file longer, and its write is zeroed as a whole or
-            // not at all.
-            let most = length.next_multiple_of(chunk_bytes.into()).min(state.layout.max_length());
-            (state.layout.clone(), offset.saturating_add(len).min(most))
+            // Extend to the end of the last chunk. Another node may be appending, and its write
+            // must be zeroed entirely or not at all.
+            let limit = length.next_multiple_of(chunk_bytes.into()).min(state.layout.max_length());
+            (state.layout.clone(), offset.saturating_add(len).min(limit))
         };
         let chunk_bytes = layout.chunk_bytes();
         let whole = offset.next_multiple_of(chunk_bytes.into())..end - end % u64::from(chunk_bytes);
-        let lapses = self.shared.leases.lapses();
+        let expiries = self.shared.leases.expiries();
         let removes = is_only_writer && !whole.is_empty();
         if removes {
             self.record_hole(whole).await?;
@@ -44,10 +45,10 @@ impl OpenInode {
         let mut pieces = layout.pieces(offset, end - offset)?.peekable();
         while pieces.peek().is_some() {
             let mut sends: Vec<BoxFuture<'_, _>> = Vec::new();
-            for piece in pieces.by_ref().take(PUNCHED_AT_ONCE) {
-                let (chunk, era) = {
+            for piece in pieces.by_ref().take(MAX_CONCURRENT_PUNCHES) {
+                let (chunk, truncate_epoch) = {
                     let state = self.state();
-                    (state.chunk(piece.index), state.era)
+                    (state.chunk(piece.index), state.truncate_epoch)
                 };
                 let update = Update {
                     offset: piece.chunk_offset,
@@ -55,13 +56,13 @@ impl OpenInode {
                     ..Update::new(UpdateKind::Punch, chunk, piece.chain, chunk_bytes)
                 };
                 sends.push(match removes && piece.len == chunk_bytes {
-                    true => Box::pin(self.remove_chunk(update, era, lapses)),
-                    false => Box::pin(self.update(update, None, era)),
+                    true => Box::pin(self.remove_chunk(update, truncate_epoch, expiries)),
+                    false => Box::pin(self.update(update, None, truncate_epoch)),
                 });
             }
             for result in all(sends).await {
                 match result {
-                    // Nothing there is as good as zeros.
+                    // An absent chunk already reads as zeros.
                     Err(error) if error.kind() == ErrorKind::NotFound => {}
                     other => other?,
                 }
@@ -69,7 +70,7 @@ impl OpenInode {
         }
         let mut state = self.state();
         state.blocks.clear();
-        state.touched();
+        state.mark_modified();
         Ok(())
     }
 
@@ -97,16 +98,17 @@ impl OpenInode {
         Ok(())
     }
 
-    /// Removes the chunk of `punch`. If the session has expired since `lapses`, there may be other writers: it is emptied.
-    async fn remove_chunk(&self, punch: Update, era: u64, lapses: u64) -> Result<(), FsError> {
+    /// Removes the chunk of `punch`. If the client has expired in the meantime, there may be other
+    /// writers, so the chunk is only emptied.
+    async fn remove_chunk(&self, punch: Update, truncate_epoch: u64, expiries: u64) -> Result<(), FsError> {
         let leases = &self.shared.leases;
-        if leases.has_stayed(lapses) {
+        if leases.is_active_since(expiries) {
             let removal = Update { kind: UpdateKind::Remove, ..punch };
             tokio::select! {
                 result = self.shared.io.update(removal, None) => return result.map(drop),
-                () = leases.lapsed() => {}
+                () = leases.expired() => {}
             }
         }
-        self.update(punch, None, era).await
+        self.update(punch, None, truncate_epoch).await
     }
 }

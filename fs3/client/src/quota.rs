@@ -1,20 +1,20 @@
-//! Quotas of directories and users.
+//! Directory and user quotas.
 
 use crate::{Credentials, Fs3, FsError};
 use firefly_proto::meta::{ListQuotasReply, ListQuotasRequest, Quota, SetQuotaReply, SetQuotaRequest};
 use firefly_proto::methods::meta as method;
 
 impl Fs3 {
-    /// Sets a quota, or the limits of one; ends it if `remove`. For root.
+    /// Sets a quota's limits, or deletes it if `remove`. Requires root.
     pub async fn set_quota(&self, who: &Credentials, quota: Quota, remove: bool) -> Result<(), FsError> {
         let request = |caller| SetQuotaRequest { caller: Some(caller), quota: Some(quota), remove };
-        self.shared.meta.names.differs(quota.inode_id);
+        self.shared.meta.delegations.invalidate_defaults(quota.inode_id);
         let _: SetQuotaReply =
             self.shared.meta.change("setting a quota", method::SET_QUOTA, who, request).await?;
         Ok(())
     }
 
-    /// The quotas that `who` may know of: those of directories, and their own; root all.
+    /// The quotas visible to `who`: all directory quotas and the user's own. Root sees all.
     pub async fn quotas(&self, who: &Credentials) -> Result<Vec<Quota>, FsError> {
         let request = |caller| ListQuotasRequest { caller: Some(caller) };
         let reply: ListQuotasReply =

@@ -1,14 +1,14 @@
 //! Reading open files: what comes from the write buffer, from read-ahead and from storage.
 
-use crate::beside::{AGAIN, Reading};
 use crate::blocks::{Blocks, Cell, Part, block_bytes};
 use crate::chunkio::{ChunkIo, Wanted};
 use crate::file::File;
 use crate::inode::{Access, OpenInode};
 use crate::missing::{Miss, ReadFailure};
-use crate::pattern::{Next, SEQUENTIAL_SLACK};
+use crate::read_pattern::{Prediction, SEQUENTIAL_SLACK};
 use crate::state::Patches;
 use crate::stats::add;
+use crate::torn_reads::{MAX_READ_RETRIES, ReadGuard};
 use crate::{Fs3, FsError};
 use firefly_net::Buf;
 use firefly_types::{ChainId, ChunkId, ErrorKind, lock};
@@ -62,7 +62,7 @@ impl File {
         let leases = &self.inode.shared.leases;
         let (mut torn, mut misses) = (0, 0);
         loop {
-            let (lapses, asked) = (leases.lapses(), leases.ask());
+            let (expiries, asked) = (leases.expiries(), leases.stamp());
             let (gate, access) = self.inode.enter(false).await?;
             let is_shared = access == Access::Direct;
             if is_shared {
@@ -79,7 +79,7 @@ impl File {
                     // Another node's bytes may have come on top of what is on its way here.
                     let is_mixed = is_shared && plan.place == Place::Chains && !plan.patches.is_empty();
                     match self.fetch(plan).await {
-                        Ok(data) => (data, is_mixed || reading.is_overtaken()),
+                        Ok(data) => (data, is_mixed || reading.may_be_torn()),
                         Err(ReadFailure::Error(error)) => return Err(error),
                         Err(ReadFailure::Miss(miss, version)) => {
                             drop((reading, gate));
@@ -96,7 +96,7 @@ impl File {
             let is_torn = is_torn || is_end_mixed;
             torn += u32::from(is_torn);
             // Otherwise the file may have been cut since it was decided what to read.
-            if leases.has_stayed(lapses) && (!is_torn || torn > AGAIN) {
+            if leases.is_active_since(expiries) && (!is_torn || torn > MAX_READ_RETRIES) {
                 return Ok(data);
             }
         }
@@ -104,7 +104,7 @@ impl File {
 
     /// What a read will take from where, decided in one moment: which is what makes laying the
     /// buffered bytes over the fetched ones right.
-    fn plan(&self, offset: u64, len: usize, direct: bool) -> Result<Option<(Plan, Reading<'_>)>, FsError> {
+    fn plan(&self, offset: u64, len: usize, direct: bool) -> Result<Option<(Plan, ReadGuard<'_>)>, FsError> {
         let mut state = self.inode.state();
         let length = state.length();
         if offset >= length || len == 0 {
@@ -114,7 +114,7 @@ impl File {
         let end = offset + len as u64;
         let pieces: Vec<Piece> = state.layout().pieces(offset, len as u64)?.collect();
         let mut patches = state.patches(&pieces);
-        let place = match state.published() {
+        let place = match state.committed_inline() {
             _ if state.is_on_chains() => Place::Chains,
             None => Place::Unknown,
             Some(held) => {
@@ -124,7 +124,7 @@ impl File {
                 Place::Inode
             }
         };
-        let reading = Reading::begin(&self.inode, &mut state.reads, offset, end);
+        let reading = ReadGuard::begin(&self.inode, &mut state.reads, offset, end);
         let required =
             |piece: &Piece| state.required(piece.file_offset..piece.file_offset + u64::from(piece.len));
         let mut plan = Plan {
@@ -144,10 +144,10 @@ impl File {
         };
         if place == Place::Chains && !direct {
             let most = self.inode.shared.options.readahead_per_file as u64;
-            match lock(&self.pattern).after(offset..end, most) {
-                Next::Unknown => {}
-                Next::InOrder => self.plan_in_order(&mut plan, &mut state.blocks, length),
-                Next::Steps(next) => self.plan_steps(&mut plan, &mut state.blocks, length, next)?,
+            match lock(&self.pattern).predict(offset..end, most) {
+                Prediction::Unknown => {}
+                Prediction::Sequential => self.plan_in_order(&mut plan, &mut state.blocks, length),
+                Prediction::Strided(next) => self.plan_steps(&mut plan, &mut state.blocks, length, next)?,
             }
         }
         Ok(Some((plan, reading)))
@@ -266,9 +266,9 @@ impl Fs3 {
     /// past the read-ahead; otherwise each is as [`File::read_at`] would give it.
     pub async fn read_ranges(&self, ranges: &[FileRange<'_>]) -> Vec<Result<Vec<u8>, FsError>> {
         loop {
-            let lapses = self.shared.leases.lapses();
+            let expiries = self.shared.leases.expiries();
             let results = self.read_ranges_once(ranges).await;
-            if self.shared.leases.has_stayed(lapses) || results.iter().any(Result::is_err) {
+            if self.shared.leases.is_active_since(expiries) || results.iter().any(Result::is_err) {
                 return results;
             }
         }
@@ -323,7 +323,7 @@ impl Fs3 {
                 Err(ReadFailure::Error(error)) => results[place] = Err(error),
                 Err(ReadFailure::Miss(..)) => {}
             }
-            if is_miss || is_mixed || reading.is_overtaken() {
+            if is_miss || is_mixed || reading.may_be_torn() {
                 again.push(place);
             }
         }

@@ -4,8 +4,8 @@
 //! reservation first, and EDQUOT comes from `write` or `open`. One reservation serves all files with the same directory quota
 //! and owner. The server recalls reservations before it refuses anybody.
 
+use crate::delegation::PendingCreate;
 use crate::inode::OpenInode;
-use crate::names::Birth;
 use crate::parallel::all;
 use crate::shared::Shared;
 use crate::state::State;
@@ -64,7 +64,7 @@ struct Pool {
     is_refilling: bool,
     /// Deferred creates that are not committed.
     creates: u64,
-    /// Files that may have taken bytes and not published them.
+    /// Files that may have taken bytes and not committed them.
     files: BTreeMap<u64, Weak<OpenInode>>,
     files_after_pruning: usize,
 }
@@ -126,8 +126,8 @@ impl Reservations {
     }
 
     /// A deferred create was committed, or has failed for good.
-    pub(crate) fn end_create(&self, birth: &Birth) {
-        if let Some(scope) = birth.reserved {
+    pub(crate) fn end_create(&self, pending_create: &PendingCreate) {
+        if let Some(scope) = pending_create.reserved {
             self.with(scope, |pool| pool.creates -= 1);
         }
     }
@@ -155,7 +155,7 @@ impl Reservations {
         let (taken, files) = self.users(scope);
         let pending = files.iter().map(|file| {
             let state = file.state();
-            state.room.saturating_sub(state.attr.length)
+            state.reserved_length.saturating_sub(state.attr.length)
         });
         let returned = pending.fold(taken, u64::saturating_sub);
         let (granted, returned) = self.with(scope, |pool| {
@@ -216,8 +216,8 @@ impl Shared {
     /// Commits all that changes the usage of the recalled quotas, and returns the reservations on them.
     pub(crate) async fn answer_quota_recall(&self, recall: &QuotaRecall) {
         let scopes = self.reservations.revoke(recall);
-        self.meta.names.settle().await;
-        self.meta.closings.settle().await;
+        self.meta.delegations.flush().await;
+        self.meta.deferred_closes.flush().await;
         let files: Vec<_> = scopes.iter().flat_map(|scope| self.reservations.users(*scope).1).collect();
         let dirty = files.iter().filter(|file| file.has_dirty());
         let flushes: Vec<BoxFuture<'_, _>> = dirty.map(|file| Box::pin(file.flush()) as _).collect();
@@ -251,7 +251,8 @@ impl Shared {
         Ok(())
     }
 
-    /// The server has restarted or has given this client up, so it may have granted our reservations to others.
+    /// Returns all reservations after a server restart or a client expiry, because the server may
+    /// have granted them to others.
     pub(crate) fn reset_reservations(self: &Arc<Self>) {
         let (shared, all_quotas) = (self.clone(), QuotaRecall::default());
         if !self.reservations.revoke(&all_quotas).is_empty() {
@@ -264,7 +265,7 @@ impl OpenInode {
     /// Takes quota for a write that ends at `end`. False: the reservation is too small.
     pub(crate) fn try_reserve(self: &Arc<Self>, end: u64) -> bool {
         let mut state = self.state();
-        let missing = end.saturating_sub(state.most_length());
+        let missing = end.saturating_sub(state.length_limit());
         if missing == 0 {
             return true;
         }
@@ -274,7 +275,7 @@ impl OpenInode {
             }
             let fits = pool.take(missing);
             if fits {
-                state.room = end;
+                state.reserved_length = end;
                 pool.add_file(self);
             }
             fits
@@ -289,15 +290,17 @@ impl OpenInode {
             }
             let (scope, covered) = {
                 let state = self.state();
-                (Scope::for_bytes(&state), state.most_length())
+                (Scope::for_bytes(&state), state.length_limit())
             };
             match self.shared.request_quota(scope, end.saturating_sub(covered), true).await {
-                Err(error) if error.kind() == ErrorKind::Unsupported => return self.ask_for_room(end).await,
+                Err(error) if error.kind() == ErrorKind::Unsupported => {
+                    return self.request_length_limit(end).await;
+                }
                 Err(error) if error.kind() == ErrorKind::QuotaExceeded && !self.is_unborn() => {
                     // Another node may have extended the file, or moved it to another quota.
-                    self.learn(&self.shared.look_at(self.id, false).await?);
+                    self.learn(&self.shared.fetch_attr(self.id, false).await?);
                     let state = self.state();
-                    if state.most_length() <= covered && Scope::for_bytes(&state) == scope {
+                    if state.length_limit() <= covered && Scope::for_bytes(&state) == scope {
                         return Err(error);
                     }
                 }
@@ -310,13 +313,13 @@ impl OpenInode {
     }
 
     /// Asks a server of 6c8025c, which grants no reservations, how long the file may become.
-    async fn ask_for_room(&self, end: u64) -> Result<(), FsError> {
+    async fn request_length_limit(&self, end: u64) -> Result<(), FsError> {
         self.be_born().await?;
         let request = |caller| RoomRequest { caller: Some(caller), inode_id: self.id, length: end };
         let meta = &self.shared.meta;
         let reply: RoomReply =
             meta.ask("checking a quota", method::ROOM, &Credentials::ROOT, request).await?;
-        self.state().room = reply.length;
+        self.state().reserved_length = reply.length;
         if end <= reply.length {
             return Ok(());
         }

@@ -3,12 +3,12 @@
 use crate::FsError;
 use crate::budget::Budget;
 use crate::chunkio::ChunkIo;
+use crate::delegation::IDLE_TIMEOUT;
 use crate::hold::Readers;
 use crate::inode::OpenInode;
 use crate::lease::Leases;
 use crate::locks::Locks;
 use crate::metaio::MetaIo;
-use crate::names::IDLE;
 use crate::options::ClientOptions;
 use crate::reservations::Reservations;
 use crate::routing::RoutingCache;
@@ -149,7 +149,7 @@ impl Shared {
 
     /// Sends and publishes everything that waits; failures are in each file's record.
     pub(crate) async fn flush_everything(&self) -> Result<(), FsError> {
-        self.meta.names.settle().await;
+        self.meta.delegations.flush().await;
         let mut result = Ok(());
         for inode in self.all_open() {
             if inode.has_dirty()
@@ -163,10 +163,10 @@ impl Shared {
 
     /// Gives held directories back, and sends the closes and access times that wait. Returns reserved quota.
     pub(crate) async fn settle_metadata(self: &Arc<Self>) {
-        self.meta.names.rest(self, Duration::ZERO).await;
-        self.meta.closings.settle().await;
+        self.meta.delegations.return_idle(self, Duration::ZERO).await;
+        self.meta.deferred_closes.flush().await;
         self.return_reservations(&QuotaRecall::default()).await;
-        self.meta.accesses.publish(&self.meta).await;
+        self.meta.atimes.flush(&self.meta).await;
     }
 
     /// The periodic publisher: bounds what a crash of this client loses, and what others miss.
@@ -180,9 +180,9 @@ impl Shared {
             let readers = shared.clone();
             shared.runtime.spawn(async move { readers.readers.hold(&readers.meta, every).await });
             let read = shared.meta.clone();
-            shared.runtime.spawn(async move { read.accesses.publish(&read).await });
+            shared.runtime.spawn(async move { read.atimes.flush(&read).await });
             let held = shared.clone();
-            shared.runtime.spawn(async move { held.meta.names.rest(&held, IDLE).await });
+            shared.runtime.spawn(async move { held.meta.delegations.return_idle(&held, IDLE_TIMEOUT).await });
             for inode in shared.all_open() {
                 inode.state().blocks.expire();
                 if inode.has_dirty() {

@@ -1,4 +1,4 @@
-//! Space and use of the file system, as `df` shows them.
+//! Capacity and usage of the file system, as shown by `df`.
 
 use crate::routing::RoutingCache;
 use crate::{Credentials, Fs3, FsError};
@@ -9,26 +9,26 @@ use firefly_proto::mgmtd::GetRoutingRequest;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
-/// How old the figures may be. The servers' reports are as old again at most.
-const FRESH: Duration = Duration::from_secs(1);
+/// How long the figures are cached. The servers' reports can be as old again.
+const CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// Space and use of the file system.
+/// Capacity and usage of the file system.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StatFs {
-    /// Bytes in use and free ones.
+    /// Used and free bytes together.
     pub total_bytes: u64,
-    /// Bytes that can still be written, with all copies.
+    /// Bytes that can still be written, after replication.
     pub free_bytes: u64,
     /// Inodes in use.
     pub inodes: u64,
-    /// Inodes that can still be made.
+    /// Inodes that can still be created.
     pub free_inodes: u64,
-    /// Sum of file lengths.
+    /// Sum of the file sizes.
     pub logical_bytes: u64,
 }
 
 impl StatFs {
-    /// What a quota leaves of it.
+    /// The figures as limited by a quota.
     fn within(self, quota: &Quota) -> Self {
         let mut within = Self { logical_bytes: quota.used_bytes, ..self };
         if quota.bytes > 0 {
@@ -43,19 +43,19 @@ impl StatFs {
     }
 }
 
-/// The newest figures, shared by all who ask.
+/// The latest figures, shared by all callers.
 #[derive(Default)]
 pub(crate) struct SpaceCache(Mutex<Option<(Instant, Space)>>);
 
 impl SpaceCache {
-    async fn look(&self, session: &Session, routing: &RoutingCache) -> Space {
+    async fn get(&self, session: &Session, routing: &RoutingCache) -> Space {
         let mut known = self.0.lock().await;
         if let Some((at, space)) = *known
-            && at.elapsed() < FRESH
+            && at.elapsed() < CACHE_TTL
         {
             return space;
         }
-        // The table that the client follows is sent when chains change, not when files are written.
+        // The cached routing table is updated when chains change, so its usage figures are stale.
         let space = match session.manager().get_routing(GetRoutingRequest::default()).await {
             Ok(table) => Space::of(&table),
             Err(error) => {
@@ -68,23 +68,25 @@ impl SpaceCache {
     }
 }
 
-/// Bytes that an inode stands for where nothing but room limits their number.
-const INODE: u64 = 4096;
+/// Free bytes per reported free inode, when no quota limits inodes.
+const BYTES_PER_INODE: u64 = 4096;
 
 impl Fs3 {
-    /// Space and use, at most some seconds old: of the whole file system, or what a quota leaves of it in the directory `id`.
+    /// Capacity and usage, at most a few seconds old. If the directory `id` is under a quota, the
+    /// figures are those of the quota.
     pub async fn statfs(&self, id: u64) -> Result<StatFs, FsError> {
         let shared = &self.shared;
         let root = Credentials::ROOT;
-        let names = shared.meta.ask("reading file system statistics", method::STAT_FS, &root, |caller| {
-            StatFsRequest { caller: Some(caller), inode_id: id }
-        });
-        let (reply, space) = tokio::join!(names, shared.space.look(&shared.session, self.routing()));
+        let inode_stats =
+            shared.meta.ask("reading file system statistics", method::STAT_FS, &root, |caller| {
+                StatFsRequest { caller: Some(caller), inode_id: id }
+            });
+        let (reply, space) = tokio::join!(inode_stats, shared.space.get(&shared.session, self.routing()));
         let StatFsReply { inodes, logical_bytes, quota } = reply?;
         let Space { used, free } = space;
-        let (total_bytes, free_inodes) = (used + free, free / INODE);
-        let whole = StatFs { total_bytes, free_bytes: free, inodes, free_inodes, logical_bytes };
-        Ok(quota.map_or(whole, |quota| whole.within(&quota)))
+        let (total_bytes, free_inodes) = (used + free, free / BYTES_PER_INODE);
+        let total = StatFs { total_bytes, free_bytes: free, inodes, free_inodes, logical_bytes };
+        Ok(quota.map_or(total, |quota| total.within(&quota)))
     }
 }
 
@@ -93,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quota_shows_its_limits_unless_there_is_less() {
+    fn a_quota_shows_its_limits_unless_the_disks_have_less() {
         let disks =
             StatFs { total_bytes: 1000, free_bytes: 600, inodes: 9, free_inodes: 90, logical_bytes: 400 };
         let quota = Quota { bytes: 300, used_bytes: 100, used_inodes: 3, ..Quota::default() };

@@ -84,9 +84,9 @@ impl SpaceGrant {
 impl OpenInode {
     /// Takes disk space for a buffered write. False: the write must reach storage before it returns.
     pub(crate) fn take_space(&self, len: usize) -> bool {
-        // Inline data go to the metadata store. A server of the first release renews no grant.
+        // Inline data go to the metadata store. A server of e8f8e46 renews no grant.
         !self.state().is_on_chains()
-            || self.shared.leases.is_old()
+            || self.shared.leases.is_disabled()
             || self.shared.space_grant.take(len as u64)
     }
 }
@@ -95,12 +95,12 @@ impl Shared {
     /// Handles ENOSPC from storage. True: deleted files are about to free space, so try the write again.
     pub(crate) async fn wait_for_space(&self, first_refusal: Nanos) -> bool {
         self.space_grant.revoke();
-        if self.leases.is_old() || lease::now().since(first_refusal) >= MAX_SPACE_WAIT {
+        if self.leases.is_disabled() || lease::now().since(first_refusal) >= MAX_SPACE_WAIT {
             return false;
         }
         // The server must know of this client's own deletions.
-        self.meta.names.settle().await;
-        self.meta.closings.settle().await;
+        self.meta.delegations.flush().await;
+        self.meta.deferred_closes.flush().await;
         let request = |caller| PendingFreeRequest { caller: Some(caller) };
         let reply = self
             .meta

@@ -1,13 +1,14 @@
-//! What one client knows of an open file: attributes as the server told them, written data that waits, read-ahead.
+//! Client state of an open file: cached attributes, dirty attributes, the write buffer and
+//! read-ahead.
 
 use crate::FsError;
-use crate::beside::Reads;
 use crate::blocks::Blocks;
 use crate::coding::codings_of;
+use crate::delegation::PendingCreate;
 use crate::extents::Extents;
-use crate::lease::{self, Asked, Lease};
+use crate::lease::{self, Lease, RequestStamp};
 use crate::missing::{Filled, hole_map};
-use crate::names::Birth;
+use crate::torn_reads::ActiveReads;
 use firefly_proto::meta::{Chunks, Inode, Small, Time};
 use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, Generation, Nanos};
 use fs3_core::coding::Codings;
@@ -19,77 +20,79 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Most bytes that are copied before somebody needs them.
-const MOST_COPIED: u32 = 16 << 20;
+/// Limit on shared data that are copied ahead of a sequential writer.
+const MAX_COPY_AHEAD_BYTES: u32 = 16 << 20;
 
 pub(crate) struct State {
     pub(crate) attr: Inode,
     pub(crate) layout: Layout,
-    /// Chunks that lie among data which other files have, too. The others are in `attr.data_id`.
+    /// Chunks that are shared with other files. All others belong to `attr.data_id`.
     pub(crate) shares: Arc<Shares>,
-    /// Where those lie that are erasure-coded.
+    /// The placement of the erasure-coded shares.
     pub(crate) codings: Arc<Codings>,
-    /// That of `attr`.
+    /// Decoded from `attr`.
     pub(crate) hole_map: HoleMap,
     pub(crate) filled: Filled,
     pub(crate) lease: Lease,
-    /// How the meta server is to make the file, as long as it does not know it.
-    pub(crate) birth: Option<Arc<Birth>>,
-    /// The data of a small file, and of which version they are.
-    small: Option<(u64, Arc<[u8]>)>,
-    /// What is written goes to the chains, though nothing of it may be published yet.
+    /// Set until the deferred create is committed.
+    pub(crate) pending_create: Option<Arc<PendingCreate>>,
+    /// The committed inline data, and their inode version.
+    inline_data: Option<(u64, Arc<[u8]>)>,
+    /// Writes go to the chains, even if none of them is committed yet.
     pub(crate) goes_to_chains: bool,
-    /// Where the bytes end that are on storage, if that is beyond the published length.
+    /// The end of the data on storage, if it is past the committed size.
     pub(crate) stored_end: Option<u64>,
-    /// A length that the file had at a moment of which everything is on storage.
-    pub(crate) whole_end: u64,
-    /// The first and the last length that a write left a hole behind, or a program made greater without writing: there was
-    /// none between that and the next one.
+    /// A size that the file had at a moment whose writes are all durable.
+    pub(crate) durable_length: u64,
+    /// The first and the last size from which the file grew by a hole, through a write or an
+    /// extension. The file never had a size inside such a hole.
     holes: Option<(u64, u64)>,
-    /// Where a write beyond the published length failed. What follows does not count before the program has
-    /// written again, which it does only after it was told of the failure.
-    pub(crate) lost_from: Option<u64>,
-    /// Bytes beyond the published length may stay on storage.
-    pub(crate) leaves_tail: bool,
-    /// Modification time that the meta server does not know yet.
+    /// Offset of a failed write past the committed size. Later bytes do not count until the program
+    /// has seen the error and writes again.
+    pub(crate) failed_from: Option<u64>,
+    /// Storage may have bytes past the committed size that are not part of the file.
+    pub(crate) has_stale_tail: bool,
+    /// A modification time that is not committed yet.
     pub(crate) dirty_mtime: Option<Time>,
-    /// Adds one for each change of the two above: tells whether they changed while published.
+    /// Incremented when the dirty attributes change, to detect a change during a commit.
     pub(crate) dirty_serial: u64,
-    /// How many times this client has set out to publish, and which time was the last one that succeeded.
-    pub(crate) publications: (u64, u64),
-    /// Adds one whenever the file is cut or replaced: what was on its way before says nothing of its length.
-    pub(crate) era: u64,
+    /// The number of commits started, and the number of the last successful one.
+    pub(crate) commits: (u64, u64),
+    /// Incremented when the file is truncated or replaced. Writes from an earlier epoch do not
+    /// affect the size.
+    pub(crate) truncate_epoch: u64,
     pub(crate) chunks: BTreeMap<u32, ChunkBuffer>,
-    /// Failures of background writes, counted, so that each handle reports each once.
+    /// The last background write error and the error count, so that each handle reports each error
+    /// once.
     pub(crate) error: Option<(u64, FsError)>,
     pub(crate) blocks: Blocks,
-    pub(crate) reads: Reads,
-    /// When a write last made the file longer than this client knew it.
+    pub(crate) reads: ActiveReads,
+    /// When a write last extended the file past the size that this client knew.
     pub(crate) grown: Nanos,
-    /// The chunk behind those that were copied last, and how many more than necessary those were.
+    /// The chunk after the last copy-on-write range, and how many chunks were copied ahead.
     copied: (u32, u32),
-    /// Where a quota limits the file: the length up to which quota is reserved for it.
-    pub(crate) room: u64,
+    /// The size up to which quota is reserved, if a quota limits the file.
+    pub(crate) reserved_length: u64,
 }
 
-/// What this client knows of a file and the meta server does not.
+/// A snapshot of the file's uncommitted attributes and inline data.
 #[derive(Clone)]
-pub(crate) struct News {
-    /// All that a small file holds.
+pub(crate) struct DirtyAttrs {
+    /// The complete inline data.
     pub(crate) small: Option<Arc<[u8]>>,
     pub(crate) length: Option<u64>,
     pub(crate) mtime: Option<Time>,
     pub(crate) truncate_version: u64,
     pub(crate) tail: bool,
     pub(crate) filled: ByteRanges,
-    /// [`Filled::serial`], if the server has yet to hear of some of `filled`.
+    /// [`Filled::serial`], if some of `filled` is not reported yet.
     pub(crate) filled_serial: Option<u64>,
     pub(crate) serial: u64,
-    pub(crate) era: u64,
+    pub(crate) truncate_epoch: u64,
 }
 
-impl News {
-    pub(crate) fn is_nothing(&self) -> bool {
+impl DirtyAttrs {
+    pub(crate) fn is_empty(&self) -> bool {
         self.small.is_none()
             && self.length.is_none()
             && self.mtime.is_none()
@@ -110,7 +113,7 @@ pub(crate) struct ChunkBuffer {
     pub(crate) completed: u64,
 }
 
-/// Bytes of the write buffer that lie over a read: position in the read, and the bytes.
+/// Buffered writes that overlap a read: the position in the read, and the bytes.
 pub(crate) type Patches = Vec<(usize, Vec<u8>)>;
 
 pub(crate) fn now() -> Time {
@@ -149,69 +152,73 @@ impl State {
             hole_map: hole_map(attr),
             filled: Filled::default(),
             lease: Lease::default(),
-            birth: None,
-            small: None,
+            pending_create: None,
+            inline_data: None,
             goes_to_chains: false,
             stored_end: None,
-            whole_end: 0,
+            durable_length: 0,
             holes: None,
-            lost_from: None,
-            leaves_tail: false,
+            failed_from: None,
+            has_stale_tail: false,
             dirty_mtime: None,
             dirty_serial: 0,
-            publications: (0, 0),
-            era: 0,
+            commits: (0, 0),
+            truncate_epoch: 0,
             chunks: BTreeMap::new(),
             error: None,
             blocks: Blocks::default(),
-            reads: Reads::default(),
+            reads: ActiveReads::default(),
             grown: Nanos::ZERO,
             copied: (0, 0),
-            room: 0,
+            reserved_length: 0,
         };
-        state.take_small(attr);
+        state.update_inline(attr);
         Ok(state)
     }
 
-    /// Whether the file's data may lie with its inode.
-    fn may_be_small(&self) -> bool {
+    /// Whether the file's data may be stored inline.
+    fn may_be_inline(&self) -> bool {
         !self.goes_to_chains && (self.attr.length == 0 || self.attr.is_small)
     }
 
-    /// Whether they lie on its chains, or can be sent there. Those of a file that the meta server does not know cannot.
+    /// Whether the data are on chains or can be sent there. A pending create has no chains yet.
     pub(crate) fn is_on_chains(&self) -> bool {
-        self.birth.is_none() && !self.may_be_small()
+        self.pending_create.is_none() && !self.may_be_inline()
     }
 
-    /// What the server has of a file that is not on its chains; `None` if that is not known here.
-    pub(crate) fn published(&self) -> Option<&[u8]> {
+    /// The committed data of a file that is not on chains. `None`: they are not cached.
+    pub(crate) fn committed_inline(&self) -> Option<&[u8]> {
         if !self.attr.is_small {
             return Some(&[]);
         }
-        self.small.as_ref().filter(|(version, _)| *version == self.attr.version).map(|(_, data)| &**data)
+        self.inline_data
+            .as_ref()
+            .filter(|(version, _)| *version == self.attr.version)
+            .map(|(_, data)| &**data)
     }
 
-    /// Takes the data of a small file, if they came along. Damaged ones are asked for again.
-    pub(crate) fn take_small(&mut self, attr: &Inode) {
+    /// Caches the inline data of a reply, if it has any. Corrupt data are ignored and fetched again
+    /// later.
+    pub(crate) fn update_inline(&mut self, attr: &Inode) {
         if let Some(small) = &attr.small
             && attr.version == self.attr.version
             && payload_crc(&small.data) == small.crc32c
         {
-            self.small = Some((attr.version, small.data.as_slice().into()));
+            self.inline_data = Some((attr.version, small.data.as_slice().into()));
         }
     }
 
-    /// The server has these data of this version.
-    pub(crate) fn has_published(&mut self, version: u64, small: Arc<[u8]>) {
-        self.small = Some((version, small));
+    /// Records the inline data that were committed as `version`.
+    pub(crate) fn set_committed_inline(&mut self, version: u64, small: Arc<[u8]>) {
+        self.inline_data = Some((version, small));
     }
 
-    /// All that a file holds which is to lie with its inode, if there is something new.
-    pub(crate) fn content(&self) -> Option<Arc<[u8]>> {
-        if !self.may_be_small() || !self.has_unsent() {
+    /// The complete inline data, if they have uncommitted writes.
+    pub(crate) fn dirty_inline(&self) -> Option<Arc<[u8]>> {
+        if !self.may_be_inline() || !self.has_unsent() {
             return None;
         }
-        let mut content = self.published()?.to_vec();
+        let mut content = self.committed_inline()?.to_vec();
         content.resize(usize::try_from(self.length()).ok()?, 0);
         for (index, buffer) in &self.chunks {
             let start = *index as usize * self.layout.chunk_bytes() as usize;
@@ -223,12 +230,12 @@ impl State {
         Some(content.into())
     }
 
-    /// Whether something written waits here.
+    /// Whether the write buffer has dirty data.
     pub(crate) fn has_unsent(&self) -> bool {
         self.chunks.values().any(|buffer| !buffer.dirty.is_empty())
     }
 
-    /// Forgets what waits, and returns how much that was.
+    /// Discards the dirty data and returns their size.
     pub(crate) fn drop_unsent(&mut self) -> usize {
         let mut dropped = 0;
         self.chunks.retain(|_, buffer| {
@@ -239,9 +246,10 @@ impl State {
         dropped
     }
 
-    /// Whether a write there leaves a file small that is not on its chains yet. `most`: bytes that it may have.
-    pub(crate) fn stays_small(&self, offset: u64, end: u64, most: u64) -> bool {
-        self.may_be_small() && offset <= self.length() && end.max(self.length()) <= most
+    /// Whether the file can stay inline after this write. `limit` is the size limit for inline
+    /// data.
+    pub(crate) fn stays_inline(&self, offset: u64, end: u64, limit: u64) -> bool {
+        self.may_be_inline() && offset <= self.length() && end.max(self.length()) <= limit
     }
 
     pub(crate) fn length(&self) -> u64 {
@@ -254,24 +262,24 @@ impl State {
         (offset < end).then(|| (index(offset), index(end - 1)))
     }
 
-    /// Whether the file may be written there as it is: nobody shares these chunks.
+    /// Whether the range has no shared chunks, so that it can be written in place.
     pub(crate) fn is_own(&self, offset: u64, end: u64) -> bool {
         self.shares.is_empty() || self.chunks_of(offset, end).is_none_or(|span| !self.shares.touches(span))
     }
 
-    /// Which chunks are to be copied before something is written there; `None`: none. Who writes forwards gets more and more of
-    /// them at a time.
+    /// The shared chunks to copy before a write to the range, if any. The copy-ahead window grows
+    /// for a sequential writer.
     pub(crate) fn shared_at(&mut self, offset: u64, end: u64) -> Option<Chunks> {
         let (first, last) = self.chunks_of(offset, end).filter(|span| self.shares.touches(*span))?;
-        let most = MOST_COPIED / self.layout.chunk_bytes();
-        let (behind, ahead) = self.copied;
-        let ahead = if first > 0 && first == behind { (2 * ahead + 1).min(most) } else { 0 };
+        let limit = MAX_COPY_AHEAD_BYTES / self.layout.chunk_bytes();
+        let (next_chunk, ahead) = self.copied;
+        let ahead = if first > 0 && first == next_chunk { (2 * ahead + 1).min(limit) } else { 0 };
         let last = last.saturating_add(ahead);
         self.copied = (last.saturating_add(1), ahead);
         Some(Chunks { first, last, empty: false })
     }
 
-    /// Which chunks need not be copied before all that they hold is removed.
+    /// The shared chunks that a punch covers entirely, and that therefore need no copy.
     pub(crate) fn shared_within(&self, offset: u64, end: u64) -> Option<Chunks> {
         let chunk_bytes = u64::from(self.layout.chunk_bytes());
         let from = offset.checked_next_multiple_of(chunk_bytes)?;
@@ -279,42 +287,44 @@ impl State {
         self.shares.touches((first, last)).then_some(Chunks { first, last, empty: true })
     }
 
-    /// How long the file may become without asking.
-    pub(crate) fn most_length(&self) -> u64 {
-        if self.attr.is_limited { self.room.max(self.attr.length) } else { u64::MAX }
+    /// The size that the file may reach without more quota.
+    pub(crate) fn length_limit(&self) -> u64 {
+        if self.attr.is_limited { self.reserved_length.max(self.attr.length) } else { u64::MAX }
     }
 
-    /// The length that may be published, if it is news.
-    pub(crate) fn publishable(&self) -> Option<u64> {
-        let (published, stored) = (self.attr.length, self.stored_end?);
+    /// The size that can be committed now, if it exceeds the committed one.
+    pub(crate) fn committable_length(&self) -> Option<u64> {
+        let (committed, stored) = (self.attr.length, self.stored_end?);
         let chunk_bytes = u64::from(self.layout.chunk_bytes());
-        let first = u32::try_from(published / chunk_bytes).unwrap_or(u32::MAX);
+        let first = u32::try_from(committed / chunk_bytes).unwrap_or(u32::MAX);
         let unsent = self.chunks.range(first..).find_map(|(index, buffer)| {
             let start = u64::from(*index) * chunk_bytes;
             let extents = buffer.inflight.as_deref().into_iter().chain([&buffer.dirty]);
             extents
                 .flat_map(Extents::iter)
-                .filter(|(at, bytes)| start + u64::from(*at) + bytes.len() as u64 > published)
+                .filter(|(at, bytes)| start + u64::from(*at) + bytes.len() as u64 > committed)
                 .map(|(at, _)| start + u64::from(at))
                 .min()
         });
-        // Who writes forwards has this much; who writes here and there may never have had a file of this length.
+        // This size is safe for a sequential writer. With random writes, the file may never have
+        // had it.
         let hole = self.holes.map_or(u64::MAX, |(first, _)| first);
-        let forwards = stored.min(unsent.unwrap_or(u64::MAX)).min(hole);
-        let length = forwards.max(self.whole_end.min(stored)).min(self.lost_from.unwrap_or(u64::MAX));
-        (length > published).then_some(length)
+        let sequential = stored.min(unsent.unwrap_or(u64::MAX)).min(hole);
+        let length =
+            sequential.max(self.durable_length.min(stored)).min(self.failed_from.unwrap_or(u64::MAX));
+        (length > committed).then_some(length)
     }
 
     pub(crate) fn layout(&self) -> &Layout {
         &self.layout
     }
 
-    /// As it is written: [`State::shares`] has those that are only read.
+    /// The id of a chunk for writing. Shared chunks ([`State::shares`]) are read-only.
     pub(crate) fn chunk(&self, index: u32) -> ChunkId {
         ChunkId { data: DataId(self.attr.data_id), generation: Generation(self.attr.generation), index }
     }
 
-    /// The chunk as it is read: the file's own, or a shared one.
+    /// The id of a chunk for reading: the file's own, or a shared one.
     pub(crate) fn source(&self, index: u32) -> ChunkId {
         self.shares.find(index).map_or(self.chunk(index), |(data, generation)| ChunkId {
             data,
@@ -327,7 +337,7 @@ impl State {
         (self.attr.data_id, self.attr.generation)
     }
 
-    /// Attributes as this client sees them: the server's, with what it does not know yet.
+    /// The server's attributes with this client's dirty attributes applied.
     pub(crate) fn view(&self) -> Inode {
         let mut view = self.attr.clone();
         view.length = self.length();
@@ -341,7 +351,7 @@ impl State {
         view
     }
 
-    /// Something is written from `start` to `end`.
+    /// Records a write from `start` to `end`.
     pub(crate) fn grow(&mut self, start: u64, end: u64) {
         let length = self.length();
         if end > length {
@@ -352,24 +362,24 @@ impl State {
         }
     }
 
-    /// All that the file held when it had this length is on storage.
-    pub(crate) fn whole(&mut self, length: u64) {
-        self.whole_end = self.whole_end.max(length);
+    /// Records that all writes up to the moment when the file had this size are durable.
+    pub(crate) fn mark_durable(&mut self, length: u64) {
+        self.durable_length = self.durable_length.max(length);
         // Of later holes only the last one is known.
         self.holes =
             self.holes.filter(|(_, last)| *last >= length).map(|(first, last)| (first.max(length), last));
     }
 
-    /// Whether the file may have grown here after the question.
-    pub(crate) fn has_grown_since(&self, asked: Asked) -> bool {
-        self.grown > Nanos::ZERO && asked.is_before(self.grown)
+    /// Whether this client may have extended the file after the request was sent.
+    pub(crate) fn has_grown_since(&self, sent: RequestStamp) -> bool {
+        self.grown > Nanos::ZERO && sent.is_before(self.grown)
     }
 
-    pub(crate) fn take(&mut self, attr: &Inode) {
+    pub(crate) fn set_attr(&mut self, attr: &Inode) {
         if let (Ok(layout), Ok(shares)) = (layout_of(attr), shares_of(attr))
             && let Ok(codings) = codings_of(attr, &shares)
         {
-            // Of a new file nobody knew the data's number before.
+            // A pending create has no data id yet.
             self.goes_to_chains &= self.attr.data_id == 0 || self.data() == (attr.data_id, attr.generation);
             (self.layout, self.shares, self.codings) = (layout, shares.into(), codings.into());
             if attr.truncate_version != self.attr.truncate_version {
@@ -377,7 +387,7 @@ impl State {
             }
             self.hole_map = hole_map(attr);
             self.attr = Inode { small: None, ..attr.clone() };
-            self.take_small(attr);
+            self.update_inline(attr);
         }
         self.stored_end = self.stored_end.filter(|end| *end > self.attr.length);
     }
@@ -389,22 +399,22 @@ impl State {
         })
     }
 
-    /// The file was cut: what is known of its length says nothing any more.
+    /// Drops all size tracking after a truncation.
     pub(crate) fn forget_lengths(&mut self) {
         self.stored_end = None;
-        self.whole_end = 0;
+        self.durable_length = 0;
         self.holes = None;
         self.filled.truncate(0);
-        self.room = 0;
-        self.era += 1;
+        self.reserved_length = 0;
+        self.truncate_epoch += 1;
     }
 
-    /// After a truncation or a replacement of the data: nothing of the old state counts. Returns how much of a small file was
-    /// still here, which had been published whole.
+    /// Resets the state after a truncation or a replacement of the data. Returns the size of the
+    /// dropped buffers of an inline file, whose data were already committed.
     pub(crate) fn reset(&mut self, attr: &Inode) -> usize {
         let dropped = if self.is_on_chains() { 0 } else { self.drop_unsent() };
         self.forget_lengths();
-        self.lost_from = None;
+        self.failed_from = None;
         self.dirty_mtime = None;
         self.dirty_serial += 1;
         self.chunks
@@ -412,23 +422,24 @@ impl State {
             .filter_map(|buffer| buffer.inflight.as_mut())
             .for_each(|sent| *sent = Arc::default());
         self.blocks.clear();
-        // The answer may have been overtaken by that to a later question.
+        // The reply to a later request may have arrived first.
         if attr.version >= self.attr.version {
-            self.take(attr);
+            self.set_attr(attr);
         }
         dropped
     }
 
-    /// The program has written to the file.
-    pub(crate) fn touched(&mut self) {
-        self.lost_from = None;
+    /// Records a write by the program.
+    pub(crate) fn mark_modified(&mut self) {
+        self.failed_from = None;
         self.dirty_mtime = Some(now());
         self.dirty_serial += 1;
     }
 
-    /// Bytes up to `end` are on storage, or count as zeros there.
+    /// Records that the bytes up to `end` are on storage or are holes.
     pub(crate) fn stored(&mut self, end: u64) {
-        if self.lost_from.is_none_or(|lost| end <= lost) && end > self.stored_end.unwrap_or(self.attr.length)
+        if self.failed_from.is_none_or(|lost| end <= lost)
+            && end > self.stored_end.unwrap_or(self.attr.length)
         {
             self.stored_end = Some(end);
             self.grown = lease::now();
@@ -436,30 +447,32 @@ impl State {
         }
     }
 
-    /// The file is at least `end` bytes long; what is new of it reads as zeros, but for what was written from `start` on.
+    /// Extends the file to at least `end`. The new bytes are zeros, except those written from
+    /// `start` on.
     pub(crate) fn extended(&mut self, start: u64, end: u64) {
         self.grow(start, end);
-        self.touched();
+        self.mark_modified();
         self.stored(end);
     }
 
-    /// A write of `start .. end` has failed, and may be on storage in part.
-    pub(crate) fn lost(&mut self, start: u64, end: u64) {
+    /// Records a failed write of `start..end`, which may be partly on storage.
+    pub(crate) fn write_failed(&mut self, start: u64, end: u64) {
         if end > self.attr.length {
-            let lost = self.lost_from.unwrap_or(u64::MAX).min(start.max(self.attr.length));
-            self.lost_from = Some(lost);
+            let lost = self.failed_from.unwrap_or(u64::MAX).min(start.max(self.attr.length));
+            self.failed_from = Some(lost);
             self.stored_end =
                 self.stored_end.map(|stored| stored.min(lost)).filter(|s| *s > self.attr.length);
             self.filled.truncate(lost);
-            self.leaves_tail = true;
-            self.room = self.room.min(lost);
-            // The server cuts the rest before anybody extends the file.
+            self.has_stale_tail = true;
+            self.reserved_length = self.reserved_length.min(lost);
+            // Dropping the lease makes the server truncate the stale tail before the file is
+            // extended.
             self.lease = Lease::default();
         }
     }
 
-    /// An explicit modification time replaces the one that writes left. An unpublished length
-    /// carries it along, since publishing a length alone would count as a modification.
+    /// Replaces the mtime of buffered writes with an explicit one. It stays dirty along with an
+    /// uncommitted size, because committing a size alone would count as a modification.
     pub(crate) fn mtime_set(&mut self, mtime: Option<Time>) {
         self.dirty_mtime = mtime.filter(|_| self.length() > self.attr.length);
         self.dirty_serial += 1;
@@ -475,7 +488,7 @@ impl State {
         self.blocks.forget(start..start + chunk);
     }
 
-    /// What the write buffer holds of the pieces, older first.
+    /// The buffered writes that overlap the pieces, oldest first.
     pub(crate) fn patches(&self, pieces: &[Piece]) -> Patches {
         let mut patches = Patches::new();
         let Some(first) = pieces.first() else { return patches };
@@ -496,11 +509,11 @@ impl State {
     }
 
     pub(crate) fn has_dirty(&self) -> bool {
-        self.birth.is_some()
+        self.pending_create.is_some()
             || !self.chunks.is_empty()
             || self.stored_end.is_some()
             || self.dirty_mtime.is_some()
-            || self.leaves_tail
+            || self.has_stale_tail
             || self.filled.is_dirty()
     }
 }

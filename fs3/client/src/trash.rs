@@ -1,4 +1,4 @@
-//! Removed names that can be brought back.
+//! The trash: listing, restoring and purging deleted entries.
 
 use crate::{Credentials, Fs3, FsError};
 use firefly_proto::meta::{
@@ -8,23 +8,23 @@ use firefly_proto::meta::{
 use firefly_proto::methods::meta as method;
 use std::time::Duration;
 
-/// Names in one request, which has to fit in the head of a frame.
-const AT_ONCE: usize = 128;
+/// Entries per request, which must fit in a frame header.
+const BATCH_SIZE: usize = 128;
 
-/// Longest wait for the server to put a large tree together: it says after half of this how far it is.
-const PUTS_TOGETHER: Duration = Duration::from_secs(25);
+/// Timeout of one restore request. The server reports progress on a large tree after half of it.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// What can be brought back into a directory.
+/// The restorable entries of a directory.
 #[derive(Clone, Debug, Default)]
 pub struct Trash {
-    /// Newest first. One name may be there several times.
+    /// Newest first. A name can appear several times.
     pub names: Vec<KeptName>,
-    /// For how long what is removed now is kept; zero: it is gone at once.
+    /// The current retention time. Zero: deletions bypass the trash.
     pub keeps: Duration,
 }
 
 impl Fs3 {
-    /// What was removed from a directory and can be brought back by `who`; only `name`, if that is not empty.
+    /// The deleted entries of a directory that `who` may restore. A non-empty `name` filters them.
     pub async fn list_trash(&self, who: &Credentials, dir: u64, name: &[u8]) -> Result<Trash, FsError> {
         let (mut trash, mut cursor) = (Trash::default(), Vec::new());
         loop {
@@ -45,8 +45,8 @@ impl Fs3 {
         }
     }
 
-    /// Has what was removed from `dir` be `name` in `parent`; a directory with what was removed from it right before. Fails if
-    /// that name exists.
+    /// Restores an entry of `dir` as `name` in `parent`. A directory is restored with the entries
+    /// that were deleted just before it. Fails if the name exists.
     pub async fn restore(
         &self,
         who: &Credentials,
@@ -64,30 +64,30 @@ impl Fs3 {
                 new_name: name.to_vec(),
             };
             let reply: RestoreReply =
-                self.shared.meta.change_within(PUTS_TOGETHER, &what, method::RESTORE, who, request).await?;
+                self.shared.meta.change_within(RESTORE_TIMEOUT, &what, method::RESTORE, who, request).await?;
             if reply.done {
                 return Ok(());
             }
         }
     }
 
-    /// Removes kept names of a directory for good. Returns how many were there.
+    /// Permanently deletes trash entries of a directory. Returns how many existed.
     pub async fn empty_trash(&self, who: &Credentials, dir: u64, names: &[KeptName]) -> Result<u64, FsError> {
-        let mut gone = 0;
-        for some in names.chunks(AT_ONCE) {
-            let names = some.iter().map(|kept| KeptName { inode: None, ..kept.clone() }).collect();
-            gone += self.purge(who, dir, names).await?;
+        let mut purged = 0;
+        for batch in names.chunks(BATCH_SIZE) {
+            let names = batch.iter().map(|kept| KeptName { inode: None, ..kept.clone() }).collect();
+            purged += self.purge(who, dir, names).await?;
         }
-        Ok(gone)
+        Ok(purged)
     }
 
-    /// Removes everything for good that was removed from any directory; for root.
+    /// Permanently deletes the trash of all directories. Requires root.
     pub async fn empty_whole_trash(&self, who: &Credentials) -> Result<u64, FsError> {
-        let mut gone = 0;
+        let mut purged = 0;
         loop {
             match self.purge(who, 0, Vec::new()).await? {
-                0 => return Ok(gone),
-                some => gone += some,
+                0 => return Ok(purged),
+                batch => purged += batch,
             }
         }
     }

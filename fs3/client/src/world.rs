@@ -1,4 +1,5 @@
-//! How a client reaches the cluster. The simulator brings a world of its own; everything above is the same there.
+//! The transport between a client and the cluster. The simulator substitutes its own, and all
+//! layers above are unchanged.
 
 use crate::{ClientOptions, FsError};
 use firefly_control::{Link, Manager};
@@ -7,9 +8,9 @@ use firefly_types::{ErrorKind, Nanos};
 use futures::future::BoxFuture;
 use std::sync::{Arc, OnceLock};
 
-/// Servers and the manager, as one client reaches them.
+/// One client's connection to the servers and the manager.
 pub trait World: Send + Sync + 'static {
-    /// Calls the server that answers at `peer`.
+    /// Calls the server at address `peer`.
     fn call<'a>(&'a self, peer: &'a str, call: Call) -> BoxFuture<'a, Result<Response, CallError>>;
 
     /// Memory for payloads.
@@ -24,7 +25,7 @@ struct Network {
     manager: Arc<Link>,
 }
 
-/// The real world. It connects when something is asked: a manager that starts later is found later.
+/// The network transport. It connects lazily, so the manager may start later.
 pub(crate) fn connect(options: &ClientOptions) -> Result<Arc<dyn World>, FsError> {
     let ClientOptions { manager: address, identity, .. } = options;
     let manager = Link::open(address, &identity.secret).map_err(|error| {
@@ -50,12 +51,12 @@ impl World for Network {
     }
 }
 
-/// The clock of simulated worlds.
+/// The simulator's clock, if set.
 static CLOCK: OnceLock<fn() -> Nanos> = OnceLock::new();
 
-/// From now on the leases of all clients of this process count the time of `clock`.
+/// Makes all clients of this process measure leases with `clock`.
 pub fn set_clock(clock: fn() -> Nanos) {
-    // Every simulated world of a process brings the same.
+    // All simulation runs of a process pass the same function.
     let _ = CLOCK.set(clock);
 }
 

@@ -4,7 +4,7 @@
 use crate::fs::Core;
 use crate::kernel::{FileAttr, INodeNo, Notifier};
 use crate::known::{Changing, Name};
-use fs3_client::{Asked, Cache, Inode};
+use fs3_client::{Cache, Inode, RequestStamp};
 use futures::future::BoxFuture;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -22,7 +22,7 @@ const TAKES_IN: Duration = Duration::from_millis(250);
 pub(crate) struct Kernel(pub(crate) Weak<Core>);
 
 impl Cache for Kernel {
-    fn forget<'a>(&'a self, inode: u64, names: &'a [fs3_client::Name]) -> BoxFuture<'a, ()> {
+    fn invalidate<'a>(&'a self, inode: u64, names: &'a [fs3_client::Name]) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let Some(core) = self.0.upgrade() else { return };
             core.known.recalled(inode);
@@ -57,14 +57,14 @@ impl Core {
         &self,
         inode: &Inode,
         name: Option<Name<'_>>,
-        asked: Asked,
+        asked: RequestStamp,
         reply: impl FnOnce(&FileAttr, &Duration, &Duration),
     ) {
         if self.known.hides_change(inode) {
             self.drop_pages(inode.inode_id).await;
         }
         let leases = self.fs.leases();
-        let left = leases.left(inode, asked);
+        let left = leases.remaining(inode, asked);
         let attr_ttl = self.attr_ttl(inode, left);
         let entry_ttl = self.options.entry_ttl.min(left);
         if let Some(name) = name {
@@ -79,7 +79,7 @@ impl Core {
         &self,
         inode: &Inode,
         name: Name<'_>,
-        asked: Asked,
+        asked: RequestStamp,
         reply: impl FnOnce(&FileAttr, &Duration, &Duration),
     ) {
         let is_known = self.known.was_named(inode.inode_id);

@@ -1,6 +1,6 @@
 //! Open files and directories by the number that the kernel repeats.
 
-use fs3_client::{Asked, Entry, File, Page};
+use fs3_client::{Entry, File, Page, RequestStamp};
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::ops::Deref;
@@ -127,7 +127,7 @@ struct Begun {
 pub(crate) struct Fetched {
     pub(crate) at: std::time::Instant,
     pub(crate) changes: u64,
-    pub(crate) asked: Asked,
+    pub(crate) asked: RequestStamp,
 }
 
 /// One entry as the kernel takes it; "." and ".." have no `entry`.
@@ -238,7 +238,7 @@ mod tests {
         let mut listed = Listed::default();
         let turn = |listed: &mut Listed, page| {
             let cursor = listed.cursor().to_vec();
-            let asked = Asked::default();
+            let asked = RequestStamp::default();
             listed.turn(page, cursor, Fetched { at: std::time::Instant::now(), changes: 0, asked });
         };
         turn(&mut listed, page(10..13, false));

@@ -6,7 +6,7 @@
 
 use crate::fs::Core;
 use crate::kernel::{Errno, FileHandle, INodeNo, Lock, LockKind, ReplyGetLk, ReplySetLk, Request};
-use fs3_client::{FileLock, Fs3, LockError, LockFamily, LockMode, LockOwner, LockRange, Tenure};
+use fs3_client::{FileLock, Fs3, LockError, LockFamily, LockMode, LockOwner, LockRange, LockSession};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,7 +23,7 @@ const CLOSING: Duration = Duration::from_millis(20);
 struct Taken {
     file: u64,
     of: LockOwner,
-    tenure: Arc<Tenure>,
+    tenure: Arc<LockSession>,
 }
 
 /// [`Taken`] for another process.
@@ -120,15 +120,15 @@ impl Locked {
             inode: of.inode,
             whole: of.family == LockFamily::Whole,
             owner: of.owner,
-            is_lost: tenure.is_over(),
+            is_lost: tenure.is_lost(),
         };
         self.lock().values().flatten().map(state).collect()
     }
 
     /// `tenure`: of those that are not lost.
-    pub(crate) fn inherit(&self, taken: &[TakenState], tenure: &Arc<Tenure>) {
+    pub(crate) fn inherit(&self, taken: &[TakenState], tenure: &Arc<LockSession>) {
         for &TakenState { file, inode, whole, owner, is_lost } in taken {
-            let tenure = if is_lost { Arc::new(Tenure::lost()) } else { tenure.clone() };
+            let tenure = if is_lost { Arc::new(LockSession::lost()) } else { tenure.clone() };
             self.note(file, LockOwner { inode, family: family(whole), owner }, tenure);
         }
     }
@@ -142,7 +142,7 @@ impl Locked {
         self.by_inode.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn note(&self, file: u64, of: LockOwner, tenure: Arc<Tenure>) {
+    fn note(&self, file: u64, of: LockOwner, tenure: Arc<LockSession>) {
         let mut by_inode = self.lock();
         let taken = by_inode.entry(of.inode).or_default();
         taken.retain(|taken| taken.file != file || taken.of != of);
@@ -167,13 +167,13 @@ impl Locked {
     }
 
     /// The tenure of locks that were taken with this open file, if it is not certain that they still hold.
-    pub(crate) fn doubt(&self, inode: u64, file: u64) -> Option<Arc<Tenure>> {
+    pub(crate) fn doubt(&self, inode: u64, file: u64) -> Option<Arc<LockSession>> {
         if self.count.load(Ordering::Acquire) == 0 {
             return None;
         }
         let by_inode = self.lock();
         let mut of_file = by_inode.get(&inode)?.iter().filter(|taken| taken.file == file);
-        of_file.find(|taken| !taken.tenure.is_sure()).map(|taken| taken.tenure.clone())
+        of_file.find(|taken| !taken.tenure.is_valid()).map(|taken| taken.tenure.clone())
     }
 }
 
@@ -181,7 +181,7 @@ impl Core {
     /// Waits until it is certain that locks taken with this open file still hold. False: they are lost.
     pub(crate) async fn may_use(&self, inode: u64, file: u64) -> bool {
         match self.locked.doubt(inode, file) {
-            Some(tenure) => tenure.sure().await,
+            Some(tenure) => tenure.wait_valid().await,
             None => true,
         }
     }
@@ -231,10 +231,10 @@ impl Core {
             true => self.wait_for_lock(&request, of, wanted).await,
             false => self.fs.lock(of, wanted, false, std::future::pending()).await,
         };
-        if lock.flock && matches!(result, Err(LockError::Taken)) {
+        if lock.flock && matches!(result, Err(LockError::Conflict)) {
             // The kernel does not wait for the mount when a file is closed: its lock may be about to go.
             let closing = tokio::time::sleep(CLOSING);
-            result = self.fs.lock(of, wanted, true, closing).await.map_err(|_| LockError::Taken);
+            result = self.fs.lock(of, wanted, true, closing).await.map_err(|_| LockError::Conflict);
         }
         match result {
             Ok(tenure) => {
@@ -255,7 +255,7 @@ impl Core {
         request: &Request,
         of: LockOwner,
         wanted: FileLock,
-    ) -> Result<Arc<Tenure>, LockError> {
+    ) -> Result<Arc<LockSession>, LockError> {
         let locked = &self.locked;
         loop {
             while *locked.stands_by.borrow() {

@@ -14,7 +14,7 @@ use crate::known::{Changing, Name, hash};
 use crate::moving::Looked;
 use firefly_metrics::{Calls, Spread};
 use firefly_types::ErrorKind;
-use fs3_client::{Asked, Credentials, Entry, FsError, Inode, InodeKind, NewNode, OpenMode, SetAttr};
+use fs3_client::{Credentials, Entry, FsError, Inode, InodeKind, NewNode, OpenMode, RequestStamp, SetAttr};
 use std::os::unix::ffi::OsStrExt as _;
 use std::time::Duration;
 use tokio::sync::MutexGuard;
@@ -84,7 +84,7 @@ impl Core {
         thread: u32,
         result: Result<Inode, FsError>,
         name: Name<'_>,
-        asked: Asked,
+        asked: RequestStamp,
         reply: ReplyEntry,
     ) {
         match result {
@@ -114,7 +114,7 @@ impl Core {
         caller: Caller,
         wish: Option<Wish>,
         result: Result<Inode, FsError>,
-        asked: Asked,
+        asked: RequestStamp,
         reply: ReplyAttr,
     ) {
         let thread = wish.map_or(0, |_| caller.thread());
@@ -363,7 +363,7 @@ impl Core {
                     let ttl = if self.known.hides_change(&inode) {
                         Duration::ZERO
                     } else {
-                        let left = leases.left(&inode, fetched.asked);
+                        let left = leases.remaining(&inode, fetched.asked);
                         let name = Name { parent: dir.id, name: name.as_bytes() };
                         self.known.named(inode.inode_id, name, left.min(self.options.entry_ttl));
                         self.attr_ttl(&inode, left)

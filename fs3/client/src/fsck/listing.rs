@@ -27,7 +27,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const BUFFERED_CHUNKS: usize = 1 << 19;
 const PAGE_CHUNKS: RangeInclusive<usize> = 64..=1024;
 
-/// The storage servers as one check sees them.
+/// The storage servers, as seen by one check.
 pub(super) struct Storage<'a> {
     io: &'a ChunkIo,
     pub(super) skipped: Mutex<Skipped>,

@@ -51,7 +51,7 @@ impl<'a> Metadata<'a> {
         self.ask("listing files", method::LIST_FILES, request).await
     }
 
-    /// The current record of a file, after its writers have published their changes. `None`: it no longer exists.
+    /// The current record of a file, after its writers have flushed. `None`: it no longer exists.
     pub(super) async fn file(&self, inode_id: u64) -> Result<Option<ListedFile>, FsError> {
         let read = || async {
             let files = self.files(inode_id.saturating_sub(1), 1, true).await?.files;

@@ -15,9 +15,9 @@ pub struct Report {
     pub damaged_files: Vec<DamagedFile>,
     /// Chunks of files that differ between the serving replicas of a chain.
     pub mismatches: Vec<ReplicaMismatch>,
-    /// Data without a file. Their chunks on `unchecked_chains` are unknown.
+    /// Orphaned data. Their chunks on `unchecked_chains` are unknown.
     pub orphans: Vec<Orphan>,
-    /// Further data without a file, whose chunks cannot be those of one file.
+    /// The number of other orphans, whose chunks do not fit the layout of any file.
     pub odd: usize,
     /// Targets that were not listed completely.
     pub unchecked_targets: Vec<UncheckedTarget>,
@@ -186,7 +186,7 @@ pub enum Phase {
     Paths,
 }
 
-/// How far a check is.
+/// The progress of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
     /// The current step.

@@ -125,7 +125,8 @@ impl FileMap {
         self.coded(data).map_or(self.layout.chains(), Coded::chains)
     }
 
-    /// The chains that store the file's data. A writer may have stored data past the published length on any chain of the layout.
+    /// The chains that store the file's data. A writer may have stored data past the committed size
+    /// on any chain of the layout.
     pub(super) fn chains(&self) -> BTreeSet<ChainId> {
         let mut chains = BTreeSet::new();
         if self.may_have_excess {

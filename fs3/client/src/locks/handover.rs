@@ -1,6 +1,6 @@
-//! A client's locks, as another process goes on with them ([`crate::handover`]).
+//! Lock state for a client handover ([`crate::handover`]).
 
-use super::{LockFamily, LockMode, LockOwner, LockRange, Locks, Shared, Tenure};
+use super::{LockFamily, LockMode, LockOwner, LockRange, LockSession, Locks, Shared};
 use crate::FsError;
 use crate::handover::malformed;
 use crate::lanes::LaneState;
@@ -14,27 +14,27 @@ pub(crate) struct LocksState {
     held: Vec<wire::FileLock>,
     #[prost(message, repeated, tag = "2")]
     lanes: Vec<LaneState>,
-    /// 0: the client has to join.
+    /// 0: the client must open a session.
     #[prost(uint64, tag = "3")]
-    tenure: u64,
+    session: u64,
     #[prost(uint64, tag = "4")]
     joins: u64,
     #[prost(uint64, tag = "5")]
-    last_tenure: u64,
+    last_session: u64,
     #[prost(uint32, tag = "6")]
     lapse_ms: u32,
 }
 
 impl Locks {
-    /// `None`: a request is on its way.
-    pub(crate) fn handed_over(&self) -> Option<LocksState> {
+    /// `None`: a request is in flight.
+    pub(crate) fn export(&self) -> Option<LocksState> {
         let state = self.state();
         Some(LocksState {
-            held: state.on_wire(),
+            held: state.to_wire(),
             lanes: self.lanes.state()?,
-            tenure: *self.tenure.borrow(),
+            session: *self.session_id.borrow(),
             joins: state.joins,
-            last_tenure: state.last_tenure,
+            last_session: state.last_session,
             lapse_ms: state.lapse_ms,
         })
     }
@@ -56,22 +56,23 @@ impl Locks {
             held.ranges.set(range, Some(mode));
             held.pid = lock.pid;
         }
-        (state.joins, state.last_tenure, state.lapse_ms) =
-            (before.joins, before.last_tenure, before.lapse_ms);
-        self.tenure.send_replace(before.tenure);
+        (state.joins, state.last_session, state.lapse_ms) =
+            (before.joins, before.last_session, before.lapse_ms);
+        self.session_id.send_replace(before.session);
         Ok(())
     }
 
-    pub(crate) fn current_tenure(&self) -> Arc<Tenure> {
-        self.state().tenure.clone()
+    pub(crate) fn current_session(&self) -> Arc<LockSession> {
+        self.state().session.clone()
     }
 }
 
 impl Shared {
-    /// They are in doubt until the server has answered this process.
+    /// Starts renewals. The inherited locks are unconfirmed until the server replies to this
+    /// process.
     pub(crate) fn keep_inherited_locks(self: &Arc<Self>) {
         if !self.locks.state().held.is_empty() {
-            self.start_keeper();
+            self.start_renewals();
         }
     }
 }

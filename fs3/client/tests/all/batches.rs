@@ -135,6 +135,6 @@ async fn servers_of_the_last_release_are_asked_one_by_one() {
     let cluster = Cluster::start().await;
     let fs = cluster.connect().await;
     let files = data_set(&fs, &mut rng).await;
-    cluster.storage.state.lock().unwrap().is_old = true;
+    cluster.storage.state.lock().unwrap().is_disabled = true;
     check(&fs, &samples(&files, &mut rng, 50)).await;
 }

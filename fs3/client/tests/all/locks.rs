@@ -1,5 +1,4 @@
-//! File locks of several clients of one meta server: they exclude each other, wait, outlast a restart of the server,
-//! and end with their client.
+//! File locks across several clients: exclusion, blocking, server restarts and client shutdown.
 
 use firefly_net::Identity;
 use firefly_types::{ClusterId, ClusterSecret, NodeId};
@@ -12,8 +11,8 @@ use std::time::{Duration, Instant};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-/// Manager and meta server; locks need no storage.
-struct World {
+/// A manager and a metadata server. Locks need no storage.
+struct Cluster {
     identity: Identity,
     manager: String,
     dir: PathBuf,
@@ -21,8 +20,8 @@ struct World {
     meta: Option<(fs3_meta::Running, CancellationToken)>,
 }
 
-impl World {
-    async fn start() -> World {
+impl Cluster {
+    async fn start() -> Cluster {
         let dir =
             std::env::temp_dir().join(format!("fs3-locks-{}-{}", std::process::id(), rand::random::<u32>()));
         std::fs::create_dir_all(&dir).unwrap();
@@ -36,9 +35,9 @@ impl World {
         let (listen, data_dir) = (([127, 0, 0, 1], 0).into(), dir.join("manager"));
         let config = fs3_mgmtd::MgmtdConfig { listen, data_dir, identity: identity.clone(), settings };
         let manager = fs3_mgmtd::serve(config, stop.clone()).await.unwrap().addr.to_string();
-        let mut world = World { identity, manager, dir, stop, meta: None };
-        world.start_meta().await;
-        world
+        let mut cluster = Cluster { identity, manager, dir, stop, meta: None };
+        cluster.start_meta().await;
+        cluster
     }
 
     async fn start_meta(&mut self) {
@@ -57,7 +56,7 @@ impl World {
     async fn stop_meta(&mut self) {
         let (meta, stop) = self.meta.take().unwrap();
         stop.cancel();
-        meta.stopped().await.expect("the server ends in order");
+        meta.stopped().await.expect("the server shuts down cleanly");
     }
 
     fn options(&self) -> ClientOptions {
@@ -69,7 +68,7 @@ impl World {
     }
 }
 
-impl Drop for World {
+impl Drop for Cluster {
     fn drop(&mut self) {
         self.stop.cancel();
         let _ = std::fs::remove_dir_all(&self.dir);
@@ -93,23 +92,23 @@ fn bytes(first: u64, last: u64) -> FileLock {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_clients_and_two_owners_of_one_exclude_each_other() {
-    let world = World::start().await;
-    let (a, b) = (world.connect().await, world.connect().await);
+async fn locks_exclude_other_owners_on_the_same_and_other_clients() {
+    let cluster = Cluster::start().await;
+    let (a, b) = (cluster.connect().await, cluster.connect().await);
     a.lock(records(7, 1), bytes(0, 9), false, pending()).await.unwrap();
     for (client, owner, pid) in [(&a, 2, 42), (&b, 1, 0)] {
         let refused = client.lock(records(7, owner), bytes(5, 14), false, pending()).await;
-        assert!(matches!(refused, Err(LockError::Taken)), "{refused:?}");
+        assert!(matches!(refused, Err(LockError::Conflict)), "{refused:?}");
         let found = client.get_lock(records(7, owner), bytes(5, 14)).await.unwrap();
         assert_eq!(found, Some(FileLock { pid, ..bytes(0, 9) }));
         client.lock(records(7, owner), bytes(10, 14), false, pending()).await.unwrap();
         client.release_owner(records(7, owner)).await.unwrap();
         assert!(!client.holds_lock(records(7, owner)));
     }
-    // The two sorts do not see each other.
+    // flock and fcntl locks do not conflict.
     b.lock(whole(1), exclusive(), false, pending()).await.unwrap();
 
-    // A circle over two files and two nodes.
+    // A deadlock across two files and two clients.
     b.lock(records(8, 1), exclusive(), false, pending()).await.unwrap();
     let first = a.clone();
     let waiting = tokio::spawn(async move { first.lock(records(8, 1), exclusive(), true, pending()).await });
@@ -119,7 +118,7 @@ async fn two_clients_and_two_owners_of_one_exclude_each_other() {
     b.release_owner(records(8, 1)).await.unwrap();
     waiting.await.unwrap().unwrap();
 
-    // Who is interrupted, or drops the request, does not get the lock later.
+    // An interrupted or dropped request is not granted later.
     let interrupted = b.lock(records(7, 1), exclusive(), true, tokio::time::sleep(Duration::from_millis(50)));
     assert!(matches!(interrupted.await, Err(LockError::Interrupted)));
     let dropped = b.lock(records(7, 1), exclusive(), true, pending());
@@ -128,7 +127,7 @@ async fn two_clients_and_two_owners_of_one_exclude_each_other() {
     a.lock(records(7, 1), exclusive(), true, pending()).await.unwrap();
 }
 
-/// Adds to a number that only the lock protects.
+/// Increments a counter that only the lock protects.
 async fn count(client: Arc<Fs3>, owner: u64, number: Arc<AtomicU64>, locks: bool) {
     for _ in 0..50 {
         if locks {
@@ -142,10 +141,10 @@ async fn count(client: Arc<Fs3>, owner: u64, number: Arc<AtomicU64>, locks: bool
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_number_that_a_lock_protects_is_counted_right() {
-    let world = World::start().await;
-    let clients = [world.connect().await, world.connect().await];
-    // Without the lock, as a control, some are lost.
+async fn a_lock_protects_a_shared_counter() {
+    let cluster = Cluster::start().await;
+    let clients = [cluster.connect().await, cluster.connect().await];
+    // Negative control: without the lock, increments are lost.
     for locks in [true, false] {
         let number = Arc::new(AtomicU64::new(0));
         let counting =
@@ -158,41 +157,41 @@ async fn a_number_that_a_lock_protects_is_counted_right() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_outlast_a_restart_of_the_server() {
-    let mut world = World::start().await;
-    let (a, b) = (world.connect().await, world.connect().await);
-    let tenure = a.lock(whole(1), exclusive(), false, pending()).await.unwrap();
+async fn locks_survive_a_server_restart() {
+    let mut cluster = Cluster::start().await;
+    let (a, b) = (cluster.connect().await, cluster.connect().await);
+    let session = a.lock(whole(1), exclusive(), false, pending()).await.unwrap();
     let second = b.clone();
     let waiting = tokio::spawn(async move { second.lock(whole(1), exclusive(), true, pending()).await });
     tokio::time::sleep(Duration::from_millis(100)).await;
-    world.stop_meta().await;
-    // For longer than a client may be silent.
+    cluster.stop_meta().await;
+    // Longer than the session timeout.
     tokio::time::sleep(fs3_meta::locks::LAPSE).await;
-    assert!(!tenure.is_sure() && !tenure.is_over());
-    world.start_meta().await;
-    assert!(tenure.sure().await);
+    assert!(!session.is_valid() && !session.is_lost());
+    cluster.start_meta().await;
+    assert!(session.wait_valid().await);
     tokio::time::sleep(fs3_meta::locks::RECOVERY + Duration::from_secs(1)).await;
-    assert!(tenure.is_sure() && !waiting.is_finished());
+    assert!(session.is_valid() && !waiting.is_finished());
     a.release_owner(whole(1)).await.unwrap();
     waiting.await.unwrap().unwrap();
 }
 
-/// Passes bytes on until it is cut.
-async fn relay(to: String, cut: CancellationToken) -> String {
+/// A TCP proxy that forwards until `partition` is cancelled.
+async fn relay(to: String, partition: CancellationToken) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         loop {
             let (mut near, _) = listener.accept().await.unwrap();
-            let (to, cut) = (to.clone(), cut.clone());
+            let (to, partition) = (to.clone(), partition.clone());
             tokio::spawn(async move {
-                if cut.is_cancelled() {
+                if partition.is_cancelled() {
                     return;
                 }
                 let mut far = TcpStream::connect(&to).await.unwrap();
                 tokio::select! {
                     _ = tokio::io::copy_bidirectional(&mut near, &mut far) => {}
-                    () = cut.cancelled() => {}
+                    () = partition.cancelled() => {}
                 }
             });
         }
@@ -201,39 +200,39 @@ async fn relay(to: String, cut: CancellationToken) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_cut_off_knows_that_its_locks_are_lost_before_others_have_them() {
-    let world = World::start().await;
-    let cut = CancellationToken::new();
-    let meta = world.meta.as_ref().unwrap().0.addr.to_string();
-    let meta = Some(relay(meta, cut.clone()).await);
-    let a = Fs3::connect(ClientOptions { meta, ..world.options() }).await.unwrap();
-    let b = world.connect().await;
-    let tenure = a.lock(whole(1), exclusive(), false, pending()).await.unwrap();
-    // Silence is counted from the last word, not from the lock.
+async fn a_partitioned_client_stops_trusting_its_locks_before_they_are_reassigned() {
+    let cluster = Cluster::start().await;
+    let partition = CancellationToken::new();
+    let meta = cluster.meta.as_ref().unwrap().0.addr.to_string();
+    let meta = Some(relay(meta, partition.clone()).await);
+    let a = Fs3::connect(ClientOptions { meta, ..cluster.options() }).await.unwrap();
+    let b = cluster.connect().await;
+    let session = a.lock(whole(1), exclusive(), false, pending()).await.unwrap();
+    // The timeout runs from the last renewal, not from the lock request.
     tokio::time::sleep(fs3_meta::locks::LAPSE + Duration::from_secs(1)).await;
     let refused = b.lock(whole(1), exclusive(), false, pending()).await;
-    assert!(matches!(refused, Err(LockError::Taken)) && tenure.is_sure());
-    cut.cancel();
+    assert!(matches!(refused, Err(LockError::Conflict)) && session.is_valid());
+    partition.cancel();
     let begun = Instant::now();
     b.lock(whole(1), exclusive(), true, pending()).await.unwrap();
-    assert!(!tenure.is_sure(), "both hold the lock");
-    assert!(begun.elapsed() < 3 * fs3_meta::locks::LAPSE, "given on after {:?}", begun.elapsed());
+    assert!(!session.is_valid(), "both hold the lock");
+    assert!(begun.elapsed() < 3 * fs3_meta::locks::LAPSE, "reassigned after {:?}", begun.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_orderly_end_gives_the_locks_up_at_once() {
-    let world = World::start().await;
-    let (a, b) = (world.connect().await, world.connect().await);
+async fn shutdown_releases_locks_immediately() {
+    let cluster = Cluster::start().await;
+    let (a, b) = (cluster.connect().await, cluster.connect().await);
     a.lock(whole(1), exclusive(), false, pending()).await.unwrap();
     a.shutdown().await.unwrap();
     b.lock(whole(1), exclusive(), false, pending()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_ends_soon_though_its_meta_server_is_gone() {
-    let mut world = World::start().await;
-    let client = world.connect().await;
-    world.stop_meta().await;
+async fn shutdown_does_not_wait_for_a_stopped_metadata_server() {
+    let mut cluster = Cluster::start().await;
+    let client = cluster.connect().await;
+    cluster.stop_meta().await;
     let begun = Instant::now();
     client.shutdown().await.unwrap();
     assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());

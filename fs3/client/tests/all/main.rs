@@ -1,4 +1,5 @@
-//! The client library against a cluster in memory. One program, since each more costs another link.
+//! Tests of the client library against an in-memory cluster. They share one binary to save link
+//! time.
 
 mod batches;
 mod fakes;

@@ -4,7 +4,7 @@ use super::state::{OpenState, State};
 use super::wire::{self, MOST_BYTES, Verdict, YES};
 use crate::fs::Core;
 use crate::kernel::{Notifier, Paused, Session};
-use fs3_client::Resting;
+use fs3_client::Quiesced;
 use fs3ring::layout::Address;
 use prost::Message;
 use std::io;
@@ -109,7 +109,7 @@ async fn give_to(mut stream: UnixStream, core: &Core, session: &Session) -> io::
     // No await from here on: once this byte is sent, nothing may resume here.
     rustix::net::send(&stream, &[YES], rustix::net::SendFlags::NOSIGNAL)?;
     paused.leave();
-    client.leave();
+    client.retire();
     std::mem::forget((locks, rings));
     Ok(())
 }
@@ -143,7 +143,7 @@ impl Drop for Since<'_> {
 
 /// A mount that does nothing. It goes on when this is dropped.
 struct Rest<'a> {
-    client: Resting,
+    client: Quiesced,
     locks: crate::locks::StandBy<'a>,
     _since: Since<'a>,
     paused: Paused<'a>,
@@ -178,7 +178,7 @@ async fn try_to_rest<'a>(core: &'a Core, session: &'a Session) -> io::Result<Res
         settle(core).await?;
         // The last is asked while the client rests, so that no recall begins to have names forgotten.
         if let Some(session) = paused.state()
-            && let Some(client) = core.fs.rest()
+            && let Some(client) = core.fs.quiesce()
             && core.moving.has_forgotten_all()
             && let Some(open) = OpenState::of(core, &client, since.1)
         {
@@ -193,6 +193,6 @@ async fn try_to_rest<'a>(core: &'a Core, session: &'a Session) -> io::Result<Res
 async fn settle(core: &Core) -> io::Result<()> {
     // A task of its own, which goes on if nobody waits for it any more.
     let fs = core.fs.clone();
-    let settled = tokio::spawn(async move { fs.settle().await }).await?;
+    let settled = tokio::spawn(async move { fs.flush_for_handover().await }).await?;
     settled.map_err(|error| io::Error::other(format!("cannot flush buffered writes: {error}")))
 }

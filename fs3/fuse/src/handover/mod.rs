@@ -1,5 +1,5 @@
 //! A mount goes over to a new process while programs use it. It stays the same mount to the kernel, and the same client to the
-//! servers ([`fs3_client::Resting`]), so open files, locks and the leases on what the kernel has cached simply go on.
+//! servers ([`fs3_client::Quiesced`]), so open files, locks and the leases on what the kernel has cached simply go on.
 //!
 //! 1. The new process connects to the cluster, asks the mount where its process listens, and greets that (`wire`).
 //! 2. The old one stops reading requests, ends those that it has, publishes what was written and has its client rest (`give`).

@@ -8,7 +8,7 @@ use crate::kernel::SessionState;
 use crate::known::KnownState;
 use crate::locks::TakenState;
 use crate::moving::MovingState;
-use fs3_client::{ClientState, FileState, Resting, Successor};
+use fs3_client::{ClientState, FileState, Quiesced, Successor};
 use prost::Message;
 use std::collections::HashSet;
 use std::io;
@@ -80,7 +80,7 @@ struct OpenDir {
 
 impl OpenState {
     /// None: something is still in use.
-    pub(super) fn of(core: &Core, client: &Resting, paused: Instant) -> Option<Self> {
+    pub(super) fn of(core: &Core, client: &Quiesced, paused: Instant) -> Option<Self> {
         let (mut state, mut inodes) =
             (Self { taken: core.locked.state(), ..Self::default() }, HashSet::new());
         for (handle, open) in core.files.all() {
@@ -108,7 +108,7 @@ impl OpenState {
                 .ok_or_else(|| invalid("invalid directory listing position in the handover state"))?;
             core.dirs.put(handle, Dir { id: inode, listed: listed.into() });
         }
-        core.locked.inherit(&self.taken, &client.tenure());
+        core.locked.inherit(&self.taken, &client.lock_session());
         let paused = Instant::now() - monotonic().saturating_sub(Duration::from_nanos(self.paused));
         core.known.inherit(self.known, paused);
         core.again.inherit(&self.again, paused);
@@ -177,8 +177,8 @@ mod tests {
             "major: 7, minor: 44, max_readahead: 3, flags: 4, answer: [5], device_major: 6, device_minor: 7",
             "channel: 1, request: [2]",
             "client_id: 1, epoch: 2, meta_lanes: [LaneState { channel: 1, sequence: 3, rests: true }]",
-            "tenure: 3, joins: 4, last_tenure: 5, lapse_ms: 6 }, leased: [6, 7] }, rings: [4]",
-            "session: 2, writes: true, failure: Some(Failure { kind: 7, message: \"why\", is_told: true })",
+            "session: 3, joins: 4, last_session: 5, lapse_ms: 6 }, leased: [6, 7] }, rings: [4]",
+            "session: 2, writes: true, failure: Some(Failure { kind: 7, message: \"why\", is_reported: true })",
             "handle: 1, inode: 2, listed: ListedState { first: 1",
             "before: [3], begun: [Begun { first: 4, cursor: [5] }], end: true, parent: 6",
             "file: 1, inode: 2, whole: true, owner: 4, is_lost: true",

@@ -1,7 +1,7 @@
 //! The two clients of a handover: only one of them acts at any moment.
 
 use super::World;
-use fs3_client::{Cache, Credentials, Durability, File, Fs3, Name, OpenMode, ROOT, Resting, SetAttr};
+use fs3_client::{Cache, Credentials, Durability, File, Fs3, Name, OpenMode, Quiesced, ROOT, SetAttr};
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,7 +18,7 @@ const A_WHILE: Duration = Duration::from_millis(300);
 struct Recalls(AtomicUsize);
 
 impl Cache for Recalls {
-    fn forget<'a>(&'a self, _: u64, _: &'a [Name]) -> BoxFuture<'a, ()> {
+    fn invalidate<'a>(&'a self, _: u64, _: &'a [Name]) -> BoxFuture<'a, ()> {
         self.0.fetch_add(1, Ordering::Relaxed);
         Box::pin(std::future::ready(()))
     }
@@ -37,10 +37,10 @@ async fn written(fs: &Fs3) -> File {
     file
 }
 
-async fn rest(fs: &Fs3) -> Resting {
+async fn rest(fs: &Fs3) -> Quiesced {
     loop {
-        fs.settle().await.unwrap();
-        if let Some(resting) = fs.rest() {
+        fs.flush_for_handover().await.unwrap();
+        if let Some(resting) = fs.quiesce() {
             return resting;
         }
     }
@@ -62,7 +62,7 @@ async fn a_recall_waits_for_the_client_that_goes_on() {
     let successor = other.successor(&resting.state()).await.unwrap();
     let (new, inherited) = (successor.fs(), successor.file(&resting.file(&file).unwrap()).unwrap());
     let after = recalls_of(&new);
-    resting.leave();
+    resting.retire();
     successor.begin();
     cut.await.unwrap().unwrap();
     assert_eq!([before, after].map(|recalls| recalls.0.load(Ordering::Relaxed) > 0), [false, true]);
@@ -83,7 +83,7 @@ async fn the_client_that_does_not_go_on_closes_nothing() {
     drop((failed.file(&state).unwrap(), failed));
     let successor = other.successor(&client).await.unwrap();
     let inherited = successor.file(&state).unwrap();
-    resting.leave();
+    resting.retire();
     drop(file);
     sleep(A_WHILE).await;
     successor.begin();
@@ -104,10 +104,10 @@ async fn a_client_rests_only_when_the_servers_know_all_that_it_does() {
     let world = World::start().await;
     let fs = world.connect().await;
     let file = written(&fs).await;
-    if fs.rest().is_some() {
+    if fs.quiesce().is_some() {
         // The client has published by itself in that moment, which it does once a second.
         file.write_at(0, b"data", Durability::Buffered).await.unwrap();
-        assert!(fs.rest().is_none());
+        assert!(fs.quiesce().is_none());
     }
     drop(rest(&fs).await);
     // So many names that it answers for the directory.
@@ -116,6 +116,6 @@ async fn a_client_rests_only_when_the_servers_know_all_that_it_does() {
         fs.mkdir(WHO, ROOT, name.as_bytes(), 0o700).await.unwrap();
         drop(fs.create_missing(WHO, ROOT, name.as_bytes(), 0o600, OpenMode::default()));
     }
-    assert!(fs.rest().is_none());
+    assert!(fs.quiesce().is_none());
     drop(rest(&fs).await);
 }

@@ -61,7 +61,7 @@ pub struct StorageState {
     /// Reads in each batch that came.
     pub batches: Vec<usize>,
     /// They are of a release that knows no batches.
-    pub is_old: bool,
+    pub is_disabled: bool,
     pub fail_updates: Option<ErrorKind>,
     pub most_parallel: u32,
     parallel: u32,
@@ -105,7 +105,7 @@ impl Storage {
     }
 
     fn read_batch(&self, request: Request) -> Result<Reply, WireError> {
-        if self.state.lock().unwrap().is_old {
+        if self.state.lock().unwrap().is_disabled {
             return Err(WireError::new(ErrorKind::Unsupported, "what is a batch?"));
         }
         let batch = ReadBatchRequest::decode(request.head).unwrap();

@@ -1,4 +1,4 @@
-//! How what is written to an open file gets to its chains: through the buffer, chunk by chunk, or past it.
+//! The write path of an open file: buffered writeback per chunk, and direct writes.
 
 use crate::FsError;
 use crate::chunkio::Update;
@@ -16,24 +16,24 @@ use futures::future::BoxFuture;
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// A range of this many bytes is written in the background without waiting for more.
+/// A dirty range of this size is written back immediately.
 const WRITE_UNIT: usize = 1 << 20;
 
-/// A block of the storage servers.
-const LEAST_PIECE: u32 = 4096;
+/// The storage servers' block size.
+const MIN_PIECE_BYTES: u32 = 4096;
 
-/// What is written past the buffer.
+/// The data of a write.
 #[derive(Clone, Copy)]
 pub(crate) enum Source<'a> {
-    /// The caller's memory, which may change as soon as the call ends: copied.
-    Lent(&'a [u8]),
-    /// Payload memory, which nobody changes: sent from where it lies.
-    Kept(&'a Buf),
+    /// The caller's memory, which may change after the call. It is copied.
+    Borrowed(&'a [u8]),
+    /// An immutable payload buffer. It is sent without a copy.
+    Pooled(&'a Buf),
 }
 
 impl Source<'_> {
-    pub(crate) fn is_kept(&self) -> bool {
-        matches!(self, Self::Kept(_))
+    pub(crate) fn is_pooled(&self) -> bool {
+        matches!(self, Self::Pooled(_))
     }
 }
 
@@ -42,14 +42,14 @@ impl Deref for Source<'_> {
 
     fn deref(&self) -> &[u8] {
         match self {
-            Self::Lent(bytes) => bytes,
-            Self::Kept(buf) => buf,
+            Self::Borrowed(bytes) => bytes,
+            Self::Pooled(buf) => buf,
         }
     }
 }
 
 impl OpenInode {
-    /// Puts bytes for which the budget was taken into the buffer. The caller holds the gate.
+    /// Adds data to the write buffer. The caller holds the gate and has taken the memory budget.
     pub(crate) fn buffer(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<(), FsError> {
         let mut ready = Vec::new();
         {
@@ -80,7 +80,7 @@ impl OpenInode {
                 state.forget_blocks(&piece);
             }
             self.shared.budget.give(data.len() - grown);
-            state.touched();
+            state.mark_modified();
         }
         self.shared.buffers(self);
         for index in ready {
@@ -90,12 +90,14 @@ impl OpenInode {
         Ok(())
     }
 
-    /// Sends what waits for chunk `index` at the time of the call. Failures go to the record.
+    /// Writes back what is dirty in chunk `index` at the time of the call. Failures are recorded on
+    /// the inode.
     pub(crate) async fn flush_chunk(&self, index: u32) {
         self.send_chunk(index, false).await;
     }
 
-    /// `follow`: goes on while a writer keeps filling the chunk, since nobody else would start.
+    /// With `follow`, it continues while a writer keeps filling the chunk, because no other
+    /// writeback would start.
     async fn send_chunk(&self, index: u32, follow: bool) {
         let mut needed = None;
         loop {
@@ -123,22 +125,22 @@ impl OpenInode {
                     let start = u64::from(index) * u64::from(chunk_bytes);
                     for (at, bytes) in extents.iter() {
                         let from = start + u64::from(at);
-                        reads.overtake(from, from + bytes.len() as u64);
+                        reads.note_write(from, from + bytes.len() as u64);
                     }
                     buffer.inflight = Some(extents.clone());
                     buffer.started += 1;
                     let template = Update::new(UpdateKind::Write, chunk, chain, chunk_bytes);
-                    Some((extents, template, state.era))
+                    Some((extents, template, state.truncate_epoch))
                 }
             };
-            let Some((extents, template, era)) = work else {
+            let Some((extents, template, truncate_epoch)) = work else {
                 changed.await;
                 continue;
             };
-            self.send(&extents, template, era).await;
+            self.send(&extents, template, truncate_epoch).await;
             {
                 let mut state = self.state();
-                // Before the bytes leave the buffer: see `blocks`.
+                // Invalidate read-ahead before the bytes leave the buffer: see `blocks`.
                 state.forget_chunk(index);
                 if let Some(buffer) = state.chunks.get_mut(&index) {
                     buffer.inflight = None;
@@ -156,37 +158,44 @@ impl OpenInode {
         }
     }
 
-    /// Changes the file's data on storage, as long as the server counts on this client. Whoever falls silent stops: others
-    /// may change the file next. If they have not done so by the time that the server hears of us again, we go on.
-    pub(crate) async fn update(&self, update: Update, payload: Option<Buf>, era: u64) -> Result<(), FsError> {
+    /// Updates a chunk while the client is active. An expired client must pause, because others may
+    /// change the file. The update resumes if the file is unchanged when the client is active
+    /// again.
+    pub(crate) async fn update(
+        &self,
+        update: Update,
+        payload: Option<Buf>,
+        truncate_epoch: u64,
+    ) -> Result<(), FsError> {
         let leases = &self.shared.leases;
         loop {
-            leases.present().await?;
+            leases.wait_active().await?;
             {
                 let state = self.state();
-                // It was cloned since. That waits for what is on its way, unless this client did not answer.
+                // The file was cloned meanwhile. A clone waits for writes in flight, unless this
+                // client had expired.
                 let is_shared = state.shares.find(update.chunk.index).is_some();
-                if state.era != era || is_shared {
+                if state.truncate_epoch != truncate_epoch || is_shared {
                     drop(state);
-                    return Err(self.lost_to_others());
+                    return Err(self.lost_writes_error());
                 }
             }
             tokio::select! {
                 result = self.shared.io.update(update, payload.clone()) => return result.map(drop),
-                () = leases.lapsed() => {}
+                () = leases.expired() => {}
             }
         }
     }
 
-    /// Writes data to a chunk, unless that would put zeros in the place of data that the chunk has lost.
-    async fn write(&self, mut update: Update, payload: Buf, era: u64) -> Result<(), FsError> {
+    /// Writes data to a chunk, unless that would replace lost data with zeros.
+    async fn write(&self, mut update: Update, payload: Buf, truncate_epoch: u64) -> Result<(), FsError> {
         let chunk_start = u64::from(update.chunk.index) * u64::from(update.chunk_bytes);
         let offset = chunk_start + u64::from(update.offset);
         // Without recalls, this client does not learn of truncations in time.
-        if !self.shared.leases.is_old() {
+        if !self.shared.leases.is_disabled() {
             update.expected_length = (self.state().required(chunk_start..offset) - chunk_start) as u32;
         }
-        match self.store(update, payload, era).await {
+        match self.store(update, payload, truncate_epoch).await {
             Err(error) if error.kind() == ErrorKind::NotFound && update.expected_length > 0 => {
                 return Err(
                     self.data_lost("write", &Miss { chunk: update.chunk, chain: update.chain, offset })
@@ -195,17 +204,17 @@ impl OpenInode {
             stored => stored?,
         }
         let mut state = self.state();
-        if state.era == era {
+        if state.truncate_epoch == truncate_epoch {
             state.note_filled(chunk_start, offset + u64::from(update.length));
         }
         Ok(())
     }
 
     /// As [`OpenInode::update`], for data. On full disks it waits for the space of files that were just deleted.
-    async fn store(&self, update: Update, payload: Buf, era: u64) -> Result<(), FsError> {
+    async fn store(&self, update: Update, payload: Buf, truncate_epoch: u64) -> Result<(), FsError> {
         let mut first_refusal = None;
         loop {
-            let result = self.store_in_pieces(update, &payload, era).await;
+            let result = self.store_in_pieces(update, &payload, truncate_epoch).await;
             let is_full = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::NoSpace);
             if !is_full || !self.shared.wait_for_space(*first_refusal.get_or_insert_with(lease::now)).await {
                 return result;
@@ -213,32 +222,42 @@ impl OpenInode {
         }
     }
 
-    /// One try of [`OpenInode::store`]. A full disk still takes what replaces other data, but only so much at a time: so
-    /// what is refused within the file is sent again alone, in ever smaller pieces.
-    async fn store_in_pieces(&self, update: Update, payload: &Buf, era: u64) -> Result<(), FsError> {
+    /// One attempt of [`OpenInode::store`]. A full disk still accepts small overwrites. So a
+    /// refused write inside the file is retried serially, in ever smaller pieces.
+    async fn store_in_pieces(
+        &self,
+        update: Update,
+        payload: &Buf,
+        truncate_epoch: u64,
+    ) -> Result<(), FsError> {
         let is_full =
             |result: &Result<(), FsError>| result.as_ref().is_err_and(|e| e.kind() == ErrorKind::NoSpace);
-        let result = self.update(update, Some(payload.clone()), era).await;
+        let result = self.update(update, Some(payload.clone()), truncate_epoch).await;
         let start = u64::from(update.chunk.index) * u64::from(update.chunk_bytes) + u64::from(update.offset);
         if !is_full(&result) || start >= self.state().attr.length {
             return result;
         }
-        let _alone = self.shared.overwriting.lock().await;
-        let (mut done, mut most) = (0, update.length);
+        let _exclusive = self.shared.overwriting.lock().await;
+        let (mut done, mut max_length) = (0, update.length);
         while done < update.length {
-            let piece =
-                Update { offset: update.offset + done, length: most.min(update.length - done), ..update };
+            let piece = Update {
+                offset: update.offset + done,
+                length: max_length.min(update.length - done),
+                ..update
+            };
             let bytes = payload.slice(done as usize..(done + piece.length) as usize);
-            match self.update(piece, Some(bytes), era).await {
+            match self.update(piece, Some(bytes), truncate_epoch).await {
                 Ok(()) => done += piece.length,
-                refused if is_full(&refused) && most > LEAST_PIECE => most = (most / 2).max(LEAST_PIECE),
+                refused if is_full(&refused) && max_length > MIN_PIECE_BYTES => {
+                    max_length = (max_length / 2).max(MIN_PIECE_BYTES)
+                }
                 failed => return failed,
             }
         }
         Ok(())
     }
 
-    pub(crate) fn lost_to_others(&self) -> FsError {
+    pub(crate) fn lost_writes_error(&self) -> FsError {
         FsError::invalid(
             ErrorKind::Internal,
             format!(
@@ -249,7 +268,7 @@ impl OpenInode {
         )
     }
 
-    async fn send(&self, extents: &Extents, template: Update, era: u64) {
+    async fn send(&self, extents: &Extents, template: Update, truncate_epoch: u64) {
         let io = &self.shared.io;
         let start = u64::from(template.chunk.index) * u64::from(template.chunk_bytes);
         let mut sends: Vec<BoxFuture<'_, _>> = Vec::new();
@@ -257,7 +276,7 @@ impl OpenInode {
             sends.push(Box::pin(async move {
                 let payload = io.payload(bytes).await;
                 let update = Update { offset, length: bytes.len() as u32, ..template };
-                let result = self.write(update, payload, era).await;
+                let result = self.write(update, payload, truncate_epoch).await;
                 let (start, end) =
                     (start + u64::from(offset), start + u64::from(offset) + bytes.len() as u64);
                 (start, end, result)
@@ -267,53 +286,54 @@ impl OpenInode {
             match result {
                 Ok(_) => {
                     let mut state = self.state();
-                    // Otherwise it was data that somebody has cut since.
-                    if state.era == era {
+                    // Otherwise the file was truncated since.
+                    if state.truncate_epoch == truncate_epoch {
                         state.stored(end);
                     }
                 }
                 Err(error) => {
-                    self.state().lost(start, end);
+                    self.state().write_failed(start, end);
                     self.record(error);
                 }
             }
         }
     }
 
-    /// Sends everything that waits at the time of the call. True: not so, since the file is small, and its data go with its
-    /// length. Should it be so no more when that is published, they are to be sent then.
+    /// Writes back all data that are dirty at the time of the call. Returns true if they stay
+    /// buffered because they are inline and travel with the attributes. If the file is no longer
+    /// inline at that commit, the caller must flush again.
     pub(crate) async fn flush_data(&self) -> bool {
-        let (waiting, length, era) = {
+        let (dirty, length, truncate_epoch) = {
             let state = self.state();
             if !state.is_on_chains() {
-                return state.has_unsent() || state.birth.is_some();
+                return state.has_unsent() || state.pending_create.is_some();
             }
-            (state.chunks.keys().copied().collect::<Vec<u32>>(), state.length(), state.era)
+            (state.chunks.keys().copied().collect::<Vec<u32>>(), state.length(), state.truncate_epoch)
         };
-        self.flush_chunks(waiting.into_iter()).await;
+        self.flush_chunks(dirty.into_iter()).await;
         let mut state = self.state();
-        if state.era == era {
-            state.whole(length);
+        if state.truncate_epoch == truncate_epoch {
+            state.mark_durable(length);
         }
         false
     }
 
-    /// Sends what waits of a part of the file.
+    /// Writes back the dirty data of a range.
     pub(crate) async fn flush_range(&self, offset: u64, len: u64) -> Result<(), FsError> {
         let pieces: Vec<Piece> = self.state().layout.pieces(offset, len)?.collect();
         self.flush_chunks(pieces.iter().map(|piece| piece.index)).await;
         Ok(())
     }
 
-    /// Sends what waits of a part that is about to be read: others write the file, too, and only storage knows whose
-    /// bytes came last.
+    /// Writes back a range that is about to be read. With several writers, only storage knows which
+    /// write came last.
     pub(crate) async fn flush_read(&self, offset: u64, len: usize) -> Result<(), FsError> {
-        let (is_waiting, length) = {
+        let (is_dirty, length) = {
             let state = self.state();
             (!state.chunks.is_empty(), state.length())
         };
         let end = offset.saturating_add(len as u64).min(length);
-        if !is_waiting || offset >= end {
+        if !is_dirty || offset >= end {
             return Ok(());
         }
         if self.state().is_on_chains() {
@@ -331,7 +351,7 @@ impl OpenInode {
         all(flushes).await;
     }
 
-    /// Writes past the buffer, for O_DIRECT and O_SYNC. The caller holds the gate.
+    /// Writes without buffering, for `O_DIRECT` and `O_SYNC`. The caller holds the gate.
     pub(crate) async fn write_through(&self, offset: u64, data: Source<'_>) -> Result<(), FsError> {
         let pieces: Vec<Piece> = self.state().layout.pieces(offset, data.len() as u64)?.collect();
         let mut sends: Vec<BoxFuture<'_, _>> = Vec::with_capacity(pieces.len());
@@ -341,7 +361,7 @@ impl OpenInode {
         let mut result = Ok(());
         for (piece, sent) in pieces.iter().zip(all(sends).await) {
             if let Err(error) = sent {
-                self.state().lost(piece.file_offset, piece.file_offset + u64::from(piece.len));
+                self.state().write_failed(piece.file_offset, piece.file_offset + u64::from(piece.len));
                 result = Err(error);
             }
         }
@@ -356,18 +376,18 @@ impl OpenInode {
         data: Source<'_>,
         from: usize,
     ) -> Result<(), FsError> {
-        // Older bytes of this chunk must not land on these later.
+        // Older buffered bytes of this chunk must not overwrite these later.
         self.flush_chunk(piece.index).await;
         let io = &self.shared.io;
         let range = from..from + piece.len as usize;
         let payload = match data {
-            Source::Kept(data) => data.slice(range),
-            Source::Lent(data) => io.payload(&data[range]).await,
+            Source::Pooled(data) => data.slice(range),
+            Source::Borrowed(data) => io.payload(&data[range]).await,
         };
-        let (update, era) = {
+        let (update, truncate_epoch) = {
             let mut state = self.state();
             state.forget_blocks(piece);
-            state.reads.overtake(piece.file_offset, piece.file_offset + u64::from(piece.len));
+            state.reads.note_write(piece.file_offset, piece.file_offset + u64::from(piece.len));
             let update = Update {
                 chunk: state.chunk(piece.index),
                 chain: piece.chain,
@@ -377,9 +397,9 @@ impl OpenInode {
                 chunk_bytes: state.layout.chunk_bytes(),
                 expected_length: 0,
             };
-            (update, state.era)
+            (update, state.truncate_epoch)
         };
-        let result = self.write(update, payload, era).await;
+        let result = self.write(update, payload, truncate_epoch).await;
         self.state().forget_blocks(piece);
         result
     }

@@ -1,5 +1,4 @@
-//! This client's standing with the server that has the locks: joins it, says that it lives, claims what is held when
-//! the server has restarted, and knows when all is lost.
+//! The client's lock session: opening, renewal, reclaim after a server restart, and loss.
 
 use super::{Shared, State};
 use crate::lease::now;
@@ -14,42 +13,43 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// How often a client that has locks says that it lives.
-const RENEW: Duration = Duration::from_secs(1);
-/// A client without locks goes on for so long: it will want the next one soon.
-const IDLE: u32 = 60;
-/// Locks that are claimed in one request.
-const CLAIMS: usize = 500;
+/// How often the session is renewed.
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+/// Renewals without any lock before the session is left to expire. Another lock often follows soon.
+const MAX_IDLE_RENEWALS: u32 = 60;
+/// Locks per reclaim request.
+const RECLAIM_BATCH_SIZE: usize = 500;
 
-/// The time for which this client has its locks without a break. It outlasts a restart of the server, but not a
-/// silence after which others were given the locks.
+/// A period in which this client holds its locks without interruption. It survives a server
+/// restart, but not an expiry after which the locks could be granted to others.
 #[derive(Debug, Default)]
-pub struct Tenure {
-    /// In nanoseconds of a clock that also counts suspend: nobody else can have been given the locks before.
-    sure_until: AtomicU64,
-    over: AtomicBool,
+pub struct LockSession {
+    /// No other client can be granted the locks before this time, in nanoseconds of the lease
+    /// clock.
+    valid_until: AtomicU64,
+    is_lost: AtomicBool,
 }
 
-impl Tenure {
-    /// One whose locks are lost.
+impl LockSession {
+    /// A session whose locks are lost.
     pub fn lost() -> Self {
-        Self { over: AtomicBool::new(true), ..Self::default() }
+        Self { is_lost: AtomicBool::new(true), ..Self::default() }
     }
 
-    /// Whether the locks are lost for good.
-    pub fn is_over(&self) -> bool {
-        self.over.load(Ordering::Acquire)
+    /// Whether the locks are permanently lost.
+    pub fn is_lost(&self) -> bool {
+        self.is_lost.load(Ordering::Acquire)
     }
 
-    /// Whether it is certain that nobody else has been given the locks.
-    pub fn is_sure(&self) -> bool {
-        !self.is_over() && now().0 < self.sure_until.load(Ordering::Acquire)
+    /// Whether it is certain that no other client has been granted the locks.
+    pub fn is_valid(&self) -> bool {
+        !self.is_lost() && now().0 < self.valid_until.load(Ordering::Acquire)
     }
 
-    /// Waits until it is certain; false: the locks are lost.
-    pub async fn sure(&self) -> bool {
-        while !self.is_sure() {
-            if self.is_over() {
+    /// Waits until the session is valid. False: the locks are lost.
+    pub async fn wait_valid(&self) -> bool {
+        while !self.is_valid() {
+            if self.is_lost() {
                 return false;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -57,16 +57,17 @@ impl Tenure {
         true
     }
 
-    /// The server heard us after `sent`, and gives us up after `lapse_ms` of silence.
-    fn heard(&self, sent: Nanos, lapse_ms: u32) {
-        // A write that begins now has the last quarter for its way.
-        let lasts = u64::from(lapse_ms) * 750_000;
-        self.sure_until.fetch_max(sent.0.saturating_add(lasts), Ordering::AcqRel);
+    /// Extends the session. The server received a request after `sent`, and expires the session
+    /// `lapse_ms` later.
+    fn renewed(&self, sent: Nanos, lapse_ms: u32) {
+        // Leave the last quarter for writes that are still in flight.
+        let lifetime = u64::from(lapse_ms) * 750_000;
+        self.valid_until.fetch_max(sent.0.saturating_add(lifetime), Ordering::AcqRel);
     }
 }
 
 impl State {
-    /// Nothing that is held counts any more.
+    /// Drops all locks and marks the session as lost.
     fn lose(&mut self) {
         if !self.held.is_empty() {
             let owners = self.held.len();
@@ -77,50 +78,50 @@ impl State {
             );
         }
         self.held.clear();
-        self.tenure.over.store(true, Ordering::Release);
-        self.tenure = Arc::default();
+        self.session.is_lost.store(true, Ordering::Release);
+        self.session = Arc::default();
     }
 }
 
 impl Shared {
-    pub(super) fn start_keeper(self: &Arc<Self>) {
-        let starts = !std::mem::replace(&mut self.locks.state().is_kept, true);
+    pub(super) fn start_renewals(self: &Arc<Self>) {
+        let starts = !std::mem::replace(&mut self.locks.state().is_renewing, true);
         if starts {
-            self.runtime.spawn(keep(Arc::downgrade(self)));
+            self.runtime.spawn(keep_alive(Arc::downgrade(self)));
         }
     }
 
-    /// The number under which the server knows us, once it does. `None`: it does not answer.
-    pub(super) async fn tenure_number(self: &Arc<Self>) -> Option<u64> {
-        self.start_keeper();
+    /// Waits for the session id. `None`: the server does not respond.
+    pub(super) async fn session_id(self: &Arc<Self>) -> Option<u64> {
+        self.start_renewals();
         self.locks.wanted.notify_one();
-        let mut tenure = self.locks.tenure.subscribe();
+        let mut session = self.locks.session_id.subscribe();
         let known =
-            tokio::time::timeout(Backoff::CLUSTER.total, tenure.wait_for(|tenure| *tenure != 0)).await;
+            tokio::time::timeout(Backoff::CLUSTER.total, session.wait_for(|session| *session != 0)).await;
         Some(*known.ok()?.ok()?)
     }
 
-    /// The server does not know this tenure (any more).
-    pub(super) fn tenure_over(&self, tenure: u64) {
+    /// Forgets a session id that the server does not know.
+    pub(super) fn forget_session(&self, session: u64) {
         let _state = self.locks.state();
-        self.locks.tenure.send_if_modified(|current| {
-            let is_it = *current == tenure;
-            if is_it {
+        self.locks.session_id.send_if_modified(|current| {
+            let matches = *current == session;
+            if matches {
                 *current = 0;
             }
-            is_it
+            matches
         });
         self.locks.wanted.notify_one();
     }
 
-    /// Gives up everything, in an orderly end of this client.
+    /// Releases all locks at shutdown.
     pub(crate) async fn leave_locks(&self) {
-        let tenure = *self.locks.tenure.borrow();
-        if tenure == 0 {
+        let session = *self.locks.session_id.borrow();
+        if session == 0 {
             return;
         }
         let left = async {
-            let leave = |caller| LockLeaveRequest { caller: Some(caller), tenure };
+            let leave = |caller| LockLeaveRequest { caller: Some(caller), tenure: session };
             self.meta
                 .ask::<_, LockLeaveReply>(
                     "closing the lock session",
@@ -130,7 +131,7 @@ impl Shared {
                 )
                 .await
         };
-        match tokio::time::timeout(RENEW, left).await {
+        match tokio::time::timeout(RENEW_INTERVAL, left).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => {
                 tracing::debug!(%error, "cannot close the lock session; its locks are released when it expires")
@@ -141,13 +142,13 @@ impl Shared {
         }
     }
 
-    /// Joins the server, with what is held from before if it lets us.
+    /// Opens a session, and reclaims the held locks if the server allows it.
     async fn join_locks(&self) -> Result<(), FsError> {
         let _awake = self.meta.gate.read().await;
         let (number, before) = {
             let mut state = self.locks.state();
             state.joins = state.joins.saturating_add(1);
-            (state.joins, state.last_tenure)
+            (state.joins, state.last_session)
         };
         let sent = now();
         let joined: LockJoinReply = self
@@ -158,10 +159,10 @@ impl Shared {
                 before,
             })
             .await?;
-        // While there is no tenure, nothing is added or taken away.
-        let held = self.locks.state().on_wire();
+        // The set of locks cannot change while there is no session.
+        let held = self.locks.state().to_wire();
         let mut keeps = joined.keeps || held.is_empty();
-        for page in held.chunks(CLAIMS) {
+        for page in held.chunks(RECLAIM_BATCH_SIZE) {
             if !keeps {
                 break;
             }
@@ -179,48 +180,49 @@ impl Shared {
         if !keeps {
             state.lose();
         }
-        state.tenure.heard(sent, joined.lapse_ms);
-        self.locks.tenure.send_replace(joined.tenure);
-        (state.last_tenure, state.lapse_ms) = (joined.tenure, joined.lapse_ms);
+        state.session.renewed(sent, joined.lapse_ms);
+        self.locks.session_id.send_replace(joined.tenure);
+        (state.last_session, state.lapse_ms) = (joined.tenure, joined.lapse_ms);
         Ok(())
     }
 
-    async fn renew_locks(&self, tenure: u64) -> Result<(), FsError> {
+    async fn renew_locks(&self, session: u64) -> Result<(), FsError> {
         let sent = now();
         let reply: LockRenewReply =
             self.meta
                 .ask("renewing the lock session", method::RENEW, &Credentials::ROOT, |caller| {
-                    LockRenewRequest { caller: Some(caller), tenure }
+                    LockRenewRequest { caller: Some(caller), tenure: session }
                 })
                 .await?;
         if reply.known {
             let state = self.locks.state();
-            state.tenure.heard(sent, state.lapse_ms);
+            state.session.renewed(sent, state.lapse_ms);
         } else {
-            self.tenure_over(tenure);
+            self.forget_session(session);
         }
         Ok(())
     }
 }
 
-/// Runs from the first lock until the client ends. Between its calls it does not keep the client alive.
-async fn keep(client: Weak<Shared>) {
+/// Maintains the session from the first lock until shutdown. It holds no strong reference to the
+/// client between requests.
+async fn keep_alive(client: Weak<Shared>) {
     let Some((locks, stop)) = client.upgrade().map(|shared| (shared.locks.clone(), shared.stop.clone()))
     else {
         return;
     };
     let mut idle = 0;
-    let mut tenure = locks.tenure.subscribe();
+    let mut session = locks.session_id.subscribe();
     let work = async {
         loop {
-            let current = *tenure.borrow_and_update();
+            let current = *session.borrow_and_update();
             let Some(shared) = client.upgrade() else { return };
             if current == 0 {
                 if let Err(error) = shared.join_locks().await {
                     tracing::warn!(%error, "cannot open a lock session with the metadata server; file locks are \
                          unavailable, retrying");
                     drop(shared);
-                    tokio::time::sleep(RENEW).await;
+                    tokio::time::sleep(RENEW_INTERVAL).await;
                 }
                 continue;
             }
@@ -229,13 +231,13 @@ async fn keep(client: Weak<Shared>) {
             }
             drop(shared);
             idle = if locks.state().held.is_empty() { idle + 1 } else { 0 };
-            if idle > IDLE {
-                // Without locks there is nothing to lose: the next one begins anew.
+            if idle > MAX_IDLE_RENEWALS {
+                // No lock can be lost, so let the session expire. The next lock opens a new one.
                 locks.wanted.notified().await;
                 idle = 0;
             } else {
-                // Or sooner, if the server does not know us any more.
-                let _ = tokio::time::timeout(RENEW, tenure.changed()).await;
+                // Wake early if the server has dropped the session.
+                let _ = tokio::time::timeout(RENEW_INTERVAL, session.changed()).await;
             }
         }
     };

@@ -1,0 +1,45 @@
+//! Batched access time updates, for mounts with `relatime`.
+
+use crate::metaio::MetaIo;
+use crate::{Credentials, FsError, state};
+use firefly_proto::meta::{AccessedReply, AccessedRequest, Inode, Time};
+use firefly_proto::methods::meta as method;
+use firefly_types::lock;
+use fs3_core::access::is_due;
+use std::collections::HashSet;
+use std::sync::Mutex;
+
+/// Limit on pending updates. If more files are read within a second, the rest keep their old atime.
+const MAX_PENDING: usize = 65_536;
+
+/// Files per request.
+const BATCH_SIZE: usize = 1024;
+
+#[derive(Default)]
+pub(crate) struct PendingAtimes(Mutex<HashSet<u64>>);
+
+impl PendingAtimes {
+    /// Records a read of the file, if its atime is due for an update.
+    pub(crate) fn record(&self, attr: &Inode) {
+        let time = |time: Option<Time>| time.map_or((0, 0), |time| (time.seconds, time.nanos));
+        if is_due(time(attr.atime), time(attr.mtime), time(attr.ctime), time(Some(state::now()))) {
+            let mut files = lock(&self.0);
+            if files.len() < MAX_PENDING {
+                files.insert(attr.inode_id);
+            }
+        }
+    }
+
+    /// Sends all pending updates to the metadata server.
+    pub(crate) async fn flush(&self, meta: &MetaIo) {
+        let files: Vec<u64> = std::mem::take(&mut *lock(&self.0)).into_iter().collect();
+        for batch in files.chunks(BATCH_SIZE) {
+            let request = |caller| AccessedRequest { caller: Some(caller), inode_ids: batch.to_vec() };
+            let reply: Result<AccessedReply, FsError> =
+                meta.change("updating access times", method::ACCESSED, &Credentials::ROOT, request).await;
+            if let Err(error) = reply {
+                tracing::warn!(files = batch.len(), %error, "cannot update access times; the files keep their old atime");
+            }
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! Disk space preallocation for `fallocate`.
+//!
+//! A storage server accepts overwrites even when its disk is full, so the client reserves space by
+//! writing zeros into holes. A program that preallocates and then fills a file, such as a
+//! checkpoint writer, would write everything twice. So while free space is plentiful, the zeros are
+//! deferred until the file is synced or closed, or the program turns out to fill it too slowly.
+
+use crate::inode::{Access, OpenInode};
+use crate::parallel::all;
+use crate::writeback::Source;
+use crate::{File, Fs3, FsError};
+use firefly_types::{ErrorKind, lock};
+use futures::future::BoxFuture;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+/// Zeros are deferred only if the free space is this many times their size.
+const FREE_SPACE_FACTOR: u64 = 16;
+/// Limit on deferred ranges per file.
+const MAX_PENDING_RANGES: usize = 64;
+
+/// Interval between checks of the write rate. At that rate the program must fill the ranges within
+/// [`MAX_CHECKS_TO_FILL`] intervals, which is five minutes.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_CHECKS_TO_FILL: u64 = 60;
+
+/// Zeros written per step. A step blocks all other I/O on the file.
+const FILL_STEP_BYTES: u64 = 16 << 20;
+
+/// The preallocated ranges of a file whose holes are not zero-filled yet.
+#[derive(Default)]
+pub(crate) struct PendingZeros {
+    /// Sorted and disjoint.
+    ranges: Mutex<Vec<Range<u64>>>,
+    /// Bytes that programs have written since the last check.
+    written: AtomicU64,
+    /// A task runs [`monitor`].
+    is_monitored: AtomicBool,
+    /// Held by the one task that writes zeros.
+    filling: tokio::sync::Mutex<()>,
+}
+
+impl PendingZeros {
+    /// Adds a range and returns the number of ranges.
+    fn add(&self, mut new: Range<u64>) -> usize {
+        let mut ranges = lock(&self.ranges);
+        ranges.retain(|pending| {
+            let is_disjoint = pending.end < new.start || new.end < pending.start;
+            if !is_disjoint {
+                new = pending.start.min(new.start)..pending.end.max(new.end);
+            }
+            is_disjoint
+        });
+        let index = ranges.partition_point(|pending| pending.start < new.start);
+        ranges.insert(index, new);
+        ranges.len()
+    }
+
+    pub(crate) fn remove(&self, removed: &Range<u64>) {
+        let mut ranges = lock(&self.ranges);
+        let rest = |pending: &Range<u64>| {
+            [pending.start..pending.end.min(removed.start), pending.start.max(removed.end)..pending.end]
+        };
+        *ranges = ranges.iter().flat_map(rest).filter(|pending| !pending.is_empty()).collect();
+    }
+
+    pub(crate) fn wrote(&self, bytes: usize) {
+        self.written.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    fn first(&self) -> Option<Range<u64>> {
+        lock(&self.ranges).first().cloned()
+    }
+
+    fn covers(&self, range: &Range<u64>) -> bool {
+        lock(&self.ranges).iter().any(|pending| pending.start <= range.start && range.end <= pending.end)
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        lock(&self.ranges).iter().map(|pending| pending.end - pending.start).sum()
+    }
+}
+
+/// The gaps in `range` between the sorted `extents`.
+fn holes(range: &Range<u64>, extents: &[Range<u64>]) -> Vec<Range<u64>> {
+    let (mut holes, mut at) = (Vec::new(), range.start);
+    for extent in extents.iter().chain([&(range.end..range.end)]) {
+        holes.push(at..extent.start.min(range.end));
+        at = at.max(extent.end);
+    }
+    holes.retain(|hole| !hole.is_empty());
+    holes
+}
+
+impl Fs3 {
+    /// Preallocates `len` bytes at `offset`, and extends the file unless `keep_size`. Space past
+    /// the end of the file is checked but not reserved. The space is guaranteed once the file is
+    /// synced or flushed.
+    pub async fn allocate(&self, file: &File, offset: u64, len: u64, keep_size: bool) -> Result<(), FsError> {
+        let (id, end) = (file.inode_id(), offset.saturating_add(len));
+        let (space, attr) = tokio::try_join!(self.statfs(id), self.getattr(id))?;
+        let (beyond, stored) = (end.saturating_sub(attr.length), attr.stored_bytes.unwrap_or(attr.length));
+        let missing = beyond.min(len).max(len.saturating_sub(stored));
+        // A total of zero means that the servers have not reported yet.
+        let free = if space.total_bytes == 0 { u64::MAX } else { space.free_bytes };
+        if missing > free {
+            let message =
+                format!("cannot allocate {missing} bytes: only {free} bytes of disk space are free");
+            return Err(FsError::invalid(ErrorKind::NoSpace, message));
+        }
+        file.extend(if keep_size { 0 } else { end }).await?;
+        let (inode, wanted) = (&file.inode, offset..end.min(file.length()));
+        if wanted.is_empty() {
+            return Ok(());
+        }
+        if inode.pending_zeros.add(wanted) > MAX_PENDING_RANGES
+            || inode.pending_zeros.bytes() > free / FREE_SPACE_FACTOR
+        {
+            return inode.write_zeros().await;
+        }
+        if !inode.pending_zeros.is_monitored.swap(true, Ordering::AcqRel) {
+            self.shared.runtime.spawn(monitor(Arc::downgrade(inode)));
+        }
+        Ok(())
+    }
+}
+
+/// Writes the deferred zeros if programs fill the file too slowly. Runs until the file is closed.
+async fn monitor(inode: Weak<OpenInode>) {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let Some(inode) = inode.upgrade() else { return };
+        let (written, pending_zeros) =
+            (inode.pending_zeros.written.swap(0, Ordering::Relaxed), inode.pending_zeros.bytes());
+        if written.saturating_mul(MAX_CHECKS_TO_FILL) < pending_zeros
+            && let Err(error) = inode.write_zeros().await
+        {
+            inode.record(error);
+        }
+    }
+}
+
+impl OpenInode {
+    /// Writes all deferred zeros. A failure drops the rest, so the program sees the error once.
+    pub(crate) async fn write_zeros(&self) -> Result<(), FsError> {
+        let _one = self.pending_zeros.filling.lock().await;
+        let written = self.fill_holes().await;
+        if written.is_err() || self.writers.load(Ordering::Acquire) == 0 {
+            self.pending_zeros.remove(&(0..u64::MAX));
+        }
+        written
+    }
+
+    async fn fill_holes(&self) -> Result<(), FsError> {
+        // Stop when the file is closed, as by a program that was killed during a huge allocation.
+        while self.writers.load(Ordering::Acquire) > 0
+            && let Some(pending) = self.pending_zeros.first()
+        {
+            let hole = self.seek(pending.start, false).await?;
+            let end = pending.end.min(self.state().length());
+            let step = hole.filter(|hole| *hole < end).map(|hole| hole..end.min(hole + FILL_STEP_BYTES));
+            match step {
+                Some(step) if self.fill_exclusively(&step).await? => {
+                    self.pending_zeros.remove(&(pending.start..step.end))
+                }
+                Some(_) => {}
+                None => self.pending_zeros.remove(&pending),
+            }
+        }
+        Ok(())
+    }
+
+    /// Fills one step while excluding all other writers on any node, so that zeros never overwrite
+    /// data. False: the file changed, and nothing was written.
+    async fn fill_exclusively(&self, step: &Range<u64>) -> Result<bool, FsError> {
+        let (shared, access) = self.enter(true).await?;
+        drop(shared);
+        let _exclusive = self.gate.write().await;
+        self.prepare(step.start, step.end).await?;
+        if access == Access::Direct {
+            return self.held(self.fill_step(step)).await;
+        }
+        self.flush().await?;
+        Ok(self.may_buffer() && self.fill_step(step).await?)
+    }
+
+    async fn fill_step(&self, step: &Range<u64>) -> Result<bool, FsError> {
+        if !self.pending_zeros.covers(step) || !self.state().is_own(step.start, step.end) {
+            return Ok(false);
+        }
+        let (layout, mut pieces) = (self.state().layout().clone(), Vec::new());
+        let stripe_bytes = u64::from(layout.chunk_bytes()) * layout.chains().len() as u64;
+        let (mut at, end) = (step.start, step.end.min(self.state().length()));
+        while at < end {
+            let stripes = (end - at).div_ceil(stripe_bytes) as u32 + 1;
+            let (known, extents) = self.data_extents(layout.locate(at)?.0, stripes).await?;
+            for hole in holes(&(at..known.min(end)), &extents) {
+                pieces.extend(layout.pieces(hole.start, hole.end - hole.start)?);
+            }
+            at = known;
+        }
+        let zeros = vec![0; FILL_STEP_BYTES.min(layout.chunk_bytes().into()) as usize];
+        let mut sends: Vec<BoxFuture<'_, _>> = Vec::new();
+        for piece in &pieces {
+            sends.push(Box::pin(self.write_piece(piece, Source::Borrowed(&zeros), 0)));
+        }
+        all(sends).await.into_iter().collect::<Result<(), _>>().map(|()| true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn ranges_and_holes_match_a_bytewise_model(
+            steps in proptest::collection::vec((any::<bool>(), 0..60u64, 1..20u64), 0..12),
+            (from, len) in (0..60u64, 0..30u64),
+        ) {
+            let (pending_zeros, mut model) = (PendingZeros::default(), [false; 90]);
+            for (adds, at, len) in steps {
+                if adds { _ = pending_zeros.add(at..at + len) } else { pending_zeros.remove(&(at..at + len)) }
+                model[at as usize..(at + len) as usize].fill(adds);
+            }
+            let ranges = lock(&pending_zeros.ranges).clone();
+            prop_assert!(ranges.windows(2).all(|two| two[0].end < two[1].start));
+            let bytes = |ranges: Vec<Range<u64>>| ranges.into_iter().flatten().collect::<Vec<_>>();
+            let offsets = |range: Range<u64>, is| range.filter(|at| model[*at as usize] == is).collect::<Vec<_>>();
+            prop_assert_eq!(bytes(holes(&(from..from + len), &ranges)), offsets(from..from + len, false));
+            prop_assert_eq!(bytes(ranges), offsets(0..90, true));
+        }
+    }
+}

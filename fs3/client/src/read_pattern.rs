@@ -1,0 +1,132 @@
+//! Detection of sequential and strided reads on one file handle, for read-ahead.
+
+use std::ops::Range;
+
+/// A read within this many of its own lengths from the last one's end is sequential, because the
+/// kernel sends a stream's reads in parallel. Small samples read in order are further apart.
+const SEQUENTIAL_SLACK_READS: u64 = 8;
+
+/// Upper bound on that distance, in bytes.
+pub(crate) const SEQUENTIAL_SLACK: u64 = 1 << 20;
+
+/// The kernel reads whole pages, so equal strides can differ by up to a page.
+const PAGE: u64 = 4096;
+
+/// Equal strides that are needed before prediction starts.
+const MIN_STRIDES: u64 = 2;
+const MAX_STRIDES_AHEAD: u64 = 32;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Prediction {
+    Unknown,
+    /// The next read continues this one.
+    Sequential,
+    /// Reads move forward or backward by a constant stride. Holds the newly predicted ranges.
+    Strided(Vec<Range<u64>>),
+}
+
+#[derive(Default)]
+pub(crate) struct ReadPattern {
+    last: Range<u64>,
+    /// Offset of the first read in the strided run.
+    first: u64,
+    strides: u64,
+    /// Strides past the last read that were already predicted.
+    predicted: u64,
+    longest: u64,
+    /// Strides or lengths have varied slightly.
+    has_jitter: bool,
+}
+
+impl ReadPattern {
+    /// Records a read and predicts the next ones, up to `max_bytes` in total.
+    pub(crate) fn predict(&mut self, read: Range<u64>, max_bytes: u64) -> Prediction {
+        let last = std::mem::replace(&mut self.last, read.clone());
+        let (len, stride) = (read.end - read.start, distance(last.start, read.start));
+        // A fresh handle's first read at 0 counts as sequential, a jump does not.
+        if read.start.abs_diff(last.end) <= SEQUENTIAL_SLACK.min(SEQUENTIAL_SLACK_READS * len) {
+            self.strides = 0;
+            return Prediction::Sequential;
+        }
+        let mean_stride = distance(self.first, last.start) / i128::from(self.strides.max(1));
+        let deviation = stride.abs_diff(mean_stride).max(len.abs_diff(self.longest).into());
+        if self.strides == 0 || deviation > PAGE.into() {
+            *self = Self { last: read, first: last.start, strides: 1, longest: len, ..Self::default() };
+            return Prediction::Unknown;
+        }
+        self.strides += 1;
+        self.longest = self.longest.max(len);
+        self.has_jitter |= deviation > 0;
+        if self.strides <= MIN_STRIDES {
+            return Prediction::Unknown;
+        }
+        // Predict no more strides than were observed. The stride's error is a page divided by their
+        // number, and a chance match then costs little.
+        let margin = if self.has_jitter { 2 * PAGE } else { 0 };
+        let ahead =
+            (self.strides - MIN_STRIDES).min(MAX_STRIDES_AHEAD).min(max_bytes / (self.longest + 2 * margin));
+        let from = self.predicted.saturating_sub(1);
+        self.predicted = from.max(ahead);
+        let so_far = distance(self.first, read.start);
+        let range_at = |nth: u64| {
+            let start = i128::from(read.start) + so_far * i128::from(nth) / i128::from(self.strides);
+            let end = u64::try_from(start + i128::from(self.longest + margin)).ok()?;
+            Some(u64::try_from(start - i128::from(margin)).unwrap_or(0)..end)
+        };
+        Prediction::Strided((from + 1..=ahead).filter_map(range_at).collect())
+    }
+}
+
+fn distance(from: u64, to: u64) -> i128 {
+    i128::from(to) - i128::from(from)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The number of reads that were predicted, and the total of predicted bytes.
+    fn simulate(reads: impl Iterator<Item = Range<u64>>, max_bytes: u64) -> (usize, u64) {
+        let (mut pattern, mut predicted, mut hits) = (ReadPattern::default(), Vec::<Range<u64>>::new(), 0);
+        for read in reads {
+            hits += usize::from(
+                predicted.iter().any(|predicted| predicted.start <= read.start && read.end <= predicted.end),
+            );
+            if let Prediction::Strided(more) = pattern.predict(read, max_bytes) {
+                predicted.extend(more);
+            }
+        }
+        (hits, predicted.iter().map(|predicted| predicted.end - predicted.start).sum())
+    }
+
+    #[test]
+    fn strided_reads_are_predicted_once_in_both_directions() {
+        let sample = |nth: u64| nth * 100_000..nth * 100_000 + 5000;
+        assert_eq!(simulate((50..250).map(sample), 1 << 20), (196, (196 + MAX_STRIDES_AHEAD) * 5000));
+        assert_eq!(simulate((0..200).rev().map(sample), 1 << 20), (196, 196 * 5000));
+        assert_eq!(simulate((50..250).map(sample), 15_000), (196, (196 + 3) * 5000));
+        assert_eq!(simulate((50..250).map(sample), 4999), (0, 0));
+    }
+
+    #[test]
+    fn strides_rounded_to_pages_are_predicted() {
+        for (stride, len) in
+            [(200_000, 5000), (1_234_567, 10_240), (4096 * 30 + 1, 100), (3 << 20 | 4095, 1 << 18)]
+        {
+            let pages = |nth: u64| (nth * stride) / PAGE * PAGE..(nth * stride + len).next_multiple_of(PAGE);
+            let (hits, bytes) = simulate((50..1050).map(pages), 8 << 20);
+            assert!(hits >= 950 && bytes <= 1050 * (len + 6 * PAGE), "{stride} {len}: {hits} {bytes}");
+        }
+    }
+
+    #[test]
+    fn random_and_sequential_reads_are_not_strided() {
+        let random = (1..2000u64).map(|nth| nth.pow(3).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 34);
+        assert_eq!(simulate(random.map(|at| at..at + 4096), 1 << 20), (0, 0));
+        let mut pattern = ReadPattern::default();
+        assert!(
+            (0..9)
+                .all(|nth| pattern.predict(nth * 4096..(nth + 1) * 4096, 1 << 20) == Prediction::Sequential)
+        );
+    }
+}
