@@ -10,7 +10,7 @@ pub(crate) struct Caller {
     uid: u32,
     gid: u32,
     pid: u32,
-    is_apart: bool,
+    is_alias: bool,
     umask: u32,
 }
 
@@ -20,7 +20,7 @@ impl Caller {
             uid: request.uid(),
             gid: request.gid(),
             pid: request.pid(),
-            is_apart: request.is_apart(),
+            is_alias: request.is_alias(),
             umask: 0,
         }
     }
@@ -35,9 +35,9 @@ impl Caller {
         self.pid
     }
 
-    /// As [`Request::is_apart`].
-    pub(crate) fn is_apart(self) -> bool {
-        self.is_apart
+    /// As [`Request::is_alias`].
+    pub(crate) fn is_alias(self) -> bool {
+        self.is_alias
     }
 
     /// With supplementary groups, which root does not need.

@@ -1,5 +1,5 @@
-//! Keeping the kernel's caches true: what it is told has an end, and what another node is about to change is taken back
-//! before.
+//! Coherence of the kernel's caches. Each reply has a TTL within the inode's lease, and a recall
+//! invalidates the kernel's copy before another node's change commits.
 
 use crate::fs::Core;
 use crate::kernel::{FileAttr, INodeNo, Notifier};
@@ -12,96 +12,98 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Longest wait for a directory that is in use, where the kernel can be made to ask for all names again instead.
-const BRIEFLY: Duration = Duration::from_millis(20);
+/// Longest wait for a busy directory, if the kernel can invalidate all entries instead.
+const ENTRY_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Longest wait for a thread that was given an answer and has not run since.
-const TAKES_IN: Duration = Duration::from_millis(250);
+/// Longest wait for a thread that has been sent a reply and has not run since.
+const REPLY_DELIVERY_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The kernel above one mount.
-pub(crate) struct Kernel(pub(crate) Weak<Core>);
+/// The kernel's caches for one mount.
+pub(crate) struct KernelCache(pub(crate) Weak<Core>);
 
-impl Cache for Kernel {
+impl Cache for KernelCache {
     fn invalidate<'a>(&'a self, inode: u64, names: &'a [fs3_client::Name]) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let Some(core) = self.0.upgrade() else { return };
             core.known.recalled(inode);
             core.changed_here();
-            core.outdate(inode).await;
+            core.invalidate_recalled(inode).await;
             if names.is_empty() {
                 return;
             }
             let names = names.to_vec();
-            core.moving.forgetting(inode);
-            // The kernel forgets a name when no operation on its directory is under way. Such an operation may wait for
-            // the meta server, and that for us: never wait for it, unless the kernel is too old for another way.
-            let forgetting = core.clone();
-            let mut forgotten = tokio::spawn(async move {
+            core.rename_races.begin_invalidation(inode);
+            // Invalidating an entry waits for operations on its directory. Such an operation may
+            // wait for the metadata server, which waits for this recall. So never block on it,
+            // unless the kernel is too old for the alternative.
+            let task_core = core.clone();
+            let mut invalidation = tokio::spawn(async move {
                 for fs3_client::Name { parent, name } in names {
-                    forgetting.drop_name(parent, name).await;
+                    task_core.invalidate_entry(parent, name).await;
                 }
-                forgetting.moving.has_forgotten(inode);
+                task_core.rename_races.end_invalidation(inode);
             });
-            if tokio::time::timeout(BRIEFLY, &mut forgotten).await.is_err() && !core.doubt_names() {
-                // Also if that failed: the kernel believes names for a second at most.
-                let _ = forgotten.await;
+            if tokio::time::timeout(ENTRY_INVALIDATION_TIMEOUT, &mut invalidation).await.is_err()
+                && !core.invalidate_all_entries()
+            {
+                // A failure is harmless: the kernel caches entries for at most a second.
+                let _ = invalidation.await;
             }
         })
     }
 }
 
 impl Core {
-    /// Calls `reply` with the attributes as the kernel wants them and how long it may believe them, and `name`, which led
-    /// to them, if the answer has one.
-    pub(crate) async fn tell(
+    /// Calls `reply` with the kernel's form of the attributes, their TTL, and the TTL of the entry
+    /// `name` if there is one.
+    pub(crate) async fn reply_with_ttls(
         &self,
         inode: &Inode,
         name: Option<Name<'_>>,
-        asked: RequestStamp,
+        sent: RequestStamp,
         reply: impl FnOnce(&FileAttr, &Duration, &Duration),
     ) {
         if self.known.hides_change(inode) {
             self.drop_pages(inode.inode_id).await;
         }
         let leases = self.fs.leases();
-        let left = leases.remaining(inode, asked);
-        let attr_ttl = self.attr_ttl(inode, left);
-        let entry_ttl = self.options.entry_ttl.min(left);
+        let remaining = leases.remaining(inode, sent);
+        let attr_ttl = self.attr_ttl(inode, remaining);
+        let entry_ttl = self.options.entry_ttl.min(remaining);
         if let Some(name) = name {
             self.known.named(inode.inode_id, name, entry_ttl);
         }
         reply(&crate::attr::attr(inode), &attr_ttl, &entry_ttl);
     }
 
-    /// The same of a name that the inode has just got. The kernel learns from this answer even if a newer one has come
-    /// meanwhile: of an inode that it may know already it must not believe it.
-    pub(crate) async fn tell_new(
+    /// As [`Core::reply_with_ttls`], for a new entry. The kernel applies this reply even after a
+    /// newer one, so an inode that it may already know gets no attribute TTL.
+    pub(crate) async fn reply_new_entry(
         &self,
         inode: &Inode,
         name: Name<'_>,
-        asked: RequestStamp,
+        sent: RequestStamp,
         reply: impl FnOnce(&FileAttr, &Duration, &Duration),
     ) {
         let is_known = self.known.was_named(inode.inode_id);
         let new = |attr: &FileAttr, attr_ttl: &Duration, entry_ttl: &Duration| {
             reply(attr, if is_known { &Duration::ZERO } else { attr_ttl }, entry_ttl);
         };
-        self.tell(inode, Some(name), asked, new).await;
+        self.reply_with_ttls(inode, Some(name), sent, new).await;
     }
 
-    /// For how long the kernel may believe the attributes that it is about to get, of an inode that has so much of its
-    /// lease left.
-    pub(crate) fn attr_ttl(&self, inode: &Inode, left: Duration) -> Duration {
-        // In this order: whoever begins a change now makes the kernel ask, or is seen here.
+    /// The attribute TTL for an inode with this much lease time remaining.
+    pub(crate) fn attr_ttl(&self, inode: &Inode, remaining: Duration) -> Duration {
+        // Order matters: a concurrent change either invalidates these attributes or is seen below.
         self.known.told(inode);
         let is_changing = self.known.is_changing(inode.inode_id);
-        let left = if is_changing { Duration::ZERO } else { self.options.attr_ttl.min(left) };
-        crate::attr::attr_ttl(inode, left)
+        let remaining = if is_changing { Duration::ZERO } else { self.options.attr_ttl.min(remaining) };
+        crate::attr::attr_ttl(inode, remaining)
     }
 
-    /// A program is about to change an inode's data or attributes. Others may see that before the kernel knows: programs on
-    /// other nodes, and then those on this one. So the kernel asks for the attributes each time until the guard is dropped,
-    /// and then until it has the answer to the change.
+    /// Disables attribute caching while a program changes the inode, because other programs may see
+    /// the change before the kernel does. Caching resumes when the guard is dropped and the kernel
+    /// has the reply.
     pub(crate) fn changing(&self, id: u64) -> Changing<'_> {
         let changing = self.known.changing(id);
         if self.known.doubt(id) {
@@ -110,41 +112,43 @@ impl Core {
         changing
     }
 
-    /// Makes the kernel ask for the attributes of an inode again.
+    /// Invalidates the kernel's cached attributes.
     pub(crate) fn drop_attributes(&self, id: u64) {
         self.notify("attributes", |notifier| notifier.inval_inode(INodeNo(id), -1, 0));
     }
 
-    /// The same before another node changes the inode. What the kernel was just told of it for the first time it learns when
-    /// the thread that asked runs again. Until then it does not know the inode, and would believe the old answer after that.
-    async fn outdate(&self, id: u64) {
+    /// Invalidates the attributes on a recall. The kernel registers a new inode only when the
+    /// requesting thread runs again. Until then invalidation fails with ENOENT and the stale reply
+    /// would be cached, so retry.
+    async fn invalidate_recalled(&self, id: u64) {
         let began = Instant::now();
         while let Some(Err(error)) = self.notifier().map(|notifier| notifier.inval_inode(INodeNo(id), -1, 0))
             && error.raw_os_error() == Some(libc::ENOENT)
             && self.known.is_believed(id)
-            && began.elapsed() < TAKES_IN
+            && began.elapsed() < REPLY_DELIVERY_TIMEOUT
         {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
 
-    async fn drop_name(&self, parent: u64, name: Vec<u8>) {
+    async fn invalidate_entry(&self, parent: u64, name: Vec<u8>) {
         let drop = move |notifier: &Notifier| notifier.inval_entry(INodeNo(parent), OsStr::from_bytes(&name));
         self.notify_patiently("directory entry", drop).await;
     }
 
-    /// Makes the kernel ask for every name again at its next use. False: it cannot.
-    fn doubt_names(&self) -> bool {
+    /// Makes the kernel revalidate every entry at its next use. False: the kernel does not support
+    /// it.
+    fn invalidate_all_entries(&self) -> bool {
         self.notifier().is_some_and(|notifier| notifier.inc_epoch().is_ok())
     }
 
-    /// Makes the kernel read the file again. It waits for reads that are on their way.
+    /// Invalidates the file's page cache. This waits for reads in flight.
     pub(crate) async fn drop_pages(&self, id: u64) {
         self.notify_patiently("pages", move |notifier| notifier.inval_inode(INodeNo(id), 0, 0)).await;
     }
 }
 
-/// Tells a mount's client about the kernel.
+/// Registers the kernel's caches with the mount's client.
 pub(crate) fn connect(core: &Arc<Core>) {
-    core.fs.set_cache(Arc::new(Kernel(Arc::downgrade(core))));
+    core.fs.set_cache(Arc::new(KernelCache(Arc::downgrade(core))));
 }

@@ -1,7 +1,6 @@
 //! Dispatch of FUSE requests. Common ones start on the reading thread, the others on the runtime.
 //! `names` and `io` implement them.
 
-use crate::again::Again;
 use crate::caller::Caller;
 use crate::handles::{Dir, Files, Handles};
 use crate::io::Place;
@@ -12,10 +11,11 @@ use crate::kernel::{
     ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 use crate::known::Known;
-use crate::locks::Locked;
+use crate::locks::FileLocks;
 use crate::mount::MountOptions;
-use crate::moving::Moving;
-use crate::rings::Rings;
+use crate::rename_race::RenameRaces;
+use crate::ring_listener::Rings;
+use crate::stale_retry::StaleRetries;
 use fs3_client::{Fs3, OpenMode};
 use fs3ring::layout::Address;
 use std::ffi::OsStr;
@@ -43,9 +43,9 @@ pub(crate) struct Core {
     pub(crate) files: Files,
     pub(crate) dirs: Handles<Dir>,
     pub(crate) known: Known,
-    pub(crate) locked: Locked,
-    pub(crate) moving: Moving,
-    pub(crate) again: Again,
+    pub(crate) locks: FileLocks,
+    pub(crate) rename_races: RenameRaces,
+    pub(crate) stale_retries: StaleRetries,
     pub(crate) rings: Rings,
     /// Where a new process asks for this mount.
     pub(crate) door: OnceLock<Address>,
@@ -66,14 +66,14 @@ impl Core {
         has_locks: bool,
     ) -> Self {
         Self {
-            locked: Locked::new(has_locks),
+            locks: FileLocks::new(has_locks),
             fs,
             options,
             files: Files::default(),
             dirs: Handles::default(),
             known: Known::default(),
-            moving: Moving::default(),
-            again: Again::default(),
+            rename_races: RenameRaces::default(),
+            stale_retries: StaleRetries::default(),
             rings: Rings::default(),
             door: OnceLock::new(),
             runtime,
@@ -115,15 +115,15 @@ impl Core {
         self.running.load(Ordering::Acquire) == 0
     }
 
-    /// No operation runs but those that stand by for a lock ([`Locked::stand_by`]).
+    /// No operation runs but those that stand by for a lock ([`FileLocks::suspend`]).
     pub(crate) fn only_stands_by(&self) -> bool {
-        self.locked.standing_by() == self.running.load(Ordering::SeqCst)
+        self.locks.suspended_requests() == self.running.load(Ordering::SeqCst)
     }
 
     /// No request was read since then, and now they are again.
     pub(crate) fn paused(&self, since: tokio::time::Instant) {
-        self.again.paused(since.elapsed());
-        self.moving.paused(since);
+        self.stale_retries.paused(since.elapsed());
+        self.rename_races.paused(since);
     }
 
     /// Runs an operation on the runtime.
@@ -176,7 +176,7 @@ impl Core {
         send: impl Fn(&Notifier) -> io::Result<()> + Send + 'static,
     ) {
         if let Some(notifier) = self.notifier().cloned()
-            && let Err(error) = notifier.patiently(send).await
+            && let Err(error) = notifier.send_blocking(send).await
         {
             tracing::trace!(what, %error, "kernel cache invalidation failed");
         }
@@ -226,7 +226,7 @@ impl Filesystem for MountFs {
         }
         let maps_direct = config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok();
         self.0.maps_direct.store(maps_direct, Ordering::Relaxed);
-        if self.0.locked.is_everywhere()
+        if self.0.locks.is_cluster_wide()
             && let Err(missing) =
                 config.add_capabilities(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS)
         {
@@ -237,7 +237,7 @@ impl Filesystem for MountFs {
         }
         // Without leases nobody would say that another node has changed a list.
         let lists = InitFlags::FUSE_POSIX_ACL | InitFlags::FUSE_DONT_MASK;
-        let has_lists = self.0.locked.is_everywhere() && config.add_capabilities(lists).is_ok();
+        let has_lists = self.0.locks.is_cluster_wide() && config.add_capabilities(lists).is_ok();
         self.0.has_lists.store(has_lists, Ordering::Relaxed);
         config.set_max_write(MOST_IO);
         config.set_max_readahead(MOST_IO);
@@ -250,11 +250,11 @@ impl Filesystem for MountFs {
         self.0.run_here(async move { core.lookup(thread, parent.0, &name, reply).await });
     }
 
-    fn apart(&self, request: &Request, ino: INodeNo, reply: ReplyEmpty) {
+    fn on_directory_alias(&self, request: &Request, ino: INodeNo, reply: ReplyEmpty) {
         let (core, thread) = (self.core(), request.pid());
         self.0.run(async move {
-            core.moving.settled(thread, ino.0).await;
-            reply.error(core.again.apart(thread));
+            core.rename_races.wait_for_invalidation(thread, ino.0).await;
+            reply.error(core.stale_retries.alias_used(thread));
         });
     }
 
@@ -420,7 +420,7 @@ impl Filesystem for MountFs {
         let direct = flags.0 & libc::O_DIRECT != 0;
         let core = self.core();
         self.0.run_here(async move {
-            if !core.may_use(ino.0, fh.0).await {
+            if !core.locks_are_valid(ino.0, fh.0).await {
                 return reply.error(Errno::EIO);
             }
             core.read(&file, offset, size, direct, reply).await;
@@ -451,9 +451,9 @@ impl Filesystem for MountFs {
         let append = flags & libc::O_APPEND != 0;
         let caller = Caller::of(request);
         let buffered = !kill
-            && !caller.is_apart()
+            && !caller.is_alias()
             && durability == fs3_client::Durability::Buffered
-            && self.0.locked.doubt(ino.0, fh.0).is_none();
+            && self.0.locks.unconfirmed_session(ino.0, fh.0).is_none();
         if buffered {
             let _writing = self.0.changing(ino.0);
             match if append { file.try_append(data) } else { file.try_write_at(offset, data) } {
@@ -465,7 +465,7 @@ impl Filesystem for MountFs {
         let (core, data) = (self.core(), data.to_vec());
         let place = if append { Place::End } else { Place::At(offset) };
         self.0.run(async move {
-            if !core.may_use(ino.0, fh.0).await {
+            if !core.locks_are_valid(ino.0, fh.0).await {
                 return reply.error(Errno::EIO);
             }
             core.write(caller, ino.0, &file, place, &data, durability, kill, reply).await;
@@ -633,8 +633,8 @@ impl Filesystem for MountFs {
         reply: ReplyIoctl,
     ) {
         let answer = match self.0.door.get() {
-            Some(door) if command == crate::handover::WHERE => Ok(door.encode().to_vec()),
-            _ => self.0.ring_question(fh, command, data),
+            Some(door) if command == crate::handover::ADDRESS_IOCTL => Ok(door.encode().to_vec()),
+            _ => self.0.ring_ioctl(fh, command, data),
         };
         match answer {
             Ok(answer) => reply.data(&answer),
@@ -659,12 +659,12 @@ impl Filesystem for MountFs {
         let (Some(from), Some(to)) = (self.0.files.get(range.from.0), self.0.files.get(range.to.0)) else {
             return reply.error(Errno::EBADF);
         };
-        if range.offset != range.offset_to || range.ino.own().is_some() {
+        if range.offset != range.offset_to || range.ino.unalias().is_some() {
             return reply.error(Errno::EOPNOTSUPP);
         }
         let core = self.core();
         self.0.run(async move {
-            if !core.may_use(range.ino.0, range.to.0).await {
+            if !core.locks_are_valid(range.ino.0, range.to.0).await {
                 return reply.error(Errno::EIO);
             }
             core.copy_range(&from, &to, range, reply).await;

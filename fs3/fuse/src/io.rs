@@ -1,6 +1,5 @@
 //! Opening, reading and writing files.
 
-use crate::again::Wish;
 use crate::attr::{errno, inode_errno};
 use crate::caller::Caller;
 use crate::fs::{Core, open_mode};
@@ -10,6 +9,7 @@ use crate::kernel::{
     ReplyEmpty, ReplyLseek, ReplyOpen, ReplyWrite,
 };
 use crate::known::{Name, hash};
+use crate::stale_retry::Intent;
 use fs3_client::{Credentials, Durability, File, FsError, Inode, SetAttr};
 use std::time::Duration;
 
@@ -117,14 +117,14 @@ impl Core {
                     self.changed_here();
                     self.known.changed(id);
                 }
-                self.again.found(caller.thread());
+                self.stale_retries.finished(caller.thread());
                 if self.options.relatime
                     && !self.options.read_only
                     && flags & (libc::O_WRONLY | libc::O_NOATIME) == 0
                 {
                     self.fs.accessed(&inode);
                 }
-                let answer = if caller.is_apart() {
+                let answer = if caller.is_alias() {
                     self.drop_pages(id).await;
                     FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES
                 } else {
@@ -132,7 +132,7 @@ impl Core {
                 };
                 reply.opened(FileHandle(self.files.add(Opened::new(file, flags))), answer);
             }
-            Err(error) => reply.error(self.refused(caller.thread(), Wish::Use, &error)),
+            Err(error) => reply.error(self.refused(caller.thread(), Intent::Use, &error)),
         }
     }
 
@@ -153,7 +153,7 @@ impl Core {
         };
         match created {
             Ok((inode, file)) => {
-                self.again.found(caller.thread());
+                self.stale_retries.finished(caller.thread());
                 self.changed_here();
                 let answer = self.opened(&inode, &file, flags);
                 let handle = FileHandle(self.files.add(Opened::new(file, flags)));
@@ -161,16 +161,16 @@ impl Core {
                 let created = |attr: &FileAttr, attr_ttl: &Duration, entry_ttl: &Duration| {
                     reply.created(attr_ttl.min(entry_ttl), attr, Generation(0), handle, answer);
                 };
-                self.tell_new(&inode, Name { parent, name }, asked, created).await;
+                self.reply_new_entry(&inode, Name { parent, name }, asked, created).await;
             }
-            Err(error) => reply.error(self.refused(caller.thread(), Wish::Name(hash(name)), &error)),
+            Err(error) => reply.error(self.refused(caller.thread(), Intent::Create(hash(name)), &error)),
         }
     }
 
     /// Close of one descriptor by a process.
     pub(crate) async fn flush(&self, file: &File, process: LockOwner, reply: ReplyEmpty) {
         let result = file.flush().await;
-        self.closes(file.inode_id(), process.0).await;
+        self.release_process_locks(file.inode_id(), process.0).await;
         if file.writable() {
             self.changed_here();
         }
@@ -180,7 +180,7 @@ impl Core {
     /// Close of the last one.
     pub(crate) async fn release(&self, handle: FileHandle, file: &File, reply: ReplyEmpty) {
         // Others may wait for the locks that end with it.
-        self.closed(file.inode_id(), handle.0).await;
+        self.release_file_locks(file.inode_id(), handle.0).await;
         let result = file.close().await;
         if file.writable() {
             self.changed_here();
@@ -210,7 +210,7 @@ impl Core {
         };
         match written {
             Ok(()) => {
-                if caller.is_apart() {
+                if caller.is_alias() {
                     self.drop_pages(id).await;
                 }
                 reply.written(data.len() as u32);
@@ -286,7 +286,7 @@ impl Core {
         drop(changing);
         self.changed_here();
         self.known.changed(id);
-        if caller.is_apart() {
+        if caller.is_alias() {
             self.drop_pages(id).await;
         }
         answer_open(result, reply);

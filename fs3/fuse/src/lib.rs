@@ -17,7 +17,6 @@
 //! * A new process can take a mount over while programs use it (`handover`).
 //! * Not offered: file capabilities.
 
-mod again;
 mod attr;
 mod caller;
 mod coherence;
@@ -28,14 +27,15 @@ mod io;
 mod kernel;
 mod known;
 mod locks;
+mod metrics;
 mod mount;
-mod moving;
 mod names;
+mod rename_race;
 mod ring;
-mod rings;
+mod ring_listener;
+mod stale_retry;
 #[doc(hidden)]
 pub mod testing;
-mod told;
 
 pub use handover::{TakeOverError, take_over};
 pub use kernel::Taker;

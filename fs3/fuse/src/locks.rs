@@ -1,8 +1,9 @@
-//! Locks of flock(2) and fcntl(2), which hold on all nodes.
+//! Cluster-wide flock(2) and fcntl(2) locks.
 //!
-//! The kernel leaves two things to the mount: the locks of a process on a file end with any close of that file by it,
-//! and those of an open file description with its last close. Whoever has lost its locks, since this node was cut off
-//! for too long, gets EIO for everything that it does with the descriptor that it took them with.
+//! The kernel leaves two rules to the mount. Any close of a file releases the process's record
+//! locks on it, and the last close releases the locks of the open file description. If locks are
+//! lost because this node was unreachable for too long, all I/O on the descriptor that took them
+//! fails with EIO.
 
 use crate::fs::Core;
 use crate::kernel::{Errno, FileHandle, INodeNo, Lock, LockKind, ReplyGetLk, ReplySetLk, Request};
@@ -13,22 +14,22 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Longest wait for the server's answer whether there are locks.
-const ANSWER: Duration = Duration::from_secs(5);
+/// Timeout of the check whether the server supports locks.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a lock may outlast the close of its file.
-const CLOSING: Duration = Duration::from_millis(20);
+const CLOSE_GRACE: Duration = Duration::from_millis(20);
 
-/// Through which open file somebody took locks.
-struct Taken {
+/// A lock owner, and the open file through which it took locks.
+struct HeldLock {
     file: u64,
     of: LockOwner,
-    tenure: Arc<LockSession>,
+    session: Arc<LockSession>,
 }
 
-/// [`Taken`] for another process.
+/// [`HeldLock`] in the handover state.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct TakenState {
+pub(crate) struct HeldLockState {
     #[prost(uint64, tag = "1")]
     file: u64,
     #[prost(uint64, tag = "2")]
@@ -41,32 +42,33 @@ pub(crate) struct TakenState {
     is_lost: bool,
 }
 
-/// While this is there, requests that wait for a lock do not ask the server for it.
-pub(crate) struct StandBy<'a>(&'a Locked);
+/// While this exists, blocked lock requests are withdrawn from the server.
+pub(crate) struct SuspendGuard<'a>(&'a FileLocks);
 
-impl Drop for StandBy<'_> {
+impl Drop for SuspendGuard<'_> {
     fn drop(&mut self) {
-        self.0.stands_by.send_replace(false);
+        self.0.is_suspended.send_replace(false);
     }
 }
 
-/// The open files of this mount that locks were taken with.
-pub(crate) struct Locked {
-    by_inode: Mutex<HashMap<u64, Vec<Taken>>>,
-    /// Inodes in there: most mounts have none, and their reads and writes need not look.
+/// The open files of this mount through which locks were taken.
+pub(crate) struct FileLocks {
+    by_inode: Mutex<HashMap<u64, Vec<HeldLock>>>,
+    /// The size of `by_inode`. It is usually 0, and reads and writes then skip the mutex.
     count: AtomicUsize,
-    is_everywhere: bool,
-    stands_by: watch::Sender<bool>,
-    /// Requests that do.
-    standing_by: AtomicUsize,
+    is_cluster_wide: bool,
+    is_suspended: watch::Sender<bool>,
+    /// Blocked requests that are withdrawn.
+    suspended_requests: AtomicUsize,
 }
 
-/// Whether the cluster has locks. Its servers may be of the first release, which leaves them to each node's kernel.
-pub(crate) fn are_offered(fs: &Arc<Fs3>, runtime: &tokio::runtime::Handle) -> bool {
-    let (fs, (tell, hear)) = (fs.clone(), std::sync::mpsc::channel());
-    runtime.spawn(async move { tell.send(fs.offers_locks().await) });
-    // Programs must not be told that they have a lock if that cannot be known.
-    hear.recv_timeout(ANSWER).unwrap_or(true)
+/// Whether the cluster supports locks. With servers of e8f8e46, each node's kernel handles them
+/// locally.
+pub(crate) fn are_supported(fs: &Arc<Fs3>, runtime: &tokio::runtime::Handle) -> bool {
+    let (fs, (sender, receiver)) = (fs.clone(), std::sync::mpsc::channel());
+    runtime.spawn(async move { sender.send(fs.offers_locks().await) });
+    // Assume support on a timeout: local locks would falsely promise exclusion.
+    receiver.recv_timeout(PROBE_TIMEOUT).unwrap_or(true)
 }
 
 fn family(flock: bool) -> LockFamily {
@@ -88,100 +90,101 @@ fn errno(error: &LockError) -> Errno {
     Errno::from_i32(error.errno())
 }
 
-impl Locked {
-    pub(crate) fn new(is_everywhere: bool) -> Self {
+impl FileLocks {
+    pub(crate) fn new(is_cluster_wide: bool) -> Self {
         Self {
             by_inode: Mutex::default(),
             count: AtomicUsize::new(0),
-            is_everywhere,
-            stands_by: watch::Sender::new(false),
-            standing_by: AtomicUsize::new(0),
+            is_cluster_wide,
+            is_suspended: watch::Sender::new(false),
+            suspended_requests: AtomicUsize::new(0),
         }
     }
 
-    /// Takes the requests that wait for a lock out of the server's queues, and leaves them unanswered.
-    pub(crate) fn stand_by(&self) -> StandBy<'_> {
-        self.stands_by.send_replace(true);
-        StandBy(self)
+    /// Withdraws blocked lock requests from the server's queues and leaves them unanswered.
+    pub(crate) fn suspend(&self) -> SuspendGuard<'_> {
+        self.is_suspended.send_replace(true);
+        SuspendGuard(self)
     }
 
-    pub(crate) fn standing_by(&self) -> usize {
-        self.standing_by.load(Ordering::SeqCst)
+    pub(crate) fn suspended_requests(&self) -> usize {
+        self.suspended_requests.load(Ordering::SeqCst)
     }
 
-    async fn until_stands_by(&self, is_so: bool) {
-        // The sender is ours, so there is no error.
-        let _ = self.stands_by.subscribe().wait_for(|stands_by| *stands_by == is_so).await;
+    async fn until_suspended(&self, expected: bool) {
+        // This object owns the sender, so it cannot fail.
+        let _ = self.is_suspended.subscribe().wait_for(|is_suspended| *is_suspended == expected).await;
     }
 
-    pub(crate) fn state(&self) -> Vec<TakenState> {
-        let state = |Taken { file, of, tenure }: &Taken| TakenState {
+    pub(crate) fn state(&self) -> Vec<HeldLockState> {
+        let state = |HeldLock { file, of, session }: &HeldLock| HeldLockState {
             file: *file,
             inode: of.inode,
             whole: of.family == LockFamily::Whole,
             owner: of.owner,
-            is_lost: tenure.is_lost(),
+            is_lost: session.is_lost(),
         };
         self.lock().values().flatten().map(state).collect()
     }
 
-    /// `tenure`: of those that are not lost.
-    pub(crate) fn inherit(&self, taken: &[TakenState], tenure: &Arc<LockSession>) {
-        for &TakenState { file, inode, whole, owner, is_lost } in taken {
-            let tenure = if is_lost { Arc::new(LockSession::lost()) } else { tenure.clone() };
-            self.note(file, LockOwner { inode, family: family(whole), owner }, tenure);
+    /// `session` applies to the locks that are not lost.
+    pub(crate) fn inherit(&self, held: &[HeldLockState], session: &Arc<LockSession>) {
+        for &HeldLockState { file, inode, whole, owner, is_lost } in held {
+            let session = if is_lost { Arc::new(LockSession::lost()) } else { session.clone() };
+            self.record(file, LockOwner { inode, family: family(whole), owner }, session);
         }
     }
 
-    /// Whether locks hold on all nodes: the kernel passes them on.
-    pub(crate) fn is_everywhere(&self) -> bool {
-        self.is_everywhere
+    /// Whether the kernel forwards locks, so that they hold on all nodes.
+    pub(crate) fn is_cluster_wide(&self) -> bool {
+        self.is_cluster_wide
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Vec<Taken>>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Vec<HeldLock>>> {
         self.by_inode.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn note(&self, file: u64, of: LockOwner, tenure: Arc<LockSession>) {
+    fn record(&self, file: u64, of: LockOwner, session: Arc<LockSession>) {
         let mut by_inode = self.lock();
-        let taken = by_inode.entry(of.inode).or_default();
-        taken.retain(|taken| taken.file != file || taken.of != of);
-        taken.push(Taken { file, of, tenure });
+        let held = by_inode.entry(of.inode).or_default();
+        held.retain(|held| held.file != file || held.of != of);
+        held.push(HeldLock { file, of, session });
         self.count.store(by_inode.len(), Ordering::Release);
     }
 
-    /// Takes out what `ends` says, and returns whose locks that were.
-    fn end(&self, inode: u64, ends: impl Fn(&Taken) -> bool) -> Vec<LockOwner> {
+    /// Removes the records that match `ends`, and returns their owners.
+    fn end(&self, inode: u64, ends: impl Fn(&HeldLock) -> bool) -> Vec<LockOwner> {
         if self.count.load(Ordering::Acquire) == 0 {
             return Vec::new();
         }
         let mut by_inode = self.lock();
-        let Some(taken) = by_inode.get_mut(&inode) else { return Vec::new() };
-        let ended: Vec<LockOwner> = taken.iter().filter(|taken| ends(taken)).map(|taken| taken.of).collect();
-        taken.retain(|taken| !ends(taken));
-        if taken.is_empty() {
+        let Some(held) = by_inode.get_mut(&inode) else { return Vec::new() };
+        let ended: Vec<LockOwner> = held.iter().filter(|held| ends(held)).map(|held| held.of).collect();
+        held.retain(|held| !ends(held));
+        if held.is_empty() {
             by_inode.remove(&inode);
         }
         self.count.store(by_inode.len(), Ordering::Release);
         ended
     }
 
-    /// The tenure of locks that were taken with this open file, if it is not certain that they still hold.
-    pub(crate) fn doubt(&self, inode: u64, file: u64) -> Option<Arc<LockSession>> {
+    /// The session of the locks taken through this open file, if it is not known to be valid.
+    pub(crate) fn unconfirmed_session(&self, inode: u64, file: u64) -> Option<Arc<LockSession>> {
         if self.count.load(Ordering::Acquire) == 0 {
             return None;
         }
         let by_inode = self.lock();
-        let mut of_file = by_inode.get(&inode)?.iter().filter(|taken| taken.file == file);
-        of_file.find(|taken| !taken.tenure.is_valid()).map(|taken| taken.tenure.clone())
+        let mut of_file = by_inode.get(&inode)?.iter().filter(|held| held.file == file);
+        of_file.find(|held| !held.session.is_valid()).map(|held| held.session.clone())
     }
 }
 
 impl Core {
-    /// Waits until it is certain that locks taken with this open file still hold. False: they are lost.
-    pub(crate) async fn may_use(&self, inode: u64, file: u64) -> bool {
-        match self.locked.doubt(inode, file) {
-            Some(tenure) => tenure.wait_valid().await,
+    /// Waits until the locks taken through this open file are known to be valid. False: they are
+    /// lost.
+    pub(crate) async fn locks_are_valid(&self, inode: u64, file: u64) -> bool {
+        match self.locks.unconfirmed_session(inode, file) {
+            Some(session) => session.wait_valid().await,
             None => true,
         }
     }
@@ -211,37 +214,38 @@ impl Core {
         reply: ReplySetLk,
     ) {
         let (of, Some(range)) = (owner(ino, &lock), range(&lock)) else { return reply.error(Errno::EINVAL) };
-        if !self.may_use(ino.0, file.0).await {
+        if !self.locks_are_valid(ino.0, file.0).await {
             return reply.error(Errno::EIO);
         }
         let mode = match lock.kind {
             LockKind::Read => LockMode::Shared,
             LockKind::Write => LockMode::Exclusive,
             LockKind::Unlock => {
-                return match self.give_back(of, range).await {
-                    // Given back, whether or not somebody waits for the answer.
+                return match self.unlock(of, range).await {
+                    // The lock is released even if the program has stopped waiting.
                     Ok(()) => drop(reply.ok()),
                     Err(error) => reply.error(errno(&error)),
                 };
             }
         };
         let wanted = FileLock { range, mode, pid: lock.pid };
-        // Only waiting is interrupted: a lock that is free, or not, is not worth asking for twice.
+        // Only blocking requests are interruptible; a non-blocking one is not worth repeating.
         let mut result = match waits {
             true => self.wait_for_lock(&request, of, wanted).await,
             false => self.fs.lock(of, wanted, false, std::future::pending()).await,
         };
         if lock.flock && matches!(result, Err(LockError::Conflict)) {
-            // The kernel does not wait for the mount when a file is closed: its lock may be about to go.
-            let closing = tokio::time::sleep(CLOSING);
+            // The kernel releases a closed file asynchronously, so the conflicting lock may be
+            // about to go.
+            let closing = tokio::time::sleep(CLOSE_GRACE);
             result = self.fs.lock(of, wanted, true, closing).await.map_err(|_| LockError::Conflict);
         }
         match result {
-            Ok(tenure) => {
-                self.locked.note(file.0, of, tenure);
+            Ok(session) => {
+                self.locks.record(file.0, of, session);
                 if !reply.ok() {
-                    // The program has died while it waited, and may have closed its files already.
-                    if let Err(error) = self.give_back(of, range).await {
+                    // The program died while it waited, and may have closed its files already.
+                    if let Err(error) = self.unlock(of, range).await {
                         tracing::warn!(inode = ino.0, %error, "cannot release the lock of a killed process yet");
                     }
                 }
@@ -256,51 +260,51 @@ impl Core {
         of: LockOwner,
         wanted: FileLock,
     ) -> Result<Arc<LockSession>, LockError> {
-        let locked = &self.locked;
+        let locks = &self.locks;
         loop {
-            while *locked.stands_by.borrow() {
-                locked.standing_by.fetch_add(1, Ordering::SeqCst);
-                locked.until_stands_by(false).await;
-                locked.standing_by.fetch_sub(1, Ordering::SeqCst);
+            while *locks.is_suspended.borrow() {
+                locks.suspended_requests.fetch_add(1, Ordering::SeqCst);
+                locks.until_suspended(false).await;
+                locks.suspended_requests.fetch_sub(1, Ordering::SeqCst);
             }
-            let mut stands_by = false;
+            let mut is_suspended = false;
             let interrupted = async {
                 tokio::select! {
                     () = request.interrupted() => {}
-                    () = locked.until_stands_by(true) => stands_by = true,
+                    () = locks.until_suspended(true) => is_suspended = true,
                 }
             };
             match self.fs.lock(of, wanted, true, interrupted).await {
-                Err(LockError::Interrupted) if stands_by && !request.is_interrupted() => {}
+                Err(LockError::Interrupted) if is_suspended && !request.is_interrupted() => {}
                 result => return result,
             }
         }
     }
 
-    async fn give_back(&self, of: LockOwner, range: LockRange) -> Result<(), LockError> {
+    async fn unlock(&self, of: LockOwner, range: LockRange) -> Result<(), LockError> {
         let result = self.fs.unlock(of, range).await;
         if !self.fs.holds_lock(of) {
-            self.locked.end(of.inode, |taken| taken.of == of);
+            self.locks.end(of.inode, |held| held.of == of);
         }
         result
     }
 
-    async fn end_locks(&self, inode: u64, ends: impl Fn(&Taken) -> bool) {
-        for of in self.locked.end(inode, ends) {
+    async fn end_locks(&self, inode: u64, ends: impl Fn(&HeldLock) -> bool) {
+        for of in self.locks.end(inode, ends) {
             if let Err(error) = self.fs.release_owner(of).await {
                 tracing::warn!(inode, %error, "cannot release the locks of a closed file yet");
             }
         }
     }
 
-    /// A process closes a descriptor: it has no record locks on the file any more.
-    pub(crate) async fn closes(&self, inode: u64, process: u64) {
-        let is_its = |taken: &Taken| taken.of.family == LockFamily::Records && taken.of.owner == process;
-        self.end_locks(inode, is_its).await;
+    /// Releases a process's record locks when it closes any descriptor of the file.
+    pub(crate) async fn release_process_locks(&self, inode: u64, process: u64) {
+        let is_owner = |held: &HeldLock| held.of.family == LockFamily::Records && held.of.owner == process;
+        self.end_locks(inode, is_owner).await;
     }
 
-    /// Nobody has the open file any more.
-    pub(crate) async fn closed(&self, inode: u64, file: u64) {
-        self.end_locks(inode, |taken| taken.file == file).await;
+    /// Releases the locks of an open file at its last close.
+    pub(crate) async fn release_file_locks(&self, inode: u64, file: u64) {
+        self.end_locks(inode, |held| held.file == file).await;
     }
 }

@@ -1,7 +1,7 @@
 //! Mounting, and unmounting without losing what programs wrote.
 
 use crate::fs::{Core, MountFs};
-use crate::handover::{Door, give};
+use crate::handover::{HandoverListener, hand_over};
 use crate::kernel::{MountConfig, Session, Simulated, Taker};
 use firefly_metrics::Offer;
 use fs3_client::Fs3;
@@ -153,7 +153,7 @@ pub fn mount(fs: Arc<Fs3>, mountpoint: &Path, options: MountOptions) -> Result<M
         replaces,
     };
     let threads = options.threads.max(1);
-    let has_locks = crate::locks::are_offered(&fs, &runtime);
+    let has_locks = crate::locks::are_supported(&fs, &runtime);
     let core = Arc::new(Core::new(fs, runtime, options, has_locks));
     crate::coherence::connect(&core);
     let door = core.open_doors(None);
@@ -166,11 +166,14 @@ pub fn mount(fs: Arc<Fs3>, mountpoint: &Path, options: MountOptions) -> Result<M
 impl Core {
     /// Listens for programs that want rings, at `rings` if the process before did, and for the next process. A mount can do
     /// without either.
-    pub(crate) fn open_doors(self: &Arc<Self>, rings: Option<(UnixListener, Address)>) -> Option<Door> {
+    pub(crate) fn open_doors(
+        self: &Arc<Self>,
+        rings: Option<(UnixListener, Address)>,
+    ) -> Option<HandoverListener> {
         if let Err(error) = self.listen(rings) {
             tracing::warn!(%error, "cannot listen for ring clients; I/O rings are unavailable on this mount");
         }
-        Door::open(self).inspect_err(|error| tracing::warn!(%error, "cannot listen for handover requests; a remount will have to replace this mount")).ok()
+        HandoverListener::open(self).inspect_err(|error| tracing::warn!(%error, "cannot listen for handover requests; a remount will have to replace this mount")).ok()
     }
 }
 
@@ -197,13 +200,13 @@ impl SimulatedMount {
 pub struct Mounted {
     core: Arc<Core>,
     session: Option<Session>,
-    door: Option<Door>,
+    door: Option<HandoverListener>,
     _offers: (Offer, Offer),
 }
 
 impl Mounted {
-    pub(crate) fn new(core: Arc<Core>, session: Session, door: Option<Door>) -> Self {
-        let offers = crate::told::offer(&core, session.path());
+    pub(crate) fn new(core: Arc<Core>, session: Session, door: Option<HandoverListener>) -> Self {
+        let offers = crate::metrics::offer(&core, session.path());
         Self { core, session: Some(session), door, _offers: offers }
     }
 
@@ -218,7 +221,7 @@ impl Mounted {
     pub async fn handed_over(&mut self) -> bool {
         let given = async {
             match (&self.door, &self.session) {
-                (Some(door), Some(session)) => give(door, &self.core, session).await,
+                (Some(door), Some(session)) => hand_over(door, &self.core, session).await,
                 _ => std::future::pending().await,
             }
         };

@@ -1,6 +1,5 @@
 //! Names, attributes and directories.
 
-use crate::again::Wish;
 use crate::attr::{attr, errno, generation, inode_errno, kind};
 use crate::caller::Caller;
 use crate::fs::Core;
@@ -11,7 +10,8 @@ use crate::kernel::{
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyStatfs, ReplyXattr,
 };
 use crate::known::{Changing, Name, hash};
-use crate::moving::Looked;
+use crate::rename_race::LookupResult;
+use crate::stale_retry::Intent;
 use firefly_metrics::{Calls, Spread};
 use firefly_types::ErrorKind;
 use fs3_client::{Credentials, Entry, FsError, Inode, InodeKind, NewNode, OpenMode, RequestStamp, SetAttr};
@@ -89,49 +89,49 @@ impl Core {
     ) {
         match result {
             Ok(inode) => {
-                self.again.found(thread);
+                self.stale_retries.finished(thread);
                 let entry = |attr: &FileAttr, attr_ttl: &Duration, entry_ttl: &Duration| {
                     reply.entry_with_ttls(attr_ttl, entry_ttl, attr, generation(&inode));
                 };
-                self.tell_new(&inode, name, asked, entry).await;
+                self.reply_new_entry(&inode, name, asked, entry).await;
             }
-            Err(error) => reply.error(self.refused(thread, Wish::Name(hash(name.name)), &error)),
+            Err(error) => reply.error(self.refused(thread, Intent::Create(hash(name.name)), &error)),
         }
     }
 
     /// Why a thread could not do what it wanted of a path. If something on that is gone, another one may stand in its place.
-    pub(crate) fn refused(&self, thread: u32, wish: Wish, error: &FsError) -> Errno {
+    pub(crate) fn refused(&self, thread: u32, intent: Intent, error: &FsError) -> Errno {
         if error.kind() == ErrorKind::NotFound {
-            return self.again.gone(thread, wish);
+            return self.stale_retries.not_found(thread, intent);
         }
-        self.again.found(thread);
+        self.stale_retries.finished(thread);
         errno(error)
     }
 
-    /// `wish`: what the caller wants of its path, if it named one.
+    /// `intent`: what the caller wants of its path, if it named one.
     async fn attributes(
         &self,
         caller: Caller,
-        wish: Option<Wish>,
+        intent: Option<Intent>,
         result: Result<Inode, FsError>,
         asked: RequestStamp,
         reply: ReplyAttr,
     ) {
-        let thread = wish.map_or(0, |_| caller.thread());
+        let thread = intent.map_or(0, |_| caller.thread());
         match result {
             Ok(inode) => {
-                match wish {
-                    Some(Wish::Look) if inode.kind() == InodeKind::Directory => {}
-                    Some(Wish::Look) => self.again.seen(thread),
-                    _ => self.again.found(thread),
+                match intent {
+                    Some(Intent::Stat) if inode.kind() == InodeKind::Directory => {}
+                    Some(Intent::Stat) => self.stale_retries.stat_done(thread),
+                    _ => self.stale_retries.finished(thread),
                 }
-                if caller.is_apart() {
+                if caller.is_alias() {
                     return reply.attr(&Duration::ZERO, &attr(&inode));
                 }
-                self.tell(&inode, None, asked, |attr, ttl, _| reply.attr(ttl, attr)).await;
+                self.reply_with_ttls(&inode, None, asked, |attr, ttl, _| reply.attr(ttl, attr)).await;
             }
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                reply.error(self.again.gone(thread, wish.unwrap_or(Wish::Look)));
+                reply.error(self.stale_retries.not_found(thread, intent.unwrap_or(Intent::Stat)));
             }
             Err(error) => reply.error(errno(&error)),
         }
@@ -139,33 +139,34 @@ impl Core {
 
     // The kernel has checked the right to search: no need to know who asks.
     pub(crate) async fn lookup(&self, thread: u32, parent: u64, name: &[u8], reply: ReplyEntry) {
-        let (name, pause) = (Name { parent, name }, self.moving.waited(thread));
+        let (name, pause) = (Name { parent, name }, self.rename_races.recent_pause(thread));
         let (asked, began, inode, must_have) = loop {
             let (asked, began) = (self.fs.asking(), Instant::now());
             let inode = match self.fs.lookup(&Credentials::ROOT, parent, name.name).await {
                 Ok(inode) => inode,
                 Err(error) => {
-                    self.again.missing(thread, hash(name.name));
+                    self.stale_retries.missing(thread, hash(name.name));
                     return reply.error(errno(&error));
                 }
             };
-            self.again.waited(thread, began.elapsed());
-            let must_have = inode.kind() != InodeKind::Directory && self.again.must_have(thread, name.hash());
+            self.stale_retries.lookup_took(thread, began.elapsed());
+            let must_have = inode.kind() != InodeKind::Directory
+                && self.stale_retries.needs_real_inode(thread, name.hash());
             if !must_have || self.stays(&inode).await {
                 break (asked, began, inode, must_have);
             }
         };
-        let looked = Looked { thread, name, inode: inode.inode_id };
+        let lookup_result = LookupResult { thread, name, inode: inode.inode_id };
         let lapsed = self.known.lapsed_since(inode.inode_id, began, name)
             || pause.is_some_and(|pause| self.known.lapsed_within(inode.inode_id, pause, name));
-        if self.moving.is_doubtful(looked, lapsed) && !must_have {
-            return reply.apart(&attr(&inode), self.moving.told_apart(looked));
+        if self.rename_races.needs_alias(lookup_result, lapsed) && !must_have {
+            return reply.alias(&attr(&inode), self.rename_races.assign_alias(lookup_result));
         }
         let entry = |attr: &FileAttr, attr_ttl: &Duration, entry_ttl: &Duration| {
-            self.moving.told(looked, *entry_ttl);
+            self.rename_races.record_lookup(lookup_result, *entry_ttl);
             reply.entry_with_ttls(attr_ttl, entry_ttl, attr, generation(&inode));
         };
-        self.tell(&inode, Some(name), asked, entry).await;
+        self.reply_with_ttls(&inode, Some(name), asked, entry).await;
     }
 
     /// Has a file stay for a few seconds, whoever removes its name: a thread that looks for the second time can use what it
@@ -192,8 +193,8 @@ impl Core {
             }
             (result, _) => result,
         };
-        let wish = handle.is_none().then_some(Wish::Look);
-        self.attributes(caller, wish, result, asked, reply).await;
+        let intent = handle.is_none().then_some(Intent::Stat);
+        self.attributes(caller, intent, result, asked, reply).await;
     }
 
     // The meta server knows what its rules say of who has the file open for writing, and that a
@@ -207,11 +208,11 @@ impl Core {
         if change.length.is_some() {
             self.known.changed(id);
         }
-        if caller.is_apart() {
+        if caller.is_alias() {
             self.drop_pages(id).await;
         }
-        let wish = (!change.opened).then_some(Wish::Use);
-        self.attributes(caller, wish, changed, asked, reply).await;
+        let intent = (!change.opened).then_some(Intent::Use);
+        self.attributes(caller, intent, changed, asked, reply).await;
     }
 
     pub(crate) async fn readlink(&self, id: u64, reply: ReplyData) {
@@ -255,7 +256,7 @@ impl Core {
 
     fn changed_names(&self, caller: Caller) {
         self.changed_here();
-        for inode in self.moving.has_changed_names(caller.thread()) {
+        for inode in self.rename_races.take_aliased_inodes(caller.thread()) {
             self.drop_attributes(inode);
         }
     }
@@ -275,10 +276,10 @@ impl Core {
         self.changed_names(caller);
         match renamed {
             Ok(()) => {
-                self.again.found(caller.thread());
+                self.stale_retries.finished(caller.thread());
                 reply.ok();
             }
-            Err(error) => reply.error(self.refused(caller.thread(), Wish::Name(hash(to.1)), &error)),
+            Err(error) => reply.error(self.refused(caller.thread(), Intent::Create(hash(to.1)), &error)),
         }
     }
 

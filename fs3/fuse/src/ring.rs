@@ -1,8 +1,8 @@
-//! One program's ring, as the mount serves it.
+//! The mount's side of one program's ring.
 //!
-//! All that stands in the shared memory is the program's to change at any time, and may be nonsense. So every number is
-//! copied out once and then checked; what the mount needs to know later it keeps in its own memory. What a program has on
-//! its way is limited by what it has shared, and it is never waited for.
+//! The program can write anything to the shared memory at any time. So each value is copied out
+//! once and then validated, and the mount keeps its state in private memory. A program's I/O in
+//! flight is limited by the size of its ring, and the mount never waits for the program.
 
 use crate::attr::errno;
 use crate::fs::Core;
@@ -23,27 +23,28 @@ use tokio::io::unix::AsyncFd;
 use tokio::net::UnixStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Longer reads go alone: see `fs3_client`'s batches.
-const MOST_TOGETHER: u64 = 64 << 10;
+/// Longer reads are not batched: see `fs3_client`'s batches.
+const MAX_BATCHED_READ_BYTES: u64 = 64 << 10;
 
-/// What a read or write counts beside its bytes, so that a program cannot have any number of empty ones on their way.
-const EACH: u64 = 4096;
+/// Charged per request in addition to its length, to limit the number of empty requests in flight.
+const REQUEST_OVERHEAD_BYTES: u64 = 4096;
 
 pub(crate) struct Ring {
     shared: Shared,
     pub(crate) stream: UnixStream,
     pub(crate) user: u32,
-    /// Readable when the program is over. Its children may have the socket, too. None: it cannot be seen from here.
+    /// Readable when the program has exited; its children may keep the socket open. `None`: the
+    /// process is not visible from here.
     process: Option<AsyncFd<OwnedFd>>,
-    /// The open files that the program has shown, by the kernel's numbers.
+    /// The file handles that the program has registered.
     files: Mutex<HashSet<u64>>,
     completed: Mutex<u32>,
-    /// Bytes that may be on their way.
-    room: Arc<Semaphore>,
+    /// Bytes that may be in flight.
+    budget: Arc<Semaphore>,
 }
 
-/// A read or write that may begin.
-struct Wanted {
+/// A validated read or write.
+struct CheckedRequest {
     file: Arc<Opened>,
     submission: Submission,
 }
@@ -53,10 +54,10 @@ fn completion(submission: &Submission, result: Result<usize, Errno>) -> Completi
     Completion { tag: submission.tag, result }
 }
 
-/// Counts reads or writes that came together.
-fn count(core: &Core, kind: u64, came: Instant, done: &[Completion]) {
+/// Records metrics for requests that arrived together.
+fn count(core: &Core, kind: u64, arrived: Instant, done: &[Completion]) {
     let Some(calls) = core.notifier().map(Notifier::calls) else { return };
-    let took = came.elapsed();
+    let took = arrived.elapsed();
     for Completion { result, .. } in done {
         let failed = i32::try_from(-result).is_ok_and(|errno| errno > 0 && Errno::from_i32(errno).is_fault());
         let bytes = u64::try_from(*result).unwrap_or(0);
@@ -72,7 +73,7 @@ impl Ring {
         let process =
             process.and_then(|process| rustix::process::pidfd_open(process, PidfdFlags::empty()).ok());
         let layout = shared.layout();
-        let room = layout.data().len() as u64 + u64::from(layout.entries()) * EACH;
+        let budget = layout.data().len() as u64 + u64::from(layout.entries()) * REQUEST_OVERHEAD_BYTES;
         Self {
             shared,
             stream,
@@ -81,16 +82,16 @@ impl Ring {
             process: process.and_then(|process| unsafe { AsyncFd::register(process) }.ok()),
             files: Mutex::default(),
             completed: Mutex::default(),
-            room: Arc::new(Semaphore::new(room as usize)),
+            budget: Arc::new(Semaphore::new(budget as usize)),
         }
     }
 
-    /// Of the memory that the program may fill.
+    /// The size of the data area.
     pub(crate) fn bytes(&self) -> u64 {
         self.shared.layout().data().len() as u64
     }
 
-    /// The program may use this open file. `is_open` is asked now and then about all others.
+    /// Registers an open file. Occasionally prunes the others with `is_open`.
     pub(crate) fn admit(&self, file: u64, is_open: impl Fn(u64) -> bool) {
         let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
         if files.len() == files.capacity() {
@@ -99,10 +100,10 @@ impl Ring {
         files.insert(file);
     }
 
-    /// Does what the program submits until it is over.
+    /// Serves submissions until the program exits or closes the ring.
     pub(crate) async fn serve(self: &Arc<Self>, core: &Arc<Core>) {
         let entries = self.shared.layout().entries();
-        let most = self.bytes() + u64::from(entries) * EACH;
+        let max_cost = self.bytes() + u64::from(entries) * REQUEST_OVERHEAD_BYTES;
         let mut taken = 0_u32;
         loop {
             let new = self.shared.submitted().wrapping_sub(taken);
@@ -121,30 +122,31 @@ impl Ring {
             let (mut batch, mut cost) = (Vec::with_capacity(new as usize), 0);
             for _ in 0..new {
                 let submission = self.shared.submission(taken);
-                let costs = EACH + submission.length.min(self.bytes());
-                if cost + costs > most {
+                let costs = REQUEST_OVERHEAD_BYTES + submission.length.min(self.bytes());
+                if cost + costs > max_cost {
                     break;
                 }
                 cost += costs;
                 taken = taken.wrapping_add(1);
                 batch.push(submission);
             }
-            // Only those wait here that use one place twice at the same time.
-            let Ok(room) = self.room.clone().acquire_many_owned(cost as u32).await else { return };
-            self.begin(core, batch, room);
+            // This blocks only if the program uses one buffer for several requests at once.
+            let Ok(budget) = self.budget.clone().acquire_many_owned(cost as u32).await else { return };
+            self.begin(core, batch, budget);
         }
     }
 
-    /// Until the program has submitted more than `taken`, or for no reason. False: it is over.
+    /// Sleeps until there are more than `taken` submissions; it may wake spuriously. False: the
+    /// program is gone.
     async fn sleep(&self, taken: u32) -> bool {
         self.shared.sleeps(true);
-        let lives = self.shared.submitted() != taken || self.woken().await;
+        let is_alive = self.shared.submitted() != taken || self.woken().await;
         self.shared.sleeps(false);
-        lives
+        is_alive
     }
 
     async fn woken(&self) -> bool {
-        let over = async {
+        let exited = async {
             match &self.process {
                 Some(process) => drop(process.readable().await),
                 None => std::future::pending().await,
@@ -152,7 +154,7 @@ impl Ring {
         };
         tokio::select! {
             ready = self.stream.readable() => ready.is_ok(),
-            () = over => return false,
+            () = exited => return false,
         };
         match self.stream.try_read(&mut [0; 256]) {
             Ok(bytes) => bytes > 0,
@@ -160,7 +162,7 @@ impl Ring {
         }
     }
 
-    /// The file that a submission is about, if it may be carried out.
+    /// Validates a submission and returns its file.
     fn check(&self, core: &Core, submission: &Submission) -> Result<Arc<Opened>, Errno> {
         let &Submission { kind, file, place, length, .. } = submission;
         if kind != READ && kind != WRITE {
@@ -169,16 +171,18 @@ impl Ring {
         if length > MOST_READ || place.checked_add(length).is_none_or(|end| end > self.bytes()) {
             return Err(Errno::EINVAL);
         }
-        let is_shown = self.files.lock().unwrap_or_else(PoisonError::into_inner).contains(&file);
-        let opened = if is_shown { core.files.get(file) } else { None };
-        let may_use = |opened: &Arc<Opened>| if kind == WRITE { opened.writable() } else { opened.may_read };
-        opened.filter(may_use).ok_or(Errno::EBADF)
+        let is_registered = self.files.lock().unwrap_or_else(PoisonError::into_inner).contains(&file);
+        let opened = if is_registered { core.files.get(file) } else { None };
+        let locks_are_valid =
+            |opened: &Arc<Opened>| if kind == WRITE { opened.writable() } else { opened.may_read };
+        opened.filter(locks_are_valid).ok_or(Errno::EBADF)
     }
 
-    /// Small reads travel together; each of the others, writes, and what may have to wait for a lock, for itself.
-    fn begin(self: &Arc<Self>, core: &Arc<Core>, batch: Vec<Submission>, mut room: OwnedSemaphorePermit) {
-        let (mut together, mut refused) = (Vec::with_capacity(batch.len()), Vec::new());
-        let came = Instant::now();
+    /// Starts the requests. Small reads are batched. Large reads, writes, and I/O that must wait
+    /// for a lock session run separately.
+    fn begin(self: &Arc<Self>, core: &Arc<Core>, batch: Vec<Submission>, mut budget: OwnedSemaphorePermit) {
+        let (mut batched, mut refused) = (Vec::with_capacity(batch.len()), Vec::new());
+        let arrived = Instant::now();
         for submission in batch {
             let file = match self.check(core, &submission) {
                 Ok(file) => file,
@@ -187,43 +191,48 @@ impl Ring {
                     continue;
                 }
             };
-            let is_doubted = core.locked.doubt(file.inode_id(), submission.file).is_some();
-            let wanted = Wanted { file, submission };
-            if submission.kind == READ && submission.length <= MOST_TOGETHER && !is_doubted {
-                together.push(wanted);
+            let has_unconfirmed_lock =
+                core.locks.unconfirmed_session(file.inode_id(), submission.file).is_some();
+            let request = CheckedRequest { file, submission };
+            if submission.kind == READ && submission.length <= MAX_BATCHED_READ_BYTES && !has_unconfirmed_lock
+            {
+                batched.push(request);
                 continue;
             }
-            let (ring, on, room) =
-                (self.clone(), core.clone(), room.split((EACH + submission.length) as usize));
+            let (ring, on, budget) = (
+                self.clone(),
+                core.clone(),
+                budget.split((REQUEST_OVERHEAD_BYTES + submission.length) as usize),
+            );
             core.run(async move {
-                let kind = wanted.submission.kind;
+                let kind = request.submission.kind;
                 let done = match kind {
-                    WRITE => ring.write(&on, &wanted).await,
-                    _ => ring.read_alone(&on, &wanted).await,
+                    WRITE => ring.write(&on, &request).await,
+                    _ => ring.read_one(&on, &request).await,
                 };
-                drop(room);
-                count(&on, kind, came, &[done]);
+                drop(budget);
+                count(&on, kind, arrived, &[done]);
                 ring.complete([done]);
             });
         }
         if !refused.is_empty() {
             self.complete(refused);
         }
-        if !together.is_empty() {
+        if !batched.is_empty() {
             let (ring, on) = (self.clone(), core.clone());
             core.run(async move {
-                let done = ring.read_together(&on, &together).await;
-                drop(room);
-                count(&on, READ, came, &done);
+                let done = ring.read_batch(&on, &batched).await;
+                drop(budget);
+                count(&on, READ, arrived, &done);
                 ring.complete(done);
             });
         }
     }
 
-    async fn read_alone(&self, core: &Core, wanted: &Wanted) -> Completion {
-        let Wanted { file, submission } = wanted;
+    async fn read_one(&self, core: &Core, request: &CheckedRequest) -> Completion {
+        let CheckedRequest { file, submission } = request;
         let &Submission { offset, place, length, .. } = submission;
-        if !core.may_use(file.inode_id(), submission.file).await {
+        if !core.locks_are_valid(file.inode_id(), submission.file).await {
             return completion(submission, Err(Errno::EIO));
         }
         let read = file.read_at(offset, length as usize, true).await;
@@ -242,17 +251,17 @@ impl Ring {
         )
     }
 
-    async fn write(&self, core: &Core, wanted: &Wanted) -> Completion {
-        let Wanted { file, submission } = wanted;
+    async fn write(&self, core: &Core, request: &CheckedRequest) -> Completion {
+        let CheckedRequest { file, submission } = request;
         let &Submission { offset, place, length, .. } = submission;
         let id = file.inode_id();
-        if !core.may_use(id, submission.file).await {
+        if !core.locks_are_valid(id, submission.file).await {
             return completion(submission, Err(Errno::EIO));
         }
         let mut data = core.fs.buffer(length as usize).await;
         self.shared.get(place as usize, &mut data);
         let data = data.freeze();
-        // As the kernel has it done for whoever is not root.
+        // Clear the set-user-ID bit, as the kernel does for unprivileged writers.
         if self.user != 0 {
             core.drop_privilege(id, file).await;
         }
@@ -261,7 +270,7 @@ impl Ring {
             true => file.append(&data, Durability::Direct).await.map(drop),
             false => file.write_buf(offset, &data, Durability::Direct).await,
         };
-        // The kernel may have kept what was there before.
+        // The page cache may hold the old data.
         core.drop_pages(id).await;
         completion(
             submission,
@@ -275,33 +284,33 @@ impl Ring {
         )
     }
 
-    async fn read_together(&self, core: &Core, wanted: &[Wanted]) -> Vec<Completion> {
-        if let [one] = wanted {
-            return vec![self.read_alone(core, one).await];
+    async fn read_batch(&self, core: &Core, requests: &[CheckedRequest]) -> Vec<Completion> {
+        if let [one] = requests {
+            return vec![self.read_one(core, one).await];
         }
-        let ranges = wanted.iter().map(|Wanted { file, submission }| FileRange {
+        let ranges = requests.iter().map(|CheckedRequest { file, submission }| FileRange {
             file,
             offset: submission.offset,
             len: submission.length as usize,
         });
         let ranges: Vec<FileRange<'_>> = ranges.collect();
         let read = core.fs.read_ranges(&ranges).await;
-        let (mut done, mut failed) = (Vec::with_capacity(wanted.len()), Vec::new());
-        for (wanted, read) in wanted.iter().zip(read) {
+        let (mut done, mut failed) = (Vec::with_capacity(requests.len()), Vec::new());
+        for (request, read) in requests.iter().zip(read) {
             match read {
                 Ok(data) => {
-                    self.shared.put(wanted.submission.place as usize, &data);
-                    done.push(completion(&wanted.submission, Ok(data.len())));
+                    self.shared.put(request.submission.place as usize, &data);
+                    done.push(completion(&request.submission, Ok(data.len())));
                 }
-                // Alone, since the error may be another file's.
-                Err(_) => failed.push(self.read_alone(core, wanted)),
+                // Retry separately, because the error may belong to another file.
+                Err(_) => failed.push(self.read_one(core, request)),
             }
         }
         done.extend(join_all(failed).await);
         done
     }
 
-    /// Tells the program, and wakes it if it sleeps for that.
+    /// Posts completions, and wakes the program if it waits for them.
     fn complete(&self, done: impl IntoIterator<Item = Completion>) {
         let mut completed = self.completed.lock().unwrap_or_else(PoisonError::into_inner);
         for completion in done {
@@ -309,7 +318,7 @@ impl Ring {
             *completed = completed.wrapping_add(1);
         }
         if self.shared.complete(*completed) {
-            // Full: there is enough to wake it.
+            // A full socket already wakes the program.
             let _ = self.stream.try_write(&[1]);
         }
     }

@@ -1,19 +1,19 @@
-//! For tests of mounts, here and in other crates.
+//! Helpers for mount tests in this and other crates.
 
 use std::fs::{self, File};
 
 const SWITCH: &str = "/sys/module/fuse/parameters/enable_uring";
 
-/// While this lives, the kernel offers io_uring to new mounts; they keep it afterwards.
+/// While this exists, the kernel offers io_uring to new mounts. They keep it afterwards.
 #[derive(Debug)]
 pub struct IoUringOffered {
     before: Vec<u8>,
-    /// Against other tests, which would put back what this one has set.
+    /// Excludes other tests, which would restore the old setting.
     _locked: File,
 }
 
 impl IoUringOffered {
-    /// None: this kernel cannot, or not for this process, which is said.
+    /// `None`: the kernel or this process cannot use io_uring. The reason is printed.
     pub fn now() -> Option<Self> {
         let switched = crate::kernel::try_queues().and_then(|()| {
             let locked = File::open(SWITCH)?;
@@ -22,7 +22,9 @@ impl IoUringOffered {
             fs::write(SWITCH, "Y")?;
             Ok(Self { before, _locked: locked })
         });
-        switched.inspect_err(|error| eprintln!("SKIPPED: FUSE over io_uring: {error}")).ok()
+        switched
+            .inspect_err(|error| firefly_types::testing::skip(&format!("FUSE over io_uring: {error}")))
+            .ok()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Programs on a mount of a real cluster, compared with the same programs on the local disk.
 
-mod resting;
+mod handover;
 mod ring;
 
 use firefly_net::Identity;
@@ -595,10 +595,10 @@ async fn a_mount_ends_cleanly_even_when_it_is_in_use() {
     busy.join().unwrap();
     assert_ne!(std::fs::metadata(&path).unwrap().dev(), device);
     mount.fs.shutdown().await.unwrap();
-    let again = world.mount().await;
-    assert_eq!(std::fs::read(again.path().join("f")).unwrap(), b"buffered");
+    let stale_retries = world.mount().await;
+    assert_eq!(std::fs::read(stale_retries.path().join("f")).unwrap(), b"buffered");
     assert!(matches!(
-        fs3_fuse::mount(again.fs.clone(), &again.path(), MountOptions::default()),
+        fs3_fuse::mount(stale_retries.fs.clone(), &stale_retries.path(), MountOptions::default()),
         Err(fs3_fuse::MountError::Busy(_))
     ));
 }

@@ -6,7 +6,7 @@ use crate::posix::{Answer, Attributes, Call, Errno, Fd, How};
 use firefly_types::{ErrorKind, lock};
 use fs3_client::{
     Credentials, Durability, File, FileLock, Fs3, FsError, Inode, InodeKind, LockFamily, LockMode, LockOwner,
-    LockRange, OpenMode, ROOT, SetAttr, Tenure,
+    LockRange, LockSession, OpenMode, ROOT, SetAttr,
 };
 use futures::future::LocalBoxFuture;
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ static WHO: Credentials = Credentials::ROOT;
 pub(super) struct Library {
     fs: Arc<Fs3>,
     open: Mutex<BTreeMap<Fd, Arc<File>>>,
-    locked: Mutex<BTreeMap<Fd, Arc<Tenure>>>,
+    locked: Mutex<BTreeMap<Fd, Arc<LockSession>>>,
     network: Arc<Network>,
     node: u32,
 }
@@ -197,12 +197,12 @@ impl Library {
         if takes {
             let wanted = FileLock { range: LockRange::ALL, mode: LockMode::Exclusive, pid: 1 };
             let taken = self.fs.lock(owner, wanted, waits, std::future::pending()).await;
-            let tenure = taken.map_err(|error| Errno(error.errno()))?;
-            lock(&self.locked).insert(fd, tenure);
+            let session = taken.map_err(|error| Errno(error.errno()))?;
+            lock(&self.locked).insert(fd, session);
             return Ok(());
         }
-        let tenure = lock(&self.locked).remove(&fd).expect("a lock");
-        if !tenure.sure().await {
+        let session = lock(&self.locked).remove(&fd).expect("a lock");
+        if !session.wait_valid().await {
             return Err(Errno(5));
         }
         self.fs.unlock(owner, LockRange::ALL).await.map_err(|error| Errno(error.errno()))

@@ -1,21 +1,25 @@
-//! A mount goes over to a new process while programs use it. It stays the same mount to the kernel, and the same client to the
-//! servers ([`fs3_client::Quiesced`]), so open files, locks and the leases on what the kernel has cached simply go on.
+//! Handover of a live mount to a new process. The kernel sees the same mount and the servers see
+//! the same client ([`fs3_client::Quiesced`]), so open files, locks and leases are preserved.
 //!
-//! 1. The new process connects to the cluster, asks the mount where its process listens, and greets that (`wire`).
-//! 2. The old one stops reading requests, ends those that it has, publishes what was written and has its client rest (`give`).
-//!    Programs that wait for a lock are taken out of the server's queue, and their requests stay unanswered.
-//! 3. It sends its descriptors of /dev/fuse, the socket for rings, and what it knows (`state`).
-//! 4. The new one builds all that it needs without reading a request or changing anything, and says that it is ready (`take`).
-//! 5. The old one tells it to go on, and ends. Whatever goes wrong before that byte is sent, the old one goes on instead.
+//! 1. The new process connects to the cluster, asks the mount for its handover socket, and sends a
+//!    greeting (`wire`).
+//! 2. The old process stops reading requests, completes those in progress, flushes, and quiesces
+//!    its client (`sender`). Blocked lock requests leave the server's queue and stay unanswered.
+//! 3. It sends its /dev/fuse descriptors, the ring socket and its state (`state`).
+//! 4. The new process prepares without reading a request or changing anything, and reports that it
+//!    is ready (`receiver`).
+//! 5. The old process confirms with one byte and exits. After any failure before that byte, the old
+//!    process resumes.
 //!
-//! A mount by io_uring is not handed over: when a ring ends, the kernel fails the requests that it has just given to that ring's
-//! entries. Nor is one on which programs have rings of their own.
+//! A mount that uses io_uring cannot be handed over: closing an io_uring fails the requests that
+//! the kernel has just placed in its entries. Neither can a mount on which programs have rings
+//! open.
 
-mod give;
+mod receiver;
+mod sender;
 mod state;
-mod take;
 mod wire;
 
-pub(crate) use give::{Door, give};
-pub use take::{TakeOverError, take_over};
-pub(crate) use wire::WHERE;
+pub use receiver::{TakeOverError, take_over};
+pub(crate) use sender::{HandoverListener, hand_over};
+pub(crate) use wire::ADDRESS_IOCTL;

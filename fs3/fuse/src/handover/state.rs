@@ -1,13 +1,13 @@
-//! What the process of a mount knows and its successor needs (docs/formats.md).
+//! The mount state that is passed to the new process (docs/formats.md).
 
 use super::wire::invalid;
-use crate::again::AgainState;
 use crate::fs::Core;
 use crate::handles::{Dir, Listed, ListedState, Opened};
 use crate::kernel::SessionState;
 use crate::known::KnownState;
-use crate::locks::TakenState;
-use crate::moving::MovingState;
+use crate::locks::HeldLockState;
+use crate::rename_race::RenameRaceState;
+use crate::stale_retry::StaleRetryState;
 use fs3_client::{ClientState, FileState, Quiesced, Successor};
 use prost::Message;
 use std::collections::HashSet;
@@ -17,21 +17,21 @@ use tokio::time::Instant;
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct State {
-    /// Names the cluster.
+    /// Identifies the cluster.
     #[prost(string, tag = "1")]
     pub(super) source: String,
     #[prost(message, required, tag = "2")]
     pub(super) session: SessionState,
     #[prost(message, required, tag = "3")]
     pub(super) client: ClientState,
-    /// Where programs ask for rings; the last descriptor listens there. Empty: nowhere.
+    /// Address of the ring socket, which is the last descriptor. Empty: there is none.
     #[prost(bytes, tag = "4")]
     pub(super) rings: Vec<u8>,
     #[prost(message, required, tag = "5")]
     pub(super) open: OpenState,
 }
 
-/// What programs have open, and what the kernel was told.
+/// Open files and directories, and the record of the kernel's caches.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct OpenState {
     #[prost(message, repeated, tag = "1")]
@@ -39,19 +39,19 @@ pub(super) struct OpenState {
     #[prost(message, repeated, tag = "2")]
     dirs: Vec<OpenDir>,
     #[prost(message, repeated, tag = "3")]
-    taken: Vec<TakenState>,
+    held_locks: Vec<HeldLockState>,
     #[prost(message, repeated, tag = "4")]
     known: Vec<KnownState>,
     #[prost(message, repeated, tag = "5")]
-    again: Vec<AgainState>,
+    stale_retries: Vec<StaleRetryState>,
     #[prost(message, repeated, tag = "6")]
-    moving: Vec<MovingState>,
+    rename_races: Vec<RenameRaceState>,
     /// When the mount stopped reading requests, in nanoseconds of [`monotonic`].
     #[prost(uint64, tag = "7")]
     paused: u64,
 }
 
-/// The clock of [`Instant`], as a number that means the same to another process.
+/// The clock of [`Instant`], as a value that is comparable across processes.
 fn monotonic() -> Duration {
     rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).try_into().unwrap_or_default()
 }
@@ -79,10 +79,10 @@ struct OpenDir {
 }
 
 impl OpenState {
-    /// None: something is still in use.
+    /// `None`: a handle is still in use.
     pub(super) fn of(core: &Core, client: &Quiesced, paused: Instant) -> Option<Self> {
         let (mut state, mut inodes) =
-            (Self { taken: core.locked.state(), ..Self::default() }, HashSet::new());
+            (Self { held_locks: core.locks.state(), ..Self::default() }, HashSet::new());
         for (handle, open) in core.files.all() {
             let (may_read, appends) = (open.may_read, open.appends);
             state.files.push(OpenFile { handle, file: client.file(&open)?, may_read, appends });
@@ -92,12 +92,13 @@ impl OpenState {
             state.dirs.push(OpenDir { handle, inode: dir.id, listed: dir.listed.try_lock().ok()?.state() });
         }
         state.known = core.known.state(&inodes, paused);
-        (state.again, state.moving) = (core.again.state(paused), core.moving.state());
+        (state.stale_retries, state.rename_races) =
+            (core.stale_retries.state(paused), core.rename_races.state());
         state.paused = monotonic().saturating_sub(paused.elapsed()).as_nanos() as u64;
         Some(state)
     }
 
-    /// Fills a mount that has served nothing yet. Returns when the pause began.
+    /// Restores the state into a mount that has served nothing yet. Returns the start of the pause.
     pub(super) fn restore(self, core: &Core, client: &Successor) -> io::Result<Instant> {
         for OpenFile { handle, file, may_read, appends } in self.files {
             let file = client.file(&file).map_err(io::Error::other)?;
@@ -108,11 +109,11 @@ impl OpenState {
                 .ok_or_else(|| invalid("invalid directory listing position in the handover state"))?;
             core.dirs.put(handle, Dir { id: inode, listed: listed.into() });
         }
-        core.locked.inherit(&self.taken, &client.lock_session());
+        core.locks.inherit(&self.held_locks, &client.lock_session());
         let paused = Instant::now() - monotonic().saturating_sub(Duration::from_nanos(self.paused));
         core.known.inherit(self.known, paused);
-        core.again.inherit(&self.again, paused);
-        core.moving.inherit(self.moving);
+        core.stale_retries.inherit(&self.stale_retries, paused);
+        core.rename_races.inherit(self.rename_races);
         Ok(paused)
     }
 }
@@ -122,7 +123,7 @@ mod tests {
     use super::*;
     use rand::{RngExt, SeedableRng};
 
-    /// A field of bytes, or of a message.
+    /// A length-delimited protobuf field.
     fn field(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
         let (body, mut bytes) = (parts.concat(), vec![tag << 3 | 2]);
         prost::encode_length_delimiter(body.len(), &mut bytes).unwrap();
@@ -138,9 +139,9 @@ mod tests {
         let begun = field(4, &[&[8, 4], &field(2, &[b"\x05"])]);
         let listed =
             field(3, &[&[8, 1], &field(2, &[&[16, 9]]), &field(3, &[b"\x03"]), &begun, &[40, 1, 48, 6]]);
-        let told = field(2, &[&[8, 1, 16, 2, 24, 3, 32, 4], &field(5, &[&[8, 5]])]);
+        let attributes = field(2, &[&[8, 1, 16, 2, 24, 3, 32, 4], &field(5, &[&[8, 5]])]);
         let known =
-            field(4, &[&[8, 9], &told, &[24, 1], &field(4, &[&[8, 4, 16, 5]]), &field(5, &[&[8, 9]])]);
+            field(4, &[&[8, 9], &attributes, &[24, 1], &field(4, &[&[8, 4, 16, 5]]), &field(5, &[&[8, 9]])]);
         let unanswered = field(8, &[&[8, 1], &field(2, &[b"\x02"])]);
         let open: [&[u8]; 7] = [
             &field(1, &[&[8, 1], &file, &[24, 1, 32, 1]]),
@@ -169,11 +170,11 @@ mod tests {
     }
 
     #[test]
-    fn version_1_is_these_bytes() {
+    fn version_1_matches_its_golden_bytes() {
         let state = State::decode(&golden()[..]).unwrap();
         assert_eq!(state.encode_to_vec(), golden());
         let read = format!("{state:?}");
-        for meant in [
+        for expected in [
             "major: 7, minor: 44, max_readahead: 3, flags: 4, answer: [5], device_major: 6, device_minor: 7",
             "channel: 1, request: [2]",
             "client_id: 1, epoch: 2, meta_lanes: [LaneState { channel: 1, sequence: 3, rests: true }]",
@@ -184,16 +185,16 @@ mod tests {
             "file: 1, inode: 2, whole: true, owner: 4, is_lost: true",
             "data: 1, generation: 2, version: 3, length: 4",
             "recalled: true, names: [Believed { hash: 4, millis: 5 }]",
-            "thread: 1, new_name: Some(2), looks: true, name: Some(4), is_past: true, missing: Some(6)",
-            "thread: 1, last: [Last { inode: 1, name: Some(2), is_believed: true }]",
-            "Apart { inodes: [1], name: 2, which: 3 }) }], paused: 7",
+            "thread: 1, new_name: Some(2), is_stat: true, name: Some(4), is_past_first_name: true, missing: Some(6)",
+            "thread: 1, last: [RecentLookup { inode: 1, name: Some(2), is_cached: true }]",
+            "Aliases { inodes: [1], name: 2, which: 3 }) }], paused: 7",
         ] {
-            assert!(read.contains(meant), "{meant} is not in {read}");
+            assert!(read.contains(expected), "{expected} is not in {read}");
         }
     }
 
     #[test]
-    fn damaged_states_are_read_or_refused() {
+    fn corrupt_states_never_cause_a_panic() {
         let mut random = rand_chacha::ChaCha8Rng::seed_from_u64(1);
         for _ in 0..20_000 {
             let mut bytes = golden();

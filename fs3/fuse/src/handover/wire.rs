@@ -1,4 +1,4 @@
-//! What the two processes of a handover say to each other (docs/formats.md).
+//! The handover protocol between the two processes (docs/formats.md).
 
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
@@ -10,35 +10,36 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 
-/// The ioctl by which a mount is asked where its process listens: `_IOR(0xf3, 0x82, [u8; 64])`, answered as that of rings is.
-pub(crate) const WHERE: u32 = 0x8040_f382;
+/// The ioctl that returns the address of the handover socket: `_IOR(0xf3, 0x82, [u8; 64])`. The
+/// reply has the format of the ring address.
+pub(crate) const ADDRESS_IOCTL: u32 = 0x8040_f382;
 
-/// Of the state.
+/// Version of the state's format.
 pub(super) const VERSION: u32 = 1;
 
-/// Bytes of a state at most: enough for some hundred thousand open files.
-pub(super) const MOST_BYTES: usize = 64 << 20;
+/// Enough for several hundred thousand open files.
+pub(super) const MAX_STATE_BYTES: usize = 64 << 20;
 
-/// As many as the kernel passes at once.
-const MOST_DESCRIPTORS: usize = 253;
+/// The kernel's limit per message.
+const MAX_DESCRIPTORS: usize = 253;
 
 const MAGIC: &[u8; 8] = b"FS3MOUNT";
 
-/// The new process is ready; and the answer: it is to go on.
-pub(super) const YES: u8 = 1;
+/// Sent by the new process when it is ready, and by the old one to confirm.
+pub(super) const CONFIRM: u8 = 1;
 
-/// What the old process answers.
+/// The old process's decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// With the state.
-    Given = 0,
-    /// With a text: why only a new mount can take its place.
+    /// The body is the state.
+    Accepted = 0,
+    /// The body explains why the mount can only be replaced.
     Impossible = 1,
-    /// With a text: why the new process is not the one for it.
+    /// The body explains why this peer is rejected.
     Refused = 2,
 }
 
-pub(super) struct Answer {
+pub(super) struct Reply {
     pub(super) verdict: Verdict,
     pub(super) body: Vec<u8>,
     pub(super) descriptors: Vec<OwnedFd>,
@@ -52,7 +53,7 @@ fn number(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
 }
 
-/// The process at the other end, if it is root's. Only root mounts, so nobody else owns a mount.
+/// The peer's process id, if it runs as root. Only root can mount, so only root owns mounts.
 pub(super) fn peer(stream: &UnixStream) -> io::Result<Option<i32>> {
     let peer = stream.peer_cred()?;
     if peer.uid() != 0 {
@@ -62,13 +63,13 @@ pub(super) fn peer(stream: &UnixStream) -> io::Result<Option<i32>> {
     Ok(peer.pid())
 }
 
-/// Says the oldest and the newest version that this process reads.
+/// Sends the oldest and the newest state version that this process reads.
 pub(super) async fn greet(stream: &mut UnixStream) -> io::Result<()> {
     stream.write_all(&[&MAGIC[..], &VERSION.to_le_bytes(), &VERSION.to_le_bytes()].concat()).await
 }
 
-/// An error unless the other process reads our version.
-pub(super) async fn greeted(stream: &mut UnixStream) -> io::Result<()> {
+/// Fails unless the peer reads this process's state version.
+pub(super) async fn read_greeting(stream: &mut UnixStream) -> io::Result<()> {
     let mut greeting = [0; 16];
     stream.read_exact(&mut greeting).await?;
     let (oldest, newest) = (number(&greeting, 8), number(&greeting, 12));
@@ -93,8 +94,8 @@ pub(super) async fn send(
 ) -> io::Result<()> {
     let head = [VERSION, verdict as u32, body.len() as u32].map(u32::to_le_bytes).concat();
     let send = || {
-        let mut room = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MOST_DESCRIPTORS))];
-        let mut control = SendAncillaryBuffer::new(&mut room);
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
+        let mut control = SendAncillaryBuffer::new(&mut space);
         if !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
             return Err(invalid("too many file descriptors for one handover message"));
         }
@@ -105,18 +106,18 @@ pub(super) async fn send(
     stream.write_all(body).await
 }
 
-pub(super) async fn receive(stream: &mut UnixStream) -> io::Result<Answer> {
+pub(super) async fn receive(stream: &mut UnixStream) -> io::Result<Reply> {
     let (mut head, mut descriptors) = ([0; 12], Vec::new());
     let receive = || {
-        let mut room = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MOST_DESCRIPTORS))];
-        let (mut control, mut into) = (RecvAncillaryBuffer::new(&mut room), [IoSliceMut::new(&mut head)]);
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
+        let (mut control, mut into) = (RecvAncillaryBuffer::new(&mut space), [IoSliceMut::new(&mut head)]);
         let got = rustix::net::recvmsg(&*stream, &mut into, &mut control, RecvFlags::CMSG_CLOEXEC)?;
         for message in control.drain() {
             if let RecvAncillaryMessage::ScmRights(rights) = message {
                 descriptors.extend(rights);
             }
         }
-        // The kernel leaves out those for which this process has no room.
+        // The kernel drops descriptors beyond this process's open file limit.
         if got.flags.contains(ReturnFlags::CTRUNC) {
             Err(invalid("cannot receive the mount's file descriptors; raise the open file limit"))
         } else {
@@ -127,7 +128,7 @@ pub(super) async fn receive(stream: &mut UnixStream) -> io::Result<Answer> {
     stream.read_exact(&mut head[got..]).await?;
     let (version, length) = (number(&head, 0), number(&head, 8) as usize);
     let verdict = match number(&head, 4) {
-        0 if version == VERSION => Verdict::Given,
+        0 if version == VERSION => Verdict::Accepted,
         0 => {
             return Err(invalid(format!(
                 "the mount's handover state has version {version}, but this executable reads \
@@ -137,12 +138,12 @@ pub(super) async fn receive(stream: &mut UnixStream) -> io::Result<Answer> {
         1 => Verdict::Impossible,
         _ => Verdict::Refused,
     };
-    if length > MOST_BYTES {
+    if length > MAX_STATE_BYTES {
         return Err(invalid(format!("the handover reply is too long: {length} bytes")));
     }
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await?;
-    Ok(Answer { verdict, body, descriptors })
+    Ok(Reply { verdict, body, descriptors })
 }
 
 #[cfg(test)]
@@ -150,47 +151,49 @@ mod tests {
     use super::*;
     use std::os::fd::AsFd;
 
-    /// An end of a socket to which this was said.
-    async fn told(bytes: &[u8]) -> UnixStream {
+    /// A socket from which these bytes can be read.
+    async fn stream_with(bytes: &[u8]) -> UnixStream {
         let (mut one, other) = UnixStream::pair().unwrap();
         one.write_all(bytes).await.unwrap();
         other
     }
 
     #[tokio::test]
-    async fn greeting_and_answer_are_these_bytes() {
+    async fn greeting_and_reply_match_their_golden_bytes() {
         let (mut one, mut other) = UnixStream::pair().unwrap();
         greet(&mut one).await.unwrap();
         send(&mut one, Verdict::Impossible, b"why", &[]).await.unwrap();
-        let mut said = [0; 31];
-        other.read_exact(&mut said).await.unwrap();
-        assert_eq!(&said, b"FS3MOUNT\x01\0\0\0\x01\0\0\0\x01\0\0\0\x01\0\0\0\x03\0\0\0why");
+        let mut bytes = [0; 31];
+        other.read_exact(&mut bytes).await.unwrap();
+        assert_eq!(&bytes, b"FS3MOUNT\x01\0\0\0\x01\0\0\0\x01\0\0\0\x01\0\0\0\x03\0\0\0why");
 
         let file = tempfile::tempfile().unwrap();
-        send(&mut one, Verdict::Given, b"state", &[file.as_fd(); 3]).await.unwrap();
-        let Answer { verdict, body, descriptors } = receive(&mut other).await.unwrap();
-        assert_eq!((verdict, &body[..], descriptors.len()), (Verdict::Given, &b"state"[..], 3));
+        send(&mut one, Verdict::Accepted, b"state", &[file.as_fd(); 3]).await.unwrap();
+        let Reply { verdict, body, descriptors } = receive(&mut other).await.unwrap();
+        assert_eq!((verdict, &body[..], descriptors.len()), (Verdict::Accepted, &b"state"[..], 3));
     }
 
     #[tokio::test]
     async fn other_versions_and_lengths_are_refused() {
-        let greets = async |bytes: &[u8]| greeted(&mut told(bytes).await).await.map_err(|e| e.to_string());
+        let greets = async |bytes: &[u8]| {
+            read_greeting(&mut stream_with(bytes).await).await.map_err(|e| e.to_string())
+        };
         assert_eq!(greets(b"FS3MOUNT\x01\0\0\0\x09\0\0\0").await, Ok(()));
         assert!(greets(b"FS3MOUNT\x02\0\0\0\x09\0\0\0").await.unwrap_err().contains("reads 2 to 9"));
         assert!(greets(b"FS3RING1\x01\0\0\0\x01\0\0\0").await.is_err());
         for (head, why) in
-            [([2, 0, 0], "version 2"), ([1, 0, MOST_BYTES as u32 + 1], "too long"), ([1, 0, 1], "eof")]
+            [([2, 0, 0], "version 2"), ([1, 0, MAX_STATE_BYTES as u32 + 1], "too long"), ([1, 0, 1], "eof")]
         {
-            let mut stream = told(&head.map(u32::to_le_bytes).concat()).await;
+            let mut stream = stream_with(&head.map(u32::to_le_bytes).concat()).await;
             let error = receive(&mut stream).await.err().unwrap().to_string();
             assert!(error.contains(why), "{error}");
         }
     }
 
     #[tokio::test]
-    async fn only_root_is_a_peer() {
+    async fn only_root_may_be_the_peer() {
         if !rustix::process::geteuid().is_root() {
-            return eprintln!("SKIPPED: needs root");
+            return firefly_types::testing::skip("needs root");
         }
         let made_by = |user| {
             let make = move || {

@@ -1,11 +1,11 @@
-//! Descriptors of /dev/fuse, and the requests that were read from each.
+//! Descriptors of /dev/fuse, and the pending requests of each.
 
 use super::decode::Header;
 use super::encode::Message;
-use super::signals::{self, Fate};
+use super::pending::{CallStart, PendingRequests, Suspect};
+use super::signals::{self, ThreadState};
 use super::types::Errno;
-use super::uring::Answers;
-use super::waiting::{Suspect, Waiting, Wish};
+use super::uring::Replies;
 use firefly_metrics::Calls;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::fmt;
@@ -16,29 +16,28 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Time between two looks at the threads of interrupted and of old requests.
+/// Interval between checks of the threads behind interrupted and old requests.
 pub(crate) const TICK: Duration = Duration::from_millis(250);
 
-/// Ticks that a program which ended by itself waits for its files to be closed: 30 s. The kernel
-/// takes no signal for it any more, so nobody else could end it, and nobody sees what close(2)
-/// would have returned.
-const LAST_CLOSE: u32 = 120;
+/// Ticks that an exiting program waits for its files to be closed: 30 s. It can no longer be
+/// killed, and nobody sees the result of close(2).
+const EXIT_CLOSE_TICKS: u32 = 120;
 
-/// The bit that makes of a request's name that of its interrupt.
+/// The bit that turns a request's id into the id of its interrupt.
 const INTERRUPT: u64 = 1;
 
 /// `FUSE_DEV_IOC_CLONE`: `_IOR(229, 0, uint32_t)`.
 const CLONE: libc::Ioctl = 0x8004_e500_u32 as libc::Ioctl;
 
-/// What a simulated kernel does with the bytes that a mount writes. It has one thread: where a real one would make the
-/// writer wait, it says [`io::ErrorKind::WouldBlock`].
+/// A simulated kernel's handler for the bytes that a mount writes. The simulation has one thread,
+/// so it returns [`io::ErrorKind::WouldBlock`] where a real kernel would block.
 pub type Taker = Arc<dyn Fn(&[u8]) -> io::Result<()> + Send + Sync>;
 
-/// Reads and writes that do not come by the kernel, at numbers that it does not use.
+/// Metric slots of ring I/O, at opcodes that the kernel does not use.
 pub(crate) const RING_READ: usize = 0;
 pub(crate) const RING_WRITE: usize = 7;
 
-/// What programs ask for, by the numbers of the kernel's protocol. Empty: nothing that anybody waits for.
+/// Operation names for metrics, by FUSE opcode. Empty: no program waits for it.
 pub(super) static OPERATIONS: [&str; 54] = [
     "ring_read",
     "lookup",
@@ -96,22 +95,23 @@ pub(super) static OPERATIONS: [&str; 54] = [
     "copy_file_range_64",
 ];
 
-/// How answers reach the kernel.
-enum Way {
+/// How replies reach the kernel.
+enum Route {
     Device,
-    /// By the queue of one processor; notifications go by the device.
-    Queue(Arc<Answers>),
-    /// In place of the device.
+    /// Through one CPU's io_uring queue. Notifications still use the device.
+    Queue(Arc<Replies>),
+    /// To a simulated kernel.
     Simulated(Taker),
 }
 
-/// One descriptor of /dev/fuse, or one queue. The kernel takes an answer only by the way that the request came.
+/// One descriptor of /dev/fuse, or one io_uring queue. The kernel accepts a reply only on the
+/// channel of its request.
 pub(crate) struct Channel {
     device: Arc<File>,
-    way: Way,
-    waiting: Mutex<Waiting>,
+    route: Route,
+    pending: Mutex<PendingRequests>,
     ticks: Arc<AtomicU32>,
-    /// What was answered, of all descriptors.
+    /// Call statistics, shared by all channels.
     pub(super) calls: Arc<Calls>,
 }
 
@@ -130,32 +130,32 @@ impl AsFd for Channel {
 impl Channel {
     pub(crate) fn open() -> io::Result<Self> {
         let device = File::options().read(true).write(true).open("/dev/fuse")?;
-        Ok(Self::of(device, Way::Device))
+        Ok(Self::of(device, Route::Device))
     }
 
-    /// One to a simulated kernel, whose requests come by another way.
+    /// A channel to a simulated kernel, which delivers its requests directly.
     pub(crate) fn simulated(kernel: Taker) -> io::Result<Self> {
         let device = File::open("/dev/null")?;
-        Ok(Self::of(device, Way::Simulated(kernel)))
+        Ok(Self::of(device, Route::Simulated(kernel)))
     }
 
-    fn of(device: File, way: Way) -> Self {
+    fn of(device: File, route: Route) -> Self {
         let calls = Arc::new(Calls::new(&OPERATIONS));
-        Self { device: Arc::new(device), way, waiting: Mutex::default(), ticks: Arc::default(), calls }
+        Self { device: Arc::new(device), route, pending: Mutex::default(), ticks: Arc::default(), calls }
     }
 
     pub(crate) fn is_simulated(&self) -> bool {
-        matches!(self.way, Way::Simulated(_))
+        matches!(self.route, Route::Simulated(_))
     }
 
-    /// For the requests of a queue of the same connection.
-    pub(super) fn of_queue(&self, answers: Arc<Answers>) -> Self {
+    /// A channel for an io_uring queue of the same connection.
+    pub(super) fn of_queue(&self, replies: Arc<Replies>) -> Self {
         let (device, ticks, calls) = (self.device.clone(), self.ticks.clone(), self.calls.clone());
-        Self { device, way: Way::Queue(answers), waiting: Mutex::default(), ticks, calls }
+        Self { device, route: Route::Queue(replies), pending: Mutex::default(), ticks, calls }
     }
 
     /// Another descriptor of the same connection, so that two threads do not share a lock.
-    pub(crate) fn another(&self) -> io::Result<Self> {
+    pub(crate) fn clone_device(&self) -> io::Result<Self> {
         let other = Self { ticks: self.ticks.clone(), calls: self.calls.clone(), ..Self::open()? };
         let own = self.device.as_raw_fd() as u32;
         // SAFETY: the kernel reads one u32 behind the pointer, which outlives the call.
@@ -165,32 +165,33 @@ impl Channel {
         Ok(other)
     }
 
-    /// Those of a connection that another process has served.
+    /// Channels for descriptors that were inherited in a handover.
     pub(super) fn inherited(devices: Vec<OwnedFd>) -> Vec<Arc<Self>> {
         let (ticks, calls) = (Arc::<AtomicU32>::default(), Arc::new(Calls::new(&OPERATIONS)));
         let of = |device: OwnedFd| Self {
             ticks: ticks.clone(),
             calls: calls.clone(),
-            ..Self::of(device.into(), Way::Device)
+            ..Self::of(device.into(), Route::Device)
         };
         devices.into_iter().map(of).map(Arc::new).collect()
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    fn pending(&self) -> MutexGuard<'_, PendingRequests> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn now(&self) -> u32 {
         self.ticks.load(Ordering::Relaxed)
     }
 
-    /// Waits for one request. None: the mount has ended. `before` is called before each try; a signal ends one.
+    /// Waits for one request. `None`: the mount has ended. `before` runs before each read(2), which
+    /// a signal interrupts.
     pub(crate) fn read<'a>(&self, buffer: &'a mut [u8], before: impl Fn()) -> io::Result<Option<&'a [u8]>> {
         loop {
             before();
             match rustix::io::read(&self.device, &mut *buffer) {
                 Ok(length) => return Ok(Some(&buffer[..length])),
-                // ENOENT: the request was taken back while it was being copied.
+                // ENOENT: the request was aborted while it was being copied.
                 Err(rustix::io::Errno::NOENT | rustix::io::Errno::INTR | rustix::io::Errno::AGAIN) => {}
                 Err(rustix::io::Errno::NODEV) => return Ok(None),
                 Err(error) => return Err(error.into()),
@@ -200,7 +201,7 @@ impl Channel {
 
     /// Whether the file system is still mounted, or in use after it was unmounted.
     pub(crate) fn is_connected(&self) -> bool {
-        // POLLERR is reported unasked.
+        // POLLERR is always reported.
         let mut device = [PollFd::new(&self.device, PollFlags::empty())];
         let now = Timespec { tv_sec: 0, tv_nsec: 0 };
         loop {
@@ -211,47 +212,47 @@ impl Channel {
         }
     }
 
-    /// Someone waits for the answer to this request.
-    pub(crate) fn begin(&self, header: &Header, wish: Wish) {
-        self.waiting().begin(header.unique, header.pid, self.now(), wish);
+    /// Registers a request that needs a reply.
+    pub(crate) fn begin(&self, header: &Header, call: CallStart) {
+        self.pending().begin(header.unique, header.pid, self.now(), call);
     }
 
-    /// Keeps a request that has begun, for [`Channel::unanswered`].
+    /// Saves a registered request's bytes, for [`Channel::unanswered`].
     pub(super) fn keep(&self, unique: u64, request: &[u8]) {
-        self.waiting().keep(unique, request);
+        self.pending().keep(unique, request);
     }
 
-    /// None: one of them was not kept.
+    /// The bytes of all pending requests. `None`: one of them was not saved.
     pub(super) fn unanswered(&self) -> Option<Vec<Vec<u8>>> {
-        self.waiting().kept()
+        self.pending().kept()
     }
 
-    /// Another process answers them.
+    /// Drops the pending requests, which the new process answers.
     pub(super) fn forget_unanswered(&self) {
-        *self.waiting() = Waiting::default();
+        *self.pending() = PendingRequests::default();
     }
 
-    /// Sends an answer. False: nobody waits for it any more.
+    /// Sends a reply. False: the request is no longer pending.
     pub(crate) fn answer(&self, unique: u64, message: Message, data: &[u8]) -> bool {
-        let Some(wish) = self.waiting().end(unique) else { return false };
-        let is_there = self.delivered(self.send(unique, 0, message, data));
-        self.calls.ended(wish.opcode as usize, wish.ended(false, data.len()));
-        is_there
+        let Some(call) = self.pending().end(unique) else { return false };
+        let is_delivered = self.delivered(self.send(unique, 0, message, data));
+        self.calls.ended(call.opcode as usize, call.ended(false, data.len()));
+        is_delivered
     }
 
-    /// Sends an error as the answer. False: nobody waits for it any more.
+    /// Sends an error reply. False: the request is no longer pending.
     pub(crate) fn fail(&self, unique: u64, errno: Errno) -> bool {
-        let Some(wish) = self.waiting().end(unique) else { return false };
-        let is_there = self.delivered(self.send(unique, -errno.code(), Message::new(), &[]));
-        self.calls.ended(wish.opcode as usize, wish.ended(errno.is_fault(), 0));
-        is_there
+        let Some(call) = self.pending().end(unique) else { return false };
+        let is_delivered = self.delivered(self.send(unique, -errno.code(), Message::new(), &[]));
+        self.calls.ended(call.opcode as usize, call.ended(errno.is_fault(), 0));
+        is_delivered
     }
 
     fn delivered(&self, result: io::Result<()>) -> bool {
         match result {
             Ok(()) => true,
             Err(error) => {
-                // ENOENT: the kernel gave the request up, since the mount ended.
+                // ENOENT: the kernel aborted the request because the mount ended.
                 if error.raw_os_error() != Some(libc::ENOENT) {
                     tracing::warn!(%error, "cannot send a FUSE reply to the kernel");
                 }
@@ -260,20 +261,20 @@ impl Channel {
         }
     }
 
-    /// Tells the kernel something that it did not ask for.
+    /// Sends a notification to the kernel.
     pub(crate) fn notify(&self, code: i32, message: Message, data: &[u8]) -> io::Result<()> {
         self.send(0, code, message, data)
     }
 
     fn send(&self, unique: u64, error: i32, message: Message, data: &[u8]) -> io::Result<()> {
         let message = message.finish(unique, error, data.len());
-        match &self.way {
-            Way::Simulated(kernel) => return kernel(&[message.bytes(), data].concat()),
-            Way::Queue(answers) if unique != 0 => return answers.give(unique, message, data),
-            Way::Queue(_) | Way::Device => {}
+        match &self.route {
+            Route::Simulated(kernel) => return kernel(&[message.bytes(), data].concat()),
+            Route::Queue(replies) if unique != 0 => return replies.send(unique, message, data),
+            Route::Queue(_) | Route::Device => {}
         }
         let message = message.bytes();
-        // The kernel takes a message whole or not at all.
+        // The kernel never accepts part of a message.
         if data.is_empty() {
             rustix::io::write(&self.device, message)?;
         } else {
@@ -282,47 +283,48 @@ impl Channel {
         Ok(())
     }
 
-    /// Answers a request if its thread will never look at the answer. Its operation goes on.
+    /// Fails a request with EINTR if its thread will never see the reply. The operation itself
+    /// continues.
     fn release(&self, suspect: Suspect) {
         let Suspect { unique, pid, age } = suspect;
-        match signals::fate(pid) {
-            Fate::Lives => {}
-            Fate::Interrupted => drop(self.waiting().interrupt(unique, self.now())),
-            Fate::Ended if age < LAST_CLOSE => {}
-            Fate::Killed | Fate::Ended => {
+        match signals::thread_state(pid) {
+            ThreadState::Running => {}
+            ThreadState::Interrupted => drop(self.pending().interrupt(unique, self.now())),
+            ThreadState::Exiting if age < EXIT_CLOSE_TICKS => {}
+            ThreadState::Killed | ThreadState::Exiting => {
                 self.fail(unique, Errno::EINTR);
             }
         }
     }
 }
 
-/// All descriptors of one mount.
+/// All channels of one mount.
 #[derive(Debug)]
 pub(crate) struct Connection(pub(crate) Vec<Arc<Channel>>);
 
 impl Connection {
-    /// A signal reached the thread that waits for `unique`.
+    /// Handles `FUSE_INTERRUPT` for the request `unique`.
     pub(crate) fn interrupt(&self, unique: u64) {
         for channel in &self.0 {
-            let suspect = channel.waiting().interrupt(unique, channel.now());
+            let suspect = channel.pending().interrupt(unique, channel.now());
             if let Some(suspect) = suspect {
                 return channel.release(suspect);
             }
         }
-        // Either the answer is on its way, or this overtook the request, which another thread has
-        // read and not noted yet. Asked to try again, the kernel repeats the interrupt as long as
-        // the request is there; it looks for it only among those of the descriptor that it is asked
-        // by, and reports ENOENT for the others. Those of queues it does not find: `tick` does, a second later.
+        // Either the reply is in flight, or another thread has read the request and not registered
+        // it yet. EAGAIN makes the kernel repeat the interrupt while the request exists. The kernel
+        // searches only the descriptor that is written to, and returns ENOENT on the others. It
+        // does not find io_uring requests; `tick` finds those a second later.
         std::thread::yield_now();
-        for channel in self.0.iter().filter(|channel| !matches!(channel.way, Way::Queue(_))) {
+        for channel in self.0.iter().filter(|channel| !matches!(channel.route, Route::Queue(_))) {
             let _ = channel.send(unique | INTERRUPT, -libc::EAGAIN, Message::new(), &[]);
         }
     }
 
-    /// Looks after requests whose threads may have been killed unnoticed. To be called every [`TICK`].
+    /// Checks for requests whose threads were killed without an interrupt. Call it every [`TICK`].
     pub(crate) fn tick(&self) {
         for channel in &self.0 {
-            let suspects = channel.waiting().suspects(channel.now());
+            let suspects = channel.pending().suspects(channel.now());
             suspects.into_iter().for_each(|suspect| channel.release(suspect));
         }
         if let Some(first) = self.0.first() {
@@ -331,7 +333,7 @@ impl Connection {
     }
 }
 
-/// On whose behalf an operation runs.
+/// The context of a request: its caller and channel.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     pub(super) header: Header,
@@ -347,27 +349,28 @@ impl Request {
         self.header.gid
     }
 
-    /// The thread that waits.
+    /// The calling thread.
     pub(crate) fn pid(&self) -> u32 {
         self.header.pid
     }
 
-    /// The kernel takes the inode for another one than the file's: what it keeps of that one it must be told.
-    pub(crate) fn is_apart(&self) -> bool {
-        self.header.node.own().is_some()
+    /// Whether the request uses an alias. The kernel's caches of the real inode must then be
+    /// invalidated explicitly.
+    pub(crate) fn is_alias(&self) -> bool {
+        self.header.node.unalias().is_some()
     }
 
     /// Whether [`Request::interrupted`] would resolve at once.
     pub(crate) fn is_interrupted(&self) -> bool {
-        self.channel.waiting().is_interrupted(self.header.unique)
+        self.channel.pending().is_interrupted(self.header.unique)
     }
 
-    /// Resolves when any signal has reached the waiting thread, or the request was answered. For
-    /// operations that signals interrupt, such as waiting for a lock; fatal ones are taken care of.
+    /// Resolves when any signal reaches the calling thread, or the request is answered. It is for
+    /// interruptible operations such as a blocking lock; fatal signals are handled elsewhere.
     pub(crate) fn interrupted(&self) -> impl Future<Output = ()> + Send + 'static {
-        let heard = self.channel.waiting().listen(self.header.unique);
+        let receiver = self.channel.pending().listen(self.header.unique);
         async move {
-            let _ = heard.await;
+            let _ = receiver.await;
         }
     }
 }

@@ -1,11 +1,11 @@
-//! Requests of the kernel, from bytes.
+//! Decoding of FUSE requests.
 
 use super::flags::{InitFlags, RenameFlags, WriteFlags};
 use super::types::{FileHandle, INodeNo, Lock, LockKind, LockOwner, OpenFlags, TimeOrNow, Timestamp};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
-/// Of `enum fuse_opcode`, those that other modules tell apart before a request is decoded.
+/// The values of `enum fuse_opcode` that other modules need before a request is decoded.
 pub(super) mod code {
     pub(super) const OPEN: u32 = 14;
     pub(super) const READ: u32 = 15;
@@ -46,19 +46,19 @@ const FSYNC_FDATASYNC: u32 = 1 << 0;
 const LK_FLOCK: u32 = 1 << 0;
 const IOCTL_DIR: u32 = 1 << 4;
 
-/// What every request begins with.
+/// `fuse_in_header`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
-    /// Names the request; its answer carries it.
+    /// The request id, which the reply repeats.
     pub(crate) unique: u64,
     pub(crate) node: INodeNo,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
-    /// The thread that waits for the answer. 0: none, or one outside this PID namespace.
+    /// The calling thread. 0: none, or one outside this PID namespace.
     pub(crate) pid: u32,
 }
 
-/// What chmod, chown, truncate and utimes change.
+/// The arguments of chmod, chown, truncate and utimes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SetAttr {
     pub(crate) mode: Option<u32>,
@@ -70,7 +70,7 @@ pub(crate) struct SetAttr {
     pub(crate) fh: Option<FileHandle>,
 }
 
-/// One page of a directory that is asked for.
+/// A request for one page of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReadDir {
     pub(crate) fh: FileHandle,
@@ -97,24 +97,24 @@ pub(crate) struct Write<'a> {
     pub(crate) data: &'a [u8],
 }
 
-/// A part of a file that another one is to have, too.
+/// The arguments of copy_file_range(2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CopyRange {
     pub(crate) from: FileHandle,
     pub(crate) offset: u64,
-    /// The other file: its inode, how it is open, and where the part goes there.
+    /// The destination: its inode, handle and offset.
     pub(crate) ino: INodeNo,
     pub(crate) to: FileHandle,
     pub(crate) offset_to: u64,
     pub(crate) length: u64,
-    /// The answer has room for a length of 64 bits.
+    /// The reply has a 64-bit length.
     pub(crate) is_wide: bool,
 }
 
-/// Most are for devices, such as whether the file is a terminal.
+/// Most ioctls are meant for devices, such as the check for a terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct IoCtl<'a> {
-    /// None: it is about a directory.
+    /// `None` for a directory.
     pub(crate) fh: Option<FileHandle>,
     pub(crate) command: u32,
     pub(crate) data: &'a [u8],
@@ -128,7 +128,7 @@ pub(crate) struct Release {
     pub(crate) flush: bool,
 }
 
-/// The kernel's offer at the start.
+/// `fuse_init_in`: the kernel's version and capabilities.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Init {
     pub(crate) major: u32,
@@ -187,7 +187,7 @@ pub(crate) enum Operation<'a> {
     Open {
         flags: OpenFlags,
     },
-    /// An empty name: a file without one.
+    /// An empty name stands for `O_TMPFILE`.
     Create {
         name: &'a OsStr,
         mode: u32,
@@ -254,24 +254,24 @@ pub(crate) enum Operation<'a> {
     CopyFileRange(CopyRange),
     Init(Init),
     Destroy,
-    /// A signal reached the thread that waits for the answer to `unique`.
+    /// A signal reached the thread that waits for request `unique`.
     Interrupt {
         unique: u64,
     },
-    /// A question by ioctl(2).
+    /// ioctl(2).
     IoCtl(IoCtl<'a>),
-    /// Anything that the mount does not offer.
+    /// An unsupported operation.
     Other {
         opcode: u32,
     },
 }
 
-/// A request that is shorter than its kind, or has a name without end.
+/// A request that is too short for its opcode, or has an unterminated name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed FUSE request from the kernel")]
 pub(crate) struct Malformed;
 
-/// Takes a request apart from the front.
+/// A cursor over the fields of a request.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
@@ -295,7 +295,7 @@ impl<'a> Fields<'a> {
         self.array().map(u64::from_ne_bytes)
     }
 
-    /// Up to a NUL, which goes too.
+    /// A NUL-terminated name.
     fn name(&mut self) -> Result<&'a OsStr, Malformed> {
         let length = self.0.iter().position(|byte| *byte == 0).ok_or(Malformed)?;
         let name = self.bytes(length)?;
@@ -343,7 +343,7 @@ impl<'a> Fields<'a> {
         })
     }
 
-    /// Reads of files and of directories have one form.
+    /// File and directory reads have the same layout.
     fn read(&mut self) -> Result<Read, Malformed> {
         let (fh, offset, size) = (self.handle()?, self.u64()?, self.u32()?);
         let (read_flags, owner, flags) = (self.u32()?, self.owner()?, self.open_flags()?);
@@ -357,7 +357,7 @@ impl<'a> Fields<'a> {
 
     fn ioctl(&mut self) -> Result<IoCtl<'a>, Malformed> {
         let (fh, flags, command, _argument) = (self.handle()?, self.u32()?, self.u32()?, self.u64()?);
-        let (bytes, _room) = (self.u32()?, self.u32()?);
+        let (bytes, _out_size) = (self.u32()?, self.u32()?);
         let fh = (flags & IOCTL_DIR == 0).then_some(fh);
         Ok(IoCtl { fh, command, data: self.bytes(bytes as usize)? })
     }
@@ -404,13 +404,13 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// The inodes of a batch that the kernel forgets, and how many lookups of each.
+/// The inodes and lookup counts of a batched forget.
 pub(crate) fn forgotten(nodes: &[u8]) -> impl Iterator<Item = (INodeNo, u64)> {
     let mut fields = Fields(nodes);
     std::iter::from_fn(move || Some((INodeNo(fields.u64().ok()?), fields.u64().ok()?)))
 }
 
-/// The head of a request and its kind, from everything that one read(2) returned.
+/// Splits the result of one read(2) into header, opcode and body.
 pub(crate) fn header(request: &[u8]) -> Result<(Header, u32, &[u8]), Malformed> {
     let mut fields = Fields(request);
     if fields.u32()? as usize != request.len() {
@@ -423,7 +423,7 @@ pub(crate) fn header(request: &[u8]) -> Result<(Header, u32, &[u8]), Malformed> 
     Ok((Header { unique, node, uid, gid, pid }, opcode, fields.0))
 }
 
-/// What a request with this opcode asks for; `body` is what follows the header.
+/// Decodes the body of a request.
 pub(crate) fn operation(opcode: u32, body: &[u8]) -> Result<Operation<'_>, Malformed> {
     let mut f = Fields(body);
     Ok(match opcode {
@@ -494,7 +494,7 @@ pub(crate) fn operation(opcode: u32, body: &[u8]) -> Result<Operation<'_>, Malfo
             f.u32()?;
             Operation::Create { name: f.name()?, mode, umask, flags }
         }
-        // O_TMPFILE: the kernel says "/" for a name.
+        // `O_TMPFILE`: the kernel sends "/" as the name.
         51 => {
             let (flags, mode, umask) = (f.open_flags()?, f.u32()?, f.u32()?);
             Operation::Create { name: OsStr::new(""), mode, umask, flags }

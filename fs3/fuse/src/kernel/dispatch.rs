@@ -1,4 +1,4 @@
-//! From a decoded request to the operation of the file system.
+//! Dispatch of decoded requests to the file system.
 
 use super::channel::Request;
 use super::decode::{IoCtl, Operation, Read, ReadDir, Release, SetAttr, Write, forgotten};
@@ -11,13 +11,12 @@ use super::types::Errno;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Calls the operation that a request asks for. Interrupts and the handshake are not for the file
-/// system.
+/// Calls the request's operation. Interrupts and the handshake are handled by the session.
 pub(crate) fn dispatch(fs: &Arc<dyn Filesystem>, request: &Request, operation: Operation<'_>) {
-    let (ino, own) = (request.header.node, request.header.node.own());
-    let entered = match operation {
-        Operation::Link { node, .. } => node.own().or(own),
-        Operation::Rename { parent, .. } => parent.own().or(own),
+    let (ino, own) = (request.header.node, request.header.node.unalias());
+    let aliased_directory = match operation {
+        Operation::Link { node, .. } => node.unalias().or(own),
+        Operation::Rename { parent, .. } => parent.unalias().or(own),
         Operation::Lookup { .. }
         | Operation::SymLink { .. }
         | Operation::MkNod { .. }
@@ -28,10 +27,11 @@ pub(crate) fn dispatch(fs: &Arc<dyn Filesystem>, request: &Request, operation: O
         | Operation::OpenDir { .. } => own,
         _ => None,
     };
-    if let Some(directory) = entered {
-        return fs.apart(request, directory, ReplyEmpty::to(request));
+    if let Some(directory) = aliased_directory {
+        return fs.on_directory_alias(request, directory, ReplyEmpty::to(request));
     }
-    // What is done to the file itself is done as ever, but that the kernel keeps nothing: `Request::is_apart`.
+    // Other operations on an alias act on the real inode, without kernel caching: see
+    // `Request::is_alias`.
     let ino = own.unwrap_or(ino);
     match operation {
         Operation::Lookup { name } => fs.lookup(request, ino, name, ReplyEntry::to(request)),

@@ -1,4 +1,4 @@
-//! Answers and notifications, to bytes.
+//! Encoding of FUSE replies and notifications.
 
 use super::flags::FopenFlags;
 use super::types::{FileAttr, FileHandle, FileType, INodeNo, Lock, LockKind};
@@ -7,18 +7,18 @@ use std::time::Duration;
 /// Length of `fuse_out_header`.
 pub(crate) const HEADER: usize = 16;
 
-/// The longest short message: the answer to a create.
-const LONGEST: usize = HEADER + 128 + 16;
+/// The longest fixed-size message: the reply to a create.
+const MAX_FIXED_BYTES: usize = HEADER + 128 + 16;
 
-/// A message of fixed form, its header included, so that one piece of memory goes to the kernel.
+/// A fixed-size message with its header, contiguous so that it needs only one buffer.
 pub(crate) struct Message {
-    bytes: [u8; LONGEST],
+    bytes: [u8; MAX_FIXED_BYTES],
     length: usize,
 }
 
 impl Message {
     pub(crate) fn new() -> Self {
-        Self { bytes: [0; LONGEST], length: HEADER }
+        Self { bytes: [0; MAX_FIXED_BYTES], length: HEADER }
     }
 
     fn put<const N: usize>(mut self, bytes: [u8; N]) -> Self {
@@ -87,7 +87,7 @@ impl Message {
         self.u64(fh.0).u32(flags.bits()).u32(0)
     }
 
-    /// `fuse_lk_out`. None is a range that nobody has locked.
+    /// `fuse_lk_out`. `None`: no conflicting lock.
     pub(crate) fn lock(self, lock: Option<&Lock>) -> Self {
         let Some(lock) = lock else { return self.u64(0).u64(0).u32(libc::F_UNLCK as u32).u32(0) };
         let kind = match lock.kind {
@@ -98,7 +98,7 @@ impl Message {
         self.u64(lock.start).u64(lock.end).u32(kind as u32).u32(lock.pid)
     }
 
-    /// The message for the kernel, if `more` bytes follow it.
+    /// Fills in the header. `more` is the number of data bytes that follow the message.
     pub(crate) fn finish(mut self, unique: u64, error: i32, more: usize) -> Self {
         self.bytes[..HEADER].copy_from_slice(&header(unique, error, self.length + more));
         self
@@ -108,7 +108,7 @@ impl Message {
         &self.bytes[..self.length]
     }
 
-    /// What follows the header.
+    /// The bytes after the header.
     fn body(&self) -> &[u8] {
         &self.bytes[HEADER..self.length]
     }
@@ -123,20 +123,21 @@ fn header(unique: u64, error: i32, length: usize) -> [u8; HEADER] {
     bytes
 }
 
-/// Entries of a directory as one answer takes them.
+/// The directory entries of one reply.
 pub(crate) struct Entries {
     bytes: Vec<u8>,
-    most: usize,
+    capacity: usize,
 }
 
 impl Entries {
-    /// For a kernel that takes `most` bytes.
-    pub(crate) fn new(most: u32) -> Self {
+    /// `capacity` is the size of the kernel's buffer.
+    pub(crate) fn new(capacity: u32) -> Self {
         // The kernel asks for a page or for its read-ahead.
-        Self { bytes: Vec::with_capacity((most as usize).min(64 << 10)), most: most as usize }
+        Self { bytes: Vec::with_capacity((capacity as usize).min(64 << 10)), capacity: capacity as usize }
     }
 
-    /// Adds `fuse_dirent`, after `before` if it has attributes. Returns true if there is no room.
+    /// Adds a `fuse_dirent`, preceded by the attributes in `before` if given. Returns true if it
+    /// does not fit.
     pub(crate) fn add(
         &mut self,
         before: Option<&Message>,
@@ -147,7 +148,7 @@ impl Entries {
     ) -> bool {
         let before = before.map_or(&[][..], Message::body);
         let length = (before.len() + 24 + name.len()).next_multiple_of(8);
-        if self.bytes.len() + length > self.most {
+        if self.bytes.len() + length > self.capacity {
             return true;
         }
         let end = self.bytes.len() + length;
@@ -200,7 +201,7 @@ mod tests {
     };
 
     #[test]
-    fn answers_have_the_form_of_the_protocol() {
+    fn replies_match_the_protocol() {
         let (second, minute) = (Duration::from_millis(1500), Duration::from_secs(60));
         let message = Message::new()
             .entry(attr().ino, 0, &second, &minute, &attr())
@@ -217,7 +218,7 @@ mod tests {
             [&[120, 0, 6, 0, 1, 0, 500_000_000, 0][..], &ATTR].concat()
         );
 
-        // An error, and a header whose data are sent beside it.
+        // An error, and a header whose data are sent separately.
         assert_eq!(words(Message::new().finish(6, -5, 0).bytes()), [16, -5i32 as u32, 6, 0]);
         assert_eq!(words(Message::new().finish(6, 0, 4096).bytes()), [4112, 0, 6, 0]);
 
@@ -228,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_padded_and_end_where_the_kernel_has_no_more_room() {
+    fn entries_are_padded_and_stop_at_the_buffer_size() {
         let mut entries = Entries::new(64);
         assert!(!entries.add(None, INodeNo(5), 3, FileType::Directory, b"abc"));
         assert_eq!(words(entries.bytes()), [5, 0, 3, 0, 3, 4, u32::from_ne_bytes(*b"abc\0"), 0]);

@@ -1,4 +1,4 @@
-//! What a mounted file system answers to.
+//! The interface that a mounted file system implements.
 
 use super::channel::Request;
 use super::decode::CopyRange;
@@ -13,9 +13,9 @@ use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
 
-/// The operations. They are called by the threads that read requests, so none may wait: each answers
-/// at once, or keeps its reply and lets another thread answer. What a file system leaves out is
-/// answered with ENOSYS, which the kernel remembers where it can do without.
+/// FUSE operations. They run on the threads that read requests, so none may block: each replies at
+/// once or passes its reply to another thread. Unimplemented operations return ENOSYS, which the
+/// kernel remembers for optional ones.
 #[allow(clippy::too_many_arguments, reason = "one request's fields")]
 #[allow(unused_variables, reason = "the names are the documentation")]
 pub(crate) trait Filesystem: Send + Sync + 'static {
@@ -28,13 +28,13 @@ pub(crate) trait Filesystem: Send + Sync + 'static {
         reply.error(Errno::ENOSYS);
     }
 
-    /// Something is done to names in a directory that the kernel was told under a number of its own: it must look the
+    /// Called instead of an operation on the entries of a directory alias. The kernel must look the
     /// directory up again.
-    fn apart(&self, request: &Request, ino: INodeNo, reply: ReplyEmpty) {
+    fn on_directory_alias(&self, request: &Request, ino: INodeNo, reply: ReplyEmpty) {
         reply.error(Errno::ESTALE);
     }
 
-    /// The kernel drops an inode that it had been told of `nlookup` times.
+    /// The kernel drops `nlookup` references to an inode.
     fn forget(&self, request: &Request, ino: INodeNo, nlookup: u64) {}
 
     fn getattr(&self, request: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
@@ -168,8 +168,8 @@ pub(crate) trait Filesystem: Send + Sync + 'static {
         reply.error(Errno::ENOSYS);
     }
 
-    /// One close(2) of a file. All fcntl(2) locks that `lock_owner` holds on it end with this; the
-    /// kernel sends no request for them.
+    /// One close(2) of a file. It releases all fcntl(2) locks of `lock_owner` on the file; the
+    /// kernel sends no unlock request.
     fn flush(
         &self,
         request: &Request,
@@ -181,8 +181,8 @@ pub(crate) trait Filesystem: Send + Sync + 'static {
         reply.error(Errno::ENOSYS);
     }
 
-    /// No descriptor refers to the open file any more. `flock_owner`: its flock(2) lock ends with
-    /// this, without a request of its own.
+    /// The last close of an open file. It releases the flock(2) lock of `flock_owner`; the kernel
+    /// sends no unlock request.
     fn release(
         &self,
         request: &Request,
@@ -262,16 +262,15 @@ pub(crate) trait Filesystem: Send + Sync + 'static {
         reply.error(Errno::ENOSYS);
     }
 
-    /// Whether something is in the way of `lock`. Locks come here only if `init` asked for
-    /// `FUSE_POSIX_LOCKS` or `FUSE_FLOCK_LOCKS`; otherwise the kernel keeps them itself, within the
-    /// mount.
+    /// Finds a lock that conflicts with `lock`. Lock requests arrive only if `init` enabled
+    /// `FUSE_POSIX_LOCKS` or `FUSE_FLOCK_LOCKS`; otherwise the kernel handles locks locally.
     fn getlk(&self, request: &Request, ino: INodeNo, fh: FileHandle, lock: Lock, reply: ReplyGetLk) {
         reply.error(Errno::ENOSYS);
     }
 
-    /// Takes, changes or gives back a lock. With `wait` the answer may come as late as the lock does;
-    /// [`Request::interrupted`] says when a signal ends the wait, which is then answered with EINTR.
-    /// The kernel calls again after a signal whose handler lets system calls go on.
+    /// Takes, converts or releases a lock. With `wait`, the reply may be delayed until the lock is
+    /// granted. [`Request::interrupted`] reports a signal, and the reply is then EINTR. The kernel
+    /// repeats the request if the handler has `SA_RESTART`.
     fn setlk(
         &self,
         request: &Request,
@@ -297,7 +296,8 @@ pub(crate) trait Filesystem: Send + Sync + 'static {
         reply.error(Errno::ENOSYS);
     }
 
-    /// A question by ioctl(2): every `open()` of Python asks whether the file is a terminal. `fh`: None for a directory.
+    /// ioctl(2). Python's `open()` sends one for every file, to check for a terminal. `fh` is
+    /// `None` for a directory.
     fn ioctl(&self, request: &Request, fh: Option<FileHandle>, command: u32, data: &[u8], reply: ReplyIoctl) {
         reply.error(Errno::ENOTTY);
     }
@@ -314,7 +314,8 @@ pub(crate) trait Filesystem: Send + Sync + 'static {
         reply.error(Errno::ENOSYS);
     }
 
-    /// Copies a part of one open file to another, or a beginning of it. After EOPNOTSUPP the kernel reads and writes.
+    /// Copies a range, or a prefix of it, between open files. After EOPNOTSUPP the kernel falls
+    /// back to reads and writes.
     fn copy_file_range(&self, request: &Request, range: CopyRange, reply: ReplyWrite) {
         reply.error(Errno::ENOSYS);
     }

@@ -1,26 +1,26 @@
-//! Flags of the protocol, under the names that `fuse.h` gives them.
+//! Protocol flags, named as in `fuse.h`.
 
 use bitflags::bitflags;
 
 bitflags! {
-    /// What kernel and mount agree on at the start.
+    /// Capabilities that are negotiated in `FUSE_INIT`.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub(crate) struct InitFlags: u64 {
         const FUSE_ASYNC_READ = 1 << 0;
-        /// Locks of fcntl(2) come to the mount.
+        /// The kernel forwards fcntl(2) locks.
         const FUSE_POSIX_LOCKS = 1 << 1;
         const FUSE_ATOMIC_O_TRUNC = 1 << 3;
         const FUSE_BIG_WRITES = 1 << 5;
-        /// The mode of something new comes as it was asked for, with the umask beside it.
+        /// The kernel passes the umask instead of applying it.
         const FUSE_DONT_MASK = 1 << 6;
-        /// Locks of flock(2) come to the mount.
+        /// The kernel forwards flock(2) locks.
         const FUSE_FLOCK_LOCKS = 1 << 10;
         const FUSE_AUTO_INVAL_DATA = 1 << 12;
         const FUSE_DO_READDIRPLUS = 1 << 13;
         const FUSE_READDIRPLUS_AUTO = 1 << 14;
         const FUSE_ASYNC_DIO = 1 << 15;
         const FUSE_PARALLEL_DIROPS = 1 << 18;
-        /// The kernel reads access lists and obeys them.
+        /// The kernel enforces POSIX ACLs.
         const FUSE_POSIX_ACL = 1 << 20;
         const FUSE_MAX_PAGES = 1 << 22;
         const FUSE_CACHE_SYMLINKS = 1 << 23;
@@ -33,7 +33,7 @@ bitflags! {
         const FUSE_OVER_IO_URING = 1 << 41;
     }
 
-    /// How the kernel treats a file that was opened.
+    /// The kernel's caching mode for an open file.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub(crate) struct FopenFlags: u32 {
         const FOPEN_DIRECT_IO = 1 << 0;
@@ -42,7 +42,7 @@ bitflags! {
         const FOPEN_PARALLEL_DIRECT_WRITES = 1 << 6;
     }
 
-    /// Where a write comes from.
+    /// Flags of a write request.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub(crate) struct WriteFlags: u32 {
         /// From the page cache: the handle is any that was open for writing.

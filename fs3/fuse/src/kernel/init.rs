@@ -1,26 +1,26 @@
-//! What kernel and mount agree on before the first operation.
+//! The `FUSE_INIT` negotiation.
 
 use super::decode::Init;
 use super::encode::Message;
 use super::flags::InitFlags;
 
-/// The protocol's version that this module speaks.
+/// The protocol version that this module implements.
 const MAJOR: u32 = 7;
 const MINOR: u32 = 44;
 
-/// The oldest minor version: from here on the kernel takes every field of the answers.
-const OLDEST: u32 = 31;
+/// The oldest supported minor version. It accepts all fields of the replies.
+const MIN_MINOR: u32 = 31;
 
-/// From here on the kernel knows `FUSE_NOTIFY_INC_EPOCH`.
-const EPOCHS: u32 = 44;
+/// The first minor version with `FUSE_NOTIFY_INC_EPOCH`.
+const EPOCH_MINOR: u32 = 44;
 
-/// Always wanted where the kernel has it.
+/// Always requested if the kernel offers them.
 const BASIC: InitFlags = InitFlags::FUSE_ASYNC_READ
     .union(InitFlags::FUSE_BIG_WRITES)
     .union(InitFlags::FUSE_MAX_PAGES)
     .union(InitFlags::FUSE_INIT_EXT);
 
-/// What the kernel offers, and what the file system takes of it.
+/// The kernel's offer and the file system's choices.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KernelConfig {
     offered: Init,
@@ -30,17 +30,17 @@ pub(crate) struct KernelConfig {
     max_background: u16,
 }
 
-/// What this kernel understands and was asked for.
+/// The optional features that are in effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Understood {
+pub(crate) struct KernelFeatures {
     pub(crate) epochs: bool,
     pub(crate) io_uring: bool,
 }
 
 impl KernelConfig {
-    /// None: the kernel's protocol is another one.
+    /// `None`: the kernel's protocol version is unsupported.
     pub(crate) fn new(offered: Init) -> Option<Self> {
-        (offered.major == MAJOR && offered.minor >= OLDEST).then_some(Self {
+        (offered.major == MAJOR && offered.minor >= MIN_MINOR).then_some(Self {
             offered,
             wanted: BASIC,
             max_write: 128 << 10,
@@ -49,7 +49,8 @@ impl KernelConfig {
         })
     }
 
-    /// Asks for capabilities. The error holds those that this kernel lacks; then none is asked for.
+    /// Requests capabilities. If the kernel lacks any, none is requested and the error lists the
+    /// missing ones.
     pub(crate) fn add_capabilities(&mut self, wanted: InitFlags) -> Result<(), InitFlags> {
         let missing = wanted.difference(self.offered.flags);
         if !missing.is_empty() {
@@ -59,13 +60,13 @@ impl KernelConfig {
         Ok(())
     }
 
-    /// Longest write, and longest read, in bytes.
+    /// Sets the maximum size of a write and of a read.
     pub(crate) fn set_max_write(&mut self, bytes: u32) {
         self.max_write = bytes;
     }
 
-    /// Bytes of data that a request or an answer has at most.
-    pub(crate) fn longest(&self) -> usize {
+    /// The maximum data size of a request or reply.
+    pub(crate) fn max_payload(&self) -> usize {
         self.max_write.max(self.max_readahead) as usize
     }
 
@@ -74,7 +75,7 @@ impl KernelConfig {
         self.max_readahead = bytes.min(self.offered.max_readahead);
     }
 
-    /// Asynchronous requests on their way at once.
+    /// Sets the limit on asynchronous requests in flight.
     pub(crate) fn set_max_background(&mut self, requests: u16) {
         self.max_background = requests;
     }
@@ -83,9 +84,9 @@ impl KernelConfig {
         self.offered
     }
 
-    pub(crate) fn understood(&self) -> Understood {
+    pub(crate) fn features(&self) -> KernelFeatures {
         let io_uring = self.wanted.contains(InitFlags::FUSE_OVER_IO_URING);
-        Understood { epochs: self.offered.minor >= EPOCHS, io_uring }
+        KernelFeatures { epochs: self.offered.minor >= EPOCH_MINOR, io_uring }
     }
 
     /// `fuse_init_out`.
@@ -98,10 +99,10 @@ impl KernelConfig {
             .u32(self.max_readahead)
             .u32(flags as u32)
             .u16(self.max_background)
-            // From here on the kernel takes the device for congested.
+            // The congestion threshold.
             .u16((u32::from(self.max_background) * 3 / 4) as u16)
             .u32(self.max_write)
-            // Times are exact to the nanosecond.
+            // Timestamp granularity in nanoseconds.
             .u32(1)
             .u16(pages.min(u16::MAX.into()) as u16)
             .u16(0)

@@ -1,12 +1,11 @@
-//! The mount's side of the kernel's FUSE protocol (`include/uapi/linux/fuse.h`).
+//! The user-space side of the kernel's FUSE protocol (`include/uapi/linux/fuse.h`).
 //!
-//! Threads of the [`Session`] read requests from /dev/fuse, each from a descriptor of its own, or take them from the
-//! kernel's queues of each processor (`uring`).
-//! `decode` makes an operation of the bytes, `dispatch` calls the [`Filesystem`], and that answers
-//! through a reply, at once or later from any thread.
+//! The threads of a [`Session`] read requests from /dev/fuse, each from its own descriptor, or from
+//! per-CPU io_uring queues (`uring`). `decode` parses a request and `dispatch` calls the
+//! [`Filesystem`], which replies at once or later from any thread.
 //!
-//! A request whose program is being killed is answered with EINTR while its operation goes on
-//! (`channel`, `signals`): the kernel lets no program end before its request is answered.
+//! The kernel lets no program exit before its request is answered. So the request of a killed
+//! program is failed with EINTR while its operation continues (`channel`, `signals`).
 
 mod channel;
 mod decode;
@@ -18,12 +17,12 @@ mod init;
 mod mounting;
 mod notify;
 mod pause;
+mod pending;
 mod reply;
 mod session;
 mod signals;
 mod types;
 mod uring;
-mod waiting;
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,4 @@
-//! Answers. Each reply is good for one answer; dropped without one, it is an I/O error.
+//! Reply objects. Each is used once; dropping an unused one sends EIO.
 
 use super::channel::{Channel, Request};
 use super::encode::{Entries, Message};
@@ -10,19 +10,19 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The right to answer one request.
-struct Answer {
+/// The right to reply to one request.
+struct Responder {
     unique: u64,
-    /// None: answered, or nobody asked.
+    /// `None`: already used, or there is no request.
     channel: Option<Arc<Channel>>,
 }
 
-impl Answer {
+impl Responder {
     fn to(request: &Request) -> Self {
         Self { unique: request.header.unique, channel: Some(request.channel.clone()) }
     }
 
-    /// False: nobody waits for the answer any more.
+    /// False: the request is no longer pending.
     fn send(&mut self, message: Message, data: &[u8]) -> bool {
         self.channel.take().is_some_and(|channel| channel.answer(self.unique, message, data))
     }
@@ -34,7 +34,7 @@ impl Answer {
     }
 }
 
-impl Drop for Answer {
+impl Drop for Responder {
     fn drop(&mut self) {
         self.error(Errno::EIO);
     }
@@ -44,11 +44,11 @@ macro_rules! replies {
     ($($(#[$about:meta])* $name:ident)*) => {
         $(
             $(#[$about])*
-            pub(crate) struct $name(Answer);
+            pub(crate) struct $name(Responder);
 
             impl $name {
                 pub(crate) fn to(request: &Request) -> Self {
-                    Self(Answer::to(request))
+                    Self(Responder::to(request))
                 }
 
                 pub(crate) fn error(mut self, errno: Errno) {
@@ -60,34 +60,34 @@ macro_rules! replies {
 }
 
 replies! {
-    /// Done, or not.
+    /// Success or an error.
     ReplyEmpty
-    /// Bytes of a file, or the target of a link.
+    /// File data, or the target of a symbolic link.
     ReplyData
-    /// A name was found or made.
+    /// An entry that was found or created.
     ReplyEntry
     /// Attributes of an inode.
     ReplyAttr
-    /// How much was written.
+    /// The number of bytes written.
     ReplyWrite
-    /// Size of the file system.
+    /// File system statistics.
     ReplyStatfs
-    /// Value or names of extended attributes, or how long they are.
+    /// The value or names of extended attributes, or their size.
     ReplyXattr
-    /// The lock that is in the way.
+    /// A conflicting lock.
     ReplyGetLk
-    /// A lock was taken, changed or given back.
+    /// The result of a lock or unlock.
     ReplySetLk
     /// The next data or hole.
     ReplyLseek
-    /// What ioctl(2) copies to the program.
+    /// The output of ioctl(2).
     ReplyIoctl
 }
 
 impl ReplyEmpty {
-    /// For an operation that nobody asked for.
-    fn to_nobody() -> Self {
-        Self(Answer { unique: 0, channel: None })
+    /// A reply that goes nowhere, for an operation that the kernel did not request.
+    fn detached() -> Self {
+        Self(Responder { unique: 0, channel: None })
     }
 
     pub(crate) fn ok(mut self) {
@@ -112,10 +112,10 @@ impl ReplyEntry {
         self.0.send(Message::new().entry(attr.ino, generation.0, attr_ttl, entry_ttl, attr), &[]);
     }
 
-    /// The kernel is to take the inode for another one, and to keep nothing of it. `which`: of [`INodeNo::apart`].
-    pub(crate) fn apart(mut self, attr: &FileAttr, which: u8) {
+    /// Replies with an uncached alias of the inode. See [`INodeNo::alias`] for `which`.
+    pub(crate) fn alias(mut self, attr: &FileAttr, which: u8) {
         let zero = Duration::ZERO;
-        self.0.send(Message::new().entry(attr.ino.apart(which), 0, &zero, &zero, attr), &[]);
+        self.0.send(Message::new().entry(attr.ino.alias(which), 0, &zero, &zero, attr), &[]);
     }
 }
 
@@ -127,7 +127,7 @@ impl ReplyAttr {
 
 impl ReplyIoctl {
     pub(crate) fn data(mut self, data: &[u8]) {
-        // Result and three numbers for those who ask again.
+        // `fuse_ioctl_out`: the result and three fields for retries.
         self.0.send(Message::new().u64(0).u64(0), data);
     }
 }
@@ -137,7 +137,7 @@ impl ReplyWrite {
         self.0.send(Message::new().u32(size).u32(0), &[]);
     }
 
-    /// The answer to a copy, which may be longer than any write.
+    /// The reply to a copy, whose size may exceed 32 bits.
     pub(crate) fn copied(mut self, size: u64) {
         self.0.send(Message::new().u64(size), &[]);
     }
@@ -164,7 +164,7 @@ impl ReplyStatfs {
 }
 
 impl ReplyXattr {
-    /// To a question for the length.
+    /// The reply to a size query.
     pub(crate) fn size(mut self, size: u32) {
         self.0.send(Message::new().u32(size).u32(0), &[]);
     }
@@ -175,15 +175,15 @@ impl ReplyXattr {
 }
 
 impl ReplyGetLk {
-    /// None: the program would get its lock.
+    /// `None`: there is no conflict.
     pub(crate) fn conflict(mut self, lock: Option<&Lock>) {
         self.0.send(Message::new().lock(lock), &[]);
     }
 }
 
 impl ReplySetLk {
-    /// False: the program was killed or stopped waiting. If it was to get the lock, the lock must be
-    /// given back now: the kernel knows nothing of it.
+    /// False: the program was killed or stopped waiting. The caller must then release a granted
+    /// lock, because the kernel does not know of it.
     #[must_use]
     pub(crate) fn ok(mut self) -> bool {
         self.0.send(Message::new(), &[])
@@ -196,30 +196,30 @@ impl ReplyLseek {
     }
 }
 
-/// What is opened, so that it can be closed again if the program has died meanwhile: the kernel then
-/// never learns the handle.
-struct Opening {
+/// The state needed to close a new handle if its program has died, because the kernel then never
+/// learns the handle.
+struct OpenCleanup {
     fs: Arc<dyn Filesystem>,
     request: Request,
     flags: OpenFlags,
     directory: bool,
 }
 
-impl Opening {
+impl OpenCleanup {
     fn close(&self, ino: INodeNo, fh: FileHandle) {
-        let nobody = ReplyEmpty::to_nobody();
+        let reply = ReplyEmpty::detached();
         if self.directory {
-            self.fs.releasedir(&self.request, ino, fh, self.flags, nobody);
+            self.fs.releasedir(&self.request, ino, fh, self.flags, reply);
         } else {
-            self.fs.release(&self.request, ino, fh, self.flags, None, false, nobody);
+            self.fs.release(&self.request, ino, fh, self.flags, None, false, reply);
         }
     }
 }
 
 /// A file or directory was opened.
 pub(crate) struct ReplyOpen {
-    answer: Answer,
-    opening: Opening,
+    responder: Responder,
+    cleanup: OpenCleanup,
     ino: INodeNo,
 }
 
@@ -231,31 +231,31 @@ impl ReplyOpen {
         flags: OpenFlags,
         directory: bool,
     ) -> Self {
-        let opening = Opening { fs: fs.clone(), request: request.clone(), flags, directory };
-        Self { answer: Answer::to(request), opening, ino }
+        let cleanup = OpenCleanup { fs: fs.clone(), request: request.clone(), flags, directory };
+        Self { responder: Responder::to(request), cleanup, ino }
     }
 
     pub(crate) fn opened(mut self, fh: FileHandle, flags: FopenFlags) {
-        if !self.answer.send(Message::new().opened(fh, flags), &[]) {
-            self.opening.close(self.ino, fh);
+        if !self.responder.send(Message::new().opened(fh, flags), &[]) {
+            self.cleanup.close(self.ino, fh);
         }
     }
 
     pub(crate) fn error(mut self, errno: Errno) {
-        self.answer.error(errno);
+        self.responder.error(errno);
     }
 }
 
-/// A file was made and opened.
+/// A file was created and opened.
 pub(crate) struct ReplyCreate {
-    answer: Answer,
-    opening: Opening,
+    responder: Responder,
+    cleanup: OpenCleanup,
 }
 
 impl ReplyCreate {
     pub(crate) fn to(fs: &Arc<dyn Filesystem>, request: &Request, flags: OpenFlags) -> Self {
-        let opening = Opening { fs: fs.clone(), request: request.clone(), flags, directory: false };
-        Self { answer: Answer::to(request), opening }
+        let cleanup = OpenCleanup { fs: fs.clone(), request: request.clone(), flags, directory: false };
+        Self { responder: Responder::to(request), cleanup }
     }
 
     pub(crate) fn created(
@@ -267,39 +267,39 @@ impl ReplyCreate {
         flags: FopenFlags,
     ) {
         let message = Message::new().entry(attr.ino, generation.0, ttl, ttl, attr).opened(fh, flags);
-        if !self.answer.send(message, &[]) {
-            self.opening.close(attr.ino, fh);
+        if !self.responder.send(message, &[]) {
+            self.cleanup.close(attr.ino, fh);
         }
     }
 
     pub(crate) fn error(mut self, errno: Errno) {
-        self.answer.error(errno);
+        self.responder.error(errno);
     }
 }
 
 /// Entries of a directory, as many as fit.
 pub(crate) struct ReplyDirectory {
-    answer: Answer,
+    responder: Responder,
     entries: Entries,
 }
 
 impl ReplyDirectory {
-    /// `size`: bytes that the kernel takes.
+    /// `size` is the size of the kernel's buffer.
     pub(crate) fn to(request: &Request, size: u32) -> Self {
-        Self { answer: Answer::to(request), entries: Entries::new(size) }
+        Self { responder: Responder::to(request), entries: Entries::new(size) }
     }
 
-    /// `offset` names the entry after this one. True: the entry did not fit.
+    /// `offset` identifies the next entry. True: this entry did not fit.
     pub(crate) fn add(&mut self, ino: INodeNo, offset: u64, kind: FileType, name: &OsStr) -> bool {
         self.entries.add(None, ino, offset, kind, name.as_bytes())
     }
 
     pub(crate) fn ok(mut self) {
-        self.answer.send(Message::new(), self.entries.bytes());
+        self.responder.send(Message::new(), self.entries.bytes());
     }
 
     pub(crate) fn error(mut self, errno: Errno) {
-        self.answer.error(errno);
+        self.responder.error(errno);
     }
 }
 

@@ -1,4 +1,4 @@
-//! The life of a mount: handshake, threads that read requests, end.
+//! The life cycle of a mount: handshake, reader threads and shutdown.
 
 mod handover;
 
@@ -13,37 +13,37 @@ use super::init::KernelConfig;
 use super::mounting::{self, Device, MountConfig};
 use super::notify::Notifier;
 use super::pause::Pause;
+use super::pending::CallStart;
 use super::reply::ReplyEmpty;
 use super::types::Errno;
 use super::uring::{self, Queue};
-use super::waiting::Wish;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::thread::{Builder, JoinHandle};
 
-/// Room for a request without the data of a write; names and values of attributes are the longest.
+/// Buffer size for a request without write data. Extended attributes need the most.
 const HEAD_BYTES: usize = 128 << 10;
 
-/// Of files that are read in order, KiB: as much as one request brings.
-const READ_AHEAD: u32 = 1024;
+/// The size of the largest read request.
+const READ_AHEAD_KIB: u32 = 1024;
 
 /// A file system that is mounted and served.
 #[derive(Debug)]
 pub(crate) struct Session {
     connection: Arc<Connection>,
     device: Device,
-    agreed: KernelConfig,
+    negotiated: KernelConfig,
     readers: Vec<JoinHandle<()>>,
     pause: Arc<Pause>,
-    /// Why the thread of a queue has ended: some programs get no answers until this process ends, too.
+    /// The error that ended an io_uring thread. Some programs then hang until this process exits.
     failure: Arc<OnceLock<io::Error>>,
     path: PathBuf,
 }
 
 impl Session {
-    /// Mounts `fs` on the folder `path` and serves it with so many threads. `ready` gets the notifier
-    /// before the first request; programs are answered from the moment at which they see the mount.
+    /// Mounts `fs` at `path` and serves it with `threads` threads. `ready` receives the notifier
+    /// before the first request. The mount is served from the moment it is visible.
     pub(crate) fn mount(
         mut fs: impl Filesystem,
         path: &Path,
@@ -55,20 +55,20 @@ impl Session {
         let (mount, device) = mounting::create(&first, config)?;
         let mut channels = vec![first.clone()];
         for _ in 1..threads {
-            channels.push(Arc::new(first.another()?));
+            channels.push(Arc::new(first.clone_device()?));
         }
         let mut buffer = vec![0; HEAD_BYTES];
-        let request = first.read(&mut buffer, || ())?.ok_or_else(|| other("aborted the mount"))?;
-        let (agreed, queues) = handshake(&mut fs, &first, request, config.io_uring)?;
-        let of_devices = channels.len();
-        channels.extend(queues.iter().map(|queue| Arc::new(first.of_queue(queue.answers()))));
-        ready(Notifier::new(first, agreed.understood()));
+        let request = first.read(&mut buffer, || ())?.ok_or_else(|| kernel_error("aborted the mount"))?;
+        let (negotiated, queues) = handshake(&mut fs, &first, request, config.io_uring)?;
+        let device_count = channels.len();
+        channels.extend(queues.iter().map(|queue| Arc::new(first.of_queue(queue.replies()))));
+        ready(Notifier::new(first, negotiated.features()));
         let fs: Arc<dyn Filesystem> = Arc::new(fs);
         let connection = Arc::new(Connection(channels));
         let failure = Arc::new(OnceLock::new());
-        for (queue, channel) in queues.into_iter().zip(&connection.0[of_devices..]) {
+        for (queue, channel) in queues.into_iter().zip(&connection.0[device_count..]) {
             let (fs, connection, channel) = (fs.clone(), connection.clone(), channel.clone());
-            let (name, failure) = (format!("mount-cpu{}", queue.processor()), failure.clone());
+            let (name, failure) = (format!("mount-cpu{}", queue.cpu()), failure.clone());
             Builder::new().name(name).spawn(move || {
                 let served = queue.serve(&channel, |request| accept(&fs, &connection, &channel, request));
                 if let Err(error) = served {
@@ -77,10 +77,10 @@ impl Session {
             })?;
         }
         let pause = Arc::default();
-        let readers = start_readers(&fs, &connection, of_devices, &agreed, &pause)?;
-        // Not before the handshake, which sets it, too.
-        if let Err(error) = device.read_ahead(READ_AHEAD) {
-            // In containers, /sys is mostly read-only.
+        let readers = start_readers(&fs, &connection, device_count, &negotiated, &pause)?;
+        // After the handshake, which would overwrite the value.
+        if let Err(error) = device.read_ahead(READ_AHEAD_KIB) {
+            // /sys is usually read-only in containers.
             tracing::info!(%error, "cannot raise the kernel's read-ahead because /sys is not writable; sequential reads \
                  will be slower");
         }
@@ -88,31 +88,31 @@ impl Session {
             true => mounting::replace(&mount, path)?,
             false => mounting::attach(&mount, path)?,
         }
-        Ok(Self { connection, device, agreed, readers, pause, failure, path: path.to_owned() })
+        Ok(Self { connection, device, negotiated, readers, pause, failure, path: path.to_owned() })
     }
 
-    /// Where it was mounted.
+    /// The mount point.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Nobody uses the file system any more, and it is unmounted; or it cannot be served.
+    /// Whether the file system is unmounted and unused, or has failed.
     pub(crate) fn ended(&self) -> bool {
         self.readers.iter().all(JoinHandle::is_finished) || self.failure.get().is_some()
     }
 
-    /// An error if it has ended because it cannot be served.
+    /// The error, if the session has failed.
     pub(crate) fn outcome(&self) -> io::Result<()> {
         match self.failure.get() {
-            Some(error) => {
-                Err(other(&format!("failed over io_uring ({error}); mount again with `--no-io-uring`")))
-            }
+            Some(error) => Err(kernel_error(&format!(
+                "failed over io_uring ({error}); mount again with `--no-io-uring`"
+            ))),
             None => Ok(()),
         }
     }
 
-    /// Takes the mount from its folder, if it is still there and not another one. Programs that use it
-    /// go on, and the session ends when the last of them has closed its files.
+    /// Lazily unmounts this file system, if it is still mounted. The session ends when programs
+    /// have closed all its files.
     pub(crate) fn detach(&self) -> io::Result<()> {
         match self.connection.0.first() {
             Some(channel) => mounting::detach(&self.path, self.device, channel),
@@ -136,22 +136,22 @@ impl Simulated {
         ready: impl FnOnce(Notifier),
     ) -> io::Result<Self> {
         let channel = Arc::new(Channel::simulated(kernel)?);
-        let (agreed, _) = handshake(&mut fs, &channel, request, false)?;
-        ready(Notifier::new(channel.clone(), agreed.understood()));
+        let (negotiated, _) = handshake(&mut fs, &channel, request, false)?;
+        ready(Notifier::new(channel.clone(), negotiated.features()));
         Ok(Self { fs: Arc::new(fs), connection: Connection(vec![channel]) })
     }
 
-    /// Takes a request as if it had been read from /dev/fuse.
+    /// Handles a request as if it had been read from /dev/fuse.
     pub(crate) fn take(&self, request: &[u8]) {
         accept(&self.fs, &self.connection, &self.connection.0[0], request);
     }
 }
 
-fn other(why: &str) -> io::Error {
+fn kernel_error(why: &str) -> io::Error {
     io::Error::other(format!("the kernel's FUSE module {why}"))
 }
 
-/// Answers the kernel's first request, with what `fs` wants. The kernel counts on all queues that are returned.
+/// Replies to `FUSE_INIT` with the settings of `fs`. The caller must serve all returned queues.
 fn handshake(
     fs: &mut impl Filesystem,
     channel: &Arc<Channel>,
@@ -160,13 +160,13 @@ fn handshake(
 ) -> io::Result<(KernelConfig, Vec<Queue>)> {
     let (header, opcode, body) = decode::header(request).map_err(io::Error::other)?;
     let Ok(Operation::Init(offered)) = decode::operation(opcode, body) else {
-        return Err(other("did not send FUSE_INIT as its first request"));
+        return Err(kernel_error("did not send FUSE_INIT as its first request"));
     };
-    channel.begin(&header, Wish::new(opcode, 0));
+    channel.begin(&header, CallStart::new(opcode, 0));
     let request = Request { header, channel: channel.clone() };
     let Some(mut config) = KernelConfig::new(offered) else {
         ReplyEmpty::to(&request).error(Errno::EPROTO);
-        return Err(other(&format!(
+        return Err(kernel_error(&format!(
             "uses protocol version {}.{}, but 7.31 or later is required; upgrade the kernel",
             offered.major, offered.minor
         )));
@@ -175,8 +175,8 @@ fn handshake(
     let mut queues = Vec::new();
     let mut with_queues = config;
     if io_uring && with_queues.add_capabilities(InitFlags::FUSE_OVER_IO_URING).is_ok() {
-        match uring::queues(config.longest()) {
-            Ok(made) => (config, queues) = (with_queues, made),
+        match uring::queues(config.max_payload()) {
+            Ok(created) => (config, queues) = (with_queues, created),
             Err(error) => tracing::info!(%error, "cannot set up FUSE over io_uring; using /dev/fuse"),
         }
     }
@@ -189,20 +189,21 @@ fn page_bytes() -> u32 {
     unsafe { libc::sysconf(libc::_SC_PAGESIZE) as u32 }
 }
 
-/// Starts a thread for each of the first channels, which are `devices`, and the one that looks after killed programs.
+/// Starts a reader for each of the first `devices` channels, and the thread that watches for killed
+/// programs.
 fn start_readers(
     fs: &Arc<dyn Filesystem>,
     connection: &Arc<Connection>,
     devices: usize,
-    agreed: &KernelConfig,
+    negotiated: &KernelConfig,
     pause: &Arc<Pause>,
 ) -> io::Result<Vec<JoinHandle<()>>> {
-    let longest = HEAD_BYTES + agreed.longest();
+    let buffer_bytes = HEAD_BYTES + negotiated.max_payload();
     let mut readers = Vec::new();
     for (index, channel) in connection.0[..devices].iter().enumerate() {
         let (fs, connection, channel, pause) =
             (fs.clone(), connection.clone(), channel.clone(), pause.clone());
-        let serve = move || serve(&fs, &connection, &channel, &pause, longest);
+        let serve = move || serve(&fs, &connection, &channel, &pause, buffer_bytes);
         readers.push(Builder::new().name(format!("mount-{index}")).spawn(serve)?);
     }
     let (connection, pause) = (connection.clone(), pause.clone());
@@ -210,17 +211,17 @@ fn start_readers(
     Ok(readers)
 }
 
-/// Reads requests and has them answered until the mount ends.
+/// Reads and dispatches requests until the mount ends.
 fn serve(
     fs: &Arc<dyn Filesystem>,
     connection: &Connection,
     channel: &Arc<Channel>,
     pause: &Pause,
-    longest: usize,
+    buffer_bytes: usize,
 ) {
-    let mut buffer = vec![0; longest];
+    let mut buffer = vec![0; buffer_bytes];
     loop {
-        match channel.read(&mut buffer, || pause.heed()) {
+        match channel.read(&mut buffer, || pause.wait_if_paused()) {
             Ok(Some(request)) => accept(fs, connection, channel, request),
             Ok(None) => return,
             Err(error) => {
@@ -241,14 +242,14 @@ fn accept(fs: &Arc<dyn Filesystem>, connection: &Connection, channel: &Arc<Chann
     let operation = decode::operation(opcode, body);
     match operation {
         Ok(Operation::Interrupt { unique }) => return connection.interrupt(unique),
-        // Nobody waits for an answer to these.
+        // These have no reply.
         Ok(Operation::Forget { .. } | Operation::BatchForget { .. }) => {}
-        Ok(Operation::Write(ref write)) => channel.begin(&header, Wish::new(opcode, write.data.len())),
+        Ok(Operation::Write(ref write)) => channel.begin(&header, CallStart::new(opcode, write.data.len())),
         Ok(Operation::SetLk { wait: true, .. }) => {
-            channel.begin(&header, Wish::new(opcode, 0));
+            channel.begin(&header, CallStart::new(opcode, 0));
             channel.keep(header.unique, request);
         }
-        _ => channel.begin(&header, Wish::new(opcode, 0)),
+        _ => channel.begin(&header, CallStart::new(opcode, 0)),
     }
     let request = Request { header, channel: channel.clone() };
     match operation {
@@ -260,10 +261,10 @@ fn accept(fs: &Arc<dyn Filesystem>, connection: &Connection, channel: &Arc<Chann
     }
 }
 
-/// Looks after requests of killed programs until the mount ends.
+/// Fails the requests of killed programs until the mount ends.
 fn watch(connection: &Connection, pause: &Pause) {
     while connection.0.first().is_some_and(|channel| channel.is_connected()) {
         std::thread::sleep(TICK);
-        pause.unless_on(|| connection.tick());
+        pause.unless_paused(|| connection.tick());
     }
 }

@@ -1,8 +1,8 @@
-//! Whether a thread will ever look at the answer that it waits for.
+//! Detection of killed and interrupted threads through /proc.
 
 use std::fs;
 
-/// Signals that end no program unless it asks for it: they are ignored or stop it.
+/// Signals whose default action is to ignore them, or to stop or continue the program.
 const HARMLESS: [i32; 8] = [
     libc::SIGCHLD,
     libc::SIGCONT,
@@ -14,7 +14,7 @@ const HARMLESS: [i32; 8] = [
     libc::SIGTTOU,
 ];
 
-/// The kernel's flag for a thread that is ending, in field 9 of /proc/TID/stat.
+/// The kernel's flag for an exiting thread, in field 9 of /proc/TID/stat.
 const PF_EXITING: u32 = 0x4;
 
 const fn bit(signal: i32) -> u64 {
@@ -29,17 +29,18 @@ fn mask(status: &str, name: &str) -> u64 {
     u64::from_str_radix(field(status, name), 16).unwrap_or(0)
 }
 
-/// Whether any signal has reached the waiting thread whose /proc/TID/status this is. From then on the kernel lets only fatal
-/// ones wake it, which shows as state D. Over io_uring it does not tell of a signal that came before it handed the request over.
+/// Whether /proc/TID/status shows that a signal has reached the waiting thread. After that only
+/// fatal signals wake it, which shows as state D. Over io_uring, the kernel sends no interrupt for
+/// a signal that arrived before the request was delivered.
 fn is_interrupted(status: &str) -> bool {
     let pending = mask(status, "SigPnd") | mask(status, "ShdPnd");
     field(status, "State").starts_with('D') && pending & !mask(status, "SigBlk") != 0
 }
 
-/// Whether a signal ends the thread whose /proc/TID/status this is.
+/// Whether /proc/TID/status shows a fatal signal.
 ///
-/// A fatal signal shows as a pending SIGKILL in every thread of the program; one that also dumps core
-/// shows as itself.
+/// It appears as a pending SIGKILL in every thread of the program. A signal that dumps core appears
+/// as itself.
 fn is_killed(status: &str) -> bool {
     let mask = |name| mask(status, name);
     let pending = mask("SigPnd") | mask("ShdPnd");
@@ -47,43 +48,43 @@ fn is_killed(status: &str) -> bool {
         return true;
     }
     let harmless = HARMLESS.iter().fold(0, |all, signal| all | bit(*signal));
-    // A debugger decides on every other signal itself.
+    // A debugger can suppress every other signal.
     let traced = field(status, "TracerPid") != "0";
     !traced && pending & !(harmless | mask("SigBlk") | mask("SigIgn") | mask("SigCgt")) != 0
 }
 
-/// How the thread whose /proc/TID/stat this is ended, as waitpid(2) reports it. None: it goes on.
+/// The waitpid(2) status from /proc/TID/stat. `None`: the thread is not exiting.
 fn exit_status(stat: &str) -> Option<i32> {
-    // The name, in parentheses, may hold anything.
+    // The name in parentheses may contain any character.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let flags: u32 = fields.get(6)?.parse().ok()?;
     (flags & PF_EXITING != 0).then(|| fields.last().and_then(|code| code.parse().ok()).unwrap_or(0))
 }
 
-/// What has become of a thread that waits for an answer.
+/// The state of a thread that waits for a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
-    /// It will look at the answer.
-    Lives,
-    /// The same, and then at a signal.
+pub(crate) enum ThreadState {
+    /// It will see the reply.
+    Running,
+    /// It will see the reply and then handle a signal.
     Interrupted,
-    /// A signal is ending it, or has ended it and its files are being closed.
+    /// A signal is killing it, or its files are being closed after that.
     Killed,
-    /// It has ended by itself, and its files are being closed.
-    Ended,
+    /// It has exited normally, and its files are being closed.
+    Exiting,
 }
 
-pub(crate) fn fate(thread: u32) -> Fate {
+pub(crate) fn thread_state(thread: u32) -> ThreadState {
     let read = |file| fs::read_to_string(format!("/proc/{thread}/{file}")).unwrap_or_default();
-    // 0: nobody waits, or somebody whom this process cannot see.
+    // 0: there is no calling thread, or this process cannot see it.
     match exit_status(&if thread == 0 { String::new() } else { read("stat") }) {
-        Some(status) if libc::WIFSIGNALED(status) => Fate::Killed,
-        Some(_) => Fate::Ended,
-        None if thread == 0 => Fate::Lives,
+        Some(status) if libc::WIFSIGNALED(status) => ThreadState::Killed,
+        Some(_) => ThreadState::Exiting,
+        None if thread == 0 => ThreadState::Running,
         None => match read("status") {
-            status if is_killed(&status) => Fate::Killed,
-            status if is_interrupted(&status) => Fate::Interrupted,
-            _ => Fate::Lives,
+            status if is_killed(&status) => ThreadState::Killed,
+            status if is_interrupted(&status) => ThreadState::Interrupted,
+            _ => ThreadState::Running,
         },
     }
 }
@@ -101,12 +102,12 @@ mod tests {
     }
 
     #[test]
-    fn fatal_signals_are_told_from_others() {
+    fn fatal_signals_are_distinguished_from_others() {
         let (kill, int, chld) = (bit(libc::SIGKILL), bit(libc::SIGINT), bit(libc::SIGCHLD));
         assert!(is_killed(&status(0, [kill, int, 0, 0, 0])));
         assert!(is_killed(&status(7, [0, kill, 0, 0, 0])));
         assert!(is_killed(&status(0, [0, bit(libc::SIGQUIT), 0, 0, 0])));
-        // Blocked, ignored, handled, without effect, or for a debugger to decide.
+        // Blocked, ignored, handled, harmless, or left to a debugger.
         assert!(!is_killed(&status(0, [0, int, int, 0, 0])));
         assert!(!is_killed(&status(0, [0, int, 0, int, 0])));
         assert!(!is_killed(&status(0, [int, int, 0, 0, int])));
@@ -120,19 +121,19 @@ mod tests {
         let alarm = bit(libc::SIGALRM);
         let reached = status(0, [0, alarm, 0, 0, alarm]);
         assert!(is_interrupted(&reached));
-        // Another thread is about to take it.
+        // Another thread is about to handle it.
         assert!(!is_interrupted(&reached.replace("D (disk sleep)", "S (sleeping)")));
         assert!(!is_interrupted(&status(0, [0, alarm, alarm, 0, alarm])));
         assert!(!is_interrupted(&status(0, [0; 5])));
     }
 
     #[test]
-    fn an_ending_thread_says_how_it_ended() {
+    fn the_exit_status_of_an_exiting_thread_is_parsed() {
         let stat = |flags: u32, code| format!("12 (a) b) S 1 12 12 0 -1 {flags} 0 0 {code}\n");
         assert_eq!(exit_status(&stat(0x0040_0004, 9)), Some(9));
         assert_eq!(exit_status(&stat(0x0040_0004, 256)), Some(256));
         assert_eq!(exit_status(&stat(0x0040_0000, 0)), None);
         assert_eq!(exit_status(""), None);
-        assert_eq!([fate(0), fate(std::process::id())], [Fate::Lives; 2]);
+        assert_eq!([thread_state(0), thread_state(std::process::id())], [ThreadState::Running; 2]);
     }
 }

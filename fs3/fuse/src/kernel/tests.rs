@@ -1,4 +1,4 @@
-//! Real mounts of a file system that answers when the test wants it to.
+//! Tests on real mounts of a file system whose replies the test controls.
 
 use super::*;
 use crate::testing::IoUringOffered;
@@ -12,22 +12,22 @@ use std::time::{Duration, Instant};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Answers that a test holds back, and what the kernel asked for.
+/// Replies that the test holds back, and a record of requests.
 #[derive(Default)]
-struct Held {
+struct HeldReplies {
     data: Vec<ReplyData>,
     opens: Vec<ReplyOpen>,
     closes: Vec<ReplyEmpty>,
-    /// Handles that were given back.
+    /// Handles that were released.
     released: Vec<u64>,
     locks: Vec<(Lock, bool)>,
-    /// A lookup of "stall" keeps the thread that took it, until the test clears this.
+    /// A lookup of "stall" blocks its reader thread until the test clears this.
     stalls: bool,
 }
 
-/// Files whose one operation waits: the file "read" when it is read, and so on.
-struct Slow {
-    held: Arc<Mutex<Held>>,
+/// Each file blocks in the operation that it is named after.
+struct SlowFs {
+    held: Arc<Mutex<HeldReplies>>,
     runtime: tokio::runtime::Handle,
 }
 
@@ -56,7 +56,7 @@ fn attributes(ino: INodeNo) -> FileAttr {
     }
 }
 
-impl Filesystem for Slow {
+impl Filesystem for SlowFs {
     fn init(&mut self, config: &mut KernelConfig) -> io::Result<()> {
         config.add_capabilities(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS).unwrap();
         Ok(())
@@ -132,7 +132,7 @@ impl Filesystem for Slow {
         reply.conflict(Some(&Lock { kind: LockKind::Write, start: 3, end: 7, pid: 0, ..lock }));
     }
 
-    /// Whoever waits, waits for ever.
+    /// A blocking request is never granted.
     fn setlk(&self, request: &Request, _: INodeNo, _: FileHandle, lock: Lock, wait: bool, reply: ReplySetLk) {
         self.held.lock().unwrap().locks.push((lock, wait));
         if !wait || lock.kind == LockKind::Unlock {
@@ -147,32 +147,32 @@ impl Filesystem for Slow {
     }
 }
 
-struct World {
+struct TestMount {
     dir: tempfile::TempDir,
-    held: Arc<Mutex<Held>>,
+    held: Arc<Mutex<HeldReplies>>,
     session: Session,
     notifier: Notifier,
     _runtime: tokio::runtime::Runtime,
 }
 
-impl World {
-    /// One by /dev/fuse, then one by io_uring.
+impl TestMount {
+    /// One mount over /dev/fuse, then one over io_uring.
     fn both() -> impl Iterator<Item = Self> {
         [false, true].into_iter().filter_map(Self::new)
     }
 
-    /// None: this machine cannot mount so.
+    /// `None`: this machine does not support such a mount.
     fn new(io_uring: bool) -> Option<Self> {
         if !rustix::process::geteuid().is_root() || !Path::new("/dev/fuse").exists() {
-            eprintln!("SKIPPED: mounting needs root and /dev/fuse");
+            firefly_types::testing::skip("mounting needs root and /dev/fuse");
             return None;
         }
         let _offered = if io_uring { Some(IoUringOffered::now()?) } else { None };
         eprintln!("io_uring: {io_uring}");
         let dir = tempfile::tempdir().unwrap();
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
-        let held = Arc::new(Mutex::new(Held::default()));
-        let fs = Slow { held: held.clone(), runtime: runtime.handle().clone() };
+        let held = Arc::new(Mutex::new(HeldReplies::default()));
+        let fs = SlowFs { held: held.clone(), runtime: runtime.handle().clone() };
         let config = MountConfig {
             source: "slow".into(),
             read_only: false,
@@ -193,8 +193,8 @@ impl World {
     fn shell(&self, script: &str) -> Child {
         let mut command = Command::new("bash");
         command.args(["-c", script]).current_dir(self.dir.path()).stdout(Stdio::piped());
-        // What a shell runs in the background ignores these, and so does all that it starts.
-        let heed = || {
+        // A shell's background jobs ignore these signals, and their children inherit that.
+        let reset_signals = || {
             for number in [libc::SIGINT, libc::SIGQUIT] {
                 // SAFETY: signal may be called after a fork.
                 unsafe { libc::signal(number, libc::SIG_DFL) };
@@ -202,12 +202,13 @@ impl World {
             Ok(())
         };
         // SAFETY: as above.
-        unsafe { command.pre_exec(heed) }.spawn().unwrap()
+        unsafe { command.pre_exec(reset_signals) }.spawn().unwrap()
     }
 
     fn python(&self, script: &str) -> Child {
         let mut command = Command::new("python3");
-        // Isolated: otherwise it looks for modules in the mount, which lists no folders.
+        // Isolated mode, or Python would search for modules in the mount, which cannot list
+        // directories.
         command
             .args(["-I", "-c", script])
             .current_dir(self.dir.path())
@@ -217,17 +218,17 @@ impl World {
             .unwrap()
     }
 
-    /// Waits until something is held back.
-    fn until(&self, what: impl Fn(&Held) -> bool) {
+    /// Waits for a condition on the held replies.
+    fn until(&self, what: impl Fn(&HeldReplies) -> bool) {
         let started = Instant::now();
         while !what(&self.held.lock().unwrap()) {
-            assert!(started.elapsed() < 20 * SECOND, "nothing was asked for");
+            assert!(started.elapsed() < 20 * SECOND, "the expected request did not arrive");
             std::thread::sleep(Duration::from_millis(2));
         }
     }
 }
 
-impl Drop for World {
+impl Drop for TestMount {
     fn drop(&mut self) {
         self.session.detach().unwrap();
         let started = Instant::now();
@@ -243,94 +244,94 @@ fn signal(child: &Child, signal: i32) {
     assert_eq!(unsafe { libc::kill(child.id() as i32, signal) }, 0);
 }
 
-/// How a program ended, which must not take it longer than `within`.
-fn ends(child: &mut Child, within: Duration) -> ExitStatus {
+/// The program's exit status. Panics if it runs longer than `within`.
+fn wait_for_exit(child: &mut Child, within: Duration) -> ExitStatus {
     let started = Instant::now();
     loop {
         if let Some(status) = child.try_wait().unwrap() {
             return status;
         }
-        assert!(started.elapsed() < within, "the program goes on waiting");
+        assert!(started.elapsed() < within, "the program is still blocked");
         std::thread::sleep(Duration::from_millis(2));
     }
 }
 
 #[test]
-fn whoever_waits_for_the_mount_can_be_killed() {
+fn a_program_blocked_on_the_mount_can_be_killed() {
     use std::os::unix::process::ExitStatusExt;
-    for world in World::both() {
+    for mount in TestMount::both() {
         for number in [libc::SIGKILL, libc::SIGINT, libc::SIGQUIT] {
-            let mut reader = world.shell("ulimit -c 0; exec cat read");
-            world.until(|held| !held.data.is_empty());
+            let mut reader = mount.shell("ulimit -c 0; exec cat read");
+            mount.until(|held| !held.data.is_empty());
             signal(&reader, number);
-            assert_eq!(ends(&mut reader, 5 * SECOND).signal(), Some(number));
-            // The answer comes too late, and harms nobody.
-            world.held.lock().unwrap().data.drain(..).for_each(|reply| reply.data(b"late"));
+            assert_eq!(wait_for_exit(&mut reader, 5 * SECOND).signal(), Some(number));
+            // The late reply must be harmless.
+            mount.held.lock().unwrap().data.drain(..).for_each(|reply| reply.data(b"late"));
         }
-        // Killed elsewhere: it waits when the kernel closes its files.
+        // Killed in another operation, it blocks again when the kernel closes its files.
         for number in [libc::SIGTERM, libc::SIGQUIT] {
-            let mut closer = world.shell("ulimit -c 0; exec 3< close; exec cat read");
-            world.until(|held| !held.data.is_empty());
+            let mut closer = mount.shell("ulimit -c 0; exec 3< close; exec cat read");
+            mount.until(|held| !held.data.is_empty());
             signal(&closer, number);
-            world.until(|held| !held.closes.is_empty());
-            assert_eq!(ends(&mut closer, 5 * SECOND).signal(), Some(number));
-            *world.held.lock().unwrap() = Held::default();
+            mount.until(|held| !held.closes.is_empty());
+            assert_eq!(wait_for_exit(&mut closer, 5 * SECOND).signal(), Some(number));
+            *mount.held.lock().unwrap() = HeldReplies::default();
         }
     }
 }
 
 #[test]
 fn a_second_signal_kills_as_well() {
-    for world in World::both() {
+    for mount in TestMount::both() {
         // The kernel reports the first signal only.
         let script =
             "import signal; signal.signal(signal.SIGUSR1, lambda *_: None); open('read', 'rb', 0).read(5)";
-        let mut reader = world.python(script);
-        world.until(|held| !held.data.is_empty());
+        let mut reader = mount.python(script);
+        mount.until(|held| !held.data.is_empty());
         signal(&reader, libc::SIGUSR1);
         std::thread::sleep(SECOND);
         assert!(reader.try_wait().unwrap().is_none(), "a signal that is handled ended the read");
         signal(&reader, libc::SIGKILL);
-        ends(&mut reader, 5 * SECOND);
+        wait_for_exit(&mut reader, 5 * SECOND);
     }
 }
 
 #[test]
 fn handled_signals_do_not_disturb_reads() {
-    for world in World::both() {
+    for mount in TestMount::both() {
         let script =
             "import os, signal; signal.signal(signal.SIGUSR1, lambda *_: print('signal', flush=True))
 fd = os.open('read', os.O_RDONLY); print(os.pread(fd, 5, 0))";
-        let reader = world.python(script);
-        world.until(|held| !held.data.is_empty());
+        let reader = mount.python(script);
+        mount.until(|held| !held.data.is_empty());
         signal(&reader, libc::SIGUSR1);
         std::thread::sleep(SECOND / 2);
-        let reply = world.held.lock().unwrap().data.pop().unwrap();
+        let reply = mount.held.lock().unwrap().data.pop().unwrap();
         reply.data(b"hello");
-        let said = reader.wait_with_output().unwrap().stdout;
-        let mut lines: Vec<_> = std::str::from_utf8(&said).unwrap().lines().collect();
+        let output = reader.wait_with_output().unwrap().stdout;
+        let mut lines: Vec<_> = std::str::from_utf8(&output).unwrap().lines().collect();
         lines.sort_unstable();
         assert_eq!(lines, ["b'hello'", "signal"]);
-        assert!(world.held.lock().unwrap().data.is_empty(), "the read was repeated");
+        assert!(mount.held.lock().unwrap().data.is_empty(), "the read was repeated");
     }
 }
 
 #[test]
 fn a_file_opened_for_a_dead_program_is_closed() {
-    for world in World::both() {
-        let mut opener = world.shell("exec cat open");
-        world.until(|held| !held.opens.is_empty());
+    for mount in TestMount::both() {
+        let mut opener = mount.shell("exec cat open");
+        mount.until(|held| !held.opens.is_empty());
         signal(&opener, libc::SIGKILL);
-        ends(&mut opener, 5 * SECOND);
-        let reply = world.held.lock().unwrap().opens.pop().unwrap();
+        wait_for_exit(&mut opener, 5 * SECOND);
+        let reply = mount.held.lock().unwrap().opens.pop().unwrap();
         reply.opened(FileHandle(77), FopenFlags::empty());
-        assert_eq!(world.held.lock().unwrap().released, [77]);
+        assert_eq!(mount.held.lock().unwrap().released, [77]);
     }
 }
 
 #[test]
-fn locks_come_with_all_that_tells_them_apart() {
-    for world in World::both() {
+fn lock_requests_carry_kind_range_and_owner() {
+    for mount in TestMount::both() {
         let script = "import fcntl, os, signal, struct
 f = open('lock'); g = open('lock', 'r+')
 fcntl.flock(f, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -344,12 +345,12 @@ for wait in (lambda: fcntl.flock(f, fcntl.LOCK_EX), lambda: fcntl.lockf(g, fcntl
     try: wait(); print('locked')
     except Stop: print('stopped')
 ";
-        let mut program = world.python(script);
+        let mut program = mount.python(script);
         let pid = program.id();
-        ends(&mut program, 10 * SECOND);
-        let said = program.wait_with_output().unwrap().stdout;
-        assert_eq!(std::str::from_utf8(&said).unwrap(), "(1, 0, 3, 5)\nstopped\nstopped\n");
-        let held = world.held.lock().unwrap();
+        wait_for_exit(&mut program, 10 * SECOND);
+        let output = program.wait_with_output().unwrap().stdout;
+        assert_eq!(std::str::from_utf8(&output).unwrap(), "(1, 0, 3, 5)\nstopped\nstopped\n");
+        let held = mount.held.lock().unwrap();
         let seen: Vec<_> =
             held.locks.iter().map(|(l, wait)| (l.kind, l.start, l.end, l.flock, *wait)).collect();
         let all = i64::MAX as u64;
@@ -367,7 +368,8 @@ for wait in (lambda: fcntl.flock(f, fcntl.LOCK_EX), lambda: fcntl.lockf(g, fcntl
     }
 }
 
-/// Python that runs on one processor, and has `stall()`, after which the mount's thread for that processor stands still.
+/// A Python prelude that pins the program to one CPU. Its `stall()` blocks the mount's thread for
+/// that CPU.
 const STALLS: &str = "import fcntl, os, signal, sys, threading, time
 os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
 def stall():
@@ -375,21 +377,21 @@ def stall():
     sys.stdin.readline()
 ";
 
-impl World {
-    /// Runs a script that calls `stall()` and then prints a line, after which the mount goes on.
+impl TestMount {
+    /// Runs a script that calls `stall()` and then prints a line, which resumes the mount.
     fn stalled(&self, script: &str) -> (Child, impl FnMut() -> String + use<>) {
         let mut program = self.python(&format!("{STALLS}{script}"));
-        let mut said = io::BufReader::new(program.stdout.take().unwrap()).lines();
+        let mut output = io::BufReader::new(program.stdout.take().unwrap()).lines();
         self.until(|held| held.stalls);
         drop(program.stdin.take());
-        assert_eq!(said.next().unwrap().unwrap(), "all wait");
+        assert_eq!(output.next().unwrap().unwrap(), "all wait");
         self.held.lock().unwrap().stalls = false;
-        (program, move || said.next().unwrap().unwrap())
+        (program, move || output.next().unwrap().unwrap())
     }
 }
 
 #[test]
-fn a_crowd_that_waits_for_locks_keeps_no_request_from_the_mount() {
+fn many_blocked_locks_do_not_starve_other_requests() {
     let script = "files = [open('lock') for _ in range(100)]
 stall()
 for file in files:
@@ -397,16 +399,16 @@ for file in files:
 time.sleep(0.3)
 print('all wait', flush=True)
 time.sleep(100)";
-    for world in World::both() {
-        let (mut program, _) = world.stalled(script);
-        world.until(|held| held.locks.len() == 100);
+    for mount in TestMount::both() {
+        let (mut program, _) = mount.stalled(script);
+        mount.until(|held| held.locks.len() == 100);
         signal(&program, libc::SIGKILL);
-        ends(&mut program, 10 * SECOND);
+        wait_for_exit(&mut program, 10 * SECOND);
     }
 }
 
 #[test]
-fn a_signal_that_comes_before_the_mount_has_the_request_ends_the_wait_for_a_lock() {
+fn a_signal_before_delivery_interrupts_a_blocking_lock() {
     let script = "file = open('lock')
 class Stop(Exception): pass
 def stop(*_): raise Stop
@@ -420,21 +422,21 @@ def disturb():
 threading.Thread(target=disturb).start()
 try: fcntl.flock(file, fcntl.LOCK_EX)
 except Stop: print('stopped', flush=True)";
-    // By /dev/fuse the other thread would take the request at once.
-    let Some(world) = World::new(true) else { return };
-    let (mut program, mut said) = world.stalled(script);
-    assert!(ends(&mut program, 10 * SECOND).success());
-    assert_eq!(said(), "stopped");
+    // Over /dev/fuse, the other thread would read the request at once.
+    let Some(mount) = TestMount::new(true) else { return };
+    let (mut program, mut output) = mount.stalled(script);
+    assert!(wait_for_exit(&mut program, 10 * SECOND).success());
+    assert_eq!(output(), "stopped");
 }
 
 #[test]
-fn the_kernel_forgets_what_it_is_told_to_forget() {
-    for world in World::both() {
-        let (notifier, root) = (&world.notifier, INodeNo(1));
+fn the_kernel_accepts_invalidations() {
+    for mount in TestMount::both() {
+        let (notifier, root) = (&mount.notifier, INodeNo(1));
         let missing = |result: io::Result<()>| result.unwrap_err().raw_os_error() == Some(libc::ENOENT);
         assert!(missing(notifier.inval_inode(INodeNo(99), -1, 0)));
         assert!(missing(notifier.inval_entry(root, OsStr::new("free"))));
-        std::fs::metadata(world.dir.path().join("free")).unwrap();
+        std::fs::metadata(mount.dir.path().join("free")).unwrap();
         notifier.inval_inode(INodeNo(FREE), 0, 0).unwrap();
         notifier.inval_entry(root, OsStr::new("free")).unwrap();
         match notifier.inc_epoch() {
@@ -445,28 +447,28 @@ fn the_kernel_forgets_what_it_is_told_to_forget() {
 }
 
 #[test]
-fn an_ended_mount_leaves_alone_what_stands_on_its_folder() {
-    for world in World::both() {
-        let path = world.dir.path();
+fn detach_leaves_a_newer_mount_in_place() {
+    for mount in TestMount::both() {
+        let path = mount.dir.path();
         let run = |program: &str, arguments: &[&str]| {
             assert!(Command::new(program).args(arguments).arg(path).status().unwrap().success());
         };
         let times = std::fs::metadata(path.join("free")).unwrap();
         assert_eq!((std::os::unix::fs::MetadataExt::mtime(&times), times.len()), (-2, 5));
-        // Still used, so that its session lives on.
+        // An open file keeps the session alive.
         let file = std::fs::File::open(path.join("free")).unwrap();
         run("umount", &["-l"]);
         run("mount", &["-t", "tmpfs", "none"]);
         std::fs::write(path.join("kept"), "").unwrap();
-        world.session.detach().unwrap();
+        mount.session.detach().unwrap();
         assert!(path.join("kept").exists());
         drop(file);
         let started = Instant::now();
-        while !world.session.ended() {
+        while !mount.session.ended() {
             assert!(started.elapsed() < 10 * SECOND);
             std::thread::sleep(Duration::from_millis(2));
         }
-        world.session.detach().unwrap();
+        mount.session.detach().unwrap();
         assert!(path.join("kept").exists());
         run("umount", &[]);
     }

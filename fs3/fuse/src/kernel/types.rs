@@ -1,35 +1,36 @@
-//! What requests and answers are made of.
+//! The basic types of requests and replies.
 
 /// Number of an inode. The root directory's is 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct INodeNo(pub(crate) u64);
 
-/// In the number of an inode that the kernel is to take for another one. Ids of inodes never come so far, nor to the six
-/// bits below, which tell several such numbers of one inode from each other.
-const APART: u64 = 1 << 62;
-const WHICH: u32 = 56;
+/// Marks an alias. Real inode numbers never reach this bit or the six below it, which distinguish
+/// the aliases of one inode.
+const ALIAS_BIT: u64 = 1 << 62;
+const ALIAS_INDEX_SHIFT: u32 = 56;
 
 impl INodeNo {
-    /// The number under which the kernel takes the inode for another one, also than under other values of `which`.
-    pub(crate) fn apart(self, which: u8) -> Self {
-        Self(self.0 | APART | u64::from(which % 64) << WHICH)
+    /// An alias: a number that the kernel treats as a different inode. Different values of `which`
+    /// give different aliases.
+    pub(crate) fn alias(self, which: u8) -> Self {
+        Self(self.0 | ALIAS_BIT | u64::from(which % 64) << ALIAS_INDEX_SHIFT)
     }
 
-    /// The inode's own number, if this is the other.
-    pub(crate) fn own(self) -> Option<Self> {
-        (self.0 & APART != 0).then_some(Self(self.0 & ((1 << WHICH) - 1)))
+    /// The real inode number, if this is an alias.
+    pub(crate) fn unalias(self) -> Option<Self> {
+        (self.0 & ALIAS_BIT != 0).then_some(Self(self.0 & ((1 << ALIAS_INDEX_SHIFT) - 1)))
     }
 }
 
-/// Number that the file system gave an open file or directory; the kernel repeats it.
+/// The file system's id of an open file or directory, which the kernel passes back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct FileHandle(pub(crate) u64);
 
-/// Tells apart inodes that had the same number one after the other.
+/// Distinguishes successive inodes with the same number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Generation(pub(crate) u64);
 
-/// Who holds a lock: a process for fcntl(2), an open file for flock(2). Unique within one mount.
+/// A lock owner: a process for fcntl(2), an open file for flock(2). Unique within one mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct LockOwner(pub(crate) u64);
 
@@ -37,7 +38,7 @@ pub(crate) struct LockOwner(pub(crate) u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OpenFlags(pub(crate) i32);
 
-/// An error that a program gets.
+/// An error number for the program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Errno(i32);
 
@@ -58,7 +59,7 @@ impl Errno {
     pub(crate) const ESTALE: Self = Self(libc::ESTALE);
     pub(crate) const ETIMEDOUT: Self = Self(libc::ETIMEDOUT);
 
-    /// The kernel takes errors from 1 to 511; anything else becomes EIO.
+    /// The kernel accepts errors from 1 to 511; anything else becomes EIO.
     pub(crate) fn from_i32(code: i32) -> Self {
         if (1..512).contains(&code) { Self(code) } else { Self::EIO }
     }
@@ -67,7 +68,8 @@ impl Errno {
         self.0
     }
 
-    /// Whether the file system is at fault. Others are answers: a name that is not there, a full disk.
+    /// Whether the error is a failure of the file system, unlike a normal result such as ENOENT or
+    /// ENOSPC.
     pub(crate) fn is_fault(self) -> bool {
         matches!(self, Self::EIO | Self::ETIMEDOUT)
     }
@@ -100,8 +102,8 @@ impl FileType {
     }
 }
 
-/// A time as timespec(3type) has it: before 1970 the seconds are negative, and the nanoseconds
-/// count forward all the same.
+/// A time as in timespec(3type). Before 1970 the seconds are negative, and the nanoseconds still
+/// count forward.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Timestamp {
     pub(crate) seconds: i64,
@@ -115,7 +117,7 @@ pub(crate) enum TimeOrNow {
     Now,
 }
 
-/// What stat(2) shows.
+/// The attributes that stat(2) returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FileAttr {
     pub(crate) ino: INodeNo,
@@ -134,7 +136,7 @@ pub(crate) struct FileAttr {
     pub(crate) blksize: u32,
 }
 
-/// What is done to a range.
+/// The operation on a locked range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LockKind {
     Read,
@@ -142,17 +144,17 @@ pub(crate) enum LockKind {
     Unlock,
 }
 
-/// A lock that a program asks for, asks about or gives back.
+/// A lock that a program requests, queries or releases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Lock {
     pub(crate) owner: LockOwner,
     /// First byte.
     pub(crate) start: u64,
-    /// Last byte; `i64::MAX` is the end of the file, wherever that moves.
+    /// Last byte; `i64::MAX` stands for the end of the file at any size.
     pub(crate) end: u64,
     pub(crate) kind: LockKind,
-    /// Process, for those who ask who holds the lock. 0 when a lock is given back.
+    /// The process that `F_GETLK` reports as the holder. 0 for an unlock.
     pub(crate) pid: u32,
-    /// From flock(2) and not fcntl(2): for the whole file, and on its own beside the others.
+    /// A flock(2) lock: it covers the whole file and is independent of fcntl(2) locks.
     pub(crate) flock: bool,
 }

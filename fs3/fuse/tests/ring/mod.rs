@@ -1,4 +1,4 @@
-//! Programs that read and write through memory which they share with the mount.
+//! Tests of ring I/O on real mounts.
 
 use super::{Mount, World, run, skipped};
 use fs3ring::layout::{
@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Reads parts of a file, all at once.
+/// Reads ranges of a file in one batch.
 fn read(ring: &mut Ring, file: FileId, parts: &[(u64, usize)]) -> Vec<Result<Vec<u8>, i32>> {
     let (mut place, mut places) = (0, Vec::new());
     for (tag, (offset, length)) in parts.iter().enumerate() {
@@ -44,7 +44,7 @@ fn read_one(ring: &mut Ring, file: FileId, offset: u64, length: usize) -> Vec<u8
     read(ring, file, &[(offset, length)]).remove(0).unwrap()
 }
 
-/// Writes parts of a file, all at once, and gives what came of each.
+/// Writes ranges of a file in one batch, and returns each result.
 fn write(ring: &mut Ring, file: FileId, parts: &[(u64, &[u8])]) -> Vec<i64> {
     let mut place = 0;
     for (tag, (offset, bytes)) in parts.iter().enumerate() {
@@ -70,7 +70,7 @@ fn writable(path: &Path) -> File {
     File::options().read(true).write(true).create(true).truncate(false).open(path).unwrap()
 }
 
-/// How many rings of this size this process has mapped, as mount or as program.
+/// The number of rings of this size that this process has mapped, on either side.
 fn mapped(hello: Hello) -> usize {
     let bytes = Layout::new(hello).unwrap().data().end;
     let is_one = |line: &&str| {
@@ -90,7 +90,7 @@ fn until(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_ring_reads_what_mounts_write_by_turns() {
+async fn a_ring_reads_interleaved_writes_of_two_mounts() {
     if skipped() {
         return;
     }
@@ -101,12 +101,13 @@ async fn a_ring_reads_what_mounts_write_by_turns() {
         let files = mounts.each_ref().map(|mount| writable(&mount.path().join("shared")));
         let mut ring = Ring::open(&files[1], 64, 1 << 20).unwrap();
         let file = ring.add(&files[1]).unwrap();
-        // The file as it must be. Chunks have 64 KiB.
+        // The expected contents. Chunks have 64 KiB.
         let mut model: Vec<u8> = Vec::new();
-        for turn in 0..60 {
-            // The second writer is on the node that reads: what it writes waits there for a while.
-            let writer = &files[turn % 2];
-            match turn % 10 {
+        for round in 0..60 {
+            // The second writer is on the reading node, so its writes stay buffered there for a
+            // while.
+            let writer = &files[round % 2];
+            match round % 10 {
                 7 => {
                     let length = random.random_range(0..400_000);
                     writer.set_len(length as u64).unwrap();
@@ -125,14 +126,14 @@ async fn a_ring_reads_what_mounts_write_by_turns() {
             for (read, (offset, length)) in read(&mut ring, file, &parts).into_iter().zip(parts) {
                 let from = model.len().min(offset as usize);
                 let right = &model[from..model.len().min(from + length)];
-                assert!(read.as_deref() == Ok(right), "turn {turn}: {length} bytes from {offset}");
+                assert!(read.as_deref() == Ok(right), "round {round}: {length} bytes from {offset}");
             }
         }
     });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_ring_writes_every_program_reads_on_every_node() {
+async fn ring_writes_are_visible_on_every_node() {
     if skipped() {
         return;
     }
@@ -141,12 +142,12 @@ async fn what_a_ring_writes_every_program_reads_on_every_node() {
     tokio::task::block_in_place(|| {
         let mut random = ChaCha8Rng::seed_from_u64(5);
         let files = mounts.each_ref().map(|mount| writable(&mount.path().join("written")));
-        // Another program on the ring's node, for which the kernel keeps what it has read.
+        // Another reader on the ring's node, which uses the page cache.
         let beside = File::open(mounts[0].path().join("written")).unwrap();
         let mut ring = Ring::open(&files[0], 16, 1 << 20).unwrap();
         let file = ring.add(&files[0]).unwrap();
         let mut model: Vec<u8> = Vec::new();
-        for turn in 0..60 {
+        for round in 0..60 {
             let mut at = random.random_range(0..300_000);
             let mut parts: Vec<(u64, Vec<u8>)> = Vec::new();
             for _ in 0..random.random_range(1..8) {
@@ -154,15 +155,15 @@ async fn what_a_ring_writes_every_program_reads_on_every_node() {
                 parts.push((at as u64, random_bytes(&mut random, length)));
                 at += length + random.random_range(0..2) * 5_000;
             }
-            if turn % 3 == 2 {
-                // By turns with programs that write as ever, here and on another node.
+            if round % 3 == 2 {
+                // Interleave ordinary writes on this and another node.
                 let (at, bytes) = &parts[0];
-                files[turn % 2].write_all_at(bytes, *at).unwrap();
+                files[round % 2].write_all_at(bytes, *at).unwrap();
                 parts.truncate(1);
             } else {
                 let parts: Vec<(u64, &[u8])> = parts.iter().map(|(at, bytes)| (*at, &bytes[..])).collect();
                 let lengths: Vec<i64> = parts.iter().map(|(_, bytes)| bytes.len() as i64).collect();
-                assert_eq!(write(&mut ring, file, &parts), lengths, "turn {turn}");
+                assert_eq!(write(&mut ring, file, &parts), lengths, "round {round}");
             }
             for (at, bytes) in &parts {
                 let at = *at as usize;
@@ -170,17 +171,17 @@ async fn what_a_ring_writes_every_program_reads_on_every_node() {
                 model[at..at + bytes.len()].copy_from_slice(bytes);
             }
             for (reader, name) in [(&beside, "beside"), (&files[0], "here"), (&files[1], "there")] {
-                assert_eq!(reader.metadata().unwrap().len(), model.len() as u64, "turn {turn}, {name}");
+                assert_eq!(reader.metadata().unwrap().len(), model.len() as u64, "round {round}, {name}");
                 let mut found = vec![0; model.len()];
                 reader.read_exact_at(&mut found, 0).unwrap();
-                assert!(found == model, "turn {turn}, {name}");
+                assert!(found == model, "round {round}, {name}");
             }
         }
     });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_ring_writes_as_the_descriptor_may() {
+async fn a_ring_honours_the_open_flags() {
     if skipped() {
         return;
     }
@@ -190,7 +191,7 @@ async fn a_ring_writes_as_the_descriptor_may() {
         let path = mount.path().join("f");
         std::fs::write(&path, "content").unwrap();
         let reader = File::open(&path).unwrap();
-        // SAFETY: the kernel chooses the place, and it stays mapped.
+        // SAFETY: the kernel chooses the address, and it stays mapped.
         let mapped = unsafe {
             use rustix::mm::{MapFlags, ProtFlags};
             rustix::mm::mmap(std::ptr::null_mut(), 4096, ProtFlags::READ, MapFlags::SHARED, &reader, 0)
@@ -202,13 +203,13 @@ async fn a_ring_writes_as_the_descriptor_may() {
         let appends = File::options().append(true).open(&path).unwrap();
         let mut ring = Ring::open(&reads, 4, 1 << 16).unwrap();
         let [reads, writes, appends] = [&reads, &writes, &appends].map(|file| ring.add(file).unwrap());
-        // From now on the kernel has it in memory.
+        // This loads the page into the page cache.
         assert_eq!(mapped(3), b't');
         let bad = Errno::BADF.raw_os_error();
         assert_eq!(write(&mut ring, reads, &[(0, b"X")]), [-i64::from(bad)]);
         assert_eq!(read(&mut ring, writes, &[(0, 1)]), [Err(bad)]);
         assert_eq!(write(&mut ring, writes, &[(3, b"TENTS"), (0, b"")]), [5, 0]);
-        // As with pwrite(2), the offset counts for nothing.
+        // As with pwrite(2), `O_APPEND` ignores the offset.
         assert_eq!(write(&mut ring, appends, &[(0, b"!")]), [1]);
         assert_eq!(read_one(&mut ring, reads, 0, 100), b"conTENTS!");
         assert_eq!(mapped(3), b'T');
@@ -237,7 +238,7 @@ async fn a_ring_reads_open_files_of_its_mount_and_no_others() {
         assert_eq!(errno(ring.add(File::open(other.path().join("f")).unwrap())), Errno::NXIO);
         assert_eq!(errno(ring.add(&local)), Errno::NOTTY);
         let id = ring.add(&file).unwrap();
-        // Also one whose name is gone.
+        // An unlinked file still works.
         std::fs::remove_file(&path).unwrap();
         assert_eq!(read_one(&mut ring, id, 3, 100), b"tent");
         for _ in 0..4 {
@@ -247,27 +248,27 @@ async fn a_ring_reads_open_files_of_its_mount_and_no_others() {
         assert_eq!(ring.wait(9, None).unwrap(), 4);
         while ring.take().is_some() {}
         assert_eq!(ring.read(id, 0, 4000, 97, 0).unwrap_err().kind(), ErrorKind::InvalidInput);
-        // Another ring has not been shown it.
+        // The file is not registered with this other ring.
         let mut stranger = Ring::open(&file, 1, 1).unwrap();
         assert_eq!(read(&mut stranger, id, &[(0, 1)]), [Err(Errno::BADF.raw_os_error())]);
         drop(file);
-        // The kernel tells the mount a moment later.
+        // The kernel sends the release a moment later.
         until("closed files can be read", || {
             read(&mut ring, id, &[(0, 1)]) == [Err(Errno::BADF.raw_os_error())]
         });
     });
 }
 
-/// A ring by hand, for a program that keeps to no rule.
-struct Wild {
+/// A ring without the client library, for a program that breaks the protocol.
+struct RawRing {
     socket: UnixStream,
     shared: Shared,
     file: u64,
 }
 
-impl Wild {
-    fn open(file: &File, hello: Hello) -> Wild {
-        // SAFETY: the answer is as long as the question's number says.
+impl RawRing {
+    fn open(file: &File, hello: Hello) -> RawRing {
+        // SAFETY: the buffer has the size that the ioctl number encodes.
         let address = unsafe {
             rustix::ioctl::ioctl(file, rustix::ioctl::Getter::<{ question::ADDRESS }, [u8; 64]>::new())
                 .unwrap()
@@ -277,8 +278,8 @@ impl Wild {
             UnixStream::connect_addr(&SocketAddr::from_abstract_name(name.name()).unwrap()).unwrap();
         socket.write_all(&hello.encode()).unwrap();
         let mut welcome = [0; 24];
-        let mut room = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut control = rustix::net::RecvAncillaryBuffer::new(&mut room);
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut control = rustix::net::RecvAncillaryBuffer::new(&mut space);
         let into = &mut [std::io::IoSliceMut::new(&mut welcome)];
         rustix::net::recvmsg(&socket, into, &mut control, rustix::net::RecvFlags::empty()).unwrap();
         let memory: OwnedFd = control
@@ -288,7 +289,7 @@ impl Wild {
                 _ => None,
             })
             .unwrap();
-        // What would kill the mount when it looks there.
+        // Shrinking the memory would crash the mount with SIGBUS.
         assert_eq!(rustix::fs::ftruncate(&memory, 0), Err(Errno::PERM));
         let ring = Welcome::decode(&welcome).unwrap().ring;
         let mut admission = Admission { ring, file: 0 }.encode();
@@ -298,10 +299,10 @@ impl Wild {
                 .unwrap();
         }
         let shared = Shared::open(&memory, Layout::new(hello).unwrap()).unwrap();
-        Wild { socket, shared, file: Admission::decode(&admission).file }
+        RawRing { socket, shared, file: Admission::decode(&admission).file }
     }
 
-    /// The words before the data area.
+    /// Overwrites the memory from offset `from` up to the data area with random bytes.
     fn scribble(&self, random: &mut ChaCha8Rng, from: usize) {
         let data = self.shared.layout().data().start;
         let noise = random_bytes(random, data - from);
@@ -314,7 +315,7 @@ impl Wild {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_program_that_writes_nonsense_harms_only_itself() {
+async fn a_program_that_corrupts_its_ring_harms_only_itself() {
     if skipped() {
         return;
     }
@@ -334,9 +335,9 @@ async fn a_program_that_writes_nonsense_harms_only_itself() {
         };
         let hello = Hello { entries: 16, bytes: 8192 };
 
-        // Submissions that are wrong in one way each.
-        let mut wild = Wild::open(&file, hello);
-        let right = Submission { kind: READ, file: wild.file, offset: 7, place: 0, length: 100, tag: 5 };
+        // Submissions with one invalid field each.
+        let mut raw = RawRing::open(&file, hello);
+        let right = Submission { kind: READ, file: raw.file, offset: 7, place: 0, length: 100, tag: 5 };
         let huge = MOST_READ + 1;
         let wrong = [
             (right, 100),
@@ -352,21 +353,21 @@ async fn a_program_that_writes_nonsense_harms_only_itself() {
             (Submission { offset: u64::MAX, ..right }, 0),
         ];
         for (nth, (submission, result)) in (0_u32..).zip(wrong) {
-            wild.shared.set_submission(nth, &submission);
-            wild.shared.submit(nth + 1);
-            wild.socket.write_all(&[0]).unwrap();
-            until("an answer", || wild.shared.completed() == nth + 1);
+            raw.shared.set_submission(nth, &submission);
+            raw.shared.submit(nth + 1);
+            raw.socket.write_all(&[0]).unwrap();
+            until("a completion", || raw.shared.completed() == nth + 1);
             assert_eq!(
-                wild.shared.completion(nth),
+                raw.shared.completion(nth),
                 Completion { tag: 5, result: result.into() },
                 "{submission:?}"
             );
         }
 
-        // All but the number of submissions at random, and now and then a submission that makes sense.
+        // Randomise everything but the submission count, with occasional valid submissions.
         let mut submitted = wrong.len() as u32;
         for _ in 0..300 {
-            wild.scribble(&mut random, 4);
+            raw.scribble(&mut random, 4);
             for _ in 0..random.random_range(0..8) {
                 let submission = Submission {
                     kind: random.random_range(READ..=WRITE),
@@ -375,42 +376,42 @@ async fn a_program_that_writes_nonsense_harms_only_itself() {
                     length: random.random_range(0..9000),
                     ..right
                 };
-                wild.shared.set_submission(random.random(), &submission);
+                raw.shared.set_submission(random.random(), &submission);
             }
             submitted = submitted.wrapping_add(random.random_range(1..=16));
-            wild.shared.submit(submitted);
-            wild.socket.write_all(&[random.random()]).unwrap();
-            // Also while the mount is at it, behind the number of completions.
-            wild.scribble(&mut random, Layout::SLEEPS);
-            until("all are answered", || wild.shared.completed() == submitted);
+            raw.shared.submit(submitted);
+            raw.socket.write_all(&[random.random()]).unwrap();
+            // Also while the mount is working, sparing the completion count.
+            raw.scribble(&mut random, Layout::SLEEPS);
+            until("all are completed", || raw.shared.completed() == submitted);
         }
         serves(&mut random);
 
-        // More than there is room for: this ring ends, and no other.
-        wild.socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-        wild.shared.submit(submitted.wrapping_add(1 << 20));
-        wild.socket.write_all(&[0]).unwrap();
-        wild.socket.read_to_end(&mut Vec::new()).unwrap();
+        // More submissions than entries close this ring and no other.
+        raw.socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        raw.shared.submit(submitted.wrapping_add(1 << 20));
+        raw.socket.write_all(&[0]).unwrap();
+        raw.socket.read_to_end(&mut Vec::new()).unwrap();
         for _ in 0..50 {
-            let wild = Wild::open(&file, hello);
-            wild.scribble(&mut random, 0);
-            let _ = (&wild.socket).write_all(&random_bytes(&mut random, 100));
+            let raw = RawRing::open(&file, hello);
+            raw.scribble(&mut random, 0);
+            let _ = (&raw.socket).write_all(&random_bytes(&mut random, 100));
             serves(&mut random);
         }
-        drop(wild);
-        until("all is given back", || mapped(hello) == 0);
+        drop(raw);
+        until("all rings are unmapped", || mapped(hello) == 0);
         assert!(std::fs::read(&path).unwrap() == content);
     });
 }
 
-/// The example, compiled as its first line says.
-fn example(folder: &Path) -> (PathBuf, PathBuf) {
+/// Compiles the example with the command in its first line.
+fn example(directory: &Path) -> (PathBuf, PathBuf) {
     let mut library = std::env::current_exe().unwrap();
     while !library.join("libfs3ring.so").exists() {
         assert!(library.pop(), "libfs3ring.so was not built");
     }
     let ring = Path::new(env!("CARGO_MANIFEST_DIR")).join("../ring");
-    let program = folder.join("random_reads");
+    let program = directory.join("random_reads");
     let compiled = Command::new("cc")
         .args(["-std=c99", "-O1", "-Wall", "-Wextra", "-Werror", "-pedantic"])
         .arg(ring.join("examples/random_reads.c"))
@@ -426,15 +427,15 @@ fn example(folder: &Path) -> (PathBuf, PathBuf) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_program_gives_everything_back() {
+async fn the_ring_of_a_killed_program_is_freed() {
     if skipped() {
         return;
     }
     let world = World::start().await;
     let mount = world.mount().await;
     tokio::task::block_in_place(|| {
-        let folder = tempfile::tempdir().unwrap();
-        let (program, library) = example(folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        let (program, library) = example(directory.path());
         run(&mount.path(), "head -c 1000000 /dev/urandom > f");
         let start = |seconds: &str| {
             let mut command = Command::new(&program);
@@ -459,7 +460,7 @@ async fn a_killed_program_gives_everything_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reads_go_on_while_a_storage_server_restarts() {
+async fn reads_continue_while_a_storage_server_restarts() {
     if skipped() {
         return;
     }
@@ -474,18 +475,18 @@ async fn reads_go_on_while_a_storage_server_restarts() {
         let file = File::open(&path).unwrap();
         let mut ring = Ring::open(&file, 64, 1 << 20).unwrap();
         let id = ring.add(&file).unwrap();
-        let mut turns = 0;
+        let mut rounds = 0;
         while stopped.try_recv().is_err() {
             let parts: Vec<_> = (0..64).map(|_| (random.random_range(0..2_990_000), 10_000)).collect();
             for (read, (offset, length)) in read(&mut ring, id, &parts).into_iter().zip(parts) {
                 assert!(
                     read.as_deref() == Ok(&content[offset as usize..][..length]),
-                    "{offset} in turn {turns}"
+                    "{offset} in round {rounds}"
                 );
             }
-            turns += 1;
+            rounds += 1;
         }
-        turns
+        rounds
     });
     for node in 0..3 {
         world.restart_storage(node).await;
@@ -509,8 +510,8 @@ async fn a_mount_ends_with_its_last_open_file_not_its_last_ring() {
     let mounted = mount.mounted.take().unwrap();
     let unmounting = std::thread::spawn(move || mounted.unmount());
     tokio::task::block_in_place(|| {
-        until("the mount has left its folder", || !mount.path().join("f").exists());
-        // As every program that still has a file open, for as long as the mount's process lives.
+        until("the mount is detached", || !mount.path().join("f").exists());
+        // An open file keeps working as long as the mount process runs.
         assert_eq!(read_one(&mut ring, id, 0, 100), b"content");
         drop(file);
         unmounting.join().unwrap().unwrap();

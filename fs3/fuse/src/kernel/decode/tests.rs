@@ -1,4 +1,4 @@
-//! Golden requests, and any bytes at all.
+//! Golden requests and random input for the decoder.
 
 use super::*;
 use crate::kernel::channel::OPERATIONS;
@@ -21,8 +21,8 @@ fn decoded(bytes: &[u8]) -> Operation<'_> {
     operation(opcode, body).unwrap()
 }
 
-/// One request of each form, and what it means. Low words come first: so do the low halves of
-/// the protocol's 64-bit fields on the machines that this runs on.
+/// One request of each layout, with its decoded form. 64-bit fields are written low word first, as
+/// on the supported little-endian machines.
 fn golden() -> Vec<(Vec<u8>, Operation<'static>)> {
     let (fh, name) = (FileHandle(3), OsStr::new("name"));
     let lock =
@@ -44,7 +44,7 @@ fn golden() -> Vec<(Vec<u8>, Operation<'static>)> {
         (request(3, &[&words(&[1, 0, 3, 0])]), Operation::GetAttr { fh: Some(fh) }),
         (request(3, &[&words(&[0, 0, 3, 0])]), Operation::GetAttr { fh: None }),
         (
-            // Size, time of access as given, time of change now, mode.
+            // Sets size, an explicit atime, mtime to now, and mode.
             request(
                 4,
                 &[&words(&[
@@ -160,7 +160,7 @@ fn golden() -> Vec<(Vec<u8>, Operation<'static>)> {
 }
 
 #[test]
-fn requests_mean_what_the_protocol_says() {
+fn golden_requests_decode_correctly() {
     for (bytes, operation) in golden() {
         assert_eq!(decoded(&bytes), operation);
     }
@@ -170,7 +170,7 @@ fn requests_mean_what_the_protocol_says() {
 }
 
 #[test]
-fn all_that_programs_wait_for_is_counted_by_name() {
+fn every_blocking_operation_has_a_metric_name() {
     for (bytes, operation) in golden() {
         let opcode = u32::from_ne_bytes(*bytes[4..].first_chunk().unwrap()) as usize;
         let is_named = OPERATIONS.get(opcode).is_some_and(|name| !name.is_empty());
@@ -189,12 +189,12 @@ fn all_that_programs_wait_for_is_counted_by_name() {
 }
 
 #[test]
-fn requests_cut_short_are_refused() {
+fn truncated_requests_are_rejected() {
     for (bytes, operation) in golden() {
         if matches!(operation, Operation::Other { .. }) {
             continue;
         }
-        // The kernel leaves out nothing that has a meaning; what it reserves may be missing.
+        // The kernel always sends the meaningful fields; only reserved ones may be absent.
         assert_eq!(
             super::operation(u32::from_ne_bytes(*bytes[4..].first_chunk().unwrap()), &[]),
             Err(Malformed)
@@ -204,7 +204,7 @@ fn requests_cut_short_are_refused() {
 }
 
 #[test]
-fn no_bytes_make_it_panic() {
+fn arbitrary_bytes_never_cause_a_panic() {
     let mut random = rand_chacha::ChaCha8Rng::seed_from_u64(1);
     let golden = golden();
     for _ in 0..200_000 {
@@ -224,7 +224,7 @@ fn no_bytes_make_it_panic() {
         if random.random() {
             bytes.truncate(random.random_range(0..=bytes.len()));
         }
-        // A right length lets the rest be looked at.
+        // With a valid length, the decoder gets past the header.
         let length = (bytes.len() as u32).to_ne_bytes();
         bytes.iter_mut().zip(length).for_each(|(byte, right)| *byte = right);
         if let Ok((_, _, body)) = header(&bytes)

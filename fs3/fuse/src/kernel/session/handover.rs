@@ -1,4 +1,4 @@
-//! A session goes on in another process, with the same descriptors of /dev/fuse.
+//! Handover of a FUSE session to another process, with the same descriptors of /dev/fuse.
 
 use super::{Session, accept, page_bytes, start_readers};
 use crate::kernel::channel::{Channel, Connection};
@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct SessionState {
-    /// This and the next three are what the kernel offered in its first request.
+    /// This field and the next three are the kernel's `FUSE_INIT` request.
     #[prost(uint32, tag = "1")]
     major: u32,
     #[prost(uint32, tag = "2")]
@@ -26,7 +26,7 @@ pub(crate) struct SessionState {
     max_readahead: u32,
     #[prost(uint64, tag = "4")]
     flags: u64,
-    /// What it was answered.
+    /// The reply to it.
     #[prost(bytes, tag = "5")]
     answer: Vec<u8>,
     #[prost(uint32, tag = "6")]
@@ -37,10 +37,10 @@ pub(crate) struct SessionState {
     unanswered: Vec<Unanswered>,
 }
 
-/// A request that waits for a lock.
+/// A blocked lock request.
 #[derive(Clone, PartialEq, Message)]
 struct Unanswered {
-    /// Which of the descriptors it was read from.
+    /// Index of the descriptor that it was read from.
     #[prost(uint32, tag = "1")]
     channel: u32,
     #[prost(bytes, tag = "2")]
@@ -50,26 +50,26 @@ struct Unanswered {
 /// A session that reads no requests until this is dropped.
 pub(crate) struct Paused<'a>(&'a Session);
 
-/// A session of another process, which reads no requests here yet.
+/// A session from another process that is not started yet.
 pub(crate) struct Inherited {
     session: Session,
     fs: Arc<dyn Filesystem>,
     unanswered: Vec<Unanswered>,
 }
 
-fn answer(agreed: &KernelConfig) -> Vec<u8> {
-    agreed.answer(page_bytes()).bytes().to_vec()
+fn answer(negotiated: &KernelConfig) -> Vec<u8> {
+    negotiated.answer(page_bytes()).bytes().to_vec()
 }
 
 impl Session {
-    /// Not for a session with queues, whose threads would go on.
+    /// Does not pause io_uring threads, so the session must have none.
     pub(crate) fn pause(&self) -> Paused<'_> {
         self.pause.set(true);
         Paused(self)
     }
 
-    /// As [`Session::mount`], for the mount of another process. None: `fs` wants other things of the kernel than were agreed,
-    /// which can be done only once.
+    /// As [`Session::mount`], for another process's mount. `None`: `fs` needs different settings,
+    /// and `FUSE_INIT` cannot be repeated.
     pub(crate) fn inherit(
         mut fs: impl Filesystem,
         path: &Path,
@@ -79,9 +79,9 @@ impl Session {
     ) -> io::Result<Option<Inherited>> {
         let SessionState { major, minor, max_readahead, flags, .. } = state;
         let offered = Init { major, minor, max_readahead, flags: InitFlags::from_bits_retain(flags) };
-        let Some(mut agreed) = KernelConfig::new(offered) else { return Ok(None) };
-        fs.init(&mut agreed)?;
-        if answer(&agreed) != state.answer {
+        let Some(mut negotiated) = KernelConfig::new(offered) else { return Ok(None) };
+        fs.init(&mut negotiated)?;
+        if answer(&negotiated) != state.answer {
             return Ok(None);
         }
         let is_lock = |request| matches!(decode::header(request), Ok((_, code::SETLKW, _)));
@@ -93,31 +93,31 @@ impl Session {
             ));
         }
         let connection = Arc::new(Connection(Channel::inherited(devices)));
-        ready(Notifier::new(connection.0[0].clone(), agreed.understood()));
+        ready(Notifier::new(connection.0[0].clone(), negotiated.features()));
         let (fs, pause): (Arc<dyn Filesystem>, Arc<Pause>) = (Arc::new(fs), Arc::default());
         pause.set(true);
-        let readers = start_readers(&fs, &connection, connection.0.len(), &agreed, &pause)?;
+        let readers = start_readers(&fs, &connection, connection.0.len(), &negotiated, &pause)?;
         let (device, failure) = (Device(state.device_major, state.device_minor), Arc::default());
-        let session = Self { connection, device, agreed, readers, pause, failure, path: path.to_owned() };
+        let session = Self { connection, device, negotiated, readers, pause, failure, path: path.to_owned() };
         Ok(Some(Inherited { session, fs, unanswered: state.unanswered }))
     }
 }
 
 impl<'a> Paused<'a> {
-    /// Whether all threads have stopped. To be asked until they have.
+    /// Whether all reader threads have stopped. Poll it until they have.
     pub(crate) fn has_stopped(&self) -> bool {
         self.0.pause.has_stopped(&self.0.readers)
     }
 
-    /// None: a request is not answered that another process could not take anew.
+    /// `None`: a pending request cannot be replayed by another process.
     pub(crate) fn state(&self) -> Option<SessionState> {
-        let Session { connection, device, agreed, .. } = self.0;
+        let Session { connection, device, negotiated, .. } = self.0;
         let mut unanswered = Vec::new();
         for (channel, of) in (0..).zip(&connection.0) {
             unanswered.extend(of.unanswered()?.into_iter().map(|request| Unanswered { channel, request }));
         }
-        let Init { major, minor, max_readahead, flags } = agreed.offered();
-        let (flags, answer, Device(device_major, device_minor)) = (flags.bits(), answer(agreed), *device);
+        let Init { major, minor, max_readahead, flags } = negotiated.offered();
+        let (flags, answer, Device(device_major, device_minor)) = (flags.bits(), answer(negotiated), *device);
         Some(SessionState {
             major,
             minor,
@@ -134,8 +134,9 @@ impl<'a> Paused<'a> {
         self.0.connection.0.iter().map(|channel| channel.as_fd())
     }
 
-    /// The other process goes on. This one reads no more, and its replies reach nobody, also when they are dropped.
-    pub(crate) fn leave(self) {
+    /// Completes the handover. This process stays paused and sends no more replies, even for
+    /// dropped ones.
+    pub(crate) fn retire(self) {
         self.0.connection.0.iter().for_each(|channel| channel.forget_unanswered());
         std::mem::forget(self);
     }
@@ -148,10 +149,10 @@ impl Drop for Paused<'_> {
 }
 
 impl Inherited {
-    /// To be called when it is certain that the process before does not go on.
+    /// Starts the session. Call it only when the old process is certain not to resume.
     pub(crate) fn begin(self) -> Session {
         let Self { session, fs, unanswered } = self;
-        // Before anything is read: the kernel may hold interrupts of these.
+        // Replay before reading, because the kernel may have queued interrupts for these requests.
         for Unanswered { channel, request } in unanswered {
             accept(&fs, &session.connection, &session.connection.0[channel as usize], &request);
         }
@@ -169,11 +170,11 @@ mod tests {
     use std::sync::Mutex;
     use std::time::Duration;
 
-    /// Keeps the replies to requests for locks.
+    /// Holds back the replies to lock requests.
     #[derive(Clone, Default)]
-    struct Waits(Arc<Mutex<Vec<ReplySetLk>>>);
+    struct BlockedLocks(Arc<Mutex<Vec<ReplySetLk>>>);
 
-    impl Filesystem for Waits {
+    impl Filesystem for BlockedLocks {
         fn setlk(&self, _: &Request, _: INodeNo, _: FileHandle, _: Lock, _: bool, reply: ReplySetLk) {
             self.0.lock().unwrap().push(reply);
         }
@@ -200,15 +201,15 @@ mod tests {
         let mut state = state();
         change(&mut state);
         let devices = (0..devices).map(|_| std::fs::File::open("/dev/null").unwrap().into()).collect();
-        Ok(Session::inherit(Waits::default(), Path::new("/"), state, devices, drop)?.is_some())
+        Ok(Session::inherit(BlockedLocks::default(), Path::new("/"), state, devices, drop)?.is_some())
     }
 
     #[test]
-    fn a_request_that_waits_is_answered_only_by_the_last_process() {
-        let ((device, mut kernel), fs) = (UnixStream::pair().unwrap(), Waits::default());
+    fn only_the_new_process_answers_a_blocked_request() {
+        let ((device, mut kernel), fs) = (UnixStream::pair().unwrap(), BlockedLocks::default());
         let inherited = Session::inherit(fs.clone(), Path::new("/"), state(), vec![device.into()], drop);
         let session = inherited.unwrap().unwrap().begin();
-        // Until its thread sleeps in a read.
+        // Let the reader block in read(2).
         std::thread::sleep(Duration::from_millis(50));
         let paused = session.pause();
         assert!((0..5000).any(|_| {
@@ -216,14 +217,14 @@ mod tests {
             paused.has_stopped()
         }));
         assert_eq!(paused.state(), Some(state()));
-        paused.leave();
+        paused.retire();
         drop(fs.0.lock().unwrap().pop().unwrap());
         kernel.set_nonblocking(true).unwrap();
         assert_eq!(kernel.read(&mut [0; 16]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
     }
 
     #[test]
-    fn a_session_is_taken_only_as_this_release_would_have_agreed_it() {
+    fn a_session_is_inherited_only_with_identical_settings() {
         assert!(inherits(1, |_| ()).unwrap());
         assert!(!inherits(1, |state| *state.answer.last_mut().unwrap() ^= 1).unwrap());
         assert!(!inherits(1, |state| state.flags = 0).unwrap());

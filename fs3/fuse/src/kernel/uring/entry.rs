@@ -1,4 +1,4 @@
-//! The memory in which the kernel hands over one request and takes its answer.
+//! The buffer in which the kernel delivers one request and receives its reply.
 
 use crate::kernel::decode::Malformed;
 use crate::kernel::encode::HEADER as OUT_HEADER;
@@ -7,9 +7,9 @@ use std::io;
 use std::ops::Range;
 use std::ptr::NonNull;
 
-// Places in `fuse_uring_req_header`, with which an entry begins.
+// Offsets in `fuse_uring_req_header`, with which an entry begins.
 const OPERATION: usize = 128;
-const MOST_OPERATION: usize = 128;
+const MAX_OPERATION_BYTES: usize = 128;
 const COMMIT_ID: usize = 264;
 const PAYLOAD_BYTES: usize = 272;
 const HEADERS: usize = 288;
@@ -17,40 +17,42 @@ const HEADERS: usize = 288;
 /// Length of `fuse_in_header`.
 const IN_HEADER: usize = 40;
 
-/// Where the two `iovec`s lie that tell the kernel of the entry.
+/// Offset of the two `iovec`s that describe the entry to the kernel.
 const VECTORS: usize = 512;
 
-/// Eight bytes that nobody looks at.
+/// Offset of eight scratch bytes.
 const SPARE_WORD: usize = 1024;
 
-/// Where names and data begin: at a page, whatever size pages have.
+/// Offset of names and data, aligned for any page size.
 const PAYLOAD: usize = 64 << 10;
 
-/// The kernel writes here only while the entry's thread is in `io_uring_enter`, and only from the moment at which the entry is
-/// offered until it has a request. Then the entry belongs to whoever holds that request's place in `Answers`.
+/// The kernel writes here only while the queue's thread is in `io_uring_enter`, and only between
+/// the entry's submission and the delivery of a request. After that, the entry belongs to the
+/// thread that removes the request from `Replies`.
 pub(super) struct Entry {
     start: NonNull<u8>,
-    /// Room for the payload.
-    room: usize,
+    /// Size of the payload area.
+    capacity: usize,
 }
 
-// SAFETY: plain memory; the unsafe methods say who may touch it when.
+// SAFETY: plain memory; the unsafe methods state who may access it when.
 unsafe impl Send for Entry {}
 // SAFETY: as above.
 unsafe impl Sync for Entry {}
 
 impl Entry {
     /// Only the pages that requests use take memory.
-    pub(super) fn new(room: usize) -> io::Result<Self> {
-        let (rights, flags) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::PRIVATE | MapFlags::NORESERVE);
-        // SAFETY: new memory, at a place that the kernel chooses.
-        let start = unsafe { mmap_anonymous(std::ptr::null_mut(), PAYLOAD + room, rights, flags) }?;
+    pub(super) fn new(capacity: usize) -> io::Result<Self> {
+        let (protection, flags) =
+            (ProtFlags::READ | ProtFlags::WRITE, MapFlags::PRIVATE | MapFlags::NORESERVE);
+        // SAFETY: a new mapping at an address that the kernel chooses.
+        let start = unsafe { mmap_anonymous(std::ptr::null_mut(), PAYLOAD + capacity, protection, flags) }?;
         // SAFETY: advice for the new memory. Otherwise a lookup could take a huge page.
-        let _ = unsafe { madvise(start, PAYLOAD + room, Advice::LinuxNoHugepage) };
-        let entry = Self { start: NonNull::new(start.cast()).ok_or(io::ErrorKind::OutOfMemory)?, room };
+        let _ = unsafe { madvise(start, PAYLOAD + capacity, Advice::LinuxNoHugepage) };
+        let entry = Self { start: NonNull::new(start.cast()).ok_or(io::ErrorKind::OutOfMemory)?, capacity };
         let vector = |at, iov_len| libc::iovec { iov_base: entry.at(at).cast(), iov_len };
-        let vectors = [vector(0, HEADERS), vector(PAYLOAD, room)];
-        // SAFETY: within the memory and aligned; nobody else knows of it yet.
+        let vectors = [vector(0, HEADERS), vector(PAYLOAD, capacity)];
+        // SAFETY: within the mapping and aligned; it is not shared yet.
         unsafe { entry.at(VECTORS).cast::<[libc::iovec; 2]>().write(vectors) };
         Ok(entry)
     }
@@ -60,14 +62,15 @@ impl Entry {
     }
 
     fn number<const N: usize>(&self, offset: usize) -> [u8; N] {
-        // SAFETY: callers name places in the headers, which only the entry's thread and its system calls write.
+        // SAFETY: callers pass offsets in the headers, which only the queue's thread and its system
+        // calls write.
         unsafe { self.at(offset).cast::<[u8; N]>().read() }
     }
 
     /// # Safety
-    /// Nobody else uses that part of the memory.
+    /// No other thread uses that part of the memory.
     unsafe fn put(&self, offset: usize, bytes: &[u8]) {
-        assert!(offset + bytes.len() <= PAYLOAD + self.room);
+        assert!(offset + bytes.len() <= PAYLOAD + self.capacity);
         // SAFETY: within the memory, which is the caller's.
         unsafe { self.at(offset).copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) };
     }
@@ -77,26 +80,28 @@ impl Entry {
         self.at(VECTORS) as u64
     }
 
-    /// Memory that lives as long as the entry, for a read whose result does not matter.
+    /// Scratch memory that lives as long as the entry, for a read whose result is ignored.
     pub(super) fn spare_word(&self) -> *mut u8 {
         self.at(SPARE_WORD)
     }
 
-    /// The name of the last request that the kernel has put here.
+    /// The id of the last request that the kernel delivered here.
     pub(super) fn unique(&self) -> u64 {
         u64::from_ne_bytes(self.number(COMMIT_ID))
     }
 
-    /// The request as /dev/fuse would have given it. The kernel puts its three parts in three places: the two short ones
-    /// are copied to the front of the long one.
+    /// The request in the format of /dev/fuse. The kernel stores its three parts separately, so the
+    /// two headers are copied in front of the payload.
     ///
     /// # Safety
-    /// The kernel has handed a request over, and nothing is written to the payload while the result is in use.
+    /// The kernel has delivered a request, and nothing writes to the payload while the result is in
+    /// use.
     pub(super) unsafe fn request(&self) -> Result<&[u8], Malformed> {
         let [length, payload] = [0, PAYLOAD_BYTES].map(|at| u32::from_ne_bytes(self.number(at)) as usize);
-        let whole = in_one_piece(length, payload, self.room)?;
+        let whole = contiguous_range(length, payload, self.capacity)?;
         let operation = whole.len() - IN_HEADER - payload;
-        // SAFETY: `in_one_piece` has checked all lengths; the room in front of the payload is used for nothing else.
+        // SAFETY: `contiguous_range` has checked all lengths; the space in front of the payload is
+        // otherwise unused.
         unsafe {
             self.at(whole.start).copy_from_nonoverlapping(self.at(0), IN_HEADER);
             self.at(PAYLOAD - operation).copy_from_nonoverlapping(self.at(OPERATION), operation);
@@ -104,24 +109,24 @@ impl Entry {
         }
     }
 
-    /// Whether an answer of so many bytes fits, with its header.
-    pub(super) fn takes(&self, length: usize) -> bool {
-        length - OUT_HEADER <= self.room
+    /// Whether a reply of this length, including its header, fits.
+    pub(super) fn fits(&self, length: usize) -> bool {
+        length - OUT_HEADER <= self.capacity
     }
 
-    /// Puts the data of an answer behind where its `head` will be.
+    /// Writes a reply's data after the space for its `head`.
     ///
     /// # Safety
-    /// The caller has the right to answer, and the request is not in use unless `data` is empty.
+    /// The caller has the right to reply, and the request is not in use unless `data` is empty.
     pub(super) unsafe fn put_data(&self, head: &[u8], data: &[u8]) {
         // SAFETY: as the caller promises.
         unsafe { self.put(PAYLOAD + head.len() - OUT_HEADER, data) };
     }
 
-    /// Completes an answer whose data, so many bytes, are there.
+    /// Completes a reply whose `data` bytes are already written.
     ///
     /// # Safety
-    /// The caller is the entry's thread, and the request is answered and not in use.
+    /// The caller is the queue's thread, and the request is answered and not in use.
     pub(super) unsafe fn put_head(&self, head: &[u8], data: usize) {
         let (header, body) = head.split_at(OUT_HEADER);
         // SAFETY: as the caller promises.
@@ -137,27 +142,27 @@ impl Entry {
         self.number::<1>(PAYLOAD)[0]
     }
 
-    /// Gives the memory of the payload back to the system, until a request needs it.
+    /// Releases the payload's pages until a request needs them.
     ///
     /// # Safety
-    /// It holds no request and no answer.
+    /// The entry holds no request and no reply.
     pub(super) unsafe fn shrink(&self) {
         // SAFETY: as the caller promises. If it fails, the memory stays.
-        let _ = unsafe { madvise(self.at(PAYLOAD).cast(), self.room, Advice::LinuxDontNeed) };
+        let _ = unsafe { madvise(self.at(PAYLOAD).cast(), self.capacity, Advice::LinuxDontNeed) };
     }
 }
 
 impl Drop for Entry {
     fn drop(&mut self) {
         // SAFETY: mapped in `new`; a queue keeps its entries for as long as the kernel may write to them.
-        let _ = unsafe { munmap(self.start.as_ptr().cast(), PAYLOAD + self.room) };
+        let _ = unsafe { munmap(self.start.as_ptr().cast(), PAYLOAD + self.capacity) };
     }
 }
 
-/// Where a request of `length` bytes lies whose last `payload` bytes stay where they are.
-fn in_one_piece(length: usize, payload: usize, room: usize) -> Result<Range<usize>, Malformed> {
+/// The range of a reassembled request of `length` bytes, whose last `payload` bytes stay in place.
+fn contiguous_range(length: usize, payload: usize, capacity: usize) -> Result<Range<usize>, Malformed> {
     match length.checked_sub(IN_HEADER + payload) {
-        Some(operation) if operation <= MOST_OPERATION && payload <= room => {
+        Some(operation) if operation <= MAX_OPERATION_BYTES && payload <= capacity => {
             Ok(PAYLOAD - operation - IN_HEADER..PAYLOAD + payload)
         }
         _ => Err(Malformed),
@@ -170,11 +175,11 @@ mod tests {
 
     #[test]
     fn lengths_that_do_not_fit_the_entry_are_refused() {
-        assert_eq!(in_one_piece(40, 0, 4096), Ok(PAYLOAD - 40..PAYLOAD));
-        assert_eq!(in_one_piece(40 + 128 + 4096, 4096, 4096), Ok(PAYLOAD - 168..PAYLOAD + 4096));
+        assert_eq!(contiguous_range(40, 0, 4096), Ok(PAYLOAD - 40..PAYLOAD));
+        assert_eq!(contiguous_range(40 + 128 + 4096, 4096, 4096), Ok(PAYLOAD - 168..PAYLOAD + 4096));
         for (length, payload) in [(39, 0), (50, 11), (40 + 129, 0), (40 + 4097, 4097), (0, u32::MAX as usize)]
         {
-            assert_eq!(in_one_piece(length, payload, 4096), Err(Malformed), "{length} {payload}");
+            assert_eq!(contiguous_range(length, payload, 4096), Err(Malformed), "{length} {payload}");
         }
     }
 }

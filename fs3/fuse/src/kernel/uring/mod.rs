@@ -1,43 +1,43 @@
-//! FUSE over io_uring (Linux 6.14 and newer, where the module has `enable_uring` set).
+//! FUSE over io_uring (Linux 6.14 and newer, with the module parameter `enable_uring`).
 //!
-//! The kernel has a queue for each processor, and puts a program's request into the queue of the processor that the program
-//! runs on. A thread that is bound to that processor serves it (`queue`): an answer from memory wakes no other processor,
-//! and one system call delivers all answers that are ready and fetches the next requests.
+//! The kernel has one queue per CPU and puts a request into the queue of the calling CPU. A thread
+//! pinned to that CPU serves it (`queue`). So a reply from memory wakes no other CPU, and one
+//! system call submits all ready replies and fetches the next requests.
 //!
-//! A request lies in an entry, which is memory of ours (`entry`), and keeps it until it is answered. Any thread may answer
-//! (`answers`). Interrupts, forgotten inodes and notifications still go by /dev/fuse.
+//! A request occupies a user-space buffer (`entry`) until it is answered. Any thread may reply
+//! (`replies`). Interrupts, forgets and notifications still use /dev/fuse.
 
-mod answers;
 mod entry;
 mod queue;
+mod replies;
 
-pub(super) use answers::Answers;
 pub(super) use queue::Queue;
+pub(super) use replies::Replies;
 
 use rustix::thread::sched_getaffinity;
 use std::io;
 
-/// A queue for each processor that this machine can have, for requests and answers of up to `longest` bytes. Nothing is asked
-/// of the kernel's FUSE module yet: once it has heard that we want queues, programs wait until all are served.
-pub(super) fn queues(longest: usize) -> io::Result<Vec<Queue>> {
+/// Creates a queue for each possible CPU. They are not registered with FUSE yet: once io_uring is
+/// negotiated, programs block until all queues are served.
+pub(super) fn queues(max_payload: usize) -> io::Result<Vec<Queue>> {
     let possible = std::fs::read_to_string("/sys/devices/system/cpu/possible")?;
-    let last = last_processor(&possible)
+    let last = last_cpu(&possible)
         .ok_or_else(|| io::Error::other(format!("the CPU numbers {} are not contiguous", possible.trim())))?;
     // SAFETY: sysconf takes no pointers.
     let online = unsafe { libc::sysconf(libc::_SC_NPROCESSORS_ONLN) };
     if i64::from(sched_getaffinity(None)?.count()) < online {
         return Err(io::Error::other("this process's CPU affinity excludes some CPUs"));
     }
-    (0..=last).map(|processor| Queue::new(processor, longest)).collect()
+    (0..=last).map(|cpu| Queue::new(cpu, max_payload)).collect()
 }
 
-/// Whether this process could have queues.
+/// Checks whether this process could create the queues.
 pub(crate) fn try_queues() -> io::Result<()> {
     queues(0).map(drop)
 }
 
-/// Of a list as sysfs writes it, if it is one range from 0 on.
-fn last_processor(list: &str) -> Option<u16> {
+/// The last CPU of a sysfs list, if the list is one range that starts at 0.
+fn last_cpu(list: &str) -> Option<u16> {
     match list.trim() {
         "0" => Some(0),
         range => range.strip_prefix("0-")?.parse().ok(),
@@ -49,8 +49,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processors_are_counted_only_without_gaps() {
+    fn only_contiguous_cpu_lists_are_accepted() {
         let lists = ["0\n", "0-127\n", "0-3,8-11\n", "1-3\n", ""];
-        assert_eq!(lists.map(last_processor), [Some(0), Some(127), None, None, None]);
+        assert_eq!(lists.map(last_cpu), [Some(0), Some(127), None, None, None]);
     }
 }

@@ -1,4 +1,4 @@
-//! What metrics tell of a mount.
+//! The metrics of a mount.
 
 use crate::fs::Core;
 use crate::kernel::Notifier;
@@ -6,14 +6,14 @@ use firefly_metrics::{Offer, Sample, Standing, names};
 use std::path::Path;
 use std::sync::Arc;
 
-/// Tells of the mount on `path` as long as this is kept.
+/// Exports the metrics of the mount at `path` while the result exists.
 pub(crate) fn offer(core: &Arc<Core>, path: &Path) -> (Offer, Offer) {
     let (core, path) = (Arc::downgrade(core), path.display().to_string());
-    let tells = firefly_metrics::offer(move || {
+    let collector = firefly_metrics::offer(move || {
         let samples = core.upgrade().map_or_else(Vec::new, |core| samples(&core, &path));
         std::future::ready(samples)
     });
-    (tells, firefly_metrics::stands("mount", || Standing::Serves))
+    (collector, firefly_metrics::stands("mount", || Standing::Serves))
 }
 
 fn samples(core: &Core, path: &str) -> Vec<Sample> {

@@ -1,8 +1,9 @@
-//! Who gets a ring (`fs3-ring`), and which files it may use. What a ring does is in `ring`.
+//! Admission of ring clients (`fs3-ring`) and their files. `ring` serves the I/O.
 //!
-//! A program finds the mount's socket by asking about any file of it, greets, and gets memory that both share. Then it
-//! shows its open files to the ring: the question comes through the kernel, which knows what the program has open. So a
-//! ring reads through the same open file as `read(2)` does, and for as long as the program has it open.
+//! A program finds the mount's socket with an ioctl on any of its files, sends a hello, and
+//! receives the shared memory. It then registers open files with another ioctl, so the kernel
+//! vouches that it has them open. A ring thus uses the same open file as `read(2)`, for as long as
+//! the program keeps it open.
 
 use crate::fs::Core;
 use crate::kernel::{Errno, FileHandle};
@@ -25,11 +26,11 @@ use tokio::net::UnixStream;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, RwLockWriteGuard};
 use tokio::task::{AbortHandle, JoinSet};
 
-/// How long a program may take for its greeting.
-const GREETING: Duration = Duration::from_secs(5);
+/// How long a program may take to send its hello.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Pause after a program could not be let in, for lack of descriptors.
-const AGAIN: Duration = Duration::from_millis(100);
+/// Delay after `accept` fails, typically for lack of descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The rings of one mount.
 #[derive(Default)]
@@ -37,13 +38,13 @@ pub(crate) struct Rings {
     address: OnceLock<Address>,
     open: Mutex<HashMap<Secret, Arc<Ring>>>,
     listening: OnceLock<(AbortHandle, Weak<Listener>)>,
-    /// Shared for each program that is connected; exclusive while none is let in.
+    /// Read-locked by each connection, and write-locked while new ones are held off.
     connected: Arc<RwLock<()>>,
 }
 
 type Listener = AsyncFd<UnixListener>;
 
-/// What there may be at once. One user gets at most half of it.
+/// Limits for the whole mount. One user gets at most half.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Limits {
     rings: usize,
@@ -52,7 +53,8 @@ struct Limits {
 
 impl Limits {
     fn find() -> Self {
-        // Each ring takes two descriptors, and the client's connections to its servers must not be short of them.
+        // Each ring takes two descriptors, and enough must remain for the connections to the
+        // servers.
         let descriptors = rustix::process::getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         // SAFETY: sysconf takes no pointers.
         let [pages, page] =
@@ -61,12 +63,13 @@ impl Limits {
         Self { rings: (descriptors / 4).min(1 << 14) as usize, bytes: memory / 4 }
     }
 
-    /// Whether a user may have another ring of so many bytes. `open`: users and bytes of those that are.
+    /// Whether a user may open another ring of this size. `open` has the user and size of each
+    /// existing ring.
     fn allow(self, user: u32, bytes: u64, open: impl Iterator<Item = (u32, u64)>) -> bool {
         let (mut all, mut own) = ((1, bytes), (1, bytes));
-        for (whose, bytes) in open {
+        for (owner, bytes) in open {
             all = (all.0 + 1, all.1 + bytes);
-            if whose == user {
+            if owner == user {
                 own = (own.0 + 1, own.1 + bytes);
             }
         }
@@ -80,25 +83,25 @@ impl Rings {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends all rings, and lets nobody in any more.
+    /// Closes all rings and stops accepting new ones.
     pub(crate) fn stop(&self) {
         if let Some((listening, _)) = self.listening.get() {
             listening.abort();
         }
     }
 
-    /// Programs that want a ring wait as long as this is kept. None: there is one that has a ring, or is getting it.
+    /// Holds off new rings while the guard exists. `None`: a program is connected.
     pub(crate) fn close(&self) -> Option<RwLockWriteGuard<'_, ()>> {
         self.connected.try_write().ok()
     }
 
-    /// For another process: programs may have the address already.
+    /// The listener, for a handover: programs may already know its address.
     pub(crate) fn listener(&self) -> Option<(Arc<Listener>, &Address)> {
         Some((self.listening.get()?.1.upgrade()?, self.address.get()?))
     }
 }
 
-/// Listens under a new name that begins with `prefix`.
+/// Listens on a random abstract socket name that begins with `prefix`.
 pub(crate) fn bind(prefix: &str) -> io::Result<(UnixListener, Address)> {
     let name = format!("{prefix}-{:032x}", rand::random::<u128>());
     let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
@@ -107,8 +110,8 @@ pub(crate) fn bind(prefix: &str) -> io::Result<(UnixListener, Address)> {
 }
 
 impl Core {
-    /// Answers a program's question about a file that it has open.
-    pub(crate) fn ring_question(
+    /// Handles a ring ioctl on an open file.
+    pub(crate) fn ring_ioctl(
         &self,
         file: Option<FileHandle>,
         command: u32,
@@ -117,66 +120,68 @@ impl Core {
         match command {
             question::ADDRESS => self.rings.address.get().map(|at| at.encode().to_vec()).ok_or(Errno::ENOTTY),
             question::ADMIT => {
-                let asked = Admission::decode(data.try_into().map_err(|_| Errno::EINVAL)?);
-                let ring = self.rings.open().get(&asked.ring).cloned().ok_or(Errno::ENXIO)?;
+                let admission = Admission::decode(data.try_into().map_err(|_| Errno::EINVAL)?);
+                let ring = self.rings.open().get(&admission.ring).cloned().ok_or(Errno::ENXIO)?;
                 let FileHandle(file) = file.ok_or(Errno::EISDIR)?;
                 ring.admit(file, |file| self.files.get(file).is_some());
-                Ok(Admission { file, ..asked }.encode().to_vec())
+                Ok(Admission { file, ..admission }.encode().to_vec())
             }
             _ => Err(Errno::ENOTTY),
         }
     }
 
-    /// Begins to let programs in, where the process before did if there was one. Without it they read as ever.
-    pub(crate) fn listen(self: &Arc<Self>, before: Option<(UnixListener, Address)>) -> io::Result<()> {
-        // Any name will do that is new: who knows it gets a ring, but no file.
-        let (listener, address) = before.map_or_else(|| bind("fs3-ring"), Ok)?;
+    /// Starts accepting rings, on the inherited listener if there is one. Without it, programs fall
+    /// back to `read(2)`.
+    pub(crate) fn listen(self: &Arc<Self>, inherited: Option<(UnixListener, Address)>) -> io::Result<()> {
+        // The name need not be secret: connecting yields a ring, but access to no file.
+        let (listener, address) = inherited.map_or_else(|| bind("fs3-ring"), Ok)?;
         // SAFETY: the descriptor is open, and `AsyncFd` owns it.
         let listener = Arc::new(unsafe { AsyncFd::register(listener) }?);
         let connected = self.rings.connected.clone();
         let kept = Arc::downgrade(&listener);
         let listening = tokio::spawn(accept(Arc::downgrade(self), listener, connected, Limits::find()));
-        // Set once, when the mount begins in this process.
+        // Set once, when this process starts serving.
         let _ = self.rings.listening.set((listening.abort_handle(), kept));
         let _ = self.rings.address.set(address);
         Ok(())
     }
 }
 
-/// The next program. It is taken from the listener only when it can be counted: until then another process may take it.
+/// Accepts a connection only while holding the read lock. During a handover, connections stay
+/// queued for the new process.
 async fn next(
     listener: &Listener,
     connected: &Arc<RwLock<()>>,
 ) -> io::Result<(UnixStream, OwnedRwLockReadGuard<()>)> {
     loop {
         let mut ready = listener.readable().await?;
-        let counted = connected.clone().read_owned().await;
+        let guard = connected.clone().read_owned().await;
         if let Ok(accepted) = ready.try_io(|listener| listener.get_ref().accept()) {
             let (stream, _) = accepted?;
             stream.set_nonblocking(true)?;
-            return Ok((UnixStream::from_std(stream)?, counted));
+            return Ok((UnixStream::from_std(stream)?, guard));
         }
     }
 }
 
 async fn accept(core: Weak<Core>, listener: Arc<Listener>, connected: Arc<RwLock<()>>, limits: Limits) {
-    // Ends with this task, and all programs' connections with it.
+    // Dropped with this task, which closes all connections.
     let mut served = JoinSet::new();
     loop {
         tokio::select! {
                     accepted = next(&listener, &connected) => match accepted {
-                        // Those that say nothing count, too.
-                        Ok((stream, counted)) if served.len() < limits.rings => {
+                        // Connections that have not sent a hello count too.
+                        Ok((stream, guard)) if served.len() < limits.rings => {
                             let Some(core) = core.upgrade() else { return };
                             served.spawn(async move {
         serve(core, stream, limits).await;
-        drop(counted);
+        drop(guard);
         });
                         }
                         Ok(_) => tracing::warn!(rings = limits.rings, "refused a ring: the mount has reached its limit of rings"),
                         Err(error) => {
                             tracing::warn!(%error, "cannot accept a ring connection");
-                            tokio::time::sleep(AGAIN).await;
+                            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                         }
                     },
                     Some(_) = served.join_next() => {}
@@ -184,10 +189,10 @@ async fn accept(core: Weak<Core>, listener: Arc<Listener>, connected: Arc<RwLock
     }
 }
 
-/// One program, from its greeting to its end.
+/// Serves one connection from its hello to its end.
 async fn serve(core: Arc<Core>, mut stream: UnixStream, limits: Limits) {
     let mut hello = [0; 24];
-    if !matches!(tokio::time::timeout(GREETING, stream.read_exact(&mut hello)).await, Ok(Ok(_))) {
+    if !matches!(tokio::time::timeout(HELLO_TIMEOUT, stream.read_exact(&mut hello)).await, Ok(Ok(_))) {
         return;
     }
     let Some(hello) = Hello::decode(&hello) else {
@@ -225,7 +230,7 @@ async fn serve(core: Arc<Core>, mut stream: UnixStream, limits: Limits) {
     ring.serve(&core).await;
 }
 
-/// A ring that is known; forgotten when this is dropped.
+/// Unregisters a ring when dropped.
 struct Open<'a> {
     core: &'a Core,
     secret: Secret,
@@ -238,14 +243,14 @@ impl Drop for Open<'_> {
 }
 
 fn refuse(stream: &UnixStream, errno: Errno) {
-    // Who has gone misses nothing.
+    // A peer that has left needs no reply.
     let _ = send(stream, Welcome { errno: errno.code(), ring: Secret::default() }, None);
 }
 
-/// The first that the program gets: there is room for it in the socket.
+/// Sends the first message, which always fits in the socket buffer.
 fn send(stream: &UnixStream, welcome: Welcome, memory: Option<OwnedFd>) -> io::Result<()> {
-    let mut room = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = SendAncillaryBuffer::new(&mut room);
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
     let descriptors = memory.as_ref().map(|memory| [memory.as_fd()]);
     if let Some(descriptors) = &descriptors {
         control.push(SendAncillaryMessage::ScmRights(descriptors));
@@ -260,14 +265,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_user_gets_more_than_half_of_what_there_is() {
+    fn no_user_gets_more_than_half_of_the_limits() {
         let limits = Limits { rings: 6, bytes: 100 };
         let allow = |user, bytes, open: &[(u32, u64)]| limits.allow(user, bytes, open.iter().copied());
         assert!(allow(1, 50, &[]) && !allow(1, 51, &[]));
         assert!(allow(1, 10, &[(1, 10), (1, 30)]) && !allow(1, 11, &[(1, 10), (1, 30)]));
         assert!(!allow(1, 1, &[(1, 1), (1, 1), (1, 1)]), "a fourth one");
         assert!(allow(2, 1, &[(1, 1), (1, 1), (1, 1)]));
-        assert!(!allow(3, 11, &[(1, 50), (2, 40)]), "there is no more");
+        assert!(!allow(3, 11, &[(1, 50), (2, 40)]), "the mount's memory limit is reached");
         assert!(!allow(3, 1, &[(1, 1), (1, 1), (1, 1), (2, 1), (2, 1), (2, 1)]));
     }
 }

@@ -1,4 +1,4 @@
-//! The two clients of a handover: only one of them acts at any moment.
+//! The two clients of a handover: only one is active at any moment.
 
 use super::World;
 use fs3_client::{Cache, Credentials, Durability, File, Fs3, Name, OpenMode, Quiesced, ROOT, SetAttr};
@@ -11,9 +11,9 @@ use tokio::time::sleep;
 const WHO: &Credentials = &Credentials::ROOT;
 
 /// Long enough for a request to a server in this process.
-const A_WHILE: Duration = Duration::from_millis(300);
+const REQUEST_TIME: Duration = Duration::from_millis(300);
 
-/// Counts the recalls that a client carries out.
+/// Counts the recalls that a client handles.
 #[derive(Default)]
 struct Recalls(AtomicUsize);
 
@@ -37,85 +37,85 @@ async fn written(fs: &Fs3) -> File {
     file
 }
 
-async fn rest(fs: &Fs3) -> Quiesced {
+async fn quiesce(fs: &Fs3) -> Quiesced {
     loop {
         fs.flush_for_handover().await.unwrap();
-        if let Some(resting) = fs.quiesce() {
-            return resting;
+        if let Some(quiesced) = fs.quiesce() {
+            return quiesced;
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_recall_waits_for_the_client_that_goes_on() {
+async fn a_recall_waits_for_the_successor() {
     let world = World::start().await;
     let (old, other) = (world.connect().await, world.connect().await);
     let (before, file) = (recalls_of(&old), written(&old).await);
-    let resting = rest(&old).await;
-    let (id, cutting) = (file.inode_id(), other.clone());
-    let cut = tokio::spawn(async move {
-        cutting.setattr(WHO, id, &SetAttr { length: Some(2), ..SetAttr::default() }).await
+    let quiesced = quiesce(&old).await;
+    let (id, truncating) = (file.inode_id(), other.clone());
+    let truncate = tokio::spawn(async move {
+        truncating.setattr(WHO, id, &SetAttr { length: Some(2), ..SetAttr::default() }).await
     });
-    sleep(A_WHILE).await;
-    assert!(!cut.is_finished());
+    sleep(REQUEST_TIME).await;
+    assert!(!truncate.is_finished());
 
-    let successor = other.successor(&resting.state()).await.unwrap();
-    let (new, inherited) = (successor.fs(), successor.file(&resting.file(&file).unwrap()).unwrap());
+    let successor = other.successor(&quiesced.state()).await.unwrap();
+    let (new, inherited) = (successor.fs(), successor.file(&quiesced.file(&file).unwrap()).unwrap());
     let after = recalls_of(&new);
-    resting.retire();
+    quiesced.retire();
     successor.begin();
-    cut.await.unwrap().unwrap();
+    truncate.await.unwrap().unwrap();
     assert_eq!([before, after].map(|recalls| recalls.0.load(Ordering::Relaxed) > 0), [false, true]);
     assert_eq!(&*inherited.read_at(0, 9, false).await.unwrap(), b"da");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_client_that_does_not_go_on_closes_nothing() {
+async fn a_retired_or_failed_client_closes_nothing() {
     let world = World::start().await;
     let (old, other) = (world.connect().await, world.connect().await);
     let file = written(&old).await;
     let id = file.inode_id();
     old.unlink(WHO, ROOT, b"file", false).await.unwrap();
-    let resting = rest(&old).await;
-    let (client, state) = (resting.state(), resting.file(&file).unwrap());
+    let quiesced = quiesce(&old).await;
+    let (client, state) = (quiesced.state(), quiesced.file(&file).unwrap());
 
     let failed = other.successor(&client).await.unwrap();
     drop((failed.file(&state).unwrap(), failed));
     let successor = other.successor(&client).await.unwrap();
     let inherited = successor.file(&state).unwrap();
-    resting.retire();
+    quiesced.retire();
     drop(file);
-    sleep(A_WHILE).await;
+    sleep(REQUEST_TIME).await;
     successor.begin();
-    // Only its session keeps a file without a name.
+    // Only its session keeps the unlinked file alive.
     assert_eq!(other.getattr(id).await.unwrap().length, 4);
     inherited.close().await.unwrap();
     for _ in 0..100 {
         if other.getattr(id).await.is_err() {
             return;
         }
-        sleep(A_WHILE).await;
+        sleep(REQUEST_TIME).await;
     }
     panic!("the file stays after its last close");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_rests_only_when_the_servers_know_all_that_it_does() {
+async fn a_client_quiesces_only_when_fully_flushed() {
     let world = World::start().await;
     let fs = world.connect().await;
     let file = written(&fs).await;
     if fs.quiesce().is_some() {
-        // The client has published by itself in that moment, which it does once a second.
+        // The periodic flush, once a second, has just run.
         file.write_at(0, b"data", Durability::Buffered).await.unwrap();
         assert!(fs.quiesce().is_none());
     }
-    drop(rest(&fs).await);
-    // So many names that it answers for the directory.
+    drop(quiesce(&fs).await);
+    // Enough creates to acquire a directory delegation.
     for nth in 0..50 {
         let name = nth.to_string();
         fs.mkdir(WHO, ROOT, name.as_bytes(), 0o700).await.unwrap();
         drop(fs.create_missing(WHO, ROOT, name.as_bytes(), 0o600, OpenMode::default()));
     }
     assert!(fs.quiesce().is_none());
-    drop(rest(&fs).await);
+    drop(quiesce(&fs).await);
 }

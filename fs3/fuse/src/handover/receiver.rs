@@ -1,7 +1,7 @@
-//! The new process of a handover.
+//! The new process's side of a handover.
 
 use super::state::State;
-use super::wire::{self, Answer, Verdict, WHERE, YES, invalid};
+use super::wire::{self, ADDRESS_IOCTL, CONFIRM, Reply, Verdict, invalid};
 use crate::fs::{Core, MountFs};
 use crate::kernel::Session;
 use crate::mount::{MountOptions, Mounted};
@@ -22,37 +22,38 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-/// Longer than the old process tries to come to rest.
-const ANSWER: Duration = Duration::from_secs(40);
+/// Longer than all of the old process's attempts to quiesce.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Longest wait for the old process to end.
-const ENDS: Duration = Duration::from_secs(5);
+/// Longest wait for the old process to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a mount was not taken over. Its process goes on serving it.
+/// The reason why a handover failed. The old process keeps serving the mount.
 #[derive(Debug, thiserror::Error)]
 pub enum TakeOverError {
-    /// Not as this mount is, or is used now: only a new one can take its place ([`MountOptions::replaces`]).
+    /// This mount cannot be handed over in its current state. It can only be replaced
+    /// ([`MountOptions::replaces`]).
     #[error("{0}")]
     Impossible(String),
-    /// Something went wrong.
+    /// An I/O or protocol error.
     #[error(transparent)]
     Failed(#[from] io::Error),
 }
 
 fn connect(path: &Path) -> Result<UnixStream, TakeOverError> {
     let root = std::fs::File::open(path)?;
-    // It would have to serve its own pages.
+    // The process would have to serve its own page faults.
     if std::fs::metadata("/proc/self/exe")?.dev() == root.metadata()?.dev() {
         return Err(TakeOverError::Impossible("the new executable is stored on the mount itself".into()));
     }
-    // SAFETY: the answer fits into what the number says.
-    let address = match unsafe { rustix::ioctl::ioctl(root, Getter::<WHERE, [u8; 64]>::new()) } {
+    // SAFETY: the buffer has the size that the ioctl number encodes.
+    let address = match unsafe { rustix::ioctl::ioctl(root, Getter::<ADDRESS_IOCTL, [u8; 64]>::new()) } {
         Err(rustix::io::Errno::NOTTY) => {
             return Err(TakeOverError::Impossible(
                 "the running mount process is too old to support handover".into(),
             ));
         }
-        answer => Address::decode(&answer.map_err(io::Error::from)?),
+        reply => Address::decode(&reply.map_err(io::Error::from)?),
     };
     let address =
         address.ok_or_else(|| invalid("the running mount process reported no valid handover address"))?;
@@ -62,7 +63,7 @@ fn connect(path: &Path) -> Result<UnixStream, TakeOverError> {
     Ok(UnixStream::from_std(stream)?)
 }
 
-fn gone(error: io::Error) -> io::Error {
+fn explain_disconnect(error: io::Error) -> io::Error {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     match error.kind() {
         BrokenPipe | ConnectionReset | UnexpectedEof => {
@@ -72,21 +73,23 @@ fn gone(error: io::Error) -> io::Error {
     }
 }
 
-/// Serves the mount on `path`, which has no links in it, in place of the process that does so now, and waits for that one to end.
-/// `options` are those that it was mounted with. `fs` is only a pattern: the mount keeps its own client ([`Mounted::fs`]).
+/// Takes over the mount at `path` from the process that serves it, and waits for that process to
+/// exit. `path` must contain no symbolic links, and `options` must be those of the mount. `fs` only
+/// supplies the cluster and client options: the mount keeps its own client ([`Mounted::fs`]).
 pub async fn take_over(fs: &Fs3, path: &Path, options: MountOptions) -> Result<Mounted, TakeOverError> {
     let has_locks = fs.offers_locks().await;
     let mut stream = connect(path)?;
-    let before = wire::peer(&stream)?.and_then(Pid::from_raw).map(|pid| pidfd_open(pid, PidfdFlags::empty()));
-    wire::greet(&mut stream).await.map_err(gone)?;
-    let answer = timeout(ANSWER, wire::receive(&mut stream)).await;
-    let Answer { verdict, body, mut descriptors } = answer
+    let old_process =
+        wire::peer(&stream)?.and_then(Pid::from_raw).map(|pid| pidfd_open(pid, PidfdFlags::empty()));
+    wire::greet(&mut stream).await.map_err(explain_disconnect)?;
+    let reply = timeout(REPLY_TIMEOUT, wire::receive(&mut stream)).await;
+    let Reply { verdict, body, mut descriptors } = reply
         .map_err(|_| io::Error::other("the running mount process did not respond to the handover request"))?
-        .map_err(gone)?;
-    // From here on programs wait, and so would this process if it used the mount.
+        .map_err(explain_disconnect)?;
+    // The mount is paused from here on, so this process must not access it.
     let why = || String::from_utf8_lossy(&body).into_owned();
     let state = match verdict {
-        Verdict::Given => State::decode(&body[..]).map_err(io::Error::other)?,
+        Verdict::Accepted => State::decode(&body[..]).map_err(io::Error::other)?,
         Verdict::Impossible => return Err(TakeOverError::Impossible(why())),
         Verdict::Refused => return Err(io::Error::other(why()).into()),
     };
@@ -105,20 +108,20 @@ pub async fn take_over(fs: &Fs3, path: &Path, options: MountOptions) -> Result<M
         ));
     };
     let paused = state.open.restore(&core, &client)?;
-    stream.write_u8(YES).await.map_err(gone)?;
-    // Without a limit: the other process may have sent it, and then nobody else serves.
-    if stream.read_u8().await.map_err(gone)? != YES {
+    stream.write_u8(CONFIRM).await.map_err(explain_disconnect)?;
+    // No timeout: if the old process has sent its confirmation, no other process serves the mount.
+    if stream.read_u8().await.map_err(explain_disconnect)? != CONFIRM {
         return Err(invalid("the running mount process did not release the mount").into());
     }
     client.begin();
     core.paused(paused);
     let door = core.open_doors(rings);
     let mounted = Mounted::new(core, session.begin(), door);
-    // What it has is free then, such as the port of its metrics.
-    if let Some(Ok(before)) = before
+    // Wait for the exit, which frees resources such as the metrics port.
+    if let Some(Ok(old_process)) = old_process
         // SAFETY: the descriptor is open, and `AsyncFd` owns it.
-        && let Ok(before) = unsafe { AsyncFd::register_with_interest(before, Interest::READABLE) }
-        && timeout(ENDS, before.readable()).await.is_err()
+        && let Ok(old_process) = unsafe { AsyncFd::register_with_interest(old_process, Interest::READABLE) }
+        && timeout(EXIT_TIMEOUT, old_process.readable()).await.is_err()
     {
         tracing::warn!("the previous mount process handed the mount over but has not exited");
     }
