@@ -1,12 +1,13 @@
-//! Access lists, by the rules of POSIX 1003.1e, draft 17, as Linux has them (acl(5)).
+//! POSIX ACLs, following POSIX 1003.1e draft 17 as Linux does (acl(5)).
 //!
-//! A list has an entry for the owner, the owning group and others, which are the permission bits; it may have more for other users
-//! and groups, and then a mask that bounds all but the owner's and the others'. The group's bits of the mode are the mask then.
+//! Every ACL has entries for the owner, the owning group and others, which are the permission bits.
+//! It may have entries for named users and groups. It then also has a mask, which limits all
+//! entries except those of the owner and others, and which the mode shows as its group bits.
 
 /// Read, write and execute, as in a triple of permission bits.
-type Rights = u8;
+type Permissions = u8;
 
-/// Whom an entry is about, in the order in which entries stand. The numbers are Linux's.
+/// The entry type, in sort order. The values are Linux's.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u16)]
 enum Tag {
@@ -20,37 +21,37 @@ enum Tag {
 
 const TAGS: [Tag; 6] = [Tag::Owner, Tag::User, Tag::OwningGroup, Tag::Group, Tag::Mask, Tag::Others];
 
-/// What stands for the user or group where an entry names none.
-const NOBODY: u32 = u32::MAX;
+/// The id in entries that name no user or group.
+const UNDEFINED_ID: u32 = u32::MAX;
 
-/// First field of an extended attribute that is a list.
+/// The first field of an ACL's extended attribute.
 const VERSION: u32 = 2;
 
-/// Most entries: a list is read at each look at the rights.
+/// Limit on entries, because every permission check reads the ACL.
 pub const MOST_ENTRIES: usize = 1024;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Entry {
     tag: Tag,
-    rights: Rights,
+    permissions: Permissions,
     id: u32,
 }
 
-/// A list that makes sense.
+/// A valid ACL.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Acl(Vec<Entry>);
 
-/// Who wants to do something.
+/// The subject of a permission check.
 pub trait Asks {
     /// Whether it is this user.
     fn is_user(&self, uid: u32) -> bool;
-    /// Whether they are in this group.
+    /// Whether the user is in this group.
     fn is_in(&self, gid: u32) -> bool;
 }
 
 impl Acl {
-    /// Reads the value of `system.posix_acl_access` or `..._default`: version (4), then for each entry tag (2), rights (2) and
-    /// id (4), little-endian. `None`: no list can be so.
+    /// Parses the value of `system.posix_acl_access` or `..._default`: version (4 bytes), then tag
+    /// (2), permissions (2) and id (4) for each entry, little-endian. `None`: the ACL is invalid.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (version, entries) = bytes.split_at_checked(4)?;
         if version != VERSION.to_le_bytes()
@@ -64,17 +65,21 @@ impl Acl {
             let tag = TAGS.into_iter().find(|tag| *tag as u16 == number(0))?;
             let id = u32::from_le_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]);
             let id = if matches!(tag, Tag::User | Tag::Group) {
-                Some(id).filter(|id| *id != NOBODY)?
+                Some(id).filter(|id| *id != UNDEFINED_ID)?
             } else {
-                NOBODY
+                UNDEFINED_ID
             };
-            Some(Entry { tag, rights: Rights::try_from(number(2)).ok().filter(|rights| *rights <= 7)?, id })
+            Some(Entry {
+                tag,
+                permissions: Permissions::try_from(number(2)).ok().filter(|permissions| *permissions <= 7)?,
+                id,
+            })
         };
-        let list = Self(entries.chunks_exact(8).map(entry).collect::<Option<_>>()?);
-        list.makes_sense().then_some(list)
+        let acl = Self(entries.chunks_exact(8).map(entry).collect::<Option<_>>()?);
+        acl.is_valid().then_some(acl)
     }
 
-    fn makes_sense(&self) -> bool {
+    fn is_valid(&self) -> bool {
         let count = |tag| self.0.iter().filter(|entry| entry.tag == tag).count();
         let names = count(Tag::User) + count(Tag::Group);
         self.0.is_sorted_by_key(|entry| entry.tag)
@@ -82,55 +87,57 @@ impl Acl {
             && (count(Tag::Mask) == 1 || (count(Tag::Mask) == 0 && names == 0))
     }
 
-    /// As [`Acl::parse`] reads it.
+    /// The inverse of [`Acl::parse`].
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = VERSION.to_le_bytes().to_vec();
         for entry in &self.0 {
             bytes.extend((entry.tag as u16).to_le_bytes());
-            bytes.extend(u16::from(entry.rights).to_le_bytes());
+            bytes.extend(u16::from(entry.permissions).to_le_bytes());
             bytes.extend(entry.id.to_le_bytes());
         }
         bytes
     }
 
-    fn rights(&self, tag: Tag) -> Option<Rights> {
-        self.0.iter().find(|entry| entry.tag == tag).map(|entry| entry.rights)
+    fn permissions(&self, tag: Tag) -> Option<Permissions> {
+        self.0.iter().find(|entry| entry.tag == tag).map(|entry| entry.permissions)
     }
 
-    /// The entry that the group's bits of the mode are.
+    /// The entry that the mode's group bits stand for.
     fn group_class(&self) -> Tag {
-        if self.rights(Tag::Mask).is_some() { Tag::Mask } else { Tag::OwningGroup }
+        if self.permissions(Tag::Mask).is_some() { Tag::Mask } else { Tag::OwningGroup }
     }
 
-    /// The nine permission bits that go with it.
+    /// The corresponding nine permission bits.
     pub fn mode(&self) -> u32 {
-        let bits = [Tag::Owner, self.group_class(), Tag::Others].map(|tag| self.rights(tag).unwrap_or(0));
-        bits.into_iter().fold(0, |mode, rights| mode << 3 | u32::from(rights))
+        let bits =
+            [Tag::Owner, self.group_class(), Tag::Others].map(|tag| self.permissions(tag).unwrap_or(0));
+        bits.into_iter().fold(0, |mode, permissions| mode << 3 | u32::from(permissions))
     }
 
-    /// Whether the mode says the same.
+    /// Whether the mode alone expresses this ACL.
     pub fn is_mode(&self) -> bool {
         self.0.len() == 3
     }
 
-    /// The mode was changed (chmod).
+    /// Applies a chmod.
     pub fn set_mode(&mut self, mode: u32) {
         self.change(|tag, _| match tag {
-            0 => (mode >> 6 & 7) as Rights,
-            1 => (mode >> 3 & 7) as Rights,
-            _ => (mode & 7) as Rights,
+            0 => (mode >> 6 & 7) as Permissions,
+            1 => (mode >> 3 & 7) as Permissions,
+            _ => (mode & 7) as Permissions,
         });
     }
 
-    /// The list of something new in a directory with this default, which was asked for with this mode. The umask does not count.
+    /// The ACL that a new inode with this mode inherits from this default ACL. The umask does not
+    /// apply.
     pub fn for_new(&self, mode: u32) -> Self {
-        let mut list = self.clone();
-        list.change(|class, rights| rights & (mode >> (6 - 3 * class) & 7) as Rights);
-        list
+        let mut acl = self.clone();
+        acl.change(|class, permissions| permissions & (mode >> (6 - 3 * class) & 7) as Permissions);
+        acl
     }
 
-    /// Changes the entries that are the bits of owner (0), group (1) and others (2).
-    fn change(&mut self, to: impl Fn(u32, Rights) -> Rights) {
+    /// Changes the entries for the mode's owner (0), group (1) and other (2) bits.
+    fn change(&mut self, to: impl Fn(u32, Permissions) -> Permissions) {
         let group = self.group_class();
         for entry in &mut self.0 {
             let class = match entry.tag {
@@ -139,33 +146,33 @@ impl Acl {
                 Tag::Others => 2,
                 _ => continue,
             };
-            entry.rights = to(class, entry.rights);
+            entry.permissions = to(class, entry.permissions);
         }
     }
 
-    /// Whether it grants all of `wanted` on something of `owner` and `group`.
-    pub fn grants(&self, (owner, group): (u32, u32), who: &impl Asks, wanted: Rights) -> bool {
-        let has = |rights: Rights| rights & wanted == wanted;
+    /// Whether the ACL grants all of `wanted` on an inode with this owner and group.
+    pub fn grants(&self, (owner, group): (u32, u32), who: &impl Asks, wanted: Permissions) -> bool {
+        let has = |permissions: Permissions| permissions & wanted == wanted;
         if who.is_user(owner) {
-            return self.rights(Tag::Owner).is_some_and(has);
+            return self.permissions(Tag::Owner).is_some_and(has);
         }
-        let mask = self.rights(Tag::Mask).unwrap_or(7);
+        let mask = self.permissions(Tag::Mask).unwrap_or(7);
         let of = |tag| self.0.iter().filter(move |entry| entry.tag == tag);
         if let Some(named) = of(Tag::User).find(|entry| who.is_user(entry.id)) {
-            return has(named.rights & mask);
+            return has(named.permissions & mask);
         }
-        let own = of(Tag::OwningGroup).map(|entry| (group, entry.rights));
-        let mut groups = own.chain(of(Tag::Group).map(|entry| (entry.id, entry.rights)));
+        let own = of(Tag::OwningGroup).map(|entry| (group, entry.permissions));
+        let mut groups = own.chain(of(Tag::Group).map(|entry| (entry.id, entry.permissions)));
         let mut is_member = false;
-        if groups.any(|(gid, rights)| {
+        if groups.any(|(gid, permissions)| {
             let is_in = who.is_in(gid);
             is_member |= is_in;
-            is_in && has(rights & mask)
+            is_in && has(permissions & mask)
         }) {
             return true;
         }
-        // Members of a group that is named get what their groups get, not what all others do.
-        !is_member && self.rights(Tag::Others).is_some_and(has)
+        // A member of a listed group never falls back to the entry for others.
+        !is_member && self.permissions(Tag::Others).is_some_and(has)
     }
 }
 
@@ -173,9 +180,9 @@ impl Acl {
 mod tests {
     use super::*;
 
-    struct Who(u32, &'static [u32]);
+    struct User(u32, &'static [u32]);
 
-    impl Asks for Who {
+    impl Asks for User {
         fn is_user(&self, uid: u32) -> bool {
             self.0 == uid
         }
@@ -185,29 +192,29 @@ mod tests {
         }
     }
 
-    fn list(entries: &[(u16, u16, u32)]) -> Option<Acl> {
+    fn acl(entries: &[(u16, u16, u32)]) -> Option<Acl> {
         let mut bytes = vec![2, 0, 0, 0];
-        for (tag, rights, id) in entries {
+        for (tag, permissions, id) in entries {
             bytes.extend(tag.to_le_bytes());
-            bytes.extend(rights.to_le_bytes());
+            bytes.extend(permissions.to_le_bytes());
             bytes.extend(id.to_le_bytes());
         }
-        let list = Acl::parse(&bytes);
-        assert!(list.as_ref().is_none_or(|list| list.encode() == bytes));
-        list
+        let acl = Acl::parse(&bytes);
+        assert!(acl.as_ref().is_none_or(|acl| acl.encode() == bytes));
+        acl
     }
 
-    const NONE: u32 = NOBODY;
+    const NONE: u32 = UNDEFINED_ID;
 
     /// u::rw-, u:7:rwx, g::r--, g:8:-w-, m::rw-, o::--x
     fn full() -> Acl {
         let entries = [(1, 6, NONE), (2, 7, 7), (4, 4, NONE), (8, 2, 8), (0x10, 6, NONE), (0x20, 1, NONE)];
-        list(&entries).unwrap()
+        acl(&entries).unwrap()
     }
 
     #[test]
-    fn lists_without_sense_are_refused() {
-        assert!(list(&[(1, 7, NONE), (4, 5, NONE), (0x20, 5, NONE)]).is_some());
+    fn invalid_acls_are_rejected() {
+        assert!(acl(&[(1, 7, NONE), (4, 5, NONE), (0x20, 5, NONE)]).is_some());
         for wrong in [
             &[][..],
             &[(1, 7, NONE), (4, 5, NONE)],
@@ -218,35 +225,35 @@ mod tests {
             &[(1, 7, NONE), (2, 7, NONE), (4, 5, NONE), (0x10, 7, NONE), (0x20, 5, NONE)],
             &[(1, 7, NONE), (1, 7, NONE), (4, 5, NONE), (0x20, 5, NONE)],
         ] {
-            assert!(list(wrong).is_none(), "{wrong:?}");
+            assert!(acl(wrong).is_none(), "{wrong:?}");
         }
         for wrong in [&[][..], &[1, 0, 0, 0], &[2, 0, 0, 0, 1], &[2, 0, 0]] {
             assert!(Acl::parse(wrong).is_none());
         }
         let many: Vec<_> = (0..MOST_ENTRIES as u32).map(|id| (2, 7, id)).collect();
         let rest = [(4, 5, NONE), (0x10, 7, NONE), (0x20, 5, NONE)];
-        assert!(list(&[&[(1, 7, NONE)], &many[..], &rest].concat()).is_none());
+        assert!(acl(&[&[(1, 7, NONE)], &many[..], &rest].concat()).is_none());
     }
 
     #[test]
-    fn the_first_entry_that_is_about_somebody_decides() {
-        let list = full();
-        let has = |who, wanted| list.grants((1, 2), &who, wanted);
-        assert!(has(Who(1, &[]), 6) && !has(Who(1, &[8]), 1), "the owner, whatever their groups");
-        assert!(has(Who(7, &[]), 6) && !has(Who(7, &[]), 1), "the mask bounds a named user");
-        assert!(has(Who(9, &[2]), 4) && !has(Who(9, &[2]), 2), "the owning group");
-        assert!(has(Who(9, &[8]), 2) && !has(Who(9, &[8]), 4), "a named group");
-        assert!(has(Who(9, &[2, 8]), 4) && has(Who(9, &[2, 8]), 2) && !has(Who(9, &[2, 8]), 6));
-        assert!(has(Who(9, &[]), 1) && !has(Who(9, &[8]), 1), "others are those that nothing else is about");
+    fn the_first_matching_entry_decides() {
+        let acl = full();
+        let has = |who, wanted| acl.grants((1, 2), &who, wanted);
+        assert!(has(User(1, &[]), 6) && !has(User(1, &[8]), 1), "the owner, whatever their groups");
+        assert!(has(User(7, &[]), 6) && !has(User(7, &[]), 1), "the mask bounds a named user");
+        assert!(has(User(9, &[2]), 4) && !has(User(9, &[2]), 2), "the owning group");
+        assert!(has(User(9, &[8]), 2) && !has(User(9, &[8]), 4), "a named group");
+        assert!(has(User(9, &[2, 8]), 4) && has(User(9, &[2, 8]), 2) && !has(User(9, &[2, 8]), 6));
+        assert!(has(User(9, &[]), 1) && !has(User(9, &[8]), 1), "others are users that no entry matches");
     }
 
     #[test]
-    fn the_groups_bits_of_the_mode_are_the_mask() {
-        let mut list = full();
-        assert_eq!((list.mode(), list.is_mode()), (0o661, false));
-        list.set_mode(0o740);
-        assert_eq!(list.mode(), 0o740);
-        assert!(!list.grants((1, 2), &Who(9, &[8]), 2) && list.grants((1, 2), &Who(7, &[]), 4));
+    fn the_group_bits_of_the_mode_are_the_mask() {
+        let mut acl = full();
+        assert_eq!((acl.mode(), acl.is_mode()), (0o661, false));
+        acl.set_mode(0o740);
+        assert_eq!(acl.mode(), 0o740);
+        assert!(!acl.grants((1, 2), &User(9, &[8]), 2) && acl.grants((1, 2), &User(7, &[]), 4));
         let new = full().for_new(0o646);
         assert_eq!(new.mode(), 0o640);
         let mut plain = super::Acl::parse(&full().encode()).unwrap();

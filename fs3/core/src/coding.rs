@@ -1,13 +1,15 @@
-//! Erasure coding: data of which each chunk is stored once, with parity chunks from which lost ones are computed.
+//! Erasure coding: each data chunk is stored once, and parity chunks allow lost ones to be
+//! reconstructed.
 //!
-//! The chunks of a file are cut into stripes of as many as its [`Scheme`] says, and each stripe gets parity chunks. All chunks of
-//! a stripe lie on different chains, and each of those chains has one target, on a node of its own. Nobody changes such data, so
-//! they are shared data ([`crate::shares`]): who writes to the file gets copies of the chunks in question first.
+//! A file's chunks are grouped into stripes according to a [`Scheme`], and each stripe gets parity
+//! chunks. The chunks of a stripe are on different chains, each of which has one target on a
+//! separate node. Erasure-coded data are immutable, so they are shared data ([`crate::shares`]): a
+//! writer first copies the affected chunks.
 //!
-//! Byte b of parity chunk j is the sum of 2^(j·i) · (byte b of data chunk i) over the stripe, in the field of 256 elements with
-//! the polynomial x⁸+x⁴+x³+x²+1. With three parity chunks at most, any as many chunks of a stripe as it has data chunks give all
-//! others; chunk 0 of the parity is the exclusive or of the data. Chunks that end early, or are behind the end of the file, count as
-//! zeros there.
+//! Byte b of parity chunk j is the sum of 2^(j·i) · (byte b of data chunk i) over the stripe, in
+//! GF(256) with the polynomial x⁸+x⁴+x³+x²+1. With k data chunks and at most three parity chunks,
+//! any k chunks of a stripe determine the rest. Parity chunk 0 is the XOR of the data. Short
+//! chunks, and chunks past the end of the file, are padded with zeros.
 
 use crate::layout::{MAX_CHAINS, MAX_CHUNK_BYTES, MIN_CHUNK_BYTES};
 use crate::shares::{Data, Shares, Span, uncovered};
@@ -17,29 +19,29 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// The generation of all coded data, by which they are known: no file is cut so often.
+/// The generation that marks erasure-coded data. No file is truncated often enough to reach it.
 pub const CODED: Generation = Generation(u32::MAX);
 
-/// Data chunks of a stripe at most.
-const MOST_DATA: u8 = 16;
-/// Parity chunks of a stripe at most: the sums above would not do for more.
-const MOST_PARITY: u8 = 3;
+/// Limit on data chunks per stripe.
+const MAX_DATA: u8 = 16;
+/// Limit on parity chunks per stripe. With more, the matrix above is not always invertible.
+const MAX_PARITY: u8 = 3;
 
-/// Numbers of parity chunks begin here. Files with more data chunks are not coded.
+/// The first index of parity chunks. Data chunks from this index on are not erasure-coded.
 const FIRST_PARITY: u32 = 1 << 31;
 
-/// Bytes that are added up at a time: they stay in the processor's first cache.
+/// Bytes per step of an addition, chosen to fit the L1 cache.
 const BLOCK: usize = 4096;
 
-/// Coded data, by their numbers.
+/// The placement of erasure-coded data, by data id.
 pub type Codings = BTreeMap<DataId, Arc<Coded>>;
 
-/// Whether data are coded.
+/// Whether the data are erasure-coded.
 pub fn is_coded((_, generation): Data) -> bool {
     generation == CODED
 }
 
-/// How many data and parity chunks a stripe has: as text `6+2`.
+/// The numbers of data and parity chunks per stripe, written as `6+2`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Scheme {
     data: u8,
@@ -47,11 +49,11 @@ pub struct Scheme {
 }
 
 impl Scheme {
-    /// `None` if that is not possible.
+    /// `None` if the numbers are out of range.
     pub fn new(data: u32, parity: u32) -> Option<Self> {
         let (data, parity) = (u8::try_from(data).ok()?, u8::try_from(parity).ok()?);
-        let is_possible = (2..=MOST_DATA).contains(&data) && (1..=MOST_PARITY).contains(&parity);
-        is_possible.then_some(Self { data, parity })
+        let is_valid = (2..=MAX_DATA).contains(&data) && (1..=MAX_PARITY).contains(&parity);
+        is_valid.then_some(Self { data, parity })
     }
 
     /// Data chunks.
@@ -59,7 +61,7 @@ impl Scheme {
         self.data.into()
     }
 
-    /// Parity chunks: so many chunks of a stripe may be lost.
+    /// Parity chunks: the number of lost chunks that a stripe tolerates.
     pub fn parity(self) -> u32 {
         self.parity.into()
     }
@@ -69,25 +71,26 @@ impl Scheme {
         usize::from(self.data + self.parity)
     }
 
-    /// How data chunk `nth` counts in the chunk at `place`; the parity chunks stand behind the data.
-    fn weight(self, place: usize, nth: usize) -> u8 {
-        match place.checked_sub(self.data.into()) {
-            None => (place == nth).into(),
+    /// The coefficient of data chunk `nth` in the chunk at `position`. Parity chunks follow the
+    /// data chunks.
+    fn weight(self, position: usize, nth: usize) -> u8 {
+        match position.checked_sub(self.data.into()) {
+            None => (position == nth).into(),
             Some(parity) => (0..parity * nth).fold(1, |weight, _| double(weight)),
         }
     }
 
-    /// What each of the chunks at `from` is to be multiplied with so that their sum is the one at `wanted`. `None`: they do not
-    /// suffice. As many are needed as there are data chunks.
+    /// The coefficients that combine the chunks at `from` into the chunk at `wanted`. `None` unless
+    /// `from` has exactly as many distinct chunks as the stripe has data chunks.
     pub fn recipe(self, wanted: usize, from: &[usize]) -> Option<Vec<u8>> {
         let data = usize::from(self.data);
         if from.len() != data {
             return None;
         }
-        // An equation for each data chunk, solved after Gauss and Jordan.
-        let places = || from.iter().chain([&wanted]);
+        // One equation per data chunk, solved by Gauss-Jordan elimination.
+        let positions = || from.iter().chain([&wanted]);
         let mut equations: Vec<Vec<u8>> =
-            (0..data).map(|nth| places().map(|place| self.weight(*place, nth)).collect()).collect();
+            (0..data).map(|nth| positions().map(|position| self.weight(*position, nth)).collect()).collect();
         for column in 0..data {
             let found = (column..data).find(|row| equations[*row][column] != 0)?;
             equations.swap(column, found);
@@ -102,22 +105,22 @@ impl Scheme {
         Some(equations.iter().map(|equation| equation[data]).collect())
     }
 
-    /// Of so many chunks, which all lie together and begin with a stripe, how many take less room when they are coded than as
-    /// `copies`. Only the end of a file may be a stripe that is not full.
-    fn worthwhile(self, chunks: u64, copies: u32) -> u64 {
-        let (rest, copies) = (chunks % u64::from(self.data), u64::from(copies.max(2)));
-        if rest + u64::from(self.parity) < rest * copies { chunks } else { chunks - rest }
+    /// How many of these consecutive, stripe-aligned chunks use less space erasure-coded than with
+    /// `replicas` replicas. Only the last stripe of a file may be partial.
+    fn worthwhile(self, chunks: u64, replicas: u32) -> u64 {
+        let (rest, replicas) = (chunks % u64::from(self.data), u64::from(replicas.max(2)));
+        if rest + u64::from(self.parity) < rest * replicas { chunks } else { chunks - rest }
     }
 
-    /// The first chunks of a file, up to its `last`, that lie next to each other and are to be coded. `copies`: how many there are
-    /// of other chunks.
-    pub fn next(self, shares: &Shares, last: u32, copies: u32) -> Option<Span> {
+    /// The next run of consecutive chunks to encode, up to the file's `last` chunk. `replicas` is
+    /// the replication factor of the other chunks.
+    pub fn next(self, shares: &Shares, last: u32, replicas: u32) -> Option<Span> {
         let data = u32::from(self.data);
         let coded = shares.iter().filter(|share| is_coded(share.data)).map(|share| share.span);
         uncovered((0, last.min(FIRST_PARITY - 1)), coded).into_iter().find_map(|(first, end)| {
             let first = first.checked_next_multiple_of(data).filter(|first| *first <= end)?;
             let (chunks, full) = (end - first + 1, (end - first + 1) / data * data);
-            let chunks = if end == last { self.worthwhile(chunks.into(), copies) as u32 } else { full };
+            let chunks = if end == last { self.worthwhile(chunks.into(), replicas) as u32 } else { full };
             (chunks > 0).then(|| (first, first + (chunks - 1)))
         })
     }
@@ -139,8 +142,8 @@ impl FromStr for Scheme {
         });
         scheme.ok_or_else(|| {
             format!(
-                "invalid erasure coding scheme {text:?}: expected 2 to {MOST_DATA} data chunks and \
-                 1 to {MOST_PARITY} parity chunks, such as 6+2"
+                "invalid erasure coding scheme {text:?}: expected 2 to {MAX_DATA} data chunks and \
+                 1 to {MAX_PARITY} parity chunks, such as 6+2"
             )
         })
     }
@@ -159,7 +162,7 @@ fn multiply(mut a: u8, mut b: u8) -> u8 {
     product
 }
 
-/// Of anything but 0.
+/// The multiplicative inverse of a non-zero byte.
 fn inverse(byte: u8) -> u8 {
     (0..253).fold(byte, |power, _| multiply(power, byte))
 }
@@ -189,7 +192,7 @@ pub fn add(sum: &mut [u8], factor: u8, bytes: &[u8]) {
     }
 }
 
-/// Where coded data lie. Valid by construction.
+/// The placement of erasure-coded data. Valid by construction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Coded {
     scheme: Scheme,
@@ -202,17 +205,17 @@ pub struct Coded {
 /// A chunk of a stripe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Shard {
-    /// Its number in the data.
+    /// Its chunk index.
     pub index: u32,
-    /// Where it lies.
+    /// The chain that stores it.
     pub chain: ChainId,
     /// Its length; 0: it is not stored, and counts as zeros.
     pub bytes: u32,
 }
 
 impl Coded {
-    /// The data of a file from chunk `first` on, with which a stripe begins, up to `length`, counted from the file's begin. Each
-    /// stripe lies on as many of `chains` as it has chunks, one stripe after the other.
+    /// Covers a file from the stripe-aligned chunk `first` up to the file offset `length`.
+    /// Successive stripes rotate over groups of `chains`, each as wide as a stripe.
     pub fn new(
         scheme: Scheme,
         chunk_bytes: u32,
@@ -221,14 +224,14 @@ impl Coded {
         chains: Vec<ChainId>,
     ) -> Option<Self> {
         let coded = Self { scheme, chunk_bytes, first, length, chains };
-        let is_possible = (MIN_CHUNK_BYTES..=MAX_CHUNK_BYTES).contains(&chunk_bytes)
+        let is_valid = (MIN_CHUNK_BYTES..=MAX_CHUNK_BYTES).contains(&chunk_bytes)
             && first.is_multiple_of(scheme.data())
             && length > u64::from(first) * u64::from(chunk_bytes)
             && length.div_ceil(chunk_bytes.into()) <= FIRST_PARITY.into()
             && !coded.chains.is_empty()
             && coded.chains.len() <= MAX_CHAINS
             && coded.chains.len().is_multiple_of(scheme.width());
-        is_possible.then_some(coded)
+        is_valid.then_some(coded)
     }
 
     /// Data and parity chunks of a stripe.
@@ -236,22 +239,22 @@ impl Coded {
         self.scheme
     }
 
-    /// Bytes in a whole chunk.
+    /// The size of a full chunk.
     pub fn chunk_bytes(&self) -> u32 {
         self.chunk_bytes
     }
 
-    /// The first chunk of the file that lies here.
+    /// The first chunk of the file that is covered.
     pub fn first(&self) -> u32 {
         self.first
     }
 
-    /// Where the data end in the file.
+    /// The file offset at which the data end.
     pub fn length(&self) -> u64 {
         self.length
     }
 
-    /// All chains that may have chunks of it.
+    /// All chains that may store its chunks.
     pub fn chains(&self) -> &[ChainId] {
         &self.chains
     }
@@ -262,25 +265,25 @@ impl Coded {
         self.first / data..chunks.div_ceil(data)
     }
 
-    /// In which stripe a data chunk lies, and at which place.
+    /// The stripe of a data chunk, and its position in the stripe.
     pub fn find(&self, index: u32) -> (u32, usize) {
         (index / self.scheme.data(), (index % self.scheme.data()) as usize)
     }
 
-    /// The chunk at a place of a stripe.
-    pub fn shard(&self, stripe: u32, place: usize) -> Shard {
+    /// The chunk at a position in a stripe.
+    pub fn shard(&self, stripe: u32, position: usize) -> Shard {
         let (width, data) = (self.scheme.width(), self.scheme.data());
         let groups = self.chains.len() / width;
-        let (group, turn) = (stripe as usize % groups, stripe as usize / groups);
-        let chain = self.chains[group * width + (place + turn) % width];
+        let (group, rotation) = (stripe as usize % groups, stripe as usize / groups);
+        let chain = self.chains[group * width + (position + rotation) % width];
         let bytes = |index: u64| {
             let begin = index * u64::from(self.chunk_bytes);
             self.length.saturating_sub(begin).min(self.chunk_bytes.into()) as u32
         };
         let begin = u64::from(stripe) * u64::from(data);
-        match place.checked_sub(data as usize) {
+        match position.checked_sub(data as usize) {
             None => {
-                let index = begin + place as u64;
+                let index = begin + position as u64;
                 Shard { index: index as u32, chain, bytes: bytes(index) }
             }
             // As long as the longest chunk of the stripe.
@@ -302,12 +305,12 @@ mod tests {
         text.parse().unwrap()
     }
 
-    /// A stripe of one byte each.
+    /// A stripe of one-byte chunks.
     fn stripe(scheme: Scheme, data: &[u8]) -> Vec<u8> {
         let from: Vec<usize> = (0..data.len()).collect();
-        let byte = |place| {
+        let byte = |position| {
             let mut sum = [0];
-            for (factor, byte) in scheme.recipe(place, &from).unwrap().into_iter().zip(data) {
+            for (factor, byte) in scheme.recipe(position, &from).unwrap().into_iter().zip(data) {
                 add(&mut sum, factor, &[*byte]);
             }
             sum[0]
@@ -316,22 +319,22 @@ mod tests {
     }
 
     #[test]
-    fn schemes_are_read_as_people_write_them() {
+    fn schemes_are_parsed_strictly() {
         assert_eq!((scheme("6+2").to_string(), scheme("6+2").width()), ("6+2".into(), 8));
         for wrong in ["", "6", "6+0", "1+1", "17+2", "6+4", "6 + 2", "+6+2", "six+2", "6+2+1", "-6+2"] {
             assert!(wrong.parse::<Scheme>().unwrap_err().contains("such as 6+2"), "{wrong:?}");
         }
     }
 
-    /// What is stored must stay readable.
+    /// Stored parity must stay readable.
     #[test]
     fn golden_parity() {
         assert_eq!(stripe(scheme("6+3"), &[1, 2, 4, 8, 16, 255])[6..], [0xe0, 0xde, 0x89]);
     }
 
-    /// Whichever chunks are lost, as many as there are parity chunks, the others give them.
+    /// Any set of lost chunks as large as the parity count can be reconstructed.
     #[test]
-    fn whatever_is_lost_is_found_again() {
+    fn any_tolerated_loss_can_be_reconstructed() {
         for (data, parity) in
             [2, 3, 6, 8, 16].into_iter().flat_map(|data| [1, 2, 3].map(|parity| (data, parity)))
         {
@@ -340,11 +343,12 @@ mod tests {
             let whole = stripe(scheme, &bytes);
             for lost in (0..1_u32 << scheme.width()).filter(|lost| lost.count_ones() == parity) {
                 let (lost, from): (Vec<usize>, Vec<usize>) =
-                    (0..scheme.width()).partition(|place| lost & (1 << place) != 0);
+                    (0..scheme.width()).partition(|position| lost & (1 << position) != 0);
                 for wanted in lost {
                     let recipe = scheme.recipe(wanted, &from).expect("enough are left");
                     let parts = recipe.iter().zip(&from);
-                    let sum = parts.fold(0, |sum, (factor, place)| sum ^ multiply(*factor, whole[*place]));
+                    let sum =
+                        parts.fold(0, |sum, (factor, position)| sum ^ multiply(*factor, whole[*position]));
                     assert_eq!(sum, whole[wanted], "{scheme}: {wanted} from {from:?}");
                 }
             }
@@ -353,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn long_stretches_are_added_as_single_bytes_are() {
+    fn blockwise_addition_matches_bytewise_addition() {
         let bytes: Vec<u8> = (0..3 * BLOCK + 5).map(|n| (n * 7) as u8).collect();
         for factor in [0, 1, 2, 29, 255] {
             let mut sum = vec![0x5a; bytes.len() + 3];
@@ -364,23 +368,23 @@ mod tests {
     }
 
     #[test]
-    fn stripes_that_save_room_are_coded_and_each_chunk_once() {
+    fn only_stripes_that_save_space_are_encoded_and_only_once() {
         let coded = |spans: &[Span]| {
             let share = |span: &Span| Share { span: *span, data: (DataId(1), CODED) };
             Shares::new(spans.iter().map(share).collect()).unwrap()
         };
-        let next = |spans: &[Span], last, copies| scheme("6+2").next(&coded(spans), last, copies);
+        let next = |spans: &[Span], last, replicas| scheme("6+2").next(&coded(spans), last, replicas);
         assert_eq!(
             [0, 1, 2, 5, 6, 7, 8, 11].map(|last| next(&[], last, 2)),
             [None, None, Some((0, 2)), Some((0, 5)), Some((0, 5)), Some((0, 5)), Some((0, 8)), Some((0, 11)),]
         );
-        // Of three copies even two chunks are worth it.
+        // With three replicas, even two chunks are worth encoding.
         assert_eq!((next(&[], 1, 3), next(&[], 0, 3)), (Some((0, 1)), None));
         assert_eq!(next(&[(0, 11)], 11, 2), None);
         assert_eq!(next(&[(0, 8)], 20, 2), Some((12, 20)), "a file that has become longer");
         assert_eq!(next(&[(0, 5), (7, 11)], 11, 2), None, "one chunk was written since");
         assert_eq!(next(&[(0, 5), (18, 23)], 23, 2), Some((6, 17)));
-        // Data that are shared as they are, are coded like a file's own.
+        // Replicated shared data are encoded like a file's own.
         let plain = Shares::new(vec![Share { span: (0, 5), data: (DataId(1), Generation(0)) }]).unwrap();
         assert_eq!(scheme("6+2").next(&plain, 5, 2), Some((0, 5)));
     }
@@ -388,9 +392,10 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
-        /// Every chunk of a stripe lies on a chain of its own, every number is used once, and lengths add up.
+        /// Each chunk of a stripe is on a different chain, each index is used once, and the lengths
+        /// add up.
         #[test]
-        fn chunks_of_a_stripe_lie_apart(
+        fn chunks_of_a_stripe_are_on_distinct_chains(
             data in 2u32..=16, parity in 1u32..=3, groups in 1usize..4, from in 0u32..5, chunks in 1u64..100, end in 1u32..=4096,
         ) {
             let scheme = Scheme::new(data, parity).unwrap();
@@ -400,15 +405,15 @@ mod tests {
             let coded = Coded::new(scheme, 4096, first, length, chains.clone()).unwrap();
             let (mut numbers, mut bytes) = (std::collections::BTreeSet::new(), 0);
             for stripe in coded.stripes() {
-                let shards: Vec<Shard> = (0..scheme.width()).map(|place| coded.shard(stripe, place)).collect();
-                let apart: std::collections::BTreeSet<ChainId> = shards.iter().map(|shard| shard.chain).collect();
-                prop_assert_eq!(apart.len(), scheme.width());
+                let shards: Vec<Shard> = (0..scheme.width()).map(|position| coded.shard(stripe, position)).collect();
+                let distinct: std::collections::BTreeSet<ChainId> = shards.iter().map(|shard| shard.chain).collect();
+                prop_assert_eq!(distinct.len(), scheme.width());
                 prop_assert!(shards[0].bytes > 0);
-                for (place, shard) in shards.iter().enumerate().filter(|(_, shard)| shard.bytes > 0) {
+                for (position, shard) in shards.iter().enumerate().filter(|(_, shard)| shard.bytes > 0) {
                     prop_assert!(numbers.insert(shard.index));
-                    if place < data as usize {
+                    if position < data as usize {
                         bytes += u64::from(shard.bytes);
-                        prop_assert_eq!(coded.find(shard.index), (stripe, place));
+                        prop_assert_eq!(coded.find(shard.index), (stripe, position));
                     } else {
                         prop_assert_eq!(shard.bytes, shards[0].bytes);
                     }

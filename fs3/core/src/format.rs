@@ -10,5 +10,5 @@ pub const FIRST: u32 = 1;
 /// trash and a replicated control plane.
 pub const SECOND: u32 = 3;
 
-/// The format of this release. It adds the records that detect lost data.
+/// The newest format. It adds the records that detect lost data.
 pub const NEWEST: u32 = 4;

@@ -1,126 +1,127 @@
-//! What clients may have in their caches, as the meta server keeps it.
+//! The metadata server's table of inode leases.
 //!
-//! A client that answers recalls may use what it is told of an inode (attributes, the names that lead to it, its
-//! data) for [`LEASE`] without asking again. Before somebody else's change of the inode commits, the server *claims*
-//! the inode: from then on nobody gets a lease on it, and every client that has one is asked to forget. So at the
-//! moment of the commit no cache holds what the change makes old.
+//! An active client may cache an inode's attributes, directory entries and data for [`LEASE`].
+//! Before another client's change commits, the server *claims* the inode: it grants no new leases
+//! on it and recalls the existing ones. So at the commit, no cache holds stale state.
 //!
-//! Pure: the caller brings the time, sends the recalls and waits for their answers.
+//! Pure: the caller supplies the time, sends the recalls and waits for the acknowledgements.
 //!
-//! * An answer that was read before a claim began never carries a lease, also if it is sent after the claim has ended:
-//!   each question takes a [`Mark`] first.
-//! * An inode that another client changed a moment ago carries no lease either. Where nodes take turns, recalls would
-//!   cost more than they save.
-//! * A client that has forgotten attributes and data may go on using names that lead to the inode, until its lease ends:
-//!   which ones only it knows. Whoever takes a name away asks all that may have it.
-//! * Leases and changes are kept in two halves that take turns, so nothing needs a timer of its own, and memory is
-//!   bounded by what is asked for in twice the time.
+//! * A reply that was read before a claim began never carries a lease, even if it is sent after the
+//!   claim. Each request takes a [`Mark`] first.
+//! * An inode that another client has just changed gets no lease either. When nodes alternate,
+//!   recalls would cost more than caching saves.
+//! * After a recall of attributes and data, a client may keep its directory entries for the inode
+//!   until its lease ends. Only the client knows which they are, so removing an entry recalls from
+//!   all such clients.
+//! * Leases and changes are kept in two rotating segments. So nothing needs a timer, and memory is
+//!   bounded by the requests of two lease periods.
 
 use firefly_types::{ClientId, InodeId, Nanos};
 use std::collections::HashMap;
 use std::time::Duration;
 
-/// How long a client may use what it was told, counted from when it asked.
+/// How long a client may cache a reply, counted from when it sent the request.
 pub const LEASE: Duration = Duration::from_millis(1500);
 
-/// A client that was silent for so long has lapsed: the server goes on without its answers, and the client has
-/// stopped using its caches and sending data by then. Counted by the server from the arrival of a poll and by the
-/// client from its sending, so the client knows first, and looks at everything again when it is back.
+/// A client that has not polled for this long expires: the server stops waiting for its
+/// acknowledgements. By then the client has stopped using its caches and sending data, because it
+/// counts from sending a poll and the server from its arrival. It revalidates everything when it
+/// returns.
 pub const PRESENCE: Duration = Duration::from_secs(5);
 
-/// A moment between claims.
+/// A position in the sequence of changes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Mark(u64);
 
-/// Number of a claim.
+/// The id of a claim.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct ClaimId(u64);
 
 /// The newest change of an inode.
 #[derive(Clone, Copy, Debug)]
-struct Changed {
+struct LastChange {
     by: ClientId,
     at: Mark,
 }
 
-/// What a change makes old in the caches of other clients.
+/// The cached state that a change invalidates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Old {
     /// Attributes and data.
     Inode,
-    /// Also a name that leads to the inode.
+    /// Also a directory entry of the inode.
     Name,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Holder {
     client: ClientId,
-    /// It has only names of the inode: it was asked to forget the rest.
+    /// Attributes and data were recalled, so it caches only directory entries.
     names_only: bool,
 }
 
 #[derive(Debug, Default)]
-struct Half {
+struct Segment {
     held: HashMap<InodeId, Vec<Holder>>,
-    changed: HashMap<InodeId, Changed>,
+    changed: HashMap<InodeId, LastChange>,
 }
 
-/// An inode that changes are under way on.
+/// An inode with changes in progress.
 #[derive(Debug, Default)]
 struct Claimed {
     by: Vec<ClaimId>,
-    /// Several changes have overlapped: what one of them answers may be older than another.
-    crowded: bool,
-    /// The one that keeps others from reading and writing the file's data.
+    /// Several changes overlapped, so the reply of one may already be stale.
+    is_contended: bool,
+    /// The claim that blocks other clients' I/O on the file.
     exclusive: Option<ClaimId>,
 }
 
-/// Leases, claims and who is present.
+/// Leases, claims and active clients.
 #[derive(Debug, Default)]
 pub struct Leases {
-    young: Half,
-    old: Half,
-    turned: Nanos,
-    moments: u64,
+    young: Segment,
+    old: Segment,
+    rotated_at: Nanos,
+    change_count: u64,
     claims: u64,
     claimed: HashMap<InodeId, Claimed>,
-    /// Until when each client counts as present.
+    /// When each client expires.
     present: HashMap<ClientId, Nanos>,
 }
 
 impl Leases {
-    /// A server that starts at `now`.
+    /// An empty table for a server that starts at `now`.
     pub fn new(now: Nanos) -> Self {
-        Self { turned: now, ..Self::default() }
+        Self { rotated_at: now, ..Self::default() }
     }
 
-    fn turn(&mut self, now: Nanos) {
-        let since = now.since(self.turned);
+    fn rotate(&mut self, now: Nanos) {
+        let since = now.since(self.rotated_at);
         if since >= LEASE {
             self.old = std::mem::take(&mut self.young);
             if since >= 2 * LEASE {
-                self.old = Half::default();
+                self.old = Segment::default();
             }
-            self.turned = now;
+            self.rotated_at = now;
         }
     }
 
-    /// The client polls.
+    /// Records a poll, which keeps the client active.
     pub fn poll(&mut self, client: ClientId, now: Nanos) {
         self.present.insert(client, now.after(PRESENCE));
     }
 
-    /// Whether the client answers recalls.
+    /// Whether the client is active, and so acknowledges recalls.
     pub fn is_present(&self, client: ClientId, now: Nanos) -> bool {
         self.present.get(&client).is_some_and(|until| now < *until)
     }
 
-    /// Whether any other client answers recalls. If not, nothing can be cached elsewhere.
+    /// Whether any other client is active. If not, nothing can be cached elsewhere.
     pub fn has_others(&self, client: ClientId, now: Nanos) -> bool {
         self.present.iter().any(|(other, until)| *other != client && now < *until)
     }
 
-    /// All clients that answer recalls, in order.
+    /// All active clients, sorted.
     pub fn present(&self, now: Nanos) -> Vec<ClientId> {
         let present = self.present.iter().filter(|(_, until)| now < **until);
         let mut clients: Vec<ClientId> = present.map(|(client, _)| *client).collect();
@@ -128,20 +129,19 @@ impl Leases {
         clients
     }
 
-    /// The client has ended, or others go on without its answers.
+    /// Removes a client that has shut down or expired.
     pub fn leave(&mut self, client: ClientId) {
         self.present.remove(&client);
     }
 
-    /// To be taken before an answer is read from the store.
+    /// Call it before reading a reply from the store.
     pub fn mark(&self) -> Mark {
-        Mark(self.moments)
+        Mark(self.change_count)
     }
 
-    /// Gives `client` a lease on what it is about to be told of `inode`, if that may be: the answer was read after
-    /// `since`.
+    /// Grants `client` a lease on `inode` if that is safe for a reply that was read after `since`.
     pub fn grant(&mut self, client: ClientId, inode: InodeId, since: Mark, now: Nanos) -> bool {
-        self.turn(now);
+        self.rotate(now);
         if self.claimed.contains_key(&inode) || !self.is_present(client, now) {
             return false;
         }
@@ -157,12 +157,12 @@ impl Leases {
         true
     }
 
-    /// A server before this one may have given `client` leases on these inodes.
+    /// Records leases that a previous leader may have granted to `client`.
     pub fn inherit(&mut self, client: ClientId, inodes: &[InodeId], now: Nanos) {
         if inodes.is_empty() {
             return;
         }
-        self.turn(now);
+        self.rotate(now);
         for inode in inodes {
             let held = self.young.held.entry(*inode).or_default();
             held.retain(|holder| holder.client != client);
@@ -170,14 +170,14 @@ impl Leases {
         }
     }
 
-    /// A change begins.
+    /// Starts a change.
     pub fn begin(&mut self) -> ClaimId {
         self.claims += 1;
         ClaimId(self.claims)
     }
 
-    /// The change is going to touch `inode`: nobody gets a lease on it until [`Leases::end`]. Returns the other
-    /// clients that may have in their caches what gets old.
+    /// Adds `inode` to a change, blocking new leases until [`Leases::end`]. Returns the other
+    /// clients whose leases must be recalled.
     pub fn claim(
         &mut self,
         claim: ClaimId,
@@ -186,17 +186,17 @@ impl Leases {
         old: Old,
         now: Nanos,
     ) -> Vec<ClientId> {
-        self.turn(now);
-        // A lease ends with its client's presence at the latest.
+        self.rotate(now);
+        // A lease ends at the latest when its client expires.
         let is_present = |client: &ClientId| self.present.get(client).is_some_and(|until| now < *until);
         let claimed = self.claimed.entry(inode).or_default();
         if !claimed.by.contains(&claim) {
-            claimed.crowded |= !claimed.by.is_empty();
+            claimed.is_contended |= !claimed.by.is_empty();
             claimed.by.push(claim);
         }
         let mut holders: Vec<ClientId> = Vec::new();
-        for half in [&self.young, &self.old] {
-            for Holder { client, names_only } in half.held.get(&inode).into_iter().flatten() {
+        for segment in [&self.young, &self.old] {
+            for Holder { client, names_only } in segment.held.get(&inode).into_iter().flatten() {
                 let has_it = old == Old::Name || !names_only;
                 if has_it && *client != by && is_present(client) && !holders.contains(client) {
                     holders.push(*client);
@@ -206,8 +206,8 @@ impl Leases {
         holders
     }
 
-    /// Also keeps others from reading and writing the file's data until [`Leases::end`]. False if somebody else does
-    /// so already: try again when that has ended.
+    /// Also blocks other clients' I/O on the file until [`Leases::end`]. False: another claim does
+    /// so already; retry when it ends.
     pub fn claim_data(&mut self, claim: ClaimId, inode: InodeId) -> bool {
         let claimed = self.claimed.entry(inode).or_default();
         if claimed.exclusive.is_some_and(|other| other != claim) {
@@ -220,22 +220,23 @@ impl Leases {
         true
     }
 
-    /// Whether somebody keeps others from the file's data.
+    /// Whether a claim blocks I/O on the file.
     pub fn is_data_claimed(&self, inode: InodeId) -> bool {
         self.claimed.get(&inode).is_some_and(|claimed| claimed.exclusive.is_some())
     }
 
-    /// The client has forgotten attributes and data of the inode, or its lease has run out.
+    /// Records that the client has invalidated the inode's attributes and data, or that its lease
+    /// has run out.
     pub fn forgotten(&mut self, client: ClientId, inode: InodeId) {
-        for half in [&mut self.young, &mut self.old] {
-            for holder in half.held.get_mut(&inode).into_iter().flatten() {
+        for segment in [&mut self.young, &mut self.old] {
+            for holder in segment.held.get_mut(&inode).into_iter().flatten() {
                 holder.names_only |= holder.client == client;
             }
         }
     }
 
-    /// The change of `by` has ended; if `committed`, the inodes are different now. `told` is one whose new state `by`
-    /// is about to be told: true if it comes with a lease.
+    /// Ends a change by `by`, which modified `inodes` if `committed`. Returns whether `by` gets a
+    /// lease on `told`, the inode in its reply.
     pub fn end(
         &mut self,
         claim: ClaimId,
@@ -245,15 +246,15 @@ impl Leases {
         told: Option<InodeId>,
         now: Nanos,
     ) -> bool {
-        self.turn(now);
-        self.moments += 1;
+        self.rotate(now);
+        self.change_count += 1;
         let mut granted = false;
         for inode in inodes {
             if committed {
-                self.young.changed.insert(*inode, Changed { by, at: Mark(self.moments) });
+                self.young.changed.insert(*inode, LastChange { by, at: Mark(self.change_count) });
             }
             if let Some(claimed) = self.claimed.get_mut(inode) {
-                granted |= committed && told == Some(*inode) && !claimed.crowded;
+                granted |= committed && told == Some(*inode) && !claimed.is_contended;
                 claimed.by.retain(|c| *c != claim);
                 if claimed.exclusive == Some(claim) {
                     claimed.exclusive = None;
@@ -263,7 +264,7 @@ impl Leases {
                 }
             }
         }
-        granted && told.is_some_and(|inode| self.grant(by, inode, Mark(self.moments), now))
+        granted && told.is_some_and(|inode| self.grant(by, inode, Mark(self.change_count), now))
     }
 }
 
@@ -281,7 +282,7 @@ mod tests {
         Nanos::ZERO.after(Duration::from_millis(ms))
     }
 
-    fn both_present() -> Leases {
+    fn both_active() -> Leases {
         let mut leases = Leases::new(at(0));
         leases.poll(A, at(0));
         leases.poll(B, at(0));
@@ -289,8 +290,8 @@ mod tests {
     }
 
     #[test]
-    fn a_change_finds_every_other_holder_and_keeps_new_ones_out() {
-        let mut leases = both_present();
+    fn a_claim_recalls_other_holders_and_blocks_new_leases() {
+        let mut leases = both_active();
         let mark = leases.mark();
         assert!(leases.grant(A, FILE, mark, at(1)) && leases.grant(B, FILE, mark, at(1)));
         let change = leases.begin();
@@ -308,8 +309,8 @@ mod tests {
     }
 
     #[test]
-    fn the_silent_get_no_lease() {
-        let mut leases = both_present();
+    fn an_expired_client_gets_no_lease() {
+        let mut leases = both_active();
         let late = Nanos::ZERO.after(PRESENCE);
         assert!(!leases.grant(A, FILE, leases.mark(), late));
         leases.poll(A, late);
@@ -317,8 +318,8 @@ mod tests {
     }
 
     #[test]
-    fn one_at_a_time_keeps_others_from_the_data() {
-        let mut leases = both_present();
+    fn data_claims_are_exclusive() {
+        let mut leases = both_active();
         let (one, two) = (leases.begin(), leases.begin());
         assert!(leases.claim_data(one, FILE) && leases.claim_data(one, FILE));
         assert!(!leases.claim_data(two, FILE));
@@ -328,10 +329,11 @@ mod tests {
         assert!(leases.claimed.is_empty());
     }
 
-    /// Clients that cache what they are told, and changes by steps of any order: after a commit no other client's cache
-    /// holds what is old. Each file has two names; what counts as version 0 is the file, 1 and 2 are where they lead.
+    /// Interleaves caching clients and changes at random. After a commit, no other client's cache
+    /// may be stale. Each file has three versioned parts: its attributes (0) and two directory
+    /// entries (1 and 2).
     #[test]
-    fn no_cache_is_old_after_a_commit() {
+    fn no_cache_is_stale_after_a_commit() {
         for seed in 0..200 {
             let mut rng = ChaCha8Rng::seed_from_u64(seed);
             let mut leases = Leases::new(at(0));
@@ -339,9 +341,9 @@ mod tests {
             let (mut now, mut version) = (0, [[0_u64; 3]; 3]);
             let mut polled = HashMap::new();
             let (lease, presence) = (LEASE.as_millis() as u64, PRESENCE.as_millis() as u64);
-            // What is cached: client, file, part, version and until when.
+            // Client, file, part, version and expiry of each cached item.
             let mut cached: Vec<(ClientId, usize, usize, u64, u64)> = Vec::new();
-            let mut asking: Vec<(ClientId, usize, usize, [u64; 3], Mark, u64)> = Vec::new();
+            let mut requests: Vec<(ClientId, usize, usize, [u64; 3], Mark, u64)> = Vec::new();
             let mut changing: Vec<(ClaimId, ClientId, usize, usize)> = Vec::new();
             let mut commits = 0;
             for _ in 0..400 {
@@ -355,9 +357,9 @@ mod tests {
                         leases.poll(client, at(now));
                         polled.insert(client, now);
                     }
-                    1 => asking.push((client, file, part, version[file], leases.mark(), now)),
-                    2 | 3 if !asking.is_empty() => {
-                        let (client, file, part, seen, mark, asked) = asking.swap_remove(0);
+                    1 => requests.push((client, file, part, version[file], leases.mark(), now)),
+                    2 | 3 if !requests.is_empty() => {
+                        let (client, file, part, seen, mark, asked) = requests.swap_remove(0);
                         if leases.grant(client, InodeId(file as u64 + 1), mark, at(now)) {
                             let until = (asked + lease).min(polled[&client] + presence);
                             cached.extend([0, part].map(|part| (client, file, part, seen[part], until)));

@@ -1,11 +1,11 @@
-//! One storage node: which of its targets are open, and what each is told.
+//! The state machine of a storage node: which targets are open, and which events each receives.
 //!
-//! `step(event, now)` takes routing tables, answers to heartbeats, what came of opening and closing
-//! targets, what their machines report, and time; it returns what to do. No thread, clock, socket or file
-//! is inside; the storage server and the simulator drive the same value.
+//! `step(event, now)` takes routing tables, heartbeat replies, the results of opening and closing
+//! targets, the targets' reports, and time. It returns the actions to execute. It has no thread,
+//! clock, socket or file, so the storage server and the simulator run the same code.
 //!
-//! Whether a target keeps what its folder holds is decided by [`Tenure`]. While one is being opened or
-//! closed it is not reported, since nobody knows yet what to say, and no newer table is taken in.
+//! [`Tenure`] decides whether a target keeps the data in its directory. While a target is being
+//! opened or closed, its state is unknown: it is not reported, and no newer table is applied.
 
 use crate::chain::{LocalState, PublicState};
 use crate::target::{self, ChainView, EndedSessions, Tenure, Verdict};
@@ -14,14 +14,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What a routing table says to one node.
+/// The part of a routing table that concerns one node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Table {
-    /// Its number.
+    /// The table's version.
     pub version: RoutingVersion,
     /// The node's targets.
     pub targets: Vec<Member>,
-    /// Targets of the node that were taken out of their chains for good.
+    /// Targets of the node that were permanently removed from their chains.
     pub graves: Vec<TargetId>,
     /// Sessions whose requests are refused.
     pub ended: EndedSessions,
@@ -35,114 +35,116 @@ pub struct Member {
     pub state: PublicState,
     /// That chain.
     pub chain: ChainView,
-    /// Another target has taken its place: it is to stop, upon which the manager takes it out of the chain.
+    /// Another target has replaced it. It must stop, and the manager then removes it from the
+    /// chain.
     pub retiring: bool,
-    /// Its folder holds nothing. Counts when the node has just started.
+    /// Its directory is empty. This matters only when the node has just started.
     pub is_empty: bool,
 }
 
 /// Why a target did not open.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OpenError {
-    /// For people.
+    /// A message for operators.
     pub reason: String,
-    /// Its disk had no room.
+    /// Its disk is full.
     pub is_full: bool,
-    /// Nothing that the folder holds can be used.
+    /// The data in its directory are unusable.
     pub is_worthless: bool,
 }
 
-/// How a target was when it was closed.
+/// The condition of a target when it was closed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Closed {
-    /// Well.
+    /// No fault was detected.
     Intact,
-    /// What the volume holds fails its checksums.
+    /// Its data fail their checksums.
     Damaged(String),
     /// The disk failed.
     DiskFailed(String),
 }
 
-/// What happened.
+/// An input of the state machine.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// A routing table has come.
+    /// A routing table has arrived.
     Table(Table),
-    /// The manager has answered a heartbeat.
+    /// The manager has replied to a heartbeat.
     Heard {
         /// When the heartbeat was sent: the lease runs from there.
         sent: Nanos,
         /// Length of the lease.
         lease: Duration,
-        /// What the manager had published when it answered.
+        /// The manager's newest table version at the time of the reply.
         published: RoutingVersion,
-        /// Its word on targets whose disks are full: whether they give way.
+        /// For each target with a full disk, whether it must go offline.
         full: Vec<(TargetId, bool)>,
-        /// Targets that do not get updates, or do not get them through, and are to stand aside.
+        /// Targets that must go offline because they cannot receive or forward updates.
         aside: Vec<TargetId>,
     },
-    /// [`Action::Open`] has ended.
+    /// [`Action::Open`] has completed.
     Opened(TargetId, Result<(), OpenError>),
-    /// [`Action::Close`] has ended.
+    /// [`Action::Close`] has completed.
     Closed(TargetId, Closed),
-    /// Everything before [`Action::Confirm`] has been done.
+    /// All actions before [`Action::Confirm`] have been executed.
     Confirmed,
-    /// The machine of this opening has said [`target::Action::Synced`].
+    /// The target, in this opening, has emitted [`target::Action::Synced`].
     Synced(TargetId, u64, ChainVersion),
-    /// The machine of this opening has said [`target::Action::Offline`].
+    /// The target, in this opening, has emitted [`target::Action::Offline`].
     Offline {
         /// Which target.
         target: TargetId,
         /// As given in [`Action::Open`].
         opening: u64,
         reason: String,
-        /// For a reason that may pass, see [`target::Target::gave_way`].
+        /// The cause may be temporary: see [`target::Target::gave_way`].
         gave_way: bool,
     },
     /// Time passed.
     Tick,
-    /// The process ends: all targets are closed, and stay so.
+    /// The process is exiting: all targets are closed permanently.
     Stop,
 }
 
-/// What to do, in order.
+/// An output of the state machine. Actions are executed in order.
 #[derive(Clone, Debug)]
 pub enum Action<B> {
-    /// Open the target with what its folder holds, and begin its machine. Answer: [`Event::Opened`].
+    /// Open the target's directory and start its state machine. Result: [`Event::Opened`].
     Open {
         /// Which target.
         target: TargetId,
         /// Its chain.
         chain: ChainId,
-        /// Tells this opening from others.
+        /// Distinguishes this opening from others.
         opening: u64,
-        /// Empty the folder before, because of this.
+        /// Wipe the directory first, for this reason.
         empties: Option<String>,
     },
-    /// End the target's machine and close its files, if it is open. Answer: [`Event::Closed`].
+    /// Stop the target's state machine and close its files, if it is open. Result:
+    /// [`Event::Closed`].
     Close(TargetId),
-    /// Remove what is left of a target.
+    /// Delete the files of a removed target.
     Bury(TargetId),
-    /// A step of the target's machine.
+    /// Pass an event to the target's state machine.
     Tell(TargetId, target::Event<B>),
-    /// Say when everything before this has been done. Answer: [`Event::Confirmed`].
+    /// Report when all earlier actions have been executed. Result: [`Event::Confirmed`].
     Confirm,
-    /// The manager should hear of the node soon.
+    /// Send a heartbeat soon.
     Report,
-    /// The target is not in use, for this reason: people may want to know.
+    /// Log that the target is not in use, for this reason.
     Idle(TargetId, String),
 }
 
-/// What the node says of a target. The rest is known to its machine and its engine.
+/// The node's report on a target. Its state machine and engine supply the other fields.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Report {
     /// Whether it can be used.
     pub local: LocalState,
-    /// The chain version under which it was filled; zero if it was not.
+    /// The chain version at which its resync completed; zero if there was none.
     pub synced_at: ChainVersion,
-    /// Why it cannot be used, or nothing.
+    /// Why it cannot be used; otherwise empty.
     pub reason: String,
-    /// It should hold its chain's data, and its directory is empty.
+    /// It should hold its chain's data, but its directory is empty.
     pub is_missing: bool,
 }
 
@@ -152,44 +154,45 @@ const MISSING: &str = "its directory is empty although it has served: mount its 
 struct Slot {
     tenure: Tenure,
     state: State,
-    /// Its chain by the newest table.
+    /// Its chain in the newest table.
     chain: ChainView,
     /// It was asked to stop serving.
     retired: bool,
-    /// The manager has taken it out of its chain, or the chain has nobody left.
+    /// The manager has taken it out of service, or its chain has no serving target.
     is_out: bool,
-    /// When it tries again after it has given way, and how long it waits next time.
-    room: Room,
-    /// Of its newest opening: the number, what it was filled under, why its machine has stopped, and whether
-    /// that may pass.
+    /// When it is reopened after going offline for a temporary cause.
+    retry: RetryBackoff,
+    /// The number of its newest opening. The next two fields describe that opening: its resync, why
+    /// it went offline, and whether the cause may be temporary.
     opening: u64,
     synced_at: ChainVersion,
     offline: Option<(String, bool)>,
 }
 
 enum State {
-    /// `is_full`: its disk had no room when it was to be opened.
-    Shut {
+    /// `is_full`: it could not be opened because its disk was full.
+    Unavailable {
         reason: String,
         is_full: bool,
     },
-    /// Files are being closed, and then comes this.
-    Closing(Then),
-    /// Files are being opened. `may_empty`: its chain has gone on without it and fills it.
+    /// Its files are being closed.
+    Closing(AfterClose),
+    /// Its files are being opened. `may_empty`: its chain has continued without it and will resync
+    /// it.
     Opening {
         may_empty: bool,
     },
     Open,
 }
 
-enum Then {
-    Shut(String),
+enum AfterClose {
+    Unavailable(String),
     Forget,
     Open { may_empty: bool },
 }
 
 #[derive(Clone, Copy)]
-struct Room {
+struct RetryBackoff {
     pause: Duration,
     at: Option<Nanos>,
 }
@@ -198,44 +201,44 @@ impl Slot {
     fn new(chain: ChainView, pause: Duration) -> Self {
         Self {
             tenure: Tenure::default(),
-            state: State::Shut { reason: "it has not been opened".into(), is_full: false },
+            state: State::Unavailable { reason: "it has not been opened".into(), is_full: false },
             chain,
             retired: false,
             is_out: false,
-            room: Room { pause, at: None },
+            retry: RetryBackoff { pause, at: None },
             opening: 0,
             synced_at: ChainVersion::default(),
             offline: None,
         }
     }
 
-    fn is_moving(&self) -> bool {
+    fn is_in_transition(&self) -> bool {
         matches!(self.state, State::Closing(_) | State::Opening { .. })
     }
 
     fn is_missing(&self) -> bool {
-        matches!(&self.state, State::Shut { reason, .. } if reason == MISSING)
+        matches!(&self.state, State::Unavailable { reason, .. } if reason == MISSING)
     }
 
-    /// Whether it is out for a reason that may pass.
+    /// Whether it is offline for a cause that may be temporary.
     fn gave_way(&self) -> bool {
         match self.state {
             State::Open => self.offline.as_ref().is_some_and(|(_, gave_way)| *gave_way),
-            State::Shut { is_full, .. } => is_full,
+            State::Unavailable { is_full, .. } => is_full,
             State::Closing(_) | State::Opening { .. } => false,
         }
     }
 }
 
-/// The node.
+/// The state machine of one storage node.
 pub struct Node<B> {
-    /// How long a target that gave way stays out before it is opened anew. Doubled each time: when that is
-    /// longer than the manager waits for a lost target, it has it rebuilt elsewhere.
+    /// The initial delay before a temporarily offline target is reopened. It doubles each time.
+    /// Once it exceeds the manager's timeout for lost targets, the target is rebuilt elsewhere.
     pause: Duration,
-    /// The table that all targets act on.
+    /// The table that all targets have applied.
     version: RoutingVersion,
-    /// The table that is being taken in, and whether the driver was asked to confirm it.
-    coming: Option<(RoutingVersion, bool)>,
+    /// The table that is being applied, and whether its confirmation was requested.
+    pending_table: Option<(RoutingVersion, bool)>,
     lease_until: Nanos,
     ended: Arc<EndedSessions>,
     slots: BTreeMap<TargetId, Slot>,
@@ -245,12 +248,12 @@ pub struct Node<B> {
 }
 
 impl<B> Node<B> {
-    /// A node that has just started: it knows nothing and serves nothing.
+    /// A node that has just started, with no routing table and no open targets.
     pub fn new(pause: Duration) -> Self {
         Self {
             pause,
             version: RoutingVersion::default(),
-            coming: None,
+            pending_table: None,
             lease_until: Nanos::ZERO,
             ended: Arc::default(),
             slots: BTreeMap::new(),
@@ -260,31 +263,31 @@ impl<B> Node<B> {
         }
     }
 
-    /// Takes in what happened and returns what to do.
+    /// Handles an event and returns the resulting actions.
     pub fn step(&mut self, event: Event, now: Nanos) -> Vec<Action<B>> {
         self.now = now.max(self.now);
         match event {
             Event::Table(table) => self.on_table(table),
             Event::Heard { sent, lease, published, full, aside } => {
                 for (target, gives_way) in full {
-                    self.tell(target, target::Event::Room { gives_way });
+                    self.send_event(target, target::Event::Room { gives_way });
                 }
                 for target in aside {
-                    self.tell(target, target::Event::Aside);
+                    self.send_event(target, target::Event::Aside);
                 }
-                // Only on what the manager has published so far: a process that has just started may hold an
-                // older table, in which targets serve that are out by now. The newer table is on its way
-                // and brings the next heartbeat.
+                // Accept the lease only with the manager's current table. A process that has just
+                // started may hold an older one, in which offline targets still serve. The newer
+                // table is in flight and triggers the next heartbeat.
                 if self.version >= published {
                     let until = sent.after(lease).max(self.lease_until);
                     self.lease_until = until;
-                    self.tell_all(|| target::Event::Lease(until));
+                    self.broadcast(|| target::Event::Lease(until));
                 }
             }
             Event::Opened(target, result) => self.on_opened(target, result),
             Event::Closed(target, how) => self.on_closed(target, how),
             Event::Confirmed => {
-                if let Some((version, _)) = self.coming.take() {
+                if let Some((version, _)) = self.pending_table.take() {
                     self.version = version;
                     self.actions.push(Action::Report);
                 }
@@ -301,12 +304,12 @@ impl<B> Node<B> {
                     self.actions.push(Action::Report);
                 }
             }
-            Event::Tick => self.look_for_room(),
+            Event::Tick => self.retry_stepped_down(),
             Event::Stop => {
-                // No table follows one that is never confirmed.
-                self.coming = Some((self.version, true));
+                // A table that is never confirmed blocks all later ones.
+                self.pending_table = Some((self.version, true));
                 for target in self.slots.keys().copied().collect::<Vec<_>>() {
-                    self.close(target, Then::Forget);
+                    self.close(target, AfterClose::Forget);
                 }
             }
         }
@@ -319,106 +322,109 @@ impl<B> Node<B> {
         self.slots.get_mut(&target).filter(|slot| slot.opening == opening)
     }
 
-    fn tell(&mut self, target: TargetId, event: target::Event<B>) {
+    fn send_event(&mut self, target: TargetId, event: target::Event<B>) {
         if self.slots.get(&target).is_some_and(|slot| matches!(slot.state, State::Open)) {
             self.actions.push(Action::Tell(target, event));
         }
     }
 
-    fn tell_all(&mut self, event: impl Fn() -> target::Event<B>) {
+    fn broadcast(&mut self, event: impl Fn() -> target::Event<B>) {
         let open = self.slots.iter().filter(|(_, slot)| matches!(slot.state, State::Open));
         self.actions.extend(open.map(|(target, _)| Action::Tell(*target, event())));
     }
 
-    /// The table counts when all targets act on it: a heartbeat that names it says so, and the manager
-    /// believes reports accordingly.
+    /// Confirms the table once all targets have applied it. The manager interprets a heartbeat's
+    /// reports by the table version that it names.
     fn confirm_table(&mut self) {
-        if let Some((_, is_asked @ false)) = &mut self.coming
-            && !self.slots.values().any(Slot::is_moving)
+        if let Some((_, is_requested @ false)) = &mut self.pending_table
+            && !self.slots.values().any(Slot::is_in_transition)
         {
-            *is_asked = true;
+            *is_requested = true;
             self.actions.push(Action::Confirm);
         }
     }
 
     fn on_table(&mut self, table: Table) {
-        // One that comes while targets are opened and closed is asked for again, since the version stays.
-        if table.version <= self.version || self.coming.is_some() || self.slots.values().any(Slot::is_moving)
+        // A table that arrives during a transition is fetched again, because the reported version
+        // stays the same.
+        if table.version <= self.version
+            || self.pending_table.is_some()
+            || self.slots.values().any(Slot::is_in_transition)
         {
             return;
         }
-        self.coming = Some((table.version, false));
+        self.pending_table = Some((table.version, false));
         if *self.ended != table.ended {
             let ended = Arc::new(table.ended);
             self.ended = Arc::clone(&ended);
-            self.tell_all(|| target::Event::Sessions(Arc::clone(&ended)));
+            self.broadcast(|| target::Event::Sessions(Arc::clone(&ended)));
         }
         let gone = self.slots.keys().filter(|t| !table.targets.iter().any(|m| m.target == **t));
         for target in gone.copied().collect::<Vec<_>>() {
-            self.close(target, Then::Forget);
+            self.close(target, AfterClose::Forget);
         }
         for member in table.targets {
-            self.settle(member);
+            self.apply_member(member);
         }
         self.actions.extend(table.graves.into_iter().map(Action::Bury));
     }
 
-    fn settle(&mut self, member: Member) {
+    fn apply_member(&mut self, member: Member) {
         let Member { target, state, chain, retiring, is_empty } = member;
         let (version, pause) = (chain.version, self.pause);
         let slot = self.slots.entry(target).or_insert_with(|| Slot::new(chain.clone(), pause));
         if retiring {
             if !std::mem::replace(&mut slot.retired, true) {
-                self.close(target, Then::Shut("it was replaced by another target".into()));
+                self.close(target, AfterClose::Unavailable("it was replaced by another target".into()));
             }
             return;
         }
         if slot.retired {
-            // The chain has lost the others and wants it back. As at a start of the process: the folder
-            // holds what it held.
+            // The chain has lost its other targets and needs this one back. Its directory is
+            // unchanged, as after a restart.
             *slot = Slot::new(chain.clone(), pause);
         }
         slot.chain = chain;
         let verdict = slot.tenure.settle(state, version, is_empty);
         slot.is_out = matches!(state, PublicState::Offline | PublicState::LastSrv);
         match state {
-            PublicState::Serving => slot.room = Room { pause, at: None },
-            // Those that it gave way to are gone: the chain needs it as it is.
-            PublicState::LastSrv => slot.room.at = Some(Nanos::ZERO),
+            PublicState::Serving => slot.retry = RetryBackoff { pause, at: None },
+            // The other replicas are gone, so the chain needs it at once.
+            PublicState::LastSrv => slot.retry.at = Some(Nanos::ZERO),
             _ => {}
         }
         match verdict {
-            // One that gave way returns when things may have changed.
-            Verdict::Reopen if slot.gave_way() => self.tell_chain(target),
+            // A temporarily offline target is reopened only after its backoff.
+            Verdict::Reopen if slot.gave_way() => self.send_chain(target),
             // Its directory is back, or an operator has given up its data.
             Verdict::Keep if slot.is_missing() && !is_empty => self.open(target, false, None),
-            Verdict::Keep => self.tell_chain(target),
+            Verdict::Keep => self.send_chain(target),
             Verdict::Open => self.open(target, false, None),
-            Verdict::Reopen => self.close(target, Then::Open { may_empty: true }),
+            Verdict::Reopen => self.close(target, AfterClose::Open { may_empty: true }),
             Verdict::Hold => {
                 let why = "it must be marked offline in its chain before it can resync";
-                self.close(target, Then::Shut(why.into()));
+                self.close(target, AfterClose::Unavailable(why.into()));
             }
-            Verdict::Lost => self.shut(target, MISSING.into(), false),
+            Verdict::Lost => self.mark_unavailable(target, MISSING.into(), false),
         }
     }
 
-    fn tell_chain(&mut self, target: TargetId) {
+    fn send_chain(&mut self, target: TargetId) {
         let Some(slot) = self.slots.get(&target) else { return };
         if slot.tenure.follows(slot.chain.version) {
             let view = slot.chain.clone();
-            self.tell(target, target::Event::Chain(view));
+            self.send_event(target, target::Event::Chain(view));
         }
     }
 
-    fn shut(&mut self, target: TargetId, reason: String, is_full: bool) {
+    fn mark_unavailable(&mut self, target: TargetId, reason: String, is_full: bool) {
         if let Some(slot) = self.slots.get_mut(&target) {
-            slot.state = State::Shut { reason: reason.clone(), is_full };
+            slot.state = State::Unavailable { reason: reason.clone(), is_full };
             self.actions.push(Action::Idle(target, reason));
         }
     }
 
-    fn close(&mut self, target: TargetId, then: Then) {
+    fn close(&mut self, target: TargetId, then: AfterClose) {
         if let Some(slot) = self.slots.get_mut(&target) {
             slot.state = State::Closing(then);
             self.actions.push(Action::Close(target));
@@ -427,14 +433,16 @@ impl<B> Node<B> {
 
     fn on_closed(&mut self, target: TargetId, how: Closed) {
         let Some(Slot { state: State::Closing(then), .. }) = self.slots.get_mut(&target) else { return };
-        match (std::mem::replace(then, Then::Forget), how) {
-            (Then::Shut(reason), _) => self.shut(target, reason, false),
-            (Then::Forget, _) => _ = self.slots.remove(&target),
-            (Then::Open { may_empty }, Closed::Intact) => self.open(target, may_empty, None),
-            (Then::Open { may_empty: true }, Closed::Damaged(why)) => self.open(target, false, Some(why)),
-            // Never again on this disk, until somebody looks at it and starts the node anew.
-            (Then::Open { .. }, Closed::Damaged(why) | Closed::DiskFailed(why)) => {
-                self.shut(target, why, false);
+        match (std::mem::replace(then, AfterClose::Forget), how) {
+            (AfterClose::Unavailable(reason), _) => self.mark_unavailable(target, reason, false),
+            (AfterClose::Forget, _) => _ = self.slots.remove(&target),
+            (AfterClose::Open { may_empty }, Closed::Intact) => self.open(target, may_empty, None),
+            (AfterClose::Open { may_empty: true }, Closed::Damaged(why)) => {
+                self.open(target, false, Some(why))
+            }
+            // The disk is not used again until an operator checks it and restarts the node.
+            (AfterClose::Open { .. }, Closed::Damaged(why) | Closed::DiskFailed(why)) => {
+                self.mark_unavailable(target, why, false);
             }
         }
     }
@@ -456,35 +464,35 @@ impl<B> Node<B> {
             Ok(()) => {
                 slot.state = State::Open;
                 let ended = Arc::clone(&self.ended);
-                self.tell(target, target::Event::Sessions(ended));
-                self.tell(target, target::Event::Lease(self.lease_until));
-                self.tell_chain(target);
+                self.send_event(target, target::Event::Sessions(ended));
+                self.send_event(target, target::Event::Lease(self.lease_until));
+                self.send_chain(target);
             }
             Err(error) if error.is_worthless && may_empty => self.open(target, false, Some(error.reason)),
-            Err(error) => self.shut(target, error.reason, error.is_full),
+            Err(error) => self.mark_unavailable(target, error.reason, error.is_full),
         }
     }
 
-    /// Opens targets anew that gave way and have waited: the manager hears that they are back, and their
-    /// chains fill them with what they still lack. Not before the manager has taken them out: it would not
-    /// notice that they have begun anew.
-    fn look_for_room(&mut self) {
+    /// Reopens temporarily offline targets after their backoff, so that their chains resync them.
+    /// It waits until the manager has taken them out of service, because the manager would
+    /// otherwise miss their restart.
+    fn retry_stepped_down(&mut self) {
         let now = self.now;
         let mut due = Vec::new();
         for (target, slot) in self.slots.iter_mut().filter(|(_, slot)| slot.is_out && slot.gave_way()) {
-            let room = &mut slot.room;
-            if now >= *room.at.get_or_insert(now.after(room.pause)) {
-                *room = Room { pause: room.pause.saturating_mul(2), at: None };
+            let retry = &mut slot.retry;
+            if now >= *retry.at.get_or_insert(now.after(retry.pause)) {
+                *retry = RetryBackoff { pause: retry.pause.saturating_mul(2), at: None };
                 due.push(*target);
             }
         }
         for target in due {
-            self.close(target, Then::Open { may_empty: false });
+            self.close(target, AfterClose::Open { may_empty: false });
             self.actions.push(Action::Report);
         }
     }
 
-    /// The table that all targets act on.
+    /// The table that all targets have applied.
     pub fn version(&self) -> RoutingVersion {
         self.version
     }
@@ -494,15 +502,15 @@ impl<B> Node<B> {
         self.lease_until
     }
 
-    /// Why a target of the node is not open; `None` if it is no target of the node.
+    /// Why a target of the node is not open; `None` if the node has no such target.
     pub fn why_shut(&self, target: TargetId) -> Option<&str> {
         self.slots.get(&target).map(|slot| match &slot.state {
-            State::Shut { reason, .. } => reason,
+            State::Unavailable { reason, .. } => reason,
             _ => "it is being opened or closed",
         })
     }
 
-    /// Whether the target is out for a reason that may pass.
+    /// Whether the target is offline for a cause that may be temporary.
     pub fn gave_way(&self, target: TargetId) -> bool {
         self.slots.get(&target).is_some_and(Slot::gave_way)
     }
@@ -513,12 +521,13 @@ impl<B> Node<B> {
         now >= self.lease_until || self.slots.get(&target).is_some_and(|slot| slot.chain.serving.is_empty())
     }
 
-    /// What the next heartbeat says of the targets. It also names [`Self::version`] of the same moment.
+    /// The target reports for the next heartbeat, which must also carry the current
+    /// [`Self::version`].
     pub fn reports(&self) -> BTreeMap<TargetId, Report> {
         let report = |(target, slot): (&TargetId, &Slot)| {
             let (synced_at, offline) = match &slot.state {
                 State::Open => (slot.synced_at, slot.offline.as_ref().map(|(why, _)| why)),
-                State::Shut { reason, .. } => (ChainVersion::default(), Some(reason)),
+                State::Unavailable { reason, .. } => (ChainVersion::default(), Some(reason)),
                 State::Closing(_) | State::Opening { .. } => return None,
             };
             let is_filled = slot.tenure.is_complete() || synced_at != ChainVersion::default();

@@ -1,50 +1,50 @@
-//! Data that several files share, chunk by chunk: which chunks of a file lie among data that are not its own.
+//! Copy-on-write sharing: the chunk ranges of a file that are stored under another data id.
 //!
-//! Nobody changes shared data. A file that is to be written gets copies of the chunks in question first, which are its own
-//! from then on. All files that share data have one layout, so that chunk i lies on the same chain for each of them.
+//! Shared data are immutable. A writer first copies the affected chunks into the file's own data.
+//! All files that share data have the same layout, so chunk i is on the same chain for each.
 
 use firefly_types::{DataId, Generation};
 
-/// Most parts of a file, its own between the shared ones counted too. Each lies in the file's record. Who writes to more
-/// places than that has chunks between them copied as well.
+/// Limit on a file's extents, both shared and its own, because the inode record lists them. Beyond
+/// it, writes also copy the chunks between extents.
 pub const MOST_PARTS: usize = 256;
 
-/// One generation of some data.
+/// A data id and generation.
 pub type Data = (DataId, Generation);
 
-/// Chunks from the first to the last, both included: a file may have 2^32.
+/// An inclusive range of chunk indices. A file may have 2^32 chunks.
 pub type Span = (u32, u32);
 
-/// Chunks of a file that lie among shared data.
+/// A range of a file's chunks that is stored in shared data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Share {
-    /// Which chunks. They have the same numbers in `data`.
+    /// The chunks. They have the same indices in `data`.
     pub span: Span,
-    /// Where they lie.
+    /// The data that store them.
     pub data: Data,
 }
 
-/// What is to be done with shared data before a file can be changed.
+/// A precondition on shared data for a change to a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Need {
-    /// These chunks are the file's own, with what they hold.
+    /// These chunks are copied into the file's own data.
     Copies(Span),
-    /// The file has nothing in the place of these.
+    /// These chunks are dropped and become holes.
     Holes(Span),
-    /// It has so few parts that it can be cloned.
+    /// The file has few enough extents to be cloned.
     Clone,
 }
 
-/// Chunks that a file refers to no more.
+/// A range of chunks that a file stops sharing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Step {
-    /// Which, and where they lie.
+    /// The chunks and their data.
     pub share: Share,
-    /// It gets copies of its own first.
+    /// They are copied into the file's own data first.
     pub copies: bool,
 }
 
-/// All of them, in order. Those between and behind are the file's own.
+/// A file's shared extents, sorted. All other chunks are the file's own.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Shares(Vec<Share>);
 
@@ -71,30 +71,30 @@ pub fn uncovered(span: Span, others: impl IntoIterator<Item = Span>) -> Vec<Span
 }
 
 impl Shares {
-    /// From what is stored or sent. `None`: no file has these.
+    /// Validates a stored or received list. `None`: it is unsorted, overlapping or too long.
     pub fn new(shares: Vec<Share>) -> Option<Self> {
         let in_order = shares.windows(2).all(|pair| pair[0].span.1 < pair[1].span.0);
-        let is_possible = in_order && shares.iter().all(|share| share.span.0 <= share.span.1);
-        (is_possible && shares.len() <= MOST_PARTS).then_some(Self(shares))
+        let is_valid = in_order && shares.iter().all(|share| share.span.0 <= share.span.1);
+        (is_valid && shares.len() <= MOST_PARTS).then_some(Self(shares))
     }
 
-    /// In order.
+    /// The shared extents, sorted.
     pub fn iter(&self) -> impl Iterator<Item = &Share> + Clone {
         self.0.iter()
     }
 
-    /// Whether the file has none.
+    /// Whether the file shares nothing.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Where the chunk lies; `None`: among the file's own data.
+    /// The data that store the chunk; `None`: the file's own.
     pub fn find(&self, index: u32) -> Option<Data> {
         let nth = self.0.partition_point(|share| share.span.1 < index);
         self.0.get(nth).filter(|share| share.span.0 <= index).map(|share| share.data)
     }
 
-    /// The last chunk that lies with this one among the same data, and all between them.
+    /// The last chunk of the extent, shared or own, that contains this one.
     pub fn end_of_part(&self, index: u32) -> u32 {
         let nth = self.0.partition_point(|share| share.span.1 < index);
         match self.0.get(nth) {
@@ -110,7 +110,7 @@ impl Shares {
         self.0.get(nth).is_some_and(|share| share.span.0 <= last)
     }
 
-    /// These chunks are the file's own, or it has none there.
+    /// The list after the chunks in `span` are no longer shared.
     #[must_use]
     pub fn without(&self, span: Span) -> Self {
         let cut = |share: &Share| {
@@ -120,8 +120,8 @@ impl Shares {
         Self(self.0.iter().flat_map(cut).collect())
     }
 
-    /// All chunks of the file are shared, up to the `last` that it has. `own`: data that were its own until now. There is room
-    /// for that where the file has what it [needs](Need::Clone).
+    /// The list after the file's own data `own` become shared, up to its `last` chunk. It stays
+    /// within the limit if [`Need::Clone`] is met.
     #[must_use]
     pub fn with_all(&self, own: Data, last: u32) -> Self {
         let spans = self.0.iter().map(|share| share.span);
@@ -131,7 +131,8 @@ impl Shares {
         Self(all)
     }
 
-    /// These, which end before `span`, and those of `others` in it. `None`: they are too many.
+    /// These extents, which must end before the span, followed by those of `others` within it.
+    /// `None`: there are too many.
     #[must_use]
     pub fn followed_by(&self, others: &Self, (first, last): Span) -> Option<Self> {
         let mut all = self.0.clone();
@@ -150,8 +151,8 @@ impl Shares {
         Self::new(all)
     }
 
-    /// The chunks in `span` that lie where they lay `before` lie in `data` now, which hold the same. `None`: they are too many
-    /// parts then.
+    /// The list after the span's chunks moved to `data`, except those that changed since `before`.
+    /// `None`: there would be too many extents.
     #[must_use]
     pub fn moved(&self, before: &Self, (first, last): Span, data: Data) -> Option<Self> {
         let mut all = Vec::with_capacity(self.0.len() + 2);
@@ -170,7 +171,7 @@ impl Shares {
         Self::default().followed_by(&Self(all), (0, u32::MAX))
     }
 
-    /// What these have and `others` have not.
+    /// The extents in this list that are not in `others`.
     pub fn lacking_in(&self, others: &Self) -> Vec<Share> {
         let left = |share: &Share| {
             let same = others.0.iter().filter(|other| other.data == share.data).map(|other| other.span);
@@ -179,7 +180,7 @@ impl Shares {
         self.0.iter().flat_map(left).collect()
     }
 
-    /// The file's parts, its own among them. Behind the last share there may always be one.
+    /// The number of extents, including the file's own. One always counts after the last share.
     fn parts(&self) -> usize {
         let mut next = 0;
         let mut parts = 1;
@@ -190,15 +191,16 @@ impl Shares {
         parts
     }
 
-    /// What is to be done next so that the file has what it needs. `most`: chunks that are copied at a time. `None`: it has it.
+    /// The next step towards `need`, copying at most `max_chunks` chunks. `None`: it is met.
     ///
-    /// Where the file has too many parts, the smallest of them that lies beside one of its own is copied first.
-    pub fn next(&self, need: Need, most: u32) -> Option<Step> {
-        let most = most.max(1) - 1;
+    /// If the file has too many extents, the smallest shared one that borders on an own extent is
+    /// copied first.
+    pub fn next(&self, need: Need, max_chunks: u32) -> Option<Step> {
+        let max_chunks = max_chunks.max(1) - 1;
         let (wanted, longest, copies) = match need {
-            Need::Copies(span) => (Some(span), most, true),
+            Need::Copies(span) => (Some(span), max_chunks, true),
             Need::Holes(span) => (Some(span), u32::MAX, false),
-            Need::Clone => (None, most, true),
+            Need::Clone => (None, max_chunks, true),
         };
         let mut next = None;
         if let Some(wanted) = wanted {
@@ -216,15 +218,15 @@ impl Shares {
             Some(before) => self.0[before].span.1 + 1 < self.0[nth].span.0,
             None => self.0[nth].span.0 > 0,
         };
-        let is_own_behind =
-            |nth: usize| self.0.get(nth + 1).is_none_or(|behind| self.0[nth].span.1 + 1 < behind.span.0);
-        let beside = (0..self.0.len()).filter(|nth| is_own_before(*nth) || is_own_behind(*nth));
-        let smallest = beside.min_by_key(|nth| self.0[*nth].span.1 - self.0[*nth].span.0)?;
+        let is_own_after =
+            |nth: usize| self.0.get(nth + 1).is_none_or(|next| self.0[nth].span.1 + 1 < next.span.0);
+        let candidates = (0..self.0.len()).filter(|nth| is_own_before(*nth) || is_own_after(*nth));
+        let smallest = candidates.min_by_key(|nth| self.0[*nth].span.1 - self.0[*nth].span.0)?;
         let Share { span: (first, last), data } = self.0[smallest];
-        // From the side of the file's own part, which only gets longer by that.
+        // Copy from the side of the own extent, so that no new extent is created.
         let span = match is_own_before(smallest) {
-            true => (first, last.min(first.saturating_add(most))),
-            false => (first.max(last.saturating_sub(most)), last),
+            true => (first, last.min(first.saturating_add(max_chunks))),
+            false => (first.max(last.saturating_sub(max_chunks)), last),
         };
         Some(Step { share: Share { span, data }, copies: true })
     }
@@ -246,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_are_found_and_cut_out() {
+    fn chunks_are_found_and_unshared() {
         let shares = Shares::new(vec![share(2, 5, 1), share(6, 6, 2), share(9, u32::MAX, 1)]).unwrap();
         let found = [0, 2, 5, 6, 7, 9, u32::MAX].map(|index| shares.find(index).map(|data| data.0.0));
         assert_eq!(found, [None, Some(1), Some(1), Some(2), None, Some(1), Some(1)]);
@@ -269,7 +271,7 @@ mod tests {
     #[test]
     fn chunks_move_unless_they_were_written_meanwhile() {
         let before = Shares::new(vec![share(0, 9, 1), share(10, 19, 2), share(20, 29, 3)]).unwrap();
-        // 3 and 12 to 13 are the file's own by now, and what was its own then is shared data.
+        // Chunks 3, 12 and 13 were written, and a clone then made them shared again.
         let now = before.without((3, 3)).without((12, 13)).with_all(data(4), 29);
         let moved = now.moved(&before, (0, 23), data(5)).unwrap();
         let wanted = [
@@ -285,18 +287,18 @@ mod tests {
     }
 
     #[test]
-    fn what_no_file_has_is_refused() {
+    fn invalid_share_lists_are_rejected() {
         assert!(Shares::new(vec![share(5, 4, 1)]).is_none());
         assert!(Shares::new(vec![share(1, 4, 1), share(4, 5, 1)]).is_none());
         assert!(Shares::new((0..=MOST_PARTS as u32).map(|n| share(n, n, 1)).collect()).is_none());
     }
 
     proptest! {
-        // Files are long, and many steps lead to one that has too many parts.
+        // Few cases, because it takes long files and many steps to reach the extent limit.
         #![proptest_config(ProptestConfig::with_cases(24))]
 
-        /// A file is written, made longer and cloned by turns: each chunk lies where its newest copy was made, and however many
-        /// places are written, its record has room for another clone after a few copies.
+        /// Interleaves writes, appends and clones. Each chunk must resolve to its newest copy, and
+        /// a few copies must always make another clone fit the limit.
         #[test]
         fn written_chunks_become_the_files_own(
             steps in prop::collection::vec((0..CHUNKS, 0u32..3, 0u32..20), 1..800),
@@ -328,7 +330,7 @@ mod tests {
                 match need {
                     Need::Copies(span) | Need::Holes(span) => prop_assert!(!shares.touches(span)),
                     Need::Clone => {
-                        shares = Shares::new(shares.with_all(data(own), end - 1).0).expect("room for a clone");
+                        shares = Shares::new(shares.with_all(data(own), end - 1).0).expect("a clone fits the limit");
                         model.iter_mut().filter(|at| **at == 0).for_each(|at| *at = own);
                         own += 1;
                     }

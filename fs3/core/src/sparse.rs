@@ -203,7 +203,8 @@ mod tests {
         }
     }
 
-    /// One writer stores every chunk in a scattered order, and reports in batches. The map overflows on the way.
+    /// One writer stores every chunk in a scattered order, and reports in batches. The map
+    /// overflows temporarily.
     #[test]
     fn the_map_never_vouches_for_unwritten_data_and_is_empty_once_all_is_written() {
         const CHUNKS: u64 = 8 * MAX_HOLES as u64;

@@ -1,20 +1,20 @@
-//! Ranges of many owners, found by the bytes that they cover.
+//! An index of the ranges of many owners, for overlap queries.
 
 use super::Range;
 use std::collections::BTreeMap;
 
-/// What tells ranges apart that begin at the same byte.
+/// Distinguishes ranges with the same first byte.
 pub(super) trait Tag: Copy + Ord {
-    /// None sorts before it.
-    const LEAST: Self;
+    /// The smallest value.
+    const MIN: Self;
 }
 
-/// Ranges with a tag each, which may overlap. They lie in classes by their length, so that those of one
-/// class that cover a byte begin close before it: of each tag, whose own ranges do not overlap, a look
-/// passes by a few at most that it does not want.
+/// Tagged ranges, which may overlap. They are grouped into classes by length, so that the ranges of
+/// a class that cover a byte start shortly before it. One tag's ranges do not overlap, so a query
+/// skips only a few per tag.
 #[derive(Clone, Debug)]
 pub(super) struct Intervals<T, V> {
-    /// By the number of bits of the length.
+    /// By the bit length of the range's size.
     classes: BTreeMap<u32, Class<T, V>>,
 }
 
@@ -28,7 +28,7 @@ impl<T, V> Default for Intervals<T, V> {
 }
 
 fn class(range: Range) -> u32 {
-    // The length less one is at most i64::MAX.
+    // The length minus one is at most `i64::MAX`.
     (range.last - range.first).checked_ilog2().map_or(0, |log| log + 1)
 }
 
@@ -51,14 +51,14 @@ impl<T: Tag, V: Copy> Intervals<T, V> {
         }
     }
 
-    /// All that share a byte with `wanted`; in each class in the order of their first bytes.
+    /// All ranges that overlap `wanted`, sorted by first byte within each class.
     pub(super) fn overlapping(&self, wanted: Range) -> impl Iterator<Item = (Range, T, V)> + '_ {
         self.classes.iter().flat_map(move |(class, ranges)| {
-            // The longest of the class has 2^class bytes.
+            // The longest range of the class has 2^class bytes.
             let reach = (1u64 << class) - 1;
             let from = wanted.first.saturating_sub(reach);
             ranges
-                .range((from, T::LEAST)..)
+                .range((from, T::MIN)..)
                 .take_while(move |((first, _), _)| *first <= wanted.last)
                 .filter(move |(_, (last, _))| *last >= wanted.first)
                 .map(|((first, tag), (last, value))| (Range { first: *first, last: *last }, *tag, *value))

@@ -1,15 +1,15 @@
-//! What one owner holds of one file.
+//! One owner's locks on one file.
 
 use super::{Mode, Range};
 use std::collections::BTreeMap;
 
-/// Ranges that do not overlap; neighbours of one mode are joined.
+/// Disjoint ranges. Adjacent ones with the same mode are merged.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Ranges {
     by_first: BTreeMap<u64, (u64, Mode)>,
 }
 
-/// How a change replaces ranges.
+/// The ranges that a lock or unlock removes and adds.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Change {
     pub(super) removed: Vec<(Range, Mode)>,
@@ -17,7 +17,7 @@ pub(super) struct Change {
 }
 
 impl Ranges {
-    /// How many there are.
+    /// The number of ranges.
     pub fn len(&self) -> usize {
         self.by_first.len()
     }
@@ -27,12 +27,12 @@ impl Ranges {
         self.by_first.is_empty()
     }
 
-    /// All, in the order of the bytes.
+    /// All ranges, sorted.
     pub fn iter(&self) -> impl Iterator<Item = (Range, Mode)> + '_ {
         self.by_first.iter().map(|(first, (last, mode))| (Range { first: *first, last: *last }, *mode))
     }
 
-    /// Those that touch `range`: share a byte with it or lie right beside it.
+    /// The ranges that overlap `range` or are adjacent to it.
     fn touching(&self, range: Range) -> impl Iterator<Item = (Range, Mode)> + '_ {
         let before = self.by_first.range(..range.first).next_back();
         let before = before.filter(|(_, (last, _))| last.saturating_add(1) >= range.first);
@@ -43,18 +43,18 @@ impl Ranges {
             .map(|(first, (last, mode))| (Range { first: *first, last: *last }, *mode))
     }
 
-    /// Whether something is held that another's lock of these bytes would conflict with.
+    /// Whether another owner's lock on this range would conflict.
     pub(super) fn any_conflict(&self, range: Range, mode: Mode) -> bool {
         self.touching(range).any(|(held, held_mode)| held.overlaps(range) && held_mode.conflicts(mode))
     }
 
-    /// What it takes to hold `range` in `mode`, or not at all.
+    /// The change that locks `range` in `mode`, or unlocks it.
     pub(super) fn change(&self, range: Range, mode: Option<Mode>) -> Change {
         let mut change = Change::default();
-        let mut joined = range;
+        let mut merged = range;
         for (held, held_mode) in self.touching(range) {
             if Some(held_mode) == mode {
-                joined = Range { first: joined.first.min(held.first), last: joined.last.max(held.last) };
+                merged = Range { first: merged.first.min(held.first), last: merged.last.max(held.last) };
                 change.removed.push((held, held_mode));
             } else if held.overlaps(range) {
                 change.removed.push((held, held_mode));
@@ -66,7 +66,7 @@ impl Ranges {
                 }
             }
         }
-        change.added.extend(mode.map(|mode| (joined, mode)));
+        change.added.extend(mode.map(|mode| (merged, mode)));
         change
     }
 
@@ -79,7 +79,7 @@ impl Ranges {
         }
     }
 
-    /// Holds `range` in `mode` from now on, or nothing of it.
+    /// Locks `range` in `mode`, or unlocks it.
     pub fn set(&mut self, range: Range, mode: Option<Mode>) {
         let change = self.change(range, mode);
         self.apply(&change);

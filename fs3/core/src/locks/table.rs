@@ -1,55 +1,55 @@
-//! The locks of all files, and who waits for them.
+//! The locks and wait queues of all files.
 
 use super::intervals::{Intervals, Tag};
 use super::{Family, File, MOST_LOCKS, Mode, Owner, Range, Ranges};
 use firefly_types::ClientId;
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-/// A request that waits. Later ones have larger numbers.
+/// The id of a blocked request. Later requests have larger ids.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct Ticket(u64);
 
 impl Tag for Ticket {
-    const LEAST: Self = Ticket(0);
+    const MIN: Self = Ticket(0);
 }
 
 impl Tag for Owner {
-    const LEAST: Self = Owner { client: ClientId(0), number: 0 };
+    const MIN: Self = Owner { client: ClientId(0), number: 0 };
 }
 
-/// A lock that somebody wants.
+/// A requested lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Want {
-    /// On what.
+    /// The file.
     pub file: File,
-    /// For whom.
+    /// The lock owner.
     pub owner: Owner,
-    /// The process, for others to see.
+    /// The process that `F_GETLK` reports.
     pub pid: u32,
-    /// Which bytes.
+    /// The bytes to lock.
     pub range: Range,
     pub mode: Mode,
 }
 
-/// What came of a request.
+/// The result of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// The owner has the lock.
+    /// The owner holds the lock.
     Granted,
-    /// Somebody else has one that conflicts, and the request does not wait.
+    /// Another owner holds a conflicting lock, and the request does not block.
     Conflict,
-    /// Waiting would never end: the holder waits for the owner.
+    /// Blocking would deadlock: the holder waits for the owner.
     Deadlock,
     /// The file or the client has [`MOST_LOCKS`].
     Full,
-    /// It waits: [`Table::settled`] will say what came of it.
+    /// The request is blocked. [`Table::settled`] reports its result.
     Waits(Ticket),
 }
 
-/// A lock that is in the way.
+/// A conflicting lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Found {
-    /// Whose it is.
+    /// Its owner.
     pub owner: Owner,
     /// The process that took it.
     pub pid: u32,
@@ -59,7 +59,7 @@ pub struct Found {
     pub mode: Mode,
 }
 
-/// No room for another lock.
+/// The limit on locks is reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Full;
 
@@ -80,12 +80,12 @@ struct Held {
 #[derive(Clone, Copy)]
 struct Waiter {
     want: Want,
-    is_patient: bool,
+    keeps_order: bool,
 }
 
-/// What one client has.
+/// One client's locks and blocked requests.
 #[derive(Default)]
-struct Share {
+struct ClientLocks {
     count: usize,
     owners: BTreeSet<(File, Owner)>,
     waiting: BTreeSet<Ticket>,
@@ -95,47 +95,47 @@ struct Share {
 #[derive(Default)]
 pub struct Table {
     files: HashMap<File, Locks>,
-    clients: HashMap<ClientId, Share>,
+    clients: HashMap<ClientId, ClientLocks>,
     waiters: HashMap<Ticket, Waiter>,
-    /// The requests of each owner that wait.
+    /// The blocked requests of each owner.
     waits_of: HashMap<Owner, BTreeSet<Ticket>>,
     last_ticket: u64,
     settled: Vec<(Ticket, Verdict)>,
-    /// Negative control: the model must find it.
+    /// Negative control: the model test must detect it.
     #[cfg(test)]
-    pub(super) planted: Option<Planted>,
+    pub(super) injected_bug: Option<InjectedBug>,
 }
 
-/// Mistakes for the tests to find.
+/// Bugs that the tests must detect.
 #[cfg(test)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Planted {
-    /// A request passes everybody who waits.
-    PassesQueue,
-    /// Nobody is served when one who was first gives up.
-    SleepsThroughCancel,
-    /// No circle is found that has more than two owners.
-    SeesShortCircles,
+pub(super) enum InjectedBug {
+    /// A request bypasses all blocked requests.
+    IgnoresQueue,
+    /// No request is woken when the first in the queue is cancelled.
+    NoWakeOnCancel,
+    /// Cycles of more than two owners are not detected.
+    MissesLongCycles,
 }
 
 impl Table {
-    /// Asks for a lock. `waits`: until it is free.
+    /// Requests a lock. With `waits`, it is queued until the lock is free.
     pub fn lock(&mut self, want: Want, waits: bool) -> Verdict {
-        let mut is_patient = waits;
+        let mut keeps_order = waits;
         if want.file.family == Family::Whole
             && let Some(had) = self.mode_at(&want)
             && had != want.mode
         {
-            // As flock(2) does it: others may come between, but two who both want more do not wait for
-            // each other for ever. Who waits already waits for this owner, who therefore goes first.
-            is_patient = false;
-            let free = !self.is_taken(&want);
+            // A flock(2) conversion is not atomic: others may get in between, but two upgraders
+            // cannot deadlock. Queued requests are waiting for this owner, so it goes first.
+            keeps_order = false;
+            let free = !self.has_conflict(&want);
             if !free {
                 self.release(want.file, want.owner);
                 return self.refuse_or_wait(want, waits);
             }
         }
-        if self.is_taken(&want) || (is_patient && self.is_behind(&want, None)) {
+        if self.has_conflict(&want) || (keeps_order && self.is_queued_behind(&want, None)) {
             return self.refuse_or_wait(want, waits);
         }
         match self.put(&want, Some(want.mode)) {
@@ -153,23 +153,23 @@ impl Table {
         if !waits {
             return Verdict::Conflict;
         }
-        if want.file.family == Family::Records && self.closes_circle(&want) {
+        if want.file.family == Family::Records && self.would_deadlock(&want) {
             return Verdict::Deadlock;
         }
-        let share = self.clients.entry(want.owner.client).or_default();
-        if share.count + share.waiting.len() >= MOST_LOCKS {
+        let usage = self.clients.entry(want.owner.client).or_default();
+        if usage.count + usage.waiting.len() >= MOST_LOCKS {
             return Verdict::Full;
         }
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
-        share.waiting.insert(ticket);
+        usage.waiting.insert(ticket);
         self.waits_of.entry(want.owner).or_default().insert(ticket);
         self.files.entry(want.file).or_default().queue.insert(want.range, ticket, ());
-        self.waiters.insert(ticket, Waiter { want, is_patient: true });
+        self.waiters.insert(ticket, Waiter { want, keeps_order: true });
         Verdict::Waits(ticket)
     }
 
-    /// Gives up what the owner has of these bytes. Full: what is left would be one lock too many.
+    /// Releases the owner's locks on a range. Fails if splitting a lock would exceed the limit.
     pub fn unlock(&mut self, file: File, owner: Owner, range: Range) -> Result<(), Full> {
         let want = Want { file, owner, pid: 0, range, mode: Mode::Shared };
         if self.put(&want, None)? {
@@ -178,54 +178,54 @@ impl Table {
         Ok(())
     }
 
-    /// Gives up everything that the owner has of the file.
+    /// Releases all of the owner's locks on the file.
     pub fn release(&mut self, file: File, owner: Owner) {
-        // Never too many: none is left.
+        // This cannot fail, because no lock is split.
         let _ = self.unlock(file, owner, Range::ALL);
     }
 
-    /// The request does not wait any more. False: it did not.
+    /// Cancels a blocked request. False: it was not blocked.
     pub fn cancel(&mut self, ticket: Ticket) -> bool {
         let Some(waiter) = self.leave_queue(ticket) else { return false };
         #[cfg(test)]
-        if self.planted == Some(Planted::SleepsThroughCancel) {
+        if self.injected_bug == Some(InjectedBug::NoWakeOnCancel) {
             return true;
         }
         self.wake(waiter.want.file, waiter.want.range);
         true
     }
 
-    /// The request has stood behind others for long enough: it passes them if the lock is free.
+    /// Lets a request bypass the queue whenever its lock is free.
     pub fn hurry(&mut self, ticket: Ticket) {
         let Some(waiter) = self.waiters.get_mut(&ticket) else { return };
-        waiter.is_patient = false;
+        waiter.keeps_order = false;
         let want = waiter.want;
-        if !self.is_taken(&want) && self.settle(ticket) {
+        if !self.has_conflict(&want) && self.grant_waiter(ticket) {
             self.wake(want.file, want.range);
         }
     }
 
-    /// Everything of the client goes: what it has and what it waits for.
+    /// Releases all of the client's locks and cancels its blocked requests.
     pub fn release_client(&mut self, client: ClientId) {
-        let Some(share) = self.clients.get(&client) else { return };
-        let (owners, waiting) = (share.owners.clone(), share.waiting.clone());
+        let Some(usage) = self.clients.get(&client) else { return };
+        let (owners, waiting) = (usage.owners.clone(), usage.waiting.clone());
         let mut files = BTreeSet::new();
         for ticket in waiting {
             files.extend(self.leave_queue(ticket).map(|waiter| waiter.want.file));
         }
         for (file, owner) in owners {
-            // Never too many: none is left.
+            // This cannot fail, because no lock is split.
             let all = Want { file, owner, pid: 0, range: Range::ALL, mode: Mode::Shared };
             let _ = self.put(&all, None);
             files.insert(file);
         }
-        // All at once, so that whoever came first is served first.
+        // Wake only after all releases, to preserve the order of arrival.
         for file in files {
             self.wake(file, Range::ALL);
         }
     }
 
-    /// A lock that keeps this one from being granted now: the one that begins first.
+    /// The conflicting lock with the lowest offset.
     pub fn find(&self, want: &Want) -> Option<Found> {
         let locks = self.files.get(&want.file)?;
         let (range, owner, mode) =
@@ -233,14 +233,14 @@ impl Table {
         Some(Found { owner, pid: locks.owners.get(&owner).map_or(0, |held| held.pid), range, mode })
     }
 
-    /// What became of requests that waited, since the last call.
+    /// The results of the requests that were unblocked since the last call.
     pub fn settled(&mut self) -> Vec<(Ticket, Verdict)> {
         std::mem::take(&mut self.settled)
     }
 
     /// How many locks the client has.
     pub fn locks_of(&self, client: ClientId) -> usize {
-        self.clients.get(&client).map_or(0, |share| share.count)
+        self.clients.get(&client).map_or(0, |usage| usage.count)
     }
 
     #[cfg(test)]
@@ -249,7 +249,7 @@ impl Table {
         left == [0; 4]
     }
 
-    /// What the owner has of the file.
+    /// The owner's locks on the file.
     pub fn held(&self, file: File, owner: Owner) -> Option<&Ranges> {
         Some(&self.files.get(&file)?.owners.get(&owner)?.ranges)
     }
@@ -258,15 +258,15 @@ impl Table {
         self.held(want.file, want.owner)?.iter().next().map(|(_, mode)| mode)
     }
 
-    /// Whether somebody else has a lock that conflicts.
-    fn is_taken(&self, want: &Want) -> bool {
+    /// Whether another owner holds a conflicting lock.
+    fn has_conflict(&self, want: &Want) -> bool {
         self.files.get(&want.file).is_some_and(|locks| conflicts(locks, want).next().is_some())
     }
 
-    /// Whether somebody came before who waits for a lock that conflicts.
-    fn is_behind(&self, want: &Want, mine: Option<Ticket>) -> bool {
+    /// Whether an earlier blocked request conflicts with this one.
+    fn is_queued_behind(&self, want: &Want, mine: Option<Ticket>) -> bool {
         #[cfg(test)]
-        if self.planted == Some(Planted::PassesQueue) {
+        if self.injected_bug == Some(InjectedBug::IgnoresQueue) {
             return false;
         }
         let Some(locks) = self.files.get(&want.file) else { return false };
@@ -276,18 +276,18 @@ impl Table {
             mine.is_none_or(|mine| ticket < mine)
                 && other.owner != want.owner
                 && other.mode.conflicts(want.mode)
-                // To stand behind somebody who waits for us would be a circle.
+                // Queueing behind a request that waits for this owner would deadlock.
                 && !own.is_some_and(|own| own.ranges.any_conflict(other.range, other.mode))
         })
     }
 
-    /// Whether one that the owner would wait for waits for the owner.
-    fn closes_circle(&self, want: &Want) -> bool {
+    /// Whether blocking would create a cycle of waiting owners.
+    fn would_deadlock(&self, want: &Want) -> bool {
         let mut seen = HashSet::new();
         let mut to_follow = vec![*want];
         while let Some(next) = to_follow.pop() {
             #[cfg(test)]
-            if self.planted == Some(Planted::SeesShortCircles) && seen.len() > 1 {
+            if self.injected_bug == Some(InjectedBug::MissesLongCycles) && seen.len() > 1 {
                 return false;
             }
             let Some(locks) = self.files.get(&next.file) else { continue };
@@ -305,16 +305,16 @@ impl Table {
         false
     }
 
-    /// Writes down what the owner has from now on. Says whether others may get in by that.
+    /// Applies a lock or unlock. Returns whether that may unblock other requests.
     fn put(&mut self, want: &Want, mode: Option<Mode>) -> Result<bool, Full> {
         let Want { file, owner, pid, range, .. } = *want;
         let locks = self.files.entry(file).or_default();
         let held = locks.owners.entry(owner).or_default();
         let change = held.ranges.change(range, mode);
-        let share = self.clients.entry(owner.client).or_default();
-        let (more, less) = (change.added.len(), change.removed.len());
-        let most = locks.count.max(share.count);
-        let fits = more <= less || most + more - less <= MOST_LOCKS;
+        let usage = self.clients.entry(owner.client).or_default();
+        let (added, removed) = (change.added.len(), change.removed.len());
+        let count = locks.count.max(usage.count);
+        let fits = added <= removed || count + added - removed <= MOST_LOCKS;
         let frees = change.removed.iter().any(|(_, had)| mode.is_none_or(|mode| mode < *had));
         if fits {
             held.ranges.apply(&change);
@@ -327,20 +327,20 @@ impl Table {
             for (range, mode) in &change.added {
                 locks.held.insert(*range, owner, *mode);
             }
-            locks.count = locks.count + more - less;
-            share.count = share.count + more - less;
+            locks.count = locks.count + added - removed;
+            usage.count = usage.count + added - removed;
         }
         if held.ranges.is_empty() {
             locks.owners.remove(&owner);
-            share.owners.remove(&(file, owner));
+            usage.owners.remove(&(file, owner));
         } else {
-            share.owners.insert((file, owner));
+            usage.owners.insert((file, owner));
         }
-        self.tidy(file, owner.client);
+        self.remove_if_empty(file, owner.client);
         if fits { Ok(frees) } else { Err(Full) }
     }
 
-    fn tidy(&mut self, file: File, client: ClientId) {
+    fn remove_if_empty(&mut self, file: File, client: ClientId) {
         if self.files.get(&file).is_some_and(|locks| locks.owners.is_empty() && locks.queue.is_empty()) {
             self.files.remove(&file);
         }
@@ -355,8 +355,8 @@ impl Table {
         if let Some(locks) = self.files.get_mut(&file) {
             locks.queue.remove(range, ticket);
         }
-        if let Some(share) = self.clients.get_mut(&owner.client) {
-            share.waiting.remove(&ticket);
+        if let Some(usage) = self.clients.get_mut(&owner.client) {
+            usage.waiting.remove(&ticket);
         }
         if let Some(waits) = self.waits_of.get_mut(&owner) {
             waits.remove(&ticket);
@@ -364,13 +364,13 @@ impl Table {
                 self.waits_of.remove(&owner);
             }
         }
-        self.tidy(file, owner.client);
+        self.remove_if_empty(file, owner.client);
         Some(waiter)
     }
 
-    /// Takes a request out of the queue and gives it the lock, which is free. Says whether others may get in
-    /// by that: the owner had more before.
-    fn settle(&mut self, ticket: Ticket) -> bool {
+    /// Dequeues a request and grants its lock, which is free. Returns whether that may unblock
+    /// others, as after a downgrade.
+    fn grant_waiter(&mut self, ticket: Ticket) -> bool {
         let Some(Waiter { want, .. }) = self.leave_queue(ticket) else { return false };
         let (verdict, frees) = match self.put(&want, Some(want.mode)) {
             Ok(frees) => (Verdict::Granted, frees),
@@ -380,8 +380,8 @@ impl Table {
         frees
     }
 
-    /// Some of these bytes are free, or somebody does not wait for them any more: serves who waits, in
-    /// the order of arrival.
+    /// Grants blocked requests in order of arrival, after an unlock or a cancellation in this
+    /// range.
     fn wake(&mut self, file: File, range: Range) {
         let mut freed = vec![range];
         while let Some(range) = freed.pop() {
@@ -389,23 +389,23 @@ impl Table {
             let mut tickets: Vec<Ticket> =
                 locks.queue.overlapping(range).map(|(_, ticket, ())| ticket).collect();
             tickets.sort_unstable();
-            // Who has got all of it alone: nobody else needs to be looked at.
-            let mut alone = None;
+            // Once an owner holds the whole range exclusively, other owners need no check.
+            let mut exclusive_owner = None;
             for ticket in tickets {
-                let Some(Waiter { want, is_patient }) = self.waiters.get(&ticket).copied() else { continue };
-                if alone.is_some_and(|owner| owner != want.owner)
-                    || self.is_taken(&want)
-                    || (is_patient && self.is_behind(&want, Some(ticket)))
+                let Some(Waiter { want, keeps_order }) = self.waiters.get(&ticket).copied() else { continue };
+                if exclusive_owner.is_some_and(|owner| owner != want.owner)
+                    || self.has_conflict(&want)
+                    || (keeps_order && self.is_queued_behind(&want, Some(ticket)))
                 {
                     continue;
                 }
-                if self.settle(ticket) {
-                    // Somebody who came earlier may get in now: begins anew, there first.
+                if self.grant_waiter(ticket) {
+                    // An earlier request may be unblocked now, so restart with that range.
                     freed.extend([range, want.range]);
                     break;
                 }
                 if want.mode == Mode::Exclusive && want.range.covers(range) {
-                    alone = Some(want.owner);
+                    exclusive_owner = Some(want.owner);
                 }
             }
         }

@@ -1,6 +1,6 @@
-//! The table against a model that looks at every byte, and what it promises in words.
+//! Tests of the lock table against a bytewise model, and of its documented guarantees.
 
-use super::table::Planted;
+use super::table::InjectedBug;
 use super::*;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -24,7 +24,7 @@ fn want(file: File, owner: Owner, first: u64, last: u64, mode: Mode) -> Want {
     Want { file, owner, pid: owner.number as u32 + 100, range: Range::new(first, last).unwrap(), mode }
 }
 
-/// Every byte with everybody who has it, and the queue as a list.
+/// The holders of every byte, and the wait queue as a list.
 #[derive(Default)]
 struct Model {
     held: BTreeMap<(File, u64, Owner), Mode>,
@@ -39,11 +39,11 @@ fn bytes(range: Range) -> impl Iterator<Item = u64> {
 
 impl Model {
     fn blockers(&self, want: &Want) -> BTreeSet<Owner> {
-        let is_in_the_way = |((file, byte, owner), mode): (&(File, u64, Owner), &Mode)| {
+        let conflicts = |((file, byte, owner), mode): (&(File, u64, Owner), &Mode)| {
             let hits = *file == want.file && bytes(want.range).any(|b| b == *byte);
             (hits && *owner != want.owner && mode.conflicts(want.mode)).then_some(*owner)
         };
-        self.held.iter().filter_map(is_in_the_way).collect()
+        self.held.iter().filter_map(conflicts).collect()
     }
 
     fn is_behind(&self, want: &Want, mine: usize) -> bool {
@@ -57,7 +57,7 @@ impl Model {
         })
     }
 
-    fn closes_circle(&self, want: &Want) -> bool {
+    fn would_deadlock(&self, want: &Want) -> bool {
         let mut reached = self.blockers(want);
         loop {
             let waiting = self.queue.iter().filter(|(_, w, _)| w.file.family == Family::Records);
@@ -85,8 +85,8 @@ impl Model {
     fn serve(&mut self) {
         let mut at = 0;
         while at < self.queue.len() {
-            let (number, want, is_patient) = self.queue[at];
-            if self.blockers(&want).is_empty() && !(is_patient && self.is_behind(&want, number)) {
+            let (number, want, keeps_order) = self.queue[at];
+            if self.blockers(&want).is_empty() && !(keeps_order && self.is_behind(&want, number)) {
                 self.queue.remove(at);
                 self.set(&want, Some(want.mode));
                 self.granted.push(number);
@@ -113,7 +113,7 @@ impl Model {
         if !waits {
             return Answer::Conflict;
         }
-        if want.file.family == Family::Records && self.closes_circle(&want) {
+        if want.file.family == Family::Records && self.would_deadlock(&want) {
             return Answer::Deadlock;
         }
         self.queue.push((self.asked, want, true));
@@ -121,11 +121,11 @@ impl Model {
     }
 }
 
-/// Runs random requests on both; says at which step they differ first.
-fn first_difference(seed: u64, planted: Option<Planted>) -> Option<String> {
+/// Runs random requests on the table and the model, and describes the first difference.
+fn first_difference(seed: u64, injected_bug: Option<InjectedBug>) -> Option<String> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut table = Table::default();
-    table.planted = planted;
+    table.injected_bug = injected_bug;
     let mut model = Model::default();
     let mut tickets: BTreeMap<Ticket, usize> = BTreeMap::new();
     let owners: Vec<Owner> = (1..=2).flat_map(|client| (1..=3).map(move |n| owner(client, n))).collect();
@@ -144,8 +144,9 @@ fn first_difference(seed: u64, planted: Option<Planted>) -> Option<String> {
         let some_waiter = (!waiting.is_empty()).then(|| waiting[rng.random_range(0..waiting.len())]);
         match rng.random_range(0..100) {
             0..50 => {
-                // Of a process with threads, one that waits may be served later than the model says if another gets
-                // more of the same file meanwhile: it goes first from then on, which nobody looks for.
+                // Skip owners that are already blocked on this file. If another thread of such an
+                // owner gets a lock, the blocked request may bypass the queue, but the table does
+                // not check for that at once as the model does.
                 if model.queue.iter().any(|(_, w, _)| (w.file, w.owner) == (file, who)) {
                     continue;
                 }
@@ -230,12 +231,12 @@ fn first_difference(seed: u64, planted: Option<Planted>) -> Option<String> {
         table.release_client(ClientId(client));
         assert_eq!(table.locks_of(ClientId(client)), 0);
     }
-    assert!(table.is_empty(), "something is left of clients that have gone");
+    assert!(table.is_empty(), "released clients left state behind");
     None
 }
 
 #[test]
-fn the_table_does_what_a_model_of_every_byte_does() {
+fn the_table_matches_a_bytewise_model() {
     for seed in 0..150 {
         if let Some(difference) = first_difference(seed, None) {
             panic!("seed {seed}, {difference}");
@@ -244,17 +245,19 @@ fn the_table_does_what_a_model_of_every_byte_does() {
 }
 
 #[test]
-fn the_model_finds_planted_mistakes() {
-    for planted in [Planted::PassesQueue, Planted::SleepsThroughCancel, Planted::SeesShortCircles] {
-        let found = (0..150).any(|seed| first_difference(seed, Some(planted)).is_some());
-        assert!(found, "{planted:?} was not found");
+fn the_model_finds_injected_bugs() {
+    for injected_bug in
+        [InjectedBug::IgnoresQueue, InjectedBug::NoWakeOnCancel, InjectedBug::MissesLongCycles]
+    {
+        let found = (0..150).any(|seed| first_difference(seed, Some(injected_bug)).is_some());
+        assert!(found, "{injected_bug:?} was not found");
     }
 }
 
-/// Readers who always overlap, and a writer: how many of them come before it.
-fn readers_before_writer(planted: Option<Planted>) -> Option<u64> {
+/// The number of overlapping readers that are served before a blocked writer.
+fn readers_before_writer(injected_bug: Option<InjectedBug>) -> Option<u64> {
     let mut table = Table::default();
-    table.planted = planted;
+    table.injected_bug = injected_bug;
     let reader = |n| want(whole(1), owner(1, n), 0, LAST_BYTE, Mode::Shared);
     assert_eq!(table.lock(reader(1), true), Verdict::Granted);
     let Verdict::Waits(writer) = table.lock(want(whole(1), owner(2, 1), 0, LAST_BYTE, Mode::Exclusive), true)
@@ -272,18 +275,22 @@ fn readers_before_writer(planted: Option<Planted>) -> Option<u64> {
 }
 
 #[test]
-fn readers_who_come_and_go_do_not_keep_a_writer_out() {
+fn overlapping_readers_do_not_starve_a_writer() {
     assert_eq!(readers_before_writer(None), Some(1));
-    assert_eq!(readers_before_writer(Some(Planted::PassesQueue)), None, "the control does not starve it");
+    assert_eq!(
+        readers_before_writer(Some(InjectedBug::IgnoresQueue)),
+        None,
+        "the control does not starve it"
+    );
 }
 
 #[test]
-fn who_has_waited_for_long_enough_takes_a_shared_lock_that_is_free() {
+fn an_expedited_request_takes_a_free_shared_lock() {
     let mut table = Table::default();
     let reader = |n| want(whole(1), owner(1, n), 0, LAST_BYTE, Mode::Shared);
     table.lock(reader(1), true);
     table.lock(want(whole(1), owner(2, 1), 0, LAST_BYTE, Mode::Exclusive), true);
-    // A child whose parent has the lock and waits for the child.
+    // A child whose parent holds the lock and waits for the child.
     let Verdict::Waits(child) = table.lock(reader(2), true) else { panic!("behind the writer") };
     assert_eq!(table.settled(), []);
     table.hurry(child);
@@ -291,20 +298,20 @@ fn who_has_waited_for_long_enough_takes_a_shared_lock_that_is_free() {
 }
 
 #[test]
-fn two_who_both_want_more_of_a_whole_file_do_not_wait_for_ever() {
+fn two_flock_upgrades_do_not_deadlock() {
     let mut table = Table::default();
     let one = |n, mode| want(whole(1), owner(n, 1), 0, LAST_BYTE, mode);
     table.lock(one(1, Mode::Shared), true);
     table.lock(one(2, Mode::Shared), true);
     let Verdict::Waits(first) = table.lock(one(1, Mode::Exclusive), true) else { panic!("must wait") };
-    // The first has let go of its shared lock, so the second gets it all.
+    // The first has released its shared lock, so the second gets the exclusive one.
     assert_eq!(table.lock(one(2, Mode::Exclusive), true), Verdict::Granted);
     table.release(whole(1), owner(2, 1));
     assert_eq!(table.settled(), [(first, Verdict::Granted)]);
 }
 
 #[test]
-fn there_is_a_limit_to_the_locks_of_a_client_and_of_a_file() {
+fn locks_are_limited_per_client_and_per_file() {
     let mut table = Table::default();
     let single = |client, n: u64| want(records(client), owner(client, 1), 2 * n, 2 * n, Mode::Exclusive);
     for n in 0..MOST_LOCKS as u64 {
@@ -313,18 +320,18 @@ fn there_is_a_limit_to_the_locks_of_a_client_and_of_a_file() {
     let last = MOST_LOCKS as u64;
     assert_eq!(table.lock(single(1, last), false), Verdict::Full);
     assert_eq!(table.lock(want(records(9), owner(1, 7), 0, 0, Mode::Shared), false), Verdict::Full);
-    // Others have their own count, but not on this file.
+    // Other clients have their own limit, but this file's is reached.
     assert_eq!(table.lock(single(2, last), false), Verdict::Granted);
     let guest = want(records(1), owner(2, 1), 2 * last, 2 * last, Mode::Exclusive);
     assert_eq!(table.lock(guest, false), Verdict::Full);
-    // What joins ranges needs no room, and gives some.
+    // A lock that merges ranges lowers the count.
     assert_eq!(table.lock(want(records(1), owner(1, 1), 0, 100, Mode::Exclusive), false), Verdict::Granted);
     assert_eq!(table.lock(guest, false), Verdict::Granted);
     assert_eq!(table.locks_of(ClientId(1)), MOST_LOCKS - 50);
 }
 
-/// The quickest of several hundred calls each, so that other work on the machine does not count.
-fn quickest(table: &mut Table, from: u64) -> std::time::Duration {
+/// The time of the fastest batch of 100 requests, to exclude other load on the machine.
+fn fastest_batch(table: &mut Table, from: u64) -> std::time::Duration {
     let batch = |first: u64| {
         let start = std::time::Instant::now();
         for n in first..first + 100 {
@@ -337,18 +344,18 @@ fn quickest(table: &mut Table, from: u64) -> std::time::Duration {
 }
 
 #[test]
-fn a_call_costs_what_it_touches_and_not_what_there_is() {
+fn request_cost_is_independent_of_the_table_size() {
     let mut table = Table::default();
-    let few = quickest(&mut table, 0);
+    let few = fastest_batch(&mut table, 0);
     for from in (2000..96_000).step_by(2000) {
-        quickest(&mut table, from);
+        fastest_batch(&mut table, from);
     }
-    let many = quickest(&mut table, 96_000);
-    // A walk over all would take fifty times as long.
+    let many = fastest_batch(&mut table, 96_000);
+    // A linear scan would take fifty times as long.
     assert!(many < few * 10, "{few:?} with few locks, {many:?} with many");
 }
 
-fn lane(sequence: u64) -> Lane {
+fn request_id(sequence: u64) -> Lane {
     Lane { channel: 1, sequence }
 }
 
@@ -357,62 +364,65 @@ fn survivor() -> Survives {
 }
 
 #[test]
-fn a_request_acts_once_however_often_it_comes() {
-    let mut desk = Desk::new(100, false);
-    let a = desk.join(ClientId(1), 1, 0, 101, survivor()).unwrap().tenure;
-    let b = desk.join(ClientId(2), 1, 0, 102, survivor()).unwrap().tenure;
+fn duplicate_requests_take_effect_once() {
+    let mut server = Desk::new(100, false);
+    let a = server.join(ClientId(1), 1, 0, 101, survivor()).unwrap().tenure;
+    let b = server.join(ClientId(2), 1, 0, 102, survivor()).unwrap().tenure;
     let exclusive = |client| want(records(1), owner(client, 1), 0, 9, Mode::Exclusive);
     let lock = |client| Ask::Lock { want: exclusive(client), waits: true };
     let unlock = |client| Ask::Unlock { file: records(1), owner: owner(client, 1), range: Range::ALL };
-    assert_eq!(desk.ask(ClientId(1), a, lane(1), lock(1)), Ok(Answer::Granted));
-    assert_eq!(desk.ask(ClientId(2), b, lane(1), lock(2)), Ok(Answer::Waits));
-    assert_eq!(desk.ask(ClientId(2), b, lane(1), lock(2)), Ok(Answer::Waits));
-    assert_eq!(desk.ask(ClientId(1), a, lane(2), unlock(1)), Ok(Answer::Granted));
-    // A duplicate that comes late takes nothing.
-    assert_eq!(desk.ask(ClientId(1), a, lane(1), lock(1)), Err(Refused::Late));
-    assert_eq!(desk.news(), [(ClientId(2), 1)]);
-    assert_eq!(desk.ask(ClientId(2), b, lane(1), lock(2)), Ok(Answer::Granted));
-    assert_eq!(desk.locks_of(ClientId(2)), 1);
-    // Given up before it comes: it comes too late.
-    assert_eq!(desk.cancel(ClientId(1), a, lane(3)), Ok(Answer::Cancelled));
-    assert_eq!(desk.ask(ClientId(1), a, lane(3), lock(1)), Ok(Answer::Cancelled));
-    // Given up after it was granted: the lock is there, and the client hears so.
-    assert_eq!(desk.cancel(ClientId(2), b, lane(1)), Ok(Answer::Granted));
-    desk.gone(ClientId(2));
-    assert_eq!(desk.ask(ClientId(1), a, lane(4), lock(1)), Ok(Answer::Granted));
-    assert_eq!(desk.ask(ClientId(2), b, lane(2), lock(2)), Err(Refused::Stranger));
+    assert_eq!(server.ask(ClientId(1), a, request_id(1), lock(1)), Ok(Answer::Granted));
+    assert_eq!(server.ask(ClientId(2), b, request_id(1), lock(2)), Ok(Answer::Waits));
+    assert_eq!(server.ask(ClientId(2), b, request_id(1), lock(2)), Ok(Answer::Waits));
+    assert_eq!(server.ask(ClientId(1), a, request_id(2), unlock(1)), Ok(Answer::Granted));
+    // A late duplicate has no effect.
+    assert_eq!(server.ask(ClientId(1), a, request_id(1), lock(1)), Err(Refused::Late));
+    assert_eq!(server.news(), [(ClientId(2), 1)]);
+    assert_eq!(server.ask(ClientId(2), b, request_id(1), lock(2)), Ok(Answer::Granted));
+    assert_eq!(server.locks_of(ClientId(2)), 1);
+    // A request that is cancelled before it arrives is not executed.
+    assert_eq!(server.cancel(ClientId(1), a, request_id(3)), Ok(Answer::Cancelled));
+    assert_eq!(server.ask(ClientId(1), a, request_id(3), lock(1)), Ok(Answer::Cancelled));
+    // A cancellation after the grant reports that the lock is held.
+    assert_eq!(server.cancel(ClientId(2), b, request_id(1)), Ok(Answer::Granted));
+    server.gone(ClientId(2));
+    assert_eq!(server.ask(ClientId(1), a, request_id(4), lock(1)), Ok(Answer::Granted));
+    assert_eq!(server.ask(ClientId(2), b, request_id(2), lock(2)), Err(Refused::Stranger));
 }
 
 #[test]
-fn after_a_restart_only_those_keep_locks_who_had_them_to_the_end() {
+fn only_unexpired_sessions_reclaim_locks_after_a_restart() {
     let exclusive = |client| want(records(1), owner(client, 1), 0, 9, Mode::Exclusive);
-    let mut desk = Desk::new(200, true);
-    let keeps = |desk: &mut Desk, client, before, survives| {
-        desk.join(ClientId(client), 1, before, 200 + client, survives).unwrap().keeps
+    let mut server = Desk::new(200, true);
+    let keeps = |server: &mut Desk, client, before, survives| {
+        server.join(ClientId(client), 1, before, 200 + client, survives).unwrap().keeps
     };
-    assert!(keeps(&mut desk, 1, 150, Survives { since: 100, revoked: 0 }));
-    // Given up by the last server; known to an older one only; without locks.
-    assert!(!keeps(&mut desk, 2, 150, Survives { since: 100, revoked: 150 }));
-    assert!(!keeps(&mut desk, 3, 50, Survives { since: 100, revoked: 0 }));
-    assert!(!keeps(&mut desk, 4, 0, Survives { since: 0, revoked: 0 }));
-    assert_eq!(desk.claim(ClientId(2), 202, &[exclusive(2)]), Err(Refused::Late));
+    assert!(keeps(&mut server, 1, 150, Survives { since: 100, revoked: 0 }));
+    // Revoked by the previous server; known only to an older one; without locks.
+    assert!(!keeps(&mut server, 2, 150, Survives { since: 100, revoked: 150 }));
+    assert!(!keeps(&mut server, 3, 50, Survives { since: 100, revoked: 0 }));
+    assert!(!keeps(&mut server, 4, 0, Survives { since: 0, revoked: 0 }));
+    assert_eq!(server.claim(ClientId(2), 202, &[exclusive(2)]), Err(Refused::Late));
     let ask = |client| Ask::Lock { want: exclusive(client), waits: false };
-    assert_eq!(desk.ask(ClientId(3), 203, lane(1), ask(3)), Err(Refused::Recovering));
-    assert_eq!(desk.claim(ClientId(1), 201, &[exclusive(1)]), Ok(true));
-    // What is given up stays so, though the claim comes again.
+    assert_eq!(server.ask(ClientId(3), 203, request_id(1), ask(3)), Err(Refused::Recovering));
+    assert_eq!(server.claim(ClientId(1), 201, &[exclusive(1)]), Ok(true));
+    // A repeated reclaim does not undo an unlock.
     let unlock = Ask::Unlock { file: records(1), owner: owner(1, 1), range: Range::new(0, 4).unwrap() };
-    assert_eq!(desk.ask(ClientId(1), 201, lane(1), unlock), Ok(Answer::Granted));
-    assert_eq!(desk.claim(ClientId(1), 201, &[exclusive(1)]), Err(Refused::Late));
-    assert!(keeps(&mut desk, 5, 151, Survives { since: 100, revoked: 0 }));
-    desk.recovered();
-    assert_eq!(desk.ask(ClientId(3), 203, lane(1), ask(3)), Ok(Answer::Conflict));
-    // Too late: somebody may have had it since.
-    assert_eq!(desk.claim(ClientId(5), 205, &[want(records(2), owner(5, 1), 0, 0, Mode::Shared)]), Ok(false));
-    assert_eq!(desk.ask(ClientId(5), 205, lane(1), ask(5)), Err(Refused::Stranger));
+    assert_eq!(server.ask(ClientId(1), 201, request_id(1), unlock), Ok(Answer::Granted));
+    assert_eq!(server.claim(ClientId(1), 201, &[exclusive(1)]), Err(Refused::Late));
+    assert!(keeps(&mut server, 5, 151, Survives { since: 100, revoked: 0 }));
+    server.recovered();
+    assert_eq!(server.ask(ClientId(3), 203, request_id(1), ask(3)), Ok(Answer::Conflict));
+    // After the grace period, another client may have held the lock.
+    assert_eq!(
+        server.claim(ClientId(5), 205, &[want(records(2), owner(5, 1), 0, 0, Mode::Shared)]),
+        Ok(false)
+    );
+    assert_eq!(server.ask(ClientId(5), 205, request_id(1), ask(5)), Err(Refused::Stranger));
 }
 
 #[test]
-fn ranges_that_no_file_has_are_none() {
+fn invalid_ranges_are_rejected() {
     assert_eq!(Range::new(5, 4), None);
     assert_eq!(Range::new(0, LAST_BYTE + 1), None);
     assert_eq!(Range::new(u64::MAX, u64::MAX), None);

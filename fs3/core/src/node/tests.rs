@@ -17,7 +17,7 @@ fn table(version: u64, state: PublicState) -> Table {
     Table { version: RoutingVersion(version), targets: vec![member], ..Table::default() }
 }
 
-/// Steps, and answers as a driver does whose disks work; what was done, in words.
+/// Steps the node like a driver with working disks, and returns the names of the executed actions.
 fn drive(node: &mut Node<()>, event: Event, now: u64) -> String {
     drive_on(node, event, now, |_| Closed::Intact, |_| Ok(()))
 }
@@ -38,11 +38,11 @@ fn drive_on(
                 (word, Some(Event::Opened(target, open(empties.is_some()))))
             }
             Action::Close(target) => ("close", Some(Event::Closed(target, close(target)))),
-            Action::Bury(_) => ("bury", None),
+            Action::Bury(_) => ("delete", None),
             Action::Tell(_, target::Event::Chain(_)) => ("chain", None),
             Action::Tell(_, target::Event::Lease(_)) => ("lease", None),
             Action::Tell(_, target::Event::Sessions(_)) => ("sessions", None),
-            Action::Tell(..) => ("word", None),
+            Action::Tell(..) => ("event", None),
             Action::Confirm => ("confirm", Some(Event::Confirmed)),
             Action::Report => ("report", None),
             Action::Idle(..) => ("idle", None),
@@ -53,7 +53,7 @@ fn drive_on(
     done.join(" ")
 }
 
-fn heard(published: u64) -> Event {
+fn heartbeat_reply(published: u64) -> Event {
     let (lease, published) = (Duration::from_nanos(100), RoutingVersion(published));
     Event::Heard { sent: Nanos(5), lease, published, full: Vec::new(), aside: vec![ONE] }
 }
@@ -63,39 +63,39 @@ fn failed(is_full: bool, is_worthless: bool) -> Result<(), OpenError> {
 }
 
 #[test]
-fn a_target_is_opened_once_and_told_of_every_table() {
+fn a_target_is_opened_once_and_receives_every_table() {
     let mut node = Node::new(PAUSE);
     assert_eq!(
         drive(&mut node, Event::Table(table(3, Serving)), 1),
         "open sessions lease chain confirm report"
     );
     assert_eq!(drive(&mut node, Event::Table(table(4, Serving)), 1), "chain confirm report");
-    assert_eq!(drive(&mut node, Event::Table(table(4, Offline)), 1), "", "an old table says nothing");
+    assert_eq!(drive(&mut node, Event::Table(table(4, Offline)), 1), "", "an old table is ignored");
     assert_eq!(node.reports()[&ONE].local, LocalState::UpToDate);
-    // No lease on an older table than the manager has published.
-    assert_eq!(drive(&mut node, heard(5), 1), "word");
+    // No lease is accepted with an outdated table.
+    assert_eq!(drive(&mut node, heartbeat_reply(5), 1), "event");
     assert_eq!(node.lease_until(), Nanos::ZERO);
-    assert_eq!(drive(&mut node, heard(4), 1), "word lease");
+    assert_eq!(drive(&mut node, heartbeat_reply(4), 1), "event lease");
     assert_eq!(node.lease_until(), Nanos(105));
 }
 
 #[test]
-fn nothing_is_said_of_a_target_that_moves_and_no_table_taken_in() {
+fn an_opening_target_is_not_reported_and_blocks_new_tables() {
     let mut node: Node<()> = Node::new(PAUSE);
     let actions = node.step(Event::Table(table(3, Serving)), Nanos(1));
     assert!(matches!(actions[..], [Action::Open { .. }]));
     assert!(node.reports().is_empty() && node.version() == RoutingVersion(0));
     assert!(node.step(Event::Table(table(4, Serving)), Nanos(1)).is_empty());
-    let told = node.step(Event::Opened(ONE, Ok(())), Nanos(1));
-    assert!(matches!(told[..], [Action::Tell(..), Action::Tell(..), Action::Tell(..), Action::Confirm]));
-    assert_eq!(node.version(), RoutingVersion(0), "its machine has not heard of the table yet");
+    let sent = node.step(Event::Opened(ONE, Ok(())), Nanos(1));
+    assert!(matches!(sent[..], [Action::Tell(..), Action::Tell(..), Action::Tell(..), Action::Confirm]));
+    assert_eq!(node.version(), RoutingVersion(0), "the target has not applied the table yet");
     node.step(Event::Confirmed, Nanos(1));
     assert_eq!(node.version(), RoutingVersion(3));
     assert_eq!(drive(&mut node, Event::Table(table(4, Serving)), 1), "chain confirm report");
 }
 
 #[test]
-fn what_cannot_be_used_is_emptied_only_if_the_chain_has_gone_on() {
+fn unusable_data_are_wiped_only_if_the_chain_has_continued() {
     let damaged = |_| Closed::Damaged("torn".into());
     let lost = |_| Closed::DiskFailed("gone".into());
     let worthless = |emptied: bool| if emptied { Ok(()) } else { failed(false, true) };
@@ -105,7 +105,7 @@ fn what_cannot_be_used_is_emptied_only_if_the_chain_has_gone_on() {
         node
     };
     let out = || Event::Table(table(4, Offline));
-    // Its chain version is the one that it left with: it waits for the next.
+    // The chain version is the one at which it left, so it waits for the next.
     let emptied = "close empty+open sessions lease confirm report";
     assert_eq!(drive_on(&mut begun(), out(), 1, damaged, |_| Ok(())), emptied);
     assert_eq!(drive_on(&mut begun(), out(), 1, lost, |_| Ok(())), "close idle confirm report");
@@ -116,7 +116,7 @@ fn what_cannot_be_used_is_emptied_only_if_the_chain_has_gone_on() {
 }
 
 #[test]
-fn who_gave_way_tries_again_later_and_later() {
+fn a_full_target_is_reopened_with_exponential_backoff() {
     let mut node = Node::new(PAUSE);
     drive(&mut node, Event::Table(table(3, Serving)), 1);
     let second = |n: f64| (n * 1e9) as u64;
@@ -127,24 +127,24 @@ fn who_gave_way_tries_again_later_and_later() {
     assert_eq!(drive(&mut node, offline(9, true), 1), "", "another opening's machine");
     assert_eq!(drive(&mut node, offline(1, true), 1), "report");
     assert_eq!(node.reports()[&ONE].local, LocalState::Offline);
-    // Not before the manager has taken it out.
+    // It is not reopened before the manager has taken it out of service.
     assert_eq!(drive(&mut node, Event::Tick, second(9.0)), "");
     assert_eq!(drive(&mut node, Event::Table(table(4, Offline)), second(9.0)), "confirm report");
     assert_eq!(drive(&mut node, Event::Tick, second(9.0)), "");
-    let no_room = |node: &mut _, now| {
+    let disk_full = |node: &mut _, now| {
         drive_on(node, Event::Tick, second(now), |_| Closed::Intact, |_| failed(true, true))
     };
-    assert_eq!(no_room(&mut node, 9.9), "");
-    assert_eq!(no_room(&mut node, 10.1), "close report open idle", "never emptied for it");
-    assert_eq!(no_room(&mut node, 10.2), "");
-    assert_eq!(no_room(&mut node, 12.1), "");
+    assert_eq!(disk_full(&mut node, 9.9), "");
+    assert_eq!(disk_full(&mut node, 10.1), "close report open idle", "never emptied for it");
+    assert_eq!(disk_full(&mut node, 10.2), "");
+    assert_eq!(disk_full(&mut node, 12.1), "");
     assert_eq!(drive(&mut node, Event::Tick, second(12.3)), "close report open sessions lease");
     assert_eq!(drive(&mut node, Event::Table(table(5, Waiting)), second(13.0)), "chain confirm report");
     assert_eq!(drive(&mut node, Event::Table(table(6, Syncing)), second(13.0)), "chain confirm report");
 }
 
 #[test]
-fn a_target_that_is_replaced_stops_and_can_be_wanted_back() {
+fn a_replaced_target_stops_and_can_be_reinstated() {
     let mut node = Node::new(PAUSE);
     drive(&mut node, Event::Table(table(3, Serving)), 1);
     let mut asked = table(4, Serving);
@@ -158,12 +158,12 @@ fn a_target_that_is_replaced_stops_and_can_be_wanted_back() {
         "open sessions lease chain confirm report"
     );
     let gone = Table { version: RoutingVersion(7), graves: vec![ONE], ..Table::default() };
-    assert_eq!(drive(&mut node, Event::Table(gone), 1), "close bury confirm report");
+    assert_eq!(drive(&mut node, Event::Table(gone), 1), "close delete confirm report");
     assert!(node.why_shut(ONE).is_none());
 }
 
 #[test]
-fn a_node_that_stops_opens_nothing_any_more() {
+fn a_stopped_node_opens_no_targets() {
     let mut node = Node::new(PAUSE);
     drive(&mut node, Event::Table(table(3, Serving)), 1);
     assert_eq!(drive(&mut node, Event::Stop, 1), "close");

@@ -1,8 +1,8 @@
-//! Removal of all chunks of a file from an index on, as one request with one record.
+//! Range removal: deleting a file's chunks from an index on, as one exactly-once request.
 //!
-//! Each chunk goes by an update of its own, which says whose it is but leaves no record. The last one goes
-//! when the others are gone, under the request's own number. So every replica that has the record knows that
-//! all is done, and a copy of the request that comes late removes nothing of what was written since.
+//! Each chunk is removed by its own update, which leaves no deduplication record. One chunk is
+//! removed last, under the request's sequence number. So a replica with that record knows that the
+//! removal is complete, and a late duplicate cannot remove data that were written since.
 
 use super::forward::bare;
 use super::machine::Target;
@@ -11,15 +11,15 @@ use super::types::*;
 use firefly_types::{ChainVersion, ChunkId, ClientId, WireError};
 use std::collections::BTreeSet;
 
-/// A removal under way.
+/// A range removal in progress.
 pub(super) struct Removal {
     callers: Vec<Handle>,
     context: Context,
     chain_version: ChainVersion,
     from: ChunkId,
-    /// The chunk that goes last. `None` if it is on its way, or if no record is wanted.
+    /// The chunk that is removed last. `None` if its update is in flight, or no record is needed.
     last: Option<ChunkId>,
-    /// Updates that have not ended.
+    /// Updates in flight.
     left: usize,
     failure: Option<WireError>,
     answer: Answer,
@@ -43,7 +43,7 @@ impl<B: Clone> Target<B> {
             if let Some(known) = self.removed_before(&context, from) {
                 return self.reply(reply, known);
             }
-            // A retry waits with what is under way.
+            // A retry joins the removal in progress.
             if let Some(same) = self.ranges.values_mut().find(|r| r.context.request() == context.request()) {
                 return same.callers.push(reply);
             }
@@ -65,29 +65,31 @@ impl<B: Clone> Target<B> {
         }
     }
 
-    /// The answer if the records know the request. What has been written since is there: the client asks again,
-    /// under the next number, if the removal is not over for it.
+    /// The reply to a duplicate request. Chunks that were written since are kept and reported as
+    /// remaining, so the client can send a new request.
     fn removed_before(&self, context: &Context, from: ChunkId) -> Option<Result<Answer, WireError>> {
         let known = self.recorded(context)?;
         let remaining = !self.chunks_from(from, 1).is_empty();
         Some(known.map(|_| Answer::Removed { chunks: 0, remaining }))
     }
 
-    fn remove_chunk(&mut self, id: u64, version: ChainVersion, asker: Context, update: Update<B>) {
-        self.enqueue(Waiter::Range(id), version, asker, Update { kind: Kind::Remove, ..update });
+    fn remove_chunk(&mut self, id: u64, version: ChainVersion, requester: Context, update: Update<B>) {
+        self.enqueue(Waiter::Range(id), version, requester, Update { kind: Kind::Remove, ..update });
     }
 
-    /// The first chunks of a file from this one on: those that are here, and those that an update under way
-    /// creates. That may have been acknowledged under an earlier membership.
-    fn chunks_from(&self, from: ChunkId, most: usize) -> BTreeSet<ChunkId> {
+    /// The first chunks of a file from this one on, including those that a pending update creates.
+    /// Such an update may have been acknowledged under an earlier chain version.
+    fn chunks_from(&self, from: ChunkId, limit: usize) -> BTreeSet<ChunkId> {
         let range = from..=ChunkId { index: u32::MAX, ..from };
-        let here = self.committed.range(range.clone()).map(|(chunk, _)| *chunk);
-        let comes = self.active.range(range).filter(|(_, a)| a.pending.as_ref().is_some_and(|p| !p.removes));
-        let both: BTreeSet<ChunkId> = here.take(most).chain(comes.map(|(c, _)| *c).take(most)).collect();
-        both.into_iter().take(most).collect()
+        let stored = self.committed.range(range.clone()).map(|(chunk, _)| *chunk);
+        let pending_chunks =
+            self.active.range(range).filter(|(_, a)| a.pending.as_ref().is_some_and(|p| !p.removes));
+        let both: BTreeSet<ChunkId> =
+            stored.take(limit).chain(pending_chunks.map(|(c, _)| *c).take(limit)).collect();
+        both.into_iter().take(limit).collect()
     }
 
-    /// One of the updates has ended.
+    /// Handles the completion of one update.
     pub(super) fn removed_part(&mut self, id: u64, result: Result<Answer, WireError>) {
         if let Some(removal) = self.ranges.get_mut(&id) {
             removal.left -= 1;
@@ -95,7 +97,8 @@ impl<B: Clone> Target<B> {
         }
     }
 
-    /// Nothing of this try is on its way, nor the last chunk of an earlier one: both would leave a record.
+    /// Whether this attempt has no update in flight, and no earlier attempt is removing its last
+    /// chunk. Both last chunks would leave a record.
     fn is_ready(&self, removal: &Removal) -> bool {
         let request = removal.context.request();
         let is_same = |active: &Active<B>| {
@@ -104,13 +107,15 @@ impl<B: Clone> Target<B> {
         removal.left == 0 && (removal.last.is_none() || !self.active.values().any(is_same))
     }
 
-    /// Removes the last chunks of ranges whose others are gone, and answers when these are gone, too.
+    /// Removes the last chunk of each range whose other chunks are gone, and replies to completed
+    /// removals.
     pub(super) fn pump_ranges(&mut self) {
         while let Some(id) = self.ranges.iter().find(|(_, r)| self.is_ready(r)).map(|(id, _)| *id) {
             let Some(mut removal) = self.ranges.remove(&id) else { return };
             let last = removal.last.take().filter(|_| removal.failure.is_none());
-            // The last chunk of an earlier try may have gone meanwhile: it was pending when this target started
-            // or became the head. Then chunks of this try that had to wait were left where they are.
+            // An earlier attempt may have completed meanwhile: its last chunk was pending when this
+            // target started or became the head. This attempt's queued updates then removed
+            // nothing.
             let known = last.and_then(|_| self.removed_before(&removal.context, removal.from));
             if let (Some(chunk), None) = (last, &known) {
                 let (context, version) = (removal.context, removal.chain_version);

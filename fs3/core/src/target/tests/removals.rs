@@ -1,14 +1,14 @@
-//! Removals are carried out once, whether or not they find something.
+//! Tests that removals take effect exactly once, whether or not the chunks exist.
 
 use super::*;
 
-/// Carries out what a chain of two is asked, with disks that work; the replies of the head.
-fn settle(
+/// Runs an event through a chain of two targets with working disks, and returns the head's replies.
+fn run_chain(
     chain: &mut [Target<Vec<u8>>; 2],
     event: Event<Vec<u8>>,
 ) -> Vec<(Handle, Result<Answer, ErrorKind>)> {
     let mut todo = std::collections::VecDeque::from([(0, event)]);
-    let mut said = Vec::new();
+    let mut replied = Vec::new();
     while let Some((at, event)) = todo.pop_front() {
         let actions = chain[at].step(event, NOW);
         for action in actions {
@@ -19,7 +19,7 @@ fn settle(
                         Ok(if removed { Meta { version, ..Meta::default() } } else { meta(version) });
                     (at, Event::Written { chunk: update.chunk, id, result })
                 }
-                // The answer's handle is the forward's place among all.
+                // The reply handle encodes the forward's sequence number.
                 Action::Forward { forward, .. } => {
                     (1, Event::Forward { reply: 1000 + forward.stamp.sequence, forward })
                 }
@@ -33,7 +33,7 @@ fn settle(
                     (0, Event::ForwardAnswer { chunk, stamp, result: Ok(meta) })
                 }
                 Action::Reply { reply, result } if at == 0 => {
-                    said.push((reply, result.map_err(|e| e.kind)));
+                    replied.push((reply, result.map_err(|e| e.kind)));
                     continue;
                 }
                 _ => continue,
@@ -41,7 +41,7 @@ fn settle(
             todo.push_back(next);
         }
     }
-    said
+    replied
 }
 
 fn two() -> [Target<Vec<u8>>; 2] {
@@ -66,18 +66,21 @@ fn updates_do_not_cover_lost_data_with_zeros() {
 }
 
 #[test]
-fn a_late_copy_of_a_removal_without_effect_removes_nothing() {
+fn a_late_duplicate_of_a_no_op_removal_removes_nothing() {
     for kind in [Kind::Remove, Kind::Punch] {
         let mut chain = two();
         let chain_version = ChainVersion(1);
         let removal = Update { kind, payload: None, ..write(1) };
         let event = |reply, update| Event::Update { reply, chain_version, update };
-        assert!(matches!(settle(&mut chain, event(1, removal.clone()))[..], [(1, Ok(Answer::Updated(_)))]));
+        assert!(matches!(
+            run_chain(&mut chain, event(1, removal.clone()))[..],
+            [(1, Ok(Answer::Updated(_)))]
+        ));
         assert!(chain[0].committed().is_empty() && chain[1].committed().is_empty());
         let other = Update { context: Context { client: ClientId(2), ..context(1) }, ..write(1) };
-        assert!(matches!(settle(&mut chain, event(2, other))[..], [(2, Ok(_))]));
-        // At the same head, and at the next one.
-        settle(&mut chain, event(3, removal.clone()));
+        assert!(matches!(run_chain(&mut chain, event(2, other))[..], [(2, Ok(_))]));
+        // Replay it at the same head, and then at the next one.
+        run_chain(&mut chain, event(3, removal.clone()));
         assert_eq!((chain[0].committed().len(), chain[1].committed().len()), (1, 1), "{kind:?}");
         chain[1].step(Event::Chain(view(2, &[2], None, 1)), NOW);
         let late = Event::Update { reply: 4, chain_version: ChainVersion(2), update: removal };
@@ -87,21 +90,21 @@ fn a_late_copy_of_a_removal_without_effect_removes_nothing() {
 }
 
 #[test]
-fn without_its_record_a_late_copy_of_a_removal_takes_what_was_written_since() {
+fn without_its_record_a_late_duplicate_removes_newer_data() {
     let chain_version = ChainVersion(1);
     let removal = Update { kind: Kind::Remove, payload: None, ..write(1) };
     let one = Event::Update { reply: 1, chain_version, update: removal };
     let context = |client| Context { client: ClientId(client), channel: 1, ..context(1) };
     let range = Event::RemoveRange { reply: 1, chain_version, context: context(1), from: CHUNK };
-    for (event, planted) in [(one, Mutation::AnswerUnrecorded), (range, Mutation::RemoveUnrecorded)] {
-        for (mutation, left) in [(None, 1), (Some(planted), 0)] {
+    for (event, bug) in [(one, Mutation::AnswerUnrecorded), (range, Mutation::RemoveUnrecorded)] {
+        for (mutation, left) in [(None, 1), (Some(bug), 0)] {
             let mut chain = two();
             chain.iter_mut().for_each(|target| target.options.mutation = mutation);
-            settle(&mut chain, event.clone());
+            run_chain(&mut chain, event.clone());
             let update = Update { context: context(2), ..write(1) };
-            settle(&mut chain, Event::Update { reply: 2, chain_version, update });
-            settle(&mut chain, event.clone());
-            assert_eq!(chain.each_ref().map(|t| t.committed().len()), [left; 2], "{planted:?}: {mutation:?}");
+            run_chain(&mut chain, Event::Update { reply: 2, chain_version, update });
+            run_chain(&mut chain, event.clone());
+            assert_eq!(chain.each_ref().map(|t| t.committed().len()), [left; 2], "{bug:?}: {mutation:?}");
         }
     }
 }
@@ -115,28 +118,29 @@ fn a_range_is_removed_once_and_in_steps() {
         for index in indices {
             let context = Context { channel: 100 + index, ..context(sequence) };
             let update = Update { chunk: at(index), context, ..write(1) };
-            settle(chain, Event::Update { reply: 1, chain_version: ChainVersion(1), update });
+            run_chain(chain, Event::Update { reply: 1, chain_version: ChainVersion(1), update });
         }
     };
     let remove = |chain: &mut _, version, context, from| {
         let chain_version = ChainVersion(version);
-        settle(chain, Event::RemoveRange { reply: 9, chain_version, context, from: at(from) })
+        run_chain(chain, Event::RemoveRange { reply: 9, chain_version, context, from: at(from) })
     };
     let removed = |chunks, remaining| [(9, Ok(Answer::Removed { chunks, remaining }))];
     fill(&mut chain, 1, 0..67);
     assert_eq!(remove(&mut chain, 1, numbered(1), 1), removed(64, true));
     assert_eq!(remove(&mut chain, 1, numbered(2), 1), removed(2, false));
     assert_eq!(chain[0].committed().keys().copied().collect::<Vec<_>>(), [at(0)]);
-    // Nothing there: a record is left all the same.
+    // A removal that finds nothing still leaves a record.
     assert_eq!(remove(&mut chain, 1, numbered(3), 1), removed(0, false));
     fill(&mut chain, 2, 0..4);
     assert_eq!(remove(&mut chain, 1, numbered(3), 1), removed(0, true), "its answer had been lost");
     assert_eq!(remove(&mut chain, 1, numbered(2), 1), [(9, Err(ErrorKind::Stale))]);
     assert_eq!((chain[0].committed().len(), chain[1].committed().len()), (4, 4));
-    // Without a number there is no memory: for files that nobody writes again.
+    // A request without a channel is not deduplicated. That is for files that are never written
+    // again.
     assert_eq!(remove(&mut chain, 1, Context { channel: 0, ..context(0) }, 2), removed(2, false));
     assert_eq!(remove(&mut chain, 1, Context { channel: 0, ..context(0) }, 2), removed(0, false));
-    // The next head knows what was done.
+    // The next head has the record.
     chain[1].step(Event::Chain(view(2, &[2], None, 1)), NOW);
     let late =
         Event::RemoveRange { reply: 9, chain_version: ChainVersion(2), context: numbered(3), from: at(0) };
@@ -145,11 +149,11 @@ fn a_range_is_removed_once_and_in_steps() {
 }
 
 #[test]
-fn a_removal_that_an_earlier_try_ends_says_what_is_left() {
+fn a_removal_completed_by_an_earlier_attempt_reports_remaining_chunks() {
     let numbered = |sequence| Context { channel: 1, ..context(sequence) };
     let other = ChunkId { index: 1, ..CHUNK };
     let gone = Meta { version: 2, ..Meta::default() };
-    // The first try was at its last chunk when the head started anew.
+    // The first attempt was removing its last chunk when the head restarted.
     let pending = RecoveredPending { chunk: CHUNK, base: 1, meta: gone, removes: true, context: numbered(1) };
     let committed = vec![(CHUNK, meta(1)), (other, meta(1))];
     let recovered = Recovered { committed, pending: vec![pending], ..Recovered::default() };
@@ -160,7 +164,7 @@ fn a_removal_that_an_earlier_try_ends_says_what_is_left() {
     let chain_version = ChainVersion(1);
     let actions = head.step(Event::Update { reply: 1, chain_version, update }, NOW);
     let write = forwarded(&actions).unwrap();
-    // The next try waits for the write.
+    // The second attempt waits for the write.
     let again = Event::RemoveRange { reply: 9, chain_version, context: numbered(1), from: CHUNK };
     assert!(head.step(again, NOW).is_empty());
     let below = |forward: &Forward<Vec<u8>>, meta| Event::ForwardAnswer {
@@ -171,20 +175,21 @@ fn a_removal_that_an_earlier_try_ends_says_what_is_left() {
     assert!(replies(&head.step(below(&removal, gone), NOW)).is_empty());
     let id = actions.iter().find_map(|a| if let Action::Write { id, .. } = a { Some(*id) } else { None });
     head.step(Event::Written { chunk: other, id: id.unwrap(), result: Ok(meta(2)) }, NOW);
-    let said = replies(&head.step(below(&write, meta(2)), NOW));
+    let replied = replies(&head.step(below(&write, meta(2)), NOW));
     assert_eq!(
-        said,
+        replied,
         [(1, Ok(Answer::Updated(meta(2)))), (9, Ok(Answer::Removed { chunks: 0, remaining: true }))]
     );
     assert_eq!(head.committed().keys().copied().collect::<Vec<_>>(), [other]);
 }
 
 #[test]
-fn a_removal_begins_its_last_chunk_only_when_that_of_an_earlier_try_has_ended() {
+fn a_removal_waits_for_the_last_chunk_of_an_earlier_attempt() {
     let numbered = |sequence| Context { channel: 1, ..context(sequence) };
     let other = ChunkId { index: 1, ..CHUNK };
     let gone = Meta { version: 2, ..Meta::default() };
-    // The first try found nothing, and was leaving its record when the head started anew. Then the other was written.
+    // The first attempt found nothing and was writing its record when the head restarted. Then the
+    // other chunk was written.
     let pending = RecoveredPending { chunk: CHUNK, base: 0, meta: gone, removes: true, context: numbered(1) };
     let recovered =
         Recovered { committed: vec![(other, meta(1))], pending: vec![pending], ..Recovered::default() };
@@ -195,7 +200,7 @@ fn a_removal_begins_its_last_chunk_only_when_that_of_an_earlier_try_has_ended() 
     let again = Event::RemoveRange { reply: 9, chain_version, context: numbered(1), from: CHUNK };
     assert!(head.step(again, NOW).is_empty(), "two updates would leave the one request's record");
     let ended = Event::ForwardAnswer { chunk: CHUNK, stamp: removal.stamp, result: Ok(gone) };
-    let said = replies(&head.step(ended, NOW));
-    assert_eq!(said, [(9, Ok(Answer::Removed { chunks: 0, remaining: true }))]);
+    let replied = replies(&head.step(ended, NOW));
+    assert_eq!(replied, [(9, Ok(Answer::Removed { chunks: 0, remaining: true }))]);
     assert_eq!(head.committed().keys().copied().collect::<Vec<_>>(), [other]);
 }
