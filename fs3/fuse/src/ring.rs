@@ -10,7 +10,7 @@ use crate::handles::Opened;
 use crate::kernel::{Errno, Notifier, RING_READ, RING_WRITE};
 use firefly_metrics::Call;
 use fs3_client::{Durability, FileRange, FsError};
-use fs3ring::layout::{Completion, MOST_READ, READ, Submission, WRITE};
+use fs3ring::layout::{Completion, MAX_IO_BYTES, READ, Submission, WRITE};
 use fs3ring::memory::Shared;
 use futures::future::join_all;
 use rustix::process::{Pid, PidfdFlags};
@@ -164,11 +164,11 @@ impl Ring {
 
     /// Validates a submission and returns its file.
     fn check(&self, core: &Core, submission: &Submission) -> Result<Arc<Opened>, Errno> {
-        let &Submission { kind, file, place, length, .. } = submission;
+        let &Submission { kind, file, buffer_offset, length, .. } = submission;
         if kind != READ && kind != WRITE {
             return Err(Errno::EOPNOTSUPP);
         }
-        if length > MOST_READ || place.checked_add(length).is_none_or(|end| end > self.bytes()) {
+        if length > MAX_IO_BYTES || buffer_offset.checked_add(length).is_none_or(|end| end > self.bytes()) {
             return Err(Errno::EINVAL);
         }
         let is_registered = self.files.lock().unwrap_or_else(PoisonError::into_inner).contains(&file);
@@ -231,7 +231,7 @@ impl Ring {
 
     async fn read_one(&self, core: &Core, request: &CheckedRequest) -> Completion {
         let CheckedRequest { file, submission } = request;
-        let &Submission { offset, place, length, .. } = submission;
+        let &Submission { offset, buffer_offset, length, .. } = submission;
         if !core.locks_are_valid(file.inode_id(), submission.file).await {
             return completion(submission, Err(Errno::EIO));
         }
@@ -240,7 +240,7 @@ impl Ring {
             submission,
             match read {
                 Ok(data) => {
-                    self.shared.put(place as usize, &data);
+                    self.shared.put(buffer_offset as usize, &data);
                     Ok(data.len())
                 }
                 Err(error) => {
@@ -253,13 +253,13 @@ impl Ring {
 
     async fn write(&self, core: &Core, request: &CheckedRequest) -> Completion {
         let CheckedRequest { file, submission } = request;
-        let &Submission { offset, place, length, .. } = submission;
+        let &Submission { offset, buffer_offset, length, .. } = submission;
         let id = file.inode_id();
         if !core.locks_are_valid(id, submission.file).await {
             return completion(submission, Err(Errno::EIO));
         }
         let mut data = core.fs.buffer(length as usize).await;
-        self.shared.get(place as usize, &mut data);
+        self.shared.get(buffer_offset as usize, &mut data);
         let data = data.freeze();
         // Clear the set-user-ID bit, as the kernel does for unprivileged writers.
         if self.user != 0 {
@@ -299,7 +299,7 @@ impl Ring {
         for (request, read) in requests.iter().zip(read) {
             match read {
                 Ok(data) => {
-                    self.shared.put(request.submission.place as usize, &data);
+                    self.shared.put(request.submission.buffer_offset as usize, &data);
                     done.push(completion(&request.submission, Ok(data.len())));
                 }
                 // Retry separately, because the error may belong to another file.

@@ -1,7 +1,7 @@
 /* cc -O2 random_reads.c -I../include -L../../../target/release -lfs3ring -o random_reads
  *
  * Reads blocks of a file on an fs3 mount at random, so many at once, and says how many a second:
- *     random_reads FILE [BYTES=4096] [AT_ONCE=32] [SECONDS=5]
+ *     random_reads FILE [BYTES=4096] [QUEUE_DEPTH=32] [SECONDS=5]
  */
 #define _POSIX_C_SOURCE 200809L
 #include <fcntl.h>
@@ -28,11 +28,11 @@ static void check(int error, const char *what) {
 
 int main(int count, char **arguments) {
     if (count < 2) {
-        fprintf(stderr, "usage: %s FILE [BYTES] [AT_ONCE] [SECONDS]\n", arguments[0]);
+        fprintf(stderr, "usage: %s FILE [BYTES] [QUEUE_DEPTH] [SECONDS]\n", arguments[0]);
         return 2;
     }
     size_t bytes = count > 2 ? strtoul(arguments[2], NULL, 10) : 4096;
-    unsigned at_once = count > 3 ? (unsigned)strtoul(arguments[3], NULL, 10) : 32;
+    unsigned depth = count > 3 ? (unsigned)strtoul(arguments[3], NULL, 10) : 32;
     double seconds = count > 4 ? strtod(arguments[4], NULL) : 5;
 
     struct stat about;
@@ -45,24 +45,24 @@ int main(int count, char **arguments) {
 
     fs3_ring *ring;
     uint64_t id;
-    check(fs3_ring_open(file, at_once, at_once * bytes, &ring), "no ring");
-    check(fs3_ring_add(ring, file, &id), "the ring does not take the file");
+    check(fs3_ring_open(file, depth, depth * bytes, &ring), "cannot open a ring");
+    check(fs3_ring_add(ring, file, &id), "cannot register the file");
     char *memory = fs3_ring_memory(ring, NULL);
 
-    /* The tag of a read is its place. Each place is used again as soon as its bytes are there. */
-    fs3_ring_done *done = calloc(at_once, sizeof *done);
-    size_t ready = at_once, reads = 0;
-    for (unsigned place = 0; place < at_once; place++)
-        done[place].tag = place;
+    /* A read's tag is its buffer slot. Each slot is reused as soon as its read completes. */
+    fs3_ring_done *done = calloc(depth, sizeof *done);
+    size_t ready = depth, reads = 0;
+    for (unsigned slot = 0; slot < depth; slot++)
+        done[slot].tag = slot;
     double began = now();
     while (now() - began < seconds) {
         for (size_t each = 0; each < ready; each++) {
-            uint64_t place = done[each].tag, block = (((uint64_t)rand() << 31) ^ (uint64_t)rand()) % blocks;
-            check(fs3_ring_read(ring, id, block * bytes, memory + place * bytes, bytes, place), "read");
+            uint64_t slot = done[each].tag, block = (((uint64_t)rand() << 31) ^ (uint64_t)rand()) % blocks;
+            check(fs3_ring_read(ring, id, block * bytes, memory + slot * bytes, bytes, slot), "read");
         }
-        check(fs3_ring_wait(ring, 1, -1, done, at_once, &ready), "wait");
+        check(fs3_ring_wait(ring, 1, -1, done, depth, &ready), "wait");
         for (size_t each = 0; each < ready; each++)
-            check(done[each].result == (int64_t)bytes ? 0 : (int)-done[each].result, "a block");
+            check(done[each].result == (int64_t)bytes ? 0 : (int)-done[each].result, "read completion");
         reads += ready;
     }
     printf("%.0f reads a second\n", (double)reads / (now() - began));

@@ -1,4 +1,4 @@
-//! The same in C: `include/fs3_ring.h` documents it.
+//! The C API, documented in `include/fs3_ring.h`.
 
 use crate::{Completion, FileId, Ring};
 use std::io::{self, ErrorKind};
@@ -76,11 +76,11 @@ pub unsafe extern "C" fn fs3_ring_read(
 ) -> i32 {
     // SAFETY: the caller's promise.
     let ring = unsafe { &mut *ring };
-    errno(ring.read(FileId(file), offset, place(ring, to), length, tag))
+    errno(ring.read(FileId(file), offset, buffer_offset(ring, to), length, tag))
 }
 
-/// What lies before the memory is a place far behind its end.
-fn place(ring: &Ring, at: *const u8) -> usize {
+/// A pointer before the data area wraps around to an offset far past its end, and is rejected.
+fn buffer_offset(ring: &Ring, at: *const u8) -> usize {
     (at as usize).wrapping_sub(ring.memory() as usize)
 }
 
@@ -97,7 +97,7 @@ pub unsafe extern "C" fn fs3_ring_write(
 ) -> i32 {
     // SAFETY: the caller's promise.
     let ring = unsafe { &mut *ring };
-    errno(ring.write(FileId(file), offset, place(ring, from), length, tag))
+    errno(ring.write(FileId(file), offset, buffer_offset(ring, from), length, tag))
 }
 
 /// # Safety
@@ -109,23 +109,23 @@ pub unsafe extern "C" fn fs3_ring_submit(ring: *mut Ring) -> i32 {
 }
 
 /// # Safety
-/// As `fs3_ring_read`; there is room for `most` at `done`, and `count` is valid.
+/// As `fs3_ring_read`; `done` has space for `max_count` completions, and `count` is valid.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn fs3_ring_wait(
     ring: *mut Ring,
-    least: usize,
+    min_count: usize,
     timeout_ms: i32,
     done: *mut Completion,
-    most: usize,
+    max_count: usize,
     count: *mut usize,
 ) -> i32 {
     // SAFETY: the caller's promise.
     let ring = unsafe { &mut *ring };
     let timeout = u64::try_from(timeout_ms).ok().map(Duration::from_millis);
-    let waited = ring.wait(least.min(most), timeout);
+    let waited = ring.wait(min_count.min(max_count), timeout);
     let mut got = 0;
     while waited.is_ok()
-        && got < most
+        && got < max_count
         && let Some(completion) = ring.take()
     {
         // SAFETY: the caller's promise.

@@ -1,55 +1,55 @@
-//! What program and mount say to each other, byte by byte. docs/formats.md has the tables.
+//! The messages and the shared memory layout of a ring. docs/formats.md has the tables.
 
 use std::ops::Range;
 
-/// Of the shared memory and of all messages.
+/// The version of the memory layout and of all messages.
 pub const VERSION: u32 = 1;
 
-/// Most reads and writes that are on their way at once in one ring.
-pub const MOST_ENTRIES: u32 = 4096;
+/// Limit on requests in flight per ring.
+pub const MAX_ENTRIES: u32 = 4096;
 
-/// Largest data area, bytes.
-pub const MOST_BYTES: u64 = 256 << 20;
+/// Limit on the size of the data area.
+pub const MAX_DATA_BYTES: u64 = 256 << 20;
 
-/// Longest read or write, bytes.
-pub const MOST_READ: u64 = 64 << 20;
+/// Limit on the size of one read or write.
+pub const MAX_IO_BYTES: u64 = 64 << 20;
 
-/// Kind of a submission: bytes of a file go to the data area.
+/// Submission kind: read from a file into the data area.
 pub const READ: u64 = 1;
 
-/// Kind of a submission: bytes of the data area go to a file. Mounts of the release before answer EOPNOTSUPP.
+/// Submission kind: write from the data area to a file. Mounts that support only reads return
+/// EOPNOTSUPP.
 pub const WRITE: u64 = 2;
 
-/// Numbers of the two questions that a program asks about a file of the mount, by ioctl(2). Other file systems answer
-/// ENOTTY.
+/// The two ioctls that a program sends on a file of the mount. Other file systems return ENOTTY.
 pub mod question {
-    /// Where the mount listens: [`Address`](super::Address).
+    /// Returns the [`Address`](super::Address) of the mount's socket.
     pub const ADDRESS: u32 = code::<64>(2, 0x80);
-    /// A ring may use this file from now on: [`Admission`](super::Admission).
+    /// Registers the file with a ring: [`Admission`](super::Admission).
     pub const ADMIT: u32 = code::<24>(3, 0x81);
 
-    /// As `_IOR` (2) and `_IOWR` (3) of <asm-generic/ioctl.h> make it.
+    /// The encoding of `_IOR` (2) and `_IOWR` (3) in <asm-generic/ioctl.h>.
     const fn code<const BYTES: u32>(direction: u32, number: u32) -> u32 {
         direction << 30 | BYTES << 16 | 0xf3 << 8 | number
     }
 }
 
-/// Takes fixed fields from the front of a message.
+/// A fixed-size field of a message.
 fn part<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     bytes[at..at + N].try_into().expect("the length is fixed")
 }
 
-/// Where the mount listens: the name of an abstract unix socket.
+/// The name of the abstract Unix socket on which the mount listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address(Vec<u8>);
 
 impl Address {
-    /// Longest name, bytes.
-    pub const MOST: usize = 56;
+    /// Limit on the name's length.
+    pub const MAX_NAME_BYTES: usize = 56;
 
     /// None: the name is empty or too long.
     pub fn new(name: &[u8]) -> Option<Self> {
-        (1..=Self::MOST).contains(&name.len()).then(|| Self(name.to_vec()))
+        (1..=Self::MAX_NAME_BYTES).contains(&name.len()).then(|| Self(name.to_vec()))
     }
 
     /// The name, without the zero that makes it abstract.
@@ -57,7 +57,7 @@ impl Address {
         &self.0
     }
 
-    /// The answer to [`question::ADDRESS`].
+    /// The output of [`question::ADDRESS`].
     pub fn encode(&self) -> [u8; 64] {
         let mut bytes = [0; 64];
         bytes[..4].copy_from_slice(&VERSION.to_le_bytes());
@@ -66,29 +66,29 @@ impl Address {
         bytes
     }
 
-    /// None: a version that this one does not know.
+    /// `None`: the version is unknown or the name is invalid.
     pub fn decode(bytes: &[u8; 64]) -> Option<Self> {
         let length = u32::from_le_bytes(part(bytes, 4)) as usize;
-        (u32::from_le_bytes(part(bytes, 0)) == VERSION && length <= Self::MOST)
+        (u32::from_le_bytes(part(bytes, 0)) == VERSION && length <= Self::MAX_NAME_BYTES)
             .then(|| Self::new(&bytes[8..8 + length]))
             .flatten()
     }
 }
 
-/// By what a mount knows a ring: nobody else can guess it.
+/// An unguessable id of a ring.
 pub type Secret = [u8; 16];
 
-/// A file is shown to a ring: question and answer of [`question::ADMIT`].
+/// The registration of a file with a ring: input and output of [`question::ADMIT`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Admission {
-    /// Of the ring.
+    /// The ring's id.
     pub ring: Secret,
-    /// What the file is called in submissions; 0 in the question.
+    /// The file's id in submissions; 0 in the input.
     pub file: u64,
 }
 
 impl Admission {
-    /// Its bytes.
+    /// The wire format.
     pub fn encode(&self) -> [u8; 24] {
         let mut bytes = [0; 24];
         bytes[..16].copy_from_slice(&self.ring);
@@ -96,25 +96,25 @@ impl Admission {
         bytes
     }
 
-    /// Any bytes are one.
+    /// Every byte pattern is valid.
     pub fn decode(bytes: &[u8; 24]) -> Self {
         Self { ring: part(bytes, 0), file: u64::from_le_bytes(part(bytes, 16)) }
     }
 }
 
-/// What a program says first on the socket.
+/// The program's first message on the socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// Reads and writes that may be on their way at once: a power of two, at most [`MOST_ENTRIES`].
+    /// Limit on requests in flight: a power of two, at most [`MAX_ENTRIES`].
     pub entries: u32,
-    /// Of the data area: whole pages of 4096 bytes, at most [`MOST_BYTES`].
+    /// Size of the data area: a multiple of 4096, at most [`MAX_DATA_BYTES`].
     pub bytes: u64,
 }
 
 const HELLO: [u8; 8] = *b"FS3RING1";
 
 impl Hello {
-    /// Its bytes.
+    /// The wire format.
     pub fn encode(&self) -> [u8; 24] {
         let mut bytes = [0; 24];
         bytes[..8].copy_from_slice(&HELLO);
@@ -124,7 +124,7 @@ impl Hello {
         bytes
     }
 
-    /// None: no hello, or one of another version.
+    /// `None`: the magic or the version is wrong.
     pub fn decode(bytes: &[u8; 24]) -> Option<Self> {
         let known = bytes[..8] == HELLO && u32::from_le_bytes(part(bytes, 8)) == VERSION;
         known.then(|| Self {
@@ -134,17 +134,17 @@ impl Hello {
     }
 }
 
-/// The mount's answer. With it comes a descriptor of the shared memory, if `errno` is 0.
+/// The mount's reply. If `errno` is 0, it carries a descriptor of the shared memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Welcome {
-    /// Why there is no ring; 0: there is one.
+    /// Why the ring was refused; 0 on success.
     pub errno: i32,
-    /// Of the ring.
+    /// The ring's id.
     pub ring: Secret,
 }
 
 impl Welcome {
-    /// Its bytes.
+    /// The wire format.
     pub fn encode(&self) -> [u8; 24] {
         let mut bytes = [0; 24];
         bytes[..4].copy_from_slice(&VERSION.to_le_bytes());
@@ -153,41 +153,42 @@ impl Welcome {
         bytes
     }
 
-    /// None: of another version.
+    /// `None`: the version is unknown.
     pub fn decode(bytes: &[u8; 24]) -> Option<Self> {
         let known = u32::from_le_bytes(part(bytes, 0)) == VERSION;
         known.then(|| Self { errno: i32::from_le_bytes(part(bytes, 4)), ring: part(bytes, 8) })
     }
 }
 
-/// What a program wants, in 64 bytes of the shared memory.
+/// A read or write request. It takes 64 bytes of the shared memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Submission {
     /// [`READ`] or [`WRITE`].
     pub kind: u64,
-    /// As the mount called it when it was shown.
+    /// The id that the mount assigned when the file was registered.
     pub file: u64,
-    /// Where in the file.
+    /// Offset in the file.
     pub offset: u64,
-    /// Where in the data area.
-    pub place: u64,
-    /// Bytes, at most [`MOST_READ`].
+    /// Offset in the data area.
+    pub buffer_offset: u64,
+    /// Bytes, at most [`MAX_IO_BYTES`].
     pub length: u64,
-    /// Comes back with the completion.
+    /// Returned in the completion.
     pub tag: u64,
 }
 
-/// What has become of a submission, in 16 bytes of the shared memory.
+/// The result of a submission. It takes 16 bytes of the shared memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct Completion {
-    /// Of the submission.
+    /// The submission's tag.
     pub tag: u64,
-    /// Bytes that were read, fewer than wanted only at the end of the file, or written; or minus an errno.
+    /// The number of bytes transferred, or a negative errno. A read is short only at the end of the
+    /// file.
     pub result: i64,
 }
 
-/// Where everything lies in the shared memory of one ring.
+/// The offsets in the shared memory of one ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
     entries: u32,
@@ -195,13 +196,13 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// u32: how many submissions there were so far, modulo 2³². Written by the program, as `WAITS`.
+    /// u32: the submission count, modulo 2³². Written by the program, like `WAITS`.
     pub const SUBMITTED: usize = 0;
-    /// u64: 2³² and how many completions the program sleeps for; 0: it does not sleep.
+    /// u64: 2³² plus the completion count that the program sleeps for; 0: it is not sleeping.
     pub const WAITS: usize = 64;
-    /// u32: how many completions there were so far, modulo 2³². Written by the mount, as `SLEEPS`.
+    /// u32: the completion count, modulo 2³². Written by the mount, like `SLEEPS`.
     pub const COMPLETED: usize = 128;
-    /// u32: 1 if the mount sleeps and wants a byte on the socket after the next submission.
+    /// u32: 1 if the mount is sleeping and needs a byte on the socket after the next submission.
     pub const SLEEPS: usize = 192;
 
     const SUBMISSIONS: usize = 4096;
@@ -210,32 +211,32 @@ impl Layout {
     /// Bytes of a completion.
     pub const COMPLETION: usize = 16;
 
-    /// None: a ring cannot be so.
+    /// `None`: the sizes are invalid.
     pub fn new(Hello { entries, bytes }: Hello) -> Option<Self> {
-        let possible = entries.is_power_of_two()
-            && entries <= MOST_ENTRIES
+        let is_valid = entries.is_power_of_two()
+            && entries <= MAX_ENTRIES
             && bytes.is_multiple_of(4096)
-            && (4096..=MOST_BYTES).contains(&bytes);
-        possible.then_some(Self { entries, bytes })
+            && (4096..=MAX_DATA_BYTES).contains(&bytes);
+        is_valid.then_some(Self { entries, bytes })
     }
 
-    /// Submissions that there is room for, and completions.
+    /// The number of slots in each of the submission and completion queues.
     pub fn entries(&self) -> u32 {
         self.entries
     }
 
-    /// Where the submission with this number begins.
+    /// The offset of the submission with this number.
     pub fn submission(&self, number: u32) -> usize {
         Self::SUBMISSIONS + (number & (self.entries - 1)) as usize * Self::SUBMISSION
     }
 
-    /// Where the completion with this number begins.
+    /// The offset of the completion with this number.
     pub fn completion(&self, number: u32) -> usize {
         let first = Self::SUBMISSIONS + self.entries as usize * Self::SUBMISSION;
         first + (number & (self.entries - 1)) as usize * Self::COMPLETION
     }
 
-    /// Where the data area lies.
+    /// The range of the data area.
     pub fn data(&self) -> Range<usize> {
         let completions = self.entries as usize * (Self::SUBMISSION + Self::COMPLETION);
         let from = (Self::SUBMISSIONS + completions).next_multiple_of(4096);
@@ -267,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_of_256_lies_as_documented() {
+    fn a_ring_of_256_entries_has_the_documented_layout() {
         let layout = Layout::new(Hello { entries: 256, bytes: 8192 }).unwrap();
         assert_eq!(
             (layout.submission(0), layout.submission(255), layout.submission(256)),
@@ -279,8 +280,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_a_decoder_panic(bytes: [u8; 24], right in 0..16usize, rest: [u8; 8]) {
-            // A right beginning lets the rest be looked at.
+        fn arbitrary_bytes_never_cause_a_panic(bytes: [u8; 24], right in 0..16usize, rest: [u8; 8]) {
+            // With a valid prefix, the decoder gets past the magic.
             let mut hello = bytes;
             hello[..right].copy_from_slice(&Hello { entries: 64, bytes: 4096 }.encode()[..right]);
             if let Some(hello) = Hello::decode(&hello) {
@@ -290,7 +291,7 @@ mod tests {
                         prop_assert!(layout.submission(number) + Layout::SUBMISSION <= layout.completion(0));
                         prop_assert!(layout.completion(number) + Layout::COMPLETION <= layout.data().start);
                     }
-                    prop_assert!(layout.data().len() as u64 <= MOST_BYTES);
+                    prop_assert!(layout.data().len() as u64 <= MAX_DATA_BYTES);
                 }
             }
             let _ = (Welcome::decode(&bytes), Admission::decode(&bytes));

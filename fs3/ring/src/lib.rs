@@ -1,15 +1,17 @@
-//! The ring: a program's way to files of an fs3 mount that costs no system call for each read or write.
+//! Rings: batched file I/O on an fs3 mount without a system call per read or write.
 //!
-//! Program and mount share memory. The program writes down what it wants to read, hundreds of reads at once if it likes,
-//! and finds the bytes there; what it wants to write it puts there first. Both do what `read(2)` and `write(2)` of a file
-//! opened with `O_DIRECT` do at that moment.
+//! The program and the mount share memory. The program queues requests, possibly hundreds at once,
+//! and the data move through that memory. Each request behaves like `read(2)` or `write(2)` on a
+//! file opened with `O_DIRECT`.
 //!
-//! * A [`Ring`] is the program's side. C programs have the same in `include/fs3_ring.h`.
-//! * The right to use a file is a descriptor of it that the program has open: it is shown to the mount once
-//!   ([`Ring::add`]), and ends when the file is closed.
-//! * [`layout`] and [`memory`] are what both sides share, documented in docs/formats.md. The mount's side is in `fs3-fuse`.
-//!   It believes nothing that stands in the memory: a program that writes nonsense harms only itself.
-//! * Where there is no ring, [`Ring::open`] fails with [`ErrorKind::Unsupported`](std::io::ErrorKind): read the file as ever.
+//! * [`Ring`] is the program's side. `include/fs3_ring.h` offers the same to C programs.
+//! * Access to a file requires an open descriptor. The program registers it once ([`Ring::add`]),
+//!   and the access ends when the file is closed.
+//! * [`layout`] and [`memory`] are used by both sides and documented in docs/formats.md. The
+//!   mount's side is in `fs3-fuse`. It validates everything in the shared memory, so a faulty
+//!   program harms only itself.
+//! * Where rings are unavailable, [`Ring::open`] fails with
+//!   [`ErrorKind::Unsupported`](std::io::ErrorKind). Fall back to ordinary reads then.
 
 pub mod ffi;
 pub mod layout;

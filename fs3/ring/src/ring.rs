@@ -1,7 +1,7 @@
-//! The program's side.
+//! The program's side of a ring.
 
 use crate::layout::{
-    Address, Admission, Completion, Hello, Layout, MOST_READ, READ, Secret, Submission, WRITE, Welcome,
+    Address, Admission, Completion, Hello, Layout, MAX_IO_BYTES, READ, Secret, Submission, WRITE, Welcome,
     question,
 };
 use crate::memory::{Shared, reaches};
@@ -18,22 +18,23 @@ use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-/// Longest wait for the mount's answer to a greeting.
-const GREETING: Duration = Duration::from_secs(5);
+/// How long the mount may take to reply to the hello.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a file is called in a ring.
+/// The id of a file that is registered with a ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileId(pub(crate) u64);
 
-/// Memory that this program shares with a mount. It belongs to the process that opened it: after a fork, the child opens
-/// its own.
+/// Submission and completion queues and a data area, shared with a mount. A ring belongs to the
+/// process that opened it: after a fork, the child must open its own.
 #[derive(Debug)]
 pub struct Ring {
     socket: OwnedFd,
     shared: ManuallyDrop<Shared>,
     secret: Secret,
-    /// Submissions that are written down, those that the mount knows, and completions that the caller knows.
-    written: u32,
+    /// Counts queued submissions. The next two count those passed to the mount, and the completions
+    /// taken.
+    queued: u32,
     submitted: u32,
     taken: u32,
     process: rustix::process::Pid,
@@ -43,7 +44,7 @@ fn unsupported(why: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::Unsupported, why)
 }
 
-fn foreign() -> io::Error {
+fn wrong_process() -> io::Error {
     io::Error::new(
         io::ErrorKind::PermissionDenied,
         "a ring belongs to the process that opened it: open a new one after the fork",
@@ -55,9 +56,9 @@ fn ended() -> io::Error {
 }
 
 impl Ring {
-    /// Asks the mount that `file` lies on for a ring with room for so many reads and writes at once and so many bytes, both rounded up.
-    /// Fails with `Unsupported` where there is none: on other file systems, on a mount of an older release, or one whose
-    /// network namespace is another.
+    /// Opens a ring on the mount that contains `file`, for `entries` requests in flight and `bytes`
+    /// of data, both rounded up. Fails with `Unsupported` on other file systems, on mounts without
+    /// ring support, and on mounts in another network namespace.
     pub fn open(file: impl AsFd, entries: u32, bytes: usize) -> io::Result<Self> {
         let hello = Hello {
             entries: entries.checked_next_power_of_two().ok_or(io::ErrorKind::InvalidInput)?,
@@ -69,7 +70,7 @@ impl Ring {
                 "cannot open a ring: the maximum is 4096 entries and 256 MiB",
             )
         })?;
-        // SAFETY: the answer fits into what the number says.
+        // SAFETY: the buffer has the size that the ioctl number encodes.
         let address = unsafe { rustix::ioctl::ioctl(file, Getter::<{ question::ADDRESS }, [u8; 64]>::new()) };
         let address = address.map_err(|_| {
             unsupported("cannot open a ring: the file is not on an fs3 mount that supports rings")
@@ -92,66 +93,68 @@ impl Ring {
             memory.ok_or_else(|| unsupported("cannot open a ring: the mount sent no shared memory"))?;
         let shared = ManuallyDrop::new(Shared::open(&memory, layout)?);
         let (secret, process) = (welcome.ring, rustix::process::getpid());
-        Ok(Self { socket, shared, secret, written: 0, submitted: 0, taken: 0, process })
+        Ok(Self { socket, shared, secret, queued: 0, submitted: 0, taken: 0, process })
     }
 
-    /// Whether this process has opened it, and not the one that this is a fork of.
+    /// Whether this process opened the ring, as opposed to inheriting it through a fork.
     pub fn is_ours(&self) -> bool {
         rustix::process::getpid() == self.process
     }
 
     fn check(&self) -> io::Result<()> {
-        if self.is_ours() { Ok(()) } else { Err(foreign()) }
+        if self.is_ours() { Ok(()) } else { Err(wrong_process()) }
     }
 
-    /// Shows an open file of the same mount to the ring. It can be read and written as its descriptor can, for as long as that
-    /// is open.
+    /// Registers an open file of the same mount. The ring has the descriptor's access mode, for as
+    /// long as the file stays open.
     pub fn add(&self, file: impl AsFd) -> io::Result<FileId> {
         let mut admission = Admission { ring: self.secret, file: 0 }.encode();
-        // SAFETY: question and answer are as long as the number says.
+        // SAFETY: the buffer has the size that the ioctl number encodes.
         unsafe { rustix::ioctl::ioctl(file, Updater::<{ question::ADMIT }, _>::new(&mut admission))? };
         Ok(FileId(Admission::decode(&admission).file))
     }
 
-    /// Bytes of the data area.
+    /// The size of the data area.
     pub fn size(&self) -> usize {
         self.shared.layout().data().len()
     }
 
-    /// How many reads or writes more can be written down now.
+    /// How many more requests can be queued now.
     pub fn room(&self) -> usize {
-        (self.shared.layout().entries() - self.written.wrapping_sub(self.taken)) as usize
+        (self.shared.layout().entries() - self.queued.wrapping_sub(self.taken)) as usize
     }
 
-    /// Reads and writes that are written down and whose completions the caller has not got.
+    /// Requests that were queued and whose completions have not been taken.
     pub fn pending(&self) -> usize {
-        self.written.wrapping_sub(self.taken) as usize
+        self.queued.wrapping_sub(self.taken) as usize
     }
 
-    /// Writes down that `length` bytes from `offset` of a file are to be read to `place` in the data area. `tag` comes back
-    /// with the completion. Fails with `WouldBlock` if there is no room: get completions first.
+    /// Queues a read of `length` bytes at `offset` of a file into the data area at `buffer_offset`.
+    /// The completion carries `tag`. Fails with `WouldBlock` if the ring is full: take completions
+    /// first.
     pub fn read(
         &mut self,
         file: FileId,
         offset: u64,
-        place: usize,
+        buffer_offset: usize,
         length: usize,
         tag: u64,
     ) -> io::Result<()> {
-        self.add_submission(READ, file, offset, place..place.saturating_add(length), tag)
+        self.add_submission(READ, file, offset, buffer_offset..buffer_offset.saturating_add(length), tag)
     }
 
-    /// Writes down that `length` bytes at `place` in the data area are to be written to a file at `offset`. When it is done,
-    /// they are on storage, and so is the file's length. Otherwise as [`Ring::read`].
+    /// Queues a write of `length` bytes from the data area at `buffer_offset` to a file at
+    /// `offset`. On completion, the data and the file's size are durable. Otherwise as
+    /// [`Ring::read`].
     pub fn write(
         &mut self,
         file: FileId,
         offset: u64,
-        place: usize,
+        buffer_offset: usize,
         length: usize,
         tag: u64,
     ) -> io::Result<()> {
-        self.add_submission(WRITE, file, offset, place..place.saturating_add(length), tag)
+        self.add_submission(WRITE, file, offset, buffer_offset..buffer_offset.saturating_add(length), tag)
     }
 
     fn add_submission(
@@ -159,35 +162,37 @@ impl Ring {
         kind: u64,
         file: FileId,
         offset: u64,
-        place: Range<usize>,
+        buffer_offset: Range<usize>,
         tag: u64,
     ) -> io::Result<()> {
         if self.room() == 0 {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let length = place.len() as u64;
-        if place.end > self.size() || length > MOST_READ {
+        let length = buffer_offset.len() as u64;
+        if buffer_offset.end > self.size() || length > MAX_IO_BYTES {
             let why = "invalid ring request: it exceeds 64 MiB or lies outside the ring's memory";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
         }
         self.check()?;
-        let place = place.start as u64;
-        self.shared
-            .set_submission(self.written, &Submission { kind, file: file.0, offset, place, length, tag });
-        self.written = self.written.wrapping_add(1);
+        let buffer_offset = buffer_offset.start as u64;
+        self.shared.set_submission(
+            self.queued,
+            &Submission { kind, file: file.0, offset, buffer_offset, length, tag },
+        );
+        self.queued = self.queued.wrapping_add(1);
         Ok(())
     }
 
-    /// Lets the mount begin with all that is written down. [`Ring::wait`] does so, too.
+    /// Submits all queued requests to the mount. [`Ring::wait`] does so too.
     pub fn submit(&mut self) -> io::Result<()> {
         self.check()?;
-        if self.submitted == self.written {
+        if self.submitted == self.queued {
             return Ok(());
         }
-        self.submitted = self.written;
-        if self.shared.submit(self.written) {
+        self.submitted = self.queued;
+        if self.shared.submit(self.queued) {
             match rustix::net::send(&self.socket, &[1], SendFlags::NOSIGNAL | SendFlags::DONTWAIT) {
-                // Full: there is enough to wake it.
+                // A full socket already wakes the mount.
                 Ok(_) | Err(Errno::AGAIN) => {}
                 Err(_) => return Err(ended()),
             }
@@ -195,12 +200,12 @@ impl Ring {
         Ok(())
     }
 
-    /// Submits, and waits until `least` reads and writes are done that [`Ring::take`] has not given yet, or for so long. Gives how many
-    /// are. Fails with `Interrupted` after a signal, and with `NotConnected` when the mount has ended: what was on its way
-    /// is void then.
-    pub fn wait(&mut self, least: usize, timeout: Option<Duration>) -> io::Result<usize> {
+    /// Submits, and waits until `min_count` completions are ready for [`Ring::take`] or the timeout
+    /// expires. Returns the number that are ready. Fails with `Interrupted` after a signal, and
+    /// with `NotConnected` if the mount has ended; requests in flight then never complete.
+    pub fn wait(&mut self, min_count: usize, timeout: Option<Duration>) -> io::Result<usize> {
         self.submit()?;
-        let wanted = self.taken.wrapping_add(least.min(self.pending()) as u32);
+        let wanted = self.taken.wrapping_add(min_count.min(self.pending()) as u32);
         let deadline = timeout.map(|timeout| Instant::now() + timeout);
         while !reaches(self.shared.completed(), wanted) {
             self.shared.waits(Some(wanted));
@@ -210,7 +215,7 @@ impl Ring {
             match slept {
                 Ok(true) => {}
                 Ok(false) => break,
-                // It may have answered before.
+                // The mount may have completed the requests before it ended.
                 Err(_) if reaches(self.shared.completed(), wanted) => {}
                 Err(error) => return Err(error),
             }
@@ -219,11 +224,11 @@ impl Ring {
     }
 
     fn ready(&self) -> usize {
-        // Never more than there can be, whatever stands there.
+        // Clamp it, whatever the shared counter says.
         self.shared.completed().wrapping_sub(self.taken).min(self.submitted.wrapping_sub(self.taken)) as usize
     }
 
-    /// The next read or write that is done, without waiting. They come in any order.
+    /// The next completion, without waiting. Completions arrive in any order.
     pub fn take(&mut self) -> Option<Completion> {
         (self.ready() > 0).then(|| {
             let completion = self.shared.completion(self.taken);
@@ -232,7 +237,7 @@ impl Ring {
         })
     }
 
-    /// Until the mount sends something. False: the time is over.
+    /// Sleeps until the mount sends a wakeup. False: the deadline has passed.
     fn sleep(&self, deadline: Option<Instant>) -> io::Result<bool> {
         let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let left =
@@ -247,28 +252,28 @@ impl Ring {
         }
     }
 
-    /// The data area: [`Ring::size`] bytes. They change while reads into them are on their way.
+    /// The data area, of [`Ring::size`] bytes. They change while reads into them are in flight.
     pub fn memory(&self) -> *mut u8 {
         self.shared.data(0, 0).as_ptr()
     }
 
-    /// Bytes of the data area, where they lie. Panics outside of it.
+    /// A range of the data area, without copying. Panics if it is out of bounds.
     ///
     /// # Safety
-    /// No read into them is written down or on its way while the result lives.
-    pub unsafe fn bytes(&self, place: usize, length: usize) -> &[u8] {
-        // SAFETY: it lies in the mapping; nobody writes, by the caller's promise.
-        unsafe { std::slice::from_raw_parts(self.shared.data(place, length).as_ptr(), length) }
+    /// No read into the range is queued or in flight while the result lives.
+    pub unsafe fn bytes(&self, buffer_offset: usize, length: usize) -> &[u8] {
+        // SAFETY: it is within the mapping, and the caller promises that nothing writes to it.
+        unsafe { std::slice::from_raw_parts(self.shared.data(buffer_offset, length).as_ptr(), length) }
     }
 
-    /// Copies bytes into the data area, for [`Ring::write`]. Panics outside of it.
-    pub fn fill(&self, place: usize, bytes: &[u8]) {
-        self.shared.put(place, bytes);
+    /// Copies bytes into the data area, for [`Ring::write`]. Panics if they are out of bounds.
+    pub fn fill(&self, buffer_offset: usize, bytes: &[u8]) {
+        self.shared.put(buffer_offset, bytes);
     }
 
-    /// Copies bytes out of the data area. Panics outside of it.
-    pub fn copy(&self, place: usize, bytes: &mut [u8]) {
-        self.shared.get(place, bytes);
+    /// Copies bytes out of the data area. Panics if they are out of bounds.
+    pub fn copy(&self, buffer_offset: usize, bytes: &mut [u8]) {
+        self.shared.get(buffer_offset, bytes);
     }
 }
 
@@ -277,7 +282,7 @@ impl Drop for Ring {
         // SAFETY: it is not used again.
         let shared = unsafe { ManuallyDrop::take(&mut self.shared) };
         if self.is_ours() {
-            // Children that were forked meanwhile have the socket, too.
+            // Shut it down explicitly, because forked children also hold the socket.
             let _ = rustix::net::shutdown(&self.socket, rustix::net::Shutdown::Both);
         } else {
             shared.forget();
@@ -285,15 +290,15 @@ impl Drop for Ring {
     }
 }
 
-/// The mount's answer to a greeting, with the descriptor that came along.
+/// Receives the mount's reply to the hello, with the attached descriptor.
 fn receive(socket: &OwnedFd) -> io::Result<(Welcome, Option<OwnedFd>)> {
-    let patience = Timespec::try_from(GREETING).expect("a few seconds");
-    if rustix::event::poll(&mut [PollFd::new(socket, PollFlags::IN)], Some(&patience))? == 0 {
+    let timeout = Timespec::try_from(HELLO_TIMEOUT).expect("a few seconds");
+    if rustix::event::poll(&mut [PollFd::new(socket, PollFlags::IN)], Some(&timeout))? == 0 {
         return Err(unsupported("cannot open a ring: the mount does not respond"));
     }
     let mut bytes = [0; 24];
-    let mut room = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = RecvAncillaryBuffer::new(&mut room);
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
     let message = &mut [IoSliceMut::new(&mut bytes)];
     let received = rustix::net::recvmsg(socket, message, &mut control, RecvFlags::CMSG_CLOEXEC)?;
     let memory = control.drain().find_map(|message| match message {

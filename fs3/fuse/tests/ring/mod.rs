@@ -2,7 +2,7 @@
 
 use super::{Mount, World, run, skipped};
 use fs3ring::layout::{
-    Address, Admission, Hello, Layout, MOST_READ, READ, Submission, WRITE, Welcome, question,
+    Address, Admission, Hello, Layout, MAX_IO_BYTES, READ, Submission, WRITE, Welcome, question,
 };
 use fs3ring::memory::Shared;
 use fs3ring::{Completion, FileId, Ring};
@@ -22,18 +22,18 @@ use std::time::{Duration, Instant};
 
 /// Reads ranges of a file in one batch.
 fn read(ring: &mut Ring, file: FileId, parts: &[(u64, usize)]) -> Vec<Result<Vec<u8>, i32>> {
-    let (mut place, mut places) = (0, Vec::new());
+    let (mut buffer_offset, mut buffer_offsets) = (0, Vec::new());
     for (tag, (offset, length)) in parts.iter().enumerate() {
-        ring.read(file, *offset, place, *length, tag as u64).unwrap();
-        places.push(place);
-        place += length;
+        ring.read(file, *offset, buffer_offset, *length, tag as u64).unwrap();
+        buffer_offsets.push(buffer_offset);
+        buffer_offset += length;
     }
     assert_eq!(ring.wait(parts.len(), Some(Duration::from_secs(60))).unwrap(), parts.len());
     let mut read = vec![Err(0); parts.len()];
     while let Some(Completion { tag, result }) = ring.take() {
         read[tag as usize] = usize::try_from(result).map_err(|_| -result as i32).map(|length| {
             let mut bytes = vec![0; length];
-            ring.copy(places[tag as usize], &mut bytes);
+            ring.copy(buffer_offsets[tag as usize], &mut bytes);
             bytes
         });
     }
@@ -46,11 +46,11 @@ fn read_one(ring: &mut Ring, file: FileId, offset: u64, length: usize) -> Vec<u8
 
 /// Writes ranges of a file in one batch, and returns each result.
 fn write(ring: &mut Ring, file: FileId, parts: &[(u64, &[u8])]) -> Vec<i64> {
-    let mut place = 0;
+    let mut buffer_offset = 0;
     for (tag, (offset, bytes)) in parts.iter().enumerate() {
-        ring.fill(place, bytes);
-        ring.write(file, *offset, place, bytes.len(), tag as u64).unwrap();
-        place += bytes.len();
+        ring.fill(buffer_offset, bytes);
+        ring.write(file, *offset, buffer_offset, bytes.len(), tag as u64).unwrap();
+        buffer_offset += bytes.len();
     }
     assert_eq!(ring.wait(parts.len(), Some(Duration::from_secs(60))).unwrap(), parts.len());
     let mut results = vec![0; parts.len()];
@@ -337,8 +337,9 @@ async fn a_program_that_corrupts_its_ring_harms_only_itself() {
 
         // Submissions with one invalid field each.
         let mut raw = RawRing::open(&file, hello);
-        let right = Submission { kind: READ, file: raw.file, offset: 7, place: 0, length: 100, tag: 5 };
-        let huge = MOST_READ + 1;
+        let right =
+            Submission { kind: READ, file: raw.file, offset: 7, buffer_offset: 0, length: 100, tag: 5 };
+        let huge = MAX_IO_BYTES + 1;
         let wrong = [
             (right, 100),
             (Submission { kind: 9, ..right }, -Errno::OPNOTSUPP.raw_os_error()),
@@ -346,8 +347,8 @@ async fn a_program_that_corrupts_its_ring_harms_only_itself() {
             (Submission { kind: WRITE, ..right }, -Errno::BADF.raw_os_error()),
             (Submission { file: 0, ..right }, -Errno::BADF.raw_os_error()),
             (Submission { file: u64::MAX, ..right }, -Errno::BADF.raw_os_error()),
-            (Submission { place: 8093, ..right }, -Errno::INVAL.raw_os_error()),
-            (Submission { place: u64::MAX - 50, ..right }, -Errno::INVAL.raw_os_error()),
+            (Submission { buffer_offset: 8093, ..right }, -Errno::INVAL.raw_os_error()),
+            (Submission { buffer_offset: u64::MAX - 50, ..right }, -Errno::INVAL.raw_os_error()),
             (Submission { length: u64::MAX, ..right }, -Errno::INVAL.raw_os_error()),
             (Submission { length: huge, ..right }, -Errno::INVAL.raw_os_error()),
             (Submission { offset: u64::MAX, ..right }, 0),
@@ -372,7 +373,7 @@ async fn a_program_that_corrupts_its_ring_harms_only_itself() {
                 let submission = Submission {
                     kind: random.random_range(READ..=WRITE),
                     offset: random.random_range(0..400_000),
-                    place: random.random_range(0..9000),
+                    buffer_offset: random.random_range(0..9000),
                     length: random.random_range(0..9000),
                     ..right
                 };
