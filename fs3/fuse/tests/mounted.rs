@@ -21,7 +21,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 fn skipped() -> bool {
     let can = rustix::process::geteuid().is_root() && Path::new("/dev/fuse").exists();
     if !can {
-        eprintln!("SKIPPED: mounting needs root and /dev/fuse");
+        firefly_types::testing::skip("mounting needs root and /dev/fuse");
     }
     !can
 }
@@ -531,7 +531,7 @@ async fn changes_of_one_directory_on_two_mounts_do_not_wait_for_each_other() {
         return;
     }
     if !knows_epochs() {
-        eprintln!("SKIPPED: needs Linux 6.16");
+        firefly_types::testing::skip("needs Linux 6.16");
         return;
     }
     const FILES: usize = 30;
