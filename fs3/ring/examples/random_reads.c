@@ -1,6 +1,6 @@
 /* cc -O2 random_reads.c -I../include -L../../../target/release -lfs3ring -o random_reads
  *
- * Reads blocks of a file on an fs3 mount at random, so many at once, and says how many a second:
+ * Reads random blocks of a file on an fs3 mount, and prints the reads per second:
  *     random_reads FILE [BYTES=4096] [QUEUE_DEPTH=32] [SECONDS=5]
  */
 #define _POSIX_C_SOURCE 200809L
