@@ -47,20 +47,20 @@ def test_estimated_traffic_and_memory_match_a_real_run(script):
             running = scale.start(plan)
             model = Transformer(blocks=(True, True), experts=4 * (plan == "ep=2"))
             model, optimizer = running.shard(model, adamw, loss)
-            # A batch of four, as the script has.
-            words, target = (torch.stack(each) for each in zip(*texts(4 // running.plan.dp), strict=True))
+            batches = running.batches(texts(16), 4)
             # DDP compares its buckets in the second step.
-            running.step((words, target))
-            running.step((words, target))
+            running.step(next(batches))
+            running.step(next(batches))
+            batch = next(batches)
             before = firefly.stats()["operations"]
-            running.step((words, target))
+            running.step(batch)
             after = firefly.stats()["operations"]
             moved = {name: after[name]["bytes"] - before[name]["bytes"] for name in before}
             # Received bytes are already counted as sent.
             sent = {name.replace("_", "").replace("-", ""): size for name, size in moved.items() if name != "recv"}
             states = [value for state in optimizer.state.values() for value in state.values()]
             held = total_bytes([local(each) for each in [*model.parameters(), *states]])
-            most = held + peak(lambda now=running, batch=(words, target): now.step(batch))
+            most = held + peak(lambda now=running, batch=batch: now.step(batch))
             measured.append(({name: size for name, size in sent.items() if size}, most))
         return measured
 
@@ -120,4 +120,5 @@ for batch in run.batches(data, 4):
 """)
     assert check(str(script), [], "dp=2", None) == 0
     message, _ = capfd.readouterr()
-    assert "weights            128 B" in message and "all-reduce         128 B" in message
+    # The gradients, 24 bytes for the loss weight, and 12 per model for its unused parameters.
+    assert "weights            128 B" in message and "all-reduce         176 B" in message

@@ -1,6 +1,7 @@
 """Models in stages give the losses and gradients of one process."""
 
 import copy
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -92,7 +93,7 @@ def check_plan(plan, kind, samples=8):
     mine = [tuple(each.chunk(size)[place] for each in batch) for batch in batches]
     loss(whole(batches[0][0]), batches[0][1]).backward()
     wanted = gradients(whole)
-    job._pipeline.step(mine[0])
+    job._backward(job._trained[0], mine[0], nullcontext)
     got = gradients(sharded)
     for name, grad in got.items():
         torch.testing.assert_close(

@@ -61,7 +61,7 @@ def train(
             recent = losses[-20:]
             print(f"step {step}: loss {sum(recent) / len(recent):.3f}", flush=True)
         if step == options.steps:
-            break
+            run.stop()
     seconds = time.monotonic() - began
     bits = run.digest()
     if speaks:

@@ -17,6 +17,7 @@ from .tree import local
 from .watch import NotFinite
 
 if TYPE_CHECKING:
+    from .gradients import Gradients
     from .step import Worker
 
 __all__ = ["InBackward"]
@@ -44,14 +45,16 @@ class InBackward:
             raise PlanError("zero=0 cannot be used with InBackward: DDP keeps all gradients; use zero=1, 2 or 3")
 
     @staticmethod
-    def attach(optimizer: torch.optim.Optimizer, names: dict[nn.Parameter, str], worker: "Worker") -> None:
+    def attach(
+        optimizer: torch.optim.Optimizer, names: dict[nn.Parameter, str], worker: "Worker", gradients: "Gradients"
+    ) -> None:
         """Makes `optimizer` update each parameter once its gradient is reduced over the ranks."""
         # Bypass the optimizer's hooks, which are meant for whole steps.
         step = getattr(type(optimizer).step, "__wrapped__", type(optimizer).step)
         places = {param: at for at, group in enumerate(optimizer.param_groups) for param in group["params"]}
 
         def complete(param: nn.Parameter) -> None:
-            if not worker.last or param.grad is None:
+            if not worker.last or param.grad is None or not gradients.complete(param):
                 return
             if not bool(local(param.grad).isfinite().all()):
                 raise NotFinite(f"the gradient of {names[param]} is not finite. Later layers have already been updated")
@@ -63,5 +66,6 @@ class InBackward:
                 optimizer.param_groups = groups
             param.grad = None
 
+        # `optimizer.step()` takes the gradients that are not complete during the backward pass.
         for param in places:
             param.register_post_accumulate_grad_hook(complete)

@@ -74,6 +74,8 @@ class Reproducible:
         """Microbatches in a batch."""
         self.last = True
         """The optimizer steps after this microbatch."""
+        self.round = 0
+        """The number of microbatches that this rank has started."""
         self.now = range(1)
         """The microbatches of the current round, or this rank's current microbatch."""
         self._backend = _native(group, device)
@@ -128,9 +130,6 @@ class Reproducible:
         for module in model.modules():
             if isinstance(module, FSDPModule):
                 module.set_custom_reduce_scatter(_Exchange(self))
-        if isinstance(model, FSDPModule):
-            # The exchanged buffers must have the same layout in each round.
-            model.set_reduce_scatter_unused_params(True)
         if optimizer.defaults.get("fused") and any(param.device.type == "cpu" for param in self._params):
             raise NotReproducible(
                 f"{type(optimizer).__name__}(fused=True) rounds differently on the CPU when a tensor is sharded: remove `fused`"
@@ -205,6 +204,7 @@ class Reproducible:
         if not self._buffers_checked and self._buffers is None:
             self._buffers = {name: buffer.detach().clone() for name, buffer in inner(self._model).named_buffers()}
         self._pass = None
+        self.round += 1
         if self.now is self._rounds[0]:
             left = [param for param in self._names if param.grad is not None]
             if left and self._any([param.grad for param in left]):
@@ -249,8 +249,8 @@ class Reproducible:
             if total is not param.grad:
                 param.grad.copy_(total)
 
-    def _complete(self) -> None:
-        """On one rank, a parameter that the last microbatch did not use has its gradient from the others."""
+    def complete(self) -> None:
+        """Sums, on one rank, the gradients of the parameters that the last microbatch did not use."""
         if self.plan.dp == 1 and self.number > 1:
             for param in self._params:
                 if param.grad is None:
@@ -272,7 +272,6 @@ class Reproducible:
         """Like `clip_grad_norm_`, but on gathered gradients, because norms of shards round differently."""
         if not self.last:
             return torch.zeros(())
-        self._complete()
         norms = []
         for param in self._params:
             if param.grad is not None:
@@ -307,9 +306,9 @@ class Reproducible:
             self._buffers, self._buffers_checked = None, True
         if not self.last:
             return None
-        self._complete()
+        result = step(*args, **kwargs)
         self._sums = PartialSums(self.number, _add_all)
-        return step(*args, **kwargs)
+        return result
 
 
 def _like(grads: list[torch.Tensor], flat: torch.Tensor) -> list[torch.Tensor]:
@@ -335,7 +334,7 @@ class _Exchange(ReduceScatter):
     """A replacement for one layer's reduce-scatter. After the last microbatch it yields the mean over all of them."""
 
     def __init__(self, run: Reproducible) -> None:
-        self._run, self._sums = run, PartialSums(1, _add)
+        self._run, self._sums, self._round = run, PartialSums(1, _add), -1
 
     def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
         return torch.empty(*size, dtype=dtype, device=device)
@@ -349,6 +348,12 @@ class _Exchange(ReduceScatter):
         async_op: bool = False,
     ) -> None:
         now, ranks = self._run.now, group.size()
+        if self._round == self._run.round:
+            raise NotReproducible(
+                "reproducible with `zero` needs one reduction per layer and microbatch, but a layer or the model was "
+                "called several times: make the calls inside one `forward` and pass `layers=[]`, or remove `zero`"
+            )
+        self._round = self._run.round
         if (
             self._run.native
             and len(now) == ranks == 1 << (ranks.bit_length() - 1)

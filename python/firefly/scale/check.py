@@ -12,7 +12,7 @@ import traceback
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import redirect_stdout
+from contextlib import nullcontext, redirect_stdout
 from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 from typing import Any
@@ -38,8 +38,9 @@ from .pipeline import SCHEDULES
 from .plan import Plan, PlanError
 from .run import Run
 from .schedule import Schedule, play
-from .shard import shard_module
+from .shard import Sharder
 from .stages import Call, split
+from .step import Part
 from .tensor import keep_ties
 from .tree import map_tensors, total_bytes
 
@@ -112,7 +113,7 @@ class _Run(Run):
         self._steps = 0
         self._sent_by_ddp = Counter[tuple[str, str]]()
 
-    def shard(self, model: nn.Module, optimizer: Any, loss: Any = None) -> Any:
+    def shard(self, model: nn.Module, optimizer: Any, loss: Any = None, **options: Any) -> Any:
         self._record = _Record(self.mesh, self._result)
         with self._fake, self._record:
             _make_fake(model, self._fake)
@@ -122,7 +123,7 @@ class _Run(Run):
             if self.plan.pp > 1:
                 number = self.plan.pp * SCHEDULES[self.plan.schedule][1]
                 stages = split(model, number, range(number))
-            shared = super().shard(model, optimizer, loss)
+            shared = super().shard(model, optimizer, loss, **options)
             if self._pipeline:
                 engine = self._pipeline.engine
                 engine.stage_outputs = partial(_stage_outputs, stages)
@@ -152,10 +153,13 @@ class _Run(Run):
         self._loop, data = self, Batches(dataset, batch_size, **options)
         while True:
             for batch in map(without_data, data):
+                size = min(most, data.size)
+                self._part, self._given = Part(0, self.plan.dp, size * self.plan.dp), True
+                self._weighting.begin(batch, size, 1.0)
                 if self._pipeline:
                     # Do this before memory is tracked, because it also runs the other ranks' stages.
                     with self._fake, self._record:
-                        calls = self._pipeline.calls(batch)
+                        calls = self._pipeline.calls(*self._microbatches(batch), nullcontext)
                         self._pipeline.engine.prepare(calls)
                     played = play(SCHEDULES[self.plan.schedule][0](self.plan.pp, len(calls)))
                     self._result.idle = max(played.idle) / played.time
@@ -163,16 +167,21 @@ class _Run(Run):
                 with self._fake, self._memory, self._record:
                     yield batch
 
-    def _shard_module(self, module: nn.Module) -> nn.Module:
-        if self.plan.zero or self.plan.tp > 1 or self.plan.pp > 1:
-            return super()._shard_module(module)
+    def stop(self) -> None:
+        """A dry run ends after its second step in any case."""
+
+    def _sharder(self, model: nn.Module, layers: Sequence[str] | None, methods: Sequence[str]) -> Sharder:
+        sharder = super()._sharder(model, layers, methods)
+        sharder.replicate = self._replicate  # type: ignore[method-assign]
+        return sharder
+
+    def _replicate(self, module: nn.Module) -> nn.Module:
         # DDP needs real data. It sends each gradient and buffer once, in place.
-        module = shard_module(module, replace(self.plan, dp=1, ep=1), self.mesh, self.device, self.experts)
         others = ddp_ignored(module)
         params = [param for name, param in module.named_parameters() if name not in others and param.requires_grad]
         buffers = [buffer for name, buffer in module.named_buffers() if name not in others]
         for operation, given in ("all-reduce", params), ("broadcast", buffers):
-            if given and self.plan.dp > 1:
+            if given:
                 self._sent_by_ddp[operation, "dp"] += total_bytes(given)
         return module
 
@@ -237,12 +246,17 @@ def _shares(number: int, parts: int) -> list[int]:
 
 def _make_fake(model: nn.Module, mode: FakeTensorMode) -> None:
     """Replaces all parameters and buffers with fake tensors."""
+
+    def fake(tensor: torch.Tensor) -> torch.Tensor:
+        # A model on the meta device needs no initialisation for an estimate.
+        return torch.empty(tensor.shape, dtype=tensor.dtype) if tensor.is_meta else mode.from_tensor(tensor.detach())
+
     with keep_ties(model):
         for module in model.modules():
             for name, param in list(module.named_parameters(recurse=False)):
-                module.register_parameter(name, nn.Parameter(mode.from_tensor(param.detach()), param.requires_grad))
+                module.register_parameter(name, nn.Parameter(fake(param), param.requires_grad))
             for name, buffer in module._buffers.items():
-                module._buffers[name] = buffer if buffer is None else mode.from_tensor(buffer)
+                module._buffers[name] = buffer if buffer is None else fake(buffer)
 
 
 class _Record(TorchDispatchMode):

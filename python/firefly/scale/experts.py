@@ -31,6 +31,7 @@ __all__ = [
     "MixtureOfExperts",
     "balance",
     "ddp_ignored",
+    "expert_groups",
     "moe_layers",
     "placement",
     "shard_experts",
@@ -90,6 +91,10 @@ class MixtureOfExperts(nn.Module):
         self.register_buffer("bias", torch.zeros(experts))
         # Tokens since the last `balance`.
         self.register_buffer("load", torch.zeros(experts, dtype=torch.long), persistent=False)
+
+    def reset_parameters(self) -> None:
+        self.bias.zero_()
+        self.load.zero_()
 
     def _apply(self, change: Callable[[torch.Tensor], torch.Tensor], recurse: bool = True) -> "MixtureOfExperts":
         """Keeps the bias in f32 under `to()`. In bf16, steps of 0.001 could not raise it beyond 0.25."""
@@ -152,9 +157,10 @@ class _Experts(nn.ModuleDict):
         flat = [(rank, expert) for rank, slots in enumerate(self.slots) for expert in slots]
         most = max(map(len, places))
         self._choices = torch.tensor(
-            [[flat.index((at[turn % len(at)], expert)) for turn in range(most)] for expert, at in enumerate(places)]
+            [[flat.index((at[turn % len(at)], expert)) for turn in range(most)] for expert, at in enumerate(places)],
+            device="cpu",
         )
-        self._copies = torch.tensor([len(at) for at in places])
+        self._copies = torch.tensor([len(at) for at in places], device="cpu")
 
     def forward(self, tokens: torch.Tensor, experts: torch.Tensor) -> torch.Tensor:
         """Applies expert `experts[i]` to `tokens[i]`."""
@@ -304,6 +310,11 @@ def ddp_ignored(model: nn.Module) -> list[str]:
 
 def moe_layers(*modules: nn.Module) -> list["MixtureOfExperts"]:
     return [layer for module in modules for layer in module.modules() if isinstance(layer, MixtureOfExperts)]
+
+
+def expert_groups(*modules: nn.Module) -> list[Any]:
+    """Returns the modules that hold the experts of one layer each. Their `replicas` is set if `ep` divides them."""
+    return [layer.experts for layer in moe_layers(*modules)]
 
 
 def balance(modules: Iterable[nn.Module], group: dist.ProcessGroup | None = None) -> None:

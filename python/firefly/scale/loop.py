@@ -3,13 +3,22 @@
 import os
 import sys
 import warnings
+from dataclasses import replace
 from typing import Any
 
 import torch.distributed as dist
 
 from firefly import job
+from firefly.data import Batches
+from firefly.data_state import State
 
-__all__ = ["Checkpointer"]
+__all__ = ["Checkpointer", "Cursor"]
+
+
+def _checked(every: int) -> int:
+    if not isinstance(every, int) or every < 1:
+        raise ValueError(f"`every` must be a positive number of steps, not {every!r}")
+    return every
 
 
 class Checkpointer:
@@ -21,8 +30,7 @@ class Checkpointer:
         checkpoints  a directory, an object with the methods of `firefly.checkpoint.Checkpoints`, or None
         still        whether weights and optimizer state stay unchanged until the next optimizer step
         """
-        if not isinstance(every, int) or every < 1:
-            raise ValueError(f"`every` must be a positive number of steps, not {every!r}")
+        every = _checked(every)
         if isinstance(checkpoints, str | os.PathLike):
             from firefly.checkpoint import Checkpoints
 
@@ -30,6 +38,22 @@ class Checkpointer:
             checkpoints = Checkpoints(checkpoints, shadow="TORCHELASTIC_RUN_ID" in os.environ)
         self._checkpoints, self._every, self._state, self._still = checkpoints, every, state, still
         self._saved = 0
+
+    def update(self, every: int, state: dict[str, Any]) -> None:
+        """Takes the settings of a later loop that saves to the same directory."""
+        self._every, self._state = _checked(every), state
+
+    def warn_unsaved(self, step: int) -> None:
+        """Reports the steps that a loop loses if it is left early.
+
+        Saving here is not safe: `break` looks like an exception, which may have reached only one rank."""
+        if self._checkpoints is not None and step > self._saved and dist.is_initialized() and dist.get_rank() == 0:
+            last = f"the last checkpoint is of step {self._saved}" if self._saved else "no checkpoint was saved"
+            warnings.warn(
+                f"the run.batches loop was left after step {step}, but {last}; call run.stop() instead of `break` to "
+                "end the loop with a checkpoint",
+                stacklevel=3,
+            )
 
     def restore(self) -> int:
         """Loads the latest checkpoint, and returns the number of completed steps."""
@@ -80,3 +104,53 @@ class Checkpointer:
             # A save starts only after the previous one is committed.
             job.saved(self._saved)
         self._saved = step
+
+
+class Cursor:
+    """The progress of consecutive `Run.batches` loops over one data set or checkpoint directory."""
+
+    def __init__(self) -> None:
+        self.epochs = 0
+        """The number of epochs that the finished loops asked for."""
+        self.steps = 0
+        self.checkpointer: Checkpointer | None = None
+        self._position: tuple[int, int] | None = None
+        self._seed = 0
+        self._started = False
+
+    def resume(self, data: Batches, checkpoints: Any, every: int, state: dict[str, Any], still: bool) -> Checkpointer:
+        """Moves `data` to where the previous loop or the latest checkpoint ended."""
+        if self.checkpointer is None:
+            self.checkpointer = Checkpointer(checkpoints, every, state, still)
+        else:
+            self.checkpointer.update(every, state)
+        # After a restart, the loops of finished epochs are empty, but the code between them runs again and may step a
+        # scheduler. Loading again in each loop that the checkpoint had reached undoes that.
+        resuming = checkpoints is not None and not self._started
+        if self._position is None or (resuming and self._position > (self.epochs, 0)):
+            self.steps = self.checkpointer.restore()
+            self._seed = data.state_dict()["seed"]
+        else:
+            epoch, position = self._position
+            current = State.from_dict(data.state_dict())
+            data.load_state_dict(replace(current, seed=self._seed, epoch=epoch, position=position).to_dict())
+        self._remember(data)
+        return self.checkpointer
+
+    def end_epoch(self, epochs: int, checkpointed: bool) -> int:
+        """Returns the epoch at which a loop over `epochs` ends. A growing `epochs` with checkpoints is a total."""
+        return epochs if checkpointed and epochs > self.epochs else self.epochs + epochs
+
+    def advance(self, data: Batches) -> None:
+        """Records a completed step."""
+        self.steps += 1
+        self._started = True
+        self._remember(data)
+
+    def finish(self, data: Batches, end: int) -> None:
+        """Records that a loop has reached its last epoch's end."""
+        self.epochs = end
+        self._remember(data)
+
+    def _remember(self, data: Batches) -> None:
+        self._position = data.epoch, data.position

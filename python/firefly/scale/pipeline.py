@@ -5,6 +5,7 @@
 These are HaiScale's names. A run with a plan needs none of them.
 """
 
+import inspect
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -23,9 +24,10 @@ from .engine import Engine
 from .plan import PlanError
 from .schedule import Schedule, gpipe, interleaved, one_forward_one_backward, zero_bubble
 from .stages import Call
-from .step import model_call
+from .step import Context, Part, model_call
 from .tensor import full_tensors
 from .tree import count_samples, map_tensors, slice_batch, tensors
+from .weighting import Weights
 
 if TYPE_CHECKING:
     from .run import Run
@@ -54,6 +56,10 @@ class PipelineCallError(PlanError, RuntimeError):
     """A direct call, with gradients, of a model that is split into pipeline stages."""
 
 
+class PipelineMethodError(PlanError, AttributeError):
+    """A method other than `forward` of a model that is split into pipeline stages."""
+
+
 def split(run: "Run", model: nn.Module) -> list[nn.Module]:
     """Returns this rank's stages of the model."""
     ranks, rank = run.plan.pp, run.mesh["pp"].get_local_rank()
@@ -78,34 +84,32 @@ class Pipeline:
         self.engine = Engine(run.parts, self._group, SCHEDULES[run.plan.schedule][0], run.mesh["dp"].get_group())
         self.model = Stages(run.parts, self.engine, self._group)
 
-    def step(self, batch: Any) -> torch.Tensor:
-        """Leaves the gradient of the mean loss over all ranks. Returns what this pipeline contributes to the loss's mean
-        over the `dp` ranks."""
-        batch = map_tensors(lambda each: each.to(self._run.device), batch)
-        losses = self.engine.train(self.calls(batch))
-        loss = torch.stack(losses).sum() if losses else torch.zeros((), device=self._run.device)
-        dist.broadcast(loss, group=self._group, group_src=self._group.size() - 1)
-        return loss
-
-    def calls(self, batch: Any) -> list[Call]:
-        """Splits the batch into microbatches."""
-        part = self._run._part
-        if self._run.plan.ep > 1 and part.size % part.ranks:
+    def pieces(self, part: Part) -> list[range]:
+        """Returns the samples of each microbatch of this rank's part."""
+        plan = self._run.plan
+        if plan.ep > 1 and (part.size % part.ranks or len(set(part.sizes)) > 1):
             # Ranks would exchange tokens for different numbers of microbatches.
             raise PlanError(
-                f"ep={self._run.plan.ep} with pp={self._run.plan.pp} needs batches that dp={part.ranks} divides, and this one has "
+                f"ep={plan.ep} with pp={plan.pp} needs batches that dp={part.ranks} divides, and this one has "
                 f"{part.size} samples: choose another size, and drop_last=True in run.batches"
             )
-        samples, most = count_samples(batch), self._run.plan.microbatch
-        pieces = microbatches(samples, -(-samples // most) if most else min(samples, 2 * self._group.size()))
-        return [self._call(slice_batch(batch, piece), piece, samples) for piece in pieces]
+        samples = len(part.samples)
+        return microbatches(samples, -(-samples // plan.microbatch) if plan.microbatch else min(samples, 2 * plan.pp))
 
-    def _call(self, batch: Any, piece: range, samples: int) -> Call:
-        """One microbatch. Their losses add up to what this rank contributes to the mean over the ranks."""
-        share = self._run.weight * len(piece) / samples
-        args, kwargs, loss_of = model_call(batch, self._loss)
-        begin = partial(self._run.seed, piece.start)
-        return Call(args, kwargs, lambda output: loss_of(full_tensors(output)) * share, begin)
+    def calls(self, batches: list[tuple[Any, Callable[..., None]]], weights: Weights, autocast: Context) -> list[Call]:
+        """Returns the call of each microbatch, which comes with the function that seeds its generators."""
+
+        def call(index: int, batch: Any, seed: Callable[..., None]) -> Call:
+            args, kwargs, loss_of = model_call(map_tensors(lambda each: each.to(self._run.device), batch), self._loss)
+            return Call(
+                args, kwargs, lambda output: weights.weigh(index, loss_of(full_tensors(output))), seed, autocast
+            )
+
+        return [call(index, *each) for index, each in enumerate(batches)]
+
+    def backward(self, batches: list[tuple[Any, Callable[..., None]]], weights: Weights, autocast: Context) -> None:
+        """Accumulates the weighted gradients of the microbatches."""
+        self.engine.train(self.calls(batches, weights, autocast))
 
 
 def microbatches(samples: int, wanted: int) -> list[range]:
@@ -147,6 +151,21 @@ class Stages(nn.ModuleList):
             dist.broadcast(each, group=self._group, group_src=last)
         return output
 
+    def __getattr__(self, name: str) -> Any:
+        """Settings such as `config` are those of the model. Its methods would run on one stage alone."""
+        try:
+            return super().__getattr__(name)
+        except AttributeError:
+            if name.startswith("_") or "_engine" not in vars(self):
+                raise
+            value = getattr(next(iter(self)), name)
+        if inspect.ismethod(value):
+            raise PipelineMethodError(
+                f"pp cannot run the method {name}(), because each rank has only some layers. Call the model under "
+                "torch.no_grad(), or load the checkpoint under a plan without pp"
+            )
+        return value
+
     def named_modules(self, memo: Any = None, prefix: str = "", remove_duplicate: bool = True) -> Any:
         for part in self._modules.values():
             yield from part.named_modules(memo, prefix, remove_duplicate)
@@ -184,6 +203,10 @@ class _HaiScale(nn.Module):
         self._chunks = chunks
         parts = list(self.module) if isinstance(module, list | tuple) else [module]
         replicas = next((part.process_group for part in parts if isinstance(part, DistributedDataParallel)), None)
+        for part in parts:
+            if isinstance(part, DistributedDataParallel):
+                # The engine averages the gradients.
+                part.require_backward_grad_sync = False
         group = process_group or dist.distributed_c10d._get_default_group()
         self._engine = Engine([inner(part) for part in parts], group, self._schedule, replicas)
 

@@ -2,8 +2,9 @@
 
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -17,16 +18,20 @@ from .backward import InBackward
 from .canonical import Reproducible, digest
 from .ddp import inner
 from .experts import balance, moe_layers
+from .gradients import Gradients
 from .hang_monitor import monitor_hangs
 from .initial import broadcast_weights
-from .loop import Checkpointer
+from .labels import shifts_labels
+from .loop import Cursor
 from .memory import format_bytes, parameter_bytes
+from .microbatches import split_batch
 from .norm import clip
 from .plan import Plan, PlanError
-from .shard import shard_module
-from .step import Part, Worker
+from .shard import Sharder
+from .step import Context, Part, Worker, current_autocast
 from .tree import count_samples, map_tensors
 from .watch import GradientCheck, Parameters, names_of
+from .weighting import Weighting, Weights
 from .world import agree, expert_mesh, join, make_mesh
 
 __all__ = ["Run", "start"]
@@ -53,6 +58,7 @@ class Trained:
     optimizer: torch.optim.Optimizer
     parts: list[nn.Module]
     worker: Worker | None
+    gradients: Gradients
 
 
 class Run:
@@ -76,34 +82,51 @@ class Run:
         self._steps_in_backward = False
         # The active `batches` loop, if any.
         self._loop: object = None
-        self._rank = self.mesh["dp"].get_local_rank()
+        self._cursors: dict[Any, Cursor] = {}
+        self._stopping = False
+        self._updates = 0
+        self._rank, self._group = self.mesh["dp"].get_local_rank(), self.mesh["dp"].get_group()
         self._part = Part(self._rank, plan.dp, plan.dp, plan.seed)
-        # Whether a batch came from `batches` and waits for its step; how many samples of others had theirs.
+        self._weighting = Weighting(self._group, device)
+        # With `reproducible`: the weights of the batch whose gradients are not finished yet.
+        self._open_weights: Weights | None = None
+        # Whether a batch from `batches` awaits its step, and the samples trained from other loaders.
         self._given, self._others = False, 0
         # Every rank must build the same model.
         torch.manual_seed(plan.seed)
 
     @property
     def last(self) -> bool:
-        """Whether `optimizer.step()` takes a step now: with `reproducible`, after the last microbatch of a batch."""
+        """Whether `optimizer.step()` takes effect now: with `reproducible`, only after a batch's last microbatch."""
         return self._reproducible is None or self._reproducible.last
 
     @property
     def weight(self) -> float:
-        """What the mean over this rank's part of the batch counts in the mean over the `dp` ranks: 1 if all are equal."""
-        return self._part.weight
+        """The weight of this rank's mean loss in the mean over the `dp` ranks: 1 if all parts count equally.
+
+        It counts samples until `backward()`, and labels afterwards."""
+        return self._weighting.weight
 
     def shard(
         self,
         model: nn.Module,
         optimizer: Callable[[Parameters], torch.optim.Optimizer],
         loss: Callable[[Any, Any], torch.Tensor] | None = None,
+        *,
+        weight: Callable[[Any], Any] | None = None,
+        layers: Sequence[str] | None = None,
+        methods: Sequence[str] = (),
     ) -> tuple[nn.Module, torch.optim.Optimizer]:
-        """The model and its optimizer, spread over the ranks. Several models are given one after the other.
+        """Shards a model over the ranks, and returns it with its optimizer. Call it once for each model.
 
-        optimizer  makes one for the parameters that it is given, whose names are in `params.names`
-        loss       for `step`: `loss(output, target)`, the mean over the samples, where a batch is (input, target).
-                   Without it the model returns the loss, or something that has it as `.loss`
+        optimizer  creates the optimizer from the parameters, whose names are in `params.names`
+        loss       for `step`: `loss(output, target)` returns the mean loss of an (input, target) batch. Without it,
+                   the model returns the loss or an object with `.loss`
+        weight     returns the number of terms in a batch's mean loss; by default its labels other than -100, or its
+                   samples
+        layers     name patterns of the modules that `zero` gathers one at a time; by default the items of the
+                   outermost lists
+        methods    the model's methods that the loop calls, besides `forward` and `forward_*`
         """
         if isinstance(optimizer, torch.optim.Optimizer):
             raise TypeError(
@@ -118,23 +141,34 @@ class Run:
         if isinstance(optimizer, InBackward):
             optimizer.check(self.plan)
         broadcast_weights(model)
+        self._weighting.stated = weight or self._weighting.stated
+        self._weighting.shifted |= shifts_labels(model)
+        sharder = self._sharder(model, layers, methods)
         worker = None
         if self.plan.pp > 1:
             from . import pipeline
 
-            parts = self.parts = [self._shard_module(part) for part in pipeline.split(self, model)]
+            parts = self.parts = [sharder.shard(part) for part in pipeline.split(self, model)]
             self._pipeline = pipeline.Pipeline(self, loss)
             model = self._pipeline.model
         else:
-            model = self._shard_module(model)
+            model = sharder.shard(model)
             parts = [model]
             self.parts += parts
             worker = Worker(model, self.plan, loss)
         names = names_of(parts)
         made = optimizer(Parameters(names))
+        if self.plan.ep > 1:
+            for group in made.param_groups:
+                # On accelerators torch would update experts and other parameters in one call, but their meshes differ.
+                if group.get("foreach", False) is None:
+                    group["foreach"] = False
+        gradients = Gradients(parts, self.plan, self._group, self.device, self._weighting)
         if isinstance(optimizer, InBackward) and worker:
-            optimizer.attach(made, names, worker)
+            optimizer.attach(made, names, worker, gradients)
             self._steps_in_backward = True
+        made.register_step_pre_hook(lambda *_: self._finish_gradients(gradients))
+        made.register_step_post_hook(lambda *_: self._count_update())
         alike = self.plan.dp == dist.get_world_size() and not self.plan.zero and self.plan.ep == 1
         check = GradientCheck(names, self.device, everywhere=alike)
         parts[-1].register_forward_hook(lambda module, inputs, output: check.output(output))
@@ -143,7 +177,7 @@ class Run:
             made.register_step_post_hook(lambda *_: balance(parts, self.mesh["dp"].get_group()))
         if self._reproducible:
             self._reproducible.attach(model, made)
-        self._trained.append(Trained(model, made, parts, worker))
+        self._trained.append(Trained(model, made, parts, worker, gradients))
         if dist.get_rank() == 0:
             held = format_bytes(parameter_bytes(parts))
             print(
@@ -162,60 +196,79 @@ class Run:
         also: Mapping[str, Any] | None = None,
         **loader: Any,
     ) -> Iterator[Any]:
-        """This rank's part of each batch, from where the run stopped.
+        """Yields this rank's part of each batch, starting where the run stopped. A later call continues with the next
+        epoch.
 
-        batch_size   samples in a batch, of all ranks together
-        epochs       how often the data set is gone through
-        checkpoints  folder, or `firefly.checkpoint.Checkpoints`. Without it, a run starts anew each time
-        every        steps from one checkpoint to the next. One more is made at the end, and when the job shall give way
-        also         what else to save, by name: objects with `state_dict()` and `load_state_dict()`, as schedulers are
-        loader       of `firefly.data.Batches`: `num_workers`, `collate_fn`, ...
+        batch_size   the number of samples in a global batch
+        epochs       the number of passes over the data set
+        checkpoints  a directory or `firefly.checkpoint.Checkpoints`. Without it, a restarted run begins at step 0
+        every        steps between checkpoints. The run also saves at the end, and when the job is preempted
+        also         other state to save, by name: tensors, or objects with `state_dict()` and `load_state_dict()`
+        loader       arguments of `firefly.data.Batches`: `num_workers`, `collate_fn`, ...
         """
         outer, this = self._loop, object()
         if outer and checkpoints is not None:
             raise ValueError("this run.batches loop is nested; pass `checkpoints` only to the outer loop")
-        restore = self._save_position() if outer else None
-        reproducible = None if outer else self._reproducible
-        place, parts = reproducible.divide(batch_size) if reproducible else (self._rank, self.plan.dp)
+        evaluation = bool(outer) or (checkpoints is None and not torch.is_grad_enabled())
+        restore, updates, steps_before = self._save_position(), self._updates, self.steps
+        reproducible = None if evaluation else self._reproducible
+        place, parts = reproducible.divide(batch_size) if reproducible else ([self._rank], self.plan.dp)
         data = Batches(dataset, batch_size, seed=self.plan.seed, rank=place, ranks=parts, **loader)
         if reproducible:
             also = {**(also or {}), "reproducible": reproducible.conditions}
         state: dict[str, Any] = {"data": data, **({"also": dict(also)} if also else {}), **self._state()}
-        checkpointer = None if outer else Checkpointer(checkpoints, every, state, still=not self._steps_in_backward)
-        steps = checkpointer.restore() if checkpointer else 0
+        cursor = Cursor() if evaluation else self._cursor(dataset, checkpoints, loader.get("shuffle"))
+        checkpointer = None if outer else cursor.resume(data, checkpoints, every, state, not self._steps_in_backward)
+        end, before = cursor.end_epoch(epochs, checkpoints is not None), self._updates
         try:
-            while data.epoch < epochs:
-                first = data.position
-                for batch in data:
-                    batch = map_tensors(lambda each: each.to(self.device, non_blocking=True), batch)
-                    for part in self._parts(data, first, reproducible):
-                        self._loop, self.steps, self._part, self._given = this, steps, part, True
-                        for each in self._trained:
-                            if each.worker:
-                                each.worker.weight = self.weight
-                        self.seed(0)
-                        yield batch
-                    if data.position > first:
-                        first = data.position
-                        steps += 1
-                        if checkpointer:
-                            self._loop, self.steps = this, steps
-                            checkpointer.after(steps)
-            self.steps = steps
+            for first, loaded in self._global_batches(data, end, len(place)):
+                before = self._updates
+                for part, batch in self._parts(data, first, loaded, place, reproducible):
+                    self._loop, self.steps, self._part, self._given = this, cursor.steps, part, True
+                    self._weighting.begin(batch, len(part.samples), part.weight)
+                    self.seed(0)
+                    yield batch
+                cursor.advance(data)
+                if checkpointer:
+                    self._loop, self.steps = this, cursor.steps
+                    checkpointer.after(cursor.steps)
+                    if self._stopping:
+                        break
+            else:
+                cursor.finish(data, end)
+            self.steps = cursor.steps
             if checkpointer:
-                checkpointer.finish(steps)
+                checkpointer.finish(cursor.steps)
+        except GeneratorExit:
+            if self._updates > before:
+                cursor.advance(data)
+            if checkpointer:
+                checkpointer.warn_unsaved(cursor.steps)
+            raise
         finally:
-            # Unless the other loop has gone on meanwhile.
+            # The outer loop may have continued before this one was closed.
             if self._loop is this:
                 self._loop = outer
-                if restore:
+                if outer:
                     restore()
+                else:
+                    trained = self._updates > updates or checkpoints is not None or not steps_before
+                    self.steps = cursor.steps if trained else steps_before
+                    self._weighting.batch, self._weighting.microbatch = None, None
+                    self._given = self._stopping = False
+
+    def stop(self) -> None:
+        """Ends the training loop over `batches` after the current step, with a checkpoint. All ranks must call it."""
+        if self._loop is None:
+            raise RuntimeError("run.stop() ends a loop over run.batches, but none is running")
+        self._stopping = True
 
     def step(self, batch: Any, *, clip: float | None = None) -> torch.Tensor:
-        """Forward, backward and the optimizer's step, under any plan. The mean loss of all ranks, without its graph;
-        with `reproducible` that of the microbatch.
+        """Runs forward, backward and the optimizer's step under any plan.
 
-        clip  largest norm of all gradients together; larger ones are scaled down
+        Returns the detached mean loss of the global batch, or with `reproducible` that of the microbatch.
+
+        clip  the maximum global gradient norm
         """
         if len(self._trained) != 1:
             raise RuntimeError(
@@ -224,25 +277,14 @@ class Run:
                 else "call run.shard(model, optimizer) before run.step(batch)"
             )
         (trained,) = self._trained
-        if not self._given and not self._reproducible:
-            # Not from `batches`: all ranks have as many samples.
-            size = count_samples(batch) * self.plan.dp
-            self._part = Part(self._rank, self.plan.dp, size, self.plan.seed, -1, self._others)
-            self._others += size
-        self._given = False
-        if trained.worker:
-            loss = trained.worker.backward(batch, self._part, self.seed)
-        else:
-            loss = self._pipeline.step(batch)
-        loss = loss / (self.weight if self._reproducible else self.plan.dp)
-        together = self.plan.dp > 1 and not self._reproducible
-        work = dist.all_reduce(loss, group=self.mesh["dp"].get_group(), async_op=True) if together else None
-        if clip is not None:
-            self.clip(clip)
-        trained.optimizer.step()
+        autocast = current_autocast(self.device)
+        # As in a loop written by hand, autocast covers only the forward passes.
+        with torch.autocast(self.device.type, enabled=False):
+            loss = self._backward(trained, batch, autocast)
+            if clip is not None:
+                self.clip(clip)
+            trained.optimizer.step()
         trained.optimizer.zero_grad()
-        if work is not None:
-            work.wait()
         return loss
 
     def clip(self, most: float, model: nn.Module | None = None) -> torch.Tensor:
@@ -252,6 +294,9 @@ class Run:
 
         model  one of several models that `shard` returned; by default all together
         """
+        for trained in self._trained:
+            if self.last and (model is None or model is trained.model or self.plan.pp > 1):
+                self._finish_gradients(trained.gradients)
         if self._reproducible:
             return self._reproducible.clip(most)
         parts = self.parts if model is None or self.plan.pp > 1 else [model]
@@ -286,33 +331,107 @@ class Run:
             for name, value in (("model", trained.model), ("optimizer", trained.optimizer))
         }
 
+    def _backward(self, trained: Trained, batch: Any, autocast: Context) -> torch.Tensor:
+        """Computes the gradients of `step`, and returns its loss."""
+        if self._reproducible and trained.worker:
+            self.seed(0)
+            loss = trained.worker.forward(batch, autocast)
+            self._weighting.backward(loss)
+            return loss.detach() if self.weight else torch.zeros_like(loss)
+        if not self._given:
+            self._part = self._foreign_part(batch)
+        self._given = False
+        microbatches, weights = self._microbatches(batch)
+        trained.gradients.begin()
+        with self._weighting.suspended():
+            (trained.worker or self._pipeline).backward(microbatches, weights, autocast)
+        groups = [self._group, *([self.mesh["pp"].get_group()] if self._pipeline else [])]
+        totals = weights.totals(self.device, *groups)
+        trained.gradients.scale(totals.correction)
+        return totals.loss if next(trained.model.parameters()).dtype == torch.float64 else totals.loss.float()
+
+    def _microbatches(self, batch: Any) -> tuple[list[tuple[Any, Callable[..., None]]], Weights]:
+        """Splits this rank's part of a batch. Each microbatch comes with the function that seeds its generators."""
+        pieces = self._pipeline.pieces(self._part) if self._pipeline else self._part.microbatches(self.plan.microbatch)
+        pairs = list(zip(split_batch(batch, pieces), pieces, strict=True))
+        weights = self._weighting.weights(
+            [self._weighting.count(each, len(piece)) for each, piece in pairs],
+            self.plan.dp,
+            split=self.plan.dp > 1 or len(pieces) > 1,
+            correct=not self._steps_in_backward,
+        )
+        return [(each, partial(self.seed, piece.start)) for each, piece in pairs], weights
+
+    def _foreign_part(self, batch: Any) -> Part:
+        """Returns the part for a batch of the caller's own loader, whose size may differ between ranks."""
+        mine = [count_samples(batch) * (rank == self._rank) for rank in range(self.plan.dp)]
+        sizes = tuple(map(int, self._weighting.sum(mine)))
+        first, self._others = self._others, self._others + sum(sizes)
+        return Part(self._rank, self.plan.dp, sum(sizes), self.plan.seed, -1, first, sizes)
+
+    def _finish_gradients(self, gradients: Gradients) -> None:
+        weights, self._open_weights = self._open_weights, None
+        if weights is not None and self._reproducible:
+            self._reproducible.complete()
+            gradients.scale(weights.totals(self.device, self._group).correction)
+        gradients.finish()
+
+    def _count_update(self) -> None:
+        self._updates += 1
+        # An autocast region may span several steps, and would keep the old weights.
+        torch.clear_autocast_cache()
+
     def _save_position(self) -> Callable[[], None]:
-        """Takes note of where the loop stands whose body begins another one, for an evaluation perhaps. The result
-        brings the run back there."""
+        """Returns a function that restores the current loop's state after a nested loop, such as an evaluation."""
         generators = [torch.default_generator]
         if self.device.type != "cpu":
             generators.append(torch.get_device_module(self.device).default_generators[self.device.index])
         before = [generator.get_state() for generator in generators]
-        steps, part, given, weight = self.steps, self._part, self._given, self.weight
+        position, weighting = (self.steps, self._part, self._given), dict(vars(self._weighting))
 
         def restore() -> None:
-            self.steps, self._part, self._given = steps, part, given
+            self.steps, self._part, self._given = position
+            vars(self._weighting).update(weighting)
             for generator, state in zip(generators, before, strict=True):
                 generator.set_state(state)
-            for trained in self._trained:
-                if trained.worker:
-                    trained.worker.weight = weight
 
         return restore
 
-    def _parts(self, data: Batches, first: int, reproducible: Reproducible | None) -> Iterator[Part]:
-        """What a batch that has come is of the one from the `first`-th sample on."""
-        if reproducible:
-            return reproducible.microbatches(data.size, data.epoch, first)
-        return iter([Part(self._rank, self.plan.dp, data.size, self.plan.seed, data.epoch, first)])
+    def _cursor(self, dataset: Any, checkpoints: Any, shuffle: bool | None) -> Cursor:
+        """Returns the progress of earlier loops. A data set is known by its length, because it may be rebuilt."""
+        key: Any = len(dataset) if isinstance(dataset, Sized) else None, shuffle
+        if checkpoints is not None:
+            directory = getattr(checkpoints, "folder", checkpoints)
+            key = os.path.abspath(directory) if isinstance(directory, str | os.PathLike) else id(checkpoints)
+        return self._cursors.setdefault(key, Cursor())
 
-    def _shard_module(self, module: nn.Module) -> nn.Module:
-        return shard_module(module, self.plan, self.mesh, self.device, self.experts)
+    def _global_batches(self, data: Batches, end: int, parts: int) -> Iterator[tuple[int, list[Any]]]:
+        """Yields each global batch's position in its epoch, and this rank's `parts` parts of it."""
+        while data.epoch < end:
+            first, loaded = data.position, []
+            for batch in data:
+                loaded.append(map_tensors(lambda each: each.to(self.device, non_blocking=True), batch))
+                if len(loaded) == parts:
+                    yield first, loaded
+                    first, loaded = data.position, []
+
+    def _parts(
+        self, data: Batches, first: int, loaded: list[Any], place: list[int], reproducible: Reproducible | None
+    ) -> Iterator[tuple[Part, Any]]:
+        """Yields the iterations of the training loop for one global batch."""
+        if reproducible is None:
+            yield Part(self._rank, self.plan.dp, data.size, self.plan.seed, data.epoch, first), loaded[0]
+            return
+        sizes = [len(Part(leaf, reproducible.number, data.size).samples) for leaf in place]
+        counts = list(map(self._weighting.count, loaded, sizes))
+        weights = self._open_weights = self._weighting.weights(counts, reproducible.number, split=True)
+        for index, batch in enumerate(loaded):
+            for repeat, part in enumerate(reproducible.microbatches(data.size, data.epoch, first)):
+                self._weighting.microbatch = weights, -1 if repeat else index
+                yield part, batch
+
+    def _sharder(self, model: nn.Module, layers: Sequence[str] | None, methods: Sequence[str]) -> Sharder:
+        return Sharder(model, self.plan, self.mesh, self.experts, self.device, layers, methods)
 
 
 def _nth(name: str, number: int) -> str:

@@ -1,93 +1,169 @@
-"""Spreads a module over the ranks of a plan, with torch's own parts: DTensors, DDP, `fully_shard`."""
+"""The sharding of a module under a plan, with torch's own parts: DTensors, DDP and `fully_shard`."""
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
 
 import torch
 from torch import nn
 from torch.distributed._composable.replicate_with_fsdp import replicate
 from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp import FSDPModule, fully_shard
+from torch.distributed.tensor import DTensor
 
-from .ddp import DistributedDataParallel
+from .ddp import DistributedDataParallel, inner
 from .experts import ddp_ignored, shard_experts, sync_expert_gradients, without_experts
-from .initial import materialize
-from .plan import Plan
+from .initial import Initialiser
+from .layers import find_layers
+from .methods import route_methods
+from .plan import Plan, PlanError
 from .tensor import explain_errors, full_tensors, parallelize, place_gradients, replicate_inputs, shard_dims
 from .tree import Flat
 
-__all__ = ["shard_module", "units"]
-
-# A layer with a smaller part of the parameters is exchanged together with those around it.
-_MIN_UNIT_FRACTION = 1 / 1000
+__all__ = ["Sharder", "unsharded_parameters"]
 
 
-def shard_module(
-    module: nn.Module, plan: Plan, mesh: DeviceMesh, device: torch.device, experts: DeviceMesh | None = None
-) -> nn.Module:
-    """`module` with each rank holding what the plan says. Weights on the meta device are made on the way."""
-    if experts is not None:
-        shard_experts(module, plan, experts)
-    cuts: dict[str, int] = {}
-    if plan.tp > 1:
-        with without_experts(module, mesh["tp"]) as rest:
-            cuts = shard_dims(rest, plan.tp)
-    # What one rank alone has cannot be shared.
-    shared = plan.zero > 0 and plan.dp > 1
-    # Unit by unit, so that no rank ever holds the whole of a model that it could not hold.
-    for name, unit in [*(units(module) if shared else ()), ("", module)]:
-        materialize(unit, name, plan.seed, device, module)
+class Sharder:
+    """Shards one model, or its pipeline stages. It is created from the full model, so that all stages agree."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        plan: Plan,
+        mesh: DeviceMesh,
+        experts: DeviceMesh | None,
+        device: torch.device,
+        layers: Sequence[str] | None,
+        methods: Sequence[str],
+    ) -> None:
+        self.plan, self._mesh, self._experts, self._methods = plan, mesh, experts, methods
+        self._initialiser = Initialiser(model, plan.seed, device)
+        self._layers = find_layers(model, layers)
+        self._zero = plan.zero > 0 and plan.dp > 1
+
+    def shard(self, module: nn.Module) -> nn.Module:
+        """Returns `module` with only this rank's shards. Weights on the meta device are created on the way."""
+        plan, mesh = self.plan, self._mesh
+        if self._experts is not None:
+            shard_experts(module, plan, self._experts)
+        dims: dict[str, int] = {}
         if plan.tp > 1:
-            inside = [cut for cut in cuts if cut == name or not name or cut.startswith(f"{name}.")]
-            with without_experts(unit, mesh["tp"]) as rest:
-                parallelize(rest, mesh["tp"], {cut[len(name) :].lstrip("."): cuts.pop(cut) for cut in inside})
-        if experts is not None:
-            sync_expert_gradients(unit, plan, experts)
-        if shared:
-            dp = mesh["copies", "shard"] if plan.copies > 1 else mesh["dp"]
-            # torch looks for tensors in lists and the like, not in objects, and gradients that it does not find are lost.
-            unit.register_forward_hook(lambda module, inputs, output: Flat(output))
-            fully_shard(unit, mesh=dp, reshard_after_forward=plan.zero == 3)
-            unit.register_forward_hook(lambda module, inputs, output: output.tree())
-    if plan.tp > 1:
-        explain_errors(module, plan.tp)
-        if plan.pp == 1:
-            replicate_inputs(module, mesh["tp"])
-        module.register_forward_hook(lambda module, inputs, output: full_tensors(output))
-        if plan.dp == 1:
-            place_gradients(module)
-        elif not shared:
-            replicate(module, mesh=mesh["dp"])
-    elif plan.dp > 1 and not shared and plan.pp == 1:
-        # (A pipeline averages its gradients itself.)
+            with without_experts(module, mesh["tp"]) as rest:
+                dims = shard_dims(rest, plan.tp)
+        if plan.pp == 1 and (self._zero or plan.tp > 1):
+            route_methods(module, self._methods)
+        modules = dict(module.named_modules())
+        # Other stages' layers and other ranks' experts have no parameters here.
+        units = [name for name in self._layers if name in modules and list(modules[name].parameters())]
+        unsharded: set[nn.Parameter] = set()
+        module.__dict__["_unsharded_parameters"] = unsharded
+        # Layer by layer, so that no rank ever holds the full model.
+        for name in [*units, ""]:
+            unit = modules[name]
+            self._initialiser.materialize(unit, name)
+            if plan.tp > 1:
+                inside = [key for key in dims if key == name or not name or key.startswith(f"{name}.")]
+                with without_experts(unit, mesh["tp"]) as rest:
+                    parallelize(rest, mesh["tp"], {key[len(name) :].lstrip("."): dims.pop(key) for key in inside})
+            if self._experts is not None:
+                sync_expert_gradients(unit, plan, self._experts)
+            if self._zero and not isinstance(unit, FSDPModule):
+                self._fully_shard(unit, unsharded)
+        if plan.tp > 1:
+            explain_errors(module, plan.tp)
+            if plan.pp == 1:
+                replicate_inputs(module, mesh["tp"])
+            module.register_forward_hook(lambda module, inputs, output: full_tensors(output))
+            if plan.dp == 1:
+                place_gradients(module)
+            elif not self._zero:
+                self._fully_shard(module, unsharded)
+        elif plan.dp > 1 and not self._zero and plan.pp == 1:
+            # A pipeline averages its gradients itself.
+            return self.replicate(module)
+        if isinstance(module, FSDPModule):
+            # Without this, ranks that used different parameters would add one's gradient to another's.
+            module.set_reduce_scatter_unused_params(True)
+            # A weight that autocast has cached would receive its gradient after the reduce-scatter.
+            module.register_forward_pre_hook(torch.compiler.disable(lambda *_: torch.clear_autocast_cache()))
+            self._require_forward(module, unsharded)
+        return module
+
+    def replicate(self, module: nn.Module) -> nn.Module:
+        """Wraps a module in DDP."""
         DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(module, ddp_ignored(module))
-        group = mesh["dp"].get_group()
-        return DistributedDataParallel(module, process_group=group, init_sync=False, gradient_as_bucket_view=True)
-    return module
+        group = self._mesh["dp"].get_group()
+        model = DistributedDataParallel(module, process_group=group, init_sync=False, gradient_as_bucket_view=True)
+        model.allows_unused = True
+        return model
+
+    def _fully_shard(self, unit: nn.Module, unsharded: set[nn.Parameter]) -> None:
+        plan = self.plan
+        unsupported = _unsupported(unit, unsharded)
+        if plan.reproducible and (names := [name for name, param in unsupported.items() if param.requires_grad]):
+            raise PlanError(
+                f"zero={plan.zero} cannot shard {names[0]} with reproducible: it is a scalar, or its dtype differs "
+                "from the rest of its layer. Remove `zero`"
+            )
+        unsharded.update(unsupported.values())
+        if plan.tp > 1:
+            place_gradients(nn.ParameterList(unsupported.values()))
+        # torch finds tensors in lists but not in arbitrary objects, and loses the gradients of those that it misses.
+        unit.register_forward_hook(lambda module, inputs, output: Flat(output))
+        if self._zero:
+            mesh = self._mesh["copies", "shard"] if plan.copies > 1 else self._mesh["dp"]
+            fully_shard(unit, mesh=mesh, reshard_after_forward=plan.zero == 3, ignored_params=unsharded)
+        else:
+            replicate(unit, mesh=self._mesh["dp"], ignored_params=unsharded)
+        unit.register_forward_hook(lambda module, inputs, output: output.tree())
+
+    def _require_forward(self, model: nn.Module, unsharded: set[nn.Parameter]) -> None:
+        """Explains the failure of a submodule that is called while its parameters are still sharded."""
+        for name, module in _own_modules(model):
+            keys = [key for key, param in module.named_parameters(recurse=False) if param not in unsharded]
+            if name and keys:
+                module.register_forward_pre_hook(partial(_check_gathered, name, keys[0], int(self.plan.tp > 1)))
 
 
-def units(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
-    """The layers whose parameters are brought together at once, with their names: the outermost items of lists.
+def unsharded_parameters(model: nn.Module) -> list[nn.Parameter]:
+    """Returns the parameters that `fully_shard` cannot take. Every rank has all of them."""
+    unsharded = vars(inner(model))["_unsharded_parameters"]
+    return [param for param in model.parameters() if param in unsharded]
 
-    Parameters that a layer shares with others must be there for both, and stay with the whole model."""
-    uses = Counter(id(param) for _, param in model.named_parameters(remove_duplicate=False))
-    total = sum(param.numel() for param in model.parameters())
 
-    def search(prefix: str, module: nn.Module) -> Iterator[tuple[str, nn.Module]]:
-        for own, child in module.named_children():
-            name = f"{prefix}{own}"
-            if isinstance(module, (nn.ModuleList, nn.Sequential)) and not isinstance(
-                child, nn.ModuleList | nn.ModuleDict
-            ):
-                params = Counter(id(param) for _, param in child.named_parameters(remove_duplicate=False))
-                size = sum(param.numel() for param in child.parameters())
-                if (
-                    size >= total * _MIN_UNIT_FRACTION
-                    and size
-                    and all(uses[param] == count for param, count in params.items())
-                ):
-                    yield name, child
-            else:
-                yield from search(f"{name}.", child)
+def _own_modules(unit: nn.Module, name: str = "") -> list[tuple[str, nn.Module]]:
+    """Returns a unit's modules, without the units nested in it."""
+    children = [(key, child) for key, child in unit.named_children() if not isinstance(child, FSDPModule)]
+    return [
+        (name, unit),
+        *(each for key, child in children for each in _own_modules(child, f"{name}.{key}".lstrip("."))),
+    ]
 
-    return search("", model)
+
+def _unsupported(unit: nn.Module, known: set[nn.Parameter]) -> dict[str, nn.Parameter]:
+    """Returns a unit's scalars, and its trainable parameters that do not have the prevailing dtype."""
+    params = {
+        f"{name}.{key}".lstrip("."): param
+        for name, module in _own_modules(unit)
+        for key, param in module.named_parameters(recurse=False)
+        if param not in known
+    }
+    sizes = Counter[torch.dtype]()
+    for param in params.values():
+        sizes[param.dtype] += param.numel() * param.requires_grad
+    dtype = max(sizes, key=sizes.__getitem__, default=None)
+    return {
+        name: param
+        for name, param in params.items()
+        if not param.ndim or (param.requires_grad and param.dtype != dtype)
+    }
+
+
+def _check_gathered(name: str, key: str, gathered_mesh_dims: int, module: nn.Module, inputs: Any) -> None:
+    param = getattr(module, key)
+    if isinstance(param, DTensor) and param.device_mesh.ndim > gathered_mesh_dims:
+        raise PlanError(
+            f"cannot call {name} outside the model's forward, because its parameters are sharded. Call it from a "
+            "method of the model, and name that method in run.shard(..., methods=[...])"
+        )

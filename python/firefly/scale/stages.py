@@ -14,6 +14,7 @@ One tensor passes between stages. A model that needs more is rejected at its fir
 import copy
 from bisect import bisect
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any, NamedTuple
@@ -25,9 +26,13 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.utils._pytree import tree_leaves
 from torch.utils.checkpoint import checkpoint
 
+from .layers import is_layer_list
 from .plan import PlanError
 
 __all__ = ["Call", "Tie", "balanced", "split", "ties"]
+
+# With these settings, Hugging Face models collect a tensor from every layer.
+_COLLECTED_OUTPUTS = ("output_router_logits", "output_hidden_states", "output_attentions")
 
 
 @dataclass(frozen=True)
@@ -39,6 +44,8 @@ class Call:
     finish: Callable[[Any], Any]
     begin: Callable[[int], None] = lambda stage: None
     """Seeds random numbers. It is called with the stage's index before the forward pass."""
+    autocast: Callable[[], AbstractContextManager[Any]] = nullcontext
+    """Creates the context of the forward pass."""
     checkpoint: bool = False
     """Whether activations are recomputed in the backward pass."""
 
@@ -107,13 +114,13 @@ def _choose(model: nn.Module, stages: int, balance: Sequence[int] | None) -> tup
         for name, module in modules.items()
     }
     for name, module in modules.items():
-        if not isinstance(module, nn.Sequential | nn.ModuleList) or len(module) < stages:
+        if not is_layer_list(module) or len(module._modules) < stages:
             continue
         if balance is not None:
-            if len(balance) != stages or sum(balance) != len(module) or min(balance) < 1:
+            if len(balance) != stages or sum(balance) != len(module._modules) or min(balance) < 1:
                 continue
             return name, list(accumulate(balance))
-        weights = [0] * len(module)
+        weights = [0] * len(module._modules)
         for owner, layer in _layer_of(modules, name).items():
             weights[layer] += sizes[owner]
         ends = balanced(weights, stages)
@@ -217,6 +224,7 @@ class _StageRunner:
     def __init__(self, stage: nn.Module, number: int, last: Any, name: str, receives: bool, ends: bool) -> None:
         self.forward, stage.forward, self.number = stage.forward, self.run, number
         self.model, self.last, self.name, self.receives, self.ends = type(stage).__name__, last, name, receives, ends
+        self.stage = stage
         self.absent: list[_RemoteParameter] = []
         self.ties: list[Tie] = []
         self.received: Any = None
@@ -224,6 +232,12 @@ class _StageRunner:
         self.checked = False
 
     def run(self, *received: Any, call: Call) -> Any:
+        for setting in _COLLECTED_OUTPUTS:
+            if call.kwargs.get(setting, getattr(getattr(self.stage, "config", None), setting, None)):
+                raise PlanError(
+                    f"pp cannot split {self.model} with {setting}: the last stage would see only its own layers. "
+                    f"Set {setting}=False, or use a plan without pp"
+                )
         call.begin(self.number)
         if self.checked and call.checkpoint:
             return checkpoint(self._forward, received, call, use_reentrant=False)
@@ -231,11 +245,20 @@ class _StageRunner:
             return self._forward(received, call)
         zeros = self._substitute_zeros(next(self.last.parameters(), torch.empty(0)).device)
         outputs: list[Any] = []
-        watch = self.last.register_forward_hook(lambda module, inputs, output: outputs.append(output))
+        arguments: list[tuple[Any, int]] = []
+        hooks = [
+            self.last.register_forward_hook(lambda module, inputs, output: outputs.append(output)),
+            self.last.register_forward_pre_hook(
+                lambda module, *given: arguments.append((given, _count_activations(given))), with_kwargs=True
+            ),
+        ]
         try:
             output = self._forward(received, call)
         finally:
-            watch.remove()
+            for hook in hooks:
+                hook.remove()
+        if not self.ends:
+            self._refuse_side_outputs(arguments)
         if not self.ends and not (isinstance(output, torch.Tensor) and len(outputs) == 1 and output is outputs[0]):
             raise PlanError(
                 f"pp cannot split {self.model} after {self.name}: the layer's output must be one tensor that is passed "
@@ -250,14 +273,34 @@ class _StageRunner:
         self.checked = torch.is_grad_enabled()
         return output
 
+    def _refuse_side_outputs(self, arguments: list[tuple[Any, int]]) -> None:
+        """Auxiliary losses that layers leave in attributes or arguments would never reach the last stage."""
+        places = [
+            f"{name}.{key}".lstrip(".")
+            for name, module in self.stage.named_modules()
+            for key, value in vars(module).items()
+            # Weight normalisation and pruning keep a computed weight, and `absent` are stand-ins.
+            if key not in ("weight", "bias") and not any(each[:2] == (module, key) for each in self.absent)
+            if _count_activations(value)
+        ]
+        places += [f"an argument of {self.name}" for given, count in arguments if _count_activations(given) > count]
+        if places:
+            raise PlanError(
+                f"pp cannot split {self.model}: {places[0]} keeps a result, such as an auxiliary loss, that later "
+                "stages would not see. Detach it if it is only for logging, or use a plan without pp"
+            )
+
     def _forward(self, received: tuple[Any, ...], call: Call) -> Any:
         if self.receives:
             (self.received,) = received
         try:
-            output = self.forward(*call.args, **call.kwargs)
-            if not self.ends:
-                raise PlanError(f"pp cannot split {self.model}: its forward does not call the layer after {self.name}")
-            return call.finish(output)
+            with call.autocast():
+                output = self.forward(*call.args, **call.kwargs)
+                if not self.ends:
+                    raise PlanError(
+                        f"pp cannot split {self.model}: its forward does not call the layer after {self.name}"
+                    )
+                return call.finish(output)
         except _StageExit:
             return self.left
         finally:
@@ -273,6 +316,10 @@ class _StageRunner:
                 setattr(owner, key, zero.expand(shape))
                 zeros[zero] = name
         return zeros
+
+
+def _count_activations(tree: Any) -> int:
+    return sum(isinstance(each, torch.Tensor) and each.grad_fn is not None for each in tree_leaves(tree))
 
 
 def _leaves(output: Any) -> Iterator[torch.Tensor]:

@@ -1,8 +1,9 @@
-"""Forward and backward of one module, in microbatches, so that each sample of a global batch counts the same."""
+"""The forward and backward passes of `Run.step` for plans without a pipeline."""
 
 from collections.abc import Callable, Mapping
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -11,92 +12,109 @@ from torch.distributed.fsdp import FSDPModule
 
 from firefly.data_order import Order, share
 
-from .ddp import DistributedDataParallel, inner
+from .ddp import DistributedDataParallel
 from .plan import Plan
-from .tree import map_tensors, slice_batch, tensors
+from .weighting import Weights, loss_in
 
-__all__ = ["Part", "Worker", "model_call"]
+__all__ = ["Part", "Worker", "current_autocast", "model_call"]
+
+Context = Callable[[], AbstractContextManager[Any]]
 
 
 @dataclass(frozen=True)
 class Part:
-    """What one of several ranks has of a global batch."""
+    """One rank's part of a global batch."""
 
     rank: int = 0
     ranks: int = 1
     size: int = 1
-    """Samples of all ranks together."""
+    """The number of samples in the global batch."""
     seed: int = 0
     epoch: int = 0
     first: int = 0
-    """The batch's place in the epoch."""
+    """The batch's position in the epoch."""
+    sizes: tuple[int, ...] = ()
+    """Each rank's number of samples, if the caller's own loader divided the batch."""
 
     @property
     def samples(self) -> range:
-        """Places in the epoch."""
+        """The positions of this part's samples in the epoch."""
+        if self.sizes:
+            start = self.first + sum(self.sizes[: self.rank])
+            return range(start, start + self.sizes[self.rank])
         return share(range(self.first, self.first + self.size), self.rank, self.ranks)
 
     @property
     def weight(self) -> float:
-        """What the mean over this part counts in the mean over all ranks' means."""
+        """The weight of this part's mean in the mean over ranks, if all samples count equally."""
         return len(self.samples) * self.ranks / self.size
 
-    def microbatches(self, most: int) -> list[range]:
-        """The part in pieces of up to `most` samples (0: any number), equally many on every rank.
+    def microbatches(self, limit: int) -> list[range]:
+        """Splits the part into pieces of up to `limit` samples (0: no limit), equally many on every rank.
 
-        Where the ranks' parts differ by a sample, a piece can have one more than `most`."""
-        largest, smallest = -(-self.size // self.ranks), self.size // self.ranks
-        number = min(-(-largest // most), smallest) if most else 1
+        A piece can exceed the limit if another rank has too few samples for one more piece."""
+        sizes = self.sizes or (-(-self.size // self.ranks), self.size // self.ranks)
+        number = min(-(-max(sizes) // limit), min(sizes)) if limit else 1
         mine = range(len(self.samples))
         return [share(mine, at, number) for at in range(max(number, 1))]
 
     def random_seed(self, at: int) -> int:
-        """Of the random numbers that a model draws for samples from the part's `at`-th on: dropout's, for instance."""
+        """Returns the seed for the microbatch that starts at this part's sample `at`, as used by dropout."""
         return Order(self.seed, self.epoch).seed(~self.samples.start - at) >> 1
 
 
 def model_call(
     batch: Any, loss: Callable[[Any, Any], torch.Tensor] | None
 ) -> tuple[tuple[Any, ...], dict[str, Any], Callable[[Any], torch.Tensor]]:
-    """What a model is called with for a batch, and what makes the loss of its output."""
+    """Returns the model's arguments for a batch, and the function that computes the loss from its output."""
     if loss is not None:
         return (batch[0],), {}, lambda output: loss(output, batch[1])
     args, kwargs = ((), dict(batch)) if isinstance(batch, Mapping) else ((batch,), {})
-    return args, kwargs, lambda output: getattr(output, "loss", output)
+    return args, kwargs, _own_loss
+
+
+def _own_loss(output: Any) -> torch.Tensor:
+    loss = loss_in(output)
+    if not isinstance(loss, torch.Tensor):
+        raise TypeError(
+            f"run.step found no loss in the model's output, a {type(output).__name__}: put labels in the batch, or "
+            "pass `loss=` to run.shard"
+        )
+    return loss
+
+
+def current_autocast(device: torch.device) -> Context:
+    """Returns a factory of contexts with the current autocast state, for the forward passes of a step.
+
+    Its casts are not cached. A cached weight would receive a later microbatch's gradient after its reduce-scatter."""
+    if not torch.is_autocast_enabled(device.type):
+        return nullcontext
+    return partial(torch.autocast, device.type, torch.get_autocast_dtype(device.type), cache_enabled=False)
 
 
 class Worker:
-    """Computes gradients of one module, which `spread` returned."""
+    """Computes the gradients of one sharded module."""
 
     def __init__(self, module: nn.Module, plan: Plan, loss: Callable[[Any, Any], torch.Tensor] | None) -> None:
         self.module, self.plan, self.loss = module, plan, loss
-        # Of the samples that are computed now, in what comes out of the module.
-        self.weight = 1.0
-        # Whether the gradients are complete after this backward pass.
         self.last = True
-        # A compiled model would keep the weight of its first batch.
-        inner(module).register_forward_pre_hook(torch.compiler.disable(self._weigh_back), with_kwargs=True)
-        inner(module).register_forward_hook(torch.compiler.disable(self._weigh))
+        """Whether the gradients are complete after this backward pass."""
 
-    def backward(self, batch: Any, part: Part, seed: Callable[[int], None]) -> torch.Tensor:
-        """Leaves the gradient of the mean loss over all ranks. Returns what this rank contributes to the loss's mean
-        over the ranks."""
-        pieces = part.microbatches(self.plan.microbatch)
-        total: Any = 0.0
-        for at, piece in enumerate(pieces):
-            seed(piece.start)
-            now = batch if len(pieces) == 1 else slice_batch(batch, piece)
-            with self._exchange(last=at == len(pieces) - 1):
-                self.weight = len(piece) * part.ranks / part.size
-                args, kwargs, loss_of = model_call(now, self.loss)
-                loss = loss_of(self.module(*args, **kwargs))
-                loss.backward()
-            total = total + loss.detach() * self.weight
-        self.weight = part.weight
-        return total
+    def forward(self, batch: Any, autocast: Context) -> torch.Tensor:
+        """Returns the mean loss of a microbatch."""
+        args, kwargs, loss_of = model_call(batch, self.loss)
+        with autocast():
+            return loss_of(self.module(*args, **kwargs))
+
+    def backward(self, microbatches: list[tuple[Any, Callable[[], None]]], weights: Weights, autocast: Context) -> None:
+        """Accumulates the weighted gradients. Each microbatch comes with the function that seeds its generators."""
+        for index, (batch, seed) in enumerate(microbatches):
+            seed()
+            with self._exchange(last=index == len(microbatches) - 1):
+                weights.weigh(index, self.forward(batch, autocast)).backward()
 
     def _exchange(self, last: bool) -> Any:
-        """Whether the gradients of this microbatch go to the other ranks at once."""
+        """Selects whether this microbatch's gradients are reduced at once."""
         self.last = last
         if isinstance(self.module, DistributedDataParallel):
             return nullcontext() if last else self.module.no_sync()
@@ -108,31 +126,3 @@ class Worker:
             if self.plan.zero < 3:
                 self.module.set_reshard_after_backward(last)
         return nullcontext()
-
-    def _weigh(self, module: nn.Module, inputs: Any, output: Any) -> Any:
-        """Gradients that come back through `output` are multiplied by the weight."""
-        if not self._weighs(module):
-            return output
-        if not any(tensor.requires_grad for tensor in tensors(output)):
-            raise TypeError(f"the model returned a {type(output).__name__} without any tensor that requires a gradient")
-        return _multiplied(output, self.weight)
-
-    def _weigh_back(self, module: nn.Module, args: Any, kwargs: Any) -> Any:
-        """They are divided by it again on their way to what the module was given: if another model has made that, its own
-        output has the weight."""
-        return _multiplied((args, kwargs), 1 / self.weight) if self._weighs(module) else None
-
-    def _weighs(self, module: nn.Module) -> bool:
-        return self.weight != 1.0 and module.training and torch.is_grad_enabled()
-
-
-def _multiplied(tree: Any, factor: float) -> Any:
-    """`tree`, through whose tensors gradients come back multiplied by `factor`."""
-
-    def one(tensor: torch.Tensor) -> torch.Tensor:
-        if tensor.requires_grad:
-            tensor = tensor.view_as(tensor)
-            tensor.register_hook(lambda gradient: gradient * factor)
-        return tensor
-
-    return map_tensors(one, tree)

@@ -7,7 +7,17 @@ import torch
 from torch.distributed.tensor import DTensor
 from torch.utils._pytree import register_pytree_node, tree_flatten, tree_iter, tree_map_only, tree_unflatten
 
-__all__ = ["Flat", "count_samples", "local", "map_tensors", "on_backward", "slice_batch", "tensors", "total_bytes"]
+__all__ = [
+    "Flat",
+    "count_samples",
+    "in_backward",
+    "local",
+    "map_tensors",
+    "on_backward",
+    "slice_batch",
+    "tensors",
+    "total_bytes",
+]
 
 
 class Flat(list):
@@ -33,6 +43,11 @@ def slice_batch(batch: Any, piece: range) -> Any:
     return map_tensors(lambda each: each[piece.start : piece.stop] if each.ndim else each, batch)
 
 
+def in_backward() -> bool:
+    """Returns whether a backward pass is running, as it is during the recomputation of activations."""
+    return torch._C._current_graph_task_id() != -1
+
+
 def count_samples(batch: Any) -> int:
     """Returns the number of samples in a batch."""
     return next((len(each) for each in tensors(batch) if each.ndim), 1)
@@ -54,11 +69,15 @@ def tensors(tree: Any) -> Iterator[torch.Tensor]:
 
 
 @torch.compiler.disable
-def on_backward(output: Any, function: Callable[[int], None]) -> None:
+def on_backward(output: Any, function: Callable[[int], object]) -> None:
     """Calls `function` with the backward pass's id when that pass reaches a model's output."""
+
+    def hook(gradient: torch.Tensor) -> None:
+        function(torch._C._current_graph_task_id())
+
     for tensor in tensors(output):
         if tensor.requires_grad:
-            tensor.register_hook(lambda gradient: function(torch._C._current_graph_task_id()))
+            tensor.register_hook(hook)
 
 
 def _register(tree: Any) -> None:

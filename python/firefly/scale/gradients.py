@@ -1,0 +1,211 @@
+"""The gradient work that DDP and `fully_shard` leave out: loss weights, unused parameters and unsharded parameters."""
+
+import zlib
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import zip_longest
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import FSDPModule
+
+from .ddp import DistributedDataParallel, inner
+from .experts import expert_groups
+from .plan import Plan, PlanError
+from .shard import unsharded_parameters
+from .tree import in_backward, local, map_tensors, on_backward
+from .weighting import Weighting
+
+__all__ = ["Gradients"]
+
+# f32 holds integers up to here exactly.
+_MAX_SIGNATURE = 1 << 24
+_END = "no further layer"
+
+
+class Gradients:
+    """Makes the gradients of one sharded model equal to those of one process.
+
+    Ranks send zeros for parameters that they did not use. `finish` removes the gradients that no rank produced, so
+    that weight decay and momentum skip those parameters.
+    """
+
+    def __init__(
+        self,
+        parts: Sequence[nn.Module],
+        plan: Plan,
+        group: dist.ProcessGroup,
+        device: torch.device,
+        weighting: Weighting,
+    ) -> None:
+        self._parts, self._plan, self._group, self._device, self._weighting = parts, plan, group, device, weighting
+        self._all = [param for part in parts for param in part.parameters()]
+        experts = [group for group in expert_groups(*parts) if group.replicas is not None]
+        skipped = {param for group in experts for param in group.parameters()}
+        self._params = [param for param in dict.fromkeys(self._all) if param not in skipped]
+        self._index = {param: index for index, param in enumerate(self._params)}
+        self._unsharded = {param: None for part in parts for param in unsharded_parameters(part)}
+        self._used: set[int] = set()
+        self._pending = False
+        self._units = {
+            module: name for part in parts for name, module in part.named_modules() if isinstance(module, FSDPModule)
+        }
+        self._calls: list[str] = []
+        self._first_step = True
+        if plan.dp == 1 and not plan.reproducible:
+            return
+        self._hook_parameters()
+        if plan.pp > 1:
+            return
+        model = inner(parts[0])
+        model.register_forward_hook(weighting.after_forward, with_kwargs=True)
+        model.register_forward_hook(lambda module, args, output: on_backward(output, lambda _: self.begin()))
+        for each in experts:
+            # An expert's gradient comes from the tokens of several ranks, so it is weighted before the exchange.
+            each.register_forward_pre_hook(lambda module, args: _scaled(args, self._inverse_factor))
+            each.register_forward_hook(lambda module, args, output: _scaled(output, weighting.factor))
+        if plan.zero and len(self._units) > 1:
+            for unit, name in self._units.items():
+                unit.register_forward_pre_hook(partial(self._record_call, name), prepend=True)
+            model.register_forward_hook(partial(self._record_call, _END))
+
+    def begin(self) -> None:
+        """Marks the start of a backward pass."""
+        if not self._pending:
+            self._pending = True
+            self._used = {index for index, param in enumerate(self._params) if param.grad is not None}
+
+    def complete(self, param: nn.Parameter) -> bool:
+        """Returns whether a parameter's gradient is final before `finish`."""
+        if self._plan.dp == 1 or param not in self._index:
+            return True
+        return self._index[param] in self._used and param not in self._unsharded
+
+    def scale(self, factor: float) -> None:
+        """Multiplies all gradients by `factor`."""
+        grads = {id(param): local(param.grad) for param in self._all if param.grad is not None}
+        if factor != 1 and grads:
+            with torch.no_grad():
+                torch._foreach_mul_(list(grads.values()), factor)
+
+    @torch.no_grad()
+    def finish(self) -> None:
+        """Completes the gradients before clipping or the optimizer's step. This is a collective."""
+        for unit in self._units:
+            # A forward pass without a backward pass leaves gathered weights, which the step would make stale.
+            unit.reshard()
+        pending, self._pending = self._pending, False
+        if not pending or (self._plan.dp == 1 and not self._plan.reproducible):
+            return
+        self._average_unsharded()
+        flags = [
+            index in self._used or not param.requires_grad or (param.grad is not None and bool(local(param.grad).any()))
+            for index, param in enumerate(self._params)
+        ]
+        state = torch.tensor([*self._signature(), *flags], dtype=torch.float32, device=self._device)
+        if self._plan.dp > 1:
+            dist.all_reduce(state, dist.ReduceOp.MAX, group=self._group)
+        self._compare_calls(state)
+        self._calls, self._first_step = [], False
+        if not state[2:].all():
+            for param, used in zip(self._params, state[2:].tolist(), strict=True):
+                if not used:
+                    param.grad = None
+
+    def _hook_parameters(self) -> None:
+        managed = set()
+        for unit in self._units:
+            slots = [
+                (owner, key, self._index[param])
+                for owner in unit.modules()
+                for key, param in owner.named_parameters(recurse=False)
+                if param in self._index and param not in self._unsharded
+            ]
+            managed |= {index for _, _, index in slots}
+            unit.register_forward_pre_hook(partial(self._hook_gathered, slots))
+        self._hooked: set[torch.Tensor] = set()
+        for index, param in enumerate(self._params):
+            # The gradient of a shard itself, as from a regulariser, is not averaged and so takes no weight.
+            self._hook(param, index, weighted=index not in managed)
+
+    @torch.compiler.disable
+    def _hook_gathered(self, slots: list[tuple[nn.Module, str, int]], *_: Any) -> None:
+        """`fully_shard` creates the gathered parameters at a unit's first forward pass, and then keeps them."""
+        while slots:
+            owner, key, index = slots.pop()
+            self._hook(owner.get_parameter(key), index, weighted=True)
+
+    def _hook(self, param: torch.Tensor, index: int, weighted: bool) -> None:
+        if param in self._hooked or not (param.is_floating_point() or param.is_complex()):
+            return
+        self._hooked.add(param)
+        # A frozen parameter may be unfrozen later, but takes hooks only while it is trainable.
+        trainable = param.requires_grad
+        param.requires_grad_(True).register_hook(partial(self._on_gradient, index, weighted))
+        param.requires_grad_(trainable)
+
+    def _on_gradient(self, index: int, weighted: bool, gradient: torch.Tensor | None) -> torch.Tensor | None:
+        model = self._parts[0]
+        if gradient is None or (isinstance(model, DistributedDataParallel) and model.filling_unused):
+            return None
+        self.begin()
+        self._used.add(index)
+        factor = self._weighting.factor() if weighted else 1.0
+        return None if factor == 1 else gradient * factor
+
+    def _inverse_factor(self) -> float:
+        factor = self._weighting.factor()
+        return 1 / factor if factor else 0.0
+
+    def _average_unsharded(self) -> None:
+        for param in self._unsharded:
+            if param.requires_grad:
+                param.grad = torch.zeros_like(param) if param.grad is None else param.grad
+                grad = local(param.grad)
+                dist.all_reduce(grad, group=self._group)
+                grad.div_(self._plan.dp)
+
+    @torch.compiler.disable
+    def _record_call(self, name: str, *_: Any) -> None:
+        """Ranks that gather different layers of one size would mix their shards without an error."""
+        if not torch.is_grad_enabled() or in_backward():
+            return
+        self._calls.append(name)
+        # Layers of different sizes fail in the backend, whose error names no layer. The first step checks each one.
+        if self._first_step or name == _END:
+            state = torch.tensor(self._signature(), dtype=torch.float32, device=self._device)
+            dist.all_reduce(state, dist.ReduceOp.MAX, group=self._group)
+            self._compare_calls(state)
+
+    def _signature(self) -> list[int]:
+        """Returns a hash of the layers that ran, and its negative, so that one MAX gives both extremes."""
+        signature = zlib.crc32(" ".join(self._calls).encode()) % _MAX_SIGNATURE
+        return [signature, -signature]
+
+    def _compare_calls(self, state: torch.Tensor) -> None:
+        if state[0] == -state[1]:
+            return
+        calls: list[Any] = [None] * self._plan.dp
+        dist.all_gather_object(calls, self._calls, group=self._group)
+        names = next(names for names in zip_longest(*calls, fillvalue=_END) if len(set(names)) > 1)
+        other = next(rank for rank, name in enumerate(names) if name != names[0])
+        raise PlanError(
+            f"zero={self._plan.zero} needs all ranks to run the same layers, but rank 0 ran {names[0]} where rank "
+            f"{other} ran {names[other]}. No step was taken. Pass `layers=` to run.shard with only the layers that "
+            "always run, or remove `zero`"
+        )
+
+
+@torch.compiler.disable
+def _scaled(tree: Any, factor: Callable[[], float]) -> Any:
+    """Returns `tree` with tensors whose gradients are multiplied by `factor()`."""
+
+    def scaled(tensor: torch.Tensor) -> torch.Tensor:
+        if tensor.requires_grad:
+            tensor = tensor.view_as(tensor)
+            tensor.register_hook(lambda gradient: None if factor() == 1 else gradient * factor())
+        return tensor
+
+    return map_tensors(scaled, tree)
