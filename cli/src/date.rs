@@ -34,7 +34,7 @@ impl FromStr for Date {
         let midnight = format!("{text}T00:00Z").parse::<Timestamp>().ok();
         let date = midnight.map(|midnight| Self(midnight.as_second().div_euclid(DAY)));
         let date = date.filter(|date| date.to_string() == text);
-        date.ok_or_else(|| format!("{text:?} is no date: write it as 2026-12-31"))
+        date.ok_or_else(|| format!("invalid date {text:?}: expected YYYY-MM-DD, such as 2026-12-31"))
     }
 }
 

@@ -20,8 +20,9 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 /// Firefly: a file system, collectives and a scheduler for training large models
 ///
-/// `ff quickstart` shows the whole stack on this machine; `ff up` starts a cluster to work with.
-/// Slurm's commands work as well: `ff sbatch job.sh`, `ff squeue`, or these names as links to `ff`.
+/// Run `ff quickstart` for a demo of the whole stack on this machine, or `ff up` to start a local cluster.
+/// Slurm commands work too: use `ff sbatch job.sh` and `ff squeue`, or create symlinks to `ff` with those
+/// names.
 #[derive(Parser, Debug)]
 #[command(
     name = "ff",
@@ -45,61 +46,63 @@ enum Command {
     Init(init::InitArgs),
     Serve(serve::ServeArgs),
     Quickstart(quickstart::QuickstartArgs),
-    /// Work with the file system: mount it, move data, see its chains
+    /// Mount the file system, copy files and manage storage
     #[command(subcommand)]
     Fs(fs::FsCommand),
     Run(Box<run::RunArgs>),
-    /// Measure collectives, and how ranks reach each other
+    /// Benchmark collectives and diagnose the network between ranks
     #[command(subcommand)]
     Reduce(reduce::ReduceCommand),
-    /// Submit, watch and stop jobs
+    /// Submit, monitor and stop jobs
     #[command(subcommand)]
     Job(job::JobCommand),
-    /// See the compute nodes, and keep jobs off them
+    /// List, cordon, drain and validate compute nodes
     #[command(subcommand)]
     Node(node::NodeCommand),
-    /// See and change the members of managers, meta servers and schedulers that stand in for each other
+    /// Manage the control plane: members, leadership, restore and disaster recovery
     #[command(subcommand)]
     Store(store::StoreCommand),
     Page(page::PageArgs),
     Csi(csi::CsiArgs),
-    /// Let people in who do not hold the cluster's secret
+    /// Create, list and revoke user access tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
     Audit(audit::AuditArgs),
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),
-    /// Try scheduling policies on simulated clusters, or on yesterday's log
+    /// Simulate scheduling policies on generated or recorded workloads
     #[command(subcommand)]
     Sim(sim::SimCommand),
-    /// Print shell completion; load it with, for example, `source <(ff completion bash)`
+    /// Generate shell completions
+    ///
+    /// For example, load them into bash with `source <(ff completion bash)`.
     Completion {
-        /// Which shell
+        /// Shell to generate completions for
         shell: clap_complete::Shell,
     },
-    /// Write man pages of all commands into a folder
+    /// Generate man pages for all commands
     Man {
-        /// Where to
+        /// Output directory
         dir: std::path::PathBuf,
     },
-    /// Starts roles of this machine's cluster again that ended by a fault; started by `ff up`
+    /// Restart failed roles of the local cluster (internal; started by `ff up`)
     #[command(hide = true)]
     Supervise,
-    /// One rank's guardian, started by an agent
+    /// Supervise one rank (internal; started by the agent)
     #[command(hide = true)]
     Shim {
-        /// What the agent says
+        /// Arguments from the agent
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<std::ffi::OsString>,
     },
-    /// A batch job's script, or what waits for its `srun`; started by a shim
+    /// Run a batch script, or serve its `srun` steps (internal; started by a shim)
     #[command(hide = true)]
     Steps {
-        /// The script, in rank 0
+        /// Script to run on rank 0
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<std::ffi::OsString>,
     },
-    /// One rank of the quickstart's built-in model, started by an agent
+    /// Run one rank of the quickstart's built-in model (internal; started by the agent)
     #[command(hide = true)]
     NativeTrain(native_train::NativeTrainArgs),
 }

@@ -36,7 +36,7 @@ fn not_taken(error: &io::Error) {
             end_with_reader();
         }
     } else if only_shows || !COMPLAINED.swap(true, Ordering::Relaxed) {
-        firefly_types::eprintln!("ff: cannot write to the standard output: {error}");
+        firefly_types::eprintln!("ff: cannot write to standard output: {error}");
         if only_shows {
             std::process::exit(1);
         }

@@ -29,7 +29,8 @@ impl Context {
     async fn link(&self, what: &str, addresses: &str) -> Result<Link> {
         let connected =
             Link::connect(addresses, &self.secret, self.may_come()).await.context("cluster.toml")?;
-        connected.with_context(|| format!("the {what} does not answer: is the cluster up? (`ff status`)"))
+        connected
+            .with_context(|| format!("cannot reach the {what}: is the cluster up? Check with `ff status`"))
     }
 
     /// The fs3 manager, for any of its services.

@@ -18,11 +18,11 @@ pub const SOURCE_PREFIX: &str = "fs3:";
 /// Options that every command takes.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Global {
-    /// Folder that holds the cluster's description, secret, data and logs [env: FIREFLY_STATE]
+    /// State directory, with the cluster's address file, secret, data and logs [env: FIREFLY_STATE]
     #[arg(long, global = true, value_name = "DIR")]
     pub state: Option<PathBuf>,
 
-    /// Print JSON for programs instead of tables for people
+    /// Print machine-readable JSON
     #[arg(long, global = true)]
     pub json: bool,
 }
@@ -31,24 +31,25 @@ pub struct Global {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterDescription {
-    /// Identity of the cluster, 32 hexadecimal digits.
+    /// Cluster ID: 32 hexadecimal digits.
     pub cluster_id: String,
-    /// gRPC addresses of the fs3 managers, "host:port", with commas between. Default: those that `[etcd]` knows.
+    /// Comma-separated gRPC addresses ("host:port") of the managers. Default: discovered through `[etcd]`.
     #[serde(default = "etcd::any_manager")]
     pub manager: String,
-    /// gRPC addresses of the schedulers. Default: those that `[etcd]` knows.
+    /// Comma-separated gRPC addresses of the schedulers. Default: discovered through `[etcd]`.
     #[serde(default = "etcd::any_scheduler")]
     pub scheduler: String,
-    /// A site's etcd, which is asked for servers that are not named. Default: none.
+    /// An etcd cluster in which to discover servers whose addresses are not set. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub etcd: Option<EtcdSettings>,
-    /// How commands on this machine, mounts among them, reach the servers.
+    /// Network settings for commands and mounts on this machine.
     #[serde(default, skip_serializing_if = "is_default")]
     pub net: NetOptions,
-    /// Where mounts on this machine say how they are.
+    /// Metrics endpoint settings for mounts on this machine.
     #[serde(default, skip_serializing_if = "is_default")]
     pub metrics: MetricsSettings,
-    /// Tells mounts of a copied cluster from those of the original, which has the same identity.
+    /// Set by `ff up --as-copy`. Distinguishes the mounts of a copied cluster from those of the original,
+    /// which has the same cluster ID.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub copy: String,
 }
@@ -103,7 +104,7 @@ impl Global {
         }
         let home = std::env::var_os("HOME")
             .filter(|d| !d.is_empty())
-            .context("HOME is not set: say where the cluster's state is with --state DIR")?;
+            .context("cannot locate the state directory: HOME is not set; pass --state DIR")?;
         Ok(PathBuf::from(home).join(".local/state/firefly"))
     }
 
@@ -123,7 +124,8 @@ impl Global {
 }
 
 /// What to do for who may not read a cluster's files.
-pub(crate) const LET_IN: &str = "who runs the cluster can give you access, or a token (see docs/security.md)";
+pub(crate) const LET_IN: &str =
+    "ask the cluster's administrator for access or a token (see docs/security.md)";
 
 /// What to say to who can change it, if every user of this machine can read a secret.
 pub fn open_to_all(secret: &Path) -> Option<String> {
@@ -132,8 +134,8 @@ pub fn open_to_all(secret: &Path) -> Option<String> {
     let is_open = others(secret, 0o004) && secret.parent().is_none_or(|folder| others(folder, 0o001));
     (is_mine && is_open).then(|| {
         format!(
-            "every user of this machine can read {0}, and who can is an administrator of the cluster: `chmod 600 {0}`, or \
-             640 and a group for those who may",
+            "every user of this machine can read {0} and gain its access to the cluster: run \
+             `chmod 600 {0}`, or use mode 640 with a trusted group",
             secret.display()
         )
     })
@@ -183,7 +185,10 @@ impl Context {
     /// Refuses what a person's token is not for.
     pub fn only_members(&self) -> Result<()> {
         if self.is_person {
-            bail!("this needs the cluster's secret: a person's token is for jobs and nodes; {LET_IN}");
+            bail!(
+                "permission denied: this command requires the cluster secret, and a user token only covers \
+                 jobs and nodes; {LET_IN}"
+            );
         }
         Ok(())
     }

@@ -41,7 +41,7 @@ fn token(state: &Path) -> Result<Option<(String, String)>> {
 pub(crate) fn open(state: &Path, json: bool) -> Result<Option<Context>> {
     let Some((token, place)) = token(state)? else { return Ok(None) };
     if !firefly_control::show(&token) {
-        bail!("{place} holds no token of a person: `ff token create` prints one, which begins with fft_");
+        bail!("invalid user token in {place}: a token starts with fft_; create one with `ff token create`");
     }
     let description = state.join("cluster.toml");
     let cluster = match variable(SCHEDULER_VARIABLE) {
@@ -56,7 +56,8 @@ pub(crate) fn open(state: &Path, json: bool) -> Result<Option<Context>> {
         },
         None if description.exists() => firefly_types::config::load(&description)?,
         None => bail!(
-            "where is the scheduler? Set {SCHEDULER_VARIABLE} to its HOST:PORT, or put the cluster's cluster.toml into {}; {LET_IN}",
+            "cannot locate the scheduler: set {SCHEDULER_VARIABLE} to its HOST:PORT, or copy the cluster's \
+             cluster.toml to {}; {LET_IN}",
             state.display()
         ),
     };

@@ -52,7 +52,7 @@ pub async fn close_jobs(cluster: &LocalCluster, reason: &str) -> Result<Closed> 
             }
             Some(_) => {
                 let names: Vec<String> = left.iter().map(label).collect();
-                eprintln!("ff: {} may still run: their agents do not answer", names.join(", "));
+                eprintln!("ff: {} may still be running: the agents are not responding", names.join(", "));
                 break;
             }
             None => break,

@@ -19,11 +19,11 @@ pub const LEADS: Duration = Duration::from_secs(30);
 /// The three roles that keep the cluster's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Role {
-    /// Tables of the file system's servers.
+    /// The manager, which stores the chain tables
     Manager,
-    /// Names and attributes.
+    /// The metadata server, which stores directories and file attributes
     Meta,
-    /// Jobs.
+    /// The scheduler, which stores jobs
     Scheduler,
 }
 
@@ -55,7 +55,8 @@ impl<'a> Members<'a> {
         let has_several = context.cluster.manager.contains(',');
         if addresses.is_empty() && has_several && listed(&context.state, Role::Manager)?.is_empty() {
             bail!(
-                "{} names no member: ask on a machine that is one, or say --at HOST:PORT",
+                "no member is configured in {}: run this command on a member's machine, or pass --at \
+                 HOST:PORT",
                 context.state.display()
             );
         }
@@ -94,7 +95,7 @@ impl<'a> Members<'a> {
             }
         };
         let found = tokio::time::timeout(LEADS, search).await.ok();
-        found.with_context(|| format!("no {name} leads: more than half of its members must run"))
+        found.with_context(|| format!("the {name} has no leader: a majority of its members must be running"))
     }
 }
 
@@ -129,7 +130,7 @@ pub async fn complete(context: &Context) -> Result<()> {
         }
         let (mut leader, known) = Members::new(context, role, None)?.leader().await?;
         if known.members.len() == 1 && listed.len() > 1 {
-            need_finished(context, "members beside the first").await?;
+            need_finished(context, "a replicated control plane").await?;
         }
         for (id, address) in listed {
             if known.members.iter().any(|member| member.id == id && member.votes) {
@@ -146,7 +147,8 @@ pub async fn complete(context: &Context) -> Result<()> {
 pub async fn need_finished(context: &Context, what: &str) -> Result<()> {
     if routing(&mut context.manager().await?).await?.format_version < format::SECOND {
         bail!(
-            "the release before knows no {what}, and may still take this cluster over: `ff upgrade finish` first"
+            "cannot use {what} until the upgrade is finalised: run `ff upgrade finish` (no rollback after \
+             that)"
         );
     }
     Ok(())

@@ -6,16 +6,16 @@ use firefly_console::table::table;
 use firefly_context::{Global, sentence};
 use firefly_proto::scheduler::{Act, AuditRequest};
 
-/// Show who did what to which job or node, when, and from where
+/// Show the audit log of actions on jobs and nodes
 ///
-/// The newest first. Whoever proved it by a token is named by that; of a holder of the cluster's secret it is
-/// shown who they said to be.
+/// Lists who did what, when and from where, newest first. For a token, the user is the token's owner. For the
+/// cluster secret, it is the name that the client reported.
 #[derive(clap::Args, Clone, Debug)]
 pub struct AuditArgs {
-    /// Only what was done to this job or node (`j3`, `n2`), or by this user
+    /// Only show actions on this job or node (`j3`, `n2`), or by this user
     #[arg(default_value = "", hide_default_value = true)]
     about: String,
-    /// At most so many
+    /// Maximum number of entries
     #[arg(short = 'n', long, default_value_t = 50, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     most: u32,
 }
@@ -31,15 +31,16 @@ pub async fn run(args: &AuditArgs, global: &Global) -> Result<()> {
         return Ok(());
     }
     if acts.is_empty() {
-        println!("nobody has done anything{}", if args.about.is_empty() { "" } else { " that fits" });
+        println!("no {}audit entries", if args.about.is_empty() { "" } else { "matching " });
         return Ok(());
     }
-    let mut shown = table(&["when (UTC)", "user", "by", "from", "did", "to", "owner", "more"]);
+    let mut shown =
+        table(&["time (UTC)", "user", "credential", "from", "action", "object", "owner", "detail"]);
     for act in &acts {
         shown.add_row([
             moment(act.unix_ms),
             act.user.clone(),
-            if act.token == 0 { "the secret".into() } else { format!("token {}", act.token) },
+            if act.token == 0 { "cluster secret".into() } else { format!("token {}", act.token) },
             act.from.clone(),
             act.did.clone(),
             act.to.clone(),

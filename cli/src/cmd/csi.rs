@@ -7,23 +7,23 @@ use std::path::{Path, PathBuf};
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Answer Kubernetes, which makes volumes of the file system and mounts them in its pods
+/// Run the Kubernetes CSI driver
 ///
-/// A driver for the Container Storage Interface. A volume is a folder of the file system. docs/kubernetes.md says how the
-/// parts come to run.
+/// The Container Storage Interface driver provisions volumes as directories of the file system, and mounts
+/// them into pods. See docs/kubernetes.md for deployment.
 #[derive(clap::Args, Clone, Debug)]
 pub struct CsiArgs {
-    /// Socket on which Kubernetes calls
+    /// Unix socket to listen on
     #[arg(long, value_name = "PATH")]
     pub socket: PathBuf,
-    /// Where the file system is mounted on this node: what pods get is a part of that mount. Without it, volumes are only made
-    /// and removed
+    /// Mount point of the file system on this node. Pods get bind mounts from it. Without this option, the
+    /// driver only creates and deletes volumes
     #[arg(long, value_name = "DIR")]
     pub mount: Option<PathBuf>,
-    /// This node's name in Kubernetes. Default: that of the machine
+    /// Kubernetes node name [default: the host name]
     #[arg(long, value_name = "NAME")]
     pub node: Option<String>,
-    /// Folder of the file system in which new volumes are made
+    /// Directory of the file system in which to create volumes
     #[arg(long, value_name = "PATH", default_value = "/volumes", value_parser = fs3_csi::volumes_folder)]
     pub folder: String,
 }
@@ -35,7 +35,7 @@ pub async fn run(args: CsiArgs, global: &Global) -> Result<()> {
     let node = match args.node {
         Some(name) => name,
         None => std::fs::read_to_string("/proc/sys/kernel/hostname")
-            .context("cannot read this machine's name: say --node NAME")?
+            .context("cannot read the host name: pass --node NAME")?
             .trim_end()
             .to_owned(),
     };
@@ -55,7 +55,7 @@ fn listen(path: &Path) -> Result<UnixListener> {
     let about = || format!("cannot listen on {}", path.display());
     if std::fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket()) {
         if std::os::unix::net::UnixStream::connect(path).is_ok() {
-            bail!("{}: another driver answers there", about());
+            bail!("{}: another driver is using the socket", about());
         }
         std::fs::remove_file(path).with_context(about)?;
     }

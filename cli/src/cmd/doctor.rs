@@ -12,13 +12,13 @@ use std::process::ExitCode;
 /// What to measure.
 #[derive(clap::Args, Clone, Debug)]
 pub struct DoctorArgs {
-    /// Ranks to start on this machine, outside of a job
+    /// Number of local ranks to start when run outside a job
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(2..=64))]
     ranks: u32,
-    /// Let the ranks that are started here reach each other by the network instead of shared memory
+    /// Connect the local ranks over the network instead of shared memory
     #[arg(long)]
     network: bool,
-    /// MiB of one message for the bandwidth
+    /// Message size for the bandwidth test, in MiB
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=1024))]
     mib: u32,
 }
@@ -83,7 +83,8 @@ fn print(report: &Report, fabric: &FabricReport, json: bool) -> Result<()> {
         ranks.add_row([rank.to_string(), place.clone()]);
     }
     println!("{ranks}\n");
-    let header = ["pair", "transport", "round trip us", "there GB/s", "back GB/s", "clock us", ""];
+    let header =
+        ["pair", "transport", "round trip us", "forward GB/s", "reverse GB/s", "clock offset us", ""];
     let mut rows = table(&header);
     for p in &report.pairs {
         rows.add_row([
@@ -111,9 +112,12 @@ fn print(report: &Report, fabric: &FabricReport, json: bool) -> Result<()> {
         println!("no RDMA between {}: {why}", pairs.join(", "));
     }
     match (report.slow_rank(), slow.first()) {
-        (Some(rank), _) => println!("slow: every pair with rank {rank}; look at its host"),
+        (Some(rank), _) => println!("slow: every pair with rank {rank}; check its host"),
         (None, Some(pair)) => {
-            println!("slow: between ranks {} and {}, less than half of what others have", pair.a, pair.b);
+            println!(
+                "slow: ranks {} and {} reach less than half the bandwidth of other pairs",
+                pair.a, pair.b
+            );
         }
         (None, None) => {}
     }

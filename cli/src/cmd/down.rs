@@ -1,5 +1,6 @@
 //! `ff down`: the end of a cluster on this machine, and what becomes of its jobs.
 
+use crate::cmd::plural::plural;
 use anyhow::Result;
 use firefly_context::Global;
 use firefly_local::{Closed, LocalCluster, STOP_GRACE, close_jobs};
@@ -9,12 +10,13 @@ use fs3_mount::{Unmounted, unmount_all};
 use scheduler_client::label;
 use serde_json::json;
 
-/// Stop the cluster on this machine
+/// Stop the local cluster
 ///
-/// Jobs that wait or are held stay in the queue. Those that run are ended, since their ranks would outlive the agents
-/// otherwise; what was submitted with --suspendable saves, and goes on after `ff up`. Then this unmounts what `ff fs
-/// mount` mounted from this state folder, names the programs that still use it, and stops every role.
-/// Data and logs stay; `ff up` brings the cluster back.
+/// Queued and held jobs stay in the queue. Running jobs are stopped, so that their ranks do not outlive the
+/// agents. Jobs submitted with --suspendable save a checkpoint and resume after `ff up`.
+///
+/// The command then unmounts this cluster's mounts, lists the processes that still use them, and stops every
+/// role. Data and logs are kept, and `ff up` starts the cluster again.
 #[derive(clap::Args, Clone, Debug)]
 pub struct DownArgs {}
 
@@ -22,20 +24,20 @@ pub struct DownArgs {}
 fn tell(jobs: &Closed) {
     let name = |job: &Job| job.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
     for job in &jobs.ended {
-        println!("  {} ({}) was ended: it cannot save when asked to", label(job), name(job));
+        println!("  {} ({}) was stopped: it is not suspendable", label(job), name(job));
     }
     for job in &jobs.saved {
-        println!("  {} ({}) gave way: it goes on after `ff up`", label(job), name(job));
+        println!("  {} ({}) was suspended: it resumes after `ff up`", label(job), name(job));
     }
     if jobs.waiting > 0 {
-        println!("  {} waiting job(s) stay in the queue", jobs.waiting);
+        println!("  {} kept in the queue", plural(jobs.waiting, "waiting job"));
     }
 }
 
 /// Runs `ff down`.
 pub async fn run(_: &DownArgs, global: &Global) -> Result<()> {
     let cluster = LocalCluster::at(&global.state_dir()?);
-    let jobs = close_jobs(&cluster, "the cluster was taken down").await?;
+    let jobs = close_jobs(&cluster, "the cluster was shut down").await?;
     if !global.json {
         tell(&jobs);
     }
@@ -43,7 +45,7 @@ pub async fn run(_: &DownArgs, global: &Global) -> Result<()> {
     for Unmounted { mountpoint, users } in unmounted.iter().filter(|_| !global.json) {
         println!("  {} unmounted", mountpoint.display());
         if !users.is_empty() {
-            println!("    still used by {}: what they open or write there fails now", named(users));
+            println!("    still used by {}: their opens and writes now fail", named(users));
         }
     }
     let mut names = Vec::new();

@@ -16,37 +16,40 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-/// Write the files of a cluster of several machines
+/// Generate the configuration of a multi-machine cluster
 ///
-/// Makes one configuration for each machine, a secret, and `cluster.toml`, which commands and mounts on any machine
-/// need. docs/deployment.md, "Multi-machine cluster", says where they go.
+/// Writes a configuration file for each machine, the cluster secret, and `cluster.toml`, which commands and
+/// mounts need on every machine. See docs/deployment.md, "Multi-machine cluster", for how to install them.
 #[derive(clap::Args, Clone, Debug)]
 pub struct InitArgs {
-    /// Folder to write to; made if it does not exist
+    /// Output directory, created if it does not exist
     pub dir: PathBuf,
-    /// The machines, by the addresses at which they reach each other. What each does can be said:
-    /// 10.0.0.1=manager,meta,scheduler. Otherwise the first is manager, meta server and scheduler, and all are storage
-    /// servers and compute nodes
+    /// IP addresses at which the machines reach each other, optionally with roles:
+    /// `10.0.0.1=manager,meta,scheduler`
+    ///
+    /// The roles are manager, meta, storage, scheduler and agent. By default, the first machine runs the
+    /// control plane, and every machine is a storage server and a compute node.
     #[arg(required = true, value_name = "ADDRESS[=ROLES]")]
     pub machines: Vec<Machine>,
-    /// First of the ports that the roles listen on: four, or seven where several machines share a role
+    /// First port to listen on. The roles use four consecutive ports, or seven with a replicated control
+    /// plane
     #[arg(long, default_value_t = DEFAULT_PORT_BASE, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=65529))]
     pub port_base: u16,
-    /// So many of the first machines are manager, meta server and scheduler, of which one answers and the others stand
-    /// by: 1, 3 or 5
+    /// Run the control plane (manager, metadata server and scheduler) on the first N machines: 1, or 3 or 5
+    /// for high availability
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub control: usize,
-    /// Copies of each chunk. Default: 2, or 1 with one storage server
+    /// Replicas of each chunk [default: 2, or 1 with a single storage server]
     #[arg(long, value_name = "K", value_parser = clap::value_parser!(u32).range(1..=8))]
     pub replication: Option<u32>,
-    /// Add these machines to the cluster whose files are in DIR
+    /// Add the machines to the existing cluster in DIR
     #[arg(long, conflicts_with_all = ["port_base", "replication", "control"])]
     pub add: bool,
-    /// Where a copy is kept of what manager, meta server and scheduler know, about a second old at most: a folder, best of
-    /// another machine, or s3://BUCKET/PREFIX. `ff store restore` reads it
-    #[arg(long, value_name = "PLACE", conflicts_with = "add")]
+    /// Continuously back up the control plane to a directory, preferably on another machine, or to
+    /// s3://BUCKET/PREFIX. The backup lags by about a second at most. Restore it with `ff store restore`
+    #[arg(long, value_name = "LOCATION", conflicts_with = "add")]
     pub backup: Option<BackupPlace>,
-    /// Where the machines will keep their data
+    /// Data directory on each machine
     #[arg(long, default_value = "/var/lib/firefly", value_name = "DIR")]
     pub data: PathBuf,
 }
@@ -79,17 +82,18 @@ impl FromStr for Machine {
     fn from_str(text: &str) -> Result<Self, String> {
         let (address, roles) =
             text.split_once('=').map_or((text, None), |(address, roles)| (address, Some(roles)));
-        let address: IpAddr = address
-            .parse()
-            .map_err(|_| format!("{address:?} is no IP address; others must reach the machine at it"))?;
+        let address: IpAddr = address.parse().map_err(|_| {
+            format!("invalid IP address {address:?}: use the address at which other machines reach this one")
+        })?;
         if address.is_unspecified() {
-            return Err(format!("others cannot reach a machine at {address}"));
+            return Err(format!("other machines cannot reach {address}: use a specific IP address"));
         }
         let role = |name: &str| <MachineRole as clap::ValueEnum>::from_str(name.trim(), true);
         let roles = roles.map(|roles| roles.split(',').map(role).collect::<Result<Vec<_>, _>>()).transpose();
         Ok(Self {
             address,
-            roles: roles.map_err(|error| format!("{error}: manager, meta, storage, scheduler or agent"))?,
+            roles: roles
+                .map_err(|error| format!("{error}: expected manager, meta, storage, scheduler or agent"))?,
         })
     }
 }
@@ -105,9 +109,9 @@ pub fn run(args: &InitArgs, global: &Global) -> Result<()> {
     let configurations = lay_out(args)?;
     let InitArgs { dir, .. } = args;
     if dir.join("cluster.toml").exists() || dir.join("secret").exists() {
-        bail!("there is a cluster in {}: choose another folder", dir.display());
+        bail!("{} already contains a cluster: choose another directory, or pass --add", dir.display());
     }
-    std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     write_private(&dir.join("secret"), &format!("{}\n", ClusterSecret::generate().to_hex()))
         .with_context(|| format!("cannot write {}", dir.join("secret").display()))?;
     write_configurations(dir, &configurations)?;
@@ -158,7 +162,7 @@ fn tell(
     }
     let dir = dir.display();
     println!("{dir} holds the cluster's secret, cluster.toml, and a configuration for each machine.");
-    println!("To start each MACHINE, as root there, with ff installed (docs/install.md):\n");
+    println!("Install ff on each MACHINE (docs/install.md), then start it as root:\n");
     println!("  ssh MACHINE install -d {SETTINGS}");
     println!("  scp {dir}/secret {dir}/cluster.toml MACHINE:{SETTINGS}/");
     println!("  scp {dir}/MACHINE.toml MACHINE:{SETTINGS}/node.toml");
@@ -206,19 +210,20 @@ fn lay_out_more(
     let usage = |text: String| anyhow::Error::new(Usage(text));
     let (manager, scheduler) = (&description.manager, &description.scheduler);
     let first = manager.split(',').next().unwrap_or_default();
-    let first: SocketAddr = first.parse().context("cluster.toml: the manager's address")?;
+    let first: SocketAddr = first.parse().context("invalid manager address in cluster.toml")?;
     let configs = || known.iter().map(|(_, config)| config);
     let mut server = configs().filter_map(|c| Some(c.storage.as_ref()?.node_id)).max().unwrap_or(META_NODE);
     let mut agent = configs().filter_map(|c| Some(c.agent.as_ref()?.node_id)).max().unwrap_or(0);
     let mut added: Vec<(IpAddr, NodeConfig)> = Vec::new();
     for Machine { address, roles } in &args.machines {
         if known.iter().chain(&added).any(|(other, _)| other == address) {
-            return Err(usage(format!("{address} is in the cluster already")));
+            return Err(usage(format!("{address} is already in the cluster")));
         }
         let roles = roles.as_deref().unwrap_or(&[Storage, Agent]);
         if !roles.iter().all(|role| [Storage, Agent].contains(role)) {
             return Err(usage(format!(
-                "{address} can be storage and agent: a cluster has one of the others"
+                "cannot add {address}: --add supports only the storage and agent roles; see \
+                 docs/high-availability.md for control plane members"
             )));
         }
         let mut config = NodeConfig::new(&description.cluster_id, &Path::new(SETTINGS).join("secret"));
@@ -250,7 +255,7 @@ fn lay_out(args: &InitArgs) -> Result<Vec<(IpAddr, NodeConfig)>> {
     let everywhere = [Storage, Agent];
     let first = [Manager, Meta, Scheduler, Storage, Agent];
     if args.control > args.machines.len() {
-        return Err(usage(format!("--control {} needs as many machines", args.control)));
+        return Err(usage(format!("--control {0} needs at least {0} machines", args.control)));
     }
     let machines: Vec<(IpAddr, &[MachineRole])> = args
         .machines
@@ -263,18 +268,18 @@ fn lay_out(args: &InitArgs) -> Result<Vec<(IpAddr, NodeConfig)>> {
         .collect();
     for (i, (address, _)) in machines.iter().enumerate() {
         if machines[..i].iter().any(|(other, _)| other == address) {
-            return Err(usage(format!("{address} is named twice")));
+            return Err(usage(format!("{address} is listed twice")));
         }
     }
     let who =
         |role: MachineRole| machines.iter().filter(move |(_, roles)| roles.contains(&role)).map(|(a, _)| *a);
-    for (role, name) in [(Manager, "manager"), (Meta, "meta server"), (Scheduler, "scheduler")] {
+    for (role, name) in [(Manager, "manager"), (Meta, "metadata server"), (Scheduler, "scheduler")] {
         match who(role).count() {
-            0 => return Err(usage(format!("no machine is the {name}"))),
+            0 => return Err(usage(format!("no machine runs the {name}: assign it with ADDRESS=ROLES"))),
             1 | 3 | 5 => {}
             n => {
                 return Err(usage(format!(
-                    "{n} machines are the {name}: one, three or five, since more than half of them must run"
+                    "{n} machines run the {name}: use one, three or five, because a quorum is a majority"
                 )));
             }
         }
@@ -298,14 +303,15 @@ fn lay_out(args: &InitArgs) -> Result<Vec<(IpAddr, NodeConfig)>> {
 
     let numbers: Vec<(IpAddr, u32)> = who(Storage).zip(META_NODE + 1..).collect();
     if numbers.is_empty() {
-        return Err(usage("no machine is a storage server".into()));
+        return Err(usage("no machine is a storage server: assign the role with ADDRESS=storage".into()));
     }
     let mut settings = MgmtdSettings::new(numbers.iter().map(|(_, id)| NodeId(*id)).collect());
     settings.replication = args.replication;
     if settings.effective_replication() as usize > numbers.len() {
         let copies = settings.effective_replication();
         return Err(usage(format!(
-            "{copies} copies need as many storage servers, and there are {}",
+            "{copies} replicas need as many storage servers, but the cluster has {}: lower --replication or \
+             add machines",
             numbers.len()
         )));
     }
@@ -408,9 +414,11 @@ mod tests {
         assert_eq!(numbers, [(Some(5), Some(3)), (None, Some(4)), (Some(6), Some(5))]);
         assert_eq!(added[0].1.address(), "10.0.0.3:7503");
         assert_eq!(added[0].1.cluster_id, first[0].1.cluster_id);
-        for (line, why) in
-            [("10.0.0.2", "already"), ("10.0.0.3 10.0.0.3", "already"), ("10.0.0.3=meta", "one of")]
-        {
+        for (line, why) in [
+            ("10.0.0.2", "already"),
+            ("10.0.0.3 10.0.0.3", "already"),
+            ("10.0.0.3=meta", "only the storage and agent roles"),
+        ] {
             assert!(more(line).unwrap_err().contains(why), "{line}");
         }
     }
@@ -438,9 +446,9 @@ mod tests {
             ("0.0.0.0", "cannot reach"),
             ("10.0.0.1=boss", "boss"),
             ("10.0.0.1 10.0.0.1", "twice"),
-            ("10.0.0.1=storage", "no machine is the manager"),
+            ("10.0.0.1=storage", "no machine runs the manager"),
             ("10.0.0.1 10.0.0.2=manager", "one, three or five"),
-            ("10.0.0.1 10.0.0.2 --control 3", "as many machines"),
+            ("10.0.0.1 10.0.0.2 --control 3", "at least 3 machines"),
             ("10.0.0.1 --replication 2", "as many storage servers"),
             ("10.0.0.1=manager,meta,scheduler", "no machine is a storage server"),
         ] {

@@ -12,6 +12,7 @@ pub mod network;
 pub mod node;
 pub mod page;
 pub mod perf;
+mod plural;
 pub mod ranks;
 mod recover;
 pub mod reduce;

@@ -108,7 +108,7 @@ impl Network {
     /// For people.
     pub fn print(&self) {
         println!("{}", here_in_words(&self.here));
-        let mut shown = table(&["server", "address", "from here", "its connections"]);
+        let mut shown = table(&["server", "address", "from here", "connections"]);
         // Of several meta servers only the one that leads speaks to the manager: `ff store status` tells of the others.
         let is_meta = |server: &ServerNetwork| server.name.starts_with("meta");
         let one_leads = self.servers.iter().any(|server| is_meta(server) && server.alive);
@@ -132,7 +132,7 @@ impl Network {
     /// What is worth saying about a server beyond what is said about this machine already.
     fn note(&self, server: &ServerNetwork) -> Option<String> {
         if !server.alive {
-            return Some("the manager does not hear of it".into());
+            return Some("the manager receives no heartbeat from it".into());
         }
         if server.error.is_some() {
             return server.error.clone();
@@ -254,7 +254,7 @@ mod tests {
         );
         let mut dead = server(None, None);
         dead.alive = false;
-        assert_eq!(network.note(&dead).unwrap(), "the manager does not hear of it");
+        assert_eq!(network.note(&dead).unwrap(), "the manager receives no heartbeat from it");
         let mut mute = server(None, None);
         mute.error = Some("no answer".into());
         assert_eq!(network.note(&mute).unwrap(), "no answer");

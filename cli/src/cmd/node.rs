@@ -19,86 +19,93 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 const LOOK: Duration = Duration::from_millis(200);
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
 
-/// Compute nodes. NODE is an id, `n1` or `1`.
+/// Compute nodes. NODE is a node ID, such as `n1` or `1`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum NodeCommand {
     #[command(flatten)]
     Steer(Steer),
-    /// Look whether nodes are well: processors, memory, disk, GPUs, and collectives between them
+    /// Test the CPUs, memory, disk and GPUs of nodes, and collectives between them
     ///
-    /// Each node is looked at by a job that has it for itself for some seconds, and gives way to others. What fails keeps
-    /// work away from the node, with the reason in `ff node ls`. A node that passes gets work again if checks or faults had
-    /// set it aside; a person's cordon stays, and so does a check that still fails. Exit code 1 if something has failed.
+    /// Each node is tested for a few seconds by an exclusive job, which any other job can preempt. A node
+    /// that fails is cordoned, and `ff node ls` shows the reason.
+    ///
+    /// A node that passes is uncordoned if health checks or faults had cordoned it. It stays cordoned if an
+    /// operator cordoned it or a health check still fails. Exits with code 1 if any test fails.
     Validate(ValidateArgs),
 }
 
 /// What the scheduler is asked about nodes.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum Steer {
-    /// List the nodes: what they have and what runs on them
+    /// List compute nodes with their resources and jobs
     Ls,
-    /// Give a node no new ranks; what runs on it goes on
+    /// Stop scheduling new ranks on a node; running ranks continue
     Cordon {
-        /// Which node
+        /// Node ID, such as n1
         node: NodeId,
-        /// Why, for whoever wonders later
-        #[arg(long, default_value = "set aside by a person")]
+        /// Reason to record
+        #[arg(long, default_value = "cordoned by an operator")]
         reason: String,
     },
-    /// Give a node new ranks again, after a cordon or a drain
+    /// Resume scheduling on a cordoned or drained node
     Uncordon {
-        /// Which node
+        /// Node ID, such as n1
         node: NodeId,
     },
-    /// Empty a node: no new ranks, and jobs that can be suspended go on elsewhere
+    /// Cordon a node and move its suspendable jobs to other nodes
     ///
-    /// Other jobs run to their end. `ff node uncordon` takes the node back into use.
+    /// Other jobs run to completion. `ff node uncordon` returns the node to service.
     Drain {
-        /// Which node
+        /// Node ID, such as n1
         node: NodeId,
-        /// Why, for whoever wonders later
-        #[arg(long, default_value = "drained by a person")]
+        /// Reason to record
+        #[arg(long, default_value = "drained by an operator")]
         reason: String,
-        /// Return only when nothing runs on it
+        /// Wait until nothing runs on the node
         #[arg(short = 'w', long)]
         wait: bool,
     },
-    /// Forget a node that is gone for good
+    /// Remove a decommissioned node
     ///
-    /// Its agent must have been stopped. If it connects again, it is a new node.
+    /// Stop its agent first. If the agent connects again, it registers as a new node.
     Remove {
-        /// Which node
+        /// Node ID, such as n1
         node: NodeId,
     },
-    /// Plan maintenance windows, in which nodes are free of jobs
+    /// Schedule maintenance windows, during which nodes run no jobs
     #[command(subcommand)]
     Maintenance(MaintenanceCommand),
 }
 
-/// Maintenance windows. Before one begins, jobs that could run into it and cannot be suspended are
-/// kept off its nodes; when it begins, those that can be suspended go on elsewhere.
+/// Maintenance windows. Jobs that are not suspendable do not start on a node if they could run into its
+/// window. When the window begins, suspendable jobs move to other nodes.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum MaintenanceCommand {
-    /// List the windows that are open or to come
+    /// List active and upcoming maintenance windows
     Ls,
-    /// Plan a window: `ff node maintenance add n3 n4 --in 12h --for 2h --reason "new switch"`
+    /// Schedule a maintenance window
+    ///
+    /// Jobs that are not suspendable do not start on its nodes if they could run into the window. When it
+    /// begins, suspendable jobs move to other nodes.
+    ///
+    /// Example: `ff node maintenance add n3 n4 --in 12h --for 2h --reason "new switch"`
     Add {
-        /// Which nodes
+        /// Node IDs, such as n3 n4
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<NodeId>,
-        /// Time until it begins [default: now]
+        /// Delay until the window begins [default: now]
         #[arg(long = "in", value_name = "TIME", default_value = "0", hide_default_value = true)]
         begins_in: Span,
-        /// How long it lasts
+        /// Duration of the window
         #[arg(long = "for", value_name = "TIME")]
         lasts: Span,
-        /// Why, for whoever wonders later
+        /// Reason to record
         #[arg(long, default_value = "maintenance")]
         reason: String,
     },
-    /// Drop a window; its nodes are used again at once
+    /// Cancel a maintenance window and return its nodes to service
     Rm {
-        /// Number of the window
+        /// Window ID, as shown by `ff node maintenance ls`
         window: u32,
     },
 }
@@ -147,7 +154,7 @@ async fn steer(command: Steer, global: &Global) -> Result<()> {
                 let reply = scheduler.list_nodes(ListNodesRequest {}).await;
                 let nodes = reply.map_err(|s| sentence(&s))?.into_inner().nodes;
                 let found = nodes.into_iter().find(|n| n.node_id == node.0);
-                now = found.with_context(|| format!("{node} is not known any more"))?;
+                now = found.with_context(|| format!("{node} was removed while it was draining"))?;
             }
             vec![now]
         }
@@ -158,11 +165,11 @@ async fn steer(command: Steer, global: &Global) -> Result<()> {
         return Ok(());
     }
     if nodes.is_empty() {
-        println!("no node has joined yet: an agent joins by `ff serve` with an [agent] section");
+        println!("no node has joined yet; start an agent with `ff serve` and an [agent] section");
         return Ok(());
     }
     let mut shown = table(&[
-        "node", "state", "group", "place", "host", "slots", "cores", "memory", "gpus", "jobs", "reason",
+        "node", "state", "group", "topology", "host", "slots", "cores", "memory", "gpus", "jobs", "reason",
     ]);
     for node in &nodes {
         let jobs: Vec<String> = node.jobs.iter().map(|j| JobId(*j).to_string()).collect();
@@ -229,11 +236,11 @@ async fn maintenance(
         return Ok(());
     }
     let now = millis(now());
-    let mut shown = table(&["window", "nodes", "begins", "lasts", "reason"]);
+    let mut shown = table(&["window", "nodes", "starts", "duration", "reason"]);
     for w in &windows {
         let begins = match w.from_unix_ms.checked_sub(now).filter(|ms| *ms > 0) {
             Some(ms) => format!("in {}", duration(Duration::from_millis(ms))),
-            None => "has begun".into(),
+            None => "active".into(),
         };
         let lasts = Duration::from_millis(w.until_unix_ms.saturating_sub(w.from_unix_ms));
         // A drained node stays so until a person takes it back.
@@ -261,7 +268,7 @@ fn place(node: &Node) -> String {
 
 fn reason(node: &Node) -> String {
     if node.state == "lost" {
-        return format!("silent for {}", duration(Duration::from_millis(node.silent_ms)));
+        return format!("no heartbeat for {}", duration(Duration::from_millis(node.silent_ms)));
     }
     if !node.reason.is_empty() {
         return node.reason.clone();

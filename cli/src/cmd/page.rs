@@ -5,10 +5,10 @@ use firefly_context::Global;
 use scheduler_client::web_ui::link;
 use std::net::SocketAddr;
 
-/// Print a link to the web page that logs you in, once
+/// Print a one-time login link to the web UI
 ///
-/// It is good for five minutes; the browser stays logged in for a week. With the cluster's secret you are an administrator
-/// there, with a token what the token allows.
+/// The link is valid for five minutes, and the browser session lasts a week. With the cluster secret, you log
+/// in as an administrator. With a token, you get the token's role.
 #[derive(clap::Args, Clone, Debug)]
 pub struct PageArgs {}
 
@@ -35,13 +35,14 @@ pub async fn run(_: &PageArgs, global: &Global) -> Result<()> {
     println!("{link}");
     if !fingerprint.is_empty() {
         eprintln!(
-            "ff: the browser will warn, since the page has made its certificate itself. It is the right one if its SHA-256 \
-             fingerprint is {fingerprint}"
+            "ff: the web UI uses a self-signed certificate, so the browser will show a warning. Verify that \
+             its SHA-256 fingerprint is {fingerprint}"
         );
     }
     if let Some(tunnel) = way_to(&link, &scheduler.addresses()) {
         eprintln!(
-            "ff: the page listens on the scheduler's machine only. If that is not this one, first: {tunnel}"
+            "ff: the web UI listens only on the scheduler's loopback address. From another machine, open a \
+             tunnel first: {tunnel}"
         );
     }
     Ok(())

@@ -12,48 +12,48 @@ use std::process::ExitCode;
 /// What to measure. Flags are those of nccl-tests where those have them.
 #[derive(clap::Args, Clone, Debug)]
 pub struct PerfArgs {
-    /// Collectives: all_reduce, all_gather, reduce_scatter, broadcast, reduce, alltoall, gather, scatter,
-    /// sendrecv, or `all`
+    /// Collectives to benchmark: all_reduce, all_gather, reduce_scatter, broadcast, reduce, alltoall, gather,
+    /// scatter, sendrecv, or `all`
     #[arg(default_value = "all_reduce")]
     collectives: Vec<String>,
-    /// Smallest message in bytes: 8, 4K, 1M
+    /// Minimum message size in bytes, such as 8, 4K or 1M
     #[arg(short = 'b', long, default_value = "8", value_parser = bytes)]
     minbytes: usize,
-    /// Largest message in bytes
+    /// Maximum message size in bytes
     #[arg(short = 'e', long, default_value = "64M", value_parser = bytes)]
     maxbytes: usize,
-    /// From one size to the next: times this
+    /// Multiplication factor between sizes
     #[arg(short = 'f', long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(2..))]
     stepfactor: u32,
-    /// From one size to the next: plus this many bytes, instead of -f
+    /// Fixed increment between sizes in bytes, instead of -f
     #[arg(short = 'i', long, value_parser = bytes)]
     stepbytes: Option<usize>,
-    /// Repeats that count
+    /// Number of timed iterations
     #[arg(short = 'n', long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
     iters: u32,
-    /// Repeats before them
+    /// Number of warm-up iterations
     #[arg(short = 'w', long, default_value_t = 5)]
     warmup_iters: u32,
     /// Check the results: 1 or 0
     #[arg(short = 'c', long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(0..=1))]
     check: u8,
-    /// sum, prod, min, max or avg
+    /// Reduction: sum, prod, min, max or avg
     #[arg(short = 'o', long, default_value = "sum")]
     op: String,
     /// Element type: float, double, half, bfloat16, int8, uint8, int32, ...
     #[arg(short = 'd', long, default_value = "float")]
     datatype: String,
-    /// Root of broadcast, reduce, gather and scatter
+    /// Root rank of broadcast, reduce, gather and scatter
     #[arg(short = 'r', long, default_value_t = 0)]
     root: u32,
-    /// Ranks to start on this machine, outside of a job (nccl-tests: -g)
+    /// Number of local ranks to start when run outside a job
     #[arg(short = 'g', long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=64))]
     ranks: u32,
-    /// Spread the ranks that are started here over this many nodes, which reach each other by the network
+    /// Divide the local ranks among this many simulated nodes, which communicate over the network
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     nodes: u32,
-    /// Measure the algorithms between nodes and write the table of the fastest to this file, which
-    /// FIREFLY_REDUCE_TUNING then names
+    /// Benchmark the inter-node algorithms and write a tuning table to FILE, for use with
+    /// FIREFLY_REDUCE_TUNING
     #[arg(long, value_name = "FILE")]
     tune: Option<PathBuf>,
 }
@@ -69,10 +69,11 @@ fn bytes(text: &str) -> Result<usize, String> {
         "K" => 10,
         "M" => 20,
         "G" => 30,
-        _ => return Err(format!("{text:?} is no number of bytes: write 8, 4K, 1M or 1G")),
+        _ => return Err(format!("invalid size {text:?}: expected a size such as 8, 4K, 1M or 1G")),
     };
-    let number: usize =
-        digits.parse().map_err(|_| format!("{text:?} is no number of bytes: write 8, 4K, 1M or 1G"))?;
+    let number: usize = digits
+        .parse()
+        .map_err(|_| format!("invalid size {text:?}: expected a size such as 8, 4K, 1M or 1G"))?;
     number.checked_mul(1 << shift).ok_or_else(|| format!("{text:?} is too large"))
 }
 
@@ -103,7 +104,9 @@ impl PerfArgs {
             "max" => ReduceOp::Max,
             "avg" => ReduceOp::Avg,
             other => {
-                return Err(wrong_usage(format!("{other:?} is no reduction: sum, prod, min, max or avg")));
+                return Err(wrong_usage(format!(
+                    "unknown reduction {other:?}: expected sum, prod, min, max or avg"
+                )));
             }
         };
         let mut collectives = Vec::new();
@@ -129,9 +132,9 @@ impl PerfArgs {
     fn dtype(&self) -> Result<DType> {
         let known = || TYPES.map(|(name, _)| name).join(", ");
         let found = TYPES.iter().find(|(name, _)| *name == self.datatype);
-        found
-            .map(|(_, dtype)| *dtype)
-            .ok_or_else(|| wrong_usage(format!("{:?} is no element type: {}", self.datatype, known())))
+        found.map(|(_, dtype)| *dtype).ok_or_else(|| {
+            wrong_usage(format!("unknown element type {:?}: expected one of {}", self.datatype, known()))
+        })
     }
 }
 
@@ -148,7 +151,10 @@ pub fn run(args: &PerfArgs, global: &Global) -> Result<ExitCode> {
 /// Starts the ranks on this machine with this command's own arguments.
 fn start(args: &PerfArgs) -> Result<ExitCode> {
     if args.nodes > args.ranks {
-        return Err(wrong_usage(format!("{} ranks cannot be spread over {} nodes", args.ranks, args.nodes)));
+        return Err(wrong_usage(format!(
+            "cannot divide {} ranks among {} nodes: --nodes must not exceed --ranks",
+            args.ranks, args.nodes
+        )));
     }
     // Consecutive ranks share a node, as launchers place them.
     let per_node = args.ranks.div_ceil(args.nodes);
@@ -171,7 +177,9 @@ fn rank(args: &PerfArgs, global: &Global) -> Result<ExitCode> {
     // Nobody leaves while another still reads.
     group.barrier()?;
     if wrong > 0 {
-        bail!("{wrong} elements are wrong: memory, a network card or this build is broken");
+        bail!(
+            "validation failed: {wrong} elements are wrong; suspect the memory, a network card or this build"
+        );
     }
     Ok(ExitCode::SUCCESS)
 }

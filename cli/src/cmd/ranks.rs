@@ -7,7 +7,7 @@ use std::process::{Command, ExitCode};
 /// Starts `size` ranks with this command's own arguments, in the environment that a launcher makes, and
 /// waits for them. `node` names the node of a rank; `None` leaves it on this machine's own.
 pub fn start(size: u32, node: impl Fn(u32) -> Option<String>) -> Result<ExitCode> {
-    let program = std::env::current_exe().context("cannot find this program's own file")?;
+    let program = std::env::current_exe().context("cannot locate the ff executable")?;
     let port = firefly_local::Ports::reserve(0, 1)?.take().port();
     let secret = ClusterSecret::generate().to_hex();
     let mut children = Vec::new();
@@ -32,7 +32,7 @@ pub fn start(size: u32, node: impl Fn(u32) -> Option<String>) -> Result<ExitCode
         }
     }
     if !failed.is_empty() {
-        bail!("ranks that failed: {}; their messages are above", failed.join(", "));
+        bail!("failed ranks: {}; see their messages above", failed.join(", "));
     }
     Ok(ExitCode::SUCCESS)
 }

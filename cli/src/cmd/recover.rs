@@ -33,22 +33,29 @@ pub(super) async fn run(file: &Path, yes: bool) -> Result<()> {
     let stores = stores(firefly_types::config::load(file)?);
     let members: Vec<_> = stores.filter_map(|(role, dir, id)| Some((role, dir, id?))).collect();
     if members.is_empty() {
-        bail!("{} names no manager, meta server or scheduler that has others beside it", file.display());
+        bail!(
+            "cannot recover: {} configures no replicated manager, metadata server or scheduler",
+            file.display()
+        );
     }
     if !yes {
         bail!(
-            "this gives up all other managers, meta servers and schedulers of the cluster for good. Only where more than \
-             half of them are lost: remove the folders of those that are not, then add --yes"
+            "recovery permanently removes all other managers, metadata servers and schedulers from the \
+             cluster. Use it only if the quorum is lost: delete the data directories of the other surviving \
+             members, then pass --yes"
         );
     }
     for (role, dir, id) in members {
         let name = role.name();
-        let others =
-            Store::keep_only(&dir, id).with_context(|| format!("the {name}'s store stays as it is"))?;
+        let others = Store::keep_only(&dir, id)
+            .with_context(|| format!("cannot recover the {name}; its store is unchanged"))?;
         doubt(role, Store::open_alone(&dir, StoreOptions::default(), id)?).await?;
         let others: Vec<String> = others.iter().map(u64::to_string).collect();
-        println!("{name}: member {id} goes on alone, without {}", others.join(" and "));
+        println!("{name}: member {id} is now the only member; removed {}", others.join(" and "));
     }
-    println!("start them, and `ff store add` takes in new ones, under numbers that were never used");
+    println!(
+        "start the recovered roles, then add members with `ff store add`, using IDs that were never used \
+         before"
+    );
     Ok(())
 }

@@ -5,18 +5,18 @@ use anyhow::Result;
 use firefly_context::Global;
 use std::process::ExitCode;
 
-/// Measure collectives, and how ranks reach each other
+/// Benchmark collectives and diagnose the network between ranks
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum ReduceCommand {
-    /// Measure collectives: latency and bandwidth by size, in the columns of nccl-tests
+    /// Benchmark the latency and bandwidth of collectives, with the flags and output of nccl-tests
     ///
-    /// Within a job (WORLD_SIZE, RANK, MASTER_ADDR and MASTER_PORT as torchrun or `ff job` set them) run it
-    /// as every rank; rank 0 prints. Elsewhere it starts ranks on this machine by itself.
+    /// In a job, run this command on every rank; rank 0 prints the results. It reads WORLD_SIZE, RANK,
+    /// MASTER_ADDR and MASTER_PORT, as set by torchrun or `ff run`. Outside a job, it starts local ranks.
     Perf(perf::PerfArgs),
-    /// Measure every pair of ranks: transport, why not RDMA, round trip, bandwidth, clocks
+    /// Test every pair of ranks: transport, RDMA problems, latency, bandwidth and clock offset
     ///
-    /// Within a job (WORLD_SIZE, RANK, MASTER_ADDR and MASTER_PORT as torchrun or `ff job` set them) run it
-    /// as every rank; rank 0 prints. Elsewhere it starts ranks on this machine by itself.
+    /// In a job, run this command on every rank; rank 0 prints the results. It reads WORLD_SIZE, RANK,
+    /// MASTER_ADDR and MASTER_PORT, as set by torchrun or `ff run`. Outside a job, it starts local ranks.
     Doctor(doctor::DoctorArgs),
 }
 

@@ -61,9 +61,7 @@ impl Place {
     fn find(&self, skip_damaged: bool) -> Result<Backup> {
         let (name, cluster) = (self.role.name(), self.cluster);
         let (all, own) = self.backup.as_ref().with_context(|| {
-            format!(
-                "the {name} is lost, and no `backup` is configured: say where there is one with --from PLACE"
-            )
+            format!("cannot restore the {name}: no `backup` is configured; pass --from LOCATION")
         })?;
         let found = if skip_damaged { Backup::find_intact(own) } else { Backup::find(own) };
         if let Some(backup) = found? {
@@ -72,13 +70,13 @@ impl Place {
         let others: Vec<String> =
             all.parts()?.into_iter().filter(|part| part.parse::<ClusterId>().is_ok()).collect();
         match others.as_slice() {
-            [] => bail!("{all} holds no backup: say where there is one with --from PLACE"),
+            [] => bail!("{all} holds no backup: pass the backup's location with --from LOCATION"),
             others if others.contains(&cluster.to_string()) => {
                 bail!("{all} holds no backup of the {name}, only of other roles of this cluster")
             }
             others => bail!(
-                "{all} holds no backup of this cluster, which is {cluster}, but of {}: take that one's configuration, or say \
-                 where this one's backup is with --from PLACE",
+                "{all} holds no backup of this cluster ({cluster}), only of {}: use that cluster's \
+                 configuration, or pass another location with --from LOCATION",
                 others.join(", ")
             ),
         }
@@ -103,7 +101,7 @@ impl Place {
 
     /// Puts the store where the role looks for it.
     fn put(&self) -> Result<()> {
-        let wrong = || format!("cannot make {}", self.dir.display());
+        let wrong = || format!("cannot create {}", self.dir.display());
         fs::rename(self.draft(), &self.dir).with_context(wrong)?;
         let parent = self.dir.parent().filter(|parent| !parent.as_os_str().is_empty());
         File::open(parent.unwrap_or(Path::new("."))).and_then(|parent| parent.sync_all()).with_context(wrong)
@@ -122,12 +120,15 @@ pub(super) async fn run(
         let name = place.role.name();
         if place.dir.join("state.redb").exists() {
             if !global.json {
-                println!("{name}: {} has its data, and stays as it is", place.dir.display());
+                println!("{name}: skipped, because {} already contains a store", place.dir.display());
             }
             continue;
         }
         if fs::read_dir(&place.dir).is_ok_and(|mut entries| entries.next().is_some()) {
-            bail!("{} has no store in it, but is not empty: move it away first", place.dir.display());
+            bail!(
+                "cannot restore into {}: it contains no store but is not empty; move it away first",
+                place.dir.display()
+            );
         }
         let (place, backup) = tokio::task::spawn_blocking(move || {
             let backup = place.find(skip_damaged);
@@ -137,7 +138,10 @@ pub(super) async fn run(
         found.push((backup?, place));
     }
     if found.is_empty() {
-        bail!("nothing is lost here: a role is restored once its folder has been moved away");
+        bail!(
+            "nothing to restore: every role has a store. To restore a role, move its data directory away \
+             first"
+        );
     }
     for (backup, place) in &found {
         if let Err(error) = place.restore(backup).await {
@@ -146,7 +150,7 @@ pub(super) async fn run(
                 let _ = fs::remove_dir_all(place.draft());
             }
             return Err(error).with_context(|| {
-                format!("the {}'s backup cannot be used, and nothing is restored", place.role.name())
+                format!("cannot use the {}'s backup; nothing was restored", place.role.name())
             });
         }
     }
@@ -156,7 +160,7 @@ pub(super) async fn run(
         let name = place.role.name();
         let at = backup.moment.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
         if !global.json {
-            println!("{name}: as it was at {} UTC", moment(at));
+            println!("{name}: restored to its state at {} UTC", moment(at));
             for why in &backup.skipped {
                 println!("{name}: WARNING: skipped a newer but damaged part of the backup: {why}");
             }

@@ -14,16 +14,17 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Try scheduling policies on simulated clusters, or on yesterday's log
+/// Simulate scheduling policies on generated or recorded workloads
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum SimCommand {
     /// Run a workload under several policies and compare them
     ///
-    /// Without --jobs the workload is generated. Ctrl-C ends the run and reports what it has.
+    /// Without --jobs, the workload is generated. Ctrl-C stops the simulation and reports the partial
+    /// results.
     Replay(Box<ReplayArgs>),
     /// Generate a workload as CSV
     Gen(GenArgs),
-    /// Replay a scheduler's event log and show what would be decided otherwise
+    /// Replay a scheduler's event log and show the decisions that differ
     ReplayLog(ReplayLogArgs),
 }
 
@@ -42,7 +43,7 @@ impl FromStr for Room {
         let number = |s: &str| s.parse::<u32>().ok().filter(|n| (1..=100_000).contains(n));
         match (number(nodes), number(zones)) {
             (Some(nodes), Some(zones)) if zones <= nodes => Ok(Self { nodes, zones }),
-            _ => Err(format!("{text:?} is not NODES or NODES/ZONES, as in 1250/2")),
+            _ => Err(format!("invalid cluster size {text:?}: expected NODES or NODES/ZONES, such as 1250/2")),
         }
     }
 }
@@ -71,26 +72,26 @@ fn days(text: &str) -> Result<f64, String> {
 fn load(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(load) if load > 0.0 && load <= 10.0 => Ok(load),
-        _ => Err("use a number above 0 and up to 10: work asked for, by what the cluster can do".into()),
+        _ => Err("use a number above 0 and up to 10: the ratio of submitted work to cluster capacity".into()),
     }
 }
 
 /// What a workload is made of.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Workload {
-    /// Equal nodes of 8 GPUs: how many, and in how many zones
+    /// Number of identical 8-GPU nodes, and of zones
     #[arg(long, value_name = "NODES[/ZONES]", default_value = "1250/2", conflicts_with = "nodes")]
     cluster: Room,
-    /// Nodes from a file, one a line
+    /// Read the nodes from a file, one per line
     #[arg(long, value_name = "FILE")]
     nodes: Option<PathBuf>,
-    /// Which publication generated jobs resemble: rsc, acme or philly
+    /// Published workload that generated jobs resemble: rsc, acme or philly
     #[arg(long, default_value = "rsc")]
     mix: Mix,
-    /// Work asked for, by what the cluster can do
+    /// Offered load: the ratio of submitted work to cluster capacity
     #[arg(long, default_value = "1.1", value_parser = load)]
     load: f64,
-    /// Seed of everything random
+    /// Random seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
@@ -98,16 +99,16 @@ pub struct Workload {
 /// Format of trace files.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trace {
-    /// Our own, as `ff sim gen` writes it
+    /// Firefly's CSV format, as written by `ff sim gen`
     Own,
-    /// Alibaba's openb trace; copies are laid over each other until they ask for --load
+    /// Alibaba's openb trace; copies of it are overlaid to reach --load
     Openb,
 }
 
 /// Options of `ff sim replay`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ReplayArgs {
-    /// Jobs from a file instead of generated ones
+    /// Read the jobs from a file instead of generating them
     #[arg(long, value_name = "FILE")]
     jobs: Option<PathBuf>,
     /// Format of --jobs and --nodes
@@ -115,31 +116,32 @@ pub struct ReplayArgs {
     trace: Trace,
     #[command(flatten)]
     workload: Workload,
-    /// Policies to compare: fifo, easy, las, oracle, ours
+    /// Policies to compare: fifo, easy (EASY backfill), las (least attained service), oracle (shortest
+    /// remaining time), ours (Firefly's)
     #[arg(long, value_delimiter = ',', default_value = "fifo,easy,las,oracle,ours")]
     policies: Vec<Named>,
-    /// The site's own policy (TOML): quotas, teams, groups, times; `ours` takes its rules, too
+    /// Scheduling policy file (TOML) with quotas, teams, groups and timings. `ours` also uses its rules
     #[arg(long, value_name = "FILE")]
     policy: Option<PathBuf>,
-    /// Nodes kept for jobs that a fault has ended; others fill them and give way
+    /// Spare nodes reserved for restarting jobs after a fault; other jobs use them until preempted
     #[arg(long, default_value_t = 4, conflicts_with = "policy")]
     standbys: u32,
-    /// How often nodes break: none, low, nominal, high, or interruptions per 1,000 node-days
+    /// Node failure rate: none, low, nominal, high, or interruptions per 1,000 node-days
     #[arg(long, default_value = "nominal", value_parser = fault_rate)]
     faults: FaultRate,
-    /// Days before anything is measured
+    /// Simulated days before measurement starts
     #[arg(long, value_name = "DAYS", default_value = "2", value_parser = days)]
     warm_up: f64,
-    /// Days that are measured
+    /// Simulated days to measure
     #[arg(long, value_name = "DAYS", default_value = "7", value_parser = days)]
     window: f64,
-    /// Policies simulated at a time; default: one per core
+    /// Number of policies to simulate in parallel [default: one per core]
     #[arg(long)]
     threads: Option<usize>,
     /// Write the report as one HTML page, with plots
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
-    /// Write each plot as an SVG file into this folder
+    /// Write each plot as an SVG file to this directory
     #[arg(long, value_name = "DIR")]
     svg: Option<PathBuf>,
 }
@@ -149,10 +151,10 @@ pub struct ReplayArgs {
 pub struct GenArgs {
     #[command(flatten)]
     workload: Workload,
-    /// Days of submissions
+    /// Days of job submissions to generate
     #[arg(long, default_value = "9", value_parser = days)]
     days: f64,
-    /// Where to; default: standard output
+    /// Output file [default: standard output]
     #[arg(short, long, value_name = "FILE")]
     out: Option<PathBuf>,
 }
@@ -160,12 +162,12 @@ pub struct GenArgs {
 /// Options of `ff sim replay-log`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ReplayLogArgs {
-    /// The log: JSON lines
+    /// Event log, in JSON Lines format
     log: PathBuf,
-    /// Try this policy (TOML) instead of the recorded one
+    /// Use this policy file (TOML) instead of the recorded policy
     #[arg(long, value_name = "FILE")]
     policy: Option<PathBuf>,
-    /// Differences to show
+    /// Maximum number of differences to show
     #[arg(long, default_value_t = 20)]
     most: usize,
 }
@@ -184,7 +186,7 @@ fn read(path: &Path) -> Result<(Vec<u8>, String)> {
 /// A column with a slip in its name would have no effect, so that is said.
 fn tell_unused(file: &str, columns: &[String]) {
     if !columns.is_empty() {
-        eprintln!("ff: {file}: columns without effect: {}", columns.join(", "));
+        eprintln!("ff: {file}: ignored columns: {}", columns.join(", "));
     }
 }
 
@@ -233,7 +235,9 @@ impl ReplayArgs {
         let cluster = w.cluster(self.trace)?;
         let days = self.warm_up + self.window;
         if self.window <= 0.0 {
-            return Err(Usage("--window 0 measures nothing: give it at least a part of a day".into()).into());
+            return Err(
+                Usage("--window must be greater than 0; fractions of a day are allowed".into()).into()
+            );
         }
         let file_name =
             |p: &Path| p.file_name().map_or_else(String::new, |n| n.to_string_lossy().into_owned());
@@ -256,7 +260,7 @@ impl ReplayArgs {
             (Some(path), Trace::Openb) => {
                 let (file, name) = read(path)?;
                 let tasks = scheduler_sim::read_openb_jobs(&*file, &name, &cluster, w.load, days, w.seed)?;
-                (tasks, format!("{}, copies turned against each other, load {}", file_name(path), w.load))
+                (tasks, format!("{}, time-shifted copies overlaid, load {}", file_name(path), w.load))
             }
         };
         let site = match &self.policy {
@@ -328,7 +332,7 @@ fn replay(args: &ReplayArgs, json: bool, stop: &AtomicBool) -> Result<()> {
         write(path, &scheduler_sim::page(&report))?;
     }
     if let Some(dir) = &args.svg {
-        std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         for figure in scheduler_sim::figures(&report) {
             write(&dir.join(format!("{}.svg", figure.name)), &figure.svg)?;
         }
@@ -364,7 +368,7 @@ fn show(report: &Report) {
     println!("{shown}");
     for p in &report.policies {
         if let Some(why) = &p.first_refusal {
-            println!("{}: {} jobs were refused; the first: {why}", p.policy.label(), p.jobs.refused);
+            println!("{}: {} jobs were rejected; the first: {why}", p.policy.label(), p.jobs.refused);
             break;
         }
     }
@@ -429,17 +433,17 @@ fn replay_log(args: &ReplayLogArgs, json: bool) -> Result<()> {
         writeln!(out, "… and {} more steps", replayed.different - shown as u64)?;
     }
     if replayed.torn {
-        writeln!(out, "the last line is incomplete and was left out")?;
+        writeln!(out, "the last line is incomplete and was skipped")?;
     }
-    writeln!(out, "{} of {} steps were decided otherwise", replayed.different, replayed.entries)?;
-    let mut shown = table(&["", "then", "now"]);
+    writeln!(out, "{} of {} steps were decided differently", replayed.different, replayed.entries)?;
+    let mut shown = table(&["", "recorded", "replayed"]);
     shown.add_row([
         "attempts started".into(),
         replayed.then.starts.to_string(),
         replayed.now.starts.to_string(),
     ]);
     shown.add_row([
-        "requests to give way".into(),
+        "preemptions".into(),
         replayed.then.suspensions.to_string(),
         replayed.now.suspensions.to_string(),
     ]);

@@ -1,6 +1,7 @@
 //! `ff status`: what runs, whether the data is whole, and by what the servers are reached.
 
 use crate::cmd::fs::recovery;
+use crate::cmd::plural::plural;
 use crate::cmd::{backups, network};
 use anyhow::Result;
 use firefly_console::table::table;
@@ -11,14 +12,17 @@ use firefly_local::supervise::Restarts;
 use firefly_proto::scheduler::ListNodesRequest;
 use std::time::{Duration, Instant};
 
-/// Show what runs, whether the data is whole, and by what the servers are reached
+/// Show the health of the cluster: processes, replicas, network and backups
 ///
-/// For each storage and meta server: the transport that this machine reaches it by (RDMA or TCP, and
-/// why not RDMA), and what its own connections use. Also how old the backup is, if there is one. Fails if a role does not run, if data has no
-/// copy left that serves, if a server's disk is refused, or if a server that runs does not answer.
+/// For each storage and metadata server, shows the transport from this machine (RDMA or TCP, and why RDMA is
+/// unavailable) and the transports of its own connections. Also shows the age of the backup, if one is
+/// configured.
+///
+/// Exits with code 1 if a role is not running, a chain has no serving replica, a server's disk is rejected,
+/// or a running server is unreachable.
 #[derive(clap::Args, Clone, Debug)]
 pub struct StatusArgs {
-    /// First wait until all copies of the data serve, as between the restarts of two machines
+    /// First wait until all replicas are serving, for example between the steps of a rolling restart
     #[arg(short = 'w', long)]
     wait: bool,
 }
@@ -48,9 +52,9 @@ async fn await_whole(context: &Context) {
                     has_said = true;
                     match other {
                         Ok(h) => {
-                            eprintln!("ff: {} chains lack copies; waiting for them", h.degraded + h.down)
+                            eprintln!("ff: waiting for replicas of {}", plural(h.degraded + h.down, "chain"))
                         }
-                        Err(error) => eprintln!("ff: {error:#}; waiting for it"),
+                        Err(error) => eprintln!("ff: {error:#}; retrying"),
                     }
                 }
             }
@@ -151,19 +155,20 @@ pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
                 let ago = std::time::SystemTime::now()
                     .duration_since(std::time::UNIX_EPOCH)
                     .map_or(0, |now| now.as_secs().saturating_sub(unix_seconds));
-                println!("{name} was started again {times}, the last time {ago} s ago: {reason}");
+                println!("{name} was restarted {times}, most recently {ago} s ago: {reason}");
             }
         }
         if let [first, others @ ..] = outdated.as_slice() {
             let others =
                 if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
             println!(
-                "{first}{others} run another program than this `ff`: `ff up --restart` takes this one into use"
+                "{first}{others}: running a different binary than this `ff`; switch to this one with \
+                 `ff up --restart`"
             );
         }
         match (&health, &routing) {
             (Some(h), Ok(routing)) => println!(
-                "chains: {} whole, {} degraded, {} down (replication {})",
+                "chains: {} healthy, {} degraded, {} down (replication {})",
                 h.whole, h.degraded, h.down, routing.replication
             ),
             (_, Err(error)) => println!("chains: unknown: {error:#}"),
@@ -185,16 +190,19 @@ pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
         backups::print(&backups);
         if let Some(address) = roles.iter().find_map(metrics) {
             let folder = cluster.metrics();
-            println!("metrics: http://{address}/metrics and others, which {}/*.json names", folder.display());
+            println!(
+                "metrics: http://{address}/metrics; all endpoints are listed in {}/*.json",
+                folder.display()
+            );
         }
     }
     let broken = processes.iter().any(|(_, record)| record.is_none()) || health.is_none_or(|h| h.down > 0);
     if broken && processes.is_empty() {
-        anyhow::bail!("the cluster is not whole: `ff fs target ls` says what is missing");
+        anyhow::bail!("the cluster is unhealthy: `ff fs target ls` shows which replicas are down");
     }
     if broken {
         anyhow::bail!(
-            "the cluster is not whole: `ff up` starts what does not run; logs are in {}",
+            "the cluster is unhealthy: run `ff up` to start the stopped roles; logs are in {}",
             cluster.logs().display()
         );
     }
@@ -205,9 +213,13 @@ pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
         && let [first, others @ ..] = network.unreachable().as_slice()
     {
         anyhow::bail!(
-            "{} does not answer here{}: {}",
+            "cannot reach {}{} from this machine: {}",
             first.name,
-            if others.is_empty() { String::new() } else { format!(", nor do {} others", others.len()) },
+            if others.is_empty() {
+                String::new()
+            } else {
+                format!(" and {}", plural(others.len(), "other server"))
+            },
             first.error.as_deref().unwrap_or_default()
         );
     }

@@ -11,76 +11,83 @@ use serde_json::json;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Members of the control plane. Each of these roles can run on several machines: one answers, the others have the same
-/// state and take over when it is lost.
+/// Members of the control plane. Each role can run on several machines: the leader serves requests, and a
+/// follower takes over if it fails.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum StoreCommand {
-    /// List the members: who leads, how far the others are, and how old the backup is
+    /// List the members with their leader, replication lag and backup age
     Status {
-        /// Addresses of members (`member.listen`), if they are not in the state folder's configurations
+        /// Addresses of existing members (`member.listen`) [default: from the configurations in the state
+        /// directory]
         #[arg(long, value_name = "HOST:PORT,...", requires = "role")]
         at: Option<String>,
-        /// Of which role [default: all]
+        /// Control plane role [default: all]
         role: Option<Role>,
     },
-    /// Add a member, which was started with an empty folder and `member.id` ID
+    /// Add a member
     ///
-    /// Without arguments: all that are in the state folder's configurations and that the others do not know yet.
+    /// Start the member first, with an empty data directory and `member.id` set to ID. Without arguments,
+    /// adds every member that is configured in the state directory and has not joined yet.
     Add {
-        /// Of which role
+        /// Control plane role
         #[arg(requires = "address")]
         role: Option<Role>,
-        /// Its number
+        /// Member ID
         id: Option<u64>,
-        /// Its `member.listen`, as the others reach it
+        /// Address at which the other members reach its `member.listen`
         address: Option<String>,
-        /// Addresses of members, if they are not in the state folder's configurations
+        /// Addresses of existing members (`member.listen`) [default: from the configurations in the state
+        /// directory]
         #[arg(long, value_name = "HOST:PORT,...")]
         at: Option<String>,
     },
-    /// Remove a member for good
+    /// Permanently remove a member
     Remove {
-        /// Of which role
+        /// Control plane role
         role: Role,
-        /// Its number
+        /// Member ID
         id: u64,
-        /// Addresses of members, if they are not in the state folder's configurations
+        /// Addresses of existing members (`member.listen`) [default: from the configurations in the state
+        /// directory]
         #[arg(long, value_name = "HOST:PORT,...")]
         at: Option<String>,
     },
-    /// Go on with the members of one machine where more than half of all are lost for good
+    /// Recover from a permanent loss of quorum, keeping only this machine's members
     ///
-    /// Run it there while they do not run, in the folder that they run in.
+    /// Stop the roles on this machine first, and run the command in their working directory.
     Recover {
-        /// The machine's configuration
+        /// Configuration file of this machine
         #[arg(value_name = "FILE")]
         config: PathBuf,
-        /// The others are given up, and never come back
+        /// Confirm that all other members are removed permanently
         #[arg(long)]
         yes: bool,
     },
-    /// Make lost managers, meta servers and schedulers anew from their backup
+    /// Restore lost managers, metadata servers and schedulers from their backup
     ///
-    /// Run it on the machine that they are to run on, before they start. It restores those whose folders are missing or
-    /// empty, and says which moment they go back to: about a second before the loss. Other members are added afterwards.
+    /// Run this on the machine that will host them, before they start. It restores each role whose data
+    /// directory is missing or empty, and prints the time of the restored state: about a second before the
+    /// loss. Add other members afterwards.
     Restore {
-        /// The machine's configuration, in the folder that the roles run in [default: all of the state folder]
+        /// Configuration file of this machine; run the command in the roles' working directory [default: all
+        /// configurations in the state directory]
         #[arg(value_name = "FILE")]
         config: Option<PathBuf>,
-        /// Where the backup is [default: `backup` in the configuration]
-        #[arg(long, value_name = "PLACE")]
+        /// Backup directory or S3 URL [default: `backup` in the configuration]
+        #[arg(long, value_name = "LOCATION")]
         from: Option<BackupPlace>,
         /// If the newest backup is damaged, restore the newest intact state instead of failing
         #[arg(long)]
         skip_damaged: bool,
     },
-    /// Have another member answer, for instance before its predecessor's machine is switched off
+    /// Transfer leadership to another member, for example before shutting down the leader's machine
     Lead {
-        /// Of which role
+        /// Control plane role
         role: Role,
-        /// Its number
+        /// Member ID
         id: u64,
-        /// Addresses of members, if they are not in the state folder's configurations
+        /// Addresses of existing members (`member.listen`) [default: from the configurations in the state
+        /// directory]
         #[arg(long, value_name = "HOST:PORT,...")]
         at: Option<String>,
     },
@@ -109,7 +116,7 @@ pub async fn run(command: StoreCommand, global: &Global) -> Result<()> {
             };
             let (mut leader, known) = Members::new(&context, role, at.as_deref())?.leader().await?;
             if known.members.len() == 1 {
-                need_finished(&context, "members beside the first").await?;
+                need_finished(&context, "a replicated control plane").await?;
             }
             let request = AddMemberRequest { id, address };
             leader.add_member(request).await.map_err(|s| sentence(&s))?;
@@ -125,7 +132,8 @@ pub async fn run(command: StoreCommand, global: &Global) -> Result<()> {
             let (mut leader, known) = members.leader().await?;
             if !known.members.iter().any(|member| member.id == id && member.votes) {
                 bail!(
-                    "member {id} of the {}s cannot lead: `ff store status` lists those that can",
+                    "cannot transfer leadership: {} member {id} is not a voting member; see \
+                     `ff store status`",
                     role.name()
                 );
             }
@@ -138,7 +146,10 @@ pub async fn run(command: StoreCommand, global: &Global) -> Result<()> {
             };
             match tokio::time::timeout(LEADS, leads).await {
                 Ok(led) => led,
-                Err(_) => bail!("member {id} does not lead after {} s: it may lag behind", LEADS.as_secs()),
+                Err(_) => bail!(
+                    "member {id} did not become the leader within {} s: check its lag with `ff store status`",
+                    LEADS.as_secs()
+                ),
             }
         }
     }
@@ -156,18 +167,19 @@ async fn status(context: &Context, roles: &[Role], at: Option<&str>, json: bool)
         let copied = || backup.map_or_else(|| "none".to_owned(), RoleBackup::in_words);
         if members.addresses.is_empty() {
             list.push(json!({ "role": role.name(), "state": "stands alone", "backup": backup }));
-            let state = "stands alone".to_owned();
+            let state = "not replicated".to_owned();
             rows.push([role.name().to_owned(), String::new(), String::new(), state, String::new(), copied()]);
             continue;
         }
         let mut known = members.leader().await?.1.members;
         known.sort_by_key(|member| member.id);
         for member in known {
-            let state = match (member.leads, member.votes, member.answers) {
-                (true, ..) => "leads",
-                (_, _, Some(false)) => "does not answer",
-                (_, false, _) => "is being added",
-                _ => "stands by",
+            // Scripts match on the JSON values, so only the table has the standard terms.
+            let (state, label) = match (member.leads, member.votes, member.answers) {
+                (true, ..) => ("leads", "leader"),
+                (_, _, Some(false)) => ("does not answer", "unreachable"),
+                (_, false, _) => ("is being added", "joining"),
+                _ => ("stands by", "follower"),
             };
             let lacks = member.lacks.unwrap_or_default();
             // Who leads keeps it.
@@ -180,7 +192,7 @@ async fn status(context: &Context, roles: &[Role], at: Option<&str>, json: bool)
                 role.name().to_owned(),
                 member.id.to_string(),
                 member.address,
-                state.to_owned(),
+                label.to_owned(),
                 lacks.to_string(),
                 if member.leads { copied() } else { String::new() },
             ]);
@@ -189,7 +201,7 @@ async fn status(context: &Context, roles: &[Role], at: Option<&str>, json: bool)
     if json {
         println!("{}", serde_json::to_string_pretty(&list)?);
     } else {
-        let mut shown = table(&["role", "member", "address", "state", "lacks", "backup"]);
+        let mut shown = table(&["role", "member", "address", "state", "lag", "backup"]);
         rows.into_iter().for_each(|row| shown.add_row(row));
         println!("{shown}");
     }

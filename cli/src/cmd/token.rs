@@ -12,36 +12,38 @@ use std::ffi::CString;
 use std::str::FromStr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Tokens of people. Whoever has one uses `ff job`, `ff run`, `ff node` and the web page with it, from any machine that
-/// reaches the scheduler: in FIREFLY_TOKEN, with FIREFLY_SCHEDULER=HOST:PORT.
+/// User tokens. A token gives access to `ff job`, `ff run`, `ff node` and the web UI from any machine that
+/// reaches the scheduler.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum TokenCommand {
-    /// Make a token and print it: it is shown this once, and kept nowhere
+    /// Create a token and print it
     ///
-    /// `ff token create ann > token`. Jobs that are submitted with it are ann's, whatever the request says.
+    /// The token is shown only once and is not stored. Jobs submitted with it always belong to its user.
+    /// Example: `ff token create ann > token`.
+    ///
+    /// To use it, set FIREFLY_TOKEN to the token and FIREFLY_SCHEDULER to the scheduler's HOST:PORT.
     Create {
-        /// The user, by the name that the nodes know
+        /// User name on the compute nodes
         name: String,
-        /// What it may do: a user gets at their own jobs, an operator at all jobs and nodes, an admin also at tokens and
-        /// the policy
+        /// Permissions of the token
         #[arg(long, value_enum, default_value = "user")]
         role: RoleName,
-        /// How long it is good for
+        /// Lifetime of the token
         #[arg(long, default_value = "30d", value_name = "TIME")]
         expires: Span,
-        /// User id on the nodes, and group id, where this machine does not know the user
+        /// User and group ID on the compute nodes; required if the user does not exist on this machine
         #[arg(long, value_name = "UID[:GID]")]
         uid: Option<Ids>,
     },
-    /// List the tokens that are good now
+    /// List active tokens
     Ls {
-        /// Also those that have ended, and log-ins to the web page
+        /// Include expired and revoked tokens, and web sessions
         #[arg(short = 'a', long)]
         all: bool,
     },
-    /// End tokens at once, and what was opened with them
+    /// Revoke tokens immediately, with the web sessions that they opened
     Revoke {
-        /// Which, by number
+        /// Token IDs, as shown by `ff token ls`
         #[arg(required = true, value_name = "ID")]
         ids: Vec<u32>,
     },
@@ -50,11 +52,11 @@ pub enum TokenCommand {
 /// What a token may do.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoleName {
-    /// Their own jobs.
+    /// Manage the user's own jobs
     User,
-    /// All jobs and nodes.
+    /// Manage all jobs and nodes
     Operator,
-    /// Tokens and the policy, too.
+    /// Also manage tokens and the scheduling policy
     Admin,
 }
 
@@ -89,8 +91,9 @@ impl FromStr for Ids {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (uid, gid) = text.split_once(':').unwrap_or((text, text));
-        let number =
-            |text: &str| text.parse().map_err(|_| format!("{text:?} is no number of a user or group"));
+        let number = |text: &str| {
+            text.parse().map_err(|_| format!("invalid user or group ID {text:?}: expected a number"))
+        };
         Ok(Self(number(uid)?, number(gid)?))
     }
 }
@@ -103,7 +106,8 @@ pub async fn run(command: TokenCommand, global: &Global) -> Result<()> {
         TokenCommand::Create { name, role, expires, uid } => {
             let Ids(uid, gid) = uid.or_else(|| Ids::of(&name)).with_context(|| {
                 format!(
-                    "this machine knows no user {name:?}: say which one the nodes run the jobs as, with --uid"
+                    "unknown user {name:?} on this machine: pass the user's ID on the compute nodes with \
+                     --uid"
                 )
             })?;
             let role = match role {
@@ -126,7 +130,7 @@ pub async fn run(command: TokenCommand, global: &Global) -> Result<()> {
             } else {
                 println!("{}", made.secret);
                 eprintln!(
-                    "ff: token {} of {} ({}), good until {} UTC. It is shown only now",
+                    "ff: created token {} for {} ({}), valid until {} UTC. It will not be shown again",
                     token.id,
                     token.user,
                     role_word(&token),
@@ -153,16 +157,16 @@ pub async fn run(command: TokenCommand, global: &Global) -> Result<()> {
         return Ok(());
     }
     if tokens.is_empty() {
-        println!("nobody has a token; `ff token create NAME` makes one");
+        println!("no tokens; create one with `ff token create NAME`");
         return Ok(());
     }
-    let mut shown = table(&["id", "user", "role", "state", "until (UTC)", "made by"]);
+    let mut shown = table(&["id", "user", "role", "state", "expires (UTC)", "created by"]);
     for token in &tokens {
         shown.add_row([
             token.id.to_string(),
             token.user.clone(),
             role_word(token).to_owned(),
-            state(token).to_owned(),
+            state(token).label.to_owned(),
             moment(token.expires_unix_ms),
             token.made_by.clone(),
         ]);
@@ -180,14 +184,22 @@ fn role_word(token: &Token) -> &'static str {
     }
 }
 
-fn state(token: &Token) -> &'static str {
+/// A token's state. Scripts match on the JSON values, so only the table has the standard terms.
+struct State {
+    json: &'static str,
+    label: &'static str,
+}
+
+fn state(token: &Token) -> State {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    match (token.revoked_unix_ms > 0, u128::from(token.expires_unix_ms) <= now, token.is_login) {
-        (true, ..) => "revoked",
-        (_, true, _) => "expired",
-        (.., true) => "log-in to the page",
-        _ => "good",
-    }
+    let (json, label) =
+        match (token.revoked_unix_ms > 0, u128::from(token.expires_unix_ms) <= now, token.is_login) {
+            (true, ..) => ("revoked", "revoked"),
+            (_, true, _) => ("expired", "expired"),
+            (.., true) => ("log-in to the page", "web session"),
+            _ => ("good", "active"),
+        };
+    State { json, label }
 }
 
 fn to_json(token: &Token) -> serde_json::Value {
@@ -195,7 +207,7 @@ fn to_json(token: &Token) -> serde_json::Value {
         "id": token.id,
         "user": token.user,
         "role": role_word(token),
-        "state": state(token),
+        "state": state(token).json,
         "made_unix_ms": token.made_unix_ms,
         "expires_unix_ms": token.expires_unix_ms,
         "revoked_unix_ms": token.revoked_unix_ms,

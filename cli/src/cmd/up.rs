@@ -1,5 +1,6 @@
 //! `ff up`: a cluster on this machine.
 
+use crate::cmd::plural::plural;
 use anyhow::{Context as _, Result, bail};
 use firefly_context::process::SUPERVISOR;
 use firefly_context::{Global, Origin, routing, sentence};
@@ -13,41 +14,42 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Start a cluster on this machine
+/// Start a local cluster on this machine
 ///
-/// Every role runs as a process of its own, detached from the terminal, on the loopback address
-/// only. The first call lays the cluster out in the state folder; later calls start whatever does
-/// not run. A role that ends by a fault is started again by itself; `ff status` says how often and why.
+/// Each role runs as a background process and listens only on the loopback address. The first call creates
+/// the cluster in the state directory. Later calls start the roles that are not running. A role that crashes
+/// is restarted automatically; `ff status` shows how often and why.
 #[derive(clap::Args, Clone, Debug)]
 pub struct UpArgs {
-    /// First of the ports used on 127.0.0.1; 0 takes any that are free [default: 7400]
+    /// First port to use on 127.0.0.1; 0 picks free ports [default: 7400]
     #[arg(long, value_name = "PORT")]
     pub port_base: Option<u16>,
-    /// Storage servers [default: 3]
+    /// Number of storage servers [default: 3]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub storage_servers: Option<u32>,
-    /// Copies of each chunk, on as many servers [default: 2]
+    /// Replicas of each chunk, each on a different server [default: 2]
     #[arg(long, value_name = "K", value_parser = clap::value_parser!(u32).range(1..=8))]
     pub replication: Option<u32>,
-    /// Agents, each of which stands for a compute node [default: 2]
+    /// Number of agents; each acts as one compute node [default: 2]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub agents: Option<u32>,
-    /// Managers, meta servers and schedulers, of each of which one answers and the others stand by [default: 1]
+    /// Members of each control plane role (manager, metadata server, scheduler) [default: 1]
     #[arg(long, value_name = "N", value_parser = ["1", "3", "5"])]
     pub control: Option<String>,
-    /// Keep a copy of what manager, meta server and scheduler know there, about a second old at most: in a folder, or in
-    /// s3://BUCKET/PREFIX with the keys that the environment or ~/.aws has. `ff store restore` reads it
-    #[arg(long, value_name = "PLACE")]
+    /// Continuously back up the control plane to a directory or to s3://BUCKET/PREFIX
+    ///
+    /// S3 credentials come from the environment or ~/.aws. The backup lags by about a second at most. Restore
+    /// it with `ff store restore`.
+    #[arg(long, value_name = "LOCATION")]
     pub backup: Option<BackupPlace>,
-    /// Start a copied state folder beside its original, as a cluster of its own: on other ports, with jobs that
-    /// had not ended stopped
+    /// Start a copied state directory as a separate cluster, on other ports. Its unfinished jobs are stopped
     #[arg(long)]
     pub as_copy: bool,
-    /// Also start those anew that run, one after the other, for instance with a new release of `ff`. Jobs and mounts
-    /// go on
+    /// Do a rolling restart of the running roles, for example after upgrading `ff`. Jobs and mounts keep
+    /// running
     #[arg(long)]
     pub restart: bool,
-    /// With `--restart`: run this program, for instance `ff` of the release before
+    /// Restart the roles with this `ff` binary, for example to roll back an upgrade
     #[arg(long, value_name = "FILE", requires = "restart")]
     pub with: Option<PathBuf>,
 }
@@ -63,8 +65,8 @@ pub async fn up(args: &UpArgs, global: &Global) -> Result<()> {
     if cluster.exists() {
         if cluster.roles()?.is_empty() {
             bail!(
-                "{} only says how to reach a cluster whose servers run elsewhere (`ff serve`): choose another folder \
-                 with --state",
+                "{} describes a cluster whose servers run elsewhere (`ff serve`): choose another state \
+                 directory with --state",
                 cluster.state().display()
             );
         }
@@ -96,7 +98,7 @@ pub async fn up(args: &UpArgs, global: &Global) -> Result<()> {
             return Ok(());
         }
     } else if args.backup.is_some() && !global.json && cluster.running("manager").is_some() {
-        println!("  the backup begins when the roles start anew: ff up --restart");
+        println!("  the backup starts after the roles restart: ff up --restart");
     }
     let started = start(&cluster, global.json);
     cluster.start_supervisor(&std::env::current_exe()?)?;
@@ -104,12 +106,12 @@ pub async fn up(args: &UpArgs, global: &Global) -> Result<()> {
     members::complete(&cluster.context()?).await?;
     await_data(&cluster, |health| health.down == 0).await;
     for name in await_agents(&cluster).await {
-        eprintln!("ff: {name} has not reached the scheduler; see {}", cluster.log_path(&name).display());
+        eprintln!("ff: {name} has not connected to the scheduler; see {}", cluster.log_path(&name).display());
     }
     if !global.json {
         println!("\nlogs: {}", cluster.logs().display());
         if let Some(address) = web_ui::address(&cluster.context()?).await {
-            println!("page: {address} (`ff page` logs you in)");
+            println!("web UI: {address} (log in with `ff page`)");
         }
         println!("next: ff status; ff fs mount DIR; ff run -n 2 -- hostname; ff down");
     }
@@ -130,7 +132,10 @@ async fn take_home(cluster: &LocalCluster, args: &UpArgs, json: bool) -> Result<
     ];
     let idle: Vec<_> = idle.into_iter().filter(|(_, given)| *given).map(|(name, _)| name).collect();
     if !idle.is_empty() {
-        eprintln!("ff: without effect: {}; the cluster in {here} stays as it was laid out", idle.join(", "));
+        eprintln!(
+            "ff: ignoring {}: the cluster in {here} already exists and keeps its layout",
+            idle.join(", ")
+        );
     }
     match origin {
         Origin::Here => cluster.settle(),
@@ -143,21 +148,22 @@ async fn take_home(cluster: &LocalCluster, args: &UpArgs, json: bool) -> Result<
         Origin::Copied(from) if args.as_copy => {
             // The usual ports are the original's.
             cluster.part_from_original(args.port_base.unwrap_or(0))?;
-            let ff = std::env::current_exe().context("cannot find this program's own file")?;
+            let ff = std::env::current_exe().context("cannot locate the ff executable")?;
             cluster.start_those(&ff, |name| name == "scheduler", |_| ())?;
             // Before there are nodes that could run them.
             let stopped = order_stop(cluster, "this cluster is a copy").await?;
             if !json {
-                println!("  a cluster of its own now; {} goes on unchanged", from.display());
+                println!("  started as a separate cluster; the original in {} is unchanged", from.display());
                 if stopped > 0 {
-                    println!("  {stopped} jobs that the original has were stopped here");
+                    println!("  stopped {} in this copy", plural(stopped, "unfinished job"));
                 }
             }
             Ok(())
         }
         Origin::Copied(from) => bail!(
-            "{here} is a copy of {}, which is still there: `ff up --as-copy` starts it beside the original, as a \
-             cluster of its own. To use it in the original's place, move that away first and this one there",
+            "{here} is a copy of {}, which still exists: run `ff up --as-copy` to start it as a separate \
+             cluster. To replace the original instead, move the original away and move this copy to its \
+             path",
             from.display()
         ),
     }
@@ -200,7 +206,7 @@ async fn await_data(cluster: &LocalCluster, is_enough: impl Fn(&ChainHealth) -> 
 async fn restart(cluster: &LocalCluster, with: Option<&Path>, json: bool) -> Result<()> {
     let ff = match with {
         Some(file) => file.canonicalize().with_context(|| format!("cannot find {}", file.display()))?,
-        None => std::env::current_exe().context("cannot find this program's own file")?,
+        None => std::env::current_exe().context("cannot locate the ff executable")?,
     };
     // It would start them with the program that it is.
     cluster.end_role(SUPERVISOR, STOP_GRACE)?;
@@ -214,7 +220,7 @@ async fn restart(cluster: &LocalCluster, with: Option<&Path>, json: bool) -> Res
             tokio::time::sleep_until(decides_at).await;
         }
         if name.starts_with("storage") && !await_data(cluster, ChainHealth::is_whole).await {
-            bail!("{name} is not restarted: other copies of its data are missing; `ff status` says more");
+            bail!("cannot restart {name}: other replicas of its data are not serving; see `ff status`");
         }
         cluster.end_role(&name, STOP_GRACE)?;
         cluster.start_role(&ff, &name)?;
@@ -230,7 +236,7 @@ async fn restart(cluster: &LocalCluster, with: Option<&Path>, json: bool) -> Res
 
 /// Starts what does not run, with a line per role.
 pub fn start(cluster: &LocalCluster, json: bool) -> Result<()> {
-    let ff = std::env::current_exe().context("cannot find this program's own file")?;
+    let ff = std::env::current_exe().context("cannot locate the ff executable")?;
     let mut records = Vec::new();
     cluster.start(&ff, |record| {
         if !json {

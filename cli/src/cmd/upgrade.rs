@@ -7,12 +7,14 @@ use firefly_proto::mgmtd::{AdministerRequest, FinishUpgrade, RoutingTable};
 use fs3_core::format;
 use serde_json::json;
 
-/// A new release of `ff`: until `finish` the release before can take over again, one server after the other
+/// Check and finalise a rolling upgrade
+///
+/// Until `ff upgrade finish`, the cluster can be rolled back to the previous release, one server at a time.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum UpgradeCommand {
-    /// Show whether the way back is open, and which servers run the release before
+    /// Show whether a rollback is possible, and which servers run the previous release
     Status,
-    /// Use what the release before does not know. There is no way back from then on
+    /// Finalise the upgrade and enable the new features. A rollback is impossible afterwards
     Finish,
 }
 
@@ -40,12 +42,15 @@ pub async fn run(command: UpgradeCommand, global: &Global) -> Result<()> {
             if global.json {
                 println!("{}", json!({ "may_go_back": is_open, "old_servers": old }));
             } else if is_open {
-                println!("the release before can take over again; `ff upgrade finish` ends that");
+                println!(
+                    "the upgrade is not finalised, so a rollback is possible; finalise it with \
+                     `ff upgrade finish`"
+                );
                 if !old.is_empty() {
-                    println!("it still runs: {}", old.join(", "));
+                    println!("still on the previous release: {}", old.join(", "));
                 }
             } else {
-                println!("finished: the release before does not open this cluster any more");
+                println!("finished: a rollback to the previous release is no longer possible");
             }
         }
         UpgradeCommand::Finish => {
@@ -56,7 +61,10 @@ pub async fn run(command: UpgradeCommand, global: &Global) -> Result<()> {
                 println!("{}", json!({ "message": message }));
             } else {
                 println!("{message}");
-                println!("mounts that were made before go on as they are until they are mounted anew");
+                println!(
+                    "existing mounts keep their old behaviour until they are replaced: \
+                     `ff fs remount --anew`"
+                );
             }
         }
     }

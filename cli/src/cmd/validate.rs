@@ -28,9 +28,9 @@ const GAVE_WAY: u8 = 85;
 /// Which nodes, and how much of them.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ValidateArgs {
-    /// Which nodes [default: all that are connected]
+    /// Nodes to test [default: all connected nodes]
     nodes: Vec<NodeId>,
-    /// Only this machine, also without a cluster; nothing follows from what is found
+    /// Test only this machine. Needs no cluster, and cordons nothing
     #[arg(long, conflicts_with = "nodes")]
     here: bool,
     #[command(flatten)]
@@ -94,7 +94,7 @@ fn here(amounts: &Amounts, json: bool) -> Result<ExitCode> {
     if json {
         println!("{}", serde_json::to_string(&parts)?);
     } else {
-        let mut shown = table(&["part", "state", "what was found"]);
+        let mut shown = table(&["test", "state", "result"]);
         for part in &parts {
             shown.add_row([part.part.as_str(), part.state.word(), part.said.as_str()]);
         }
@@ -108,7 +108,7 @@ async fn choose(context: &Context, wanted: &[NodeId]) -> Result<Vec<Node>> {
     let reply = context.scheduler().await?.list_nodes(ListNodesRequest {}).await;
     let mut nodes = reply.map_err(|s| sentence(&s))?.into_inner().nodes;
     if let Some(missing) = wanted.iter().find(|id| !nodes.iter().any(|node| node.node_id == id.0)) {
-        return Err(Usage(format!("no node {missing}: `ff node ls` lists them")).into());
+        return Err(Usage(format!("no node {missing}: `ff node ls` lists the nodes")).into());
     }
     nodes.retain(|node| match wanted {
         [] => node.state != "lost",
@@ -119,15 +119,15 @@ async fn choose(context: &Context, wanted: &[NodeId]) -> Result<Vec<Node>> {
 
 /// This very command, for one machine.
 fn look_there(amounts: &Amounts) -> Result<Vec<String>> {
-    let dir = amounts.dir.to_str().context("the folder's name is not UTF-8")?;
+    let dir = amounts.dir.to_str().context("the --dir path is not valid UTF-8")?;
     let (memory, disk) = (amounts.memory.to_string(), amounts.disk.to_string());
     let words = ["--json", "node", "validate", "--here", "--memory", &memory, "--disk", &disk, "--dir", dir];
     program(&words)
 }
 
 fn program(arguments: &[&str]) -> Result<Vec<String>> {
-    let program = std::env::current_exe().context("cannot find this program's own file")?;
-    let program = program.to_str().context("the name of this program's file is not UTF-8")?;
+    let program = std::env::current_exe().context("cannot locate the ff executable")?;
+    let program = program.to_str().context("the path of the ff executable is not valid UTF-8")?;
     Ok([program].iter().chain(arguments).map(|word| (*word).to_owned()).collect())
 }
 
@@ -164,17 +164,17 @@ async fn await_all(context: &Context, jobs: &[JobId]) -> Result<Vec<Job>> {
         for job in all.iter().filter(|job| begun.elapsed() > PATIENCE && !job.waits_for.is_empty()) {
             if told.insert(job.job_id) {
                 let nodes = job.spec.as_ref().map(|spec| spec.only_nodes.join(", ")).unwrap_or_default();
-                eprintln!("ff: {} waits for {nodes}: {}", job.label, job.waits_for);
+                eprintln!("ff: {} is waiting for {nodes}: {}", job.label, job.waits_for);
             }
         }
         tokio::select! {
             () = tokio::time::sleep(LOOK) => {}
             _ = tokio::signal::ctrl_c() => {
                 for id in jobs {
-                    let request = StopJobRequest { job: id.to_string(), reason: "nobody waits for it any more".into() };
+                    let request = StopJobRequest { job: id.to_string(), reason: "validation was interrupted".into() };
                     let _ = scheduler.stop_job(request).await;
                 }
-                anyhow::bail!("stopped; nothing follows from what was found");
+                anyhow::bail!("validation was interrupted; its incomplete results were discarded");
             }
         }
     }
@@ -234,9 +234,10 @@ async fn conclude(context: &Context, found: &Found) -> Result<()> {
     };
     let node = context.scheduler().await?.cordon_node(request).await.map_err(|s| sentence(&s))?.into_inner();
     match (has_failed, node.state == "cordoned") {
-        (false, true) => eprintln!("ff: {} has passed and still gets no jobs: {}", found.node, node.reason),
+        (false, true) => eprintln!("ff: {} passed but stays cordoned: {}", found.node, node.reason),
         (true, false) => eprintln!(
-            "ff: {0} has failed and still gets jobs, since many nodes are set aside already: `ff node cordon {0}`",
+            "ff: {0} failed but was not cordoned, because too many nodes are already cordoned \
+             automatically; run `ff node cordon {0}`",
             found.node
         ),
         _ => {}
@@ -296,7 +297,7 @@ fn show(found: &[Found], together: &[(Vec<String>, Outcome)], json: bool) -> Res
         println!("{}", serde_json::to_string_pretty(&rows)?);
         return Ok(());
     }
-    let mut shown = table(&["nodes", "part", "state", "what was found"]);
+    let mut shown = table(&["nodes", "test", "state", "result"]);
     for (nodes, outcome) in rows {
         shown.add_row([nodes.join(" "), outcome.part, outcome.state.word().into(), outcome.said]);
     }

@@ -29,7 +29,7 @@ pub fn state_and_program(global: &Global) -> Result<(PathBuf, PathBuf)> {
     if !rustix::process::geteuid().is_root() {
         bail!(fs3_fuse::MountError::NotRoot);
     }
-    Ok((context.state, std::env::current_exe().context("cannot find this program's own file")?))
+    Ok((context.state, std::env::current_exe().context("cannot locate the ff executable")?))
 }
 
 pub fn start_mount(dir: &Path, how: How, global: &Global) -> Result<()> {
@@ -37,14 +37,14 @@ pub fn start_mount(dir: &Path, how: How, global: &Global) -> Result<()> {
     let dir = place(dir)?;
     // One whose process was killed is mounted anew.
     if mount::is_mounted(&StateDir::at(&state), &dir)? {
-        bail!("{} is mounted already: unmount it first with `ff fs umount {}`", dir.display(), dir.display());
+        bail!("{} is already mounted: unmount it first with `ff fs umount {}`", dir.display(), dir.display());
     }
     MountProcess::start_as(&ff, &state, &dir, how)?.leave_running();
     if global.json {
         println!("{:#}", json!({ "mounted": dir }));
         return Ok(());
     }
-    println!("mounted on {}; `ff fs umount {}` ends it", dir.display(), dir.display());
+    println!("mounted on {}; unmount with `ff fs umount {}`", dir.display(), dir.display());
     Ok(())
 }
 
@@ -75,7 +75,7 @@ async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
     let early = take_over.then(|| Recorded::new(&context.state, dir)).transpose()?;
     let taken = match take_over {
         true => fs3_fuse::take_over(&fs, dir, options.clone()).await,
-        false => Err(TakeOverError::Impossible("that was asked for".into())),
+        false => Err(TakeOverError::Impossible("no handover was requested".into())),
     };
     let (mounted, way) = match taken {
         Ok(mounted) => {
@@ -84,7 +84,7 @@ async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
             (mounted, Way::HandedOver)
         }
         Err(TakeOverError::Impossible(why)) => (mount_anew(fs, dir, options)?, Way::Anew(why)),
-        Err(error) => bail!("{error}; `ff fs remount --anew` puts a new mount in its place"),
+        Err(error) => bail!("{error}; replace the mount with `ff fs remount --anew`"),
     };
     let told_in = StateDir::at(&context.state).metrics_of(&format!("mount-{}", std::process::id()));
     let endpoint = Endpoint::open(&context.cluster.metrics, Some(told_in)).await?;
@@ -121,13 +121,13 @@ pub async fn serve_mount(dir: &Path, how: How, global: &Global) -> Result<()> {
     let end = async {
         let ended = tokio::task::spawn_blocking(move || mounted.unmount()).await?;
         let published = tokio::time::timeout(PUBLISHING, fs.shutdown()).await;
-        ended.with_context(|| format!("unmounting {}", dir.display()))?;
+        ended.with_context(|| format!("cannot unmount {}", dir.display()))?;
         published
-            .context("the cluster does not answer, and what was written last is not published")?
-            .context("what was written last is not published")
+            .context("cannot flush the last writes: the cluster is not responding")?
+            .context("cannot flush the last writes")
     };
     tokio::select! {
         result = end => result,
-        () = asked() => bail!("ended at once, and what was written last may not be published"),
+        () = asked() => bail!("interrupted while unmounting: the last writes may not have been flushed"),
     }
 }

@@ -10,7 +10,7 @@ pub async fn link(scheduler: &Link) -> Result<(String, String)> {
     let reply = scheduler.scheduler().open_page(OpenPageRequest { enter: true }).await;
     let reply = reply.map_err(|s| sentence(&s))?.into_inner();
     if reply.address.is_empty() {
-        bail!("the scheduler has no page: its log says why");
+        bail!("the scheduler is not serving the web UI: see its log for the cause");
     }
     Ok((reply.address + &reply.entry, reply.fingerprint))
 }

@@ -34,8 +34,8 @@ fn lost_servers_come_back_from_their_backup_and_give_no_number_twice() {
     std::fs::rename(&old, &backup).unwrap();
     cluster.ff(&["up"]).fails(1, "ff store restore");
     let said = cluster.ff(&["store", "restore"]).ok();
-    assert_eq!(said.matches("as it was at 20").count(), 3, "{said}");
-    cluster.ff(&["store", "restore"]).fails(1, "nothing is lost here");
+    assert_eq!(said.matches("restored to its state at 20").count(), 3, "{said}");
+    cluster.ff(&["store", "restore"]).fails(1, "nothing to restore");
 
     cluster.ff(&["up"]).ok();
     eventually("the data is whole", || cluster.is_whole());
@@ -104,7 +104,7 @@ fn files_come_back_from_storage_alone_when_the_names_are_lost() {
     let small = vec![7; 20_000];
     std::fs::write(mount.join("small"), &small).unwrap();
     let said = cluster.ff(&["fs", "fsck"]).ok();
-    assert!(said.contains("belong to files"), "{said}");
+    assert!(said.contains("no orphaned data"), "{said}");
     let lose_names = |cluster: &mut Cluster| {
         cluster.unmount();
         cluster.local.stop(Duration::from_secs(10), |_| ()).unwrap();
@@ -119,7 +119,7 @@ fn files_come_back_from_storage_alone_when_the_names_are_lost() {
     std::fs::File::create(mount.join("new")).unwrap().set_len(2_000_000).unwrap();
     assert!(std::fs::read(mount.join("new")).unwrap().iter().all(|byte| *byte == 0));
     let said = cluster.ff(&["fs", "fsck"]).ok();
-    assert!(said.contains("2 without a file"), "{said}");
+    assert!(said.contains("2 orphans"), "{said}");
     cluster.ff(&["fs", "fsck", "--salvage"]).ok();
     let mut found: Vec<Vec<u8>> = std::fs::read_dir(mount.join("lost+found"))
         .unwrap()
@@ -129,7 +129,7 @@ fn files_come_back_from_storage_alone_when_the_names_are_lost() {
     assert!(found == [small, large], "{:?}", found.iter().map(Vec::len).collect::<Vec<_>>());
     // They are files as others are.
     let said = cluster.ff(&["fs", "fsck"]).ok();
-    assert!(said.contains("belong to files"), "{said}");
+    assert!(said.contains("no orphaned data"), "{said}");
     std::fs::remove_file(
         std::fs::read_dir(mount.join("lost+found")).unwrap().next().unwrap().unwrap().path(),
     )
@@ -143,5 +143,5 @@ fn files_come_back_from_storage_alone_when_the_names_are_lost() {
     }
     cluster.ff(&["fs", "gc", "--yes"]).ok();
     let said = cluster.ff(&["fs", "fsck"]).ok();
-    assert!(said.contains("belong to files"), "{said}");
+    assert!(said.contains("no orphaned data"), "{said}");
 }

@@ -60,7 +60,7 @@ fn a_bucket_that_was_away_gets_what_it_missed_and_brings_lost_servers_back() {
     with(secret, &["up"]).fails(1, "ff store restore");
     with("wrong", &["store", "restore"]).fails(1, "the secret key is not the one");
     with(secret, &["store", "restore", "--from", "s3://backups/elsewhere"]).fails(1, "holds no backup");
-    assert_eq!(with(secret, &["store", "restore"]).ok().matches("as it was at 20").count(), 3);
+    assert_eq!(with(secret, &["store", "restore"]).ok().matches("restored to its state at 20").count(), 3);
     with(secret, &["up"]).ok();
     let known = cluster.ff(&["job", "ls", "--all"]).ok();
     assert!(known.contains("before") && known.contains("meanwhile"), "{known}");

@@ -169,7 +169,13 @@ fn a_closed_pipe_ends_a_command_quietly_and_never_its_work() {
     // At once, too, all is well.
     cluster.ff(&["status"]).ok();
     let (ended, said) = unread(&["run", "--name", "long", "--", "seq", "200000"]);
-    assert!(ended.success() && said.contains("j1 succeeded") && !said.contains("does not answer"), "{said}");
+    assert!(
+        ended.success()
+            && said.contains("j1 succeeded")
+            && !said.contains("does not answer")
+            && !said.contains("cannot reach"),
+        "{said}"
+    );
     assert!(unread(&["fs", "put", "/etc/hostname", "/file"]).0.success());
     for line in [
         "status",
@@ -206,7 +212,7 @@ fn up_again_brings_back_what_was_ended_and_down_ends_all() {
     assert!(cluster.local.kill_role("meta").unwrap());
     cluster.ff(&["status"]).fails(1, "ff up");
     let up = cluster.ff(&["up", "--port-base", "7400", "--agents", "3"]);
-    assert!(up.code == 0 && up.err.contains("without effect: --port-base, --agents"), "{up:?}");
+    assert!(up.code == 0 && up.err.contains("ignoring --port-base, --agents"), "{up:?}");
     assert_ne!(cluster.local.running("meta").unwrap().pid, before.pid);
     // All nodes are known, so nobody waits for one that is never to come.
     cluster.ff(&["run", "--gpus", "60", "--", "true"]).fails(2, "no node has 60 GPUs");
@@ -223,7 +229,7 @@ fn up_again_brings_back_what_was_ended_and_down_ends_all() {
     }
     assert!(cluster.ff(&["down"]).ok().contains("nothing was running"));
     for command in [["fs", "ls"], ["fs", "workers"], ["job", "ls"]] {
-        cluster.ff(&command).fails(1, "does not answer: is the cluster up?");
+        cluster.ff(&command).fails(1, "cannot reach the");
     }
 }
 

@@ -39,7 +39,7 @@ fn a_copy_shares_its_data_until_one_side_is_written() {
     let open = File::options().write(true).open(here.join("big")).unwrap();
     open.write_all_at(b"before", 5).unwrap();
     big[5..11].copy_from_slice(b"before");
-    assert!(clone(0, "/big", "/copy").ok().contains("1 names, 100MiB shared"));
+    assert!(clone(0, "/big", "/copy").ok().contains("1 entry, 100MiB shared"));
     assert!(Command::new("cp").arg(here.join("big")).arg(here.join("cp")).status().unwrap().success());
     assert!(members.ff(0, &["fs", "stat", "/cp"]).ok().contains("shared  100 chunks"));
     open.write_all_at(b"after.", 5).unwrap();
@@ -86,7 +86,7 @@ fn a_copy_shares_its_data_until_one_side_is_written() {
     assert!(fs::read(here.join("cp")).unwrap() == big);
     fs::remove_file(here.join("cp")).unwrap();
     eventually("all room is free again", || df(&here).0 + 90 * MIB < used);
-    assert!(members.ff(0, &["fs", "fsck"]).ok().contains("all data on the storage servers belong to files"));
+    assert!(members.ff(0, &["fs", "fsck"]).ok().contains("no orphaned data"));
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn a_directory_is_copied_with_all_that_is_in_it() {
     };
     python("os.setxattr(sys.argv[1], \"user.note\", b\"kept\")", &run.join("weights"));
     chown(run.join("deep/er/1"), Some(ANN), Some(ANN)).unwrap();
-    assert!(clone(0, "/run", "/snapshot").ok().contains("606 names"));
+    assert!(clone(0, "/run", "/snapshot").ok().contains("606 entries"));
 
     let copy = there.join("snapshot");
     assert!(Command::new("diff").arg("-r").arg(&run).arg(&copy).status().unwrap().success());

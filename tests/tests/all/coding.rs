@@ -65,11 +65,11 @@ fn files_outlive_the_loss_of_any_two_servers_and_take_two_thirds_of_the_room() {
 
     cluster.ff(&["fs", "coding", "on", "/data", "--scheme", "7+2"]).fails(1, "needs 9 storage servers");
     cluster.ff(&["fs", "coding", "on", "/data", "--scheme", "six"]).fails(2, "such as 6+2");
-    assert!(cluster.ff(&["fs", "coding", "on", "/data"]).ok().contains("stored as 6+2"));
+    assert!(cluster.ff(&["fs", "coding", "on", "/data"]).ok().contains("erasure-coded as 6+2"));
     eventually("the file is coded", || coded_chunks(&cluster, "/data/set") == 65);
     assert!(fs::read(there.join("data/set")).unwrap() == text);
     eventually("the copies are gone", || used() < 0.75);
-    assert!(cluster.ff(&["fs", "fsck"]).ok().contains("all data on the storage servers belong to files"));
+    assert!(cluster.ff(&["fs", "fsck"]).ok().contains("no orphaned data"));
 
     // Two servers are gone, and nobody waits for them.
     let got = cluster.dir().join("got");

@@ -61,10 +61,10 @@ fn whoever_leads_next_has_the_output_of_jobs_and_the_next_may_be_chosen() {
     );
     // The one that led before is no trouble, and the machine of one that stands by finds who leads.
     let status = cluster.ff(&["status", "--wait"]).ok();
-    assert!(!status.contains("does not hear"), "{status}");
+    assert!(!status.contains("no heartbeat"), "{status}");
     let metas = members(&cluster, "meta");
     let other = metas.iter().find(|m| m["state"] == "stands by").unwrap()["address"].as_str().unwrap();
-    assert!(cluster.ff(&["store", "status", "meta", "--at", other]).ok().contains("leads"));
+    assert!(cluster.ff(&["store", "status", "meta", "--at", other]).ok().contains("leader"));
     cluster.unmount();
     cluster.ff(&["down"]).ok();
     cluster.ff(&["up"]).ok();

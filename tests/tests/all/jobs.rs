@@ -186,9 +186,11 @@ fn the_queue_lives_through_down_and_up_and_what_ends_is_named() {
     ff(&["run", "-d", "--hold", "--name", "held", "--", "true"]);
     ff(&["run", "-d", "-n", "2", "--name", "next", "--", "true"]);
     let told = ff(&["down"]);
-    for line in
-        ["j2 (sleeper) was ended", "j1 (saver) gave way: it goes on", "2 waiting job(s) stay in the queue"]
-    {
+    for line in [
+        "j2 (sleeper) was stopped",
+        "j1 (saver) was suspended: it resumes",
+        "2 waiting jobs kept in the queue",
+    ] {
         assert!(told.contains(line), "{line:?} is not in: {told}");
     }
     cluster.up();

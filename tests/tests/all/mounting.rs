@@ -130,7 +130,7 @@ fn a_new_mount_takes_the_place_of_one_that_is_in_use() {
     let cluster = cluster();
     let at = cluster.dir().join("mnt");
     let place = at.to_str().unwrap();
-    assert!(cluster.ff(&["fs", "remount"]).ok().contains("no mount of this cluster"));
+    assert!(cluster.ff(&["fs", "remount"]).ok().contains("not mounted on this machine"));
     cluster.ff(&["fs", "remount", place]).fails(1, "is not a mount of this cluster");
     let offered = IoUringOffered::now();
     cluster.ff(&["fs", "mount", "--no-exec", "--no-io-uring", place]).ok();

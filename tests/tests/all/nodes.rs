@@ -47,7 +47,7 @@ fn nodes_are_validated_and_one_whose_own_check_fails_gets_no_jobs() {
     assert_eq!(nodes()[0]["reason"], "the check site/fan failed: fan 3 stands");
     // It can be looked at, and what fails still counts.
     let said = validate(&["n1"]);
-    assert!(said.code == 0 && said.err.contains("still gets no jobs"), "{said:?}");
+    assert!(said.code == 0 && said.err.contains("passed but stays cordoned"), "{said:?}");
     assert_eq!(states(), ["cordoned", "ready"]);
     fs::remove_file(&broken).unwrap();
     eventually("n1 is back", || states() == ["ready", "ready"]);

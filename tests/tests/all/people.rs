@@ -49,8 +49,8 @@ fn a_person_with_a_token_works_from_elsewhere_whichever_scheduler_leads() {
     person(&["job", "stop", roots.trim()]).fails(1, "belongs to another user");
     person(&["node", "cordon", "n1"]).fails(1, "the operator role");
     person(&["token", "ls"]).fails(1, "the admin role");
-    person(&["fs", "ls", "/"]).fails(1, "the cluster's secret");
-    with_token(&cluster, home.path(), "hush", &["job", "ls"]).fails(1, "holds no token");
+    person(&["fs", "ls", "/"]).fails(1, "requires the cluster secret");
+    with_token(&cluster, home.path(), "hush", &["job", "ls"]).fails(1, "invalid user token");
     with_token(&cluster, home.path(), "fft_00", &["job", "ls"]).fails(1, "this token is invalid");
 
     // Another scheduler leads now. An operator's token is in a file, beside the cluster's description.

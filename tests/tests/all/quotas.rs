@@ -47,7 +47,7 @@ fn writers_stop_where_a_quota_ends_on_every_node() {
         (&["set", "/team", "--size", "0"], 2, "quota rm"),
         (&["set", "/team/inner/old", "--size", "1"], 1, "not a directory"),
         (&["set", "/absent", "--size", "1"], 1, "/absent"),
-        (&["set", "--user", "nobody-of-that-name", "--size", "1"], 1, "knows no user"),
+        (&["set", "--user", "nobody-of-that-name", "--size", "1"], 1, "unknown user"),
         (&["set", "--user", "0", "--size", "1"], 1, "cannot set a quota for root"),
         (&["rm", "/free"], 1, "has no quota"),
     ] {

@@ -180,7 +180,7 @@ fn a_role_that_falls_is_started_again_and_one_that_was_stopped_is_not() {
     fs::write(up.at().join("after"), "it goes on").unwrap();
     assert_ne!(local.running("meta").unwrap().pid, before);
     eventually("the new start is counted", || local.restarts("meta").count == 1);
-    assert!(up.ff(&["status"]).ok().contains("meta was started again once"));
+    assert!(up.ff(&["status"]).ok().contains("meta was restarted once"));
 
     let agent = local.running("agent-1").unwrap();
     assert!(Command::new("kill").arg(agent.pid.to_string()).status().unwrap().success());

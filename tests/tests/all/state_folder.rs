@@ -122,9 +122,9 @@ fn a_new_program_is_taken_into_use_while_a_mount_and_a_job_go_on() {
         "-c",
         "while [ ! -e /proc/1/nothing ]; do sleep 0.1; done",
     ]);
-    assert!(run(&["status"]).contains("run another program than this"));
+    assert!(run(&["status"]).contains("running a different binary than this"));
     run(&["up", "--restart"]);
-    assert!(!run(&["status"]).contains("run another program than this"));
+    assert!(!run(&["status"]).contains("running a different binary than this"));
     assert_eq!(std::fs::read_to_string(mount.join("file")).unwrap(), "text");
     std::fs::write(mount.join("file"), "more").unwrap();
     let jobs: Vec<serde_json::Value> = serde_json::from_str(&run(&["--json", "job", "ls"])).unwrap();

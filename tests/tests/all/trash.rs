@@ -96,12 +96,12 @@ fn what_rm_has_removed_comes_back_until_its_room_is_wanted() {
     trash(0, &["restore", "/ann/notes"]).fails(1, "--to");
     trash(0, &["restore", "/ann/notes", "--to", "/ann/before"]).ok();
     assert_eq!(fs::read_to_string(there.join("ann/before")).unwrap(), "second");
-    trash(0, &["restore", "/ann/notes", "--removed", "1970"]).fails(1, "was removed at 2");
+    trash(0, &["restore", "/ann/notes", "--removed", "1970"]).fails(1, "was deleted at 2");
 
     // Stopped in the middle of `rm -r`: what is gone comes back into what is left.
     fs::remove_file(here.join("ann/run/big")).unwrap();
     fs::remove_dir_all(here.join("ann/run/deep/er")).unwrap();
-    trash(ANN, &["restore", "/ann/run"]).fails(1, "-r brings back");
+    trash(ANN, &["restore", "/ann/run"]).fails(1, "use -r to restore");
     trash(ANN, &["restore", "-r", "/ann/run"]).ok();
     fs::remove_file(there.join("ann/run/new")).unwrap();
     assert!(content(&there.join("ann/run")) == before);

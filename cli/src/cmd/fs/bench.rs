@@ -16,15 +16,15 @@ use std::time::{Duration, Instant};
 /// What to measure where.
 #[derive(clap::Args, Clone, Debug)]
 pub struct BenchArgs {
-    /// A folder, on a mount or elsewhere; what is made in it is removed again
+    /// Directory to benchmark, on any file system. The test file is removed afterwards
     pub dir: PathBuf,
-    /// Another folder that does the same by turns, for instance on a local disk: shows the ratio
+    /// Compare with another directory, such as one on a local disk. The runs are interleaved
     #[arg(long, value_name = "DIR")]
     pub beside: Option<PathBuf>,
-    /// Bytes of the file
+    /// Size of the test file
     #[arg(long, default_value = "256MiB")]
     pub size: ByteSize,
-    /// Seconds for each sort of random access
+    /// Duration of each random I/O phase
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=3600))]
     pub seconds: u32,
 }
@@ -112,7 +112,7 @@ fn sequential(mut step: impl FnMut(&mut [u8]) -> std::io::Result<usize>) -> std:
 }
 
 fn write(path: &Path, size: u64) -> Result<Measured> {
-    let file = File::create(path).with_context(|| format!("cannot make {}", path.display()))?;
+    let file = File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
     let (began, mut at) = (Instant::now(), 0);
     let mut measured = sequential(|buffer| {
         let length = (size - at).min(LARGE as u64) as usize;
@@ -183,14 +183,14 @@ impl Drop for Scratch {
         if self.0.exists()
             && let Err(error) = std::fs::remove_file(&self.0)
         {
-            eprintln!("{} stays: {error}", self.0.display());
+            eprintln!("ff: cannot remove {}: {error}", self.0.display());
         }
     }
 }
 
 pub(super) fn bench(args: &BenchArgs, global: &Global) -> Result<()> {
     if args.size.0 < LARGE as u64 {
-        bail!("a file of {}: at least {} say something", args.size, ByteSize(LARGE as u64));
+        bail!("--size {} is too small to measure: use at least {}", args.size, ByteSize(LARGE as u64));
     }
     let scratch = |dir: &PathBuf| Scratch(dir.join(format!("bench.{}", std::process::id())));
     let places: Vec<Scratch> = std::iter::once(&args.dir).chain(&args.beside).map(scratch).collect();
@@ -221,8 +221,8 @@ pub(super) fn bench(args: &BenchArgs, global: &Global) -> Result<()> {
             &json!({ "dir": args.dir, "beside": args.beside, "bytes": args.size.0, "phases": phases }),
         );
     }
-    let mut columns = vec!["WHAT", "BYTES A SECOND", "ACCESSES A SECOND", "MEDIAN", "99 %"];
-    columns.extend(args.beside.is_some().then_some("TO THE OTHER"));
+    let mut columns = vec!["PHASE", "BYTES/S", "IOPS", "MEDIAN", "P99"];
+    columns.extend(args.beside.is_some().then_some("VS BASELINE"));
     let mut out = table(&columns);
     for (phase, all) in &results {
         let here = &all[0];

@@ -1,6 +1,7 @@
 //! `ff fs fsck` and `gc`.
 
 use super::{connect, findings, print, recovery};
+use crate::cmd::plural::plural;
 use anyhow::{Result, bail};
 use firefly_console::table::table;
 use firefly_context::Global;
@@ -46,7 +47,10 @@ async fn salvage(fs: &Fs3, who: &Credentials, orphans: &[Orphan]) -> Result<()> 
         let node = NewNode { kind: InodeKind::File, mode: 0o600, ..NewNode::default() };
         let file = match fs.stat_path(who, &join(FOUND, &name), false).await {
             Ok(file) if file.length == 0 => file,
-            Ok(_) => bail!("{} exists and has other data: move it elsewhere", join(FOUND, &name)),
+            Ok(_) => bail!(
+                "cannot salvage into {}: the file exists and is not empty; move it away and retry",
+                join(FOUND, &name)
+            ),
             Err(_) => fs.make(who, folder.inode_id, name.as_bytes(), &node).await?,
         };
         fs.adopt(who, file.inode_id, orphan).await?;
@@ -56,12 +60,10 @@ async fn salvage(fs: &Fs3, who: &Credentials, orphans: &[Orphan]) -> Result<()> 
 
 fn show(orphans: &[Orphan], bytes: u64, odd: usize) {
     if odd > 0 {
-        println!(
-            "{odd} pieces of data are on storage that cannot be those of one file: they stay as they are"
-        );
+        println!("skipped {} whose chunks cannot belong to a single file", plural(odd, "orphan"));
     }
     if orphans.is_empty() {
-        println!("all data on the storage servers belong to files");
+        println!("no orphaned data");
         return;
     }
     let mut out = table(&["DATA", "LENGTH", "STORED"]);
@@ -73,14 +75,14 @@ fn show(orphans: &[Orphan], bytes: u64, odd: usize) {
     if count > SHOWN {
         println!("and {} more", count - SHOWN);
     }
-    println!("{count} without a file, {}", ByteSize(bytes));
+    println!("{} (data without a file), {}", plural(count, "orphan"), ByteSize(bytes));
 }
 
 pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
     let (context, fs) = connect(global, "fsck").await?;
     let who = super::myself()?;
     if who.uid != 0 {
-        bail!("data without a file may be anybody's: only root looks after them");
+        bail!("permission denied: orphaned data may belong to any user, so this command requires root");
     }
     // `gc` needs only the data without a file.
     let report = match fate {
@@ -101,7 +103,7 @@ pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
     let is_agreed = fate == Fate::Ask
         && !orphans.is_empty()
         && !global.json
-        && super::confirm("remove them for good?").await?;
+        && super::confirm("permanently delete the orphaned data?").await?;
     let fate = if is_agreed { Fate::Go } else { fate };
     let removed = match fate {
         Fate::Stay | Fate::Ask => 0,
@@ -114,7 +116,7 @@ pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
         }
         Fate::Go => match fs.discard(&orphans).await {
             (chunks, None) => chunks,
-            (_, Some(error)) => bail!("some data without a file are left: {error}"),
+            (_, Some(error)) => bail!("cannot delete all orphaned data: {error}"),
         },
     };
     fs.shutdown().await?;
@@ -133,14 +135,15 @@ pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
         _ if orphans.is_empty() => {}
         Fate::Stay | Fate::Ask => {
             println!(
-                "`ff fs fsck --salvage` gives them names in {FOUND}; `ff fs gc --yes` frees their room for good"
+                "run `ff fs fsck --salvage` to recover the orphaned data into {FOUND}, or `ff fs gc --yes` \
+                 to delete it permanently"
             )
         }
         Fate::Return => {
             let coded = orphans.iter().filter(|orphan| orphan.generation == CODED).count();
-            println!("{} are files in {FOUND} now", count - coded);
+            println!("recovered {} into {FOUND}", plural(count - coded, "file"));
             if coded > 0 {
-                println!("{coded} are erasure-coded, and can only be removed");
+                println!("cannot recover {}; delete with `ff fs gc`", plural(coded, "erasure-coded orphan"));
             }
         }
         Fate::Go => println!("removed"),

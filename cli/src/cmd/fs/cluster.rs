@@ -18,11 +18,11 @@ use serde_json::{Value, json};
 /// `ff fs chain …`
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum ChainCommand {
-    /// List all, with how evenly servers would share the copying after a loss
+    /// List chains, and how evenly servers would share the rebuild traffic after a failure
     Ls,
-    /// Show everything about one
+    /// Show a chain and its targets
     Show {
-        /// Which, as `ff fs chain ls` names it
+        /// Chain ID, as shown by `ff fs chain ls`
         chain: String,
     },
     /// Restart chains that are down from their best surviving replica
@@ -31,7 +31,7 @@ pub enum ChainCommand {
     /// acknowledged write, the command lists the files that may be affected and asks for confirmation.
     /// The other replicas are then resynced from the survivor, so writes that it lacks are lost.
     Promote {
-        /// Which chains; default: all that are down and have a survivor
+        /// Chains to restart [default: all that are down and have a surviving replica]
         chains: Vec<String>,
         /// Promote this target instead of the best survivor of its chain
         #[arg(long, conflicts_with = "chains")]
@@ -45,25 +45,25 @@ pub enum ChainCommand {
 /// `ff fs target …`
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum TargetCommand {
-    /// List all
+    /// List storage targets
     Ls,
     /// Move a target to another server
     ///
-    /// It goes on serving until the new one has been filled.
+    /// The target keeps serving until its replacement is in sync.
     Drain {
-        /// Which, as `ff fs target ls` names it
+        /// Target ID, as shown by `ff fs target ls`
         target: String,
-        /// Wait until it is done, with a progress bar
+        /// Wait for completion and show a progress bar
         #[arg(long)]
         wait: bool,
     },
-    /// Put a new target in the place of one, on the same server
+    /// Replace a target with a new one on the same server
     ///
-    /// For a target whose files are damaged, or after its disk was exchanged.
+    /// Use this if the target's files are damaged, or after replacing its disk.
     Replace {
-        /// Which, as `ff fs target ls` names it
+        /// Target ID, as shown by `ff fs target ls`
         target: String,
-        /// Wait until it is done, with a progress bar
+        /// Wait for completion and show a progress bar
         #[arg(long)]
         wait: bool,
     },
@@ -72,7 +72,7 @@ pub enum TargetCommand {
     /// For targets that were created after the backup from which the manager was restored. `ff status`
     /// lists them. Afterwards `ff fs chain promote` restarts the chain.
     Adopt {
-        /// Which, as `ff status` names it
+        /// Target ID, as shown by `ff status`
         target: String,
     },
 }
@@ -80,27 +80,27 @@ pub enum TargetCommand {
 /// `ff fs node …`
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum NodeCommand {
-    /// List all
+    /// List storage and metadata servers
     Ls,
-    /// Let a storage server join
+    /// Add a storage server
     ///
-    /// It holds nothing until `ff fs rebalance` moves targets to it. Its own configuration has a
-    /// [storage] section with the same number.
+    /// The server holds no data until `ff fs rebalance` moves targets to it. The [storage] section of its
+    /// configuration must have the same node ID.
     Add {
-        /// Its number; default: the next free one
+        /// Node ID [default: the next free ID]
         node: Option<String>,
-        /// Lay the server out in the state folder and start it on this machine too
+        /// Also create the server in the state directory and start it on this machine
         #[arg(long)]
         local: bool,
     },
-    /// Move a storage server's targets to others; it gets no new ones
+    /// Move all targets off a storage server, and place no new ones on it
     Drain {
-        /// Which, as `ff fs node ls` names it
+        /// Node ID, as shown by `ff fs node ls`
         node: String,
-        /// Take the order back
+        /// Cancel the drain
         #[arg(long)]
         cancel: bool,
-        /// Wait until it is done, with a progress bar
+        /// Wait for completion and show a progress bar
         #[arg(long, conflicts_with = "cancel")]
         wait: bool,
     },
@@ -109,12 +109,12 @@ pub enum NodeCommand {
     /// Its targets are resynced from the other replicas before they serve. An empty disk at the old mount
     /// point is accepted without this command.
     AcceptDisk {
-        /// Which, as `ff fs node ls` names it
+        /// Node ID, as shown by `ff fs node ls`
         node: String,
     },
-    /// Take a storage server that holds nothing out of the cluster
+    /// Remove a drained storage server from the cluster
     Remove {
-        /// Which, as `ff fs node ls` names it
+        /// Node ID, as shown by `ff fs node ls`
         node: String,
     },
 }
@@ -122,7 +122,9 @@ pub enum NodeCommand {
 /// A number as tables show it (`t5`) or plain.
 fn number(text: &str, letter: char) -> Result<u32> {
     let digits = text.strip_prefix(letter).unwrap_or(text);
-    digits.parse().map_err(|_| Usage(format!("{text:?} is not a number such as {letter}5")).into())
+    digits
+        .parse()
+        .map_err(|_| Usage(format!("invalid ID {text:?}: expected a number such as 5 or {letter}5")).into())
 }
 
 async fn table_of(global: &Global) -> Result<RoutingTable> {
@@ -180,12 +182,12 @@ pub(super) async fn node(command: NodeCommand, global: &Global) -> Result<()> {
             order(Order::AddNode(AddNode { node_id }), local, global).await?;
             if local {
                 let cluster = LocalCluster::at(&global.state_dir()?);
-                let ff = std::env::current_exe().context("cannot find this program's own file")?;
+                let ff = std::env::current_exe().context("cannot locate the ff executable")?;
                 let name = cluster.add_storage(node_id)?;
                 let record = cluster.start_role(&ff, &name)?;
                 match global.json {
                     true => print(&serde_json::to_value(&record)?)?,
-                    false => println!("{name} serves on {} (pid {})", record.address, record.pid),
+                    false => println!("{name} is listening on {} (pid {})", record.address, record.pid),
                 }
             }
             Ok(())
@@ -208,7 +210,7 @@ pub(super) async fn node(command: NodeCommand, global: &Global) -> Result<()> {
             if let Some(name) = LocalCluster::at(&global.state_dir()?).remove_storage(node_id)?
                 && !global.json
             {
-                println!("{name} on this machine was stopped; `ff up` does not start it again");
+                println!("stopped {name} on this machine; `ff up` will not restart it");
             }
             Ok(())
         }
@@ -300,15 +302,15 @@ fn chains(routing: &RoutingTable, only: Option<u32>, as_json: bool) -> Result<()
         let serving = members.iter().filter(|m| m.2 == "serving").count();
         let health = match serving {
             0 => "down",
-            _ if chain.coding.is_some_and(|coding| coding.refilling) => "filling",
-            n if n == members.len() => "whole",
+            _ if chain.coding.is_some_and(|coding| coding.refilling) => "rebuilding",
+            n if n == members.len() => "healthy",
             n if n < routing.min_write_replicas as usize => "read-only",
             _ => "degraded",
         };
         let mut shown: Vec<String> =
             members.iter().map(|(t, n, state)| format!("t{t}@n{n} {state}")).collect();
         shown.extend(chain.coding.map(|coding| {
-            format!("coded {}+{}, group {}", coding.data_chunks, coding.parity_chunks, coding.group)
+            format!("erasure-coded {}+{}, group {}", coding.data_chunks, coding.parity_chunks, coding.group)
         }));
         out.add_row([
             format!("c{}", chain.chain_id),
@@ -319,7 +321,7 @@ fn chains(routing: &RoutingTable, only: Option<u32>, as_json: bool) -> Result<()
     }
     println!("{out}");
     if only.is_none() {
-        println!("copying after the loss of one node: {}", traffic(routing));
+        println!("rebuild traffic after losing one node: {}", traffic(routing));
     }
     Ok(())
 }
@@ -344,7 +346,7 @@ fn show_chain(routing: &RoutingTable, chain: u32, as_json: bool) -> Result<()> {
     let preferred: Vec<String> = info.preferred.iter().map(|t| format!("t{t}")).collect();
     println!("preferred order: {}", preferred.join(", "));
     if let Some(m) = &info.moving {
-        println!("t{} takes the place of t{} ({})", m.to, m.from, cause_name(m.cause()));
+        println!("t{} is replacing t{} ({})", m.to, m.from, cause_name(m.cause()));
     }
     let members = |t: &&TargetInfo| t.chain_id == chain;
     target_table(routing.targets.iter().filter(members));
@@ -376,12 +378,12 @@ fn targets(routing: &RoutingTable, as_json: bool) -> Result<()> {
 }
 
 fn target_table<'a>(targets: impl Iterator<Item = &'a TargetInfo>) {
-    let mut out = table(&["TARGET", "NODE", "CHAIN", "STATE", "LOCALLY", "USED", "CAPACITY", "REMARK"]);
+    let mut out = table(&["TARGET", "NODE", "CHAIN", "STATE", "LOCAL STATE", "USED", "CAPACITY", "NOTE"]);
     for t in targets {
         let remark = match (t.reason.as_str(), t.retiring, t.is_volatile) {
-            ("", true, _) => "stops serving".to_owned(),
+            ("", true, _) => "retiring".to_owned(),
             ("", ..) if t.state() == PublicState::Syncing => filling(&t.resync.unwrap_or_default()),
-            ("", false, true) => "lost at power cut".to_owned(),
+            ("", false, true) => "volatile: lost on power failure".to_owned(),
             (reason, ..) => reason.to_owned(),
         };
         out.add_row([
@@ -401,7 +403,7 @@ fn target_table<'a>(targets: impl Iterator<Item = &'a TargetInfo>) {
 /// How far the filling of a target is.
 fn filling(r: &ResyncProgress) -> String {
     format!(
-        "{} of {} differing chunks copied ({}); {} were there ({})",
+        "{} of {} differing chunks copied ({}); {} already in sync ({})",
         r.copied,
         r.chunks - r.kept.min(r.chunks),
         ByteSize(r.copied_bytes),
@@ -426,7 +428,7 @@ fn nodes(routing: &RoutingTable, as_json: bool) -> Result<()> {
             .collect();
         return print(&json!(all));
     }
-    let mut out = table(&["NODE", "ROLE", "ADDRESS", "STATE", "TARGETS", "LAST HEARD"]);
+    let mut out = table(&["NODE", "ROLE", "ADDRESS", "STATE", "TARGETS", "LAST HEARTBEAT"]);
     for n in &routing.nodes {
         out.add_row([
             format!("n{}", n.node_id),
@@ -434,9 +436,9 @@ fn nodes(routing: &RoutingTable, as_json: bool) -> Result<()> {
             n.address.clone(),
             match (n.alive, n.draining) {
                 (true, false) => "alive",
-                (true, true) => "alive, being emptied",
+                (true, true) => "alive, draining",
                 (false, false) => "dead",
-                (false, true) => "dead, being emptied",
+                (false, true) => "dead, draining",
             }
             .to_owned(),
             held(n.node_id).to_string(),

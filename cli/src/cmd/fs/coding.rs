@@ -21,24 +21,28 @@ const HEARS: Duration = Duration::from_secs(10);
 /// `ff fs coding …`
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum CodingCommand {
-    /// Store files of a directory, and of all in it, once and with parity
+    /// Enable erasure coding for a directory tree
     ///
-    /// With 6+2 a large file takes 1.33 times its size instead of twice that, and outlives the loss of any two servers. Files
-    /// are coded in the background, when nobody has written to them for ten minutes, and read as any others. What is written to
-    /// one later has copies again. Directories that are made there later do the same.
+    /// With 6+2, a large file uses 1.33 times its size instead of twice its size, and survives the loss of
+    /// any two servers.
+    ///
+    /// Files are encoded in the background after ten minutes without writes, and are read like any other
+    /// file. Data that is written to an encoded file is replicated again. New subdirectories inherit the
+    /// setting.
     On {
-        /// Which
+        /// Root of the directory tree
         #[arg(default_value = "/")]
         path: String,
-        /// Chunks with data, and with parity: as many servers may be lost as there are of the latter. Each chunk needs a server
+        /// Data and parity chunks per stripe. Each chunk needs its own server, and a stripe survives the loss
+        /// of PARITY servers
         #[arg(long, value_name = "DATA+PARITY", default_value = "6+2")]
         scheme: Scheme,
     },
-    /// Store new files of a directory, and of all in it, as copies
+    /// Disable erasure coding for a directory tree
     ///
-    /// Those that are coded stay so until they are written.
+    /// New files are replicated. Encoded files stay encoded until they are written.
     Off {
-        /// Which
+        /// Root of the directory tree
         #[arg(default_value = "/")]
         path: String,
     },
@@ -66,16 +70,14 @@ pub(super) async fn run(command: CodingCommand, global: &Global) -> Result<()> {
             let said = json!({ "directories": directories, "others": closed, "scheme": value });
             say(global, &said, || {
                 let told = told(directories, closed);
-                format!(
-                    "files in {path} are stored as {scheme} when nobody has written to them for a while ({told})"
-                )
+                format!("cold files in {path} will be erasure-coded as {scheme} ({told})")
             })?;
         }
         CodingCommand::Off { path } => {
             let (directories, closed) = set(&fs, &who, &path, CODING, None).await?;
             let said = json!({ "directories": directories, "others": closed, "scheme": null });
             let told = told(directories, closed);
-            say(global, &said, || format!("new files in {path} are stored as copies ({told})"))?;
+            say(global, &said, || format!("new files in {path} will be replicated ({told})"))?;
         }
     }
     fs.shutdown().await?;

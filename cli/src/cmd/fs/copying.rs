@@ -2,6 +2,7 @@
 
 use super::looking::kind_name;
 use super::{connect, myself, print};
+use crate::cmd::plural::plural;
 use anyhow::{Context as _, Result, bail};
 use firefly_console::out::Out;
 use firefly_context::{Global, Usage};
@@ -55,19 +56,19 @@ fn summary(jobs: &[Job], start: Instant, global: &Global) -> Result<()> {
         return print(&json!({ "files": files, "bytes": bytes, "seconds": seconds }));
     }
     let rate = ByteSize((bytes as f64 / seconds.max(1e-9)) as u64);
-    println!("{files} files, {} in {seconds:.2} s ({rate}/s)", ByteSize(bytes));
+    println!("{}, {} in {seconds:.2} s ({rate}/s)", plural(files, "file"), ByteSize(bytes));
     Ok(())
 }
 
 fn split_last(mut paths: Vec<PathBuf>) -> Result<(Vec<PathBuf>, PathBuf)> {
     let last = paths.pop().filter(|_| !paths.is_empty());
-    let last = last.ok_or_else(|| Usage("say what to copy, and where to".into()))?;
+    let last = last.ok_or_else(|| Usage("expected at least one source and a destination".into()))?;
     Ok((paths, last))
 }
 
 fn text(path: &Path) -> Result<&str> {
     path.to_str().with_context(|| {
-        format!("{}: names that are not UTF-8 can be copied through a mount only", path.display())
+        format!("cannot copy {}: the name is not valid UTF-8; copy it through a mount", path.display())
     })
 }
 
@@ -87,7 +88,7 @@ pub(super) async fn put(paths: Vec<PathBuf>, recursive: bool, global: &Global) -
     let into =
         matches!(fs.stat_path(&who, text(&to)?, true).await, Ok(i) if i.kind() == InodeKind::Directory);
     if sources.len() > 1 && !into {
-        bail!("{} is not a directory: several files cannot be copied to one name", to.display());
+        bail!("cannot copy several sources to {}: it is not a directory", to.display());
     }
     for source in &sources {
         let to = if into { to.join(last_name(source)?) } else { to.clone() };
@@ -116,7 +117,7 @@ fn local_jobs(source: &Path, to: &Path, recursive: bool, jobs: &mut Vec<Job>) ->
     // A link that is named is followed; one that is met on the way is copied as a link.
     let found = std::fs::metadata(source).with_context(|| format!("cannot read {shown}"))?;
     if found.is_dir() && !recursive {
-        bail!("{shown} is a directory: use -r to copy it with its content");
+        bail!("{shown} is a directory: use -r to copy it recursively");
     }
     let mut stack = vec![(source.to_owned(), to.to_owned(), found)];
     while let Some((from, to, found)) = stack.pop() {
@@ -136,7 +137,7 @@ fn local_jobs(source: &Path, to: &Path, recursive: bool, jobs: &mut Vec<Job>) ->
         } else if kind.is_file() {
             jobs.push(Job { from, to, kind: JobKind::File, mode, bytes: found.len() });
         } else {
-            bail!("{} is neither file, directory nor link", from.display());
+            bail!("cannot copy {}: it is not a regular file, directory or symlink", from.display());
         }
     }
     Ok(())
@@ -164,7 +165,7 @@ async fn put_one(fs: &Fs3, who: &Credentials, job: &Job, bar: &ProgressBar) -> R
         offset += got as u64;
         bar.inc(got as u64);
     }
-    file.close().await.with_context(|| format!("writing {to}"))?;
+    file.close().await.with_context(|| format!("cannot write {to}"))?;
     Ok(())
 }
 
@@ -172,7 +173,7 @@ pub(super) async fn get(paths: Vec<PathBuf>, recursive: bool, global: &Global) -
     let (sources, to) = split_last(paths)?;
     let into = to.is_dir();
     if sources.len() > 1 && !into {
-        bail!("{} is not a directory: several files cannot be copied to one name", to.display());
+        bail!("cannot copy several sources to {}: it is not a directory", to.display());
     }
     let (_, fs) = connect(global, "get").await?;
     let who = myself()?;
@@ -185,7 +186,7 @@ pub(super) async fn get(paths: Vec<PathBuf>, recursive: bool, global: &Global) -
     let start = Instant::now();
     let bar = bar(jobs.iter().map(|j| j.bytes).sum(), "get", global);
     for job in jobs.iter().filter(|j| matches!(j.kind, JobKind::Directory)) {
-        std::fs::create_dir_all(&job.to).with_context(|| format!("cannot make {}", job.to.display()))?;
+        std::fs::create_dir_all(&job.to).with_context(|| format!("cannot create {}", job.to.display()))?;
     }
     let copies = jobs
         .iter()
@@ -214,7 +215,7 @@ async fn remote_jobs(
 ) -> Result<()> {
     let found = fs.stat_path(who, source, true).await?;
     if found.kind() == InodeKind::Directory && !recursive {
-        bail!("{source} is a directory: use -r to copy it with its content");
+        bail!("{source} is a directory: use -r to copy it recursively");
     }
     let mut stack = vec![(source.to_owned(), to.to_owned(), found)];
     while let Some((from, to, found)) = stack.pop() {
@@ -225,7 +226,7 @@ async fn remote_jobs(
                     let name = String::from_utf8(entry.name).map_err(|name| {
                         let name = String::from_utf8_lossy(name.as_bytes()).into_owned();
                         anyhow::anyhow!(
-                            "{from}/{name}: names that are not UTF-8 can be copied through a mount only"
+                            "cannot copy {from}/{name}: the name is not valid UTF-8; copy it through a mount"
                         )
                     })?;
                     let inode = entry.inode.with_context(|| format!("{from}/{name} has no attributes"))?;
@@ -240,7 +241,10 @@ async fn remote_jobs(
             InodeKind::File => {
                 jobs.push(Job { from: path, to, kind: JobKind::File, mode, bytes: found.length });
             }
-            other => bail!("{from} is a {}: only files, directories and links are copied", kind_name(other)),
+            other => bail!(
+                "cannot copy {from}: it is a {}, not a regular file, directory or symlink",
+                kind_name(other)
+            ),
         }
     }
     Ok(())
@@ -298,7 +302,7 @@ async fn read_whole(
 
 pub(super) async fn cat(paths: &[String], global: &Global) -> Result<()> {
     if global.json {
-        bail!(Usage("`ff fs cat` writes files as they are, and no JSON".into()));
+        bail!(Usage("`ff fs cat` prints raw file contents and does not support --json".into()));
     }
     let (_, fs) = connect(global, "cat").await?;
     let who = myself()?;
@@ -318,7 +322,7 @@ pub(super) async fn clone(from: &str, to: &str, global: &Global) -> Result<()> {
     if global.json {
         return print(&json!({ "names": names, "bytes": bytes, "seconds": seconds }));
     }
-    println!("{to}: {names} names, {} shared, in {seconds:.2} s", ByteSize(bytes));
+    println!("{to}: cloned {}, {} shared, in {seconds:.2} s", plural(names, "entry"), ByteSize(bytes));
     Ok(())
 }
 

@@ -75,7 +75,7 @@ pub(super) async fn summary(path: &str, global: &Global) -> Result<()> {
     let who = myself()?;
     let top = fs.stat_path(&who, path, true).await?;
     if top.kind() != InodeKind::Directory {
-        bail!("{path} is not a directory: `ff fs stat` shows a file");
+        bail!("{path} is not a directory: use `ff fs stat` for a file");
     }
     let (mut sum, mut linked) = (Sum::default(), HashSet::new());
     let (mut waiting, mut running) = (vec![(path.to_owned(), top.inode_id)], FuturesUnordered::new());
@@ -200,7 +200,7 @@ pub(super) async fn info(path: &str, global: &Global) -> Result<()> {
     if chunks == 0 {
         return Ok(());
     }
-    let mut out = table(&["CHAIN", "CHUNKS", "WHICH", "COPIES"]);
+    let mut out = table(&["CHAIN", "CHUNKS", "INDEXES", "REPLICAS"]);
     for part in parts {
         let which = match part.chunks {
             1 => part.first.to_string(),
@@ -217,7 +217,7 @@ pub(super) async fn info(path: &str, global: &Global) -> Result<()> {
         let which = format!("{}+{} from {}", coded.data_chunks, coded.parity_chunks, coded.first);
         for chain in &coded.chains {
             let (chain, copies) = (format!("c{chain}"), copies_text(routing.table(), *chain));
-            out.add_row([chain, "coded".into(), which.clone(), copies]);
+            out.add_row([chain, "erasure-coded".into(), which.clone(), copies]);
         }
     }
     println!("{out}");

@@ -98,7 +98,7 @@ fn readable(report: &Report) -> impl Iterator<Item = &DamagedFile> {
 
 /// Prints everything except the data without a file.
 pub(super) fn show(report: &Report) {
-    let advice = "these files have lost data: replace them from a copy, or remove them";
+    let advice = "these files have lost data: restore them from a backup, or remove them";
     section(["FILE", "LENGTH", "DAMAGE"], lost(report).map(file_row), advice);
     let advice = "replicas differ: `ff fs target replace TARGET` rebuilds the wrong one from the others";
     section(["FILE", "CHUNKS", "REPLICAS"], report.mismatches.iter().map(mismatch_row), advice);
@@ -120,7 +120,7 @@ pub(super) fn show(report: &Report) {
     }
     let verdict = match (report.has_damage(), report.is_complete()) {
         (true, _) => "damage found",
-        (false, true) => "no data are missing, and all replicas agree",
+        (false, true) => "no data is missing, and all replicas agree",
         (false, false) => "no damage in what could be checked",
     };
     println!("checked {} files and {} chunks: {verdict}", report.files, report.chunks);

@@ -177,11 +177,11 @@ pub(super) async fn stat(path: &str, global: &Global) -> Result<()> {
         let chunks = inode.length.div_ceil(u64::from(layout.chunk_bytes.max(1)));
         rows.push(("chunks", format!("{chunks} of {}", ByteSize(layout.chunk_bytes.into()))));
         if shared > 0 {
-            rows.push(("shared", format!("{shared} chunks, copied when somebody writes to them")));
+            rows.push(("shared", format!("{shared} chunks, copy-on-write")));
         }
         if let Some(place) = inode.coded.first() {
             let (data, parity) = (place.data_chunks, place.parity_chunks);
-            rows.push(("coded", format!("{coded} chunks, as {data}+{parity}: once, with parity")));
+            rows.push(("coded", format!("{coded} chunks, erasure-coded as {data}+{parity}")));
         }
         let chains: Vec<String> = layout.chains.iter().map(|c| format!("c{c}")).collect();
         rows.push(("chains", chains.join(" ")));

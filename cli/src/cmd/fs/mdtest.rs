@@ -16,15 +16,15 @@ use std::time::{Duration, Instant};
 /// What to do how often.
 #[derive(clap::Args, Clone, Debug)]
 pub struct MdtestArgs {
-    /// A folder, on a mount or elsewhere; what is made in it is removed again
+    /// Directory to benchmark, on any file system. The test files are removed afterwards
     pub dir: PathBuf,
-    /// Files in all
+    /// Total number of files
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     pub files: u32,
-    /// Threads, each with a folder of its own
+    /// Number of threads; each uses its own subdirectory
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub threads: u32,
-    /// Bytes in each file
+    /// Size of each file
     #[arg(long, default_value = "10KiB")]
     pub size: ByteSize,
 }
@@ -99,17 +99,17 @@ struct Folder(PathBuf);
 impl Drop for Folder {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
-            eprintln!("{} stays: {error}", self.0.display());
+            eprintln!("ff: cannot remove {}: {error}", self.0.display());
         }
     }
 }
 
 pub(super) fn mdtest(args: &MdtestArgs, global: &Global) -> Result<()> {
     if args.size.0 > MOST_BYTES {
-        bail!("files of {}: at most {} are possible", args.size, ByteSize(MOST_BYTES));
+        bail!("--size {} is too large: use at most {}", args.size, ByteSize(MOST_BYTES));
     }
     let top = args.dir.join(format!("mdtest.{}", std::process::id()));
-    fs::create_dir(&top).with_context(|| format!("cannot make {}", top.display()))?;
+    fs::create_dir(&top).with_context(|| format!("cannot create {}", top.display()))?;
     let top = Folder(top);
     for nth in 0..args.threads {
         fs::create_dir(top.0.join(nth.to_string()))?;
@@ -134,7 +134,7 @@ pub(super) fn mdtest(args: &MdtestArgs, global: &Global) -> Result<()> {
         }));
     }
     println!("{} files of {}, {} threads", args.files, args.size, args.threads);
-    let mut out = table(&["WHAT", "FILES A SECOND", "SECONDS"]);
+    let mut out = table(&["PHASE", "FILES/S", "SECONDS"]);
     for (phase, seconds, rate) in results {
         out.add_row([phase.name().to_owned(), format!("{rate:.0}"), format!("{seconds:.2}")]);
     }

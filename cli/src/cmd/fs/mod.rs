@@ -35,203 +35,208 @@ use serde_json::Value;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Paths of the file system begin at its root, with or without a leading `/`.
+/// File system paths are relative to its root, with or without a leading `/`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum FsCommand {
-    /// Mount the file system on a directory
+    /// Mount the file system
     ///
-    /// Returns once the mount serves; a process in the background goes on serving it until
-    /// `ff fs umount`. Needs root and /dev/fuse. What it logs goes to logs/mount.log in the state
-    /// folder.
+    /// Returns when the mount is ready. A background process serves it until `ff fs umount`, and logs to
+    /// logs/mount.log in the state directory. Requires root and /dev/fuse.
     Mount {
-        /// An empty directory; made if it does not exist
+        /// Mount point: an empty directory, created if it does not exist
         dir: PathBuf,
-        /// Serve the mount in this process until it is unmounted or this process is ended
+        /// Stay in the foreground until the file system is unmounted or the process is stopped
         #[arg(long)]
         foreground: bool,
         #[command(flatten)]
         how: How,
     },
-    /// Have this program serve the mounts of this machine, after an upgrade, while they are used
+    /// Upgrade this machine's live mounts to this `ff` binary
     ///
-    /// The process of each hands it over and ends; programs notice only a pause. Where that cannot be, the command says why, and
-    /// a new mount with the same options takes its place: programs then keep their open files, locks and working directory on the
-    /// one before, which ends when the last of them has done.
+    /// Each mount process hands its mount over to a new process and exits. Applications only notice a pause.
+    ///
+    /// If a handover is impossible, the command prints the reason and replaces the mount with a new one that
+    /// has the same options. Open files, locks and working directories then stay on the old mount, which
+    /// exits when its last user closes it.
     Remount {
         /// Only the mount on this directory
         dir: Option<PathBuf>,
-        /// Put a new mount in its place, without trying a handover
+        /// Replace the mount with a new one instead of handing it over
         #[arg(long)]
         anew: bool,
     },
-    /// Unmount the file system from a directory
+    /// Unmount the file system
     ///
-    /// What programs have written is published first. A mount that is in use is taken out of the
-    /// tree at once and ends when its last file is closed.
+    /// Buffered writes are flushed first. A busy mount is detached immediately, and exits when its last file
+    /// is closed.
     Umount {
-        /// Where it is mounted
+        /// Mount point
         dir: PathBuf,
     },
     /// List a directory
     Ls {
-        /// What to list
+        /// Directory or file to list
         #[arg(default_value = "/")]
         path: String,
-        /// Modes, owners, sizes and times too
+        /// Also show modes, owners, sizes and modification times
         #[arg(short = 'l', long)]
         long: bool,
     },
-    /// Show everything about one file or directory, and where its data is
+    /// Show the attributes and data layout of a file or directory
     Stat {
-        /// The file or directory
+        /// File or directory to show
         path: String,
     },
-    /// Count the files, directories and bytes below a directory
+    /// Count the files, directories and bytes in a directory tree
     Summary {
-        /// The directory
+        /// Directory to summarise
         #[arg(default_value = "/")]
         path: String,
     },
-    /// Show on which servers the chunks of a file lie
+    /// Show which storage servers hold a file's chunks
     Info {
-        /// The file
+        /// File to show
         path: String,
     },
     /// Copy local files into the file system
     Put {
-        /// Copy directories with what is in them
+        /// Copy directories recursively
         #[arg(short = 'r', long)]
         recursive: bool,
-        /// Local files, then the path in the file system to copy to
+        /// Local sources, followed by the destination in the file system
         #[arg(required = true, num_args = 2.., value_names = ["LOCAL", "PATH"])]
         paths: Vec<PathBuf>,
     },
     /// Copy files from the file system to the local disk
     Get {
-        /// Copy directories with what is in them
+        /// Copy directories recursively
         #[arg(short = 'r', long)]
         recursive: bool,
-        /// Paths in the file system, then the local path to copy to
+        /// Sources in the file system, followed by the local destination
         #[arg(required = true, num_args = 2.., value_names = ["PATH", "LOCAL"])]
         paths: Vec<PathBuf>,
     },
-    /// Write files to the standard output, one after the other
+    /// Print files to standard output
     Cat {
-        /// The files
+        /// Files to print
         #[arg(required = true, value_name = "PATH")]
         paths: Vec<String>,
     },
-    /// Copy a file or a directory at once, however large: the copy shares the data
+    /// Create a copy-on-write clone of a file or directory
     ///
-    /// Room is taken only by what is written to one of the two afterwards. Of a file the copy has all that was written before
-    /// this command; in a directory that holds for each file by itself.
+    /// A clone shares the source's data, so cloning copies none. Only later writes to either side use disk
+    /// space. A cloned file contains everything written before this command. In a directory, each file is
+    /// cloned separately.
     Clone {
-        /// What to copy
+        /// Source file or directory
         from: String,
-        /// The copy, which must not exist yet
+        /// Destination, which must not exist
         to: String,
     },
-    /// Remove files
+    /// Remove files or directories
     ///
-    /// A directory with everything in it is gone at once, however much that is; the room comes back in the background, which
-    /// `ff fs workers` shows.
+    /// A directory tree of any size is removed immediately. Its disk space is reclaimed in the background;
+    /// `ff fs workers` shows the progress.
     Rm {
-        /// Remove directories with everything in them
+        /// Remove directories recursively
         #[arg(short = 'r', long)]
         recursive: bool,
-        /// What to remove
+        /// Files or directories to remove
         #[arg(required = true, value_name = "PATH")]
         paths: Vec<String>,
     },
-    /// Bring removed files back, and say where that is possible
+    /// Manage the trash and restore deleted files
     #[command(subcommand)]
     Trash(TrashCommand),
-    /// Store files once and with parity instead of as copies (erasure coding)
+    /// Enable or disable erasure coding for a directory
     #[command(subcommand)]
     Coding(CodingCommand),
-    /// Limit how much directories and users may use
+    /// Manage directory and user quotas
     #[command(subcommand)]
     Quota(QuotaCommand),
-    /// Measure how fast large files are written and read
+    /// Benchmark read and write throughput and latency on a large file
     Bench(BenchArgs),
-    /// Measure how many small files a second can be made, looked at, read and removed
+    /// Benchmark metadata operations: create, stat, read and remove small files
     Mdtest(MdtestArgs),
-    /// Read files on a mount, so that this node has them in memory when a job begins
+    /// Prefetch files from a mount into this node's page cache
     Warmup {
-        /// Files, and directories with all that is in them
+        /// Files and directories to read, recursively
         #[arg(required = true, value_name = "PATH")]
         paths: Vec<PathBuf>,
     },
-    /// See the replication chains
+    /// Inspect replication chains, and recover chains that are down
     #[command(subcommand)]
     Chain(ChainCommand),
-    /// See the storage targets, move or replace one
+    /// List, move and replace storage targets
     #[command(subcommand)]
     Target(TargetCommand),
-    /// See the storage and meta servers, add, empty or remove one
+    /// List storage and metadata servers; add, drain and remove storage servers
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Spread the targets evenly over the storage servers
+    /// Rebalance targets across the storage servers
     ///
-    /// For after servers were added. Goes on in the background while clients work, one target at a
-    /// time per receiving server, and over a restart of the manager.
+    /// Run this after adding servers. It runs in the background while clients work, moves one target at a
+    /// time to each receiving server, and continues after a manager restart.
     Rebalance {
-        /// Begin no more moves; those under way are finished
+        /// Stop rebalancing; moves in progress still finish
         #[arg(long)]
         stop: bool,
-        /// Wait until it is done, with a progress bar
+        /// Wait for completion and show a progress bar
         #[arg(long, conflicts_with = "stop")]
         wait: bool,
     },
-    /// Check the file system: files with missing data, replicas that differ, data without a file, unknown targets
+    /// Check the file system for missing data, differing replicas, orphaned data and unknown targets
     ///
-    /// Runs on a live cluster, also while storage servers are down, and changes nothing without an option. The exit code is 1 if a
-    /// file has lost data or replicas differ.
+    /// Runs on a live cluster, even while storage servers are down. Changes nothing unless --salvage is
+    /// given. Exits with code 1 if a file has lost data or replicas differ.
     Fsck {
-        /// Make a file of each in /lost+found, for root
+        /// Recover orphaned data as files in /lost+found, accessible only to root
         #[arg(long, conflicts_with = "remove")]
         salvage: bool,
-        /// As `ff fs gc --yes`
+        /// Same as `ff fs gc --yes`
         #[arg(long, hide = true, requires = "yes")]
         remove: bool,
         #[arg(long, hide = true)]
         yes: bool,
     },
-    /// Free the room of data that no file has, for good
+    /// Permanently delete orphaned data to reclaim disk space
     ///
-    /// Shows them as `ff fs fsck` does, and asks. The room of removed files comes back by itself: `ff fs workers` shows how far that
-    /// is, and `ff fs trash empty` gives up what is kept.
+    /// Lists data that belongs to no file, as `ff fs fsck` does, and asks for confirmation.
+    ///
+    /// The space of deleted files is reclaimed automatically, without this command. `ff fs workers` shows the
+    /// progress, and `ff fs trash empty` purges the trash.
     Gc {
-        /// Do not ask: nobody needs them any more
+        /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
     },
-    /// Check everything that is stored and repair what has rotted
+    /// Verify the checksums of all stored data and repair corruption
     #[command(subcommand)]
     Scrub(ScrubCommand),
-    /// Show the background workers of all servers: how far each is, and what bounds it
+    /// Show the progress and throttling of background workers on all servers
     Workers {
-        /// Show what the servers have counted since their start instead
+        /// Show each server's counters since it started instead
         #[arg(long)]
         counters: bool,
     },
-    /// Show what this cluster's mounts on this machine have done, or with --watch what they and the servers do now
+    /// Show I/O statistics of this machine's mounts, or live rates with --watch
     Stats {
         /// Only the mount on this directory
         dir: Option<PathBuf>,
-        /// Operations, times and throughput of mounts and servers at this moment, until Ctrl-C; once if nobody watches
+        /// Show live operation rates, latency and throughput of mounts and servers until Ctrl-C. Prints one
+        /// sample if the output is not a terminal
         #[arg(short = 'w', long)]
         watch: bool,
-        /// Between two looks
+        /// Refresh interval
         #[arg(short = 'n', long, value_name = "SECONDS", default_value_t = 2, requires = "watch",
               value_parser = clap::value_parser!(u64).range(1..=3600))]
         interval: u64,
     },
-    /// Show which operations of a mount take the time that programs wait
+    /// Show the time that applications spend in each operation on a mount
     Profile {
-        /// The mount on this directory; may be left out where there is one
+        /// Mount point; optional if there is only one mount
         dir: Option<PathBuf>,
-        /// For how long to watch; 0: all since it was mounted
+        /// Sampling duration; 0 shows the totals since mounting
         #[arg(short = 's', long, value_name = "SECONDS", default_value_t = 5,
               value_parser = clap::value_parser!(u64).range(0..=86_400))]
         seconds: u64,

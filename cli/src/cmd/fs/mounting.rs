@@ -18,19 +18,19 @@ pub(super) fn remount(only: Option<&Path>, anew: bool, global: &Global) -> Resul
         // The first release's process would take the new mount away when it ends.
         let Some(before) = fs3_mount::mount_process(&StateDir::at(&state), &dir)? else {
             bail!(
-                "the process of {shown} is dead or of the first release: when no program uses it any more, \
-                 `ff fs umount {shown}` and `ff fs mount {shown}`"
+                "cannot remount {shown}: its process is dead or from release e8f8e46. When no application \
+                 uses it, run `ff fs umount {shown}` and `ff fs mount {shown}`"
             );
         };
         let in_use = users::users(&dir);
         let (said, why, staying) = match remount::replace(&ff, &state, &before, anew)? {
-            Way::HandedOver => ("is handed over to a new process".to_owned(), None, Vec::new()),
-            Way::Anew(why) => (format!("is mounted anew, since {why}"), Some(why), in_use),
+            Way::HandedOver => ("was handed over to a new process".to_owned(), None, Vec::new()),
+            Way::Anew(why) => (format!("was replaced by a new mount ({why})"), Some(why), in_use),
         };
         if !global.json && staying.is_empty() {
             println!("{shown} {said}");
         } else if !global.json {
-            println!("{shown} {said}; the mount before goes on for {}", users::named(&staying));
+            println!("{shown} {said}; the old mount is still used by {}", users::named(&staying));
         }
         done.push(json!({ "mounted": dir, "users": staying, "handed_over": why.is_none(), "why_anew": why }));
     }
@@ -43,19 +43,22 @@ pub(super) fn remount(only: Option<&Path>, anew: bool, global: &Global) -> Resul
     Ok(())
 }
 
-const NO_MOUNT: &str = "no mount of this cluster on this machine; `ff fs mount DIR` makes one";
+const NO_MOUNT: &str = "this cluster is not mounted on this machine; mount it with `ff fs mount DIR`";
 
 pub(super) fn umount(dir: &Path, global: &Global) -> Result<()> {
     let dir = place(dir)?;
     if !fs3_mount::mounts()?.iter().any(|m| m.mountpoint == dir) {
-        bail!("{} is not a mount of fs3: `ff fs stats` lists them", dir.display());
+        bail!("{} is not an fs3 mount: `ff fs stats` lists the mounts", dir.display());
     }
     let in_use = fs3_mount::unmount(&dir)?;
     if global.json {
         return print(&json!({ "unmounted": dir, "users": in_use }));
     }
     if !in_use.is_empty() {
-        println!("unmounted, but still used by {}: they keep it until they close it", users::named(&in_use));
+        println!(
+            "unmounted, but still used by {}: the mount exits when they close their files",
+            users::named(&in_use)
+        );
     }
     Ok(())
 }
@@ -92,7 +95,7 @@ pub(super) fn stats(only: Option<&Path>, global: &Global) -> Result<()> {
         println!("{NO_MOUNT}");
         return Ok(());
     }
-    let mut out = table(&["MOUNT", "READ", "WRITTEN", "RETRIES", "LONGEST PAUSE", "REQUESTS BY"]);
+    let mut out = table(&["MOUNT", "READ", "WRITTEN", "RETRIES", "LONGEST PAUSE", "TRANSPORT"]);
     for (dir, s) in found {
         out.add_row([
             dir.display().to_string(),

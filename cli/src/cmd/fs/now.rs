@@ -118,7 +118,7 @@ pub(super) async fn watch(only: Option<&Path>, every: Duration, global: &Global)
         let now = count(only, global).await?;
         let seconds = (now.at - before.at).as_secs_f64();
         let mut mounts = table(&["MOUNT", "OPERATIONS", "MEAN", "99%", "READ", "WRITTEN", ""]);
-        let mut servers = table(&["SERVER", "REQUESTS", "MEAN", "TAKEN IN", "GIVEN OUT", ""]);
+        let mut servers = table(&["SERVER", "REQUESTS", "MEAN", "RECEIVED", "SENT", ""]);
         let (mut mounts_json, mut servers_json) = (Vec::new(), Vec::new());
         let mut curve_of = |name: &str, point: f64| {
             let points = curves.entry(name.to_owned()).or_default();
@@ -186,10 +186,10 @@ pub(super) async fn profile(only: Option<&Path>, lasts: Option<Duration>, global
     let dirs = my_mounts(only, global)?;
     let dir = match &dirs[..] {
         [dir] => dir.clone(),
-        [] => bail!("no mount of this cluster on this machine; `ff fs mount DIR` makes one"),
+        [] => bail!("this cluster is not mounted on this machine; mount it with `ff fs mount DIR`"),
         several => {
             let names: Vec<String> = several.iter().map(|dir| dir.display().to_string()).collect();
-            bail!("which one of {}? Say so: `ff fs profile DIR`", names.join(", "));
+            bail!("there are several mounts ({}): choose one with `ff fs profile DIR`", names.join(", "));
         }
     };
     let started = Instant::now();
@@ -197,7 +197,11 @@ pub(super) async fn profile(only: Option<&Path>, lasts: Option<Duration>, global
         Some(lasts) => {
             let before = fs3_mount::stats(&dir)?;
             if !global.json {
-                eprintln!("watching {} for {} s; Ctrl-C ends it earlier", dir.display(), lasts.as_secs());
+                eprintln!(
+                    "profiling {} for {} s; press Ctrl-C to stop early",
+                    dir.display(),
+                    lasts.as_secs()
+                );
             }
             tokio::select! {
                 () = tokio::time::sleep(lasts) => {}
@@ -224,7 +228,7 @@ pub(super) async fn profile(only: Option<&Path>, lasts: Option<Duration>, global
         return print(&json!({ "mountpoint": dir, "seconds": seconds, "operations": operations }));
     }
     if operations.is_empty() {
-        println!("nothing was asked of {}", dir.display());
+        println!("no operations on {}", dir.display());
         return Ok(());
     }
     let mut out = table(&["OPERATION", "CALLS", "FAILED", "TIME", "SHARE", "MEAN", "MEDIAN", "99%", "DATA"]);
@@ -242,7 +246,7 @@ pub(super) async fn profile(only: Option<&Path>, lasts: Option<Duration>, global
         ]);
     }
     println!("{out}");
-    println!("time is what programs waited, all of them together");
+    println!("TIME is the total time that all applications waited");
     Ok(())
 }
 

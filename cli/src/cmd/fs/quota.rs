@@ -16,28 +16,28 @@ const POLL: Duration = Duration::from_millis(100);
 /// `ff fs quota …`
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum QuotaCommand {
-    /// Limit what a directory holds, or what a user owns
+    /// Set a quota on a directory or user
     ///
-    /// For root. What is there already is counted first, in the background; then writing and making more than that fails with
-    /// "Disk quota exceeded".
+    /// Requires root. Existing usage is counted first, in the background. After that, writes and creates
+    /// beyond the limit fail with "Disk quota exceeded".
     Set {
         #[command(flatten)]
         whose: Whose,
-        /// Most bytes, as lengths of files
+        /// Maximum total file size
         #[arg(long, required_unless_present = "files")]
         size: Option<ByteSize>,
-        /// Most files, directories and whatever else has a name
+        /// Maximum number of inodes: files, directories, symlinks and special files
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
         files: Option<u64>,
-        /// Wait until it has counted everything
+        /// Wait until existing usage has been counted
         #[arg(long)]
         wait: bool,
     },
-    /// List quotas and what is used of them
+    /// List quotas and their usage
     ///
-    /// Users see those of directories and their own.
+    /// Users other than root see directory quotas and their own user quota.
     Ls,
-    /// End a quota
+    /// Remove a quota
     Rm {
         #[command(flatten)]
         whose: Whose,
@@ -48,9 +48,9 @@ pub enum QuotaCommand {
 #[derive(clap::Args, Clone, Debug)]
 #[group(required = true, multiple = false)]
 pub struct Whose {
-    /// A directory, with all that is in it
+    /// Directory tree that the quota applies to
     path: Option<String>,
-    /// A user, by name or number, instead
+    /// User that the quota applies to, by name or UID
     #[arg(long, value_name = "USER")]
     user: Option<String>,
 }
@@ -60,13 +60,14 @@ impl Whose {
         if let Some(path) = &self.path {
             let inode = fs.stat_path(who, path, true).await?;
             if inode.kind() != InodeKind::Directory {
-                bail!("{path} is not a directory: directories and users have quotas");
+                bail!("{path} is not a directory: quotas apply to directories and users");
             }
             return Ok(Quota { inode_id: inode.inode_id, ..Quota::default() });
         }
         let user = self.user.clone().unwrap_or_default();
         let ids = Ids::of(&user).or_else(|| user.parse().ok());
-        let uid = ids.with_context(|| format!("this machine knows no user {user:?}: give the number"))?.uid();
+        let uid =
+            ids.with_context(|| format!("unknown user {user:?} on this machine: pass a numeric UID"))?.uid();
         Ok(Quota { uid, ..Quota::default() })
     }
 
@@ -85,7 +86,10 @@ pub(super) async fn run(command: QuotaCommand, global: &Global) -> Result<()> {
     match command {
         QuotaCommand::Set { whose, size, files, wait } => {
             if size == Some(ByteSize(0)) {
-                return Err(Usage("a quota of nothing: `ff fs quota rm` ends one".into()).into());
+                return Err(Usage(
+                    "--size must be greater than 0: use `ff fs quota rm` to remove a quota".into(),
+                )
+                .into());
             }
             let of = whose.find(&fs, &who).await?;
             let quota = Quota { bytes: size.map_or(0, |size| size.0), inodes: files.unwrap_or(0), ..of };
@@ -135,10 +139,10 @@ async fn list(fs: &Fs3, who: &Credentials, global: &Global) -> Result<()> {
         return print(&quotas.iter().map(entry).collect());
     }
     if quotas.is_empty() {
-        println!("nothing is limited: `ff fs quota set`");
+        println!("no quotas; set one with `ff fs quota set`");
         return Ok(());
     }
-    let mut out = table(&["OF", "USED", "SIZE", "FILES", "MOST FILES", "STATE"]);
+    let mut out = table(&["QUOTA", "USED", "MAX SIZE", "FILES", "MAX FILES", "STATE"]);
     for (name, quota) in quotas {
         let limit = |most: u64, text: String| if most == 0 { "-".to_owned() } else { text };
         out.add_row([

@@ -130,7 +130,7 @@ pub(super) async fn promote(chains: &[u32], target: Option<u32>, yes: bool, glob
     for down in &plan {
         let consequence = match (down.is_complete, down.is_empty) {
             (true, _) => "has every acknowledged write",
-            (_, true) => "is empty, as all other replicas are: all data of the chain are lost",
+            (_, true) => "is empty, like all other replicas: all data on the chain is lost",
             _ => "may lack recent writes",
         };
         say(&format!("c{}: t{} {consequence}", down.chain_id, down.survivor));

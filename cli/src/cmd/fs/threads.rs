@@ -7,7 +7,7 @@ use std::thread::ScopedJoinHandle;
 pub(super) fn join<T, E: Into<Error>>(threads: Vec<ScopedJoinHandle<'_, Result<T, E>>>) -> Result<Vec<T>> {
     let joined = threads.into_iter().map(|thread| match thread.join() {
         Ok(done) => done.map_err(Into::into),
-        Err(_) => bail!("a thread has ended badly"),
+        Err(_) => bail!("a worker thread panicked"),
     });
     joined.collect()
 }

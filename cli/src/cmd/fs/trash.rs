@@ -3,6 +3,7 @@
 use super::looking::kind_name;
 use super::tree::{Dir, set, told, walk};
 use super::{connect, myself, print, say};
+use crate::cmd::plural::plural;
 use crate::date::moment;
 use anyhow::{Context as _, Result, bail};
 use firefly_console::table::table;
@@ -22,55 +23,56 @@ const KEEPS: &[u8] = b"fs3.trash";
 /// `ff fs trash …`
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum TrashCommand {
-    /// Keep what is removed from a directory, and from all in it, for some days
+    /// Enable the trash for a directory tree
     ///
-    /// Directories that are made there later do the same.
+    /// Deleted files can be restored until their retention period ends. New subdirectories inherit the
+    /// setting.
     On {
-        /// Which
+        /// Root of the directory tree
         #[arg(default_value = "/")]
         path: String,
-        /// For how long
+        /// Retention period
         #[arg(long, value_name = "TIME", default_value = "7d")]
         keep: Span,
     },
-    /// Remove at once what is removed from a directory, and from all in it
+    /// Disable the trash for a directory tree
     ///
-    /// What is kept already can be brought back until its time is over.
+    /// Files that are already in the trash can be restored until they expire.
     Off {
-        /// Which
+        /// Root of the directory tree
         #[arg(default_value = "/")]
         path: String,
     },
-    /// List what was removed from a directory, and from all in it
+    /// List deleted files in a directory tree
     ///
-    /// You see what was yours, and what was removed from your directories; root sees all.
+    /// Users see their own files, and files deleted from their directories. Root sees all files.
     Ls {
-        /// Which
+        /// Root of the directory tree
         #[arg(default_value = "/")]
         path: String,
     },
-    /// Bring removed files and directories back
+    /// Restore deleted files and directories
     ///
-    /// A directory comes back with what was removed from it in one go with it.
+    /// A directory is restored with the contents that were deleted together with it.
     Restore {
-        /// What was removed; with -r, directories that are there
+        /// Deleted paths to restore; with -r, existing directories
         #[arg(required = true, value_name = "PATH")]
         paths: Vec<String>,
-        /// Bring back everything that was removed from these directories and from those in them, where its name is free
+        /// Restore everything deleted from these directory trees, except where the name is in use again
         #[arg(short = 'r', long)]
         recursive: bool,
-        /// Bring it back under another name
+        /// Restore to a different path
         #[arg(long, value_name = "PATH", conflicts_with = "recursive")]
         to: Option<String>,
-        /// If a name was removed several times: the removal at this time, as `ff fs trash ls` shows it [default: the last one]
+        /// Restore the version deleted at this time, as shown by `ff fs trash ls` [default: the latest]
         #[arg(long, value_name = "TIME", conflicts_with = "recursive")]
         removed: Option<String>,
     },
-    /// Remove for good what was removed from a directory, and from all in it
+    /// Permanently delete the trash of a directory tree
     ///
-    /// Only what you could bring back.
+    /// Only affects files that you are allowed to restore.
     Empty {
-        /// Which
+        /// Root of the directory tree
         #[arg(default_value = "/")]
         path: String,
     },
@@ -89,18 +91,20 @@ pub(super) async fn run(command: TrashCommand, global: &Global) -> Result<()> {
             for path in &paths {
                 restored += restore_all(&fs, &who, path).await?;
             }
-            say(global, &json!({ "restored": restored }), || format!("{restored} names are back"))?;
+            say(global, &json!({ "restored": restored }), || {
+                format!("restored {}", plural(restored, "entry"))
+            })?;
         }
         TrashCommand::Restore { paths, to, removed, .. } => {
             if to.is_some() && paths.len() > 1 {
-                bail!("several things cannot have one name: restore them one by one");
+                bail!("--to takes a single PATH: restore the paths one at a time");
             }
             for path in &paths {
                 restore(&fs, &who, path, to.as_deref().unwrap_or(path), removed.as_deref()).await?;
             }
             say(global, &json!({ "restored": paths.len() }), || match &to {
-                Some(to) => format!("{to} is there"),
-                None => format!("{} is back", paths.join(", ")),
+                Some(to) => format!("restored to {to}"),
+                None => format!("restored {}", paths.join(", ")),
             })?;
         }
         TrashCommand::Empty { path } => empty(&fs, &who, &path, global).await?,
@@ -121,10 +125,10 @@ async fn switch(
     let said = json!({ "directories": directories, "others": closed, "keep_s": keep.map_or(0, |keep| keep.as_secs()) });
     say(global, &said, || {
         let what = match keep {
-            Some(keep) => format!("can be brought back for {}", span(keep)),
-            None => "is gone at once".into(),
+            Some(keep) => format!("can be restored for {}", span(keep)),
+            None => "are removed immediately".into(),
         };
-        format!("what is removed from {path} {what} ({})", told(directories, closed))
+        format!("files deleted from {path} {what} ({})", told(directories, closed))
     })
 }
 
@@ -164,8 +168,8 @@ async fn list(fs: &Fs3, who: &Credentials, path: &str, global: &Global) -> Resul
     }
     if kept.is_empty() {
         match keeps {
-            true => println!("nothing that was removed from {path} can be brought back"),
-            false => println!("what is removed from {path} is gone at once: `ff fs trash on` changes that"),
+            true => println!("the trash of {path} is empty"),
+            false => println!("the trash is disabled for {path}; enable it with `ff fs trash on`"),
         }
         return Ok(());
     }
@@ -188,7 +192,7 @@ async fn list(fs: &Fs3, who: &Credentials, path: &str, global: &Global) -> Resul
 async fn restore(fs: &Fs3, who: &Credentials, path: &str, to: &str, removed: Option<&str>) -> Result<()> {
     let (dir, name) = match fs.parent_of(who, path).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            bail!("{error}: if that directory was removed as well, restore it first");
+            bail!("{error}: if the parent directory was deleted too, restore it first");
         }
         found => found?,
     };
@@ -197,17 +201,17 @@ async fn restore(fs: &Fs3, who: &Credentials, path: &str, to: &str, removed: Opt
     let Some(kept) = trash.names.iter().find(is_wanted) else {
         if removed.is_some() && !trash.names.is_empty() {
             let times: Vec<String> = trash.names.iter().map(|kept| time(kept.removed)).collect();
-            bail!("{path} was removed at {}", times.join(", "));
+            bail!("no version of {path} matches --removed: it was deleted at {}", times.join(", "));
         }
         if fs.stat_path(who, path, false).await.is_ok_and(|inode| inode.kind() == InodeKind::Directory) {
-            bail!("{path} is there: -r brings back what was removed from it");
+            bail!("{path} exists: use -r to restore the files deleted from it");
         }
-        bail!("{path} is not in the trash: `ff fs trash ls` lists what is");
+        bail!("{path} is not in the trash: see `ff fs trash ls`");
     };
     let (parent, name) = fs.parent_of(who, to).await?;
     match fs.restore(who, (dir.inode_id, kept), (parent.inode_id, name.as_bytes())).await {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-            bail!("{to} exists again: bring the removed one back under another name, with --to PATH")
+            bail!("cannot restore {to}: it already exists; choose another name with --to PATH")
         }
         restored => Ok(restored.with_context(|| path.to_owned())?),
     }
@@ -249,6 +253,6 @@ async fn empty(fs: &Fs3, who: &Credentials, path: &str, global: &Global) -> Resu
         done.iter().map(|(_, _, gone)| gone).sum()
     };
     say(global, &json!({ "removed": gone }), || {
-        format!("{gone} names are gone for good; their room is free within a minute")
+        format!("permanently deleted {}; the disk space is reclaimed within a minute", plural(gone, "entry"))
     })
 }

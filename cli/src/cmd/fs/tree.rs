@@ -1,5 +1,6 @@
 //! Directories with all that is in them, and what is asked for there.
 
+use crate::cmd::plural::plural;
 use anyhow::{Context as _, Result, bail};
 use firefly_types::ErrorKind;
 use fs3_client::path::join;
@@ -104,15 +105,19 @@ pub(super) async fn set(
     };
     let (done, closed) = walk(fs, who, path, set).await?;
     if done.is_empty() {
-        bail!("{path} belongs to another user, who decides that, or root");
+        bail!(
+            "permission denied: {path} belongs to another user; only its owner or root can change this \
+             setting"
+        );
     }
     Ok((done.len(), closed))
 }
 
 /// For people.
 pub(super) fn told(directories: usize, closed: u64) -> String {
+    let changed = plural(directories, "directory");
     match closed {
-        0 => format!("{directories} directories"),
-        _ => format!("{directories} directories; {closed} directories of others stay as they are"),
+        0 => changed,
+        _ => format!("{changed}; skipped {} of other users", plural(closed, "directory")),
     }
 }

@@ -2,6 +2,7 @@
 
 use super::print;
 use super::threads::join;
+use crate::cmd::plural::plural;
 use anyhow::{Context as _, Result};
 use firefly_context::Global;
 use firefly_types::{ByteSize, lock};
@@ -21,14 +22,14 @@ const BUFFER: usize = 1 << 20;
 fn find(paths: &[PathBuf], found: &SyncSender<PathBuf>) -> Result<()> {
     let mut left = paths.to_vec();
     while let Some(path) = left.pop() {
-        let seen = || format!("cannot look at {}", path.display());
+        let seen = || format!("cannot read {}", path.display());
         let kind = fs::symlink_metadata(&path).with_context(seen)?.file_type();
         if kind.is_dir() {
             for entry in fs::read_dir(&path).with_context(seen)? {
                 left.push(entry.with_context(seen)?.path());
             }
         } else if kind.is_file() {
-            found.send(path).context("nobody reads any more")?;
+            found.send(path).context("the reader threads have stopped")?;
         }
     }
     Ok(())
@@ -81,7 +82,7 @@ pub(super) fn warmup(paths: &[PathBuf], global: &Global) -> Result<()> {
         return print(&json!({ "files": files, "bytes": bytes, "seconds": seconds }));
     }
     let rate = ByteSize((bytes as f64 / seconds.max(1e-9)) as u64);
-    println!("{files} files, {} in {seconds:.2} s ({rate}/s)", ByteSize(bytes));
+    println!("{}, {} in {seconds:.2} s ({rate}/s)", plural(files, "file"), ByteSize(bytes));
     Ok(())
 }
 

@@ -22,21 +22,21 @@ const POLL: Duration = Duration::from_millis(250);
 /// `ff fs scrub …`
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum ScrubCommand {
-    /// Begin, or change the rate of the one that is under way
+    /// Start a scrub, or change the rate of the running one
     ///
-    /// Every server reads all that it serves, in the background, and repairs from another copy what
-    /// fails its checksum. Goes on over restarts.
+    /// Each server reads all of its data in the background, and repairs blocks that fail their checksum from
+    /// another replica. A scrub continues after restarts.
     Start {
-        /// Bytes per second that each server may read; 64MiB unless told otherwise
+        /// Read rate limit per server, in bytes per second [default: 64MiB]
         #[arg(long, value_name = "SIZE")]
         rate: Option<ByteSize>,
-        /// Wait until it is done, with a progress bar; exit code 1 if something is beyond repair
+        /// Wait for completion and show a progress bar. Exits with code 1 if any data cannot be repaired
         #[arg(long)]
         wait: bool,
     },
-    /// Stop
+    /// Stop the running scrub
     Stop,
-    /// Show how far each target is and what was found
+    /// Show the progress and findings for each target
     Status,
 }
 
@@ -98,7 +98,7 @@ pub(super) async fn wait_for(
             blocked = if worker.state() == WorkerState::Blocked { blocked + 1 } else { 0 };
             if blocked > 20 {
                 bar.finish_and_clear();
-                bail!("{name} cannot go on: {}", worker.detail);
+                bail!("{name} is blocked: {}", worker.detail);
             }
         }
         tokio::time::sleep(POLL).await;
@@ -234,7 +234,7 @@ async fn scrub_status(fails_if_bad: bool, global: &Global) -> Result<()> {
             "blocks_repaired": repaired, "chunks_bad": bad, "targets": all,
         }))?;
     } else if order.pass == 0 {
-        println!("nothing has been scrubbed yet: `ff fs scrub start`");
+        println!("no scrub has run yet; start one with `ff fs scrub start`");
     } else {
         let mut out = table(&["TARGET", "NODE", "DONE", "CHUNKS", "READ", "REPAIRED", "BEYOND REPAIR"]);
         for (t, s) in &targets {
@@ -249,7 +249,7 @@ async fn scrub_status(fails_if_bad: bool, global: &Global) -> Result<()> {
             ]);
         }
         println!("{out}");
-        let state = if order.active { "goes on" } else { "is over" };
+        let state = if order.active { "is running" } else { "has ended" };
         println!(
             "pass {} {state}, {}/s per node: {repaired} blocks repaired, {bad} chunks beyond repair",
             order.pass,
@@ -257,7 +257,9 @@ async fn scrub_status(fails_if_bad: bool, global: &Global) -> Result<()> {
         );
     }
     if fails_if_bad && bad > 0 {
-        bail!("{bad} chunks are beyond repair: no copy of them is whole; restore the files from elsewhere");
+        bail!(
+            "{bad} chunks are beyond repair: no replica is intact; restore the affected files from a backup"
+        );
     }
     Ok(())
 }

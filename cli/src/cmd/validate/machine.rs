@@ -24,13 +24,13 @@ const BLOCK: usize = 512;
 /// What to look at, and how much of it.
 #[derive(clap::Args, Clone, Debug)]
 pub(super) struct Amounts {
-    /// Memory that is written and read
+    /// Amount of memory to test
     #[arg(long, default_value = "1GiB", value_name = "SIZE")]
     pub(super) memory: ByteSize,
-    /// Bytes that are written to the disk and read
+    /// Amount of data to write to the disk and read back
     #[arg(long, default_value = "256MiB", value_name = "SIZE")]
     pub(super) disk: ByteSize,
-    /// Folder on that disk
+    /// Directory on the disk to test
     #[arg(long, default_value_os_t = std::env::temp_dir(), value_name = "DIR")]
     pub(super) dir: PathBuf,
 }
@@ -114,7 +114,7 @@ fn cpu() -> Result<Outcome> {
         let mut pieces = 0_u32;
         while Instant::now() < until {
             if std::hint::black_box(compute()) != RESULT {
-                bail!("a processor has computed a wrong result");
+                bail!("a CPU computed a wrong result");
             }
             pieces += 1;
         }
@@ -125,7 +125,7 @@ fn cpu() -> Result<Outcome> {
         all.into_iter().map(|thread| thread.join().expect("it does not panic")).sum::<Result<u32>>()
     })?;
     let speed = f64::from(pieces) / COMPUTES.as_secs_f64();
-    Ok(passed(format!("{} cores, {speed:.0} pieces of work a second", threads()), speed))
+    Ok(passed(format!("{} cores, {speed:.0} iterations/s", threads()), speed))
 }
 
 /// Each word of a pattern, which tells its place.
@@ -139,13 +139,13 @@ fn memory(amount: ByteSize) -> Result<Outcome> {
     let begun = Instant::now();
     let work = move || {
         let mut all = Vec::new();
-        all.try_reserve_exact(words).context("the memory is not free")?;
+        all.try_reserve_exact(words).context("cannot allocate the memory to test; lower --memory")?;
         all.resize(words, 0_u64);
         for seed in [0, u64::MAX] {
             all.iter_mut().enumerate().for_each(|(at, place)| *place = word(at, seed));
             let all = std::hint::black_box(&all);
             if let Some(at) = all.iter().enumerate().position(|(at, found)| *found != word(at, seed)) {
-                bail!("memory has lost what was written: {:016x} became {:016x}", word(at, seed), all[at]);
+                bail!("memory corruption: wrote {:016x}, read {:016x}", word(at, seed), all[at]);
             }
         }
         Ok(())
@@ -155,7 +155,7 @@ fn memory(amount: ByteSize) -> Result<Outcome> {
         all.into_iter().try_for_each(|thread| thread.join().expect("it does not panic"))
     })?;
     let speed = 4.0 * amount.0 as f64 / begun.elapsed().as_secs_f64();
-    Ok(passed(format!("{amount} keep what is written"), speed))
+    Ok(passed(format!("{amount} verified"), speed))
 }
 
 /// Writes a file, and reads it from the disk again.
@@ -163,7 +163,7 @@ fn disk(dir: &Path, amount: ByteSize) -> Result<Outcome> {
     let folder = File::open(dir).with_context(|| format!("cannot open {}", dir.display()))?;
     let free = firefly_types::left::left(&folder)?.free;
     if free / 4 < amount.0 {
-        return Ok(skipped(&format!("only {} are free in {}", ByteSize(free), dir.display())));
+        return Ok(skipped(&format!("only {} free in {}", ByteSize(free), dir.display())));
     }
     let path = dir.join(format!("firefly-validate-{}", std::process::id()));
     let options = File::options().read(true).write(true).create_new(true).open(&path);
@@ -179,17 +179,19 @@ fn disk(dir: &Path, amount: ByteSize) -> Result<Outcome> {
         all.clone()
     };
     let begun = Instant::now();
-    (0..pieces).try_for_each(|number| file.write_all(&piece(number))).context("writing")?;
-    file.sync_all().context("making it durable")?;
+    (0..pieces)
+        .try_for_each(|number| file.write_all(&piece(number)))
+        .context("cannot write the test file")?;
+    file.sync_all().context("cannot fsync the test file")?;
     let speed = (pieces * PIECE) as f64 / begun.elapsed().as_secs_f64();
     // What memory has of it says nothing about the disk.
     let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
     file.rewind()?;
     let mut read = vec![0; PIECE];
     for number in 0..pieces {
-        file.read_exact(&mut read).context("reading")?;
+        file.read_exact(&mut read).context("cannot read the test file")?;
         if read != piece(number) {
-            bail!("the disk of {} gives something else than was written", dir.display());
+            bail!("disk corruption in {}: the data read back differs from the data written", dir.display());
         }
     }
     Ok(passed(format!("{} MB/s written in {}", (speed / 1e6).round(), dir.display()), speed))
@@ -198,7 +200,7 @@ fn disk(dir: &Path, amount: ByteSize) -> Result<Outcome> {
 /// Asks NVIDIA's driver for the GPUs and their memory errors.
 fn gpus(program: &Path, devices: &Path) -> Result<Outcome> {
     if !devices.join("nvidia0").exists() {
-        return Ok(skipped("there is none"));
+        return Ok(skipped("no GPU found"));
     }
     let mut command = Command::new(program);
     command.args(["--query-gpu=index,name,ecc.errors.uncorrected.volatile.total", "--format=csv,noheader"]);
@@ -210,7 +212,7 @@ fn gpus(program: &Path, devices: &Path) -> Result<Outcome> {
             Some(status) => break status,
             None if Instant::now() > until => {
                 let _ = child.kill();
-                bail!("the driver has not answered for {} s", DRIVER.as_secs());
+                bail!("nvidia-smi timed out after {} s", DRIVER.as_secs());
             }
             None => std::thread::sleep(Duration::from_millis(50)),
         }
@@ -218,13 +220,13 @@ fn gpus(program: &Path, devices: &Path) -> Result<Outcome> {
     let mut text = String::new();
     child.stdout.take().map(|mut output| output.read_to_string(&mut text)).transpose()?;
     if !status.success() {
-        bail!("nvidia-smi fails: {}", text.lines().next().unwrap_or_default());
+        bail!("nvidia-smi failed: {}", text.lines().next().unwrap_or_default());
     }
     let gpus: Vec<Vec<&str>> = text.lines().map(|line| line.split(", ").collect()).collect();
     // GPUs without such memory say `[N/A]`.
     let errors = |gpu: &&Vec<&str>| gpu.get(2).and_then(|count| count.parse::<u64>().ok()).unwrap_or(0) > 0;
     if let Some(gpu) = gpus.iter().find(errors) {
-        bail!("GPU {} has had {} memory errors that could not be corrected", gpu[0], gpu[2]);
+        bail!("GPU {} has {} uncorrectable memory errors", gpu[0], gpu[2]);
     }
     let name = gpus.first().and_then(|gpu| gpu.get(1)).copied().unwrap_or_default();
     Ok(passed(format!("{} of {name}", gpus.len()), 0.0))
@@ -265,7 +267,12 @@ mod tests {
             answers("echo '0, NVIDIA H200, 0'; echo '1, NVIDIA H200, [N/A]'").unwrap().said,
             "2 of NVIDIA H200"
         );
-        assert!(answers("echo '0, NVIDIA H200, 3'").unwrap_err().to_string().contains("3 memory errors"));
+        assert!(
+            answers("echo '0, NVIDIA H200, 3'")
+                .unwrap_err()
+                .to_string()
+                .contains("3 uncorrectable memory errors")
+        );
         assert!(answers("echo 'No devices'; exit 9").unwrap_err().to_string().contains("No devices"));
     }
 }

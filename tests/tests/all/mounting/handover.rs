@@ -66,7 +66,7 @@ fn line_of(at: &Path) -> String {
 fn hand_over(cluster: &Cluster, at: &Path) {
     let (before, line) = (process_of(cluster, at), line_of(at));
     let said = remount(cluster, at).ok();
-    assert!(said.contains("is handed over"), "{said}");
+    assert!(said.contains("was handed over"), "{said}");
     let after = process_of(cluster, at);
     assert!(before.len() == 1 && after.len() == 1 && before != after, "{before:?} and then {after:?}");
     assert_eq!(line_of(at), line);
@@ -530,7 +530,7 @@ fn the_old_process_goes_on_when_the_new_one_fails() {
 fn is_mounted_anew(cluster: &Cluster, at: &Path, since: &str) {
     let (line, mut file) = (line_of(at), open(at.join("file")));
     let said = remount(cluster, at).ok();
-    assert!(said.contains("is mounted anew") && said.contains(since), "{said}");
+    assert!(said.contains("was replaced by a new mount") && said.contains(since), "{said}");
     assert_ne!(line_of(at), line);
     file.write_all(since.as_bytes()).unwrap();
     file.sync_all().unwrap();
@@ -560,7 +560,9 @@ fn a_mount_that_cannot_be_handed_over_is_mounted_anew() {
     let mut command = Command::new(at.join("ff"));
     command.arg("--state").arg(cluster.local.state()).args(["fs", "remount"]).arg(&at);
     assert!(
-        ran(command).ok().contains("is mounted anew, since the new executable is stored on the mount itself")
+        ran(command)
+            .ok()
+            .contains("was replaced by a new mount (the new executable is stored on the mount itself")
     );
 
     if let Some(offered) = IoUringOffered::now() {
@@ -594,7 +596,10 @@ fn the_first_process_of_a_container_keeps_its_mount() {
     container.args(["--pid", "--fork", "--mount-proc", "bash", "-c", script]).arg(firefly_tests::ff());
     container.arg(cluster.local.state()).arg(cluster.dir().join("contained"));
     let said = ran(container).ok();
-    assert!(said.contains("is mounted anew, since the mount process is PID 1 of a container"), "{said}");
+    assert!(
+        said.contains("was replaced by a new mount (the mount process is PID 1 of a container"),
+        "{said}"
+    );
 }
 
 #[test]
@@ -615,7 +620,7 @@ fn a_mount_that_cannot_publish_keeps_what_was_written() {
     let said = said.ok();
     assert!(
         said.contains(
-            "is mounted anew, since the cluster did not complete the mount's pending operations in time"
+            "was replaced by a new mount (the cluster did not complete the mount's pending operations in time"
         ),
         "{said}"
     );
@@ -651,7 +656,7 @@ fn the_new_process_has_port_and_unit_of_the_old_one_and_nothing_of_the_shell() {
     let mut shell = Command::new("bash");
     shell.args(["-c", r#"exec 9>file; "$0" --state "$1" fs remount"#]).current_dir(&at);
     shell.arg(firefly_tests::ff()).arg(cluster.local.state());
-    assert!(ran(shell).ok().contains("is handed over"));
+    assert!(ran(shell).ok().contains("was handed over"));
     assert_eq!(fs3_mount::users::users(&at), []);
 
     let name = format!("firefly-test-{}.mount", std::process::id());
