@@ -2,7 +2,7 @@
 
 use clap::{CommandFactory, Parser, Subcommand};
 use firefly_cli::cmd::{
-    audit, csi, down, fs, init, job, node, page, reduce, run, sim, status, store, token, up, upgrade,
+    audit, csi, dashboard, down, fs, init, job, node, reduce, run, sim, status, store, token, up, upgrade,
 };
 use firefly_console::out;
 use firefly_context::{Global, Usage};
@@ -62,7 +62,7 @@ enum Command {
     /// Manage the control plane: members, leadership, restore and disaster recovery
     #[command(subcommand)]
     Store(store::StoreCommand),
-    Page(page::PageArgs),
+    Page(dashboard::DashboardArgs),
     Csi(csi::CsiArgs),
     /// Create, list and revoke user access tokens
     #[command(subcommand)]
@@ -282,7 +282,7 @@ async fn run_async(command: Command, global: &Global) -> anyhow::Result<ExitCode
         Command::Node(command) => return node::run(command, global).await,
         Command::Store(command) => store::run(command, global).await?,
         Command::Csi(args) => csi::run(args, global).await?,
-        Command::Page(args) => page::run(&args, global).await?,
+        Command::Page(args) => dashboard::run(&args, global).await?,
         Command::Token(command) => token::run(command, global).await?,
         Command::Audit(args) => audit::run(&args, global).await?,
         Command::Upgrade(command) => upgrade::run(command, global).await?,

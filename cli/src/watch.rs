@@ -1,46 +1,46 @@
-//! What commands show again and again: a screen that is drawn anew, and small curves.
+//! Live terminal output: a refreshing screen and sparklines.
 
 use scheduler_client::terminal;
 use std::io::IsTerminal;
 use std::time::Duration;
 
-/// Curves have so many points at most.
+/// Maximum number of points in a sparkline.
 pub(crate) const POINTS: usize = 24;
 
-/// A curve in one line, from nothing to `most` (or to its own highest point), the newest last.
-pub(crate) fn curve(points: &[f64], most: Option<f64>) -> String {
-    let most = most.unwrap_or(0.0).max(points.iter().copied().fold(0.0, f64::max));
+/// A sparkline scaled from zero to `max` or its highest point, with the newest point last.
+pub(crate) fn curve(points: &[f64], max: Option<f64>) -> String {
+    let max = max.unwrap_or(0.0).max(points.iter().copied().fold(0.0, f64::max));
     let level =
-        |point: &f64| if most > 0.0 { (point / most * 7.0).round().clamp(0.0, 7.0) as usize } else { 0 };
+        |point: &f64| if max > 0.0 { (point / max * 7.0).round().clamp(0.0, 7.0) as usize } else { 0 };
     points.iter().map(|point| ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'][level(point)]).collect()
 }
 
-/// Adds a point, and forgets the oldest where there are too many.
+/// Appends a point, and drops the oldest beyond the limit.
 pub(crate) fn push(points: &mut Vec<f64>, point: f64) {
     points.push(point);
     let old = points.len().saturating_sub(POINTS);
     points.drain(..old);
 }
 
-/// A terminal on which one picture takes the place of the one before.
+/// A terminal on which each frame replaces the previous one.
 pub(crate) struct Screen {
-    has_begun: bool,
+    is_cleared: bool,
 }
 
 impl Screen {
-    /// `None`: nobody watches, so that one picture is enough.
+    /// `None` if the output is JSON or not a terminal, where one frame is enough.
     pub(crate) fn open(json: bool) -> Option<Self> {
-        (!json && std::io::stdout().is_terminal()).then_some(Self { has_begun: false })
+        (!json && std::io::stdout().is_terminal()).then_some(Self { is_cleared: false })
     }
 
-    /// Draws what has room.
-    pub(crate) fn show(&mut self, picture: &str) {
+    /// Draws the part of the frame that fits the terminal.
+    pub(crate) fn show(&mut self, frame: &str) {
         let size = terminal();
-        let clear = if std::mem::replace(&mut self.has_begun, true) { "" } else { "\x1b[2J" };
-        print!("{clear}\x1b[H{}\x1b[J", fitted(picture, size.rows as usize, size.columns as usize));
+        let clear = if std::mem::replace(&mut self.is_cleared, true) { "" } else { "\x1b[2J" };
+        print!("{clear}\x1b[H{}\x1b[J", fit_to_screen(frame, size.rows as usize, size.columns as usize));
     }
 
-    /// Waits until the next one is due. `false`: who watches has seen enough.
+    /// Waits until the next frame is due. Returns `false` after Ctrl-C.
     pub(crate) async fn waits(&self, time: Duration) -> bool {
         tokio::select! {
             () = tokio::time::sleep(time) => true,
@@ -50,9 +50,9 @@ impl Screen {
 }
 
 /// The last row stays free for the cursor.
-fn fitted(picture: &str, rows: usize, columns: usize) -> String {
-    let cut = |line: &str| line.chars().take(columns.max(20)).collect::<String>() + "\x1b[K\n";
-    picture.lines().take(rows.max(5) - 1).map(cut).collect()
+fn fit_to_screen(frame: &str, rows: usize, columns: usize) -> String {
+    let truncate = |line: &str| line.chars().take(columns.max(20)).collect::<String>() + "\x1b[K\n";
+    frame.lines().take(rows.max(5) - 1).map(truncate).collect()
 }
 
 #[cfg(test)]
@@ -71,9 +71,9 @@ mod tests {
     }
 
     #[test]
-    fn a_picture_never_scrolls_the_screen() {
-        let picture = "a line that is too long for it\n".repeat(9);
-        let shown = fitted(&picture, 6, 25);
+    fn a_frame_never_scrolls_the_screen() {
+        let frame = "a line that is too long for it\n".repeat(9);
+        let shown = fit_to_screen(&frame, 6, 25);
         assert_eq!(shown.lines().count(), 5);
         assert!(shown.lines().all(|line| line == "a line that is too long f\x1b[K"), "{shown:?}");
     }

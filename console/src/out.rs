@@ -1,41 +1,41 @@
-//! What commands print. The standard macros panic when nobody reads any more, as in `ff fs ls / | head`; these do not.
-//! A command that only shows something ends then, like other tools; one that has work to do goes on without a word.
+//! Command output. The standard macros panic on a closed pipe, as in `ff fs ls / | head`; these do not. A
+//! read-only command exits then, like other tools. Any other command finishes its work silently.
 
 use std::fmt::Arguments;
 use std::io::{self, ErrorKind, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-static ONLY_SHOWS: AtomicBool = AtomicBool::new(false);
-static COMPLAINED: AtomicBool = AtomicBool::new(false);
+static IS_READ_ONLY: AtomicBool = AtomicBool::new(false);
+static HAS_REPORTED_ERROR: AtomicBool = AtomicBool::new(false);
 
-/// This command does nothing but show something: it ends when nobody reads it.
+/// Marks the command as read-only, so that it exits when its output is closed.
 pub fn only_shows() {
-    ONLY_SHOWS.store(true, Ordering::Relaxed);
+    IS_READ_ONLY.store(true, Ordering::Relaxed);
 }
 
-/// The standard output. Writing to it never fails: what nobody takes is gone.
+/// Standard output. Writes never fail: output that cannot be written is dropped.
 #[derive(Debug)]
 pub struct Out;
 
 impl Write for Out {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        io::stdout().write_all(bytes).unwrap_or_else(|error| not_taken(&error));
+        io::stdout().write_all(bytes).unwrap_or_else(|error| on_write_error(&error));
         Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        io::stdout().flush().unwrap_or_else(|error| not_taken(&error));
+        io::stdout().flush().unwrap_or_else(|error| on_write_error(&error));
         Ok(())
     }
 }
 
-fn not_taken(error: &io::Error) {
-    let only_shows = ONLY_SHOWS.load(Ordering::Relaxed);
+fn on_write_error(error: &io::Error) {
+    let only_shows = IS_READ_ONLY.load(Ordering::Relaxed);
     if error.kind() == ErrorKind::BrokenPipe {
         if only_shows {
-            end_with_reader();
+            exit_with_sigpipe();
         }
-    } else if only_shows || !COMPLAINED.swap(true, Ordering::Relaxed) {
+    } else if only_shows || !HAS_REPORTED_ERROR.swap(true, Ordering::Relaxed) {
         firefly_types::eprintln!("ff: cannot write to standard output: {error}");
         if only_shows {
             std::process::exit(1);
@@ -43,8 +43,8 @@ fn not_taken(error: &io::Error) {
     }
 }
 
-/// Ends the process as the kernel ends other tools that write into a closed pipe.
-fn end_with_reader() -> ! {
+/// Ends the process with SIGPIPE, like other tools that write to a closed pipe.
+fn exit_with_sigpipe() -> ! {
     // SAFETY: no memory is touched; the signal's default action ends the process.
     unsafe {
         libc::signal(libc::SIGPIPE, libc::SIG_DFL);
@@ -53,17 +53,17 @@ fn end_with_reader() -> ! {
     std::process::exit(1)
 }
 
-/// What `print!` and `println!` call.
+/// The implementation of `print!` and `println!`.
 pub fn write(text: Arguments<'_>) {
-    io::stdout().lock().write_fmt(text).unwrap_or_else(|error| not_taken(&error));
+    io::stdout().lock().write_fmt(text).unwrap_or_else(|error| on_write_error(&error));
 }
 
-/// An error and its causes, each once: some errors name their cause themselves.
+/// An error and its causes, without repeating a cause that a message already contains.
 pub fn with_causes(error: &anyhow::Error) -> String {
-    error.chain().map(ToString::to_string).fold(String::new(), |said, cause| match said.as_str() {
+    error.chain().map(ToString::to_string).fold(String::new(), |message, cause| match message.as_str() {
         "" => cause,
-        _ if said.contains(&cause) => said,
-        _ => format!("{said}: {cause}"),
+        _ if message.contains(&cause) => message,
+        _ => format!("{message}: {cause}"),
     })
 }
 
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cause_is_said_once() {
+    fn a_cause_is_not_repeated() {
         let error = anyhow::anyhow!("in use").context("cannot listen: in use").context("storage-3");
         assert_eq!(with_causes(&error), "storage-3: cannot listen: in use");
     }

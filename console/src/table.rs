@@ -1,19 +1,19 @@
-//! Tables for people.
+//! Human-readable tables.
 
 use comfy_table::{LineStyle, TableStyle};
 use firefly_types::text::visible;
 use std::fmt;
 
-const HOUSE_STYLE: TableStyle = TableStyle::new().header_separator(LineStyle::none().fill('─').junction('─'));
+const STYLE: TableStyle = TableStyle::new().header_separator(LineStyle::none().fill('─').junction('─'));
 
-/// Each row is one line, whatever users have put into names and reasons.
+/// A table that escapes control characters, so that user-supplied text cannot break a row.
 #[derive(Debug)]
 pub struct Table(comfy_table::Table);
 
-/// A table in the house style: a line below the header and no others.
+/// A table with a rule below the header and no other borders.
 pub fn table(header: &[&str]) -> Table {
     let mut table = comfy_table::Table::new();
-    table.load_style(HOUSE_STYLE).set_header(header.to_vec());
+    table.load_style(STYLE).set_header(header.to_vec());
     Table(table)
 }
 
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cell_neither_ends_its_line_nor_steers_the_terminal() {
+    fn control_characters_in_cells_are_escaped() {
         let mut shown = table(&["reason"]);
         shown.add_row(["a\nb\x1b[2J é"]);
         assert_eq!(shown.to_string().lines().last().map(str::trim), Some(r"a\nb\u{1b}[2J é"));

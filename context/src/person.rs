@@ -1,9 +1,8 @@
-//! A person who does not hold the cluster's secret: commands show a token instead, from any machine that reaches the
-//! scheduler.
+//! Token authentication, for users without the cluster secret on any machine that reaches the scheduler.
 //!
-//! The token is in `FIREFLY_TOKEN`, or in the file `token` of the state folder, in place of `secret`. Where the scheduler is
-//! says `FIREFLY_SCHEDULER`, or the folder's `cluster.toml`. A token is never an argument: every user of a machine sees
-//! those.
+//! The token comes from `FIREFLY_TOKEN`, or from the file `token` in a state directory that has no `secret`.
+//! The scheduler's address comes from `FIREFLY_SCHEDULER` or the directory's `cluster.toml`. A token is never
+//! an argument, because every user of a machine can see arguments.
 
 use crate::context::{ClusterDescription, Context, LET_IN, open_to_all};
 use anyhow::{Context as _, Result, bail};
@@ -12,16 +11,16 @@ use firefly_net::NetOptions;
 use firefly_types::ClusterSecret;
 use std::path::Path;
 
-/// Holds a person's token.
+/// The variable that holds a user token.
 pub const TOKEN_VARIABLE: &str = "FIREFLY_TOKEN";
-/// Addresses of the schedulers, where no `cluster.toml` says them.
+/// The variable that holds the schedulers' addresses, in place of `cluster.toml`.
 pub const SCHEDULER_VARIABLE: &str = "FIREFLY_SCHEDULER";
 
 fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
 }
 
-/// The token that is to be shown, and where it is from; `None`: the folder's secret counts.
+/// The token and its source. `None` if the cluster secret is to be used.
 fn token(state: &Path) -> Result<Option<(String, String)>> {
     if let Some(token) = variable(TOKEN_VARIABLE) {
         return Ok(Some((token, TOKEN_VARIABLE.to_owned())));
@@ -37,11 +36,11 @@ fn token(state: &Path) -> Result<Option<(String, String)>> {
     Ok(Some((text.trim().to_owned(), file.display().to_string())))
 }
 
-/// The cluster for a person with a token, if there is one.
+/// The context of a user with a token, if there is a token.
 pub(crate) fn open(state: &Path, json: bool) -> Result<Option<Context>> {
-    let Some((token, place)) = token(state)? else { return Ok(None) };
+    let Some((token, source)) = token(state)? else { return Ok(None) };
     if !firefly_control::show(&token) {
-        bail!("invalid user token in {place}: a token starts with fft_; create one with `ff token create`");
+        bail!("invalid user token in {source}: a token starts with fft_; create one with `ff token create`");
     }
     let description = state.join("cluster.toml");
     let cluster = match variable(SCHEDULER_VARIABLE) {

@@ -1,4 +1,4 @@
-//! `ff audit`: who did what.
+//! `ff audit`: the scheduler's audit log.
 
 use crate::date::moment;
 use anyhow::Result;

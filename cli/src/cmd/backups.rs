@@ -1,4 +1,4 @@
-//! How old the copies are that manager, meta server and scheduler keep elsewhere, as `ff status` and `ff store status` tell.
+//! The age and health of control plane backups, for `ff status` and `ff store status`.
 
 use anyhow::Result;
 use bytes::Bytes;
@@ -14,17 +14,17 @@ use prost::Message;
 use std::time::Duration;
 
 /// Longest wait for a server.
-const ANSWER: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A role's backup.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct RoleBackup {
-    /// Of which role.
+    /// The role's name.
     pub role: &'static str,
     pub place: String,
-    /// It has all that was committed so long ago; nothing: there is none yet.
+    /// The backup has everything that was committed this long ago. `None` until the first backup completes.
     pub age_ms: Option<u64>,
-    /// Why it is unhealthy.
+    /// The reason, if it is unhealthy.
     pub why: Option<String>,
     /// It is complete, current, and passed its last verification.
     pub healthy: bool,
@@ -40,13 +40,13 @@ impl RoleBackup {
         Self { role, place, age_ms, why: Some(why).filter(|why| !why.is_empty()), healthy }
     }
 
-    /// Whether more would be lost than there should be. The first one takes a moment.
+    /// Whether the backup is too old. A first backup that is still in progress does not lag.
     pub fn lags(&self) -> bool {
         self.age_ms.map_or(self.why.is_some(), is_old)
     }
 
-    /// Its age, and why it is not less.
-    pub fn in_words(&self) -> String {
+    /// The age as text, with the reason if the backup is unhealthy.
+    pub fn describe(&self) -> String {
         let age = match self.age_ms.map(|ms| ms / 1000) {
             None => "none yet".to_owned(),
             Some(s @ 0..100) => format!("{s} s old"),
@@ -61,50 +61,54 @@ impl RoleBackup {
     }
 }
 
-async fn by_grpc(link: Result<Link>) -> Option<GetBackupReply> {
+async fn query_grpc(link: Result<Link>) -> Option<GetBackupReply> {
     let mut server = BackupsClient::new(link.ok()?.authenticated());
-    // Servers of releases before do not know the question.
+    // Servers of earlier releases lack this method.
     Some(server.get_backup(GetBackupRequest {}).await.ok()?.into_inner())
 }
 
-async fn of_meta(context: &Context, nodes: &[NodeInfo]) -> Option<GetBackupReply> {
+async fn query_meta(context: &Context, nodes: &[NodeInfo]) -> Option<GetBackupReply> {
     let node = nodes.iter().find(|node| node.role() == NodeRole::Meta && node.alive)?;
     // It may be open already.
     let _ = context.open_network();
     let options = ClientOptions {
         pool_bytes: 1 << 20,
-        connect_time: ANSWER,
+        connect_time: REQUEST_TIMEOUT,
         fabric: Fabric::shared(),
         ..ClientOptions::default()
     };
     let client = Client::with_options(context.identity("ff status").ok()?, options);
-    let call = Call { method: GET_BACKUP, head: Bytes::new(), send: None, recv: None, timeout: ANSWER };
+    let call =
+        Call { method: GET_BACKUP, head: Bytes::new(), send: None, recv: None, timeout: REQUEST_TIMEOUT };
     GetBackupReply::decode(client.call(&node.address, call).await.ok()?.head).ok()
 }
 
-/// Asks all that answer. `nodes` are those of the routing table. Who has no backup, or does not tell, is left out.
-pub async fn look(context: &Context, nodes: &[NodeInfo]) -> Vec<RoleBackup> {
-    let ask = async {
-        tokio::join!(async { by_grpc(context.manager_link().await).await }, of_meta(context, nodes), async {
-            by_grpc(context.scheduler_link().await).await
-        })
+/// Queries every role. `nodes` comes from the routing table. Omits roles that have no backup or do not reply.
+pub async fn query_all(context: &Context, nodes: &[NodeInfo]) -> Vec<RoleBackup> {
+    let queries = async {
+        tokio::join!(
+            async { query_grpc(context.manager_link().await).await },
+            query_meta(context, nodes),
+            async { query_grpc(context.scheduler_link().await).await }
+        )
     };
-    let (manager, meta, scheduler) = tokio::time::timeout(2 * ANSWER, ask).await.unwrap_or_default();
+    let (manager, meta, scheduler) =
+        tokio::time::timeout(2 * REQUEST_TIMEOUT, queries).await.unwrap_or_default();
     let known = [("manager", manager), ("meta", meta), ("scheduler", scheduler)].into_iter();
     known.filter_map(|(role, reply)| Some(RoleBackup::new(role, reply?.backup?))).collect()
 }
 
-/// For people: one line where all is well, else one for each that is unhealthy.
+/// Prints one line if all backups are healthy, else one line per unhealthy backup.
 pub fn print(backups: &[RoleBackup]) {
     let unhealthy: Vec<&RoleBackup> =
         backups.iter().filter(|backup| backup.lags() || backup.why.is_some()).collect();
     for backup in &unhealthy {
         let state = if backup.lags() { "LAGS" } else { "UNHEALTHY" };
-        println!("BACKUP {state}: {}, in {}: {}", backup.role, backup.place, backup.in_words());
+        println!("BACKUP {state}: {}, in {}: {}", backup.role, backup.place, backup.describe());
     }
     if let ([first, others @ ..], []) = (backups, unhealthy.as_slice()) {
         let oldest = others.iter().fold(first, |a, b| if b.age_ms > a.age_ms { b } else { a });
         let roles: Vec<&str> = backups.iter().map(|backup| backup.role).collect();
-        println!("backup: {} ({})", oldest.in_words(), roles.join(", "));
+        println!("backup: {} ({})", oldest.describe(), roles.join(", "));
     }
 }

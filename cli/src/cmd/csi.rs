@@ -28,7 +28,7 @@ pub struct CsiArgs {
     pub folder: String,
 }
 
-/// Serves until it is asked to stop.
+/// Serves until SIGTERM or SIGINT.
 pub async fn run(args: CsiArgs, global: &Global) -> Result<()> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let mount = args.mount.as_deref().map(std::path::absolute).transpose()?;
@@ -50,17 +50,17 @@ pub async fn run(args: CsiArgs, global: &Global) -> Result<()> {
     result
 }
 
-/// Takes the place of a driver that has ended, not of one that answers.
+/// Binds the socket. Replaces a stale socket, but not that of a running driver.
 fn listen(path: &Path) -> Result<UnixListener> {
-    let about = || format!("cannot listen on {}", path.display());
+    let context = || format!("cannot listen on {}", path.display());
     if std::fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket()) {
         if std::os::unix::net::UnixStream::connect(path).is_ok() {
-            bail!("{}: another driver is using the socket", about());
+            bail!("{}: another driver is using the socket", context());
         }
-        std::fs::remove_file(path).with_context(about)?;
+        std::fs::remove_file(path).with_context(context)?;
     }
-    let listener = UnixListener::bind(path).with_context(about)?;
-    // Who can call may mount and remove volumes.
-    std::fs::set_permissions(path, PermissionsExt::from_mode(0o600)).with_context(about)?;
+    let listener = UnixListener::bind(path).with_context(context)?;
+    // Anyone who can connect can mount and delete volumes.
+    std::fs::set_permissions(path, PermissionsExt::from_mode(0o600)).with_context(context)?;
     Ok(listener)
 }

@@ -1,4 +1,4 @@
-//! `ff down`: the end of a cluster on this machine, and what becomes of its jobs.
+//! `ff down`: shutdown of a local cluster and its jobs.
 
 use crate::cmd::plural::plural;
 use anyhow::Result;
@@ -20,8 +20,8 @@ use serde_json::json;
 #[derive(clap::Args, Clone, Debug)]
 pub struct DownArgs {}
 
-/// Says what becomes of the jobs.
-fn tell(jobs: &Closed) {
+/// Prints the effect on each job.
+fn print_jobs(jobs: &Closed) {
     let name = |job: &Job| job.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
     for job in &jobs.ended {
         println!("  {} ({}) was stopped: it is not suspendable", label(job), name(job));
@@ -39,7 +39,7 @@ pub async fn run(_: &DownArgs, global: &Global) -> Result<()> {
     let cluster = LocalCluster::at(&global.state_dir()?);
     let jobs = close_jobs(&cluster, "the cluster was shut down").await?;
     if !global.json {
-        tell(&jobs);
+        print_jobs(&jobs);
     }
     let unmounted = unmount_all(&cluster)?;
     for Unmounted { mountpoint, users } in unmounted.iter().filter(|_| !global.json) {

@@ -1,4 +1,4 @@
-//! `ff init`: the files of a cluster of several machines.
+//! `ff init`: configuration files for a multi-machine cluster.
 
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{ClusterDescription, Global, Usage};
@@ -54,22 +54,22 @@ pub struct InitArgs {
     pub data: PathBuf,
 }
 
-/// What a machine can do.
+/// A role of a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum MachineRole {
-    /// Keeps the tables of the file system's servers.
+    /// Maintains the chain tables.
     Manager,
-    /// Keeps names and attributes.
+    /// Stores directories and file attributes.
     Meta,
-    /// Keeps data.
+    /// Stores file data.
     Storage,
-    /// Starts jobs.
+    /// Schedules jobs.
     Scheduler,
-    /// Runs them.
+    /// Runs the ranks of jobs.
     Agent,
 }
 
-/// A machine as the command line names it.
+/// A machine argument: `ADDRESS[=ROLES]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Machine {
     address: IpAddr,
@@ -98,15 +98,15 @@ impl FromStr for Machine {
     }
 }
 
-/// Where the configurations lie on the machines.
-const SETTINGS: &str = "/etc/firefly";
+/// The configuration directory on each machine.
+const CONFIG_DIR: &str = "/etc/firefly";
 
 /// Runs `ff init`.
 pub fn run(args: &InitArgs, global: &Global) -> Result<()> {
     if args.add {
         return add(args, global);
     }
-    let configurations = lay_out(args)?;
+    let configurations = generate(args)?;
     let InitArgs { dir, .. } = args;
     if dir.join("cluster.toml").exists() || dir.join("secret").exists() {
         bail!("{} already contains a cluster: choose another directory, or pass --add", dir.display());
@@ -115,8 +115,8 @@ pub fn run(args: &InitArgs, global: &Global) -> Result<()> {
     write_private(&dir.join("secret"), &format!("{}\n", ClusterSecret::generate().to_hex()))
         .with_context(|| format!("cannot write {}", dir.join("secret").display()))?;
     write_configurations(dir, &configurations)?;
-    let at = |is_it: fn(&NodeConfig) -> Option<SocketAddr>| {
-        either(&configurations.iter().filter_map(|(_, config)| is_it(config)).collect::<Vec<_>>())
+    let at = |listen_address: fn(&NodeConfig) -> Option<SocketAddr>| {
+        either(&configurations.iter().filter_map(|(_, config)| listen_address(config)).collect::<Vec<_>>())
     };
     let description = ClusterDescription {
         cluster_id: configurations[0].1.cluster_id.clone(),
@@ -128,11 +128,11 @@ pub fn run(args: &InitArgs, global: &Global) -> Result<()> {
         copy: String::new(),
     };
     write(&dir.join("cluster.toml"), &description)?;
-    let mut then = vec![format!("ff --state {} status --wait", dir.display())];
+    let mut next_steps = vec![format!("ff --state {} status --wait", dir.display())];
     if configurations.iter().any(|(_, config)| config.members().next().is_some()) {
-        then.insert(0, format!("ff --state {} store add", dir.display()));
+        next_steps.insert(0, format!("ff --state {} store add", dir.display()));
     }
-    tell(dir, &description, &configurations, &then, global.json);
+    print_next_steps(dir, &description, &configurations, &next_steps, global.json);
     Ok(())
 }
 
@@ -147,12 +147,12 @@ fn write_configurations(dir: &Path, configurations: &[(IpAddr, NodeConfig)]) -> 
         .try_for_each(|(address, config)| write(&dir.join(format!("{address}.toml")), config))
 }
 
-/// Says what was written, and what to do with it.
-fn tell(
+/// Prints what was written and the next steps.
+fn print_next_steps(
     dir: &Path,
     description: &ClusterDescription,
     configurations: &[(IpAddr, NodeConfig)],
-    then: &[String],
+    next_steps: &[String],
     json: bool,
 ) {
     if json {
@@ -163,9 +163,9 @@ fn tell(
     let dir = dir.display();
     println!("{dir} holds the cluster's secret, cluster.toml, and a configuration for each machine.");
     println!("Install ff on each MACHINE (docs/install.md), then start it as root:\n");
-    println!("  ssh MACHINE install -d {SETTINGS}");
-    println!("  scp {dir}/secret {dir}/cluster.toml MACHINE:{SETTINGS}/");
-    println!("  scp {dir}/MACHINE.toml MACHINE:{SETTINGS}/node.toml");
+    println!("  ssh MACHINE install -d {CONFIG_DIR}");
+    println!("  scp {dir}/secret {dir}/cluster.toml MACHINE:{CONFIG_DIR}/");
+    println!("  scp {dir}/MACHINE.toml MACHINE:{CONFIG_DIR}/node.toml");
     if let Some(BackupPlace::Folder(backup)) =
         configurations.iter().find_map(|(_, config)| config.backup.as_ref())
     {
@@ -173,7 +173,7 @@ fn tell(
     }
     println!("  ssh MACHINE systemctl enable --now firefly@node\n");
     println!("then:\n");
-    then.iter().for_each(|line| println!("  {line}"));
+    next_steps.iter().for_each(|line| println!("  {line}"));
 }
 
 /// Writes the configurations of machines that join a cluster.
@@ -188,20 +188,20 @@ fn add(args: &InitArgs, global: &Global) -> Result<()> {
             known.push((address, firefly_types::config::load(&path)?));
         }
     }
-    let added = lay_out_more(args, &description, &known)?;
+    let added = generate_additional(args, &description, &known)?;
     write_configurations(dir, &added)?;
     let servers = added.iter().filter_map(|(_, config)| config.storage.as_ref());
     let join = servers.map(|server| format!("ff --state {} fs node add {}", dir.display(), server.node_id));
-    let mut then: Vec<String> = join.collect();
-    if !then.is_empty() {
-        then.push(format!("ff --state {} fs rebalance", dir.display()));
+    let mut next_steps: Vec<String> = join.collect();
+    if !next_steps.is_empty() {
+        next_steps.push(format!("ff --state {} fs rebalance", dir.display()));
     }
-    tell(dir, &description, &added, &then, global.json);
+    print_next_steps(dir, &description, &added, &next_steps, global.json);
     Ok(())
 }
 
-/// Configurations of more machines, with numbers that none of the `known` ones has.
-fn lay_out_more(
+/// The configurations of additional machines, with node IDs that no `known` machine has.
+fn generate_additional(
     args: &InitArgs,
     description: &ClusterDescription,
     known: &[(IpAddr, NodeConfig)],
@@ -226,10 +226,10 @@ fn lay_out_more(
                  docs/high-availability.md for control plane members"
             )));
         }
-        let mut config = NodeConfig::new(&description.cluster_id, &Path::new(SETTINGS).join("secret"));
+        let mut config = NodeConfig::new(&description.cluster_id, &Path::new(CONFIG_DIR).join("secret"));
         if roles.contains(&Storage) {
             server += 1;
-            // As far from the manager's as `ff init` has put it on the first machines.
+            // The same offset from the manager's port as on the initial machines.
             let listen = SocketAddr::new(*address, first.port().saturating_add(3));
             config = config.with_storage(&args.data.join("storage"), server, listen, manager);
         }
@@ -243,16 +243,16 @@ fn lay_out_more(
     Ok(added)
 }
 
-/// The meta server's number, as under `ff up`; storage servers have those after it.
+/// The metadata server's node ID, as with `ff up`. Storage servers take the following IDs.
 const META_NODE: u32 = 2;
-/// From the port of a role to that on which its members answer each other.
-const APART: u16 = 4;
+/// The offset from a role's port to the port on which its members communicate.
+const MEMBER_PORT_OFFSET: u16 = 4;
 
 /// One configuration for each machine.
-fn lay_out(args: &InitArgs) -> Result<Vec<(IpAddr, NodeConfig)>> {
+fn generate(args: &InitArgs) -> Result<Vec<(IpAddr, NodeConfig)>> {
     use MachineRole::{Agent, Manager, Meta, Scheduler, Storage};
     let usage = |text: String| anyhow::Error::new(Usage(text));
-    let everywhere = [Storage, Agent];
+    let worker_roles = [Storage, Agent];
     let first = [Manager, Meta, Scheduler, Storage, Agent];
     if args.control > args.machines.len() {
         return Err(usage(format!("--control {0} needs at least {0} machines", args.control)));
@@ -262,8 +262,8 @@ fn lay_out(args: &InitArgs) -> Result<Vec<(IpAddr, NodeConfig)>> {
         .iter()
         .enumerate()
         .map(|(i, machine)| {
-            let usual: &[MachineRole] = if i < args.control { &first } else { &everywhere };
-            (machine.address, machine.roles.as_deref().unwrap_or(usual))
+            let default: &[MachineRole] = if i < args.control { &first } else { &worker_roles };
+            (machine.address, machine.roles.as_deref().unwrap_or(default))
         })
         .collect();
     for (i, (address, _)) in machines.iter().enumerate() {
@@ -271,10 +271,10 @@ fn lay_out(args: &InitArgs) -> Result<Vec<(IpAddr, NodeConfig)>> {
             return Err(usage(format!("{address} is listed twice")));
         }
     }
-    let who =
+    let machines_with =
         |role: MachineRole| machines.iter().filter(move |(_, roles)| roles.contains(&role)).map(|(a, _)| *a);
     for (role, name) in [(Manager, "manager"), (Meta, "metadata server"), (Scheduler, "scheduler")] {
-        match who(role).count() {
+        match machines_with(role).count() {
             0 => return Err(usage(format!("no machine runs the {name}: assign it with ADDRESS=ROLES"))),
             1 | 3 | 5 => {}
             n => {
@@ -291,34 +291,34 @@ fn lay_out(args: &InitArgs) -> Result<Vec<(IpAddr, NodeConfig)>> {
         Storage | Agent => args.port_base + 3,
     };
     let all = |role: MachineRole| {
-        either(&who(role).map(|address| SocketAddr::new(address, port(role))).collect::<Vec<_>>())
+        either(&machines_with(role).map(|address| SocketAddr::new(address, port(role))).collect::<Vec<_>>())
     };
     let (manager, scheduler) = (all(Manager), all(Scheduler));
-    // Where several machines share a role, they also talk to each other.
+    // The members of a replicated role need a port for Raft.
     let member = |role: MachineRole, address: &IpAddr| {
-        let id = who(role).position(|it| it == *address)? as u64 + 1;
-        let listen = SocketAddr::new(*address, port(role) + APART);
-        (who(role).count() > 1).then_some(MemberSettings { id, listen, advertise: None })
+        let id = machines_with(role).position(|it| it == *address)? as u64 + 1;
+        let listen = SocketAddr::new(*address, port(role) + MEMBER_PORT_OFFSET);
+        (machines_with(role).count() > 1).then_some(MemberSettings { id, listen, advertise: None })
     };
 
-    let numbers: Vec<(IpAddr, u32)> = who(Storage).zip(META_NODE + 1..).collect();
-    if numbers.is_empty() {
+    let node_ids: Vec<(IpAddr, u32)> = machines_with(Storage).zip(META_NODE + 1..).collect();
+    if node_ids.is_empty() {
         return Err(usage("no machine is a storage server: assign the role with ADDRESS=storage".into()));
     }
-    let mut settings = MgmtdSettings::new(numbers.iter().map(|(_, id)| NodeId(*id)).collect());
+    let mut settings = MgmtdSettings::new(node_ids.iter().map(|(_, id)| NodeId(*id)).collect());
     settings.replication = args.replication;
-    if settings.effective_replication() as usize > numbers.len() {
-        let copies = settings.effective_replication();
+    if settings.effective_replication() as usize > node_ids.len() {
+        let replicas = settings.effective_replication();
         return Err(usage(format!(
-            "{copies} replicas need as many storage servers, but the cluster has {}: lower --replication or \
+            "{replicas} replicas need as many storage servers, but the cluster has {}: lower --replication or \
              add machines",
-            numbers.len()
+            node_ids.len()
         )));
     }
     settings.check().map_err(|error| usage(error.to_string()))?;
 
     let cluster_id = ClusterId(rand::random()).to_string();
-    let secret = Path::new(SETTINGS).join("secret");
+    let secret = Path::new(CONFIG_DIR).join("secret");
     let agents = machines.iter().filter(|(_, roles)| roles.contains(&Agent)).count();
     let agents = u32::try_from(agents).unwrap_or(u32::MAX);
     let mut next_agent = 0;
@@ -339,7 +339,7 @@ fn lay_out(args: &InitArgs) -> Result<Vec<(IpAddr, NodeConfig)>> {
             config = config.with_meta(&args.data.join("meta"), node, at(Meta), &manager);
             config.meta.as_mut().expect("just added").member = member;
         }
-        if let Some((_, id)) = numbers.iter().find(|(storage, _)| storage == address) {
+        if let Some((_, id)) = node_ids.iter().find(|(storage, _)| storage == address) {
             config = config.with_storage(&args.data.join("storage"), *id, at(Storage), &manager);
         }
         if roles.contains(&Scheduler) {
@@ -372,27 +372,30 @@ mod tests {
         args: InitArgs,
     }
 
-    fn laid_out(line: &str) -> Result<Vec<(IpAddr, NodeConfig)>, String> {
+    fn generated(line: &str) -> Result<Vec<(IpAddr, NodeConfig)>, String> {
         let words = ["init", "dir"].into_iter().chain(line.split(' '));
         let line = Line::try_parse_from(words).map_err(|error| error.to_string())?;
-        lay_out(&line.args).map_err(|error| error.to_string())
+        generate(&line.args).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn one_machine_leads_and_all_hold_data_and_run_jobs_unless_told_otherwise() {
-        let usual = laid_out("10.0.0.1 10.0.0.2 fd00::3").unwrap();
-        assert!(usual.iter().all(|(_, config)| config.storage.is_some() && config.agent.is_some()));
-        let leads = |config: &NodeConfig| {
+    fn by_default_the_first_machine_has_the_control_plane_and_all_are_workers() {
+        let default = generated("10.0.0.1 10.0.0.2 fd00::3").unwrap();
+        assert!(default.iter().all(|(_, config)| config.storage.is_some() && config.agent.is_some()));
+        let has_control_plane = |config: &NodeConfig| {
             config.manager.is_some() && config.meta.is_some() && config.scheduler.is_some()
         };
-        assert_eq!(usual.iter().map(|(_, config)| leads(config)).collect::<Vec<_>>(), [true, false, false]);
-        let told = laid_out("10.0.0.1=manager,meta,scheduler 10.0.0.2=Storage").unwrap();
-        assert!(told[0].1.storage.is_none() && told[1].1.agent.is_none());
+        assert_eq!(
+            default.iter().map(|(_, config)| has_control_plane(config)).collect::<Vec<_>>(),
+            [true, false, false]
+        );
+        let explicit = generated("10.0.0.1=manager,meta,scheduler 10.0.0.2=Storage").unwrap();
+        assert!(explicit[0].1.storage.is_none() && explicit[1].1.agent.is_none());
     }
 
     #[test]
-    fn more_machines_get_numbers_of_their_own() {
-        let first = laid_out("10.0.0.1 10.0.0.2").unwrap();
+    fn added_machines_get_unused_node_ids() {
+        let first = generated("10.0.0.1 10.0.0.2").unwrap();
         let description = ClusterDescription {
             cluster_id: first[0].1.cluster_id.clone(),
             manager: "10.0.0.1:7500".into(),
@@ -404,14 +407,14 @@ mod tests {
         };
         let more = |line: &str| {
             let line = Line::try_parse_from(["init", "--add", "dir"].into_iter().chain(line.split(' ')));
-            lay_out_more(&line.unwrap().args, &description, &first).map_err(|error| error.to_string())
+            generate_additional(&line.unwrap().args, &description, &first).map_err(|error| error.to_string())
         };
         let added = more("10.0.0.3 10.0.0.4=agent 10.0.0.5").unwrap();
-        let numbers = |config: &NodeConfig| {
+        let node_ids = |config: &NodeConfig| {
             (config.storage.as_ref().map(|s| s.node_id), config.agent.as_ref().map(|a| a.node_id))
         };
-        let numbers: Vec<_> = added.iter().map(|(_, config)| numbers(config)).collect();
-        assert_eq!(numbers, [(Some(5), Some(3)), (None, Some(4)), (Some(6), Some(5))]);
+        let node_ids: Vec<_> = added.iter().map(|(_, config)| node_ids(config)).collect();
+        assert_eq!(node_ids, [(Some(5), Some(3)), (None, Some(4)), (Some(6), Some(5))]);
         assert_eq!(added[0].1.address(), "10.0.0.3:7503");
         assert_eq!(added[0].1.cluster_id, first[0].1.cluster_id);
         for (line, why) in [
@@ -425,22 +428,22 @@ mod tests {
 
     #[test]
     fn three_machines_can_share_the_control_plane() {
-        let machines = laid_out("10.0.0.1 10.0.0.2 10.0.0.3 10.0.0.4 --control 3").unwrap();
+        let machines = generated("10.0.0.1 10.0.0.2 10.0.0.3 10.0.0.4 --control 3").unwrap();
         let managers = "10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400";
         for (i, (address, config)) in machines.iter().enumerate() {
             assert_eq!(config.storage.as_ref().unwrap().manager, managers);
             let members: Vec<_> = config.members().map(|m| (m.id, m.listen.to_string())).collect();
             let ports = if i < 3 { vec![7404, 7406, 7405] } else { vec![] };
-            let wanted: Vec<_> =
+            let expected: Vec<_> =
                 ports.into_iter().map(|port| (i as u64 + 1, format!("{address}:{port}"))).collect();
-            assert_eq!(members, wanted);
+            assert_eq!(members, expected);
         }
         let meta: Vec<_> = machines.iter().filter_map(|(_, c)| Some(c.meta.as_ref()?.node_id)).collect();
         assert_eq!(meta, [2, 1002, 2002]);
     }
 
     #[test]
-    fn what_cannot_be_a_cluster_is_refused() {
+    fn invalid_layouts_are_rejected() {
         for (line, why) in [
             ("node1", "IP address"),
             ("0.0.0.0", "cannot reach"),
@@ -452,8 +455,8 @@ mod tests {
             ("10.0.0.1 --replication 2", "as many storage servers"),
             ("10.0.0.1=manager,meta,scheduler", "no machine is a storage server"),
         ] {
-            let said = laid_out(line).unwrap_err();
-            assert!(said.contains(why), "{line}: {said}");
+            let message = generated(line).unwrap_err();
+            assert!(message.contains(why), "{line}: {message}");
         }
     }
 }

@@ -3,6 +3,7 @@
 pub mod audit;
 pub mod backups;
 pub mod csi;
+pub mod dashboard;
 pub mod doctor;
 pub mod down;
 pub mod fs;
@@ -10,7 +11,6 @@ pub mod init;
 pub mod job;
 pub mod network;
 pub mod node;
-pub mod page;
 pub mod perf;
 mod plural;
 pub mod ranks;

@@ -1,4 +1,4 @@
-//! `ff store recover`: a control plane that has lost more than half of its members goes on with one.
+//! `ff store recover`: recovery from a loss of quorum, with a single surviving member.
 
 use anyhow::{Context as _, Result, bail};
 use firefly_group::MemberSettings;
@@ -8,8 +8,9 @@ use firefly_store::{Store, StoreOptions};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Has a role's store go on where its newest changes are lost: others still know them.
-pub(super) async fn doubt(role: Role, store: Arc<Store>) -> Result<()> {
+/// Advances the counters of a store that may have lost its newest commits, because other servers may still
+/// use their IDs.
+pub(super) async fn skip_lost_ids(role: Role, store: Arc<Store>) -> Result<()> {
     match role {
         Role::Manager => fs3_mgmtd::persist::skip(&*store).await?,
         Role::Meta => fs3_meta::skip_numbers(&*store).await?,
@@ -19,7 +20,7 @@ pub(super) async fn doubt(role: Role, store: Arc<Store>) -> Result<()> {
     Ok(tokio::task::spawn_blocking(move || drop(store)).await?)
 }
 
-/// Where the roles of a machine's configuration have their stores, and which members those are, if they have others.
+/// Each control plane role in a configuration, with its store directory and, if replicated, its member ID.
 pub(super) fn stores(config: NodeConfig) -> impl Iterator<Item = (Role, PathBuf, Option<u64>)> {
     let id = |member: Option<MemberSettings>| member.map(|member| member.id);
     let manager = config.manager.map(|s| (Role::Manager, s.data_dir, id(s.member)));
@@ -28,7 +29,7 @@ pub(super) fn stores(config: NodeConfig) -> impl Iterator<Item = (Role, PathBuf,
     [manager, meta, scheduler].into_iter().flatten()
 }
 
-/// Has the members on this machine go on without all others.
+/// Makes each member on this machine the only member of its role.
 pub(super) async fn run(file: &Path, yes: bool) -> Result<()> {
     let stores = stores(firefly_types::config::load(file)?);
     let members: Vec<_> = stores.filter_map(|(role, dir, id)| Some((role, dir, id?))).collect();
@@ -49,7 +50,7 @@ pub(super) async fn run(file: &Path, yes: bool) -> Result<()> {
         let name = role.name();
         let others = Store::keep_only(&dir, id)
             .with_context(|| format!("cannot recover the {name}; its store is unchanged"))?;
-        doubt(role, Store::open_alone(&dir, StoreOptions::default(), id)?).await?;
+        skip_lost_ids(role, Store::open_alone(&dir, StoreOptions::default(), id)?).await?;
         let others: Vec<String> = others.iter().map(u64::to_string).collect();
         println!("{name}: member {id} is now the only member; removed {}", others.join(" and "));
     }

@@ -1,6 +1,6 @@
-//! `ff store restore`: managers, meta servers and schedulers that are lost come back from their backup.
+//! `ff store restore`: restoration of lost control plane roles from their backups.
 
-use super::recover::{doubt, stores};
+use super::recover::{skip_lost_ids, stores};
 use crate::date::moment;
 use anyhow::{Context as _, Result, bail};
 use firefly_context::Global;
@@ -15,49 +15,58 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-/// A role's store as a configuration names it.
-struct Place {
+/// A role's store, as configured.
+struct RoleStore {
     role: Role,
     dir: PathBuf,
     member: u64,
     cluster: ClusterId,
-    /// Where all backups are, and this one.
+    /// The root of all backups, and the location of this role's backup.
     backup: Option<(BackupPlace, BackupPlace)>,
 }
 
 /// The stores of one configuration, whose paths are relative to `base`.
-fn places(mut config: NodeConfig, base: &Path, from: Option<&BackupPlace>) -> Result<Vec<Place>> {
+fn configured_stores(
+    mut config: NodeConfig,
+    base: &Path,
+    from: Option<&BackupPlace>,
+) -> Result<Vec<RoleStore>> {
     let cluster: ClusterId = config.cluster_id.parse().context("cluster_id is not 32 hexadecimal digits")?;
     config.backup = from.or(config.backup.as_ref()).cloned();
     config.backup_keys = config.backup_keys.map(|keys| base.join(keys));
     let all = config.all_backups();
-    let place = |(role, dir, member): (Role, PathBuf, Option<u64>)| {
+    let store = |(role, dir, member): (Role, PathBuf, Option<u64>)| {
         let backup = all.clone().map(|all| (all.clone(), NodeConfig::backup_in(&all, cluster, role.name())));
-        Place { role, dir: base.join(dir), member: member.unwrap_or(1), cluster, backup }
+        RoleStore { role, dir: base.join(dir), member: member.unwrap_or(1), cluster, backup }
     };
-    Ok(stores(config).map(place).collect())
+    Ok(stores(config).map(store).collect())
 }
 
-/// What is to be restored: of each role the first member. The others get the data from it.
-fn wanted(file: Option<&Path>, from: Option<&BackupPlace>, global: &Global) -> Result<Vec<Place>> {
+/// The stores to restore: the first member of each role. The other members replicate from it.
+fn stores_to_restore(
+    file: Option<&Path>,
+    from: Option<&BackupPlace>,
+    global: &Global,
+) -> Result<Vec<RoleStore>> {
     let mut places = match file {
-        Some(file) => places(firefly_types::config::load(file)?, Path::new(""), from)?,
+        Some(file) => configured_stores(firefly_types::config::load(file)?, Path::new(""), from)?,
         None => {
             let cluster = LocalCluster::at(&global.state_dir()?);
             let mut all = Vec::new();
             for name in cluster.roles()? {
-                all.extend(self::places(cluster.configuration(&name)?, cluster.state(), from)?);
+                all.extend(configured_stores(cluster.configuration(&name)?, cluster.state(), from)?);
             }
             all
         }
     };
-    places.sort_by_key(|place| (place.role.name(), place.member));
-    places.dedup_by_key(|place| place.role);
+    places.sort_by_key(|store| (store.role.name(), store.member));
+    places.dedup_by_key(|store| store.role);
     Ok(places)
 }
 
-impl Place {
-    /// Its backup. Looks whose others are there if there is none: a wrong identity is a slip that is easily made.
+impl RoleStore {
+    /// Finds the store's backup. If there is none, the error lists the clusters that have one, because a
+    /// wrong cluster ID is a common mistake.
     fn find(&self, skip_damaged: bool) -> Result<Backup> {
         let (name, cluster) = (self.role.name(), self.cluster);
         let (all, own) = self.backup.as_ref().with_context(|| {
@@ -82,33 +91,35 @@ impl Place {
         }
     }
 
-    /// Where its store is made until all of them are whole.
-    fn draft(&self) -> PathBuf {
+    /// The directory that holds the restored store until all stores are complete.
+    fn staging_dir(&self) -> PathBuf {
         self.dir.with_extension("restored")
     }
 
     async fn restore(&self, backup: &Backup) -> Result<()> {
-        let draft = self.draft();
-        match fs::remove_dir_all(&draft) {
+        let staging_dir = self.staging_dir();
+        match fs::remove_dir_all(&staging_dir) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
-                return Err(error).with_context(|| format!("cannot remove {}", draft.display()));
+                return Err(error).with_context(|| format!("cannot remove {}", staging_dir.display()));
             }
             _ => {}
         }
-        backup.restore(&draft, self.member).await?;
-        doubt(self.role, Store::open_alone(&draft, StoreOptions::default(), self.member)?).await
+        backup.restore(&staging_dir, self.member).await?;
+        skip_lost_ids(self.role, Store::open_alone(&staging_dir, StoreOptions::default(), self.member)?).await
     }
 
-    /// Puts the store where the role looks for it.
-    fn put(&self) -> Result<()> {
-        let wrong = || format!("cannot create {}", self.dir.display());
-        fs::rename(self.draft(), &self.dir).with_context(wrong)?;
+    /// Moves the restored store to the role's data directory.
+    fn install(&self) -> Result<()> {
+        let context = || format!("cannot create {}", self.dir.display());
+        fs::rename(self.staging_dir(), &self.dir).with_context(context)?;
         let parent = self.dir.parent().filter(|parent| !parent.as_os_str().is_empty());
-        File::open(parent.unwrap_or(Path::new("."))).and_then(|parent| parent.sync_all()).with_context(wrong)
+        File::open(parent.unwrap_or(Path::new(".")))
+            .and_then(|parent| parent.sync_all())
+            .with_context(context)
     }
 }
 
-/// Restores the stores that are lost, all or none; those that are there stay as they are.
+/// Restores all missing stores or none. Existing stores are unchanged.
 pub(super) async fn run(
     file: Option<&Path>,
     from: Option<&BackupPlace>,
@@ -116,26 +127,26 @@ pub(super) async fn run(
     global: &Global,
 ) -> Result<()> {
     let mut found = Vec::new();
-    for place in wanted(file, from, global)? {
-        let name = place.role.name();
-        if place.dir.join("state.redb").exists() {
+    for store in stores_to_restore(file, from, global)? {
+        let name = store.role.name();
+        if store.dir.join("state.redb").exists() {
             if !global.json {
-                println!("{name}: skipped, because {} already contains a store", place.dir.display());
+                println!("{name}: skipped, because {} already contains a store", store.dir.display());
             }
             continue;
         }
-        if fs::read_dir(&place.dir).is_ok_and(|mut entries| entries.next().is_some()) {
+        if fs::read_dir(&store.dir).is_ok_and(|mut entries| entries.next().is_some()) {
             bail!(
                 "cannot restore into {}: it contains no store but is not empty; move it away first",
-                place.dir.display()
+                store.dir.display()
             );
         }
-        let (place, backup) = tokio::task::spawn_blocking(move || {
-            let backup = place.find(skip_damaged);
-            (place, backup)
+        let (store, backup) = tokio::task::spawn_blocking(move || {
+            let backup = store.find(skip_damaged);
+            (store, backup)
         })
         .await?;
-        found.push((backup?, place));
+        found.push((backup?, store));
     }
     if found.is_empty() {
         bail!(
@@ -143,21 +154,21 @@ pub(super) async fn run(
              first"
         );
     }
-    for (backup, place) in &found {
-        if let Err(error) = place.restore(backup).await {
-            for (_, place) in &found {
-                // What stays is removed by the next try.
-                let _ = fs::remove_dir_all(place.draft());
+    for (backup, store) in &found {
+        if let Err(error) = store.restore(backup).await {
+            for (_, store) in &found {
+                // The next attempt removes any leftovers.
+                let _ = fs::remove_dir_all(store.staging_dir());
             }
             return Err(error).with_context(|| {
-                format!("cannot use the {}'s backup; nothing was restored", place.role.name())
+                format!("cannot use the {}'s backup; nothing was restored", store.role.name())
             });
         }
     }
     let mut list = Vec::new();
-    for (backup, place) in found {
-        place.put()?;
-        let name = place.role.name();
+    for (backup, store) in found {
+        store.install()?;
+        let name = store.role.name();
         let at = backup.moment.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
         if !global.json {
             println!("{name}: restored to its state at {} UTC", moment(at));
@@ -165,7 +176,7 @@ pub(super) async fn run(
                 println!("{name}: WARNING: skipped a newer but damaged part of the backup: {why}");
             }
         }
-        list.push(json!({ "role": name, "folder": place.dir, "unix_ms": at, "skipped": backup.skipped }));
+        list.push(json!({ "role": name, "folder": store.dir, "unix_ms": at, "skipped": backup.skipped }));
     }
     if global.json {
         println!("{}", serde_json::to_string_pretty(&list)?);

@@ -112,7 +112,7 @@ pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
     };
 
     let known = routing.as_ref().map_or(&[][..], |routing| &routing.nodes[..]);
-    let backups = backups::look(&context, known).await;
+    let backups = backups::query_all(&context, known).await;
 
     let outdated = cluster.outdated();
     let metrics = |name: &String| firefly_endpoint::told_by(&cluster.metrics_of(name));

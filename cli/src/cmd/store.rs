@@ -1,4 +1,4 @@
-//! `ff store`: managers, meta servers and schedulers that stand in for each other.
+//! `ff store`: membership and leadership of the control plane.
 
 use super::backups::{self, RoleBackup};
 use anyhow::{Result, bail};
@@ -104,7 +104,7 @@ pub async fn run(command: StoreCommand, global: &Global) -> Result<()> {
     let context = global.open()?;
     match command {
         StoreCommand::Recover { .. } | StoreCommand::Restore { .. } => {
-            unreachable!("they need no cluster that runs")
+            unreachable!("handled above: they need no running cluster")
         }
         StoreCommand::Status { at, role } => {
             let roles = role.map_or(Role::ALL.to_vec(), |role| vec![role]);
@@ -138,14 +138,14 @@ pub async fn run(command: StoreCommand, global: &Global) -> Result<()> {
                 );
             }
             leader.give_way(GiveWayRequest { id }).await.map_err(|s| sentence(&s))?;
-            let leads = async {
+            let transfer = async {
                 while members.leader().await?.1.own_id != id {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
                 anyhow::Ok(())
             };
-            match tokio::time::timeout(LEADS, leads).await {
-                Ok(led) => led,
+            match tokio::time::timeout(LEADS, transfer).await {
+                Ok(result) => result,
                 Err(_) => bail!(
                     "member {id} did not become the leader within {} s: check its lag with `ff store status`",
                     LEADS.as_secs()
@@ -156,19 +156,26 @@ pub async fn run(command: StoreCommand, global: &Global) -> Result<()> {
 }
 
 async fn status(context: &Context, roles: &[Role], at: Option<&str>, json: bool) -> Result<()> {
-    // Whatever happens to the file system's manager, members can be asked.
+    // Members must be listed even if the manager is down.
     let routing = async { routing(&mut context.manager().await?).await };
     let nodes = routing.await.map(|table| table.nodes).unwrap_or_default();
-    let backups = backups::look(context, &nodes).await;
+    let backups = backups::query_all(context, &nodes).await;
     let (mut rows, mut list) = (Vec::new(), Vec::new());
     for role in roles {
         let members = Members::new(context, *role, at)?;
         let backup = backups.iter().find(|backup| backup.role == role.name());
-        let copied = || backup.map_or_else(|| "none".to_owned(), RoleBackup::in_words);
+        let backup_text = || backup.map_or_else(|| "none".to_owned(), RoleBackup::describe);
         if members.addresses.is_empty() {
             list.push(json!({ "role": role.name(), "state": "stands alone", "backup": backup }));
             let state = "not replicated".to_owned();
-            rows.push([role.name().to_owned(), String::new(), String::new(), state, String::new(), copied()]);
+            rows.push([
+                role.name().to_owned(),
+                String::new(),
+                String::new(),
+                state,
+                String::new(),
+                backup_text(),
+            ]);
             continue;
         }
         let mut known = members.leader().await?.1.members;
@@ -182,7 +189,7 @@ async fn status(context: &Context, roles: &[Role], at: Option<&str>, json: bool)
                 _ => ("stands by", "follower"),
             };
             let lacks = member.lacks.unwrap_or_default();
-            // Who leads keeps it.
+            // Only the leader writes the backup.
             let own = backup.filter(|_| member.leads);
             list.push(json!({
                 "role": role.name(), "id": member.id, "address": member.address, "state": state, "lacks": lacks,
@@ -194,7 +201,7 @@ async fn status(context: &Context, roles: &[Role], at: Option<&str>, json: bool)
                 member.address,
                 label.to_owned(),
                 lacks.to_string(),
-                if member.leads { copied() } else { String::new() },
+                if member.leads { backup_text() } else { String::new() },
             ]);
         }
     }

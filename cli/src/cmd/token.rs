@@ -1,4 +1,4 @@
-//! `ff token`: people who do not hold the cluster's secret.
+//! `ff token`: access tokens for users without the cluster secret.
 
 use crate::date::moment;
 use anyhow::{Context as _, Result};
@@ -49,7 +49,7 @@ pub enum TokenCommand {
     },
 }
 
-/// What a token may do.
+/// The permissions of a token.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoleName {
     /// Manage the user's own jobs
@@ -60,17 +60,17 @@ pub enum RoleName {
     Admin,
 }
 
-/// Numbers of a user and a group.
+/// A UID and a GID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ids(u32, u32);
 
 impl Ids {
-    /// The user's.
+    /// The UID.
     pub(crate) fn uid(self) -> u32 {
         self.0
     }
 
-    /// The numbers that this machine has for a user.
+    /// Looks a user up on this machine.
     pub(crate) fn of(name: &str) -> Option<Self> {
         let name = CString::new(name).ok()?;
         let mut buffer = vec![0u8; 16 << 10];
@@ -121,19 +121,19 @@ pub async fn run(command: TokenCommand, global: &Global) -> Result<()> {
                 lasts_ms: u64::try_from(expires.0.as_millis()).unwrap_or(u64::MAX),
                 runs_as: Some(RunsAs { uid, gid }),
             };
-            let made = scheduler.create_token(request).await.map_err(|s| sentence(&s))?.into_inner();
-            let token = made.token.context("the scheduler sent no token")?;
+            let created = scheduler.create_token(request).await.map_err(|s| sentence(&s))?.into_inner();
+            let token = created.token.context("the scheduler sent no token")?;
             if global.json {
                 let mut line = to_json(&token);
-                line["token"] = made.secret.into();
+                line["token"] = created.secret.into();
                 println!("{line}");
             } else {
-                println!("{}", made.secret);
+                println!("{}", created.secret);
                 eprintln!(
                     "ff: created token {} for {} ({}), valid until {} UTC. It will not be shown again",
                     token.id,
                     token.user,
-                    role_word(&token),
+                    role_name(&token),
                     moment(token.expires_unix_ms)
                 );
             }
@@ -144,12 +144,12 @@ pub async fn run(command: TokenCommand, global: &Global) -> Result<()> {
             reply.map_err(|s| sentence(&s))?.into_inner().tokens
         }
         TokenCommand::Revoke { ids } => {
-            let mut ended = Vec::new();
+            let mut revoked = Vec::new();
             for id in ids {
                 let token = scheduler.revoke_token(RevokeTokenRequest { id }).await;
-                ended.push(token.map_err(|s| sentence(&s))?.into_inner());
+                revoked.push(token.map_err(|s| sentence(&s))?.into_inner());
             }
-            ended
+            revoked
         }
     };
     if global.json {
@@ -165,7 +165,7 @@ pub async fn run(command: TokenCommand, global: &Global) -> Result<()> {
         shown.add_row([
             token.id.to_string(),
             token.user.clone(),
-            role_word(token).to_owned(),
+            role_name(token).to_owned(),
             state(token).label.to_owned(),
             moment(token.expires_unix_ms),
             token.made_by.clone(),
@@ -175,7 +175,7 @@ pub async fn run(command: TokenCommand, global: &Global) -> Result<()> {
     Ok(())
 }
 
-fn role_word(token: &Token) -> &'static str {
+fn role_name(token: &Token) -> &'static str {
     match token.role() {
         Role::Unspecified => "unknown",
         Role::User => "user",
@@ -206,7 +206,7 @@ fn to_json(token: &Token) -> serde_json::Value {
     serde_json::json!({
         "id": token.id,
         "user": token.user,
-        "role": role_word(token),
+        "role": role_name(token),
         "state": state(token).json,
         "made_unix_ms": token.made_unix_ms,
         "expires_unix_ms": token.expires_unix_ms,
@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_user_has_the_numbers_of_this_machine_or_those_that_were_said() {
+    fn ids_are_looked_up_or_parsed() {
         assert_eq!(Ids::of("root"), Some(Ids(0, 0)));
         assert_eq!(Ids::of("no such user"), None);
         assert_eq!("1001".parse(), Ok(Ids(1001, 1001)));

@@ -1,4 +1,4 @@
-//! `ff upgrade`: what this cluster's members may store and say while servers of two releases work together.
+//! `ff upgrade`: the format version, which limits what servers store and send during a rolling upgrade.
 
 use anyhow::Result;
 use firefly_context::{Global, routing, sentence};
@@ -18,14 +18,14 @@ pub enum UpgradeCommand {
     Finish,
 }
 
-/// Whether the release before can take over again.
+/// Whether a rollback to the previous release is possible.
 pub(crate) fn may_go_back(table: &RoutingTable) -> bool {
     table.format_version < format::NEWEST
 }
 
-/// Servers that run the release before, for people.
+/// The names of the servers that run the previous release.
 fn old_servers(table: &RoutingTable) -> Vec<String> {
-    // A manager of that release does not tell what others know.
+    // A manager of release e8f8e46 reports no format versions.
     let manager = (table.format_version == 0).then(|| "the manager".to_owned());
     let is_old = |version| version > 0 && version < format::NEWEST;
     let nodes = table.nodes.iter().filter(|node| node.alive && is_old(node.format_version));
@@ -38,10 +38,10 @@ pub async fn run(command: UpgradeCommand, global: &Global) -> Result<()> {
     match command {
         UpgradeCommand::Status => {
             let table = routing(&mut context.manager().await?).await?;
-            let (is_open, old) = (may_go_back(&table), old_servers(&table));
+            let (can_roll_back, old) = (may_go_back(&table), old_servers(&table));
             if global.json {
-                println!("{}", json!({ "may_go_back": is_open, "old_servers": old }));
-            } else if is_open {
+                println!("{}", json!({ "may_go_back": can_roll_back, "old_servers": old }));
+            } else if can_roll_back {
                 println!(
                     "the upgrade is not finalised, so a rollback is possible; finalise it with \
                      `ff upgrade finish`"
@@ -55,8 +55,8 @@ pub async fn run(command: UpgradeCommand, global: &Global) -> Result<()> {
         }
         UpgradeCommand::Finish => {
             let order = Some(Order::FinishUpgrade(FinishUpgrade {}));
-            let answer = context.operator().await?.administer(AdministerRequest { order }).await;
-            let message = answer.map_err(|status| sentence(&status))?.into_inner().message;
+            let reply = context.operator().await?.administer(AdministerRequest { order }).await;
+            let message = reply.map_err(|status| sentence(&status))?.into_inner().message;
             if global.json {
                 println!("{}", json!({ "message": message }));
             } else {

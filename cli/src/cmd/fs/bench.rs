@@ -1,4 +1,4 @@
-//! `ff fs bench`: how fast large files are written and read in a folder, through a mount or on any other file system.
+//! `ff fs bench`: throughput and latency of I/O on a large file, on any file system.
 
 use super::print;
 use super::threads::join;
@@ -13,7 +13,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// What to measure where.
+/// Arguments of `ff fs bench`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct BenchArgs {
     /// Directory to benchmark, on any file system. The test file is removed afterwards
@@ -30,9 +30,9 @@ pub struct BenchArgs {
 }
 
 const PAGE: usize = 4096;
-const LARGE: usize = 1 << 20;
-/// Threads of random access.
-const AT_ONCE: usize = 32;
+const SEQUENTIAL_BYTES: usize = 1 << 20;
+/// Threads in the random I/O phases.
+const RANDOM_THREADS: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
@@ -54,92 +54,93 @@ impl Phase {
         }
     }
 
-    fn run(self, file: &Path, args: &BenchArgs) -> Result<Measured> {
+    fn run(self, file: &Path, args: &BenchArgs) -> Result<Measurement> {
         let blocks = args.size.0 / PAGE as u64;
         match self {
             Self::Write => write(file, args.size.0),
             Self::Read => read(file),
             Self::RandomRead => {
-                random(file, args, |file, buffer, nth| file.read_exact_at(buffer, place(nth, blocks)))
+                random(file, args, |file, buffer, nth| file.read_exact_at(buffer, random_offset(nth, blocks)))
             }
             Self::RandomWrite => {
-                random(file, args, |file, buffer, nth| file.write_all_at(buffer, place(nth, blocks)))
+                random(file, args, |file, buffer, nth| file.write_all_at(buffer, random_offset(nth, blocks)))
             }
         }
     }
 }
 
-/// Where access `nth` goes: spread evenly, and no place again before most others had their turn.
-fn place(nth: u64, blocks: u64) -> u64 {
+/// Offset of access `nth`. The golden-ratio sequence is uniform, and visits most blocks before it repeats
+/// one.
+fn random_offset(nth: u64, blocks: u64) -> u64 {
     let golden = (u128::from(nth.wrapping_mul(0x9e37_79b9_7f4a_7c15)) * u128::from(blocks)) >> 64;
     golden as u64 * PAGE as u64
 }
 
 #[derive(Clone, Debug, Default)]
-struct Measured {
+struct Measurement {
     bytes: u64,
     seconds: f64,
-    /// Of each access, in order.
-    took: Vec<Duration>,
+    /// Latency of each access, sorted.
+    latencies: Vec<Duration>,
 }
 
-impl Measured {
+impl Measurement {
     fn bytes_per_second(&self) -> f64 {
         self.bytes as f64 / self.seconds.max(1e-9)
     }
 
-    /// Milliseconds that so large a part of the accesses took at most.
-    fn within(&self, part: f64) -> f64 {
-        let last = self.took.len().saturating_sub(1);
-        let at = (self.took.len() as f64 * part) as usize;
-        self.took.get(at.min(last)).map_or(0.0, |took| took.as_secs_f64() * 1e3)
+    /// The latency at quantile `q`, in milliseconds.
+    fn quantile_ms(&self, q: f64) -> f64 {
+        let last = self.latencies.len().saturating_sub(1);
+        let at = (self.latencies.len() as f64 * q) as usize;
+        self.latencies.get(at.min(last)).map_or(0.0, |latencies| latencies.as_secs_f64() * 1e3)
     }
 }
 
-/// One program, 1 MiB at a time.
-fn sequential(mut step: impl FnMut(&mut [u8]) -> std::io::Result<usize>) -> std::io::Result<Measured> {
-    let (mut buffer, mut measured) = (vec![7; LARGE], Measured::default());
+/// Runs `step` on one thread, 1 MiB at a time, until it returns 0.
+fn sequential(mut step: impl FnMut(&mut [u8]) -> std::io::Result<usize>) -> std::io::Result<Measurement> {
+    let (mut buffer, mut measured) = (vec![7; SEQUENTIAL_BYTES], Measurement::default());
     loop {
-        let began = Instant::now();
+        let started = Instant::now();
         let length = step(&mut buffer)?;
         if length == 0 {
-            measured.took.sort_unstable();
+            measured.latencies.sort_unstable();
             return Ok(measured);
         }
-        measured.took.push(began.elapsed());
+        measured.latencies.push(started.elapsed());
         measured.bytes += length as u64;
     }
 }
 
-fn write(path: &Path, size: u64) -> Result<Measured> {
+fn write(path: &Path, size: u64) -> Result<Measurement> {
     let file = File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
-    let (began, mut at) = (Instant::now(), 0);
+    let (started, mut at) = (Instant::now(), 0);
     let mut measured = sequential(|buffer| {
-        let length = (size - at).min(LARGE as u64) as usize;
+        let length = (size - at).min(SEQUENTIAL_BYTES as u64) as usize;
         file.write_all_at(&buffer[..length], at)?;
         at += length as u64;
         Ok(length)
     })?;
     file.sync_all()?;
-    measured.seconds = began.elapsed().as_secs_f64();
+    measured.seconds = started.elapsed().as_secs_f64();
     Ok(measured)
 }
 
-fn read(path: &Path) -> Result<Measured> {
+fn read(path: &Path) -> Result<Measurement> {
     let file = File::open(path)?;
-    // What was just written shall not come from memory.
+    // The previous phase left the file in the page cache.
     fadvise(&file, 0, None, Advice::DontNeed)?;
-    let (began, mut at) = (Instant::now(), 0);
+    let (started, mut at) = (Instant::now(), 0);
     let mut measured = sequential(|buffer| {
         let length = file.read_at(buffer, at)?;
         at += length as u64;
         Ok(length)
     })?;
-    measured.seconds = began.elapsed().as_secs_f64();
+    measured.seconds = started.elapsed().as_secs_f64();
     Ok(measured)
 }
 
-/// Past the page cache, where the file system can.
+/// Opens the file with `O_DIRECT` if the file system supports it.
 fn open_direct(path: &Path) -> std::io::Result<File> {
     let open =
         |flags| OpenOptions::new().read(true).write(true).custom_flags(flags | libc::O_DSYNC).open(path);
@@ -150,32 +151,33 @@ fn random(
     path: &Path,
     args: &BenchArgs,
     access: impl Fn(&File, &mut [u8], u64) -> std::io::Result<()> + Sync,
-) -> Result<Measured> {
-    let (file, began) = (open_direct(path)?, Instant::now());
-    let until = began + Duration::from_secs(args.seconds.into());
+) -> Result<Measurement> {
+    let (file, started) = (open_direct(path)?, Instant::now());
+    let until = started + Duration::from_secs(args.seconds.into());
     let work = |thread: usize| {
-        // O_DIRECT wants whole pages of memory.
-        let mut room = vec![7; 2 * PAGE];
-        let start = room.as_ptr().align_offset(PAGE);
-        let (buffer, mut took, mut nth) = (&mut room[start..][..PAGE], Vec::new(), thread as u64);
+        // O_DIRECT needs a page-aligned buffer.
+        let mut allocation = vec![7; 2 * PAGE];
+        let start = allocation.as_ptr().align_offset(PAGE);
+        let (buffer, mut latencies, mut nth) = (&mut allocation[start..][..PAGE], Vec::new(), thread as u64);
         while Instant::now() < until {
-            let began = Instant::now();
+            let started = Instant::now();
             access(&file, buffer, nth)?;
-            took.push(began.elapsed());
-            nth += AT_ONCE as u64;
+            latencies.push(started.elapsed());
+            nth += RANDOM_THREADS as u64;
         }
-        std::io::Result::Ok(took)
+        std::io::Result::Ok(latencies)
     };
     let work = &work;
-    let took =
-        std::thread::scope(|scope| join((0..AT_ONCE).map(|nth| scope.spawn(move || work(nth))).collect()))?;
-    let seconds = began.elapsed().as_secs_f64();
-    let mut took = took.concat();
-    took.sort_unstable();
-    Ok(Measured { bytes: (took.len() * PAGE) as u64, seconds, took })
+    let latencies = std::thread::scope(|scope| {
+        join((0..RANDOM_THREADS).map(|nth| scope.spawn(move || work(nth))).collect())
+    })?;
+    let seconds = started.elapsed().as_secs_f64();
+    let mut latencies = latencies.concat();
+    latencies.sort_unstable();
+    Ok(Measurement { bytes: (latencies.len() * PAGE) as u64, seconds, latencies })
 }
 
-/// Removes what was made, also after a failure.
+/// A test file that is removed on drop, even after a failure.
 struct Scratch(PathBuf);
 
 impl Drop for Scratch {
@@ -189,27 +191,32 @@ impl Drop for Scratch {
 }
 
 pub(super) fn bench(args: &BenchArgs, global: &Global) -> Result<()> {
-    if args.size.0 < LARGE as u64 {
-        bail!("--size {} is too small to measure: use at least {}", args.size, ByteSize(LARGE as u64));
+    if args.size.0 < SEQUENTIAL_BYTES as u64 {
+        bail!(
+            "--size {} is too small to measure: use at least {}",
+            args.size,
+            ByteSize(SEQUENTIAL_BYTES as u64)
+        );
     }
     let scratch = |dir: &PathBuf| Scratch(dir.join(format!("bench.{}", std::process::id())));
-    let places: Vec<Scratch> = std::iter::once(&args.dir).chain(&args.beside).map(scratch).collect();
+    let files: Vec<Scratch> = std::iter::once(&args.dir).chain(&args.beside).map(scratch).collect();
     let mut results = Vec::new();
     for phase in Phase::ALL {
-        let run = |place: &Scratch| {
-            phase.run(&place.0, args).with_context(|| format!("{}: {}", phase.name(), place.0.display()))
+        let run = |file: &Scratch| {
+            phase.run(&file.0, args).with_context(|| format!("{}: {}", phase.name(), file.0.display()))
         };
-        results.push((phase, places.iter().map(run).collect::<Result<Vec<Measured>>>()?));
+        results.push((phase, files.iter().map(run).collect::<Result<Vec<Measurement>>>()?));
     }
-    drop(places);
-    let ratio = |all: &[Measured]| Some(all[0].bytes_per_second() / all.get(1)?.bytes_per_second().max(1e-9));
+    drop(files);
+    let ratio =
+        |all: &[Measurement]| Some(all[0].bytes_per_second() / all.get(1)?.bytes_per_second().max(1e-9));
     if global.json {
-        let of = |measured: &Measured| {
+        let of = |measured: &Measurement| {
             json!({
                 "bytes_per_second": measured.bytes_per_second(),
-                "accesses": measured.took.len(),
-                "median_ms": measured.within(0.5),
-                "p99_ms": measured.within(0.99),
+                "accesses": measured.latencies.len(),
+                "median_ms": measured.quantile_ms(0.5),
+                "p99_ms": measured.quantile_ms(0.99),
             })
         };
         let phases = results.iter().map(|(phase, all)| {
@@ -225,13 +232,13 @@ pub(super) fn bench(args: &BenchArgs, global: &Global) -> Result<()> {
     columns.extend(args.beside.is_some().then_some("VS BASELINE"));
     let mut out = table(&columns);
     for (phase, all) in &results {
-        let here = &all[0];
+        let primary = &all[0];
         let mut row = vec![
             phase.name().to_owned(),
-            ByteSize(here.bytes_per_second() as u64).to_string(),
-            format!("{:.0}", here.took.len() as f64 / here.seconds.max(1e-9)),
-            format!("{:.2} ms", here.within(0.5)),
-            format!("{:.2} ms", here.within(0.99)),
+            ByteSize(primary.bytes_per_second() as u64).to_string(),
+            format!("{:.0}", primary.latencies.len() as f64 / primary.seconds.max(1e-9)),
+            format!("{:.2} ms", primary.quantile_ms(0.5)),
+            format!("{:.2} ms", primary.quantile_ms(0.99)),
         ];
         row.extend(ratio(all).map(|ratio| format!("{ratio:.2}")));
         out.add_row(row);
@@ -245,24 +252,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn random_places_are_in_the_file_and_spread() {
+    fn random_offsets_are_in_the_file_and_uniform() {
         let blocks = 1000;
-        let places: Vec<u64> = (0..blocks).map(|nth| place(nth, blocks) / PAGE as u64).collect();
-        assert!(places.iter().all(|place| *place < blocks));
+        let visited: Vec<u64> = (0..blocks).map(|nth| random_offset(nth, blocks) / PAGE as u64).collect();
+        assert!(visited.iter().all(|block| *block < blocks));
         let mut tenths = [0; 10];
-        places.iter().for_each(|place| tenths[(place / 100) as usize] += 1);
+        visited.iter().for_each(|block| tenths[(block / 100) as usize] += 1);
         assert!(tenths.iter().all(|count| (90..=110).contains(count)), "{tenths:?}");
     }
 
     #[test]
-    fn each_sort_of_access_is_measured_and_nothing_stays() {
+    fn phases_are_measured_and_the_test_file_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         let args = BenchArgs { dir: dir.path().into(), beside: None, size: ByteSize(3 << 19), seconds: 1 };
         let file = Scratch(dir.path().join("file"));
         let written = Phase::Write.run(&file.0, &args).unwrap();
-        assert_eq!((written.bytes, written.took.len()), (3 << 19, 2));
+        assert_eq!((written.bytes, written.latencies.len()), (3 << 19, 2));
         assert_eq!(Phase::Read.run(&file.0, &args).unwrap().bytes, 3 << 19);
-        assert!(Phase::RandomRead.run(&file.0, &args).unwrap().within(0.99) > 0.0);
+        assert!(Phase::RandomRead.run(&file.0, &args).unwrap().quantile_ms(0.99) > 0.0);
         assert_eq!(std::fs::metadata(&file.0).unwrap().len(), 3 << 19);
         drop(file);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);

@@ -1,6 +1,6 @@
-//! `ff fs coding`: files that are stored once, with parity, instead of as copies.
+//! `ff fs coding`: the erasure coding setting of directories.
 
-use super::tree::{set, told};
+use super::tree::{describe_changes, set_xattr};
 use super::workers::order;
 use super::{connect, myself, say};
 use anyhow::Result;
@@ -12,11 +12,11 @@ use fs3_core::coding::Scheme;
 use serde_json::json;
 use std::time::{Duration, Instant};
 
-/// The attribute of a directory that says how its files are coded.
-const CODING: &[u8] = b"fs3.coding";
+/// The extended attribute that holds a directory's erasure coding scheme.
+const CODING_XATTR: &[u8] = b"fs3.coding";
 
-/// Within this time the meta server hears of chains that the manager has made.
-const HEARS: Duration = Duration::from_secs(10);
+/// Longest wait for the metadata server to learn about the manager's new chains.
+const ROUTING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `ff fs coding …`
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -51,33 +51,33 @@ pub enum CodingCommand {
 /// Runs `ff fs coding …`.
 pub(super) async fn run(command: CodingCommand, global: &Global) -> Result<()> {
     if let CodingCommand::On { scheme, .. } = &command {
-        let lay = LayGroups { data_chunks: scheme.data(), parity_chunks: scheme.parity() };
-        order(Order::LayGroups(lay), true, global).await?;
+        let request = LayGroups { data_chunks: scheme.data(), parity_chunks: scheme.parity() };
+        order(Order::LayGroups(request), true, global).await?;
     }
     let (_, fs) = connect(global, "coding").await?;
     let who = myself()?;
     match command {
         CodingCommand::On { path, scheme } => {
-            let (top, value, began) =
+            let (root, value, started) =
                 (fs.stat_path(&who, &path, true).await?, scheme.to_string(), Instant::now());
-            while let Err(error) = fs.setxattr(&who, top.inode_id, CODING, value.as_bytes(), 0).await
+            while let Err(error) = fs.setxattr(&who, root.inode_id, CODING_XATTR, value.as_bytes(), 0).await
                 && error.kind() == ErrorKind::InvalidArgument
-                && began.elapsed() < HEARS
+                && started.elapsed() < ROUTING_TIMEOUT
             {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
-            let (directories, closed) = set(&fs, &who, &path, CODING, Some(&value)).await?;
-            let said = json!({ "directories": directories, "others": closed, "scheme": value });
-            say(global, &said, || {
-                let told = told(directories, closed);
-                format!("cold files in {path} will be erasure-coded as {scheme} ({told})")
+            let (directories, denied) = set_xattr(&fs, &who, &path, CODING_XATTR, Some(&value)).await?;
+            let output = json!({ "directories": directories, "others": denied, "scheme": value });
+            say(global, &output, || {
+                let summary = describe_changes(directories, denied);
+                format!("cold files in {path} will be erasure-coded as {scheme} ({summary})")
             })?;
         }
         CodingCommand::Off { path } => {
-            let (directories, closed) = set(&fs, &who, &path, CODING, None).await?;
-            let said = json!({ "directories": directories, "others": closed, "scheme": null });
-            let told = told(directories, closed);
-            say(global, &said, || format!("new files in {path} will be replicated ({told})"))?;
+            let (directories, denied) = set_xattr(&fs, &who, &path, CODING_XATTR, None).await?;
+            let output = json!({ "directories": directories, "others": denied, "scheme": null });
+            let summary = describe_changes(directories, denied);
+            say(global, &output, || format!("new files in {path} will be replicated ({summary})"))?;
         }
     }
     fs.shutdown().await?;

@@ -1,4 +1,4 @@
-//! `ff fs mdtest`: how many small files a second a folder takes, through a mount or on any other file system.
+//! `ff fs mdtest`: the rate of small-file operations, on any file system.
 
 use super::print;
 use super::threads::join;
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
-/// What to do how often.
+/// Arguments of `ff fs mdtest`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct MdtestArgs {
     /// Directory to benchmark, on any file system. The test files are removed afterwards
@@ -29,8 +29,8 @@ pub struct MdtestArgs {
     pub size: ByteSize,
 }
 
-/// Larger files measure the disks and not the names.
-const MOST_BYTES: u64 = 64 << 20;
+/// Larger files would measure the disks instead of metadata operations.
+const MAX_FILE_BYTES: u64 = 64 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
@@ -65,17 +65,17 @@ impl Phase {
     }
 }
 
-/// The files of thread `nth` of `threads`.
+/// The number of files for thread `nth` of `threads`.
 fn share(files: u32, threads: u32, nth: u32) -> u32 {
     files / threads + u32::from(nth < files % threads)
 }
 
-/// Has all threads do one thing with all files. Returns how long that took.
-fn measure(phase: Phase, top: &Path, args: &MdtestArgs, content: &[u8]) -> Result<Duration> {
-    let begin = Barrier::new(args.threads as usize + 1);
+/// Runs one phase on all files and returns its duration.
+fn measure(phase: Phase, root: &Path, args: &MdtestArgs, content: &[u8]) -> Result<Duration> {
+    let barrier = Barrier::new(args.threads as usize + 1);
     let work = |nth: u32| {
-        let (dir, mut buffer) = (top.join(nth.to_string()), Vec::new());
-        begin.wait();
+        let (dir, mut buffer) = (root.join(nth.to_string()), Vec::new());
+        barrier.wait();
         for file in 0..share(args.files, args.threads, nth) {
             let path = dir.join(file.to_string());
             let done = phase.run(&path, content, &mut buffer);
@@ -86,17 +86,17 @@ fn measure(phase: Phase, top: &Path, args: &MdtestArgs, content: &[u8]) -> Resul
     let work = &work;
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..args.threads).map(|nth| scope.spawn(move || work(nth))).collect();
-        begin.wait();
-        let began = Instant::now();
+        barrier.wait();
+        let started = Instant::now();
         join(threads)?;
-        Ok(began.elapsed())
+        Ok(started.elapsed())
     })
 }
 
-/// Removes what was made, also after a failure.
-struct Folder(PathBuf);
+/// A test directory that is removed on drop, even after a failure.
+struct ScratchDir(PathBuf);
 
-impl Drop for Folder {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
             eprintln!("ff: cannot remove {}: {error}", self.0.display());
@@ -105,22 +105,22 @@ impl Drop for Folder {
 }
 
 pub(super) fn mdtest(args: &MdtestArgs, global: &Global) -> Result<()> {
-    if args.size.0 > MOST_BYTES {
-        bail!("--size {} is too large: use at most {}", args.size, ByteSize(MOST_BYTES));
+    if args.size.0 > MAX_FILE_BYTES {
+        bail!("--size {} is too large: use at most {}", args.size, ByteSize(MAX_FILE_BYTES));
     }
-    let top = args.dir.join(format!("mdtest.{}", std::process::id()));
-    fs::create_dir(&top).with_context(|| format!("cannot create {}", top.display()))?;
-    let top = Folder(top);
+    let root = args.dir.join(format!("mdtest.{}", std::process::id()));
+    fs::create_dir(&root).with_context(|| format!("cannot create {}", root.display()))?;
+    let root = ScratchDir(root);
     for nth in 0..args.threads {
-        fs::create_dir(top.0.join(nth.to_string()))?;
+        fs::create_dir(root.0.join(nth.to_string()))?;
     }
     let content: Vec<u8> = (0..args.size.0).map(|nth| (nth % 251) as u8).collect();
     let mut results = Vec::new();
     for phase in Phase::ALL {
-        let seconds = measure(phase, &top.0, args, &content)?.as_secs_f64();
+        let seconds = measure(phase, &root.0, args, &content)?.as_secs_f64();
         results.push((phase, seconds, f64::from(args.files) / seconds.max(1e-9)));
     }
-    drop(top);
+    drop(root);
     if global.json {
         let phases = results.iter().map(
             |(phase, seconds, rate)| json!({ "phase": phase.name(), "seconds": seconds, "per_second": rate }),
@@ -156,15 +156,15 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_left_where_it_was_measured() {
+    fn the_test_directory_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         let args = MdtestArgs { dir: dir.path().into(), files: 10, threads: 3, size: ByteSize(100) };
-        let top = Folder(dir.path().join("top"));
-        (0..3).for_each(|nth| fs::create_dir_all(top.0.join(nth.to_string())).unwrap());
-        measure(Phase::Create, &top.0, &args, &[7; 100]).unwrap();
-        assert_eq!(fs::read(top.0.join("0/3")).unwrap(), [7; 100]);
-        measure(Phase::Create, &top.0, &args, &[7; 100]).unwrap_err();
-        drop(top);
+        let root = ScratchDir(dir.path().join("top"));
+        (0..3).for_each(|nth| fs::create_dir_all(root.0.join(nth.to_string())).unwrap());
+        measure(Phase::Create, &root.0, &args, &[7; 100]).unwrap();
+        assert_eq!(fs::read(root.0.join("0/3")).unwrap(), [7; 100]);
+        measure(Phase::Create, &root.0, &args, &[7; 100]).unwrap_err();
+        drop(root);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

@@ -1,18 +1,18 @@
 //! `ff fs`: the file system without and with a mount, and the servers behind it.
 
 mod bench;
-mod checking;
 mod cluster;
 mod coding;
 mod copying;
-mod counting;
-mod findings;
+mod fsck;
+mod fsck_report;
+mod live_stats;
 mod looking;
 mod mdtest;
 mod mounting;
-mod now;
 mod quota;
 pub(crate) mod recovery;
+mod summary;
 mod threads;
 mod trash;
 mod tree;
@@ -252,8 +252,8 @@ pub async fn run(command: FsCommand, global: &Global) -> Result<()> {
         FsCommand::Umount { dir } => mounting::umount(&dir, global),
         FsCommand::Ls { path, long } => looking::ls(&path, long, global).await,
         FsCommand::Stat { path } => looking::stat(&path, global).await,
-        FsCommand::Summary { path } => counting::summary(&path, global).await,
-        FsCommand::Info { path } => counting::info(&path, global).await,
+        FsCommand::Summary { path } => summary::summary(&path, global).await,
+        FsCommand::Info { path } => summary::info(&path, global).await,
         FsCommand::Put { recursive, paths } => copying::put(paths, recursive, global).await,
         FsCommand::Get { recursive, paths } => copying::get(paths, recursive, global).await,
         FsCommand::Cat { paths } => copying::cat(&paths, global).await,
@@ -270,25 +270,26 @@ pub async fn run(command: FsCommand, global: &Global) -> Result<()> {
         FsCommand::Node(command) => cluster::node(command, global).await,
         FsCommand::Rebalance { stop, wait } => workers::rebalance(stop, wait, global).await,
         FsCommand::Fsck { salvage, remove, .. } => {
-            let fate = match (salvage, remove) {
-                (true, _) => checking::Fate::Return,
-                (_, true) => checking::Fate::Go,
-                _ => checking::Fate::Stay,
+            let action = match (salvage, remove) {
+                (true, _) => fsck::OrphanAction::Salvage,
+                (_, true) => fsck::OrphanAction::Delete,
+                _ => fsck::OrphanAction::List,
             };
-            checking::fsck(fate, global).await
+            fsck::fsck(action, global).await
         }
         FsCommand::Gc { yes } => {
-            checking::fsck(if yes { checking::Fate::Go } else { checking::Fate::Ask }, global).await
+            fsck::fsck(if yes { fsck::OrphanAction::Delete } else { fsck::OrphanAction::Confirm }, global)
+                .await
         }
         FsCommand::Scrub(command) => workers::scrub(command, global).await,
         FsCommand::Workers { counters } => workers::list(counters, global).await,
         FsCommand::Stats { dir, watch: true, interval } => {
-            now::watch(dir.as_deref(), Duration::from_secs(interval), global).await
+            live_stats::watch(dir.as_deref(), Duration::from_secs(interval), global).await
         }
         FsCommand::Stats { dir, .. } => mounting::stats(dir.as_deref(), global),
         FsCommand::Profile { dir, seconds } => {
             let lasts = (seconds > 0).then_some(Duration::from_secs(seconds));
-            now::profile(dir.as_deref(), lasts, global).await
+            live_stats::profile(dir.as_deref(), lasts, global).await
         }
     }
 }

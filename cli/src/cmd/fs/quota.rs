@@ -1,4 +1,4 @@
-//! `ff fs quota`: how much directories and users may use.
+//! `ff fs quota`: directory and user quotas.
 
 use super::{connect, myself, print};
 use crate::cmd::token::Ids;
@@ -10,8 +10,8 @@ use fs3_client::{Credentials, Fs3, InodeKind, Quota};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// How often is looked whether a new quota has counted everything.
-const POLL: Duration = Duration::from_millis(100);
+/// Poll interval while a new quota counts existing usage.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// `ff fs quota …`
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -22,7 +22,7 @@ pub enum QuotaCommand {
     /// beyond the limit fail with "Disk quota exceeded".
     Set {
         #[command(flatten)]
-        whose: Whose,
+        subject: QuotaSubject,
         /// Maximum total file size
         #[arg(long, required_unless_present = "files")]
         size: Option<ByteSize>,
@@ -40,14 +40,14 @@ pub enum QuotaCommand {
     /// Remove a quota
     Rm {
         #[command(flatten)]
-        whose: Whose,
+        subject: QuotaSubject,
     },
 }
 
 /// A directory or a user.
 #[derive(clap::Args, Clone, Debug)]
 #[group(required = true, multiple = false)]
-pub struct Whose {
+pub struct QuotaSubject {
     /// Directory tree that the quota applies to
     path: Option<String>,
     /// User that the quota applies to, by name or UID
@@ -55,7 +55,7 @@ pub struct Whose {
     user: Option<String>,
 }
 
-impl Whose {
+impl QuotaSubject {
     async fn find(&self, fs: &Fs3, who: &Credentials) -> Result<Quota> {
         if let Some(path) = &self.path {
             let inode = fs.stat_path(who, path, true).await?;
@@ -84,25 +84,25 @@ pub(super) async fn run(command: QuotaCommand, global: &Global) -> Result<()> {
     let (_, fs) = connect(global, "quota").await?;
     let who = myself()?;
     match command {
-        QuotaCommand::Set { whose, size, files, wait } => {
+        QuotaCommand::Set { subject, size, files, wait } => {
             if size == Some(ByteSize(0)) {
                 return Err(Usage(
                     "--size must be greater than 0: use `ff fs quota rm` to remove a quota".into(),
                 )
                 .into());
             }
-            let of = whose.find(&fs, &who).await?;
-            let quota = Quota { bytes: size.map_or(0, |size| size.0), inodes: files.unwrap_or(0), ..of };
+            let key = subject.find(&fs, &who).await?;
+            let quota = Quota { bytes: size.map_or(0, |size| size.0), inodes: files.unwrap_or(0), ..key };
             fs.set_quota(&who, quota, false).await?;
-            while wait && find(&fs, &who, &of).await?.is_some_and(|quota| quota.counting) {
-                tokio::time::sleep(POLL).await;
+            while wait && find(&fs, &who, &key).await?.is_some_and(|quota| quota.counting) {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         QuotaCommand::Ls => list(&fs, &who, global).await?,
-        QuotaCommand::Rm { whose } => {
-            let quota = whose.find(&fs, &who).await?;
+        QuotaCommand::Rm { subject } => {
+            let quota = subject.find(&fs, &who).await?;
             match fs.set_quota(&who, quota, true).await {
-                Err(error) if error.kind() == ErrorKind::NotFound => bail!("{} has no quota", whose.name()),
+                Err(error) if error.kind() == ErrorKind::NotFound => bail!("{} has no quota", subject.name()),
                 done => done?,
             }
         }
@@ -111,9 +111,9 @@ pub(super) async fn run(command: QuotaCommand, global: &Global) -> Result<()> {
     Ok(())
 }
 
-async fn find(fs: &Fs3, who: &Credentials, of: &Quota) -> Result<Option<Quota>> {
+async fn find(fs: &Fs3, who: &Credentials, key: &Quota) -> Result<Option<Quota>> {
     let quotas = fs.quotas(who).await?;
-    Ok(quotas.into_iter().find(|quota| (quota.inode_id, quota.uid) == (of.inode_id, of.uid)))
+    Ok(quotas.into_iter().find(|quota| (quota.inode_id, quota.uid) == (key.inode_id, key.uid)))
 }
 
 async fn list(fs: &Fs3, who: &Credentials, global: &Global) -> Result<()> {
@@ -121,14 +121,14 @@ async fn list(fs: &Fs3, who: &Credentials, global: &Global) -> Result<()> {
     for quota in fs.quotas(who).await? {
         let name = match quota.inode_id {
             0 => format!("user {}", quota.uid),
-            // Whoever may not go there need not know how it is called.
+            // The path is hidden from users who cannot traverse it.
             id => fs.path_of(who, id).await.unwrap_or_else(|_| format!("inode {id}")),
         };
         quotas.push((name, quota));
     }
     quotas.sort_by(|(a, _), (b, _)| a.cmp(b));
     if global.json {
-        let limit = |most: u64| if most == 0 { Value::Null } else { most.into() };
+        let limit = |max: u64| if max == 0 { Value::Null } else { max.into() };
         let entry = |(name, quota): &(String, Quota)| {
             json!({
                 "path": (quota.inode_id != 0).then_some(name), "uid": (quota.inode_id == 0).then_some(quota.uid),
@@ -144,7 +144,7 @@ async fn list(fs: &Fs3, who: &Credentials, global: &Global) -> Result<()> {
     }
     let mut out = table(&["QUOTA", "USED", "MAX SIZE", "FILES", "MAX FILES", "STATE"]);
     for (name, quota) in quotas {
-        let limit = |most: u64, text: String| if most == 0 { "-".to_owned() } else { text };
+        let limit = |max: u64, text: String| if max == 0 { "-".to_owned() } else { text };
         out.add_row([
             name,
             ByteSize(quota.used_bytes).to_string(),
@@ -159,7 +159,7 @@ async fn list(fs: &Fs3, who: &Credentials, global: &Global) -> Result<()> {
 }
 
 fn state(quota: &Quota) -> &'static str {
-    let is_full = |most: u64, used: u64| most > 0 && used >= most;
+    let is_full = |max: u64, used: u64| max > 0 && used >= max;
     match quota {
         Quota { counting: true, .. } => "counting",
         _ if is_full(quota.bytes, quota.used_bytes) || is_full(quota.inodes, quota.used_inodes) => "full",

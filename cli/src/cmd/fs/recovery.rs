@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 /// Unknown targets that `ff status` lists by name; `--json` has all.
 const MAX_LISTED: usize = 10;
 
-/// What needs an operator's attention. Managers of earlier releases report nothing.
+/// The problems that need an operator's attention. Managers of earlier releases report none.
 pub(crate) async fn report(context: &Context) -> Result<RecoveryReport> {
     match context.operator().await?.get_recovery(GetRecoveryRequest {}).await {
         Ok(reply) => Ok(reply.into_inner()),
@@ -95,14 +95,14 @@ fn plan(
         let is_complete = best.is_complete && best.survivor == target;
         return Ok(vec![DownChain { survivor: target, is_complete, ..best }]);
     }
-    let mut wanted = match chains {
+    let mut selected = match chains {
         [] => report.down_chains.clone(),
         named => named.iter().copied().map(down).collect::<Result<_>>()?,
     };
-    wanted.sort_by_key(|down| down.chain_id);
-    wanted.dedup();
-    if let Some(lost) = wanted.iter().find(|down| down.survivor == 0)
-        && (!chains.is_empty() || wanted.iter().all(|down| down.survivor == 0))
+    selected.sort_by_key(|down| down.chain_id);
+    selected.dedup();
+    if let Some(lost) = selected.iter().find(|down| down.survivor == 0)
+        && (!chains.is_empty() || selected.iter().all(|down| down.survivor == 0))
     {
         bail!(
             "cannot promote a replica of c{0}: none is available; start the servers that `ff fs chain show c{0}` lists, \
@@ -110,8 +110,8 @@ fn plan(
             lost.chain_id
         );
     }
-    wanted.retain(|down| down.survivor != 0);
-    Ok(wanted)
+    selected.retain(|down| down.survivor != 0);
+    Ok(selected)
 }
 
 /// Runs `ff fs chain promote`.

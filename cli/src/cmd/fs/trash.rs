@@ -1,7 +1,7 @@
-//! `ff fs trash`: removed files that can be brought back.
+//! `ff fs trash`: retention and restoration of deleted files.
 
 use super::looking::kind_name;
-use super::tree::{Dir, set, told, walk};
+use super::tree::{Dir, describe_changes, set_xattr, walk};
 use super::{connect, myself, print, say};
 use crate::cmd::plural::plural;
 use crate::date::moment;
@@ -17,8 +17,8 @@ use scheduler_client::Span;
 use serde_json::json;
 use std::time::Duration;
 
-/// The attribute of a directory that says how long removed names are kept.
-const KEEPS: &[u8] = b"fs3.trash";
+/// The extended attribute that holds a directory's retention period.
+const RETENTION_XATTR: &[u8] = b"fs3.trash";
 
 /// `ff fs trash …`
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -83,8 +83,8 @@ pub(super) async fn run(command: TrashCommand, global: &Global) -> Result<()> {
     let (_, fs) = connect(global, "trash").await?;
     let who = myself()?;
     match command {
-        TrashCommand::On { path, keep } => switch(&fs, &who, &path, Some(keep.0), global).await?,
-        TrashCommand::Off { path } => switch(&fs, &who, &path, None, global).await?,
+        TrashCommand::On { path, keep } => set_retention(&fs, &who, &path, Some(keep.0), global).await?,
+        TrashCommand::Off { path } => set_retention(&fs, &who, &path, None, global).await?,
         TrashCommand::Ls { path } => list(&fs, &who, &path, global).await?,
         TrashCommand::Restore { paths, recursive: true, .. } => {
             let mut restored = 0;
@@ -113,7 +113,7 @@ pub(super) async fn run(command: TrashCommand, global: &Global) -> Result<()> {
     Ok(())
 }
 
-async fn switch(
+async fn set_retention(
     fs: &Fs3,
     who: &Credentials,
     path: &str,
@@ -121,19 +121,19 @@ async fn switch(
     global: &Global,
 ) -> Result<()> {
     let value = keep.map(|keep| format!("{}s", keep.as_secs()));
-    let (directories, closed) = set(fs, who, path, KEEPS, value.as_deref()).await?;
-    let said = json!({ "directories": directories, "others": closed, "keep_s": keep.map_or(0, |keep| keep.as_secs()) });
-    say(global, &said, || {
-        let what = match keep {
-            Some(keep) => format!("can be restored for {}", span(keep)),
+    let (directories, denied) = set_xattr(fs, who, path, RETENTION_XATTR, value.as_deref()).await?;
+    let output = json!({ "directories": directories, "others": denied, "keep_s": keep.map_or(0, |keep| keep.as_secs()) });
+    say(global, &output, || {
+        let outcome = match keep {
+            Some(keep) => format!("can be restored for {}", format_retention(keep)),
             None => "are removed immediately".into(),
         };
-        format!("files deleted from {path} {what} ({})", told(directories, closed))
+        format!("files deleted from {path} {outcome} ({})", describe_changes(directories, denied))
     })
 }
 
-/// As people write it.
-fn span(time: Duration) -> String {
+/// A duration in the largest unit that divides it, such as `7d`.
+fn format_retention(time: Duration) -> String {
     let seconds = time.as_secs();
     let units = [(86_400, "d"), (3600, "h"), (60, "m")];
     let (unit, letter) =
@@ -146,10 +146,10 @@ fn time(nanos: u64) -> String {
 }
 
 async fn list(fs: &Fs3, who: &Credentials, path: &str, global: &Global) -> Result<()> {
-    let look =
+    let visit =
         |dir: Dir| -> BoxFuture<'_, _> { Box::pin(async move { fs.list_trash(who, dir.id, b"").await }) };
-    let (found, _) = walk(fs, who, path, look).await?;
-    let keeps = found.iter().any(|(_, _, trash)| !trash.keeps.is_zero());
+    let (found, _) = walk(fs, who, path, visit).await?;
+    let is_enabled = found.iter().any(|(_, _, trash)| !trash.keeps.is_zero());
     let mut kept: Vec<(String, KeptName)> = Vec::new();
     for (dir, _, trash) in found {
         let path = |kept: &KeptName| join(&dir, &String::from_utf8_lossy(&kept.name));
@@ -167,7 +167,7 @@ async fn list(fs: &Fs3, who: &Credentials, path: &str, global: &Global) -> Resul
         return print(&kept.iter().map(entry).collect());
     }
     if kept.is_empty() {
-        match keeps {
+        match is_enabled {
             true => println!("the trash of {path} is empty"),
             false => println!("the trash is disabled for {path}; enable it with `ff fs trash on`"),
         }
@@ -197,8 +197,8 @@ async fn restore(fs: &Fs3, who: &Credentials, path: &str, to: &str, removed: Opt
         found => found?,
     };
     let trash = fs.list_trash(who, dir.inode_id, name.as_bytes()).await?;
-    let is_wanted = |kept: &&KeptName| removed.is_none_or(|at| time(kept.removed).starts_with(at));
-    let Some(kept) = trash.names.iter().find(is_wanted) else {
+    let is_selected = |kept: &&KeptName| removed.is_none_or(|at| time(kept.removed).starts_with(at));
+    let Some(kept) = trash.names.iter().find(is_selected) else {
         if removed.is_some() && !trash.names.is_empty() {
             let times: Vec<String> = trash.names.iter().map(|kept| time(kept.removed)).collect();
             bail!("no version of {path} matches --removed: it was deleted at {}", times.join(", "));
@@ -217,14 +217,14 @@ async fn restore(fs: &Fs3, who: &Credentials, path: &str, to: &str, removed: Opt
     }
 }
 
-/// Brings back everything that was removed from a directory and those in it. Returns how many names.
+/// Restores everything that was deleted from a directory tree. Returns the number of entries.
 async fn restore_all(fs: &Fs3, who: &Credentials, path: &str) -> Result<u64> {
-    let back = |dir: Dir| -> BoxFuture<'_, Result<u64, FsError>> {
+    let visit = |dir: Dir| -> BoxFuture<'_, Result<u64, FsError>> {
         Box::pin(async move {
             let mut restored = 0;
             for kept in fs.list_trash(who, dir.id, b"").await?.names {
                 match fs.restore(who, (dir.id, &kept), (dir.id, &kept.name)).await {
-                    // A newer one has the name.
+                    // A newer file has the name.
                     Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
                     done => {
                         done?;
@@ -235,12 +235,12 @@ async fn restore_all(fs: &Fs3, who: &Credentials, path: &str) -> Result<u64> {
             Ok(restored)
         })
     };
-    let (done, _) = walk(fs, who, path, back).await?;
+    let (done, _) = walk(fs, who, path, visit).await?;
     Ok(done.iter().map(|(_, _, restored)| restored).sum())
 }
 
 async fn empty(fs: &Fs3, who: &Credentials, path: &str, global: &Global) -> Result<()> {
-    let gone = if who.uid == 0 && path == "/" {
+    let deleted = if who.uid == 0 && path == "/" {
         fs.empty_whole_trash(who).await?
     } else {
         let purge = |dir: Dir| -> BoxFuture<'_, Result<u64, FsError>> {
@@ -250,9 +250,12 @@ async fn empty(fs: &Fs3, who: &Credentials, path: &str, global: &Global) -> Resu
             })
         };
         let (done, _) = walk(fs, who, path, purge).await?;
-        done.iter().map(|(_, _, gone)| gone).sum()
+        done.iter().map(|(_, _, deleted)| deleted).sum()
     };
-    say(global, &json!({ "removed": gone }), || {
-        format!("permanently deleted {}; the disk space is reclaimed within a minute", plural(gone, "entry"))
+    say(global, &json!({ "removed": deleted }), || {
+        format!(
+            "permanently deleted {}; the disk space is reclaimed within a minute",
+            plural(deleted, "entry")
+        )
     })
 }

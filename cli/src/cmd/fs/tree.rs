@@ -1,4 +1,4 @@
-//! Directories with all that is in them, and what is asked for there.
+//! Concurrent traversal of directory trees, and recursive changes of extended attributes.
 
 use crate::cmd::plural::plural;
 use anyhow::{Context as _, Result, bail};
@@ -8,55 +8,57 @@ use fs3_client::{Credentials, Fs3, FsError, InodeKind};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 
-/// Directories that are looked at at once: hides the round trips.
-const AT_ONCE: usize = 16;
+/// Directories in flight, to hide the round trips.
+const MAX_IN_FLIGHT: usize = 16;
 
-/// Entries asked for at once.
-const PAGE: u32 = 1000;
+/// Entries per `readdir` request.
+const PAGE_ENTRIES: u32 = 1000;
 
-/// A directory on the way through a tree.
+/// A directory in a traversal.
 pub(super) struct Dir {
     pub(super) path: String,
     pub(super) id: u64,
 }
 
-/// Calls `look` for a directory and all below it: for each before it is listed, so that none is missed that is made meanwhile.
-/// Those that the caller may not list are passed over. Returns how many.
+/// Calls `visit` for a directory and all directories below it. Each is visited before it is listed, so that
+/// no concurrently created subdirectory is missed. Returns the results and the number of permission errors,
+/// which are skipped.
 pub(super) async fn walk<'a, T>(
     fs: &'a Fs3,
     who: &'a Credentials,
     path: &str,
-    look: impl Fn(Dir) -> BoxFuture<'a, Result<T, FsError>>,
+    visit: impl Fn(Dir) -> BoxFuture<'a, Result<T, FsError>>,
 ) -> Result<(Vec<(String, u64, T)>, u64)> {
-    let top = fs.stat_path(who, path, true).await?;
-    if top.kind() != InodeKind::Directory {
+    let root = fs.stat_path(who, path, true).await?;
+    if root.kind() != InodeKind::Directory {
         bail!("{path} is not a directory");
     }
-    let (mut found, mut closed) = (Vec::new(), 0);
-    let mut waiting = vec![Dir { path: path.to_owned(), id: top.inode_id }];
+    let (mut found, mut denied) = (Vec::new(), 0);
+    let mut waiting = vec![Dir { path: path.to_owned(), id: root.inode_id }];
     let mut running = FuturesUnordered::new();
     loop {
-        while running.len() < AT_ONCE
+        while running.len() < MAX_IN_FLIGHT
             && let Some(Dir { path, id }) = waiting.pop()
         {
-            let looked = look(Dir { path: path.clone(), id });
+            let visiting = visit(Dir { path: path.clone(), id });
             running.push(async move {
-                let seen = looked.await;
-                let inner = directories(fs, who, &path, id).await;
-                (path, id, seen, inner)
+                let visited = visiting.await;
+                let children = directories(fs, who, &path, id).await;
+                (path, id, visited, children)
             });
         }
-        let Some((path, id, seen, inner)) = running.next().await else { return Ok((found, closed)) };
-        for result in
-            [seen.map(|seen| found.push((path.clone(), id, seen))), inner.map(|inner| waiting.extend(inner))]
-        {
+        let Some((path, id, visited, children)) = running.next().await else { return Ok((found, denied)) };
+        for result in [
+            visited.map(|visited| found.push((path.clone(), id, visited))),
+            children.map(|children| waiting.extend(children)),
+        ] {
             match result {
-                // Removed meanwhile.
+                // Removed concurrently.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error)
                     if matches!(error.kind(), ErrorKind::AccessDenied | ErrorKind::PermissionDenied) =>
                 {
-                    closed += 1
+                    denied += 1
                 }
                 result => result.with_context(|| path.clone())?,
             }
@@ -65,12 +67,12 @@ pub(super) async fn walk<'a, T>(
 }
 
 async fn directories(fs: &Fs3, who: &Credentials, path: &str, id: u64) -> Result<Vec<Dir>, FsError> {
-    let (mut inner, mut cursor) = (Vec::new(), Vec::new());
+    let (mut children, mut cursor) = (Vec::new(), Vec::new());
     loop {
-        let page = fs.readdir(who, id, &cursor, PAGE, false).await?;
+        let page = fs.readdir(who, id, &cursor, PAGE_ENTRIES, false).await?;
         for entry in page.entries {
             if entry.kind() == InodeKind::Directory {
-                inner.push(Dir {
+                children.push(Dir {
                     path: join(path, &String::from_utf8_lossy(&entry.name)),
                     id: entry.inode_id,
                 });
@@ -78,21 +80,21 @@ async fn directories(fs: &Fs3, who: &Credentials, path: &str, id: u64) -> Result
             cursor = entry.cursor;
         }
         if page.end {
-            return Ok(inner);
+            return Ok(children);
         }
     }
 }
 
-/// Sets an attribute of a directory and of all below it, or removes it. Returns of how many, and how many belong to others, who
-/// decide that.
-pub(super) async fn set(
+/// Sets or removes an extended attribute on every directory of a tree. Returns the number of changed
+/// directories, and the number that were skipped because they belong to other users.
+pub(super) async fn set_xattr(
     fs: &Fs3,
     who: &Credentials,
     path: &str,
     name: &'static [u8],
     value: Option<&str>,
 ) -> Result<(usize, u64)> {
-    let set = |dir: Dir| -> BoxFuture<'_, Result<(), FsError>> {
+    let update = |dir: Dir| -> BoxFuture<'_, Result<(), FsError>> {
         Box::pin(async move {
             match value {
                 Some(value) => fs.setxattr(who, dir.id, name, value.as_bytes(), 0).await,
@@ -103,21 +105,21 @@ pub(super) async fn set(
             }
         })
     };
-    let (done, closed) = walk(fs, who, path, set).await?;
+    let (done, denied) = walk(fs, who, path, update).await?;
     if done.is_empty() {
         bail!(
             "permission denied: {path} belongs to another user; only its owner or root can change this \
              setting"
         );
     }
-    Ok((done.len(), closed))
+    Ok((done.len(), denied))
 }
 
-/// For people.
-pub(super) fn told(directories: usize, closed: u64) -> String {
+/// The result of [`set_xattr`] as text.
+pub(super) fn describe_changes(directories: usize, denied: u64) -> String {
     let changed = plural(directories, "directory");
-    match closed {
+    match denied {
         0 => changed,
-        _ => format!("{changed}; skipped {} of other users", plural(closed, "directory")),
+        _ => format!("{changed}; skipped {} of other users", plural(denied, "directory")),
     }
 }

@@ -1,4 +1,4 @@
-//! `ff fs warmup`: reads files on a mount, so that this node has them in memory when a job begins.
+//! `ff fs warmup`: prefetching of files into this node's page cache.
 
 use super::print;
 use super::threads::join;
@@ -14,19 +14,19 @@ use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Instant;
 
-/// Files that are read at once.
-const AT_ONCE: usize = 16;
-const BUFFER: usize = 1 << 20;
+/// Files that are read concurrently.
+const READER_THREADS: usize = 16;
+const BUFFER_BYTES: usize = 1 << 20;
 
-/// Finds the files below `paths`. Links are not followed: what they lead to may be on another disk.
+/// Finds the files below `paths`. Symlinks are not followed, because they may lead to another file system.
 fn find(paths: &[PathBuf], found: &SyncSender<PathBuf>) -> Result<()> {
-    let mut left = paths.to_vec();
-    while let Some(path) = left.pop() {
-        let seen = || format!("cannot read {}", path.display());
-        let kind = fs::symlink_metadata(&path).with_context(seen)?.file_type();
+    let mut pending = paths.to_vec();
+    while let Some(path) = pending.pop() {
+        let context = || format!("cannot read {}", path.display());
+        let kind = fs::symlink_metadata(&path).with_context(context)?.file_type();
         if kind.is_dir() {
-            for entry in fs::read_dir(&path).with_context(seen)? {
-                left.push(entry.with_context(seen)?.path());
+            for entry in fs::read_dir(&path).with_context(context)? {
+                pending.push(entry.with_context(context)?.path());
             }
         } else if kind.is_file() {
             found.send(path).context("the reader threads have stopped")?;
@@ -35,16 +35,16 @@ fn find(paths: &[PathBuf], found: &SyncSender<PathBuf>) -> Result<()> {
     Ok(())
 }
 
-/// Reads what was found. Returns how many files and bytes that were.
+/// Reads the queued files. Returns the number of files and bytes.
 fn read(found: &Mutex<Receiver<PathBuf>>) -> Result<(u64, u64)> {
-    let (mut buffer, mut read) = (vec![0; BUFFER], Ok((0, 0)));
+    let (mut buffer, mut read) = (vec![0; BUFFER_BYTES], Ok((0, 0)));
     loop {
         let Ok(path) = lock(found).recv() else { return read };
-        // After a failure only what is found is taken, so that whoever looks for files does not wait.
+        // After a failure, keep draining the queue so that the producer does not block.
         let Ok((files, bytes)) = &mut read else { continue };
         match read_file(&path, &mut buffer) {
             Ok(length) => (*files, *bytes) = (*files + 1, *bytes + length),
-            Err(error) if error.kind() == ErrorKind::NotFound => {} // It was removed meanwhile.
+            Err(error) if error.kind() == ErrorKind::NotFound => {} // Removed concurrently.
             Err(error) => read = Err(error).with_context(|| format!("cannot read {}", path.display())),
         }
     }
@@ -66,18 +66,18 @@ fn read_all(paths: &[PathBuf]) -> Result<(u64, u64)> {
     let (sender, found) = sync_channel(1024);
     let found = Mutex::new(found);
     std::thread::scope(|scope| {
-        let readers: Vec<_> = (0..AT_ONCE).map(|_| scope.spawn(|| read(&found))).collect();
-        let looked = find(paths, &sender);
+        let readers: Vec<_> = (0..READER_THREADS).map(|_| scope.spawn(|| read(&found))).collect();
+        let traversal = find(paths, &sender);
         drop(sender);
         let read = join(readers)?;
-        looked.map(|()| read.iter().fold((0, 0), |sum, (files, bytes)| (sum.0 + files, sum.1 + bytes)))
+        traversal.map(|()| read.iter().fold((0, 0), |sum, (files, bytes)| (sum.0 + files, sum.1 + bytes)))
     })
 }
 
 pub(super) fn warmup(paths: &[PathBuf], global: &Global) -> Result<()> {
-    let began = Instant::now();
+    let started = Instant::now();
     let (files, bytes) = read_all(paths)?;
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     if global.json {
         return print(&json!({ "files": files, "bytes": bytes, "seconds": seconds }));
     }

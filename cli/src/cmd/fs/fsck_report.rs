@@ -96,7 +96,7 @@ fn readable(report: &Report) -> impl Iterator<Item = &DamagedFile> {
     report.damaged_files.iter().filter(|file| !file.findings.has_loss())
 }
 
-/// Prints everything except the data without a file.
+/// Prints everything except orphaned data.
 pub(super) fn show(report: &Report) {
     let advice = "these files have lost data: restore them from a backup, or remove them";
     section(["FILE", "LENGTH", "DAMAGE"], lost(report).map(file_row), advice);
@@ -152,7 +152,7 @@ fn mismatch_json(mismatch: &ReplicaMismatch) -> Value {
     })
 }
 
-/// The fields of `--json` except those about data without a file.
+/// The fields of `--json`, except those about orphaned data.
 pub(super) fn to_json(report: &Report) -> Value {
     let targets = report.unchecked_targets.iter().map(|skipped| {
         let (target, chain) = (skipped.target.get(), skipped.chain.get());
@@ -175,7 +175,7 @@ pub(super) fn to_json(report: &Report) -> Value {
 }
 
 /// Fails if there is damage, so that the exit code shows it.
-pub(super) fn need_intact(report: &Report) -> Result<()> {
+pub(super) fn ensure_intact(report: &Report) -> Result<()> {
     if report.has_damage() {
         let (lost, differing) = (lost(report).count(), report.mismatches.len());
         bail!(

@@ -1,4 +1,4 @@
-//! `ff page`: the way into the web page.
+//! `ff page`: login links to the web UI.
 
 use anyhow::Result;
 use firefly_context::Global;
@@ -10,22 +10,22 @@ use std::net::SocketAddr;
 /// The link is valid for five minutes, and the browser session lasts a week. With the cluster secret, you log
 /// in as an administrator. With a token, you get the token's role.
 #[derive(clap::Args, Clone, Debug)]
-pub struct PageArgs {}
+pub struct DashboardArgs {}
 
-/// What to do about a page that only the scheduler's own machine can reach.
-fn way_to(link: &str, schedulers: &[String]) -> Option<String> {
+/// The SSH tunnel command for a web UI that listens on the loopback address of a remote scheduler.
+fn tunnel_command(link: &str, schedulers: &[String]) -> Option<String> {
     let page: SocketAddr = link.strip_prefix("http://")?.split('/').next()?.parse().ok()?;
-    let is_near = |address: &str| match address.parse::<SocketAddr>() {
+    let is_local = |address: &str| match address.parse::<SocketAddr>() {
         Ok(address) => address.ip().is_loopback(),
         Err(_) => address.starts_with("localhost:"),
     };
-    let host = schedulers.iter().find(|address| !is_near(address))?.rsplit_once(':')?.0;
+    let host = schedulers.iter().find(|address| !is_local(address))?.rsplit_once(':')?.0;
     let port = page.port();
     page.ip().is_loopback().then(|| format!("ssh -L {port}:{page} {host}"))
 }
 
 /// Runs `ff page`.
-pub async fn run(_: &PageArgs, global: &Global) -> Result<()> {
+pub async fn run(_: &DashboardArgs, global: &Global) -> Result<()> {
     let scheduler = global.open()?.scheduler_link().await?;
     let (link, fingerprint) = link(&scheduler).await?;
     if global.json {
@@ -39,7 +39,7 @@ pub async fn run(_: &PageArgs, global: &Global) -> Result<()> {
              its SHA-256 fingerprint is {fingerprint}"
         );
     }
-    if let Some(tunnel) = way_to(&link, &scheduler.addresses()) {
+    if let Some(tunnel) = tunnel_command(&link, &scheduler.addresses()) {
         eprintln!(
             "ff: the web UI listens only on the scheduler's loopback address. From another machine, open a \
              tunnel first: {tunnel}"
@@ -53,11 +53,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_on_another_machine_is_reached_by_a_tunnel() {
-        let way = |link: &str, scheduler: &str| way_to(link, &[scheduler.to_owned()]);
+    fn a_remote_loopback_address_needs_a_tunnel() {
+        let tunnel = |link: &str, scheduler: &str| tunnel_command(link, &[scheduler.to_owned()]);
         let local = "http://127.0.0.1:7501/#fft_00";
-        assert_eq!(way(local, "10.0.0.1:7401").unwrap(), "ssh -L 7501:127.0.0.1:7501 10.0.0.1");
-        assert_eq!(way(local, "127.0.0.1:7401"), None);
-        assert_eq!(way("http://10.0.0.1:7501/", "10.0.0.1:7401"), None);
+        assert_eq!(tunnel(local, "10.0.0.1:7401").unwrap(), "ssh -L 7501:127.0.0.1:7501 10.0.0.1");
+        assert_eq!(tunnel(local, "127.0.0.1:7401"), None);
+        assert_eq!(tunnel("http://10.0.0.1:7501/", "10.0.0.1:7401"), None);
     }
 }

@@ -1,6 +1,6 @@
 //! `ff fs fsck` and `gc`.
 
-use super::{connect, findings, print, recovery};
+use super::{connect, fsck_report, print, recovery};
 use crate::cmd::plural::plural;
 use anyhow::{Result, bail};
 use firefly_console::table::table;
@@ -12,46 +12,46 @@ use fs3_client::{Credentials, Fs3, InodeKind, NewNode, Orphan};
 use fs3_core::coding::CODED;
 use serde_json::json;
 
-/// Where files come whose names are lost.
-const FOUND: &str = "/lost+found";
-/// Lines of a table that a person reads.
-const SHOWN: usize = 20;
+/// Directory for salvaged files.
+const LOST_AND_FOUND: &str = "/lost+found";
+/// Rows of the table; `--json` has all.
+const MAX_ROWS: usize = 20;
 
-/// What is to become of data without a file.
+/// The action to take on orphaned data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Fate {
-    /// They are listed.
-    Stay,
-    /// They get files.
-    Return,
-    /// They are removed for good.
-    Go,
-    /// The same, if a person at the terminal says so.
-    Ask,
+pub(super) enum OrphanAction {
+    /// Only list it.
+    List,
+    /// Create a file for each orphan.
+    Salvage,
+    /// Delete it permanently.
+    Delete,
+    /// Delete it if the user confirms at the terminal.
+    Confirm,
 }
 
 fn name(orphan: &Orphan) -> String {
     match orphan.generation.get() {
         0 => format!("data-{}", orphan.data.get()),
-        // What was there before a file was cut to nothing.
+        // The contents from before a truncation to zero.
         generation => format!("data-{}.{generation}", orphan.data.get()),
     }
 }
 
-/// Gives each its file, also where an earlier run was broken off.
+/// Creates a file for each orphan. Resumes an interrupted run.
 async fn salvage(fs: &Fs3, who: &Credentials, orphans: &[Orphan]) -> Result<()> {
-    // What was private stays so.
-    let folder = fs.mkdir_all(who, FOUND, 0o700).await?;
+    // The data may have been private.
+    let directory = fs.mkdir_all(who, LOST_AND_FOUND, 0o700).await?;
     for orphan in orphans.iter().filter(|orphan| orphan.generation != CODED) {
         let name = name(orphan);
         let node = NewNode { kind: InodeKind::File, mode: 0o600, ..NewNode::default() };
-        let file = match fs.stat_path(who, &join(FOUND, &name), false).await {
+        let file = match fs.stat_path(who, &join(LOST_AND_FOUND, &name), false).await {
             Ok(file) if file.length == 0 => file,
             Ok(_) => bail!(
                 "cannot salvage into {}: the file exists and is not empty; move it away and retry",
-                join(FOUND, &name)
+                join(LOST_AND_FOUND, &name)
             ),
-            Err(_) => fs.make(who, folder.inode_id, name.as_bytes(), &node).await?,
+            Err(_) => fs.make(who, directory.inode_id, name.as_bytes(), &node).await?,
         };
         fs.adopt(who, file.inode_id, orphan).await?;
     }
@@ -67,27 +67,27 @@ fn show(orphans: &[Orphan], bytes: u64, odd: usize) {
         return;
     }
     let mut out = table(&["DATA", "LENGTH", "STORED"]);
-    for orphan in orphans.iter().take(SHOWN) {
+    for orphan in orphans.iter().take(MAX_ROWS) {
         out.add_row([name(orphan), ByteSize(orphan.length).to_string(), ByteSize(orphan.bytes).to_string()]);
     }
     println!("{out}");
     let count = orphans.len();
-    if count > SHOWN {
-        println!("and {} more", count - SHOWN);
+    if count > MAX_ROWS {
+        println!("and {} more", count - MAX_ROWS);
     }
     println!("{} (data without a file), {}", plural(count, "orphan"), ByteSize(bytes));
 }
 
-pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
+pub(super) async fn fsck(action: OrphanAction, global: &Global) -> Result<()> {
     let (context, fs) = connect(global, "fsck").await?;
     let who = super::myself()?;
     if who.uid != 0 {
         bail!("permission denied: orphaned data may belong to any user, so this command requires root");
     }
-    // `gc` needs only the data without a file.
-    let report = match fate {
-        Fate::Stay | Fate::Return => Some(findings::check(&fs, &who, global).await?),
-        Fate::Go | Fate::Ask => None,
+    // `gc` needs only the orphans.
+    let report = match action {
+        OrphanAction::List | OrphanAction::Salvage => Some(fsck_report::check(&fs, &who, global).await?),
+        OrphanAction::Delete | OrphanAction::Confirm => None,
     };
     let recovery = recovery::report(&context).await?;
     let (orphans, odd) = match &report {
@@ -97,24 +97,24 @@ pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
     let bytes: u64 = orphans.iter().map(|orphan| orphan.bytes).sum();
     if !global.json {
         recovery::describe(&recovery).iter().for_each(|line| println!("{line}"));
-        report.iter().for_each(findings::show);
+        report.iter().for_each(fsck_report::show);
         show(&orphans, bytes, odd);
     }
-    let is_agreed = fate == Fate::Ask
+    let is_confirmed = action == OrphanAction::Confirm
         && !orphans.is_empty()
         && !global.json
         && super::confirm("permanently delete the orphaned data?").await?;
-    let fate = if is_agreed { Fate::Go } else { fate };
-    let removed = match fate {
-        Fate::Stay | Fate::Ask => 0,
-        Fate::Return => {
+    let action = if is_confirmed { OrphanAction::Delete } else { action };
+    let removed = match action {
+        OrphanAction::List | OrphanAction::Confirm => 0,
+        OrphanAction::Salvage => {
             if !orphans.is_empty() {
                 report.iter().try_for_each(Report::need_all_chains)?;
                 salvage(&fs, &who, &orphans).await?;
             }
             0
         }
-        Fate::Go => match fs.discard(&orphans).await {
+        OrphanAction::Delete => match fs.discard(&orphans).await {
             (chunks, None) => chunks,
             (_, Some(error)) => bail!("cannot delete all orphaned data: {error}"),
         },
@@ -123,30 +123,30 @@ pub(super) async fn fsck(fate: Fate, global: &Global) -> Result<()> {
     if global.json {
         let one = |o: &Orphan| json!({ "name": name(o), "length": o.length, "bytes": o.bytes });
         let all: Vec<_> = orphans.iter().map(one).collect();
-        let mut fields = report.as_ref().map_or_else(|| json!({}), findings::to_json);
+        let mut fields = report.as_ref().map_or_else(|| json!({}), fsck_report::to_json);
         (fields["without_file"], fields["bytes"]) = (all.into(), bytes.into());
         (fields["odd"], fields["chunks_removed"]) = (odd.into(), removed.into());
         fields["unknown_targets"] = recovery::to_json(&recovery)["unknown_targets"].take();
         print(&fields)?;
-        return report.iter().try_for_each(findings::need_intact);
+        return report.iter().try_for_each(fsck_report::ensure_intact);
     }
     let count = orphans.len();
-    match fate {
+    match action {
         _ if orphans.is_empty() => {}
-        Fate::Stay | Fate::Ask => {
+        OrphanAction::List | OrphanAction::Confirm => {
             println!(
-                "run `ff fs fsck --salvage` to recover the orphaned data into {FOUND}, or `ff fs gc --yes` \
+                "run `ff fs fsck --salvage` to recover the orphaned data into {LOST_AND_FOUND}, or `ff fs gc --yes` \
                  to delete it permanently"
             )
         }
-        Fate::Return => {
+        OrphanAction::Salvage => {
             let coded = orphans.iter().filter(|orphan| orphan.generation == CODED).count();
-            println!("recovered {} into {FOUND}", plural(count - coded, "file"));
+            println!("recovered {} into {LOST_AND_FOUND}", plural(count - coded, "file"));
             if coded > 0 {
                 println!("cannot recover {}; delete with `ff fs gc`", plural(coded, "erasure-coded orphan"));
             }
         }
-        Fate::Go => println!("removed"),
+        OrphanAction::Delete => println!("removed"),
     }
-    report.iter().try_for_each(findings::need_intact)
+    report.iter().try_for_each(fsck_report::ensure_intact)
 }

@@ -16,34 +16,34 @@ use futures::stream::FuturesUnordered;
 use serde_json::{Value, json};
 use std::collections::HashSet;
 
-/// Directories that are listed at once: hides the round trips.
-const AT_ONCE: usize = 16;
+/// Directories in flight, to hide the round trips.
+const MAX_IN_FLIGHT: usize = 16;
 
-/// Entries asked for at once; the server sends as many as fit into an answer.
-const PAGE: u32 = 1000;
+/// Entries per `readdir` request. The server returns fewer if they do not fit into a reply.
+const PAGE_ENTRIES: u32 = 1000;
 
-/// What lies below a directory.
+/// Totals of a directory tree.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Sum {
+struct Totals {
     files: u64,
     directories: u64,
     others: u64,
     bytes: u64,
 }
 
-/// One directory's own content, and the directories in it.
-struct Listed {
-    sum: Sum,
+/// The totals of one directory's entries, and its subdirectories.
+struct Listing {
+    totals: Totals,
     directories: Vec<(String, u64)>,
-    /// Files with several names, each of which would count again.
+    /// Files with several hard links, which must be counted once.
     linked: Vec<Inode>,
 }
 
-async fn list(fs: &Fs3, who: &Credentials, path: String, id: u64) -> Result<Listed> {
-    let mut listed = Listed { sum: Sum::default(), directories: Vec::new(), linked: Vec::new() };
+async fn list(fs: &Fs3, who: &Credentials, path: String, id: u64) -> Result<Listing> {
+    let mut listing = Listing { totals: Totals::default(), directories: Vec::new(), linked: Vec::new() };
     let mut cursor = Vec::new();
     loop {
-        let page = match fs.readdir(who, id, &cursor, PAGE, true).await {
+        let page = match fs.readdir(who, id, &cursor, PAGE_ENTRIES, true).await {
             Ok(page) => page,
             Err(error) => bail!("{path}: {error}"),
         };
@@ -53,19 +53,19 @@ async fn list(fs: &Fs3, who: &Credentials, path: String, id: u64) -> Result<List
             match kind {
                 InodeKind::Directory => {
                     let name = String::from_utf8_lossy(&entry.name).into_owned();
-                    listed.directories.push((join(&path, &name), inode.inode_id));
+                    listing.directories.push((join(&path, &name), inode.inode_id));
                 }
-                InodeKind::File if inode.nlink > 1 => listed.linked.push(inode),
+                InodeKind::File if inode.nlink > 1 => listing.linked.push(inode),
                 InodeKind::File => {
-                    listed.sum.files += 1;
-                    listed.sum.bytes += inode.length;
+                    listing.totals.files += 1;
+                    listing.totals.bytes += inode.length;
                 }
-                _ => listed.sum.others += 1,
+                _ => listing.totals.others += 1,
             }
             cursor = entry.cursor;
         }
         if page.end {
-            return Ok(listed);
+            return Ok(listing);
         }
     }
 }
@@ -73,35 +73,35 @@ async fn list(fs: &Fs3, who: &Credentials, path: String, id: u64) -> Result<List
 pub(super) async fn summary(path: &str, global: &Global) -> Result<()> {
     let (_, fs) = connect(global, "summary").await?;
     let who = myself()?;
-    let top = fs.stat_path(&who, path, true).await?;
-    if top.kind() != InodeKind::Directory {
+    let root = fs.stat_path(&who, path, true).await?;
+    if root.kind() != InodeKind::Directory {
         bail!("{path} is not a directory: use `ff fs stat` for a file");
     }
-    let (mut sum, mut linked) = (Sum::default(), HashSet::new());
-    let (mut waiting, mut running) = (vec![(path.to_owned(), top.inode_id)], FuturesUnordered::new());
+    let (mut totals, mut linked) = (Totals::default(), HashSet::new());
+    let (mut waiting, mut running) = (vec![(path.to_owned(), root.inode_id)], FuturesUnordered::new());
     loop {
-        while running.len() < AT_ONCE
+        while running.len() < MAX_IN_FLIGHT
             && let Some((path, id)) = waiting.pop()
         {
             running.push(list(&fs, &who, path, id));
         }
-        let Some(listed) = running.next().await else { break };
-        let listed = listed?;
-        sum.files += listed.sum.files;
-        sum.others += listed.sum.others;
-        sum.bytes += listed.sum.bytes;
-        sum.directories += listed.directories.len() as u64;
-        for file in listed.linked {
+        let Some(listing) = running.next().await else { break };
+        let listing = listing?;
+        totals.files += listing.totals.files;
+        totals.others += listing.totals.others;
+        totals.bytes += listing.totals.bytes;
+        totals.directories += listing.directories.len() as u64;
+        for file in listing.linked {
             if linked.insert(file.inode_id) {
-                sum.files += 1;
-                sum.bytes += file.length;
+                totals.files += 1;
+                totals.bytes += file.length;
             }
         }
-        waiting.extend(listed.directories);
+        waiting.extend(listing.directories);
     }
     drop(running);
     fs.shutdown().await?;
-    let Sum { files, directories, others, bytes } = sum;
+    let Totals { files, directories, others, bytes } = totals;
     if global.json {
         return print(&json!({
             "path": path, "files": files, "directories": directories, "others": others, "bytes": bytes,
@@ -114,50 +114,50 @@ pub(super) async fn summary(path: &str, global: &Global) -> Result<()> {
     Ok(())
 }
 
-/// Where the chunks of a file lie on one chain.
+/// The chunks of a file on one chain.
 #[derive(Debug, PartialEq, Eq)]
-struct Part {
+struct ChainChunks {
     chain: u32,
-    /// The first of its chunks; the next ones follow after as many as there are chains.
+    /// Index of the first chunk. The stride to the next is the number of chains.
     first: u64,
     chunks: u64,
 }
 
-/// How `chunks` chunks are spread over `chains`, but for those that lie elsewhere, in order.
-fn spread(chunks: u64, chains: &[u32], elsewhere: &[(u64, u64)]) -> Vec<Part> {
+/// The distribution of `chunks` chunks over `chains`, without the sorted, inclusive ranges in `excluded`.
+fn distribution(chunks: u64, chains: &[u32], excluded: &[(u64, u64)]) -> Vec<ChainChunks> {
     let width = chains.len() as u64;
-    let used = chains.iter().zip(0..chunks).filter_map(|(chain, place)| {
-        // Of the chunks before `end`, how many lie on this chain.
-        let before = |end: u64| end.saturating_sub(place).div_ceil(width);
-        let gone: u64 = elsewhere.iter().map(|(first, last)| before(last + 1) - before(*first)).sum();
-        let behind = |next: u64, (first, last): &(u64, u64)| match (*first..=*last).contains(&next) {
+    let used = chains.iter().zip(0..chunks).filter_map(|(chain, position)| {
+        // The number of chunks before `end` on this chain.
+        let before = |end: u64| end.saturating_sub(position).div_ceil(width);
+        let skipped: u64 = excluded.iter().map(|(first, last)| before(last + 1) - before(*first)).sum();
+        let skip_range = |next: u64, (first, last): &(u64, u64)| match (*first..=*last).contains(&next) {
             true => next + width * ((last - next) / width + 1),
             false => next,
         };
-        let next = elsewhere.iter().fold(place, behind);
-        let count = before(chunks) - gone;
-        (count > 0).then_some(Part { chain: *chain, first: next, chunks: count })
+        let next = excluded.iter().fold(position, skip_range);
+        let count = before(chunks) - skipped;
+        (count > 0).then_some(ChainChunks { chain: *chain, first: next, chunks: count })
     });
     used.collect()
 }
 
-/// Copies of a chain: target, node, address, state.
-fn copies(routing: &RoutingTable, chain: u32) -> Vec<(u32, u32, String, PublicState)> {
+/// The replicas of a chain: target, node, address and state.
+fn replicas(routing: &RoutingTable, chain: u32) -> Vec<(u32, u32, String, PublicState)> {
     let Some(chain) = routing.chains.iter().find(|known| known.chain_id == chain) else { return Vec::new() };
-    let copy = |(target, state): (&u32, PublicState)| {
+    let replica = |(target, state): (&u32, PublicState)| {
         let node = routing.targets.iter().find(|known| known.target_id == *target)?.node_id;
         let address = routing.nodes.iter().find(|known| known.node_id == node).map(|n| n.address.clone());
         Some((*target, node, address.unwrap_or_default(), state))
     };
-    chain.targets.iter().zip(chain.states()).filter_map(copy).collect()
+    chain.targets.iter().zip(chain.states()).filter_map(replica).collect()
 }
 
-fn copies_text(routing: &RoutingTable, chain: u32) -> String {
-    let copies = copies(routing, chain).into_iter().map(|(target, node, address, state)| {
+fn replicas_text(routing: &RoutingTable, chain: u32) -> String {
+    let replicas = replicas(routing, chain).into_iter().map(|(target, node, address, state)| {
         let state = if state == PublicState::Serving { "" } else { state_name(state) };
         format!("t{target} on n{node} {address} {state}").trim_end().to_owned()
     });
-    copies.collect::<Vec<String>>().join("\n")
+    replicas.collect::<Vec<String>>().join("\n")
 }
 
 pub(super) async fn info(path: &str, global: &Global) -> Result<()> {
@@ -170,17 +170,17 @@ pub(super) async fn info(path: &str, global: &Global) -> Result<()> {
     };
     let chunks = inode.length.div_ceil(u64::from(layout.chunk_bytes.max(1)));
     let coded = inode.shares.iter().filter(|share| share.generation == CODED.get());
-    let elsewhere: Vec<(u64, u64)> = coded.map(|share| (share.first.into(), share.last.into())).collect();
-    let parts = spread(chunks, &layout.chains, &elsewhere);
+    let excluded: Vec<(u64, u64)> = coded.map(|share| (share.first.into(), share.last.into())).collect();
+    let parts = distribution(chunks, &layout.chains, &excluded);
     if global.json {
-        let part = |part: &Part| {
-            let copies: Vec<Value> = copies(routing.table(), part.chain)
+        let part = |part: &ChainChunks| {
+            let replicas: Vec<Value> = replicas(routing.table(), part.chain)
                 .into_iter()
                 .map(|(target, node, address, state)| {
                     json!({ "target": target, "node": node, "address": address, "state": state_name(state) })
                 })
                 .collect();
-            json!({ "chain": part.chain, "first_chunk": part.first, "chunks": part.chunks, "copies": copies })
+            json!({ "chain": part.chain, "first_chunk": part.first, "chunks": part.chunks, "copies": replicas })
         };
         return print(&json!({
             "path": path,
@@ -202,22 +202,22 @@ pub(super) async fn info(path: &str, global: &Global) -> Result<()> {
     }
     let mut out = table(&["CHAIN", "CHUNKS", "INDEXES", "REPLICAS"]);
     for part in parts {
-        let which = match part.chunks {
+        let indexes = match part.chunks {
             1 => part.first.to_string(),
             _ => format!("{}, {}, …", part.first, part.first + layout.chains.len() as u64),
         };
         out.add_row([
             format!("c{}", part.chain),
             part.chunks.to_string(),
-            which,
-            copies_text(routing.table(), part.chain),
+            indexes,
+            replicas_text(routing.table(), part.chain),
         ]);
     }
     for coded in &inode.coded {
-        let which = format!("{}+{} from {}", coded.data_chunks, coded.parity_chunks, coded.first);
+        let indexes = format!("{}+{} from {}", coded.data_chunks, coded.parity_chunks, coded.first);
         for chain in &coded.chains {
-            let (chain, copies) = (format!("c{chain}"), copies_text(routing.table(), *chain));
-            out.add_row([chain, "erasure-coded".into(), which.clone(), copies]);
+            let (chain, replicas) = (format!("c{chain}"), replicas_text(routing.table(), *chain));
+            out.add_row([chain, "erasure-coded".into(), indexes.clone(), replicas]);
         }
     }
     println!("{out}");
@@ -229,14 +229,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_chunk_lies_on_one_chain() {
-        let part = |chain, first, chunks| Part { chain, first, chunks };
-        assert_eq!(spread(0, &[7, 8], &[]), []);
-        assert_eq!(spread(1, &[7, 8], &[]), [part(7, 0, 1)]);
-        assert_eq!(spread(5, &[7, 8], &[]), [part(7, 0, 3), part(8, 1, 2)]);
-        assert_eq!(spread(100, &[1, 2, 3], &[]).iter().map(|part| part.chunks).sum::<u64>(), 100);
-        // Unless it is coded.
-        assert_eq!(spread(5, &[7, 8], &[(0, 4)]), []);
-        assert_eq!(spread(7, &[7, 8], &[(0, 2), (4, 4)]), [part(7, 6, 1), part(8, 3, 2)]);
+    fn every_chunk_is_on_one_chain() {
+        let part = |chain, first, chunks| ChainChunks { chain, first, chunks };
+        assert_eq!(distribution(0, &[7, 8], &[]), []);
+        assert_eq!(distribution(1, &[7, 8], &[]), [part(7, 0, 1)]);
+        assert_eq!(distribution(5, &[7, 8], &[]), [part(7, 0, 3), part(8, 1, 2)]);
+        assert_eq!(distribution(100, &[1, 2, 3], &[]).iter().map(|part| part.chunks).sum::<u64>(), 100);
+        // Erasure-coded chunks are on other chains.
+        assert_eq!(distribution(5, &[7, 8], &[(0, 4)]), []);
+        assert_eq!(distribution(7, &[7, 8], &[(0, 2), (4, 4)]), [part(7, 6, 1), part(8, 3, 2)]);
     }
 }

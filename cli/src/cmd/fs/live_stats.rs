@@ -1,4 +1,4 @@
-//! `ff fs stats --watch` and `ff fs profile`: what mounts and servers do at this moment.
+//! `ff fs stats --watch` and `ff fs profile`: live statistics of mounts and servers.
 
 use super::cluster::role_name;
 use super::mounting::my_mounts;
@@ -17,27 +17,27 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// What is counted at one moment.
-struct Counted {
+/// The counters at one point in time.
+struct Sample {
     at: Instant,
     mounts: BTreeMap<PathBuf, MountStats>,
-    /// By name: see [`ANSWERED`].
+    /// The counters that [`ANSWERED`] names, by server.
     servers: BTreeMap<String, [u64; 4]>,
 }
 
-async fn count(only: Option<&Path>, global: &Global) -> Result<Counted> {
+async fn sample(only: Option<&Path>, global: &Global) -> Result<Sample> {
     let at = Instant::now();
     let mounts = my_mounts(only, global)?.into_iter();
     let mounts = mounts.map(|dir| Ok((dir.clone(), fs3_mount::stats(&dir)?))).collect::<Result<_>>()?;
     let request = ListWorkersRequest {};
     let mut operator = global.open()?.operator().await?;
-    let told = operator.list_workers(request).await.map_err(|s| sentence(&s))?.into_inner();
-    let servers = told.servers.iter().filter_map(answered).collect();
-    Ok(Counted { at, mounts, servers })
+    let reply = operator.list_workers(request).await.map_err(|s| sentence(&s))?.into_inner();
+    let servers = reply.servers.iter().filter_map(request_counters).collect();
+    Ok(Sample { at, mounts, servers })
 }
 
-/// `None`: the server is of a release that does not count.
-fn answered(server: &ServerReport) -> Option<(String, [u64; 4])> {
+/// `None` if the server's release lacks these counters.
+fn request_counters(server: &ServerReport) -> Option<(String, [u64; 4])> {
     let count = |name: &str| server.counters.iter().find(|counter| counter.name == name).map(|c| c.value);
     let mut counts = [0; 4];
     for (to, name) in counts.iter_mut().zip(ANSWERED) {
@@ -46,12 +46,12 @@ fn answered(server: &ServerReport) -> Option<(String, [u64; 4])> {
     Some((format!("{} n{}", role_name(server.role()), server.node_id), counts))
 }
 
-/// What happened between two moments.
-fn rate(more: u64, seconds: f64) -> f64 {
-    more as f64 / seconds.max(0.001)
+/// The rate per second of a counter that grew by `delta`.
+fn rate(delta: u64, seconds: f64) -> f64 {
+    delta as f64 / seconds.max(0.001)
 }
 
-/// What an operation did after `earlier`.
+/// Each operation's activity since `earlier`.
 fn since(now: &MountStats, earlier: &MountStats) -> Vec<Operation> {
     let before = |name: &str| earlier.operations.iter().find(|o| o.operation == name);
     let difference = |operation: &Operation| {
@@ -67,15 +67,15 @@ fn since(now: &MountStats, earlier: &MountStats) -> Vec<Operation> {
     now.operations.iter().map(difference).filter(|o| o.spread.count() > 0).collect()
 }
 
-/// One mount between two moments.
-struct Flow {
+/// The rates of one mount between two samples.
+struct Rates {
     operations: f64,
     read: f64,
     written: f64,
     spread: Spread,
 }
 
-impl Flow {
+impl Rates {
     fn of(operations: &[Operation], seconds: f64) -> Self {
         let spread = operations.iter().fold(Spread::default(), |sum, o| sum.plus(&o.spread));
         let bytes = |name: &str, of: fn(&Operation) -> u64| {
@@ -90,8 +90,8 @@ impl Flow {
     }
 }
 
-/// Times as people say them.
-pub(super) fn time(seconds: f64) -> String {
+/// A duration in a readable unit.
+pub(super) fn format_seconds(seconds: f64) -> String {
     match seconds {
         s if s <= 0.0 => "-".into(),
         s if s < 0.001 => format!("{:.0} µs", s * 1e6),
@@ -105,17 +105,17 @@ fn throughput(bytes: f64) -> String {
 }
 
 /// Runs `ff fs stats --watch`.
-pub(super) async fn watch(only: Option<&Path>, every: Duration, global: &Global) -> Result<()> {
+pub(super) async fn watch(only: Option<&Path>, interval: Duration, global: &Global) -> Result<()> {
     let mut screen = Screen::open(global.json);
     let mut curves: BTreeMap<String, Vec<f64>> = BTreeMap::new();
-    let mut before = count(only, global).await?;
+    let mut before = sample(only, global).await?;
     loop {
         match &screen {
-            Some(screen) if !screen.waits(every).await => return Ok(()),
+            Some(screen) if !screen.waits(interval).await => return Ok(()),
             Some(_) => {}
-            None => tokio::time::sleep(every).await,
+            None => tokio::time::sleep(interval).await,
         }
-        let now = count(only, global).await?;
+        let now = sample(only, global).await?;
         let seconds = (now.at - before.at).as_secs_f64();
         let mut mounts = table(&["MOUNT", "OPERATIONS", "MEAN", "99%", "READ", "WRITTEN", ""]);
         let mut servers = table(&["SERVER", "REQUESTS", "MEAN", "RECEIVED", "SENT", ""]);
@@ -127,53 +127,53 @@ pub(super) async fn watch(only: Option<&Path>, every: Duration, global: &Global)
         };
         for (dir, stats) in &now.mounts {
             let earlier = before.mounts.get(dir).cloned().unwrap_or_default();
-            let flow = Flow::of(&since(stats, &earlier), seconds);
+            let rates = Rates::of(&since(stats, &earlier), seconds);
             let name = dir.display().to_string();
             mounts.add_row([
                 name.clone(),
-                format!("{:.0}/s", flow.operations),
-                time(flow.spread.mean()),
-                time(flow.spread.quantile(0.99)),
-                throughput(flow.read),
-                throughput(flow.written),
-                curve_of(&name, flow.read + flow.written),
+                format!("{:.0}/s", rates.operations),
+                format_seconds(rates.spread.mean()),
+                format_seconds(rates.spread.quantile(0.99)),
+                throughput(rates.read),
+                throughput(rates.written),
+                curve_of(&name, rates.read + rates.written),
             ]);
             mounts_json.push(json!({
-                "mountpoint": dir, "operations_per_second": flow.operations, "mean_seconds": flow.spread.mean(),
-                "p99_seconds": flow.spread.quantile(0.99), "read_bytes_per_second": flow.read,
-                "written_bytes_per_second": flow.written,
+                "mountpoint": dir, "operations_per_second": rates.operations, "mean_seconds": rates.spread.mean(),
+                "p99_seconds": rates.spread.quantile(0.99), "read_bytes_per_second": rates.read,
+                "written_bytes_per_second": rates.written,
             }));
         }
         for (name, counts) in &now.servers {
             let earlier = before.servers.get(name).copied().unwrap_or_default();
-            let more: Vec<u64> =
+            let delta: Vec<u64> =
                 counts.iter().zip(earlier).map(|(now, then)| now.saturating_sub(then)).collect();
-            let mean = rate(more[1], 1e6) / rate(more[0].max(1), 1.0);
-            let [requests, _, taken, given] = [0, 1, 2, 3].map(|of| rate(more[of], seconds));
+            let mean = rate(delta[1], 1e6) / rate(delta[0].max(1), 1.0);
+            let [requests, _, received, sent] = [0, 1, 2, 3].map(|of| rate(delta[of], seconds));
             servers.add_row([
                 name.clone(),
                 format!("{requests:.0}/s"),
-                time(mean),
-                throughput(taken),
-                throughput(given),
+                format_seconds(mean),
+                throughput(received),
+                throughput(sent),
                 curve_of(name, requests),
             ]);
             servers_json.push(json!({
                 "server": name, "requests_per_second": requests, "mean_seconds": mean,
-                "received_bytes_per_second": taken, "sent_bytes_per_second": given,
+                "received_bytes_per_second": received, "sent_bytes_per_second": sent,
             }));
         }
-        let picture = match now.mounts.is_empty() {
+        let frame = match now.mounts.is_empty() {
             true => format!("{servers}\n"),
             false => format!("{mounts}\n\n{servers}\n"),
         };
         match &mut screen {
-            Some(screen) => screen.show(&picture),
+            Some(screen) => screen.show(&frame),
             None if global.json => {
                 return print(&json!({ "seconds": seconds, "mounts": mounts_json, "servers": servers_json }));
             }
             None => {
-                print!("{picture}");
+                print!("{frame}");
                 return Ok(());
             }
         }
@@ -182,7 +182,7 @@ pub(super) async fn watch(only: Option<&Path>, every: Duration, global: &Global)
 }
 
 /// Runs `ff fs profile`.
-pub(super) async fn profile(only: Option<&Path>, lasts: Option<Duration>, global: &Global) -> Result<()> {
+pub(super) async fn profile(only: Option<&Path>, duration: Option<Duration>, global: &Global) -> Result<()> {
     let dirs = my_mounts(only, global)?;
     let dir = match &dirs[..] {
         [dir] => dir.clone(),
@@ -193,18 +193,18 @@ pub(super) async fn profile(only: Option<&Path>, lasts: Option<Duration>, global
         }
     };
     let started = Instant::now();
-    let before = match lasts {
-        Some(lasts) => {
+    let before = match duration {
+        Some(duration) => {
             let before = fs3_mount::stats(&dir)?;
             if !global.json {
                 eprintln!(
                     "profiling {} for {} s; press Ctrl-C to stop early",
                     dir.display(),
-                    lasts.as_secs()
+                    duration.as_secs()
                 );
             }
             tokio::select! {
-                () = tokio::time::sleep(lasts) => {}
+                () = tokio::time::sleep(duration) => {}
                 _ = tokio::signal::ctrl_c() => {}
             }
             before
@@ -223,7 +223,7 @@ pub(super) async fn profile(only: Option<&Path>, lasts: Option<Duration>, global
                 "bytes": o.received + o.sent,
             })
         };
-        let seconds = lasts.map(|_| started.elapsed().as_secs_f64());
+        let seconds = duration.map(|_| started.elapsed().as_secs_f64());
         let operations: Vec<Value> = operations.iter().map(operation).collect();
         return print(&json!({ "mountpoint": dir, "seconds": seconds, "operations": operations }));
     }
@@ -237,11 +237,11 @@ pub(super) async fn profile(only: Option<&Path>, lasts: Option<Duration>, global
             o.operation.clone(),
             o.spread.count().to_string(),
             if o.failed > 0 { o.failed.to_string() } else { String::new() },
-            time(o.spread.seconds),
+            format_seconds(o.spread.seconds),
             format!("{:.0}%", 100.0 * o.spread.seconds / all.max(1e-9)),
-            time(o.spread.mean()),
-            time(o.spread.quantile(0.5)),
-            time(o.spread.quantile(0.99)),
+            format_seconds(o.spread.mean()),
+            format_seconds(o.spread.quantile(0.5)),
+            format_seconds(o.spread.quantile(0.99)),
             if o.received + o.sent > 0 { ByteSize(o.received + o.sent).to_string() } else { String::new() },
         ]);
     }
@@ -255,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_came_between_two_moments_counts() {
+    fn rates_cover_only_the_interval() {
         let operation = |counts: &[u64], seconds, sent| Operation {
             operation: "read".into(),
             spread: serde_json::from_value(json!({ "seconds": seconds, "counts": counts })).unwrap(),
@@ -264,17 +264,17 @@ mod tests {
         };
         let stats = |operation| MountStats { operations: vec![operation], ..MountStats::default() };
         let (then, now) = (stats(operation(&[5, 0], 0.1, 100)), stats(operation(&[5, 10], 0.3, 4100)));
-        let flow = Flow::of(&since(&now, &then), 2.0);
-        assert!((flow.operations - 5.0).abs() < 1e-9 && (flow.read - 2000.0).abs() < 1e-9);
-        assert!((flow.spread.mean() - 0.02).abs() < 1e-9);
+        let rates = Rates::of(&since(&now, &then), 2.0);
+        assert!((rates.operations - 5.0).abs() < 1e-9 && (rates.read - 2000.0).abs() < 1e-9);
+        assert!((rates.spread.mean() - 0.02).abs() < 1e-9);
         assert!(since(&now, &now).is_empty());
         assert_eq!(since(&now, &MountStats::default())[0].spread.count(), 15);
     }
 
     #[test]
-    fn times_read_well() {
-        for (seconds, said) in [(0.0, "-"), (0.000_05, "50 µs"), (0.0123, "12.3 ms"), (2.0, "2.0 s")] {
-            assert_eq!(time(seconds), said);
+    fn durations_use_readable_units() {
+        for (seconds, text) in [(0.0, "-"), (0.000_05, "50 µs"), (0.0123, "12.3 ms"), (2.0, "2.0 s")] {
+            assert_eq!(format_seconds(seconds), text);
         }
     }
 }
