@@ -62,7 +62,8 @@ enum Command {
     /// Manage the control plane: members, leadership, restore and disaster recovery
     #[command(subcommand)]
     Store(store::StoreCommand),
-    Page(dashboard::DashboardArgs),
+    #[command(alias = "page")]
+    Dashboard(dashboard::DashboardArgs),
     Csi(csi::CsiArgs),
     /// Create, list and revoke user access tokens
     #[command(subcommand)]
@@ -282,7 +283,7 @@ async fn run_async(command: Command, global: &Global) -> anyhow::Result<ExitCode
         Command::Node(command) => return node::run(command, global).await,
         Command::Store(command) => store::run(command, global).await?,
         Command::Csi(args) => csi::run(args, global).await?,
-        Command::Page(args) => dashboard::run(&args, global).await?,
+        Command::Dashboard(args) => dashboard::run(&args, global).await?,
         Command::Token(command) => token::run(command, global).await?,
         Command::Audit(args) => audit::run(&args, global).await?,
         Command::Upgrade(command) => upgrade::run(command, global).await?,

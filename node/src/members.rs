@@ -55,7 +55,7 @@ impl<'a> Members<'a> {
         let has_several = context.cluster.manager.contains(',');
         if addresses.is_empty() && has_several && listed(&context.state, Role::Manager)?.is_empty() {
             bail!(
-                "no member is configured in {}: run this command on a member's machine, or pass --at \
+                "no member is configured in {}: run this command on a member's machine, or pass --members \
                  HOST:PORT",
                 context.state.display()
             );

@@ -13,17 +13,17 @@ use firefly_proto::scheduler::{Act, AuditRequest};
 #[derive(clap::Args, Clone, Debug)]
 pub struct AuditArgs {
     /// Only show actions on this job or node (`j3`, `n2`), or by this user
-    #[arg(default_value = "", hide_default_value = true)]
+    #[arg(default_value = "", hide_default_value = true, value_name = "JOB|NODE|USER")]
     about: String,
     /// Maximum number of entries
-    #[arg(short = 'n', long, default_value_t = 50, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
-    most: u32,
+    #[arg(short = 'n', long, alias = "most", default_value_t = 50, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
+    limit: u32,
 }
 
 /// Runs `ff audit`.
 pub async fn run(args: &AuditArgs, global: &Global) -> Result<()> {
     let context = global.open()?;
-    let request = AuditRequest { about: args.about.clone(), before: 0, most: args.most };
+    let request = AuditRequest { about: args.about.clone(), before: 0, most: args.limit };
     let reply = context.scheduler().await?.audit(request).await.map_err(|s| sentence(&s))?;
     let acts = reply.into_inner().acts;
     if global.json {

@@ -1,4 +1,4 @@
-//! `ff page`: login links to the web UI.
+//! `ff dashboard`: login links to the web UI.
 
 use anyhow::Result;
 use firefly_context::Global;
@@ -24,7 +24,7 @@ fn tunnel_command(link: &str, schedulers: &[String]) -> Option<String> {
     page.ip().is_loopback().then(|| format!("ssh -L {port}:{page} {host}"))
 }
 
-/// Runs `ff page`.
+/// Runs `ff dashboard`.
 pub async fn run(_: &DashboardArgs, global: &Global) -> Result<()> {
     let scheduler = global.open()?.scheduler_link().await?;
     let (link, fingerprint) = link(&scheduler).await?;

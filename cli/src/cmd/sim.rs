@@ -100,7 +100,8 @@ pub struct Workload {
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trace {
     /// Firefly's CSV format, as written by `ff sim gen`
-    Own,
+    #[value(alias = "own")]
+    Firefly,
     /// Alibaba's openb trace; copies of it are overlaid to reach --load
     Openb,
 }
@@ -112,7 +113,7 @@ pub struct ReplayArgs {
     #[arg(long, value_name = "FILE")]
     jobs: Option<PathBuf>,
     /// Format of --jobs and --nodes
-    #[arg(long, value_enum, default_value = "own")]
+    #[arg(long, value_enum, default_value = "firefly")]
     trace: Trace,
     #[command(flatten)]
     workload: Workload,
@@ -168,8 +169,8 @@ pub struct ReplayLogArgs {
     #[arg(long, value_name = "FILE")]
     policy: Option<PathBuf>,
     /// Maximum number of differences to show
-    #[arg(long, default_value_t = 20)]
-    most: usize,
+    #[arg(long, alias = "most", default_value_t = 20, value_name = "N")]
+    limit: usize,
 }
 
 fn open(path: &Path) -> Result<(BufReader<File>, String)> {
@@ -220,7 +221,7 @@ impl Workload {
         };
         let (file, name) = read(path)?;
         Ok(match trace {
-            Trace::Own => {
+            Trace::Firefly => {
                 tell_unused(&name, &scheduler_sim::unused_in_nodes(&file));
                 scheduler_sim::read_nodes(&*file, &name)?
             }
@@ -245,14 +246,14 @@ impl ReplayArgs {
             (None, Trace::Openb) => {
                 return Err(Usage("--trace openb needs --nodes FILE and --jobs FILE".into()).into());
             }
-            (None, Trace::Own) => {
+            (None, Trace::Firefly) => {
                 let load = Load { offered: w.load, days };
                 (
                     scheduler_sim::generate(&cluster, w.mix, load, w.seed),
                     format!("generated, {:?}, load {}", w.mix, w.load),
                 )
             }
-            (Some(path), Trace::Own) => {
+            (Some(path), Trace::Firefly) => {
                 let (file, name) = read(path)?;
                 tell_unused(&name, &scheduler_sim::unused_in_jobs(&file));
                 (scheduler_sim::read_jobs(&*file, &name)?, file_name(path))
@@ -375,7 +376,7 @@ fn show(report: &Report) {
 }
 
 fn generate(args: &GenArgs) -> Result<()> {
-    let cluster = args.workload.cluster(Trace::Own)?;
+    let cluster = args.workload.cluster(Trace::Firefly)?;
     let load = Load { offered: args.workload.load, days: args.days };
     let tasks = scheduler_sim::generate(&cluster, args.workload.mix, load, args.workload.seed);
     match &args.out {
@@ -396,7 +397,7 @@ fn replay_log(args: &ReplayLogArgs, json: bool) -> Result<()> {
     let mut out = Out;
     let mut differences = Vec::new();
     let replayed = scheduler_sim::replay_log(file, &name, policy, &mut |difference| {
-        if shown < args.most {
+        if shown < args.limit {
             shown += 1;
             differences.push(difference.clone());
         }

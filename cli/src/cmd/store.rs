@@ -19,8 +19,8 @@ pub enum StoreCommand {
     Status {
         /// Addresses of existing members (`member.listen`) [default: from the configurations in the state
         /// directory]
-        #[arg(long, value_name = "HOST:PORT,...", requires = "role")]
-        at: Option<String>,
+        #[arg(long = "members", alias = "at", value_name = "HOST:PORT,...", requires = "role")]
+        addresses: Option<String>,
         /// Control plane role [default: all]
         role: Option<Role>,
     },
@@ -38,8 +38,8 @@ pub enum StoreCommand {
         address: Option<String>,
         /// Addresses of existing members (`member.listen`) [default: from the configurations in the state
         /// directory]
-        #[arg(long, value_name = "HOST:PORT,...")]
-        at: Option<String>,
+        #[arg(long = "members", alias = "at", value_name = "HOST:PORT,...")]
+        addresses: Option<String>,
     },
     /// Permanently remove a member
     Remove {
@@ -49,8 +49,8 @@ pub enum StoreCommand {
         id: u64,
         /// Addresses of existing members (`member.listen`) [default: from the configurations in the state
         /// directory]
-        #[arg(long, value_name = "HOST:PORT,...")]
-        at: Option<String>,
+        #[arg(long = "members", alias = "at", value_name = "HOST:PORT,...")]
+        addresses: Option<String>,
     },
     /// Recover from a permanent loss of quorum, keeping only this machine's members
     ///
@@ -81,15 +81,16 @@ pub enum StoreCommand {
         skip_damaged: bool,
     },
     /// Transfer leadership to another member, for example before shutting down the leader's machine
-    Lead {
+    #[command(alias = "lead")]
+    TransferLeader {
         /// Control plane role
         role: Role,
         /// Member ID
         id: u64,
         /// Addresses of existing members (`member.listen`) [default: from the configurations in the state
         /// directory]
-        #[arg(long, value_name = "HOST:PORT,...")]
-        at: Option<String>,
+        #[arg(long = "members", alias = "at", value_name = "HOST:PORT,...")]
+        addresses: Option<String>,
     },
 }
 
@@ -106,15 +107,15 @@ pub async fn run(command: StoreCommand, global: &Global) -> Result<()> {
         StoreCommand::Recover { .. } | StoreCommand::Restore { .. } => {
             unreachable!("handled above: they need no running cluster")
         }
-        StoreCommand::Status { at, role } => {
+        StoreCommand::Status { addresses, role } => {
             let roles = role.map_or(Role::ALL.to_vec(), |role| vec![role]);
-            status(&context, &roles, at.as_deref(), global.json).await
+            status(&context, &roles, addresses.as_deref(), global.json).await
         }
-        StoreCommand::Add { role, id, address, at } => {
+        StoreCommand::Add { role, id, address, addresses } => {
             let (Some(role), Some(id), Some(address)) = (role, id, address) else {
                 return complete(&context).await;
             };
-            let (mut leader, known) = Members::new(&context, role, at.as_deref())?.leader().await?;
+            let (mut leader, known) = Members::new(&context, role, addresses.as_deref())?.leader().await?;
             if known.members.len() == 1 {
                 need_finished(&context, "a replicated control plane").await?;
             }
@@ -122,13 +123,13 @@ pub async fn run(command: StoreCommand, global: &Global) -> Result<()> {
             leader.add_member(request).await.map_err(|s| sentence(&s))?;
             Ok(())
         }
-        StoreCommand::Remove { role, id, at } => {
-            let (mut leader, _) = Members::new(&context, role, at.as_deref())?.leader().await?;
+        StoreCommand::Remove { role, id, addresses } => {
+            let (mut leader, _) = Members::new(&context, role, addresses.as_deref())?.leader().await?;
             leader.remove_member(RemoveMemberRequest { id }).await.map_err(|s| sentence(&s))?;
             Ok(())
         }
-        StoreCommand::Lead { role, id, at } => {
-            let members = Members::new(&context, role, at.as_deref())?;
+        StoreCommand::TransferLeader { role, id, addresses } => {
+            let members = Members::new(&context, role, addresses.as_deref())?;
             let (mut leader, known) = members.leader().await?;
             if !known.members.iter().any(|member| member.id == id && member.votes) {
                 bail!(
@@ -155,14 +156,14 @@ pub async fn run(command: StoreCommand, global: &Global) -> Result<()> {
     }
 }
 
-async fn status(context: &Context, roles: &[Role], at: Option<&str>, json: bool) -> Result<()> {
+async fn status(context: &Context, roles: &[Role], addresses: Option<&str>, json: bool) -> Result<()> {
     // Members must be listed even if the manager is down.
     let routing = async { routing(&mut context.manager().await?).await };
     let nodes = routing.await.map(|table| table.nodes).unwrap_or_default();
     let backups = backups::query_all(context, &nodes).await;
     let (mut rows, mut list) = (Vec::new(), Vec::new());
     for role in roles {
-        let members = Members::new(context, *role, at)?;
+        let members = Members::new(context, *role, addresses)?;
         let backup = backups.iter().find(|backup| backup.role == role.name());
         let backup_text = || backup.map_or_else(|| "none".to_owned(), RoleBackup::describe);
         if members.addresses.is_empty() {

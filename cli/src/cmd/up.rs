@@ -50,8 +50,8 @@ pub struct UpArgs {
     #[arg(long)]
     pub restart: bool,
     /// Restart the roles with this `ff` binary, for example to roll back an upgrade
-    #[arg(long, value_name = "FILE", requires = "restart")]
-    pub with: Option<PathBuf>,
+    #[arg(long, alias = "with", value_name = "FILE", requires = "restart")]
+    pub binary: Option<PathBuf>,
 }
 
 /// How long `ff up` waits for the data to be served, and for the agents to reach the scheduler.
@@ -92,8 +92,8 @@ pub async fn up(args: &UpArgs, global: &Global) -> Result<()> {
     }
     firefly_local::end_closed_scheduler(&cluster)?;
     if args.restart {
-        restart(&cluster, args.with.as_deref(), global.json).await?;
-        if args.with.is_some() {
+        restart(&cluster, args.binary.as_deref(), global.json).await?;
+        if args.binary.is_some() {
             // What watches over them is of this release, and would start them with it.
             return Ok(());
         }
@@ -111,7 +111,7 @@ pub async fn up(args: &UpArgs, global: &Global) -> Result<()> {
     if !global.json {
         println!("\nlogs: {}", cluster.logs().display());
         if let Some(address) = web_ui::address(&cluster.context()?).await {
-            println!("web UI: {address} (log in with `ff page`)");
+            println!("web UI: {address} (log in with `ff dashboard`)");
         }
         println!("next: ff status; ff fs mount DIR; ff run -n 2 -- hostname; ff down");
     }
@@ -203,8 +203,8 @@ async fn await_data(cluster: &LocalCluster, is_enough: impl Fn(&ChainHealth) -> 
 }
 
 /// Starts what runs anew. No server is stopped while another one's copies are incomplete.
-async fn restart(cluster: &LocalCluster, with: Option<&Path>, json: bool) -> Result<()> {
-    let ff = match with {
+async fn restart(cluster: &LocalCluster, binary: Option<&Path>, json: bool) -> Result<()> {
+    let ff = match binary {
         Some(file) => file.canonicalize().with_context(|| format!("cannot find {}", file.display()))?,
         None => std::env::current_exe().context("cannot locate the ff executable")?,
     };

@@ -63,7 +63,7 @@ pub async fn run(command: UpgradeCommand, global: &Global) -> Result<()> {
                 println!("{message}");
                 println!(
                     "existing mounts keep their old behaviour until they are replaced: \
-                     `ff fs remount --anew`"
+                     `ff fs remount --no-handover`"
                 );
             }
         }

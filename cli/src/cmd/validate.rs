@@ -31,8 +31,8 @@ pub struct ValidateArgs {
     /// Nodes to test [default: all connected nodes]
     nodes: Vec<NodeId>,
     /// Test only this machine. Needs no cluster, and cordons nothing
-    #[arg(long, conflicts_with = "nodes")]
-    here: bool,
+    #[arg(long, alias = "here", conflicts_with = "nodes")]
+    local: bool,
     #[command(flatten)]
     options: TestOptions,
 }
@@ -59,7 +59,7 @@ impl NodeReport {
 
 /// Runs `ff node validate`.
 pub async fn run(args: ValidateArgs, global: &Global) -> Result<ExitCode> {
-    if args.here {
+    if args.local {
         return run_locally(&args.options, global.json);
     }
     let context = global.open()?;
@@ -123,6 +123,7 @@ async fn choose(context: &Context, requested: &[NodeId]) -> Result<Vec<Node>> {
 fn node_command(options: &TestOptions) -> Result<Vec<String>> {
     let dir = options.dir.to_str().context("the --dir path is not valid UTF-8")?;
     let (memory, disk) = (options.memory.to_string(), options.disk.to_string());
+    // The node may run a release that has only `--here`, the old name of `--local`.
     let words = ["--json", "node", "validate", "--here", "--memory", &memory, "--disk", &disk, "--dir", dir];
     program(&words)
 }

@@ -63,7 +63,7 @@ pub struct MetaSettings {
     /// Maximum time in seconds for which deleted data is retained while a lagging backup still refers to it.
     /// Default 86400. It is also deleted when less than a tenth of the disk space is free.
     pub backup_retention_s: u64,
-    /// Seconds after its last change before a file is erasure-coded (`ff fs coding`). Default 600, so that
+    /// Seconds after its last change before a file is erasure-coded (`ff fs erasure-coding`). Default 600, so that
     /// files that are still being written are not encoded repeatedly.
     pub coding_delay_s: u64,
     /// Seconds after which the open files of an unresponsive client are closed, if it has no session with the

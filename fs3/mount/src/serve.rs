@@ -84,7 +84,7 @@ async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
             (mounted, Way::HandedOver)
         }
         Err(TakeOverError::Impossible(why)) => (mount_anew(fs, dir, options)?, Way::Anew(why)),
-        Err(error) => bail!("{error}; replace the mount with `ff fs remount --anew`"),
+        Err(error) => bail!("{error}; replace the mount with `ff fs remount --no-handover`"),
     };
     let told_in = StateDir::at(&context.state).metrics_of(&format!("mount-{}", std::process::id()));
     let endpoint = Endpoint::open(&context.cluster.metrics, Some(told_in)).await?;

@@ -192,12 +192,12 @@ function logIn(why) {
     el("h1", {}, "Log in"),
     el("form", { onsubmit: enter }, el("label", { for: "token" }, "Your token"), field, said, el("button", { class: "main" }, "Log in")),
     el("p", { class: "quiet" }, "An administrator creates tokens with ", el("code", {}, "ff token create NAME"), "."),
-    el("p", { class: "quiet" }, "If you have command-line access, ", el("code", {}, "ff page"), " prints a login link."),
+    el("p", { class: "quiet" }, "If you have command-line access, ", el("code", {}, "ff dashboard"), " prints a login link."),
     open || null));
   field.focus();
 }
 
-/** A link that `ff page` has printed: the way in stands behind the `#`, which browsers keep to themselves. */
+/** A link that `ff dashboard` has printed: the way in stands behind the `#`, which browsers keep to themselves. */
 async function enterByLink() {
   const entry = location.hash.slice(1);
   if (!entry.startsWith("fft_")) return;
@@ -206,7 +206,7 @@ async function enterByLink() {
     await ask("/api/session", { send: { token: entry } });
   } catch (error) {
     const why = error instanceof Refused && error.status !== 401 ? error.message : "This login link has expired or was already used.";
-    fill(news, `${why} \`ff page\` prints a new one.`);
+    fill(news, `${why} \`ff dashboard\` prints a new one.`);
   }
 }
 

@@ -145,7 +145,7 @@ fn a_new_mount_takes_the_place_of_one_that_is_in_use() {
             let looks = std::iter::repeat_with(|| at.join("log").exists());
             looks.take_while(|_| !is_done.load(Ordering::Relaxed)).filter(|is_there| !is_there).count()
         });
-        let said = cluster.ff(&["fs", "remount", "--anew"]);
+        let said = cluster.ff(&["fs", "remount", "--no-handover"]);
         is_done.store(true, Ordering::Relaxed);
         (said.ok(), looking.join().unwrap())
     });

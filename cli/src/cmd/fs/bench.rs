@@ -19,8 +19,8 @@ pub struct BenchArgs {
     /// Directory to benchmark, on any file system. The test file is removed afterwards
     pub dir: PathBuf,
     /// Compare with another directory, such as one on a local disk. The runs are interleaved
-    #[arg(long, value_name = "DIR")]
-    pub beside: Option<PathBuf>,
+    #[arg(long, alias = "beside", value_name = "DIR")]
+    pub baseline: Option<PathBuf>,
     /// Size of the test file
     #[arg(long, default_value = "256MiB")]
     pub size: ByteSize,
@@ -199,7 +199,7 @@ pub(super) fn bench(args: &BenchArgs, global: &Global) -> Result<()> {
         );
     }
     let scratch = |dir: &PathBuf| Scratch(dir.join(format!("bench.{}", std::process::id())));
-    let files: Vec<Scratch> = std::iter::once(&args.dir).chain(&args.beside).map(scratch).collect();
+    let files: Vec<Scratch> = std::iter::once(&args.dir).chain(&args.baseline).map(scratch).collect();
     let mut results = Vec::new();
     for phase in Phase::ALL {
         let run = |file: &Scratch| {
@@ -220,16 +220,16 @@ pub(super) fn bench(args: &BenchArgs, global: &Global) -> Result<()> {
             })
         };
         let phases = results.iter().map(|(phase, all)| {
-            let beside = all.get(1).map(of);
-            json!({ "phase": phase.name(), "here": of(&all[0]), "beside": beside, "ratio": ratio(all) })
+            let baseline = all.get(1).map(of);
+            json!({ "phase": phase.name(), "here": of(&all[0]), "beside": baseline, "ratio": ratio(all) })
         });
         let phases: Vec<Value> = phases.collect();
         return print(
-            &json!({ "dir": args.dir, "beside": args.beside, "bytes": args.size.0, "phases": phases }),
+            &json!({ "dir": args.dir, "beside": args.baseline, "bytes": args.size.0, "phases": phases }),
         );
     }
     let mut columns = vec!["PHASE", "BYTES/S", "IOPS", "MEDIAN", "P99"];
-    columns.extend(args.beside.is_some().then_some("VS BASELINE"));
+    columns.extend(args.baseline.is_some().then_some("VS BASELINE"));
     let mut out = table(&columns);
     for (phase, all) in &results {
         let primary = &all[0];
@@ -264,7 +264,7 @@ mod tests {
     #[test]
     fn phases_are_measured_and_the_test_file_is_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let args = BenchArgs { dir: dir.path().into(), beside: None, size: ByteSize(3 << 19), seconds: 1 };
+        let args = BenchArgs { dir: dir.path().into(), baseline: None, size: ByteSize(3 << 19), seconds: 1 };
         let file = Scratch(dir.path().join("file"));
         let written = Phase::Write.run(&file.0, &args).unwrap();
         assert_eq!((written.bytes, written.latencies.len()), (3 << 19, 2));

@@ -1,4 +1,4 @@
-//! `ff fs coding`: the erasure coding setting of directories.
+//! `ff fs erasure-coding`: the erasure coding setting of directories.
 
 use super::tree::{describe_changes, set_xattr};
 use super::workers::order;
@@ -18,7 +18,7 @@ const CODING_XATTR: &[u8] = b"fs3.coding";
 /// Longest wait for the metadata server to learn about the manager's new chains.
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// `ff fs coding …`
+/// `ff fs erasure-coding …`
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum CodingCommand {
     /// Enable erasure coding for a directory tree
@@ -48,7 +48,7 @@ pub enum CodingCommand {
     },
 }
 
-/// Runs `ff fs coding …`.
+/// Runs `ff fs erasure-coding …`.
 pub(super) async fn run(command: CodingCommand, global: &Global) -> Result<()> {
     if let CodingCommand::On { scheme, .. } = &command {
         let request = LayGroups { data_chunks: scheme.data(), parity_chunks: scheme.parity() };

@@ -62,8 +62,8 @@ pub enum FsCommand {
         /// Only the mount on this directory
         dir: Option<PathBuf>,
         /// Replace the mount with a new one instead of handing it over
-        #[arg(long)]
-        anew: bool,
+        #[arg(long, alias = "anew")]
+        no_handover: bool,
     },
     /// Unmount the file system
     ///
@@ -149,8 +149,8 @@ pub enum FsCommand {
     #[command(subcommand)]
     Trash(TrashCommand),
     /// Enable or disable erasure coding for a directory
-    #[command(subcommand)]
-    Coding(CodingCommand),
+    #[command(subcommand, alias = "coding")]
+    ErasureCoding(CodingCommand),
     /// Manage directory and user quotas
     #[command(subcommand)]
     Quota(QuotaCommand),
@@ -248,7 +248,7 @@ pub async fn run(command: FsCommand, global: &Global) -> Result<()> {
     match command {
         FsCommand::Mount { dir, foreground: true, how } => fs3_mount::serve_mount(&dir, how, global).await,
         FsCommand::Mount { dir, foreground: false, how } => fs3_mount::start_mount(&dir, how, global),
-        FsCommand::Remount { dir, anew } => mounting::remount(dir.as_deref(), anew, global),
+        FsCommand::Remount { dir, no_handover } => mounting::remount(dir.as_deref(), no_handover, global),
         FsCommand::Umount { dir } => mounting::umount(&dir, global),
         FsCommand::Ls { path, long } => looking::ls(&path, long, global).await,
         FsCommand::Stat { path } => looking::stat(&path, global).await,
@@ -260,7 +260,7 @@ pub async fn run(command: FsCommand, global: &Global) -> Result<()> {
         FsCommand::Clone { from, to } => copying::clone(&from, &to, global).await,
         FsCommand::Rm { recursive, paths } => looking::rm(&paths, recursive, global).await,
         FsCommand::Trash(command) => trash::run(command, global).await,
-        FsCommand::Coding(command) => coding::run(command, global).await,
+        FsCommand::ErasureCoding(command) => coding::run(command, global).await,
         FsCommand::Quota(command) => quota::run(command, global).await,
         FsCommand::Bench(args) => bench::bench(&args, global),
         FsCommand::Warmup { paths } => warmup::warmup(&paths, global),

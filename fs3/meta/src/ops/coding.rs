@@ -147,7 +147,9 @@ pub(crate) fn begin(
 }
 
 pub(crate) fn no_chains(scheme: fs3_core::coding::Scheme) -> MetaError {
-    MetaError::Invalid(format!("there are no chains for {scheme} yet: create them with `ff fs coding on`"))
+    MetaError::Invalid(format!(
+        "there are no chains for {scheme} yet: create them with `ff fs erasure-coding on`"
+    ))
 }
 
 /// Switches the file to the encoded data, except for ranges that were overwritten meanwhile. Returns whether

@@ -303,7 +303,7 @@ async fn the_page_wants_a_log_in_and_takes_orders_from_itself_only() {
     let (status, log) = bench.get(&format!("/api/jobs/j{own}/output"), &cookie).await;
     assert_eq!((status, &log["from"]), (200, &Value::Null), "{log}");
 
-    // A link of `ff page` opens one browser. What a token has opened ends with it.
+    // A link of `ff dashboard` opens one browser. What a token has opened ends with it.
     let entry = ann.open_page(wire::OpenPageRequest { enter: true }).await.unwrap().into_inner().entry;
     let entry = entry.strip_prefix("/#").unwrap();
     let stray = bench.person(entry).get_job(by_id(own)).await.unwrap_err();

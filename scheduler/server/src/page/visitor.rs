@@ -115,7 +115,7 @@ fn is_own(parts: &Parts) -> Result<(), Refusal> {
 fn leading(page: &Page) -> Result<Arc<Site>, Refusal> {
     let stands_by = || {
         let known = lock(&page.0.elsewhere).text.clone();
-        let what = "This scheduler is not the leader. Run `ff page` to get the address of the \
+        let what = "This scheduler is not the leader. Run `ff dashboard` to get the address of the \
              leader's web UI.";
         Refusal(status(ErrorKind::Unavailable, if known.is_empty() { what.to_owned() } else { known }))
     };
