@@ -53,9 +53,13 @@ fn wrong_usage_is_exit_code_2() {
 fn help_completion_and_man_pages_exist() {
     let dir = tempfile::tempdir().unwrap();
     let help = ran(bare(&["--help"])).ok();
-    for command in ["quickstart", "up", "down", "status", "fs", "run", "job", "node"] {
-        assert!(help.contains(command), "{command}");
+    // A command starts its line, indented by two spaces. The same word may occur in any description.
+    let listed: Vec<&str> =
+        help.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).collect();
+    for command in ["quickstart", "up", "down", "status", "fs", "run", "job", "node", "dashboard"] {
+        assert!(listed.contains(&command), "{command} is not listed in:\n{help}");
     }
+    assert!(!listed.contains(&"page"), "an old name is listed in:\n{help}");
     assert!(["shim", "native-train", "supervise"].iter().all(|internal| !help.contains(internal)), "{help}");
     for shell in ["bash", "zsh", "fish"] {
         assert!(ran(bare(&["completion", shell])).ok().contains("quickstart"));
