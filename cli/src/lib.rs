@@ -8,6 +8,7 @@
 #[macro_use]
 extern crate firefly_console;
 
+pub mod args;
 pub mod cmd;
 pub mod date;
 #[cfg(test)]

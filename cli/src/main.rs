@@ -1,6 +1,7 @@
 //! `ff`: the command line of Firefly.
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, Parser};
+use firefly_cli::args::{Cli, Command};
 use firefly_cli::cmd::{
     audit, csi, dashboard, down, fs, init, job, node, reduce, run, sim, status, store, token, up, upgrade,
 };
@@ -17,134 +18,6 @@ use std::process::ExitCode;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
-
-/// Firefly: a file system, collectives and a scheduler for training large models
-///
-/// Run `ff quickstart` for a demo of the whole stack on this machine, or `ff up` to start a local cluster.
-/// Slurm commands work too: use `ff sbatch job.sh` and `ff squeue`, or create symlinks to `ff` with those
-/// names.
-#[derive(Parser, Debug)]
-#[command(
-    name = "ff",
-    version,
-    propagate_version = true,
-    max_term_width = 100,
-    arg_required_else_help = true
-)]
-struct Cli {
-    #[command(flatten)]
-    global: Global,
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Subcommand, Debug)]
-enum Command {
-    Up(up::UpArgs),
-    Down(down::DownArgs),
-    Status(status::StatusArgs),
-    Init(init::InitArgs),
-    Serve(serve::ServeArgs),
-    Quickstart(quickstart::QuickstartArgs),
-    /// Mount the file system, copy files and manage storage
-    #[command(subcommand)]
-    Fs(fs::FsCommand),
-    Run(Box<run::RunArgs>),
-    /// Benchmark collectives and diagnose the network between ranks
-    #[command(subcommand)]
-    Reduce(reduce::ReduceCommand),
-    /// Submit, monitor and stop jobs
-    #[command(subcommand)]
-    Job(job::JobCommand),
-    /// List, cordon, drain and validate compute nodes
-    #[command(subcommand)]
-    Node(node::NodeCommand),
-    /// Manage the control plane: members, leadership, restore and disaster recovery
-    #[command(subcommand)]
-    Store(store::StoreCommand),
-    #[command(alias = "page")]
-    Dashboard(dashboard::DashboardArgs),
-    Csi(csi::CsiArgs),
-    /// Create, list and revoke user access tokens
-    #[command(subcommand)]
-    Token(token::TokenCommand),
-    Audit(audit::AuditArgs),
-    #[command(subcommand)]
-    Upgrade(upgrade::UpgradeCommand),
-    /// Simulate scheduling policies on generated or recorded workloads
-    #[command(subcommand)]
-    Sim(sim::SimCommand),
-    /// Generate shell completions
-    ///
-    /// For example, load them into bash with `source <(ff completion bash)`.
-    Completion {
-        /// Shell to generate completions for
-        shell: clap_complete::Shell,
-    },
-    /// Generate man pages for all commands
-    Man {
-        /// Output directory
-        dir: std::path::PathBuf,
-    },
-    /// Restart failed roles of the local cluster (internal; started by `ff up`)
-    #[command(hide = true)]
-    Supervise,
-    /// Supervise one rank (internal; started by the agent)
-    #[command(hide = true)]
-    Shim {
-        /// Arguments from the agent
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        arguments: Vec<std::ffi::OsString>,
-    },
-    /// Run a batch script, or serve its `srun` steps (internal; started by a shim)
-    #[command(hide = true)]
-    Steps {
-        /// Script to run on rank 0
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        arguments: Vec<std::ffi::OsString>,
-    },
-    /// Run one rank of the quickstart's built-in model (internal; started by the agent)
-    #[command(hide = true)]
-    NativeTrain(native_train::NativeTrainArgs),
-}
-
-impl Command {
-    /// Whether it has no work to do beyond its output.
-    fn only_shows(&self) -> bool {
-        use fs::{FsCommand, NodeCommand, TargetCommand};
-        use job::JobCommand;
-        match self {
-            Self::Status(_) | Self::Audit(_) | Self::Completion { .. } | Self::Sim(_) => true,
-            Self::Fs(command) => matches!(
-                command,
-                FsCommand::Ls { .. }
-                    | FsCommand::Cat { .. }
-                    | FsCommand::Stat { .. }
-                    | FsCommand::Stats { .. }
-                    | FsCommand::Profile { .. }
-                    | FsCommand::Summary { .. }
-                    | FsCommand::Info { .. }
-                    | FsCommand::Workers { .. }
-                    | FsCommand::Chain(_)
-                    | FsCommand::Target(TargetCommand::Ls)
-                    | FsCommand::Node(NodeCommand::Ls)
-            ),
-            Self::Job(command) => matches!(
-                command,
-                JobCommand::Ls { .. }
-                    | JobCommand::Status { .. }
-                    | JobCommand::Logs { .. }
-                    | JobCommand::Why { .. }
-                    | JobCommand::Acct { .. }
-                    | JobCommand::Top { .. }
-            ),
-            Self::Node(command) => matches!(command, node::NodeCommand::Steer(node::Steer::Ls)),
-            Self::Store(command) => matches!(command, store::StoreCommand::Status { .. }),
-            Self::Upgrade(command) => matches!(command, upgrade::UpgradeCommand::Status),
-            _ => false,
-        }
-    }
-}
 
 /// A command that has yet to run. Boxed, because the compiler makes three copies of what `block_on` is given by value.
 type Running<'a> = Pin<Box<dyn Future<Output = anyhow::Result<ExitCode>> + 'a>>;

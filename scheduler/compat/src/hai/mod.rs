@@ -29,6 +29,11 @@ struct After {
     follow: bool,
 }
 
+/// The parser of the options after a job file, for the compatibility test.
+pub fn command() -> clap::Command {
+    <After as clap::CommandFactory>::command()
+}
+
 /// A job file of HAI.
 pub struct HaiJob {
     path: PathBuf,

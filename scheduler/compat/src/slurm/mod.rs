@@ -99,9 +99,24 @@ pub async fn run(tool: Tool, arguments: Vec<OsString>) -> Result<ExitCode> {
 
 /// Reads options as Slurm does: the beginning of a name is enough, and of one that is given twice the last counts.
 fn parse<T: Parser>(arguments: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<T, clap::Error> {
-    let command =
-        T::command().version(env!("CARGO_PKG_VERSION")).infer_long_args(true).args_override_self(true);
-    T::from_arg_matches(&command.try_get_matches_from(arguments)?)
+    T::from_arg_matches(&command::<T>().try_get_matches_from(arguments)?)
+}
+
+fn command<T: Parser>() -> clap::Command {
+    T::command().version(env!("CARGO_PKG_VERSION")).infer_long_args(true).args_override_self(true)
+}
+
+/// The parsers of all Slurm commands, for the CLI reference and the compatibility test.
+pub fn commands() -> impl Iterator<Item = clap::Command> {
+    Tool::ALL.into_iter().map(|tool| match tool {
+        Tool::Sbatch => command::<submit::Sbatch>(),
+        Tool::Srun => command::<submit::Srun>(),
+        Tool::Squeue => command::<squeue::Squeue>(),
+        Tool::Scancel => command::<scancel::Scancel>(),
+        Tool::Sinfo => command::<sinfo::Sinfo>(),
+        Tool::Sacct => command::<sacct::Sacct>(),
+        Tool::Scontrol => command::<Scontrol>(),
+    })
 }
 
 /// Name the hosts of a list, one in each line: `scontrol show hostnames`
