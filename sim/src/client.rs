@@ -338,13 +338,13 @@ impl World {
         let bug = self.options.bug;
         let results = match result {
             Ok(Said::Many(results)) => {
-                self.reach("reads that travelled together");
+                self.reach("batched reads");
                 results
             }
             Err(error) => vec![Err(error); samples.len()],
             Ok(other) => {
                 let detail = format!("{} reads got {other:?}", samples.len());
-                return self.truth.fail("valid operations are not refused for good", None, detail);
+                return self.truth.fail("a valid operation does not fail permanently", None, detail);
             }
         };
         for (sample, result) in samples.into_iter().zip(results) {
@@ -356,7 +356,7 @@ impl World {
                     self.check_read(&sample, meta, &bytes);
                 }
                 _ => {
-                    self.reach("reads of a batch repeated alone");
+                    self.reach("batched reads retried individually");
                     self.clients[client].alone.push(sample);
                 }
             }
@@ -402,7 +402,7 @@ impl World {
                 self.ask_for_table(Reader::Client(client));
             } else {
                 me.opened = Some((id, epoch, fence));
-                self.reach("sessions that wait for servers to know");
+                self.reach("sessions that wait for servers to acknowledge them");
             }
         } else {
             let event = fs3_mgmtd::Event::OpenSession { client: before, description: String::new(), job };
@@ -470,7 +470,7 @@ impl World {
                 current.shown = self.truth.shown(current.chunk);
                 (body, to, Rc::clone(table))
             }
-            Operation::ReadMany(_) => unreachable!("it is asked for once"),
+            Operation::ReadMany(_) => unreachable!("it is requested once"),
             Operation::Update(effect) => {
                 let (body, head) = me.request(current.chunk, *effect);
                 (body, head, Rc::clone(&me.table))
@@ -537,7 +537,7 @@ impl World {
         if is_restart {
             (me.before, me.job_attempt) = (None, me.job_attempt + 1);
             me.earlier.push((id, epoch));
-            self.reach("jobs started anew");
+            self.reach("jobs restarted");
         } else {
             me.before = Some(id);
             self.reach("sessions replaced");
@@ -565,7 +565,7 @@ impl World {
 
     /// What it asked for may happen yet, so its channel rests.
     fn give_up(&mut self, client: usize) {
-        self.reach("operations given up");
+        self.reach("operations abandoned");
         let me = &mut self.clients[client];
         (me.channel, me.sequence) = (me.channel + 1, 0);
         self.finish(client);
@@ -578,7 +578,7 @@ impl World {
     }
 
     pub(crate) fn attempt_timeout(&mut self, client: usize, attempt: u64) {
-        let late = WireError::new(ErrorKind::Timeout, "no answer in time");
+        let late = WireError::new(ErrorKind::Timeout, "timed out");
         self.client_answered(client, attempt, Err(late));
     }
 
@@ -589,7 +589,7 @@ impl World {
         let (chunk, shown, asked) = (current.chunk, current.shown, current.asked);
         let is_repeated = current.first_head != asked;
         let operation = current.operation.clone();
-        self.trace(Some(chunk), || format!("client {client} hears {result:x?}"));
+        self.trace(Some(chunk), || format!("client {client} receives {result:x?}"));
         let me = &mut self.clients[client];
         match (operation, result) {
             (Operation::ReadMany(samples), result) => return self.answered_together(client, samples, result),
@@ -598,20 +598,20 @@ impl World {
                     self.truth.updated(chunk, shown, meta.version, request);
                 }
                 if is_repeated {
-                    self.reach("updates repeated at another head");
+                    self.reach("updates retried at another head");
                 }
                 // Only records know no checksum.
                 if meta.length > 0 && meta.digest == 0 {
-                    self.reach("updates answered from the record of an earlier try");
+                    self.reach("retried updates answered from the deduplication record");
                 }
             }
             (Operation::RemoveRange(shown, first), Ok(Said::Answer(Answer::Removed { remaining, .. }))) => {
                 let newest = me.context().request();
                 if is_repeated {
-                    self.reach("removals of ranges repeated at another head");
+                    self.reach("range removals retried at another head");
                 }
                 if remaining {
-                    self.reach("removals of ranges in several steps");
+                    self.reach("range removals in several steps");
                     return self.remove_more(client, chunk);
                 }
                 for (chunk, shown) in shown {
@@ -645,18 +645,18 @@ impl World {
             (Operation::Update(_) | Operation::RemoveRange(..), Err(error)) if repeats_update(error.kind) => {
                 if error.message.contains("late duplicate") {
                     let detail = error.to_string();
-                    self.truth.fail("an operation under way is not called old", Some(chunk), detail);
+                    self.truth.fail("an operation in flight is not rejected as stale", Some(chunk), detail);
                 }
                 return self.wait(client);
             }
             // Full disks are an answer.
             (Operation::Update(_), Err(error)) if error.kind == ErrorKind::NoSpace => {
-                self.reach("updates refused for lack of room");
+                self.reach("updates rejected for lack of space");
                 self.check_refused_for_room(chunk);
             }
             (operation, result) => {
                 let detail = format!("{operation:?} got {result:?}");
-                self.truth.fail("valid operations are not refused for good", Some(chunk), detail);
+                self.truth.fail("a valid operation does not fail permanently", Some(chunk), detail);
             }
         }
         self.clients[client].finished += 1;
@@ -687,13 +687,13 @@ impl World {
                 self.truth.fail(
                     "some replica has every block",
                     Some(chunk),
-                    "all say that it is corrupt".into(),
+                    "all replicas report corruption".into(),
                 );
             }
             Next::Wait => self.wait(client),
             Next::GiveUp => {
                 let detail = format!("a read got {answer:?}");
-                self.truth.fail("valid operations are not refused for good", Some(chunk), detail);
+                self.truth.fail("a valid operation does not fail permanently", Some(chunk), detail);
             }
         }
     }

@@ -113,7 +113,7 @@ impl World {
             Done::Written { chunk, id, result } => {
                 self.trace(Some(chunk), || format!("{target} wrote {chunk}: {result:?}"));
                 if result == Err(WriteError::NoSpace) {
-                    self.reach("writes that a full disk refuses");
+                    self.reach("writes rejected by a full disk");
                 }
                 self.watch_written(place, id, chunk, result);
                 self.step(node, target, Event::Written { chunk, id, result });
@@ -193,7 +193,7 @@ impl World {
         }
         if plan.as_ref().map(|p| p.meta()) != grant.meta {
             let detail = format!("{target} {chunk}: {:?} and {:?}", grant.meta, plan.map(|p| p.meta()));
-            return self.truth.fail("machine and engine agree", Some(chunk), detail);
+            return self.truth.fail("the state machine and the engine agree", Some(chunk), detail);
         }
         if grant.dirty {
             self.reach("reads of chunks with a pending update");
@@ -248,7 +248,7 @@ impl World {
             && !matches!(error, EngineError::Failed(_))
         {
             return self.truth.fail(
-                "sound disks give what they hold",
+                "a healthy disk returns the data that it holds",
                 Some(chunk),
                 format!("{target}: {error}"),
             );
@@ -257,7 +257,7 @@ impl World {
             Why::Caller(from, dirty) => {
                 let me = &self.nodes[node];
                 if me.clock(self.now) >= me.core.lease_until() {
-                    self.reach("leases that run out under a request");
+                    self.reach("leases that expire during a request");
                 }
                 let (plan, range) = (&job.plan, &job.range);
                 let answer = read.map(|bytes| {
@@ -371,12 +371,12 @@ impl World {
         match self.content(place.node, target, chunk) {
             Ok(held) if held.as_ref().is_some_and(|(m, _)| m.version != version) => {
                 let detail = format!("{target} committed {version}, holds {held:x?}");
-                self.truth.fail("machine and engine agree", Some(chunk), detail);
+                self.truth.fail("the state machine and the engine agree", Some(chunk), detail);
             }
             Ok(held) => self.truth.committed(target, chunk, version, held.map(|(_, tags)| tags), by),
             // It has damage to repair first.
             Err(_) if self.damaged.contains(&target) => self.truth.committed_unseen(chunk, version, by),
-            Err(why) => self.truth.fail("sound disks give what they hold", Some(chunk), why),
+            Err(why) => self.truth.fail("a healthy disk returns the data that it holds", Some(chunk), why),
         }
     }
 
@@ -446,7 +446,7 @@ impl World {
         if let Some(((_, chunk), (version, _))) = lost {
             let detail =
                 format!("{target} had {chunk} version {version} on disk, and holds {:?}", held(*chunk));
-            return self.truth.fail("what was durable is there after a crash", Some(*chunk), detail);
+            return self.truth.fail("durable data survives a crash", Some(*chunk), detail);
         }
         for chunk in removed.into_iter().filter(|chunk| held(*chunk).is_none()) {
             self.truth_of_disk.remove(&(target, chunk));

@@ -83,7 +83,9 @@ impl World {
         if both {
             self.cuts.push(Cut { from: to, to: from, until });
         }
-        self.trace(None, || format!("{from:?} is cut off from {to:?} (both ways: {both}) until {until:?}"));
+        self.trace(None, || {
+            format!("{from:?} is partitioned from {to:?} (both ways: {both}) until {until:?}")
+        });
     }
 
     /// From everybody, or from one other node, one way or both.
@@ -100,7 +102,7 @@ impl World {
 
     fn cut_from_manager(&mut self, node: usize) -> bool {
         self.cut(Some(End::Node(node)), Some(End::Manager), true, 300_000);
-        self.reach("nodes cut off from the manager");
+        self.reach("nodes partitioned from the manager");
         true
     }
 
@@ -108,8 +110,8 @@ impl World {
     fn freeze(&mut self, node: usize) -> bool {
         let pause = self.micros(5000, 300_000);
         self.nodes[node].frozen_until = self.now.after(pause);
-        self.reach("nodes that stood still");
-        self.trace(None, || format!("n{} stands still for {pause:?}", node + 1));
+        self.reach("nodes paused");
+        self.trace(None, || format!("n{} is paused for {pause:?}", node + 1));
         true
     }
 
@@ -152,7 +154,7 @@ impl World {
         });
         self.full.insert(target, (self.now.after(pause), read));
         self.reach("disks that fill up");
-        self.trace(None, || format!("the disk of {target} has no more room"));
+        self.trace(None, || format!("the disk of {target} is full"));
         self.at(pause, Happens::MoreRoom { target });
         true
     }
@@ -181,8 +183,12 @@ impl World {
         let with_room = entry.chain.in_state(PublicState::Serving).filter(has_room).count();
         let needed = self.manager.settings.effective_min_write_replicas().max(1) as usize;
         if with_room >= needed && is_past(self.changed.get(&chain).copied().unwrap_or_default()) {
-            let detail = format!("{with_room} copies have room: {:?}", entry.chain);
-            self.truth.fail("a full copy gives way to those that have room", Some(chunk), detail);
+            let detail = format!("{with_room} replicas have space: {:?}", entry.chain);
+            self.truth.fail(
+                "a full replica leaves its chain when the others have space",
+                Some(chunk),
+                detail,
+            );
         }
     }
 
@@ -342,7 +348,7 @@ impl World {
             _ => return,
         };
         if let Some(Ok(_)) = self.decide(Event::Order(order)) {
-            self.reach("orders of operators");
+            self.reach("operator commands");
         }
     }
 
@@ -361,10 +367,8 @@ impl World {
             reports.into_iter().find(gave_up).filter(|_| node.is_up).map(|(target, _)| (number, target))
         });
         if let Some((node, target)) = given_up.filter(|(node, _)| self.may_lose(*node)) {
-            self.reach("targets started anew by an operator");
-            self.trace(None, || {
-                format!("an operator starts n{} anew, since {target} has given up", node + 1)
-            });
+            self.reach("targets restarted by an operator");
+            self.trace(None, || format!("an operator restarts n{} because {target} has failed", node + 1));
             self.crash(node);
             self.blank(node, target);
             self.disk_life.destroyed.insert(target);

@@ -65,7 +65,7 @@ pub(crate) struct Manager {
 fn at_once<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => value,
-        Poll::Pending => unreachable!("a store in memory answers at once"),
+        Poll::Pending => unreachable!("an in-memory store never blocks"),
     }
 }
 
@@ -107,7 +107,7 @@ impl Manager {
     pub(crate) fn stored(&self) -> Tables {
         let first = || bootstrap::first_tables(&self.settings);
         let load = persist::load_or_create(&self.kv, ClusterId(1), &self.settings, first);
-        at_once(load).expect("what a manager has written it can read")
+        at_once(load).expect("the manager can read its own records")
     }
 
     pub(crate) fn clock(&self, now: Nanos) -> Nanos {
@@ -150,7 +150,7 @@ impl World {
             self.publish(Rc::new(state.tables()));
         }
         if dies.is_some() {
-            self.reach("managers that die with a decision");
+            self.reach("managers that crash during a decision");
             self.manager_dies();
             return None;
         }
@@ -197,7 +197,7 @@ impl World {
             self.cut(Some(End::Node(filled)), Some(End::Node(tail)), false, 60_000);
             self.cut(Some(End::Manager), Some(End::Node(tail)), false, 60_000);
             self.manager.late_at = self.now;
-            self.reach("promotions that the tail before hears of late");
+            self.reach("promotions that the previous tail learns of late");
         }
     }
 
@@ -228,7 +228,7 @@ impl World {
         self.manager.dies = None;
         self.manager.life += 1;
         self.manager.parked.clear();
-        self.trace(None, || "the manager dies".into());
+        self.trace(None, || "the manager crashes".into());
         let delay = self.micros(2000, 250_000);
         self.at(delay, Happens::ManagerStarts);
     }
@@ -254,7 +254,7 @@ impl World {
         {
             let detail =
                 format!("{} was published, {} is stored", known.routing_version, found.routing_version);
-            self.truth.fail("what the manager published survives it", None, detail);
+            self.truth.fail("the manager's published state survives its crash", None, detail);
         }
         for (before, entry) in known.chains.values().zip(found.chains.values()) {
             if before.chain != entry.chain {
@@ -275,8 +275,8 @@ impl World {
         if clock_stops {
             self.manager.began = self.manager.began.after(pause);
         }
-        self.reach("managers that stood still");
-        self.trace(None, || format!("the manager stands still for {pause:?}"));
+        self.reach("managers paused");
+        self.trace(None, || format!("the manager is paused for {pause:?}"));
     }
 
     // ---- readers of the routing table ----
@@ -344,7 +344,7 @@ impl World {
         let state = chain.and_then(|c| c.chain.state_of(target));
         if state != Some(PublicState::Serving) {
             let detail = format!("{target} serves, the newest table says {state:?}");
-            self.truth.fail("a target that was replaced does not serve", None, detail);
+            self.truth.fail("a replaced target does not serve", None, detail);
         }
     }
 

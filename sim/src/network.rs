@@ -107,7 +107,7 @@ impl Call {
 
     /// The message that an action of target `from` sends, or the action back. This is the only place
     /// that knows the machine's messages.
-    #[allow(clippy::result_large_err, reason = "what is no message is given back, not an error")]
+    #[allow(clippy::result_large_err, reason = "a local value is returned as it is")]
     pub(crate) fn of(from: TargetId, action: Action<Bytes>) -> Result<Self, Action<Bytes>> {
         Ok(match action {
             Action::Forward { to, forward, .. } => {
@@ -118,7 +118,7 @@ impl Call {
                     move |result| {
                         let result = result.and_then(|answer| match answer {
                             Answer::Updated(meta) => Ok(meta),
-                            _ => Err(WireError::new(ErrorKind::Internal, "not asked for")),
+                            _ => Err(WireError::new(ErrorKind::Internal, "not requested")),
                         });
                         Some(Event::ForwardAnswer { chunk, stamp, result })
                     },

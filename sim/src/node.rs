@@ -254,13 +254,13 @@ impl World {
     pub(crate) fn leased(&mut self, node: usize, sent: Nanos, reply: Reply) {
         let Reply::Lease { routing_version: published, lease, full, mut aside, .. } = reply else { return };
         for (target, gives_way) in &full {
-            self.trace(None, || format!("{target} is full and gives way: {gives_way}"));
+            self.trace(None, || format!("{target} is full; leaves its chain: {gives_way}"));
         }
         if !self.damaged.is_empty() {
             // Not while the copy that stays may be damaged: such words are lost.
             aside.clear();
         }
-        self.reach_times("targets asked to stand aside", aside.len() as u64);
+        self.reach_times("targets asked to leave their chains", aside.len() as u64);
         if lease.is_zero() {
             self.reach("leases withheld");
         }
@@ -285,7 +285,7 @@ impl World {
         let returns = |m: &&Member| !m.retiring && me.core.why_shut(m.target).is_some_and(is_replaced);
         let returning = read.targets.iter().filter(returns).count();
         self.disk_accepted(node);
-        self.reach_times("targets asked to stop and wanted back", returning as u64);
+        self.reach_times("targets asked to stop and then to return", returning as u64);
         self.decide_on(node, node::Event::Table(read));
     }
 
@@ -295,7 +295,7 @@ impl World {
         let is_tick = matches!(event, node::Event::Tick);
         let mut todo = VecDeque::from(self.nodes[node].core.step(event, clock));
         if is_tick && !todo.is_empty() {
-            self.reach("targets that look for room again");
+            self.reach("targets that recheck their free space");
         }
         while let Some(action) = todo.pop_front() {
             let answer = match action {
@@ -394,7 +394,7 @@ impl World {
             Err(error) => {
                 let reason = error.to_string();
                 if !self.damaged.contains(&target) {
-                    self.truth.fail("a sound disk can be opened", None, format!("{target}: {reason}"));
+                    self.truth.fail("a healthy disk can be opened", None, format!("{target}: {reason}"));
                 }
                 self.reach("damaged targets that did not open");
                 let (is_full, is_worthless) = (error.is_full(), error.is_worthless());
@@ -407,7 +407,7 @@ impl World {
         let state = me.table.owners.get(&target).and_then(|(_, c)| me.table.chains[c].chain.state_of(target));
         let is_behind = !matches!(state, Some(PublicState::Serving | PublicState::LastSrv));
         if is_behind && !recovered.committed.is_empty() {
-            self.reach("targets that return with what they hold");
+            self.reach("targets that return with their data");
         }
         self.watch_opened(node, target, &recovered);
         Ok(())
@@ -474,8 +474,8 @@ impl World {
                 let syncing = replica.machine.chain().is_some_and(|c| c.syncing.is_some());
                 if syncing && !commit {
                     match update.kind {
-                        Kind::Truncate => self.reach("truncations while a target is filled"),
-                        Kind::Remove => self.reach("removals while a target is filled"),
+                        Kind::Truncate => self.reach("truncations during a resync"),
+                        Kind::Remove => self.reach("removals during a resync"),
                         _ => {}
                     }
                 }
@@ -527,17 +527,17 @@ impl World {
                 let (gave_way, opening) = (replica.machine.gave_way(), replica.opening);
                 self.trace(None, || format!("{target} goes offline: {reason}"));
                 if !self.damaged.contains(&target) && !gave_way {
-                    self.truth.fail("a sound target stays in use", None, format!("{target}: {reason}"));
+                    self.truth.fail("a healthy target stays in use", None, format!("{target}: {reason}"));
                 }
                 self.reach(match gave_way {
-                    true if reason.contains("get through") => "targets that stood aside",
-                    true if reason.contains("have free space") => "full targets that gave way",
-                    true => "targets filled to the brim",
-                    false => "damaged targets taken out",
+                    true if reason.contains("get through") => "unreachable targets that left their chains",
+                    true if reason.contains("have free space") => "full targets that left their chains",
+                    true => "targets filled completely",
+                    false => "damaged targets taken offline",
                 });
                 self.decide_on(node, node::Event::Offline { target, opening, reason, gave_way });
             }
-            other => self.truth.fail("the world knows every action", None, format!("{other:?}")),
+            other => self.truth.fail("the simulator handles every action", None, format!("{other:?}")),
         }
     }
 
@@ -549,7 +549,7 @@ impl World {
                 let answer = result.and_then(|said| match said {
                     Said::Answer(answer) => Ok(answer),
                     Said::Content { .. } | Said::Many(_) => {
-                        Err(WireError::new(ErrorKind::Internal, "not asked for"))
+                        Err(WireError::new(ErrorKind::Internal, "not requested"))
                     }
                 });
                 (place, heard(answer))

@@ -157,7 +157,7 @@ impl Truth {
         if !in_time {
             let newest = *newest;
             let detail = format!("{request:?} of session {session} came too late; the newest is {newest}");
-            self.contradict("a session that was replaced changes nothing", Some(chunk), detail);
+            self.contradict("a replaced session changes nothing", Some(chunk), detail);
         }
     }
 
@@ -223,7 +223,7 @@ impl Truth {
                  {before:x?}"
             );
             return self.contradict(
-                "a version is what its update made of the one before",
+                "a version results from applying its update to the previous one",
                 Some(chunk),
                 detail,
             );
@@ -325,13 +325,13 @@ impl Truth {
         let first = self.chunks.entry(chunk).or_default().at_rest.get_or_insert_with(|| held.clone());
         if *first != held {
             let detail = format!("{who} holds {chunk} as {held:x?}, another replica as {first:x?}");
-            return self.fail("replicas at rest are equal and hold everything", Some(chunk), detail);
+            return self.fail("converged replicas are identical and complete", Some(chunk), detail);
         }
         let last = self.chunks.get(&chunk).and_then(|h| h.versions.iter().next_back());
         let expected = last.and_then(|(version, content)| Some((*version, content.clone()?)));
         if held != expected {
             let detail = format!("{who} holds {chunk} as {held:x?}, the history ends with {last:x?}");
-            self.contradict("replicas at rest are equal and hold everything", Some(chunk), detail);
+            self.contradict("converged replicas are identical and complete", Some(chunk), detail);
         }
     }
 

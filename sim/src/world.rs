@@ -48,7 +48,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// The world of `seed`, without planted bugs.
+    /// The world of `seed`, without injected bugs.
     pub fn seed(seed: u64) -> Self {
         Self { seed, bug: None, trace: None }
     }
@@ -241,7 +241,7 @@ pub fn run(options: Options) -> Outcome {
         let said = panic.downcast_ref::<String>().cloned();
         let said = said.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()));
         let detail = said.unwrap_or_default();
-        let violation = Violation { rule: "the machines' own assertions hold", detail, chunk: None };
+        let violation = Violation { rule: "the state machines' assertions hold", detail, chunk: None };
         Outcome { violation: Some(violation), ..Outcome::default() }
     })
 }
@@ -249,7 +249,7 @@ pub fn run(options: Options) -> Outcome {
 fn live(options: Options) -> Outcome {
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed);
     let settings = settings(&mut rng);
-    settings.check().expect("the world's times obey the rules of all");
+    settings.check().expect("the simulator's timeouts are valid");
     // Sessions are forgotten in some worlds.
     let usual = TargetOptions::default().sessions;
     let sessions = if options.seed % 4 == 3 { Duration::from_secs(2) } else { usual };
@@ -391,7 +391,7 @@ impl World {
                     return self.check_rest();
                 } else if self.now.since(self.calm_since) > CALM {
                     let detail = self.describe();
-                    return self.truth.fail("without faults the world comes to rest", None, detail);
+                    return self.truth.fail("the cluster converges without faults", None, detail);
                 }
             }
         }
@@ -460,7 +460,7 @@ impl World {
             Happens::Response { to: Caller::Batch { .. }, .. } => unreachable!("it never leaves its node"),
             Happens::CallTimeout { node, incarnation, call } => {
                 if self.nodes[node].incarnation == incarnation {
-                    let late = WireError::new(ErrorKind::Timeout, "no answer in time");
+                    let late = WireError::new(ErrorKind::Timeout, "timed out");
                     self.answered(node, call, Err(late));
                 }
             }
@@ -558,17 +558,15 @@ impl World {
                 if let Some((context, chunk)) = change {
                     if context.request().is_some_and(|r| self.truth.is_done(r)) {
                         self.reach(match event {
-                            Event::RemoveRange { .. } => {
-                                "removals of ranges that arrive again when all is done"
-                            }
-                            _ => "updates that arrive again after they took effect",
+                            Event::RemoveRange { .. } => "duplicate range removals after completion",
+                            _ => "duplicate updates after completion",
                         });
                     }
                     if self.truth.has_ended(&context) {
                         self.reach("updates of an earlier attempt");
                     }
                     if !self.truth.arrived(chunk, &context) {
-                        self.reach("updates of a session that was replaced");
+                        self.reach("updates of a replaced session");
                     }
                 }
                 self.step(node, to, event);
@@ -580,9 +578,9 @@ impl World {
     /// Counts why requests are refused.
     pub(crate) fn watch_refusal(&mut self, refusal: &WireError) {
         if refusal.message.contains("has no lease") {
-            self.reach("requests that met a lease that had run out");
+            self.reach("requests rejected after lease expiry");
         } else if refusal.message.contains("being settled") {
-            self.reach("reads refused until settled");
+            self.reach("reads rejected until a pending update is resolved");
         }
     }
 
@@ -618,7 +616,9 @@ impl World {
                 let chunk = chunk(ChainId(chain.0), index);
                 match self.content(node, *target, chunk) {
                     Ok(held) => self.truth.at_rest(*target, chunk, held.map(|(m, tags)| (m.version, tags))),
-                    Err(why) => self.truth.fail("sound disks give what they hold", Some(chunk), why),
+                    Err(why) => {
+                        self.truth.fail("a healthy disk returns the data that it holds", Some(chunk), why)
+                    }
                 }
             }
             if let Some(replica) = self.nodes[node].replica(*target)
@@ -627,7 +627,7 @@ impl World {
                 self.truth.fail("every block is accounted for", None, format!("{target}: {why}"));
             }
         }
-        self.reach("came to rest");
+        self.reach("converged");
     }
 
     fn describe(&self) -> String {

@@ -1,10 +1,9 @@
-"""What saving costs a trainer: firefly.checkpoint against torch.save and torch.distributed.checkpoint, by turns.
+"""The cost of checkpointing: firefly.checkpoint, torch.save and torch.distributed.checkpoint, interleaved.
 
     checkpoint.py --folder DIR [--gb 1] [--rounds 7] [--json FILE]
 
-A round is 20 steps of a timed sleep, as if an accelerator computed, and one save: at the first step, and it must be over
-when the next one is due. Added time is what a round takes longer than one without a save. Processor time counts
-the process that saves for the trainer, too.
+A round has 20 steps, each a sleep that stands for accelerator time. A save starts at the first step and must finish
+within the round. Added time is relative to a round without a save. CPU time includes DCP's helper process.
 """
 
 import argparse
@@ -121,15 +120,15 @@ def main() -> None:
     added = {name: [each - usual_wall for each in walls[name]] for name in ways}
     used = {name: [(each - usual_cpu) / gb for each in cpus[name]] for name in ways}
     rows = [[name, text(spread(added[name]), 3), text(spread(used[name]), 2)] for name in ways]
-    table(f"{gb:.2f} GB saved every {STEPS} steps of {STEP} s", ["", "added s", "processor s per GB"], rows)
+    table(f"{gb:.2f} GB saved every {STEPS} steps of {STEP} s", ["", "added s", "CPU s per GB"], rows)
     wall_ratio = [a / b for a, b in zip(added["firefly.checkpoint"], added["torch.save, fsync"], strict=True)]
     cpu_ratio = [a / b for a, b in zip(used["firefly.checkpoint"], used["DCP, process"], strict=True)]
     table(
-        "firefly.checkpoint to its peers",
-        ["", "bar", "ratio"],
+        "firefly.checkpoint relative to its baselines",
+        ["", "target", "ratio"],
         [
-            ["added time, to torch.save with fsync", "<= 0.05", text(spread(wall_ratio), 3)],
-            ["processor time per GB, to DCP's process mode", "<= 0.25", text(spread(cpu_ratio), 3)],
+            ["added time, relative to torch.save with fsync", "<= 0.05", text(spread(wall_ratio), 3)],
+            ["CPU time per GB, relative to DCP's process mode", "<= 0.25", text(spread(cpu_ratio), 3)],
         ],
     )
     ratios = {"wall_ratio": wall_ratio, "cpu_ratio": cpu_ratio}

@@ -87,7 +87,7 @@ def on_ranks(ranks: int, main: Callable[..., Any], *given: Any) -> Any:
     try:
         result = receive.recv()
     except EOFError:
-        raise SystemExit(f"{main.__module__} bench: a rank failed, see above") from None
+        raise SystemExit(f"{main.__module__} benchmark: a rank failed; see the error above") from None
     for process in processes:
         process.join()
     return result

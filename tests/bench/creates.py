@@ -1,9 +1,9 @@
-"""Durable creates a second by one program on a mount: a control plane of three members to one that stands alone.
+"""Durable creates per second on a mount, with three control plane members relative to one.
 
     python tests/bench/creates.py --ff target/release/ff [--folder DIR] [--json FILE]
 
-Both clusters run on this machine and keep their state on the disk of DIR; they take turns, and the disk's own
-`fdatasync`s a second stand beside them.
+Both clusters run on this machine and keep their state on the disk of DIR; their rounds are interleaved. The disk's own
+`fdatasync` rate is the baseline.
 """
 
 import argparse
@@ -70,7 +70,7 @@ def main() -> None:
                 ff(members, "down")
     ratios = sorted(three / alone for alone, three, _ in rounds)
     alone, three, disk = (statistics.median(column) for column in zip(*rounds, strict=True))
-    print(f"durable creates by one program, three members to one: {statistics.median(ratios):.2f}", end=" ")
+    print(f"durable creates by one program, three members relative to one: {statistics.median(ratios):.2f}", end=" ")
     print(f"[{ratios[0]:.2f}–{ratios[-1]:.2f}]; {three:.0f}/s and {alone:.0f}/s; fdatasync {disk:.0f}/s")
     if args.json:
         args.json.write_text(json.dumps({"rounds": rounds, "ratios": ratios}))

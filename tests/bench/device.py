@@ -1,9 +1,9 @@
-"""All-reduce of device tensors: how much of the copies' rate it reaches, and what it costs a matrix product.
+"""All-reduce of device tensors: its throughput relative to host copies, and its effect on a matrix product.
 
     device.py [--ranks 2] [--mib 256] [--rounds 7] [--json FILE]
 
 All ranks share the first device. The denominator is a plain copy of as many bytes from the device to pinned memory and
-back, both ways at once, on all ranks at once. The matrix product runs alone and while all-reduces are under way.
+back, both ways at once, on all ranks at once. The matrix product runs alone and while all-reduces are in flight.
 """
 
 import argparse
@@ -88,7 +88,7 @@ def rank_main(rank: int, ranks: int, port: int, mib: int, rounds: int, forked, o
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--ranks", type=int, default=2)
-    parser.add_argument("--mib", type=int, default=256, help="float32, on each rank")
+    parser.add_argument("--mib", type=int, default=256, help="size of each rank's float32 tensor")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--json", type=Path)
     args = parser.parse_args()
@@ -107,7 +107,7 @@ def main() -> None:
     try:
         samples = receive.recv()
     except EOFError:
-        raise SystemExit("device bench: a rank failed, see above") from None
+        raise SystemExit("device benchmark: a rank failed; see the error above") from None
     [rank.join() for rank in ranks]
     reached = spread([c / r for c, r in zip(samples["copies"], samples["all-reduce"])])
     slower = spread([d / a for a, d in zip(samples["products"], samples["products during an all-reduce"])])
@@ -117,7 +117,7 @@ def main() -> None:
         ["what", "ms"],
         [[name, text(spread([s * 1e3 for s in seconds]))] for name, seconds in samples.items()],
     )
-    print(f"  the all-reduce reaches {text(reached)} of the copies' rate; products take {text(slower)} times as long")
+    print(f"  the all-reduce reaches {text(reached)} of the copy throughput; products take {text(slower)} times as long")
     write(args.json, {"bench": "device", "of_copies": reached, "products_time_ratio": slower})
 
 

@@ -1,9 +1,9 @@
-"""fs3 through its mount against the local disk below it, by turns.
+"""An fs3 mount against the local disk beneath it, interleaved.
 
     fs.py --mount DIR --local DIR [--rounds 5] [--seconds 3] [--mib 512] [--files 200000] [--only WORD] [--json FILE]
 
-Both folders must be on the same disk in the end (fs3's storage servers keep their data there), or the ratio says nothing.
-fs3 writes every byte to two targets of that disk, so its writes cannot pass one half. Needs root: caches are dropped before
+The storage servers must keep their data on the disk of `--local`, or the ratio is meaningless.
+fs3 writes two replicas to that disk, so its write ratio cannot exceed one half. Needs root: caches are dropped before
 every job.
 """
 
@@ -153,7 +153,7 @@ def rows_of(options: argparse.Namespace, here: Path, there: Path) -> list[Row]:
         return Row(name, unit, bar, ours, peer)
 
     many = ["--bs=4k", "--direct=1", "--ioengine=libaio", f"--iodepth={AT_ONCE}", "--time_based"]
-    random_reads = both("random read 4 KiB, 32 on the way", "/s", ">= 0.4", "--rw=randread", *many)
+    random_reads = both("random read 4 KiB, queue depth 32", "/s", ">= 0.4", "--rw=randread", *many)
     mount = process_of("--foreground", str(options.mount.resolve()))
     disk = partial(syncs, there, options.seconds)
     writes = [partial(write_anew, top / "written", options.mib) for top in (here, there)]
@@ -163,13 +163,13 @@ def rows_of(options: argparse.Namespace, here: Path, there: Path) -> list[Row]:
         both("sequential read 1 MiB, direct", "MiB/s", ">= 0.8", "--rw=read", "--bs=1m", "--direct=1"),
         both("sequential read 1 MiB, buffered", "MiB/s", ">= 0.9", "--rw=read", "--bs=1m"),
         Row(
-            "processor time of a direct 1 MiB read, to the page cache", "us", "<= 3", partial(cost, os.O_DIRECT), cached
+            "CPU time of a direct 1 MiB read / page cache read", "us", "<= 3", partial(cost, os.O_DIRECT), cached
         ),
-        Row("processor time of a buffered one", "us", "<= 3", cost, cached),
+        Row("CPU time of a buffered read", "us", "<= 3", cost, cached),
         random_reads,
-        Row("random read 4 KiB, 32 on the way, ring", "/s", ">= 0.7", ring, random_reads.peer),
+        Row("random read 4 KiB, queue depth 32, ring", "/s", ">= 0.7", ring, random_reads.peer),
         Row("sequential write 1 MiB, then fsync", "MiB/s", ">= 0.4", writes[0], writes[1]),
-        both("random write 4 KiB, 32 on the way, durable", "/s", ">= 0.15", "--rw=randwrite", "--sync=dsync", *many),
+        both("random write 4 KiB, queue depth 32, durable", "/s", ">= 0.15", "--rw=randwrite", "--sync=dsync", *many),
         Row("create + 10 KB + close, 1 process, to fdatasyncs", "/s", ">= 0.7", partial(new_files, here, 1), disk),
         Row("create + 10 KB + close, 8 processes, to fdatasyncs", "/s", ">= 3", partial(new_files, here, 8), disk),
     ]
@@ -203,7 +203,7 @@ def many_files(top: Path, files: int) -> list[tuple[Row, bool]]:
         return time.perf_counter() - began
 
     return [
-        (Row("stat of files that the mount does not know, 8 processes", "/s", ">= 50000", look, None), True),
+        (Row("stat of uncached files, 8 processes", "/s", ">= 50000", look, None), True),
         (Row(f"rm -r of {files} files", "s", "<= 20", remove, None), False),
     ]
 
@@ -213,16 +213,16 @@ def main() -> None:
     parser.add_argument("--mount", required=True, type=Path)
     parser.add_argument("--local", required=True, type=Path)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=3, help="limit of one job")
-    parser.add_argument("--mib", type=int, default=512, help="of the large file")
-    parser.add_argument("--files", type=int, default=200_000, help="small ones to look at and to remove; 0: none")
-    parser.add_argument("--only", default="", help="of the other rows, those that have this in their names")
+    parser.add_argument("--seconds", type=float, default=3, help="time limit of one job")
+    parser.add_argument("--mib", type=int, default=512, help="size of the large file")
+    parser.add_argument("--files", type=int, default=200_000, help="small files to stat and remove; 0 skips this")
+    parser.add_argument("--only", default="", help="of the remaining rows, run only those whose name contains this")
     parser.add_argument("--json", type=Path)
     options = parser.parse_args()
     if not os.path.ismount(options.mount):
-        raise SystemExit(f"{options.mount} is no mount point: run `ff fs mount {options.mount}` first")
+        raise SystemExit(f"{options.mount} is not a mount point: run `ff fs mount {options.mount}` first")
     if not drop_caches():
-        raise SystemExit("caches cannot be dropped: run it as root")
+        raise SystemExit("cannot drop the caches: run this as root")
 
     here, there = (path.resolve() / "fs-bench" for path in (options.mount, options.local))
     measured = []
@@ -243,7 +243,7 @@ def main() -> None:
         return [row.name, row.unit, text(figures["fs3"], 1 if row.unit == "s" else 0), *peer, row.bar]
 
     way = "io_uring" if json.loads(os.getxattr(options.mount, "user.firefly.stats"))["io_uring"] else "/dev/fuse"
-    head = ["what", "unit", "fs3", "local disk", "ratio", "bar"]
+    head = ["what", "unit", "fs3", "local disk", "ratio", "target"]
     table(f"fs3 through {options.mount}, by {way}, against {options.local}", head, [cells(*one) for one in measured])
     figures = {row.name: {"unit": row.unit, **figures} for row, figures in measured}
     write(options.json, {"bench": "fs", "requests_by": way, "figures": figures})

@@ -4,7 +4,7 @@
 
 Each written file has one chunk with two replicas and takes 8 KiB in DIR. The other files are clones of those, which are much
 faster to make. With `--written` equal to `--files`, every file has a chunk of its own. The check runs on the idle cluster, and
-again beside a writer, whose new files make it list the metadata twice.
+again during writes, whose new files make it list the metadata twice.
 """
 
 import argparse

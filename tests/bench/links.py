@@ -5,8 +5,8 @@
     tests/bench/links.py --ff FF --gbit 1 --tune FILE      measures the table of algorithms there
 
 Every node is a network namespace with one link to a switch; `tc` limits the link in both directions, with the
-buffer of a cheap switch. By turns, all nodes send to the next one with iperf3 at the same time, which gives what
-a link carries, and all ranks reduce 64 MiB. An all-reduce over n nodes must carry 2 (n-1)/n of its message over
+buffer of a cheap switch. Two measurements alternate: all nodes send to the next one with iperf3, which gives
+the link throughput, and all ranks reduce 64 MiB. An all-reduce over n nodes must carry 2 (n-1)/n of its message over
 each link, so bus bandwidth over iperf3's goodput is the part of the bound that is reached. The links' own
 counters say what went over them. Needs root; everything is gone when the script ends.
 """
@@ -178,14 +178,14 @@ def measure(lab: Lab, ff: str, args: argparse.Namespace, gbit: float, folder: Pa
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--ff", required=True, help="the ff program")
+    parser.add_argument("--ff", required=True, help="path of the ff binary")
     parser.add_argument("--nodes", type=int, default=4)
     parser.add_argument("--gbit", type=float, nargs="+", default=[1, 5], help="speeds of the links")
     parser.add_argument("--mib", type=int, default=64, help="size of the message")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--repeats", type=int, default=2, help="all-reduces in a round")
-    parser.add_argument("--seconds", type=int, default=2, help="of iperf3 in a round")
-    parser.add_argument("--algorithms", action="store_true", help="measure every algorithm by itself, too")
+    parser.add_argument("--seconds", type=int, default=2, help="duration of iperf3 per round")
+    parser.add_argument("--algorithms", action="store_true", help="also measure each algorithm separately")
     parser.add_argument("--tune", type=Path, help="write the table of the fastest algorithms here instead")
     parser.add_argument("--json", type=Path)
     args = parser.parse_args()

@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""All-reduces of ranks on one machine against Open MPI through shared memory, by turns.
+"""All-reduces of ranks on one machine against Open MPI through shared memory, interleaved.
 
     tests/bench/mpi.py --ff FF [--ranks 2 4 8] [--rounds 7] [--json FILE]
 
 Both sides are programs without Python or torch: `ff reduce perf`, which calls the library as its C ABI does, and
 mpi.c. f32, out of place, the slowest rank's mean over the repeats of a round. Small messages are left out where ranks
-outnumber cores: both sides then measure how the kernel takes turns.
+outnumber cores: both sides then measure the kernel's scheduler.
 """
 
 import argparse
@@ -47,7 +47,7 @@ def ours(ff: str, ranks: int, repeats: int, sizes: list[int]) -> dict[int, float
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--ff", required=True, help="the ff program")
+    parser.add_argument("--ff", required=True, help="path of the ff binary")
     parser.add_argument("--ranks", type=int, nargs="+", default=[2, 4, 8])
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--json", type=Path)

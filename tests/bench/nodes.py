@@ -1,9 +1,9 @@
-"""Calls on files that one node uses, against a peer; and appends from two nodes by turns against one's.
+"""File operations of one node against a baseline, and alternating appends from two nodes.
 
     nodes.py --of NAME=DIR --against NAME=DIR [--second DIR] [--rounds 9] [--json FILE]
 
-Both folders take turns in one run: a mount and the local disk, or the mounts of two builds. `--second` is
-another mount of the first folder's cluster, as a second node has it.
+The two directories are measured interleaved: a mount and the local disk, or the mounts of two builds. `--second` is
+another mount of the first directory's cluster, which acts as a second node.
 """
 
 import argparse
@@ -144,7 +144,7 @@ def main() -> None:
         rows.append([job, text(mine, 0), text(theirs, 0), text(ratio)])
         figures[job] = {of: mine, against: theirs, "ratio": ratio}
     table(
-        f"Calls a second on files that one node uses: {of} against {against}",
+        f"Calls per second on files that one node uses: {of} against {against}",
         ["call", of, against, f"{of}/{against}"],
         rows,
     )
@@ -153,7 +153,7 @@ def main() -> None:
         ratio = spread([b / a for a, b in zip(appends["one"], appends["two"])])
         table(
             f"Durable appends of 4 KiB to one file of {of}",
-            ["", "one node, us", "two nodes by turns, us", "two/one"],
+            ["", "one node, us", "two alternating nodes, us", "two/one"],
             [["append", text(one, 0), text(two, 0), text(ratio)]],
         )
         figures["append"] = {"one": one, "two": two, "ratio": ratio}

@@ -1,8 +1,8 @@
-"""How soon a line that a rank has written is on the web page, by the same clock.
+"""Latency from a rank's output to the web UI.
 
     page_log.py --ff ff [--lines 10000] [--per-second 1000] [--json FILE]
 
-The job writes the time on each line. This program asks for the job's output as the page does.
+The job writes a timestamp on each line. This program polls the job's output as the web UI does.
 """
 
 import argparse
@@ -74,10 +74,10 @@ def main() -> None:
     job = ff("job", "submit", "--", sys.executable, "-c", program)["job"]
     took = sorted(delays(page, job))
     if len(took) != args.lines:
-        raise SystemExit(f"{len(took)} of {args.lines} lines came")
+        raise SystemExit(f"{len(took)} of {args.lines} lines arrived")
     middle, late = took[len(took) // 2], took[len(took) * 99 // 100]
     table(
-        f"a line from a rank to the page, {args.per_second} lines a second, ms",
+        f"latency from a rank to the web UI at {args.per_second} lines/s, ms",
         ["p50", "p99", "longest"],
         [[f"{middle:.1f}", f"{late:.1f}", f"{took[-1]:.1f}"]],
     )

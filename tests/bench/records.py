@@ -1,9 +1,9 @@
-"""Random samples of 10 KiB from a mount's files: firefly.data's packed records against one pread a sample, by turns.
+"""Random 10 KiB samples from a mount: firefly.data's packed records against one pread per sample, interleaved.
 
     records.py --mount DIR [--mib 512] [--rounds 9] [--json FILE]
 
-Both read the same file, in batches of 256 samples that were not read before in the turn, with caches dropped before. The
-peer knows where the samples are, and compares no checksums.
+Both read the same file in batches of 256 distinct samples, after the caches were dropped. The baseline knows the
+sample offsets in advance, and verifies no checksums.
 """
 
 import argparse
@@ -66,7 +66,7 @@ def main() -> None:
     }
     table(
         f"random samples of 10 KiB, batches of {BATCH}, caches {'dropped' if dropped else 'NOT dropped: not root'}",
-        ["", "us per sample", "times faster (bar 4)"],
+        ["", "us per sample", "times faster (target 4)"],
         [[name, text(spread(took[name]), 0), text(spread(ratios[name])) if name in ratios else ""] for name in ways],
     )
     write(options.json, {"bench": "records", "us_per_sample": took, "ratios": ratios})

@@ -1,4 +1,4 @@
-"""ffreduce against gloo through torch.distributed, both in the same processes and in turn.
+"""ffreduce against gloo through torch.distributed, both in the same processes, interleaved.
 
     reduce.py [--part memory moves types tcp ddp] [--ranks 2 4 8] [--rounds 7] [--json FILE]
 
@@ -8,7 +8,7 @@ types   ffreduce's all-reduce of bf16 beside that of f32 with as many bytes, for
 tcp     all-reduce with shared memory off, over loopback; two ranks
 ddp     a training step, two ranks with one thread each, at three shares of communication
 
-One sample of an all-reduce is some in a row, so many that they take about 30 ms, by the slowest rank. CPU is user
+A sample is a series of all-reduces that takes about 30 ms, timed by the slowest rank. CPU is user
 and system time of all ranks per GB of message. The floor is a plain copy of as many bytes, on all ranks at once: an
 all-reduce reads its input and writes its result, too, whoever has allocated them. The training step's batch is chosen so that gloo's communication
 takes the wanted share of it, with gloo alone and before anything is compared.

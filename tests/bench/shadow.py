@@ -1,10 +1,10 @@
-"""What it costs a trainer that a copy of its state follows each step in memory.
+"""The cost of an in-memory checkpoint after each training step.
 
     shadow.py [--gb 1] [--seconds 1] [--pairs 50] [--json FILE]
 
-Steps with and without a copy, by turns. A step is a timed sleep, as if an accelerator computed, and the optimizer's step
-without gradients, which waits for the copy as any other. Pairs in which other programs used a tenth of the processors count
-only if there are no others.
+Steps with and without a checkpoint alternate. A step is a sleep that stands for accelerator time, followed by an
+optimizer step without gradients, which waits for the copy. Pairs in which other programs used over a tenth of the CPUs
+count only if there are no undisturbed pairs.
 """
 
 import argparse
@@ -33,7 +33,7 @@ def others() -> float:
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     arguments.add_argument("--gb", type=float, default=1)
-    arguments.add_argument("--seconds", type=float, default=1, help="for which a step computes")
+    arguments.add_argument("--seconds", type=float, default=1, help="duration of a step's simulated computation")
     arguments.add_argument("--pairs", type=int, default=50)
     arguments.add_argument("--json", type=Path)
     options = arguments.parse_args()
@@ -68,17 +68,17 @@ def main() -> None:
                 break
         checkpoints.save(number, state)
         checkpoints.wait()
-    beside = "" if pairs else ", beside other work"
+    beside = "" if pairs else ", on a busy machine"
     pairs = pairs or disturbed
     ratio = [copied[0] / usual[0] for usual, copied in pairs]
     cpu = [(copied[3] - usual[3]) / gb for usual, copied in pairs]
     rows = [
-        ["step time, to that without a copy", "<= 1.03", text(spread(ratio), 3)],
-        ["processor s per GB", "", text(spread(cpu), 3)],
+        ["step time, relative to no checkpoint", "<= 1.03", text(spread(ratio), 3)],
+        ["CPU s per GB", "", text(spread(cpu), 3)],
         ["ms until `follow` returns", "", text(spread([1000 * copied[1] for _, copied in pairs]), 1)],
         ["ms of the optimizer's step", "", text(spread([1000 * copied[2] for _, copied in pairs]), 1)],
     ]
-    table(f"{gb:.2f} GB copied after each step of {options.seconds} s, {len(pairs)} pairs{beside}", ["", "bar", ""], rows)
+    table(f"{gb:.2f} GB copied after each step of {options.seconds} s, {len(pairs)} pairs{beside}", ["", "target", ""], rows)
     write(
         options.json, {"gb": gb, "step_s": options.seconds, "disturbed": bool(beside), "ratio": ratio, "processor_s_per_gb": cpu}
     )

@@ -2,9 +2,9 @@
 
     survive.py --ff FF [--steps 3000] [--seconds 0.2] [--kills 3] [--seed 1] [--json FILE]
 
-A step computes for a timed sleep, which stands for a real step of some 10 s; 3 kills in 3,000 of those are one in 2.8 hours.
-Restarts take what they take, so they weigh far more here than in real runs. All runs go on side by side, each with two ranks.
-Those that are killed lose a random rank at random steps.
+A step is a sleep that stands for a real step of about 10 s, so 3 kills in 3,000 steps model one per 2.8 hours.
+Restarts are not scaled down, so they weigh far more than in real runs. All runs are concurrent, each with two ranks.
+The runs with faults lose a random rank at random steps.
 """
 
 import argparse
@@ -115,7 +115,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--ff", required=True)
     parser.add_argument("--steps", type=int, default=3000)
-    parser.add_argument("--seconds", type=float, default=0.2, help="for which a step computes")
+    parser.add_argument("--seconds", type=float, default=0.2, help="duration of a step's simulated computation")
     parser.add_argument("--kills", type=int, default=3)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--ways", nargs="+", choices=WAYS, default=WAYS)
@@ -147,8 +147,8 @@ def main() -> None:
             ratio = f"{killed.seconds / usual.seconds:.3f}"
             times = f"{usual.seconds:.1f}", f"{killed.seconds:.1f}"
             rows.append([usual.way, *times, ratio, killed.starts() - 1, trained, "yes" if same else "no"])
-    title = f"{options.steps} steps of {options.seconds} s, on two ranks, of which {options.kills} are killed"
-    head = ["", "s", "s with kills", "ratio (bar 1.05)", "restarts", "samples trained on", "the same bits"]
+    title = f"{options.steps} steps of {options.seconds} s, on two ranks, with {options.kills} kills"
+    head = ["", "s", "s with kills", "ratio (target 1.05)", "restarts", "samples trained on", "bitwise identical"]
     table(title, head, rows)
     write(options.json, {"steps": options.steps, "step_s": options.seconds, "kills": options.kills, "ways": result})
 

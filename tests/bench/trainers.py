@@ -1,9 +1,9 @@
-"""Step times of the reference trainers, to those on gloo, and how much of them is communication that nothing hides.
+"""Step times of the reference trainers relative to Gloo, and their exposed communication time.
 
     trainers.py [--ranks 2 4] [--steps 100] [--rounds 3] [--json FILE]
 
-Each run is a torchrun of its own, both backends by turns. Without communication: as many processes beside each other as
-there are ranks, each with its part of the batch. What a step takes beyond that is exposed communication.
+Each run is a separate torchrun, and the backends are interleaved. The compute baseline is one independent process per
+rank, each with its share of the batch. Step time beyond that baseline is exposed communication.
 """
 
 import argparse
@@ -25,7 +25,7 @@ def step(said: str) -> float:
     """Seconds of a step, as the trainer says at its end."""
     found = re.search(r"([\d.]+) a second", said)
     if found is None:
-        sys.exit(f"a trainer did not come to its end:\n{said[-2000:]}")
+        sys.exit(f"a trainer did not finish:\n{said[-2000:]}")
     return 1 / float(found[1])
 
 
@@ -71,9 +71,9 @@ def main() -> None:
             times = [f"{1000 * statistics.median(each):.1f}" for each in (gloo, firefly)]
             rows.append([trainer, ranks, *times, text(ratio), exposed])
             result[f"{trainer} {ranks}"] = {"gloo_s": gloo, "ffreduce_s": firefly, "alone_s": alone}
-    head = ["", "ranks", "gloo, ms", "ffreduce, ms", "ratio (bar 1.03)", "exposed, to gloo's (bar 0.5)"]
-    table(f"a step, {options.steps} of them in each run", head, rows)
-    print(f"\ngeometric mean of the ratios (bar 0.8): {math.exp(statistics.mean(map(math.log, ratios))):.2f}")
+    head = ["", "ranks", "gloo, ms", "ffreduce, ms", "ratio (target 1.03)", "exposed / gloo's (target 0.5)"]
+    table(f"step time, {options.steps} steps per run", head, rows)
+    print(f"\ngeometric mean of the ratios (target 0.8): {math.exp(statistics.mean(map(math.log, ratios))):.2f}")
     write(options.json, result)
 
 

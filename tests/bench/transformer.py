@@ -1,14 +1,13 @@
-"""Steps of a small transformer on ffreduce, on gloo, and without communication: the same processes, by turns.
+"""Step time of a small transformer on ffreduce, on Gloo and without communication, interleaved.
 
     transformer.py [--ways ddp fsdp tensor] [--ranks 2] [--rounds 30] [--json FILE]
 
 ddp     gradients are averaged in buckets
 fsdp    `fully_shard`: parameters are gathered layer by layer, gradients scattered
-tensor  attention and feed-forward are cut over the ranks: two all-reduces a layer, each way
+tensor  attention and feed-forward are sharded over the ranks: two all-reduces per layer and direction
 
-A step is forward, backward and an SGD update, with one thread a rank, by the slowest rank. What counts is the ratio of
-neighbouring steps. torch's "fake" backend moves nothing and shows what a step costs beside its communication: no backend
-can be faster.
+A step is forward, backward and an SGD update, with one thread per rank, timed by the slowest rank. Ratios compare
+adjacent steps. torch's "fake" backend transfers nothing, so it gives the lower bound for any backend.
 """
 
 import argparse
@@ -137,7 +136,7 @@ def main() -> None:
         rows.append([way, text(one["gloo"], 1), text(one["ffreduce"], 1), ours, least])
     table(
         f"a transformer's step, {args.ranks} ranks with one thread each, {args.rounds} interleaved rounds",
-        ["way", "gloo ms", "ffreduce ms", "time / gloo's, mean and 95 %", "without communication / gloo's"],
+        ["parallelism", "gloo ms", "ffreduce ms", "time / gloo's, mean and 95 %", "without communication / gloo's"],
         rows,
     )
     write(args.json, {"bench": "steps", "figures": figures})

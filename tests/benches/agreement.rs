@@ -102,7 +102,7 @@ fn median(mut all: Vec<f64>) -> String {
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() {
-    let dir = tempfile::tempdir_in(".").expect("a folder on the disk under test");
+    let dir = tempfile::tempdir_in(".").expect("a directory on the disk under test");
     let etcd = Etcd::start(dir.path(), 3, 2 << 30).expect("etcd: `deploy/setup.sh servers` fetches it");
     let clients = clients(&etcd).await;
     let stores = group(dir.path()).await;
@@ -128,6 +128,6 @@ async fn main() {
     }
     let ratio = |of: &[f64], by: &[f64]| median(of.iter().zip(by).map(|(of, by)| of / by).collect());
     println!("{CLIENTS} clients, puts of {} B, three members on one disk, {ROUNDS} rounds", VALUE.len());
-    println!("by etcd: {}; by bare files: {}", ratio(&ours, &theirs), ratio(&ours, &files));
+    println!("relative to etcd: {}; relative to bare files: {}", ratio(&ours, &theirs), ratio(&ours, &files));
     println!("store {}/s, etcd {}/s, bare files {}/s", median(ours), median(theirs), median(files));
 }

@@ -141,8 +141,8 @@ def check() -> None:
     wanted, found = expected(), present()
     wrong = [path for path in sorted(wanted | found) if wanted.get(path) != found.get(path)]
     for path in wrong[:10]:
-        print(f"{path!r}: {str(found.get(path))[:300]}\n    and not {str(wanted.get(path))[:300]}")
-    print(f"{len(found)} names, {len(wrong)} of them wrong")
+        print(f"{path!r}: {str(found.get(path))[:300]}\n    expected {str(wanted.get(path))[:300]}")
+    print(f"{len(found)} entries, {len(wrong)} wrong")
     sys.exit(bool(wrong))
 
 

@@ -75,7 +75,7 @@ case ${1:-} in
                 esac
             done
         done
-        [ ${#wanted[@]} -gt 0 ] || die "no scenario is called like that; --list shows them" ;;
+        [ ${#wanted[@]} -gt 0 ] || die "no scenario matches; --list shows them" ;;
 esac
 
 # --- packages -----------------------------------------------------------------------------------
@@ -300,14 +300,14 @@ run_topology() { # TOPOLOGY NAMES...
         if [ -z "$failed_at" ] && [ ${#pending[@]} -gt 0 ] &&
             grep -qsvx 0 "$share/out/${pending[0]}".?.rc; then failed_at=$SECONDS; fi
         if [ -n "$failed_at" ] && [ $((SECONDS - failed_at)) -gt $((10 * slow)) ]; then
-            say "the machines are ended: one of them failed"
+            say "stopping the machines: one of them failed"
             break
         fi
         alive=
         for node in $nodes; do if running "$node"; then alive=1; fi; done
         [ -n "$alive" ] || break
         if [ $((SECONDS - start)) -gt $((boot_limit + deadline)) ]; then
-            say "the machines are ended: they took longer than $((boot_limit + deadline)) s"
+            say "stopping the machines: they took longer than $((boot_limit + deadline)) s"
             break
         fi
         sleep 0.2

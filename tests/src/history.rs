@@ -85,7 +85,7 @@ impl History {
             check_cell(operations).map_err(|why| format!("file {file} cell {cell}: {why}"))?;
         }
         self.unreadable
-            .map_or(Ok(()), |file| Err(format!("file {file} cannot be read though everything works again")))
+            .map_or(Ok(()), |file| Err(format!("file {file} is unreadable after the cluster recovered")))
     }
 }
 
@@ -112,7 +112,7 @@ fn check_cell(operations: &[Operation]) -> Result<(), String> {
         cluster.is_known |= o.end.is_some();
         if !is_read {
             if cluster.written.is_some() {
-                return Err(format!("tag {tag} was written twice: the load is wrong"));
+                return Err(format!("tag {tag} was written twice: this is a bug in the workload"));
             }
             cluster.written = Some(o.start);
         }
@@ -121,7 +121,7 @@ fn check_cell(operations: &[Operation]) -> Result<(), String> {
     for (tag, c) in &clusters {
         let Some(written) = c.written else { return Err(format!("{tag:#x} was read, and never written")) };
         if c.first_end < written {
-            return Err(format!("{tag:#x} was read before anybody asked to write it"));
+            return Err(format!("{tag:#x} was read before its write began"));
         }
         match (c.first_end < c.last_start, c.is_read || c.is_known) {
             (true, _) => forward.push((c.first_end, c.last_start, *tag)),
@@ -134,7 +134,7 @@ fn check_cell(operations: &[Operation]) -> Result<(), String> {
     for pair in forward.windows(2) {
         if pair[1].0 < pair[0].1 {
             return Err(format!(
-                "{:#x} was seen from {} to {} and {:#x} from {} to {}: one of them came back after it was gone",
+                "{:#x} was seen from {} to {} and {:#x} from {} to {}: a value reappeared after it was overwritten",
                 pair[0].2, pair[0].0, pair[0].1, pair[1].2, pair[1].0, pair[1].1
             ));
         }

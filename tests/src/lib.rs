@@ -105,7 +105,7 @@ impl Cluster {
 
     /// Lays a cluster out and starts nothing, so that its configuration can be changed first.
     pub fn laid_out(shape: &Shape) -> Self {
-        let dir = tempfile::tempdir().expect("a scratch folder");
+        let dir = tempfile::tempdir().expect("a scratch directory");
         let local = LocalCluster::at(&dir.path().join("state"));
         let ports = PortBlock::claim();
         let port_base = if shape.port_base == 0 { ports.base() } else { shape.port_base };
@@ -115,9 +115,9 @@ impl Cluster {
 
     /// Unpacks a stored cluster (`tests/data`) and starts nothing.
     pub fn unpacked(archive: &Path) -> Self {
-        let dir = tempfile::tempdir().expect("a scratch folder");
+        let dir = tempfile::tempdir().expect("a scratch directory");
         let state = dir.path().join("state");
-        std::fs::create_dir(&state).expect("the state folder");
+        std::fs::create_dir(&state).expect("the state directory");
         let mut tar = Command::new("tar");
         tar.arg("-xJf").arg(archive).arg("-C").arg(&state);
         ran(tar).ok();
@@ -157,7 +157,7 @@ impl Cluster {
     pub fn up(&self) {
         self.local.start(&ff(), |_| ()).expect("every role starts");
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-        eventually("every agent has come", || runtime.block_on(await_agents(&self.local)).is_empty());
+        eventually("every agent has registered", || runtime.block_on(await_agents(&self.local)).is_empty());
     }
 
     /// The scratch folder.

@@ -13,7 +13,7 @@ pub struct Members(tempfile::TempDir);
 impl Members {
     /// Of this cluster.
     pub fn of(cluster: &Cluster) -> Self {
-        let dir = tempfile::tempdir().expect("a scratch folder");
+        let dir = tempfile::tempdir().expect("a scratch directory");
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("its mode");
         fs::copy(ff(), dir.path().join("ff")).expect("copying ff");
         for name in ["cluster.toml", "secret"] {

@@ -146,7 +146,7 @@ impl<'a> Program<'a> {
     /// One that has not begun.
     pub fn new(stage: &'a Stage, folder: &Path, node: u32, number: u32, seed: u64) -> Self {
         let rng = ChaCha8Rng::seed_from_u64(seed ^ u64::from(number) << 32);
-        let folder = File::open(folder).expect("the folder under test");
+        let folder = File::open(folder).expect("the directory under test");
         Self { stage, folder, node, number, rng, open: vec![], done: Done::default(), is_cut_off: false }
     }
 

@@ -38,7 +38,7 @@ impl Rig {
     /// before it a server's program is run. `None`, said loudly, where networks are not allowed.
     pub fn laid_out(others: &[u32], environment: impl Fn(u32) -> String) -> Option<Self> {
         let lab = Lab::enter(&[&SERVERS, others].concat())?;
-        let dir = tempfile::tempdir().expect("a scratch folder");
+        let dir = tempfile::tempdir().expect("a scratch directory");
         let local = LocalCluster::at(&dir.path().join("state"));
         local.create(&Shape { port_base: 0, agents: 0, ..Shape::default() }).expect("the layout");
         let conf = local.state().join("conf");

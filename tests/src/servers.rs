@@ -49,7 +49,7 @@ impl S3 {
     /// Starts one that keeps its data in `dir`; `None` where the program could not be had.
     pub fn start(dir: &Path) -> Option<Self> {
         let weed = program("weed")?;
-        std::fs::create_dir_all(dir.join("data")).expect("its folder");
+        std::fs::create_dir_all(dir.join("data")).expect("its directory");
         let (key, secret) = Self::KEYS;
         let keys = serde_json::json!({ "identities": [{
             "name": "tests", "credentials": [{ "accessKey": key, "secretKey": secret }], "actions": ["Admin"],
@@ -134,7 +134,7 @@ impl Etcd {
     /// Starts so many members that keep their data in `dir`, `quota` bytes at most; `None` where the program could not be had.
     pub fn start(dir: &Path, members: usize, quota: u64) -> Option<Self> {
         program("etcd")?;
-        std::fs::create_dir_all(dir).expect("its folder");
+        std::fs::create_dir_all(dir).expect("its directory");
         let ports = (0..members).map(|_| ports()).collect();
         let mut etcd =
             Self { dir: dir.to_owned(), ports, quota, members: (0..members).map(|_| None).collect() };

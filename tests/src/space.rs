@@ -127,7 +127,9 @@ impl Up {
         self.ff(&["up"]).ok();
         self.remount();
         let keep = self.at().join("keep");
-        eventually("what was kept can be read", || fs::read(&keep).is_ok_and(|text| text == b"kept"));
+        eventually("the file from before the restart is readable", || {
+            fs::read(&keep).is_ok_and(|text| text == b"kept")
+        });
     }
 }
 
@@ -152,7 +154,7 @@ pub fn fill(path: &Path) -> u64 {
             0 => file.sync_data(),
             _ => Ok(()),
         });
-        assert!(started.elapsed() < SOON, "a writer stood still for {:?}", started.elapsed());
+        assert!(started.elapsed() < SOON, "a write stalled for {:?}", started.elapsed());
         match result {
             Ok(()) => written += MIB,
             Err(error) => {
@@ -160,6 +162,6 @@ pub fn fill(path: &Path) -> u64 {
                 return written;
             }
         }
-        assert!(written < 2048 * MIB, "more was written than there is");
+        assert!(written < 2048 * MIB, "more was written than the disk can hold");
     }
 }

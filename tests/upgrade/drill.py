@@ -1,8 +1,8 @@
-"""A cluster goes to the next release and back while it is used: no error, no restart, no long pause.
+"""A rolling upgrade and a rollback under load, which must cause no error, job restart or long pause.
 
     drill.py --before FF --now FF [--port-base 19600]
 
-`FF` are programs of both releases. Roles are replaced one after the other by `ff up --restart`, as an operator would, while
+`FF` are the binaries of the two releases. Roles are replaced one after the other by `ff up --restart`, as an operator would, while
 fio writes and verifies, a job of two ranks trains, short jobs are submitted and files are made, renamed and read, on a mount of
 each release. Needs root, FUSE and fio.
 """
@@ -73,7 +73,7 @@ def use_files(watch: Watch, name: str, folder: Path) -> None:
         known[path.name] = content
 
     def check(path: Path) -> None:
-        assert path.read_bytes() == known[path.name], f"{path} has another content"
+        assert path.read_bytes() == known[path.name], f"{path} has the wrong contents"
 
     def move(old: Path, new: Path) -> None:
         os.rename(old, new)
@@ -85,7 +85,7 @@ def use_files(watch: Watch, name: str, folder: Path) -> None:
 
     def compare() -> None:
         found = set(os.listdir(folder))
-        assert found == set(known), f"names differ in {folder}: {found ^ set(known)}"
+        assert found == set(known), f"directory entries differ in {folder}: {found ^ set(known)}"
 
     for number in range(sys.maxsize):
         if watch.stop.is_set():
@@ -163,7 +163,7 @@ def main() -> None:
         run(before, state, "run", "-d", "-n", "2", "--name", "steps", "--", sys.executable, str(steps), str(work))
         fio = verify(mounts["before"] / "fio", options.seconds)
         users = [
-            threading.Thread(target=use_files, args=(watch, "mount of before", mounts["before"] / "files")),
+            threading.Thread(target=use_files, args=(watch, "old mount", mounts["before"] / "files")),
             threading.Thread(target=submit, args=(watch, {"before": before, "now": now}, state)),
         ]
         for user in users:
@@ -179,15 +179,15 @@ def main() -> None:
 
         watch.phase = "before"
         time.sleep(5)
-        turn("to this release", "up", "--restart")
+        turn("upgrade", "up", "--restart")
         run(now, state, "fs", "mount", str(mounts["now"]))
-        users.append(threading.Thread(target=use_files, args=(watch, "mount of now", mounts["now"] / "others")))
+        users.append(threading.Thread(target=use_files, args=(watch, "new mount", mounts["now"] / "others")))
         users[-1].start()
         time.sleep(5)
         assert json.loads(run(now, state, "--json", "upgrade", "status"))["may_go_back"]
-        turn("back", "up", "--restart", "--with", before)
-        turn("to this release again", "up", "--restart")
-        turn("finished", "upgrade", "finish")
+        turn("rollback", "up", "--restart", "--with", before)
+        turn("second upgrade", "up", "--restart")
+        turn("finalise", "upgrade", "finish")
         watch.stop.set()
         for user in users:
             user.join()
@@ -206,7 +206,7 @@ def main() -> None:
             watch.errors.append(f"fio: {said[-1000:]}")
         watch.note("a job's step", max(float(line.split()[-1]) for line in job.splitlines() if "longest" in line), "all")
         if "restarts  0" not in attempts:
-            watch.errors.append(f"the job did not go on: {attempts}")
+            watch.errors.append(f"the job was restarted: {attempts}")
     finally:
         watch.stop.set()
         for folder in mounts.values():
@@ -216,7 +216,7 @@ def main() -> None:
     for (phase, what), took in sorted(watch.longest.items()):
         print(f"{phase:24}{took:>16.2f}  {what}")
     late = [what for what, took in watch.longest.items() if took > LONGEST]
-    print(f"\n{watch.calls} calls, {len(watch.errors)} errors, {len(late)} kinds that waited for more than {LONGEST} s")
+    print(f"\n{watch.calls} calls, {len(watch.errors)} errors, {len(late)} call types slower than {LONGEST} s")
     print(f"logs: {state / 'logs'}")
     sys.exit(bool(watch.errors or late))
 

@@ -20,7 +20,7 @@ impl Workload {
     /// Runs `fsck` beside the programs and the faults. It may fail, but it may name only paths that have had a damaged file.
     pub async fn fsck_beside_programs(&self, fs: &Fs3) -> Result<(), Violation> {
         let Ok(report) = fsck(fs).await else { return Ok(()) };
-        self.count("fsck runs beside programs");
+        self.count("fsck runs during the workload");
         match damaged_paths(&report).iter().find(|path| !self.was_ever_damaged(path)) {
             Some(path) => Err(self.false_alarm(path, &report)),
             None => Ok(()),
@@ -38,7 +38,7 @@ impl Workload {
             let named = damaged_paths(&report);
             let Some(path) = named.symmetric_difference(&unreadable).next().cloned() else {
                 self.count(if named.is_empty() {
-                    "audits of a sound cluster"
+                    "audits of a healthy cluster"
                 } else {
                     "audits that found damage"
                 });
@@ -59,7 +59,7 @@ impl Workload {
 
     fn false_alarm(&self, path: &str, report: &Report) -> Violation {
         let file = report.damaged_files.iter().find(|file| file.name.path.as_deref() == Some(path));
-        let detail = format!("fsck names {path}, which is sound: {file:?}");
+        let detail = format!("fsck names {path}, which is intact: {file:?}");
         self.explain(path, Violation::new(Rule::FsckSparesSoundFiles, detail))
     }
 }

@@ -385,7 +385,7 @@ impl Workload {
             self.counts.add("chunks lost within the parity");
         } else {
             lock(&program.model).destroy(path);
-            self.counts.add("chunks lost for good");
+            self.counts.add("chunks lost permanently");
         }
         self.log(program, format!("{what}, within the parity: {}", victims.are_redundant));
         self.call(&what, victims.destroy(storage)).await

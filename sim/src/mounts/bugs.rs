@@ -120,7 +120,7 @@ impl Bug {
 }
 
 fn changed<M: Message + Default>(head: &[u8], change: impl FnOnce(&mut M)) -> Vec<u8> {
-    let mut message = M::decode(head).expect("a message of ours");
+    let mut message = M::decode(head).expect("a valid message");
     change(&mut message);
     message.encode_to_vec()
 }
@@ -135,7 +135,7 @@ pub(super) async fn answer(
     let longer = |length: &mut Option<u64>| *length = length.map(|length| length + 8);
     match (bug, method) {
         (Some(Bug::OldEnd), method::HOLD) => {
-            let HoldRequest { caller, inode_id } = HoldRequest::decode(head).expect("a message of ours");
+            let HoldRequest { caller, inode_id } = HoldRequest::decode(head).expect("a valid message");
             let look = GetAttrRequest { caller, inode_id, ..Default::default() };
             meta.handle(method::GET_ATTR, &look.encode_to_vec()).await
         }
@@ -151,7 +151,7 @@ pub(super) async fn answer(
             let reply = changed(&reply, |reply: &mut WatchReply| {
                 ids.extend(reply.recalls.drain(..).map(|recall| recall.id));
             });
-            let caller = WatchRequest::decode(head).expect("a message of ours").caller;
+            let caller = WatchRequest::decode(head).expect("a valid message").caller;
             meta.handle(method::RECALLED, &RecalledRequest { caller, ids }.encode_to_vec()).await?;
             Ok(reply)
         }
@@ -159,7 +159,7 @@ pub(super) async fn answer(
             meta.handle(method, &changed(head, |poll: &mut WatchRequest| poll.held.clear())).await
         }
         (Some(Bug::LostName), method::READ_DIR) => {
-            let asked = ReadDirRequest::decode(head).expect("a message of ours");
+            let asked = ReadDirRequest::decode(head).expect("a valid message");
             let reply = meta.handle(method, head).await?;
             // So many names are asked for by who is to answer for them.
             let is_to_answer = asked.limit == 1024;

@@ -128,7 +128,7 @@ impl Cluster {
     /// Connects the client of a node.
     pub(super) async fn client(self: &Arc<Self>, node: u32) -> Arc<Fs3> {
         let line = Arc::new(Line { cluster: self.clone(), node });
-        Fs3::connect_through(line, client_options(node)).await.expect("the manager is there")
+        Fs3::connect_through(line, client_options(node)).await.expect("the manager is always reachable")
     }
 
     /// Connects a client of the storage servers only, as the metadata server has one.
@@ -146,7 +146,7 @@ impl Cluster {
         self.counts.add(what);
         if self.options.tells {
             let node = node.map(|node| format!(": node {node}")).unwrap_or_default();
-            println!("{:.3}  one of the {what}{node}", elapsed().as_secs_f64());
+            println!("{:.3}  event: {what}{node}", elapsed().as_secs_f64());
         }
     }
 
@@ -154,7 +154,7 @@ impl Cluster {
     fn hears(&self, node: u32, asked: Duration) {
         let last = lock(&self.heard).insert(node, asked).unwrap_or(asked);
         if elapsed() >= last + PRESENCE {
-            self.counts.add("nodes that others went on without");
+            self.counts.add("nodes that missed the liveness timeout");
             lock(&self.away).push(Away { node, begin: nanos(last), end: nanos(elapsed() + RETURN) });
         }
     }
@@ -180,7 +180,7 @@ impl Cluster {
         };
         let root = RootOwner { uid: 0, gid: 0, mode: 0o777 };
         let meta = Meta::open(self.kv.clone(), Arc::new(WallClock::default()), root).await;
-        let meta = meta.expect("the store is sound");
+        let meta = meta.expect("the in-memory store does not fail");
         let stripe_chains = CHAINS.iter().map(|chain| chain.get()).collect();
         meta.set_layout(ClusterLayout {
             chunk_bytes: CHUNK_BYTES,
@@ -215,10 +215,10 @@ impl Cluster {
         if self.options.clones || self.options.recovery {
             let coded = meta.clone();
             tasks.spawn(async move {
-                coded.drop_unfinished().await.expect("the store is sound");
+                coded.drop_unfinished().await.expect("the in-memory store does not fail");
                 loop {
                     tokio::time::sleep(IDLE).await;
-                    coded.code_files(chunks.as_ref(), IDLE).await.expect("the store is sound");
+                    coded.code_files(chunks.as_ref(), IDLE).await.expect("the in-memory store does not fail");
                 }
             });
         }
@@ -227,7 +227,7 @@ impl Cluster {
             tasks.spawn(async move {
                 loop {
                     tokio::time::sleep(Duration::from_secs(1)).await;
-                    counted.count_for_quotas().await.expect("the store is sound");
+                    counted.count_for_quotas().await.expect("the in-memory store does not fail");
                 }
             });
         }
@@ -235,7 +235,10 @@ impl Cluster {
         tasks.spawn(async move {
             loop {
                 tokio::time::sleep(SILENCE / 8).await;
-                watched.expire_clients(SILENCE, |_, _| true).await.expect("the store is sound");
+                watched
+                    .expire_clients(SILENCE, |_, _| true)
+                    .await
+                    .expect("the in-memory store does not fail");
             }
         });
         *lock(&self.server) = Some(Server { meta, tasks });
@@ -256,14 +259,14 @@ impl Cluster {
     fn note_recalls(&self, node: u32, method: u16, head: &[u8], reply: &[u8]) {
         let (mut asked, now) = (lock(&self.asked), elapsed());
         if method == method::WATCH {
-            let reply = WatchReply::decode(reply).expect("a message of ours");
+            let reply = WatchReply::decode(reply).expect("a valid message");
             // Whatever is new was not there the last time.
             let since = asked.polled.insert(node, now).unwrap_or(now);
             for recall in reply.recalls {
                 asked.undone.entry((node, recall.id)).or_insert(since);
             }
         } else if method == method::RECALLED {
-            for id in RecalledRequest::decode(head).expect("a message of ours").ids {
+            for id in RecalledRequest::decode(head).expect("a valid message").ids {
                 let since = asked.undone.remove(&(node, id));
                 asked.late.extend(since.and_then(|since| late(node, since, now)));
             }
@@ -284,8 +287,8 @@ impl Cluster {
         // What has ended.
         while tasks.try_join_next().is_some() {}
         match method {
-            method::NEW_FILE => self.counts.add("files that a node had made already"),
-            method::REMOVE_NAMES => self.counts.add("names that a node had removed already"),
+            method::NEW_FILE => self.counts.add("deferred creates"),
+            method::REMOVE_NAMES => self.counts.add("deferred unlinks"),
             _ => {}
         }
         let (sender, answer) = oneshot::channel();
@@ -414,7 +417,7 @@ fn client_options(node: u32) -> ClientOptions {
 
 /// How files are coded in the worlds where they are.
 pub(super) fn scheme() -> Scheme {
-    Scheme::new(2, 1).expect("it is one")
+    Scheme::new(2, 1).expect("a valid scheme")
 }
 
 /// Every file is to be coded.

@@ -160,7 +160,8 @@ async fn world(options: Options) -> Outcome {
     }
     let mut hasher = DefaultHasher::new();
     format!("{history:?}").hash(&mut hasher);
-    let shared = shared_lock(&record.holds()).map(|both| format!("two had one lock at once: {both:?}"));
+    let shared =
+        shared_lock(&record.holds()).map(|both| format!("two programs held the same lock: {both:?}"));
     let (violation, is_undecided) = match check(&history) {
         _ if shared.is_some() => (shared, false),
         Verdict::Fits => (None, false),
@@ -188,19 +189,19 @@ async fn trouble(cluster: &Arc<Cluster>, nodes: &[Node], record: &Record, seed: 
         let node = alive[rng.random_range(0..alive.len())];
         match rng.random_range(0..7) {
             0 => {
-                cluster.happens("meta servers killed", None);
+                cluster.happens("metadata servers killed", None);
                 cluster.kill_meta();
                 sleep(millis(&mut rng, 1, 2000)).await;
                 cluster.start_meta().await;
             }
             1 => {
-                cluster.happens("nodes cut off for a moment", Some(node.number));
+                cluster.happens("short partitions", Some(node.number));
                 cluster.network.cut(node.number);
                 sleep(millis(&mut rng, 10, 1200)).await;
                 cluster.network.join(node.number);
             }
             2 => {
-                cluster.happens("nodes cut off for long", Some(node.number));
+                cluster.happens("long partitions", Some(node.number));
                 cluster.network.cut(node.number);
                 sleep(millis(&mut rng, 3000, 12_000)).await;
                 cluster.network.join(node.number);
@@ -213,7 +214,7 @@ async fn trouble(cluster: &Arc<Cluster>, nodes: &[Node], record: &Record, seed: 
                 record.death(node.number, now, now);
             }
             4 => {
-                cluster.happens("nodes stopped", Some(node.number));
+                cluster.happens("nodes paused", Some(node.number));
                 cluster.network.stop(node.number);
                 sleep(millis(&mut rng, 10, 12_000)).await;
                 cluster.network.go_on(node.number);

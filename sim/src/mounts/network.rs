@@ -160,7 +160,7 @@ impl Network {
                 let _ = sender.send(serve());
                 if let Some(later) = trip.again {
                     sleep(later).await;
-                    network.counts.add("requests that arrive twice");
+                    network.counts.add("requests duplicated");
                     drop(serve());
                 }
             });
@@ -190,7 +190,7 @@ impl Network {
             };
             sleep(trip.back).await;
             if trip.answer_lost || self.is_cut(node) {
-                self.counts.add("answers lost");
+                self.counts.add("replies lost");
                 return Err(lost(peer).await);
             }
             Ok(answer)

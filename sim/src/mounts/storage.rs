@@ -224,7 +224,7 @@ impl State {
         let lane = (context.client_id, context.channel);
         if let Some(last) = self.lanes.get(&lane) {
             if context.sequence < last.sequence {
-                return Err(WireError::new(ErrorKind::Stale, "an update that was followed by another"));
+                return Err(WireError::new(ErrorKind::Stale, "a later update has superseded this one"));
             }
             if context.sequence == last.sequence {
                 return last.answer.clone().map(|head| (head, Vec::new()));
@@ -357,7 +357,7 @@ impl ChunkRemover for Storage {
         Box::pin(async move {
             for index in from.span.0..=from.span.1 {
                 tokio::time::sleep(self.network.delay()).await;
-                self.counts.add("chunks copied for their writer");
+                self.counts.add("chunks copied on write");
                 let (mut state, key) = (lock(&self.state), |data: Data| (data.0.get(), data.1.get(), index));
                 let coded = coded.map(Arc::as_ref);
                 let Some(bytes) = state.chunk(from.data, index, coded) else { continue };
@@ -387,7 +387,7 @@ impl ChunkRemover for Storage {
             let data: Vec<usize> = (0..coded.scheme().data() as usize).collect();
             for stripe in coded.stripes() {
                 tokio::time::sleep(self.network.delay()).await;
-                self.counts.add("coded stripes that lack a chunk");
+                self.counts.add("degraded stripes");
                 let mut state = lock(&self.state);
                 let bytes = |place: &usize| {
                     let shard = coded.shard(stripe, *place);
@@ -420,7 +420,7 @@ impl ChunkRemover for Storage {
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             tokio::time::sleep(self.network.delay()).await;
-            self.counts.add("shared chunks that nobody needs");
+            self.counts.add("unreferenced shared chunks");
             let (data, generation) = (data.0.get(), data.1.get());
             lock(&self.state).chunks.retain(|(d, g, index), _| {
                 (*d, *g) != (data, generation) || !(span.0..=span.1).contains(index)
@@ -438,7 +438,7 @@ impl ChunkRemover for Storage {
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             tokio::time::sleep(self.network.delay()).await;
-            self.counts.add("small files moved to their chains");
+            self.counts.add("inline files moved to their chains");
             if self.bug == Some(Bug::LostMove) {
                 return Ok(());
             }
@@ -448,7 +448,7 @@ impl ChunkRemover for Storage {
             for (index, part) in bytes.chunks(layout.chunk_bytes as usize).enumerate() {
                 let chunk = Chunk { version, bytes: part.to_vec(), chain: 0 };
                 let before = state.chunks.insert((data.get(), generation.get(), index as u32), chunk);
-                assert!(before.is_none(), "a small file had something on its chains");
+                assert!(before.is_none(), "an inline file already had chunks");
             }
             Ok(())
         })

@@ -74,7 +74,10 @@ fn a_meta_server_that_takes_over_learns_which_leases_there_are() {
         })
     };
     assert!((0..20).all(|seed| seen(seed, None) == 10));
-    assert!((0..20).any(|seed| seen(seed, Some(Bug::ForgottenLease)) == 100), "nobody would notice");
+    assert!(
+        (0..20).any(|seed| seen(seed, Some(Bug::ForgottenLease)) == 100),
+        "the injected bug was not detected"
+    );
 }
 
 #[test]
@@ -102,7 +105,7 @@ fn files_that_a_node_has_made_are_there_for_others_before_the_server_knows() {
             assert_eq!(length(&path).await, 10);
             sleep(Duration::from_millis(100)).await;
         }
-        cluster.counts.all().get("files that a node had made already").copied()
+        cluster.counts.all().get("deferred creates").copied()
     });
     assert!(made > Some(20), "{made:?} of 60");
 }

@@ -245,7 +245,7 @@ pub(super) fn search(steps: &[Step], group: &[usize]) -> Result<(), Trouble> {
             let free = (0..MOST_AT_ONCE).find(|place| search.running.iter().all(|one| one.place != *place));
             let Some(place) = free else {
                 return Err(Trouble::TooMuch(format!(
-                    "{MOST_AT_ONCE} steps under way at {:.6} s",
+                    "{MOST_AT_ONCE} concurrent steps at {:.6} s",
                     time as f64 / 1e9
                 )));
             };

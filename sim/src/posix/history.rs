@@ -326,7 +326,7 @@ impl fmt::Display for Call {
             Call::MakeDir { path } => write!(f, "mkdir {path:?}"),
             Call::RemoveDir { path } => write!(f, "rmdir {path:?}"),
             Call::List { path } => write!(f, "list {path:?}"),
-            Call::Death => write!(f, "the node dies"),
+            Call::Death => write!(f, "the node crashes"),
         }
     }
 }
@@ -345,7 +345,7 @@ impl fmt::Display for Answer {
             Answer::Directory => write!(f, "a directory"),
             Answer::Names(names) => write!(f, "{names:?}"),
             Answer::Failed(errno) => write!(f, "{errno:?}"),
-            Answer::Unknown => write!(f, "no answer"),
+            Answer::Unknown => write!(f, "unknown result"),
         }
     }
 }

@@ -561,7 +561,7 @@ impl State {
                 let same = there.iter().zip(got).take_while(|(a, b)| a == b).count();
                 let (from, shown) = (at + same as u64, super::history::shown);
                 let there = &there[same..there.len().min(got.len())];
-                format!("from byte {from} on {}, and not {}", shown(there), shown(&got[same..]))
+                format!("from byte {from}: {}, but got {}", shown(there), shown(&got[same..]))
             }
             act => act
                 .descriptor()

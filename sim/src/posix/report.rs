@@ -96,15 +96,17 @@ fn changes(call: &Call) -> bool {
 
 impl fmt::Display for Misfit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "no order of what happened gives this answer:\n    {}", self.operation)?;
+        writeln!(f, "no valid order of operations explains this result:\n    {}", self.operation)?;
         for (nth, instead) in self.instead.iter().take(4).enumerate() {
-            writeln!(f, "  {} {instead}", if nth == 0 { "right would be:" } else { "            or:" })?;
+            writeln!(f, "  {} {instead}", if nth == 0 { "expected:" } else { "      or:" })?;
         }
         match &self.missed {
-            Some(missed) => writeln!(f, "  it does not know of this, which had ended before:\n    {missed}")?,
-            None => writeln!(f, "  it would not have been right at any earlier moment either")?,
+            Some(missed) => {
+                writeln!(f, "  it misses this operation, which had already completed:\n    {missed}")?
+            }
+            None => writeln!(f, "  the result was not valid at any earlier time either")?,
         }
-        writeln!(f, "  what happened there until then:")?;
+        writeln!(f, "  related operations up to that point:")?;
         let left_out = self.window.len().saturating_sub(MOST_TOLD);
         if left_out > 0 {
             writeln!(f, "    … {left_out} more")?;

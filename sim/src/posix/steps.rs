@@ -284,7 +284,7 @@ fn acts(
             acts
         }
         (Call::Death, _) => vec![Act::Death],
-        (call, answer) => panic!("operation {nth} of a history: {call} cannot have the answer {answer}"),
+        (call, answer) => panic!("operation {nth} of a history: {call} cannot have the result {answer}"),
     };
     (acts, false)
 }

@@ -8,17 +8,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// States that a run over many seeds must have visited.
 const REACHED: &[&str] = &[
-    "answers lost",
-    "meta servers killed",
-    "names that a node had removed already",
-    "nodes cut off for a moment",
-    "nodes cut off for long",
+    "replies lost",
+    "metadata servers killed",
+    "deferred unlinks",
+    "short partitions",
+    "long partitions",
     "nodes killed",
-    "nodes stopped",
-    "nodes that others went on without",
+    "nodes paused",
+    "nodes that missed the liveness timeout",
     "requests lost",
-    "requests that arrive twice",
-    "small files moved to their chains",
+    "requests duplicated",
+    "inline files moved to their chains",
 ];
 
 pub(crate) fn world(options: Options) -> Outcome {
@@ -77,11 +77,7 @@ fn promises_hold_in_worlds_with_clones() {
     let seeds = from..from + variable("FIREFLY_SIM_SEEDS").unwrap_or(100);
     all_hold(
         &worlds(seeds, None, true),
-        &[
-            "chunks copied for their writer",
-            "coded stripes that lack a chunk",
-            "shared chunks that nobody needs",
-        ],
+        &["chunks copied on write", "degraded stripes", "unreferenced shared chunks"],
     );
 }
 
@@ -98,18 +94,18 @@ fn all_hold(outcomes: &[(u64, Outcome)], wanted: &[&str]) {
         if let Some(violation) = &outcome.violation {
             let again = "cargo test -p firefly-sim mounts::replay -- --nocapture";
             let clones = if wanted == REACHED { "" } else { "FIREFLY_SIM_CLONES=1 " };
-            broken.push(format!("{violation}\n  replay it: {clones}FIREFLY_SIM_SEED={seed} {again}"));
+            broken.push(format!("{violation}\n  replay with: {clones}FIREFLY_SIM_SEED={seed} {again}"));
         }
     }
     println!(
-        "{} seeds, {calls} calls, {unanswered} without an answer, {undecided} worlds undecided, {reached:#?}",
+        "{} seeds, {calls} calls, {unanswered} with an unknown result, {undecided} runs undecided, {reached:#?}",
         outcomes.len()
     );
     let told = broken.iter().take(5).cloned().collect::<Vec<_>>().join("\n");
-    assert!(broken.is_empty(), "{} of {} worlds broke a promise:\n{told}", broken.len(), outcomes.len());
-    assert!(undecided * 20 <= outcomes.len(), "the checker hardly decided");
+    assert!(broken.is_empty(), "{} of {} runs violated an invariant:\n{told}", broken.len(), outcomes.len());
+    assert!(undecided * 20 <= outcomes.len(), "too many runs are undecided");
     for what in wanted {
-        assert!(reached.contains_key(what), "{what:?} never happened in {} worlds", outcomes.len());
+        assert!(reached.contains_key(what), "{what:?} never happened in {} runs", outcomes.len());
     }
 }
 
@@ -133,7 +129,7 @@ fn a_seed_replays_its_mounts() {
 
 pub(crate) fn bug() -> Option<Bug> {
     let name = std::env::var("FIREFLY_SIM_BUG").ok()?;
-    Some(Bug::named(&name).unwrap_or_else(|| panic!("{name:?} is none of {BUGS:?}")))
+    Some(Bug::named(&name).unwrap_or_else(|| panic!("{name:?} is not one of {BUGS:?}")))
 }
 
 /// `FIREFLY_SIM_SEED=7 cargo test -p firefly-sim mounts::replay -- --nocapture`. `FIREFLY_SIM_BUG=StaleName` plants a bug.
@@ -163,7 +159,7 @@ const LATE: &[(&str, u64)] = &[
 #[test]
 fn every_bug_planted_under_mounts_is_found() {
     let most = variable("FIREFLY_SIM_BUG_SEEDS").unwrap_or(1000);
-    println!("| planted bug | worlds until found |\n| --- | --- |");
+    println!("| injected bug | runs until found |\n| --- | --- |");
     let mut missed = Vec::new();
     for bug in BUGS {
         let first = first(&format!("{bug:?}"), LATE);
@@ -173,5 +169,5 @@ fn every_bug_planted_under_mounts_is_found() {
             None => missed.push(bug),
         }
     }
-    assert!(missed.is_empty(), "not found in {most} worlds: {missed:?}");
+    assert!(missed.is_empty(), "not found in {most} runs: {missed:?}");
 }

@@ -367,10 +367,7 @@ fn it_says_what_was_missed() {
     let mut story = Story::default();
     story.open(1, "a", 1, ANEW, 7).write(1, 1, 0, "one").write(1, 1, 0, "two").open(2, "a", 2, OPEN, 7);
     let text = story.reads(2, 2, "one").breaks(Some("\"two\"")).to_string();
-    assert!(
-        text.contains("right would be: from byte 0 on 3 bytes \"two\", and not 3 bytes \"one\""),
-        "{text}"
-    );
+    assert!(text.contains("expected: from byte 0: 3 bytes \"two\", but got 3 bytes \"one\""), "{text}");
     let seen: BTreeSet<&str> = text.lines().filter(|line| line.contains("open")).collect();
-    assert_eq!(seen.len(), 1, "only what happened since is told:\n{text}");
+    assert_eq!(seen.len(), 1, "the report must start at the missed operation:\n{text}");
 }

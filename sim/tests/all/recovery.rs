@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 /// States that a run over many seeds must have visited.
 const REACHED: &[&str] = &[
     "appends",
-    "audits of a sound cluster",
+    "audits of a healthy cluster",
     "audits that found damage",
     "calls failed during an outage",
-    "chunks lost for good",
+    "chunks lost permanently",
     "chunks lost within the parity",
     "extensions",
     "files cloned",
@@ -21,8 +21,8 @@ const REACHED: &[&str] = &[
     "files renamed",
     "files replaced",
     "files restored from the trash",
-    "fsck runs beside programs",
-    "gc runs beside programs",
+    "fsck runs during the workload",
+    "gc runs during the workload",
     "gc runs that proposed live data",
     "gc runs that removed orphans",
     "holes punched",
@@ -58,7 +58,7 @@ fn durability_promises_hold_through_loss_and_restore() {
     println!("{} seeds, {reached:#?}", outcomes.len());
     assert!(
         violations.is_empty(),
-        "{} of {} runs broke a rule:\n{}\nreplay one: FIREFLY_SIM_SEED=N cargo test -p firefly-sim recovery::replay -- --nocapture",
+        "{} of {} runs violated an invariant:\n{}\nreplay one: FIREFLY_SIM_SEED=N cargo test -p firefly-sim recovery::replay -- --nocapture",
         violations.len(),
         outcomes.len(),
         violations[..violations.len().min(40)].join("\n"),

@@ -21,7 +21,7 @@ pub(crate) fn on_own_thread<T: Send>(seed: u64, run: impl FnOnce() -> T + Send) 
             NUMBERS.set(Some(seed));
             run()
         };
-        scope.spawn(seeded).join().expect("the world ends")
+        scope.spawn(seeded).join().expect("the simulation thread ends")
     })
 }
 

@@ -1,4 +1,4 @@
-//! Seeded worlds: all of them keep the promises, and every planted bug is found.
+//! Seeded worlds: all of them keep the promises, and every injected bug is found.
 
 use firefly_sim::{BUGS, Bug, Options, Outcome, run};
 use firefly_types::{ChunkId, DataId, Generation};
@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// States that a run over many seeds must have visited.
 const REACHED: &[&str] = &[
     "bits that flipped",
-    "came to rest",
+    "converged",
     "chains restarted from a replica that had left",
     "chunks copied to returning targets",
     "chunks kept by returning targets",
@@ -19,7 +19,7 @@ const REACHED: &[&str] = &[
     "crashes between two actions",
     "crashes between two completions of a disk",
     "damaged blocks found by clients",
-    "damaged targets taken out",
+    "damaged targets taken offline",
     "disks accepted by an operator",
     "disks of another server",
     "disks replaced",
@@ -29,65 +29,65 @@ const REACHED: &[&str] = &[
     "disks that fail a write or a flush",
     "disks that fill up",
     "empty disks",
-    "full targets that gave way",
+    "full targets that left their chains",
     "groups torn by a power cut",
     "heartbeats while targets are opened or closed",
-    "leases that run out under a request",
+    "leases that expire during a request",
     "leases that wait for a newer table",
     "leases withheld",
-    "managers that die with a decision",
-    "managers that stood still",
+    "managers that crash during a decision",
+    "managers paused",
     "moves begun",
     "moves ended",
-    "nodes cut off from the manager",
-    "nodes that stood still",
-    "operations given up",
-    "orders of operators",
+    "nodes partitioned from the manager",
+    "nodes paused",
+    "operations abandoned",
+    "operator commands",
     "partitions between nodes",
     "pending updates dropped",
-    "promotions that the tail before hears of late",
+    "promotions that the previous tail learns of late",
     "promotions with a pending update",
     "reads of chunks with a pending update",
-    "reads of a batch repeated alone",
-    "reads refused until settled",
-    "reads that travelled together",
-    "removals of ranges in several steps",
-    "removals of ranges repeated at another head",
-    "removals of ranges that arrive again when all is done",
-    "removals while a target is filled",
+    "batched reads retried individually",
+    "reads rejected until a pending update is resolved",
+    "batched reads",
+    "range removals in several steps",
+    "range removals retried at another head",
+    "duplicate range removals after completion",
+    "removals during a resync",
     "removed chunks forgotten by returning targets",
     "replaced disks that return",
-    "requests that met a lease that had run out",
+    "requests rejected after lease expiry",
     "rollbacks of the first server to return",
     "rollbacks of the last milliseconds",
     "rotations",
     "servers lost for longer than the manager waits",
     "survivors promoted",
     "sessions replaced",
-    "jobs started anew",
-    "targets that stood aside",
-    "sessions that wait for servers to know",
+    "jobs restarted",
+    "unreachable targets that left their chains",
+    "sessions that wait for servers to acknowledge them",
     "updates of an earlier attempt",
     "sessions forgotten",
     "sessions that had to wait",
     "takeovers by a new manager",
     "targets asked to stop",
-    "targets asked to stop and wanted back",
+    "targets asked to stop and then to return",
     "targets filled",
-    "targets started anew by an operator",
-    "targets that look for room again",
-    "targets that return with what they hold",
+    "targets restarted by an operator",
+    "targets that recheck their free space",
+    "targets that return with their data",
     "total outages",
-    "truncations while a target is filled",
-    "updates answered from the record of an earlier try",
-    "updates of a session that was replaced",
-    "updates refused for lack of room",
-    "updates repeated at another head",
-    "updates that arrive again after they took effect",
+    "truncations during a resync",
+    "retried updates answered from the deduplication record",
+    "updates of a replaced session",
+    "updates rejected for lack of space",
+    "updates retried at another head",
+    "duplicate updates after completion",
     "writes that a disk loses",
     "writes that a disk misdirects",
     "writes that a disk tears",
-    "writes that a full disk refuses",
+    "writes rejected by a full disk",
 ];
 
 pub(crate) fn variable(name: &str) -> Option<u64> {
@@ -132,7 +132,7 @@ fn promises_hold_in_every_world() {
     for (seed, outcome) in &outcomes {
         if let Some(violation) = &outcome.violation {
             broken.push(format!(
-                "{violation}\n  replay it: FIREFLY_SIM_SEED={seed} cargo test -p firefly-sim world::replay -- --nocapture"
+                "{violation}\n  replay with: FIREFLY_SIM_SEED={seed} cargo test -p firefly-sim world::replay -- --nocapture"
             ));
             continue;
         }
@@ -151,13 +151,13 @@ fn promises_hold_in_every_world() {
     println!("{} seeds, {events} events, {operations} operations, {reached:#?}", outcomes.len());
     assert!(
         broken.is_empty(),
-        "{} of {} worlds broke a promise:\n{}",
+        "{} of {} runs violated an invariant:\n{}",
         broken.len(),
         outcomes.len(),
         broken.join("\n")
     );
     for what in REACHED {
-        assert!(reached.contains_key(what), "{what:?} never happened in {} worlds", outcomes.len());
+        assert!(reached.contains_key(what), "{what:?} never happened in {} runs", outcomes.len());
     }
 }
 
@@ -176,7 +176,7 @@ fn a_seed_replays_its_world() {
 fn replay() {
     let Some(seed) = variable("FIREFLY_SIM_SEED") else { return };
     let bug = std::env::var("FIREFLY_SIM_BUG").ok();
-    let bug = bug.map(|name| Bug::named(&name).unwrap_or_else(|| panic!("{name:?} is none of {BUGS:?}")));
+    let bug = bug.map(|name| Bug::named(&name).unwrap_or_else(|| panic!("{name:?} is not one of {BUGS:?}")));
     let options = Options { bug, ..Options::seed(seed) };
     let outcome = run(options);
     let nothing = ChunkId { data: DataId(0), generation: Generation(0), index: 0 };
@@ -208,7 +208,7 @@ const LATE: &[(&str, u64)] = &[
 fn every_planted_bug_is_found() {
     let most = variable("FIREFLY_SIM_BUG_SEEDS").unwrap_or(200);
     let only = std::env::var("FIREFLY_SIM_BUG").ok();
-    println!("| planted bug | worlds until found | by the promise that |\n| --- | --- | --- |");
+    println!("| injected bug | runs until found | violated invariant |\n| --- | --- | --- |");
     let mut missed = Vec::new();
     for bug in BUGS.iter().filter(|bug| only.as_ref().is_none_or(|only| only.contains(&format!("{bug:?}")))) {
         let first = first(&format!("{bug:?}"), LATE);
@@ -218,5 +218,5 @@ fn every_planted_bug_is_found() {
             None => missed.push(bug),
         }
     }
-    assert!(missed.is_empty(), "not found in {most} worlds: {missed:?}");
+    assert!(missed.is_empty(), "not found in {most} runs: {missed:?}");
 }

@@ -1,4 +1,4 @@
-#: about jobs held by version 2 of the kernel's cgroups, which the machine that runs the tests may not have
+#: about job limits with cgroup v2, which the host may lack
 #: topology veth
 #: needs agent
 #: limit 60

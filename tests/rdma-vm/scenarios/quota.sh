@@ -1,4 +1,4 @@
-#: about the user of the servers has a limit on the disk below them (most hosts' kernels have no quotas)
+#: about a user quota on the servers' disk (most host kernels lack quota support)
 #: topology many
 #: needs system ff
 #: limit 240

@@ -64,7 +64,7 @@ fn a_list_holds_on_every_node_from_the_moment_that_it_is_set() {
 
     assert!(!reads(ANN) && get(&dir, ACCESS).is_none());
     set(&dir, ACCESS, &list(0o750, 7)).unwrap();
-    assert!(reads(ANN) && !reads(BOB) && !writes(ANN), "the mask bounds her rights");
+    assert!(reads(ANN) && !reads(BOB) && !writes(ANN), "the mask limits the user's permissions");
     assert_eq!((mode(&seen), get(&seen, ACCESS)), (0o750, Some(list(0o750, 7))));
     chmod(&seen, 0o770);
     assert_eq!(get(&dir, ACCESS), Some(list(0o770, 7)), "chmod sets the mask");

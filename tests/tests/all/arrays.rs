@@ -70,7 +70,7 @@ fn an_array_is_one_thing_to_wait_for_to_list_to_read_and_to_stop() {
     // Run again, each job has the number that it had.
     for (again, said) in [("j1[2]", &["part 2"][..]), ("j1", &["[0] part 0", "[2] part 2", "[4] part 4"])] {
         let new = ff(&["job", "rerun", again]);
-        eventually("it has run again", || state(new.trim()) == "succeeded");
+        eventually("the rerun succeeds", || state(new.trim()) == "succeeded");
         assert_eq!(lines(new.trim()), said);
     }
 }

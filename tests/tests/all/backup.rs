@@ -38,7 +38,7 @@ fn lost_servers_come_back_from_their_backup_and_give_no_number_twice() {
     cluster.ff(&["store", "restore"]).fails(1, "nothing to restore");
 
     cluster.ff(&["up"]).ok();
-    eventually("the data is whole", || cluster.is_whole());
+    eventually("every chain is healthy", || cluster.is_whole());
     let mount = cluster.mount();
     for i in 0..50 {
         assert_eq!(std::fs::read_to_string(mount.join(i.to_string())).unwrap(), i.to_string());
@@ -47,12 +47,15 @@ fn lost_servers_come_back_from_their_backup_and_give_no_number_twice() {
     let known = cluster.ff(&["job", "ls", "--all"]).ok();
     assert!(known.contains("before") && !known.contains("late"), "{known}");
     let process = format!("/proc/{}", std::fs::read_to_string(&pid).unwrap().trim());
-    eventually("a job that nobody knows ends", || !std::path::Path::new(&process).exists());
+    eventually("the job that the backup lacks is killed", || !std::path::Path::new(&process).exists());
     cluster.ff(&["run", "-n", "1", "--name", "after", "--", "true"]).ok();
     let jobs = cluster.ff(&["--json", "job", "ls", "--all"]).ok();
     let jobs: serde_json::Value = serde_json::from_str(&jobs).unwrap();
     let ids = jobs.as_array().unwrap().iter().map(|job| job["job_id"].as_u64().unwrap());
-    assert!(ids.clone().max().unwrap() > ids.min().unwrap() + 1000, "agents know the old numbers: {jobs}");
+    assert!(
+        ids.clone().max().unwrap() > ids.min().unwrap() + 1000,
+        "job ids that agents know must not be reused: {jobs}"
+    );
 }
 
 #[test]

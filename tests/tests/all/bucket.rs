@@ -43,7 +43,7 @@ fn a_bucket_that_was_away_gets_what_it_missed_and_brings_lost_servers_back() {
 
     server.down();
     cluster.ff(&["run", "-n", "1", "--name", "meanwhile", "--", "true"]).ok();
-    eventually("it is said why the backup lags", || {
+    eventually("the status shows why the backup lags", || {
         backups(&cluster)
             .iter()
             .any(|backup| backup["why"].as_str().is_some_and(|why| why.contains("does not serve")))
@@ -68,6 +68,6 @@ fn a_bucket_that_was_away_gets_what_it_missed_and_brings_lost_servers_back() {
     let logs = std::fs::read_dir(cluster.local.logs()).unwrap();
     for log in logs {
         let text = std::fs::read_to_string(log.unwrap().path()).unwrap();
-        assert!(!text.contains(secret) && !text.contains("X-Amz"), "keys do not belong into logs");
+        assert!(!text.contains(secret) && !text.contains("X-Amz"), "a log contains credentials");
     }
 }

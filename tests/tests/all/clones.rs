@@ -60,7 +60,7 @@ fn a_copy_shares_its_data_until_one_side_is_written() {
     // A few seconds old at most.
     std::thread::sleep(std::time::Duration::from_secs(3));
     let more = df(&here).0.saturating_sub(used);
-    assert!(more < 40 * MIB, "copies took {} MiB", more / MIB);
+    assert!(more < 40 * MIB, "the clones used {} MiB", more / MIB);
 
     // A file with holes keeps them, and so does its copy when it is written.
     let sparse = File::create(here.join("sparse")).unwrap();
@@ -85,7 +85,7 @@ fn a_copy_shares_its_data_until_one_side_is_written() {
     fs::remove_file(there.join("copy")).unwrap();
     assert!(fs::read(here.join("cp")).unwrap() == big);
     fs::remove_file(here.join("cp")).unwrap();
-    eventually("all room is free again", || df(&here).0 + 90 * MIB < used);
+    eventually("the disk space is reclaimed", || df(&here).0 + 90 * MIB < used);
     assert!(members.ff(0, &["fs", "fsck"]).ok().contains("no orphaned data"));
 }
 
@@ -138,9 +138,9 @@ fn a_directory_is_copied_with_all_that_is_in_it() {
     chown(here.join("ann"), Some(ANN), Some(ANN)).unwrap();
     clone(ANN, "/run/weights", "/ann/weights").fails(1, "/run/weights");
     clone(ANN, "/run", "/ann/run").fails(1, "/run");
-    assert_eq!(fs::read_dir(there.join("ann")).unwrap().count(), 0, "nothing of it is left");
+    assert_eq!(fs::read_dir(there.join("ann")).unwrap().count(), 0, "a failed clone leaves nothing behind");
     members.ff(0, &["fs", "quota", "set", "/ann", "--size", "2MiB"]).ok();
-    eventually("the quota counts", || {
+    eventually("the quota is enforced", || {
         let refused = clone(0, "/run/weights", "/ann/weights");
         let _ = fs::remove_file(here.join("ann/weights"));
         refused.code != 0

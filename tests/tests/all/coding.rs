@@ -66,9 +66,9 @@ fn files_outlive_the_loss_of_any_two_servers_and_take_two_thirds_of_the_room() {
     cluster.ff(&["fs", "coding", "on", "/data", "--scheme", "7+2"]).fails(1, "needs 9 storage servers");
     cluster.ff(&["fs", "coding", "on", "/data", "--scheme", "six"]).fails(2, "such as 6+2");
     assert!(cluster.ff(&["fs", "coding", "on", "/data"]).ok().contains("erasure-coded as 6+2"));
-    eventually("the file is coded", || coded_chunks(&cluster, "/data/set") == 65);
+    eventually("the file is erasure-coded", || coded_chunks(&cluster, "/data/set") == 65);
     assert!(fs::read(there.join("data/set")).unwrap() == text);
-    eventually("the copies are gone", || used() < 0.75);
+    eventually("the replicas are removed", || used() < 0.75);
     assert!(cluster.ff(&["fs", "fsck"]).ok().contains("no orphaned data"));
 
     // Two servers are gone, and nobody waits for them.
@@ -106,7 +106,7 @@ fn files_outlive_the_loss_of_any_two_servers_and_take_two_thirds_of_the_room() {
     assert!(get(&cluster) == text);
     let scrub = || cluster.ff(&["fs", "scrub", "start", "--rate", "1GiB", "--wait"]);
     scrub().fails(1, "beyond repair");
-    eventually("all damaged chunks are computed", || cluster.is_whole());
+    eventually("all damaged chunks are rebuilt", || cluster.is_whole());
     scrub().ok();
 
     // What is written has copies, of which one may be lost.
@@ -126,5 +126,5 @@ fn files_outlive_the_loss_of_any_two_servers_and_take_two_thirds_of_the_room() {
     fs::write(here.join("data/set"), &text).unwrap();
     assert_eq!(coded_chunks(&cluster, "/data/set"), 0);
     fs::remove_file(there.join("data/set")).unwrap();
-    eventually("all room is free again", || used() < 0.2);
+    eventually("the disk space is reclaimed", || used() < 0.2);
 }

@@ -213,7 +213,7 @@ fn a_cluster_grows_from_one_to_three_and_loses_the_first_while_everybody_else_go
         name
     });
     cluster.ff(&["status", "--wait"]).ok();
-    assert!(is_running(&cluster), "{storage} and {agent} have started anew");
+    assert!(is_running(&cluster), "the job must survive the restart of {storage} and {agent}");
     cluster.unmount();
     let mount = cluster.mount();
     assert_eq!(std::fs::read_to_string(mount.join("later")).unwrap(), "two");

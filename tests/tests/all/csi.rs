@@ -109,16 +109,16 @@ fn volumes_are_made_and_removed_however_often_kubernetes_asks() {
         for (wrong, wanted, what) in [
             (volume("", size), Code::InvalidArgument, "no name"),
             (volume(&"x".repeat(129), size), Code::InvalidArgument, "a name that is too long"),
-            (CreateVolumeRequest { uses: vec![], ..asked.clone() }, Code::InvalidArgument, "no use"),
+            (CreateVolumeRequest { uses: vec![], ..asked.clone() }, Code::InvalidArgument, "no capability"),
             (
                 CreateVolumeRequest { uses: vec![block.clone()], ..asked.clone() },
                 Code::InvalidArgument,
-                "a disk",
+                "a block device",
             ),
             (
                 CreateVolumeRequest { content: Some(Empty {}), ..asked.clone() },
                 Code::InvalidArgument,
-                "a copy",
+                "a content source",
             ),
             (
                 CreateVolumeRequest { parameters: [("pool".into(), "ssd".into())].into(), ..asked.clone() },
@@ -127,7 +127,7 @@ fn volumes_are_made_and_removed_however_often_kubernetes_asks() {
             ),
             (volume("pvc-1", Size { least: 2 << 30, most: 0 }), Code::AlreadyExists, "another size"),
             (volume("pvc-2", Size { least: 2, most: 1 }), Code::OutOfRange, "an impossible size"),
-            (volume("own", size), Code::AlreadyExists, "the name of somebody's folder"),
+            (volume("own", size), Code::AlreadyExists, "the name of an existing directory"),
         ] {
             assert_eq!(code(controller.create_volume(wrong).await), wanted, "{what}");
         }
@@ -191,16 +191,16 @@ fn pods_get_their_volumes_and_keep_them_when_the_driver_is_replaced() {
         let sized = Use { mount: Some(options), ..writes.clone() };
         for (wrong, wanted, what) in [
             (publish("", &place, false), Code::InvalidArgument, "no volume"),
-            (publish("/data/set", "", false), Code::InvalidArgument, "no place"),
-            (publish("/data/set", "pod", false), Code::InvalidArgument, "a relative place"),
-            (PublishRequest { r#use: None, ..asked.clone() }, Code::InvalidArgument, "no use"),
+            (publish("/data/set", "", false), Code::InvalidArgument, "no target path"),
+            (publish("/data/set", "pod", false), Code::InvalidArgument, "a relative target path"),
+            (PublishRequest { r#use: None, ..asked.clone() }, Code::InvalidArgument, "no capability"),
             (
                 PublishRequest { r#use: Some(sized), ..asked.clone() },
                 Code::InvalidArgument,
                 "an unknown option",
             ),
             (publish("/data/none", &place, false), Code::NotFound, "an unknown volume"),
-            (publish("/data/../data/set", &place, false), Code::NotFound, "a way around"),
+            (publish("/data/../data/set", &place, false), Code::NotFound, "a path with `..`"),
             (publish("/data/link", &place, false), Code::NotFound, "a link out of the file system"),
         ] {
             assert_eq!(code(node.node_publish_volume(wrong).await), wanted, "{what}");

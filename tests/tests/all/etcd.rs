@@ -46,9 +46,9 @@ fn slow_the_control_plane_registers_in_etcd_and_survives_its_outages() {
     cluster.ff(&["up"]).ok();
     cluster.ff(&["run", "-n", "1", "--", "true"]).ok();
 
-    eventually("every server shows", || servers(&etcd, &key("servers/")).len() == 9);
+    eventually("every server is registered", || servers(&etcd, &key("servers/")).len() == 9);
     let leader = |role: &str| servers(&etcd, &key(&format!("leaders/{role}/"))).into_iter().next();
-    eventually("every leader shows", || {
+    eventually("every leader is registered", || {
         ["manager", "meta", "scheduler"].iter().all(|it| leader(it).is_some())
     });
     let first = leader("manager").unwrap();
@@ -56,7 +56,9 @@ fn slow_the_control_plane_registers_in_etcd_and_survives_its_outages() {
 
     let next = (first.member % 3 + 1).to_string();
     cluster.ff(&["store", "lead", "manager", &next]).ok();
-    eventually("another one leads", || leader("manager").is_some_and(|now| now.member.to_string() == next));
+    eventually("the new leader is registered", || {
+        leader("manager").is_some_and(|now| now.member.to_string() == next)
+    });
 
     // Settings: good ones are taken, wrong ones change nothing and say why.
     let chunk = || {
@@ -73,13 +75,13 @@ fn slow_the_control_plane_registers_in_etcd_and_survives_its_outages() {
     let say = |name: &str, text: &str| etcd.ctl(&["put", &key(&format!("settings/{name}")), text]);
     say("manager", "chunk_bytes = \"2MiB\"");
     say("policy", "quantum_ms = 70000");
-    eventually("the manager takes its settings", || chunk() == 2 << 20);
-    eventually("the scheduler takes its policy", || quantum() == 70_000);
+    eventually("the manager applies its settings", || chunk() == 2 << 20);
+    eventually("the scheduler applies its policy", || quantum() == 70_000);
     say("manager", "chunk_bytes = \"3MiB\"");
     say("policy", "quantum = 80000");
     let says = |role: &str, what: &str| leader(role).is_some_and(|it| it.settings.contains(what));
-    eventually("the manager says what is wrong", || says("manager", "power of two"));
-    eventually("the scheduler says what is wrong", || says("scheduler", "unknown field"));
+    eventually("the manager reports the invalid setting", || says("manager", "power of two"));
+    eventually("the scheduler reports the invalid setting", || says("scheduler", "unknown field"));
     assert_eq!((chunk(), quantum()), (2 << 20, 70_000));
 
     // Without a majority it answers nobody. All that runs goes on, and what starts finds the others.
@@ -94,17 +96,17 @@ fn slow_the_control_plane_registers_in_etcd_and_survives_its_outages() {
     // It comes back and forgets its history.
     etcd.up(0);
     etcd.up(1);
-    eventually("every server shows again", || servers(&etcd, &key("servers/")).len() == 9);
+    eventually("every server is registered again", || servers(&etcd, &key("servers/")).len() == 9);
     let status: serde_json::Value = serde_json::from_str(&etcd.ctl(&["get", "x", "-w", "json"])).unwrap();
     etcd.ctl(&["compact", "--physical", &status["header"]["revision"].to_string()]);
     etcd.ctl(&["put", &key("settings/policy"), "quantum_ms = 90000"]);
-    eventually("the scheduler takes a policy after a compaction", || quantum() == 90_000);
+    eventually("the scheduler applies a policy after a compaction", || quantum() == 90_000);
 
     // It comes back with nothing.
     (0..3).for_each(|i| etcd.down(i));
     (0..3).for_each(|i| etcd.lose(i));
     (0..3).for_each(|i| etcd.up(i));
-    eventually("every server shows in the new one", || servers(&etcd, &key("servers/")).len() == 9);
+    eventually("every server is registered in the new etcd", || servers(&etcd, &key("servers/")).len() == 9);
     assert_eq!((chunk(), quantum()), (2 << 20, 90_000));
 }
 
@@ -146,7 +148,7 @@ async fn what_a_full_etcd_shows_stays_and_the_rest_comes_when_there_is_room() {
     let _first = shown(&site, 1);
     found(&site, "host-1:7400").await;
     let large = "x".repeat(100_000);
-    eventually("it is full", || etcd.try_ctl(&["put", "large", &large]).err.contains("space exceeded"));
+    eventually("etcd is full", || etcd.try_ctl(&["put", "large", &large]).err.contains("space exceeded"));
     let _second = shown(&site, 2);
     let leases = etcd.ctl(&["lease", "list"]);
     let (mut previous_ttl, mut renewals) = (i64::MAX, 0);

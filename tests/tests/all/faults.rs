@@ -113,7 +113,7 @@ fn nothing_acknowledged_is_lost_when_storage_servers_are_killed_one_after_the_ot
         for _ in 0..10 {
             load.step();
         }
-        eventually("every chain is whole again", || cluster.is_whole());
+        eventually("every chain is healthy again", || cluster.is_whole());
     }
     load.check_all(&load.dir);
     // A second mount has nothing in its caches.
@@ -161,7 +161,7 @@ fn samples_come_in_hundreds_though_servers_die() {
         load(3);
         cluster.local.start_role(&firefly_tests::ff(), victim).unwrap();
         load(3);
-        eventually("every chain is whole again", || cluster.is_whole());
+        eventually("every chain is healthy again", || cluster.is_whole());
     }
 }
 
@@ -189,14 +189,14 @@ fn a_library_client_of_an_earlier_attempt_is_fenced() {
         // On every chain, before the next attempt has said a word to any server.
         let late = (0..CHUNKS).map(|chunk| file.write_at(chunk << 20, &[2; 4096], Durability::Direct));
         for written in join_all(late).await {
-            let refusal = written.expect_err("its time is over");
+            let refusal = written.expect_err("the attempt is fenced");
             assert_eq!(refusal.kind(), ErrorKind::PermissionDenied, "{refusal}");
             assert!(refusal.to_string().contains("a2 has started"), "{refusal}");
         }
         let inode = next.stat_path(&Credentials::ROOT, "/state", true).await.unwrap();
         let (_, file) = next.open(&Credentials::ROOT, inode.inode_id, OpenMode::default()).await.unwrap();
         assert!(*file.read_at(0, content.len(), true).await.unwrap() == content[..]);
-        let again = begin(1).await.err().expect("it cannot come back");
+        let again = begin(1).await.err().expect("a fenced attempt cannot reconnect");
         assert_eq!(again.kind(), ErrorKind::PermissionDenied, "{again}");
     });
 }
@@ -224,7 +224,7 @@ fn a_crowd_of_writers_neither_stalls_a_server_nor_bloats_it() {
             let payload = payload.freeze();
             let writes = (0..WRITERS)
                 .map(|writer| file.write_buf((writer * WRITE) as u64, &payload, Durability::Direct));
-            join_all(writes).await.into_iter().for_each(|done| done.expect("every writer gets his turn"));
+            join_all(writes).await.into_iter().for_each(|done| done.expect("every write succeeds"));
             file.length()
         });
         join_all(clients).await.into_iter().sum::<u64>()
@@ -233,7 +233,7 @@ fn a_crowd_of_writers_neither_stalls_a_server_nor_bloats_it() {
     let status = std::fs::read_to_string(format!("/proc/{server}/status")).unwrap();
     let most = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("its peak");
     let most = most.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10;
-    println!("{} at most, for {} at once", ByteSize(most), ByteSize(written));
+    println!("peak memory {} with {} in flight", ByteSize(most), ByteSize(written));
     assert!(most < MOST, "the server held {}", ByteSize(most));
 }
 
@@ -252,11 +252,11 @@ fn what_a_server_held_is_rebuilt_elsewhere_when_it_stays_away() {
         load.step();
     }
     assert!(cluster.local.kill_role("storage-3").unwrap());
-    eventually("it is missed", || {
+    eventually("the manager detects the failure", || {
         load.step();
         !cluster.is_whole()
     });
-    eventually("every chain has all its copies without it", || {
+    eventually("every chain is rebuilt on other servers", || {
         load.step();
         cluster.is_whole()
     });
@@ -265,12 +265,12 @@ fn what_a_server_held_is_rebuilt_elsewhere_when_it_stays_away() {
         assert!(cluster.local.kill_role(other).unwrap());
         load.check_all(&load.dir);
         cluster.local.start_role(&firefly_tests::ff(), other).unwrap();
-        eventually("the chains are whole again", || cluster.is_whole());
+        eventually("the chains are healthy again", || cluster.is_whole());
     }
     // What it held is void when it returns: it is an empty server now.
     cluster.local.start_role(&firefly_tests::ff(), "storage-3").unwrap();
     let held = cluster.local.state().join("storage-3");
-    eventually("the returning server gives its old targets up", || {
+    eventually("the returning server removes its old targets", || {
         !std::fs::read_dir(&held).unwrap().any(|entry| entry.unwrap().file_type().unwrap().is_dir())
     });
     let fresh = cluster.mount();
@@ -392,7 +392,7 @@ fn a_full_cluster_refuses_writes_keeps_what_it_has_and_recovers() {
     drop(big);
     assert_eq!(std::fs::read(mount.join("kept")).unwrap(), b"acknowledged");
     std::fs::remove_file(mount.join("big")).unwrap();
-    eventually("the garbage worker gives the room back", || {
+    eventually("garbage collection reclaims the space", || {
         let path = mount.join("again");
         let mut file = File::create(&path).unwrap();
         file.write_all(&megabyte[..1 << 19]).and_then(|()| file.sync_all()).is_ok()

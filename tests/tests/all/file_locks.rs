@@ -116,8 +116,12 @@ fn locks_end_with_their_node_and_outlast_the_meta_server() {
     let killed = Instant::now();
     signal(server, libc::SIGKILL);
     assert_eq!(other.hears(), "free");
-    assert!(killed.elapsed() < Duration::from_secs(20), "given on after {:?}", killed.elapsed());
-    eventually("the program of the node that ended ends", || {
+    assert!(
+        killed.elapsed() < Duration::from_secs(20),
+        "the lock was granted only after {:?}",
+        killed.elapsed()
+    );
+    eventually("the program on the killed mount exits", || {
         let _ = holder.child.kill();
         holder.child.try_wait().unwrap().is_some()
     });

@@ -37,12 +37,12 @@ fn jobs_are_held_reordered_explained_suspended_and_run_again() {
                   until [ -e $FIREFLY_CONTROL/suspend ]; do sleep 0.05; done
                   echo saved 3 > $FIREFLY_CONTROL/say";
     ff(&["job", "submit", "--suspendable=30s", "--exclusive", "--", "sh", "-c", script]);
-    eventually("it runs", || state("j3") == "running");
+    eventually("the job runs", || state("j3") == "running");
     ff(&["job", "suspend", "--wait", "j3"]);
     let suspended = json(&cluster, &["job", "status", "j3"]);
     assert_eq!((&suspended["state"], &suspended["saved_step"]), (&"held".into(), &3.into()), "{suspended:#}");
     ff(&["job", "resume", "j3"]);
-    eventually("it goes on", || state("j3") == "succeeded");
+    eventually("the job resumes and succeeds", || state("j3") == "succeeded");
     assert_eq!(ff(&["job", "rerun", "j2"]), "j4\n");
     eventually("it runs again", || state("j4") == "succeeded");
 
@@ -84,7 +84,7 @@ fn jobs_are_held_reordered_explained_suspended_and_run_again() {
 /// The only segment of the scheduler's event log.
 fn event_log(cluster: &Cluster) -> String {
     let events =
-        std::fs::read_dir(cluster.dir().join("state/scheduler/events")).expect("a folder of segments");
+        std::fs::read_dir(cluster.dir().join("state/scheduler/events")).expect("the event log directory");
     let mut segments = events.map(|e| e.unwrap().path().display().to_string());
     let first = segments.next().expect("a segment");
     assert_eq!(segments.next(), None, "one start, one segment");
@@ -101,10 +101,10 @@ fn nodes_are_drained_and_maintained_and_the_policy_is_read_again() {
                   echo received 1 > $FIREFLY_CONTROL/say";
     cluster.ff(&["job", "submit", "--suspendable", "--", "sh", "-c", script]).ok();
     let job = || json(&cluster, &["job", "status", "j1"]);
-    eventually("it runs", || job()["state"] == "running");
+    eventually("the job runs", || job()["state"] == "running");
     let node = job()["attempts"][0]["ranks"][0]["node"].as_u64().unwrap();
     cluster.ff(&["node", "drain", "--wait", "--reason", "fan", &node.to_string()]).ok();
-    eventually("it went on", || job()["state"] == "succeeded");
+    eventually("the job succeeds on another node", || job()["state"] == "succeeded");
     assert_ne!(job()["attempts"][1]["ranks"][0]["node"], node);
     let at = usize::try_from(node).unwrap() - 1;
     assert_eq!(state(at), "cordoned");
@@ -149,7 +149,7 @@ fn a_job_whose_ranks_wait_for_one_says_for_which() {
     submit.extend(perf);
     assert_eq!(cluster.ff(&submit).ok(), "j1\n");
     let status = || json(&cluster, &["job", "status", "j1"]);
-    eventually("it runs", || status()["state"] == "running");
+    eventually("the job runs", || status()["state"] == "running");
     let why = || json(&cluster, &["job", "why", "j1"])["why"].to_string();
     assert!(!why().contains("waited"), "{}", why());
 
@@ -166,9 +166,9 @@ fn a_job_whose_ranks_wait_for_one_says_for_which() {
     let signal = |signal| assert_eq!(unsafe { libc::kill(pid, signal) }, 0);
     signal(libc::SIGSTOP);
     let told = format!("for rank 1 (process {pid} on n2)");
-    eventually("the one who is missing is named", || why().contains(&told));
+    eventually("the stalled rank is reported", || why().contains(&told));
     signal(libc::SIGCONT);
-    eventually("all moves again", || !why().contains("waited"));
+    eventually("the job makes progress again", || !why().contains("waited"));
     cluster.ff(&["job", "stop", "j1"]).ok();
 }
 
@@ -203,7 +203,7 @@ fn jobs_start_again_after_a_down_that_was_interrupted() {
     let cluster = Cluster::start();
     let state = |job: &str| json(&cluster, &["job", "status", job])["state"].clone();
     cluster.ff(&["run", "-d", "--suspendable=300", "--", "sleep", "600"]).ok();
-    eventually("it runs", || state("j1") == "running");
+    eventually("the job runs", || state("j1") == "running");
     let mut down = std::process::Command::new(firefly_tests::ff());
     let mut down = down.arg("--state").arg(cluster.local.state()).arg("down").spawn().unwrap();
     eventually("it is asked to save", || state("j1") == "suspending");
@@ -323,13 +323,13 @@ fn run_says_what_it_waits_for_and_ends_as_the_program_did() {
             script.with_extension("go").to_str().unwrap(),
         ])
         .ok();
-    eventually("it runs", || json(&cluster, &["job", "status", "first"])["state"] == "running");
+    eventually("the job runs", || json(&cluster, &["job", "status", "first"])["state"] == "running");
     let errors = cluster.dir().join("errors");
     let mut waits = std::process::Command::new(firefly_tests::ff());
     waits.env("FIREFLY_STATE", cluster.local.state()).args(["run", "-n", "2", "--", "true"]);
     let mut waits = waits.stderr(std::fs::File::create(&errors).unwrap()).spawn().unwrap();
     let said = || std::fs::read_to_string(&errors).unwrap();
-    eventually("it says that it waits", || said().contains("waits:"));
+    eventually("`ff run` reports that the job is waiting", || said().contains("waits:"));
     std::fs::write(script.with_extension("go"), "").unwrap();
     assert!(waits.wait().unwrap().success());
     assert!(said().contains("must finish first"), "{}", said());
@@ -406,7 +406,7 @@ fn a_job_of_another_user_is_asked_to_save_and_who_has_no_access_is_told_so() {
         "until [ -e $FIREFLY_CONTROL/suspend ]; do sleep 0.05; done; echo saved 3 > $FIREFLY_CONTROL/say";
     run(theirs, &["job", "submit", "--suspendable=60", "--", "sh", "-c", save]).ok();
     let job = |name: &str| json(&cluster, &["job", "status", name]);
-    eventually("it runs", || job("j1")["state"] == "running");
+    eventually("the job runs", || job("j1")["state"] == "running");
     run(theirs, &["job", "suspend", "--wait", "j1"]).ok();
     let saved = job("j1");
     assert_eq!((&saved["state"], &saved["saved_step"]), (&"held".into(), &3.into()), "{saved:#}");

@@ -104,7 +104,7 @@ fn every_process_tells_what_is_documented_and_nothing_of_users() {
         assert!(!text.contains("secret"), "{name}: {text}");
         let names = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
         for found in names {
-            assert!(known.contains(found), "{name} tells of {found}, which is not documented");
+            assert!(known.contains(found), "{name} exports the undocumented metric {found}");
             told.insert(found.to_owned());
         }
         assert!(
@@ -151,7 +151,7 @@ fn every_process_tells_what_is_documented_and_nothing_of_users() {
     assert_eq!(now["mounts"][0]["mountpoint"], mount.to_str().unwrap());
 
     cluster.ff(&["run", "-r", "2", "--name", "busy", "-d", "--", "sleep", "60"]).ok();
-    eventually("it runs", || json(&cluster, &["job", "status", "busy"])["state"] == "running");
+    eventually("the job runs", || json(&cluster, &["job", "status", "busy"])["state"] == "running");
     let top = json(&cluster, &["job", "top"]);
     assert_eq!((top.as_array().unwrap().len(), top[0]["ranks"].as_array().unwrap().len()), (1, 2), "{top}");
     assert_eq!(top[0]["ranks"][1]["state"], "running", "{top}");
@@ -159,5 +159,5 @@ fn every_process_tells_what_is_documented_and_nothing_of_users() {
 
     cluster.unmount();
     cluster.ff(&["down"]).ok();
-    assert!(self::endpoints(&cluster).is_empty(), "who is stopped on purpose is not missed");
+    assert!(self::endpoints(&cluster).is_empty(), "stopped processes must not remain scrape targets");
 }

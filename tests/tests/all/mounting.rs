@@ -151,7 +151,7 @@ fn a_new_mount_takes_the_place_of_one_that_is_in_use() {
     });
     assert!(said.contains(&format!("(pid {})", std::process::id())), "{said}");
     // Kernels that offer io_uring can also put a mount beneath another.
-    assert!(missed == 0 || offered.is_none(), "the folder below showed {missed} times");
+    assert!(missed == 0 || offered.is_none(), "the underlying directory was visible {missed} times");
     assert_ne!(fs::metadata(&at).unwrap().dev(), device);
     let there: Vec<_> = mounts().unwrap().into_iter().filter(|mount| mount.mountpoint == at).collect();
     assert!(there.len() == 1 && there[0].options.contains("noexec"), "{there:?}");
@@ -163,7 +163,7 @@ fn a_new_mount_takes_the_place_of_one_that_is_in_use() {
     assert_eq!(fs::read_to_string(at.join("log")).unwrap(), "before after");
     assert!(File::open(at.join("log")).unwrap().try_lock().is_err());
     drop(log);
-    eventually("the mount before ends", || !mount_processes(&cluster).contains(&before[0]));
+    eventually("the old mount exits", || !mount_processes(&cluster).contains(&before[0]));
     assert!(is_mounted(&at));
     assert_eq!(cluster.ff(&["fs", "cat", "/log", "log"]).ok(), "before afterbefore after");
     cluster.ff(&["fs", "cat", "/"]).fails(1, "is a directory");
@@ -215,7 +215,7 @@ fn programs_on_a_mount_can_be_ended_whatever_the_cluster_does() {
     if writer.try_wait().unwrap().is_none() {
         dies(&mut writer, libc::SIGKILL, "a writer without its mount");
     }
-    dies(&mut idle, libc::SIGTERM, "a program in a folder that is gone");
+    dies(&mut idle, libc::SIGTERM, "a program whose working directory is gone");
 
     // SIGTERM ends the process that serves a mount.
     cluster.up();
@@ -236,13 +236,13 @@ fn a_mount_of_fstab_waits_for_a_meta_server_that_starts_after_the_manager() {
         (cluster.dir().join("mount.fs3"), cluster.dir().join("data"), cluster.dir().join("said"));
     std::os::unix::fs::symlink(firefly_tests::ff(), &helper).unwrap();
     assert!(cluster.local.kill_role("meta").unwrap());
-    eventually("the manager misses it", || {
+    eventually("the manager detects the failure", || {
         cluster.ff(&["--json", "fs", "node", "ls"]).ok().contains("\"alive\": false")
     });
     let mut mount = Command::new(helper);
     mount.arg(cluster.local.state()).arg(&at).stdout(Stdio::null()).stderr(File::create(&log).unwrap());
     let mut mount = mount.spawn().unwrap();
-    eventually("it says something", || fs::read_to_string(&log).unwrap().contains('\n'));
+    eventually("the mount helper prints a line", || fs::read_to_string(&log).unwrap().contains('\n'));
     assert_eq!(fs::read_to_string(&log).unwrap(), "mount.fs3: no meta server runs; trying again\n");
     cluster.up();
     assert!(mount.wait().unwrap().success() && is_mounted(&at));

@@ -182,7 +182,7 @@ impl Mounts {
             programs.into_iter().for_each(|program| all.add(program.join().expect("a program ends")));
             death
         });
-        eventually("every chain is whole again", || self.rig.is_whole());
+        eventually("every chain is healthy again", || self.rig.is_whole());
         // What nobody knows has happened by now or never does.
         let settled = stage.now();
         for operation in all.operations.iter_mut().filter(|operation| operation.answer == Answer::Unknown) {
@@ -218,12 +218,12 @@ fn number(name: &str) -> Option<u64> {
 
 #[test]
 #[ignore = "takes a minute or more; make faults runs it"]
-fn no_history_of_programs_on_three_mounts_is_inexplicable() {
+fn histories_of_three_mounts_under_faults_are_linearizable() {
     let seed = number("FIREFLY_FAULTS_SEED").unwrap_or(0xfa_17);
     let seconds = number("FIREFLY_FAULTS_SECONDS");
     let long = seconds.map(|s| format!(" FIREFLY_FAULTS_SECONDS={s}")).unwrap_or_default();
     let again = format!(
-        "repeat with FIREFLY_FAULTS_SEED={seed}{long} cargo test -p firefly-tests --test all mounts::no_history"
+        "repeat with FIREFLY_FAULTS_SEED={seed}{long} cargo test -p firefly-tests --test all mounts::histories -- --ignored"
     );
     println!("seed {seed}; {again}");
     let Some(mut mounts) = Mounts::start(seed) else { return };
@@ -238,7 +238,9 @@ fn no_history_of_programs_on_three_mounts_is_inexplicable() {
             break;
         }
         let history = mounts.history(seed + round as u64, fault).unwrap_or_else(|[one, other]| {
-            panic!("history {round}, {fault:?}: two had one lock at once: {one:?} and {other:?}\n{again}")
+            panic!(
+                "history {round}, {fault:?}: two programs held the same lock: {one:?} and {other:?}\n{again}"
+            )
         });
         count += history.operations.len();
         println!(
@@ -252,12 +254,14 @@ fn no_history_of_programs_on_three_mounts_is_inexplicable() {
             Verdict::Fits => {}
             Verdict::Broken(misfit) => panic!("history {round}, {fault:?}: {misfit}\n{again}"),
             Verdict::Undecided(why) => {
-                println!("history {round}, {fault:?}, is too tangled: {why}");
+                println!("history {round}, {fault:?}, is undecided: {why}");
                 undecided += 1;
             }
         }
     }
-    println!("{count} calls, {unknown} without an answer; histories: {inflicted:?}, {undecided} undecided");
-    assert!(unknown * 4 < count, "the programs hardly got an answer");
-    assert!(undecided * 10 <= inflicted.values().sum::<u32>(), "the checker hardly decided");
+    println!(
+        "{count} calls, {unknown} with an unknown result; histories: {inflicted:?}, {undecided} undecided"
+    );
+    assert!(unknown * 4 < count, "too many calls have an unknown result");
+    assert!(undecided * 10 <= inflicted.values().sum::<u32>(), "too many histories are undecided");
 }

@@ -131,8 +131,8 @@ impl Nemesis {
                 // Enough for every writer to come to a chunk that both have.
                 let before = plan.written.load(Ordering::Relaxed);
                 let given_up = plan.unwritten.load(Ordering::Relaxed);
-                eventually("writes go on though two servers do not reach each other", || {
-                    assert_eq!(plan.unwritten.load(Ordering::Relaxed), given_up, "a write was given up");
+                eventually("writes continue while two servers are partitioned", || {
+                    assert_eq!(plan.unwritten.load(Ordering::Relaxed), given_up, "a write failed");
                     plan.written.load(Ordering::Relaxed) > before + 1000
                 });
                 self.rig.lab.reunite([server, other]);
@@ -146,19 +146,22 @@ impl Nemesis {
             }
             Fault::FillDisks => {
                 let (filled, refused) = self.rig.runtime.block_on(plan.fill_disks(u64::MAX));
-                assert!(refused > 0, "{} went in", ByteSize(filled));
+                assert!(refused > 0, "{} were written without an error", ByteSize(filled));
                 let before = plan.failed.load(Ordering::Relaxed);
                 // The load overwrites: that takes room too, until what was replaced is free.
                 self.wait(duration / 4);
                 let refused = plan.failed.load(Ordering::Relaxed) - before;
-                println!("full after {} more; {refused} operations of the load refused", ByteSize(filled));
+                println!(
+                    "disks full after {} more; {refused} operations of the workload were rejected",
+                    ByteSize(filled)
+                );
                 // What it lacks when it returns has to find room beside what it has.
                 assert!(self.rig.local.kill_role(&format!("storage-{server}")).unwrap());
                 self.wait(duration / 4);
                 self.rig.start_server(server);
                 self.wait(duration / 4);
                 self.rig.runtime.block_on(plan.give_room());
-                eventually("the room is free again", || {
+                eventually("the disk space is reclaimed", || {
                     self.targets().iter().all(|t| t["used_bytes"].as_u64().unwrap() < CAPACITY.0 / 2)
                 });
             }
@@ -167,7 +170,7 @@ impl Nemesis {
                 assert_eq!(
                     refused,
                     0,
-                    "of {}: full copies give way to those that have room",
+                    "writes were rejected after {}: full replicas must leave their chains",
                     ByteSize(filled)
                 );
                 eventually("the operator sees which disks are full", || {
@@ -202,7 +205,7 @@ impl Nemesis {
                 assert!(damaged > 0, "n{server} holds no data that could be damaged");
                 let repaired = shown.lines().find(|l| l.contains("blocks_repaired")).unwrap_or_default();
                 println!(
-                    "n{server}: {damaged} blocks were damaged, in use or not;{repaired} by the scrub alone"
+                    "n{server}: corrupted {damaged} blocks, including unused ones; scrub result:{repaired}"
                 );
                 // Its tables were in memory. Now it sees what became of them on disk.
                 assert!(self.rig.local.kill_role(&format!("storage-{server}")).unwrap());
@@ -232,7 +235,7 @@ impl Nemesis {
             })
         });
         let before = plan.answered.load(Ordering::Relaxed);
-        eventually("the load goes on without the disk", || {
+        eventually("the workload continues without the disk", || {
             plan.answered.load(Ordering::Relaxed) > before + 200
         });
         std::fs::remove_file(&fault).unwrap();
@@ -304,9 +307,9 @@ fn run(
     for fault in faults {
         // Every fault has something to break: acknowledged writes, and reads that saw them.
         let before = plan.answered.load(Ordering::Relaxed);
-        eventually("the load goes on", || plan.answered.load(Ordering::Relaxed) > before + 300);
+        eventually("the workload makes progress", || plan.answered.load(Ordering::Relaxed) > before + 300);
         nemesis.inflict(fault, &plan);
-        eventually("every chain is whole again", || nemesis.rig.is_whole());
+        eventually("every chain is healthy again", || nemesis.rig.is_whole());
         *inflicted.entry(fault).or_default() += 1;
     }
     plan.stop.store(true, Ordering::Relaxed);
@@ -319,7 +322,7 @@ fn run(
     }
     history.merge(nemesis.rig.runtime.block_on(plan.read_all()));
     println!(
-        "{} operations answered, {} failed, {} cells' worth checked",
+        "{} operations succeeded, {} failed, {} cell operations checked",
         plan.answered.load(Ordering::Relaxed),
         plan.failed.load(Ordering::Relaxed),
         history.len()
@@ -368,7 +371,7 @@ fn no_history_of_a_cluster_under_faults_is_inexplicable() {
     if let Err(why) = history.check() {
         panic!("{why}\n{again}");
     }
-    assert!(history.len() > 1000, "the load hardly did anything");
+    assert!(history.len() > 1000, "the workload made too few operations");
     assert!(inflicted.len() == FAULTS.len());
 }
 
@@ -383,7 +386,7 @@ fn full_copies_that_writes_need_stay_and_say_so() {
         let identity = context.identity("full").unwrap();
         let plan = Plan::new(1, context.cluster.manager.clone(), identity);
         let (filled, refused) = nemesis.rig.runtime.block_on(plan.fill_disks(FILLS_SMALL));
-        assert!(refused > 0, "all of {} went in", ByteSize(filled));
+        assert!(refused > 0, "all {} were written without an error", ByteSize(filled));
         assert!(nemesis.rig.is_whole());
         let is_full = |t: &serde_json::Value| t["reason"].as_str().unwrap().contains("full");
         assert!(
@@ -449,7 +452,7 @@ enum Loss {
 /// on all chains, while one server is lost, each in turn. Printed and not judged: what a fail-over takes
 /// depends on the lease, and on the machine.
 #[test]
-#[ignore = "it measures; `make faults` runs it"]
+#[ignore = "a measurement; `make faults` runs it"]
 fn the_longest_gap_in_a_write_stream_when_a_server_is_lost() {
     for loss in [Loss::Killed, Loss::KilledElsewhere, Loss::KilledForGood, Loss::CutOff] {
         // On a thread of its own: the lab moves its thread.
@@ -494,7 +497,7 @@ fn gaps(loss: Loss) -> Option<Vec<u128>> {
             Loss::KilledElsewhere => {}
             Loss::CutOff => nemesis.rig.lab.join(server),
         }
-        eventually("every chain is whole again", || nemesis.rig.is_whole());
+        eventually("every chain is healthy again", || nemesis.rig.is_whole());
     }
     Some(gaps)
 }

@@ -43,7 +43,7 @@ fn nodes_are_validated_and_one_whose_own_check_fails_gets_no_jobs() {
     assert_eq!(rows[8]["nodes"], serde_json::json!(["n1", "n2"]));
 
     fs::write(&broken, "").unwrap();
-    eventually("n1 is set aside", || states() == ["cordoned", "ready"]);
+    eventually("n1 is cordoned", || states() == ["cordoned", "ready"]);
     assert_eq!(nodes()[0]["reason"], "the check site/fan failed: fan 3 stands");
     // It can be looked at, and what fails still counts.
     let said = validate(&["n1"]);
@@ -80,7 +80,7 @@ fn a_node_that_has_just_started_gets_no_job_before_its_mount_is_there() {
     agent.args(["--mount", "sh", "-c", boot]).arg(ff()).arg(&fstab).current_dir(state);
     let mut agent = agent.stderr(fs::File::create(&log).unwrap()).spawn().unwrap();
     let waits = || fs::read_to_string(&log).unwrap().contains("accepts no jobs until");
-    eventually("the agent says what it waits for", || waits() || job() != "pending");
+    eventually("the agent logs that it waits for the mount", || waits() || job() != "pending");
     assert_eq!(job(), "pending");
     let there = |what: &str| {
         let mut command = Command::new("nsenter");

@@ -45,7 +45,7 @@ fn a_cluster_grows_changes_a_disk_and_shrinks_while_its_files_are_used() {
 
     let added = json(&cluster, &["node", "add", "--local"]);
     assert_eq!(added["name"], "storage-6", "{added}");
-    assert_eq!(loads(&cluster).last(), Some(&(6, 0)), "it holds nothing before it is told to");
+    assert_eq!(loads(&cluster).last(), Some(&(6, 0)), "a new server is empty until a rebalance");
     let worker = json(&cluster, &["rebalance", "--wait"]);
     assert_eq!((&worker["worker"], &worker["state"]), (&"rebalance".into(), &"idle".into()), "{worker}");
     let even = loads(&cluster);

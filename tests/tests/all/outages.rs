@@ -254,16 +254,16 @@ impl<'a> Drill<'a> {
         let moment = Instant::now();
         match fault {
             "killed" => assert!(self.cluster.local.kill_role(&name).unwrap()),
-            "cut off" => self.lab.cut(network(&name)),
+            "partitioned" => self.lab.cut(network(&name)),
             _ => self.signal(&name, libc::SIGSTOP),
         }
-        eventually("another one answers", || users.are_served_since(moment));
+        eventually("a new leader serves requests", || users.are_served_since(moment));
         match fault {
             "killed" => self.start(std::slice::from_ref(&name)),
-            "cut off" => self.lab.join(network(&name)),
+            "partitioned" => self.lab.join(network(&name)),
             _ => self.signal(&name, libc::SIGCONT),
         }
-        eventually("it stands by", || self.is_complete(role));
+        eventually("the old leader rejoins as a follower", || self.is_complete(role));
         note(users, moment, row);
     }
 
@@ -274,7 +274,7 @@ impl<'a> Drill<'a> {
             self.cluster.local.kill_role(&name).unwrap();
         }
         repair(self);
-        eventually("they answer", || users.are_served_since(moment));
+        eventually("the cluster serves requests", || users.are_served_since(moment));
         note(users, moment, row);
         self.check(users, moment, row);
     }
@@ -307,13 +307,13 @@ impl<'a> Drill<'a> {
         }
         for (name, count) in known.into_iter().filter(|(_, count)| *count > 1) {
             row.lost += 1;
-            println!("job {name} is there {count} times");
+            println!("job {name} exists {count} times");
         }
         let is_running = said.iter().any(|job| job["name"] == "long" && job["state"] == "running");
         let starts = std::fs::read_to_string(&self.starts).unwrap().lines().count();
         if !is_running || starts != 1 {
             row.lost += 1;
-            println!("the running job runs: {is_running}; it was started {starts} times");
+            println!("long-running job: running = {is_running}, starts = {starts}");
         }
     }
 }
@@ -322,7 +322,7 @@ fn note(users: &Users, moment: Instant, row: &mut Row) {
     row.waited.push(USES.map(|what| users.waited(what, moment)));
     println!("{:?}", row.waited.last().unwrap());
     let refusals = users.refusals(moment);
-    refusals.iter().for_each(|refusal| println!("refused: {refusal}"));
+    refusals.iter().for_each(|refusal| println!("failed: {refusal}"));
     row.refusals.extend(refusals);
 }
 
@@ -369,7 +369,7 @@ fn each_time(mut work: impl FnMut(&mut Drill<'_>, &Users)) {
 }
 
 fn print(rows: &[(String, Row)]) {
-    println!("\nSeconds that users wait, median / 99th percentile:\n");
+    println!("\nClient wait in seconds, median / 99th percentile:\n");
     let titles = USES.map(Use::title).join(" | ");
     println!("| what happens | times | {titles} | refused | lost |\n|{}", " --- |".repeat(USES.len() + 4));
     for (what, row) in rows.iter().filter(|(_, row)| !row.waited.is_empty()) {
@@ -384,10 +384,10 @@ fn print(rows: &[(String, Row)]) {
 
 #[test]
 fn nothing_acknowledged_is_lost_with_a_leader_and_users_hardly_wait() {
-    let faults = ["killed", "cut off", "stopped, and resumed"];
+    let faults = ["killed", "partitioned", "paused and resumed"];
     let all = faults.iter().flat_map(|fault| ROLES.map(|role| (*fault, role)));
     let all: Vec<(&str, &str)> = all.collect();
-    let title = |(fault, role): &(&str, &str)| (format!("the {role} that leads is {fault}"), Row::default());
+    let title = |(fault, role): &(&str, &str)| (format!("the {role} leader is {fault}"), Row::default());
     let mut rows: Vec<(String, Row)> = all.iter().map(title).collect();
     each_time(|drill, users| {
         for ((fault, role), (what, row)) in all.iter().zip(&mut rows) {
@@ -407,9 +407,9 @@ fn nothing_acknowledged_is_lost_with_a_leader_and_users_hardly_wait() {
 #[test]
 fn whoever_loses_all_members_or_most_goes_on_with_what_is_left() {
     let titles = [
-        "all are killed at once, and started again",
-        "two of three are lost for good: `ff store recover`",
-        "all are lost for good: `ff store restore`",
+        "all members are killed and restarted",
+        "two of three members are permanently lost: `ff store recover`",
+        "all members are permanently lost: `ff store restore`",
     ];
     let mut rows = titles.map(|title| (title.to_owned(), Row::default()));
     each_time(|drill, users| {
@@ -441,7 +441,7 @@ fn whoever_loses_all_members_or_most_goes_on_with_what_is_left() {
     print(&rows);
     assert_eq!(rows[0].1.lost, 0, "{}", rows[0].0);
     for (what, row) in &rows {
-        assert!(row.oldest < FAR_TOO_LONG, "{what}: what is lost is {:?} old", row.oldest);
+        assert!(row.oldest < FAR_TOO_LONG, "{what}: the oldest lost write is {:?} old", row.oldest);
         assert!(row.waited.iter().flatten().all(|time| *time < FAR_TOO_LONG), "{what}: {:?}", row.waited);
     }
 }

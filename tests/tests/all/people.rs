@@ -56,7 +56,7 @@ fn a_person_with_a_token_works_from_elsewhere_whichever_scheduler_leads() {
     // Another scheduler leads now. An operator's token is in a file, beside the cluster's description.
     let (_, operator) = create(&["root", "--role", "operator"]);
     assert!(cluster.local.kill_role("scheduler").unwrap());
-    eventually("the token counts there, too", || person(&["job", "hold", "own"]).code == 0);
+    eventually("the new leader accepts the token", || person(&["job", "hold", "own"]).code == 0);
     let folder = home.path().join("cluster");
     std::fs::create_dir(&folder).unwrap();
     std::fs::copy(cluster.local.state().join("cluster.toml"), folder.join("cluster.toml")).unwrap();
@@ -72,7 +72,7 @@ fn a_person_with_a_token_works_from_elsewhere_whichever_scheduler_leads() {
         (&newest["did"], &newest["user"], &newest["detail"]),
         (&"stop".into(), &"root".into(), &"wrong data".into())
     );
-    assert!(person(&["audit"]).ok().contains("wrong data"), "one sees what others did to one's jobs");
+    assert!(person(&["audit"]).ok().contains("wrong data"), "users see what others did to their jobs");
     cluster.ff(&["token", "revoke", &id]).ok();
     person(&["job", "ls"]).fails(1, "this token was revoked");
     assert!(!cluster.ff(&["token", "ls"]).ok().contains("nobody"));

@@ -24,7 +24,7 @@ fn fill(path: &Path, piece: usize) -> (u64, i32) {
             Ok(more) => written += more as u64,
             Err(error) => return (written, error.raw_os_error().unwrap()),
         }
-        assert!(written < 64 * MIB, "nobody stops it");
+        assert!(written < 64 * MIB, "the quota is not enforced");
     }
 }
 
@@ -72,7 +72,7 @@ fn writers_stop_where_a_quota_ends_on_every_node() {
         // SAFETY: fallocate takes no pointers.
         unsafe { libc::fallocate(big.as_raw_fd(), 0, 0, 20 << 20) }
     };
-    assert!(allocated < 0, "room for 20 MiB");
+    assert!(allocated < 0, "fallocate exceeded the quota");
     big.set_len(MIB).unwrap();
     big.sync_all().unwrap();
     fs::remove_file(there.join("team/rest")).unwrap();

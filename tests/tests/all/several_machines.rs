@@ -62,7 +62,7 @@ fn the_files_of_ff_init_make_a_cluster_and_mount_finds_it() {
         .map(|(address, program)| Machine::start(address, &made, &dir.join(address), program))
         .collect();
     run(&ff(), &made, &["status", "--wait"]).ok();
-    eventually("all compute nodes are there", || {
+    eventually("all compute nodes are ready", || {
         run(&ff(), &made, &["status"]).ok().contains("compute nodes: 3 of 3 ready")
     });
     let said = run(&programs[1], &made, &["run", "-n", "3", "--", "sh", "-c", "echo I am $RANK"]).ok();

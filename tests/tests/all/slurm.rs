@@ -213,7 +213,7 @@ fn what_a_script_runs_in_other_processes_is_asked_to_save_and_ends_with_it() {
     cluster.ff(&["job", "suspend", "--wait", "j1"]).ok();
     assert!(state("j1").contains("held"), "{}", state("j1"));
     cluster.ff(&["job", "resume", "j1"]).ok();
-    eventually("it goes on", || state("j1").contains("succeeded"));
+    eventually("the job resumes and succeeds", || state("j1").contains("succeeded"));
 
     // Cancelled: each gets its grace. The end of a script: nothing is left.
     let trap = r#"srun sh -c 'trap "echo bye $RANK >> bye; exit" TERM; touch on.$RANK; while :; do sleep 0.05; done'"#;
@@ -250,7 +250,7 @@ until [ -e go ]; do sleep 0.05; done
 
 fn signals_noted(place: &Path, count: usize) -> Vec<String> {
     let noted = || std::fs::read_to_string(place.join("got")).unwrap_or_default();
-    eventually("the signals have come", || noted().lines().count() >= count);
+    eventually("the signals arrive", || noted().lines().count() >= count);
     let mut lines: Vec<String> = noted().lines().map(str::to_owned).collect();
     lines.sort_unstable();
     std::fs::remove_file(place.join("got")).unwrap();
@@ -266,7 +266,9 @@ fn scancel_signals_the_commands_the_script_or_both_and_the_job_goes_on() {
     run(&["sbatch", "--hold", "job.sh"]).ok();
     eventually("both run", || place.join("up.0").exists() && place.join("up.1").exists());
     let queue = || run(&["squeue", "-h", "-o", "%i %t"]).ok();
-    eventually("the scheduler knows it", || cluster.ff(&["job", "ls"]).ok().contains("running"));
+    eventually("the scheduler shows the job as running", || {
+        cluster.ff(&["job", "ls"]).ok().contains("running")
+    });
     run(&["scancel", "--signal=SIGUSR1", "--me"]).ok();
     assert_eq!(signals_noted(&place, 2), ["0 USR1", "1 USR1"]);
     run(&["scancel", "-b", "-s", "HUP", "1"]).ok();
@@ -288,7 +290,7 @@ fn scancel_signals_the_commands_the_script_or_both_and_the_job_goes_on() {
     run(&["scancel", "-s", "USR1", "2"]).fails(1, "is not running");
     run(&["scancel", "-s", "USR3", "1"]).fails(2, "no signal");
     assert!(cluster.local.kill_role("agent-2").unwrap());
-    eventually("its node is missed", || cluster.ff(&["node", "ls"]).ok().contains("lost"));
+    eventually("the node is marked as lost", || cluster.ff(&["node", "ls"]).ok().contains("lost"));
     run(&["scancel", "-s", "USR1", "1"]).fails(1, "n2 of j1 is not connected");
     cluster.up();
     assert!(queue().contains("1 R") && !place.join("got").exists(), "{}", queue());

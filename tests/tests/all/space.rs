@@ -32,7 +32,7 @@ fn a_full_disk_refuses_writers_and_lets_them_remove_and_restart() {
 
     let big = up.at().join("big");
     let written = fill(&big);
-    println!("{} MiB were written, {} were promised", written / MIB, promised / MIB);
+    println!("wrote {} MiB; df had shown {} MiB as available", written / MIB, promised / MIB);
     assert!(
         written < promised * 5 / 4 && written > promised * 3 / 5,
         "{written} bytes of {promised} were written"
@@ -40,7 +40,7 @@ fn a_full_disk_refuses_writers_and_lets_them_remove_and_restart() {
     // Two copies, and an eighth of the disk is for others.
     assert!(written > 120 * MIB, "only {} MiB were written", written / MIB);
     let left = up.disk.room().1;
-    assert!(left > 40 * MIB, "{} MiB are left to the others on the disk", left / MIB);
+    assert!(left > 40 * MIB, "only {} MiB are left for other users of the disk", left / MIB);
     up.restart();
 
     // Somebody else takes the rest, to the last block.
@@ -52,7 +52,7 @@ fn a_full_disk_refuses_writers_and_lets_them_remove_and_restart() {
     assert_eq!(refused.kind(), io::ErrorKind::StorageFull, "{refused}");
     up.restart();
     fs::remove_file(&big).unwrap();
-    eventually("the disk has its room back", || up.disk.room().1 > written);
+    eventually("the disk space is reclaimed", || up.disk.room().1 > written);
 
     fs::remove_file(rest).unwrap();
     eventually("files can be written again", || fs::write(up.at().join("next"), vec![1; 50 << 20]).is_ok());
@@ -103,7 +103,7 @@ fn room_that_was_allocated_is_there_when_others_have_filled_the_disks() {
             .as_u64()
             .unwrap()
     };
-    eventually("df knows the room", || df(&up.at()).1 > 100 * MIB);
+    eventually("df shows the available space", || df(&up.at()).1 > 100 * MIB);
 
     // A program that fills what it has asked for writes it once.
     let (filled, before) = (new("filled"), sent());
@@ -124,7 +124,9 @@ fn room_that_was_allocated_is_there_when_others_have_filled_the_disks() {
         (Ok(MIB), Ok(4 * MIB))
     );
     allocate(&idle, 0, 2 * MIB).unwrap();
-    eventually("room is kept for a file that stays open", || seek(&idle, 0, libc::SEEK_HOLE) == Ok(2 * MIB));
+    eventually("space is allocated for a file that stays open", || {
+        seek(&idle, 0, libc::SEEK_HOLE) == Ok(2 * MIB)
+    });
     let mut expected = vec![0; 40 << 20];
     expected[20 << 20..][..5].copy_from_slice(b"stays");
     assert!(fs::read(up.at().join("large")).unwrap() == expected);
@@ -168,7 +170,7 @@ fn holes_take_no_room_and_are_found() {
     fs::write(&whole, vec![1; 3 << 20]).unwrap();
     assert_eq!(taken(&whole), 3 * MIB);
     let whole = File::open(whole).unwrap();
-    assert_eq!(seek(&whole, 0, libc::SEEK_HOLE), Ok(3 * MIB), "a whole file has a hole at its end only");
+    assert_eq!(seek(&whole, 0, libc::SEEK_HOLE), Ok(3 * MIB), "a dense file has a hole only at its end");
 }
 
 #[test]
@@ -179,7 +181,7 @@ fn a_role_that_falls_is_started_again_and_one_that_was_stopped_is_not() {
     assert!(local.kill_role("meta").unwrap());
     fs::write(up.at().join("after"), "it goes on").unwrap();
     assert_ne!(local.running("meta").unwrap().pid, before);
-    eventually("the new start is counted", || local.restarts("meta").count == 1);
+    eventually("the restart is counted", || local.restarts("meta").count == 1);
     assert!(up.ff(&["status"]).ok().contains("meta was restarted once"));
 
     let agent = local.running("agent-1").unwrap();
@@ -196,5 +198,5 @@ fn a_role_that_falls_is_started_again_and_one_that_was_stopped_is_not() {
     let supervisor = local.running("supervisor").unwrap();
     assert!(up.ff(&["down"]).ok().contains("meta"));
     eventually("the supervisor exits", || start_ticks(supervisor.pid) != Some(supervisor.start_ticks));
-    assert!(local.running("meta").is_none(), "nobody starts it again after `ff down`");
+    assert!(local.running("meta").is_none(), "meta was restarted after `ff down`");
 }

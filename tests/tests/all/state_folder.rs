@@ -90,7 +90,7 @@ fn a_role_that_cannot_start_keeps_no_other_down() {
         .collect();
     assert_eq!(down, ["storage-3"]);
     std::fs::remove_file(&data).unwrap();
-    eventually("it is started again, and every chain serves", || cluster.is_whole());
+    eventually("the server is restarted and every chain serves", || cluster.is_whole());
 
     // Data of another cluster, for instance from a backup of its folder.
     cluster.local.stop(Duration::from_secs(10), |_| ()).unwrap();

@@ -87,13 +87,16 @@ fn clusters_of_earlier_releases_open_with_every_file_and_job() {
         // The release that has written it could go on with what is there now.
         let found = scheduler_fields(cluster.local.state());
         let lost: Vec<_> = known.difference(&found).collect();
-        assert!(!known.is_empty() && lost.is_empty(), "fields that the release before needs: {lost:?}");
+        assert!(
+            !known.is_empty() && lost.is_empty(),
+            "fields that the previous release needs are missing: {lost:?}"
+        );
         cluster.up();
         assert!(may_go_back(&cluster));
         check_files(&cluster.mount());
 
         // Until somebody says that it need not. A mount that was there before stays as it is.
-        eventually("every server has told its release", || cluster.ff(&["upgrade", "finish"]).code == 0);
+        eventually("every server has reported its release", || cluster.ff(&["upgrade", "finish"]).code == 0);
         assert!(!may_go_back(&cluster));
         let mount = cluster.mount();
         check_files(&mount);

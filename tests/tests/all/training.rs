@@ -61,7 +61,7 @@ fn faults_suspensions_and_other_numbers_of_nodes_change_no_bit_of_a_training_run
     let logs = said(&cluster, "j1", "resuming after step ");
     let (_, after) = logs.split_once("resuming after step ").unwrap();
     let after: u32 = after.lines().next().unwrap().parse().unwrap();
-    assert!(after >= 39, "of 40 steps at most one is done again: {logs}");
+    assert!(after >= 39, "at most one of 40 steps may be repeated: {logs}");
     said(&cluster, "j1", "step 100:");
     cluster.ff(&["job", "suspend", "--wait", "j1"]).ok();
     cluster.ff(&["job", "resume", "j1"]).ok();
@@ -90,7 +90,7 @@ fn hurry(cluster: &Cluster) {
 /// Of two nodes one is off until the job has gone on with the other one.
 fn loses_a_node(cluster: &Cluster, job: &str) {
     let runs_on = |nodes: u32| {
-        eventually("it goes on with as many nodes as there are", || {
+        eventually("the job runs on the available nodes", || {
             std::thread::sleep(Duration::from_millis(200));
             let status = status(cluster, job);
             let goes_on = ["pending", "starting", "running", "suspending"];

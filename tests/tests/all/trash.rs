@@ -77,7 +77,11 @@ fn what_rm_has_removed_comes_back_until_its_room_is_wanted() {
     cluster.up();
 
     let found = kept(ANN, "/");
-    assert_eq!((found.len(), &found[0]["path"]), (1, &"/ann/run".into()), "one thing: {found:?}");
+    assert_eq!(
+        (found.len(), &found[0]["path"]),
+        (1, &"/ann/run".into()),
+        "expected one trash entry: {found:?}"
+    );
     assert!(kept(BOB, "/").is_empty());
     trash(BOB, &["restore", "/ann/run"]).fails(1, "not in the trash");
     trash(BOB, &["empty"]).ok();
@@ -114,10 +118,10 @@ fn what_rm_has_removed_comes_back_until_its_room_is_wanted() {
     assert!(content(&there.join("ann/again")) == before);
     members.ff(ANN, &["fs", "rm", "-r", "/ann/again"]).ok();
     let (used, _) = df(&here);
-    assert!(used > 8 << 20, "it keeps its room: {used}");
+    assert!(used > 8 << 20, "the trash still uses disk space: {used}");
     trash(ANN, &["empty", "/ann"]).ok();
     assert!(kept(0, "/ann").is_empty());
-    eventually("its room is free", || df(&here).0 < used - (7 << 20));
+    eventually("the disk space is reclaimed", || df(&here).0 < used - (7 << 20));
     trash(ANN, &["off", "/ann"]).ok();
     fs::remove_file(here.join("ann/before")).unwrap();
     assert!(kept(0, "/ann").is_empty());

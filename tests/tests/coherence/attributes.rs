@@ -142,7 +142,10 @@ fn reading_counts_as_access_unless_the_mount_says_that_it_does_not() {
         let is_said = options.split([' ', ',']).any(|option| option == "noatime");
         fs::read(there.join("file")).unwrap();
         let accessed = fs::metadata(&path).unwrap().accessed().unwrap();
-        assert!(is_said || accessed > old, "it was read, and was last read in 2017: {options}");
+        assert!(
+            is_said || accessed > old,
+            "a read did not update atime, and the mount is not noatime: {options}"
+        );
     });
 }
 

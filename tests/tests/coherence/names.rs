@@ -67,8 +67,8 @@ fn a_name_that_was_removed_is_gone_and_can_be_given_anew() {
                 }
                 assert!(!is_there(&there.join(&new)), "{new} is still found");
                 assert!(!listed(there).contains(&new), "{new} is still listed");
-                fs::create_dir(there.join(&new)).unwrap_or_else(|error| panic!("{new} anew: {error}"));
-                assert!(here.join(&new).is_dir(), "{new} is no folder yet");
+                fs::create_dir(there.join(&new)).unwrap_or_else(|error| panic!("recreating {new}: {error}"));
+                assert!(here.join(&new).is_dir(), "{new} is not a directory");
             }
         }
     });
@@ -135,7 +135,7 @@ fn a_folder_has_changed_when_a_file_was_made_there_and_not_when_it_was_closed() 
         for number in 0..40 {
             let mut file = File::create_new(here.join("folder").join(number.to_string())).unwrap();
             let made = time(here);
-            assert!(made > last, "the folder has changed with file {number}");
+            assert!(made > last, "file {number} did not change the directory's mtime");
             file.write_all(b"text").unwrap();
             drop(file);
             assert_eq!(time(here), made, "after file {number} was closed");
@@ -234,7 +234,7 @@ fn a_file_that_is_replaced_by_rename_is_always_there_and_never_older_than_before
                 while !is_over.load(Ordering::Relaxed) {
                     let found = fs::read_to_string(there.join("latest")).expect("it was always there");
                     let number = found.lines().next().expect("no version is empty").parse().unwrap();
-                    assert!(found == version(number), "version {number} is not whole");
+                    assert!(found == version(number), "version {number} is incomplete");
                     assert!(number >= last, "version {number} after {last}");
                     last = number;
                     reads.fetch_add(1, Ordering::Relaxed);

@@ -70,7 +70,7 @@ def mapped_checkpoint(here: str, there: str) -> None:
             raise SystemExit(f"step {step}: the mapped checkpoint has changed")
         with open(f"{here}/model", "rb") as file:
             if file.read() != bytes([step]) * (size + step):
-                raise SystemExit(f"step {step}: the new checkpoint is not whole")
+                raise SystemExit(f"step {step}: the new checkpoint is incomplete")
         old.close()
         reader.close()
 

@@ -57,7 +57,7 @@ fn what_a_dead_writer_left_beyond_the_end_does_not_come_back() {
             for file in files {
                 scope.spawn(move || {
                     let _ = file.write_all_at(&[0x55; NEW], OLD as u64);
-                    file.sync_all().expect_err("nobody can have heard of the new length");
+                    file.sync_all().expect_err("fsync cannot succeed without the metadata server");
                 });
             }
             // A client may as well keep the bytes until somebody hears of them.

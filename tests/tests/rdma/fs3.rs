@@ -141,7 +141,7 @@ fn files_move_by_rdma_and_outlive_a_storage_server_killed_in_mid_write() {
     // Back again: it gets what it missed from the other copies, over RDMA too.
     let before = Wire::now();
     cluster.local.start_role(&firefly_tests::ff(), "storage-4").unwrap();
-    eventually("every chain is whole again", || cluster.is_whole());
+    eventually("every chain is healthy again", || cluster.is_whole());
     let missed = ((pieces - 1 - reached) * piece.len()) as u64;
     // Two copies on three servers: each holds two thirds of the data.
     Wire::now().moved_by_rdma(before, "filling the server again", missed / 2);

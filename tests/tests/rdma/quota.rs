@@ -38,7 +38,7 @@ fn a_limit_of_the_servers_user_is_a_full_disk() {
     println!("{} MiB were written", written / MIB);
     assert!(written > 40 * MIB && written < 130 * MIB, "{} MiB were written", written / MIB);
     let more = up.at().join("more");
-    assert!(fill(&more) < written / 2, "there was room");
+    assert!(fill(&more) < written / 2, "the quota is not enforced");
     up.restart();
     [big, more].iter().for_each(|file| fs::remove_file(file).unwrap());
     eventually("files can be written again", || fs::write(up.at().join("next"), vec![1; 30 << 20]).is_ok());

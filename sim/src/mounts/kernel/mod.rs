@@ -122,7 +122,7 @@ impl Kernel {
         // A mount that stands still reads no requests. The kernel and programs go on.
         self.network.runs(self.node).await;
         self.mount.take(&body.request(opcode, unique, node, thread));
-        let answer = answer.await.expect("the kernel keeps what it asks");
+        let answer = answer.await.expect("a pending request keeps its reply channel");
         if self.tells {
             tell::request(self.node, thread, (opcode, node), &answer);
         }

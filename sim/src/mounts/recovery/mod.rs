@@ -161,7 +161,7 @@ pub(super) async fn run(options: Options) -> Outcome {
         loss_rate: if has_losses(options.seed) { 0.05 } else { 0.0 },
         loses_coded_chunks: true,
     };
-    let workload = Workload::prepare(&clients[0], settings).await.expect("the cluster is sound");
+    let workload = Workload::prepare(&clients[0], settings).await.expect("the cluster is healthy");
     enable_coding(&clients[0]).await;
     store.back_up();
     let checkpoint = RefCell::new(workload.checkpoint());
@@ -183,7 +183,7 @@ pub(super) async fn run(options: Options) -> Outcome {
 }
 
 async fn enable_coding(fs: &Fs3) {
-    let directory = fs.stat_path(&Credentials::ROOT, CODED, false).await.expect("the cluster is sound");
+    let directory = fs.stat_path(&Credentials::ROOT, CODED, false).await.expect("the cluster is healthy");
     let scheme = scheme().to_string();
     let set = fs.setxattr(&Credentials::ROOT, directory.inode_id, b"fs3.coding", scheme.as_bytes(), 0).await;
     set.expect("the cluster has chains for the scheme");

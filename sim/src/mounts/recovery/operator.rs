@@ -82,7 +82,7 @@ impl Operator<'_> {
             match rng.random_range(0..5) {
                 0 => self.gc_everything(fs).await,
                 1 | 2 => self.workload.fsck_beside_programs(fs).await?,
-                _ if self.gc(fs).await.is_ok() => self.workload.count("gc runs beside programs"),
+                _ if self.gc(fs).await.is_ok() => self.workload.count("gc runs during the workload"),
                 _ => {}
             }
         }

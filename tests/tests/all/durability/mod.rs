@@ -33,7 +33,7 @@ fn operate(site: &Site, workload: &Workload, seed: u64, stop: &CancellationToken
     while !stop.is_cancelled() {
         std::thread::sleep(Duration::from_millis(rng.random_range(0..MAX_COMMAND_PAUSE_MS)));
         if site.cluster.ff(&["fs", "gc", "--yes"]).code == 0 {
-            workload.count("gc runs beside programs");
+            workload.count("gc runs during the workload");
         }
         site.runtime.block_on(workload.fsck_beside_programs(&fs))?;
     }

@@ -144,7 +144,7 @@ def count(a, b, synced=0, times=60):
             children.append(pid)
         assert all(os.waitpid(pid, 0)[1] == 0 for pid in children), "a child failed"
         number = int(open(f"{b}/{path}", "rb").read())
-        assert number == 4 * times, f"{name}: {number} in place of {4 * times}"
+        assert number == 4 * times, f"{name}: {number} instead of {4 * times}"
 
 
 def database(a, b):
@@ -191,7 +191,7 @@ def ends(a, b):
     soon("a program that waits for a lock is killed", lambda: waiter.end(signal.SIGKILL))
     other.wait_for_lock("f", whole)
     holder.end(signal.SIGKILL)
-    assert soon("the lock of a killed program is given on", other.answer) == "None"
+    assert soon("the lock of a killed program is granted to the waiter", other.answer) == "None"
 
     # A circle over two nodes.
     third = Worker()
@@ -210,7 +210,7 @@ def ends(a, b):
     else:
         assert other.answer().startswith("EDEADL")
     other.ask("close('f')")
-    assert soon("closing the file gives the lock on", third.answer) == "None"
+    assert soon("closing the file releases the lock", third.answer) == "None"
 
     # A signal whose handler ends the wait.
     class Enough(Exception):
@@ -227,7 +227,7 @@ def ends(a, b):
             signal.setitimer(signal.ITIMER_REAL, 0.5)
             try:
                 soon("a signal ends the wait", lambda: lock(file, fcntl.LOCK_EX))
-                raise AssertionError("two have the lock")
+                raise AssertionError("two processes hold the lock")
             except Enough:
                 pass
     third.end()

@@ -405,7 +405,7 @@ fn programs_that_work_through_many_handovers_see_no_error_and_one_truth() {
             hand_over(&cluster, &at);
             for (thread, rounds) in threads.iter().zip(&rounds) {
                 let before = rounds.load(Ordering::Relaxed);
-                eventually("each goes on", || {
+                eventually("each program makes progress", || {
                     rounds.load(Ordering::Relaxed) > before + 2 || thread.is_finished()
                 });
             }
@@ -670,6 +670,6 @@ fn the_new_process_has_port_and_unit_of_the_old_one_and_nothing_of_the_shell() {
     hand_over(&cluster, &at);
     let (members, new) = (fs::read_to_string(unit.join("cgroup.procs")).unwrap(), serving());
     drop(unmounts);
-    eventually("the group is empty", || fs::remove_dir(&unit).is_ok());
+    eventually("the cgroup is empty", || fs::remove_dir(&unit).is_ok());
     assert_eq!(members, new);
 }
