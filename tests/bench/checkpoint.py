@@ -32,7 +32,7 @@ TICK = os.sysconf("SC_CLK_TCK")
 
 
 def trainer(gb: float) -> tuple[nn.Module, torch.optim.Optimizer, float]:
-    """A transformer whose weights and optimizer take about so much; and how much exactly."""
+    """A transformer and optimizer with about `gb` GB of state, and their exact size."""
     width = 768
     layers = max(1, round(gb * 1e9 / (12 * 12 * width**2)))
     model = nn.Sequential(*(nn.TransformerEncoderLayer(width, 12, 4 * width) for _ in range(layers)))
@@ -44,8 +44,8 @@ def trainer(gb: float) -> tuple[nn.Module, torch.optim.Optimizer, float]:
     return model, optimizer, 12 * sum(parameter.numel() for parameter in model.parameters()) / 1e9
 
 
-def processor(helper: int | None) -> float:
-    """Seconds of processor time of this process and of one more."""
+def cpu_seconds(helper: int | None) -> float:
+    """CPU seconds of this process and its helper."""
     own = resource.getrusage(resource.RUSAGE_SELF)
     total = own.ru_utime + own.ru_stime
     if helper is not None:
@@ -94,16 +94,16 @@ def main() -> None:
         )
         return future.result  # type: ignore[union-attr]
 
-    ways = {"no save": nothing, "firefly.checkpoint": ours, "torch.save, fsync": synchronous, "DCP, process": process}
-    walls: dict[str, list[float]] = {name: [] for name in ways}
-    cpus: dict[str, list[float]] = {name: [] for name in ways}
+    methods = {"no save": nothing, "firefly.checkpoint": ours, "torch.save, fsync": synchronous, "DCP, process": process}
+    walls: dict[str, list[float]] = {name: [] for name in methods}
+    cpus: dict[str, list[float]] = {name: [] for name in methods}
     try:
         for number in range(options.rounds + 1):
-            for name, save in ways.items():
+            for name, save in methods.items():
                 saved += 1
                 daemon = process_mode._CHECKPOINT_PROCESS
                 helper = None if daemon is None else daemon._save_process.pid
-                cpu, began = processor(helper), time.perf_counter()
+                cpu, began = cpu_seconds(helper), time.perf_counter()
                 finish = save()
                 for _ in range(STEPS):
                     time.sleep(STEP)
@@ -111,15 +111,15 @@ def main() -> None:
                 wall = time.perf_counter() - began
                 if number:  # the first round allocates memory and starts processes
                     walls[name].append(wall)
-                    cpus[name].append(processor(helper) - cpu)
+                    cpus[name].append(cpu_seconds(helper) - cpu)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
         dist.destroy_process_group()
 
-    usual_wall, usual_cpu = statistics.median(walls["no save"]), statistics.median(cpus["no save"])
-    added = {name: [each - usual_wall for each in walls[name]] for name in ways}
-    used = {name: [(each - usual_cpu) / gb for each in cpus[name]] for name in ways}
-    rows = [[name, text(spread(added[name]), 3), text(spread(used[name]), 2)] for name in ways]
+    base_wall, base_cpu = statistics.median(walls["no save"]), statistics.median(cpus["no save"])
+    added = {name: [each - base_wall for each in walls[name]] for name in methods}
+    used = {name: [(each - base_cpu) / gb for each in cpus[name]] for name in methods}
+    rows = [[name, text(spread(added[name]), 3), text(spread(used[name]), 2)] for name in methods]
     table(f"{gb:.2f} GB saved every {STEPS} steps of {STEP} s", ["", "added s", "CPU s per GB"], rows)
     wall_ratio = [a / b for a, b in zip(added["firefly.checkpoint"], added["torch.save, fsync"], strict=True)]
     cpu_ratio = [a / b for a, b in zip(used["firefly.checkpoint"], used["DCP, process"], strict=True)]

@@ -20,7 +20,7 @@ SECONDS = 2.0
 
 
 def creates(folder: Path, name: str) -> float:
-    """Files that are there for good, one after the other."""
+    """The rate of sequential durable creates."""
     count, begun = 0, time.monotonic()
     while time.monotonic() - begun < SECONDS:
         file = os.open(folder / f"{name}-{count}", os.O_CREAT | os.O_WRONLY)
@@ -31,7 +31,7 @@ def creates(folder: Path, name: str) -> float:
 
 
 def syncs(path: Path) -> float:
-    """What the disk does at most: 200 bytes at a time in one file."""
+    """The disk's fdatasync rate, for 200-byte appends to one file."""
     count, begun = 0, time.monotonic()
     file = os.open(path, os.O_CREAT | os.O_WRONLY)
     while time.monotonic() - begun < SECONDS / 2:

@@ -19,27 +19,27 @@ FILES = 200
 BLOCK = b"\x5a" * 4096
 
 
-def create(folder: Path) -> int:
+def create(directory: Path) -> int:
     for number in range(FILES):
-        os.close(os.open(folder / f"new{number}", os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o644))
+        os.close(os.open(directory / f"new{number}", os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o644))
     return FILES
 
 
-def open_close(folder: Path) -> int:
-    for path in [str(folder / f"{number}") for number in range(FILES)] * 5:
+def open_close(directory: Path) -> int:
+    for path in [str(directory / f"{number}") for number in range(FILES)] * 5:
         os.close(os.open(path, os.O_RDONLY))
     return FILES * 5
 
 
-def stat(folder: Path) -> int:
-    for path in [str(folder / f"{number}") for number in range(FILES)] * 50:
+def stat(directory: Path) -> int:
+    for path in [str(directory / f"{number}") for number in range(FILES)] * 50:
         os.stat(path)
     return FILES * 50
 
 
-def read(folder: Path) -> int:
-    """From the kernel's cache, in the pieces that a loader asks for."""
-    file = os.open(folder / "large", os.O_RDONLY)
+def read(directory: Path) -> int:
+    """Reads from the page cache, in a data loader's request size."""
+    file = os.open(directory / "large", os.O_RDONLY)
     for _ in range(20):
         for offset in range(0, 16 << 20, 1 << 16):
             os.pread(file, 1 << 16, offset)
@@ -47,8 +47,8 @@ def read(folder: Path) -> int:
     return 20 * (16 << 20 >> 16)
 
 
-def read_small(folder: Path) -> int:
-    for path in [str(folder / f"{number}") for number in range(FILES)] * 5:
+def read_small(directory: Path) -> int:
+    for path in [str(directory / f"{number}") for number in range(FILES)] * 5:
         file = os.open(path, os.O_RDONLY)
         os.read(file, 1 << 16)
         os.close(file)
@@ -64,25 +64,25 @@ JOBS: dict[str, Callable[[Path], int]] = {
 }
 
 
-def prepare(folder: Path) -> None:
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir(parents=True)
+def prepare(directory: Path) -> None:
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir(parents=True)
     for number in range(FILES):
-        (folder / f"{number}").write_bytes(BLOCK)
-    with open(folder / "large", "wb") as file:
+        (directory / f"{number}").write_bytes(BLOCK)
+    with open(directory / "large", "wb") as file:
         file.write(os.urandom(16 << 20))
         os.fsync(file.fileno())
 
 
-def rate(job: Callable[[Path], int], folder: Path) -> float:
+def rate(job: Callable[[Path], int], directory: Path) -> float:
     began = time.perf_counter()
-    count = job(folder)
+    count = job(directory)
     return count / (time.perf_counter() - began)
 
 
-def append(folders: list[Path], count: int = 100) -> float:
-    """Microseconds of a durable append of 4 KiB; the folders take turns."""
-    files = [os.open(folder / "log", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644) for folder in folders]
+def append(directories: list[Path], count: int = 100) -> float:
+    """Microseconds per durable 4 KiB append, alternating between the directories."""
+    files = [os.open(directory / "log", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644) for directory in directories]
     began = time.perf_counter()
     for number in range(count):
         file = files[number % len(files)]
@@ -92,15 +92,15 @@ def append(folders: list[Path], count: int = 100) -> float:
     length = os.fstat(files[0]).st_size
     for file in files:
         os.close(file)
-    os.unlink(folders[0] / "log")
+    os.unlink(directories[0] / "log")
     if length != count * len(BLOCK):
         raise SystemExit(f"{count} appends from {len(files)} descriptors left {length} bytes")
     return took / count * 1e6
 
 
 def named(argument: str) -> tuple[str, Path]:
-    name, _, folder = argument.partition("=")
-    return name, Path(folder).resolve() / "nodes-bench"
+    name, _, directory = argument.partition("=")
+    return name, Path(directory).resolve() / "nodes-bench"
 
 
 def main() -> None:
@@ -112,35 +112,35 @@ def main() -> None:
     parser.add_argument("--json", type=Path)
     args = parser.parse_args()
 
-    folders = dict([args.of, args.against])
-    of, against = folders
-    samples: dict[str, dict[str, list[float]]] = {job: {name: [] for name in folders} for job in JOBS}
+    directories = dict([args.of, args.against])
+    of, against = directories
+    samples: dict[str, dict[str, list[float]]] = {job: {name: [] for name in directories} for job in JOBS}
     appends: dict[str, list[float]] = {"one": [], "two": []}
     try:
-        for folder in folders.values():
-            prepare(folder)
+        for directory in directories.values():
+            prepare(directory)
         for number in range(args.rounds):
-            # ABBA, so that a drift of the machine meets both.
-            names = list(folders) if number % 2 == 0 else list(reversed(folders))
+            # ABBA order, so that drift in the machine's speed affects both equally.
+            names = list(directories) if number % 2 == 0 else list(reversed(directories))
             for job, run in JOBS.items():
                 for name in names:
-                    samples[job][name].append(rate(run, folders[name]))
-            for folder in folders.values():
+                    samples[job][name].append(rate(run, directories[name]))
+            for directory in directories.values():
                 for new in range(FILES):
-                    os.unlink(folder / f"new{new}")
+                    os.unlink(directory / f"new{new}")
             if args.second:
-                mine = folders[of]
+                mine = directories[of]
                 theirs = args.second.resolve() / mine.name
                 for nodes in ("one", "two") if number % 2 == 0 else ("two", "one"):
                     appends[nodes].append(append([mine, theirs] if nodes == "two" else [mine]))
     finally:
-        for folder in folders.values():
-            shutil.rmtree(folder, ignore_errors=True)
+        for directory in directories.values():
+            shutil.rmtree(directory, ignore_errors=True)
 
     rows, figures = [], {}
     for job in JOBS:
-        mine, theirs = (spread(samples[job][name]) for name in folders)
-        ratio = spread([a / b for a, b in zip(*(samples[job][name] for name in folders))])
+        mine, theirs = (spread(samples[job][name]) for name in directories)
+        ratio = spread([a / b for a, b in zip(*(samples[job][name] for name in directories))])
         rows.append([job, text(mine, 0), text(theirs, 0), text(ratio)])
         figures[job] = {of: mine, against: theirs, "ratio": ratio}
     table(

@@ -24,28 +24,28 @@ for number in range({lines}):
 """
 
 
-class Page:
-    """The page of the cluster's scheduler, after a log-in."""
+class WebSession:
+    """A logged-in session of the scheduler's web UI."""
 
     def __init__(self, link: str) -> None:
         self.address, token = link.split("/#")
         body = json.dumps({"token": token}).encode()
         request = urllib.request.Request(f"{self.address}/api/session", body, {"Origin": self.address})
-        with urllib.request.urlopen(request) as answer:
-            self.cookie = answer.headers["Set-Cookie"].split(";")[0]
+        with urllib.request.urlopen(request) as response:
+            self.cookie = response.headers["Set-Cookie"].split(";")[0]
 
-    def ask(self, path: str) -> dict[str, object]:
+    def get(self, path: str) -> dict[str, object]:
         request = urllib.request.Request(f"{self.address}/api/{path}", headers={"Cookie": self.cookie})
-        with urllib.request.urlopen(request, timeout=60) as answer:
-            said: dict[str, object] = json.load(answer)
-            return said
+        with urllib.request.urlopen(request, timeout=60) as response:
+            reply: dict[str, object] = json.load(response)
+            return reply
 
 
-def delays(page: Page, job: str) -> list[float]:
-    """Milliseconds from writing each line to having it here."""
+def delays(session: WebSession, job: str) -> list[float]:
+    """Milliseconds from writing each line to receiving it."""
     found: list[float] = []
     path = f"jobs/{job}/output"
-    piece = page.ask(path)
+    piece = session.get(path)
     while True:
         now = time.time()
         lines = piece["lines"]
@@ -53,7 +53,7 @@ def delays(page: Page, job: str) -> list[float]:
         found += [(now - float(text[5:])) * 1000 for *_, text in lines if text.startswith("said ")]
         if piece.get("over"):
             return found
-        piece = page.ask(f"{path}?after={piece['until']}")
+        piece = session.get(f"{path}?after={piece['until']}")
 
 
 def main() -> None:
@@ -66,22 +66,22 @@ def main() -> None:
 
     def ff(*words: str) -> dict[str, str]:
         done = subprocess.run([args.ff, "--json", *words], capture_output=True, text=True, check=True)
-        said: dict[str, str] = json.loads(done.stdout)
-        return said
+        reply: dict[str, str] = json.loads(done.stdout)
+        return reply
 
-    page = Page(ff("page")["link"])
+    session = WebSession(ff("page")["link"])
     program = RANK.format(lines=args.lines, rate=args.per_second)
     job = ff("job", "submit", "--", sys.executable, "-c", program)["job"]
-    took = sorted(delays(page, job))
+    took = sorted(delays(session, job))
     if len(took) != args.lines:
         raise SystemExit(f"{len(took)} of {args.lines} lines arrived")
-    middle, late = took[len(took) // 2], took[len(took) * 99 // 100]
+    p50, p99 = took[len(took) // 2], took[len(took) * 99 // 100]
     table(
         f"latency from a rank to the web UI at {args.per_second} lines/s, ms",
         ["p50", "p99", "longest"],
-        [[f"{middle:.1f}", f"{late:.1f}", f"{took[-1]:.1f}"]],
+        [[f"{p50:.1f}", f"{p99:.1f}", f"{took[-1]:.1f}"]],
     )
-    write(args.json, {"bench": "page_log", "ms": {"p50": middle, "p99": late, "longest": took[-1]}})
+    write(args.json, {"bench": "page_log", "ms": {"p50": p50, "p99": p99, "longest": took[-1]}})
 
 
 if __name__ == "__main__":

@@ -41,20 +41,20 @@ def main() -> None:
         file = os.open(path, os.O_RDONLY)
         return lambda batch: [os.pread(file, SAMPLE, DATA + SAMPLE * index) for index in batch]
 
-    ways: dict[str, Callable[[], Callable[[list[int]], object]]] = {
+    methods: dict[str, Callable[[], Callable[[list[int]], object]]] = {
         "pread": one_by_one,
         "firefly.data": partial(packed, cache=False),
         "the same, cache=True": partial(packed, cache=True),
     }
-    took: dict[str, list[float]] = {name: [] for name in ways}
+    took: dict[str, list[float]] = {name: [] for name in methods}
     path.unlink(missing_ok=True)
     write_records(path, (os.urandom(SAMPLE) for _ in range(number)))
     try:
         for turn in range(options.rounds):
-            for name in list(ways) if turn % 2 == 0 else reversed(list(ways)):
+            for name in list(methods) if turn % 2 == 0 else reversed(list(methods)):
                 order = random.sample(range(number), BATCH * BATCHES)
                 dropped = drop_caches()
-                read = ways[name]()
+                read = methods[name]()
                 began = time.perf_counter()
                 for batch in range(0, len(order), BATCH):
                     read(order[batch : batch + BATCH])
@@ -62,12 +62,12 @@ def main() -> None:
     finally:
         path.unlink()
     ratios = {
-        name: [peer / ours for peer, ours in zip(took["pread"], took[name], strict=True)] for name in list(ways)[1:]
+        name: [peer / ours for peer, ours in zip(took["pread"], took[name], strict=True)] for name in list(methods)[1:]
     }
     table(
         f"random samples of 10 KiB, batches of {BATCH}, caches {'dropped' if dropped else 'NOT dropped: not root'}",
         ["", "us per sample", "times faster (target 4)"],
-        [[name, text(spread(took[name]), 0), text(spread(ratios[name])) if name in ratios else ""] for name in ways],
+        [[name, text(spread(took[name]), 0), text(spread(ratios[name])) if name in ratios else ""] for name in methods],
     )
     write(options.json, {"bench": "records", "us_per_sample": took, "ratios": ratios})
 

@@ -1,4 +1,4 @@
-"""Starts a trainer on two ranks under torchft: a lighthouse, where they find each other, and a torchrun for each.
+"""Runs a trainer on two ranks under torchft, with a lighthouse for rendezvous and one torchrun per rank.
 
 replicas.py MAX_RESTARTS TRAINER ARGUMENT...
 """
@@ -20,7 +20,7 @@ def main() -> int:
         subprocess.Popen([*torchrun, f"--max-restarts={restarts}", *trainer], env=environment | {"REPLICA": str(each)})
         for each in range(2)
     ]
-    # The run is over with the first that has done all steps: one that comes back later would begin anew, alone.
+    # The run ends when the first replica finishes. One that restarts later would begin again from step 0.
     while all(each.poll() is None for each in replicas):
         time.sleep(0.05)
     code = max(each.returncode or 0 for each in replicas)

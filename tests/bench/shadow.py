@@ -15,19 +15,19 @@ import warnings
 from itertools import count
 from pathlib import Path
 
-from checkpoint import TICK, processor, trainer
+from checkpoint import TICK, cpu_seconds, trainer
 from common import spread, table, text, write
 from firefly.checkpoint import Checkpoints
 
 Times = tuple[float, float, float, float]
-FIRST = 5
-"""Pairs that take memory from the system."""
+WARM_UP_PAIRS = 5
+"""Warm-up pairs, which allocate memory."""
 
 
 def others() -> float:
-    """Seconds of processor time of all other programs."""
+    """CPU seconds of all other programs."""
     user, nice, system, _, _, *rest = map(int, Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:])
-    return (user + nice + system + sum(rest[:3])) / TICK - processor(None)
+    return (user + nice + system + sum(rest[:3])) / TICK - cpu_seconds(None)
 
 
 def main() -> None:
@@ -39,11 +39,11 @@ def main() -> None:
     options = arguments.parse_args()
     model, optimizer, gb = trainer(options.gb)
     state = {"model": model, "optimizer": optimizer}
-    warnings.simplefilter("error")  # that there is no room, for instance
+    warnings.simplefilter("error")  # for example, about a lack of shared memory
 
     def step(number: int, checkpoints: Checkpoints | None) -> Times:
-        """Seconds that it takes, until `follow` returns, of the optimizer's step, and of the processor."""
-        used, began = processor(None), time.perf_counter()
+        """Seconds of the whole step, of `follow`, of the optimizer step, and of CPU time."""
+        used, began = cpu_seconds(None), time.perf_counter()
         if checkpoints is not None:
             checkpoints.follow(number, state)
         followed = time.perf_counter() - began
@@ -51,18 +51,18 @@ def main() -> None:
         computed = time.perf_counter()
         optimizer.step()
         ended = time.perf_counter()
-        return ended - began, followed, ended - computed, processor(None) - used
+        return ended - began, followed, ended - computed, cpu_seconds(None) - used
 
     pairs: list[tuple[Times, Times]] = []
     disturbed: list[tuple[Times, Times]] = []
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         os.environ["FIREFLY_SHADOW"] = f"/dev/shm/firefly-bench-{os.getpid()}"
-        checkpoints = Checkpoints(folder)
+        checkpoints = Checkpoints(directory)
         for number in count(1):
             before, began = others(), time.monotonic()
             pair = step(number, None), step(number, checkpoints)
             quiet = others() - before < 0.1 * (time.monotonic() - began) * (os.cpu_count() or 1)
-            if number > FIRST:
+            if number > WARM_UP_PAIRS:
                 (pairs if quiet else disturbed).append(pair)
             if options.pairs in (len(pairs), len(disturbed)):
                 break
@@ -70,8 +70,8 @@ def main() -> None:
         checkpoints.wait()
     beside = "" if pairs else ", on a busy machine"
     pairs = pairs or disturbed
-    ratio = [copied[0] / usual[0] for usual, copied in pairs]
-    cpu = [(copied[3] - usual[3]) / gb for usual, copied in pairs]
+    ratio = [copied[0] / baseline[0] for baseline, copied in pairs]
+    cpu = [(copied[3] - baseline[3]) / gb for baseline, copied in pairs]
     rows = [
         ["step time, relative to no checkpoint", "<= 1.03", text(spread(ratio), 3)],
         ["CPU s per GB", "", text(spread(cpu), 3)],

@@ -1,9 +1,9 @@
-"""The trainer of `survive.py`: a small model whose computing is a timed sleep.
+"""The trainer of `survive.py`: a small model whose computation is simulated by a sleep.
 
-    survivor.py firefly|dcp|torchft FOLDER STEPS SECONDS
+    survivor.py firefly|dcp|torchft DIR STEPS SECONDS
 
-In FOLDER it leaves `step`, `pid.RANK`, a line in `starts` for each start, and at the end `digest`. Under torchft also `batches`:
-how many the model was trained on, since a rank that is away leaves its half out.
+In DIR it writes `step`, `pid.RANK`, a line in `starts` for each start, and at the end `digest`. Under torchft also `batches`:
+how many the model was trained on, since a failed rank's half is skipped.
 """
 
 import hashlib
@@ -23,11 +23,11 @@ from torch.utils.data import Dataset, TensorDataset
 BATCH, EVERY = 16, 100
 
 
-def note(folder: Path, name: str, text: object) -> None:
-    """Appears whole."""
-    new = folder / f"{name}.{os.getpid()}"
+def write_atomically(directory: Path, name: str, text: object) -> None:
+    """Writes a file atomically."""
+    new = directory / f"{name}.{os.getpid()}"
     new.write_text(str(text))
-    new.replace(folder / name)
+    new.replace(directory / name)
 
 
 def model() -> nn.Module:
@@ -40,23 +40,23 @@ def samples(steps: int) -> Dataset:
     return TensorDataset(inputs, torch.randint(0, 8, (len(inputs),), generator=generator))
 
 
-def with_firefly(folder: Path, steps: int, seconds: float) -> Iterator[int]:
-    """Trains, and gives each step that is done."""
+def with_firefly(directory: Path, steps: int, seconds: float) -> Iterator[int]:
+    """Trains, and yields each completed step."""
     from firefly import scale
 
     run = scale.start(f"reproducible microbatch={BATCH // 2}")
     run.shard(model(), lambda params: torch.optim.AdamW(params, lr=1e-3), nn.functional.cross_entropy)
-    for batch in run.batches(samples(steps), BATCH, checkpoints=folder / "checkpoints", every=EVERY):
+    for batch in run.batches(samples(steps), BATCH, checkpoints=directory / "checkpoints", every=EVERY):
         time.sleep(seconds)
         run.step(batch)
         yield run.steps + 1
     digest = run.digest()
     if dist.get_rank() == 0:
-        note(folder, "digest", digest)
+        write_atomically(directory, "digest", digest)
 
 
-def with_dcp(folder: Path, steps: int, seconds: float) -> Iterator[int]:
-    """The same as torch's users write it."""
+def with_dcp(directory: Path, steps: int, seconds: float) -> Iterator[int]:
+    """The same with DDP and torch.distributed.checkpoint."""
     import torch.distributed.checkpoint as dcp
     from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
     from torch.nn.parallel import DistributedDataParallel
@@ -65,15 +65,15 @@ def with_dcp(folder: Path, steps: int, seconds: float) -> Iterator[int]:
     torch.manual_seed(0)
     net = DistributedDataParallel(model())
     optimizer = torch.optim.AdamW(net.parameters(), lr=1e-3)
-    saved = [int(path.parent.name) for path in (folder / "checkpoints").glob("*/.metadata")]
+    saved = [int(path.parent.name) for path in (directory / "checkpoints").glob("*/.metadata")]
     first = max(saved, default=0)
     if first:
         weights, moments = get_state_dict(net, optimizer)
         content: dict[str, Any] = {"model": weights, "optimizer": moments}
-        dcp.load(content, checkpoint_id=folder / "checkpoints" / str(first))
+        dcp.load(content, checkpoint_id=directory / "checkpoints" / str(first))
         set_state_dict(net, optimizer, model_state_dict=content["model"], optim_state_dict=content["optimizer"])
     data, rank, size = samples(steps), dist.get_rank(), dist.get_world_size()
-    under_way: Any = None
+    pending_save: Any = None
     # The thread that saves must not mix its messages with the trainer's.
     for_saves: Any = dist.new_group(backend="gloo")
     for step in range(first, steps):
@@ -83,25 +83,25 @@ def with_dcp(folder: Path, steps: int, seconds: float) -> Iterator[int]:
         optimizer.step()
         optimizer.zero_grad()
         if (step + 1) % EVERY == 0:
-            if under_way is not None:
-                under_way.result()
+            if pending_save is not None:
+                pending_save.result()
             weights, moments = get_state_dict(net, optimizer)
             content = {"model": weights, "optimizer": moments}
-            path = folder / "checkpoints" / str(step + 1)
-            under_way = dcp.async_save(content, checkpoint_id=path, process_group=for_saves)
+            path = directory / "checkpoints" / str(step + 1)
+            pending_save = dcp.async_save(content, checkpoint_id=path, process_group=for_saves)
         yield step + 1
-    if under_way is not None:
-        under_way.result()
+    if pending_save is not None:
+        pending_save.result()
     if rank == 0:
-        note(folder, "digest", digest_of(net))
+        write_atomically(directory, "digest", digest_of(net))
 
 
 def digest_of(net: nn.Module) -> str:
     return hashlib.sha256(b"".join(each.numpy().tobytes() for each in net.state_dict().values())).hexdigest()
 
 
-def with_torchft(folder: Path, steps: int, seconds: float) -> Iterator[int]:
-    """As torchft's README has it: who is left goes on alone, and who comes back gets the state from there."""
+def with_torchft(directory: Path, steps: int, seconds: float) -> Iterator[int]:
+    """Follows torchft's README: the surviving rank continues, and a restarted rank copies its state."""
     from torchft import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo  # type: ignore[import-not-found]
 
     torch.manual_seed(0)
@@ -128,8 +128,8 @@ def with_torchft(folder: Path, steps: int, seconds: float) -> Iterator[int]:
         nn.functional.cross_entropy(net(inputs), targets).backward()
         optimizer.step()
         yield manager.current_step()
-    note(folder, "digest", digest_of(module))
-    note(folder, "batches", manager.batches_committed() / 2)
+    write_atomically(directory, "digest", digest_of(module))
+    write_atomically(directory, "batches", manager.batches_committed() / 2)
 
 
 def rank_of(environment: Mapping[str, str]) -> int:
@@ -138,19 +138,19 @@ def rank_of(environment: Mapping[str, str]) -> int:
 
 
 def main() -> None:
-    way, folder, steps, seconds = sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]), float(sys.argv[4])
+    launcher, directory, steps, seconds = sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]), float(sys.argv[4])
     rank = rank_of(os.environ)
     torch.set_num_threads(1)
-    note(folder, f"pid.{rank}", os.getpid())
-    train = {"firefly": with_firefly, "dcp": with_dcp, "torchft": with_torchft}[way]
+    write_atomically(directory, f"pid.{rank}", os.getpid())
+    train = {"firefly": with_firefly, "dcp": with_dcp, "torchft": with_torchft}[launcher]
     # All ranks start together, but torchft's each on its own.
-    alone = way == "torchft"
+    alone = launcher == "torchft"
     started = rank != 0 and not (alone and int(os.environ["TORCHELASTIC_RESTART_COUNT"]))
-    for step in train(folder, steps, seconds):
+    for step in train(directory, steps, seconds):
         if rank == 0 or alone:
-            note(folder, "step", step)
+            write_atomically(directory, "step", step)
         if not started:
-            with open(folder / "starts", "a") as file:
+            with open(directory / "starts", "a") as file:
                 file.write(f"{step} {time.time()}\n")
             started = True
     if dist.is_initialized():

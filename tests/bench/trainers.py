@@ -21,11 +21,11 @@ TRAINERS = ("digits", "gpt", "moe")
 BATCH = 32
 
 
-def step(said: str) -> float:
-    """Seconds of a step, as the trainer says at its end."""
-    found = re.search(r"([\d.]+) a second", said)
+def step(output: str) -> float:
+    """Seconds per step, parsed from the trainer's final output."""
+    found = re.search(r"([\d.]+) a second", output)
     if found is None:
-        sys.exit(f"a trainer did not finish:\n{said[-2000:]}")
+        sys.exit(f"a trainer did not finish:\n{output[-2000:]}")
     return 1 / float(found[1])
 
 
@@ -37,7 +37,7 @@ def together(trainer: str, backend: str, ranks: int, steps: int) -> float:
 
 
 def apart(trainer: str, ranks: int, steps: int) -> float:
-    """Each as if it were the only rank."""
+    """The step time of independent processes, without communication."""
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=1"]
     command += ["-m", f"firefly.examples.{trainer}", "--steps", str(steps), "--batch", str(BATCH // ranks)]
     runs = [subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) for _ in range(ranks)]

@@ -26,10 +26,11 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 WIDTH, HEADS, LAYERS, TOKENS = 256, 8, 4, 32
-# Sequences of a step. Between tensor-parallel ranks go activations, which grow with them; between the others parameters.
+# Sequences per step. Tensor parallelism exchanges activations, which grow with the batch. The other modes exchange
+# parameters.
 BATCH = {"ddp": 1, "fsdp": 1, "tensor": 16}
 NAMES = ["gloo", "ffreduce", "fake"]
-CUT = {"query": ColwiseParallel, "key": ColwiseParallel, "value": ColwiseParallel, "out": RowwiseParallel} | {
+SHARDING = {"query": ColwiseParallel, "key": ColwiseParallel, "value": ColwiseParallel, "out": RowwiseParallel} | {
     "up": ColwiseParallel,
     "down": RowwiseParallel,
 }
@@ -44,7 +45,7 @@ class Block(torch.nn.Module):
 
     def forward(self, data: torch.Tensor) -> torch.Tensor:
         normal = self.first(data)
-        # With the width cut, each rank has some of the heads.
+        # With tensor parallelism, each rank has some of the heads.
         query, key, value = (
             part(normal).unflatten(-1, (-1, WIDTH // HEADS)).transpose(1, 2)
             for part in (self.query, self.key, self.value)
@@ -70,7 +71,7 @@ class Trainer:
             fully_shard(self.model, mesh=mesh)
         else:
             for block in blocks:
-                parallelize_module(block, mesh, {name: cut() for name, cut in CUT.items()})
+                parallelize_module(block, mesh, {name: style() for name, style in SHARDING.items()})
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=1e-3)
         for _ in range(3):
             self.step(torch.randn(BATCH[way], TOKENS, WIDTH))
@@ -113,7 +114,7 @@ def rank_main(rank: int, ranks: int, port: int, way: str, rounds: int) -> list[d
 
 
 def ratio(samples: list[dict[str, float]], name: str) -> dict[str, float]:
-    """Of a backend's steps to gloo's: geometric mean and its 95 % interval."""
+    """A backend's step time relative to Gloo: the geometric mean and its 95 % interval."""
     logs = [math.log(one[name] / one["gloo"]) for one in samples]
     middle, error = statistics.mean(logs), statistics.stdev(logs) / math.sqrt(len(logs))
     return {key: math.exp(middle + side * 2 * error) for key, side in (("low", -1), ("mean", 0), ("high", 1))}

@@ -1,6 +1,6 @@
-//! Durable commits a second of three members on one disk, for 64 clients: our store, etcd, and three bare files that grow
-//! by as many bytes at a time. By turns, since the disk is not the same all day. `deploy/setup.sh servers` fetches etcd, then
-//! `cargo bench -p firefly-tests --bench agreement`.
+//! Durable commits per second with three members on one disk and 64 clients: our store, etcd, and three bare
+//! files that append the same bytes. Rounds are interleaved, because disk speed drifts. Run `deploy/setup.sh
+//! servers` to install etcd, and then `cargo bench -p firefly-tests --bench agreement`.
 
 use etcd_client::Client;
 use firefly_group::MemberSettings;
@@ -19,7 +19,7 @@ const ROUNDS: usize = 7;
 const CLIENTS: usize = 64;
 const VALUE: [u8; 200] = [1; 200];
 
-/// Clients that commit one after the other until the time is over; commits a second.
+/// Commits per second of clients that each commit sequentially.
 async fn rate<F: Future<Output = ()> + Send + 'static>(
     commit: impl Fn(usize, String) -> F + Clone + Send + 'static,
 ) -> f64 {
@@ -39,7 +39,8 @@ async fn rate<F: Future<Output = ()> + Send + 'static>(
     clients.join_all().await.iter().sum::<usize>() as f64 / started.elapsed().as_secs_f64()
 }
 
-/// Three files, each of which takes what all clients commit in one write and one sync; two of three count.
+/// The baseline: three files, each written and synced once per batch of all clients. The second fastest
+/// counts, as a quorum.
 fn bare(dir: &Path) -> f64 {
     let started = Instant::now();
     let record = 8 + 1 + 2 + VALUE.len();
@@ -60,7 +61,7 @@ fn bare(dir: &Path) -> f64 {
     done[1] as f64 / started.elapsed().as_secs_f64()
 }
 
-/// The store of a group of three, which leads.
+/// A group of three stores. The first is the leader.
 async fn group(dir: &Path) -> Vec<Arc<Store>> {
     let (secret, stop) = (ClusterSecret::generate(), CancellationToken::new());
     let ports = ports::<3>();
@@ -79,7 +80,7 @@ async fn group(dir: &Path) -> Vec<Arc<Store>> {
     stores
 }
 
-/// Connections to the member that leads, so that nothing takes a way round.
+/// Connections to the etcd leader, so that no request is forwarded.
 async fn clients(etcd: &Etcd) -> Vec<Client> {
     loop {
         for endpoint in &etcd.endpoints() {

@@ -1,6 +1,5 @@
-"""The files that stored clusters hold: `files.py make DIR` writes them into an empty mount, `files.py check DIR`
-says what has become different.
-"""
+"""The files of the stored clusters. `files.py make DIR` writes them into an empty mount, and `files.py check DIR`
+reports differences."""
 
 import os
 import stat
@@ -10,12 +9,12 @@ TIME = 1_700_000_000_123456789
 
 
 def pattern(kind: int, length: int) -> bytes:
-    """Bytes in which a shift of less than 4099 places shows, and that pack small."""
+    """Compressible bytes that expose any shift of less than 4099 bytes."""
     block = bytes((i * i + i // 7 + kind) % 251 + 1 for i in range(4099))
     return (block * (length // len(block) + 1))[:length]
 
 
-# What was done to each file: a write (offset, bytes) or a new length.
+# The steps that build a file: a write (offset, bytes) or a new length.
 Steps = list[tuple[int, bytes] | int]
 MIB = 1 << 20
 FILES: dict[bytes, Steps] = {
@@ -62,8 +61,8 @@ def content(steps: Steps) -> bytes:
 
 def make() -> None:
     for path, steps in FILES.items():
-        if folder := os.path.dirname(path):
-            os.makedirs(folder, exist_ok=True)
+        if directory := os.path.dirname(path):
+            os.makedirs(directory, exist_ok=True)
         file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o644)
         for step in steps:
             if isinstance(step, int):
@@ -78,7 +77,7 @@ def make() -> None:
         os.link(path, link)
     for link, target in SYMLINKS.items():
         os.symlink(target, link)
-    # Gone: a file, a whole folder, an old name and what it was renamed over.
+    # Deleted entries: a file, a directory tree, a renamed file and the file that it replaced.
     for path in ("removed", "removed too", "replaced"):
         with open(path, "wb") as file:
             file.write(pattern(12, 300_000))
@@ -115,15 +114,15 @@ def expected() -> dict[bytes, tuple]:
 
 def present() -> dict[bytes, tuple]:
     found = {}
-    for folder, folders, files in os.walk(b"."):
-        for path in (os.path.join(folder, name) for name in folders + files):
+    for directory, directories, files in os.walk(b"."):
+        for path in (os.path.join(directory, name) for name in directories + files):
             status = os.lstat(path)
-            kind, is_file, held = stat.S_IFMT(status.st_mode), stat.S_ISREG(status.st_mode), None
+            kind, is_file, data = stat.S_IFMT(status.st_mode), stat.S_ISREG(status.st_mode), None
             if is_file:
                 with open(path, "rb") as file:
-                    held = file.read()
+                    data = file.read()
             elif kind == stat.S_IFLNK:
-                held = os.readlink(path)
+                data = os.readlink(path)
             names = os.listxattr(path, follow_symlinks=False) if kind in (stat.S_IFREG, stat.S_IFDIR) else []
             found[path[2:]] = (
                 kind,
@@ -131,7 +130,7 @@ def present() -> dict[bytes, tuple]:
                 (status.st_uid, status.st_gid),
                 status.st_nlink if is_file else None,
                 status.st_mtime_ns if is_file else None,
-                held,
+                data,
                 {name: os.getxattr(path, name) for name in names},
             )
     return found

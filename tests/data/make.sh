@@ -7,7 +7,7 @@ here=$(dirname "$(realpath "$0")")
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 state=$work/state
-# Jobs take over what the caller's environment has.
+# Jobs inherit the caller's environment, so clear it.
 run() { env -i PATH=/usr/bin:/bin "$ff" --state "$state" "$@"; }
 
 run up --port-base 19400 --storage-servers 2 --agents 1
@@ -25,7 +25,7 @@ for role in agent-1 scheduler meta manager storage-3 storage-4; do
 done
 
 rm -rf "$state"/logs/* "$state"/run/*
-# Addresses and paths are those of the machine that opens it.
+# Placeholders for the addresses and paths of the machine that opens the archive.
 sed -i -e "s#$state#@STATE@#g" -e 's#127\.0\.0\.1:194\(..\)#@ADDRESS\1@#g' "$state"/cluster.toml "$state"/conf/*.toml
 tar -C "$state" --sparse --sort=name --owner=0 --group=0 -cf - . | xz -9e --lzma2=dict=256MiB >"$here/$2.tar.xz"
 ls -l "$here/$2.tar.xz"

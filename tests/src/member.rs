@@ -1,4 +1,4 @@
-//! Other users of the machine who are members of a cluster.
+//! Unprivileged local users who have the cluster secret.
 
 use crate::{Cluster, Ran, ff, ran};
 use std::fs::{self, Permissions};
@@ -7,11 +7,11 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-/// What members need, in a folder that they can enter: that of a cluster under test is closed to others.
+/// A world-readable copy of `ff`, the address file and the secret. A test cluster's own directory is private.
 pub struct Members(tempfile::TempDir);
 
 impl Members {
-    /// Of this cluster.
+    /// Copies the files of `cluster`.
     pub fn of(cluster: &Cluster) -> Self {
         let dir = tempfile::tempdir().expect("a scratch directory");
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("its mode");
@@ -24,12 +24,12 @@ impl Members {
         members
     }
 
-    /// The folder.
+    /// The directory with the copies.
     pub fn dir(&self) -> &Path {
         self.0.path()
     }
 
-    /// The cluster's secret, which all may read.
+    /// The path of the world-readable secret.
     pub fn secret(&self) -> std::path::PathBuf {
         self.dir().join("secret")
     }
@@ -39,7 +39,7 @@ impl Members {
         self.ff_in(user, self.dir(), args)
     }
 
-    /// As [`Members::ff`], with another state folder.
+    /// As [`Members::ff`], with another state directory.
     pub fn ff_in(&self, user: u32, state: &Path, args: &[&str]) -> Ran {
         let mut command = Command::new(self.dir().join("ff"));
         command.arg("--state").arg(state).args(args).uid(user).gid(user).current_dir("/");
@@ -47,7 +47,7 @@ impl Members {
     }
 }
 
-/// Runs a shell's command as this user; `$0` is the path.
+/// Runs a shell script as this user, with `path` as `$0`.
 pub fn shell_as(user: u32, script: &str, path: &Path) -> Ran {
     let mut command = Command::new("/bin/sh");
     command.args(["-c", script]).arg(path).uid(user).gid(user).current_dir("/");

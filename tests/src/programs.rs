@@ -1,8 +1,8 @@
-//! Programs that do random things to the same few names and descriptors through several mounts, and note what
-//! they asked, when, and what they were told.
+//! Programs that make random system calls on a few shared paths through several mounts, and record each call
+//! with its start time, end time and result.
 //!
-//! They are threads: each system call is one of its own to the kernel, and one that waits for a mount ends
-//! with it.
+//! Each program is a thread. The kernel treats its calls independently, and a call that is blocked on a mount
+//! fails when the mount dies.
 
 use firefly_sim::posix::{Answer, Attributes, Call, Errno, Fd, Hold, How, Operation, Time};
 use rand::{RngExt, SeedableRng};
@@ -15,28 +15,28 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Files among the names; the folder comes and goes as they do.
+/// The file paths. Their directory is also created and removed at random.
 const FILES: [&str; 4] = ["a", "b", "folder/a", "folder/b"];
-const FOLDER: &str = "folder";
-/// A file of fixed length that nobody moves or removes, so that it can be read through mappings too.
+const DIRECTORY: &str = "folder";
+/// A file of fixed length that is never renamed or removed, so that it can be read through `mmap`.
 const MAPPED: &str = "mapped";
 const MAPPED_LENGTH: usize = 8192;
-/// Descriptors that a program holds at most.
-const OPEN: usize = 3;
-/// Where writes begin: at both ends of the first block, and some way off.
-const PLACES: [u64; 5] = [0, 7, 4090, 4096, 9000];
+/// The maximum number of open descriptors per program.
+const MAX_OPEN: usize = 3;
+/// Write offsets: both ends of the first block, and one further on.
+const OFFSETS: [u64; 5] = [0, 7, 4090, 4096, 9000];
 
-/// What the programs of one history share.
-pub struct Stage {
+/// State shared by the programs of one history.
+pub struct Shared {
     clock: Instant,
     next_fd: AtomicU64,
-    /// Calls that have ended.
+    /// The number of completed calls.
     pub calls: AtomicU64,
     /// Ends the programs.
     pub is_over: AtomicBool,
 }
 
-impl Default for Stage {
+impl Default for Shared {
     fn default() -> Self {
         Self {
             clock: Instant::now(),
@@ -47,25 +47,25 @@ impl Default for Stage {
     }
 }
 
-impl Stage {
-    /// The moment.
+impl Shared {
+    /// The time since the history began.
     pub fn now(&self) -> Time {
         self.clock.elapsed().as_nanos() as Time
     }
 }
 
-/// What a program has done and seen.
+/// The recorded calls and locks of a program.
 #[derive(Default)]
-pub struct Done {
+pub struct Recording {
     /// Its calls.
     pub operations: Vec<Operation>,
     /// Its locks.
     pub holds: Vec<Hold>,
 }
 
-impl Done {
-    /// Adds what another did.
-    pub fn add(&mut self, other: Done) {
+impl Recording {
+    /// Merges another recording into this one.
+    pub fn add(&mut self, other: Recording) {
         self.operations.extend(other.operations);
         self.holds.extend(other.holds);
     }
@@ -76,7 +76,7 @@ struct Open {
     fd: Fd,
     file: File,
     inode: Option<u64>,
-    /// Since when it has its file's lock.
+    /// When the descriptor acquired its file's lock.
     locked: Option<Time>,
     /// It is [`MAPPED`].
     is_mapped: bool,
@@ -87,21 +87,22 @@ struct Open {
 
 /// One program.
 pub struct Program<'a> {
-    stage: &'a Stage,
-    /// The folder under test. Paths begin at it, so that they never lead to what lies below a mount that ended.
-    folder: File,
+    shared: &'a Shared,
+    /// The directory under test. Paths are resolved relative to it, so that they never reach the directory
+    /// beneath a dead mount.
+    directory: File,
     node: u32,
     number: u32,
     rng: ChaCha8Rng,
     open: Vec<Open>,
-    done: Done,
+    done: Recording,
     /// The mount has ended.
-    is_cut_off: bool,
+    is_disconnected: bool,
 }
 
-/// An error that says that nothing has happened, or nothing that anybody knows.
-fn refusal(error: &Error) -> Answer {
-    const TELLING: [i32; 11] = [
+/// Classifies an error as a definite failure or as an unknown result.
+fn classify_error(error: &Error) -> Answer {
+    const DEFINITE: [i32; 11] = [
         libc::ENOENT,
         libc::EEXIST,
         libc::ENOTDIR,
@@ -115,15 +116,15 @@ fn refusal(error: &Error) -> Answer {
         libc::ECONNABORTED,
     ];
     match error.raw_os_error() {
-        Some(errno) if TELLING.contains(&errno) => Answer::Failed(Errno(errno)),
+        Some(errno) if DEFINITE.contains(&errno) => Answer::Failed(Errno(errno)),
         _ => Answer::Unknown,
     }
 }
 
-fn answer<T>(result: Result<T>, told: impl FnOnce(T) -> Answer) -> Answer {
+fn answer<T>(result: Result<T>, convert: impl FnOnce(T) -> Answer) -> Answer {
     match result {
-        Ok(value) => told(value),
-        Err(error) => refusal(&error),
+        Ok(value) => convert(value),
+        Err(error) => classify_error(&error),
     }
 }
 
@@ -143,40 +144,49 @@ fn attributes(metadata: &std::fs::Metadata) -> Answer {
 }
 
 impl<'a> Program<'a> {
-    /// One that has not begun.
-    pub fn new(stage: &'a Stage, folder: &Path, node: u32, number: u32, seed: u64) -> Self {
+    /// Creates a program without running it.
+    pub fn new(shared: &'a Shared, directory: &Path, node: u32, number: u32, seed: u64) -> Self {
         let rng = ChaCha8Rng::seed_from_u64(seed ^ u64::from(number) << 32);
-        let folder = File::open(folder).expect("the directory under test");
-        Self { stage, folder, node, number, rng, open: vec![], done: Done::default(), is_cut_off: false }
+        let directory = File::open(directory).expect("the directory under test");
+        Self {
+            shared,
+            directory,
+            node,
+            number,
+            rng,
+            open: vec![],
+            done: Recording::default(),
+            is_disconnected: false,
+        }
     }
 
-    /// Makes up to so many calls, each a random moment up to `pause` after the last, and closes what is open.
-    pub fn run(mut self, calls: usize, pause: Duration) -> Done {
+    /// Makes up to `calls` calls with random pauses of up to `pause`, and then closes all descriptors.
+    pub fn run(mut self, calls: usize, pause: Duration) -> Recording {
         for _ in 0..calls {
-            if self.stage.is_over.load(Ordering::Relaxed) || self.is_cut_off {
+            if self.shared.is_over.load(Ordering::Relaxed) || self.is_disconnected {
                 break;
             }
             self.step();
-            self.stage.calls.fetch_add(1, Ordering::Relaxed);
+            self.shared.calls.fetch_add(1, Ordering::Relaxed);
             std::thread::sleep(pause.mul_f64(self.rng.random()));
         }
-        while !self.open.is_empty() && !self.is_cut_off {
+        while !self.open.is_empty() && !self.is_disconnected {
             self.close(0);
         }
         self.done
     }
 
-    /// Makes what the others expect, before they begin.
-    pub fn prepare(mut self) -> Done {
+    /// Creates the mapped file, before the other programs start.
+    pub fn prepare(mut self) -> Recording {
         self.open(MAPPED.to_owned(), How { create: true, ..How::default() }, libc::O_SYNC);
         self.write_at(0, 0, vec![b'.'; MAPPED_LENGTH]);
         self.close(0);
         self.done
     }
 
-    /// Looks at everything once.
-    pub fn look(mut self) -> Done {
-        for path in ["", FOLDER] {
+    /// Lists, stats and reads everything once.
+    pub fn read_all(mut self) -> Recording {
+        for path in ["", DIRECTORY] {
             self.list(path.to_owned());
         }
         for path in FILES.into_iter().chain([MAPPED]) {
@@ -190,15 +200,15 @@ impl<'a> Program<'a> {
         self.done
     }
 
-    fn note(&mut self, call: Call, make: impl FnOnce(&mut Self) -> Answer) {
-        let begin = self.stage.now();
+    fn record_call(&mut self, call: Call, make: impl FnOnce(&mut Self) -> Answer) {
+        let begin = self.shared.now();
         let mut answer = make(self);
-        let end = self.stage.now();
+        let end = self.shared.now();
         if let Answer::Failed(Errno(libc::ENOTCONN | libc::ECONNABORTED)) = answer {
-            self.is_cut_off = true;
+            self.is_disconnected = true;
             answer = Answer::Unknown;
         }
-        // The mount was cut off for so long that others went on without it, and removed the file.
+        // The mount was partitioned until its session expired, and another node removed the file.
         if answer == Answer::Failed(Errno(libc::ESTALE)) && call.is_on_descriptor() {
             answer = Answer::Unknown;
         }
@@ -213,7 +223,7 @@ impl<'a> Program<'a> {
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        Path::new("/proc/thread-self/fd").join(self.folder.as_raw_fd().to_string()).join(name)
+        Path::new("/proc/thread-self/fd").join(self.directory.as_raw_fd().to_string()).join(name)
     }
 
     fn file(&mut self) -> String {
@@ -221,7 +231,7 @@ impl<'a> Program<'a> {
     }
 
     fn name(&mut self) -> String {
-        if self.rng.random_bool(0.15) { FOLDER.to_owned() } else { self.file() }
+        if self.rng.random_bool(0.15) { DIRECTORY.to_owned() } else { self.file() }
     }
 
     fn step(&mut self) {
@@ -229,8 +239,8 @@ impl<'a> Program<'a> {
             return self.use_descriptor();
         }
         match self.rng.random_range(0..20) {
-            0 if self.open.len() < OPEN => self.open(MAPPED.to_owned(), How::default(), 0),
-            0..=7 if self.open.len() < OPEN => {
+            0 if self.open.len() < MAX_OPEN => self.open(MAPPED.to_owned(), How::default(), 0),
+            0..=7 if self.open.len() < MAX_OPEN => {
                 let path = self.file();
                 let create = self.rng.random_bool(0.7);
                 let exclusive = create && self.rng.random_bool(0.2);
@@ -245,35 +255,38 @@ impl<'a> Program<'a> {
             }
             10..=11 => {
                 let path = self.file();
-                self.note(Call::Unlink { path: path.clone() }, |s| done(std::fs::remove_file(s.path(&path))));
+                self.record_call(Call::Unlink { path: path.clone() }, |s| {
+                    done(std::fs::remove_file(s.path(&path)))
+                });
             }
             12..=13 => {
-                // Never the folder: who is on the way through it would go on in it, which the model does not know.
+                // Never rename the directory: the model does not cover a path lookup that continues inside a
+                // moved directory.
                 let (from, to) = (self.file(), self.name());
-                self.note(Call::Rename { from: from.clone(), to: to.clone() }, |s| {
+                self.record_call(Call::Rename { from: from.clone(), to: to.clone() }, |s| {
                     done(std::fs::rename(s.path(&from), s.path(&to)))
                 });
             }
             14 => {
                 let (from, to) = (self.file(), self.file());
-                self.note(Call::Link { from: from.clone(), to: to.clone() }, |s| {
+                self.record_call(Call::Link { from: from.clone(), to: to.clone() }, |s| {
                     done(std::fs::hard_link(s.path(&from), s.path(&to)))
                 });
             }
             15 => {
                 let (path, length) = (self.file(), self.rng.random_range(0..5000));
-                self.note(Call::Truncate { path: path.clone(), length }, |s| {
+                self.record_call(Call::Truncate { path: path.clone(), length }, |s| {
                     done(truncate(&s.path(&path), length))
                 });
             }
-            16..=17 => self.note(Call::MakeDir { path: FOLDER.to_owned() }, |s| {
-                done(std::fs::create_dir(s.path(FOLDER)))
+            16..=17 => self.record_call(Call::MakeDir { path: DIRECTORY.to_owned() }, |s| {
+                done(std::fs::create_dir(s.path(DIRECTORY)))
             }),
-            18 => self.note(Call::RemoveDir { path: FOLDER.to_owned() }, |s| {
-                done(std::fs::remove_dir(s.path(FOLDER)))
+            18 => self.record_call(Call::RemoveDir { path: DIRECTORY.to_owned() }, |s| {
+                done(std::fs::remove_dir(s.path(DIRECTORY)))
             }),
             _ => {
-                let path = if self.rng.random() { "" } else { FOLDER };
+                let path = if self.rng.random() { "" } else { DIRECTORY };
                 self.list(path.to_owned());
             }
         }
@@ -282,11 +295,11 @@ impl<'a> Program<'a> {
     fn use_descriptor(&mut self) {
         let which = self.rng.random_range(0..self.open.len());
         let Open { fd, is_mapped, .. } = self.open[which];
-        let (longest, places) = if is_mapped { (60, &PLACES[..4]) } else { (5000, &PLACES[..]) };
-        let at = places[self.rng.random_range(0..places.len())];
+        let (longest, offsets) = if is_mapped { (60, &OFFSETS[..4]) } else { (5000, &OFFSETS[..]) };
+        let at = offsets[self.rng.random_range(0..offsets.len())];
         match self.rng.random_range(0..24) {
             0..=7 => {
-                // Nobody else writes the same.
+                // A unique payload, so that the checker can identify the write.
                 let mark = format!("{}:{} ", self.number, self.done.operations.len()).into_bytes();
                 let length = [5, 60, longest][self.rng.random_range(0..3)];
                 self.write_at(which, at, mark.iter().copied().cycle().take(length).collect());
@@ -296,32 +309,37 @@ impl<'a> Program<'a> {
                 let want = [3, 100, 10_000][self.rng.random_range(0..3)];
                 self.read(which, at, want);
             }
-            13 => self.note(Call::Sync { fd }, |s| done(s.open[which].file.sync_all())),
+            13 => self.record_call(Call::Sync { fd }, |s| done(s.open[which].file.sync_all())),
             14 => {
                 let length = [3, 100, 5000][self.rng.random_range(0..3)];
-                self.note(Call::Punch { fd, at, length }, |s| done(punch(&s.open[which].file, at, length)));
+                self.record_call(Call::Punch { fd, at, length }, |s| {
+                    done(punch(&s.open[which].file, at, length))
+                });
             }
             15 if !is_mapped => {
                 let length = self.rng.random_range(0..5000);
-                self.note(Call::SetLength { fd, length }, |s| done(s.open[which].file.set_len(length)));
+                self.record_call(Call::SetLength { fd, length }, |s| {
+                    done(s.open[which].file.set_len(length))
+                });
             }
-            15..=17 => self.note(Call::StatOpen { fd }, |s| {
+            15..=17 => self.record_call(Call::StatOpen { fd }, |s| {
                 answer(s.open[which].file.metadata(), |found| attributes(&found))
             }),
             18..=21 => return self.lock_or_unlock(which),
             _ => return self.close(which),
         }
-        // A descriptor that was given up by its mount would say so again and again.
-        if self.done.operations.last().is_some_and(|last| last.answer == Answer::Unknown) && !self.is_cut_off
+        // A descriptor that its mount has invalidated would fail on every further call.
+        if self.done.operations.last().is_some_and(|last| last.answer == Answer::Unknown)
+            && !self.is_disconnected
         {
             self.close(which);
         }
     }
 
-    /// Takes the file's exclusive lock if nobody has it, or gives it back. Half of the files are locked by
-    /// flock, the others by fcntl.
+    /// Tries to take the file's exclusive lock, or releases it. Half of the files use flock, the others
+    /// fcntl.
     fn lock_or_unlock(&mut self, which: usize) {
-        self.unlocked(which);
+        self.record_unlock(which);
         let open = &mut self.open[which];
         let (Some(inode), file) = (open.inode, open.file.as_raw_fd()) else { return };
         let take = open.locked.take().is_none();
@@ -335,20 +353,20 @@ impl<'a> Program<'a> {
                 libc::fcntl(file, libc::F_OFD_SETLK, &record)
             }
         };
-        open.locked = (take && result == 0).then(|| self.stage.now());
+        open.locked = (take && result == 0).then(|| self.shared.now());
     }
 
-    /// Notes that a lock is about to go.
-    fn unlocked(&mut self, which: usize) {
+    /// Records the end of a lock, just before its release.
+    fn record_unlock(&mut self, which: usize) {
         if let Open { inode: Some(inode), locked: Some(from), .. } = self.open[which] {
-            let (node, program, to) = (self.node, self.number, self.stage.now());
+            let (node, program, to) = (self.node, self.number, self.shared.now());
             self.done.holds.push(Hold { inode, node, program, from, to });
         }
     }
 
     fn open(&mut self, path: String, how: How, flags: i32) {
-        let fd = self.stage.next_fd.fetch_add(1, Ordering::Relaxed);
-        self.note(Call::Open { path: path.clone(), fd, how }, |s| {
+        let fd = self.shared.next_fd.fetch_add(1, Ordering::Relaxed);
+        self.record_call(Call::Open { path: path.clone(), fd, how }, |s| {
             let mut options = OpenOptions::new();
             let flags = if how.truncate { flags | libc::O_TRUNC } else { flags };
             options.read(true).write(true).create(how.create).create_new(how.exclusive).custom_flags(flags);
@@ -365,7 +383,7 @@ impl<'a> Program<'a> {
                 Answer::Opened(None)
             })
         });
-        // Which file it is, is seen by a call of its own.
+        // The inode number takes a separate call.
         if self.done.operations.last().is_some_and(|last| last.answer == Answer::Opened(None)) {
             let open = self.open.last_mut().expect("what was opened");
             open.inode = open.file.metadata().ok().map(|found| found.ino());
@@ -375,9 +393,9 @@ impl<'a> Program<'a> {
     }
 
     fn close(&mut self, which: usize) {
-        self.unlocked(which);
-        self.note(Call::Close { fd: self.open[which].fd }, |s| {
-            // Dropping a file would hide what close says.
+        self.record_unlock(which);
+        self.record_call(Call::Close { fd: self.open[which].fd }, |s| {
+            // Dropping a `File` would discard the result of close.
             let file = s.open.remove(which).file.into_raw_fd();
             // SAFETY: the descriptor is open and nobody else's.
             let result = unsafe { libc::close(file) };
@@ -386,7 +404,7 @@ impl<'a> Program<'a> {
     }
 
     fn read(&mut self, which: usize, at: u64, want: u64) {
-        self.note(Call::Read { fd: self.open[which].fd, at, want }, |s| {
+        self.record_call(Call::Read { fd: self.open[which].fd, at, want }, |s| {
             let mut bytes = vec![0; want as usize];
             answer(s.open[which].file.read_at(&mut bytes, at), |count| {
                 bytes.truncate(count);
@@ -395,14 +413,14 @@ impl<'a> Program<'a> {
         });
     }
 
-    /// Reads through a mapping, which shows what the kernel holds in memory.
+    /// Reads through a mapping, which exposes the kernel's page cache.
     fn read_mapping(&mut self, which: usize, at: u64, want: u64) {
         let want = want.min(MAPPED_LENGTH as u64 - at);
-        self.note(Call::Read { fd: self.open[which].fd, at, want }, |s| {
+        self.record_call(Call::Read { fd: self.open[which].fd, at, want }, |s| {
             let copy = || {
                 let file = s.open[which].file.as_raw_fd();
-                // SAFETY: the kernel chooses the place, and it is given back below. The bytes are taken by a
-                // system call, since touching a page that cannot be had would end this process.
+                // SAFETY: the kernel chooses the address, and the mapping is removed below. A system call
+                // copies the bytes, because touching an unreadable page would raise SIGBUS.
                 unsafe {
                     let (length, shared) = (MAPPED_LENGTH, libc::MAP_SHARED);
                     let map = libc::mmap(std::ptr::null_mut(), length, libc::PROT_READ, shared, file, 0);
@@ -432,7 +450,7 @@ impl<'a> Program<'a> {
             true => Call::Append { fd, data, durable },
             false => Call::Write { fd, at, data, durable },
         };
-        self.note(call(data.clone()), |s| {
+        self.record_call(call(data.clone()), |s| {
             let file = &mut s.open[which].file;
             let written = if appends { file.write(&data) } else { file.write_at(&data, at) };
             answer(written, |count| {
@@ -445,13 +463,13 @@ impl<'a> Program<'a> {
     }
 
     fn stat(&mut self, path: String) {
-        self.note(Call::Stat { path: path.clone() }, |s| {
+        self.record_call(Call::Stat { path: path.clone() }, |s| {
             answer(s.path(&path).symlink_metadata(), |found| attributes(&found))
         });
     }
 
     fn list(&mut self, path: String) {
-        self.note(Call::List { path: path.clone() }, |s| {
+        self.record_call(Call::List { path: path.clone() }, |s| {
             let names = std::fs::read_dir(s.path(&path))
                 .and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect::<Result<Vec<_>>>());
             answer(names, |names| {
@@ -461,10 +479,11 @@ impl<'a> Program<'a> {
     }
 }
 
-/// What this thread opens from now on is not open in processes that other threads start. Otherwise a server that is
-/// started again would wait for the mount, to close its files, and the mount for the server.
-pub fn with_own_descriptors() {
-    // SAFETY: the thread goes on with a copy of the table.
+/// Gives this thread its own descriptor table, so that processes started by other threads do not inherit its
+/// files. Otherwise a restarting server would block on the mount while closing them, and the mount would wait
+/// for that server.
+pub fn unshare_descriptors() {
+    // SAFETY: the thread continues with a copy of the table.
     assert_eq!(unsafe { libc::unshare(libc::CLONE_FILES) }, 0);
 }
 
@@ -480,7 +499,7 @@ fn punch(file: &File, at: u64, length: u64) -> Result<()> {
 fn truncate(path: &Path, length: u64) -> Result<()> {
     use std::os::unix::ffi::OsStrExt;
     let path = std::ffi::CString::new(path.as_os_str().as_bytes())?;
-    // SAFETY: the path is a string with an end that outlives the call.
+    // SAFETY: the path is NUL-terminated and outlives the call.
     match unsafe { libc::truncate(path.as_ptr(), length as i64) } {
         0 => Ok(()),
         _ => Err(Error::last_os_error()),

@@ -1,5 +1,5 @@
-//! A cluster whose servers each have a network of their own ([`Lab`]), with disks that lose what was not
-//! flushed when their process ends.
+//! A cluster with one network namespace per storage server ([`Lab`]), and disks that lose unflushed data when
+//! their process exits.
 
 use crate::netns::{HUB, Lab};
 use crate::{ff, observe, tell_logs};
@@ -12,30 +12,31 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Numbers of the storage servers.
+/// Node ids of the storage servers.
 pub const SERVERS: [u32; 3] = [3, 4, 5];
-/// Those on disks that lose what was not flushed. The other writes to its disk as servers do, with io_uring.
+/// The servers whose disks lose unflushed data. The remaining one uses the production io_uring path.
 pub const LOSSY: [u32; 2] = [4, 5];
 
 /// The cluster.
 pub struct Rig {
-    /// Its networks.
+    /// The network namespaces.
     pub lab: Lab,
-    /// Its processes.
+    /// The server processes.
     pub local: LocalCluster,
     /// A runtime whose threads are in the lab.
     pub runtime: tokio::runtime::Runtime,
     dir: tempfile::TempDir,
 }
 
-/// What the environment of a storage server is by default.
+/// The default environment of a storage server.
 pub fn lossy(server: u32) -> String {
     if LOSSY.contains(&server) { "FIREFLY_LOSSY_DISK=9".to_owned() } else { String::new() }
 }
 
 impl Rig {
-    /// Lays the cluster out and starts nothing. `others`: who else gets a network. `environment`: with what
-    /// before it a server's program is run. `None`, said loudly, where networks are not allowed.
+    /// Configures the cluster without starting it. `others` are additional namespaces to create.
+    /// `environment` gives the `env` arguments of each storage server. Skips the test and returns `None` if
+    /// namespaces are unavailable.
     pub fn laid_out(others: &[u32], environment: impl Fn(u32) -> String) -> Option<Self> {
         let lab = Lab::enter(&[&SERVERS, others].concat())?;
         let dir = tempfile::tempdir().expect("a scratch directory");
@@ -43,16 +44,16 @@ impl Rig {
         local.create(&Shape { port_base: 0, agents: 0, ..Shape::default() }).expect("the layout");
         let conf = local.state().join("conf");
         std::fs::remove_file(conf.join("scheduler.toml")).expect("the scheduler is laid out");
-        move_to(&conf.join("manager.toml"), HUB);
-        move_to(&conf.join("meta.toml"), HUB);
-        move_to(&local.state().join("cluster.toml"), HUB);
+        set_addresses(&conf.join("manager.toml"), HUB);
+        set_addresses(&conf.join("meta.toml"), HUB);
+        set_addresses(&local.state().join("cluster.toml"), HUB);
         for server in SERVERS {
-            move_to(&conf.join(format!("storage-{server}.toml")), &Lab::address(server));
+            set_addresses(&conf.join(format!("storage-{server}.toml")), &Lab::address(server));
             write_program(&dir.path().join(format!("ff-{server}")), &environment(server));
         }
-        // The end of the manager and of the meta server is a power cut to their stores.
+        // Killing the manager or the metadata server acts as a power cut on its store.
         write_program(&dir.path().join("ff-lossy"), "FIREFLY_LOSSY_DISK=0");
-        // Made after the thread has moved: what it starts is in the lab.
+        // Created after this thread entered the namespace, so that the runtime's threads inherit it.
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         Some(Self { lab, local, runtime, dir })
     }
@@ -69,12 +70,12 @@ impl Rig {
         crate::eventually("every chain serves", || self.is_whole());
     }
 
-    /// The scratch folder.
+    /// The scratch directory.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Starts the manager or the meta server.
+    /// Starts the manager or the metadata server.
     pub fn start_role(&self, role: &str) -> ProcessRecord {
         self.local.start_role(&self.dir().join("ff-lossy"), role).expect("it starts")
     }
@@ -85,16 +86,16 @@ impl Rig {
         self.local.start_role(&program, &format!("storage-{server}")).expect("it starts")
     }
 
-    /// Every copy serves, and every server has been heard a moment ago: one whose cut has just been
-    /// taken back may still be about to be given up, and the next fault would be a second one at once.
+    /// Whether every replica serves and every server has a recent heartbeat. A server whose partition has
+    /// just healed may still be declared dead, which would overlap with the next fault.
     pub fn is_whole(&self) -> bool {
         self.runtime.block_on(async {
             let Ok(mut manager) = self.local.context().expect("a layout").manager().await else {
                 return false;
             };
             let Ok(table) = routing(&mut manager).await else { return false };
-            let is_heard = table.nodes.iter().all(|n| n.alive && n.silent_ms < 1000);
-            is_heard && observe(ChainHealth::of(&table)).is_whole()
+            let has_heartbeats = table.nodes.iter().all(|n| n.alive && n.silent_ms < 1000);
+            has_heartbeats && observe(ChainHealth::of(&table)).is_whole()
         })
     }
 
@@ -120,14 +121,14 @@ impl Drop for Rig {
     }
 }
 
-/// Gives a configuration the lab's addresses; its own is `listen`.
-fn move_to(path: &PathBuf, listen: &str) {
+/// Rewrites a configuration to use the lab's addresses, and to listen on `listen`.
+fn set_addresses(path: &PathBuf, listen: &str) {
     let text = std::fs::read_to_string(path).expect("a configuration");
     let text = text.replace("listen = \"127.0.0.1", &format!("listen = \"{listen}"));
     std::fs::write(path, text.replace("127.0.0.1", HUB)).expect("writing it");
 }
 
-/// A program that runs `ff` with this before it.
+/// Writes a script that runs `ff` with these `env` arguments.
 fn write_program(path: &Path, environment: &str) {
     let text = format!("#!/bin/sh\nexec env {environment} {} \"$@\"\n", ff().display());
     std::fs::write(path, text).expect("a program");

@@ -1,4 +1,4 @@
-//! Servers of others that Firefly works with, started by tests on loopback: `deploy/setup.sh servers` fetches them.
+//! Third-party servers that tests start on loopback. `deploy/setup.sh servers` installs them.
 
 use crate::{Ran, eventually, project, ran};
 use firefly_local::Ports;
@@ -7,15 +7,15 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// A program of theirs. `make test` says loudly where it could not be had.
+/// The path of an installed program. Skips the test and returns `None` if it is missing.
 fn program(name: &str) -> Option<PathBuf> {
-    let folder = project().join(".cache/servers");
-    let program = folder.join("bin").join(name);
+    let directory = project().join(".cache/servers");
+    let program = directory.join("bin").join(name);
     if program.exists() {
         return Some(program);
     }
     assert!(
-        std::env::var_os("FIREFLY_REQUIRE_TORCH").is_none() || folder.join("why-not").exists(),
+        std::env::var_os("FIREFLY_REQUIRE_TORCH").is_none() || directory.join("why-not").exists(),
         "{} is missing: run deploy/setup.sh servers",
         program.display()
     );
@@ -23,13 +23,13 @@ fn program(name: &str) -> Option<PathBuf> {
     None
 }
 
-/// Ports of loopback that are free now.
+/// Loopback ports that are currently free.
 pub fn ports<const N: usize>() -> [u16; N] {
     let mut held = Ports::reserve(0, N as u16).expect("free ports");
     [(); N].map(|()| held.take().port())
 }
 
-fn answers(port: u16) -> bool {
+fn is_listening(port: u16) -> bool {
     TcpStream::connect(("127.0.0.1", port)).is_ok()
 }
 
@@ -37,16 +37,16 @@ fn answers(port: u16) -> bool {
 pub struct S3 {
     weed: PathBuf,
     dir: PathBuf,
-    /// Of master, volume server, filer and S3, each followed by its port for gRPC.
+    /// Ports of the master, volume server, filer and S3 gateway, each followed by its gRPC port.
     ports: [u16; 8],
     child: Option<Child>,
 }
 
 impl S3 {
-    /// The only key that it knows, and its secret.
+    /// The access key and its secret key.
     pub const KEYS: (&str, &str) = ("firefly", "correct-horse");
 
-    /// Starts one that keeps its data in `dir`; `None` where the program could not be had.
+    /// Starts a server with its data in `dir`. `None` if the program is not installed.
     pub fn start(dir: &Path) -> Option<Self> {
         let weed = program("weed")?;
         std::fs::create_dir_all(dir.join("data")).expect("its directory");
@@ -69,12 +69,12 @@ impl S3 {
         Some(server)
     }
 
-    /// What other programs take as its address.
+    /// The endpoint URL.
     pub fn endpoint(&self) -> String {
         format!("http://127.0.0.1:{}", self.ports[6])
     }
 
-    /// Starts it again, on the same address.
+    /// Starts the server, always on the same address.
     pub fn up(&mut self) {
         let [master, master_grpc, volume, volume_grpc, filer, filer_grpc, s3, s3_grpc] = self.ports;
         let mut server = Command::new(&self.weed);
@@ -102,10 +102,10 @@ impl S3 {
         let log = std::fs::File::create(self.dir.join("log")).expect("its log");
         server.current_dir(&self.dir).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         self.child = Some(server.spawn().expect("the S3 server starts"));
-        eventually("the S3 server answers", || answers(s3));
+        eventually("the S3 server answers", || is_listening(s3));
     }
 
-    /// Ends it at once.
+    /// Kills the server.
     pub fn down(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.kill();
@@ -120,18 +120,18 @@ impl Drop for S3 {
     }
 }
 
-/// Members of an etcd.
+/// An etcd cluster.
 pub struct Etcd {
     dir: PathBuf,
-    /// For clients and for the other members.
+    /// Each member's client port and peer port.
     ports: Vec<[u16; 2]>,
-    /// Most bytes of its data.
+    /// The backend quota in bytes.
     quota: u64,
     members: Vec<Option<Child>>,
 }
 
 impl Etcd {
-    /// Starts so many members that keep their data in `dir`, `quota` bytes at most; `None` where the program could not be had.
+    /// Starts a cluster with its data in `dir`. `None` if etcd is not installed.
     pub fn start(dir: &Path, members: usize, quota: u64) -> Option<Self> {
         program("etcd")?;
         std::fs::create_dir_all(dir).expect("its directory");
@@ -143,7 +143,7 @@ impl Etcd {
         Some(etcd)
     }
 
-    /// Where clients reach the members.
+    /// The client URLs.
     pub fn endpoints(&self) -> Vec<String> {
         self.ports.iter().map(|[clients, _]| format!("http://127.0.0.1:{clients}")).collect()
     }
@@ -164,7 +164,7 @@ impl Etcd {
         self.members[i] = Some(member.spawn().expect("etcd starts"));
     }
 
-    /// Ends a member at once.
+    /// Kills a member.
     pub fn down(&mut self, i: usize) {
         if let Some(mut member) = self.members[i].take() {
             let _ = member.kill();
@@ -183,15 +183,15 @@ impl Etcd {
         self.run("--command-timeout=60s", args).ok()
     }
 
-    /// The same, for what may fail and is tried again.
+    /// Runs `etcdctl` with a short timeout, for polling.
     pub fn try_ctl(&self, args: &[&str]) -> Ran {
         self.run("--command-timeout=1s", args)
     }
 
-    fn run(&self, patience: &str, args: &[&str]) -> Ran {
+    fn run(&self, timeout: &str, args: &[&str]) -> Ran {
         let mut ctl = Command::new(program("etcdctl").expect("it came with etcd"));
         ctl.env("ETCDCTL_API", "3").arg("--endpoints").arg(self.endpoints().join(","));
-        ctl.arg(patience).args(args);
+        ctl.arg(timeout).args(args);
         ran(ctl)
     }
 }

@@ -1,4 +1,4 @@
-//! Clusters on small file systems of their own, and writers that fill them.
+//! Clusters on small dedicated file systems, and writers that fill them.
 
 use crate::{Ran, eventually, ff, observe, ran};
 use firefly_local::LocalCluster;
@@ -12,23 +12,23 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// Bytes.
+/// Bytes in a mebibyte.
 pub const MIB: u64 = 1 << 20;
-/// Longer than any answer takes that does not hang, also on a busy machine.
-const SOON: Duration = Duration::from_secs(60);
+/// A write that takes longer has hung, even on a busy machine.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An ext4 of its own, on a loop device.
+/// An ext4 file system on a loop device.
 pub struct Disk(tempfile::TempDir);
 
 impl Disk {
-    /// Of so many bytes. `quotas`: users can have limits on it.
+    /// Creates and mounts one. `quotas` enables user quotas.
     pub fn new(bytes: u64, quotas: bool) -> Self {
         let disk = Self(tempfile::tempdir().unwrap());
         let image = disk.0.path().join("image");
         fs::create_dir(disk.path()).unwrap();
         File::create(&image).unwrap().set_len(bytes).unwrap();
         let run = |command: &mut Command| assert!(command.status().unwrap().success(), "{command:?}");
-        // Without the part that ext4 keeps for root: these processes are root's.
+        // No reserved blocks, because the servers run as root and could use them.
         let mut make = Command::new("mkfs.ext4");
         make.args(["-q", "-m", "0"]).args(if quotas { &["-O", "quota"][..] } else { &[] });
         run(make.arg(&image));
@@ -37,13 +37,13 @@ impl Disk {
         disk
     }
 
-    /// Its folder.
+    /// The directory.
     pub fn path(&self) -> PathBuf {
         self.0.path().join("disk")
     }
 
     /// As [`df`].
-    pub fn room(&self) -> (u64, u64) {
+    pub fn usage(&self) -> (u64, u64) {
         df(&self.path())
     }
 }
@@ -54,7 +54,7 @@ impl Drop for Disk {
     }
 }
 
-/// Bytes that are used and available on a file system.
+/// The used and the available bytes of a file system.
 pub fn df(path: &Path) -> (u64, u64) {
     let path = std::ffi::CString::new(path.to_str().unwrap()).unwrap();
     // SAFETY: zeros are a valid statvfs, the kernel fills it, and the path ends with a NUL.
@@ -66,7 +66,7 @@ pub fn df(path: &Path) -> (u64, u64) {
     observe(((now.f_blocks - now.f_bfree) * now.f_frsize, now.f_bavail * now.f_frsize))
 }
 
-/// lseek(2) from a place in a file; the error is its number.
+/// Calls lseek(2). The error is the errno.
 pub fn seek(file: &File, from: u64, whence: i32) -> Result<u64, i32> {
     // SAFETY: lseek takes no pointers.
     let found = unsafe { libc::lseek(file.as_raw_fd(), from as i64, whence) };
@@ -74,23 +74,23 @@ pub fn seek(file: &File, from: u64, whence: i32) -> Result<u64, i32> {
 }
 
 /// A cluster as `ff up` makes it, with one mount.
-pub struct Up {
-    /// Its folder.
+pub struct SmallCluster {
+    /// The directory.
     pub state: PathBuf,
     mount: Option<MountProcess>,
-    /// Where everything lies.
+    /// The disk that holds all state.
     pub disk: Disk,
-    /// Who runs the servers.
+    /// The uid of the servers.
     user: u32,
 }
 
-impl Up {
-    /// One on a disk of so many bytes.
+impl SmallCluster {
+    /// Starts a cluster on a new disk of this size.
     pub fn new(bytes: u64) -> Self {
         Self::on(Disk::new(bytes, false), 0)
     }
 
-    /// One whose servers are this user's.
+    /// Starts a cluster whose servers run as `user`.
     pub fn on(disk: Disk, user: u32) -> Self {
         std::os::unix::fs::chown(disk.path(), Some(user), Some(user)).unwrap();
         fs::set_permissions(disk.0.path(), PermissionsExt::from_mode(0o755)).unwrap();
@@ -111,7 +111,7 @@ impl Up {
         ran(command)
     }
 
-    /// The mount.
+    /// The mount point.
     pub fn at(&self) -> PathBuf {
         self.disk.0.path().join("mnt")
     }
@@ -120,7 +120,7 @@ impl Up {
         self.mount = Some(MountProcess::start(&ff(), &self.state, &self.at()).expect("the mount"));
     }
 
-    /// `ff down` and `ff up`, and what was kept is there.
+    /// Runs `ff down` and `ff up`, and checks that an earlier file survives.
     pub fn restart(&mut self) {
         self.mount.take().unwrap().unmount().unwrap();
         self.ff(&["down"]).ok();
@@ -133,7 +133,7 @@ impl Up {
     }
 }
 
-impl Drop for Up {
+impl Drop for SmallCluster {
     fn drop(&mut self) {
         self.mount = None;
         let _ = LocalCluster::at(&self.state).stop(Duration::from_secs(5), |_| ());
@@ -145,7 +145,7 @@ fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Writes until there is no room; how many bytes that were.
+/// Writes until the file system is full. Returns the bytes written.
 pub fn fill(path: &Path) -> u64 {
     let (mut file, block, mut written) = (File::create(path).unwrap(), vec![7; 1 << 20], 0);
     loop {
@@ -154,7 +154,7 @@ pub fn fill(path: &Path) -> u64 {
             0 => file.sync_data(),
             _ => Ok(()),
         });
-        assert!(started.elapsed() < SOON, "a write stalled for {:?}", started.elapsed());
+        assert!(started.elapsed() < WRITE_TIMEOUT, "a write stalled for {:?}", started.elapsed());
         match result {
             Ok(()) => written += MIB,
             Err(error) => {

@@ -1,8 +1,8 @@
-"""A job as trainers of several ranks are: they add up a number each step, and rank 0 saves to the file system now and then.
+"""A stand-in for a distributed trainer: the ranks sum a number each step, and rank 0 saves periodically.
 
-    steps.py FOLDER
+    steps.py DIR
 
-It goes on until FOLDER has a file `end`, and then says how long the longest step took.
+It runs until DIR has a file `end`, and then prints the duration of its longest step.
 """
 
 import os
@@ -25,14 +25,14 @@ def read(peer: socket.socket) -> tuple[int, int]:
     return first, second
 
 
-def save(folder: Path, step: int, total: int) -> None:
+def save(directory: Path, step: int, total: int) -> None:
     content = NUMBERS.pack(step, total) * 30_000
-    with open(folder / "new", "wb") as file:
+    with open(directory / "new", "wb") as file:
         file.write(content)
         file.flush()
         os.fsync(file.fileno())
-    os.rename(folder / "new", folder / "saved")
-    assert (folder / "saved").read_bytes() == content
+    os.rename(directory / "new", directory / "saved")
+    assert (directory / "saved").read_bytes() == content
 
 
 def connect(rank: int, world: int) -> list[socket.socket]:
@@ -48,22 +48,22 @@ def connect(rank: int, world: int) -> list[socket.socket]:
 
 
 def main() -> None:
-    folder = Path(sys.argv[1])
+    directory = Path(sys.argv[1])
     rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     peers = connect(rank, world)
-    step, total, longest, goes_on = 0, 0, 0.0, 1
-    while goes_on:
+    step, total, longest, running = 0, 0, 0.0, 1
+    while running:
         began = time.monotonic()
         if rank == 0:
-            goes_on = int(not (folder / "end").exists())
+            running = int(not (directory / "end").exists())
             total += step + sum(read(peer)[0] for peer in peers)
             for peer in peers:
-                peer.sendall(NUMBERS.pack(total, goes_on))
+                peer.sendall(NUMBERS.pack(total, running))
             if step % 20 == 0:
-                save(folder, step, total)
+                save(directory, step, total)
         else:
             peers[0].sendall(NUMBERS.pack(step, 0))
-            total, goes_on = read(peers[0])
+            total, running = read(peers[0])
         longest = max(longest, time.monotonic() - began)
         step += 1
         time.sleep(0.05)

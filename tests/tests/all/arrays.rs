@@ -1,4 +1,4 @@
-//! Many equal jobs that are one thing to whoever submitted them.
+//! Job arrays, which users handle as a unit.
 
 use firefly_tests::{Cluster, eventually};
 use serde_json::Value;
@@ -8,13 +8,13 @@ fn json(cluster: &Cluster, args: &[&str]) -> Value {
 }
 
 #[test]
-fn an_array_is_one_thing_to_wait_for_to_list_to_read_and_to_stop() {
+fn an_array_is_awaited_listed_read_and_stopped_as_a_unit() {
     let cluster = Cluster::start();
     let ff = |args: &[&str]| cluster.ff(args).ok();
     let parts = cluster.dir().join("parts");
     std::fs::create_dir(&parts).unwrap();
     let parts = parts.to_str().unwrap();
-    // The commonest pipeline: what comes after needs every part.
+    // The most common pipeline: a job that depends on the whole array.
     let part = format!(
         "until [ -e {parts}/../go$FIREFLY_ARRAY_INDEX ]; do sleep 0.05; done; \
          echo part $FIREFLY_ARRAY_INDEX; touch {parts}/$FIREFLY_ARRAY_INDEX"
@@ -29,7 +29,7 @@ fn an_array_is_one_thing_to_wait_for_to_list_to_read_and_to_stop() {
     assert_eq!((state("j1"), state("merge")), ("running".into(), "pending".into()));
     let why = json(&cluster, &["job", "why", "merge"]);
     assert!(why["why"].to_string().contains("1 of 3 have ended"), "{why:#}");
-    // One line for people; for programs one object for each job, as ever.
+    // The table has one line per array. `--json` keeps one object per job.
     let shown = ff(&["job", "ls"]);
     assert!(shown.contains("j1[0-4:2%2]") && shown.contains("1 succeeded"), "{shown}");
     assert_eq!(shown.matches("prep").count(), 1, "{shown}");
@@ -45,7 +45,7 @@ fn an_array_is_one_thing_to_wait_for_to_list_to_read_and_to_stop() {
     assert_eq!(lines("merge"), ["0", "2", "4"]);
     assert_eq!(lines("prep"), ["[0] part 0", "[2] part 2", "[4] part 4"]);
     assert_eq!(lines("j1[2]"), ["part 2"]);
-    // Accounts of all, and of one.
+    // Accounting for the array, and for one of its jobs.
     let hours = |job: &str| {
         let accounts = json(&cluster, &["job", "acct", "--by", "job", "--job", job]);
         assert_eq!(accounts.as_array().map(Vec::len), Some(1), "{accounts:#}");
@@ -62,15 +62,16 @@ fn an_array_is_one_thing_to_wait_for_to_list_to_read_and_to_stop() {
     assert_eq!(ff(&["job", "stop", "--wait", "j5[1]"]), "j5[1] stopped\n");
     assert_eq!(ff(&["job", "stop", "--wait", "j5"]), "j5[0-2] 3 stopped\n");
     cluster.ff(&["job", "status", "j5[7]"]).fails(1, "its indices are 0-2");
-    // One failure says which, and what needs the success of all fails with it.
+    // The error names the failed indices, and a dependent job fails too.
     let fails = ["run", "--array", "3", "--", "sh", "-c", "exit $FIREFLY_ARRAY_INDEX"];
     cluster.ff(&fails).fails(1, "2 of 3 failed: 1-2");
     cluster.ff(&["run", "--after", "j8", "--", "true"]).fails(1, "without success");
     ff(&["run", "--after", "j1[0-4:2]", "--after", "j8[0-2:2]:end", "--", "true"]);
-    // Run again, each job has the number that it had.
-    for (again, said) in [("j1[2]", &["part 2"][..]), ("j1", &["[0] part 0", "[2] part 2", "[4] part 4"])] {
+    // A rerun keeps the array indices.
+    for (again, printed) in [("j1[2]", &["part 2"][..]), ("j1", &["[0] part 0", "[2] part 2", "[4] part 4"])]
+    {
         let new = ff(&["job", "rerun", again]);
         eventually("the rerun succeeds", || state(new.trim()) == "succeeded");
-        assert_eq!(lines(new.trim()), said);
+        assert_eq!(lines(new.trim()), printed);
     }
 }

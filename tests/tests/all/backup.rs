@@ -1,11 +1,11 @@
-//! The control plane comes back from its backup when its disks are lost.
+//! Restoring the control plane from its backup after the loss of its disks.
 
 use firefly_local::Shape;
 use firefly_tests::{Cluster, eventually};
 use std::time::Duration;
 
 #[test]
-fn lost_servers_come_back_from_their_backup_and_give_no_number_twice() {
+fn lost_servers_are_restored_from_their_backup_and_reuse_no_id() {
     let mut cluster = Cluster::laid_out(&Shape { port_base: 0, ..Shape::default() });
     let backup = cluster.dir().join("backup");
     cluster.ff(&["up", "--backup", backup.to_str().unwrap()]).ok();
@@ -17,7 +17,7 @@ fn lost_servers_come_back_from_their_backup_and_give_no_number_twice() {
     cluster.unmount();
     cluster.await_backup(&["manager", "meta", "scheduler"]);
 
-    // The storage servers and agents live on, and know what the others have told them.
+    // The storage servers and agents keep running, with state that is newer than the backup.
     let (state, old) = (cluster.local.state().to_owned(), cluster.dir().join("old"));
     std::fs::rename(&backup, &old).unwrap();
     let pid = cluster.dir().join("pid");
@@ -29,12 +29,12 @@ fn lost_servers_come_back_from_their_backup_and_give_no_number_twice() {
         cluster.local.kill_role(role).unwrap();
         std::fs::remove_dir_all(state.join(role)).unwrap();
     }
-    // They may have begun another one.
+    // The servers may have started a new backup.
     let _ = std::fs::remove_dir_all(&backup);
     std::fs::rename(&old, &backup).unwrap();
     cluster.ff(&["up"]).fails(1, "ff store restore");
-    let said = cluster.ff(&["store", "restore"]).ok();
-    assert_eq!(said.matches("restored to its state at 20").count(), 3, "{said}");
+    let printed = cluster.ff(&["store", "restore"]).ok();
+    assert_eq!(printed.matches("restored to its state at 20").count(), 3, "{printed}");
     cluster.ff(&["store", "restore"]).fails(1, "nothing to restore");
 
     cluster.ff(&["up"]).ok();
@@ -89,40 +89,40 @@ fn a_backup_that_loses_files_is_rewritten_and_an_unmounted_one_keeps_an_empty_ro
 
     std::fs::write(files.join("9000000000000-000000.backup"), "damaged").unwrap();
     cluster.ff(&["store", "restore"]).fails(1, "--skip-damaged");
-    let said = cluster.ff(&["store", "restore", "--skip-damaged"]).ok();
-    assert!(said.contains("WARNING") && said.contains("9000000000000-000000.backup"), "{said}");
+    let printed = cluster.ff(&["store", "restore", "--skip-damaged"]).ok();
+    assert!(printed.contains("WARNING") && printed.contains("9000000000000-000000.backup"), "{printed}");
     cluster.ff(&["up"]).ok();
     assert!(cluster.ff(&["job", "ls", "--all"]).ok().contains("after-the-loss"));
     eventually("the restored role continues the backup", is_healthy);
 }
 
 #[test]
-fn files_come_back_from_storage_alone_when_the_names_are_lost() {
+fn files_are_salvaged_from_storage_when_the_metadata_is_lost() {
     let mut cluster = Cluster::start_shape(&Shape { port_base: 0, agents: 1, ..Shape::default() });
     let mount = cluster.mount();
     let large: Vec<u8> = (0..9_000_000u32).flat_map(|i| (i / 7).to_le_bytes()).take(9_000_000).collect();
     std::fs::create_dir(mount.join("dir")).unwrap();
     std::fs::write(mount.join("dir/large"), &large).unwrap();
-    // Still smaller ones lie with their names.
+    // Even smaller files are stored inline, and would be lost with the metadata.
     let small = vec![7; 20_000];
     std::fs::write(mount.join("small"), &small).unwrap();
-    let said = cluster.ff(&["fs", "fsck"]).ok();
-    assert!(said.contains("no orphaned data"), "{said}");
-    let lose_names = |cluster: &mut Cluster| {
+    let printed = cluster.ff(&["fs", "fsck"]).ok();
+    assert!(printed.contains("no orphaned data"), "{printed}");
+    let lose_metadata = |cluster: &mut Cluster| {
         cluster.unmount();
         cluster.local.stop(Duration::from_secs(10), |_| ()).unwrap();
         std::fs::remove_dir_all(cluster.local.state().join("meta")).unwrap();
         cluster.up();
         eventually("every chain serves", || cluster.is_whole());
     };
-    lose_names(&mut cluster);
+    lose_metadata(&mut cluster);
 
-    // A new file has nothing of theirs, wherever it is read.
+    // A new file must not expose the orphaned chunks.
     let mount = cluster.mount();
     std::fs::File::create(mount.join("new")).unwrap().set_len(2_000_000).unwrap();
     assert!(std::fs::read(mount.join("new")).unwrap().iter().all(|byte| *byte == 0));
-    let said = cluster.ff(&["fs", "fsck"]).ok();
-    assert!(said.contains("2 orphans"), "{said}");
+    let printed = cluster.ff(&["fs", "fsck"]).ok();
+    assert!(printed.contains("2 orphans"), "{printed}");
     cluster.ff(&["fs", "fsck", "--salvage"]).ok();
     let mut found: Vec<Vec<u8>> = std::fs::read_dir(mount.join("lost+found"))
         .unwrap()
@@ -130,21 +130,21 @@ fn files_come_back_from_storage_alone_when_the_names_are_lost() {
         .collect();
     found.sort_by_key(Vec::len);
     assert!(found == [small, large], "{:?}", found.iter().map(Vec::len).collect::<Vec<_>>());
-    // They are files as others are.
-    let said = cluster.ff(&["fs", "fsck"]).ok();
-    assert!(said.contains("no orphaned data"), "{said}");
+    // Salvaged files are ordinary files.
+    let printed = cluster.ff(&["fs", "fsck"]).ok();
+    assert!(printed.contains("no orphaned data"), "{printed}");
     std::fs::remove_file(
         std::fs::read_dir(mount.join("lost+found")).unwrap().next().unwrap().unwrap().path(),
     )
     .unwrap();
 
-    // Nothing goes without consent.
-    lose_names(&mut cluster);
+    // Nothing is deleted without `--yes`.
+    lose_metadata(&mut cluster);
     for command in ["gc", "fsck"] {
-        let said = cluster.ff(&["fs", command]).ok();
-        assert!(said.contains("without a file") && said.contains("gc --yes"), "{said}");
+        let printed = cluster.ff(&["fs", command]).ok();
+        assert!(printed.contains("without a file") && printed.contains("gc --yes"), "{printed}");
     }
     cluster.ff(&["fs", "gc", "--yes"]).ok();
-    let said = cluster.ff(&["fs", "fsck"]).ok();
-    assert!(said.contains("no orphaned data"), "{said}");
+    let printed = cluster.ff(&["fs", "fsck"]).ok();
+    assert!(printed.contains("no orphaned data"), "{printed}");
 }

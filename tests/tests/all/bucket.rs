@@ -1,4 +1,4 @@
-//! The backup of the control plane in a bucket of a real S3 server.
+//! Control plane backups on a real S3 server.
 
 use firefly_local::Shape;
 use firefly_tests::servers::S3;
@@ -6,7 +6,7 @@ use firefly_tests::{Cluster, Ran, eventually, ff, ran};
 use serde_json::Value;
 use std::process::Command;
 
-/// What `ff --json status` says of each role's backup.
+/// Each role's backup status.
 fn backups(cluster: &Cluster) -> Vec<Value> {
     let status = cluster.status();
     status["backups"].as_array().expect("backups").clone()
@@ -21,11 +21,11 @@ fn is_fresh(cluster: &Cluster) -> bool {
 }
 
 #[test]
-fn a_bucket_that_was_away_gets_what_it_missed_and_brings_lost_servers_back() {
+fn an_s3_backup_catches_up_after_an_outage_and_restores_lost_servers() {
     let cluster = Cluster::laid_out(&Shape { port_base: 0, ..Shape::default() });
     let Some(mut server) = S3::start(&cluster.dir().join("s3")) else { return };
     let endpoint = server.endpoint();
-    // As people have them: in the environment, from which the roles take them.
+    // The credentials are in the environment, which the roles inherit.
     let with = |secret: &str, args: &[&str]| -> Ran {
         let mut command = Command::new(ff());
         command.arg("--state").arg(cluster.local.state()).args(args);

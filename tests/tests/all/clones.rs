@@ -1,4 +1,4 @@
-//! Copies that take no time and no room: by the real command and by `cp`, used through two mounts.
+//! Copy-on-write clones, made by `ff fs clone` and by `cp`, and used through two mounts.
 
 use firefly_local::Shape;
 use firefly_tests::member::{Members, shell_as};
@@ -21,7 +21,7 @@ fn put(path: &Path, at: u64, bytes: &[u8]) {
 }
 
 #[test]
-fn a_copy_shares_its_data_until_one_side_is_written() {
+fn a_clone_shares_its_data_until_one_side_is_written() {
     let mut cluster =
         Cluster::start_shape(&Shape { port_base: 0, storage_servers: 2, agents: 0, ..Shape::default() });
     let (here, there) = (cluster.mount(), cluster.mount());
@@ -35,7 +35,7 @@ fn a_copy_shares_its_data_until_one_side_is_written() {
         used = df(&here).0;
         used >= BIG as u64
     });
-    // What a program has written and not synced is part of the copy, too.
+    // The clone includes unsynced writes.
     let open = File::options().write(true).open(here.join("big")).unwrap();
     open.write_all_at(b"before", 5).unwrap();
     big[5..11].copy_from_slice(b"before");
@@ -57,7 +57,7 @@ fn a_copy_shares_its_data_until_one_side_is_written() {
             assert!(fs::read(mount.join(name)).unwrap() == *expected, "{name}");
         }
     }
-    // A few seconds old at most.
+    // The figures of `df` lag by a few seconds, and nothing shows when they are current.
     std::thread::sleep(std::time::Duration::from_secs(3));
     let more = df(&here).0.saturating_sub(used);
     assert!(more < 40 * MIB, "the clones used {} MiB", more / MIB);
@@ -77,7 +77,7 @@ fn a_copy_shares_its_data_until_one_side_is_written() {
         fs::remove_file(here.join(name)).unwrap();
     }
 
-    // Servers that start anew find all of it.
+    // Clones survive a restart of the metadata server.
     assert!(cluster.local.kill_role("meta").unwrap());
     cluster.up();
     fs::remove_file(here.join("big")).unwrap();
@@ -90,7 +90,7 @@ fn a_copy_shares_its_data_until_one_side_is_written() {
 }
 
 #[test]
-fn a_directory_is_copied_with_all_that_is_in_it() {
+fn a_directory_is_cloned_with_all_its_contents() {
     let mut cluster =
         Cluster::start_shape(&Shape { port_base: 0, storage_servers: 2, agents: 0, ..Shape::default() });
     let (here, there) = (cluster.mount(), cluster.mount());
@@ -115,12 +115,12 @@ fn a_directory_is_copied_with_all_that_is_in_it() {
 
     let copy = there.join("snapshot");
     assert!(Command::new("diff").arg("-r").arg(&run).arg(&copy).status().unwrap().success());
-    let look = |path: &Path| {
+    let attributes = |path: &Path| {
         let found = fs::symlink_metadata(path).unwrap();
         (found.mode(), found.uid(), found.gid(), found.mtime(), found.mtime_nsec(), found.nlink())
     };
     for name in ["", "deep", "deep/er", "deep/er/1", "weights", "link"] {
-        assert_eq!(look(&run.join(name)), look(&copy.join(name)), "{name:?}");
+        assert_eq!(attributes(&run.join(name)), attributes(&copy.join(name)), "{name:?}");
     }
     let inode = |path: &str| fs::metadata(copy.join(path)).unwrap().ino();
     assert_eq!(inode("weights"), inode("deep/same"));

@@ -1,4 +1,4 @@
-//! Files that are stored once, with parity: on eight real servers, of which any two may be lost.
+//! Erasure coding on eight real servers, any two of which may fail.
 
 use firefly_local::Shape;
 use firefly_tests::space::{MIB, df};
@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Whole stripes, and a part of one.
+/// Several full stripes and a partial one.
 const BYTES: usize = (64 << 20) + 12_345;
 
 fn pattern() -> Vec<u8> {
@@ -23,7 +23,7 @@ fn coded_chunks(cluster: &Cluster, path: &str) -> u64 {
     json(cluster, &["stat", path])["data"]["coded_chunks"].as_u64().expect("a number")
 }
 
-/// Changes a byte in all that the targets of a server hold.
+/// Corrupts one byte in each data block of a server's targets.
 fn damage(server: &Path) {
     for target in
         fs::read_dir(server).unwrap().flatten().map(|entry| entry.path()).filter(|path| path.is_dir())
@@ -44,7 +44,7 @@ fn damage(server: &Path) {
 }
 
 #[test]
-fn files_outlive_the_loss_of_any_two_servers_and_take_two_thirds_of_the_room() {
+fn files_survive_the_loss_of_any_two_servers_and_use_two_thirds_of_the_space() {
     let shape = Shape { port_base: 0, storage_servers: 8, agents: 0, ..Shape::default() };
     let mut cluster = Cluster::laid_out(&shape);
     cluster.configure("manager", |config| {
@@ -71,7 +71,7 @@ fn files_outlive_the_loss_of_any_two_servers_and_take_two_thirds_of_the_room() {
     eventually("the replicas are removed", || used() < 0.75);
     assert!(cluster.ff(&["fs", "fsck"]).ok().contains("no orphaned data"));
 
-    // Two servers are gone, and nobody waits for them.
+    // Reads succeed while two servers are down.
     let got = cluster.dir().join("got");
     let get = |cluster: &Cluster| {
         cluster.ff(&["fs", "get", "/data/set", got.to_str().unwrap()]).ok();
@@ -87,7 +87,7 @@ fn files_outlive_the_loss_of_any_two_servers_and_take_two_thirds_of_the_room() {
     cluster.up();
     eventually("every chain serves again", || cluster.is_whole());
 
-    // A new disk gets what was on the old one.
+    // A replaced disk is rebuilt.
     lose(&cluster, "storage-7");
     fs::remove_dir_all(cluster.local.state().join("storage-7")).unwrap();
     cluster.up();
@@ -98,7 +98,7 @@ fn files_outlive_the_loss_of_any_two_servers_and_take_two_thirds_of_the_room() {
     cluster.up();
     eventually("every chain serves again", || cluster.is_whole());
 
-    // What rots on a disk is computed, too: when somebody reads it, and all of it after a scrub.
+    // Corrupt chunks are reconstructed on read, and all of them after a scrub.
     lose(&cluster, "storage-6");
     damage(&cluster.local.state().join("storage-6"));
     cluster.up();
@@ -109,7 +109,7 @@ fn files_outlive_the_loss_of_any_two_servers_and_take_two_thirds_of_the_room() {
     eventually("all damaged chunks are rebuilt", || cluster.is_whole());
     scrub().ok();
 
-    // What is written has copies, of which one may be lost.
+    // New writes are replicated, and tolerate the loss of one server.
     lose(&cluster, "storage-5");
     let file = File::options().write(true).open(there.join("data/set")).unwrap();
     for chunk in 0..8 {
@@ -121,7 +121,7 @@ fn files_outlive_the_loss_of_any_two_servers_and_take_two_thirds_of_the_room() {
     assert!(fs::read(here.join("data/set")).unwrap() == text);
     cluster.up();
 
-    // As copies again, and gone for good.
+    // Back to replication, and then deleted.
     cluster.ff(&["fs", "coding", "off", "/data"]).ok();
     fs::write(here.join("data/set"), &text).unwrap();
     assert_eq!(coded_chunks(&cluster, "/data/set"), 0);

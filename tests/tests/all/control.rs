@@ -1,4 +1,4 @@
-//! A control plane of several members: whichever is lost, users hardly notice.
+//! A replicated control plane: failover, recovery and membership changes.
 
 use firefly_group::MemberSettings;
 use firefly_local::Shape;
@@ -11,8 +11,8 @@ use std::time::Duration;
 const ROLES: [&str; 3] = ["manager", "meta", "scheduler"];
 
 fn members(cluster: &Cluster, role: &str) -> Vec<Value> {
-    let said = cluster.ff(&["--json", "store", "status", role]).ok();
-    serde_json::from_str::<Value>(&said).unwrap().as_array().unwrap().clone()
+    let printed = cluster.ff(&["--json", "store", "status", role]).ok();
+    serde_json::from_str::<Value>(&printed).unwrap().as_array().unwrap().clone()
 }
 
 /// Waits until every member of a role has all of the leader's log entries.
@@ -21,7 +21,7 @@ fn await_replication(cluster: &Cluster, role: &str) {
     eventually("no member lags", || members(cluster, role).iter().all(|member| member["lacks"] == 0));
 }
 
-/// The process that answers for a role.
+/// The process name of a role's leader.
 fn leader(cluster: &Cluster, role: &str) -> String {
     let members = members(cluster, role);
     match members.iter().find(|m| m["state"] == "leads").unwrap()["id"].as_u64().unwrap() {
@@ -31,7 +31,7 @@ fn leader(cluster: &Cluster, role: &str) -> String {
 }
 
 #[test]
-fn whoever_leads_next_has_the_output_of_jobs_and_the_next_may_be_chosen() {
+fn a_new_leader_has_the_job_logs_and_leadership_can_be_transferred() {
     let mut cluster = Cluster::laid_out(&Shape { port_base: 0, control: 3, ..Shape::default() });
     cluster.ff(&["up"]).ok();
     for role in ROLES {
@@ -39,8 +39,8 @@ fn whoever_leads_next_has_the_output_of_jobs_and_the_next_may_be_chosen() {
     }
     let mount = cluster.mount();
     std::fs::write(mount.join("before"), "here").unwrap();
-    let said = cluster.ff(&["run", "-n", "1", "--name", "short", "--", "seq", "500"]).ok();
-    assert!(said.contains("500"));
+    let printed = cluster.ff(&["run", "-n", "1", "--name", "short", "--", "seq", "500"]).ok();
+    assert!(printed.contains("500"));
     eventually("the followers have copied the job's log", || {
         let sizes = observe(["scheduler", "scheduler-2", "scheduler-3"].map(|member| {
             let log = cluster.local.state().join(member).join("logs/j1.00000000.log");
@@ -49,9 +49,9 @@ fn whoever_leads_next_has_the_output_of_jobs_and_the_next_may_be_chosen() {
         sizes[0] > 0 && sizes == [sizes[0]; 3]
     });
     assert!(cluster.local.kill_role(&leader(&cluster, "scheduler")).unwrap());
-    assert_eq!(cluster.ff(&["job", "logs", "short"]).ok(), said);
+    assert_eq!(cluster.ff(&["job", "logs", "short"]).ok(), printed);
 
-    // The way of a planned one, and a stop and start of everything.
+    // A planned leadership transfer, and then a restart of the whole cluster.
     let next =
         members(&cluster, "meta").iter().find(|m| m["state"] == "stands by").unwrap()["id"].to_string();
     cluster.ff(&["store", "lead", "meta", &next]).ok();
@@ -59,7 +59,7 @@ fn whoever_leads_next_has_the_output_of_jobs_and_the_next_may_be_chosen() {
         leader(&cluster, "meta"),
         if next == "1" { "meta".to_owned() } else { format!("meta-{next}") }
     );
-    // The one that led before is no trouble, and the machine of one that stands by finds who leads.
+    // The old leader causes no warning, and a follower's address leads to the leader.
     let status = cluster.ff(&["status", "--wait"]).ok();
     assert!(!status.contains("no heartbeat"), "{status}");
     let metas = members(&cluster, "meta");
@@ -73,7 +73,7 @@ fn whoever_leads_next_has_the_output_of_jobs_and_the_next_may_be_chosen() {
 }
 
 #[test]
-fn the_last_member_goes_on_alone_and_takes_in_a_new_one() {
+fn the_last_member_is_recovered_and_accepts_a_new_one() {
     let mut cluster = Cluster::laid_out(&Shape { port_base: 0, control: 3, ..Shape::default() });
     cluster.ff(&["up"]).ok();
     let mount = cluster.mount();
@@ -113,12 +113,12 @@ fn the_last_member_goes_on_alone_and_takes_in_a_new_one() {
     assert!(cluster.ff(&["job", "ls", "--all"]).ok().contains("before"));
     cluster.ff(&["run", "-n", "1", "--", "true"]).ok();
 
-    let [at, others_dial] = addresses();
+    let [at, peer_address] = addresses();
     std::fs::copy(state.join("conf/meta-3.toml"), state.join("conf/meta.toml")).unwrap();
-    lay_out(&cluster, "meta", 4, at, others_dial);
+    configure_member(&cluster, "meta", 4, at, peer_address);
     std::fs::remove_file(state.join("conf/meta.toml")).unwrap();
     cluster.local.start_role(&ff(), "meta-4").unwrap();
-    cluster.ff(&["store", "add", "meta", "4", &others_dial.to_string()]).ok();
+    cluster.ff(&["store", "add", "meta", "4", &peer_address.to_string()]).ok();
     assert_eq!(members(&cluster, "meta").len(), 2);
     assert_eq!(std::fs::read_to_string(mount.join("after")).unwrap(), "one");
 }
@@ -128,14 +128,14 @@ fn addresses<const N: usize>() -> [SocketAddr; N] {
     firefly_tests::servers::ports().map(|port| ([127, 0, 0, 1], port).into())
 }
 
-/// Lays a role out as member `id` of its group, in a folder of its own.
-fn lay_out(cluster: &Cluster, role: &str, id: u64, at: SocketAddr, others_dial: SocketAddr) {
+/// Configures member `id` of a role, with its own data directory.
+fn configure_member(cluster: &Cluster, role: &str, id: u64, at: SocketAddr, peer_address: SocketAddr) {
     let name = if id == 1 { role.to_owned() } else { format!("{role}-{id}") };
     let conf = cluster.local.state().join("conf");
     if id != 1 {
         std::fs::copy(conf.join(format!("{role}.toml")), conf.join(format!("{name}.toml"))).unwrap();
     }
-    let member = Some(MemberSettings { id, listen: others_dial, advertise: None });
+    let member = Some(MemberSettings { id, listen: peer_address, advertise: None });
     cluster.configure(&name, |config: &mut NodeConfig| {
         if let Some(manager) = &mut config.manager {
             (manager.data_dir, manager.listen, manager.member) = (name.clone().into(), at, member.clone());
@@ -150,11 +150,11 @@ fn lay_out(cluster: &Cluster, role: &str, id: u64, at: SocketAddr, others_dial: 
     });
 }
 
-/// Longer than anybody takes to learn of a new member.
-const LEARNT: Duration = Duration::from_secs(7);
+/// Longer than any process takes to discover a new member. Processes do not expose their member lists.
+const DISCOVERY_TIME: Duration = Duration::from_secs(7);
 
 #[test]
-fn a_cluster_grows_from_one_to_three_and_loses_the_first_while_everybody_else_goes_on() {
+fn a_cluster_grows_from_one_member_to_three_and_survives_the_loss_of_the_first() {
     let mut cluster = Cluster::start();
     let mount = cluster.mount();
     std::fs::write(mount.join("before"), "one").unwrap();
@@ -168,7 +168,7 @@ fn a_cluster_grows_from_one_to_three_and_loses_the_first_while_everybody_else_go
         let [two, three, groups @ ..] = addresses::<5>();
         let first = cluster.local.configuration(role).unwrap().listens()[0];
         for (i, at) in [first, two, three].into_iter().enumerate() {
-            lay_out(&cluster, role, i as u64 + 1, at, groups[i]);
+            configure_member(&cluster, role, i as u64 + 1, at, groups[i]);
         }
         cluster.local.kill_role(role).unwrap();
     }
@@ -180,9 +180,9 @@ fn a_cluster_grows_from_one_to_three_and_loses_the_first_while_everybody_else_go
     std::fs::write(mount.join("after"), "three").unwrap();
     cluster.ff(&["fs", "ls", "/"]).ok();
     cluster.ff(&["job", "ls"]).ok();
-    std::thread::sleep(LEARNT);
+    std::thread::sleep(DISCOVERY_TIME);
 
-    // The first machine is lost for good, and with it every address that stands in anybody's configuration.
+    // The first machine is permanently lost, and with it every address in the configuration files.
     for role in ROLES {
         std::fs::remove_file(cluster.local.state().join(format!("conf/{role}.toml"))).unwrap();
         cluster.local.kill_role(role).unwrap();
@@ -193,20 +193,20 @@ fn a_cluster_grows_from_one_to_three_and_loses_the_first_while_everybody_else_go
     assert!(is_running(&cluster));
     for role in ROLES {
         cluster.ff(&["store", "remove", role, "1"]).ok();
-        let [at, others_dial] = addresses();
+        let [at, peer_address] = addresses();
         std::fs::copy(
             cluster.local.state().join(format!("conf/{role}-2.toml")),
             cluster.local.state().join(format!("conf/{role}.toml")),
         )
         .unwrap();
-        lay_out(&cluster, role, 4, at, others_dial);
+        configure_member(&cluster, role, 4, at, peer_address);
         std::fs::remove_file(cluster.local.state().join(format!("conf/{role}.toml"))).unwrap();
         cluster.local.start_role(&ff(), &format!("{role}-4")).unwrap();
-        cluster.ff(&["store", "add", role, "4", &others_dial.to_string()]).ok();
+        cluster.ff(&["store", "add", role, "4", &peer_address.to_string()]).ok();
         let ids: Vec<_> = members(&cluster, role).iter().map(|m| m["id"].as_u64().unwrap()).collect();
         assert_eq!(ids, [2, 3, 4], "{role}");
     }
-    // Also who starts only now finds those that are left.
+    // Processes that start only now also find the remaining members.
     let [storage, agent] = ["storage-3", "agent-1"].map(|name| {
         assert!(cluster.local.kill_role(name).unwrap());
         cluster.local.start_role(&ff(), name).unwrap();
@@ -224,7 +224,7 @@ fn a_cluster_grows_from_one_to_three_and_loses_the_first_while_everybody_else_go
 #[test]
 fn servers_on_every_interface_are_reached_by_name() {
     let mut cluster = Cluster::laid_out(&Shape { port_base: 0, ..Shape::default() });
-    // As in containers: nobody is told of an address, only of names.
+    // As in containers, the configuration has only host names.
     let named = |address: &str| format!("localhost:{}", address.rsplit_once(':').unwrap().1);
     for name in cluster.local.roles().unwrap() {
         cluster.configure(&name, |config: &mut NodeConfig| {
@@ -244,7 +244,7 @@ fn servers_on_every_interface_are_reached_by_name() {
                 storage.manager = named(&storage.manager);
             }
             if let Some(meta) = &mut config.meta {
-                // It finds its address out.
+                // The metadata server detects its own address.
                 open(&mut meta.listen);
                 meta.manager = named(&meta.manager);
             }

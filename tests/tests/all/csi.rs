@@ -77,7 +77,7 @@ fn volume(name: &str, size: Size) -> CreateVolumeRequest {
 }
 
 #[test]
-fn volumes_are_made_and_removed_however_often_kubernetes_asks() {
+fn creating_and_deleting_volumes_is_idempotent() {
     let mut cluster = cluster();
     let mount = cluster.mount();
     let driver = Driver::start(&cluster, &mount);
@@ -170,7 +170,7 @@ fn pods_get_their_volumes_and_keep_them_when_the_driver_is_replaced() {
     fs::create_dir_all(mount.join("data/set")).unwrap();
     symlink("/etc", mount.join("data/link")).unwrap();
     let target = cluster.dir().join("pod/volume");
-    let place = target.to_str().unwrap().to_owned();
+    let target_path = target.to_str().unwrap().to_owned();
     let writes = mounted(Mode::MultiNodeMultiWriter);
     let publish = |id: &str, target: &str, read_only| PublishRequest {
         id: id.into(),
@@ -179,7 +179,7 @@ fn pods_get_their_volumes_and_keep_them_when_the_driver_is_replaced() {
         read_only,
     };
     let published = |id: &str, path: &str| PublishedVolume { id: id.into(), path: path.into() };
-    let asked = publish("/data/set", &place, false);
+    let asked = publish("/data/set", &target_path, false);
     let runtime = tokio::runtime::Runtime::new().unwrap();
 
     let driver = Driver::start(&cluster, &mount);
@@ -190,7 +190,7 @@ fn pods_get_their_volumes_and_keep_them_when_the_driver_is_replaced() {
         let options = Mount { options: vec!["size=1g".into()], ..Mount::default() };
         let sized = Use { mount: Some(options), ..writes.clone() };
         for (wrong, wanted, what) in [
-            (publish("", &place, false), Code::InvalidArgument, "no volume"),
+            (publish("", &target_path, false), Code::InvalidArgument, "no volume"),
             (publish("/data/set", "", false), Code::InvalidArgument, "no target path"),
             (publish("/data/set", "pod", false), Code::InvalidArgument, "a relative target path"),
             (PublishRequest { r#use: None, ..asked.clone() }, Code::InvalidArgument, "no capability"),
@@ -199,22 +199,29 @@ fn pods_get_their_volumes_and_keep_them_when_the_driver_is_replaced() {
                 Code::InvalidArgument,
                 "an unknown option",
             ),
-            (publish("/data/none", &place, false), Code::NotFound, "an unknown volume"),
-            (publish("/data/../data/set", &place, false), Code::NotFound, "a path with `..`"),
-            (publish("/data/link", &place, false), Code::NotFound, "a link out of the file system"),
+            (publish("/data/none", &target_path, false), Code::NotFound, "an unknown volume"),
+            (publish("/data/../data/set", &target_path, false), Code::NotFound, "a path with `..`"),
+            (publish("/data/link", &target_path, false), Code::NotFound, "a link out of the file system"),
         ] {
             assert_eq!(code(node.node_publish_volume(wrong).await), wanted, "{what}");
         }
-        assert_eq!(code(node.node_get_volume_stats(published("/data/set", &place)).await), Code::NotFound);
+        assert_eq!(
+            code(node.node_get_volume_stats(published("/data/set", &target_path)).await),
+            Code::NotFound
+        );
 
         for _ in 0..2 {
             node.node_publish_volume(asked.clone()).await.unwrap();
             assert_eq!(mounts().unwrap().iter().filter(|entry| entry.mountpoint == target).count(), 1);
         }
-        let other = publish("/data/set", &place, true);
+        let other = publish("/data/set", &target_path, true);
         assert_eq!(code(node.node_publish_volume(other).await), Code::AlreadyExists);
-        let usage =
-            node.node_get_volume_stats(published("/data/set", &place)).await.unwrap().into_inner().usage;
+        let usage = node
+            .node_get_volume_stats(published("/data/set", &target_path))
+            .await
+            .unwrap()
+            .into_inner()
+            .usage;
         assert!(usage[0].total > 0 && usage[0].available <= usage[0].total, "{usage:?}");
 
         let reader = cluster.dir().join("pod/reader");
@@ -227,7 +234,10 @@ fn pods_get_their_volumes_and_keep_them_when_the_driver_is_replaced() {
             assert_eq!(code(node.node_unpublish_volume(reading.clone()).await), wanted);
             assert!(!reader.exists());
         }
-        assert_eq!(code(node.node_unpublish_volume(published("", &place)).await), Code::InvalidArgument);
+        assert_eq!(
+            code(node.node_unpublish_volume(published("", &target_path)).await),
+            Code::InvalidArgument
+        );
         assert_eq!(code(node.node_unpublish_volume(published("/data/set", "")).await), Code::InvalidArgument);
         fs::File::options().append(true).open(target.join("file")).unwrap()
     });
@@ -237,7 +247,7 @@ fn pods_get_their_volumes_and_keep_them_when_the_driver_is_replaced() {
     assert_eq!(fs::read_to_string(mount.join("data/set/file")).unwrap(), "one, two");
     drop(file);
 
-    // A mount whose process was killed is made anew in its place, and so are the volumes that were a part of it.
+    // A killed mount is recreated at the same path, along with the volumes bound from it.
     let driver = Driver::start(&cluster, &mount);
     cluster.signal_mount(libc::SIGKILL);
     eventually("the mount is dead", || fs::metadata(&mount).is_err());
@@ -249,7 +259,7 @@ fn pods_get_their_volumes_and_keep_them_when_the_driver_is_replaced() {
         node.node_publish_volume(asked).await.unwrap();
         assert_eq!(fs::read_to_string(target.join("file")).unwrap(), "one, two");
         assert_eq!(fs::metadata(&target).unwrap().dev(), fs::metadata(&mount).unwrap().dev());
-        node.node_unpublish_volume(published("/data/set", &place)).await.unwrap();
+        node.node_unpublish_volume(published("/data/set", &target_path)).await.unwrap();
         assert!(!target.exists() && mount.join("data/set/file").exists());
     });
     unmount(&mount).unwrap();

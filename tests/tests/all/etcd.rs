@@ -1,4 +1,4 @@
-//! The control plane as a site's etcd shows it: a real one, which fails in every way that they do.
+//! Service discovery and settings in a real etcd, including its failure modes.
 
 use firefly_context::routing;
 use firefly_control::Finder;
@@ -11,15 +11,15 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-const ROOM: u64 = 64 << 20;
+const QUOTA_BYTES: u64 = 64 << 20;
 
 fn settings(etcd: &Etcd) -> EtcdSettings {
     EtcdSettings::new(etcd.endpoints())
 }
 
-/// What the keys below a folder say.
-fn servers(etcd: &Etcd, folder: &str) -> Vec<Server> {
-    let found = etcd.try_ctl(&["get", "--prefix", "--print-value-only", folder]).out;
+/// The servers registered under a key prefix.
+fn servers(etcd: &Etcd, prefix: &str) -> Vec<Server> {
+    let found = etcd.try_ctl(&["get", "--prefix", "--print-value-only", prefix]).out;
     found.lines().filter(|line| !line.is_empty()).map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
@@ -28,7 +28,7 @@ fn servers(etcd: &Etcd, folder: &str) -> Vec<Server> {
 fn slow_the_control_plane_registers_in_etcd_and_survives_its_outages() {
     let shape = Shape { port_base: 0, storage_servers: 1, replication: 1, agents: 1, control: 3 };
     let cluster = Cluster::laid_out(&shape);
-    let Some(mut etcd) = Etcd::start(&cluster.dir().join("etcd"), 3, ROOM) else { return };
+    let Some(mut etcd) = Etcd::start(&cluster.dir().join("etcd"), 3, QUOTA_BYTES) else { return };
     let root = format!("/firefly/{}", cluster.local.context().unwrap().cluster.cluster_id);
     let key = |path: &str| format!("{root}/{path}");
     for role in cluster.local.roles().unwrap() {
@@ -60,7 +60,7 @@ fn slow_the_control_plane_registers_in_etcd_and_survives_its_outages() {
         leader("manager").is_some_and(|now| now.member.to_string() == next)
     });
 
-    // Settings: good ones are taken, wrong ones change nothing and say why.
+    // Valid settings are applied. Invalid ones change nothing and are reported.
     let chunk = || {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         runtime.block_on(async {
@@ -72,19 +72,19 @@ fn slow_the_control_plane_registers_in_etcd_and_survives_its_outages() {
         let policy = cluster.ff(&["--json", "job", "policy"]).ok();
         serde_json::from_str::<serde_json::Value>(&policy).unwrap()["quantum_ms"].as_u64().unwrap()
     };
-    let say = |name: &str, text: &str| etcd.ctl(&["put", &key(&format!("settings/{name}")), text]);
-    say("manager", "chunk_bytes = \"2MiB\"");
-    say("policy", "quantum_ms = 70000");
+    let put_setting = |name: &str, text: &str| etcd.ctl(&["put", &key(&format!("settings/{name}")), text]);
+    put_setting("manager", "chunk_bytes = \"2MiB\"");
+    put_setting("policy", "quantum_ms = 70000");
     eventually("the manager applies its settings", || chunk() == 2 << 20);
     eventually("the scheduler applies its policy", || quantum() == 70_000);
-    say("manager", "chunk_bytes = \"3MiB\"");
-    say("policy", "quantum = 80000");
-    let says = |role: &str, what: &str| leader(role).is_some_and(|it| it.settings.contains(what));
-    eventually("the manager reports the invalid setting", || says("manager", "power of two"));
-    eventually("the scheduler reports the invalid setting", || says("scheduler", "unknown field"));
+    put_setting("manager", "chunk_bytes = \"3MiB\"");
+    put_setting("policy", "quantum = 80000");
+    let reports = |role: &str, what: &str| leader(role).is_some_and(|it| it.settings.contains(what));
+    eventually("the manager reports the invalid setting", || reports("manager", "power of two"));
+    eventually("the scheduler reports the invalid setting", || reports("scheduler", "unknown field"));
     assert_eq!((chunk(), quantum()), (2 << 20, 70_000));
 
-    // Without a majority it answers nobody. All that runs goes on, and what starts finds the others.
+    // etcd loses its quorum. Running servers continue, and restarted ones still find each other.
     etcd.down(0);
     etcd.down(1);
     cluster.ff(&["run", "-n", "1", "--", "true"]).ok();
@@ -93,7 +93,7 @@ fn slow_the_control_plane_registers_in_etcd_and_survives_its_outages() {
     cluster.ff(&["run", "-n", "1", "--", "true"]).ok();
     assert_eq!((chunk(), quantum()), (2 << 20, 70_000));
 
-    // It comes back and forgets its history.
+    // etcd returns, and its history is compacted.
     etcd.up(0);
     etcd.up(1);
     eventually("every server is registered again", || servers(&etcd, &key("servers/")).len() == 9);
@@ -102,7 +102,7 @@ fn slow_the_control_plane_registers_in_etcd_and_survives_its_outages() {
     etcd.ctl(&["put", &key("settings/policy"), "quantum_ms = 90000"]);
     eventually("the scheduler applies a policy after a compaction", || quantum() == 90_000);
 
-    // It comes back with nothing.
+    // etcd returns empty.
     (0..3).for_each(|i| etcd.down(i));
     (0..3).for_each(|i| etcd.lose(i));
     (0..3).for_each(|i| etcd.up(i));
@@ -110,8 +110,8 @@ fn slow_the_control_plane_registers_in_etcd_and_survives_its_outages() {
     assert_eq!((chunk(), quantum()), (2 << 20, 90_000));
 }
 
-/// A server on its own that shows in `etcd`, until the token fires.
-fn shown(site: &Site, member: u64) -> CancellationToken {
+/// Registers a stand-alone server in etcd until the token is cancelled.
+fn register(site: &Site, member: u64) -> CancellationToken {
     let stop = CancellationToken::new();
     let server = Server {
         role: "manager".into(),
@@ -125,7 +125,7 @@ fn shown(site: &Site, member: u64) -> CancellationToken {
     stop
 }
 
-async fn found(site: &Site, wanted: &str) {
+async fn await_lookup(site: &Site, wanted: &str) {
     let started = Instant::now();
     loop {
         let found = match site.find("manager").await {
@@ -141,15 +141,15 @@ async fn found(site: &Site, wanted: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_full_etcd_shows_stays_and_the_rest_comes_when_there_is_room() {
+async fn registrations_survive_a_full_etcd_and_new_ones_follow_when_it_has_space() {
     let dir = tempfile::tempdir().unwrap();
     let Some(etcd) = Etcd::start(dir.path(), 1, 2 << 20) else { return };
     let site = Site::new(settings(&etcd), ClusterId(7)).unwrap();
-    let _first = shown(&site, 1);
-    found(&site, "host-1:7400").await;
+    let _first = register(&site, 1);
+    await_lookup(&site, "host-1:7400").await;
     let large = "x".repeat(100_000);
     eventually("etcd is full", || etcd.try_ctl(&["put", "large", &large]).err.contains("space exceeded"));
-    let _second = shown(&site, 2);
+    let _second = register(&site, 2);
     let leases = etcd.ctl(&["lease", "list"]);
     let (mut previous_ttl, mut renewals) = (i64::MAX, 0);
     // Two renewals span a whole interval, in which the second server tries to register.
@@ -165,13 +165,13 @@ async fn what_a_full_etcd_shows_stays_and_the_rest_comes_when_there_is_room() {
     etcd.ctl(&["compact", "--physical", &status["header"]["revision"].to_string()]);
     etcd.ctl(&["defrag"]);
     etcd.ctl(&["alarm", "disarm"]);
-    found(&site, "host-2:7400").await;
+    await_lookup(&site, "host-2:7400").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_has_a_wrong_password_is_told_and_gets_in_with_the_right_one() {
+async fn a_wrong_password_is_reported_and_a_corrected_one_is_picked_up() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(etcd) = Etcd::start(dir.path(), 1, ROOM) else { return };
+    let Some(etcd) = Etcd::start(dir.path(), 1, QUOTA_BYTES) else { return };
     for user in ["root", "firefly"] {
         etcd.ctl(&["user", "add", &format!("{user}:correct-horse")]);
     }
@@ -180,8 +180,8 @@ async fn who_has_a_wrong_password_is_told_and_gets_in_with_the_right_one() {
     etcd.ctl(&["user", "grant-role", "firefly", "firefly"]);
     etcd.ctl(&["user", "grant-role", "root", "root"]);
     etcd.ctl(&["auth", "enable"]);
-    let stranger = Site::new(settings(&etcd), ClusterId(7)).unwrap();
-    found(&stranger, "etcd refuses: user name is empty").await;
+    let anonymous = Site::new(settings(&etcd), ClusterId(7)).unwrap();
+    await_lookup(&anonymous, "etcd refuses: user name is empty").await;
 
     let password = dir.path().join("password");
     std::fs::write(&password, "wrong").unwrap();
@@ -191,10 +191,10 @@ async fn who_has_a_wrong_password_is_told_and_gets_in_with_the_right_one() {
         ..settings(&etcd)
     };
     let site = Site::new(with_password.clone(), ClusterId(7)).unwrap();
-    let _shown = shown(&site, 1);
-    found(&site, "etcd refuses: authentication failed").await;
+    let _registration = register(&site, 1);
+    await_lookup(&site, "etcd refuses: authentication failed").await;
     std::fs::write(&password, "correct-horse\n").unwrap();
-    found(&site, "host-1:7400").await;
+    await_lookup(&site, "host-1:7400").await;
     let elsewhere = EtcdSettings { prefix: "/others".into(), ..with_password };
-    found(&Site::new(elsewhere, ClusterId(7)).unwrap(), "etcd refuses: permission denied").await;
+    await_lookup(&Site::new(elsewhere, ClusterId(7)).unwrap(), "etcd refuses: permission denied").await;
 }

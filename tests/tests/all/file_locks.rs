@@ -17,33 +17,33 @@ fn program(name: &str, a: &Path, b: &Path) -> Command {
     command
 }
 
-/// A program that one talks with.
-struct Talk {
+/// A program that is driven through its stdin and stdout.
+struct Interactive {
     child: Child,
-    says: BufReader<ChildStdout>,
+    stdout: BufReader<ChildStdout>,
 }
 
-impl Talk {
+impl Interactive {
     fn start(name: &str, at: &Path) -> Self {
         let mut command = program(name, at, at);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let says = BufReader::new(child.stdout.take().unwrap());
-        Self { child, says }
+        let stdout = BufReader::new(child.stdout.take().unwrap());
+        Self { child, stdout }
     }
 
-    fn hears(&mut self) -> String {
+    fn next_line(&mut self) -> String {
         let mut line = String::new();
-        self.says.read_line(&mut line).unwrap();
+        self.stdout.read_line(&mut line).unwrap();
         line.trim().to_owned()
     }
 
-    fn asked(&mut self) -> String {
+    fn request_write(&mut self) -> String {
         writeln!(self.child.stdin.as_mut().unwrap()).unwrap();
-        self.hears()
+        self.next_line()
     }
 }
 
-impl Drop for Talk {
+impl Drop for Interactive {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -77,45 +77,46 @@ fn programs_on_two_nodes_lock_as_on_one_disk() {
 }
 
 #[test]
-fn locks_end_with_their_node_and_outlast_the_meta_server() {
+fn locks_end_with_their_node_and_survive_a_metadata_server_restart() {
     let mut cluster = cluster();
     let (a, b) = (cluster.mount(), cluster.mount());
 
-    // The meta server restarts: nobody gets the lock but by its holder.
-    let mut holder = Talk::start("hold", &a);
-    assert_eq!(holder.hears(), "held");
+    // A lock survives a restart of the metadata server.
+    let mut holder = Interactive::start("hold", &a);
+    assert_eq!(holder.next_line(), "held");
     assert!(cluster.local.kill_role("meta").unwrap());
     std::thread::sleep(Duration::from_secs(1));
     cluster.up();
-    let mut other = Talk::start("take", &b);
-    assert_eq!(other.hears(), "taken");
-    assert_eq!(holder.asked(), "written");
+    let mut other = Interactive::start("take", &b);
+    assert_eq!(other.next_line(), "taken");
+    assert_eq!(holder.request_write(), "written");
     drop(holder);
-    assert_eq!(other.hears(), "free");
+    assert_eq!(other.next_line(), "free");
     drop(other);
 
-    // A node stands still for longer than it may: others get the lock, and it learns of that before it writes.
-    let mut holder = Talk::start("hold", &a);
-    assert_eq!(holder.hears(), "held");
+    // A node stalls beyond its session timeout. Another node gets the lock, and the old holder's next write
+    // fails.
+    let mut holder = Interactive::start("hold", &a);
+    assert_eq!(holder.next_line(), "held");
     let server = server_of(&a);
     signal(server, libc::SIGSTOP);
-    let mut other = Talk::start("take", &b);
-    // Opening the file for writing waits for the silent node, too, and may take longer.
-    let first = other.hears();
-    let last = if first == "taken" { other.hears() } else { first };
+    let mut other = Interactive::start("take", &b);
+    // Opening the file for writing also waits for the stalled node, and may outlast the lock.
+    let first = other.next_line();
+    let last = if first == "taken" { other.next_line() } else { first };
     assert_eq!(last, "free");
     signal(server, libc::SIGCONT);
-    assert_eq!(holder.asked(), "EIO");
+    assert_eq!(holder.request_write(), "EIO");
     drop((holder, other));
 
-    // A node ends without a word.
-    let mut holder = Talk::start("hold", &a);
-    assert_eq!(holder.hears(), "held");
-    let mut other = Talk::start("take", &b);
-    assert_eq!(other.hears(), "taken");
+    // A node crashes.
+    let mut holder = Interactive::start("hold", &a);
+    assert_eq!(holder.next_line(), "held");
+    let mut other = Interactive::start("take", &b);
+    assert_eq!(other.next_line(), "taken");
     let killed = Instant::now();
     signal(server, libc::SIGKILL);
-    assert_eq!(other.hears(), "free");
+    assert_eq!(other.next_line(), "free");
     assert!(
         killed.elapsed() < Duration::from_secs(20),
         "the lock was granted only after {:?}",

@@ -244,7 +244,7 @@ fn concurrent_changes_raise_no_alarm_and_differing_replicas_do() {
     let (cluster, fs) = start(&runtime);
     runtime.block_on(async {
         let options = client(&cluster);
-        let world = Arc::new(Interposer {
+        let interposer = Arc::new(Interposer {
             servers: Client::of(options.identity.clone(), Traffic::Storage),
             manager: Arc::new(Link::open(&options.manager, &options.identity.secret).unwrap()),
             writer: OnceLock::new(),
@@ -252,7 +252,7 @@ fn concurrent_changes_raise_no_alarm_and_differing_replicas_do() {
             falsified: AtomicU64::new(0),
             misplaced: AtomicU64::new(0),
         });
-        let checker = Fs3::connect_through(world.clone(), options).await.unwrap();
+        let checker = Fs3::connect_through(interposer.clone(), options).await.unwrap();
         for nth in 0..CHANGES {
             write(&fs, &format!("/{nth}"), 3 * CHUNK).await;
         }
@@ -263,7 +263,7 @@ fn concurrent_changes_raise_no_alarm_and_differing_replicas_do() {
                 busy.write_at(0, &vec![nth as u8; CHUNK], Durability::Synced).await.unwrap();
             }
         };
-        assert!(world.writer.set(fs.clone()).is_ok());
+        assert!(interposer.writer.set(fs.clone()).is_ok());
         let suspects = AtomicU64::new(0);
         let count = |progress: fs3_client::fsck::Progress| {
             if progress.phase == fs3_client::fsck::Phase::Verification {
@@ -275,20 +275,20 @@ fn concurrent_changes_raise_no_alarm_and_differing_replicas_do() {
             () = overwrite => unreachable!(),
         };
         assert!(
-            world.changes.load(Relaxed) >= CHANGES && suspects.load(Relaxed) > 0,
+            interposer.changes.load(Relaxed) >= CHANGES && suspects.load(Relaxed) > 0,
             "the scan met no change"
         );
         assert!(report.damaged_files.is_empty() && report.mismatches.is_empty(), "{report:?}");
         assert!(report.orphans.is_empty() && report.odd == 0 && report.is_complete(), "{report:?}");
 
-        world.falsified.store(other.data_id, Relaxed);
+        interposer.falsified.store(other.data_id, Relaxed);
         let report = checker.fsck(ROOT, &|_| ()).await.unwrap();
         let differing: Vec<_> =
             report.mismatches.iter().map(|m| (m.files[0].to_string(), m.chunks)).collect();
         assert_eq!((differing, report.has_damage()), (vec![("/other".to_owned(), 1)], true));
 
         // As after a restore of the manager from a backup that is older than the chain.
-        world.misplaced.store(other.data_id, Relaxed);
+        interposer.misplaced.store(other.data_id, Relaxed);
         let report = checker.fsck(ROOT, &|_| ()).await.unwrap();
         let lost: Vec<_> =
             report.damaged_files.iter().map(|f| (f.name.to_string(), f.findings.missing_chunks)).collect();

@@ -1,4 +1,4 @@
-//! `ff job` and `ff node` as a person uses them to steer a cluster.
+//! Cluster administration with `ff job` and `ff node`.
 
 use firefly_local::Shape;
 use firefly_tests::member::Members;
@@ -25,14 +25,14 @@ fn jobs_are_held_reordered_explained_suspended_and_run_again() {
     assert_eq!(json(&cluster, &["job", "why", "j1"])["change"]["kind"], "resume");
     ff(&["job", "priority", "first", "--rank=-2", "very-high"]);
     assert_eq!(json(&cluster, &["job", "status", "first"])["priority"], 40);
-    // What depends on it waits, and says for what.
+    // A dependent job waits, and shows its dependency.
     ff(&["job", "submit", "--after", "j1", "--", "true"]);
     assert_eq!(json(&cluster, &["job", "status", "j2"])["waits_for"], "the end of j1");
     ff(&["job", "resume", "j1"]);
     let state = |job: &str| json(&cluster, &["job", "status", job])["state"].clone();
     eventually("both ended", || state("j2") == "succeeded");
 
-    // Suspended by a person, resumed, and run again.
+    // Suspended by a user, resumed, and rerun.
     let script = "if [ -n \"$FIREFLY_RESUME_STEP\" ]; then exit 0; fi
                   until [ -e $FIREFLY_CONTROL/suspend ]; do sleep 0.05; done
                   echo saved 3 > $FIREFLY_CONTROL/say";
@@ -46,7 +46,7 @@ fn jobs_are_held_reordered_explained_suspended_and_run_again() {
     assert_eq!(ff(&["job", "rerun", "j2"]), "j4\n");
     eventually("it runs again", || state("j4") == "succeeded");
 
-    // What they held is on their accounts.
+    // Accounting covers all of these jobs.
     let accounts = json(&cluster, &["job", "acct", "--by", "user,job"]);
     let jobs: Vec<&Value> = accounts.as_array().into_iter().flatten().collect();
     assert_eq!(jobs.len(), 4, "{accounts:#}");
@@ -61,7 +61,7 @@ fn jobs_are_held_reordered_explained_suspended_and_run_again() {
     );
     cluster.ff(&["job", "acct", "--since", "1d", "--until", "2d"]).fails(1, "no day is in between");
 
-    // What cannot be, is refused with the reason.
+    // Invalid requests are rejected with a reason.
     cluster.ff(&["job", "suspend", "j3"]).fails(1, "is not running");
     cluster.ff(&["job", "resume", "j3"]).fails(1, "not held");
     cluster.ff(&["job", "submit", "--after", "j99", "--", "true"]).fails(1, "j99");
@@ -69,7 +69,7 @@ fn jobs_are_held_reordered_explained_suspended_and_run_again() {
     cluster.ff(&["job", "submit", "--suspendable=2h", "--", "true"]).fails(2, "grace");
     cluster.ff(&["job", "submit", "-p", "urgent", "--", "true"]).fails(2, "very-high");
 
-    // The daemon's log of all this gives the same decisions again, and others under other rules.
+    // Replaying the event log gives the same decisions, and different ones under another policy.
     let log = event_log(&cluster);
     let again = json(&cluster, &["sim", "replay-log", &log]);
     assert_eq!((&again["different"], &again["then"]), (&0.into(), &again["now"]), "{again:#}");
@@ -92,10 +92,10 @@ fn event_log(cluster: &Cluster) -> String {
 }
 
 #[test]
-fn nodes_are_drained_and_maintained_and_the_policy_is_read_again() {
+fn nodes_are_drained_and_maintained_and_the_policy_is_reloaded() {
     let cluster = Cluster::start();
     let state = |node: usize| json(&cluster, &["node", "ls"])[node]["state"].clone();
-    // A job that can give way leaves a node that is drained, and goes on elsewhere.
+    // A suspendable job leaves a drained node and resumes on another.
     let script = "if [ $FIREFLY_EPOCH = 2 ]; then exit 0; fi
                   until [ -e $FIREFLY_CONTROL/suspend ]; do sleep 0.05; done
                   echo received 1 > $FIREFLY_CONTROL/say";
@@ -112,7 +112,7 @@ fn nodes_are_drained_and_maintained_and_the_policy_is_read_again() {
     cluster.ff(&["node", "remove", &node.to_string()]).fails(1, "stop its agent first");
     cluster.ff(&["node", "uncordon", &node.to_string()]).ok();
     assert_eq!(state(at), "ready");
-    // Windows: now, later, refused, dropped.
+    // Maintenance windows: current, future, removed and invalid.
     cluster.ff(&["node", "maintenance", "add", "n1", "--for", "1h", "--reason", "switch"]).ok();
     assert_eq!(state(0), "cordoned");
     cluster.ff(&["node", "maintenance", "add", "n2", "--in", "2d", "--for", "1h"]).ok();
@@ -126,7 +126,7 @@ fn nodes_are_drained_and_maintained_and_the_policy_is_read_again() {
     cluster.ff(&["node", "maintenance", "add", "n9", "--for", "1h"]).fails(1, "n9");
     cluster.ff(&["node", "maintenance", "add", "n1", "--for", "0s"]).fails(1, "end must be after its start");
 
-    // The policy: checked, refused with its place, taken into use without a restart.
+    // The policy is checked, rejected with the offending key, and reloaded without a restart.
     let path = cluster.local.state().join("conf/scheduler.toml");
     let before = std::fs::read_to_string(&path).unwrap();
     let name = path.to_str().unwrap();
@@ -141,7 +141,7 @@ fn nodes_are_drained_and_maintained_and_the_policy_is_read_again() {
 }
 
 #[test]
-fn a_job_whose_ranks_wait_for_one_says_for_which() {
+fn a_stalled_job_names_the_rank_that_the_others_wait_for() {
     let cluster = Cluster::start();
     let ff = firefly_tests::ff();
     let perf = ["reduce", "perf", "-b", "64K", "-e", "64K", "-n", "100000000"];
@@ -153,9 +153,9 @@ fn a_job_whose_ranks_wait_for_one_says_for_which() {
     let why = || json(&cluster, &["job", "why", "j1"])["why"].to_string();
     assert!(!why().contains("waited"), "{}", why());
 
-    // Rank 1 stands still, as a rank does whose machine or storage hangs.
+    // Rank 1 stalls, as it would if its machine or storage hung.
     let pid = status()["attempts"][0]["ranks"][1]["pid"].as_i64().expect("a process");
-    // Not before the ranks have found each other: from then on they compute.
+    // Wait for the rendezvous to finish. The ranks use CPU time only after it.
     let ticks = || {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         stat.rsplit(')').next().and_then(|s| s.split(' ').nth(12)?.parse::<u64>().ok()).unwrap_or(0)
@@ -165,15 +165,15 @@ fn a_job_whose_ranks_wait_for_one_says_for_which() {
     // SAFETY: a signal to a process of this test's own job.
     let signal = |signal| assert_eq!(unsafe { libc::kill(pid, signal) }, 0);
     signal(libc::SIGSTOP);
-    let told = format!("for rank 1 (process {pid} on n2)");
-    eventually("the stalled rank is reported", || why().contains(&told));
+    let reported = format!("for rank 1 (process {pid} on n2)");
+    eventually("the stalled rank is reported", || why().contains(&reported));
     signal(libc::SIGCONT);
     eventually("the job makes progress again", || !why().contains("waited"));
     cluster.ff(&["job", "stop", "j1"]).ok();
 }
 
 #[test]
-fn the_queue_lives_through_down_and_up_and_what_ends_is_named() {
+fn the_queue_survives_down_and_up_and_stopped_jobs_are_listed() {
     let cluster = Cluster::start();
     let ff = |args: &[&str]| cluster.ff(args).ok();
     let state = |job: &str| json(&cluster, &["job", "status", job])["state"].clone();
@@ -185,13 +185,13 @@ fn the_queue_lives_through_down_and_up_and_what_ends_is_named() {
     eventually("both run", || state("saver") == "running" && state("sleeper") == "running");
     ff(&["run", "-d", "--hold", "--name", "held", "--", "true"]);
     ff(&["run", "-d", "-n", "2", "--name", "next", "--", "true"]);
-    let told = ff(&["down"]);
+    let reported = ff(&["down"]);
     for line in [
         "j2 (sleeper) was stopped",
         "j1 (saver) was suspended: it resumes",
         "2 waiting jobs kept in the queue",
     ] {
-        assert!(told.contains(line), "{line:?} is not in: {told}");
+        assert!(reported.contains(line), "{line:?} is not in: {reported}");
     }
     cluster.up();
     eventually("the rest is done", || state("next") == "succeeded" && state("saver") == "succeeded");
@@ -217,30 +217,31 @@ fn jobs_start_again_after_a_down_that_was_interrupted() {
 }
 
 #[test]
-fn a_jobs_own_file_has_all_that_it_wrote_with_its_users_rights() {
+fn the_output_file_is_complete_and_written_as_the_jobs_user() {
     use std::os::unix::fs::{MetadataExt, PermissionsExt};
     let cluster = Cluster::laid_out(&Shape { port_base: 0, ..Shape::default() });
-    // Little is kept of each log, so that a long one is cut.
+    // A small limit, so that a long log is truncated.
     cluster.configure("scheduler", |c| {
         c.scheduler.as_mut().unwrap().log_per_job = Some("64KiB".parse().unwrap());
     });
     cluster.up();
-    let place = cluster.dir().join("out");
-    std::fs::create_dir(&place).unwrap();
-    // A log is cut between an agent's messages, and keeps four of them whatever its limit: 1 MiB at most. This is twice that.
+    let out_dir = cluster.dir().join("out");
+    std::fs::create_dir(&out_dir).unwrap();
+    // A log is truncated at message boundaries, and keeps at least four messages (up to 1 MiB). This output
+    // is twice that.
     let filler = "x".repeat(100);
     let count = "i=0; while [ $i -lt 20000 ]; do
         if [ $((i % 7)) = 0 ]; then echo $0 line $i >&2; else echo $0 line $i; fi; i=$((i+1)); done";
     let run =
-        ["run", "-w", place.to_str().unwrap(), "--name", "many", "-o", "%x-%A_%2a.out", "--array", "3-3"];
+        ["run", "-w", out_dir.to_str().unwrap(), "--name", "many", "-o", "%x-%A_%2a.out", "--array", "3-3"];
     cluster.ff(&[&run[..], &["--", "sh", "-c", count, &filler]].concat()).ok();
-    let text = std::fs::read_to_string(place.join("many-1_03.out")).unwrap();
+    let text = std::fs::read_to_string(out_dir.join("many-1_03.out")).unwrap();
     let out_of_order = (0..20_000).zip(text.lines()).find(|(i, line)| *line != format!("{filler} line {i}"));
     assert_eq!((out_of_order, text.lines().count()), (None, 20_000));
     let log = cluster.ff(&["job", "logs", "many"]);
     assert!(log.err.contains("the start of this log was truncated"), "{}", log.err);
     assert!(!log.out.contains("line 0\n") && log.out.contains("line 19999\n"));
-    // Where the user may not write, the job fails and says why; root's rights do not help.
+    // The job fails if its user cannot write the file, although the agent runs as root.
     // SAFETY: no arguments, no memory.
     if unsafe { libc::geteuid() } == 0 {
         std::fs::set_permissions(cluster.dir(), std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -258,11 +259,11 @@ fn a_jobs_own_file_has_all_that_it_wrote_with_its_users_rights() {
             command.args(["run", "-o", file, "--", "echo", "mine"]);
             firefly_tests::ran(command)
         };
-        submit(place.join("no").to_str().unwrap()).fails(126, "Permission denied");
-        assert!(!place.join("no").exists());
-        std::fs::set_permissions(&place, std::fs::Permissions::from_mode(0o777)).unwrap();
-        submit(place.join("yes").to_str().unwrap()).ok();
-        assert_eq!(std::fs::metadata(place.join("yes")).unwrap().uid(), 65_534);
+        submit(out_dir.join("no").to_str().unwrap()).fails(126, "Permission denied");
+        assert!(!out_dir.join("no").exists());
+        std::fs::set_permissions(&out_dir, std::fs::Permissions::from_mode(0o777)).unwrap();
+        submit(out_dir.join("yes").to_str().unwrap()).ok();
+        assert_eq!(std::fs::metadata(out_dir.join("yes")).unwrap().uid(), 65_534);
     } else {
         skip("only root can become another user");
     }
@@ -282,14 +283,14 @@ fn jobs_start_although_the_binary_of_their_agents_was_replaced_or_is_gone() {
 }
 
 #[test]
-fn run_says_what_it_waits_for_and_ends_as_the_program_did() {
+fn run_reports_why_it_waits_and_returns_the_programs_exit_code() {
     let cluster = Cluster::start();
     let code = |args: &[&str]| cluster.ff(&[&["run"], args].concat()).code;
     assert_eq!(code(&["sh", "-c", "exit 7"]), 7);
     assert_eq!(code(&["-n", "2", "--", "sh", "-c", "if [ $RANK = 1 ]; then exit 9; fi; sleep 600"]), 9);
     assert_eq!(code(&["sh", "-c", "kill -9 $$"]), 137);
     assert_eq!(code(&["./no-such-program"]), 127);
-    // A script and its own options need no `--`; the mask is the caller's.
+    // A script and its options need no `--`. The job inherits the caller's umask.
     let script = cluster.dir().join("job.sh");
     std::fs::write(&script, "#!/bin/sh\numask; echo $FIREFLY_JOB_NAME \"$@\"\n").unwrap();
     std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
@@ -297,17 +298,18 @@ fn run_says_what_it_waits_for_and_ends_as_the_program_did() {
     let line = format!("umask 027; exec \"$0\" --state \"$1\" run {} -n 2 -- x", script.display());
     masked.args(["-c", &line]).arg(firefly_tests::ff()).arg(cluster.local.state());
     assert_eq!(firefly_tests::ran(masked).ok(), "0027\njob.sh -n 2 -- x\n");
-    // The owner is who runs it, whatever the environment says; a bare time is seconds, and that is said.
+    // The owner is the calling user, whatever `$USER` says. A time without a unit is in seconds, and `ff`
+    // says so.
     let mut claims = std::process::Command::new(firefly_tests::ff());
     claims.env("FIREFLY_STATE", cluster.local.state()).env("USER", "ann").current_dir(cluster.dir());
     claims.args(["run", "--name", "whose", "-t", "600", "job.sh"]);
-    let said = firefly_tests::ran(claims);
-    assert!(said.code == 0 && said.err.contains("600 seconds"), "{said:?}");
+    let printed = firefly_tests::ran(claims);
+    assert!(printed.code == 0 && printed.err.contains("600 seconds"), "{printed:?}");
     assert_eq!(
         json(&cluster, &["job", "status", "whose"])["user"],
         json(&cluster, &["job", "status", "j1"])["user"]
     );
-    // Nodes that are taken: the answer of `why`, without being asked.
+    // When the nodes are busy, `ff run` prints the reason for the wait.
     cluster
         .ff(&[
             "run",
@@ -328,11 +330,11 @@ fn run_says_what_it_waits_for_and_ends_as_the_program_did() {
     let mut waits = std::process::Command::new(firefly_tests::ff());
     waits.env("FIREFLY_STATE", cluster.local.state()).args(["run", "-n", "2", "--", "true"]);
     let mut waits = waits.stderr(std::fs::File::create(&errors).unwrap()).spawn().unwrap();
-    let said = || std::fs::read_to_string(&errors).unwrap();
-    eventually("`ff run` reports that the job is waiting", || said().contains("waits:"));
+    let printed = || std::fs::read_to_string(&errors).unwrap();
+    eventually("`ff run` reports that the job is waiting", || printed().contains("waits:"));
     std::fs::write(script.with_extension("go"), "").unwrap();
     assert!(waits.wait().unwrap().success());
-    assert!(said().contains("must finish first"), "{}", said());
+    assert!(printed().contains("must finish first"), "{}", printed());
 }
 
 #[test]
@@ -345,7 +347,7 @@ fn a_job_reads_what_is_piped_into_run_and_has_a_terminal_if_asked() {
         firefly_tests::ran(command)
     };
     assert_eq!(shell("echo hello | \"$0\" --state \"$1\" run -- cat").ok(), "hello\n");
-    // More than any buffer on the way holds, to a program that is slow at first.
+    // More input than all buffers hold, for a program that starts reading late.
     let line = "seq 1000000 | \"$0\" --state \"$1\" run -- sh -c 'sleep 1; md5sum'; seq 1000000 | md5sum";
     let sums = shell(line).ok();
     let sums: Vec<&str> = sums.lines().collect();
@@ -359,7 +361,7 @@ fn a_job_reads_what_is_piped_into_run_and_has_a_terminal_if_asked() {
 }
 
 #[test]
-fn what_a_job_says_is_shown_while_it_runs() {
+fn job_output_is_shown_while_the_job_runs() {
     use std::io::BufRead;
     let cluster = Cluster::start_shape(&Shape {
         port_base: 0,
@@ -370,7 +372,7 @@ fn what_a_job_says_is_shown_while_it_runs() {
     });
     let go = cluster.dir().join("go");
     let script = "for word in one two three; do echo $word; until [ -e $0-$word ]; do sleep 0.02; done; done";
-    // One that shows nothing before the end would wait for ever.
+    // Without the timeout, buffered output would block this test forever.
     let mut command = std::process::Command::new("timeout");
     command.arg("120").arg(firefly_tests::ff()).arg("--state").arg(cluster.local.state());
     command.args(["run", "--", "sh", "-c", script]).arg(&go);
@@ -383,9 +385,9 @@ fn what_a_job_says_is_shown_while_it_runs() {
     assert!(run.wait().unwrap().success());
 }
 
-/// The state folder is its owner's alone, as `ff up` makes it.
+/// `ff up` makes the state directory accessible only to its owner.
 #[test]
-fn a_job_of_another_user_is_asked_to_save_and_who_has_no_access_is_told_so() {
+fn another_users_job_is_suspended_and_missing_access_is_reported() {
     use std::os::unix::fs::{PermissionsExt, chown};
     const NOBODY: u32 = 65_534;
     // SAFETY: no arguments, no memory.
@@ -416,7 +418,7 @@ fn a_job_of_another_user_is_asked_to_save_and_who_has_no_access_is_told_so() {
     run(cluster.local.state(), &["job", "ls"]).fails(1, "ermission denied");
     mode(&secret, 0o600);
     run(theirs, &["job", "ls"]).fails(1, "secret: Permission denied");
-    // Open to all: it works, and who can change that is told.
+    // A world-readable secret works, and only its owner gets a warning.
     mode(&secret, 0o644);
     assert_eq!(run(theirs, &["job", "ls"]).err, "");
     let mut owner = std::process::Command::new(firefly_tests::ff());

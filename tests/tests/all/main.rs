@@ -1,6 +1,7 @@
-//! The whole product, as its users have it. One program, since each more costs another link.
+//! End-to-end tests of the whole product. They form one binary, because each further binary costs another
+//! link step.
 
-mod access_lists;
+mod acls;
 mod arrays;
 mod backup;
 mod bucket;
@@ -26,17 +27,17 @@ mod operations;
 mod outages;
 mod packages;
 mod parts;
-mod people;
 mod quickstart;
 mod quotas;
 mod rings;
 mod several_machines;
 mod slurm;
 mod space;
-mod state_folder;
+mod state_directory;
 mod stored;
 mod training;
 mod trash;
+mod users;
 
 #[used]
 #[unsafe(link_section = ".init_array")]

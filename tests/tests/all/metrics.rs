@@ -1,4 +1,5 @@
-//! What every process tells Prometheus, judged by Prometheus' own tool, and the commands that show the same.
+//! The Prometheus metrics of every process, checked by `promtool`, and the commands that show the same
+//! figures.
 
 use firefly_endpoint::told_by;
 use firefly_local::Shape;
@@ -28,7 +29,7 @@ fn promtool() -> Option<PathBuf> {
     let own = project().join(".cache/promtool/usr/bin");
     let found = std::env::split_paths(&path)
         .chain([own])
-        .map(|folder| folder.join("promtool"))
+        .map(|directory| directory.join("promtool"))
         .find(|file| file.exists());
     if found.is_none() {
         firefly_types::testing::skip("promtool is missing; run `deploy/setup.sh checks`");
@@ -36,7 +37,7 @@ fn promtool() -> Option<PathBuf> {
     found
 }
 
-fn judged(arguments: &[&str], input: &str) {
+fn check_with_promtool(arguments: &[&str], input: &str) {
     let Some(promtool) = promtool() else { return };
     let mut command = Command::new(promtool);
     command.args(arguments).current_dir(project().join("deploy/monitoring"));
@@ -44,14 +45,14 @@ fn judged(arguments: &[&str], input: &str) {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
     let output = child.wait_with_output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{arguments:?}: {said}");
-    assert!(arguments[1] != "metrics" || said.is_empty(), "{said}");
+    let printed = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{arguments:?}: {printed}");
+    assert!(arguments[1] != "metrics" || printed.is_empty(), "{printed}");
 }
 
 fn endpoints(cluster: &Cluster) -> BTreeMap<String, String> {
-    let folder = std::fs::read_dir(cluster.local.state().join("run/metrics")).unwrap();
-    let files = folder
+    let directory = std::fs::read_dir(cluster.local.state().join("run/metrics")).unwrap();
+    let files = directory
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|e| e == "json"));
     files.filter_map(|file| Some((file.file_stem()?.to_str()?.to_owned(), told_by(&file)?))).collect()
@@ -68,57 +69,57 @@ fn json(cluster: &Cluster, arguments: &[&str]) -> Value {
 }
 
 #[test]
-fn alerts_are_judged_by_prometheus_tool() {
-    judged(&["check", "rules", "alerts.yml"], "");
-    judged(&["test", "rules", "alerts_test.yml"], "");
+fn alert_rules_pass_promtool() {
+    check_with_promtool(&["check", "rules", "alerts.yml"], "");
+    check_with_promtool(&["test", "rules", "alerts_test.yml"], "");
 }
 
 #[test]
-fn every_process_tells_what_is_documented_and_nothing_of_users() {
+fn every_process_exports_the_documented_metrics_and_no_user_data() {
     let shape = Shape { port_base: 0, storage_servers: 2, agents: 1, control: 3, ..Shape::default() };
     let mut cluster = Cluster::laid_out(&shape);
     cluster.ff(&["up"]).ok();
     let mount = cluster.mount();
     std::fs::write(mount.join("secret\"name\n"), vec![7; 300_000]).unwrap();
     assert_eq!(std::fs::read(mount.join("secret\"name\n")).unwrap().len(), 300_000);
-    // Past the kernel's pages.
+    // A read that bypasses the page cache.
     let copy = cluster.dir().join("copy");
     cluster.ff(&["fs", "get", "/secret\"name\n", copy.to_str().unwrap()]).ok();
     cluster.ff(&["run", "-n", "1", "--name", "secretjob", "--", "echo", "secretword"]).ok();
 
     let endpoints = endpoints(&cluster);
-    // Nine of the control plane, two with data, an agent and the mount.
+    // Nine control plane members, two storage servers, an agent and the mount.
     assert_eq!(endpoints.len(), 13, "{endpoints:?}");
     assert_eq!(cluster.status()["processes"][0]["metrics"], endpoints["manager"].as_str());
     let known: BTreeSet<&str> =
         ALL.iter().flat_map(|(_, metrics)| *metrics).map(|metric| metric.name).collect();
-    let mut told = BTreeSet::new();
-    let mut standings = BTreeMap::new();
+    let mut exported = BTreeSet::new();
+    let mut readiness = BTreeMap::new();
     for (name, address) in &endpoints {
         assert_eq!(get(address, "/livez", "*/*"), (200, "ok\n".into()), "{name}");
         eventually("it is ready", || get(address, "/readyz", "*/*").0 == 200);
-        standings.insert(name.as_str(), get(address, "/readyz", "*/*").1);
+        readiness.insert(name.as_str(), get(address, "/readyz", "*/*").1);
         let (status, text) = get(address, "/metrics", "*/*");
         assert_eq!(status, 200);
-        judged(&["check", "metrics"], &text);
+        check_with_promtool(&["check", "metrics"], &text);
         assert!(!text.contains("secret"), "{name}: {text}");
         let names = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
         for found in names {
             assert!(known.contains(found), "{name} exports the undocumented metric {found}");
-            told.insert(found.to_owned());
+            exported.insert(found.to_owned());
         }
         assert!(
             get(address, "/metrics", "application/openmetrics-text; version=1.0.0").1.ends_with("# EOF\n")
         );
         assert_eq!(get(address, "/metrics/x", "*/*").0, 404);
     }
-    let missing = known.iter().filter(|name| !told.contains(**name) && !name.starts_with("DCGM"));
+    let missing = known.iter().filter(|name| !exported.contains(**name) && !name.starts_with("DCGM"));
     // There is no backup here.
     assert_eq!(missing.collect::<Vec<_>>(), [&BACKUP_AGE.name]);
     let managers: Vec<&str> =
-        ["manager", "manager-2", "manager-3"].map(|name| standings[name].trim()).to_vec();
-    assert_eq!(managers.iter().filter(|said| **said == "manager: leads").count(), 1, "{managers:?}");
-    assert_eq!(managers.iter().filter(|said| said.contains("stands by")).count(), 2, "{managers:?}");
+        ["manager", "manager-2", "manager-3"].map(|name| readiness[name].trim()).to_vec();
+    assert_eq!(managers.iter().filter(|printed| **printed == "manager: leads").count(), 1, "{managers:?}");
+    assert_eq!(managers.iter().filter(|printed| printed.contains("stands by")).count(), 2, "{managers:?}");
 
     // More jobs and users make no more series.
     let schedulers = || -> BTreeSet<String> {
@@ -137,7 +138,7 @@ fn every_process_tells_what_is_documented_and_nothing_of_users() {
     });
     assert!(is_bounded, "every round of jobs added series, the last one {added:?}");
 
-    // The same figures for people.
+    // The same figures through `ff`.
     let profile = json(&cluster, &["fs", "profile", "--seconds", "0"]);
     let operations = profile["operations"].as_array().unwrap();
     let write = operations.iter().find(|o| o["operation"] == "write").unwrap_or_else(|| panic!("{profile}"));

@@ -12,7 +12,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
 
-/// Removes the file's bytes from `offset` on from storage, without a word to the metadata server.
+/// Removes the file's bytes from `offset` on from storage, bypassing the metadata server.
 fn destroy_from(cluster: &Cluster, path: &str, offset: u64) {
     let options = crate::faults::client(cluster);
     tokio::runtime::Runtime::new().unwrap().block_on(async {

@@ -1,4 +1,4 @@
-//! The life of a mount: what people and scripts do to it from outside.
+//! The life cycle of a mount: mounting, unmounting, replacing and killing it.
 
 mod handover;
 
@@ -15,15 +15,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A process that one test starts has the open files of the others until it runs its program: those would keep a mount
-/// in use.
-static ALONE: Mutex<()> = Mutex::new(());
+/// Serialises the tests of one process. Between fork and exec, a child of one test holds the open files of
+/// the others, which would keep their mounts busy.
+static SERIAL: Mutex<()> = Mutex::new(());
 
 fn cluster() -> Cluster {
     Cluster::start_shape(&Shape { port_base: 0, storage_servers: 2, agents: 1, ..Shape::default() })
 }
 
-/// Whether fs3 is mounted there. A folder in the temporary folder has no links in its path.
+/// Whether fs3 is mounted at `at`. The path must contain no symbolic links.
 fn is_mounted(at: &Path) -> bool {
     mounts().unwrap().iter().any(|mount| mount.mountpoint == at)
 }
@@ -51,7 +51,7 @@ fn program(at: &Path, script: &str) -> Child {
 }
 
 #[track_caller]
-fn dies(child: &mut Child, signal: i32, what: &str) {
+fn assert_killable(child: &mut Child, signal: i32, what: &str) {
     // SAFETY: kill takes no pointers; the child is not reaped yet.
     assert_eq!(unsafe { libc::kill(child.id() as i32, signal) }, 0);
     let asked = Instant::now();
@@ -62,17 +62,17 @@ fn dies(child: &mut Child, signal: i32, what: &str) {
 }
 
 #[test]
-fn a_mount_stays_until_somebody_unmounts_it() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+fn a_mount_stays_until_it_is_unmounted() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = cluster();
     let at = cluster.dir().join("mnt");
-    let place = at.to_str().unwrap();
+    let mountpoint_text = at.to_str().unwrap();
     let log = cluster.local.logs().join("mount.log");
     let mut used: Vec<File> = Vec::new();
     for round in 0..50 {
-        cluster.ff(&["fs", "mount", place]).ok();
+        cluster.ff(&["fs", "mount", mountpoint_text]).ok();
         assert!(is_mounted(&at), "round {round}: mounted, and gone");
-        // The kernel reads ahead as much as one request brings; some containers let nobody say so.
+        // Readahead equals the request size, unless a container prevents that setting.
         let device = fs::metadata(&at).unwrap().dev();
         let ahead = format!("/sys/class/bdi/{}:{}/read_ahead_kb", libc::major(device), libc::minor(device));
         if File::options().write(true).open(&ahead).is_ok() {
@@ -87,23 +87,22 @@ fn a_mount_stays_until_somebody_unmounts_it() {
             0 | 1 if in_use => run("umount", &["-l"], &at),
             0 | 1 => run("umount", &[], &at),
             _ => {
-                let said = cluster.ff(&["fs", "umount", place]).ok();
+                let printed = cluster.ff(&["fs", "umount", mountpoint_text]).ok();
                 let own = format!("(pid {})", std::process::id());
-                assert_eq!(said.contains(&own), in_use, "round {round}: {said:?}");
+                assert_eq!(printed.contains(&own), in_use, "round {round}: {printed:?}");
             }
         }
         assert!(!is_mounted(&at), "round {round}: unmounted, and still there");
-        // Mounts that end while the next one lives.
+        // Old mounts exit while the next one is in use.
         used.drain(..used.len().saturating_sub(2));
     }
-    cluster.ff(&["fs", "mount", place]).ok();
+    cluster.ff(&["fs", "mount", mountpoint_text]).ok();
     drop(used);
     eventually("the earlier mounts end", || mount_processes(&cluster).len() == 1);
     assert!(is_mounted(&at));
     assert_eq!(fs::read_to_string(at.join("file")).unwrap(), "49");
 
-    // What every program asks of every file is not worth a line.
-    // Background work may log in any round. A line per open would be logged in every round.
+    // Routine requests must not be logged.
     let is_quiet = (0..5).any(|_| {
         let before = fs::metadata(&log).unwrap().len();
         let script = "for i in range(300): open('file').close()";
@@ -113,7 +112,7 @@ fn a_mount_stays_until_somebody_unmounts_it() {
     });
     assert!(is_quiet, "{}", fs::read_to_string(&log).unwrap());
 
-    // Something else stands on the folder when the mount ends.
+    // Another file system is mounted on the directory when the old mount exits.
     let file = File::open(at.join("file")).unwrap();
     run("umount", &["-l"], &at);
     run("mount", &["-t", "tmpfs", "none"], &at);
@@ -125,31 +124,31 @@ fn a_mount_stays_until_somebody_unmounts_it() {
 }
 
 #[test]
-fn a_new_mount_takes_the_place_of_one_that_is_in_use() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+fn a_new_mount_replaces_one_that_is_in_use() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = cluster();
     let at = cluster.dir().join("mnt");
-    let place = at.to_str().unwrap();
+    let mountpoint_text = at.to_str().unwrap();
     assert!(cluster.ff(&["fs", "remount"]).ok().contains("not mounted on this machine"));
-    cluster.ff(&["fs", "remount", place]).fails(1, "is not a mount of this cluster");
+    cluster.ff(&["fs", "remount", mountpoint_text]).fails(1, "is not a mount of this cluster");
     let offered = IoUringOffered::now();
-    cluster.ff(&["fs", "mount", "--no-exec", "--no-io-uring", place]).ok();
+    cluster.ff(&["fs", "mount", "--no-exec", "--no-io-uring", mountpoint_text]).ok();
     let before = mount_processes(&cluster);
     let mut log = File::create(at.join("log")).unwrap();
     log.write_all(b"before ").unwrap();
     log.lock().unwrap();
 
     let (is_done, device) = (AtomicBool::new(false), fs::metadata(&at).unwrap().dev());
-    let (said, missed) = std::thread::scope(|scope| {
-        let looking = scope.spawn(|| {
-            let looks = std::iter::repeat_with(|| at.join("log").exists());
-            looks.take_while(|_| !is_done.load(Ordering::Relaxed)).filter(|is_there| !is_there).count()
+    let (printed, missed) = std::thread::scope(|scope| {
+        let poller = scope.spawn(|| {
+            let probes = std::iter::repeat_with(|| at.join("log").exists());
+            probes.take_while(|_| !is_done.load(Ordering::Relaxed)).filter(|is_there| !is_there).count()
         });
-        let said = cluster.ff(&["fs", "remount", "--no-handover"]);
+        let printed = cluster.ff(&["fs", "remount", "--no-handover"]);
         is_done.store(true, Ordering::Relaxed);
-        (said.ok(), looking.join().unwrap())
+        (printed.ok(), poller.join().unwrap())
     });
-    assert!(said.contains(&format!("(pid {})", std::process::id())), "{said}");
+    assert!(printed.contains(&format!("(pid {})", std::process::id())), "{printed}");
     // Kernels that offer io_uring can also put a mount beneath another.
     assert!(missed == 0 || offered.is_none(), "the underlying directory was visible {missed} times");
     assert_ne!(fs::metadata(&at).unwrap().dev(), device);
@@ -168,24 +167,24 @@ fn a_new_mount_takes_the_place_of_one_that_is_in_use() {
     assert_eq!(cluster.ff(&["fs", "cat", "/log", "log"]).ok(), "before afterbefore after");
     cluster.ff(&["fs", "cat", "/"]).fails(1, "is a directory");
     cluster.ff(&["fs", "cat", "/nothing"]).fails(1, "/nothing");
-    cluster.ff(&["fs", "umount", place]).ok();
+    cluster.ff(&["fs", "umount", mountpoint_text]).ok();
     assert!(!is_mounted(&at));
 }
 
 #[test]
-fn programs_on_a_mount_can_be_ended_whatever_the_cluster_does() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+fn programs_on_a_mount_can_be_killed_in_any_cluster_state() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let mut cluster = cluster();
     let at = cluster.dir().join("mnt");
-    let place = at.to_str().unwrap().to_owned();
-    cluster.ff(&["fs", "mount", &place]).ok();
+    let mountpoint_text = at.to_str().unwrap().to_owned();
+    cluster.ff(&["fs", "mount", &mountpoint_text]).ok();
     fs::write(at.join("old"), vec![1; 3 << 20]).unwrap();
 
-    // Servers away: whatever a program waits for, a signal ends it.
+    // With the servers down, a signal interrupts any blocked call.
     let writing = "exec dd if=/dev/zero of=new bs=4k status=none";
     let mut writers = [program(&at, writing), program(&at, &writing.replace("new", "other"))];
     eventually("they write", || fs::metadata(at.join("other")).is_ok_and(|file| file.len() > 0));
-    // Nobody can enter a folder of a cluster that is not there: these are in it before.
+    // These programs start early, because entering the mount needs the servers.
     let waiting = ["dd if=old of=/dev/null iflag=direct bs=1M status=none", "ls -l", "touch made"];
     let mut others = waiting.map(|script| program(&at, &format!("read; exec {script}")));
     for role in ["meta", "storage-3", "storage-4"] {
@@ -194,10 +193,10 @@ fn programs_on_a_mount_can_be_ended_whatever_the_cluster_does() {
     others.iter_mut().for_each(|other| drop(other.stdin.take()));
     std::thread::sleep(Duration::from_secs(3));
     let [one, two] = &mut writers;
-    dies(one, libc::SIGKILL, "a writer");
-    dies(two, libc::SIGTERM, "a writer");
+    assert_killable(one, libc::SIGKILL, "a writer");
+    assert_killable(two, libc::SIGTERM, "a writer");
     for (child, what) in others.iter_mut().zip(["a reader", "ls", "touch"]) {
-        dies(child, libc::SIGKILL, what);
+        assert_killable(child, libc::SIGKILL, what);
     }
 
     // The cluster is stopped while programs use the mount.
@@ -206,16 +205,16 @@ fn programs_on_a_mount_can_be_ended_whatever_the_cluster_does() {
     let mut writer = program(&at, writing);
     let mut idle = program(&at, "exec sleep 1000");
     eventually("it writes", || fs::metadata(at.join("new")).is_ok_and(|file| file.len() > 1 << 20));
-    let said = cluster.ff(&["down"]).ok();
+    let printed = cluster.ff(&["down"]).ok();
     for (name, child) in [("dd", &writer), ("sleep", &idle)] {
-        assert!(said.contains(&format!("{name} (pid {})", child.id())), "{said}");
+        assert!(printed.contains(&format!("{name} (pid {})", child.id())), "{printed}");
     }
     assert!(!is_mounted(&at) && mount_processes(&cluster).is_empty());
     // Its next write failed, so it may be gone already.
     if writer.try_wait().unwrap().is_none() {
-        dies(&mut writer, libc::SIGKILL, "a writer without its mount");
+        assert_killable(&mut writer, libc::SIGKILL, "a writer without its mount");
     }
-    dies(&mut idle, libc::SIGTERM, "a program whose working directory is gone");
+    assert_killable(&mut idle, libc::SIGTERM, "a program whose working directory is gone");
 
     // SIGTERM ends the process that serves a mount.
     cluster.up();
@@ -229,8 +228,8 @@ fn programs_on_a_mount_can_be_ended_whatever_the_cluster_does() {
 }
 
 #[test]
-fn a_mount_of_fstab_waits_for_a_meta_server_that_starts_after_the_manager() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+fn an_fstab_mount_waits_for_a_metadata_server_that_starts_after_the_manager() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = cluster();
     let (helper, at, log) =
         (cluster.dir().join("mount.fs3"), cluster.dir().join("data"), cluster.dir().join("said"));

@@ -1,12 +1,12 @@
-//! Programs on three mounts, each with a network of its own, do random things to the same few names and
-//! descriptors, while storage servers, the meta server, the manager and mounts are killed, stopped and cut off.
-//! Every result that any of them got must fit one order that respects real time: a model of one POSIX file
-//! system, which knows nothing of this one, looks for it.
+//! Linearizability of three mounts under faults. Programs make random calls on a few shared paths, while
+//! storage servers, the metadata server, the manager and mounts are killed, paused and partitioned. An
+//! independent POSIX model searches for an order of the calls that respects real time and explains every
+//! result.
 //!
 //! `make faults SECONDS=600` runs it for longer; a failure prints the command that repeats its seed.
 
 use firefly_sim::posix::{Answer, Call, History, Hold, Operation, Verdict, check, shared_lock};
-use firefly_tests::programs::{Program, Stage, with_own_descriptors};
+use firefly_tests::programs::{Program, Shared, unshare_descriptors};
 use firefly_tests::rig::{Rig, SERVERS, lossy};
 use firefly_tests::{eventually, ff};
 use fs3_mount::MountProcess;
@@ -19,9 +19,9 @@ use std::time::{Duration, Instant};
 
 /// Networks of the mounts.
 const MOUNTS: [u32; 3] = [11, 12, 13];
-/// Programs, spread over them.
+/// The number of programs, distributed over the mounts.
 const PROGRAMS: usize = 6;
-/// Calls that a program makes at most in one history.
+/// The maximum number of calls per program and history.
 const CALLS: usize = 60;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -29,30 +29,30 @@ enum Fault {
     Nothing,
     KillServer,
     StopServer,
-    CutServer,
+    PartitionServer,
     KillManager,
     KillMeta,
     StopMeta,
     KillMount,
     StopMount,
-    CutMount,
+    PartitionMount,
 }
 
 const FAULTS: [Fault; 10] = [
     Fault::Nothing,
     Fault::KillMeta,
     Fault::KillMount,
-    Fault::CutMount,
+    Fault::PartitionMount,
     Fault::StopMount,
     Fault::KillServer,
     Fault::KillManager,
-    Fault::CutServer,
+    Fault::PartitionServer,
     Fault::StopMeta,
     Fault::StopServer,
 ];
 
 struct Node {
-    /// As histories number it: a mount in the place of a dead one is another node.
+    /// The node id in histories. A mount that replaces a dead one gets a new id.
     number: u32,
     network: u32,
     mount: MountProcess,
@@ -67,13 +67,13 @@ impl Node {
         Self { number, network, mount }
     }
 
-    fn folder(&self, name: &str) -> PathBuf {
+    fn directory(&self, name: &str) -> PathBuf {
         self.mount.mountpoint().join(name)
     }
 }
 
 struct Mounts {
-    // Before the cluster, so that it goes first.
+    // Declared before the cluster, so that the mounts are dropped first.
     nodes: Vec<Node>,
     rig: Rig,
     rng: ChaCha8Rng,
@@ -88,13 +88,13 @@ impl Mounts {
         Some(Self { nodes, rig, rng: ChaCha8Rng::seed_from_u64(seed), histories: 0 })
     }
 
-    /// Breaks something for a while and mends it. Returns the node that may have lost something by it.
-    fn inflict(&mut self, fault: Fault, stage: &Stage) -> Option<Operation> {
+    /// Injects a fault and then repairs it. Returns a death record if a mount may have lost data.
+    fn inject(&mut self, fault: Fault, shared: &Shared) -> Option<Operation> {
         let server = SERVERS[self.rng.random_range(0..SERVERS.len())];
         let node = self.rng.random_range(0..self.nodes.len());
         // From within a lease to well past it.
-        let lasts = Duration::from_millis(self.rng.random_range(200..4000));
-        let begin = stage.now();
+        let duration = Duration::from_millis(self.rng.random_range(200..4000));
+        let begin = shared.now();
         let signal_role = |rig: &Rig, signal| {
             let meta = rig.local.running("meta").expect("it runs").pid;
             // SAFETY: kill takes no pointers; the process was just seen to be the one that we started.
@@ -104,92 +104,94 @@ impl Mounts {
             Fault::Nothing => {}
             Fault::KillServer => {
                 assert!(self.rig.local.kill_role(&format!("storage-{server}")).unwrap());
-                std::thread::sleep(lasts / 4);
+                std::thread::sleep(duration / 4);
                 self.rig.start_server(server);
             }
             Fault::StopServer => {
                 self.rig.signal(server, libc::SIGSTOP);
-                std::thread::sleep(lasts);
+                std::thread::sleep(duration);
                 self.rig.signal(server, libc::SIGCONT);
             }
-            Fault::CutServer => {
+            Fault::PartitionServer => {
                 self.rig.lab.cut(server);
-                std::thread::sleep(lasts);
+                std::thread::sleep(duration);
                 self.rig.lab.join(server);
             }
             Fault::KillManager | Fault::KillMeta => {
                 let role = if fault == Fault::KillMeta { "meta" } else { "manager" };
                 assert!(self.rig.local.kill_role(role).unwrap());
-                std::thread::sleep(lasts / 4);
+                std::thread::sleep(duration / 4);
                 self.rig.start_role(role);
             }
             Fault::StopMeta => {
                 signal_role(&self.rig, libc::SIGSTOP);
-                std::thread::sleep(lasts);
+                std::thread::sleep(duration);
                 signal_role(&self.rig, libc::SIGCONT);
             }
             Fault::KillMount => self.nodes[node].mount.signal(libc::SIGKILL).unwrap(),
             Fault::StopMount => {
                 let mount = &self.nodes[node].mount;
                 mount.signal(libc::SIGSTOP).unwrap();
-                std::thread::sleep(lasts);
+                std::thread::sleep(duration);
                 mount.signal(libc::SIGCONT).unwrap();
             }
-            Fault::CutMount => {
+            Fault::PartitionMount => {
                 let network = self.nodes[node].network;
                 self.rig.lab.cut(network);
-                std::thread::sleep(lasts);
+                std::thread::sleep(duration);
                 self.rig.lab.join(network);
             }
         }
-        // A mount that was out of reach for longer than its lease is as good as dead to the others: what it
-        // had not made durable may be gone.
-        let is_lost = matches!(fault, Fault::KillMount | Fault::StopMount | Fault::CutMount);
+        // A mount that was unreachable beyond its lease counts as dead: its unsynced writes may be lost.
+        let is_lost = matches!(fault, Fault::KillMount | Fault::StopMount | Fault::PartitionMount);
         let death = Operation {
             node: self.nodes[node].number,
             program: 0,
             begin,
-            end: stage.now(),
+            end: shared.now(),
             call: Call::Death,
             answer: Answer::Done,
         };
         is_lost.then_some(death)
     }
 
-    /// Runs programs in a new folder, with a fault in their midst. `Err`: two had one lock at once.
+    /// Runs programs in a new directory and injects a fault meanwhile. `Err` has two overlapping holds of one
+    /// lock.
     fn history(&mut self, seed: u64, fault: Fault) -> Result<History, [Hold; 2]> {
         self.histories += 1;
         let name = format!("history-{}", self.histories);
-        let stage = Stage::default();
-        std::fs::create_dir(self.nodes[0].folder(&name)).unwrap();
-        let folders: Vec<_> = self.nodes.iter().map(|node| (node.folder(&name), node.number)).collect();
-        let program =
-            |(folder, node): &(PathBuf, u32), number| Program::new(&stage, folder, *node, number, seed);
-        let mut all = program(&folders[0], 0).prepare();
+        let shared = Shared::default();
+        std::fs::create_dir(self.nodes[0].directory(&name)).unwrap();
+        let directories: Vec<_> =
+            self.nodes.iter().map(|node| (node.directory(&name), node.number)).collect();
+        let program = |(directory, node): &(PathBuf, u32), number| {
+            Program::new(&shared, directory, *node, number, seed)
+        };
+        let mut all = program(&directories[0], 0).prepare();
         let death = std::thread::scope(|scope| {
             let mut programs = Vec::new();
-            for folder in folders.iter().cycle().take(PROGRAMS) {
+            for directory in directories.iter().cycle().take(PROGRAMS) {
                 let (program, number) = (&program, programs.len() as u32 + 1);
                 let pause = Duration::from_millis(if fault == Fault::Nothing { 2 } else { 40 });
                 programs.push(scope.spawn(move || {
-                    with_own_descriptors();
-                    program(folder, number).run(CALLS, pause)
+                    unshare_descriptors();
+                    program(directory, number).run(CALLS, pause)
                 }));
             }
             let begun = self.rng.random_range(1..PROGRAMS * CALLS / 3) as u64;
-            eventually("the programs begin", || stage.calls.load(Ordering::Relaxed) >= begun);
-            let death = self.inflict(fault, &stage);
+            eventually("the programs begin", || shared.calls.load(Ordering::Relaxed) >= begun);
+            let death = self.inject(fault, &shared);
             programs.into_iter().for_each(|program| all.add(program.join().expect("a program ends")));
             death
         });
         eventually("every chain is healthy again", || self.rig.is_whole());
-        // What nobody knows has happened by now or never does.
-        let settled = stage.now();
+        // A call with an unknown result has taken effect by now, or never will.
+        let settled = shared.now();
         for operation in all.operations.iter_mut().filter(|operation| operation.answer == Answer::Unknown) {
             operation.end = settled;
         }
         if let Some(death) = death {
-            // The locks of a node go with it.
+            // A dead node loses its locks.
             for hold in all.holds.iter_mut().filter(|h| h.node == death.node && h.from < death.end) {
                 hold.to = hold.to.min(death.begin);
             }
@@ -200,9 +202,9 @@ impl Mounts {
             all.operations.push(death);
         }
         for node in &self.nodes {
-            all.add(program(&(node.folder(&name), node.number), 1000 + node.number).look());
+            all.add(program(&(node.directory(&name), node.number), 1000 + node.number).read_all());
         }
-        std::fs::remove_dir_all(self.nodes[0].folder(&name)).unwrap();
+        std::fs::remove_dir_all(self.nodes[0].directory(&name)).unwrap();
         match shared_lock(&all.holds) {
             Some(both) => Err(both),
             None => Ok(History { operations: all.operations, piece: 4096 }),
@@ -229,7 +231,7 @@ fn histories_of_three_mounts_under_faults_are_linearizable() {
     let Some(mut mounts) = Mounts::start(seed) else { return };
     let started = Instant::now();
     let (mut count, mut unknown, mut undecided) = (0, 0, 0);
-    let mut inflicted = BTreeMap::new();
+    let mut injected = BTreeMap::new();
     for round in 0.. {
         // Each kind once, then at random until the time is over.
         let fault =
@@ -249,7 +251,7 @@ fn histories_of_three_mounts_under_faults_are_linearizable() {
             started.elapsed().as_secs_f64()
         );
         unknown += history.operations.iter().filter(|o| o.answer == Answer::Unknown).count();
-        *inflicted.entry(fault).or_insert(0) += 1;
+        *injected.entry(fault).or_insert(0) += 1;
         match check(&history) {
             Verdict::Fits => {}
             Verdict::Broken(misfit) => panic!("history {round}, {fault:?}: {misfit}\n{again}"),
@@ -260,8 +262,8 @@ fn histories_of_three_mounts_under_faults_are_linearizable() {
         }
     }
     println!(
-        "{count} calls, {unknown} with an unknown result; histories: {inflicted:?}, {undecided} undecided"
+        "{count} calls, {unknown} with an unknown result; histories: {injected:?}, {undecided} undecided"
     );
     assert!(unknown * 4 < count, "too many calls have an unknown result");
-    assert!(undecided * 10 <= inflicted.values().sum::<u32>(), "too many histories are undecided");
+    assert!(undecided * 10 <= injected.values().sum::<u32>(), "too many histories are undecided");
 }

@@ -1,4 +1,4 @@
-//! Compute nodes that are looked after.
+//! Health checks and startup of compute nodes.
 
 use firefly_local::Shape;
 use firefly_tests::{Cluster, eventually, ff, ran};
@@ -45,14 +45,14 @@ fn nodes_are_validated_and_one_whose_own_check_fails_gets_no_jobs() {
     fs::write(&broken, "").unwrap();
     eventually("n1 is cordoned", || states() == ["cordoned", "ready"]);
     assert_eq!(nodes()[0]["reason"], "the check site/fan failed: fan 3 stands");
-    // It can be looked at, and what fails still counts.
-    let said = validate(&["n1"]);
-    assert!(said.code == 0 && said.err.contains("passed but stays cordoned"), "{said:?}");
+    // A cordoned node can be validated, and stays cordoned while its check fails.
+    let printed = validate(&["n1"]);
+    assert!(printed.code == 0 && printed.err.contains("passed but stays cordoned"), "{printed:?}");
     assert_eq!(states(), ["cordoned", "ready"]);
     fs::remove_file(&broken).unwrap();
     eventually("n1 is back", || states() == ["ready", "ready"]);
 
-    // What cannot be written fails, and says so where the node is listed.
+    // A failed disk test cordons the node, and `ff node ls` shows the reason.
     let failed = validate(&["--dir", "/no/such/folder", "n2"]);
     assert_eq!(failed.code, 1, "{failed:?}");
     assert!(nodes()[1]["reason"].as_str().unwrap().contains("/no/such/folder"), "{:#}", nodes());
@@ -74,7 +74,7 @@ fn a_node_that_has_just_started_gets_no_job_before_its_mount_is_there() {
     let job = cluster.ff(&["run", "-d", "-w", data.to_str().unwrap(), "--", "cat", "input"]).ok();
     let job = || json(&cluster.ff(&["--json", "job", "status", job.trim()]).ok())["state"].clone();
 
-    // The agent's machine has mounts of its own, and this fstab.
+    // The agent gets its own mount namespace with this fstab.
     let boot = "mount --bind \"$1\" /etc/fstab && exec timeout 300 \"$0\" serve --config conf/agent";
     let mut agent = Command::new("unshare");
     agent.args(["--mount", "sh", "-c", boot]).arg(ff()).arg(&fstab).current_dir(state);
@@ -100,15 +100,15 @@ fn a_node_that_has_just_started_gets_no_job_before_its_mount_is_there() {
 #[test]
 fn when_ff_up_returns_a_job_can_name_a_node_whose_agent_was_slow() {
     let cluster = Cluster::laid_out(&Shape { port_base: 0, ..Shape::default() });
-    let detour = TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut scheduler = detour.local_addr().unwrap().to_string();
+    let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut scheduler = proxy.local_addr().unwrap().to_string();
     cluster.configure("agent-2", |config| {
         std::mem::swap(&mut config.agent.as_mut().unwrap().scheduler, &mut scheduler);
     });
     std::thread::spawn(move || {
         // The agent's first call gets no answer.
-        let _first = detour.accept().unwrap();
-        for agent in detour.incoming() {
+        let _first = proxy.accept().unwrap();
+        for agent in proxy.incoming() {
             let (agent, Ok(scheduler)) = (agent.unwrap(), TcpStream::connect(&scheduler)) else { return };
             for (from, to) in [(&agent, &scheduler), (&scheduler, &agent)] {
                 let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());

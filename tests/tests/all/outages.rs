@@ -1,6 +1,6 @@
-//! What users notice when managers, meta servers and schedulers are lost. There are three of each, every one
-//! in a network of its own, while files are made, jobs submitted and tables asked for. `make faults` prints the
-//! tables of docs/high-availability.md.
+//! Client-visible effects of control plane failures. Each role has three members in separate network
+//! namespaces, while clients create files, submit jobs and list tables. `make faults` prints the tables of
+//! docs/high-availability.md.
 
 use firefly_local::Shape;
 use firefly_store::BackupPlace;
@@ -16,125 +16,125 @@ use std::time::{Duration, Instant};
 
 const ROLES: [&str; 3] = ["manager", "meta", "scheduler"];
 
-/// Between two things that one user does.
+/// The pause between two requests of one client.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Longer than clients try: a call that a lost server has taken can hold one for 30 s, and so can the next.
-const FAR_TOO_LONG: Duration = Duration::from_secs(75);
+/// Longer than clients retry: a call to a lost server can block for 30 s, and so can the next one.
+const MAX_WAIT: Duration = Duration::from_secs(75);
 
-/// What users do all the time.
+/// A kind of request that clients repeat throughout the test.
 #[derive(Clone, Copy, Debug)]
-enum Use {
+enum Request {
     File,
     Job,
     Chains,
-    Names,
+    Listing,
 }
 
-const USES: [Use; 4] = [Use::File, Use::Job, Use::Chains, Use::Names];
+const REQUESTS: [Request; 4] = [Request::File, Request::Job, Request::Chains, Request::Listing];
 
-impl Use {
+impl Request {
     fn title(self) -> &'static str {
         match self {
             Self::File => "a new file on a mount",
             Self::Job => "`ff job submit`, `status`",
             Self::Chains => "`ff fs chain ls`",
-            Self::Names => "`ff fs ls`",
+            Self::Listing => "`ff fs ls`",
         }
     }
 }
 
-struct Answer {
+struct Outcome {
     number: usize,
     began: Instant,
     ended: Instant,
-    refusal: Option<String>,
+    error: Option<String>,
 }
 
-fn done(command: Command) -> Result<(), String> {
+fn succeeds(command: Command) -> Result<(), String> {
     let asked = format!("{command:?}");
     let Ran { code, out, err } = ran(command);
     if code == 0 { Ok(()) } else { Err(format!("{asked}: {out}{err}")) }
 }
 
-/// Those who use the cluster, and what came of it.
+/// The clients and their results.
 struct Users {
     state: PathBuf,
     mount: PathBuf,
     stop: AtomicBool,
-    answers: [Mutex<Vec<Answer>>; USES.len()],
+    outcomes: [Mutex<Vec<Outcome>>; REQUESTS.len()],
 }
 
 impl Users {
     fn ff(&self, args: &[&str]) -> Result<(), String> {
         let mut command = Command::new(ff());
         command.arg("--state").arg(&self.state).args(args);
-        done(command)
+        succeeds(command)
     }
 
-    fn act(&self, what: Use, number: usize) -> Result<(), String> {
+    fn act(&self, what: Request, number: usize) -> Result<(), String> {
         match what {
-            Use::File => {
-                // Not by this process: a server that it starts meanwhile would have to close the file first, and
-                // so wait for itself.
+            Request::File => {
+                // A child process writes the file. If this process did, a server that it starts meanwhile
+                // would inherit the descriptor, and block on closing it until that server runs.
                 let (content, path) = (number.to_string(), self.mount.join(number.to_string()));
                 let mut command = Command::new("sh");
                 command.args(["-c", r#"printf %s "$1" > "$2" && sync "$2""#, "sh", &content]).arg(path);
-                done(command)
+                succeeds(command)
             }
-            Use::Job if is_submission(number) => {
+            Request::Job if is_submission(number) => {
                 self.ff(&["run", "-d", "--hold", "--name", &job(number), "--", "true"])
             }
-            Use::Job => self.ff(&["job", "status", "long"]),
-            Use::Chains => self.ff(&["fs", "chain", "ls"]),
-            Use::Names => self.ff(&["fs", "ls", "/"]),
+            Request::Job => self.ff(&["job", "status", "long"]),
+            Request::Chains => self.ff(&["fs", "chain", "ls"]),
+            Request::Listing => self.ff(&["fs", "ls", "/"]),
         }
     }
 
-    fn go_on(&self, what: Use) {
+    fn run_client(&self, what: Request) {
         for number in 0.. {
             if self.stop.load(Ordering::Relaxed) {
                 return;
             }
             let began = Instant::now();
-            let refusal = self.act(what, number).err();
-            let answer = Answer { number, began, ended: Instant::now(), refusal };
-            self.answers[what as usize].lock().unwrap().push(answer);
+            let error = self.act(what, number).err();
+            let outcome = Outcome { number, began, ended: Instant::now(), error };
+            self.outcomes[what as usize].lock().unwrap().push(outcome);
             std::thread::sleep(PAUSE);
         }
     }
 
-    /// Whether everything that users do was done once more since then.
+    /// Whether each kind of request has succeeded since `moment`.
     fn are_served_since(&self, moment: Instant) -> bool {
-        let is_newer = |answer: &Answer| answer.refusal.is_none() && answer.began > moment;
-        self.answers.iter().all(|answers| answers.lock().unwrap().last().is_some_and(is_newer))
+        let is_newer = |outcome: &Outcome| outcome.error.is_none() && outcome.began > moment;
+        self.outcomes.iter().all(|outcomes| outcomes.lock().unwrap().last().is_some_and(is_newer))
     }
 
-    /// The longest that somebody waited after `moment` until something was done, refused before or not.
-    fn waited(&self, what: Use, moment: Instant) -> Duration {
+    /// The longest wait for a successful request after `moment`, including failed attempts.
+    fn waited(&self, what: Request, moment: Instant) -> Duration {
         let (mut longest, mut since) = (Duration::ZERO, None);
-        for answer in self.answers[what as usize].lock().unwrap().iter().filter(|a| a.ended > moment) {
-            let began = *since.get_or_insert(answer.began.max(moment));
-            if answer.refusal.is_none() {
-                longest = longest.max(answer.ended - began);
+        for outcome in self.outcomes[what as usize].lock().unwrap().iter().filter(|a| a.ended > moment) {
+            let began = *since.get_or_insert(outcome.began.max(moment));
+            if outcome.error.is_none() {
+                longest = longest.max(outcome.ended - began);
                 since = None;
             }
         }
         longest
     }
 
-    fn refusals(&self, moment: Instant) -> Vec<String> {
-        let refused = |answers: &Mutex<Vec<Answer>>| -> Vec<String> {
-            let answers = answers.lock().unwrap();
-            answers.iter().filter(|a| a.ended > moment).filter_map(|a| a.refusal.clone()).collect()
+    fn errors(&self, moment: Instant) -> Vec<String> {
+        let errors_of = |outcomes: &Mutex<Vec<Outcome>>| -> Vec<String> {
+            let outcomes = outcomes.lock().unwrap();
+            outcomes.iter().filter(|a| a.ended > moment).filter_map(|a| a.error.clone()).collect()
         };
-        self.answers.iter().flat_map(refused).collect()
+        self.outcomes.iter().flat_map(errors_of).collect()
     }
 
-    /// What was acknowledged, and when.
-    fn acknowledged(&self, what: Use) -> BTreeMap<usize, Instant> {
-        let answers = self.answers[what as usize].lock().unwrap();
-        answers.iter().filter(|a| a.refusal.is_none()).map(|a| (a.number, a.ended)).collect()
+    /// The numbers of the acknowledged requests, with their completion times.
+    fn acknowledged(&self, what: Request) -> BTreeMap<usize, Instant> {
+        let outcomes = self.outcomes[what as usize].lock().unwrap();
+        outcomes.iter().filter(|a| a.error.is_none()).map(|a| (a.number, a.ended)).collect()
     }
 }
 
@@ -146,20 +146,19 @@ fn job(number: usize) -> String {
     format!("drill-{number}")
 }
 
-/// What came of one kind of loss.
+/// The results for one kind of failure.
 #[derive(Default)]
 struct Row {
-    waited: Vec<[Duration; USES.len()]>,
-    refusals: Vec<String>,
-    /// Files and jobs that were acknowledged and are gone, jobs that are there twice, and a running one that
-    /// was disturbed.
+    waited: Vec<[Duration; REQUESTS.len()]>,
+    errors: Vec<String>,
+    /// Counts lost acknowledged files and jobs, duplicated jobs, and interruptions of the running job.
     lost: usize,
     /// How long before the loss the oldest of them was acknowledged.
     oldest: Duration,
 }
 
 /// Median and 99th percentile in seconds.
-fn middle_and_end(times: impl Iterator<Item = Duration>) -> String {
+fn median_and_p99(times: impl Iterator<Item = Duration>) -> String {
     let mut times: Vec<f64> = times.map(|time| time.as_secs_f64()).collect();
     times.sort_by(f64::total_cmp);
     let at = |share: f64| times[((times.len() - 1) as f64 * share).ceil() as usize];
@@ -169,7 +168,7 @@ fn middle_and_end(times: impl Iterator<Item = Duration>) -> String {
 struct Drill<'a> {
     lab: &'a Lab,
     cluster: Cluster,
-    /// What a job that runs all the time leaves at each start.
+    /// A file to which the long-running job appends a line at each start.
     starts: PathBuf,
     /// Files and jobs that are known to be lost.
     gone: [BTreeSet<usize>; 2],
@@ -228,14 +227,14 @@ impl<'a> Drill<'a> {
     }
 
     fn is_complete(&self, role: &str) -> bool {
-        let said = self.cluster.ff(&["--json", "store", "status", role]).ok();
-        let members: Vec<Value> = serde_json::from_str(&said).unwrap();
+        let printed = self.cluster.ff(&["--json", "store", "status", role]).ok();
+        let members: Vec<Value> = serde_json::from_str(&printed).unwrap();
         members.iter().all(|m| m["state"] == "leads" || m["state"] == "stands by")
     }
 
     fn leader(&self, role: &str) -> String {
-        let said = self.cluster.ff(&["--json", "store", "status", role]).ok();
-        let members: Vec<Value> = serde_json::from_str(&said).unwrap();
+        let printed = self.cluster.ff(&["--json", "store", "status", role]).ok();
+        let members: Vec<Value> = serde_json::from_str(&printed).unwrap();
         match members.iter().find(|m| m["state"] == "leads").unwrap()["id"].as_u64().unwrap() {
             1 => role.to_owned(),
             id => format!("{role}-{id}"),
@@ -264,10 +263,10 @@ impl<'a> Drill<'a> {
             _ => self.signal(&name, libc::SIGCONT),
         }
         eventually("the old leader rejoins as a follower", || self.is_complete(role));
-        note(users, moment, row);
+        record(users, moment, row);
     }
 
-    /// All members are killed at once; `repair` brings back what it can.
+    /// Kills all members at once, and then calls `repair`.
     fn lose_all(&mut self, users: &Users, row: &mut Row, repair: impl FnOnce(&Self)) {
         let moment = Instant::now();
         for name in members() {
@@ -275,13 +274,13 @@ impl<'a> Drill<'a> {
         }
         repair(self);
         eventually("the cluster serves requests", || users.are_served_since(moment));
-        note(users, moment, row);
+        record(users, moment, row);
         self.check(users, moment, row);
     }
 
-    /// Compares what is there with what was acknowledged.
+    /// Checks that all acknowledged files and jobs exist.
     fn check(&mut self, users: &Users, moment: Instant, row: &mut Row) {
-        let (files, jobs) = (users.acknowledged(Use::File), users.acknowledged(Use::Job));
+        let (files, jobs) = (users.acknowledged(Request::File), users.acknowledged(Request::Job));
         // Another mount has nothing in its caches.
         let mount = self.cluster.mount();
         let is_there = |i: &usize| {
@@ -290,18 +289,18 @@ impl<'a> Drill<'a> {
         let lost_files: Vec<usize> = files.keys().filter(|i| !is_there(i)).copied().collect();
         self.cluster.unmount();
 
-        let said = self.cluster.ff(&["--json", "job", "ls", "--all"]).ok();
-        let said: Vec<Value> = serde_json::from_str(&said).unwrap();
+        let printed = self.cluster.ff(&["--json", "job", "ls", "--all"]).ok();
+        let printed: Vec<Value> = serde_json::from_str(&printed).unwrap();
         let mut known = BTreeMap::<&str, usize>::new();
-        for job in &said {
+        for job in &printed {
             *known.entry(job["name"].as_str().unwrap()).or_default() += 1;
         }
         let submitted = jobs.keys().filter(|i| is_submission(**i));
         let lost_jobs: Vec<usize> = submitted.filter(|i| !known.contains_key(&*job(**i))).copied().collect();
-        for (kind, (lost, answers)) in [(lost_files, files), (lost_jobs, jobs)].into_iter().enumerate() {
+        for (kind, (lost, outcomes)) in [(lost_files, files), (lost_jobs, jobs)].into_iter().enumerate() {
             for i in lost.into_iter().filter(|i| self.gone[kind].insert(*i)).collect::<Vec<_>>() {
                 row.lost += 1;
-                row.oldest = row.oldest.max(moment.saturating_duration_since(answers[&i]));
+                row.oldest = row.oldest.max(moment.saturating_duration_since(outcomes[&i]));
                 println!("lost: {} {i}", ["file", "job"][kind]);
             }
         }
@@ -309,7 +308,7 @@ impl<'a> Drill<'a> {
             row.lost += 1;
             println!("job {name} exists {count} times");
         }
-        let is_running = said.iter().any(|job| job["name"] == "long" && job["state"] == "running");
+        let is_running = printed.iter().any(|job| job["name"] == "long" && job["state"] == "running");
         let starts = std::fs::read_to_string(&self.starts).unwrap().lines().count();
         if !is_running || starts != 1 {
             row.lost += 1;
@@ -318,15 +317,15 @@ impl<'a> Drill<'a> {
     }
 }
 
-fn note(users: &Users, moment: Instant, row: &mut Row) {
-    row.waited.push(USES.map(|what| users.waited(what, moment)));
+fn record(users: &Users, moment: Instant, row: &mut Row) {
+    row.waited.push(REQUESTS.map(|what| users.waited(what, moment)));
     println!("{:?}", row.waited.last().unwrap());
-    let refusals = users.refusals(moment);
-    refusals.iter().for_each(|refusal| println!("failed: {refusal}"));
-    row.refusals.extend(refusals);
+    let errors = users.errors(moment);
+    errors.iter().for_each(|error| println!("failed: {error}"));
+    row.errors.extend(errors);
 }
 
-/// Runs `ff store` in the state folder.
+/// Runs `ff store` in the state directory.
 fn store(state: &Path, args: &[&str]) {
     let mut command = Command::new(ff());
     command.current_dir(state).arg("--state").arg(state).arg("store").args(args);
@@ -341,8 +340,8 @@ impl Drop for Stop<'_> {
     }
 }
 
-/// Does `work` to new clusters that are in use: one, or as many as the environment says.
-fn each_time(mut work: impl FnMut(&mut Drill<'_>, &Users)) {
+/// Runs `work` on a new cluster under load, `FIREFLY_FAULTS_ROUNDS` times (default 1).
+fn for_each_round(mut work: impl FnMut(&mut Drill<'_>, &Users)) {
     let networks: Vec<u32> = members().iter().map(|name| network(name)).collect();
     let Some(lab) = Lab::enter(&networks) else { return };
     let times = std::env::var("FIREFLY_FAULTS_ROUNDS").map_or(1, |text| text.parse().expect("a number"));
@@ -352,12 +351,12 @@ fn each_time(mut work: impl FnMut(&mut Drill<'_>, &Users)) {
             state: drill.cluster.local.state().to_owned(),
             mount: drill.cluster.mount(),
             stop: AtomicBool::new(false),
-            answers: Default::default(),
+            outcomes: Default::default(),
         };
         std::thread::scope(|scope| {
-            for what in USES {
+            for what in REQUESTS {
                 let users = &users;
-                scope.spawn(move || users.go_on(what));
+                scope.spawn(move || users.run_client(what));
             }
             // Also when something fails: the scope waits for them.
             let _stop = Stop(&users.stop);
@@ -370,26 +369,30 @@ fn each_time(mut work: impl FnMut(&mut Drill<'_>, &Users)) {
 
 fn print(rows: &[(String, Row)]) {
     println!("\nClient wait in seconds, median / 99th percentile:\n");
-    let titles = USES.map(Use::title).join(" | ");
-    println!("| what happens | times | {titles} | refused | lost |\n|{}", " --- |".repeat(USES.len() + 4));
+    let titles = REQUESTS.map(Request::title).join(" | ");
+    println!(
+        "| what happens | times | {titles} | refused | lost |\n|{}",
+        " --- |".repeat(REQUESTS.len() + 4)
+    );
     for (what, row) in rows.iter().filter(|(_, row)| !row.waited.is_empty()) {
-        let waited = USES.map(|it| middle_and_end(row.waited.iter().map(|all| all[it as usize]))).join(" | ");
+        let waited =
+            REQUESTS.map(|it| median_and_p99(row.waited.iter().map(|all| all[it as usize]))).join(" | ");
         let lost = match row.lost {
             0 => "0".to_owned(),
             lost => format!("{lost}, of the last {:.1} s", row.oldest.as_secs_f64()),
         };
-        println!("| {what} | {} | {waited} | {} | {lost} |", row.waited.len(), row.refusals.len());
+        println!("| {what} | {} | {waited} | {} | {lost} |", row.waited.len(), row.errors.len());
     }
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_with_a_leader_and_users_hardly_wait() {
+fn a_leader_failure_loses_nothing_acknowledged_and_clients_wait_briefly() {
     let faults = ["killed", "partitioned", "paused and resumed"];
     let all = faults.iter().flat_map(|fault| ROLES.map(|role| (*fault, role)));
     let all: Vec<(&str, &str)> = all.collect();
     let title = |(fault, role): &(&str, &str)| (format!("the {role} leader is {fault}"), Row::default());
     let mut rows: Vec<(String, Row)> = all.iter().map(title).collect();
-    each_time(|drill, users| {
+    for_each_round(|drill, users| {
         for ((fault, role), (what, row)) in all.iter().zip(&mut rows) {
             println!("{what}");
             let moment = Instant::now();
@@ -400,19 +403,19 @@ fn nothing_acknowledged_is_lost_with_a_leader_and_users_hardly_wait() {
     print(&rows);
     for (what, row) in &rows {
         assert_eq!(row.lost, 0, "{what}");
-        assert!(row.waited.iter().flatten().all(|time| *time < FAR_TOO_LONG), "{what}: {:?}", row.waited);
+        assert!(row.waited.iter().flatten().all(|time| *time < MAX_WAIT), "{what}: {:?}", row.waited);
     }
 }
 
 #[test]
-fn whoever_loses_all_members_or_most_goes_on_with_what_is_left() {
+fn the_cluster_recovers_from_the_loss_of_most_or_all_members() {
     let titles = [
         "all members are killed and restarted",
         "two of three members are permanently lost: `ff store recover`",
         "all members are permanently lost: `ff store restore`",
     ];
     let mut rows = titles.map(|title| (title.to_owned(), Row::default()));
-    each_time(|drill, users| {
+    for_each_round(|drill, users| {
         let [(_, restarted), (_, recovered), (_, restored)] = &mut rows;
         let state = users.state.clone();
         drill.lose_all(users, restarted, |drill| drill.start(&members()));
@@ -441,7 +444,7 @@ fn whoever_loses_all_members_or_most_goes_on_with_what_is_left() {
     print(&rows);
     assert_eq!(rows[0].1.lost, 0, "{}", rows[0].0);
     for (what, row) in &rows {
-        assert!(row.oldest < FAR_TOO_LONG, "{what}: the oldest lost write is {:?} old", row.oldest);
-        assert!(row.waited.iter().flatten().all(|time| *time < FAR_TOO_LONG), "{what}: {:?}", row.waited);
+        assert!(row.oldest < MAX_WAIT, "{what}: the oldest lost write is {:?} old", row.oldest);
+        assert!(row.waited.iter().flatten().all(|time| *time < MAX_WAIT), "{what}: {:?}", row.waited);
     }
 }

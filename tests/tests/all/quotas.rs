@@ -1,4 +1,4 @@
-//! Limits of directories and users, as programs on two nodes and the commands meet them.
+//! Directory and user quotas, as seen by programs on two nodes and by `ff`.
 
 use firefly_local::Shape;
 use firefly_tests::Cluster;
@@ -16,7 +16,7 @@ fn refused<T: std::fmt::Debug>(result: io::Result<T>, errno: i32) {
     assert_eq!(result.unwrap_err().raw_os_error(), Some(errno));
 }
 
-/// Writes until that fails. Returns how much it was, and the error.
+/// Writes until an error. Returns the bytes written and the errno.
 fn fill(path: &Path, piece: usize) -> (u64, i32) {
     let (mut file, mut written) = (File::create(path).unwrap(), 0);
     loop {
@@ -29,7 +29,7 @@ fn fill(path: &Path, piece: usize) -> (u64, i32) {
 }
 
 #[test]
-fn writers_stop_where_a_quota_ends_on_every_node() {
+fn writers_on_every_node_stop_at_the_quota() {
     let mut cluster =
         Cluster::start_shape(&Shape { port_base: 0, storage_servers: 2, agents: 0, ..Shape::default() });
     let (here, there) = (cluster.mount(), cluster.mount());
@@ -54,7 +54,7 @@ fn writers_stop_where_a_quota_ends_on_every_node() {
         quota(args).fails(code, what);
     }
 
-    // In the middle of a write, through the buffer of either node.
+    // Buffered writes on either node stop at the limit.
     let (used, free) = df(&there.join("team/inner"));
     assert_eq!((used, free), (2 * MIB, 8 * MIB));
     assert!(df(&there).1 > 100 * MIB, "elsewhere there is no limit");
@@ -63,7 +63,7 @@ fn writers_stop_where_a_quota_ends_on_every_node() {
     assert!(written > 7 * MIB && written <= 8 * MIB, "{written}");
     fs::write(there.join("team/rest"), vec![1; 512 << 10]).unwrap_err();
     fs::write(there.join("free/much"), vec![1; 12 << 20]).unwrap();
-    // What is there can be written again, and cut.
+    // Existing data can be overwritten and truncated.
     let big = File::options().write(true).open(there.join("team/big")).unwrap();
     big.write_all_at(&[2; 100_000], 0).unwrap();
     refused(big.set_len(20 << 20), libc::EDQUOT);
@@ -79,14 +79,15 @@ fn writers_stop_where_a_quota_ends_on_every_node() {
     let (written, errno) = fill(&there.join("team/more"), 100_000);
     assert!(errno == libc::EDQUOT && written > 6 * MIB, "{written}");
 
-    // Moved in and out: a file counts where it is, a directory is copied.
+    // A moved file counts at its destination. Renaming a directory across the boundary gives EXDEV, so `mv`
+    // copies it.
     refused(fs::rename(here.join("free/much"), here.join("team/much")), libc::EDQUOT);
     refused(fs::hard_link(here.join("team/big"), here.join("free/link")), libc::EXDEV);
     refused(fs::rename(here.join("team/inner"), here.join("free/inner")), libc::EXDEV);
     shell_as(0, "mv \"$0\"/team/inner \"$0\"/free/ && mv \"$0\"/team/more \"$0\"/free/", &here).ok();
     assert_eq!(fs::metadata(there.join("free/inner/old")).unwrap().len(), 2 * MIB);
 
-    // A restart changes nothing, and the number of names has its limit as well.
+    // Usage survives a restart, and the file count is limited too.
     assert!(cluster.local.kill_role("meta").unwrap());
     cluster.up();
     assert_eq!(df(&there.join("team")).0, MIB);
@@ -95,11 +96,15 @@ fn writers_stop_where_a_quota_ends_on_every_node() {
     assert_eq!(made, 18);
     let listed: serde_json::Value = serde_json::from_str(&quota(&["ls"]).ok()).unwrap_or_default();
     assert!(listed.is_null());
-    let told = cluster.ff(&["--json", "fs", "quota", "ls"]).ok();
-    let told: serde_json::Value = serde_json::from_str(&told).unwrap();
-    assert_eq!((&told[0]["path"], &told[0]["used_files"]), (&"/team".into(), &20.into()), "{told}");
+    let reported = cluster.ff(&["--json", "fs", "quota", "ls"]).ok();
+    let reported: serde_json::Value = serde_json::from_str(&reported).unwrap();
+    assert_eq!(
+        (&reported[0]["path"], &reported[0]["used_files"]),
+        (&"/team".into(), &20.into()),
+        "{reported}"
+    );
 
-    // A user, whatever directory it is in.
+    // A user quota applies in every directory.
     fs::create_dir(here.join("ann")).unwrap();
     chown(here.join("ann"), Some(ANN), Some(ANN)).unwrap();
     quota(&["set", "--user", "1000", "--size", "3MiB", "--wait"]).ok();

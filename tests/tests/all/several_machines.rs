@@ -11,12 +11,13 @@ struct Machine {
 }
 
 impl Machine {
-    /// Puts the files of `made` where the page says, below a folder of the machine's own, and starts its roles.
-    fn start(address: &str, made: &Path, root: &Path, program: &Path) -> Self {
+    /// Installs the generated files as the manual describes, under a private root directory, and starts the
+    /// machine's roles.
+    fn start(address: &str, generated: &Path, root: &Path, program: &Path) -> Self {
         let own = |path: &str| format!("{}{path}", root.display());
         fs::create_dir_all(own("/etc/firefly")).unwrap();
-        fs::copy(made.join("secret"), own("/etc/firefly/secret")).unwrap();
-        let text = fs::read_to_string(made.join(format!("{address}.toml"))).unwrap();
+        fs::copy(generated.join("secret"), own("/etc/firefly/secret")).unwrap();
+        let text = fs::read_to_string(generated.join(format!("{address}.toml"))).unwrap();
         let text = ["/etc/firefly", "/var/lib/firefly"]
             .iter()
             .fold(text, |text, path| text.replace(path, &own(path)));
@@ -49,26 +50,28 @@ fn the_files_of_ff_init_make_a_cluster_and_mount_finds_it() {
     let Some(lab) = Lab::enter(&[2, 3]) else { return };
     let scratch = tempfile::tempdir().unwrap();
     let dir = scratch.path();
-    let made = dir.join("cluster");
+    let generated = dir.join("cluster");
     let addresses = [HUB.to_owned(), Lab::address(2), Lab::address(3)];
     let mut init = Command::new(ff());
-    init.arg("init").arg(&made).args(&addresses);
+    init.arg("init").arg(&generated).args(&addresses);
     ran(init).ok();
 
     let programs: Vec<PathBuf> = [ff(), lab.wrapper(2, &ff(), dir), lab.wrapper(3, &ff(), dir)].into();
     let machines: Vec<Machine> = addresses
         .iter()
         .zip(&programs)
-        .map(|(address, program)| Machine::start(address, &made, &dir.join(address), program))
+        .map(|(address, program)| Machine::start(address, &generated, &dir.join(address), program))
         .collect();
-    run(&ff(), &made, &["status", "--wait"]).ok();
+    run(&ff(), &generated, &["status", "--wait"]).ok();
     eventually("all compute nodes are ready", || {
-        run(&ff(), &made, &["status"]).ok().contains("compute nodes: 3 of 3 ready")
+        run(&ff(), &generated, &["status"]).ok().contains("compute nodes: 3 of 3 ready")
     });
-    let said = run(&programs[1], &made, &["run", "-n", "3", "--", "sh", "-c", "echo I am $RANK"]).ok();
-    assert!((0..3).all(|rank| said.contains(&format!("I am {rank}"))), "{said}");
+    let printed =
+        run(&programs[1], &generated, &["run", "-n", "3", "--", "sh", "-c", "echo I am $RANK"]).ok();
+    assert!((0..3).all(|rank| printed.contains(&format!("I am {rank}"))), "{printed}");
 
-    // A script on the first of them gives work to the others. A command without the first has its own meeting point.
+    // A script on the first node runs steps on the others. A step without the first node has its own
+    // rendezvous address.
     let script = "#!/bin/sh\n#SBATCH -N 3\nsrun sh -c 'echo all $RANK'\n\
                   srun -n 1 sh -c 'touch busy; until [ -e done ]; do sleep 0.05; done' &\n\
                   until [ -e busy ]; do sleep 0.05; done\n\
@@ -76,11 +79,11 @@ fn the_files_of_ff_init_make_a_cluster_and_mount_finds_it() {
                   touch done; wait\n";
     fs::write(dir.join("job.sh"), script).unwrap();
     let mut command = Command::new(&programs[1]);
-    command.arg("--state").arg(&made).args(["run", "./job.sh"]).current_dir(dir);
-    let said = ran(command).ok();
-    let mut said: Vec<&str> = said.lines().collect();
-    said.sort_unstable();
-    assert_eq!(said, ["all 0", "all 1", "all 2", "meet 0", "meet 1"]);
+    command.arg("--state").arg(&generated).args(["run", "./job.sh"]).current_dir(dir);
+    let printed = ran(command).ok();
+    let mut printed: Vec<&str> = printed.lines().collect();
+    printed.sort_unstable();
+    assert_eq!(printed, ["all 0", "all 1", "all 2", "meet 0", "meet 1"]);
 
     // As mount(8) calls it, on another machine.
     let tools = dir.join("tools");
@@ -90,20 +93,20 @@ fn the_files_of_ff_init_make_a_cluster_and_mount_finds_it() {
     let helper = lab.wrapper(2, &helper, &tools);
     let mount = |at: &Path, options: &str| {
         let mut mount = Command::new(&helper);
-        mount.arg(&made).arg(at).args(["-o", options]);
+        mount.arg(&generated).arg(at).args(["-o", options]);
         ran(mount)
     };
     let (data, archive) = (dir.join("data"), dir.join("archive"));
     mount(&data, "rw,_netdev,nofail").ok();
-    // `mount -a` asks again for what is there.
+    // `mount -a` repeats the call for an existing mount.
     mount(&data, "rw").ok();
     fs::write(data.join("file"), "text").unwrap();
     mount(&archive, "ro,retry=1").ok();
     assert_eq!(fs::read_to_string(archive.join("file")).unwrap(), "text");
     assert_eq!(fs::write(archive.join("file"), "").unwrap_err().raw_os_error(), Some(libc::EROFS));
-    assert!(run(&ff(), &made, &["fs", "ls", "/"]).ok().contains("file"));
+    assert!(run(&ff(), &generated, &["fs", "ls", "/"]).ok().contains("file"));
     for at in [&data, &archive] {
-        run(&ff(), &made, &["fs", "umount", at.to_str().unwrap()]).ok();
+        run(&ff(), &generated, &["fs", "umount", at.to_str().unwrap()]).ok();
     }
     drop(machines);
 }

@@ -1,49 +1,53 @@
-//! Slurm's commands, by their own names.
+//! The Slurm-compatible commands, invoked through their own names.
 
 use firefly_proto::scheduler::{Receivers, SignalJobRequest};
 use firefly_tests::{Cluster, Ran, eventually, ff, ran};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Runs a tool as people do who have linked the names to `ff`.
-fn tool(cluster: &Cluster, place: &Path, line: &[&str]) -> Ran {
+/// Runs a Slurm command through its symbolic link to `ff`.
+fn tool(cluster: &Cluster, work_dir: &Path, line: &[&str]) -> Ran {
     let mut command = Command::new(cluster.dir().join("bin").join(line[0]));
     let path = format!("{}:{}", cluster.dir().join("bin").display(), std::env::var("PATH").unwrap());
-    command.args(&line[1..]).env("FIREFLY_STATE", cluster.local.state()).env("PATH", path).current_dir(place);
+    command
+        .args(&line[1..])
+        .env("FIREFLY_STATE", cluster.local.state())
+        .env("PATH", path)
+        .current_dir(work_dir);
     ran(command)
 }
 
-/// A cluster with Slurm's names linked to `ff`, and a folder to work in.
+/// A cluster with links for the Slurm commands, and a working directory.
 fn start() -> (Cluster, PathBuf) {
     let cluster = Cluster::start();
-    let (bin, place) = (cluster.dir().join("bin"), cluster.dir().join("work"));
+    let (bin, work_dir) = (cluster.dir().join("bin"), cluster.dir().join("work"));
     std::fs::create_dir(&bin).unwrap();
-    std::fs::create_dir(&place).unwrap();
+    std::fs::create_dir(&work_dir).unwrap();
     for name in ["sbatch", "srun", "squeue", "scancel", "sinfo", "sacct"] {
         std::os::unix::fs::symlink(ff(), bin.join(name)).unwrap();
     }
-    (cluster, place)
+    (cluster, work_dir)
 }
 
 #[test]
-fn a_script_for_slurm_is_submitted_watched_and_cancelled_as_it_is() {
-    let (cluster, place) = start();
-    let run = |line: &[&str]| tool(&cluster, &place, line);
-    // As a Windows editor saved it.
+fn an_unchanged_slurm_script_is_submitted_watched_and_cancelled() {
+    let (cluster, work_dir) = start();
+    let run = |line: &[&str]| tool(&cluster, &work_dir, line);
+    // With Windows line endings.
     let script = "#!/bin/bash\r\n#SBATCH --job-name=train -N 2\r\n#SBATCH --ntasks-per-node=1\r\n\
                   #SBATCH --mail-type=END\r\n#SBATCH -t 5\r\n\r\nset -e\r\nsrun sh -c 'echo task $SLURM_PROCID of $SLURM_NTASKS'\r\n";
-    std::fs::write(place.join("job.sh"), script).unwrap();
+    std::fs::write(work_dir.join("job.sh"), script).unwrap();
     let submitted = run(&["sbatch", "--wait", "job.sh"]);
     assert!(submitted.err.contains("--mail-type"), "{}", submitted.err);
     assert_eq!(submitted.ok(), "Submitted batch job 1\n");
-    let output = std::fs::read_to_string(place.join("slurm-1.out")).unwrap();
+    let output = std::fs::read_to_string(work_dir.join("slurm-1.out")).unwrap();
     let mut lines: Vec<&str> = output.lines().collect();
     lines.sort_unstable();
     assert_eq!(lines, ["task 0 of 2", "task 1 of 2"]);
     let accounts = run(&["sacct", "-nP", "-j", "1", "-o", "JobID,JobName,State,ExitCode,NNodes,MaxRSS"]).ok();
     assert!(accounts.starts_with("1|train|COMPLETED|0:0|2|") && !accounts.contains("|0K"), "{accounts}");
 
-    // Of a range, as many nodes as there are, and every process knows how many.
+    // A node range gets all available nodes, and every process sees the actual count.
     let sizes = "echo $WORLD_SIZE $GROUP_WORLD_SIZE $SLURM_NNODES $SLURM_JOB_NUM_NODES $SLURM_NTASKS";
     assert_eq!(run(&["srun", "-N", "1-8", "sh", "-c", sizes]).ok(), "2 2 2 2 2\n".repeat(2));
 
@@ -64,15 +68,15 @@ fn a_script_for_slurm_is_submitted_watched_and_cancelled_as_it_is() {
 
     assert_eq!(run(&["srun", "-n", "2", "-l", "sh", "-c", "exit 4"]).code, 4);
     run(&["sbatch", "missing.sh"]).fails(1, "missing.sh");
-    std::fs::write(place.join("bad.sh"), "#!/bin/sh\n#SBATCH --nodse=2\ntrue\n").unwrap();
+    std::fs::write(work_dir.join("bad.sh"), "#!/bin/sh\n#SBATCH --nodse=2\ntrue\n").unwrap();
     run(&["sbatch", "bad.sh"]).fails(2, "--nodse");
 }
 
 #[test]
-fn a_large_array_is_one_line_and_only_what_waits_of_it_is_cancelled() {
-    let (cluster, place) = start();
-    let run = |line: &[&str]| tool(&cluster, &place, line).ok();
-    // Each job has the whole environment: all together are more than one answer may be.
+fn a_large_array_is_one_line_and_its_pending_jobs_can_be_cancelled() {
+    let (cluster, work_dir) = start();
+    let run = |line: &[&str]| tool(&cluster, &work_dir, line).ok();
+    // Each job has the full environment, so that together they exceed the maximum reply size.
     let export = format!("--export=ALL,LONG={}", "x".repeat(40_000));
     run(&["sbatch", "-a", "0-1999%2", "-J", "sweep", &export, "--wrap", "sleep 600"]);
     let queue = |more: &[&str]| run(&[&["squeue", "-h", "-o", "%i %t"], more].concat());
@@ -90,49 +94,49 @@ fn a_large_array_is_one_line_and_only_what_waits_of_it_is_cancelled() {
 }
 
 #[test]
-fn jobs_of_a_chain_wait_for_their_time_and_for_each_other_and_share_a_file() {
-    let (cluster, place) = start();
-    let run = |line: &[&str]| tool(&cluster, &place, line).ok();
+fn chained_jobs_honour_begin_times_and_singleton_and_share_an_output_file() {
+    let (cluster, work_dir) = start();
+    let run = |line: &[&str]| tool(&cluster, &work_dir, line).ok();
     let script = "#!/bin/sh\n#SBATCH -d singleton --open-mode=append -o log -t 5 -w n[1-2] -N 1\n#SBATCH --job=chain -t 10\n\
                   echo begins $1; until [ -e go ]; do sleep 0.05; done; echo ends $1\n";
-    std::fs::write(place.join("job.sh"), script).unwrap();
+    std::fs::write(work_dir.join("job.sh"), script).unwrap();
     run(&["sbatch", "-J", "later", "--begin=now+1hour", "job.sh", "never"]);
     run(&["sbatch", "job.sh", "one"]);
     run(&["sbatch", "-t", "20", "job.sh", "two"]);
     let queue = || run(&["squeue", "-h", "-o", "%j %t %l %E"]);
     eventually("one runs", || queue().contains(" R "));
     assert_eq!(queue(), "later PD 10:00 (null)\nchain R 10:00 (null)\nchain PD 20:00 afterany:2\n");
-    // The scheduler keeps the time through its restart.
+    // The begin time survives a scheduler restart.
     cluster.local.kill_role("scheduler").unwrap();
     cluster.up();
-    std::fs::write(place.join("go"), "").unwrap();
+    std::fs::write(work_dir.join("go"), "").unwrap();
     eventually("both have ended", || queue().lines().count() == 1);
     assert!(run(&["squeue", "--start"]).contains("its start time"));
-    let log = std::fs::read_to_string(place.join("log")).unwrap();
+    let log = std::fs::read_to_string(work_dir.join("log")).unwrap();
     assert_eq!(log, "begins one\nends one\nbegins two\nends two\n");
 
     std::os::unix::fs::symlink("/bin/sh", cluster.dir().join("bin/sh")).unwrap();
     run(&["sh", "-c", "printf '#!/bin/sh\\n#SBATCH -o piped\\necho read' | sbatch --wait"]);
-    assert_eq!(std::fs::read_to_string(place.join("piped")).unwrap(), "read\n");
+    assert_eq!(std::fs::read_to_string(work_dir.join("piped")).unwrap(), "read\n");
 
-    std::fs::write(place.join("bad.sh"), "#!/bin/sh\n#SBATCH -J my job\ntrue\n").unwrap();
-    tool(&cluster, &place, &["sbatch", "bad.sh"]).fails(2, "\"job\" is no option");
+    std::fs::write(work_dir.join("bad.sh"), "#!/bin/sh\n#SBATCH -J my job\ntrue\n").unwrap();
+    tool(&cluster, &work_dir, &["sbatch", "bad.sh"]).fails(2, "\"job\" is no option");
 }
 
 #[test]
-fn a_spare_job_runs_after_a_failure_and_the_next_one_is_not_needed() {
-    let (cluster, place) = start();
-    let run = |line: &[&str]| tool(&cluster, &place, line).ok();
+fn an_afternotok_job_runs_only_after_a_failure() {
+    let (cluster, work_dir) = start();
+    let run = |line: &[&str]| tool(&cluster, &work_dir, line).ok();
     run(&["sbatch", "--wrap", "until [ -e go ]; do sleep 0.05; done; exit 3"]);
     run(&["sbatch", "-d", "afternotok:1", "--wrap", "true"]);
     run(&["sbatch", "-d", "afternotok:2", "--wrap", "true"]);
     assert_eq!(run(&["squeue", "-h", "-j", "3", "-o", "%E"]), "afternotok:2\n");
-    std::fs::write(place.join("go"), "").unwrap();
+    std::fs::write(work_dir.join("go"), "").unwrap();
     eventually("all have ended", || run(&["squeue", "-h"]).is_empty());
     assert_eq!(run(&["sacct", "-nP", "-o", "JobID,State"]), "1|FAILED\n2|COMPLETED\n3|CANCELLED\n");
 }
 
-/// Runs once; what it starts with `srun` runs in all four processes, or in as many as it says.
+/// The script runs once. Each `srun` in it starts four tasks, unless it asks for another number.
 const SCRIPT: &str = r#"#!/bin/bash
 #SBATCH -N 2 --ntasks-per-node=2 --job-name=steps
 echo "script $SLURM_PROCID of $SLURM_NTASKS with $# argument"
@@ -159,20 +163,20 @@ exit 7
 
 #[test]
 fn a_batch_script_runs_once_and_srun_in_it_runs_in_all_processes() {
-    let (cluster, place) = start();
-    std::fs::write(place.join("job.sh"), SCRIPT).unwrap();
+    let (cluster, work_dir) = start();
+    std::fs::write(work_dir.join("job.sh"), SCRIPT).unwrap();
     let mut command = Command::new(ff());
-    command.args(["run", "./job.sh", "x"]).env("FIREFLY_STATE", cluster.local.state()).current_dir(&place);
+    command.args(["run", "./job.sh", "x"]).env("FIREFLY_STATE", cluster.local.state()).current_dir(&work_dir);
     let ran = ran(command);
-    let said = |what: &str| {
+    let printed = |what: &str| {
         let lines = ran.out.lines().filter(|line| line.starts_with(what));
         let mut lines: Vec<&str> = lines.map(|line| line[what.len()..].trim()).collect();
         lines.sort_unstable();
         lines
     };
     assert_eq!(ran.code, 7, "{ran:?}");
-    assert_eq!(said("script"), ["0 of 4 with 1 argument"], "{ran:?}");
-    assert_eq!(said("all"), ["0 0 0 0 of 4 3", "1 1 1 0 of 4 3", "2 2 0 1 of 4 3", "3 3 1 1 of 4 3"]);
+    assert_eq!(printed("script"), ["0 of 4 with 1 argument"], "{ran:?}");
+    assert_eq!(printed("all"), ["0 0 0 0 of 4 3", "1 1 1 0 of 4 3", "2 2 0 1 of 4 3", "3 3 1 1 of 4 3"]);
     for (what, is) in [
         ("captured", "one of 2"),
         ("side by side", "0 of 1"),
@@ -185,53 +189,53 @@ fn a_batch_script_runs_once_and_srun_in_it_runs_in_all_processes() {
         ("bad exit", "5"),
         ("went on", "6"),
     ] {
-        assert_eq!(said(what), [is], "{what}: {ran:?}");
+        assert_eq!(printed(what), [is], "{what}: {ran:?}");
     }
-    assert_eq!((said("0: "), said("1: ")), (vec!["x", "y"], vec!["x", "y"]));
+    assert_eq!((printed("0: "), printed("1: ")), (vec!["x", "y"], vec!["x", "y"]));
     assert!(ran.err.contains("process 2 on ") && ran.err.contains("signal 9"), "{}", ran.err);
 }
 
 #[test]
-fn what_a_script_runs_in_other_processes_is_asked_to_save_and_ends_with_it() {
-    let (cluster, place) = start();
-    let run = |line: &[&str]| tool(&cluster, &place, line);
+fn job_steps_get_suspend_requests_and_end_with_their_script() {
+    let (cluster, work_dir) = start();
+    let run = |line: &[&str]| tool(&cluster, &work_dir, line);
     let state = |job: &str| cluster.ff(&["job", "status", job]).ok();
-    // Every process sees the request; then the script comes to its end.
+    // Every task sees the suspend request, and then the script exits.
     let save = r#"srun sh -c '
         if [ -n "$FIREFLY_RESUME_STEP" ]; then exit; fi
         touch up.$RANK; until [ -e $FIREFLY_CONTROL/suspend ]; do sleep 0.05; done
         echo saved 3 > $FIREFLY_CONTROL/say'"#;
-    std::fs::write(place.join("save.sh"), format!("#!/bin/sh\n#SBATCH -N 2\n{save}\n")).unwrap();
+    std::fs::write(work_dir.join("save.sh"), format!("#!/bin/sh\n#SBATCH -N 2\n{save}\n")).unwrap();
     let submitted = Command::new(ff())
         .args(["job", "submit", "--suspendable=60", "./save.sh"])
         .env("FIREFLY_STATE", cluster.local.state())
-        .current_dir(&place)
+        .current_dir(&work_dir)
         .output()
         .unwrap();
     assert_eq!(String::from_utf8_lossy(&submitted.stdout), "j1\n", "{submitted:?}");
-    eventually("both run", || place.join("up.0").exists() && place.join("up.1").exists());
+    eventually("both run", || work_dir.join("up.0").exists() && work_dir.join("up.1").exists());
     cluster.ff(&["job", "suspend", "--wait", "j1"]).ok();
     assert!(state("j1").contains("held"), "{}", state("j1"));
     cluster.ff(&["job", "resume", "j1"]).ok();
     eventually("the job resumes and succeeds", || state("j1").contains("succeeded"));
 
-    // Cancelled: each gets its grace. The end of a script: nothing is left.
+    // Tasks get SIGTERM and a grace period, both on cancellation and when the script exits.
     let trap = r#"srun sh -c 'trap "echo bye $RANK >> bye; exit" TERM; touch on.$RANK; while :; do sleep 0.05; done'"#;
     for (name, more) in
         [("stop.sh", ""), ("end.sh", " & until [ -e on.0 ] && [ -e on.1 ]; do sleep 0.05; done")]
     {
         for file in ["bye", "on.0", "on.1"] {
-            let _ = std::fs::remove_file(place.join(file));
+            let _ = std::fs::remove_file(work_dir.join(file));
         }
-        std::fs::write(place.join(name), format!("#!/bin/sh\n#SBATCH -N 2\n{trap}{more}\n")).unwrap();
+        std::fs::write(work_dir.join(name), format!("#!/bin/sh\n#SBATCH -N 2\n{trap}{more}\n")).unwrap();
         let job = run(&["sbatch", "--parsable", name]).ok().trim().to_owned();
         if more.is_empty() {
-            eventually("both run", || place.join("on.0").exists() && place.join("on.1").exists());
+            eventually("both run", || work_dir.join("on.0").exists() && work_dir.join("on.1").exists());
             run(&["scancel", &job]).ok();
         }
         eventually("it has ended", || run(&["squeue", "-h"]).ok().is_empty());
         let mut bye: Vec<String> =
-            std::fs::read_to_string(place.join("bye")).unwrap().lines().map(str::to_owned).collect();
+            std::fs::read_to_string(work_dir.join("bye")).unwrap().lines().map(str::to_owned).collect();
         bye.sort_unstable();
         assert_eq!(bye, ["bye 0", "bye 1"], "{name}: {}", state(&job));
         let wanted = if more.is_empty() { "stopped" } else { "succeeded" };
@@ -239,8 +243,8 @@ fn what_a_script_runs_in_other_processes_is_asked_to_save_and_ends_with_it() {
     }
 }
 
-/// The script and each of its commands note the signals that they get.
-const LISTENS: &str = r#"#!/bin/bash
+/// The script and each of its tasks record the signals that they receive.
+const SIGNAL_SCRIPT: &str = r#"#!/bin/bash
 #SBATCH -N 2
 for s in USR1 USR2 HUP; do trap "echo script $s >> got" $s; done
 srun bash -c 'for s in USR1 USR2 HUP; do trap "echo $RANK $s >> got" $s; done
@@ -248,41 +252,43 @@ srun bash -c 'for s in USR1 USR2 HUP; do trap "echo $RANK $s >> got" $s; done
 until [ -e go ]; do sleep 0.05; done
 "#;
 
-fn signals_noted(place: &Path, count: usize) -> Vec<String> {
-    let noted = || std::fs::read_to_string(place.join("got")).unwrap_or_default();
-    eventually("the signals arrive", || noted().lines().count() >= count);
-    let mut lines: Vec<String> = noted().lines().map(str::to_owned).collect();
+fn received_signals(work_dir: &Path, count: usize) -> Vec<String> {
+    let received = || std::fs::read_to_string(work_dir.join("got")).unwrap_or_default();
+    eventually("the signals arrive", || received().lines().count() >= count);
+    let mut lines: Vec<String> = received().lines().map(str::to_owned).collect();
     lines.sort_unstable();
-    std::fs::remove_file(place.join("got")).unwrap();
+    std::fs::remove_file(work_dir.join("got")).unwrap();
     lines
 }
 
 #[test]
-fn scancel_signals_the_commands_the_script_or_both_and_the_job_goes_on() {
-    let (cluster, place) = start();
-    let run = |line: &[&str]| tool(&cluster, &place, line);
-    std::fs::write(place.join("job.sh"), LISTENS).unwrap();
+fn scancel_signals_the_steps_the_script_or_both_without_ending_the_job() {
+    let (cluster, work_dir) = start();
+    let run = |line: &[&str]| tool(&cluster, &work_dir, line);
+    std::fs::write(work_dir.join("job.sh"), SIGNAL_SCRIPT).unwrap();
     run(&["sbatch", "job.sh"]).ok();
     run(&["sbatch", "--hold", "job.sh"]).ok();
-    eventually("both run", || place.join("up.0").exists() && place.join("up.1").exists());
+    eventually("both run", || work_dir.join("up.0").exists() && work_dir.join("up.1").exists());
     let queue = || run(&["squeue", "-h", "-o", "%i %t"]).ok();
     eventually("the scheduler shows the job as running", || {
         cluster.ff(&["job", "ls"]).ok().contains("running")
     });
     run(&["scancel", "--signal=SIGUSR1", "--me"]).ok();
-    assert_eq!(signals_noted(&place, 2), ["0 USR1", "1 USR1"]);
+    assert_eq!(received_signals(&work_dir, 2), ["0 USR1", "1 USR1"]);
     run(&["scancel", "-b", "-s", "HUP", "1"]).ok();
-    assert_eq!(signals_noted(&place, 1), ["script HUP"]);
+    assert_eq!(received_signals(&work_dir, 1), ["script HUP"]);
     run(&["scancel", "-f", "-s", "12", "1"]).ok();
-    assert_eq!(signals_noted(&place, 3), ["0 USR2", "1 USR2", "script USR2"]);
-    // As after an answer that was lost. The last signal shows that the one before has been dealt with.
+    assert_eq!(received_signals(&work_dir, 3), ["0 USR2", "1 USR2", "script USR2"]);
+    // A retry after a lost reply is not delivered twice. The last signal proves that the retry has been
+    // processed.
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let mut scheduler = cluster.local.context().unwrap().scheduler().await.unwrap();
-        for (signal, key, noted) in [(10, 7, &["script USR1"][..]), (1, 7, &[]), (12, 8, &["script USR2"])] {
+        for (signal, key, received) in [(10, 7, &["script USR1"][..]), (1, 7, &[]), (12, 8, &["script USR2"])]
+        {
             let request =
                 SignalJobRequest { job: "j1".into(), signal, receivers: Receivers::Script.into(), key };
             scheduler.signal_job(request).await.unwrap();
-            assert!(noted.is_empty() || signals_noted(&place, 1) == noted);
+            assert!(received.is_empty() || received_signals(&work_dir, 1) == received);
         }
     });
     assert!(cluster.ff(&["audit", "j1"]).ok().contains("signal"));
@@ -293,26 +299,26 @@ fn scancel_signals_the_commands_the_script_or_both_and_the_job_goes_on() {
     eventually("the node is marked as lost", || cluster.ff(&["node", "ls"]).ok().contains("lost"));
     run(&["scancel", "-s", "USR1", "1"]).fails(1, "n2 of j1 is not connected");
     cluster.up();
-    assert!(queue().contains("1 R") && !place.join("got").exists(), "{}", queue());
+    assert!(queue().contains("1 R") && !work_dir.join("got").exists(), "{}", queue());
     run(&["scancel", "-s", "KILL", "1", "2"]).ok();
     eventually("both are gone", || queue().is_empty());
 }
 
 #[test]
 fn a_job_is_warned_before_its_time_limit() {
-    let (cluster, place) = start();
-    let run = |line: &[&str]| tool(&cluster, &place, line);
+    let (cluster, work_dir) = start();
+    let run = |line: &[&str]| tool(&cluster, &work_dir, line);
     // The signals come 10 and 5 s after the start: by then the handlers are set, also on a busy machine.
-    for (signal, noted) in [("USR1@590", &["0 USR1", "1 USR1"][..]), ("B:USR2@595", &["script USR2"])] {
+    for (signal, received) in [("USR1@590", &["0 USR1", "1 USR1"][..]), ("B:USR2@595", &["script USR2"])] {
         std::fs::write(
-            place.join("job.sh"),
-            LISTENS.replace("-N 2", &format!("-N 2 -t 10 --signal={signal}")),
+            work_dir.join("job.sh"),
+            SIGNAL_SCRIPT.replace("-N 2", &format!("-N 2 -t 10 --signal={signal}")),
         )
         .unwrap();
         let job = run(&["sbatch", "--parsable", "job.sh"]).ok();
-        assert_eq!(signals_noted(&place, noted.len()), noted);
+        assert_eq!(received_signals(&work_dir, received.len()), received);
         run(&["scancel", job.trim()]).ok();
     }
-    let said = run(&["sbatch", "--signal=USR1", "--wrap", "true"]);
-    assert!(said.code == 0 && said.err.contains("unless the job has a time limit"), "{said:?}");
+    let printed = run(&["sbatch", "--signal=USR1", "--wrap", "true"]);
+    assert!(printed.code == 0 && printed.err.contains("unless the job has a time limit"), "{printed:?}");
 }

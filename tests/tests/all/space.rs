@@ -1,10 +1,9 @@
-//! A disk that fills up, and roles that end by a fault, as a person meets them with `ff up`: everything shares
-//! one small file system.
+//! Full disks and role restarts in a cluster of `ff up`, whose servers all share one small file system.
 
 use firefly_control::process::start_ticks;
 use firefly_local::LocalCluster;
 use firefly_tests::eventually;
-use firefly_tests::space::{MIB, Up, df, fill, seek};
+use firefly_tests::space::{MIB, SmallCluster, df, fill, seek};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
@@ -13,46 +12,46 @@ use std::path::Path;
 use std::process::Command;
 
 #[test]
-fn a_full_disk_refuses_writers_and_lets_them_remove_and_restart() {
-    let mut up = Up::new(500 * MIB);
-    let new = up.disk.room().0;
+fn a_full_disk_rejects_writes_but_allows_deletes_and_restarts() {
+    let mut up = SmallCluster::new(500 * MIB);
+    let new = up.disk.usage().0;
     assert!(new < 120 * MIB, "a new cluster takes {} MiB", new / MIB);
-    let (used, promised) = df(&up.at());
+    let (used, available) = df(&up.at());
     fs::write(up.at().join("first"), vec![1; 40 << 20]).unwrap();
     let mut now = (0, 0);
     eventually("df sees what was written", || {
         now = df(&up.at());
-        now.0 >= used + 39 * MIB && now.1 + 30 * MIB < promised
+        now.0 >= used + 39 * MIB && now.1 + 30 * MIB < available
     });
     fs::remove_file(up.at().join("first")).unwrap();
     eventually("df sees what was removed", || {
         now = df(&up.at());
-        now.0 < used + 10 * MIB && now.1 + 30 * MIB > promised
+        now.0 < used + 10 * MIB && now.1 + 30 * MIB > available
     });
 
     let big = up.at().join("big");
     let written = fill(&big);
-    println!("wrote {} MiB; df had shown {} MiB as available", written / MIB, promised / MIB);
+    println!("wrote {} MiB; df had shown {} MiB as available", written / MIB, available / MIB);
     assert!(
-        written < promised * 5 / 4 && written > promised * 3 / 5,
-        "{written} bytes of {promised} were written"
+        written < available * 5 / 4 && written > available * 3 / 5,
+        "{written} bytes of {available} were written"
     );
-    // Two copies, and an eighth of the disk is for others.
+    // There are two replicas, and an eighth of the disk is reserved for other users.
     assert!(written > 120 * MIB, "only {} MiB were written", written / MIB);
-    let left = up.disk.room().1;
+    let left = up.disk.usage().1;
     assert!(left > 40 * MIB, "only {} MiB are left for other users of the disk", left / MIB);
     up.restart();
 
-    // Somebody else takes the rest, to the last block.
+    // Another program fills the rest of the disk.
     let rest = up.disk.path().join("rest");
     fill(&rest);
     let _ = fs::write(up.disk.path().join("last"), vec![1; 1 << 20]);
-    assert!(up.disk.room().1 < MIB);
+    assert!(up.disk.usage().1 < MIB);
     let refused = fs::write(up.at().join("more"), "text").unwrap_err();
     assert_eq!(refused.kind(), io::ErrorKind::StorageFull, "{refused}");
     up.restart();
     fs::remove_file(&big).unwrap();
-    eventually("the disk space is reclaimed", || up.disk.room().1 > written);
+    eventually("the disk space is reclaimed", || up.disk.usage().1 > written);
 
     fs::remove_file(rest).unwrap();
     eventually("files can be written again", || fs::write(up.at().join("next"), vec![1; 50 << 20]).is_ok());
@@ -60,7 +59,7 @@ fn a_full_disk_refuses_writers_and_lets_them_remove_and_restart() {
 
 #[test]
 fn on_full_disks_write_fails_df_agrees_and_deleted_space_is_usable_at_once() {
-    let up = Up::new(300 * MIB);
+    let up = SmallCluster::new(300 * MIB);
     let big = up.at().join("big");
     fill(&big);
     let mut refused_in_a_row = 0;
@@ -93,8 +92,8 @@ fn allocate(file: &File, at: u64, len: u64) -> io::Result<()> {
 }
 
 #[test]
-fn room_that_was_allocated_is_there_when_others_have_filled_the_disks() {
-    let up = Up::new(500 * MIB);
+fn preallocated_space_is_writable_after_others_have_filled_the_disks() {
+    let up = SmallCluster::new(500 * MIB);
     let new =
         |name| File::options().read(true).write(true).create_new(true).open(up.at().join(name)).unwrap();
     let sent = || {
@@ -105,14 +104,14 @@ fn room_that_was_allocated_is_there_when_others_have_filled_the_disks() {
     };
     eventually("df shows the available space", || df(&up.at()).1 > 100 * MIB);
 
-    // A program that fills what it has asked for writes it once.
+    // Preallocating and then filling a range writes it only once.
     let (filled, before) = (new("filled"), sent());
     allocate(&filled, 0, 4 * MIB).unwrap();
     filled.write_all_at(&vec![1; 4 << 20], 0).unwrap();
     filled.sync_all().unwrap();
     assert_eq!(sent() - before, 4 * MIB);
 
-    // Much is kept at once. A little is kept when the file is synced, or when nobody writes to it.
+    // A large range is allocated immediately. A small one is allocated on fsync, or when the file is idle.
     let (large, synced, idle) = (new("large"), new("synced"), new("idle"));
     large.write_all_at(b"stays", 20 * MIB).unwrap();
     allocate(&large, 0, 40 * MIB).unwrap();
@@ -141,8 +140,8 @@ fn room_that_was_allocated_is_there_when_others_have_filled_the_disks() {
 }
 
 #[test]
-fn holes_take_no_room_and_are_found() {
-    let up = Up::new(500 * MIB);
+fn holes_use_no_space_and_are_found_by_lseek() {
+    let up = SmallCluster::new(500 * MIB);
     let path = up.at().join("sparse");
     let sparse = File::options().read(true).write(true).create_new(true).open(&path).unwrap();
     sparse.set_len(20 << 30).unwrap();
@@ -166,16 +165,16 @@ fn holes_take_no_room_and_are_found() {
     assert_eq!(fs::metadata(&copy).unwrap().len(), 20 << 30);
     eventually("the copy has the holes, too", || taken(&copy) < 20 * MIB);
 
-    let whole = up.at().join("whole");
-    fs::write(&whole, vec![1; 3 << 20]).unwrap();
-    assert_eq!(taken(&whole), 3 * MIB);
-    let whole = File::open(whole).unwrap();
-    assert_eq!(seek(&whole, 0, libc::SEEK_HOLE), Ok(3 * MIB), "a dense file has a hole only at its end");
+    let dense = up.at().join("whole");
+    fs::write(&dense, vec![1; 3 << 20]).unwrap();
+    assert_eq!(taken(&dense), 3 * MIB);
+    let dense = File::open(dense).unwrap();
+    assert_eq!(seek(&dense, 0, libc::SEEK_HOLE), Ok(3 * MIB), "a dense file has a hole only at its end");
 }
 
 #[test]
-fn a_role_that_falls_is_started_again_and_one_that_was_stopped_is_not() {
-    let up = Up::new(500 * MIB);
+fn a_crashed_role_is_restarted_and_a_stopped_one_is_not() {
+    let up = SmallCluster::new(500 * MIB);
     let local = LocalCluster::at(&up.state);
     let before = local.running("meta").unwrap().pid;
     assert!(local.kill_role("meta").unwrap());

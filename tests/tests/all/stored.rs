@@ -1,4 +1,4 @@
-//! What released versions have stored opens whole, and can be used on.
+//! Compatibility with the state that earlier releases have stored.
 
 use firefly_store::{Kv, Store, StoreOptions};
 use firefly_tests::{Cluster, eventually, ran};
@@ -19,16 +19,16 @@ fn check_files(mount: &Path) {
 
 /// Names and states of the jobs, in the order of the names.
 fn jobs(cluster: &Cluster) -> Vec<(String, String)> {
-    let told: serde_json::Value =
+    let reported: serde_json::Value =
         serde_json::from_str(&cluster.ff(&["--json", "job", "ls", "--all"]).ok()).unwrap();
-    let jobs = told.as_array().or_else(|| told["jobs"].as_array()).expect("a list of jobs");
+    let jobs = reported.as_array().or_else(|| reported["jobs"].as_array()).expect("a list of jobs");
     let text = |value: &serde_json::Value| value.as_str().unwrap().to_lowercase();
     let mut jobs: Vec<_> = jobs.iter().map(|job| (text(&job["name"]), text(&job["state"]))).collect();
     jobs.sort();
     jobs
 }
 
-/// Adds the names of all fields in a record, each with those around it.
+/// Adds the dotted paths of all fields of a record to `names`.
 fn fields(record: &Value, at: &str, names: &mut BTreeSet<String>) {
     match record {
         Value::Object(parts) => {
@@ -44,7 +44,7 @@ fn fields(record: &Value, at: &str, names: &mut BTreeSet<String>) {
     }
 }
 
-/// All fields that the scheduler's records have in a state folder whose roles do not run.
+/// All fields that the scheduler's records have in a state directory whose roles do not run.
 fn scheduler_fields(state: &Path) -> BTreeSet<String> {
     let store = Store::open(&state.join("scheduler/store"), StoreOptions::default()).unwrap();
     let mut names = BTreeSet::new();
@@ -55,9 +55,9 @@ fn scheduler_fields(state: &Path) -> BTreeSet<String> {
     names
 }
 
-fn may_go_back(cluster: &Cluster) -> bool {
-    let said: Value = serde_json::from_str(&cluster.ff(&["--json", "upgrade", "status"]).ok()).unwrap();
-    said["may_go_back"].as_bool().unwrap()
+fn can_roll_back(cluster: &Cluster) -> bool {
+    let printed: Value = serde_json::from_str(&cluster.ff(&["--json", "upgrade", "status"]).ok()).unwrap();
+    printed["may_go_back"].as_bool().unwrap()
 }
 
 #[test]
@@ -77,14 +77,14 @@ fn clusters_of_earlier_releases_open_with_every_file_and_job() {
         let stored = [("failed", "failed"), ("finished", "succeeded"), ("waiting", "held")].map(pair);
         assert_eq!(jobs(&cluster), stored);
 
-        // Used on, and opened once more.
+        // Modify the cluster, and then reopen it.
         cluster.ff(&["job", "resume", "waiting"]).ok();
         eventually("the job that waited runs", || jobs(&cluster)[2].1 == "succeeded");
         std::fs::write(mount.join("new"), "text").unwrap();
         std::fs::remove_file(mount.join("new")).unwrap();
         cluster.unmount();
         cluster.ff(&["down"]).ok();
-        // The release that has written it could go on with what is there now.
+        // The earlier release could still read the current state.
         let found = scheduler_fields(cluster.local.state());
         let lost: Vec<_> = known.difference(&found).collect();
         assert!(
@@ -92,12 +92,12 @@ fn clusters_of_earlier_releases_open_with_every_file_and_job() {
             "fields that the previous release needs are missing: {lost:?}"
         );
         cluster.up();
-        assert!(may_go_back(&cluster));
+        assert!(can_roll_back(&cluster));
         check_files(&cluster.mount());
 
-        // Until somebody says that it need not. A mount that was there before stays as it is.
+        // Finalising the upgrade ends that guarantee. An existing mount keeps working.
         eventually("every server has reported its release", || cluster.ff(&["upgrade", "finish"]).code == 0);
-        assert!(!may_go_back(&cluster));
+        assert!(!can_roll_back(&cluster));
         let mount = cluster.mount();
         check_files(&mount);
         std::fs::write(mount.join("new"), "text").unwrap();

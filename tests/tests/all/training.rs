@@ -1,4 +1,4 @@
-//! `firefly.scale` under the scheduler: what happens to a job is no business of the training script.
+//! `firefly.scale` under the scheduler: failures and preemption are transparent to the training script.
 
 use firefly_tests::{Cluster, HANG, eventually, eventually_within, python};
 use serde_json::Value;
@@ -17,12 +17,12 @@ fn status(cluster: &Cluster, job: &str) -> Value {
     serde_json::from_str(&cluster.ff(&["--json", "job", "status", job]).ok()).unwrap()
 }
 
-/// Waits until the job has said something. Returns all that it has said.
-fn said(cluster: &Cluster, job: &str, what: &str) -> String {
+/// Waits until the job's log contains `what`. Returns the whole log.
+fn await_log(cluster: &Cluster, job: &str, what: &str) -> String {
     let mut logs = String::new();
     // Training takes minutes on a busy machine.
     eventually_within(HANG, what, || {
-        // Each look takes processor time from the ranks.
+        // Each poll takes CPU time from the ranks.
         std::thread::sleep(Duration::from_millis(500));
         let ran = cluster.ff(&["job", "logs", job]);
         assert_eq!(ran.code, 0, "{}", ran.err);
@@ -38,47 +38,49 @@ fn signal(pid: i32, signal: i32) {
     assert_eq!(unsafe { libc::kill(pid, signal) }, 0);
 }
 
-/// What the trainer says at its end of the weights and the optimizer.
-fn bits(cluster: &Cluster, job: &str) -> String {
-    let logs = said(cluster, job, "weights and optimizer: ");
-    let (_, bits) = logs.rsplit_once("weights and optimizer: ").unwrap_or_default();
-    bits.lines().next().unwrap_or_default().to_owned()
+/// The final digest of the weights and the optimizer state.
+fn final_digest(cluster: &Cluster, job: &str) -> String {
+    let logs = await_log(cluster, job, "weights and optimizer: ");
+    let (_, final_digest) = logs.rsplit_once("weights and optimizer: ").unwrap_or_default();
+    final_digest.lines().next().unwrap_or_default().to_owned()
 }
 
 #[test]
-fn faults_suspensions_and_other_numbers_of_nodes_change_no_bit_of_a_training_run() {
+fn training_is_bitwise_reproducible_across_faults_suspensions_and_node_counts() {
     let Some(python) = python() else { return };
     let python = python.to_str().unwrap();
     let cluster = Cluster::start();
-    let folder = cluster.dir().join("checkpoints");
-    // Until it gives way nothing is on disk: what the killed rank had done is in the memory of its nodes.
-    let folder = ["--checkpoints", folder.to_str().unwrap(), "--every", "1000"];
-    train(&cluster, python, &["-n", "2", "--suspendable=30s", "--max-restarts=3"], &folder);
-    said(&cluster, "j1", "step 40:");
+    let directory = cluster.dir().join("checkpoints");
+    // Nothing is saved to disk before the suspension, so the killed rank recovers from the in-memory
+    // checkpoint.
+    let directory = ["--checkpoints", directory.to_str().unwrap(), "--every", "1000"];
+    train(&cluster, python, &["-n", "2", "--suspendable=30s", "--max-restarts=3"], &directory);
+    await_log(&cluster, "j1", "step 40:");
     let ranks = &status(&cluster, "j1")["attempts"][0]["ranks"];
     let pid = ranks[1]["pid"].as_i64().unwrap_or_else(|| panic!("{ranks:#}"));
     signal(pid as i32, libc::SIGKILL);
-    let logs = said(&cluster, "j1", "resuming after step ");
+    let logs = await_log(&cluster, "j1", "resuming after step ");
     let (_, after) = logs.split_once("resuming after step ").unwrap();
     let after: u32 = after.lines().next().unwrap().parse().unwrap();
     assert!(after >= 39, "at most one of 40 steps may be repeated: {logs}");
-    said(&cluster, "j1", "step 100:");
+    await_log(&cluster, "j1", "step 100:");
     cluster.ff(&["job", "suspend", "--wait", "j1"]).ok();
     cluster.ff(&["job", "resume", "j1"]).ok();
-    let disturbed = bits(&cluster, "j1");
+    let disturbed = final_digest(&cluster, "j1");
     // On another number of ranks, too.
     train(&cluster, python, &[], &[]);
-    assert_eq!(bits(&cluster, "j2"), disturbed);
-    hurry(&cluster);
-    let folder = cluster.dir().join("elastic");
-    let folder = ["--checkpoints", folder.to_str().unwrap(), "--every", "20"];
-    train(&cluster, python, &["-n", "1:2", "--suspendable=30s", "--max-restarts=3"], &folder);
-    loses_a_node(&cluster, "j3");
-    assert_eq!(bits(&cluster, "j3"), disturbed);
+    assert_eq!(final_digest(&cluster, "j2"), disturbed);
+    shorten_timeouts(&cluster);
+    let directory = cluster.dir().join("elastic");
+    let directory = ["--checkpoints", directory.to_str().unwrap(), "--every", "20"];
+    train(&cluster, python, &["-n", "1:2", "--suspendable=30s", "--max-restarts=3"], &directory);
+    fail_one_node(&cluster, "j3");
+    assert_eq!(final_digest(&cluster, "j3"), disturbed);
 }
 
-/// Otherwise it takes ten minutes to be sure of a silent node's end, and as long until a job may grow.
-fn hurry(cluster: &Cluster) {
+/// Shortens the timeouts. By default, declaring a silent node dead takes ten minutes, and so does growing a
+/// job.
+fn shorten_timeouts(cluster: &Cluster) {
     let path = cluster.local.state().join("conf/scheduler.toml");
     let before = std::fs::read_to_string(&path).unwrap();
     let policy = "agent_lease_ms = 8000\norphan_lease_ms = 9000\norphan_margin_ms = 1000\n\
@@ -87,21 +89,21 @@ fn hurry(cluster: &Cluster) {
     cluster.ff(&["job", "policy", "--reload"]).ok();
 }
 
-/// Of two nodes one is off until the job has gone on with the other one.
-fn loses_a_node(cluster: &Cluster, job: &str) {
+/// Takes one of two nodes down until the job has resumed on the other.
+fn fail_one_node(cluster: &Cluster, job: &str) {
     let runs_on = |nodes: u32| {
         eventually("the job runs on the available nodes", || {
             std::thread::sleep(Duration::from_millis(200));
             let status = status(cluster, job);
-            let goes_on = ["pending", "starting", "running", "suspending"];
-            assert!(goes_on.iter().any(|state| status["state"] == *state), "{status:#}");
+            let active = ["pending", "starting", "running", "suspending"];
+            assert!(active.iter().any(|state| status["state"] == *state), "{status:#}");
             let newest = status["attempts"].as_array().and_then(|a| a.last()).cloned().unwrap_or_default();
             status["state"] == "running" && newest["nodes"] == nodes
         });
     };
     runs_on(2);
-    said(cluster, job, "step 40:");
-    // It may have begun on one node: only of the newest attempt the ranks are listed.
+    await_log(cluster, job, "step 40:");
+    // The job may have started on one node, and only the newest attempt lists its ranks.
     let newest = status(cluster, job)["attempts"].as_array().and_then(|a| a.last()).cloned().unwrap();
     let rank = &newest["ranks"][1];
     let agent = cluster.local.running(&format!("agent-{}", rank["node"])).unwrap().pid;

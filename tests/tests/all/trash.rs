@@ -1,4 +1,4 @@
-//! Removed by mistake, and brought back: through the real mount, by the real commands.
+//! The trash: deleting through a real mount, and restoring with `ff`.
 
 use firefly_local::Shape;
 use firefly_tests::member::{Members, shell_as};
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 const ANN: u32 = 1000;
 const BOB: u32 = 1001;
 
-/// All files below a folder, with what is in them.
+/// The contents of all files under a directory.
 fn content(top: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let (mut found, mut dirs) = (BTreeMap::new(), vec![top.to_owned()]);
     while let Some(dir) = dirs.pop() {
@@ -32,18 +32,18 @@ fn content(top: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[test]
-fn what_rm_has_removed_comes_back_until_its_room_is_wanted() {
+fn deleted_files_can_be_restored_until_the_trash_is_emptied() {
     let mut cluster =
         Cluster::start_shape(&Shape { port_base: 0, storage_servers: 2, agents: 0, ..Shape::default() });
     let (here, there) = (cluster.mount(), cluster.mount());
     let members = Members::of(&cluster);
     let trash = |user, args: &[&str]| members.ff(user, &[&["fs", "trash"], args].concat());
-    let kept = |user, path| -> Vec<Value> {
-        let said = members.ff(user, &["--json", "fs", "trash", "ls", path]).ok();
-        serde_json::from_str(&said).expect("JSON")
+    let entries = |user, path| -> Vec<Value> {
+        let printed = members.ff(user, &["--json", "fs", "trash", "ls", path]).ok();
+        serde_json::from_str(&printed).expect("JSON")
     };
 
-    // Before it is switched on, what is removed is gone.
+    // Without a trash, deletion is final.
     fs::write(here.join("early"), "text").unwrap();
     fs::remove_file(here.join("early")).unwrap();
     assert!(trash(0, &["ls"]).ok().contains("`ff fs trash on`"));
@@ -57,7 +57,7 @@ fn what_rm_has_removed_comes_back_until_its_room_is_wanted() {
     }
     assert!(trash(0, &["on"]).ok().contains("7d (3 directories)"));
 
-    // A tree with names that people and programs give, and enough of them that their removal is answered early.
+    // A tree with unusual names, and with enough files that the mount gets a delegation for their removal.
     let run = here.join("ann/run");
     fs::create_dir_all(run.join("deep/er")).unwrap();
     for name in [&b"two words"[..], b"<b>bold<b> | $(x)", b"two\nlines", b"\xff\xfe"] {
@@ -69,29 +69,29 @@ fn what_rm_has_removed_comes_back_until_its_room_is_wanted() {
     fs::write(run.join("big"), vec![7; 8 << 20]).unwrap();
     let before = content(&run);
     shell_as(0, "chown -R 1000:1000 \"$0\"", &run).ok();
-    let standing = fs::File::open(&run).unwrap();
+    let open_directory = fs::File::open(&run).unwrap();
     shell_as(0, "rm -r \"$0\"", &run).ok();
     assert!(!there.join("ann/run").exists());
-    // All that the meta server remembers is in its store.
+    // The trash survives a restart of the metadata server.
     assert!(cluster.local.kill_role("meta").unwrap());
     cluster.up();
 
-    let found = kept(ANN, "/");
+    let found = entries(ANN, "/");
     assert_eq!(
         (found.len(), &found[0]["path"]),
         (1, &"/ann/run".into()),
         "expected one trash entry: {found:?}"
     );
-    assert!(kept(BOB, "/").is_empty());
+    assert!(entries(BOB, "/").is_empty());
     trash(BOB, &["restore", "/ann/run"]).fails(1, "not in the trash");
     trash(BOB, &["empty"]).ok();
     trash(ANN, &["restore", "/ann/run"]).ok();
     assert!(content(&there.join("ann/run")) == before);
     fs::write(here.join("ann/run/new"), "it is a directory like others").unwrap();
     fs::remove_file(there.join("ann/run/new")).unwrap();
-    drop(standing);
+    drop(open_directory);
 
-    // Two with one name, and one that is there again.
+    // Two deleted files with the same path, which is in use again.
     for text in ["first", "second"] {
         fs::write(here.join("ann/notes"), text).unwrap();
         fs::remove_file(there.join("ann/notes")).unwrap();
@@ -102,7 +102,7 @@ fn what_rm_has_removed_comes_back_until_its_room_is_wanted() {
     assert_eq!(fs::read_to_string(there.join("ann/before")).unwrap(), "second");
     trash(0, &["restore", "/ann/notes", "--removed", "1970"]).fails(1, "was deleted at 2");
 
-    // Stopped in the middle of `rm -r`: what is gone comes back into what is left.
+    // After an interrupted `rm -r`, the deleted entries are merged into the remaining tree.
     fs::remove_file(here.join("ann/run/big")).unwrap();
     fs::remove_dir_all(here.join("ann/run/deep/er")).unwrap();
     trash(ANN, &["restore", "/ann/run"]).fails(1, "use -r to restore");
@@ -110,22 +110,22 @@ fn what_rm_has_removed_comes_back_until_its_room_is_wanted() {
     fs::remove_file(there.join("ann/run/new")).unwrap();
     assert!(content(&there.join("ann/run")) == before);
 
-    // In one step, as `ff fs rm -r` does it; then for good.
+    // Atomic removal by `ff fs rm -r`, and then emptying the trash.
     members.ff(ANN, &["fs", "rm", "-r", "/ann/run"]).ok();
     trash(ANN, &["restore", "/ann/run", "--to", "/ann/again"]).ok();
-    // Removed a moment before, it counts as removed with the rest.
+    // This file was deleted just before the tree, so it is restored with it.
     fs::remove_file(there.join("ann/again/new")).unwrap();
     assert!(content(&there.join("ann/again")) == before);
     members.ff(ANN, &["fs", "rm", "-r", "/ann/again"]).ok();
     let (used, _) = df(&here);
     assert!(used > 8 << 20, "the trash still uses disk space: {used}");
     trash(ANN, &["empty", "/ann"]).ok();
-    assert!(kept(0, "/ann").is_empty());
+    assert!(entries(0, "/ann").is_empty());
     eventually("the disk space is reclaimed", || df(&here).0 < used - (7 << 20));
     trash(ANN, &["off", "/ann"]).ok();
     fs::remove_file(here.join("ann/before")).unwrap();
-    assert!(kept(0, "/ann").is_empty());
-    // Nothing there is theirs.
+    assert!(entries(0, "/ann").is_empty());
+    // This user owns none of the directories.
     trash(1002, &["off"]).fails(1, "belongs to another user");
 }
 

@@ -1,5 +1,4 @@
-//! Rights, times and counts of links: changed on one node, in force on the other; and a call that they forbid
-//! does nothing.
+//! Coherence of permissions, timestamps and link counts. A denied call must change nothing.
 
 use crate::{assert_holds, bytes, on_two_nodes, program, with_nodes};
 use firefly_tests::member::shell_as;
@@ -10,7 +9,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-/// Somebody who is not root.
+/// An unprivileged user.
 const USER: u32 = 1000;
 
 fn as_user(script: &str, path: &Path) -> Ran {
@@ -22,9 +21,9 @@ fn set_mode(path: &Path, mode: u32) {
 }
 
 #[test]
-fn a_change_that_is_refused_leaves_the_data_whole() {
-    type Take = fn(&Path);
-    let takes: [(&str, Take); 3] = [
+fn a_denied_change_leaves_the_data_intact() {
+    type Revoke = fn(&Path);
+    let revocations: [(&str, Revoke); 3] = [
         ("mode", |path| set_mode(path, 0o644)),
         ("owner", |path| chown(path, Some(0), Some(0)).unwrap()),
         ("folder", |path| set_mode(path.parent().unwrap(), 0o700)),
@@ -36,22 +35,22 @@ fn a_change_that_is_refused_leaves_the_data_whole() {
         ("append", "echo new >> \"$0\""),
     ];
     on_two_nodes(|here, there| {
-        for (what, take) in takes {
+        for (what, revoke) in revocations {
             for (change, script) in changes {
-                let folder = format!("{what} {change}");
-                let names = [here, there].map(|node| node.join(&folder).join("file"));
-                fs::create_dir(here.join(&folder)).unwrap();
+                let directory = format!("{what} {change}");
+                let names = [here, there].map(|node| node.join(&directory).join("file"));
+                fs::create_dir(here.join(&directory)).unwrap();
                 let content = bytes(1, 8000);
                 fs::write(&names[0], &content).unwrap();
                 match what {
                     "owner" => chown(&names[0], Some(USER), Some(USER)).unwrap(),
                     _ => set_mode(&names[0], 0o666),
                 }
-                // The other node knows that the user may write.
+                // The other node caches the write permission.
                 as_user("test -w \"$0\" && cat \"$0\" > /dev/null", &names[1]).ok();
-                take(&names[0]);
+                revoke(&names[0]);
                 let refused = as_user(script, &names[1]);
-                assert!(refused.code != 0 && refused.err.contains("denied"), "{folder}: {refused:?}");
+                assert!(refused.code != 0 && refused.err.contains("denied"), "{directory}: {refused:?}");
                 assert_holds(&names[0], &content);
                 assert_holds(&names[1], &content);
             }
@@ -60,7 +59,7 @@ fn a_change_that_is_refused_leaves_the_data_whole() {
 }
 
 #[test]
-fn a_right_that_is_given_or_taken_counts_at_once_on_the_other_node() {
+fn a_permission_change_applies_at_once_on_the_other_node() {
     on_two_nodes(|here, there| {
         fs::write(here.join("file"), "text").unwrap();
         for round in 0..10 {
@@ -71,15 +70,15 @@ fn a_right_that_is_given_or_taken_counts_at_once_on_the_other_node() {
     });
 }
 
-/// A service opens its files as root and then drops its rights: the descriptor keeps its own.
+/// A service opens its files as root and then drops its privileges. The descriptor stays writable.
 #[test]
-fn a_descriptor_keeps_its_rights_when_its_process_drops_them() {
+fn a_descriptor_stays_writable_when_its_process_drops_privileges() {
     on_two_nodes(|here, there| {
         for (length, left) in [("0", 0), ("3000", 3000), ("9000", 9000)] {
             let mut content = bytes(1, 8000);
             fs::write(here.join("data"), &content).unwrap();
             set_mode(&here.join("data"), 0o600);
-            program("cut_without_rights", &[there.join("data").to_str().unwrap(), length]).ok();
+            program("truncate_without_privileges", &[there.join("data").to_str().unwrap(), length]).ok();
             content.resize(left, 0);
             assert_holds(&here.join("data"), &content);
         }
@@ -92,13 +91,13 @@ fn times_are_the_same_on_both_nodes_and_stay_as_they_were_set() {
         let path = here.join("copied");
         let modified = SystemTime::UNIX_EPOCH + Duration::new(1_100_000_000, 987_654_321);
         let check = |when: &str| {
-            for folder in [here, there] {
-                let found = fs::metadata(folder.join("copied")).unwrap().modified().unwrap();
-                assert_eq!(found, modified, "{when}, {}", folder.display());
+            for directory in [here, there] {
+                let found = fs::metadata(directory.join("copied")).unwrap().modified().unwrap();
+                assert_eq!(found, modified, "{when}, {}", directory.display());
             }
         };
         let set = |file: &File| file.set_times(FileTimes::new().set_modified(modified)).unwrap();
-        // As `cp -p`, tar and rsync do: the data may still be on their way.
+        // As with `cp -p`, tar and rsync, the data may still be in flight.
         let mut file = File::create(&path).unwrap();
         file.write_all(&bytes(1, 3_000_001)).unwrap();
         set(&file);
@@ -127,11 +126,11 @@ fn times_are_the_same_on_both_nodes_and_stay_as_they_were_set() {
     });
 }
 
-/// Cleaners remove what nobody has read for long. Either reading counts, or the mount says that it does not.
+/// Cleanup tools delete by atime. So a read must update it, or the mount must show `noatime`.
 #[test]
-fn reading_counts_as_access_unless_the_mount_says_that_it_does_not() {
+fn a_read_updates_atime_unless_the_mount_is_noatime() {
     with_nodes(|nodes| {
-        let [here, there] = nodes.folder();
+        let [here, there] = nodes.directory();
         let path = here.join("file");
         fs::write(&path, "text").unwrap();
         let old = SystemTime::UNIX_EPOCH + Duration::from_secs(1_500_000_000);
@@ -139,27 +138,27 @@ fn reading_counts_as_access_unless_the_mount_says_that_it_does_not() {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
         let mount = here.parent().unwrap().to_str().unwrap();
         let options = mounts.lines().find(|line| line.split(' ').nth(1) == Some(mount)).expect("the mount");
-        let is_said = options.split([' ', ',']).any(|option| option == "noatime");
+        let is_noatime = options.split([' ', ',']).any(|option| option == "noatime");
         fs::read(there.join("file")).unwrap();
         let accessed = fs::metadata(&path).unwrap().accessed().unwrap();
         assert!(
-            is_said || accessed > old,
+            is_noatime || accessed > old,
             "a read did not update atime, and the mount is not noatime: {options}"
         );
     });
 }
 
 #[test]
-fn a_mount_that_keeps_access_times_has_cleaners_see_them_everywhere() {
+fn atime_updates_of_a_relatime_mount_are_visible_on_other_nodes() {
     with_nodes(|nodes| {
-        let [here, there] = nodes.folder();
-        let (path, keeps) = (here.join("file"), nodes.cluster.dir().join("relatime"));
+        let [here, there] = nodes.directory();
+        let (path, relatime_mount) = (here.join("file"), nodes.cluster.dir().join("relatime"));
         fs::write(&path, "text").unwrap();
         let old = SystemTime::now() - Duration::from_secs(3 * 24 * 60 * 60);
         let times = FileTimes::new().set_accessed(old).set_modified(old - Duration::from_secs(1));
         File::open(&path).unwrap().set_times(times).unwrap();
-        nodes.cluster.ff(&["fs", "mount", "--relatime", keeps.to_str().unwrap()]).ok();
-        let file = keeps.join(there.file_name().unwrap()).join("file");
+        nodes.cluster.ff(&["fs", "mount", "--relatime", relatime_mount.to_str().unwrap()]).ok();
+        let file = relatime_mount.join(there.file_name().unwrap()).join("file");
         let accessed = || fs::metadata(&path).unwrap().accessed().unwrap();
         let read = || assert_eq!(fs::read(&file).unwrap(), b"text");
         let before_reading = SystemTime::now();
@@ -176,7 +175,7 @@ fn a_mount_that_keeps_access_times_has_cleaners_see_them_everywhere() {
             std::thread::sleep(Duration::from_millis(100));
         }
         assert_eq!(accessed(), first);
-        nodes.cluster.ff(&["fs", "umount", keeps.to_str().unwrap()]).ok();
+        nodes.cluster.ff(&["fs", "umount", relatime_mount.to_str().unwrap()]).ok();
     });
 }
 
@@ -199,11 +198,12 @@ fn links_are_counted_alike_on_both_nodes() {
     });
 }
 
-/// A shell that stands in a folder which is taken away, watchers, file managers.
+/// Link counts stay exact while a mount defers removals under a delegation.
 #[test]
 fn links_are_counted_right_while_a_program_removes_many_names() {
     on_two_nodes(|here, there| {
-        // Made there, so that this kernel has to look each name up: in the order of names, and in another.
+        // Created on the other node, so that this kernel must look up each name: once in order, once out of
+        // order.
         for stride in [1, 77] {
             let dir = format!("by {stride}");
             fs::create_dir(there.join(&dir)).unwrap();
@@ -217,7 +217,7 @@ fn links_are_counted_right_while_a_program_removes_many_names() {
                 fs::remove_file(name(here, nth, 'a')).unwrap();
                 assert_eq!(fs::metadata(name(here, nth, 'b')).unwrap().nlink(), 1, "{nth} by {stride}");
                 assert!(!name(here, nth, 'a').exists());
-                // A mount answers for removals once what the other was told has expired.
+                // A mount gets the delegation only after the other node's leases have expired.
                 if began.elapsed().as_secs() < 2 {
                     std::thread::sleep(std::time::Duration::from_millis(20));
                 }
@@ -227,7 +227,7 @@ fn links_are_counted_right_while_a_program_removes_many_names() {
 }
 
 #[test]
-fn an_open_folder_that_was_removed_or_replaced_is_empty_and_has_no_links() {
+fn an_open_directory_that_was_removed_or_replaced_is_empty_and_has_no_links() {
     on_two_nodes(|here, there| {
         for remover in [here, there] {
             for way in ["removed", "replaced"] {

@@ -1,4 +1,4 @@
-//! Lengths: files that grow at their end and are cut, from two nodes.
+//! Coherence of file lengths: appends and truncations from two nodes.
 
 use crate::{assert_holds, assert_same, bytes, on_two_nodes};
 use std::fs::{self, File, OpenOptions};
@@ -14,21 +14,21 @@ fn appender(path: &Path) -> File {
     OpenOptions::new().create(true).append(true).open(path).unwrap()
 }
 
-/// A line that says who wrote it, of a length of its own, some longer than a block.
+/// A line that identifies its writer. Lengths vary, and some exceed a block.
 fn line(who: &str, number: usize) -> Vec<u8> {
     let length = if number % 7 == 3 { 9000 } else { number * 13 % 90 };
     format!("{who} {number:05} {}\n", who.repeat(length)).into_bytes()
 }
 
 #[test]
-fn lines_that_two_nodes_append_by_turns_lie_in_the_order_of_the_calls() {
+fn alternating_appends_from_two_nodes_are_stored_in_call_order() {
     on_two_nodes(|here, there| {
         for (name, is_synced) in [("synced", true), ("not synced", false)] {
             let mut files = [("a", appender(&here.join(name))), ("b", appender(&there.join(name)))];
             let mut expected = Vec::new();
             for number in 0..40 {
                 for (who, file) in &mut files {
-                    // Now and then one goes on twice.
+                    // Sometimes a node appends twice in a row.
                     for part in 0..=usize::from(number % 5 == 2) {
                         let line = line(who, number + 1000 * part);
                         file.write_all(&line).unwrap();
@@ -52,8 +52,8 @@ fn a_log_that_is_opened_for_each_line_on_either_node_keeps_every_line() {
     on_two_nodes(|here, there| {
         let mut expected = Vec::new();
         for number in 0..60 {
-            let folder = if number % 2 == 0 { here } else { there };
-            appender(&folder.join("log")).write_all(&line("x", number)).unwrap();
+            let directory = if number % 2 == 0 { here } else { there };
+            appender(&directory.join("log")).write_all(&line("x", number)).unwrap();
             expected.extend(line("x", number));
         }
         assert_holds(&here.join("log"), &expected);
@@ -62,17 +62,17 @@ fn a_log_that_is_opened_for_each_line_on_either_node_keeps_every_line() {
 }
 
 #[test]
-fn lines_that_are_appended_at_once_are_whole_and_all_there() {
+fn concurrent_appends_are_atomic_and_complete() {
     const LINES: usize = 60;
     on_two_nodes(|here, there| {
         let writers = [("a", here), ("b", there), ("c", here), ("d", there)];
-        let gate = Barrier::new(writers.len());
+        let barrier = Barrier::new(writers.len());
         std::thread::scope(|scope| {
-            for (who, folder) in writers {
-                let gate = &gate;
+            for (who, directory) in writers {
+                let barrier = &barrier;
                 scope.spawn(move || {
-                    let mut log = appender(&folder.join("log"));
-                    gate.wait();
+                    let mut log = appender(&directory.join("log"));
+                    barrier.wait();
                     (0..LINES).for_each(|number| log.write_all(&line(who, number)).unwrap());
                 });
             }
@@ -91,9 +91,9 @@ fn lines_that_are_appended_at_once_are_whole_and_all_there() {
     });
 }
 
-/// `tail -f`, TensorBoard and log shippers, which do not read a place twice.
+/// `tail -f`, TensorBoard and log shippers never read an offset twice.
 #[test]
-fn who_follows_a_growing_file_is_given_what_was_written_and_no_zeros() {
+fn a_reader_that_follows_a_growing_file_sees_the_data_and_no_zeros() {
     const FILES: usize = 3;
     let content = bytes(0, 8 << 20);
     on_two_nodes(|here, there| {
@@ -101,24 +101,27 @@ fn who_follows_a_growing_file_is_given_what_was_written_and_no_zeros() {
             for number in 0..FILES {
                 let (name, content) = (format!("log {number}"), &content);
                 File::create(here.join(&name)).unwrap();
-                // The last writer writes much at a time, and over the ends of chunks.
-                let most = if number == FILES - 1 { 100_000 } else { 40 };
+                // The last writer makes large writes that cross chunk boundaries.
+                let max_bytes = if number == FILES - 1 { 100_000 } else { 40 };
                 let synced = Arc::new(AtomicUsize::new(0));
                 let writer = scope.spawn({
                     let (mut log, synced) = (appender(&here.join(&name)), Arc::clone(&synced));
-                    move || write_steadily(&mut log, content, most, &synced)
+                    move || write_steadily(&mut log, content, max_bytes, &synced)
                 });
                 let mut log = File::open(there.join(&name)).unwrap();
                 scope.spawn(move || {
                     let (mut length, mut piece, mut is_last) = (0, vec![0; 1 << 20], false);
                     while !is_last {
                         is_last = writer.is_finished();
-                        let least = synced.load(Ordering::SeqCst);
+                        let min_length = synced.load(Ordering::SeqCst);
                         while let count @ 1.. = log.read(&mut piece).unwrap() {
                             assert_same(&piece[..count], &content[length..length + count], &name);
                             length += count;
                         }
-                        assert!(length >= least, "{name}: {least} bytes were synced, {length} can be read");
+                        assert!(
+                            length >= min_length,
+                            "{name}: {min_length} bytes were synced, {length} can be read"
+                        );
                         std::thread::sleep(Duration::from_millis(5));
                     }
                 });
@@ -131,11 +134,11 @@ fn who_follows_a_growing_file_is_given_what_was_written_and_no_zeros() {
     });
 }
 
-/// Appends up to so many bytes at a time for some seconds, and says now and then how many are synced.
-fn write_steadily(log: &mut File, content: &[u8], most: usize, synced: &AtomicUsize) {
+/// Appends up to `max_bytes` at a time for a few seconds, and stores the synced length in `synced`.
+fn write_steadily(log: &mut File, content: &[u8], max_bytes: usize, synced: &AtomicUsize) {
     let (mut length, started) = (0, Instant::now());
     for step in 0.. {
-        let end = (length + 1 + step * 7919 % most).min(content.len());
+        let end = (length + 1 + step * 7919 % max_bytes).min(content.len());
         log.write_all(&content[length..end]).unwrap();
         length = end;
         if step % 50 == 49 {
@@ -149,45 +152,45 @@ fn write_steadily(log: &mut File, content: &[u8], most: usize, synced: &AtomicUs
     }
 }
 
-type Cut = fn(&Path);
+type Truncation = fn(&Path);
 
-const CUTS: [(&str, usize, Cut); 4] = [
-    ("opened anew", 0, |path| drop(File::create(path).unwrap())),
-    ("cut by name", 0, |path| truncate(path, 0)),
-    ("cut to a part", 1500, |path| truncate(path, 1500)),
-    ("cut and written", 10, |path| fs::write(path, bytes(9, 10)).unwrap()),
+const TRUNCATIONS: [(&str, usize, Truncation); 4] = [
+    ("reopened", 0, |path| drop(File::create(path).unwrap())),
+    ("truncated by name", 0, |path| truncate(path, 0)),
+    ("truncated to a part", 1500, |path| truncate(path, 1500)),
+    ("truncated and written", 10, |path| fs::write(path, bytes(9, 10)).unwrap()),
 ];
 
 fn truncate(path: &Path, length: u64) {
     OpenOptions::new().write(true).open(path).unwrap().set_len(length).unwrap();
 }
 
-/// `copytruncate` of logrotate, and everybody who opens with "w" what somebody else has open.
+/// As with logrotate's `copytruncate`, or opening a file with "w" while another process writes to it.
 #[test]
-fn a_writer_whose_file_is_cut_elsewhere_goes_on_in_the_file_as_it_is() {
+fn a_writer_continues_in_a_file_that_another_node_has_truncated() {
     on_two_nodes(|here, there| {
-        for (what, left, cut) in CUTS {
+        for (what, left, truncation) in TRUNCATIONS {
             for appends in [true, false] {
                 let name = format!("{what} {appends}");
                 let old = bytes(1, 5000);
                 fs::write(there.join(&name), &old).unwrap();
                 let mut options = OpenOptions::new();
                 let file = options.read(true).write(true).append(appends).open(here.join(&name)).unwrap();
-                let mut place = old.len();
+                let mut offset = old.len();
                 let mut expected = old;
                 for round in 0..3 {
-                    // At its own place a writer leaves a hole. Where it appends, the place says nothing.
+                    // A positioned write leaves a hole. With O_APPEND the offset is ignored.
                     let text = bytes(round + 20, 100);
-                    let at = if appends { expected.len() } else { place };
-                    file.write_all_at(&text, place as u64).unwrap();
-                    place += text.len();
+                    let at = if appends { expected.len() } else { offset };
+                    file.write_all_at(&text, offset as u64).unwrap();
+                    offset += text.len();
                     expected.resize(expected.len().max(at + text.len()), 0);
                     expected[at..at + text.len()].copy_from_slice(&text);
                     file.sync_all().unwrap();
                     assert_holds(&there.join(&name), &expected);
-                    cut(&there.join(&name));
+                    truncation(&there.join(&name));
                     expected.truncate(left);
-                    if what == "cut and written" {
+                    if what == "truncated and written" {
                         expected = bytes(9, 10);
                     }
                     assert_eq!(file.metadata().unwrap().len(), left as u64, "{name}, round {round}");
@@ -201,7 +204,7 @@ fn a_writer_whose_file_is_cut_elsewhere_goes_on_in_the_file_as_it_is() {
 }
 
 #[test]
-fn what_lies_between_an_old_end_and_a_new_one_reads_as_zeros_on_both_nodes() {
+fn an_extended_range_reads_as_zeros_on_both_nodes() {
     type Grow = fn(&File, u64);
     let ways: [(&str, Grow); 3] = [
         ("truncate", |file, length| file.set_len(length).unwrap()),
@@ -213,17 +216,19 @@ fn what_lies_between_an_old_end_and_a_new_one_reads_as_zeros_on_both_nodes() {
     ];
     on_two_nodes(|here, there| {
         for (what, grow) in ways {
-            for (length, cut) in [(2_500_000, 1_000_001), (4096, 4095), (1_100_000, 1 << 20), (300_000, 0)] {
+            for (length, truncation) in
+                [(2_500_000, 1_000_001), (4096, 4095), (1_100_000, 1 << 20), (300_000, 0)]
+            {
                 let name = format!("{what} {length}");
                 let mut expected = bytes(3, length);
                 fs::write(here.join(&name), &expected).unwrap();
                 // In the caches of both.
                 assert_holds(&there.join(&name), &expected);
-                truncate(&here.join(&name), cut as u64);
+                truncate(&here.join(&name), truncation as u64);
                 let file = OpenOptions::new().write(true).open(there.join(&name)).unwrap();
                 grow(&file, length as u64);
                 drop(file);
-                expected[cut..].fill(0);
+                expected[truncation..].fill(0);
                 assert_holds(&here.join(&name), &expected);
                 assert_holds(&there.join(&name), &expected);
             }
@@ -231,26 +236,26 @@ fn what_lies_between_an_old_end_and_a_new_one_reads_as_zeros_on_both_nodes() {
     });
 }
 
-/// As ranks do that each allocate the whole of one file and then write their parts.
+/// Ranks often each preallocate a shared file, and then write their own parts.
 #[test]
-fn zeros_that_keep_room_never_land_on_what_another_node_writes() {
+fn preallocation_never_overwrites_another_nodes_writes() {
     const BLOCK: usize = 64 << 10;
     on_two_nodes(|here, there| {
         for round in 0..4 {
             let name = format!("parts {round}");
             let mut expected = vec![0; 384 * BLOCK];
-            let asks = File::create(here.join(&name)).unwrap();
+            let allocator = File::create(here.join(&name)).unwrap();
             let writes = OpenOptions::new().write(true).open(there.join(&name)).unwrap();
             // SAFETY: the call takes no pointer; the descriptor is open.
-            assert_eq!(unsafe { libc::posix_fallocate(asks.as_raw_fd(), 0, expected.len() as i64) }, 0);
+            assert_eq!(unsafe { libc::posix_fallocate(allocator.as_raw_fd(), 0, expected.len() as i64) }, 0);
             std::thread::scope(|scope| {
-                let zeros = scope.spawn(|| asks.sync_all().unwrap());
+                let zeros = scope.spawn(|| allocator.sync_all().unwrap());
                 for at in (0..384).map(|nth| nth * 37 % 384 * BLOCK).take_while(|_| !zeros.is_finished()) {
                     expected[at..at + BLOCK].fill(7);
                     writes.write_all_at(&expected[at..at + BLOCK], at as u64).unwrap();
                 }
             });
-            drop((asks, writes));
+            drop((allocator, writes));
             assert_holds(&here.join(&name), &expected);
         }
     });

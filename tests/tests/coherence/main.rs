@@ -1,5 +1,5 @@
-//! Two mounts of one cluster, as two nodes have them: what a call has changed on one, every later call on
-//! the other sees, and nothing that was acknowledged is lost. No test waits for a cache to age.
+//! Cache coherence between two mounts of one cluster. Every call on one mount sees the changes that completed
+//! earlier on the other, and no acknowledged write is lost. No test waits for a cache to expire.
 
 mod attributes;
 mod content;
@@ -25,7 +25,7 @@ static ISOLATE: extern "C" fn() = firefly_tests::isolation::enter_mount_namespac
 pub struct Nodes {
     pub cluster: Cluster,
     mounts: [PathBuf; 2],
-    folders: u32,
+    directories: u32,
 }
 
 static NODES: Mutex<Option<Nodes>> = Mutex::new(None);
@@ -33,22 +33,22 @@ static NODES: Mutex<Option<Nodes>> = Mutex::new(None);
 impl Nodes {
     fn start() -> Self {
         let mut cluster = Cluster::start();
-        // Users who are not root go through it to the mounts.
+        // Unprivileged users must be able to reach the mounts.
         fs::set_permissions(cluster.dir(), fs::Permissions::from_mode(0o711)).unwrap();
-        // Tests run in both directions, so each meets both ways from the kernel.
+        // One mount uses /dev/fuse and the other io_uring. Tests run in both directions, and so cover both.
         let first = cluster.mount();
         let offered = IoUringOffered::now();
         let mounts = [first, cluster.mount()];
         assert_eq!(fs3_mount::stats(&mounts[1]).unwrap().io_uring, offered.is_some());
         // SAFETY: the handler takes nothing and does not unwind.
         assert_eq!(unsafe { libc::atexit(end) }, 0);
-        Self { cluster, mounts, folders: 0 }
+        Self { cluster, mounts, directories: 0 }
     }
 
-    /// A new folder, as both nodes name it.
-    pub fn folder(&mut self) -> [PathBuf; 2] {
-        self.folders += 1;
-        let both = self.mounts.each_ref().map(|mount| mount.join(format!("test-{}", self.folders)));
+    /// Creates a directory, and returns its path on each mount.
+    pub fn directory(&mut self) -> [PathBuf; 2] {
+        self.directories += 1;
+        let both = self.mounts.each_ref().map(|mount| mount.join(format!("test-{}", self.directories)));
         fs::create_dir(&both[0]).unwrap();
         both
     }
@@ -60,19 +60,19 @@ extern "C" fn end() {
     let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| drop(nodes)));
 }
 
-/// Gives a test the cluster for itself.
+/// Gives a test exclusive use of the cluster.
 pub fn with_nodes<T>(test: impl FnOnce(&mut Nodes) -> T) -> T {
-    // A test that failed has left files behind, no more.
+    // A failed test leaves only files behind, so the cluster is still usable.
     let mut nodes = NODES.lock().unwrap_or_else(PoisonError::into_inner);
     test(nodes.get_or_insert_with(Nodes::start))
 }
 
-/// Runs a test in both directions. It gets a new folder as two nodes name it.
+/// Runs a test in both directions, each time with the two paths of a new directory.
 pub fn on_two_nodes(test: impl Fn(&Path, &Path)) {
     with_nodes(|nodes| {
-        let [one, other] = nodes.folder();
+        let [one, other] = nodes.directory();
         test(&one, &other);
-        let [one, other] = nodes.folder();
+        let [one, other] = nodes.directory();
         test(&other, &one);
     });
 }
@@ -85,7 +85,7 @@ pub fn program<A: AsRef<OsStr>>(name: &str, arguments: &[A]) -> Ran {
     ran(command)
 }
 
-/// Asserts that a file holds this; says where it first does not.
+/// Asserts a file's contents, and reports the first difference.
 #[track_caller]
 pub fn assert_holds(path: &Path, expected: &[u8]) {
     let found = fs::read(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
@@ -107,7 +107,7 @@ pub fn assert_same(found: &[u8], expected: &[u8], what: &str) {
     assert_eq!(found.len(), expected.len(), "length of {what}");
 }
 
-/// Bytes in which every place differs from its neighbours, and from the same place of another `kind`.
+/// A pattern in which each byte differs from its neighbours, and from the same offset of another `kind`.
 pub fn bytes(kind: u8, length: usize) -> Vec<u8> {
     (0..length).map(|i| ((i + i / 251) as u8).wrapping_mul(7).wrapping_add(kind) | 1).collect()
 }

@@ -1,4 +1,4 @@
-//! Names: made, removed, renamed and listed on one node, looked up on the other.
+//! Coherence of directory entries: creates, removals, renames and listings on two nodes.
 
 use crate::{assert_holds, on_two_nodes};
 use firefly_tests::WAIT_TIMEOUT;
@@ -11,7 +11,7 @@ use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// Two names in a folder, the second of which appears.
+/// An operation on an existing path and a new one.
 type Make = fn(&Path, &Path);
 
 const WAYS: [(&str, Make); 5] = [
@@ -22,7 +22,7 @@ const WAYS: [(&str, Make); 5] = [
     ("renamed", |old, new| fs::rename(old, new).unwrap()),
 ];
 
-fn is_there(path: &Path) -> bool {
+fn exists(path: &Path) -> bool {
     match path.symlink_metadata() {
         Ok(_) => true,
         Err(error) if error.kind() == ErrorKind::NotFound => false,
@@ -30,42 +30,42 @@ fn is_there(path: &Path) -> bool {
     }
 }
 
-fn listed(folder: &Path) -> BTreeSet<String> {
+fn listed(directory: &Path) -> BTreeSet<String> {
     let name = |entry: std::io::Result<fs::DirEntry>| entry.unwrap().file_name().into_string().unwrap();
-    fs::read_dir(folder).unwrap().map(name).collect()
+    fs::read_dir(directory).unwrap().map(name).collect()
 }
 
 #[test]
-fn a_name_that_was_looked_up_in_vain_is_found_once_it_is_made() {
+fn a_cached_negative_lookup_is_invalidated_by_a_create() {
     on_two_nodes(|here, there| {
         for (what, make) in WAYS {
             for round in 0..4 {
                 let (old, new) = (format!("{what} {round} old"), format!("{what} {round}"));
                 fs::write(here.join(&old), "text").unwrap();
-                assert!(!is_there(&there.join(&new)) && listed(there).contains(&old));
+                assert!(!exists(&there.join(&new)) && listed(there).contains(&old));
                 make(&here.join(&old), &here.join(&new));
-                assert!(is_there(&there.join(&new)), "{new} is not found");
+                assert!(exists(&there.join(&new)), "{new} is not found");
                 assert!(listed(there).contains(&new), "{new} is not listed");
-                assert_eq!(is_there(&there.join(&old)), what != "renamed", "{old}");
+                assert_eq!(exists(&there.join(&old)), what != "renamed", "{old}");
             }
         }
     });
 }
 
 #[test]
-fn a_name_that_was_removed_is_gone_and_can_be_given_anew() {
+fn a_removed_name_is_gone_and_can_be_reused() {
     on_two_nodes(|here, there| {
         for (what, make) in WAYS {
             for round in 0..4 {
                 let (old, new) = (format!("{what} {round} old"), format!("{what} {round}"));
                 fs::write(here.join(&old), "text").unwrap();
                 make(&here.join(&old), &here.join(&new));
-                assert!(is_there(&there.join(&new)));
+                assert!(exists(&there.join(&new)));
                 match what {
                     "folder" => fs::remove_dir(here.join(&new)).unwrap(),
                     _ => fs::remove_file(here.join(&new)).unwrap(),
                 }
-                assert!(!is_there(&there.join(&new)), "{new} is still found");
+                assert!(!exists(&there.join(&new)), "{new} is still found");
                 assert!(!listed(there).contains(&new), "{new} is still listed");
                 fs::create_dir(there.join(&new)).unwrap_or_else(|error| panic!("recreating {new}: {error}"));
                 assert!(here.join(&new).is_dir(), "{new} is not a directory");
@@ -74,16 +74,16 @@ fn a_name_that_was_removed_is_gone_and_can_be_given_anew() {
     });
 }
 
-/// Of a folder in which it makes many files a node tells the meta server a moment later.
+/// A node that creates many files in a directory gets a delegation, and commits its creates later.
 #[test]
-fn files_that_a_node_makes_one_after_the_other_are_there_for_the_other_at_once() {
+fn deferred_creates_are_visible_on_the_other_node_at_once() {
     on_two_nodes(|here, there| {
         let (started, mut number) = (Instant::now(), 0);
         while started.elapsed() < Duration::from_secs(4) {
             let name = number.to_string();
             let mut file = File::create_new(here.join(&name)).unwrap();
             match number % 4 {
-                0 => assert!(is_there(&there.join(&name)), "{name} is not there while it is open"),
+                0 => assert!(exists(&there.join(&name)), "{name} is not there while it is open"),
                 1 => assert!(listed(there).contains(&name), "{name} is not listed while it is open"),
                 _ => {}
             }
@@ -105,29 +105,29 @@ fn files_that_a_node_makes_one_after_the_other_are_there_for_the_other_at_once()
     });
 }
 
-/// A node that makes many files in a folder knows by itself which names are free there.
+/// A node with a delegation decides locally which names are free.
 #[test]
-fn a_node_that_answers_for_a_folder_finds_what_comes_there_in_other_ways() {
+fn a_node_with_a_delegation_sees_entries_created_in_other_ways() {
     on_two_nodes(|here, there| {
         for (what, make) in WAYS {
             for (maker, who) in [(here, "by itself"), (there, "by the other node")] {
-                let folder = format!("{what} {who}");
-                fs::create_dir(here.join(&folder)).unwrap();
-                fs::write(here.join(format!("{folder} old")), "text").unwrap();
+                let directory = format!("{what} {who}");
+                fs::create_dir(here.join(&directory)).unwrap();
+                fs::write(here.join(format!("{directory} old")), "text").unwrap();
                 for number in 0..40 {
-                    fs::write(here.join(&folder).join(number.to_string()), "text").unwrap();
+                    fs::write(here.join(&directory).join(number.to_string()), "text").unwrap();
                 }
-                make(&maker.join(format!("{folder} old")), &maker.join(&folder).join("new"));
-                assert!(is_there(&here.join(&folder).join("new")), "{what}, made {who}, is not found");
-                File::create_new(here.join(&folder).join("new")).expect_err("it is there");
-                assert_eq!(listed(&there.join(&folder)).len(), 41);
+                make(&maker.join(format!("{directory} old")), &maker.join(&directory).join("new"));
+                assert!(exists(&here.join(&directory).join("new")), "{what}, made {who}, is not found");
+                File::create_new(here.join(&directory).join("new")).expect_err("it is there");
+                assert_eq!(listed(&there.join(&directory)).len(), 41);
             }
         }
     });
 }
 
 #[test]
-fn a_folder_has_changed_when_a_file_was_made_there_and_not_when_it_was_closed() {
+fn a_directorys_mtime_changes_on_create_and_not_on_close() {
     on_two_nodes(|here, there| {
         let time = |node: &Path| node.join("folder").metadata().unwrap().modified().unwrap();
         fs::create_dir(here.join("folder")).unwrap();
@@ -147,10 +147,9 @@ fn a_folder_has_changed_when_a_file_was_made_there_and_not_when_it_was_closed() 
     });
 }
 
-/// Marker files, `latest`, results that are made anew: the writer knows the old file, which another node
-/// has just taken away.
+/// As with marker files and `latest`: the writer has cached a file that another node has just removed.
 #[test]
-fn what_is_written_after_a_removal_elsewhere_stays() {
+fn a_write_after_a_removal_on_another_node_is_kept() {
     let removals: [(&str, Make); 3] = [
         ("removed", |path, _| fs::remove_file(path).unwrap()),
         ("renamed", |path, aside| fs::rename(path, aside).unwrap()),
@@ -191,7 +190,7 @@ fn what_is_written_after_a_removal_elsewhere_stays() {
 }
 
 #[test]
-fn logs_that_one_node_rotates_and_the_other_opens_anew_keep_their_lines() {
+fn logs_that_one_node_rotates_and_the_other_reopens_keep_their_lines() {
     on_two_nodes(|here, there| {
         let kept = 4;
         for day in 0..12 {
@@ -215,7 +214,7 @@ fn logs_that_one_node_rotates_and_the_other_opens_anew_keep_their_lines() {
 #[test]
 fn a_file_that_is_replaced_by_rename_is_always_there_and_never_older_than_before() {
     on_two_nodes(|here, there| {
-        // Each version has a length of its own, so that a length and a content of two versions show.
+        // Versions differ in length, which exposes a length and contents from different versions.
         let version = |number: usize| format!("{number}\n").repeat(1 + number * 37 % 400);
         let put = |number: usize| {
             fs::write(here.join("latest.tmp"), version(number)).unwrap();
@@ -254,25 +253,25 @@ fn a_file_that_is_replaced_by_rename_is_always_there_and_never_older_than_before
     });
 }
 
-/// Runs two calls on the two nodes at the same moment, and returns which of them succeeded.
-fn at_once<T: Send>(
-    gate: &Barrier,
+/// Runs two calls concurrently, and returns their results.
+fn concurrently<T: Send>(
+    barrier: &Barrier,
     one: impl FnOnce() -> T + Send,
     other: impl FnOnce() -> T + Send,
 ) -> [T; 2] {
     std::thread::scope(|scope| {
         let one = scope.spawn(|| {
-            gate.wait();
+            barrier.wait();
             one()
         });
-        gate.wait();
+        barrier.wait();
         let other = other();
         [one.join().expect("the other call"), other]
     })
 }
 
 #[test]
-fn of_two_who_make_one_name_at_once_one_is_told_that_it_exists() {
+fn one_of_two_concurrent_creates_fails_with_eexist() {
     type Try = fn(&Path, &Path) -> std::io::Result<()>;
     let ways: [(&str, Try); 4] = [
         ("exclusive", |path, from| {
@@ -284,14 +283,15 @@ fn of_two_who_make_one_name_at_once_one_is_told_that_it_exists() {
         ("hard link", |path, from| fs::hard_link(from, path)),
     ];
     on_two_nodes(|here, there| {
-        let gate = Barrier::new(2);
+        let barrier = Barrier::new(2);
         for (what, make) in ways {
             for round in 0..15 {
                 let name = format!("{what} {round}");
-                let from = [here, there].map(|folder| folder.join(format!("{name} {}", folder == here)));
+                let from =
+                    [here, there].map(|directory| directory.join(format!("{name} {}", directory == here)));
                 from.iter().for_each(|path| fs::write(path, path.to_str().unwrap()).unwrap());
-                let done = at_once(
-                    &gate,
+                let done = concurrently(
+                    &barrier,
                     || make(&here.join(&name), &from[0]),
                     || make(&there.join(&name), &from[1]),
                 );
@@ -309,17 +309,17 @@ fn of_two_who_make_one_name_at_once_one_is_told_that_it_exists() {
 }
 
 #[test]
-fn of_two_who_move_one_file_at_once_one_finds_it_gone() {
+fn one_of_two_concurrent_renames_fails() {
     on_two_nodes(|here, there| {
-        let gate = Barrier::new(2);
+        let barrier = Barrier::new(2);
         for round in 0..20 {
             let name = format!("task {round}");
             fs::write(here.join(&name), "text").unwrap();
-            assert!(is_there(&there.join(&name)));
-            let take = |folder: &Path, who: &str| {
-                fs::rename(folder.join(&name), folder.join(format!("{name} of {who}")))
+            assert!(exists(&there.join(&name)));
+            let take = |directory: &Path, who: &str| {
+                fs::rename(directory.join(&name), directory.join(format!("{name} of {who}")))
             };
-            let done = at_once(&gate, || take(here, "one"), || take(there, "other"));
+            let done = concurrently(&barrier, || take(here, "one"), || take(there, "other"));
             let winners = done.iter().filter(|done| done.is_ok()).count();
             assert_eq!(winners, 1, "{name}: {done:?}");
             let owners = listed(there).into_iter().filter(|found| found.starts_with(&format!("{name} ")));
@@ -332,21 +332,21 @@ fn of_two_who_move_one_file_at_once_one_finds_it_gone() {
 #[test]
 fn one_of_two_texts_is_there_when_both_nodes_write_a_new_file_at_once() {
     on_two_nodes(|here, there| {
-        let gate = Barrier::new(2);
-        // More than this the kernel writes in several requests, and what is cut between them stays cut.
+        let barrier = Barrier::new(2);
+        // The kernel splits larger writes into several requests, and a truncation could fall between them.
         const ONE_REQUEST: usize = (1 << 20) - 4096;
         for (one, other) in [(100, 100), (3000, 70), (ONE_REQUEST, 9000)] {
             let texts = [vec![b'a'; one], vec![b'b'; other]];
             for round in 0..20 {
                 let name = format!("config {one} {other} {round}");
-                let done = at_once(
-                    &gate,
+                let done = concurrently(
+                    &barrier,
                     || fs::write(here.join(&name), &texts[0]),
                     || fs::write(there.join(&name), &texts[1]),
                 );
                 done.into_iter().for_each(|done| done.unwrap());
                 let found = fs::read(there.join(&name)).unwrap();
-                // Who opens before the other writes does not empty the file any more.
+                // If both open the file before either writes, the second write overlays the first.
                 let over = |first: usize, last: usize| {
                     let rest = texts[first].get(texts[last].len()..).unwrap_or_default();
                     [&texts[last], rest].concat()
@@ -362,7 +362,7 @@ fn one_of_two_texts_is_there_when_both_nodes_write_a_new_file_at_once() {
 }
 
 #[test]
-fn every_file_is_listed_once_while_others_come_and_go() {
+fn every_file_is_listed_once_during_concurrent_creates_and_removals() {
     on_two_nodes(|here, there| {
         let all: BTreeSet<String> = (0..400).map(|i| format!("kept {i:04}")).collect();
         all.iter().for_each(|name| drop(File::create(here.join(name)).unwrap()));
@@ -379,8 +379,8 @@ fn every_file_is_listed_once_while_others_come_and_go() {
                 }
             });
             let stays = |name: &String| !name.ends_with("not");
-            for folder in [here, there] {
-                let found = fs::read_dir(folder).unwrap();
+            for directory in [here, there] {
+                let found = fs::read_dir(directory).unwrap();
                 let mut found: Vec<_> =
                     found.map(|e| e.unwrap().file_name().into_string().unwrap()).filter(stays).collect();
                 found.sort();
@@ -402,8 +402,8 @@ fn every_file_is_listed_once_while_others_come_and_go() {
     });
 }
 
-/// `rm -rf` of a tree into which the other node writes. It may find a folder not empty; it does not stand
-/// still, and takes all of it once the other has stopped.
+/// `rm -rf` of a tree that the other node writes into. It may fail with ENOTEMPTY but must not stall, and it
+/// succeeds once the writer stops.
 #[test]
 fn a_tree_that_others_write_into_can_be_removed() {
     on_two_nodes(|here, there| {
@@ -425,7 +425,7 @@ fn a_tree_that_others_write_into_can_be_removed() {
                 }
                 written
             });
-            // Refused when something new has come: that is honest.
+            // A failure is correct if a new file has appeared.
             while !writer.is_finished() && fs::remove_dir_all(here.join("tree")).is_err() {}
             is_over.store(true, Ordering::Relaxed);
             writer.join().expect("it gets no other error");
@@ -434,6 +434,6 @@ fn a_tree_that_others_write_into_can_be_removed() {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             removed => removed.expect("nobody writes any more"),
         }
-        assert!(!is_there(&there.join("tree")) && !is_there(&here.join("tree")));
+        assert!(!exists(&there.join("tree")) && !exists(&here.join("tree")));
     });
 }

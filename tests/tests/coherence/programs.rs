@@ -1,4 +1,4 @@
-//! Programs as users run them, on two nodes by turns or at once.
+//! Real applications on two nodes, alternating or concurrent.
 
 use crate::{on_two_nodes, program, with_nodes};
 use firefly_tests::ran;
@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 #[test]
-fn one_sqlite_database_is_used_from_two_nodes_by_turns() {
+fn two_nodes_alternate_on_one_sqlite_database() {
     on_two_nodes(|here, there| drop(program("sqlite", &[here, there]).ok()));
 }
 
@@ -21,22 +21,22 @@ fn a_checkpoint_that_is_mapped_stays_as_it_was_while_others_replace_it() {
 }
 
 #[test]
-fn what_one_node_writes_through_a_mapping_and_syncs_is_read_on_the_other() {
+fn a_synced_mmap_write_is_visible_on_the_other_node() {
     on_two_nodes(|here, there| drop(program("shared_mapping", &[here, there]).ok()));
 }
 
 #[test]
-fn results_are_handed_on_from_node_to_node() {
+fn a_pipeline_passes_results_between_nodes() {
     on_two_nodes(|here, there| drop(program("pipeline", &[here, there]).ok()));
 }
 
 #[test]
-fn one_git_repository_is_worked_in_on_two_nodes_by_turns() {
+fn two_nodes_alternate_on_one_git_repository() {
     with_nodes(|nodes| {
-        let [one, other] = nodes.folder();
-        let git = |folder: &Path, arguments: &[&str]| {
+        let [one, other] = nodes.directory();
+        let git = |directory: &Path, arguments: &[&str]| {
             let mut command = Command::new("git");
-            command.arg("-C").arg(folder).args(["-c", "user.name=t", "-c", "user.email=t@example.org"]);
+            command.arg("-C").arg(directory).args(["-c", "user.name=t", "-c", "user.email=t@example.org"]);
             command
                 .args(arguments)
                 .env("GIT_CONFIG_GLOBAL", "/dev/null")
@@ -44,22 +44,22 @@ fn one_git_repository_is_worked_in_on_two_nodes_by_turns() {
             ran(command).ok()
         };
         git(&one, &["init", "--quiet", "shared"]);
-        let folders = [one.join("shared"), other.join("shared")];
+        let directories = [one.join("shared"), other.join("shared")];
         for commit in 0..6 {
-            let folder = &folders[commit % 2];
+            let directory = &directories[commit % 2];
             for file in 0..5 {
-                std::fs::write(folder.join(format!("f{file}")), format!("{commit} {file}\n").repeat(200))
+                std::fs::write(directory.join(format!("f{file}")), format!("{commit} {file}\n").repeat(200))
                     .unwrap();
             }
-            git(folder, &["add", "."]);
-            git(folder, &["commit", "--quiet", "-m", &commit.to_string()]);
-            let next = &folders[(commit + 1) % 2];
+            git(directory, &["add", "."]);
+            git(directory, &["commit", "--quiet", "-m", &commit.to_string()]);
+            let next = &directories[(commit + 1) % 2];
             assert_eq!(git(next, &["status", "--porcelain"]), "", "after commit {commit}");
             assert_eq!(git(next, &["log", "--format=%s"]).lines().count(), commit + 1);
         }
-        git(&folders[0], &["gc", "--quiet", "--prune=now"]);
-        git(&folders[1], &["fsck", "--full", "--strict"]);
-        let source = folders[1].to_str().unwrap();
+        git(&directories[0], &["gc", "--quiet", "--prune=now"]);
+        git(&directories[1], &["fsck", "--full", "--strict"]);
+        let source = directories[1].to_str().unwrap();
         git(&other, &["clone", "--quiet", "--no-local", source, "copy"]);
         assert_eq!(git(&one.join("copy"), &["status", "--porcelain"]), "");
     });

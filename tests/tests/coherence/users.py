@@ -1,6 +1,6 @@
-"""Programs as users write them, each on the same folder as two nodes name it: users.py NAME ARGUMENTS.
+"""Typical user programs, given one directory's path on two nodes: users.py NAME ARGUMENTS.
 
-Each ends with 0 if all was right; what is wrong is an exception.
+A program raises an exception if it sees a wrong result.
 """
 
 import json
@@ -36,9 +36,9 @@ def sqlite(here: str, there: str) -> None:
 
 def logging_handlers(here: str, there: str) -> None:
     loggers = []
-    for who, folder in (("a", here), ("b", there)):
+    for who, directory in (("a", here), ("b", there)):
         logger = logging.getLogger(who)
-        handler = logging.FileHandler(f"{folder}/train.log")
+        handler = logging.FileHandler(f"{directory}/train.log")
         handler.setFormatter(logging.Formatter("%(name)s %(message)s"))
         logger.addHandler(handler)
         loggers.append((who, logger))
@@ -49,13 +49,13 @@ def logging_handlers(here: str, there: str) -> None:
             logger.error(text)
             wanted.append(f"{who} {text}")
     logging.shutdown()
-    for folder in (here, there):
-        with open(f"{folder}/train.log") as log:
+    for directory in (here, there):
+        with open(f"{directory}/train.log") as log:
             expect(log.read().splitlines(), wanted, "lines")
 
 
 def mapped_checkpoint(here: str, there: str) -> None:
-    """As safetensors and numpy load them: mapped, and read when they are needed."""
+    """Checkpoints that are mapped and read on demand, as safetensors and numpy do."""
     size = 3_000_000
     with open(f"{there}/model", "wb") as file:
         file.write(b"\0" * size)
@@ -80,21 +80,21 @@ def shared_mapping(here: str, there: str) -> None:
     with open(f"{here}/array", "wb") as file:
         file.write(bytes(size))
     maps = []
-    for folder in (here, there):
-        file = open(f"{folder}/array", "r+b")
+    for directory in (here, there):
+        file = open(f"{directory}/array", "r+b")
         maps.append((mmap.mmap(file.fileno(), size), file))
     for turn in range(20):
-        place = turn * 9973 % (size - 5000)
+        offset = turn * 9973 % (size - 5000)
         mapped, _ = maps[turn % 2]
-        mapped[place : place + 5000] = bytes([turn + 1]) * 5000
+        mapped[offset : offset + 5000] = bytes([turn + 1]) * 5000
         mapped.flush()
         _, file = maps[1 - turn % 2]
-        found = os.pread(file.fileno(), 5000, place)
-        expect(found, bytes([turn + 1]) * 5000, f"bytes from {place}, turn {turn}")
+        found = os.pread(file.fileno(), 5000, offset)
+        expect(found, bytes([turn + 1]) * 5000, f"bytes from {offset}, turn {turn}")
 
 
 def pipeline(here: str, there: str) -> None:
-    """Each step reads what the one before has left on the other node, in the ways of Python's library."""
+    """Each step reads the previous step's output from the other node, using the standard library."""
     for step in range(20):
         source, target = (here, there) if step % 2 else (there, here)
         state = {"step": step, "loss": [1 / (i + 1) for i in range(step * 50)]}
@@ -115,8 +115,8 @@ def pipeline(here: str, there: str) -> None:
         open(f"{target}/epoch{step}/done", "x").close()
 
 
-def cut_without_rights(path: str, length: str) -> None:
-    """A service that opens its file as root, drops its rights, and cuts the file by its descriptor."""
+def truncate_without_privileges(path: str, length: str) -> None:
+    """A service that opens its file as root, drops its privileges, and then calls ftruncate."""
     file = os.open(path, os.O_RDWR)
     os.setresgid(1000, 1000, 1000)
     os.setresuid(1000, 1000, 1000)

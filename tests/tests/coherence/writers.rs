@@ -1,4 +1,4 @@
-//! Writers that are no program on a mount that lives: `ff fs put`, and mounts that die.
+//! Writers other than programs on a live mount: `ff fs put`, and mounts that crash.
 
 use crate::{assert_holds, assert_same, bytes, with_nodes};
 use std::fs::{self, File, OpenOptions};
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 #[test]
 fn a_file_that_is_put_again_holds_what_was_put_last() {
     with_nodes(|nodes| {
-        let [one, other] = nodes.folder();
+        let [one, other] = nodes.directory();
         let source = nodes.cluster.dir().join("source");
         let target = format!("/{}/copy", one.file_name().unwrap().to_str().unwrap());
         fs::write(other.join("copy"), "made by a program").unwrap();
@@ -26,10 +26,10 @@ fn a_file_that_is_put_again_holds_what_was_put_last() {
     });
 }
 
-/// The mount dies after it has stored bytes, and before the meta server has heard of the new length.
+/// The mount crashes after it has stored data, and before it has committed the new length.
 #[test]
-fn what_a_dead_writer_left_beyond_the_end_does_not_come_back() {
-    // Smaller files have nothing on storage.
+fn uncommitted_data_of_a_crashed_writer_never_reappears() {
+    // Smaller files are stored inline.
     const OLD: usize = 20_000;
     const NEW: usize = 1 << 20;
     type Grow = fn(&File);
@@ -43,7 +43,7 @@ fn what_a_dead_writer_left_beyond_the_end_does_not_come_back() {
         }),
     ];
     with_nodes(|nodes| {
-        let [one, _] = nodes.folder();
+        let [one, _] = nodes.directory();
         let dying = nodes.cluster.mount();
         let there = dying.join(one.file_name().unwrap());
         let open = |name: &str| {
@@ -60,7 +60,7 @@ fn what_a_dead_writer_left_beyond_the_end_does_not_come_back() {
                     file.sync_all().expect_err("fsync cannot succeed without the metadata server");
                 });
             }
-            // A client may as well keep the bytes until somebody hears of them.
+            // A client may also buffer the data until it can commit the length, so this wait may time out.
             let (started, all) = (Instant::now(), before + (ways.len() * NEW) as u64);
             while fs3_mount::stats(&dying).is_ok_and(|stats| stats.bytes_written < all)
                 && started.elapsed() < Duration::from_secs(5)
@@ -75,7 +75,7 @@ fn what_a_dead_writer_left_beyond_the_end_does_not_come_back() {
             let mut expected = bytes(1, OLD);
             expected.resize(if name == "write near the end" { OLD + 101 } else { 2 * NEW }, 0);
             assert_holds(&one.join(name), &expected);
-            // All of it, also where the file has grown by little first.
+            // The whole range, also if the file first grew only a little.
             let file = OpenOptions::new().write(true).open(one.join(name)).unwrap();
             file.set_len(3 * NEW as u64).unwrap();
             expected.resize(3 * NEW, 0);
@@ -85,10 +85,10 @@ fn what_a_dead_writer_left_beyond_the_end_does_not_come_back() {
 }
 
 #[test]
-fn a_log_whose_writer_dies_holds_what_was_synced_and_can_be_written_on() {
+fn a_log_keeps_its_synced_data_and_stays_writable_after_its_writer_crashes() {
     with_nodes(|nodes| {
         for round in 0..3 {
-            let [one, other] = nodes.folder();
+            let [one, other] = nodes.directory();
             let dying = nodes.cluster.mount().join(one.file_name().unwrap());
             let (content, synced) = (bytes(round, 4 << 20), AtomicUsize::new(0));
             let mut log = OpenOptions::new().create(true).append(true).open(dying.join("log")).unwrap();

@@ -1,7 +1,8 @@
-//! Servers whose user has a limit on the disk below them. The file system does not tell them: they meet it when they write.
+//! Servers whose user has a quota on the underlying disk. `statfs` does not show it, so only a failed write
+//! reveals it.
 
 use firefly_tests::eventually;
-use firefly_tests::space::{Disk, MIB, Up, fill};
+use firefly_tests::space::{Disk, MIB, SmallCluster, fill};
 use std::ffi::CString;
 use std::fs;
 use std::io;
@@ -9,11 +10,11 @@ use std::path::Path;
 
 const USER: u32 = 1000;
 
-/// Gives [`USER`] so many bytes on the file system of `folder`.
-fn limit(folder: &Path, bytes: u64) {
+/// Sets the quota of [`USER`] on the file system mounted at `directory`.
+fn set_quota(directory: &Path, bytes: u64) {
     let mounts = fs::read_to_string("/proc/mounts").unwrap();
     let device =
-        mounts.lines().find(|line| line.split(' ').nth(1) == folder.to_str()).expect("it is mounted");
+        mounts.lines().find(|line| line.split(' ').nth(1) == directory.to_str()).expect("it is mounted");
     let device = CString::new(device.split(' ').next().unwrap()).unwrap();
     // SAFETY: zeros are a valid dqblk, which outlives the call; the device's name ends with a NUL.
     let result = unsafe {
@@ -29,10 +30,10 @@ fn limit(folder: &Path, bytes: u64) {
 
 #[test]
 #[ignore = "needs a kernel with quotas: tests/rdma-vm/run.sh quota"]
-fn a_limit_of_the_servers_user_is_a_full_disk() {
+fn a_quota_of_the_servers_user_acts_as_a_full_disk() {
     let disk = Disk::new(800 * MIB, true);
-    limit(&disk.path(), 250 * MIB);
-    let mut up = Up::on(disk, USER);
+    set_quota(&disk.path(), 250 * MIB);
+    let mut up = SmallCluster::on(disk, USER);
     let big = up.at().join("big");
     let written = fill(&big);
     println!("{} MiB were written", written / MIB);

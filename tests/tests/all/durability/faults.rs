@@ -1,4 +1,5 @@
-//! The faults of the durability test. Each happens beside the programs, and ends with a healthy cluster.
+//! The faults of the durability test. Each is injected while the programs run, and ends with a healthy
+//! cluster.
 
 use super::site::{SERVERS, Site, role};
 use firefly_sim::durability::Workload;
@@ -12,7 +13,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// What stops while a disk is changed.
+/// The processes that stop while a disk is changed.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Outage {
     /// Only the disk's server.

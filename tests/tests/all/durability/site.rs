@@ -1,4 +1,4 @@
-//! The cluster of the durability test, and what its operator does after a fault.
+//! The cluster of the durability test, and its operator's recovery steps.
 
 use firefly_local::Shape;
 use firefly_sim::durability::Workload;

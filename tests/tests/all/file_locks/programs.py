@@ -1,5 +1,5 @@
-"""Programs that lock files in folders A and B, which are two mounts of one cluster or one local folder:
-programs.py NAME A B. Each ends with an exception if what it sees is wrong."""
+"""Locking programs: programs.py NAME A B. A and B are two mounts of one cluster, or one local directory. A program
+raises an exception if it sees a wrong result."""
 
 import errno
 import fcntl
@@ -18,7 +18,7 @@ HOW = {"flock": fcntl.flock, "lockf": fcntl.lockf}
 
 
 def worker():
-    """Carries out one line after the other, each a Python expression, and prints what comes of it."""
+    """Evaluates each input line as a Python expression, and prints the result."""
     files = {}
 
     def record(command, name, kind, start, length):
@@ -82,15 +82,15 @@ class Worker:
         self.process.wait()
 
 
-def same(folders, seed):
-    """What three processes are told that do random things to the locks of two files, none of which waits."""
+def random_results(directories, seed):
+    """The results of random non-blocking lock calls by three processes on two files."""
     choose = random.Random(seed)
     workers = [Worker() for _ in range(3)]
-    told = []
+    results = []
     open_files = [set() for _ in workers]
     for step in range(250):
         n = choose.randrange(3)
-        opened, path = open_files[n], f"{folders[n % len(folders)]}/same-{seed}-{choose.randrange(2)}"
+        opened, path = open_files[n], f"{directories[n % len(directories)]}/same-{seed}-{choose.randrange(2)}"
         name = f"{choose.choice('abc')}"
         start, length = choose.randrange(20), choose.choice([0, 1, 2, 5, 10])
         kind = choose.choice([fcntl.F_RDLCK, fcntl.F_WRLCK, fcntl.F_UNLCK])
@@ -108,20 +108,20 @@ def same(folders, seed):
             )
             if line.startswith("close"):
                 opened.discard(name)
-        told.append(f"{n} {line.replace(path, os.path.basename(path))} {workers[n].ask(line)}")
+        results.append(f"{n} {line.replace(path, os.path.basename(path))} {workers[n].ask(line)}")
     for one in workers:
         one.end()
-    return told
+    return results
 
 
 def as_local(a, b):
-    """Every answer is that of a local disk, whether the processes are on one node or on two."""
+    """Every result equals that of a local disk, whether the processes are on one node or on two."""
     for seed in range(6):
         with tempfile.TemporaryDirectory(dir="/dev/shm") as local:
-            right = same([local], seed)
-        for folders in ([a], [a, b]):
-            for step, (mine, wanted) in enumerate(zip(same(folders, seed), right)):
-                assert mine == wanted, f"seed {seed}, {folders}, step {step}: {mine}, on a local disk {wanted}"
+            right = random_results([local], seed)
+        for directories in ([a], [a, b]):
+            for step, (mine, wanted) in enumerate(zip(random_results(directories, seed), right)):
+                assert mine == wanted, f"seed {seed}, {directories}, step {step}: {mine}, on a local disk {wanted}"
 
 
 def count(a, b, synced=0, times=60):
@@ -154,10 +154,10 @@ def database(a, b):
         connection.execute("create table t(node, n)")
     connection.close()
     children = []
-    for node, folder in enumerate((a, b)):
+    for node, directory in enumerate((a, b)):
         pid = os.fork()
         if pid == 0:
-            connection = sqlite3.connect(f"{folder}/{path}", timeout=120)
+            connection = sqlite3.connect(f"{directory}/{path}", timeout=120)
             for n in range(40):
                 with connection:
                     connection.execute("insert into t values(?, ?)", (node, n))
@@ -171,7 +171,7 @@ def database(a, b):
     assert (rows, check) == (80, "ok"), (rows, check)
 
 
-def soon(what, answers):
+def promptly(what, answers):
     begun = time.monotonic()
     answer = answers()
     took = time.monotonic() - begun
@@ -180,20 +180,20 @@ def soon(what, answers):
 
 
 def ends(a, b):
-    """Who waits gets the lock when its holder ends, and may itself end or be interrupted while it waits."""
+    """A waiter gets the lock when the holder exits, and can itself be killed or interrupted."""
     holder, waiter, other = Worker(), Worker(), Worker()
     whole = f"{fcntl.F_WRLCK}, 0, 0"
-    for one, folder in ((holder, a), (waiter, b), (other, b)):
-        one.ask(f"opens('f', '{folder}/ends')")
-        one.ask(f"opens('g', '{folder}/ends-2')")
+    for one, directory in ((holder, a), (waiter, b), (other, b)):
+        one.ask(f"opens('f', '{directory}/ends')")
+        one.ask(f"opens('g', '{directory}/ends-2')")
     assert holder.ask(f"record('f', {whole})") == "None"
     waiter.wait_for_lock("f", whole)
-    soon("a program that waits for a lock is killed", lambda: waiter.end(signal.SIGKILL))
+    promptly("a program that waits for a lock is killed", lambda: waiter.end(signal.SIGKILL))
     other.wait_for_lock("f", whole)
     holder.end(signal.SIGKILL)
-    assert soon("the lock of a killed program is granted to the waiter", other.answer) == "None"
+    assert promptly("the lock of a killed program is granted to the waiter", other.answer) == "None"
 
-    # A circle over two nodes.
+    # A deadlock across two nodes.
     third = Worker()
     third.ask(f"opens('f', '{a}/ends')")
     third.ask(f"opens('g', '{a}/ends-2')")
@@ -210,14 +210,14 @@ def ends(a, b):
     else:
         assert other.answer().startswith("EDEADL")
     other.ask("close('f')")
-    assert soon("closing the file releases the lock", third.answer) == "None"
+    assert promptly("closing the file releases the lock", third.answer) == "None"
 
     # A signal whose handler ends the wait.
-    class Enough(Exception):
+    class Interrupted(Exception):
         pass
 
     def handler(*_):
-        raise Enough
+        raise Interrupted
 
     signal.signal(signal.SIGALRM, handler)
     for lock in HOW.values():
@@ -226,16 +226,16 @@ def ends(a, b):
         with open(f"{b}/ends", "r+") as file:
             signal.setitimer(signal.ITIMER_REAL, 0.5)
             try:
-                soon("a signal ends the wait", lambda: lock(file, fcntl.LOCK_EX))
+                promptly("a signal ends the wait", lambda: lock(file, fcntl.LOCK_EX))
                 raise AssertionError("two processes hold the lock")
-            except Enough:
+            except Interrupted:
                 pass
     third.end()
     other.end()
 
 
 def hold(a, b):
-    """Locks a file, says so, and writes to it for each line that comes."""
+    """Locks a file, prints "held", and writes to the file once per input line."""
     file = open(f"{a}/held", "w")
     fcntl.flock(file, fcntl.LOCK_EX)
     print("held", flush=True)
@@ -248,7 +248,7 @@ def hold(a, b):
 
 
 def take(a, b):
-    """Says whether the file can be locked at once, and then waits for it."""
+    """Prints whether the lock is free, and then waits for it."""
     file = open(f"{a}/held", "r+")
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

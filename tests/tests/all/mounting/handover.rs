@@ -1,6 +1,6 @@
-//! `ff fs remount` hands a mount over to a new process while programs use it.
+//! Handover of a live mount to a new process by `ff fs remount`.
 
-use super::{ALONE, cluster, dies, is_mounted, mount_processes, program, run};
+use super::{SERIAL, assert_killable, cluster, is_mounted, mount_processes, program, run};
 use firefly_tests::{Cluster, Ran, eventually, observe, ran};
 use fs3_fuse::testing::IoUringOffered;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -17,31 +17,32 @@ use std::sync::{LazyLock, PoisonError};
 use std::thread::sleep;
 use std::time::Duration;
 
-/// The questions where a mount listens: for programs that want a ring, and for its next process.
+/// The ioctls that return a mount's socket addresses: for ring clients, and for its successor.
 const RINGS: u32 = 0x8040_f380;
 const SUCCESSORS: u32 = 0x8040_f382;
 
 const GREETING: &[u8] = b"FS3MOUNT\x01\0\0\0\x01\0\0\0";
 
-/// Runs commands from a thread without the test's descriptors: a process that inherits them closes them, which publishes what was
-/// written and takes its errors. So does the thread's own beginning.
-static APART: LazyLock<Sender<(Command, Sender<Ran>)>> = LazyLock::new(|| {
+/// Runs commands from a thread without the test's descriptors. A child that inherited them would close them,
+/// which flushes their writes and consumes their errors. Starting this thread has the same effect, so it
+/// starts early.
+static SPAWNER: LazyLock<Sender<(Command, Sender<Ran>)>> = LazyLock::new(|| {
     let (ask, asked) = channel::<(Command, Sender<Ran>)>();
     let (begun, has_begun) = channel();
     std::thread::spawn(move || {
-        // SAFETY: the table of descriptors is this thread's own from here on, and it opens all that it uses.
+        // SAFETY: this thread has its own descriptor table from here on, and opens all that it uses.
         begun.send(unsafe { libc::close_range(3, u32::MAX, libc::CLOSE_RANGE_UNSHARE as i32) }).unwrap();
-        asked.iter().for_each(|(command, tell)| drop(tell.send(ran(command))));
+        asked.iter().for_each(|(command, reply)| drop(reply.send(ran(command))));
     });
     assert_eq!(has_begun.recv(), Ok(0));
     ask
 });
 
 fn remount(cluster: &Cluster, at: &Path) -> Ran {
-    let (mut command, (tell, told)) = (Command::new(firefly_tests::ff()), channel());
+    let (mut command, (reply, result)) = (Command::new(firefly_tests::ff()), channel());
     command.arg("--state").arg(cluster.local.state()).args(["fs", "remount"]).arg(at);
-    APART.send((command, tell)).unwrap();
-    told.recv().unwrap()
+    SPAWNER.send((command, reply)).unwrap();
+    result.recv().unwrap()
 }
 
 fn process_of(cluster: &Cluster, at: &Path) -> Vec<PathBuf> {
@@ -56,25 +57,25 @@ fn pid(process: &Path) -> i32 {
     process.file_name().unwrap().to_str().unwrap().parse().unwrap()
 }
 
-/// With the mount's id and its device.
-fn line_of(at: &Path) -> String {
+/// The mount's line in `mountinfo`, which includes its id and device.
+fn mountinfo_line(at: &Path) -> String {
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
     table.lines().filter(|line| line.split(' ').nth(4) == at.to_str()).collect()
 }
 
 #[track_caller]
 fn hand_over(cluster: &Cluster, at: &Path) {
-    let (before, line) = (process_of(cluster, at), line_of(at));
-    let said = remount(cluster, at).ok();
-    assert!(said.contains("was handed over"), "{said}");
+    let (before, line) = (process_of(cluster, at), mountinfo_line(at));
+    let printed = remount(cluster, at).ok();
+    assert!(printed.contains("was handed over"), "{printed}");
     let after = process_of(cluster, at);
     assert!(before.len() == 1 && after.len() == 1 && before != after, "{before:?} and then {after:?}");
-    assert_eq!(line_of(at), line);
+    assert_eq!(mountinfo_line(at), line);
 }
 
-/// A cluster with a mount by /dev/fuse, and another one.
+/// A cluster with a mount that uses /dev/fuse, and a second mount.
 fn two_mounts() -> (Cluster, PathBuf, PathBuf) {
-    LazyLock::force(&APART);
+    LazyLock::force(&SPAWNER);
     let mut cluster = cluster();
     let (at, other) = (cluster.dir().join("mnt"), cluster.mount());
     cluster.ff(&["fs", "mount", "--no-io-uring", at.to_str().unwrap()]).ok();
@@ -82,18 +83,18 @@ fn two_mounts() -> (Cluster, PathBuf, PathBuf) {
 }
 
 /// Unmounts also when the test fails.
-struct Unmounts<'a>(&'a Cluster);
+struct UnmountOnDrop<'a>(&'a Cluster);
 
-impl Drop for Unmounts<'_> {
+impl Drop for UnmountOnDrop<'_> {
     fn drop(&mut self) {
         let _ = fs3_mount::unmount_all(&self.0.local);
     }
 }
 
-/// Ends the threads of a scope also when the test fails.
-struct Sets<'a>(&'a AtomicBool);
+/// Sets a stop flag for scoped threads, also when the test fails.
+struct SetOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Sets<'_> {
+impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -113,17 +114,17 @@ fn pattern(bytes: usize) -> Vec<u8> {
     (0..bytes).map(|at| (at % 251) as u8).collect()
 }
 
-fn address(at: &Path, question: u32) -> SocketAddr {
+fn address(at: &Path, ioctl: u32) -> SocketAddr {
     let (root, mut answer) = (File::open(at).unwrap(), [0_u8; 64]);
-    // SAFETY: the answer is as long as the number says.
-    assert_eq!(unsafe { libc::ioctl(root.as_raw_fd(), question.into(), answer.as_mut_ptr()) }, 0);
+    // SAFETY: the buffer has the size that the ioctl number encodes.
+    assert_eq!(unsafe { libc::ioctl(root.as_raw_fd(), ioctl.into(), answer.as_mut_ptr()) }, 0);
     SocketAddr::from_abstract_name(&answer[8..8 + usize::from(answer[4])]).unwrap()
 }
 
-/// Greets as a new process does. Returns the verdict, and what comes with it.
+/// Sends a successor's greeting. Returns the stream, the reply's status and its body.
 fn ask(address: &SocketAddr, greeting: &[u8]) -> (UnixStream, u8, String) {
     let (mut stream, mut head) = (UnixStream::connect_addr(address).unwrap(), [0; 12]);
-    // Who is refused may be so before this.
+    // The mount may reject the connection before this write.
     let _ = stream.write_all(greeting);
     stream.read_exact(&mut head).unwrap();
     let mut body = vec![0; u32::from_le_bytes(head[8..].try_into().unwrap()) as usize];
@@ -152,10 +153,10 @@ fn await_lock_wait(task: i32) {
 }
 
 #[test]
-fn room_that_was_asked_for_is_kept_before_the_mount_goes_over() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+fn a_pending_fallocate_completes_before_the_handover() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let (cluster, at, _) = two_mounts();
-    let _unmounts = Unmounts(&cluster);
+    let _unmounts = UnmountOnDrop(&cluster);
     let file = open(at.join("allocated"));
     // SAFETY: the call takes no pointer; the descriptor is open.
     assert_eq!(unsafe { libc::posix_fallocate(file.as_raw_fd(), 0, 1 << 20) }, 0);
@@ -164,13 +165,13 @@ fn room_that_was_asked_for_is_kept_before_the_mount_goes_over() {
 }
 
 #[test]
-fn what_is_open_goes_on_in_the_new_process() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+fn open_files_keep_working_in_the_new_process() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let (cluster, at, other) = two_mounts();
-    let _unmounts = Unmounts(&cluster);
+    let _unmounts = UnmountOnDrop(&cluster);
     let large = pattern(3 << 20);
-    for folder in ["many", "work", "gone"] {
-        fs::create_dir(at.join(folder)).unwrap();
+    for directory in ["many", "work", "gone"] {
+        fs::create_dir(at.join(directory)).unwrap();
     }
     let mut shell = program(&at.join("work"), "read; echo here >tmp && mv tmp ../moved");
     let gone = File::open(at.join("gone")).unwrap();
@@ -178,12 +179,12 @@ fn what_is_open_goes_on_in_the_new_process() {
     for name in ["read", "removed", "mapped"] {
         fs::write(at.join(name), &large).unwrap();
     }
-    // More than a page of the mount and a buffer of the C library.
+    // More entries than one listing page of the mount and one buffer of the C library.
     let names: Vec<String> = (0..1200).map(|nth| format!("{nth:040}")).collect();
     names.iter().for_each(|name| drop(File::create(at.join("many").join(name)).unwrap()));
     let mut listing = fs::read_dir(at.join("many")).unwrap().map(|entry| entry.unwrap().file_name());
     let mut listed: Vec<_> = listing.by_ref().take(10).collect();
-    // By counting from the beginning, the new process would leave a name out.
+    // If the new process resumed the listing by position, it would skip an entry.
     fs::remove_file(at.join("many").join(&listed[0])).unwrap();
 
     let (mut reader, removed) =
@@ -206,7 +207,7 @@ fn what_is_open_goes_on_in_the_new_process() {
         }
     };
     mapping[0] = 255;
-    // The mount answers for new names there: the meta server has not heard of this file.
+    // The mount gets a delegation for the directory, so the metadata server does not know this file yet.
     names[..100].iter().for_each(|name| drop(File::create(at.join("work").join(name)).unwrap()));
     let mut fresh = open(at.join("work/fresh"));
     for mut file in [&appender, &unnamed, &locked_out, &fresh] {
@@ -218,7 +219,7 @@ fn what_is_open_goes_on_in_the_new_process() {
     hand_over(&cluster, &at);
     assert_eq!(fs::metadata(&at).unwrap().dev(), device);
     OpenOptions::new().append(true).open(other.join("log")).unwrap().write_all(b"other ").unwrap();
-    // Longer than the meta server keeps a removed file that has no session.
+    // Longer than the metadata server keeps a removed file that has no session.
     sleep(Duration::from_secs(6));
     hand_over(&cluster, &at);
 
@@ -252,23 +253,23 @@ fn what_is_open_goes_on_in_the_new_process() {
     assert!(seen("written") == large);
     assert_eq!([0, 1, 2 << 20].map(|place| seen("mapped")[place]), [255, 1, 255]);
 
-    // The new process is known as the old one was.
-    let said = cluster.ff(&["down"]).ok();
-    assert!(said.contains(&format!("(pid {})", std::process::id())), "{said}");
+    // `ff down` finds the new process.
+    let printed = cluster.ff(&["down"]).ok();
+    assert!(printed.contains(&format!("(pid {})", std::process::id())), "{printed}");
     assert!(!is_mounted(&at) && mount_processes(&cluster).is_empty());
 }
 
 #[test]
-fn locks_stay_held_and_programs_go_on_waiting() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+fn locks_stay_held_and_waiters_keep_waiting() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let (cluster, at, other) = two_mounts();
     let (held, theirs) = (open(at.join("held")), open(other.join("theirs")));
     held.lock().unwrap();
     theirs.lock().unwrap();
     assert!(lock_records(&held, libc::F_SETLK, 10) && lock_records(&theirs, libc::F_SETLK, 10));
     std::thread::scope(|scope| {
-        let _unmounts = Unmounts(&cluster);
-        // The meta server would give each its lock in the first moment in which that is free.
+        let _unmounts = UnmountOnDrop(&cluster);
+        // Each waiter would get its lock if the handover released it even briefly.
         let spawn_waiter = |file: File, lock: fn(&File) -> bool| {
             let (sender, task) = channel();
             let thread = scope.spawn(move || {
@@ -294,10 +295,10 @@ fn locks_stay_held_and_programs_go_on_waiting() {
         // A process that asks for the mount and gives up.
         assert_eq!(ask(&address(&at, SUCCESSORS), GREETING).1, 0);
         hand_over(&cluster, &at);
-        // Longer than the meta server waits for a silent client.
+        // Longer than the metadata server waits for a silent client.
         sleep(Duration::from_secs(5));
-        dies(&mut killed, libc::SIGTERM, "a program that waits for a lock");
-        // The new process claims them from the next server.
+        assert_killable(&mut killed, libc::SIGTERM, "a program that waits for a lock");
+        // The new process reclaims the locks from the restarted server.
         assert!(cluster.local.kill_role("meta").unwrap());
         cluster.up();
         let free = open(other.join("held"));
@@ -311,41 +312,42 @@ fn locks_stay_held_and_programs_go_on_waiting() {
 }
 
 #[test]
-fn lost_writes_and_lost_locks_are_still_told() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+fn lost_writes_and_lost_locks_are_still_reported() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let (cluster, at, other) = two_mounts();
-    let _unmounts = Unmounts(&cluster);
+    let _unmounts = UnmountOnDrop(&cluster);
     let signal = |signal| {
         // SAFETY: kill takes no pointers; the process serves our mount.
         assert_eq!(unsafe { libc::kill(pid(&process_of(&cluster, &at)[0]), signal) }, 0);
     };
-    let (told, untold, locked) = (open(at.join("file")), open(at.join("file")), open(at.join("locked")));
+    let (reported, unreported, locked) =
+        (open(at.join("file")), open(at.join("file")), open(at.join("locked")));
     locked.lock().unwrap();
-    // Again if the mount has published in the moment before it was stopped.
+    // Repeat if the mount flushed the write just before it was stopped.
     eventually("a write is lost", || {
-        untold.write_all_at(&pattern(100_000), 0).unwrap();
+        unreported.write_all_at(&pattern(100_000), 0).unwrap();
         signal(libc::SIGSTOP);
         open(other.join("file")).set_len(1).unwrap();
         open(other.join("locked")).lock().unwrap();
         signal(libc::SIGCONT);
-        told.sync_all().is_err()
+        reported.sync_all().is_err()
     });
     assert!(locked.write_all_at(b"lost", 0).is_err());
     hand_over(&cluster, &at);
     hand_over(&cluster, &at);
-    told.sync_all().unwrap();
-    assert_eq!(untold.sync_all().unwrap_err().raw_os_error(), Some(libc::EIO));
-    untold.sync_all().unwrap();
-    // Other locks do not make these good again.
-    told.lock().unwrap();
+    reported.sync_all().unwrap();
+    assert_eq!(unreported.sync_all().unwrap_err().raw_os_error(), Some(libc::EIO));
+    unreported.sync_all().unwrap();
+    // Taking another lock does not revive the lost one.
+    reported.lock().unwrap();
     assert_eq!(locked.write_all_at(b"lost", 0).unwrap_err().raw_os_error(), Some(libc::EIO));
 }
 
 #[test]
-fn programs_that_work_through_many_handovers_see_no_error_and_one_truth() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+fn programs_see_no_error_and_stay_coherent_through_many_handovers() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let (cluster, at, other) = two_mounts();
-    let _unmounts = Unmounts(&cluster);
+    let _unmounts = UnmountOnDrop(&cluster);
     let (is_done, large) = (AtomicBool::new(false), pattern(2 << 20));
     fs::write(at.join("large"), &large).unwrap();
     fs::write(at.join("shared"), 0_u64.to_le_bytes()).unwrap();
@@ -373,7 +375,8 @@ fn programs_that_work_through_many_handovers_see_no_error_and_one_truth() {
             file.write_all_at(b"x", nth).unwrap();
             file.unlock().unwrap();
         },
-        // The kernel has pages and attributes of the file; neither its length nor its time shows the change.
+        // The kernel has cached the file's pages and attributes, and neither its length nor its mtime reveals
+        // the change.
         &mut |nth| {
             let file = open(other.join("shared"));
             file.write_all_at(&nth.to_le_bytes(), 0).unwrap();
@@ -389,7 +392,7 @@ fn programs_that_work_through_many_handovers_see_no_error_and_one_truth() {
     ];
     let rounds: [AtomicU64; 7] = Default::default();
     std::thread::scope(|scope| {
-        let (_sets, is_done) = (Sets(&is_done), &is_done);
+        let (_stop, is_done) = (SetOnDrop(&is_done), &is_done);
         let threads: Vec<_> = std::iter::zip(works, &rounds)
             .map(|(work, rounds)| {
                 scope.spawn(move || {
@@ -422,21 +425,22 @@ fn programs_that_work_through_many_handovers_see_no_error_and_one_truth() {
     }
 }
 
-/// For rename(2) the kernel looks up both names. If it finds one file under both, it reports success and asks nobody.
+/// For rename(2) the kernel looks up both names. If they are the same file, it reports success without
+/// sending a request.
 #[test]
 fn of_two_nodes_that_rename_a_file_during_a_handover_one_succeeds() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let (cluster, at, other) = two_mounts();
-    let _unmounts = Unmounts(&cluster);
-    let (door, old, new) = (address(&at, SUCCESSORS), "old", "new");
+    let _unmounts = UnmountOnDrop(&cluster);
+    let (socket, old, new) = (address(&at, SUCCESSORS), "old", "new");
     fs::write(at.join(old), "").unwrap();
-    // So that the kernel believes the name, and asks only for the new one.
+    // Lets the kernel cache the old name, so that it looks up only the new one.
     sleep(Duration::from_secs(2));
     assert!(at.metadata().is_ok() && at.join(old).exists());
-    let (pausing, ..) = ask(&door, GREETING);
+    let (pausing, ..) = ask(&socket, GREETING);
     std::thread::scope(|scope| {
         let here = scope.spawn(|| fs::rename(at.join(old), at.join(new)).map_err(|error| error.kind()));
-        // Until the meta server has forgotten the lease, and recalls nothing.
+        // Until the lease has expired, so that the metadata server sends no recall.
         sleep(Duration::from_millis(3300));
         let there = fs::rename(other.join(old), other.join(new)).map_err(|error| error.kind());
         drop(pausing);
@@ -446,14 +450,14 @@ fn of_two_nodes_that_rename_a_file_during_a_handover_one_succeeds() {
 }
 
 #[test]
-fn the_old_process_goes_on_when_the_new_one_fails() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+fn the_old_process_keeps_serving_when_the_new_one_fails() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let (cluster, at, other) = two_mounts();
-    let _unmounts = Unmounts(&cluster);
-    let (before, door, place) = (process_of(&cluster, &at), address(&at, SUCCESSORS), at.to_str().unwrap());
+    let _unmounts = UnmountOnDrop(&cluster);
+    let (before, socket, place) = (process_of(&cluster, &at), address(&at, SUCCESSORS), at.to_str().unwrap());
     let (mut file, mut expected) = (open(at.join("file")), String::new());
     file.lock().unwrap();
-    let mut goes_on = |after: &str| {
+    let mut assert_serving = |after: &str| {
         file.write_all(after.as_bytes()).unwrap();
         expected += after;
         assert_eq!(fs::read_to_string(other.join("file")).unwrap(), expected);
@@ -461,33 +465,33 @@ fn the_old_process_goes_on_when_the_new_one_fails() {
         assert_eq!(process_of(&cluster, &at), before, "{after}");
     };
 
-    let (_, verdict, why) = ask(&door, b"FS3MOUNT\x02\0\0\0\x03\0\0\0");
+    let (_, verdict, why) = ask(&socket, b"FS3MOUNT\x02\0\0\0\x03\0\0\0");
     assert!(verdict == 2 && why.contains("version 1"), "{why}");
-    goes_on("another version");
+    assert_serving("another version");
 
-    let stranger = || {
+    let other_user = || {
         // SAFETY: takes no pointers, and changes this thread only.
         assert_eq!(unsafe { libc::syscall(libc::SYS_setresuid, 1234, 1234, 1234) }, 0);
-        ask(&door, GREETING)
+        ask(&socket, GREETING)
     };
-    let (_, verdict, why) = std::thread::scope(|scope| scope.spawn(stranger).join().unwrap());
+    let (_, verdict, why) = std::thread::scope(|scope| scope.spawn(other_user).join().unwrap());
     assert!(verdict == 2 && why.contains("requires root, but the peer process runs as user 1234"), "{why}");
-    goes_on("another user");
+    assert_serving("another user");
 
-    assert_eq!(ask(&door, GREETING).1, 0);
-    goes_on("one that ends with the state");
+    assert_eq!(ask(&socket, GREETING).1, 0);
+    assert_serving("one that ends with the state");
 
-    let (mut deaf, ..) = ask(&door, GREETING);
-    deaf.shutdown(std::net::Shutdown::Read).unwrap();
-    deaf.write_all(&[1]).unwrap();
-    goes_on("one that ends when it is ready");
+    let (mut half_closed, ..) = ask(&socket, GREETING);
+    half_closed.shutdown(std::net::Shutdown::Read).unwrap();
+    half_closed.write_all(&[1]).unwrap();
+    assert_serving("one that ends when it is ready");
 
-    let (mut slow, ..) = ask(&door, GREETING);
-    goes_on("one that hangs");
+    let (mut slow, ..) = ask(&socket, GREETING);
+    assert_serving("one that hangs");
     assert!(slow.write_all(&[1]).is_err());
 
     // The mount waits for this one's greeting, and the new process for its turn.
-    let silent = UnixStream::connect_addr(&door).unwrap();
+    let silent = UnixStream::connect_addr(&socket).unwrap();
     std::thread::scope(|scope| {
         let command = scope.spawn(|| remount(&cluster, &at));
         eventually("the new process runs", || process_of(&cluster, &at).len() == 2);
@@ -497,7 +501,7 @@ fn the_old_process_goes_on_when_the_new_one_fails() {
         command.join().unwrap().fails(1, "goes on as before: the new process has ended (signal: 9");
     });
     drop(silent);
-    goes_on("one that is killed");
+    assert_serving("one that is killed");
 
     let copy = cluster.dir().join("ff");
     fs::copy(firefly_tests::ff(), &copy).unwrap();
@@ -505,18 +509,18 @@ fn the_old_process_goes_on_when_the_new_one_fails() {
     command.args(["-c", r#"exec 9<"$0"; rm "$0"; exec /proc/self/fd/9 --state "$1" fs remount "$2""#]);
     command.arg(copy).arg(cluster.local.state()).arg(place);
     ran(command).fails(1, "goes on as before: cannot start");
-    goes_on("a program that cannot be started");
+    assert_serving("a program that cannot be started");
 
     let foreign = super::cluster();
     let taking = ["fs", "mount", "--foreground", "--replace", "--take-over", place];
     foreign.ff(&taking).fails(1, "the mount belongs to another cluster");
     drop(foreign);
-    goes_on("one of another cluster");
+    assert_serving("one of another cluster");
 
     assert!(cluster.local.kill_role("manager").unwrap());
     remount(&cluster, &at).fails(1, "goes on as before");
     cluster.up();
-    goes_on("one that does not reach the cluster");
+    assert_serving("one that does not reach the cluster");
 
     // The new process knows which mount is its own.
     hand_over(&cluster, &at);
@@ -527,34 +531,34 @@ fn the_old_process_goes_on_when_the_new_one_fails() {
 }
 
 #[track_caller]
-fn is_mounted_anew(cluster: &Cluster, at: &Path, since: &str) {
-    let (line, mut file) = (line_of(at), open(at.join("file")));
-    let said = remount(cluster, at).ok();
-    assert!(said.contains("was replaced by a new mount") && said.contains(since), "{said}");
-    assert_ne!(line_of(at), line);
+fn assert_replaced(cluster: &Cluster, at: &Path, since: &str) {
+    let (line, mut file) = (mountinfo_line(at), open(at.join("file")));
+    let printed = remount(cluster, at).ok();
+    assert!(printed.contains("was replaced by a new mount") && printed.contains(since), "{printed}");
+    assert_ne!(mountinfo_line(at), line);
     file.write_all(since.as_bytes()).unwrap();
     file.sync_all().unwrap();
     assert!(fs::read_to_string(at.join("file")).unwrap().starts_with(since));
 }
 
 #[test]
-fn a_mount_that_cannot_be_handed_over_is_mounted_anew() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+fn a_mount_that_cannot_be_handed_over_is_replaced() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let (cluster, at, _) = two_mounts();
-    let _unmounts = Unmounts(&cluster);
-    // A program that has learnt the address gets its ring from the next process.
+    let _unmounts = UnmountOnDrop(&cluster);
+    // A program that already has the address gets its ring from the new process.
     let rings = address(&at, RINGS);
-    let said = cluster.ff(&["--json", "fs", "remount", at.to_str().unwrap()]).ok();
-    let said: serde_json::Value = serde_json::from_str(&said).unwrap();
+    let printed = cluster.ff(&["--json", "fs", "remount", at.to_str().unwrap()]).ok();
+    let printed: serde_json::Value = serde_json::from_str(&printed).unwrap();
     assert_eq!(
-        said,
+        printed,
         serde_json::json!([{ "mounted": at, "users": [], "handed_over": true, "why_anew": null }])
     );
     let (mut ring, mut welcome) = (UnixStream::connect_addr(&rings).unwrap(), [0; 24]);
     ring.write_all(b"FS3RING1\x01\0\0\0\x01\0\0\0\0\x10\0\0\0\0\0\0").unwrap();
     ring.read_exact(&mut welcome).unwrap();
     assert_eq!(welcome[..8], [1, 0, 0, 0, 0, 0, 0, 0]);
-    is_mounted_anew(&cluster, &at, "programs have I/O rings open on the mount");
+    assert_replaced(&cluster, &at, "programs have I/O rings open on the mount");
 
     fs::copy(firefly_tests::ff(), at.join("ff")).unwrap();
     let mut command = Command::new(at.join("ff"));
@@ -569,10 +573,10 @@ fn a_mount_that_cannot_be_handed_over_is_mounted_anew() {
         let at = cluster.dir().join("queues");
         cluster.ff(&["fs", "mount", at.to_str().unwrap()]).ok();
         drop(offered);
-        is_mounted_anew(&cluster, &at, "the mount uses FUSE over io_uring");
+        assert_replaced(&cluster, &at, "the mount uses FUSE over io_uring");
     }
 
-    // Mounts of earlier releases answer the question as other file systems do.
+    // Mounts of earlier releases reject the ioctl, as other file systems do.
     let earlier = cluster.dir().join("earlier");
     fs::create_dir(&earlier).unwrap();
     run("mount", &["-t", "tmpfs", "none"], &earlier);
@@ -580,33 +584,33 @@ fn a_mount_that_cannot_be_handed_over_is_mounted_anew() {
     command.arg("--state").arg(cluster.local.state());
     command.args(["fs", "mount", "--foreground", "--replace", "--take-over"]).arg(&earlier);
     let mut new = command.stdout(Stdio::piped()).spawn().unwrap();
-    let said = BufReader::new(new.stdout.take().unwrap()).lines().next().unwrap().unwrap();
-    assert!(said.contains("too old to support handover") && is_mounted(&earlier), "{said}");
+    let printed = BufReader::new(new.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+    assert!(printed.contains("too old to support handover") && is_mounted(&earlier), "{printed}");
     run("umount", &[], &earlier);
     assert!(new.wait().unwrap().success());
 }
 
 #[test]
 fn the_first_process_of_a_container_keeps_its_mount() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = cluster();
     let script = r#"(until [ -e "$1/run/mount-1.json" ]; do sleep .1; done
         exec 9<"$2"; "$0" --state "$1" fs remount "$2") & exec "$0" --state "$1" fs mount --foreground --no-io-uring "$2""#;
     let mut container = Command::new("unshare");
     container.args(["--pid", "--fork", "--mount-proc", "bash", "-c", script]).arg(firefly_tests::ff());
     container.arg(cluster.local.state()).arg(cluster.dir().join("contained"));
-    let said = ran(container).ok();
+    let printed = ran(container).ok();
     assert!(
-        said.contains("was replaced by a new mount (the mount process is PID 1 of a container"),
-        "{said}"
+        printed.contains("was replaced by a new mount (the mount process is PID 1 of a container"),
+        "{printed}"
     );
 }
 
 #[test]
-fn a_mount_that_cannot_publish_keeps_what_was_written() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+fn a_mount_that_cannot_flush_keeps_what_was_written() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let (cluster, at, other) = two_mounts();
-    let _unmounts = Unmounts(&cluster);
+    let _unmounts = UnmountOnDrop(&cluster);
     let mut file = open(at.join("file"));
     file.write_all(&pattern(100_000)).unwrap();
     file.sync_all().unwrap();
@@ -615,36 +619,36 @@ fn a_mount_that_cannot_publish_keeps_what_was_written() {
     let signal = |signal| storage.map(|pid| unsafe { libc::kill(pid, signal) });
     signal(libc::SIGSTOP);
     file.write_all(b"more").unwrap();
-    let said = remount(&cluster, &at);
+    let printed = remount(&cluster, &at);
     signal(libc::SIGCONT);
-    let said = said.ok();
+    let printed = printed.ok();
     assert!(
-        said.contains(
+        printed.contains(
             "was replaced by a new mount (the cluster did not complete the mount's pending operations in time"
         ),
-        "{said}"
+        "{printed}"
     );
     file.sync_all().unwrap();
     assert!(fs::read(other.join("file")).unwrap().ends_with(b"more"));
 }
 
 #[test]
-fn a_mount_from_before_the_end_of_an_upgrade_is_mounted_anew() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+fn a_mount_from_before_an_upgrade_is_finalised_is_replaced() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = Cluster::unpacked(&firefly_tests::project().join("tests/data/e8f8e46.tar.xz"));
-    let _unmounts = Unmounts(&cluster);
+    let _unmounts = UnmountOnDrop(&cluster);
     cluster.up();
     eventually("every chain serves", || cluster.is_whole());
     let at = cluster.dir().join("mnt");
     cluster.ff(&["fs", "mount", "--no-io-uring", at.to_str().unwrap()]).ok();
-    is_mounted_anew(&cluster, &at, "before `ff upgrade finish`");
+    assert_replaced(&cluster, &at, "before `ff upgrade finish`");
 }
 
 #[test]
-fn the_new_process_has_port_and_unit_of_the_old_one_and_nothing_of_the_shell() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+fn the_new_process_keeps_the_port_and_cgroup_and_inherits_nothing_from_the_shell() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = cluster();
-    let unmounts = Unmounts(&cluster);
+    let unmounts = UnmountOnDrop(&cluster);
     let port = firefly_local::Ports::reserve(0, 1).unwrap().take();
     cluster.configure_commands(|commands| commands.metrics.listen = Some(port));
     let at = cluster.dir().join("mnt");
@@ -652,7 +656,7 @@ fn the_new_process_has_port_and_unit_of_the_old_one_and_nothing_of_the_shell() {
     hand_over(&cluster, &at);
     std::net::TcpStream::connect(port).unwrap();
 
-    // It keeps nothing of a shell that works in the mount.
+    // The new process inherits neither the directory nor the descriptors of the calling shell.
     let mut shell = Command::new("bash");
     shell.args(["-c", r#"exec 9>file; "$0" --state "$1" fs remount"#]).current_dir(&at);
     shell.arg(firefly_tests::ff()).arg(cluster.local.state());

@@ -1,4 +1,4 @@
-//! A state folder that is copied, moved, or broken in part.
+//! State directories that are copied, moved or partly broken.
 
 use firefly_local::{LocalCluster, Shape};
 use firefly_tests::{Cluster, Ran, eventually, ff, ran};
@@ -8,10 +8,10 @@ use std::time::Duration;
 
 const SMALL: Shape = Shape { port_base: 0, storage_servers: 1, replication: 1, agents: 1, control: 1 };
 
-/// A state folder that no test harness looks after.
-struct Folder(PathBuf);
+/// A state directory that no [`Cluster`] manages.
+struct StateDirectory(PathBuf);
 
-impl Folder {
+impl StateDirectory {
     fn ff(&self, args: &[&str]) -> Ran {
         let mut command = Command::new(ff());
         command.arg("--state").arg(&self.0).args(args);
@@ -19,7 +19,7 @@ impl Folder {
     }
 }
 
-impl Drop for Folder {
+impl Drop for StateDirectory {
     fn drop(&mut self) {
         let _ = LocalCluster::at(&self.0).stop(Duration::from_secs(5), |_| ());
     }
@@ -36,47 +36,47 @@ fn is_held(job: &serde_json::Value) -> bool {
 }
 
 #[test]
-fn a_copy_of_the_state_folder_leaves_the_original_alone() {
+fn a_copy_of_the_state_directory_does_not_affect_the_original() {
     let mut cluster = Cluster::start_shape(&SMALL);
     let mount = cluster.mount();
     std::fs::write(mount.join("before"), "one").unwrap();
     cluster.ff(&["run", "-d", "--hold", "--name", "waits", "--", "true"]).ok();
     cluster.unmount();
     cluster.local.stop(Duration::from_secs(10), |_| ()).unwrap();
-    let folder = Folder(cluster.dir().join("copy"));
-    copy(cluster.local.state(), &folder.0);
+    let directory = StateDirectory(cluster.dir().join("copy"));
+    copy(cluster.local.state(), &directory.0);
     cluster.up();
     eventually("every chain serves", || cluster.is_whole());
     let mount = cluster.mount();
     std::fs::write(mount.join("after"), "two").unwrap();
-    // Taken in mid-run, it also has the records of the original's processes.
-    let hasty = Folder(cluster.dir().join("hasty"));
-    copy(cluster.local.state(), &hasty.0);
+    // A copy of a running cluster also has the original's process records.
+    let live_copy = StateDirectory(cluster.dir().join("hasty"));
+    copy(cluster.local.state(), &live_copy.0);
 
-    for folder in [&folder, &hasty] {
-        assert!(folder.ff(&["down"]).ok().contains("nothing was running"));
-        folder.ff(&["up"]).fails(1, "is a copy of");
+    for directory in [&directory, &live_copy] {
+        assert!(directory.ff(&["down"]).ok().contains("nothing was running"));
+        directory.ff(&["up"]).fails(1, "is a copy of");
     }
-    folder.ff(&["up", "--as-copy"]).ok();
-    assert_eq!(folder.ff(&["fs", "ls", "/"]).ok().matches("before").count(), 1);
-    assert!(!folder.ff(&["fs", "ls", "/"]).ok().contains("after"), "it shows the original's files");
-    folder.ff(&["fs", "rm", "/before"]).ok();
+    directory.ff(&["up", "--as-copy"]).ok();
+    assert_eq!(directory.ff(&["fs", "ls", "/"]).ok().matches("before").count(), 1);
+    assert!(!directory.ff(&["fs", "ls", "/"]).ok().contains("after"), "it shows the original's files");
+    directory.ff(&["fs", "rm", "/before"]).ok();
     let jobs = |text: String| serde_json::from_str::<Vec<serde_json::Value>>(&text).unwrap();
-    assert!(!jobs(folder.ff(&["--json", "job", "ls", "--all"]).ok()).iter().any(is_held));
+    assert!(!jobs(directory.ff(&["--json", "job", "ls", "--all"]).ok()).iter().any(is_held));
     assert!(jobs(cluster.ff(&["--json", "job", "ls"]).ok()).iter().any(is_held));
-    folder.ff(&["down"]).ok();
+    directory.ff(&["down"]).ok();
     assert_eq!(std::fs::read_to_string(mount.join("before")).unwrap(), "one");
 
     // From now on it is a cluster like any other, and can be moved.
-    let moved = Folder(cluster.dir().join("moved"));
-    std::fs::rename(&folder.0, &moved.0).unwrap();
+    let moved = StateDirectory(cluster.dir().join("moved"));
+    std::fs::rename(&directory.0, &moved.0).unwrap();
     assert!(moved.ff(&["up"]).ok().contains("moved here from"));
     assert!(!moved.ff(&["fs", "ls", "/"]).ok().contains("before"));
     assert!(cluster.is_whole());
 }
 
 #[test]
-fn a_role_that_cannot_start_keeps_no_other_down() {
+fn a_role_that_cannot_start_does_not_block_the_others() {
     let cluster = Cluster::laid_out(&Shape { port_base: 0, agents: 1, ..Shape::default() });
     let data = cluster.local.state().join("storage-3");
     std::fs::write(&data, "not a folder").unwrap();
@@ -92,20 +92,20 @@ fn a_role_that_cannot_start_keeps_no_other_down() {
     std::fs::remove_file(&data).unwrap();
     eventually("the server is restarted and every chain serves", || cluster.is_whole());
 
-    // Data of another cluster, for instance from a backup of its folder.
+    // Data of another cluster, for instance from a backup of its directory.
     cluster.local.stop(Duration::from_secs(10), |_| ()).unwrap();
     std::fs::write(cluster.local.state().join("meta/cluster"), format!("{:032x}", 7)).unwrap();
     cluster.ff(&["up"]).fails(1, "meta holds data of cluster");
 }
 
 #[test]
-fn a_new_program_is_taken_into_use_while_a_mount_and_a_job_go_on() {
+fn a_new_binary_is_deployed_while_a_mount_and_a_job_keep_running() {
     let mut cluster = Cluster::start_shape(&Shape { port_base: 0, agents: 1, ..Shape::default() });
     let mount = cluster.mount();
     std::fs::write(mount.join("file"), "text").unwrap();
-    let folder = cluster.dir().join("new");
-    std::fs::create_dir(&folder).unwrap();
-    let new = folder.join("ff");
+    let directory = cluster.dir().join("new");
+    std::fs::create_dir(&directory).unwrap();
+    let new = directory.join("ff");
     std::fs::copy(ff(), &new).unwrap();
     let run = |args: &[&str]| {
         let mut command = Command::new(&new);
