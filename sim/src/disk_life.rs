@@ -1,5 +1,5 @@
-//! The life of a server's disk: replaced, not mounted, rolled back, swapped or lost, at any moment and also during a total
-//! outage; and the operator who accepts disks and promotes survivors.
+//! Whole-disk faults: a server's disk is replaced, unmounted, rolled back, swapped or lost, at any moment and
+//! also during a total outage. A simulated operator accepts disks and promotes survivors.
 //!
 //! These faults may destroy the last replica. The history of a chunk stays checked unless the observer *waives* it, for one
 //! of three reasons:
@@ -48,7 +48,7 @@ pub(crate) enum DiskEvent {
     Remount(usize),
 }
 
-/// What the observer knows about disks.
+/// The observer's knowledge of disks.
 #[derive(Default)]
 pub(crate) struct DiskLife {
     /// An earlier state of each node's disk, or a disk that it had before.
@@ -187,7 +187,7 @@ impl World {
         }
     }
 
-    /// What a power cut at this moment could leave of the node's disk.
+    /// A possible state of the node's disk after a power cut at this moment.
     fn image_of(&mut self, node: usize) -> Image {
         let (me, rng) = (&self.nodes[node], &mut self.rng);
         let mut copy = |disk: &MemDisk| {
@@ -313,7 +313,7 @@ impl World {
         (0..CHUNKS).for_each(|index| self.truth.waive(chunk(id, index)));
     }
 
-    /// A chain has changed.
+    /// Updates the observer's knowledge after a chain change.
     pub(crate) fn watch_replicas(&mut self, old: &Chain, new: &Chain) {
         if new
             .complete()

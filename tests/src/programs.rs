@@ -4,7 +4,7 @@
 //! Each program is a thread. The kernel treats its calls independently, and a call that is blocked on a mount
 //! fails when the mount dies.
 
-use firefly_sim::posix::{Answer, Attributes, Call, Errno, Fd, Hold, How, Operation, Time};
+use firefly_sim::posix::{Attributes, Call, Errno, Fd, Hold, OpenFlags, Operation, Reply, Time};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::fs::{File, OpenOptions};
@@ -101,7 +101,7 @@ pub struct Program<'a> {
 }
 
 /// Classifies an error as a definite failure or as an unknown result.
-fn classify_error(error: &Error) -> Answer {
+fn classify_error(error: &Error) -> Reply {
     const DEFINITE: [i32; 11] = [
         libc::ENOENT,
         libc::EEXIST,
@@ -116,26 +116,26 @@ fn classify_error(error: &Error) -> Answer {
         libc::ECONNABORTED,
     ];
     match error.raw_os_error() {
-        Some(errno) if DEFINITE.contains(&errno) => Answer::Failed(Errno(errno)),
-        _ => Answer::Unknown,
+        Some(errno) if DEFINITE.contains(&errno) => Reply::Failed(Errno(errno)),
+        _ => Reply::Unknown,
     }
 }
 
-fn answer<T>(result: Result<T>, convert: impl FnOnce(T) -> Answer) -> Answer {
+fn reply<T>(result: Result<T>, convert: impl FnOnce(T) -> Reply) -> Reply {
     match result {
         Ok(value) => convert(value),
         Err(error) => classify_error(&error),
     }
 }
 
-fn done(result: Result<()>) -> Answer {
-    answer(result, |()| Answer::Done)
+fn done(result: Result<()>) -> Reply {
+    reply(result, |()| Reply::Done)
 }
 
-fn attributes(metadata: &std::fs::Metadata) -> Answer {
+fn attributes(metadata: &std::fs::Metadata) -> Reply {
     match metadata.is_dir() {
-        true => Answer::Directory,
-        false => Answer::File(Attributes {
+        true => Reply::Directory,
+        false => Reply::File(Attributes {
             inode: metadata.ino(),
             length: metadata.len(),
             links: Some(metadata.nlink()),
@@ -178,7 +178,7 @@ impl<'a> Program<'a> {
 
     /// Creates the mapped file, before the other programs start.
     pub fn prepare(mut self) -> Recording {
-        self.open(MAPPED.to_owned(), How { create: true, ..How::default() }, libc::O_SYNC);
+        self.open(MAPPED.to_owned(), OpenFlags { create: true, ..OpenFlags::default() }, libc::O_SYNC);
         self.write_at(0, 0, vec![b'.'; MAPPED_LENGTH]);
         self.close(0);
         self.done
@@ -191,7 +191,7 @@ impl<'a> Program<'a> {
         }
         for path in FILES.into_iter().chain([MAPPED]) {
             self.stat(path.to_owned());
-            self.open(path.to_owned(), How::default(), 0);
+            self.open(path.to_owned(), OpenFlags::default(), 0);
             if !self.open.is_empty() {
                 self.read(0, 0, 1 << 20);
                 self.close(0);
@@ -200,17 +200,17 @@ impl<'a> Program<'a> {
         self.done
     }
 
-    fn record_call(&mut self, call: Call, make: impl FnOnce(&mut Self) -> Answer) {
+    fn record_call(&mut self, call: Call, make: impl FnOnce(&mut Self) -> Reply) {
         let begin = self.shared.now();
-        let mut answer = make(self);
+        let mut reply = make(self);
         let end = self.shared.now();
-        if let Answer::Failed(Errno(libc::ENOTCONN | libc::ECONNABORTED)) = answer {
+        if let Reply::Failed(Errno(libc::ENOTCONN | libc::ECONNABORTED)) = reply {
             self.is_disconnected = true;
-            answer = Answer::Unknown;
+            reply = Reply::Unknown;
         }
         // The mount was partitioned until its session expired, and another node removed the file.
-        if answer == Answer::Failed(Errno(libc::ESTALE)) && call.is_on_descriptor() {
-            answer = Answer::Unknown;
+        if reply == Reply::Failed(Errno(libc::ESTALE)) && call.is_on_descriptor() {
+            reply = Reply::Unknown;
         }
         self.done.operations.push(Operation {
             node: self.node,
@@ -218,7 +218,7 @@ impl<'a> Program<'a> {
             begin,
             end,
             call,
-            answer,
+            reply,
         });
     }
 
@@ -239,12 +239,12 @@ impl<'a> Program<'a> {
             return self.use_descriptor();
         }
         match self.rng.random_range(0..20) {
-            0 if self.open.len() < MAX_OPEN => self.open(MAPPED.to_owned(), How::default(), 0),
+            0 if self.open.len() < MAX_OPEN => self.open(MAPPED.to_owned(), OpenFlags::default(), 0),
             0..=7 if self.open.len() < MAX_OPEN => {
                 let path = self.file();
                 let create = self.rng.random_bool(0.7);
                 let exclusive = create && self.rng.random_bool(0.2);
-                let how = How { create, exclusive, truncate: self.rng.random_bool(0.3) };
+                let how = OpenFlags { create, exclusive, truncate: self.rng.random_bool(0.3) };
                 let flags = [0, 0, 0, libc::O_APPEND, libc::O_APPEND, libc::O_SYNC, libc::O_DIRECT];
                 let flags = flags[self.rng.random_range(0..flags.len())];
                 self.open(path, how, flags);
@@ -323,13 +323,13 @@ impl<'a> Program<'a> {
                 });
             }
             15..=17 => self.record_call(Call::StatOpen { fd }, |s| {
-                answer(s.open[which].file.metadata(), |found| attributes(&found))
+                reply(s.open[which].file.metadata(), |found| attributes(&found))
             }),
             18..=21 => return self.lock_or_unlock(which),
             _ => return self.close(which),
         }
         // A descriptor that its mount has invalidated would fail on every further call.
-        if self.done.operations.last().is_some_and(|last| last.answer == Answer::Unknown)
+        if self.done.operations.last().is_some_and(|last| last.reply == Reply::Unknown)
             && !self.is_disconnected
         {
             self.close(which);
@@ -364,13 +364,13 @@ impl<'a> Program<'a> {
         }
     }
 
-    fn open(&mut self, path: String, how: How, flags: i32) {
+    fn open(&mut self, path: String, how: OpenFlags, flags: i32) {
         let fd = self.shared.next_fd.fetch_add(1, Ordering::Relaxed);
         self.record_call(Call::Open { path: path.clone(), fd, how }, |s| {
             let mut options = OpenOptions::new();
             let flags = if how.truncate { flags | libc::O_TRUNC } else { flags };
             options.read(true).write(true).create(how.create).create_new(how.exclusive).custom_flags(flags);
-            answer(options.open(s.path(&path)), |file| {
+            reply(options.open(s.path(&path)), |file| {
                 s.open.push(Open {
                     fd,
                     file,
@@ -380,15 +380,15 @@ impl<'a> Program<'a> {
                     locked: None,
                     is_mapped: path == MAPPED,
                 });
-                Answer::Opened(None)
+                Reply::Opened(None)
             })
         });
         // The inode number takes a separate call.
-        if self.done.operations.last().is_some_and(|last| last.answer == Answer::Opened(None)) {
+        if self.done.operations.last().is_some_and(|last| last.reply == Reply::Opened(None)) {
             let open = self.open.last_mut().expect("what was opened");
             open.inode = open.file.metadata().ok().map(|found| found.ino());
             let inode = open.inode;
-            self.done.operations.last_mut().expect("the open").answer = Answer::Opened(inode);
+            self.done.operations.last_mut().expect("the open").reply = Reply::Opened(inode);
         }
     }
 
@@ -406,9 +406,9 @@ impl<'a> Program<'a> {
     fn read(&mut self, which: usize, at: u64, want: u64) {
         self.record_call(Call::Read { fd: self.open[which].fd, at, want }, |s| {
             let mut bytes = vec![0; want as usize];
-            answer(s.open[which].file.read_at(&mut bytes, at), |count| {
+            reply(s.open[which].file.read_at(&mut bytes, at), |count| {
                 bytes.truncate(count);
-                Answer::Bytes(bytes)
+                Reply::Bytes(bytes)
             })
         });
     }
@@ -440,7 +440,7 @@ impl<'a> Program<'a> {
                     Ok(bytes)
                 }
             };
-            answer(copy(), Answer::Bytes)
+            reply(copy(), Reply::Bytes)
         });
     }
 
@@ -453,9 +453,9 @@ impl<'a> Program<'a> {
         self.record_call(call(data.clone()), |s| {
             let file = &mut s.open[which].file;
             let written = if appends { file.write(&data) } else { file.write_at(&data, at) };
-            answer(written, |count| {
+            reply(written, |count| {
                 data.truncate(count);
-                Answer::Done
+                Reply::Done
             })
         });
         let last = self.done.operations.last_mut().expect("the write");
@@ -464,7 +464,7 @@ impl<'a> Program<'a> {
 
     fn stat(&mut self, path: String) {
         self.record_call(Call::Stat { path: path.clone() }, |s| {
-            answer(s.path(&path).symlink_metadata(), |found| attributes(&found))
+            reply(s.path(&path).symlink_metadata(), |found| attributes(&found))
         });
     }
 
@@ -472,8 +472,8 @@ impl<'a> Program<'a> {
         self.record_call(Call::List { path: path.clone() }, |s| {
             let names = std::fs::read_dir(s.path(&path))
                 .and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect::<Result<Vec<_>>>());
-            answer(names, |names| {
-                Answer::Names(names.into_iter().map(|name| name.to_string_lossy().into_owned()).collect())
+            reply(names, |names| {
+                Reply::Names(names.into_iter().map(|name| name.to_string_lossy().into_owned()).collect())
             })
         });
     }

@@ -1,4 +1,4 @@
-//! Checks the reports of `fsck` against the workload's files.
+//! Checks of `fsck` reports against the workload's files.
 
 use super::{Rule, Violation, Workload};
 use fs3_client::fsck::Report;

@@ -1,4 +1,4 @@
-//! Carries out operations and observations through the shipped client.
+//! Execution of operations and observations through the production client.
 
 use super::model::Listing;
 use super::operation::{Action, Operation};
@@ -180,7 +180,7 @@ pub(super) struct Victims {
     data: Data,
     chunk_bytes: u32,
     chunks: Vec<(u32, ChainId)>,
-    /// Parity makes up for them.
+    /// Parity can reconstruct them.
     pub(super) are_redundant: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Chooses the next operation of a program.
+//! The generator of random operations.
 
 use super::model::State;
 use super::operation::{Action, Operation, Payload};

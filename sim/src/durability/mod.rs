@@ -31,7 +31,7 @@ fn split(path: &str) -> (&str, &str) {
     path.rsplit_once('/').expect("paths are absolute")
 }
 
-/// What the checker demands.
+/// An invariant of the checker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rule {
     /// A read returns the length and the bytes that were acknowledged.
@@ -55,9 +55,9 @@ pub enum Rule {
 /// A rule that was broken.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
-    /// Which one.
+    /// The violated invariant.
     pub rule: Rule,
-    /// What was observed, and what led to it.
+    /// The observation, and the events that led to it.
     pub detail: String,
 }
 

@@ -1,4 +1,5 @@
-//! What the files of one program may be, given the results of its operations, destroyed chunks and restores.
+//! The possible states of one program's files, given the results of its operations, destroyed chunks and
+//! restores.
 //!
 //! A restore takes the metadata back to the backup's moment, but not the chunks. So afterwards:
 //!
@@ -180,7 +181,7 @@ impl Model {
         self.states =
             if partial.listing() == before.listing() { vec![partial] } else { vec![before, partial] };
         self.in_flight = Some((after, first_change));
-        self.note_damaged_paths();
+        self.record_damaged_paths();
     }
 
     /// The operation has returned.
@@ -193,7 +194,7 @@ impl Model {
     /// A chunk of the file is about to be destroyed.
     pub(super) fn destroy(&mut self, path: &str) {
         self.destroyed.extend(&self.states[0].files[path].origins);
-        self.note_damaged_paths();
+        self.record_damaged_paths();
     }
 
     /// Whether calls on the file may fail.
@@ -207,7 +208,7 @@ impl Model {
         self.ever_damaged.contains(path)
     }
 
-    fn note_damaged_paths(&mut self) {
+    fn record_damaged_paths(&mut self) {
         for state in &self.states {
             let trash =
                 state.trash.iter().flat_map(|(path, files)| files.iter().map(move |file| (path, file)));
@@ -245,7 +246,7 @@ impl Model {
             }
         }
         self.states = states;
-        self.note_damaged_paths();
+        self.record_damaged_paths();
         changed.len()
     }
 

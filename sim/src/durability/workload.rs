@@ -1,4 +1,4 @@
-//! Programs with their models, and the decision which errors have a cause.
+//! The programs, their models, and the classification of errors as expected or unexpected.
 
 use super::client::{self, Victims};
 use super::generator::{self, MAX_CHUNKS};

@@ -1,5 +1,5 @@
-//! Bugs planted on purpose, so that the checker can be seen to bite. Each changes what passes between the shipped parts:
-//! it looks as if one of them were wrong.
+//! Injected bugs, which prove that the checker detects faults. Each alters the messages between production
+//! components, so that one of them appears faulty.
 
 use crate::durability::Rule;
 use firefly_proto::meta::*;
@@ -7,47 +7,47 @@ use firefly_proto::methods::{locks, meta as method};
 use fs3_meta::{Meta, MetaError};
 use prost::Message;
 
-/// What is wrong.
+/// An injected bug.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
     /// A name stays cached after its recall.
     StaleName,
     /// Attributes and pages stay cached after their recall.
     StaleInode,
-    /// The kernel takes a file for what a second name led to before another node renamed it.
+    /// The kernel treats a file that another node renames as two links to one inode.
     OneNumber,
-    /// The mount does not hear that the kernel has yet to learn of an inode that it is to forget.
+    /// The mount is not told that a recalled inode has yet to reach the kernel.
     EarlyRecall,
-    /// Recalls are lost, and the server counts on it that they were carried out.
+    /// Recalls are lost, but the server considers them acknowledged.
     LostRecall,
-    /// Clients do not tell a meta server that takes over which leases they have. Worlds hardly ever find that: a test of its
-    /// own does.
+    /// Clients do not report their leases to a new metadata server. Random runs rarely expose this, so it has
+    /// a directed test.
     ForgottenLease,
-    /// An append does not keep others off, and goes to the end as it was.
+    /// An append does not exclude other writers, and uses a stale end of file.
     OldEnd,
-    /// A published length covers bytes that nobody has written.
+    /// A committed length covers bytes that nobody has written.
     LongLength,
-    /// A truncation returns before it cuts.
+    /// A truncation returns before it takes effect.
     LateCut,
-    /// A change that is asked for again happens again.
+    /// A retried change is applied twice.
     ChangeTwice,
-    /// The kernel believes what it was told for longer than it may.
+    /// The kernel caches replies for longer than allowed.
     LongBelief,
-    /// A lock is given to who asks for it while somebody has it.
+    /// A lock is granted while another program holds it.
     SharedLock,
-    /// What was punched out of a file stays.
+    /// Punched data stays in the file.
     FullHole,
-    /// The data of a small file do not get to its chains.
+    /// Inline data is lost when it moves to the chains.
     LostMove,
-    /// A client that answers for the names of a directory does not know all of them.
+    /// A client with a directory delegation misses some of the entries.
     LostName,
-    /// Who writes to a clone writes to what the others have.
+    /// A write to a clone modifies the shared data.
     InPlace,
-    /// Who writes to a clone finds nothing in the place of what it has not written.
+    /// A write to a clone loses the rest of the shared chunk.
     LostCopy,
-    /// Shared data go with the first file that does not need them any more.
+    /// Shared data is deleted when the first file releases it.
     SoleHolder,
-    /// From the parity of coded data follows something else than what was lost.
+    /// Parity reconstructs the wrong data.
     WrongParity,
     /// Storage answers the read of a missing chunk with zeros.
     ZerosForMissing,
@@ -82,7 +82,7 @@ pub const RECOVERY_BUGS: &[(Bug, Rule)] = &[
     (Bug::LeakyRemoval, Rule::NoOrphansAfterGc),
 ];
 
-/// All that the worlds must find.
+/// The bugs that the mount simulator must find.
 pub const BUGS: &[Bug] = &[
     Bug::StaleName,
     Bug::StaleInode,
@@ -105,8 +105,8 @@ pub const BUGS: &[Bug] = &[
 ];
 
 impl Bug {
-    /// Whether only worlds show it in which files are cloned and coded.
-    pub fn is_of_clones(self) -> bool {
+    /// Whether the bug shows only in runs with clones and erasure coding.
+    pub fn needs_clones(self) -> bool {
         matches!(self, Self::InPlace | Self::LostCopy | Self::SoleHolder | Self::WrongParity)
     }
 
@@ -119,13 +119,13 @@ impl Bug {
     }
 }
 
-fn changed<M: Message + Default>(head: &[u8], change: impl FnOnce(&mut M)) -> Vec<u8> {
+fn modified<M: Message + Default>(head: &[u8], change: impl FnOnce(&mut M)) -> Vec<u8> {
     let mut message = M::decode(head).expect("a valid message");
     change(&mut message);
     message.encode_to_vec()
 }
 
-/// Has the meta server answer, by way of the bug.
+/// Passes a request to the metadata server, and applies the bug to the request or the reply.
 pub(super) async fn answer(
     bug: Option<Bug>,
     meta: &Meta,
@@ -136,19 +136,19 @@ pub(super) async fn answer(
     match (bug, method) {
         (Some(Bug::OldEnd), method::HOLD) => {
             let HoldRequest { caller, inode_id } = HoldRequest::decode(head).expect("a valid message");
-            let look = GetAttrRequest { caller, inode_id, ..Default::default() };
-            meta.handle(method::GET_ATTR, &look.encode_to_vec()).await
+            let getattr = GetAttrRequest { caller, inode_id, ..Default::default() };
+            meta.handle(method::GET_ATTR, &getattr.encode_to_vec()).await
         }
         (Some(Bug::LongLength), method::SYNC) => {
-            meta.handle(method, &changed(head, |sync: &mut SyncRequest| longer(&mut sync.length))).await
+            meta.handle(method, &modified(head, |sync: &mut SyncRequest| longer(&mut sync.length))).await
         }
         (Some(Bug::LongLength), method::CLOSE) => {
-            meta.handle(method, &changed(head, |close: &mut CloseRequest| longer(&mut close.length))).await
+            meta.handle(method, &modified(head, |close: &mut CloseRequest| longer(&mut close.length))).await
         }
         (Some(Bug::LostRecall), method::WATCH) => {
             let reply = meta.handle(method, head).await?;
             let mut ids = Vec::new();
-            let reply = changed(&reply, |reply: &mut WatchReply| {
+            let reply = modified(&reply, |reply: &mut WatchReply| {
                 ids.extend(reply.recalls.drain(..).map(|recall| recall.id));
             });
             let caller = WatchRequest::decode(head).expect("a valid message").caller;
@@ -156,26 +156,26 @@ pub(super) async fn answer(
             Ok(reply)
         }
         (Some(Bug::ForgottenLease), method::WATCH) => {
-            meta.handle(method, &changed(head, |poll: &mut WatchRequest| poll.held.clear())).await
+            meta.handle(method, &modified(head, |poll: &mut WatchRequest| poll.held.clear())).await
         }
         (Some(Bug::LostName), method::READ_DIR) => {
-            let asked = ReadDirRequest::decode(head).expect("a valid message");
+            let request = ReadDirRequest::decode(head).expect("a valid message");
             let reply = meta.handle(method, head).await?;
-            // So many names are asked for by who is to answer for them.
-            let is_to_answer = asked.limit == 1024;
-            Ok(changed(&reply, |reply: &mut ReadDirReply| {
-                if is_to_answer {
+            // A client that takes a delegation lists with this limit.
+            let is_for_delegation = request.limit == 1024;
+            Ok(modified(&reply, |reply: &mut ReadDirReply| {
+                if is_for_delegation {
                     reply.entries.clear();
                 }
             }))
         }
         (Some(Bug::SharedLock), locks::LOCK) => {
-            let give = |reply: &mut LockReply| {
+            let grant = |reply: &mut LockReply| {
                 if reply.answer() == LockAnswer::Conflict {
                     reply.set_answer(LockAnswer::Done);
                 }
             };
-            Ok(changed(&meta.handle(method, head).await?, give))
+            Ok(modified(&meta.handle(method, head).await?, grant))
         }
         (Some(Bug::InPlace), method::GET_ATTR | method::OPEN | method::LOOKUP | method::CREATE) => {
             let reply = meta.handle(method, head).await?;
@@ -187,9 +187,9 @@ pub(super) async fn answer(
                 }
             };
             Ok(match method {
-                method::OPEN => changed(&reply, |reply: &mut OpenReply| own(&mut reply.inode)),
-                method::CREATE => changed(&reply, |reply: &mut CreateReply| own(&mut reply.inode)),
-                _ => changed(&reply, |reply: &mut InodeReply| own(&mut reply.inode)),
+                method::OPEN => modified(&reply, |reply: &mut OpenReply| own(&mut reply.inode)),
+                method::CREATE => modified(&reply, |reply: &mut CreateReply| own(&mut reply.inode)),
+                _ => modified(&reply, |reply: &mut InodeReply| own(&mut reply.inode)),
             })
         }
         _ => meta.handle(method, head).await,

@@ -1,14 +1,15 @@
-//! The servers: the shipped meta server on a store in memory, storage, and a manager that knows them.
+//! The simulated cluster: the production metadata server on an in-memory store, simulated storage, and a stub
+//! manager.
 
 use super::bugs::{self, Bug};
 use super::counts::Counts;
 use super::network::{Network, Route, Serve};
-use super::program::Away;
-use super::storage::{Answer, CHAINS, GROUP, Storage};
+use super::program::Absence;
+use super::storage::{CHAINS, GROUP, RawReply, Storage};
 #[cfg(test)]
 use super::time::WallClock;
 use super::time::elapsed;
-use super::{Options, tell};
+use super::{Options, trace};
 use firefly_control::{Answer as Managed, Manager};
 use firefly_net::{BufPool, Call, CallError, Identity, Response};
 use firefly_proto::meta::{RecalledRequest, WatchReply};
@@ -36,52 +37,55 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-/// Address of the meta server. All others are storage.
+/// Address of the metadata server. All others are storage.
 const META: &str = "meta";
 
 /// Bytes in a chunk: small, so that short files have several.
 pub(super) const CHUNK_BYTES: u32 = 4096;
 
-/// Most bytes of a small file, in worlds by turns: what programs write fits, hardly does, or lies on the chains.
-const SMALL_BYTES: [usize; 4] = [16 << 10, 40, 4100, 0];
+/// Inline size limits, chosen by the seed. The programs' data fits, barely fits, or is stored on the chains.
+const INLINE_LIMITS: [usize; 4] = [16 << 10, 40, 4100, 0];
 
-/// How long a client may be silent before the meta server closes its files.
-const SILENCE: Duration = Duration::from_secs(30);
+/// How long a client may be silent before the metadata server closes its files.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// After this time without a write a file is coded.
-const IDLE: Duration = Duration::from_millis(300);
+/// A file is erasure-coded after this time without a write.
+const CODING_DELAY: Duration = Duration::from_millis(300);
 
-/// Within this time a node that is heard of again has published what still counts.
-const RETURN: Duration = Duration::from_secs(3);
+/// A node that returns has flushed its remaining valid writes within this time.
+const FLUSH_AFTER_RETURN: Duration = Duration::from_secs(3);
 
-/// After this time the meta server does not have those who look at a file wait any more for a node that has yet to publish
-/// what it holds: its storage does not answer.
-const STUCK: Duration = Duration::from_secs(10);
+/// After this time, readers no longer wait for a node that cannot flush because its storage is unreachable.
+const RECALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longest wait for an answer of the manager.
-const ANSWER: Duration = Duration::from_secs(3);
+/// The timeout for a reply from the manager.
+const MANAGER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Payload memory of all worlds of this process: more than they ever use at once.
+/// Payload memory for all runs in this process. They never use all of it.
 static POOL: LazyLock<BufPool> = LazyLock::new(|| BufPool::new(1 << 30));
 
-/// What nodes were asked to do with files.
+/// The recalls that were sent to nodes.
 #[derive(Default)]
-struct Asked {
-    /// When each node was answered last.
+struct Recalls {
+    /// The time of the last poll reply to each node.
     polled: BTreeMap<u32, Duration>,
-    undone: BTreeMap<(u32, u64), Duration>,
-    late: Vec<Away>,
+    pending: BTreeMap<(u32, u64), Duration>,
+    late: Vec<Absence>,
 }
 
 fn nanos(time: Duration) -> u64 {
     time.as_nanos() as u64
 }
 
-fn late(node: u32, since: Duration, done: Duration) -> Option<Away> {
-    (done >= since + STUCK).then(|| Away { node, begin: nanos(since), end: nanos(done + RETURN) })
+fn late(node: u32, since: Duration, done: Duration) -> Option<Absence> {
+    (done >= since + RECALL_TIMEOUT).then(|| Absence {
+        node,
+        begin: nanos(since),
+        end: nanos(done + FLUSH_AFTER_RETURN),
+    })
 }
 
-/// One run of the meta server, with all that it is about to do.
+/// One incarnation of the metadata server, with its pending tasks.
 struct Server {
     meta: Arc<Meta>,
     tasks: JoinSet<()>,
@@ -94,10 +98,10 @@ pub(super) struct Cluster {
     kv: Arc<dyn Kv>,
     server: Mutex<Option<Server>>,
     clients: AtomicU64,
-    /// When each node asked for recalls the last time that it was answered.
-    heard: Mutex<BTreeMap<u32, Duration>>,
-    away: Mutex<Vec<Away>>,
-    asked: Mutex<Asked>,
+    /// The start time of each node's last successful poll.
+    last_poll: Mutex<BTreeMap<u32, Duration>>,
+    away: Mutex<Vec<Absence>>,
+    recalls: Mutex<Recalls>,
     pub(super) options: Options,
 }
 
@@ -116,9 +120,9 @@ impl Cluster {
             kv,
             server: Mutex::default(),
             clients: AtomicU64::new(0),
-            heard: Mutex::default(),
+            last_poll: Mutex::default(),
             away: Mutex::default(),
-            asked: Mutex::default(),
+            recalls: Mutex::default(),
             options,
         });
         cluster.start_meta().await;
@@ -127,53 +131,58 @@ impl Cluster {
 
     /// Connects the client of a node.
     pub(super) async fn client(self: &Arc<Self>, node: u32) -> Arc<Fs3> {
-        let line = Arc::new(Line { cluster: self.clone(), node });
+        let line = Arc::new(SimTransport { cluster: self.clone(), node });
         Fs3::connect_through(line, client_options(node)).await.expect("the manager is always reachable")
     }
 
     /// Connects a client of the storage servers only, as the metadata server has one.
     pub(super) async fn chunk_client(self: &Arc<Self>) -> ChunkClient {
         loop {
-            let line = Arc::new(Line { cluster: self.clone(), node: 0 });
+            let line = Arc::new(SimTransport { cluster: self.clone(), node: 0 });
             if let Ok(client) = ChunkClient::connect_through(line, client_options(0)).await {
                 return client;
             }
         }
     }
 
-    /// Counts something that happens, to a node or to a server.
-    pub(super) fn happens(&self, what: &'static str, node: Option<u32>) {
+    /// Counts an event of a node or a server.
+    pub(super) fn record_event(&self, what: &'static str, node: Option<u32>) {
         self.counts.add(what);
-        if self.options.tells {
+        if self.options.verbose {
             let node = node.map(|node| format!(": node {node}")).unwrap_or_default();
             println!("{:.3}  event: {what}{node}", elapsed().as_secs_f64());
         }
     }
 
-    /// A node that had asked for recalls at `asked` is answered: the meta server counts on it from then on.
-    fn hears(&self, node: u32, asked: Duration) {
-        let last = lock(&self.heard).insert(node, asked).unwrap_or(asked);
+    /// Records a successful poll that began at `asked`. The metadata server considers the node alive from
+    /// then on.
+    fn record_poll(&self, node: u32, asked: Duration) {
+        let last = lock(&self.last_poll).insert(node, asked).unwrap_or(asked);
         if elapsed() >= last + PRESENCE {
             self.counts.add("nodes that missed the liveness timeout");
-            lock(&self.away).push(Away { node, begin: nanos(last), end: nanos(elapsed() + RETURN) });
+            lock(&self.away).push(Absence {
+                node,
+                begin: nanos(last),
+                end: nanos(elapsed() + FLUSH_AFTER_RETURN),
+            });
         }
     }
 
-    /// Nodes that were silent for so long that others have gone on without them, maybe.
-    pub(super) fn away(&self) -> Vec<Away> {
-        // One that was killed is not heard of again, and may have been silent before.
-        let silent: Vec<u32> = lock(&self.heard)
+    /// The periods in which a node was silent for so long that others may have stopped waiting for it.
+    pub(super) fn absences(&self) -> Vec<Absence> {
+        // A killed node never polls again, and may have been silent before its death.
+        let silent: Vec<u32> = lock(&self.last_poll)
             .iter()
             .filter(|(_, last)| elapsed() >= **last + PRESENCE)
             .map(|(node, _)| *node)
             .collect();
-        silent.into_iter().for_each(|node| self.hears(node, elapsed()));
+        silent.into_iter().for_each(|node| self.record_poll(node, elapsed()));
         std::mem::take(&mut lock(&self.away))
     }
 
-    /// Starts the meta server on what its store holds.
+    /// Starts the metadata server on the current contents of the store.
     pub(super) async fn start_meta(self: &Arc<Self>) {
-        // What happens to a missing chunk when it is copied or encoded is for the shipped code to decide.
+        // Production code must decide what happens when a missing chunk is copied or encoded.
         let chunks: Arc<dyn ChunkRemover> = match self.options.recovery {
             true => Arc::new(ClusterChunks::with_client(self.chunk_client().await)),
             false => self.storage.clone(),
@@ -190,7 +199,7 @@ impl Cluster {
             ..ClusterLayout::default()
         });
         meta.cut_with(chunks.clone());
-        meta.set_most_small(SMALL_BYTES[self.options.seed as usize % SMALL_BYTES.len()]);
+        meta.set_most_small(INLINE_LIMITS[self.options.seed as usize % INLINE_LIMITS.len()]);
         if self.options.bug == Some(Bug::ChangeTwice) {
             meta.switch_off_dedupe();
         }
@@ -210,15 +219,18 @@ impl Cluster {
         let locks = meta.clone();
         tasks.spawn(async move { locks.give_up_silent_locks(CancellationToken::new()).await });
         if self.options.clones {
-            ask_for_coding(self.kv.as_ref()).await;
+            enable_coding(self.kv.as_ref()).await;
         }
         if self.options.clones || self.options.recovery {
             let coded = meta.clone();
             tasks.spawn(async move {
                 coded.drop_unfinished().await.expect("the in-memory store does not fail");
                 loop {
-                    tokio::time::sleep(IDLE).await;
-                    coded.code_files(chunks.as_ref(), IDLE).await.expect("the in-memory store does not fail");
+                    tokio::time::sleep(CODING_DELAY).await;
+                    coded
+                        .code_files(chunks.as_ref(), CODING_DELAY)
+                        .await
+                        .expect("the in-memory store does not fail");
                 }
             });
         }
@@ -234,9 +246,9 @@ impl Cluster {
         let watched = meta.clone();
         tasks.spawn(async move {
             loop {
-                tokio::time::sleep(SILENCE / 8).await;
+                tokio::time::sleep(CLIENT_TIMEOUT / 8).await;
                 watched
-                    .expire_clients(SILENCE, |_, _| true)
+                    .expire_clients(CLIENT_TIMEOUT, |_, _| true)
                     .await
                     .expect("the in-memory store does not fail");
             }
@@ -244,47 +256,52 @@ impl Cluster {
         *lock(&self.server) = Some(Server { meta, tasks });
     }
 
-    /// The running meta server.
+    /// The running metadata server.
     #[cfg(test)]
     pub(super) fn running_meta(&self) -> Arc<Meta> {
         lock(&self.server).as_ref().expect("the meta server runs").meta.clone()
     }
 
-    /// The meta server dies with all that it was about to do.
+    /// Kills the metadata server and its pending tasks.
     pub(super) fn kill_meta(&self) {
         drop(lock(&self.server).take());
     }
 
-    /// Notes what the meta server asks of a node, and when the node has done it.
-    fn note_recalls(&self, node: u32, method: u16, head: &[u8], reply: &[u8]) {
-        let (mut asked, now) = (lock(&self.asked), elapsed());
+    /// Records the recalls that a node receives, and their acknowledgements.
+    fn record_recalls(&self, node: u32, method: u16, head: &[u8], reply: &[u8]) {
+        let (mut asked, now) = (lock(&self.recalls), elapsed());
         if method == method::WATCH {
             let reply = WatchReply::decode(reply).expect("a valid message");
-            // Whatever is new was not there the last time.
+            // A new recall was issued after the previous poll.
             let since = asked.polled.insert(node, now).unwrap_or(now);
             for recall in reply.recalls {
-                asked.undone.entry((node, recall.id)).or_insert(since);
+                asked.pending.entry((node, recall.id)).or_insert(since);
             }
         } else if method == method::RECALLED {
             for id in RecalledRequest::decode(head).expect("a valid message").ids {
-                let since = asked.undone.remove(&(node, id));
+                let since = asked.pending.remove(&(node, id));
                 asked.late.extend(since.and_then(|since| late(node, since, now)));
             }
         }
     }
 
-    /// Nodes that were there and took so long to publish what they held that those who looked did not wait.
-    pub(super) fn late(&self) -> Vec<Away> {
-        let asked = std::mem::take(&mut *lock(&self.asked));
-        let undone = asked.undone.iter().filter_map(|((node, _), since)| late(*node, *since, elapsed()));
-        asked.late.into_iter().chain(undone).collect()
+    /// The periods in which a live node took so long to flush that readers stopped waiting.
+    pub(super) fn late(&self) -> Vec<Absence> {
+        let asked = std::mem::take(&mut *lock(&self.recalls));
+        let pending = asked.pending.iter().filter_map(|((node, _), since)| late(*node, *since, elapsed()));
+        asked.late.into_iter().chain(pending).collect()
     }
 
-    /// Hands a request to the meta server, if it runs.
-    fn ask_meta(self: &Arc<Self>, node: u32, method: u16, head: &[u8]) -> Option<oneshot::Receiver<Answer>> {
+    /// Hands a request to the metadata server, if it runs.
+    fn send_to_meta(
+        self: &Arc<Self>,
+        node: u32,
+        method: u16,
+        head: &[u8],
+    ) -> Option<oneshot::Receiver<RawReply>> {
         let mut server = lock(&self.server);
         let Server { meta, tasks } = server.as_mut()?;
-        // What has ended.
+        // Reap finished tasks.
         while tasks.try_join_next().is_some() {}
         match method {
             method::NEW_FILE => self.counts.add("deferred creates"),
@@ -296,16 +313,16 @@ impl Cluster {
         tasks.spawn(async move {
             let began = elapsed().as_secs_f64();
             let answer = bugs::answer(options.bug, &meta, method, &head).await;
-            if options.tells {
-                tell::call(node, method, &head, &answer, began);
+            if options.verbose {
+                trace::call(node, method, &head, &answer, began);
             }
-            cluster.note_recalls(node, method, &head, answer.as_deref().unwrap_or_default());
+            cluster.record_recalls(node, method, &head, answer.as_deref().unwrap_or_default());
             let _ = sender.send(answer.map(|head| (head, Vec::new())).map_err(|error| error.to_wire()));
         });
         Some(answer)
     }
 
-    fn ask_storage(&self, method: u16, head: &[u8], payload: &[u8]) -> oneshot::Receiver<Answer> {
+    fn send_to_storage(&self, method: u16, head: &[u8], payload: &[u8]) -> oneshot::Receiver<RawReply> {
         let (sender, answer) = oneshot::channel();
         let (storage, head, payload) = (self.storage.clone(), head.to_vec(), payload.to_vec());
         tokio::spawn(async move {
@@ -315,15 +332,15 @@ impl Cluster {
     }
 }
 
-/// The cluster as the client of one node reaches it.
+/// One node's transport to the cluster.
 #[derive(Clone)]
-pub(super) struct Line {
+pub(super) struct SimTransport {
     pub(super) cluster: Arc<Cluster>,
     pub(super) node: u32,
 }
 
-impl Line {
-    /// An answer of the manager, which is always there.
+impl SimTransport {
+    /// Delivers a reply from the manager, which never fails.
     fn managed<T: Clone + Send + Sync + 'static>(&self, answer: T) -> Managed<'_, T> {
         let route = Route { node: self.node, peer: "manager".into(), method: 0 };
         let serve: Serve<T> = Box::new(move || {
@@ -331,30 +348,30 @@ impl Line {
             let _ = sender.send(answer.clone());
             Some(receiver)
         });
-        let answer = self.cluster.network.clone().carry(route, ANSWER, serve);
+        let answer = self.cluster.network.clone().carry(route, MANAGER_TIMEOUT, serve);
         Box::pin(async move {
             answer.await.map_err(|error| WireError::new(ErrorKind::Unavailable, error.to_string()))
         })
     }
 }
 
-impl World for Line {
+impl World for SimTransport {
     fn call<'a>(&'a self, peer: &'a str, call: Call) -> BoxFuture<'a, Result<Response, CallError>> {
         let Call { method, head, send, recv, timeout } = call;
         let (cluster, node, is_meta) = (self.cluster.clone(), self.node, peer == META);
-        let serve: Serve<Answer> = Box::new(move || match is_meta {
-            true => cluster.ask_meta(node, method, &head),
-            false => Some(cluster.ask_storage(method, &head, send.as_deref().unwrap_or_default())),
+        let serve: Serve<RawReply> = Box::new(move || match is_meta {
+            true => cluster.send_to_meta(node, method, &head),
+            false => Some(cluster.send_to_storage(method, &head, send.as_deref().unwrap_or_default())),
         });
         let (asked, is_poll) = (elapsed(), method == method::WATCH);
         let route = Route { node: self.node, peer: peer.to_owned(), method };
         let answer = self.cluster.network.clone().carry(route, timeout, serve);
         Box::pin(async move {
             let answer = answer.await;
-            self.cluster.network.runs(self.node).await;
+            self.cluster.network.wait_while_paused(self.node).await;
             let (head, bytes) = answer??;
             if is_poll {
-                self.cluster.hears(self.node, asked);
+                self.cluster.record_poll(self.node, asked);
             }
             let data = recv.map(|mut buffer| {
                 buffer.set_len(bytes.len());
@@ -374,7 +391,7 @@ impl World for Line {
     }
 }
 
-impl Manager for Line {
+impl Manager for SimTransport {
     fn get_routing(&self, request: GetRoutingRequest) -> Managed<'_, RoutingTable> {
         let table = self.managed(table());
         Box::pin(async move {
@@ -411,17 +428,17 @@ impl Manager for Line {
 fn client_options(node: u32) -> ClientOptions {
     let secret = ClusterSecret::from_bytes([7; 32]);
     let identity = Identity { cluster: ClusterId(1), secret, name: format!("node {node}") };
-    // Programs here do not make many names at once.
+    // A low threshold for delegations, because these programs create few files.
     ClientOptions { holds_after: 2, ..ClientOptions::new("manager", identity) }
 }
 
-/// How files are coded in the worlds where they are.
+/// The erasure coding scheme of runs that use it.
 pub(super) fn scheme() -> Scheme {
     Scheme::new(2, 1).expect("a valid scheme")
 }
 
-/// Every file is to be coded.
-async fn ask_for_coding(kv: &dyn Kv) {
+/// Enables erasure coding for all files.
+async fn enable_coding(kv: &dyn Kv) {
     let mut tx = kv.begin();
     let stored = tx.get(&keys::inode(ROOT)).expect("a store").expect("a root directory");
     let mut root = InodeRecord::decode(ROOT, &stored).expect("a root directory");

@@ -1,4 +1,4 @@
-//! How often the interesting things have happened.
+//! Counters of notable events.
 
 use firefly_types::lock;
 use std::collections::BTreeMap;

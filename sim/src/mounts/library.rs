@@ -1,8 +1,8 @@
-//! Programs that use the client as a library, without a kernel in between.
+//! A node whose programs use the client library, without a kernel.
 
 use super::network::Network;
 use super::program::{Flags, LockCall, STALE, System};
-use crate::posix::{Answer, Attributes, Call, Errno, Fd, How};
+use crate::posix::{Attributes, Call, Errno, Fd, OpenFlags, Reply};
 use firefly_types::{ErrorKind, lock};
 use fs3_client::{
     Credentials, Durability, File, FileLock, Fs3, FsError, Inode, InodeKind, LockFamily, LockMode, LockOwner,
@@ -12,8 +12,8 @@ use futures::future::LocalBoxFuture;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-/// All programs are root's.
-static WHO: Credentials = Credentials::ROOT;
+/// All programs run as root.
+static CALLER: Credentials = Credentials::ROOT;
 
 pub(super) struct Library {
     fs: Arc<Fs3>,
@@ -25,7 +25,7 @@ pub(super) struct Library {
 
 type Result<T> = std::result::Result<T, FsError>;
 
-/// As the mount tells it.
+/// Maps an error as the mount does.
 fn errno(error: &FsError) -> Errno {
     match (error, error.kind()) {
         (FsError::GaveUp { .. } | FsError::NoServer { .. }, _)
@@ -34,11 +34,11 @@ fn errno(error: &FsError) -> Errno {
     }
 }
 
-fn attributes(inode: &Inode) -> Answer {
+fn attributes(inode: &Inode) -> Reply {
     if inode.kind() == InodeKind::Directory {
-        return Answer::Directory;
+        return Reply::Directory;
     }
-    Answer::File(Attributes { inode: inode.inode_id, length: inode.length, links: Some(inode.nlink.into()) })
+    Reply::File(Attributes { inode: inode.inode_id, length: inode.length, links: Some(inode.nlink.into()) })
 }
 
 fn durability(flags: Flags) -> Durability {
@@ -50,40 +50,40 @@ impl Library {
         Self { fs, open: Mutex::default(), locked: Mutex::default(), network, node }
     }
 
-    /// What programs do stands still with the client.
+    /// Runs a call, which pauses while the client is paused.
     async fn running<T>(&self, act: impl Future<Output = T>) -> T {
-        self.network.runs(self.node).await;
+        self.network.wait_while_paused(self.node).await;
         let done = act.await;
-        self.network.runs(self.node).await;
+        self.network.wait_while_paused(self.node).await;
         done
     }
 
-    /// The folder that a path ends in, with the last name.
+    /// A path's parent directory and last component.
     async fn walk<'p>(&self, path: &'p str) -> Result<(u64, &'p [u8])> {
         let Some((above, name)) = path.rsplit_once('/') else { return Ok((ROOT, path.as_bytes())) };
-        Ok((self.fs.lookup(&WHO, ROOT, above.as_bytes()).await?.inode_id, name.as_bytes()))
+        Ok((self.fs.lookup(&CALLER, ROOT, above.as_bytes()).await?.inode_id, name.as_bytes()))
     }
 
     async fn resolve(&self, path: &str) -> Result<Inode> {
         if path.is_empty() {
             return self.fs.getattr(ROOT).await;
         }
-        let (folder, name) = self.walk(path).await?;
-        self.fs.lookup(&WHO, folder, name).await
+        let (directory, name) = self.walk(path).await?;
+        self.fs.lookup(&CALLER, directory, name).await
     }
 
     fn file(&self, fd: Fd) -> Arc<File> {
         lock(&self.open)[&fd].clone()
     }
 
-    /// Does something with the file that a path leads to, and again if that was gone by then.
+    /// Runs an operation on a path's file, and retries if that file was replaced meanwhile.
     async fn find<T>(&self, path: &str, act: impl AsyncFn(Inode) -> Result<T>) -> Result<T> {
         let mut before = None;
         loop {
             let found = self.resolve(path).await?;
             let inode = found.inode_id;
             match act(found).await {
-                // If it is still there, something else is not.
+                // If the path still has the same inode, the error has another cause.
                 Err(error) if error.kind() == ErrorKind::NotFound && before != Some(inode) => {
                     before = Some(inode);
                 }
@@ -92,56 +92,56 @@ impl Library {
         }
     }
 
-    async fn open(&self, path: &str, how: How) -> Result<(Inode, File)> {
+    async fn open(&self, path: &str, how: OpenFlags) -> Result<(Inode, File)> {
         let mode = OpenMode { write: true, read: true, execute: false, truncate: how.truncate };
         if how.create {
-            let (folder, name) = self.walk(path).await?;
-            return self.fs.create(&WHO, folder, name, 0o644, how.exclusive, mode).await;
+            let (directory, name) = self.walk(path).await?;
+            return self.fs.create(&CALLER, directory, name, 0o644, how.exclusive, mode).await;
         }
-        self.find(path, async |found| self.fs.open(&WHO, found.inode_id, mode).await).await
+        self.find(path, async |found| self.fs.open(&CALLER, found.inode_id, mode).await).await
     }
 
-    async fn make(&self, call: &Call, flags: Flags) -> Result<Answer> {
+    async fn execute(&self, call: &Call, flags: Flags) -> Result<Reply> {
         let fs = &self.fs;
         let length = |length, opened| SetAttr { length: Some(length), opened, ..SetAttr::default() };
         Ok(match call {
             Call::Open { path, fd, how } => {
                 let (inode, file) = self.open(path, *how).await?;
                 lock(&self.open).insert(*fd, Arc::new(file));
-                Answer::Opened(Some(inode.inode_id))
+                Reply::Opened(Some(inode.inode_id))
             }
             Call::Close { fd } => {
                 let file = lock(&self.open).remove(fd).expect("an open file");
                 file.close().await?;
-                Answer::Done
+                Reply::Done
             }
             Call::Read { fd, at, want } => {
-                Answer::Bytes(self.file(*fd).read_at(*at, *want as usize, false).await?.to_vec())
+                Reply::Bytes(self.file(*fd).read_at(*at, *want as usize, false).await?.to_vec())
             }
             Call::Write { fd, at, data, .. } => {
                 self.file(*fd).write_at(*at, data, durability(flags)).await?;
-                Answer::Done
+                Reply::Done
             }
             Call::Append { fd, data, .. } => {
                 self.file(*fd).append(data, durability(flags)).await?;
-                Answer::Done
+                Reply::Done
             }
             Call::Punch { fd, at, length } => {
                 self.file(*fd).zero_range(*at, *length, true).await?;
-                Answer::Done
+                Reply::Done
             }
             Call::Truncate { path, length: to } => {
-                self.find(path, async |found| fs.setattr(&WHO, found.inode_id, &length(*to, false)).await)
+                self.find(path, async |found| fs.setattr(&CALLER, found.inode_id, &length(*to, false)).await)
                     .await?;
-                Answer::Done
+                Reply::Done
             }
             Call::SetLength { fd, length: to } => {
-                fs.setattr(&WHO, self.file(*fd).inode_id(), &length(*to, true)).await?;
-                Answer::Done
+                fs.setattr(&CALLER, self.file(*fd).inode_id(), &length(*to, true)).await?;
+                Reply::Done
             }
             Call::Sync { fd } => {
                 self.file(*fd).fsync().await?;
-                Answer::Done
+                Reply::Done
             }
             Call::Stat { path } => attributes(&self.resolve(path).await?),
             Call::StatOpen { fd } => {
@@ -149,39 +149,39 @@ impl Library {
                 attributes(&fs.getattr(file.inode_id()).await?)
             }
             Call::Rename { from, to } => {
-                fs.rename(&WHO, self.walk(from).await?, self.walk(to).await?, 0).await?;
-                Answer::Done
+                fs.rename(&CALLER, self.walk(from).await?, self.walk(to).await?, 0).await?;
+                Reply::Done
             }
             Call::Link { from, to } => {
                 let link = async |found: Inode| {
-                    let (folder, name) = self.walk(to).await?;
-                    fs.link(&WHO, found.inode_id, folder, name).await
+                    let (directory, name) = self.walk(to).await?;
+                    fs.link(&CALLER, found.inode_id, directory, name).await
                 };
                 self.find(from, link).await?;
-                Answer::Done
+                Reply::Done
             }
             Call::Clone { from, to } => {
-                fs.clone_path(&WHO, from, to).await?;
-                Answer::Done
+                fs.clone_path(&CALLER, from, to).await?;
+                Reply::Done
             }
             Call::Unlink { path } => {
-                let (folder, name) = self.walk(path).await?;
-                fs.unlink(&WHO, folder, name, false).await?;
-                Answer::Done
+                let (directory, name) = self.walk(path).await?;
+                fs.unlink(&CALLER, directory, name, false).await?;
+                Reply::Done
             }
             Call::MakeDir { path } => {
-                let (folder, name) = self.walk(path).await?;
-                fs.mkdir(&WHO, folder, name, 0o755).await?;
-                Answer::Done
+                let (directory, name) = self.walk(path).await?;
+                fs.mkdir(&CALLER, directory, name, 0o755).await?;
+                Reply::Done
             }
             Call::RemoveDir { path } => {
-                let (folder, name) = self.walk(path).await?;
-                fs.unlink(&WHO, folder, name, true).await?;
-                Answer::Done
+                let (directory, name) = self.walk(path).await?;
+                fs.unlink(&CALLER, directory, name, true).await?;
+                Reply::Done
             }
             Call::List { path } => {
-                let entries = fs.list_inode(&WHO, self.resolve(path).await?.inode_id).await?;
-                Answer::Names(entries.iter().map(|e| String::from_utf8_lossy(&e.name).into_owned()).collect())
+                let entries = fs.list_inode(&CALLER, self.resolve(path).await?.inode_id).await?;
+                Reply::Names(entries.iter().map(|e| String::from_utf8_lossy(&e.name).into_owned()).collect())
             }
             Call::Death => unreachable!("no program does this"),
         })
@@ -218,10 +218,10 @@ impl System for Library {
         &'a self,
         call: &'a Call,
         flags: Flags,
-    ) -> LocalBoxFuture<'a, std::result::Result<Answer, Errno>> {
+    ) -> LocalBoxFuture<'a, std::result::Result<Reply, Errno>> {
         Box::pin(async move {
-            self.running(self.make(call, flags)).await.map_err(|error| match errno(&error) {
-                // Nobody has named the file.
+            self.running(self.execute(call, flags)).await.map_err(|error| match errno(&error) {
+                // The call has no path, so the file behind the descriptor is gone.
                 Errno::NOENT if call.is_on_descriptor() => STALE,
                 errno => errno,
             })

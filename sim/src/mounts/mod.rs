@@ -1,11 +1,12 @@
-//! Nodes whose programs use the same files.
+//! The mount simulator: programs on several nodes that use the same files.
 //!
-//! The mount ([`fs3_fuse`]), the client ([`fs3_client::Fs3`]) and the meta server ([`fs3_meta::Meta`]) are the shipped
-//! ones. Between the last two lies a network that delays, loses, repeats and cuts; above the mount is a model of what the
-//! kernel keeps. What every program was told is held against one POSIX file system ([`crate::posix`]).
+//! The mount ([`fs3_fuse`]), the client ([`fs3_client::Fs3`]) and the metadata server ([`fs3_meta::Meta`])
+//! are production code. The network between client and server delays, drops, duplicates and partitions. A
+//! model of the kernel's caches sits above the mount. [`crate::posix`] checks every result against one POSIX
+//! file system.
 //!
-//! The seed decides everything, if the program that runs worlds has the machine's clock and random numbers come from
-//! [`now`] and the seed on threads that run one (`sim/tests/all/steady.rs`).
+//! A run is deterministic if the test binary takes the clock from [`now`] and random numbers from the seed
+//! (`sim/tests/all/deterministic.rs`).
 
 mod bugs;
 mod cluster;
@@ -19,12 +20,12 @@ mod program;
 mod protocol;
 mod recovery;
 mod storage;
-mod tell;
 #[cfg(test)]
 mod tests;
 mod time;
+mod trace;
 
-use crate::posix::{Verdict, check, shared_lock};
+use crate::posix::{Verdict, check, overlapping_holds};
 pub use bugs::{BUGS, Bug, RECOVERY_BUGS};
 use cluster::Cluster;
 use firefly_types::Nanos;
@@ -32,7 +33,7 @@ use fs3_client::world::set_clock;
 use futures::future::join_all;
 use kernel::Kernel;
 use library::Library;
-use program::{Away, Habit, Program, Record, System};
+use program::{Absence, Mix, Program, Record, System};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeMap;
@@ -43,37 +44,37 @@ pub use time::now;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// How long programs work at most, in the world's time.
-const WORK: Duration = Duration::from_secs(20);
+/// The maximum duration of the workload, in simulated time.
+const WORKLOAD_DURATION: Duration = Duration::from_secs(20);
 
-/// Time after which nothing is on its way any more, and every client is there again.
-const REST: Duration = Duration::from_secs(15);
+/// After this time no message is in flight, and every client has reconnected.
+const SETTLE_TIME: Duration = Duration::from_secs(15);
 
-/// What came of a world.
+/// The result of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// Somebody was told what no file system would have said: the explanation.
+    /// The explanation of a result that no POSIX file system would give.
     pub violation: Option<String>,
-    /// Too much happened at once to judge.
+    /// There was too much concurrency for the checker to decide.
     pub is_undecided: bool,
-    /// Calls of programs.
+    /// The number of calls.
     pub calls: usize,
-    /// Those that got no answer.
+    /// The number of calls with an unknown result.
     pub unanswered: usize,
-    /// How often interesting things have happened.
+    /// Counters of notable events.
     pub reached: BTreeMap<&'static str, u64>,
-    /// Differs where anything differs that a program was told.
+    /// A hash of the history, for determinism checks.
     pub fingerprint: u64,
 }
 
-/// One node: a client, what is above it, and programs.
+/// One node: a client, with a kernel model or the library above it.
 struct Node {
     number: u32,
     system: Arc<dyn System>,
     killed: CancellationToken,
 }
 
-/// `kind`: whether programs use the client as a library, or a mount of it, by way of a newer or an older kernel.
+/// `kind` is 0 for the library, 1 for a mount under a new kernel, and 2 for a mount under an old one.
 async fn start_node(cluster: &Arc<Cluster>, number: u32, kind: u32) -> Node {
     let fs = cluster.client(number).await;
     let system: Arc<dyn System> = match kind {
@@ -83,38 +84,42 @@ async fn start_node(cluster: &Arc<Cluster>, number: u32, kind: u32) -> Node {
     Node { number, system, killed: CancellationToken::new() }
 }
 
-/// Which world to run.
+/// The parameters of a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Options {
     /// Decides everything that happens.
     pub seed: u64,
-    /// Something that is wrong.
+    /// The bug to inject.
     pub bug: Option<Bug>,
     /// Programs clone files, and files are erasure-coded.
     pub clones: bool,
     /// Runs the durability workload with lost chunks, restores and the operator's commands instead.
     pub recovery: bool,
-    /// Prints what clients ask the meta server, and what happens to them.
-    pub tells: bool,
+    /// Prints metadata requests and faults.
+    pub verbose: bool,
 }
 
-/// Runs a world on this thread.
+/// Runs a simulation on this thread.
 pub fn run(options: Options) -> Outcome {
-    if options.recovery { run_in_time(recovery::run(options)) } else { run_in_time(world(options)) }
+    if options.recovery {
+        run_in_simulated_time(recovery::run(options))
+    } else {
+        run_in_simulated_time(simulate(options))
+    }
 }
 
-/// Runs something in a time of its own.
-fn run_in_time<T>(what: impl Future<Output = T>) -> T {
+/// Runs a future in simulated time.
+fn run_in_simulated_time<T>(what: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.expect("a runtime of one thread").block_on(async {
         let _running = time::Running::begin();
-        // Longer than anything that is counted back from the present.
+        // The offset exceeds every duration that is subtracted from the current time.
         set_clock(|| Nanos::ZERO.after(time::elapsed() + Duration::from_secs(1000)));
         what.await
     })
 }
 
-async fn world(options: Options) -> Outcome {
+async fn simulate(options: Options) -> Outcome {
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed);
     let cluster = Cluster::new(rng.random(), options).await;
     let record = Record::default();
@@ -123,7 +128,7 @@ async fn world(options: Options) -> Outcome {
         let kind = rng.random_range(0..3);
         nodes.push(start_node(&cluster, number, if options.clones && number == 1 { 0 } else { kind }).await);
     }
-    let habit = [Habit::Log, Habit::Files, Habit::Files, Habit::All][rng.random_range(0..4)];
+    let mix = [Mix::Log, Mix::Files, Mix::Files, Mix::All][rng.random_range(0..4)];
     let program = |node: &Node, number, seed| {
         let names = (node.number, 10 * node.number + number);
         Program::new(
@@ -131,29 +136,29 @@ async fn world(options: Options) -> Outcome {
             names,
             record.clone(),
             node.killed.clone(),
-            (seed, habit, options.clones),
+            (seed, mix, options.clones),
         )
     };
     program(&nodes[0], 8, 0).prepare().await;
-    let until = time::elapsed() + WORK;
+    let until = time::elapsed() + WORKLOAD_DURATION;
     let mut programs = Vec::new();
     for node in &nodes {
         for number in 1..=rng.random_range(1..=2) {
             programs.push(program(node, number, rng.random()).run(rng.random_range(20..60), until));
         }
     }
-    let faults = trouble(&cluster, &nodes, &record, rng.random(), until);
+    let faults = inject_faults(&cluster, &nodes, &record, rng.random(), until);
     tokio::join!(join_all(programs), faults);
     cluster.network.calm();
-    sleep(REST).await;
+    sleep(SETTLE_TIME).await;
     for node in nodes.iter().filter(|node| !node.killed.is_cancelled()) {
-        program(node, 9, 0).look().await;
+        program(node, 9, 0).read_all().await;
     }
-    let away = cluster.away();
+    let away = cluster.absences();
     away.iter().for_each(|away| record.death(away.node, away.begin, away.end));
-    let hidden: Vec<Away> = away.into_iter().chain(cluster.late()).collect();
+    let hidden: Vec<Absence> = away.into_iter().chain(cluster.late()).collect();
     let history = record.take(kernel::PAGE, &hidden);
-    if options.tells {
+    if options.verbose {
         let mut operations = history.operations.clone();
         operations.sort_by_key(|operation| operation.end);
         operations.iter().for_each(|operation| println!("{operation}"));
@@ -161,14 +166,14 @@ async fn world(options: Options) -> Outcome {
     let mut hasher = DefaultHasher::new();
     format!("{history:?}").hash(&mut hasher);
     let shared =
-        shared_lock(&record.holds()).map(|both| format!("two programs held the same lock: {both:?}"));
+        overlapping_holds(&record.holds()).map(|both| format!("two programs held the same lock: {both:?}"));
     let (violation, is_undecided) = match check(&history) {
         _ if shared.is_some() => (shared, false),
         Verdict::Fits => (None, false),
-        Verdict::Broken(misfit) => (Some(misfit.to_string()), false),
+        Verdict::Broken(mismatch) => (Some(mismatch.to_string()), false),
         Verdict::Undecided(_) => (None, true),
     };
-    let unanswered = history.operations.iter().filter(|o| o.answer == crate::posix::Answer::Unknown).count();
+    let unanswered = history.operations.iter().filter(|o| o.reply == crate::posix::Reply::Unknown).count();
     Outcome {
         violation,
         is_undecided,
@@ -179,8 +184,8 @@ async fn world(options: Options) -> Outcome {
     }
 }
 
-/// What happens to nodes and servers meanwhile.
-async fn trouble(cluster: &Arc<Cluster>, nodes: &[Node], record: &Record, seed: u64, until: Duration) {
+/// Injects random faults into nodes and servers.
+async fn inject_faults(cluster: &Arc<Cluster>, nodes: &[Node], record: &Record, seed: u64, until: Duration) {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let millis = |rng: &mut ChaCha8Rng, from: u64, to: u64| Duration::from_millis(rng.random_range(from..to));
     while time::elapsed() < until {
@@ -189,35 +194,35 @@ async fn trouble(cluster: &Arc<Cluster>, nodes: &[Node], record: &Record, seed: 
         let node = alive[rng.random_range(0..alive.len())];
         match rng.random_range(0..7) {
             0 => {
-                cluster.happens("metadata servers killed", None);
+                cluster.record_event("metadata servers killed", None);
                 cluster.kill_meta();
                 sleep(millis(&mut rng, 1, 2000)).await;
                 cluster.start_meta().await;
             }
             1 => {
-                cluster.happens("short partitions", Some(node.number));
+                cluster.record_event("short partitions", Some(node.number));
                 cluster.network.cut(node.number);
                 sleep(millis(&mut rng, 10, 1200)).await;
                 cluster.network.join(node.number);
             }
             2 => {
-                cluster.happens("long partitions", Some(node.number));
+                cluster.record_event("long partitions", Some(node.number));
                 cluster.network.cut(node.number);
                 sleep(millis(&mut rng, 3000, 12_000)).await;
                 cluster.network.join(node.number);
             }
             3 if alive.len() > 1 => {
-                cluster.happens("nodes killed", Some(node.number));
+                cluster.record_event("nodes killed", Some(node.number));
                 node.killed.cancel();
                 cluster.network.cut(node.number);
                 let now = time::moment();
                 record.death(node.number, now, now);
             }
             4 => {
-                cluster.happens("nodes paused", Some(node.number));
+                cluster.record_event("nodes paused", Some(node.number));
                 cluster.network.stop(node.number);
                 sleep(millis(&mut rng, 10, 12_000)).await;
-                cluster.network.go_on(node.number);
+                cluster.network.resume(node.number);
             }
             _ => {}
         }

@@ -1,5 +1,5 @@
-//! The network between clients and servers: slow, lossy, and cut now and then. Calls overtake each other, and some
-//! arrive twice.
+//! The network between clients and servers. It delays, drops, reorders and duplicates messages, and
+//! partitions nodes.
 
 use super::counts::Counts;
 use firefly_net::CallError;
@@ -14,43 +14,43 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-/// What one call meets on its way.
+/// The delays and faults of one call.
 struct Trip {
-    there: Duration,
-    back: Duration,
+    request_delay: Duration,
+    reply_delay: Duration,
     request_lost: bool,
     answer_lost: bool,
-    /// The request arrives once more, so much later.
-    again: Option<Duration>,
-    /// A lost message is noticed by the end of its connection, or not at all.
+    /// A duplicate of the request arrives after this delay.
+    duplicate_after: Option<Duration>,
+    /// Whether a lost message closes the connection. Otherwise the call times out.
     breaks: bool,
 }
 
 struct State {
     rng: ChaCha8Rng,
     is_calm: bool,
-    /// Nodes that reach nobody.
+    /// Partitioned nodes.
     cut: BTreeSet<u32>,
-    /// Nodes whose client stands still, as after SIGSTOP.
+    /// Nodes whose client is paused, as by SIGSTOP.
     stopped: BTreeSet<u32>,
-    /// Methods whose answers take so long.
+    /// Fixed reply delays, by method.
     late: BTreeMap<u16, Duration>,
 }
 
 pub(super) struct Network {
     state: Mutex<State>,
-    go_on: Notify,
+    resume: Notify,
     counts: Counts,
 }
 
-/// Who calls whom.
+/// The caller, the peer and the method of a call.
 pub(super) struct Route {
     pub(super) node: u32,
     pub(super) peer: String,
     pub(super) method: u16,
 }
 
-/// Hands a request to its server, which answers through the channel. None: nobody listens there.
+/// Delivers a request to its server, and returns the channel for the reply. `None` if the server is down.
 pub(super) type Serve<T> = Box<dyn Fn() -> Option<oneshot::Receiver<T>> + Send + Sync>;
 
 impl Network {
@@ -63,33 +63,33 @@ impl Network {
             stopped: BTreeSet::new(),
             late: BTreeMap::new(),
         };
-        Self { state: Mutex::new(state), go_on: Notify::new(), counts }
+        Self { state: Mutex::new(state), resume: Notify::new(), counts }
     }
 
-    /// Has all answers to a method take so long.
+    /// Delays all replies to a method.
     #[cfg(test)]
     pub(super) fn delay_answers(&self, method: u16, by: Duration) {
         lock(&self.state).late.insert(method, by);
     }
 
-    /// A node's client neither sends nor takes anything.
+    /// Pauses a node's client.
     pub(super) fn stop(&self, node: u32) {
         lock(&self.state).stopped.insert(node);
     }
 
-    pub(super) fn go_on(&self, node: u32) {
+    pub(super) fn resume(&self, node: u32) {
         lock(&self.state).stopped.remove(&node);
-        self.go_on.notify_waiters();
+        self.resume.notify_waiters();
     }
 
-    /// Waits while a node's client stands still.
-    pub(super) async fn runs(&self, node: u32) {
+    /// Waits while a node's client is paused.
+    pub(super) async fn wait_while_paused(&self, node: u32) {
         loop {
-            let goes_on = self.go_on.notified();
+            let resumed = self.resume.notified();
             if !lock(&self.state).stopped.contains(&node) {
                 return;
             }
-            goes_on.await;
+            resumed.await;
         }
     }
 
@@ -101,7 +101,7 @@ impl Network {
         lock(&self.state).cut.remove(&node);
     }
 
-    /// No message is lost any more.
+    /// Stops dropping and duplicating messages.
     pub(super) fn calm(&self) {
         lock(&self.state).is_calm = true;
     }
@@ -110,7 +110,7 @@ impl Network {
         lock(&self.state).cut.contains(&node)
     }
 
-    /// A time for one way: mostly none that a program notices.
+    /// A random one-way delay, usually negligible.
     pub(super) fn delay(&self) -> Duration {
         let rng = &mut lock(&self.state).rng;
         Duration::from_micros(match rng.random_range(0..100) {
@@ -122,21 +122,21 @@ impl Network {
     }
 
     fn trip(&self, method: u16) -> Trip {
-        let (there, back, later) = (self.delay(), self.delay(), self.delay());
+        let (request_delay, reply_delay, later) = (self.delay(), self.delay(), self.delay());
         let state = &mut *lock(&self.state);
-        let back = state.late.get(&method).copied().unwrap_or(back);
+        let reply_delay = state.late.get(&method).copied().unwrap_or(reply_delay);
         let mut happens = |odds| !state.is_calm && state.rng.random_bool(odds);
         Trip {
-            there,
-            back,
+            request_delay,
+            reply_delay,
             request_lost: happens(0.004),
             answer_lost: happens(0.008),
-            again: happens(0.01).then_some(later),
+            duplicate_after: happens(0.01).then_some(later),
             breaks: happens(0.7),
         }
     }
 
-    /// Carries a call to a server and its answer back.
+    /// Carries a call to a server and its reply back.
     pub(super) fn carry<T: Send + 'static>(
         self: std::sync::Arc<Self>,
         Route { node, peer, method }: Route,
@@ -145,20 +145,20 @@ impl Network {
     ) -> BoxFuture<'static, Result<T, CallError>> {
         Box::pin(async move {
             let (deadline, trip) = (Instant::now() + limit, self.trip(method));
-            self.runs(node).await;
+            self.wait_while_paused(node).await;
             let timeout = |peer| CallError::Timeout { peer, method, after: limit };
             let broken = |peer| CallError::Disconnected { peer, reason: "simulated".into() };
-            // What is on its way arrives, whoever gives up here.
+            // A request in flight arrives even if the caller gives up.
             let (sender, arrived) = oneshot::channel();
             let (network, serve) = (self.clone(), std::sync::Arc::new(serve));
             tokio::spawn(async move {
-                sleep(trip.there).await;
+                sleep(trip.request_delay).await;
                 if trip.request_lost || network.is_cut(node) {
                     network.counts.add("requests lost");
                     return;
                 }
                 let _ = sender.send(serve());
-                if let Some(later) = trip.again {
+                if let Some(later) = trip.duplicate_after {
                     sleep(later).await;
                     network.counts.add("requests duplicated");
                     drop(serve());
@@ -171,7 +171,7 @@ impl Network {
                 sleep_until(deadline).await;
                 timeout(peer)
             };
-            let answer = match timeout_at(deadline, arrived).await {
+            let reply = match timeout_at(deadline, arrived).await {
                 Err(_) => return Err(timeout(peer)),
                 Ok(Err(_)) => return Err(lost(peer).await),
                 Ok(Ok(None)) => {
@@ -181,19 +181,19 @@ impl Network {
                         source: io::ErrorKind::ConnectionRefused.into(),
                     });
                 }
-                Ok(Ok(Some(answer))) => answer,
+                Ok(Ok(Some(reply))) => reply,
             };
-            let answer = match timeout_at(deadline, answer).await {
-                Ok(Ok(answer)) => answer,
+            let reply = match timeout_at(deadline, reply).await {
+                Ok(Ok(reply)) => reply,
                 Ok(Err(_)) => return Err(broken(peer)),
                 Err(_) => return Err(timeout(peer)),
             };
-            sleep(trip.back).await;
+            sleep(trip.reply_delay).await;
             if trip.answer_lost || self.is_cut(node) {
                 self.counts.add("replies lost");
                 return Err(lost(peer).await);
             }
-            Ok(answer)
+            Ok(reply)
         })
     }
 }

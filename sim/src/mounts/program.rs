@@ -1,7 +1,7 @@
-//! Programs that use the same few files, and what they were told.
+//! Random programs on a few shared files, and the record of their calls.
 
 use super::time::{elapsed, moment};
-use crate::posix::{Answer, Call, Errno, Fd, History, Hold, How, Operation, Time};
+use crate::posix::{Call, Errno, Fd, History, Hold, OpenFlags, Operation, Reply, Time};
 use firefly_types::lock;
 use futures::future::LocalBoxFuture;
 use rand::{RngExt, SeedableRng};
@@ -11,28 +11,28 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// What programs fight over. The folder comes and goes as the files do.
+/// The contended paths. The directory is also created and removed at random.
 const FILES: [&str; 3] = ["a", "b", "d/c"];
-const FOLDER: &str = "d";
+const DIRECTORY: &str = "d";
 
-/// A file of fixed length that nobody moves or removes, so that it can be read through mappings too.
+/// A file of fixed length that is never renamed or removed, so that it can be read through `mmap`.
 const MAPPED: &str = "m";
 const MAPPED_LENGTH: u64 = 8192;
 
-/// After this time nothing of a call is on its way any more.
-const LINGERS: Duration = Duration::from_secs(10);
+/// No message of a call is in flight after this time.
+const MAX_IN_FLIGHT_TIME: Duration = Duration::from_secs(10);
 
-/// Descriptors that a program holds at most.
-const MOST_OPEN: usize = 3;
+/// The maximum number of open descriptors per program.
+const MAX_OPEN: usize = 3;
 
 /// The file is gone.
 pub(super) const STALE: Errno = Errno(116);
 
-/// Nothing has happened, and that says nothing of the file system.
+/// The call had no effect, and implies nothing about the file system's state.
 pub(super) const AGAIN: Errno = Errno(11);
 
-/// Errors that say that nothing has happened. Of a call that any other one ends nobody knows.
-const TELLING: [Errno; 8] = [
+/// Errors that guarantee that the call had no effect. Any other error leaves its result unknown.
+const DEFINITE: [Errno; 8] = [
     Errno::NOENT,
     Errno::EXIST,
     Errno::NOTDIR,
@@ -43,25 +43,25 @@ const TELLING: [Errno; 8] = [
     Errno::DQUOT,
 ];
 
-/// A node as its programs use it.
+/// A node's system call interface.
 pub(super) trait System {
     /// Whether it can copy files by sharing their data.
     fn clones(&self) -> bool {
         false
     }
 
-    /// Makes a system call. `flags`: of the descriptor that it is about, or that it opens.
-    fn call<'a>(&'a self, call: &'a Call, flags: Flags) -> LocalBoxFuture<'a, Result<Answer, Errno>>;
+    /// Makes a system call. `flags` are those of the descriptor that it uses or opens.
+    fn call<'a>(&'a self, call: &'a Call, flags: Flags) -> LocalBoxFuture<'a, Result<Reply, Errno>>;
 
-    /// Takes the exclusive lock of a file, or gives it back. That fails if it was lost meanwhile.
+    /// Takes or releases a file's exclusive lock. A release fails if the lock was lost meanwhile.
     fn lock<'a>(&'a self, fd: Fd, call: LockCall) -> LocalBoxFuture<'a, Result<(), Errno>>;
 }
 
-/// What is to become of a lock.
+/// A lock or unlock request.
 #[derive(Clone, Copy)]
 pub(super) struct LockCall {
     pub(super) takes: bool,
-    /// Until it is free.
+    /// Blocks until the lock is free.
     pub(super) waits: bool,
     /// By fcntl(2); otherwise by flock(2).
     pub(super) is_record: bool,
@@ -78,8 +78,8 @@ pub(super) struct Flags {
     pub(super) maps: bool,
 }
 
-/// A node that others did not wait for.
-pub(super) struct Away {
+/// A period in which other nodes did not wait for this one.
+pub(super) struct Absence {
     pub(super) node: u32,
     pub(super) begin: u64,
     pub(super) end: u64,
@@ -87,22 +87,22 @@ pub(super) struct Away {
 
 /// The descriptor that an operation has opened, and the inode behind it.
 fn opened(operation: &Operation) -> Option<(Fd, u64)> {
-    match (&operation.call, &operation.answer) {
-        (Call::Open { fd, .. }, Answer::Opened(Some(inode))) => Some((*fd, *inode)),
+    match (&operation.call, &operation.reply) {
+        (Call::Open { fd, .. }, Reply::Opened(Some(inode))) => Some((*fd, *inode)),
         _ => None,
     }
 }
 
 #[derive(Default)]
-struct Told {
+struct Recorded {
     operations: Vec<Operation>,
     holds: Vec<Hold>,
     numbers: u64,
 }
 
-/// All that programs have done so far.
+/// The shared record of all calls and locks.
 #[derive(Clone, Default)]
-pub(super) struct Record(Arc<Mutex<Told>>);
+pub(super) struct Record(Arc<Mutex<Recorded>>);
 
 /// Files are locked by fcntl(2) or by flock(2), half of them each.
 fn is_by_record(inode: u64) -> bool {
@@ -114,25 +114,26 @@ impl Record {
         lock(&self.0).operations.push(operation);
     }
 
-    /// Locks that programs had.
+    /// The locks that programs have held.
     pub(super) fn holds(&self) -> Vec<Hold> {
         lock(&self.0).holds.clone()
     }
 
-    /// What a node had not made durable may be gone from a moment in this time on.
+    /// Records that a node may have lost its unsynced writes at some moment of this period.
     pub(super) fn death(&self, node: u32, begin: u64, end: u64) {
-        let (call, answer) = (Call::Death, Answer::Done);
-        self.push(Operation { node, program: 0, begin, end, call, answer });
+        let (call, reply) = (Call::Death, Reply::Done);
+        self.push(Operation { node, program: 0, begin, end, call, reply });
     }
 
-    /// The history. What a node has written and not published while nobody waited for it is not seen by others, and shows
-    /// later if nobody has changed the file meanwhile: what they saw of such files counts for nothing.
-    pub(super) fn take(&self, piece: u64, away: &[Away]) -> History {
+    /// Takes the history. While others do not wait for a node, its unflushed writes are invisible, and they
+    /// appear later if the file is unchanged. Reads of such files by other nodes in that period are therefore
+    /// removed.
+    pub(super) fn take(&self, piece: u64, away: &[Absence]) -> History {
         let mut operations = std::mem::take(&mut lock(&self.0).operations);
         let inodes: BTreeMap<Fd, u64> = operations.iter().filter_map(opened).collect();
-        let is_void = |one: &Operation, away: &Away| {
-            let inode = match (&one.call, &one.answer) {
-                (Call::Stat { .. }, Answer::File(found)) => found.inode,
+        let is_excluded = |one: &Operation, away: &Absence| {
+            let inode = match (&one.call, &one.reply) {
+                (Call::Stat { .. }, Reply::File(found)) => found.inode,
                 (Call::Read { fd, .. } | Call::StatOpen { fd }, _) => inodes[fd],
                 _ => return false,
             };
@@ -142,18 +143,18 @@ impl Record {
                 && one.begin < away.end
                 && holders.any(|(_, held)| held == inode)
         };
-        let void: Vec<bool> =
-            operations.iter().map(|one| away.iter().any(|away| is_void(one, away))).collect();
-        let mut void = void.into_iter();
-        operations.retain(|_| void.next() == Some(false));
+        let excluded: Vec<bool> =
+            operations.iter().map(|one| away.iter().any(|away| is_excluded(one, away))).collect();
+        let mut excluded = excluded.into_iter();
+        operations.retain(|_| excluded.next() == Some(false));
         History { operations, piece }
     }
 
-    /// A number that nobody else gets.
+    /// A unique number.
     fn next(&self) -> u64 {
-        let mut told = lock(&self.0);
-        told.numbers += 1;
-        told.numbers
+        let mut recorded = lock(&self.0);
+        recorded.numbers += 1;
+        recorded.numbers
     }
 }
 
@@ -165,18 +166,18 @@ struct Open {
     inode: u64,
     /// It is [`MAPPED`].
     is_mapped: bool,
-    /// Since when it has its file's lock.
+    /// When the descriptor acquired its file's lock.
     locked: Option<Time>,
 }
 
-/// What the programs of a world mostly do.
+/// The operation mix of a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Habit {
-    /// They append to one file.
+pub(super) enum Mix {
+    /// Mostly appends to one file.
     Log,
-    /// They make, move, write and remove a few files.
+    /// Creates, renames, writes and removals of a few files.
     Files,
-    /// With folders, locks, mappings and holes.
+    /// Also directories, locks, mappings and holes.
     All,
 }
 
@@ -190,7 +191,7 @@ pub(super) struct Program {
     killed: CancellationToken,
     rng: ChaCha8Rng,
     open: Vec<Open>,
-    habit: Habit,
+    mix: Mix,
     clones: bool,
 }
 
@@ -200,15 +201,15 @@ impl Program {
         (node, number): (u32, u32),
         record: Record,
         killed: CancellationToken,
-        (seed, habit, clones): (u64, Habit, bool),
+        (seed, mix, clones): (u64, Mix, bool),
     ) -> Self {
         let rng = ChaCha8Rng::seed_from_u64(seed);
-        Self { system, node, number, record, killed, rng, open: Vec::new(), habit, clones }
+        Self { system, node, number, record, killed, rng, open: Vec::new(), mix, clones }
     }
 
     /// Makes calls until `until`, then closes everything.
     pub(super) async fn run(mut self, calls: usize, until: Duration) {
-        // Some programs hardly pause, others wait for what the caches forget.
+        // Some programs barely pause, and others pause until caches expire.
         let pauses: [u64; 3] = [[0, 3, 50], [0, 40, 900], [5, 300, 2500]][self.rng.random_range(0..3)];
         for _ in 0..calls {
             let pause = pauses[[0, 0, 0, 0, 1, 1, 2][self.rng.random_range(0..7)]];
@@ -223,45 +224,45 @@ impl Program {
         }
     }
 
-    /// Makes what the others expect, before they begin.
+    /// Creates the directory and the mapped file, before the other programs start.
     pub(super) async fn prepare(mut self) {
-        self.make(Call::MakeDir { path: FOLDER.into() }, Flags::default()).await;
-        let how = How { create: true, ..How::default() };
+        self.execute(Call::MakeDir { path: DIRECTORY.into() }, Flags::default()).await;
+        let how = OpenFlags { create: true, ..OpenFlags::default() };
         self.open(MAPPED.into(), how, Flags { synced: true, ..Flags::default() }).await;
         if let Some(Open { fd, flags, .. }) = self.open.first().copied() {
             let data = vec![b'.'; MAPPED_LENGTH as usize];
-            self.make(Call::Write { fd, at: 0, data, durable: true }, flags).await;
+            self.execute(Call::Write { fd, at: 0, data, durable: true }, flags).await;
             self.close(0).await;
         }
     }
 
-    /// Looks at everything once.
-    pub(super) async fn look(mut self) {
-        for path in ["", FOLDER] {
-            self.make(Call::List { path: path.into() }, Flags::default()).await;
+    /// Lists, stats and reads everything once.
+    pub(super) async fn read_all(mut self) {
+        for path in ["", DIRECTORY] {
+            self.execute(Call::List { path: path.into() }, Flags::default()).await;
         }
         for path in FILES.into_iter().chain([MAPPED]) {
-            self.make(Call::Stat { path: path.into() }, Flags::default()).await;
-            self.open(path.into(), How::default(), Flags::default()).await;
+            self.execute(Call::Stat { path: path.into() }, Flags::default()).await;
+            self.open(path.into(), OpenFlags::default(), Flags::default()).await;
             if let Some(Open { fd, flags, .. }) = self.open.first().copied() {
-                self.make(Call::Read { fd, at: 0, want: 20_000 }, flags).await;
+                self.execute(Call::Read { fd, at: 0, want: 20_000 }, flags).await;
                 self.close(0).await;
             }
         }
     }
 
     fn file(&mut self) -> String {
-        let odds = if self.habit == Habit::Log { [0, 0, 0, 0, 0, 1] } else { [0, 0, 0, 1, 1, 2] };
+        let odds = if self.mix == Mix::Log { [0, 0, 0, 0, 0, 1] } else { [0, 0, 0, 1, 1, 2] };
         FILES[odds[self.rng.random_range(0..6)]].to_owned()
     }
 
-    /// A file, or the folder.
+    /// A file, or the directory.
     fn name(&mut self) -> String {
-        if self.habit == Habit::All && self.rng.random_bool(0.1) { FOLDER.to_owned() } else { self.file() }
+        if self.mix == Mix::All && self.rng.random_bool(0.1) { DIRECTORY.to_owned() } else { self.file() }
     }
 
-    /// A place in a file: near the beginning, or around the end of its first chunk.
-    fn place(&mut self) -> u64 {
+    /// An offset near the start of a file, or around the end of its first chunk.
+    fn offset(&mut self) -> u64 {
         match self.rng.random_range(0..8) {
             0..5 => 8 * self.rng.random_range(0..6),
             5 => 4096 - 8 * self.rng.random_range(0..4),
@@ -273,8 +274,8 @@ impl Program {
         if self.clones && self.system.clones() && self.rng.random_bool(0.2) {
             let (from, to) = (self.file(), self.file());
             if from != to {
-                self.make(Call::Unlink { path: to.clone() }, Flags::default()).await;
-                self.make(Call::Clone { from, to }, Flags::default()).await;
+                self.execute(Call::Unlink { path: to.clone() }, Flags::default()).await;
+                self.execute(Call::Clone { from, to }, Flags::default()).await;
             }
             return;
         }
@@ -282,42 +283,43 @@ impl Program {
             return self.use_descriptor().await;
         }
         let path = self.file();
-        let does_all = self.habit == Habit::All;
+        let does_all = self.mix == Mix::All;
         let call = match self.rng.random_range(0..if does_all { 23 } else { 20 }) {
-            0 if does_all && self.open.len() < MOST_OPEN => {
+            0 if does_all && self.open.len() < MAX_OPEN => {
                 let flags = Flags { synced: self.rng.random_bool(0.15), ..Flags::default() };
-                return self.open(MAPPED.into(), How::default(), flags).await;
+                return self.open(MAPPED.into(), OpenFlags::default(), flags).await;
             }
-            0..=8 if self.open.len() < MOST_OPEN => {
+            0..=8 if self.open.len() < MAX_OPEN => {
                 let create = self.rng.random_bool(0.7);
                 let exclusive = create && self.rng.random_bool(0.2);
-                let how = How { create, exclusive, truncate: self.rng.random_bool(0.3) };
-                let appends = self.rng.random_bool(if self.habit == Habit::Log { 0.8 } else { 0.3 });
+                let how = OpenFlags { create, exclusive, truncate: self.rng.random_bool(0.3) };
+                let appends = self.rng.random_bool(if self.mix == Mix::Log { 0.8 } else { 0.3 });
                 let flags = Flags { appends, synced: self.rng.random_bool(0.15), maps: false };
                 return self.open(path, how, flags).await;
             }
             0..=12 => Call::Stat { path: self.name() },
-            // Never the folder: who is on the way through it would go on in it, which the model does not know.
+            // Never rename the directory: the model does not cover a path lookup that continues inside a
+            // moved directory.
             13..=14 => Call::Rename { from: path, to: self.name() },
             15..=16 => Call::Unlink { path: self.name() },
             17 => Call::Link { from: path, to: self.file() },
-            18 => Call::Truncate { path, length: self.place() },
-            19 => {
-                Call::List { path: if does_all && self.rng.random() { FOLDER.into() } else { String::new() } }
-            }
-            20..=21 => Call::MakeDir { path: FOLDER.into() },
-            _ => Call::RemoveDir { path: FOLDER.into() },
+            18 => Call::Truncate { path, length: self.offset() },
+            19 => Call::List {
+                path: if does_all && self.rng.random() { DIRECTORY.into() } else { String::new() },
+            },
+            20..=21 => Call::MakeDir { path: DIRECTORY.into() },
+            _ => Call::RemoveDir { path: DIRECTORY.into() },
         };
-        self.make(call, Flags::default()).await;
+        self.execute(call, Flags::default()).await;
     }
 
     async fn use_descriptor(&mut self) {
         let which = self.rng.random_range(0..self.open.len());
-        let (Open { fd, flags, is_mapped, .. }, at) = (self.open[which], self.place());
-        let does_all = self.habit == Habit::All;
+        let (Open { fd, flags, is_mapped, .. }, at) = (self.open[which], self.offset());
+        let does_all = self.mix == Mix::All;
         let call = match self.rng.random_range(0..if does_all { 27 } else { 24 }) {
             0..=8 => {
-                // Nobody else writes the same.
+                // A unique payload, so that the checker can identify the write.
                 let mark = format!("{:07}\n", self.record.next()).into_bytes();
                 let data = mark.repeat([1, 1, 1, 3][self.rng.random_range(0..4)]);
                 match flags.appends {
@@ -327,7 +329,7 @@ impl Program {
             }
             9..=14 if is_mapped && self.rng.random() => {
                 let call = Call::Read { fd, at, want: MAPPED_LENGTH - at };
-                self.make(call, Flags { maps: true, ..flags }).await;
+                self.execute(call, Flags { maps: true, ..flags }).await;
                 return;
             }
             9..=14 if self.rng.random_bool(0.3) => Call::Read { fd, at, want: 16 },
@@ -339,21 +341,22 @@ impl Program {
             23 if does_all => Call::Punch { fd, at, length: [8, 24, 5000][self.rng.random_range(0..3)] },
             _ => return self.close(which).await,
         };
-        // A descriptor that was given up would say so again and again.
-        if self.make(call, flags).await == Answer::Unknown {
+        // An invalidated descriptor would fail on every further call.
+        if self.execute(call, flags).await == Reply::Unknown {
             self.close(which).await;
         }
     }
 
-    async fn open(&mut self, path: String, how: How, flags: Flags) {
+    async fn open(&mut self, path: String, how: OpenFlags, flags: Flags) {
         let (fd, is_mapped) = (self.record.next(), path == MAPPED);
-        if let Answer::Opened(Some(inode)) = self.make(Call::Open { path, fd, how }, flags).await {
+        if let Reply::Opened(Some(inode)) = self.execute(Call::Open { path, fd, how }, flags).await {
             self.open.push(Open { fd, flags, inode, is_mapped, locked: None });
         }
     }
 
     async fn close(&mut self, which: usize) {
-        // Locks of fcntl(2) end with any close of their file by the program, which would not hear that it had lost them.
+        // Any close of a file releases the program's fcntl(2) locks on it, without reporting that they had
+        // been lost.
         let inode = self.open[which].inode;
         for other in 0..self.open.len() {
             if other == which || (self.open[other].inode == inode && is_by_record(inode)) {
@@ -361,15 +364,15 @@ impl Program {
             }
         }
         let Open { fd, flags, .. } = self.open.swap_remove(which);
-        self.make(Call::Close { fd }, flags).await;
+        self.execute(Call::Close { fd }, flags).await;
     }
 
-    /// Takes the file's lock, or gives it back.
+    /// Takes or releases the file's lock.
     async fn lock_or_unlock(&mut self, which: usize) {
         if self.open[which].locked.is_some() {
             return self.unlock(which).await;
         }
-        // Two programs that have one lock each and wait for the other's would do so for ever.
+        // Waiting while holding another lock could deadlock.
         let waits = self.open.iter().all(|open| open.locked.is_none()) && self.rng.random();
         if self.set_lock(which, true, waits).await {
             self.open[which].locked = Some(moment());
@@ -394,28 +397,28 @@ impl Program {
         }
     }
 
-    /// Makes a call and notes what came of it.
-    async fn make(&mut self, call: Call, flags: Flags) -> Answer {
+    /// Makes a call and records its result.
+    async fn execute(&mut self, call: Call, flags: Flags) -> Reply {
         let begin = moment();
-        let answer = tokio::select! {
+        let reply = tokio::select! {
             biased;
-            () = self.killed.cancelled() => Answer::Unknown,
-            answer = self.system.call(&call, flags) => match answer {
-                Ok(answer) => answer,
-                // Others went on without this node, and removed the file.
-                Err(STALE) if call.is_on_descriptor() => Answer::Unknown,
-                // Replaced again and again while it was looked up: Linux gives up after the second time.
-                Err(STALE | AGAIN) => Answer::Failed(AGAIN),
-                Err(errno) if TELLING.contains(&errno) => Answer::Failed(errno),
-                Err(_) => Answer::Unknown,
+            () = self.killed.cancelled() => Reply::Unknown,
+            reply = self.system.call(&call, flags) => match reply {
+                Ok(reply) => reply,
+                // This node's session expired, and another node removed the file.
+                Err(STALE) if call.is_on_descriptor() => Reply::Unknown,
+                // The file was replaced repeatedly during the lookup. Linux gives up after one retry.
+                Err(STALE | AGAIN) => Reply::Failed(AGAIN),
+                Err(errno) if DEFINITE.contains(&errno) => Reply::Failed(errno),
+                Err(_) => Reply::Unknown,
             },
         };
-        let end = match answer {
-            Answer::Unknown => moment() + LINGERS.as_nanos() as u64,
+        let end = match reply {
+            Reply::Unknown => moment() + MAX_IN_FLIGHT_TIME.as_nanos() as u64,
             _ => moment(),
         };
         let (node, program) = (self.node, self.number);
-        self.record.push(Operation { node, program, begin, end, call, answer: answer.clone() });
-        answer
+        self.record.push(Operation { node, program, begin, end, call, reply: reply.clone() });
+        reply
     }
 }

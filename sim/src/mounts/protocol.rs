@@ -1,4 +1,5 @@
-//! The kernel's side of the FUSE protocol (`include/uapi/linux/fuse.h`): requests to bytes, answers from them.
+//! The kernel's side of the FUSE protocol (`include/uapi/linux/fuse.h`): encoding of requests and decoding of
+//! replies.
 
 use std::time::Duration;
 
@@ -36,7 +37,7 @@ pub(super) mod notice {
     pub(crate) const INC_EPOCH: i32 = 8;
 }
 
-/// Puts the fields of a request one behind the other.
+/// A builder for a request's body.
 #[derive(Default)]
 pub(super) struct Body(Vec<u8>);
 
@@ -60,14 +61,14 @@ impl Body {
         self
     }
 
-    /// The whole request, of root.
+    /// The complete request, with root's credentials.
     pub(super) fn request(self, opcode: u32, unique: u64, node: u64, thread: u32) -> Vec<u8> {
         let head = Body::default().u32(40 + self.0.len() as u32).u32(opcode).u64(unique).u64(node);
         head.u32(0).u32(0).u32(thread).u32(0).bytes(&self.0).0
     }
 }
 
-/// Takes an answer apart from the front.
+/// A sequential decoder for a reply.
 pub(super) struct Fields<'a>(pub(super) &'a [u8]);
 
 impl<'a> Fields<'a> {
@@ -91,8 +92,8 @@ impl<'a> Fields<'a> {
         let (_atime_nanos, mtime_nanos, _ctime_nanos) = (self.u32(), self.u32(), self.u32());
         let (mode, links) = (self.u32(), self.u32());
         self.bytes(20);
-        let is_folder = mode & 0o170_000 == 0o40_000;
-        Attributes { inode, shown: inode, size, mtime: (mtime, mtime_nanos), links, is_folder, valid }
+        let is_directory = mode & 0o170_000 == 0o40_000;
+        Attributes { inode, shown: inode, size, mtime: (mtime, mtime_nanos), links, is_directory, valid }
     }
 
     /// `fuse_attr_out`, of the inode that the kernel knows by this number.
@@ -102,7 +103,7 @@ impl<'a> Fields<'a> {
         Attributes { inode: node, ..self.attributes(valid) }
     }
 
-    /// `fuse_entry_out`, and for how long its name may be believed.
+    /// `fuse_entry_out`, and the dentry's timeout.
     pub(super) fn entry_out(&mut self) -> (Attributes, Duration) {
         let (node, _generation) = (self.u64(), self.u64());
         let (entry, attributes) = (self.u64(), self.u64());
@@ -110,14 +111,14 @@ impl<'a> Fields<'a> {
         (Attributes { inode: node, ..self.attributes(attributes) }, entry)
     }
 
-    /// `fuse_open_out`: the mount's number for the file, and its flags.
+    /// `fuse_open_out`: the file handle and the open flags.
     pub(super) fn open_out(&mut self) -> (u64, u32) {
         let opened = (self.u64(), self.u32());
         self.u32();
         opened
     }
 
-    /// `fuse_dirent`: where the one after it begins, and its name.
+    /// `fuse_dirent`: the offset of the next entry, and the name.
     pub(super) fn entry(&mut self) -> (u64, String) {
         let (_inode, next) = (self.u64(), self.u64());
         let (length, _kind) = (self.u32() as usize, self.u32());
@@ -127,16 +128,16 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// `fuse_attr`, and for how long it may be believed.
+/// `fuse_attr`, and its timeout.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Attributes {
-    /// By this number the kernel knows the inode.
+    /// The FUSE node id.
     pub(super) inode: u64,
-    /// By this one programs do.
+    /// The inode number that programs see.
     pub(super) shown: u64,
     pub(super) size: u64,
     pub(super) mtime: (u64, u32),
     pub(super) links: u32,
-    pub(super) is_folder: bool,
+    pub(super) is_directory: bool,
     pub(super) valid: Duration,
 }

@@ -1,5 +1,5 @@
-//! Chunks, and what clients ask for them. Of replication, which [`crate::run`] is about, only the promises are here: an
-//! update is durable when it is answered and happens once, and a read sees all that were answered.
+//! Simulated chunk storage. It models only the guarantees of replication, which [`crate::run`] tests: an
+//! update is applied once and is durable when acknowledged, and a read sees all acknowledged updates.
 
 use super::bugs::Bug;
 use super::counts::Counts;
@@ -19,10 +19,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// The chains that files lie on.
+/// The chains for replicated data.
 pub(super) const CHAINS: [ChainId; 2] = [ChainId(1), ChainId(2)];
 
-/// Those of coded data.
+/// The chains for erasure-coded data.
 pub(super) const GROUP: [ChainId; 3] = [ChainId(3), ChainId(4), ChainId(5)];
 
 /// Chunks in a page of a listing: few, so that files change between two pages.
@@ -35,12 +35,12 @@ type Key = (u64, u32, u32);
 struct Chunk {
     version: u64,
     bytes: Vec<u8>,
-    /// Known only where a client has written it.
+    /// Set only for chunks that a client has written.
     chain: u32,
 }
 
-/// The newest update of a client's lane.
-struct Lane {
+/// The latest update in a client's session slot.
+struct Slot {
     sequence: u64,
     answer: Result<Vec<u8>, WireError>,
 }
@@ -50,7 +50,7 @@ struct State {
     chunks: BTreeMap<Key, Chunk>,
     /// Removed chunks that are still listed, by [`Bug::GhostListing`].
     ghosts: BTreeMap<Key, Chunk>,
-    lanes: BTreeMap<(u64, u32), Lane>,
+    slots: BTreeMap<(u64, u32), Slot>,
     versions: u64,
 }
 
@@ -62,8 +62,8 @@ pub(super) struct Storage {
     bug: Option<Bug>,
 }
 
-/// An answer's message and payload.
-pub(super) type Answer = Result<(Vec<u8>, Vec<u8>), WireError>;
+/// A reply's message and payload.
+pub(super) type RawReply = Result<(Vec<u8>, Vec<u8>), WireError>;
 
 fn decode<M: Message + Default>(head: &[u8]) -> Result<M, WireError> {
     M::decode(head).map_err(|error| WireError::new(ErrorKind::InvalidArgument, error.to_string()))
@@ -96,19 +96,20 @@ impl State {
         (reply, bytes)
     }
 
-    /// A chunk as it is stored; of coded data, also as it is computed.
+    /// A chunk's bytes. A missing erasure-coded chunk is reconstructed.
     fn chunk(&self, (data, generation): Data, index: u32, coded: Option<&Coded>) -> Option<Vec<u8>> {
         if let Some(chunk) = self.chunks.get(&(data.get(), generation.get(), index)) {
             return Some(chunk.bytes.clone());
         }
         let coded = coded?;
         let (stripe, lost) = coded.find(index);
-        let others: Vec<usize> = (0..coded.scheme().width()).filter(|place| *place != lost).collect();
-        let stored = |place: &usize| {
-            let shard = coded.shard(stripe, *place);
+        let others: Vec<usize> = (0..coded.scheme().width()).filter(|position| *position != lost).collect();
+        let stored = |position: &usize| {
+            let shard = coded.shard(stripe, *position);
             self.chunks.get(&(data.get(), generation.get(), shard.index)).map(|chunk| chunk.bytes.clone())
         };
-        let bytes: Vec<Vec<u8>> = others.iter().map(|place| stored(place).unwrap_or_default()).collect();
+        let bytes: Vec<Vec<u8>> =
+            others.iter().map(|position| stored(position).unwrap_or_default()).collect();
         Some(sum(coded, stripe, lost, &others, &bytes))
     }
 
@@ -177,7 +178,7 @@ impl State {
         }
     }
 
-    /// Where chunks are stored: all that lies before a chunk's end counts.
+    /// The allocated ranges. A chunk counts as allocated up to its length.
     fn map(&self, request: &MapRequest) -> MapReply {
         let mut bounds: Vec<u64> = Vec::new();
         for nth in 0..request.count {
@@ -214,15 +215,15 @@ impl State {
         ListChunksReply { chunks: page.collect(), is_last: listed.len() <= LIST_PAGE }
     }
 
-    /// Runs an update once.
-    fn once(
+    /// Runs an update, unless it is a duplicate.
+    fn deduplicate(
         &mut self,
         context: Option<RequestContext>,
         run: impl FnOnce(&mut Self) -> Result<Vec<u8>, WireError>,
-    ) -> Answer {
+    ) -> RawReply {
         let context = context.unwrap_or_default();
-        let lane = (context.client_id, context.channel);
-        if let Some(last) = self.lanes.get(&lane) {
+        let slot = (context.client_id, context.channel);
+        if let Some(last) = self.slots.get(&slot) {
             if context.sequence < last.sequence {
                 return Err(WireError::new(ErrorKind::Stale, "a later update has superseded this one"));
             }
@@ -231,15 +232,15 @@ impl State {
             }
         }
         let answer = run(self);
-        self.lanes.insert(lane, Lane { sequence: context.sequence, answer: answer.clone() });
+        self.slots.insert(slot, Slot { sequence: context.sequence, answer: answer.clone() });
         answer.map(|head| (head, Vec::new()))
     }
 }
 
-/// The chunk at `place` of a stripe, from others.
-fn sum(coded: &Coded, stripe: u32, place: usize, from: &[usize], bytes: &[Vec<u8>]) -> Vec<u8> {
-    let mut sum = vec![0; coded.shard(stripe, place).bytes as usize];
-    let recipe = coded.scheme().recipe(place, from).expect("these are enough");
+/// Computes the chunk at `position` of a stripe from other chunks.
+fn sum(coded: &Coded, stripe: u32, position: usize, from: &[usize], bytes: &[Vec<u8>]) -> Vec<u8> {
+    let mut sum = vec![0; coded.shard(stripe, position).bytes as usize];
+    let recipe = coded.scheme().recipe(position, from).expect("these are enough");
     for (factor, bytes) in recipe.into_iter().zip(bytes) {
         let length = bytes.len().min(sum.len());
         add(&mut sum, factor, &bytes[..length]);
@@ -257,8 +258,8 @@ impl Storage {
         lock(&self.state).chunks.keys().copied().collect()
     }
 
-    /// Answers a request when the disks have got to it.
-    pub(super) async fn handle(&self, number: u16, head: &[u8], payload: &[u8]) -> Answer {
+    /// Handles a request after a random disk delay.
+    pub(super) async fn handle(&self, number: u16, head: &[u8], payload: &[u8]) -> RawReply {
         tokio::time::sleep(self.network.delay()).await;
         let mut state = lock(&self.state);
         match number {
@@ -287,11 +288,13 @@ impl Storage {
                     let ghost = state.chunks.remove_entry(&key(request.chunk));
                     state.ghosts.extend(ghost);
                 }
-                state.once(request.context, |state| Ok(state.update(&request, payload)?.encode_to_vec()))
+                state.deduplicate(request.context, |state| {
+                    Ok(state.update(&request, payload)?.encode_to_vec())
+                })
             }
             method::REMOVE_RANGE => {
                 let request: RemoveRangeRequest = decode(head)?;
-                state.once(request.context, |state| {
+                state.deduplicate(request.context, |state| {
                     let removed = state.remove_from(request.data_id, request.generation, request.from_index);
                     Ok(RemoveRangeReply { removed: removed as u32, remaining: false }.encode_to_vec())
                 })
@@ -310,7 +313,7 @@ impl Storage {
     }
 }
 
-/// As the meta server's own client does it, whose requests arrive in order.
+/// Stands in for the metadata server's own storage client, whose requests arrive in order.
 impl ChunkRemover for Storage {
     fn remove<'a>(
         &'a self,
@@ -374,7 +377,7 @@ impl ChunkRemover for Storage {
         })
     }
 
-    /// Of each stripe one chunk is lost at once.
+    /// One chunk of each stripe is lost immediately.
     fn encode<'a>(
         &'a self,
         from: &'a Shares,
@@ -389,8 +392,8 @@ impl ChunkRemover for Storage {
                 tokio::time::sleep(self.network.delay()).await;
                 self.counts.add("degraded stripes");
                 let mut state = lock(&self.state);
-                let bytes = |place: &usize| {
-                    let shard = coded.shard(stripe, *place);
+                let bytes = |position: &usize| {
+                    let shard = coded.shard(stripe, *position);
                     let chunk = from.find(shard.index).and_then(|data| state.chunk(data, shard.index, None));
                     let mut chunk = chunk.unwrap_or_default();
                     chunk.resize(shard.bytes as usize, 0);
@@ -398,13 +401,13 @@ impl ChunkRemover for Storage {
                 };
                 let bytes: Vec<Vec<u8>> = data.iter().map(bytes).collect();
                 let lost = (to.get() as usize + stripe as usize) % coded.scheme().width();
-                for place in (0..coded.scheme().width()).filter(|place| *place != lost) {
-                    let mut bytes = sum(coded, stripe, place, &data, &bytes);
-                    if self.bug == Some(Bug::WrongParity) && place >= data.len() {
+                for position in (0..coded.scheme().width()).filter(|position| *position != lost) {
+                    let mut bytes = sum(coded, stripe, position, &data, &bytes);
+                    if self.bug == Some(Bug::WrongParity) && position >= data.len() {
                         bytes.fill(0x5a);
                     }
                     state.versions += 1;
-                    let (version, index) = (state.versions, coded.shard(stripe, place).index);
+                    let (version, index) = (state.versions, coded.shard(stripe, position).index);
                     state.chunks.insert((to.get(), CODED.get(), index), Chunk { version, bytes, chain: 0 });
                 }
             }

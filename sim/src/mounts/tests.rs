@@ -1,40 +1,40 @@
-//! What worlds find seldom, told step by step.
+//! Directed tests of cases that random runs rarely reach.
 
 use super::bugs::Bug;
 use super::cluster::Cluster;
 use super::program::{Flags, System};
-use super::{Options, run_in_time, start_node};
-use crate::posix::{Answer, Call, How};
+use super::{Options, run_in_simulated_time, start_node};
+use crate::posix::{Call, OpenFlags, Reply};
 use firefly_proto::methods::meta as method;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-async fn call(system: &Arc<dyn System>, call: Call) -> Answer {
+async fn call(system: &Arc<dyn System>, call: Call) -> Reply {
     system.call(&call, Flags::default()).await.expect("it succeeds")
 }
 
 async fn length(system: &Arc<dyn System>) -> u64 {
     match call(system, Call::Stat { path: "a".into() }).await {
-        Answer::File(found) => found.length,
+        Reply::File(found) => found.length,
         other => panic!("{other}"),
     }
 }
 
 async fn create(system: &Arc<dyn System>, data: Vec<u8>) {
-    let how = How { create: true, ..How::default() };
+    let how = OpenFlags { create: true, ..OpenFlags::default() };
     call(system, Call::Open { path: "a".into(), fd: 1, how }).await;
     call(system, Call::Write { fd: 1, at: 0, data, durable: false }).await;
     call(system, Call::Close { fd: 1 }).await;
 }
 
 #[test]
-fn who_cuts_a_file_sees_that_no_later_than_others() {
-    for cut in [
+fn a_truncating_node_sees_the_new_length_no_later_than_others() {
+    for truncation in [
         Call::Truncate { path: "a".into(), length: 10 },
-        Call::Open { path: "a".into(), fd: 2, how: How { truncate: true, ..How::default() } },
+        Call::Open { path: "a".into(), fd: 2, how: OpenFlags { truncate: true, ..OpenFlags::default() } },
     ] {
-        let seen = run_in_time(async {
+        let seen = run_in_simulated_time(async {
             let cluster = Cluster::new(1, Options::default()).await;
             cluster.network.calm();
             let here = start_node(&cluster, 1, 1).await.system;
@@ -44,27 +44,27 @@ fn who_cuts_a_file_sees_that_no_later_than_others() {
             for late in [method::SET_ATTR, method::OPEN] {
                 cluster.network.delay_answers(late, Duration::from_secs(1));
             }
-            let look = async {
+            let observe = async {
                 while length(&there).await == 100 {
                     sleep(Duration::from_millis(10)).await;
                 }
                 length(&here).await
             };
-            tokio::join!(call(&here, cut), look).1
+            tokio::join!(call(&here, truncation), observe).1
         });
         assert!(seen < 100, "another program on this node still sees {seen} bytes");
     }
 }
 
 #[test]
-fn a_meta_server_that_takes_over_learns_which_leases_there_are() {
+fn a_new_metadata_server_learns_the_existing_leases() {
     let seen = |seed, bug| {
-        run_in_time(async {
+        run_in_simulated_time(async {
             let cluster = Cluster::new(seed, Options { bug, ..Options::default() }).await;
             cluster.network.calm();
             let here = start_node(&cluster, 1, 0).await.system;
             let there = start_node(&cluster, 2, 1).await.system;
-            // Whoever has changed a file may believe what it was told of it.
+            // The node that wrote the file caches its attributes.
             create(&there, vec![1; 100]).await;
             assert_eq!(length(&there).await, 100);
             cluster.kill_meta();
@@ -81,18 +81,18 @@ fn a_meta_server_that_takes_over_learns_which_leases_there_are() {
 }
 
 #[test]
-fn files_that_a_node_has_made_are_there_for_others_before_the_server_knows() {
-    let made = run_in_time(async {
+fn deferred_creates_are_visible_to_other_nodes() {
+    let made = run_in_simulated_time(async {
         let cluster = Cluster::new(1, Options::default()).await;
         cluster.network.calm();
         let here = start_node(&cluster, 1, 1).await.system;
         let there = start_node(&cluster, 2, 0).await.system;
         let length = async |path: &str| match call(&there, Call::Stat { path: path.into() }).await {
-            Answer::File(found) => found.length,
+            Reply::File(found) => found.length,
             other => panic!("{path}: {other}"),
         };
         for fd in 0..60 {
-            let (path, how) = (fd.to_string(), How { create: true, ..How::default() });
+            let (path, how) = (fd.to_string(), OpenFlags { create: true, ..OpenFlags::default() });
             call(&here, Call::Open { path: path.clone(), fd, how }).await;
             if fd % 2 == 0 {
                 assert_eq!(length(&path).await, 0);

@@ -1,4 +1,4 @@
-//! The time of a simulated world. Its runtime's clock stands still while anything runs, and jumps when everybody waits.
+//! Simulated time. The runtime's clock is paused while any task can run, and jumps when all tasks wait.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -9,7 +9,7 @@ thread_local! {
     static LAST: Cell<u64> = const { Cell::new(0) };
 }
 
-/// A world runs on this thread until this is dropped.
+/// Marks this thread as running a simulation until it is dropped.
 pub(super) struct Running;
 
 impl Running {
@@ -26,9 +26,9 @@ impl Drop for Running {
     }
 }
 
-/// Time since the world of this thread began; none if there is none.
+/// The time since this thread's simulation began, or `None` outside a simulation.
 pub fn now() -> Option<Duration> {
-    // Taken away meanwhile: the runtime may ask for the machine's time itself.
+    // Taken out during the call, because the runtime may read the system clock and re-enter this function.
     let began = BEGAN.try_with(Cell::take).ok()??;
     let now = began.elapsed();
     BEGAN.set(Some(began));
@@ -39,7 +39,7 @@ pub(super) fn elapsed() -> Duration {
     now().unwrap_or_default()
 }
 
-/// The present as a moment of the history: what happens later has a larger one, also within one millisecond.
+/// A strictly increasing timestamp for the history.
 pub(super) fn moment() -> u64 {
     let now = (elapsed().as_nanos() as u64).max(LAST.get() + 1);
     LAST.set(now);

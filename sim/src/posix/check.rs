@@ -1,46 +1,46 @@
-//! The search for an order.
+//! The search for a linearization.
 //!
-//! Moments are taken in the order of time, with all orders of the steps under way that are possible so far. A step that
-//! only looks is done as soon as it fits, since that takes nothing from anybody; one that changes something is done
-//! only when a step that ends needs it. Two orders that lead to the same state are one from then on.
+//! Events are processed in time order, keeping every order of the running steps that is still possible. A
+//! read-only step is applied as soon as it fits, because that excludes no order. A mutating step is applied
+//! only when an ending step needs it. Orders that reach the same state are merged.
 
 use super::content::Fit;
 use super::history::{History, Time};
 use super::model::{Shared, State, Touched};
-use super::report::{Misfit, explain};
+use super::report::{Mismatch, explain};
 use super::steps::{Act, Step, parent, steps};
 use std::cell::Cell;
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-/// Orders that are followed at once before the search gives up.
-const MOST_ORDERS: usize = 100_000;
+/// The maximum number of concurrent candidate orders.
+const MAX_ORDERS: usize = 100_000;
 
-/// Steps that are tried before the search gives up: so many, and as many for each step of the history.
-const MOST_TRIES: (usize, usize) = (100_000, 1_000);
+/// The search budget in tried steps: a base, and an allowance per step of the history.
+const MAX_TRIES: (usize, usize) = (100_000, 1_000);
 
-/// Steps that can be under way at once.
-const MOST_AT_ONCE: usize = 128;
+/// The maximum number of concurrent steps.
+const MAX_CONCURRENT_STEPS: usize = 128;
 
-/// What came of a check.
+/// The result of a check.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// There is an order in which everybody was told the truth.
+    /// An order explains every result.
     Fits,
-    /// There is none.
-    Broken(Box<Misfit>),
-    /// Too much happens at once to tell; this is it.
+    /// No order does.
+    Broken(Box<Mismatch>),
+    /// The search exceeded the limit that the text names.
     Undecided(String),
 }
 
-/// Looks for an order of all operations that respects real time and gives every one its answer.
+/// Searches for an order of all operations that respects real time and explains every result.
 pub fn check(history: &History) -> Verdict {
     let steps = steps(history);
     let mut first: Option<(Time, Vec<usize>, Stuck)> = None;
     for group in groups(&steps) {
         match search(&steps, &group) {
             Ok(()) => {}
-            Err(Trouble::TooMuch(why)) => return Verdict::Undecided(why),
-            Err(Trouble::Stuck(stuck)) => {
+            Err(SearchError::LimitExceeded(why)) => return Verdict::Undecided(why),
+            Err(SearchError::Stuck(stuck)) => {
                 let end = steps[stuck.step].end;
                 if first.as_ref().is_none_or(|(known, ..)| end < *known) {
                     first = Some((end, group, stuck));
@@ -61,7 +61,7 @@ fn groups(steps: &[Step]) -> Vec<Vec<usize>> {
         match &step.act {
             Act::MakeDir { path } | Act::RemoveDir { path } => moving.extend([path.as_str()]),
             Act::Rename { from, to } => moving.extend([from.as_str(), to.as_str()]),
-            // A file where others expect a folder.
+            // A file where others expect a directory.
             Act::Open { path, .. } | Act::Link { to: path, .. } | Act::Copy { to: path, .. } => {
                 moving.extend([path.as_str()])
             }
@@ -69,7 +69,7 @@ fn groups(steps: &[Step]) -> Vec<Vec<usize>> {
         }
     }
     moving.remove("");
-    let folders: HashSet<&str> = steps
+    let directories: HashSet<&str> = steps
         .iter()
         .flat_map(|step| match &step.act {
             Act::Open { path, .. }
@@ -80,8 +80,8 @@ fn groups(steps: &[Step]) -> Vec<Vec<usize>> {
             _ => vec![],
         })
         .collect();
-    let is_moving = |path: &str| moving.contains(path) || folders.contains(path);
-    // Each step's group is that of its root.
+    let is_moving = |path: &str| moving.contains(path) || directories.contains(path);
+    // Union-find: a step's group is that of its root.
     let mut above: Vec<usize> = (0..steps.len()).collect();
     fn root(above: &mut [usize], mut at: usize) -> usize {
         while above[at] != at {
@@ -125,16 +125,16 @@ fn groups(steps: &[Step]) -> Vec<Vec<usize>> {
 /// A step that fits nowhere.
 pub(super) struct Stuck {
     pub(super) step: usize,
-    /// All that the file system can be at its end.
+    /// The possible states when the step ends.
     pub(super) states: Vec<Shared<State>>,
 }
 
-pub(super) enum Trouble {
+pub(super) enum SearchError {
     Stuck(Stuck),
-    TooMuch(String),
+    LimitExceeded(String),
 }
 
-/// One order so far: which of the steps under way are done, and what they have made.
+/// A candidate order: the running steps that it has applied, and the resulting state.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Order {
     done: u128,
@@ -144,8 +144,8 @@ struct Order {
 #[derive(Clone, Copy)]
 struct Running {
     step: usize,
-    place: usize,
-    /// The place of the step that comes before it.
+    slot: usize,
+    /// The slot of the step that must precede it.
     after: Option<usize>,
 }
 
@@ -157,37 +157,37 @@ struct Search<'a> {
 
 impl Search<'_> {
     fn can_begin(&self, order: &Order, one: &Running) -> bool {
-        order.done & (1 << one.place) == 0 && one.after.is_none_or(|before| order.done & (1 << before) != 0)
+        order.done & (1 << one.slot) == 0 && one.after.is_none_or(|before| order.done & (1 << before) != 0)
     }
 
-    /// Does everything that fits and changes nothing.
-    fn look(&self, order: &mut Order, from: usize) {
+    /// Applies every read-only step that fits.
+    fn apply_reads(&self, order: &mut Order, from: usize) {
         for one in &self.running[from..] {
             if self.can_begin(order, one) && order.state.take(one.step, &self.steps[one.step]) == Fit::Same {
-                order.done |= 1 << one.place;
+                order.done |= 1 << one.slot;
             }
         }
     }
 
-    /// The steps that can make a difference to the one at `wanted`, itself included, by place.
+    /// The slots of the steps that can affect the one at `wanted`, including itself.
     fn related(&self, order: &Order, wanted: u128) -> u128 {
         let open: Vec<(u128, Vec<Touched<'_>>)> = self
             .running
             .iter()
-            .filter(|one| order.done & (1 << one.place) == 0)
-            .map(|one| (1 << one.place, order.state.touched(&self.steps[one.step].act)))
+            .filter(|one| order.done & (1 << one.slot) == 0)
+            .map(|one| (1 << one.slot, order.state.touched(&self.steps[one.step].act)))
             .collect();
         let mut related = wanted;
         loop {
             let before = related;
-            for (place, touched) in &open {
+            for (slot, touched) in &open {
                 let meets = |(other, others): &(u128, Vec<Touched<'_>>)| {
                     related & other != 0
                         && touched.iter().any(|one| *one == Touched::Everything || others.contains(one))
                         || others.contains(&Touched::Everything)
                 };
-                if related & place == 0 && open.iter().any(meets) {
-                    related |= place;
+                if related & slot == 0 && open.iter().any(meets) {
+                    related |= slot;
                 }
             }
             if related == before {
@@ -196,28 +196,28 @@ impl Search<'_> {
         }
     }
 
-    /// What an order can be after one more step of `which` that changes something.
-    fn one_more(&self, order: &Order, which: u128, mut take: impl FnMut(Order)) {
-        let is_asked = |one: &&Running| which & (1 << one.place) != 0 && self.can_begin(order, one);
-        for one in self.running.iter().filter(is_asked) {
+    /// Yields each order that follows from one more mutating step in `which`.
+    fn extend_by_one(&self, order: &Order, which: u128, mut take: impl FnMut(Order)) {
+        let is_candidate = |one: &&Running| which & (1 << one.slot) != 0 && self.can_begin(order, one);
+        for one in self.running.iter().filter(is_candidate) {
             self.tries_left.set(self.tries_left.get().saturating_sub(1));
             let Fit::Then(states) = order.state.take(one.step, &self.steps[one.step]) else { continue };
             for state in states {
-                let mut next = Order { done: order.done | 1 << one.place, state: Shared::new(state) };
-                self.look(&mut next, 0);
+                let mut next = Order { done: order.done | 1 << one.slot, state: Shared::new(state) };
+                self.apply_reads(&mut next, 0);
                 take(next);
             }
         }
     }
 
-    /// All orders that `order` can go on to in which the step at `wanted` is done.
+    /// Collects all extensions of `order` that apply the step at `wanted`.
     fn reach(&self, order: Order, wanted: u128, seen: &mut HashSet<Order>, reached: &mut HashSet<Order>) {
         let mut open = vec![order];
         while let Some(order) = open.pop() {
-            if seen.len() > MOST_ORDERS || self.tries_left.get() == 0 {
+            if seen.len() > MAX_ORDERS || self.tries_left.get() == 0 {
                 return;
             }
-            self.one_more(&order, self.related(&order, wanted), |next| {
+            self.extend_by_one(&order, self.related(&order, wanted), |next| {
                 if next.done & wanted != 0 {
                     reached.insert(next);
                 } else if seen.insert(next.clone()) {
@@ -229,42 +229,43 @@ impl Search<'_> {
 }
 
 /// Looks for an order of the steps of a group.
-pub(super) fn search(steps: &[Step], group: &[usize]) -> Result<(), Trouble> {
-    // At one moment, what begins comes before what ends.
+pub(super) fn search(steps: &[Step], group: &[usize]) -> Result<(), SearchError> {
+    // At equal times, starts sort before ends.
     let mut moments: Vec<(Time, bool, usize)> = Vec::with_capacity(2 * group.len());
     for step in group {
         moments.push((steps[*step].begin, false, *step));
         moments.push((steps[*step].end, true, *step));
     }
     moments.sort_unstable();
-    let tries_left = Cell::new(MOST_TRIES.0 + MOST_TRIES.1 * group.len());
+    let tries_left = Cell::new(MAX_TRIES.0 + MAX_TRIES.1 * group.len());
     let mut search = Search { steps, running: Vec::new(), tries_left };
     let mut orders = HashSet::from([Order { done: 0, state: Shared::new(State::default()) }]);
     for (time, is_end, step) in moments {
         if !is_end {
-            let free = (0..MOST_AT_ONCE).find(|place| search.running.iter().all(|one| one.place != *place));
-            let Some(place) = free else {
-                return Err(Trouble::TooMuch(format!(
-                    "{MOST_AT_ONCE} concurrent steps at {:.6} s",
+            let free =
+                (0..MAX_CONCURRENT_STEPS).find(|slot| search.running.iter().all(|one| one.slot != *slot));
+            let Some(slot) = free else {
+                return Err(SearchError::LimitExceeded(format!(
+                    "{MAX_CONCURRENT_STEPS} concurrent steps at {:.6} s",
                     time as f64 / 1e9
                 )));
             };
             let before = search.running.last().filter(|last| steps[step].is_next && last.step + 1 == step);
-            let after = before.map(|last| last.place);
-            search.running.push(Running { step, place, after });
+            let after = before.map(|last| last.slot);
+            search.running.push(Running { step, slot, after });
             let new = search.running.len() - 1;
             orders = orders
                 .into_iter()
                 .map(|mut order| {
-                    search.look(&mut order, new);
+                    search.apply_reads(&mut order, new);
                     order
                 })
                 .collect();
             continue;
         }
         let Some(at) = search.running.iter().position(|one| one.step == step) else { continue };
-        let place = search.running[at].place;
-        let wanted = 1 << place;
+        let slot = search.running[at].slot;
+        let wanted = 1 << slot;
         let mut next = HashSet::new();
         let mut seen = HashSet::new();
         for order in &orders {
@@ -277,14 +278,14 @@ pub(super) fn search(steps: &[Step], group: &[usize]) -> Result<(), Trouble> {
             }
             search.reach(order.clone(), wanted, &mut seen, &mut next);
         }
-        if next.len() + seen.len() > MOST_ORDERS {
-            return Err(Trouble::TooMuch(format!(
-                "more than {MOST_ORDERS} orders are possible at {:.6} s",
+        if next.len() + seen.len() > MAX_ORDERS {
+            return Err(SearchError::LimitExceeded(format!(
+                "more than {MAX_ORDERS} orders are possible at {:.6} s",
                 time as f64 / 1e9
             )));
         }
         if search.tries_left.get() == 0 {
-            return Err(Trouble::TooMuch(format!(
+            return Err(SearchError::LimitExceeded(format!(
                 "too many orders were tried by {:.6} s",
                 time as f64 / 1e9
             )));
@@ -292,12 +293,12 @@ pub(super) fn search(steps: &[Step], group: &[usize]) -> Result<(), Trouble> {
         if next.is_empty() {
             let states: HashSet<Shared<State>> =
                 orders.iter().chain(&seen).map(|order| order.state.clone()).collect();
-            return Err(Trouble::Stuck(Stuck { step, states: states.into_iter().collect() }));
+            return Err(SearchError::Stuck(Stuck { step, states: states.into_iter().collect() }));
         }
         search.running.remove(at);
-        // A step that waited for this one has it behind it.
+        // Its successors no longer wait for it.
         for one in &mut search.running {
-            one.after = one.after.filter(|after| *after != place);
+            one.after = one.after.filter(|after| *after != slot);
         }
         orders = next
             .into_iter()

@@ -1,40 +1,40 @@
-//! The bytes of one file, and which of them a node's death may still take away.
+//! The contents of one file, including the bytes that a node's crash may still lose.
 //!
-//! A plain write is seen by everybody at once, and lies on top of what was there until it is durable. When its writer
-//! dies, each of its bytes may be the new one or the one beneath, and the length any between the two; whoever looks
-//! first settles it for good.
+//! A buffered write is visible to all nodes at once, and overlays the old bytes until it is durable. If its
+//! writer crashes, each byte may be the new or the old one, and the length may be anywhere in between. The
+//! first read settles the outcome.
 
 use super::history::Fd;
 use std::collections::BTreeMap;
 
-/// What one write that is not durable has covered.
+/// The data that one non-durable write has overlaid.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct Layer<T> {
     node: u32,
     fd: Fd,
-    /// The writer is gone, or was told that its data may not be stored.
+    /// The writer has crashed, or got an error that its data may be lost.
     in_doubt: bool,
     beneath: T,
 }
 
-/// Whose writes become durable.
+/// A selection of writes by their writer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Whose {
-    /// All of this node.
+pub(super) enum Writers {
+    /// The writes of this node.
     Node(u32),
-    /// Those through this descriptor.
+    /// The writes through this descriptor.
     Descriptor(Fd),
-    /// All of those who live.
-    Everybody,
+    /// The writes of all live nodes.
+    All,
 }
 
-impl Whose {
+impl Writers {
     fn covers<T>(self, layer: &Layer<T>) -> bool {
         match self {
             _ if layer.in_doubt => false,
-            Whose::Node(node) => layer.node == node,
-            Whose::Descriptor(fd) => layer.fd == fd,
-            Whose::Everybody => true,
+            Writers::Node(node) => layer.node == node,
+            Writers::Descriptor(fd) => layer.fd == fd,
+            Writers::All => true,
         }
     }
 }
@@ -71,9 +71,10 @@ fn drop_doubtful<T>(layers: &mut Vec<Layer<T>>) {
     }
 }
 
-/// A write that is durable hides for good what is beneath it. Returns whether there is one.
-fn settle<T>(layers: &mut Vec<Layer<T>>, whose: Whose) -> bool {
-    let newest = layers.iter().rposition(|layer| whose.covers(layer));
+/// Discards the layers beneath the newest selected write, which is now durable. Returns whether there was
+/// one.
+fn settle<T>(layers: &mut Vec<Layer<T>>, writers: Writers) -> bool {
+    let newest = layers.iter().rposition(|layer| writers.covers(layer));
     layers.drain(..newest.map_or(0, |newest| newest + 1));
     newest.is_some()
 }
@@ -91,7 +92,7 @@ impl Content {
         doubtful(&self.lengths).copied().min().unwrap_or(self.len()).min(self.len())
     }
 
-    /// Every part begins or ends at `at`, none goes over it.
+    /// Splits the range that spans `at`, if there is one.
     fn split(&mut self, at: u64) {
         let Some((&start, layers)) = self.parts.range_mut(..at).next_back() else { return };
         let left = (at - start) as usize;
@@ -111,7 +112,8 @@ impl Content {
         }
     }
 
-    /// Writes `data` at `at`. `writer`: who may still lose it; `in_doubt`: nobody knows how much of it was written.
+    /// Writes `data` at `at`. `writer` is set if the write is not durable. `in_doubt` means that it may be
+    /// partial.
     pub(super) fn write(&mut self, at: u64, data: &[u8], writer: Option<(u32, Fd)>, in_doubt: bool) {
         if data.is_empty() {
             return;
@@ -133,7 +135,7 @@ impl Content {
         self.bytes[at as usize..end as usize].copy_from_slice(data);
     }
 
-    /// Makes bytes zeros where there are any. The rest as of [`Content::write`].
+    /// Zeroes a range, up to the end of the file. The other arguments are those of [`Content::write`].
     pub(super) fn punch(&mut self, at: u64, length: u64, who: Option<(u32, Fd)>, in_doubt: bool) {
         let end = (at + length).min(self.len());
         if at >= end {
@@ -161,39 +163,39 @@ impl Content {
     }
 
     /// Gives the file this length, durably.
-    pub(super) fn cut(&mut self, length: u64) {
+    pub(super) fn set_length(&mut self, length: u64) {
         self.drop_parts(length, u64::MAX);
         self.bytes.resize(length as usize, 0);
         self.lengths.clear();
     }
 
     /// These writes are durable now.
-    pub(super) fn sync(&mut self, whose: Whose) {
+    pub(super) fn sync(&mut self, writers: Writers) {
         let mut durable_to = 0;
         self.parts.retain(|start, layers| {
             let end = start + layers[0].beneath.len() as u64;
-            if settle(layers, whose) {
+            if settle(layers, writers) {
                 durable_to = end;
             }
             !layers.is_empty()
         });
-        settle(&mut self.lengths, whose);
+        settle(&mut self.lengths, writers);
         self.reaches(durable_to);
     }
 
-    /// The file is at least so long, whoever dies.
+    /// Records that the file has at least this length, whichever node crashes.
     fn reaches(&mut self, end: u64) {
-        let most = self.len();
+        let max_length = self.len();
         self.lengths.iter_mut().for_each(|layer| layer.beneath = layer.beneath.max(end));
-        self.lengths.retain(|layer| layer.beneath < most);
+        self.lengths.retain(|layer| layer.beneath < max_length);
     }
 
     /// These writes may be lost from now on.
-    pub(super) fn doubt(&mut self, whose: Whose) {
-        for layer in self.parts.values_mut().flatten().filter(|layer| whose.covers(layer)) {
+    pub(super) fn doubt(&mut self, writers: Writers) {
+        for layer in self.parts.values_mut().flatten().filter(|layer| writers.covers(layer)) {
             layer.in_doubt = true;
         }
-        for layer in self.lengths.iter_mut().filter(|layer| whose.covers(layer)) {
+        for layer in self.lengths.iter_mut().filter(|layer| writers.covers(layer)) {
             layer.in_doubt = true;
         }
     }
@@ -212,7 +214,7 @@ impl Content {
         self.lengths.retain(|layer| layer.beneath < length);
     }
 
-    /// Somebody is told this length.
+    /// Checks an observed length.
     pub(super) fn length_is(&self, length: u64) -> Fit<Content> {
         let shortest = self.shortest();
         if shortest == self.len() {
@@ -226,7 +228,7 @@ impl Content {
         Fit::Then(vec![settled])
     }
 
-    /// The contents that the file can have for somebody who needs to know where it ends.
+    /// The possible contents for an operation that depends on the exact length.
     pub(super) fn with_known_end(&self) -> Vec<Content> {
         let shortest = self.shortest();
         let mut ends: Vec<u64> = doubtful(&self.lengths).copied().collect();
@@ -243,7 +245,7 @@ impl Content {
         ends.into_iter().map(settled).collect()
     }
 
-    /// Somebody asks for `want` bytes at `at` and gets these.
+    /// Checks a read of `want` bytes at `at` that returned `got`.
     pub(super) fn read(&self, at: u64, want: u64, got: &[u8]) -> Fit<Content> {
         let end = at + got.len() as u64;
         let is_whole = got.len() as u64 == want;
@@ -252,14 +254,14 @@ impl Content {
         }
         // What this read says about the length, where that is in doubt.
         let shortest = self.shortest();
-        let (mut known, mut floor, mut most) = (None, None, None);
+        let (mut known, mut floor, mut max_length) = (None, None, None);
         match (is_whole, got.is_empty()) {
             (true, _) if end > shortest => floor = Some(end),
             (true, _) => {}
             (false, false) if (shortest..=self.len()).contains(&end) => {
                 known = (shortest < self.len()).then_some(end);
             }
-            (false, true) if shortest <= at => most = (self.len() > at).then_some(at),
+            (false, true) if shortest <= at => max_length = (self.len() > at).then_some(at),
             _ => return Fit::No,
         }
         let now = self.bytes.get(at as usize..end as usize).unwrap_or_default();
@@ -270,15 +272,15 @@ impl Content {
         if is_settled && now != got {
             return Fit::No;
         }
-        if is_settled && (known, floor, most) == (None, None, None) {
+        if is_settled && (known, floor, max_length) == (None, None, None) {
             return Fit::Same;
         }
         let mut settled = self.clone();
         if let Some(length) = known {
             settled.settle_length(length);
         }
-        if let Some(most) = most {
-            settled.ends_by(most);
+        if let Some(max_length) = max_length {
+            settled.ends_by(max_length);
         }
         if let Some(floor) = floor {
             settled.reaches(floor);
@@ -286,7 +288,7 @@ impl Content {
         if settled.settle_bytes(at, end, got) { Fit::Then(vec![settled]) } else { Fit::No }
     }
 
-    /// The bytes of this range are these from now on, if they can be.
+    /// Settles a range to the observed bytes. Returns whether they were possible.
     fn settle_bytes(&mut self, at: u64, end: u64, got: &[u8]) -> bool {
         if got.is_empty() {
             return true;
@@ -332,17 +334,17 @@ mod tests {
     }
 
     #[test]
-    fn what_a_dead_writer_had_not_synced_is_settled_by_the_first_look() {
+    fn the_first_read_settles_a_crashed_writers_unsynced_data() {
         let mut content = written(&[(0, b"aaaa", 1)]);
-        content.sync(Whose::Node(1));
+        content.sync(Writers::Node(1));
         content.write(2, b"bbbb", Some((1, 1)), false);
-        content.doubt(Whose::Node(1));
+        content.doubt(Writers::Node(1));
         assert_eq!(content.read(0, 2, b"aa"), Fit::Same);
         assert_eq!(content.read(0, 6, b"aaxbbb"), Fit::No);
         let Fit::Then(after) = content.read(0, 9, b"aaba") else { panic!() };
         assert_eq!(after[0].read(0, 9, b"aaba"), Fit::Same);
         assert_eq!(after[0].read(0, 9, b"aabbbb"), Fit::No);
-        // Short of what was synced is wrong.
+        // A length below the synced one is wrong.
         assert_eq!(content.read(0, 9, b"aab"), Fit::No);
         assert_eq!(content.length_is(3), Fit::No);
         assert!(matches!(content.length_is(5), Fit::Then(_)));
@@ -351,9 +353,9 @@ mod tests {
     #[test]
     fn an_empty_read_says_only_that_the_file_ends_before() {
         let mut content = written(&[(0, b"aaaa", 1)]);
-        content.sync(Whose::Node(1));
+        content.sync(Writers::Node(1));
         content.write(4, b"bbbbbb", Some((1, 1)), false);
-        content.doubt(Whose::Node(1));
+        content.doubt(Writers::Node(1));
         let Fit::Then(after) = content.read(8, 2, b"") else { panic!() };
         assert!(matches!(after[0].length_is(4), Fit::Then(_)));
         assert!(matches!(after[0].length_is(8), Fit::Then(_)));
@@ -370,10 +372,10 @@ mod tests {
     }
 
     #[test]
-    fn who_synced_keeps_its_bytes_whoever_dies() {
+    fn synced_bytes_survive_another_nodes_crash() {
         let mut content = written(&[(0, b"aaaa", 1), (1, b"bb", 2)]);
-        content.sync(Whose::Node(2));
-        content.doubt(Whose::Node(1));
+        content.sync(Writers::Node(2));
+        content.doubt(Writers::Node(1));
         assert_eq!(content.read(1, 2, b"bb"), Fit::Same);
         assert_eq!(content.read(1, 2, b"aa"), Fit::No);
         assert!(matches!(content.read(0, 9, b"\0bb"), Fit::Then(_)));

@@ -1,4 +1,4 @@
-//! What programs did, and what they were told.
+//! Histories: the calls of programs and their results.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -6,7 +6,7 @@ use std::fmt;
 /// Nanoseconds on a clock that all programs of a history share.
 pub type Time = u64;
 
-/// A descriptor. Each successful open of a history gets a number of its own, whatever the system called it.
+/// A descriptor id, unique within a history and independent of the system's descriptor number.
 pub type Fd = u64;
 
 /// An error number of Linux.
@@ -31,9 +31,9 @@ impl Errno {
     /// Disk quota exceeded.
     pub const DQUOT: Errno = Errno(122);
 
-    /// Whether it follows from what the file system holds. Others depend on rights, room or the system, and say
-    /// nothing but that the call has changed nothing.
-    pub(super) fn is_about_names(self) -> bool {
+    /// Whether the file system's contents determine this error. Others depend on permissions, space or the
+    /// system, and imply only that the call had no effect.
+    pub(super) fn depends_on_state(self) -> bool {
         const STALE: Errno = Errno(116);
         const BADF: Errno = Errno(9);
         const IO: Errno = Errno(5);
@@ -41,7 +41,7 @@ impl Errno {
             .contains(&self)
     }
 
-    /// Whether it says that there is no room.
+    /// Whether it is ENOSPC or EDQUOT.
     pub fn is_full(self) -> bool {
         self == Self::NOSPC || self == Self::DQUOT
     }
@@ -53,9 +53,9 @@ impl fmt::Debug for Errno {
     }
 }
 
-/// How a file is opened. Whether for reading or writing makes no difference here.
+/// The open flags that matter to the model. The access mode does not.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct How {
+pub struct OpenFlags {
     /// O_CREAT.
     pub create: bool,
     /// O_EXCL.
@@ -64,8 +64,8 @@ pub struct How {
     pub truncate: bool,
 }
 
-/// What a program asked for. Paths are relative to the folder under test, without a slash at either end; that folder
-/// is "" and empty when the history begins.
+/// A system call. Paths are relative to the directory under test, without a slash at either end. That
+/// directory is "", and is empty when the history begins.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Call {
     /// open(path), which makes `fd` if it succeeds.
@@ -75,22 +75,22 @@ pub enum Call {
         /// The descriptor that it gives.
         fd: Fd,
         /// The flags.
-        how: How,
+        how: OpenFlags,
     },
     /// close(fd).
     Close { fd: Fd },
     /// pread(fd, want, at).
     Read {
         fd: Fd,
-        /// From this byte on.
+        /// The offset.
         at: u64,
-        /// So many bytes.
+        /// The length in bytes.
         want: u64,
     },
-    /// pwrite(fd, data, at). Of a short write, what was taken.
+    /// pwrite(fd, data, at). After a short write, `data` is the part that was written.
     Write {
         fd: Fd,
-        /// From this byte on.
+        /// The offset.
         at: u64,
         /// The bytes.
         data: Vec<u8>,
@@ -102,15 +102,15 @@ pub enum Call {
         fd: Fd,
         /// The bytes.
         data: Vec<u8>,
-        /// As of [`Call::Write`].
+        /// As in [`Call::Write`].
         durable: bool,
     },
     /// fallocate(fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, at, length).
     Punch {
         fd: Fd,
-        /// From this byte on.
+        /// The offset.
         at: u64,
-        /// So many bytes.
+        /// The length in bytes.
         length: u64,
     },
     /// truncate(path, length).
@@ -130,12 +130,12 @@ pub enum Call {
     Sync { fd: Fd },
     /// stat(path).
     Stat {
-        /// Of what.
+        /// The file.
         path: String,
     },
     /// fstat(fd).
     StatOpen {
-        /// Of what.
+        /// The file.
         fd: Fd,
     },
     /// rename(from, to).
@@ -147,12 +147,12 @@ pub enum Call {
     },
     /// link(from, to).
     Link {
-        /// A name that the file has.
+        /// The existing name.
         from: String,
-        /// The further one.
+        /// The new name.
         to: String,
     },
-    /// `ff fs clone`: a new file has what the other one holds at that moment.
+    /// `ff fs clone`: creates a file with the current contents of another.
     Clone {
         /// A name of the file.
         from: String,
@@ -176,44 +176,44 @@ pub enum Call {
     },
     /// opendir(path), readdir to the end, closedir.
     List {
-        /// The folder.
+        /// The directory.
         path: String,
     },
-    /// No call: the node died at this moment (`begin` and `end`), and its caches with it. Whoever starts on the same
-    /// machine later is another node of the history.
+    /// Not a call: the node crashed between `begin` and `end`, and lost its caches. A restart on the same
+    /// machine counts as a new node.
     Death,
 }
 
-/// What stat tells.
+/// The result of stat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Attributes {
-    /// The inode's number: the same for the same file, never the same for two.
+    /// The inode number, unique to the file.
     pub inode: u64,
     /// The length in bytes.
     pub length: u64,
-    /// How many names the file has, if it was looked at.
+    /// The link count, if it was observed.
     pub links: Option<u64>,
 }
 
-/// What a program was told.
+/// The result of a call.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Answer {
-    /// Success, and nothing more to say.
+pub enum Reply {
+    /// Success without a value.
     Done,
     /// An open succeeded. The number is that of the inode (from fstat, which may be called any time later).
     Opened(Option<u64>),
-    /// What was read.
+    /// The bytes read.
     Bytes(Vec<u8>),
-    /// What a stat said of a file.
+    /// The attributes of a file.
     File(Attributes),
-    /// What a stat said of a directory: that it is one.
+    /// The path is a directory.
     Directory,
-    /// What a folder holds, without "." and "..".
+    /// A directory's entries, without "." and "..".
     Names(BTreeSet<String>),
-    /// It failed, and has changed nothing.
+    /// The call failed without any effect.
     Failed(Errno),
-    /// Nobody knows: the program or its node died, or the error does not say (EIO, EINTR, a time-out). The call has
-    /// happened or not, or does so until the operation's `end`.
+    /// The result is unknown: the program or its node crashed, or the error is ambiguous (EIO, EINTR, a
+    /// timeout). The call may take effect at any time until the operation's `end`, or never.
     Unknown,
 }
 
@@ -222,38 +222,38 @@ pub enum Answer {
 pub struct Operation {
     /// Where the program runs.
     pub node: u32,
-    /// Which program, for people.
+    /// The program's number, for reports.
     pub program: u32,
     /// Just before the call.
     pub begin: Time,
-    /// Just after it. For an unknown answer, the last moment at which the call may still take effect; [`Time::MAX`]
+    /// Just after it. For an unknown result, the last moment at which the call may still take effect; [`Time::MAX`]
     /// if there is none, which makes the check slower with each such call.
     pub end: Time,
-    /// What was asked.
+    /// The call.
     pub call: Call,
-    /// What was answered.
-    pub answer: Answer,
+    /// Its result.
+    pub reply: Reply,
 }
 
-/// Everything that was done to one folder from the moment when it was made, in any order.
+/// All operations on one directory since its creation, in any order.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct History {
     /// The operations.
     pub operations: Vec<Operation>,
-    /// Reads and writes are of one piece within so many bytes from a multiple of it: a page of Linux, which sees to no
-    /// more. 0 if they are always of one piece. Appends are, whatever their length.
+    /// Reads and writes are atomic within aligned blocks of this size. Linux guarantees no more than a page.
+    /// 0 makes them fully atomic. Appends are always atomic.
     pub piece: u64,
 }
 
 impl History {
-    /// Notes one operation.
+    /// Records one operation.
     pub fn push(&mut self, operation: Operation) {
         self.operations.push(operation);
     }
 }
 
 impl Call {
-    /// It is about an open file, and names none.
+    /// Whether the call uses a descriptor instead of a path.
     pub fn is_on_descriptor(&self) -> bool {
         !matches!(self, Call::Death) && self.paths().is_empty()
     }
@@ -274,8 +274,8 @@ impl Call {
     }
 }
 
-/// Bytes as a person can tell them apart: runs of equal ones are counted.
-pub(super) fn shown(bytes: &[u8]) -> String {
+/// Formats bytes for a report, with run-length encoding.
+pub(super) fn format_bytes(bytes: &[u8]) -> String {
     let mut text = String::new();
     let mut runs = 0;
     for run in bytes.chunk_by(|a, b| a == b) {
@@ -308,10 +308,15 @@ impl fmt::Display for Call {
             Call::Close { fd } => write!(f, "close fd {fd}"),
             Call::Read { fd, at, want } => write!(f, "read fd {fd} bytes {at}..{}", at + want),
             Call::Write { fd, at, data, durable } => {
-                write!(f, "write fd {fd} at {at} {}{}", shown(data), if *durable { " O_SYNC" } else { "" })
+                write!(
+                    f,
+                    "write fd {fd} at {at} {}{}",
+                    format_bytes(data),
+                    if *durable { " O_SYNC" } else { "" }
+                )
             }
             Call::Append { fd, data, durable } => {
-                write!(f, "append fd {fd} {}{}", shown(data), if *durable { " O_SYNC" } else { "" })
+                write!(f, "append fd {fd} {}{}", format_bytes(data), if *durable { " O_SYNC" } else { "" })
             }
             Call::Punch { fd, at, length } => write!(f, "punch fd {fd} bytes {at}..{}", at + length),
             Call::Truncate { path, length } => write!(f, "truncate {path:?} to {length}"),
@@ -331,21 +336,21 @@ impl fmt::Display for Call {
     }
 }
 
-impl fmt::Display for Answer {
+impl fmt::Display for Reply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Answer::Done => write!(f, "done"),
-            Answer::Opened(Some(inode)) => write!(f, "inode {inode}"),
-            Answer::Opened(None) => write!(f, "opened"),
-            Answer::Bytes(bytes) => f.write_str(&shown(bytes)),
-            Answer::File(Attributes { inode, length, links }) => {
+            Reply::Done => write!(f, "done"),
+            Reply::Opened(Some(inode)) => write!(f, "inode {inode}"),
+            Reply::Opened(None) => write!(f, "opened"),
+            Reply::Bytes(bytes) => f.write_str(&format_bytes(bytes)),
+            Reply::File(Attributes { inode, length, links }) => {
                 write!(f, "inode {inode}, {length} bytes")?;
                 links.map_or(Ok(()), |links| write!(f, ", {links} links"))
             }
-            Answer::Directory => write!(f, "a directory"),
-            Answer::Names(names) => write!(f, "{names:?}"),
-            Answer::Failed(errno) => write!(f, "{errno:?}"),
-            Answer::Unknown => write!(f, "unknown result"),
+            Reply::Directory => write!(f, "a directory"),
+            Reply::Names(names) => write!(f, "{names:?}"),
+            Reply::Failed(errno) => write!(f, "{errno:?}"),
+            Reply::Unknown => write!(f, "unknown result"),
         }
     }
 }
@@ -358,6 +363,6 @@ impl fmt::Display for Operation {
             Time::MAX => write!(f, "(open)")?,
             end => write!(f, "{:.6}", seconds(end))?,
         }
-        write!(f, "  node {} program {}: {} → {}", self.node, self.program, self.call, self.answer)
+        write!(f, "  node {} program {}: {} → {}", self.node, self.program, self.call, self.reply)
     }
 }

@@ -1,27 +1,27 @@
-//! Whether exclusive locks were exclusive.
+//! The mutual exclusion check for locks.
 
 use super::history::Time;
 
-/// An exclusive lock that a program had.
+/// A period in which a program held an exclusive lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Hold {
-    /// Of this file.
+    /// The locked file.
     pub inode: u64,
     /// Where the program ran.
     pub node: u32,
     /// Which program.
     pub program: u32,
-    /// When it had been told that it had it.
+    /// When the lock call returned.
     pub from: Time,
-    /// When it began to give it back.
+    /// When the unlock call began.
     pub to: Time,
 }
 
-/// Two that had the same lock at once.
-pub fn shared_lock(holds: &[Hold]) -> Option<[Hold; 2]> {
+/// Finds two overlapping holds of one lock.
+pub fn overlapping_holds(holds: &[Hold]) -> Option<[Hold; 2]> {
     let mut holds = holds.to_vec();
     holds.sort_unstable_by_key(|hold| (hold.inode, hold.from));
-    // Of those before it, the one that held longest.
+    // The earlier hold that ended last.
     let mut last: Option<Hold> = None;
     for hold in holds.into_iter().filter(|hold| hold.from < hold.to) {
         match last {
@@ -37,11 +37,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_who_have_one_lock_at_once_are_found() {
+    fn overlapping_holds_are_found() {
         let hold = |inode, program, from, to| Hold { inode, node: 0, program, from, to };
         let one_after_the_other = [hold(1, 1, 5, 9), hold(1, 2, 0, 5), hold(2, 2, 6, 8), hold(1, 2, 9, 12)];
-        assert_eq!(shared_lock(&one_after_the_other), None);
+        assert_eq!(overlapping_holds(&one_after_the_other), None);
         let both = [hold(2, 1, 0, 50), hold(1, 1, 0, 10), hold(1, 2, 9, 12)];
-        assert_eq!(shared_lock(&both), Some([both[1], both[2]]));
+        assert_eq!(overlapping_holds(&both), Some([both[1], both[2]]));
     }
 }

@@ -1,10 +1,10 @@
-//! Whether what programs saw of a file system, from any node, is what one POSIX file system would have shown them.
+//! A linearizability checker for POSIX file system histories from any number of nodes.
 //!
-//! A [`History`] holds every operation of every program with the moments at which it began and ended and with its
-//! answer. [`check`] looks for one order of all operations that respects real time and gives each of them its answer.
-//! Where there is none, it names the first operation that does not fit, and what it has missed.
+//! A [`History`] has every operation with its start time, end time and result. [`check`] searches for an
+//! order that respects real time and explains every result. If there is none, it reports the first operation
+//! that does not fit, and the change that it missed.
 //!
-//! Nothing here knows fs3: histories come from the simulated world and from programs on real mounts.
+//! The checker is independent of fs3. Histories come from the simulator and from programs on real mounts.
 
 mod check;
 mod content;
@@ -15,6 +15,6 @@ mod report;
 mod steps;
 
 pub use check::{Verdict, check};
-pub use history::{Answer, Attributes, Call, Errno, Fd, History, How, Operation, Time};
-pub use locks::{Hold, shared_lock};
-pub use report::Misfit;
+pub use history::{Attributes, Call, Errno, Fd, History, OpenFlags, Operation, Reply, Time};
+pub use locks::{Hold, overlapping_holds};
+pub use report::Mismatch;

@@ -1,7 +1,7 @@
-//! A file system without caches, nodes or faults: what one step does to it, and whether what was seen fits.
+//! The sequential model of a file system: the effect of each step, and the check of its observation.
 
-use super::content::{Content, Fit, Whose};
-use super::history::{Attributes, Call, Errno, Fd, How};
+use super::content::{Content, Fit, Writers};
+use super::history::{Attributes, Call, Errno, Fd, OpenFlags};
 use super::steps::{Act, Step, parent};
 use std::collections::BTreeMap;
 use std::collections::hash_map::DefaultHasher;
@@ -57,21 +57,21 @@ enum Node {
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct File {
-    /// Its number for programs, once anybody was told.
+    /// Its inode number, once a program has observed it.
     inode: Option<u64>,
     content: Shared<Content>,
-    /// This node has made it, and nothing has made that durable yet.
+    /// The node that created the file, while the create is not durable.
     new_on: Option<u32>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct Descriptor {
     file: FileId,
-    /// Its open has made the file.
+    /// Its open created the file.
     made: bool,
 }
 
-/// What a step looks at or changes, as things are now.
+/// An object that a step reads or changes in the current state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Touched<'a> {
     Path(&'a str),
@@ -93,8 +93,8 @@ impl State {
         if path.is_empty() { Some(Node::Directory) } else { self.names.get(path).copied() }
     }
 
-    /// Why a path's folder cannot hold it.
-    fn no_folder(&self, path: &str) -> Option<Errno> {
+    /// The error if a path's parent is not an existing directory.
+    fn parent_error(&self, path: &str) -> Option<Errno> {
         let mut above = parent(path);
         loop {
             match self.node(above) {
@@ -147,7 +147,7 @@ impl State {
         self.with(file, content)
     }
 
-    /// The file's name is there to stay.
+    /// Makes the file's creation durable.
     fn settled(mut self, file: FileId) -> State {
         if let Some(file) = self.files.get_mut(&file) {
             file.new_on = None;
@@ -155,7 +155,7 @@ impl State {
         self
     }
 
-    /// All that can be left when the names of files that `node` has made are lost, or are not.
+    /// All states in which each non-durable create of `node` is either lost or kept.
     fn without_new(self, node: u32) -> Vec<State> {
         let new: Vec<FileId> =
             self.files.iter().filter(|(_, file)| file.new_on == Some(node)).map(|(id, _)| *id).collect();
@@ -183,7 +183,7 @@ impl State {
         }
     }
 
-    /// The file gets this number, if it can.
+    /// Binds the file to this inode number, if that is consistent.
     fn name_inode(&self, file: FileId, inode: u64) -> Fit<State> {
         match (self.files[&file].inode, self.find(inode)) {
             (Some(known), _) if known == inode => Fit::Same,
@@ -196,86 +196,87 @@ impl State {
         }
     }
 
-    /// All reasons for which the call could be refused now.
-    fn reasons(&self, call: &Call) -> Vec<Errno> {
-        let mut reasons = Vec::new();
-        let missing =
-            |path: &str| self.no_folder(path).or_else(|| self.node(path).is_none().then_some(Errno::NOENT));
+    /// All errors that the call could return in this state.
+    fn errors(&self, call: &Call) -> Vec<Errno> {
+        let mut errors = Vec::new();
+        let missing = |path: &str| {
+            self.parent_error(path).or_else(|| self.node(path).is_none().then_some(Errno::NOENT))
+        };
         let directory = |path: &str| (self.node(path) == Some(Node::Directory)).then_some(Errno::ISDIR);
         match call {
-            Call::Open { path, how: How { create: false, .. }, .. }
+            Call::Open { path, how: OpenFlags { create: false, .. }, .. }
             | Call::Truncate { path, .. }
-            | Call::Unlink { path } => reasons.extend(missing(path).or_else(|| directory(path))),
+            | Call::Unlink { path } => errors.extend(missing(path).or_else(|| directory(path))),
             Call::Open { path, how, .. } => {
-                reasons.extend(self.no_folder(path));
+                errors.extend(self.parent_error(path));
                 match self.node(path) {
-                    Some(_) if how.exclusive => reasons.push(Errno::EXIST),
-                    _ => reasons.extend(directory(path)),
+                    Some(_) if how.exclusive => errors.push(Errno::EXIST),
+                    _ => errors.extend(directory(path)),
                 }
             }
-            Call::Stat { path } => reasons.extend(missing(path)),
+            Call::Stat { path } => errors.extend(missing(path)),
             Call::List { path } | Call::RemoveDir { path } => {
-                let is_folder = self.node(path) == Some(Node::Directory);
-                reasons.extend(missing(path).or((!is_folder).then_some(Errno::NOTDIR)));
-                if is_folder && matches!(call, Call::RemoveDir { .. }) && !self.is_empty(path) {
-                    reasons.push(Errno::NOTEMPTY);
+                let is_directory = self.node(path) == Some(Node::Directory);
+                errors.extend(missing(path).or((!is_directory).then_some(Errno::NOTDIR)));
+                if is_directory && matches!(call, Call::RemoveDir { .. }) && !self.is_empty(path) {
+                    errors.push(Errno::NOTEMPTY);
                 }
             }
             Call::MakeDir { path } => {
-                reasons.extend(self.no_folder(path));
-                reasons.extend(self.node(path).map(|_| Errno::EXIST));
+                errors.extend(self.parent_error(path));
+                errors.extend(self.node(path).map(|_| Errno::EXIST));
             }
             Call::Link { from, to } | Call::Clone { from, to } => {
-                reasons.extend(missing(from));
-                reasons.extend(self.no_folder(to));
-                reasons.extend(self.node(to).map(|_| Errno::EXIST));
+                errors.extend(missing(from));
+                errors.extend(self.parent_error(to));
+                errors.extend(self.node(to).map(|_| Errno::EXIST));
             }
             Call::Rename { from, to } => {
-                reasons.extend(missing(from));
-                reasons.extend(self.no_folder(to));
+                errors.extend(missing(from));
+                errors.extend(self.parent_error(to));
                 if is_below(to, from) {
-                    reasons.push(Errno::INVAL);
+                    errors.push(Errno::INVAL);
                 }
                 match (self.node(from), self.node(to)) {
-                    (Some(Node::File(_)), Some(Node::Directory)) => reasons.push(Errno::ISDIR),
-                    (Some(Node::Directory), Some(Node::File(_))) => reasons.push(Errno::NOTDIR),
+                    (Some(Node::File(_)), Some(Node::Directory)) => errors.push(Errno::ISDIR),
+                    (Some(Node::Directory), Some(Node::File(_))) => errors.push(Errno::NOTDIR),
                     (Some(Node::Directory), Some(Node::Directory)) if from != to && !self.is_empty(to) => {
-                        reasons.push(Errno::NOTEMPTY);
+                        errors.push(Errno::NOTEMPTY);
                     }
                     _ => {}
                 }
                 if is_below(from, to) {
-                    reasons.push(Errno::NOTEMPTY);
+                    errors.push(Errno::NOTEMPTY);
                 }
             }
             _ => {}
         }
-        reasons
+        errors
     }
 
     fn is_possible(&self, call: &Call) -> bool {
-        self.reasons(call).is_empty()
+        self.errors(call).is_empty()
     }
 
-    /// Whether the step can be taken now, and what is then: [`Fit::Same`] if it only looks, so that it takes nothing
-    /// from anybody to take it now. `id` numbers a file that it makes.
+    /// Applies a step, if it fits. A read-only step gives [`Fit::Same`], so applying it now excludes no
+    /// order. `id` is the id of a file that the step creates.
     pub(super) fn take(&self, id: usize, step: &Step) -> Fit<State> {
         match &step.act {
             Act::Open { path, fd, how, inode, makes } => {
                 self.open_file((id, *makes), path, (*fd, step.node), *how, *inode)
             }
-            Act::Cut { fd, length, made_too } => {
+            Act::SetLength { fd, length, made_too } => {
                 let Some(descriptor) = self.open.get(fd) else { return Fit::No };
                 if descriptor.made && !made_too {
                     return Fit::Same;
                 }
-                then(self.changed(descriptor.file, |content| content.cut(*length)))
+                then(self.changed(descriptor.file, |content| content.set_length(*length)))
             }
             Act::Close { fd, keeps } => {
                 let Some((file, _)) = self.opened(*fd) else { return Fit::No };
                 let mut state = self.changed(file, |content| match keeps {
-                    true => content.sync(Whose::Descriptor(*fd)),
-                    false => content.doubt(Whose::Descriptor(*fd)),
+                    true => content.sync(Writers::Descriptor(*fd)),
+                    false => content.doubt(Writers::Descriptor(*fd)),
                 });
                 state.open.remove(fd);
                 state.sweep();
@@ -287,7 +288,7 @@ impl State {
             },
             Act::Link { fd, to } => match self.opened(*fd) {
                 Some((file, _))
-                    if self.links(file) > 0 && self.no_folder(to).is_none() && self.node(to).is_none() =>
+                    if self.links(file) > 0 && self.parent_error(to).is_none() && self.node(to).is_none() =>
                 {
                     let mut state = self.clone();
                     state.names.insert(to.clone(), Node::File(file));
@@ -296,10 +297,10 @@ impl State {
                 _ => Fit::No,
             },
             Act::Copy { fd, to } => match self.opened(*fd) {
-                Some((_, file)) if self.no_folder(to).is_none() && self.node(to).is_none() => {
+                Some((_, file)) if self.parent_error(to).is_none() && self.node(to).is_none() => {
                     let mut content = (*file.content).clone();
-                    // Whoever lives has sent all that it had.
-                    content.sync(Whose::Everybody);
+                    // Live nodes flush their writes before a clone.
+                    content.sync(Writers::All);
                     let mut state = self.clone();
                     state.names.insert(to.clone(), Node::File(id));
                     let content = Shared::new(content);
@@ -322,43 +323,45 @@ impl State {
             Act::Punch { fd, at, length, durable } => {
                 let Some((file, known)) = self.opened(*fd) else { return Fit::No };
                 let who = (!durable || step.is_optional).then_some((step.node, *fd));
-                // It goes as far as there is something, and so settles how far that is.
+                // A punch stops at the end of the file, and so settles the length.
                 self.write(file, known, true, step, |content, in_doubt| {
                     content.punch(*at, *length, who, in_doubt);
                 })
             }
             Act::Sync { fd } => match self.opened(*fd) {
                 Some((file, _)) => {
-                    let synced = self.changed(file, |content| content.sync(Whose::Node(step.node)));
+                    let synced = self.changed(file, |content| content.sync(Writers::Node(step.node)));
                     then(synced.settled(file))
                 }
                 None => Fit::No,
             },
             Act::Lost { fd } => match self.opened(*fd) {
-                Some((file, _)) => then(self.changed(file, |content| content.doubt(Whose::Node(step.node)))),
+                Some((file, _)) => {
+                    then(self.changed(file, |content| content.doubt(Writers::Node(step.node))))
+                }
                 None => Fit::No,
             },
-            Act::Leads { path, inode } => match self.node(path) {
+            Act::ResolvesTo { path, inode } => match self.node(path) {
                 Some(Node::File(file)) => self.name_inode(file, *inode),
                 _ => Fit::No,
             },
             Act::IsDirectory { path } | Act::CanList { path } => {
                 fits(self.node(path) == Some(Node::Directory))
             }
-            Act::Long { inode, length } => match self.find(*inode) {
+            Act::HasLength { inode, length } => match self.find(*inode) {
                 Some((id, file)) => self.seen(id, file.content.length_is(*length)),
                 None => Fit::Same,
             },
             Act::Found(attributes) => match self.find(attributes.inode) {
-                Some((file, _)) => self.look_at(file, attributes),
+                Some((file, _)) => self.check_links(file, attributes),
                 // Removed since it was found.
                 None => fits(attributes.links == Some(0)),
             },
             Act::StatOpen { fd, attributes } => {
                 let Some((file, _)) = self.opened(*fd) else { return Fit::No };
                 match self.name_inode(file, attributes.inode) {
-                    Fit::Same => self.look_at(file, attributes),
-                    Fit::Then(states) => match states[0].look_at(file, attributes) {
+                    Fit::Same => self.check_links(file, attributes),
+                    Fit::Then(states) => match states[0].check_links(file, attributes) {
                         Fit::Same => Fit::Then(states),
                         other => other,
                     },
@@ -367,13 +370,13 @@ impl State {
             }
             Act::Listed { path, is_there } => fits(self.node(path).is_some() == *is_there),
             Act::Refused { call, errno } => {
-                fits(!errno.is_about_names() || self.reasons(call).contains(errno))
+                fits(!errno.depends_on_state() || self.errors(call).contains(errno))
             }
             Act::Death => {
                 let mut state = self.clone();
                 for file in state.files.values_mut() {
                     let mut content = (*file.content).clone();
-                    content.doubt(Whose::Node(step.node));
+                    content.doubt(Writers::Node(step.node));
                     file.content = Shared::new(content);
                 }
                 Fit::Then(state.without_new(step.node))
@@ -382,7 +385,7 @@ impl State {
         }
     }
 
-    /// `needs_end`: what the write does depends on where the file ends.
+    /// `needs_end` means that the effect depends on the file's length.
     fn write(
         &self,
         file: FileId,
@@ -393,7 +396,8 @@ impl State {
     ) -> Fit<State> {
         let contents =
             if needs_end { known.content.with_known_end() } else { vec![(*known.content).clone()] };
-        // Without an answer, a part may be written, or all: its own node sees it then until that dies.
+        // A write with an unknown result may be partial or complete. A complete one stays visible until its
+        // node crashes.
         let in_doubt: &[bool] = if step.is_optional { &[true, false] } else { &[false] };
         let mut written = Vec::new();
         for before in contents {
@@ -411,7 +415,7 @@ impl State {
         (id, makes): (FileId, bool),
         path: &str,
         (fd, node): (Fd, u32),
-        how: How,
+        how: OpenFlags,
         inode: Option<u64>,
     ) -> Fit<State> {
         let call = Call::Open { path: path.to_owned(), fd, how };
@@ -435,12 +439,12 @@ impl State {
             Fit::Then(mut states) => states.remove(0),
         };
         state.open.insert(fd, Descriptor { file, made: false });
-        // Whoever else opens it has had its maker make it durable.
+        // An open on another node forces the creator to commit the create.
         let is_others = state.files.get(&file).is_some_and(|file| file.new_on != Some(node));
         then(if is_others { state.settled(file) } else { state })
     }
 
-    fn look_at(&self, file: FileId, attributes: &Attributes) -> Fit<State> {
+    fn check_links(&self, file: FileId, attributes: &Attributes) -> Fit<State> {
         fits(attributes.links.is_none_or(|links| links == self.links(file)))
     }
 
@@ -487,8 +491,7 @@ impl State {
         then(state)
     }
 
-    /// What the step looks at or changes, with what it changes for others. Steps that touch nothing in common can
-    /// change places.
+    /// The objects that a step reads or changes, including indirectly. Steps with disjoint sets commute.
     pub(super) fn touched<'a>(&self, act: &'a Act) -> Vec<Touched<'a>> {
         let mut touched = Vec::new();
         for path in act.paths() {
@@ -511,7 +514,7 @@ impl State {
             touched.extend(self.open.get(&fd).map(|descriptor| Touched::File(descriptor.file)));
         }
         match act {
-            Act::Found(Attributes { inode, .. }) | Act::Long { inode, .. } => match self.find(*inode) {
+            Act::Found(Attributes { inode, .. }) | Act::HasLength { inode, .. } => match self.find(*inode) {
                 Some((file, _)) => touched.push(Touched::File(file)),
                 None => touched.push(Touched::Everything),
             },
@@ -521,15 +524,15 @@ impl State {
         touched
     }
 
-    /// What the model would have answered in place of what a step was told.
-    pub(super) fn instead(&self, act: &Act) -> String {
+    /// The result that the model expected for a step.
+    pub(super) fn expected(&self, act: &Act) -> String {
         let content = |file: Option<(FileId, &File)>| match file {
             None => "no such file".to_owned(),
             Some((id, file)) => format!(
                 "inode {}, {} links, {}",
                 file.inode.map_or("?".into(), |inode| inode.to_string()),
                 self.links(id),
-                super::history::shown(file.content.bytes())
+                super::history::format_bytes(file.content.bytes())
             ),
         };
         let at = |path: &str| match self.node(path) {
@@ -539,7 +542,7 @@ impl State {
         };
         match act {
             Act::Open { path, .. }
-            | Act::Leads { path, .. }
+            | Act::ResolvesTo { path, .. }
             | Act::IsDirectory { path }
             | Act::CanList { path }
             | Act::Listed { path, .. }
@@ -550,18 +553,18 @@ impl State {
             Act::Link { fd, to } | Act::Copy { fd, to } => {
                 format!("the file is {}, {}", content(self.opened(*fd)), at(to))
             }
-            Act::Found(Attributes { inode, .. }) | Act::Long { inode, .. } => content(self.find(*inode)),
-            Act::Refused { call, .. } => match self.reasons(call).as_slice() {
+            Act::Found(Attributes { inode, .. }) | Act::HasLength { inode, .. } => content(self.find(*inode)),
+            Act::Refused { call, .. } => match self.errors(call).as_slice() {
                 [] => "it succeeds".into(),
-                reasons => format!("{reasons:?}"),
+                errors => format!("{errors:?}"),
             },
             Act::Read { fd, at, got, .. } => {
                 let bytes = self.opened(*fd).map_or(&[][..], |(_, file)| file.content.bytes());
                 let there = bytes.get(*at as usize..).unwrap_or_default();
                 let same = there.iter().zip(got).take_while(|(a, b)| a == b).count();
-                let (from, shown) = (at + same as u64, super::history::shown);
+                let (from, format_bytes) = (at + same as u64, super::history::format_bytes);
                 let there = &there[same..there.len().min(got.len())];
-                format!("from byte {from}: {}, but got {}", shown(there), shown(&got[same..]))
+                format!("from byte {from}: {}, but got {}", format_bytes(there), format_bytes(&got[same..]))
             }
             act => act
                 .descriptor()
@@ -570,14 +573,14 @@ impl State {
     }
 }
 
-fn is_below(path: &str, folder: &str) -> bool {
-    path.len() > folder.len() && path.starts_with(folder) && path.as_bytes()[folder.len()] == b'/'
+fn is_below(path: &str, directory: &str) -> bool {
+    path.len() > directory.len() && path.starts_with(directory) && path.as_bytes()[directory.len()] == b'/'
 }
 
 fn then(state: State) -> Fit<State> {
     Fit::Then(vec![state])
 }
 
-fn fits(is_so: bool) -> Fit<State> {
-    if is_so { Fit::Same } else { Fit::No }
+fn fits(holds: bool) -> Fit<State> {
+    if holds { Fit::Same } else { Fit::No }
 }

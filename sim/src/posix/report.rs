@@ -1,24 +1,24 @@
-//! What does not fit, as a person wants to see it.
+//! Readable reports of violations.
 
-use super::check::{Stuck, Trouble, search};
+use super::check::{SearchError, Stuck, search};
 use super::history::{Call, History, Operation, Time};
 use super::steps::{Act, Step};
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// Most operations that are told.
-const MOST_TOLD: usize = 40;
+/// The maximum number of operations in a report.
+const MAX_REPORTED: usize = 40;
 
-/// An answer that no order explains.
+/// A reply that no order explains.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Misfit {
-    /// Who was told what cannot be.
+pub struct Mismatch {
+    /// The operation with the wrong result.
     pub operation: Operation,
-    /// What would have been right.
-    pub instead: Vec<String>,
-    /// The answer would fit if this one had not ended before: what the program should have seen.
+    /// The results that the model allows.
+    pub expected: Vec<String>,
+    /// The completed operation whose effect the result does not reflect.
     pub missed: Option<Operation>,
-    /// What was done to the same files and names from then on, or from the beginning, by begin.
+    /// The operations on the same files and names since `missed`, or since the start, ordered by start time.
     pub window: Vec<Operation>,
 }
 
@@ -36,20 +36,20 @@ fn would_fit(steps: &[Step], group: &[usize], operation: usize, begin: Time) -> 
     for step in steps.iter_mut().filter(|step| step.operation == operation || is_its_open(step)) {
         step.begin = step.begin.min(begin);
     }
-    // What begins later has no part in it; what ends later may or may not have happened.
+    // Operations that begin later are irrelevant. Those that end later may or may not have taken effect.
     let group: Vec<usize> = group.iter().copied().filter(|nth| steps[*nth].begin <= end).collect();
     for step in steps.iter_mut().filter(|step| step.end > end) {
         step.is_optional = true;
     }
-    !matches!(search(&steps, &group), Err(Trouble::Stuck(_)))
+    !matches!(search(&steps, &group), Err(SearchError::Stuck(_)))
 }
 
-/// Says why a step does not fit.
-pub(super) fn explain(history: &History, steps: &[Step], group: &[usize], stuck: &Stuck) -> Misfit {
+/// Explains why a step does not fit.
+pub(super) fn explain(history: &History, steps: &[Step], group: &[usize], stuck: &Stuck) -> Mismatch {
     let wrong = steps[stuck.step].operation;
     let operation = &history.operations[wrong];
     let members: BTreeSet<usize> = group.iter().map(|nth| steps[*nth].operation).collect();
-    // What had ended before it began and changes something, latest first.
+    // Mutations that ended before the operation began, latest first.
     let mut earlier: Vec<usize> = members
         .iter()
         .copied()
@@ -58,7 +58,7 @@ pub(super) fn explain(history: &History, steps: &[Step], group: &[usize], stuck:
         })
         .collect();
     earlier.sort_by_key(|nth| std::cmp::Reverse(history.operations[*nth].end));
-    // The earlier it may have begun, the more fits.
+    // An earlier start allows more orders, so a binary search works.
     let (mut known_bad, mut known_good) = (0, earlier.len());
     while known_bad < known_good {
         let middle = (known_bad + known_good) / 2;
@@ -77,11 +77,11 @@ pub(super) fn explain(history: &History, steps: &[Step], group: &[usize], stuck:
         .cloned()
         .collect();
     window.sort_by_key(|other| (other.begin, other.end));
-    let instead: BTreeSet<String> =
-        stuck.states.iter().map(|state| state.instead(&steps[stuck.step].act)).collect();
-    Misfit {
+    let expected: BTreeSet<String> =
+        stuck.states.iter().map(|state| state.expected(&steps[stuck.step].act)).collect();
+    Mismatch {
         operation: operation.clone(),
-        instead: instead.into_iter().collect(),
+        expected: expected.into_iter().collect(),
         missed: missed.cloned(),
         window,
     }
@@ -94,11 +94,11 @@ fn changes(call: &Call) -> bool {
     )
 }
 
-impl fmt::Display for Misfit {
+impl fmt::Display for Mismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "no valid order of operations explains this result:\n    {}", self.operation)?;
-        for (nth, instead) in self.instead.iter().take(4).enumerate() {
-            writeln!(f, "  {} {instead}", if nth == 0 { "expected:" } else { "      or:" })?;
+        for (nth, expected) in self.expected.iter().take(4).enumerate() {
+            writeln!(f, "  {} {expected}", if nth == 0 { "expected:" } else { "      or:" })?;
         }
         match &self.missed {
             Some(missed) => {
@@ -107,7 +107,7 @@ impl fmt::Display for Misfit {
             None => writeln!(f, "  the result was not valid at any earlier time either")?,
         }
         writeln!(f, "  related operations up to that point:")?;
-        let left_out = self.window.len().saturating_sub(MOST_TOLD);
+        let left_out = self.window.len().saturating_sub(MAX_REPORTED);
         if left_out > 0 {
             writeln!(f, "    … {left_out} more")?;
         }

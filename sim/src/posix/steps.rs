@@ -1,30 +1,30 @@
-//! Operations as steps that are of one piece each.
+//! The decomposition of operations into atomic steps.
 //!
-//! POSIX and Linux promise less than it seems: a folder is listed while it changes, a path is resolved before its file
-//! is looked at or cut, and a long read sees page after page. Each such part has a moment of its own within the
-//! operation.
+//! POSIX and Linux make few operations atomic. A directory can change while it is listed, a path is resolved
+//! before its file is examined or truncated, and a long read proceeds page by page. Each such part takes
+//! effect at its own moment within the operation.
 
-use super::history::{Answer, Attributes, Call, Errno, Fd, History, How, Operation, Time};
+use super::history::{Attributes, Call, Errno, Fd, History, OpenFlags, Operation, Reply, Time};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// What happens, or is seen, at one moment.
+/// An atomic effect or observation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Act {
-    /// `makes`: it may have made the file, since nobody knew of that inode before.
+    /// `makes` means that the open may have created the file, because its inode was not observed earlier.
     Open {
         path: String,
         fd: Fd,
-        how: How,
+        how: OpenFlags,
         inode: Option<u64>,
         makes: bool,
     },
-    /// Gives the file a length; `made_too`: also if the descriptor's own open has just made it.
-    Cut {
+    /// Sets the length. Without `made_too`, it has no effect if the descriptor's own open created the file.
+    SetLength {
         fd: Fd,
         length: u64,
         made_too: bool,
     },
-    /// `keeps`: what was written through it is durable from then on.
+    /// `keeps` means that the writes through the descriptor become durable.
     Close {
         fd: Fd,
         keeps: bool,
@@ -35,7 +35,7 @@ pub(super) enum Act {
         want: u64,
         got: Vec<u8>,
     },
-    /// The file is so long.
+    /// The file has this length.
     EndsAt {
         fd: Fd,
         length: u64,
@@ -46,7 +46,7 @@ pub(super) enum Act {
         data: Vec<u8>,
         durable: bool,
     },
-    /// Makes these bytes zeros, as far as there are any.
+    /// Zeroes a range, up to the end of the file.
     Punch {
         fd: Fd,
         at: u64,
@@ -56,11 +56,11 @@ pub(super) enum Act {
     Sync {
         fd: Fd,
     },
-    /// The writer is told that there was no room for what it had written.
+    /// The writer gets an out-of-space error for its buffered writes.
     Lost {
         fd: Fd,
     },
-    Leads {
+    ResolvesTo {
         path: String,
         inode: u64,
     },
@@ -70,7 +70,7 @@ pub(super) enum Act {
     /// Links of a file that was found by its path.
     Found(Attributes),
     /// Length of a file that was found by its path.
-    Long {
+    HasLength {
         inode: u64,
         length: u64,
     },
@@ -86,7 +86,7 @@ pub(super) enum Act {
         fd: Fd,
         to: String,
     },
-    /// A new file gets what this one holds.
+    /// Creates a file with this one's contents.
     Copy {
         fd: Fd,
         to: String,
@@ -105,7 +105,7 @@ pub(super) enum Act {
         path: String,
         is_there: bool,
     },
-    /// The folder can be listed.
+    /// The directory can be listed.
     CanList {
         path: String,
     },
@@ -127,16 +127,16 @@ pub(super) struct Step {
     pub(super) end: Time,
     /// The step before this one is of the same operation and comes first.
     pub(super) is_next: bool,
-    /// Nobody knows whether it happened.
+    /// The step may not have happened.
     pub(super) is_optional: bool,
 }
 
-/// The folder that holds a path.
+/// The directory that holds a path.
 pub(super) fn parent(path: &str) -> &str {
     path.rsplit_once('/').map_or("", |(parent, _)| parent)
 }
 
-/// Every path that the history speaks of, by its folder.
+/// All paths in the history, by directory.
 fn entries(history: &History) -> BTreeMap<&str, BTreeSet<&str>> {
     let mut entries: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for operation in &history.operations {
@@ -170,8 +170,8 @@ fn read(fd: Fd, at: u64, want: u64, got: &[u8], piece: u64) -> Vec<Act> {
         let want = if is_last && !part.is_empty() { part.len() as u64 } else { len };
         acts.push(Act::Read { fd, at: from, want, got: part.to_vec() });
         if is_last {
-            // The end of the file, which Linux looks for at another moment than for the bytes before it. What would
-            // come after it was not looked at.
+            // Linux checks for the end of the file at a different moment than it reads the bytes. Nothing
+            // beyond the end was read.
             if want < len {
                 acts.push(Act::EndsAt { fd, length: from + want });
             }
@@ -181,29 +181,29 @@ fn read(fd: Fd, at: u64, want: u64, got: &[u8], piece: u64) -> Vec<Act> {
     acts
 }
 
-/// What an operation does and sees, and whether in this order.
+/// An operation's steps, and whether their order is fixed.
 fn acts(
     nth: usize,
     operation: &Operation,
     piece: u64,
     entries: &BTreeMap<&str, BTreeSet<&str>>,
 ) -> (Vec<Act>, bool) {
-    let is_unknown = operation.answer == Answer::Unknown;
-    if let Answer::Failed(errno) = operation.answer {
+    let is_unknown = operation.reply == Reply::Unknown;
+    if let Reply::Failed(errno) = operation.reply {
         return match (&operation.call, errno.is_full()) {
             (Call::Sync { fd }, true) => (vec![Act::Lost { fd: *fd }], false),
             (Call::Close { fd }, true) => (vec![Act::Close { fd: *fd, keeps: false }], false),
-            // The file was found, and has lost its last name since: that says nothing of any one moment.
+            // The file may have lost its last link after the lookup, so the error describes no single moment.
             (Call::Link { .. } | Call::Clone { .. }, _) if errno == Errno::NOENT => (vec![], false),
             (call, _) => (vec![Act::Refused { call: call.clone(), errno }], false),
         };
     }
-    let acts = match (&operation.call, &operation.answer) {
-        (Call::Open { path, fd, how }, answer) => {
-            let inode = if let Answer::Opened(inode) = answer { *inode } else { None };
+    let acts = match (&operation.call, &operation.reply) {
+        (Call::Open { path, fd, how }, reply) => {
+            let inode = if let Reply::Opened(inode) = reply { *inode } else { None };
             let mut acts = vec![Act::Open { path: path.clone(), fd: *fd, how: *how, inode, makes: true }];
             if how.truncate {
-                acts.push(Act::Cut { fd: *fd, length: 0, made_too: false });
+                acts.push(Act::SetLength { fd: *fd, length: 0, made_too: false });
             }
             return (acts, true);
         }
@@ -211,8 +211,14 @@ fn acts(
             let fd = Fd::MAX - nth as Fd;
             return (
                 vec![
-                    Act::Open { path: path.clone(), fd, how: How::default(), inode: None, makes: false },
-                    Act::Cut { fd, length: *length, made_too: true },
+                    Act::Open {
+                        path: path.clone(),
+                        fd,
+                        how: OpenFlags::default(),
+                        inode: None,
+                        makes: false,
+                    },
+                    Act::SetLength { fd, length: *length, made_too: true },
                     Act::Close { fd, keeps: true },
                 ],
                 true,
@@ -233,11 +239,13 @@ fn acts(
             .into_iter()
             .map(|(at, length)| Act::Punch { fd: *fd, at, length, durable: false })
             .collect(),
-        (Call::SetLength { fd, length }, _) => vec![Act::Cut { fd: *fd, length: *length, made_too: true }],
+        (Call::SetLength { fd, length }, _) => {
+            vec![Act::SetLength { fd: *fd, length: *length, made_too: true }]
+        }
         (Call::Rename { from, to }, _) => vec![Act::Rename { from: from.clone(), to: to.clone() }],
         (Call::Link { from, to } | Call::Clone { from, to }, _) => {
             let fd = Fd::MAX - nth as Fd;
-            let (how, to) = (How::default(), to.clone());
+            let (how, to) = (OpenFlags::default(), to.clone());
             let makes_name = match operation.call {
                 Call::Link { .. } => Act::Link { fd, to },
                 _ => Act::Copy { fd, to },
@@ -254,26 +262,26 @@ fn acts(
         (Call::Unlink { path }, _) => vec![Act::Unlink { path: path.clone() }],
         (Call::MakeDir { path }, _) => vec![Act::MakeDir { path: path.clone() }],
         (Call::RemoveDir { path }, _) => vec![Act::RemoveDir { path: path.clone() }],
-        // These change nothing that anybody sees: without an answer they say nothing.
+        // These calls have no visible effect, so an unknown result carries no information.
         _ if is_unknown => vec![],
         (Call::Close { fd }, _) => vec![Act::Close { fd: *fd, keeps: true }],
         (Call::Sync { fd }, _) => vec![Act::Sync { fd: *fd }],
-        (Call::Read { fd, at, want }, Answer::Bytes(got)) => read(*fd, *at, *want, got, piece),
-        (Call::Stat { path }, Answer::File(attributes)) => {
-            let leads = Act::Leads { path: path.clone(), inode: attributes.inode };
-            // Linux does not keep anybody out while it looks at one field after the other.
+        (Call::Read { fd, at, want }, Reply::Bytes(got)) => read(*fd, *at, *want, got, piece),
+        (Call::Stat { path }, Reply::File(attributes)) => {
+            let leads = Act::ResolvesTo { path: path.clone(), inode: attributes.inode };
+            // Linux reads the fields one by one, without a lock.
             let Attributes { inode, length, .. } = *attributes;
-            return (vec![leads, Act::Found(*attributes), Act::Long { inode, length }], true);
+            return (vec![leads, Act::Found(*attributes), Act::HasLength { inode, length }], true);
         }
-        (Call::Stat { path }, Answer::Directory) => vec![Act::IsDirectory { path: path.clone() }],
-        (Call::StatOpen { fd }, Answer::File(attributes)) => {
+        (Call::Stat { path }, Reply::Directory) => vec![Act::IsDirectory { path: path.clone() }],
+        (Call::StatOpen { fd }, Reply::File(attributes)) => {
             let (fd, attributes) = (*fd, *attributes);
             return (
                 vec![Act::StatOpen { fd, attributes }, Act::EndsAt { fd, length: attributes.length }],
                 true,
             );
         }
-        (Call::List { path }, Answer::Names(names)) => {
+        (Call::List { path }, Reply::Names(names)) => {
             let full = |name: &String| if path.is_empty() { name.clone() } else { format!("{path}/{name}") };
             let mut seen: BTreeSet<String> = names.iter().map(full).collect();
             let mut acts = vec![Act::CanList { path: path.clone() }];
@@ -284,16 +292,16 @@ fn acts(
             acts
         }
         (Call::Death, _) => vec![Act::Death],
-        (call, answer) => panic!("operation {nth} of a history: {call} cannot have the result {answer}"),
+        (call, reply) => panic!("operation {nth} of a history: {call} cannot have the result {reply}"),
     };
     (acts, false)
 }
 
-/// When the first operation had ended that was told of an inode.
+/// For each inode, the earliest end of an operation that observed it.
 fn first_known(history: &History) -> HashMap<u64, Time> {
     let mut known: HashMap<u64, Time> = HashMap::new();
     for operation in &history.operations {
-        if let Answer::Opened(Some(inode)) | Answer::File(Attributes { inode, .. }) = operation.answer {
+        if let Reply::Opened(Some(inode)) | Reply::File(Attributes { inode, .. }) = operation.reply {
             let first = known.entry(inode).or_insert(operation.end);
             *first = operation.end.min(*first);
         }
@@ -304,17 +312,17 @@ fn first_known(history: &History) -> HashMap<u64, Time> {
 /// All steps, in the order of the operations.
 pub(super) fn steps(history: &History) -> Vec<Step> {
     let (entries, first_known) = (entries(history), first_known(history));
-    // Only deaths and full disks take data back; without them every write can count as durable.
+    // Only crashes and full disks lose writes. Without them, every write can count as durable.
     let keeps_all = !history.operations.iter().any(|o| {
         o.call == Call::Death
             || (matches!(o.call, Call::Sync { .. } | Call::Close { .. })
-                && matches!(o.answer, Answer::Failed(e) if e.is_full()))
+                && matches!(o.reply, Reply::Failed(e) if e.is_full()))
     });
     let mut steps = Vec::new();
     for (nth, operation) in history.operations.iter().enumerate() {
-        let is_optional = operation.answer == Answer::Unknown;
+        let is_optional = operation.reply == Reply::Unknown;
         let (acts, in_order) = acts(nth, operation, history.piece, &entries);
-        for (place, mut act) in acts.into_iter().enumerate() {
+        for (position, mut act) in acts.into_iter().enumerate() {
             if let (Act::Write { durable, .. } | Act::Punch { durable, .. }, true, false) =
                 (&mut act, keeps_all, is_optional)
             {
@@ -324,7 +332,7 @@ pub(super) fn steps(history: &History) -> Vec<Step> {
                 *makes = first_known[inode] >= operation.begin;
             }
             let (begin, end) = match act {
-                // Of what is written meanwhile they say nothing, so they count from the moment when they began.
+                // A sync does not cover concurrent writes, so it takes effect at its start.
                 Act::Sync { .. } => (operation.begin, operation.begin),
                 Act::Lost { .. } => (operation.end, operation.end),
                 _ => (operation.begin, operation.end),
@@ -335,7 +343,7 @@ pub(super) fn steps(history: &History) -> Vec<Step> {
                 act,
                 begin,
                 end,
-                is_next: in_order && place > 0,
+                is_next: in_order && position > 0,
                 is_optional,
             });
         }
@@ -347,7 +355,7 @@ impl Act {
     /// The descriptor that it goes through.
     pub(super) fn descriptor(&self) -> Option<Fd> {
         match self {
-            Act::Cut { fd, .. }
+            Act::SetLength { fd, .. }
             | Act::Close { fd, .. }
             | Act::Read { fd, .. }
             | Act::EndsAt { fd, .. }
@@ -366,7 +374,7 @@ impl Act {
     pub(super) fn paths(&self) -> Vec<&str> {
         match self {
             Act::Open { path, .. }
-            | Act::Leads { path, .. }
+            | Act::ResolvesTo { path, .. }
             | Act::IsDirectory { path }
             | Act::Unlink { path }
             | Act::MakeDir { path }
@@ -380,20 +388,20 @@ impl Act {
         }
     }
 
-    /// The inode that a program was told of.
+    /// The inode that the step observed.
     fn inode(&self) -> Option<u64> {
         match self {
             Act::Open { inode, .. } => *inode,
-            Act::Leads { inode, .. }
+            Act::ResolvesTo { inode, .. }
             | Act::Found(Attributes { inode, .. })
-            | Act::Long { inode, .. }
+            | Act::HasLength { inode, .. }
             | Act::StatOpen { attributes: Attributes { inode, .. }, .. } => Some(*inode),
             _ => None,
         }
     }
 
-    /// What it is about, by name: steps that share nothing, even through others, do not influence each other.
-    /// `is_moving`: the folder is made, removed or renamed in this history.
+    /// The keys of the objects that the step uses. Steps that share no key, even transitively, are
+    /// independent. `is_moving` says whether a directory is created, removed or renamed in this history.
     pub(super) fn keys(&self, is_moving: &dyn Fn(&str) -> bool) -> Vec<String> {
         let mut keys: Vec<String> = Vec::new();
         for path in self.paths() {

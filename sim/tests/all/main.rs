@@ -1,8 +1,9 @@
-//! What must hold in simulated worlds. One program, since each more costs another link.
+//! Tests of the simulators and the history checker. They form one binary, because each further binary costs
+//! another link step.
 
+mod deterministic;
 mod mounts;
 mod posix;
 mod posix_random;
 mod recovery;
-mod steady;
 mod world;

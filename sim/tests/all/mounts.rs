@@ -1,6 +1,6 @@
-//! Seeded worlds of nodes whose programs use the same files: all of them see one file system.
+//! Seeded runs of the mount simulator, in which all nodes must see one coherent file system.
 
-use crate::steady::on_own_thread;
+use crate::deterministic::on_own_thread;
 use crate::world::{first, variable};
 use firefly_sim::mounts::{BUGS, Bug, Options, Outcome, run};
 use std::collections::BTreeMap;
@@ -21,12 +21,12 @@ const REACHED: &[&str] = &[
     "inline files moved to their chains",
 ];
 
-pub(crate) fn world(options: Options) -> Outcome {
+pub(crate) fn simulate(options: Options) -> Outcome {
     on_own_thread(options.seed, || run(options))
 }
 
-/// Outcomes of seeds on all cores, in order. With a bug, no new ones are begun once it is found.
-fn worlds(seeds: std::ops::Range<u64>, bug: Option<Bug>, clones: bool) -> Vec<(u64, Outcome)> {
+/// Runs seeds on all cores, and returns the outcomes in order. With a bug, it stops once that is found.
+fn run_seeds(seeds: std::ops::Range<u64>, bug: Option<Bug>, clones: bool) -> Vec<(u64, Outcome)> {
     search(seeds, Options { bug, clones, ..Options::default() }, |outcome| {
         bug.is_some() && outcome.violation.is_some()
     })
@@ -47,7 +47,7 @@ pub(crate) fn search(
             if seed >= end.load(Ordering::Relaxed) {
                 return mine;
             }
-            let outcome = world(Options { seed, ..options });
+            let outcome = simulate(Options { seed, ..options });
             if is_found(&outcome) {
                 end.fetch_min(seed, Ordering::Relaxed);
             }
@@ -64,19 +64,19 @@ pub(crate) fn search(
 
 /// More on demand: make sim SEEDS=10000 FROM=500
 #[test]
-fn promises_to_programs_hold_in_every_world() {
+fn promises_to_programs_hold_in_every_run() {
     let from = variable("FIREFLY_SIM_FROM").unwrap_or(0);
     let seeds = from..from + variable("FIREFLY_SIM_SEEDS").unwrap_or(200);
-    all_hold(&worlds(seeds, None, false), REACHED);
+    all_hold(&run_seeds(seeds, None, false), REACHED);
 }
 
-/// The same where files share their data, and are erasure-coded when nobody writes to them.
+/// The same with clones, and with erasure coding of cold files.
 #[test]
-fn promises_hold_in_worlds_with_clones() {
+fn promises_hold_in_runs_with_clones() {
     let from = variable("FIREFLY_SIM_FROM").unwrap_or(0);
     let seeds = from..from + variable("FIREFLY_SIM_SEEDS").unwrap_or(100);
     all_hold(
-        &worlds(seeds, None, true),
+        &run_seeds(seeds, None, true),
         &["chunks copied on write", "degraded stripes", "unreferenced shared chunks"],
     );
 }
@@ -101,26 +101,31 @@ fn all_hold(outcomes: &[(u64, Outcome)], wanted: &[&str]) {
         "{} seeds, {calls} calls, {unanswered} with an unknown result, {undecided} runs undecided, {reached:#?}",
         outcomes.len()
     );
-    let told = broken.iter().take(5).cloned().collect::<Vec<_>>().join("\n");
-    assert!(broken.is_empty(), "{} of {} runs violated an invariant:\n{told}", broken.len(), outcomes.len());
+    let report = broken.iter().take(5).cloned().collect::<Vec<_>>().join("\n");
+    assert!(
+        broken.is_empty(),
+        "{} of {} runs violated an invariant:\n{report}",
+        broken.len(),
+        outcomes.len()
+    );
     assert!(undecided * 20 <= outcomes.len(), "too many runs are undecided");
     for what in wanted {
         assert!(reached.contains_key(what), "{what:?} never happened in {} runs", outcomes.len());
     }
 }
 
-/// Each showed a fault of client or server, since mended.
+/// Regression seeds: each exposed a bug in the client or the server.
 #[test]
-fn promises_hold_in_worlds_that_once_broke_them() {
+fn promises_hold_for_regression_seeds() {
     for seed in [716, 735, 1092, 2086, 2989, 4774, 22180, 22790, 31152, 38132] {
-        let violation = world(Options { seed, ..Options::default() }).violation;
+        let violation = simulate(Options { seed, ..Options::default() }).violation;
         assert!(violation.is_none(), "seed {seed}: {}", violation.unwrap_or_default());
     }
 }
 
 #[test]
 fn a_seed_replays_its_mounts() {
-    let run = |seed| world(Options { seed, ..Options::default() });
+    let run = |seed| simulate(Options { seed, ..Options::default() });
     for seed in [0, 7] {
         assert_eq!(run(seed), run(seed), "seed {seed}");
     }
@@ -132,20 +137,20 @@ pub(crate) fn bug() -> Option<Bug> {
     Some(Bug::named(&name).unwrap_or_else(|| panic!("{name:?} is not one of {BUGS:?}")))
 }
 
-/// `FIREFLY_SIM_SEED=7 cargo test -p firefly-sim mounts::replay -- --nocapture`. `FIREFLY_SIM_BUG=StaleName` plants a bug.
+/// `FIREFLY_SIM_SEED=7 cargo test -p firefly-sim mounts::replay -- --nocapture`. `FIREFLY_SIM_BUG=StaleName` injects a bug.
 #[test]
 fn replay() {
     let Some(seed) = variable("FIREFLY_SIM_SEED") else { return };
     tracing_subscriber::fmt().with_max_level(tracing_subscriber::filter::LevelFilter::DEBUG).init();
-    let clones = variable("FIREFLY_SIM_CLONES").is_some() || bug().is_some_and(Bug::is_of_clones);
-    let outcome = world(Options { seed, bug: bug(), clones, tells: true, recovery: false });
+    let clones = variable("FIREFLY_SIM_CLONES").is_some() || bug().is_some_and(Bug::needs_clones);
+    let outcome = simulate(Options { seed, bug: bug(), clones, verbose: true, recovery: false });
     println!("{} calls, {:#?}", outcome.calls, outcome.reached);
     if let Some(violation) = outcome.violation {
         panic!("seed {seed}: {violation}");
     }
 }
 
-const LATE: &[(&str, u64)] = &[
+const FIRST_SEEDS: &[(&str, u64)] = &[
     ("StaleInode", 57),
     ("OneNumber", 166),
     ("EarlyRecall", 1286),
@@ -157,17 +162,17 @@ const LATE: &[(&str, u64)] = &[
 
 /// docs/simulation.md describes these bugs.
 #[test]
-fn every_bug_planted_under_mounts_is_found() {
-    let most = variable("FIREFLY_SIM_BUG_SEEDS").unwrap_or(1000);
+fn every_injected_bug_of_the_mount_simulator_is_found() {
+    let max_seeds = variable("FIREFLY_SIM_BUG_SEEDS").unwrap_or(1000);
     println!("| injected bug | runs until found |\n| --- | --- |");
     let mut missed = Vec::new();
     for bug in BUGS {
-        let first = first(&format!("{bug:?}"), LATE);
-        let outcomes = worlds(first..first + most, Some(*bug), bug.is_of_clones());
+        let first = first(&format!("{bug:?}"), FIRST_SEEDS);
+        let outcomes = run_seeds(first..first + max_seeds, Some(*bug), bug.needs_clones());
         match outcomes.iter().find(|(_, outcome)| outcome.violation.is_some()) {
             Some((seed, _)) => println!("| `{bug:?}` | {} |", seed + 1),
             None => missed.push(bug),
         }
     }
-    assert!(missed.is_empty(), "not found in {most} runs: {missed:?}");
+    assert!(missed.is_empty(), "not found in {max_seeds} runs: {missed:?}");
 }

@@ -1,7 +1,8 @@
-//! Random programs on a simple file system, with random delays: their histories fit. With one wrong answer they do not.
+//! Random concurrent programs on a sequential file system. Their histories must fit, and must not with one
+//! wrong result.
 
 use firefly_sim::posix::{
-    Answer, Attributes, Call, Errno, Fd, History, How, Operation, Time, Verdict, check,
+    Attributes, Call, Errno, Fd, History, OpenFlags, Operation, Reply, Time, Verdict, check,
 };
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -20,12 +21,12 @@ struct Simple {
     changes: Vec<(usize, usize, Vec<u8>)>,
 }
 
-/// Where a program is.
+/// A program's state.
 #[derive(Clone, Default)]
 struct Program {
     /// Its call, which begins, happens and ends at these moments.
     call: Option<(Call, [Time; 3])>,
-    answer: Option<Answer>,
+    reply: Option<Reply>,
     fds: Vec<Fd>,
 }
 
@@ -36,23 +37,23 @@ fn write(file: &mut Vec<u8>, at: u64, data: &[u8]) {
 }
 
 impl Simple {
-    fn attributes(&self, file: usize) -> Answer {
+    fn attributes(&self, file: usize) -> Reply {
         let links = self.names.values().filter(|held| **held == file).count() as u64;
-        Answer::File(Attributes {
+        Reply::File(Attributes {
             inode: file as u64,
             length: self.files[file].len() as u64,
             links: Some(links),
         })
     }
 
-    fn run(&mut self, operation: usize, call: &Call) -> Answer {
+    fn run(&mut self, operation: usize, call: &Call) -> Reply {
         let known = |path: &str| *NAMES.iter().find(|name| **name == path).unwrap();
         let before = self.files.clone();
-        let answer = match call {
+        let reply = match call {
             Call::Open { path, fd, how } => {
                 let file = match self.names.get(path.as_str()) {
-                    Some(_) if how.exclusive => return Answer::Failed(Errno::EXIST),
-                    None if !how.create => return Answer::Failed(Errno::NOENT),
+                    Some(_) if how.exclusive => return Reply::Failed(Errno::EXIST),
+                    None if !how.create => return Reply::Failed(Errno::NOENT),
                     Some(file) => *file,
                     None => {
                         self.files.push(Vec::new());
@@ -64,97 +65,97 @@ impl Simple {
                     self.files[file].clear();
                 }
                 self.open.insert(*fd, file);
-                Answer::Opened(Some(file as u64))
+                Reply::Opened(Some(file as u64))
             }
             Call::Read { fd, at, want } => {
                 let file = &self.files[self.open[fd]];
                 let end = file.len().min((at + want) as usize);
-                Answer::Bytes(file.get(*at as usize..end).unwrap_or_default().to_vec())
+                Reply::Bytes(file.get(*at as usize..end).unwrap_or_default().to_vec())
             }
             Call::Write { fd, at, data, .. } => {
                 write(&mut self.files[self.open[fd]], *at, data);
-                Answer::Done
+                Reply::Done
             }
             Call::Append { fd, data, .. } => {
                 self.files[self.open[fd]].extend(data);
-                Answer::Done
+                Reply::Done
             }
             Call::Punch { fd, at, length } => {
                 let file = &mut self.files[self.open[fd]];
                 let end = file.len().min((at + length) as usize);
                 file.get_mut(*at as usize..end).unwrap_or_default().fill(0);
-                Answer::Done
+                Reply::Done
             }
             Call::SetLength { fd, length } => {
                 self.files[self.open[fd]].resize(*length as usize, 0);
-                Answer::Done
+                Reply::Done
             }
             Call::Truncate { path, length } => match self.names.get(path.as_str()) {
-                None => Answer::Failed(Errno::NOENT),
+                None => Reply::Failed(Errno::NOENT),
                 Some(file) => {
                     self.files[*file].resize(*length as usize, 0);
-                    Answer::Done
+                    Reply::Done
                 }
             },
             Call::Stat { path } => match self.names.get(path.as_str()) {
-                None => Answer::Failed(Errno::NOENT),
+                None => Reply::Failed(Errno::NOENT),
                 Some(file) => self.attributes(*file),
             },
             Call::StatOpen { fd } => self.attributes(self.open[fd]),
             Call::Rename { from, to } => match self.names.get(from.as_str()).copied() {
-                None => Answer::Failed(Errno::NOENT),
+                None => Reply::Failed(Errno::NOENT),
                 Some(file) => {
                     if self.names.get(to.as_str()) != Some(&file) {
                         self.names.remove(from.as_str());
                         self.names.insert(known(to), file);
                     }
-                    Answer::Done
+                    Reply::Done
                 }
             },
             Call::Link { from, to } => {
                 match (self.names.get(from.as_str()).copied(), self.names.get(to.as_str())) {
-                    (None, _) => Answer::Failed(Errno::NOENT),
-                    (_, Some(_)) => Answer::Failed(Errno::EXIST),
+                    (None, _) => Reply::Failed(Errno::NOENT),
+                    (_, Some(_)) => Reply::Failed(Errno::EXIST),
                     (Some(file), None) => {
                         self.names.insert(known(to), file);
-                        Answer::Done
+                        Reply::Done
                     }
                 }
             }
             Call::Clone { from, to } => {
                 match (self.names.get(from.as_str()).copied(), self.names.get(to.as_str())) {
-                    (None, _) => Answer::Failed(Errno::NOENT),
-                    (_, Some(_)) => Answer::Failed(Errno::EXIST),
+                    (None, _) => Reply::Failed(Errno::NOENT),
+                    (_, Some(_)) => Reply::Failed(Errno::EXIST),
                     (Some(file), None) => {
                         self.files.push(self.files[file].clone());
                         self.names.insert(known(to), self.files.len() - 1);
-                        Answer::Done
+                        Reply::Done
                     }
                 }
             }
             Call::Unlink { path } => match self.names.remove(path.as_str()) {
-                None => Answer::Failed(Errno::NOENT),
-                Some(_) => Answer::Done,
+                None => Reply::Failed(Errno::NOENT),
+                Some(_) => Reply::Done,
             },
             Call::List { path } => {
                 let inside = self.names.keys().filter_map(|name| match name.rsplit_once('/') {
                     None => path.is_empty().then_some(*name),
-                    Some((folder, name)) => (folder == path).then_some(name),
+                    Some((directory, name)) => (directory == path).then_some(name),
                 });
                 let mut names: BTreeSet<String> = inside.map(str::to_owned).collect();
                 if path.is_empty() {
                     names.insert("d".into());
                 }
-                Answer::Names(names)
+                Reply::Names(names)
             }
-            _ => Answer::Done,
+            _ => Reply::Done,
         };
         for (file, content) in before.into_iter().enumerate() {
             if self.files[file] != content {
                 self.changes.push((operation, file, content));
             }
         }
-        answer
+        reply
     }
 }
 
@@ -185,27 +186,31 @@ fn choose(rng: &mut ChaCha8Rng, nth: usize, fds: &mut Vec<Fd>) -> Call {
             Call::Close { fd }
         }
         _ => {
-            let how = How {
+            let how = OpenFlags {
                 create: rng.random_bool(0.7),
                 exclusive: rng.random_bool(0.1),
                 truncate: rng.random_bool(0.2),
             };
-            Call::Open { path, fd: nth as Fd, how: How { exclusive: how.exclusive && how.create, ..how } }
+            Call::Open {
+                path,
+                fd: nth as Fd,
+                how: OpenFlags { exclusive: how.exclusive && how.create, ..how },
+            }
         }
     }
 }
 
-/// A history of `programs` that make `most` calls together. Some never get an answer.
-fn tell(seed: u64, programs: usize, most: usize) -> (History, Simple) {
+/// A history in which `programs` make `calls` calls in total. Some results are unknown.
+fn generate(seed: u64, programs: usize, calls: usize) -> (History, Simple) {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let (mut simple, mut history) = (Simple::default(), History::default());
     let make = Call::MakeDir { path: "d".into() };
-    history.push(Operation { node: 0, program: 0, begin: 0, end: 1, call: make, answer: Answer::Done });
+    history.push(Operation { node: 0, program: 0, begin: 0, end: 1, call: make, reply: Reply::Done });
     let mut all = vec![Program::default(); programs];
     let (mut made, mut now) = (0, 10);
     loop {
         for program in &mut all {
-            if program.call.is_none() && made < most {
+            if program.call.is_none() && made < calls {
                 made += 1;
                 let call = choose(&mut rng, made, &mut program.fds);
                 let begin = now + rng.random_range(1..50);
@@ -216,7 +221,7 @@ fn tell(seed: u64, programs: usize, most: usize) -> (History, Simple) {
         // The next thing that happens: a call takes effect, or ends.
         let next = |program: &Program| {
             let (_, times) = program.call.as_ref()?;
-            Some(times[if program.answer.is_none() { 1 } else { 2 }])
+            Some(times[if program.reply.is_none() { 1 } else { 2 }])
         };
         let Some(first) = (0..programs).filter(|p| next(&all[*p]).is_some()).min_by_key(|p| next(&all[*p]))
         else {
@@ -225,13 +230,13 @@ fn tell(seed: u64, programs: usize, most: usize) -> (History, Simple) {
         now = next(&all[first]).unwrap();
         let program = &mut all[first];
         let (call, [begin, _, end]) = program.call.clone().unwrap();
-        if program.answer.is_none() {
-            // The operation's place in the history is not known yet: its begin and program stand for it.
-            program.answer = Some(simple.run(begin as usize * programs + first, &call));
+        if program.reply.is_none() {
+            // The operation's index is not known yet, so its start time and program identify it.
+            program.reply = Some(simple.run(begin as usize * programs + first, &call));
             continue;
         }
-        let mut answer = program.answer.take().unwrap();
-        if let (Call::Open { fd, .. }, Answer::Opened(_)) = (&call, &answer) {
+        let mut reply = program.reply.take().unwrap();
+        if let (Call::Open { fd, .. }, Reply::Opened(_)) = (&call, &reply) {
             program.fds.push(*fd);
         }
         program.call = None;
@@ -239,20 +244,20 @@ fn tell(seed: u64, programs: usize, most: usize) -> (History, Simple) {
         if matches!(call, Call::Write { .. } | Call::Unlink { .. } | Call::Rename { .. })
             && rng.random_bool(0.05)
         {
-            answer = Answer::Unknown;
+            reply = Reply::Unknown;
             end += 300;
         }
         let (node, program) = (first as u32 / 2, first as u32);
-        history.push(Operation { node, program, begin, end, call, answer });
+        history.push(Operation { node, program, begin, end, call, reply });
     }
 }
 
 #[test]
-fn what_one_file_system_says_fits() {
+fn histories_of_a_sequential_file_system_fit() {
     for seed in 0..300 {
-        let (history, _) = tell(seed, 2 + seed as usize % 5, 200);
-        if let Verdict::Broken(misfit) = check(&history) {
-            panic!("seed {seed}: {misfit}");
+        let (history, _) = generate(seed, 2 + seed as usize % 5, 200);
+        if let Verdict::Broken(mismatch) = check(&history) {
+            panic!("seed {seed}: {mismatch}");
         }
     }
 }
@@ -260,33 +265,33 @@ fn what_one_file_system_says_fits() {
 #[test]
 fn thousands_of_operations_are_checked_in_seconds() {
     for programs in [3, 6] {
-        let (history, _) = tell(1, programs, 5000);
+        let (history, _) = generate(1, programs, 5000);
         let start = std::time::Instant::now();
         assert_eq!(check(&history), Verdict::Fits);
         println!("{programs} programs, {} operations: {:?}", history.operations.len(), start.elapsed());
     }
 }
 
-/// Somebody reads bytes that were overwritten before.
+/// A read returns bytes that were already overwritten.
 #[test]
-fn one_old_answer_is_found() {
-    let mut planted = 0;
+fn one_stale_read_is_found() {
+    let mut injected = 0;
     for seed in 0..100 {
         let programs = 2 + seed as usize % 5;
-        let (mut history, simple) = tell(seed, programs, 200);
+        let (mut history, simple) = generate(seed, programs, 200);
         let key = |o: &Operation| o.begin as usize * programs + o.program as usize;
         let by_key: BTreeMap<usize, usize> =
             history.operations.iter().enumerate().map(|(nth, o)| (key(o), nth)).collect();
         let opened: BTreeMap<Fd, u64> = history
             .operations
             .iter()
-            .filter_map(|o| match (&o.call, &o.answer) {
-                (Call::Open { fd, .. }, Answer::Opened(Some(inode))) => Some((*fd, *inode)),
+            .filter_map(|o| match (&o.call, &o.reply) {
+                (Call::Open { fd, .. }, Reply::Opened(Some(inode))) => Some((*fd, *inode)),
                 _ => None,
             })
             .collect();
         let stale = history.operations.iter().enumerate().find_map(|(nth, read)| {
-            let (Call::Read { fd, .. }, Answer::Bytes(now)) = (&read.call, &read.answer) else { return None };
+            let (Call::Read { fd, .. }, Reply::Bytes(now)) = (&read.call, &read.reply) else { return None };
             let file = opened[fd] as usize;
             // The newest change that had ended before, and all others of the file before it.
             let changes: Vec<(&Operation, &Vec<u8>)> = simple
@@ -302,12 +307,12 @@ fn one_old_answer_is_found() {
             (is_alone && is_other && matches!(by.call, Call::Write { .. })).then(|| (nth, before.clone()))
         });
         let Some((nth, before)) = stale else { continue };
-        planted += 1;
-        history.operations[nth].answer = Answer::Bytes(before);
-        let Verdict::Broken(misfit) = check(&history) else {
+        injected += 1;
+        history.operations[nth].reply = Reply::Bytes(before);
+        let Verdict::Broken(mismatch) = check(&history) else {
             panic!("seed {seed}: operation {nth} is not found")
         };
-        assert!(misfit.operation.end >= history.operations[nth].end, "seed {seed}: {misfit}");
+        assert!(mismatch.operation.end >= history.operations[nth].end, "seed {seed}: {mismatch}");
     }
-    assert!(planted > 50, "{planted} only");
+    assert!(injected > 50, "{injected} only");
 }

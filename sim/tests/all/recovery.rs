@@ -1,6 +1,6 @@
 //! Seeded runs with lost chunks, restores from a lagging backup, `gc` and `fsck`: a read returns acknowledged data or an error.
 
-use crate::mounts::{bug, search, world};
+use crate::mounts::{bug, search, simulate};
 use crate::world::variable;
 use firefly_sim::mounts::{Options, Outcome, RECOVERY_BUGS};
 use std::collections::BTreeMap;
@@ -70,9 +70,9 @@ fn durability_promises_hold_through_loss_and_restore() {
 
 #[test]
 fn a_seed_determines_its_run() {
-    let first = world(options(3));
-    assert_eq!(first, world(options(3)));
-    assert_ne!(first.fingerprint, world(options(4)).fingerprint);
+    let first = simulate(options(3));
+    assert_eq!(first, simulate(options(3)));
+    assert_ne!(first.fingerprint, simulate(options(4)).fingerprint);
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn every_injected_bug_breaks_its_rule() {
 fn replay() {
     let Some(seed) = variable("FIREFLY_SIM_SEED") else { return };
     tracing_subscriber::fmt().with_max_level(tracing_subscriber::filter::LevelFilter::DEBUG).init();
-    let outcome = world(Options { bug: bug(), tells: true, ..options(seed) });
+    let outcome = simulate(Options { bug: bug(), verbose: true, ..options(seed) });
     println!("{:#?}", outcome.reached);
     if let Some(violation) = outcome.violation {
         panic!("seed {seed}: {violation}");

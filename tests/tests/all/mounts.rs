@@ -5,7 +5,7 @@
 //!
 //! `make faults SECONDS=600` runs it for longer; a failure prints the command that repeats its seed.
 
-use firefly_sim::posix::{Answer, Call, History, Hold, Operation, Verdict, check, shared_lock};
+use firefly_sim::posix::{Call, History, Hold, Operation, Reply, Verdict, check, overlapping_holds};
 use firefly_tests::programs::{Program, Shared, unshare_descriptors};
 use firefly_tests::rig::{Rig, SERVERS, lossy};
 use firefly_tests::{eventually, ff};
@@ -150,7 +150,7 @@ impl Mounts {
             begin,
             end: shared.now(),
             call: Call::Death,
-            answer: Answer::Done,
+            reply: Reply::Done,
         };
         is_lost.then_some(death)
     }
@@ -187,7 +187,7 @@ impl Mounts {
         eventually("every chain is healthy again", || self.rig.is_whole());
         // A call with an unknown result has taken effect by now, or never will.
         let settled = shared.now();
-        for operation in all.operations.iter_mut().filter(|operation| operation.answer == Answer::Unknown) {
+        for operation in all.operations.iter_mut().filter(|operation| operation.reply == Reply::Unknown) {
             operation.end = settled;
         }
         if let Some(death) = death {
@@ -205,7 +205,7 @@ impl Mounts {
             all.add(program(&(node.directory(&name), node.number), 1000 + node.number).read_all());
         }
         std::fs::remove_dir_all(self.nodes[0].directory(&name)).unwrap();
-        match shared_lock(&all.holds) {
+        match overlapping_holds(&all.holds) {
             Some(both) => Err(both),
             None => Ok(History { operations: all.operations, piece: 4096 }),
         }
@@ -250,11 +250,11 @@ fn histories_of_three_mounts_under_faults_are_linearizable() {
             history.operations.len(),
             started.elapsed().as_secs_f64()
         );
-        unknown += history.operations.iter().filter(|o| o.answer == Answer::Unknown).count();
+        unknown += history.operations.iter().filter(|o| o.reply == Reply::Unknown).count();
         *injected.entry(fault).or_insert(0) += 1;
         match check(&history) {
             Verdict::Fits => {}
-            Verdict::Broken(misfit) => panic!("history {round}, {fault:?}: {misfit}\n{again}"),
+            Verdict::Broken(mismatch) => panic!("history {round}, {fault:?}: {mismatch}\n{again}"),
             Verdict::Undecided(why) => {
                 println!("history {round}, {fault:?}, is undecided: {why}");
                 undecided += 1;

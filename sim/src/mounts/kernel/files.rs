@@ -1,4 +1,4 @@
-//! What is in files: fs/fuse/file.c.
+//! File contents, modelled on fs/fuse/file.c.
 
 use super::super::program::LockCall;
 use super::super::protocol::{Body, Fields, opcode};
@@ -7,7 +7,7 @@ use crate::posix::{Errno, Fd};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// What a program sees that touches a page behind a file's end.
+/// The error for an access to a mapped page beyond the end of the file.
 const FAULT: Errno = Errno(14);
 
 /// `FUSE_LK_FLOCK`.
@@ -27,7 +27,7 @@ const BY_HANDLE: u32 = 1 << 6;
 impl Kernel {
     async fn read_from_mount(&self, handle: Handle, at: u64, want: u64) -> Result<Vec<u8>> {
         let body = Body::default().u64(handle.number).u64(at).u32(want as u32).u32(0).u64(0);
-        self.ask(opcode::READ, handle.inode, body.u32(handle.flags).u32(0)).await
+        self.request(opcode::READ, handle.inode, body.u32(handle.flags).u32(0)).await
     }
 
     pub(super) async fn read(&self, handle: Handle, at: u64, want: u64) -> Result<Vec<u8>> {
@@ -53,12 +53,12 @@ impl Kernel {
         Ok(bytes)
     }
 
-    /// Reads through a mapping that is made for it: what is behind the file's end as the kernel knows it is not there.
+    /// Reads through a temporary mapping. An access beyond the cached file size faults.
     pub(super) async fn read_mapped(&self, handle: Handle, at: u64, want: u64) -> Result<Vec<u8>> {
         if handle.is_direct
             && let Some(cached) = self.state().inodes.get_mut(&handle.inode)
         {
-            cached.empty();
+            cached.drop_pages();
         }
         let mut bytes = Vec::new();
         while (bytes.len() as u64) < want {
@@ -75,13 +75,13 @@ impl Kernel {
     }
 
     async fn page(&self, handle: Handle, number: u64) -> Result<Vec<u8>> {
-        let (asked, emptied) = {
+        let (asked, invalidations) = {
             let state = self.state();
             let cached = &state.inodes[&handle.inode];
             if let Some(page) = cached.pages.get(&number) {
                 return Ok(page.clone());
             }
-            (state.versions, cached.emptied)
+            (state.versions, cached.invalidations)
         };
         let mut page = self.read_from_mount(handle, number * PAGE, PAGE).await?;
         let end = number * PAGE + page.len() as u64;
@@ -93,7 +93,7 @@ impl Kernel {
             state.versions += 1;
             (cached.version, cached.attributes.size) = (state.versions, end);
         }
-        if cached.emptied == emptied {
+        if cached.invalidations == invalidations {
             cached.pages.insert(number, page.clone());
         }
         Ok(page)
@@ -101,9 +101,9 @@ impl Kernel {
 
     pub(super) async fn write(&self, handle: Handle, at: Option<u64>, data: &[u8]) -> Result<()> {
         let (inode, file) = (handle.inode, self.inode_lock(handle.inode));
-        // Where the file does not grow, direct writes go side by side.
+        // Direct writes that do not extend the file run concurrently.
         let grows = at.is_none_or(|at| at + data.len() as u64 > self.state().size(inode));
-        let (_shared, _alone) = match handle.is_direct && !grows {
+        let (_shared, _exclusive) = match handle.is_direct && !grows {
             true => (Some(file.read().await), None),
             false => (None, Some(file.write().await)),
         };
@@ -123,9 +123,9 @@ impl Kernel {
             }
         }
         let body = Body::default().u64(handle.number).u64(at).u32(data.len() as u32).u32(0).u64(0);
-        let written = self.ask(opcode::WRITE, inode, body.u32(handle.flags).u32(0).bytes(data)).await;
+        let written = self.request(opcode::WRITE, inode, body.u32(handle.flags).u32(0).bytes(data)).await;
         let mut state = self.state();
-        state.outdate(inode);
+        state.invalidate_attributes(inode);
         if let Some(cached) = state.inodes.get_mut(&inode) {
             cached.is_unstable = false;
             match written {
@@ -138,9 +138,9 @@ impl Kernel {
 
     /// `fuse_file_fallocate`, for a hole.
     pub(super) async fn punch(&self, handle: Handle, at: u64, length: u64) -> Result<()> {
-        let _alone = self.alone(handle.inode).await;
+        let _exclusive = self.lock_exclusive(handle.inode).await;
         let body = Body::default().u64(handle.number).u64(at).u64(length).u32(PUNCH_HOLE).u32(0);
-        self.ask(opcode::FALLOCATE, handle.inode, body).await?;
+        self.request(opcode::FALLOCATE, handle.inode, body).await?;
         let (mut state, end) = (self.state(), at + length);
         if let Some(cached) = state.inodes.get_mut(&handle.inode) {
             for (number, page) in cached.pages.range_mut(at / PAGE..end.div_ceil(PAGE)) {
@@ -148,48 +148,49 @@ impl Kernel {
                 page[(from - number * PAGE) as usize..(to - number * PAGE) as usize].fill(0);
             }
         }
-        state.outdate(handle.inode);
+        state.invalidate_attributes(handle.inode);
         Ok(())
     }
 
-    pub(super) async fn truncate(&self, path: &str, length: u64, anew: bool) -> Result<()> {
-        let inode = self.resolve(path, anew).await?;
-        if self.is_folder(inode) {
+    pub(super) async fn truncate(&self, path: &str, length: u64, revalidate: bool) -> Result<()> {
+        let inode = self.resolve(path, revalidate).await?;
+        if self.is_directory(inode) {
             return Err(Errno::ISDIR);
         }
         self.set_length(inode, None, length).await
     }
 
     pub(super) async fn set_length(&self, inode: u64, handle: Option<Handle>, length: u64) -> Result<()> {
-        let _alone = self.alone(inode).await;
+        let _exclusive = self.lock_exclusive(inode).await;
         let valid = SET_SIZE | if handle.is_some() { BY_HANDLE } else { 0 };
         let body = Body::default().u32(valid).u32(0).u64(handle.map_or(0, |h| h.number)).u64(length);
         if let Some(cached) = self.state().inodes.get_mut(&inode) {
             cached.is_unstable = true;
         }
-        let learn = move |state: &mut State, cut: &[u8]| {
-            let attributes = Fields(cut).attr_out(inode);
+        let apply = move |state: &mut State, reply: &[u8]| {
+            let attributes = Fields(reply).attr_out(inode);
             state.versions += 1;
             let cached = state.inodes.get_mut(&inode).expect("a file that is used");
             if cached.attributes.size != attributes.size {
-                cached.empty();
+                cached.drop_pages();
             }
             let until = Some(Instant::now() + attributes.valid);
             (cached.attributes, cached.version, cached.until) = (attributes, state.versions, until);
         };
-        let cut = self.ask_and(opcode::SETATTR, inode, body.bytes(&[0; 64]), learn).await;
+        let reply = self.request_and(opcode::SETATTR, inode, body.bytes(&[0; 64]), apply).await;
         self.state().inodes.get_mut(&inode).expect("a file that is used").is_unstable = false;
-        cut.map(drop)
+        reply.map(drop)
     }
 
     pub(super) async fn close(self: &Arc<Self>, handle: Handle) -> Result<()> {
-        let flushed = self.ask(opcode::FLUSH, handle.inode, Body::default().u64(handle.number).u64(0).u64(1));
+        let flushed =
+            self.request(opcode::FLUSH, handle.inode, Body::default().u64(handle.number).u64(0).u64(1));
         let flushed = flushed.await;
-        // Nobody waits for the rest.
+        // The release is asynchronous.
         let kernel = self.clone();
         tokio::spawn(async move {
             let body = Body::default().u64(handle.number).u32(handle.flags).u32(0).u64(0);
-            kernel.ask(opcode::RELEASE, handle.inode, body).await
+            kernel.request(opcode::RELEASE, handle.inode, body).await
         });
         flushed.map(drop)
     }
@@ -200,6 +201,6 @@ impl Kernel {
         let opcode = if waits { opcode::SETLKW } else { opcode::SETLK };
         let (kind, flags) = (if takes { WRITE_LOCK } else { NO_LOCK }, if is_record { 0 } else { BY_FLOCK });
         let body = Body::default().u64(handle.number).u64(fd).u64(0).u64(i64::MAX as u64);
-        self.ask(opcode, handle.inode, body.u32(kind).u32(0).u32(flags).u32(0)).await.map(drop)
+        self.request(opcode, handle.inode, body.u32(kind).u32(0).u32(flags).u32(0)).await.map(drop)
     }
 }

@@ -1,7 +1,8 @@
-//! One node's Linux above the shipped mount: what it keeps of names, attributes and pages, and when it asks again.
+//! A model of one node's Linux kernel above the production mount: its dentry, attribute and page caches, and
+//! their revalidation.
 //!
-//! After fs/fuse of Linux 6.16 without write-back cache, and the parts of the VFS that decide when it is asked. An answer
-//! that is older than what the kernel has learnt meanwhile counts for nothing (`attr_version`).
+//! It follows fs/fuse of Linux 6.16 without the writeback cache, and the parts of the VFS that decide when to
+//! send requests. A reply that is older than the cached state is ignored (`attr_version`).
 
 mod cache;
 mod files;
@@ -10,9 +11,9 @@ mod names;
 use super::network::Network;
 use super::program::{Flags, LockCall, System};
 use super::protocol::{Body, opcode};
-use super::{Options, tell};
-use crate::posix::{Answer, Call, Errno, Fd, How};
-use cache::{Place, State, missing, take};
+use super::{Options, trace};
+use crate::posix::{Call, Errno, Fd, OpenFlags, Reply};
+use cache::{DentryKey, State, missing, take};
 use firefly_types::lock;
 use fs3_client::Fs3;
 use fs3_fuse::{MountOptions, SimulatedMount};
@@ -31,16 +32,16 @@ const O_TRUNC: u32 = 0o1000;
 const O_APPEND: u32 = 0o2000;
 const O_SYNC: u32 = 0o4_010_000;
 
-/// One request in so many is asked by a thread that does not run at once when it has its answer.
-const LATE: u64 = 8;
-const RUNS_LATE: Duration = Duration::from_millis(20);
+/// For one in this many requests, the calling thread is scheduled late after the reply.
+const LATE_WAKEUP_PERIOD: u64 = 8;
+const LATE_WAKEUP_DELAY: Duration = Duration::from_millis(20);
 
-/// What the mount says of an opened file.
+/// Flags in the reply to an open.
 const DIRECT_IO: u32 = 1 << 0;
 const KEEP_CACHE: u32 = 1 << 1;
 
 tokio::task_local! {
-    /// The number of the thread that makes a system call: each call has one of its own.
+    /// The id of the calling thread. Each system call gets a new one.
     static THREAD: u32;
 }
 
@@ -50,9 +51,9 @@ type Result<T> = std::result::Result<T, Errno>;
 #[derive(Clone, Copy)]
 struct Handle {
     inode: u64,
-    /// The mount's number.
+    /// The mount's file handle.
     number: u64,
-    /// Nothing of the file is kept.
+    /// The file bypasses the page cache.
     is_direct: bool,
     flags: u32,
 }
@@ -62,11 +63,11 @@ pub(super) struct Kernel {
     state: Arc<Mutex<State>>,
     network: Arc<Network>,
     node: u32,
-    /// Prints what it asks.
-    tells: bool,
+    /// Prints each request.
+    verbose: bool,
 }
 
-fn open_flags(how: How, flags: Flags) -> u32 {
+fn open_flags(how: OpenFlags, flags: Flags) -> u32 {
     [(how.truncate, O_TRUNC), (flags.appends, O_APPEND), (flags.synced, O_SYNC)]
         .into_iter()
         .fold(O_RDWR, |all, (is_set, flag)| if is_set { all | flag } else { all })
@@ -78,7 +79,7 @@ impl Kernel {
         fs: Arc<Fs3>,
         (network, node): (Arc<Network>, u32),
         has_epochs: bool,
-        Options { bug, tells, .. }: Options,
+        Options { bug, verbose, .. }: Options,
     ) -> Arc<Self> {
         let state = Arc::new(Mutex::new(State::new(bug)));
         let kept: Weak<Mutex<State>> = Arc::downgrade(&state);
@@ -90,27 +91,28 @@ impl Kernel {
         let offer = Body::default().u32(7).u32(minor).u32(1 << 20).u32(u32::MAX).u32(u32::MAX);
         let request = offer.bytes(&[0; 44]).request(opcode::INIT, 2, 0, 0);
         let mount = SimulatedMount::new(fs, MountOptions::default(), Arc::new(taker), &request);
-        Arc::new(Self { mount: mount.expect("a simulated mount"), state, network, node, tells })
+        Arc::new(Self { mount: mount.expect("a simulated mount"), state, network, node, verbose })
     }
 
     fn state(&self) -> std::sync::MutexGuard<'_, State> {
         lock(&self.state)
     }
 
-    /// Asks the mount.
-    async fn ask(&self, opcode: u32, node: u64, body: Body) -> Result<Vec<u8>> {
-        self.ask_and(opcode, node, body, |_, _| {}).await
+    /// Sends a request to the mount.
+    async fn request(&self, opcode: u32, node: u64, body: Body) -> Result<Vec<u8>> {
+        self.request_and(opcode, node, body, |_, _| {}).await
     }
 
-    /// The same, and learns from the answer when the thread that asked runs again: notifications may come before that.
-    async fn ask_and(
+    /// Sends a request, and applies the reply when the calling thread runs again. Notifications may arrive
+    /// before that.
+    async fn request_and(
         &self,
         opcode: u32,
         node: u64,
         body: Body,
-        learn: impl FnOnce(&mut State, &[u8]),
+        apply: impl FnOnce(&mut State, &[u8]),
     ) -> Result<Vec<u8>> {
-        let (sender, answer) = oneshot::channel();
+        let (sender, reply) = oneshot::channel();
         let unique = {
             let mut state = self.state();
             state.requests += 1;
@@ -119,28 +121,28 @@ impl Kernel {
             unique
         };
         let thread = THREAD.try_with(|thread| *thread).unwrap_or_default();
-        // A mount that stands still reads no requests. The kernel and programs go on.
-        self.network.runs(self.node).await;
+        // A paused mount reads no requests, while the kernel and the programs keep running.
+        self.network.wait_while_paused(self.node).await;
         self.mount.take(&body.request(opcode, unique, node, thread));
-        let answer = answer.await.expect("a pending request keeps its reply channel");
-        if self.tells {
-            tell::request(self.node, thread, (opcode, node), &answer);
+        let reply = reply.await.expect("a pending request keeps its reply channel");
+        if self.verbose {
+            trace::request(self.node, thread, (opcode, node), &reply);
         }
-        if unique % LATE == 0 {
-            tokio::time::sleep(RUNS_LATE).await;
+        if unique % LATE_WAKEUP_PERIOD == 0 {
+            tokio::time::sleep(LATE_WAKEUP_DELAY).await;
         }
-        if let Ok(found) = &answer {
-            learn(&mut self.state(), found);
+        if let Ok(found) = &reply {
+            apply(&mut self.state(), found);
         }
-        answer
+        reply
     }
 
     fn inode_lock(&self, inode: u64) -> Arc<RwLock<()>> {
         self.state().lock_of(inode)
     }
 
-    /// Keeps everybody else from an inode.
-    async fn alone(&self, inode: u64) -> OwnedRwLockWriteGuard<()> {
+    /// Locks an inode exclusively.
+    async fn lock_exclusive(&self, inode: u64) -> OwnedRwLockWriteGuard<()> {
         self.inode_lock(inode).write_owned().await
     }
 
@@ -148,29 +150,31 @@ impl Kernel {
         self.state().open[&fd]
     }
 
-    async fn make(self: &Arc<Self>, call: &Call, flags: Flags) -> Result<Answer> {
+    async fn execute(self: &Arc<Self>, call: &Call, flags: Flags) -> Result<Reply> {
         match call {
             Call::Open { path, fd, how } => {
-                let handle = self.again(async |anew| self.open(path, *how, flags, anew).await).await?;
+                let handle = self
+                    .retry_stale(async |revalidate| self.open(path, *how, flags, revalidate).await)
+                    .await?;
                 let mut state = self.state();
                 state.open.insert(*fd, handle);
-                return Ok(Answer::Opened(Some(state.inodes[&handle.inode].attributes.shown)));
+                return Ok(Reply::Opened(Some(state.inodes[&handle.inode].attributes.shown)));
             }
             Call::Close { fd } => {
                 let handle = self.state().open.remove(fd).expect("an open file");
                 self.close(handle).await?;
             }
             Call::Read { fd, at, want } if flags.maps => {
-                return self.read_mapped(self.handle(*fd), *at, *want).await.map(Answer::Bytes);
+                return self.read_mapped(self.handle(*fd), *at, *want).await.map(Reply::Bytes);
             }
             Call::Read { fd, at, want } => {
-                return self.read(self.handle(*fd), *at, *want).await.map(Answer::Bytes);
+                return self.read(self.handle(*fd), *at, *want).await.map(Reply::Bytes);
             }
             Call::Write { fd, at, data, .. } => self.write(self.handle(*fd), Some(*at), data).await?,
             Call::Append { fd, data, .. } => self.write(self.handle(*fd), None, data).await?,
             Call::Punch { fd, at, length } => self.punch(self.handle(*fd), *at, *length).await?,
             Call::Truncate { path, length } => {
-                self.again(async |anew| self.truncate(path, *length, anew).await).await?;
+                self.retry_stale(async |revalidate| self.truncate(path, *length, revalidate).await).await?;
             }
             Call::SetLength { fd, length } => {
                 let handle = self.handle(*fd);
@@ -178,27 +182,40 @@ impl Kernel {
             }
             Call::Sync { fd } => {
                 let handle = self.handle(*fd);
-                let _alone = self.alone(handle.inode).await;
-                self.ask(opcode::FSYNC, handle.inode, Body::default().u64(handle.number).u64(0)).await?;
+                let _exclusive = self.lock_exclusive(handle.inode).await;
+                self.request(opcode::FSYNC, handle.inode, Body::default().u64(handle.number).u64(0)).await?;
             }
             Call::Stat { path } => {
-                return self.again(async |anew| self.stat(self.resolve(path, anew).await?).await).await;
+                return self
+                    .retry_stale(async |revalidate| self.stat(self.resolve(path, revalidate).await?).await)
+                    .await;
             }
             Call::StatOpen { fd } => return self.stat(self.handle(*fd).inode).await,
             Call::Rename { from, to } => {
-                self.again(async |anew| self.rename(from, to, anew).await).await?;
+                self.retry_stale(async |revalidate| self.rename(from, to, revalidate).await).await?;
             }
             Call::Clone { .. } => unreachable!("programs of this node do not clone"),
-            Call::Link { from, to } => self.again(async |anew| self.link(from, to, anew).await).await?,
-            Call::Unlink { path } => self.again(async |anew| self.unlink(path, anew).await).await?,
-            Call::MakeDir { path } => self.again(async |anew| self.make_folder(path, anew).await).await?,
-            Call::RemoveDir { path } => self.again(async |anew| self.remove_folder(path, anew).await).await?,
+            Call::Link { from, to } => {
+                self.retry_stale(async |revalidate| self.link(from, to, revalidate).await).await?
+            }
+            Call::Unlink { path } => {
+                self.retry_stale(async |revalidate| self.unlink(path, revalidate).await).await?
+            }
+            Call::MakeDir { path } => {
+                self.retry_stale(async |revalidate| self.mkdir(path, revalidate).await).await?
+            }
+            Call::RemoveDir { path } => {
+                self.retry_stale(async |revalidate| self.rmdir(path, revalidate).await).await?
+            }
             Call::List { path } => {
-                return self.again(async |anew| self.list(path, anew).await).await.map(Answer::Names);
+                return self
+                    .retry_stale(async |revalidate| self.list(path, revalidate).await)
+                    .await
+                    .map(Reply::Names);
             }
             Call::Death => unreachable!("no program does this"),
         }
-        Ok(Answer::Done)
+        Ok(Reply::Done)
     }
 }
 
@@ -211,8 +228,8 @@ impl Kernel {
 }
 
 impl System for Arc<Kernel> {
-    fn call<'a>(&'a self, call: &'a Call, flags: Flags) -> LocalBoxFuture<'a, Result<Answer>> {
-        Box::pin(THREAD.scope(self.new_thread(), self.make(call, flags)))
+    fn call<'a>(&'a self, call: &'a Call, flags: Flags) -> LocalBoxFuture<'a, Result<Reply>> {
+        Box::pin(THREAD.scope(self.new_thread(), self.execute(call, flags)))
     }
 
     fn lock<'a>(&'a self, fd: Fd, call: LockCall) -> LocalBoxFuture<'a, Result<()>> {

@@ -1,13 +1,13 @@
 //! Scripted tests of quotas, full disks and paused clients: errors must come from `open` and `write`, not from `close`.
 //!
-//! The client and the metadata server are the shipped ones. Each negative control removes one field from their messages.
+//! The client and the metadata server are the production ones. Each negative control removes one field from their messages.
 
 mod disk_space;
 mod pauses;
 mod quotas;
 
-use super::cluster::{Cluster, Line};
-use super::{Options, run_in_time};
+use super::cluster::{Cluster, SimTransport};
+use super::{Options, run_in_simulated_time};
 use firefly_control::Manager;
 use firefly_net::{BufPool, Call, CallError, Identity, Response};
 use firefly_proto::meta::{GetAttrRequest, WatchReply};
@@ -47,7 +47,7 @@ struct Switches {
 
 /// A client's connection to the cluster.
 struct Connection {
-    line: Line,
+    line: SimTransport,
     switches: Arc<Switches>,
 }
 
@@ -108,12 +108,12 @@ struct Setup {
 
 /// Runs a test in simulated time. The seed decides the delays of all messages.
 fn run<T>(seed: u64, without: Option<Without>, test: impl AsyncFnOnce(&Setup) -> T) -> T {
-    run_in_time(async {
+    run_in_simulated_time(async {
         let cluster = Cluster::new(seed, Options::default()).await;
         cluster.network.calm();
         let switches = Arc::new(Switches { without, ..Switches::default() });
         let connect = async |node| {
-            let line = Line { cluster: cluster.clone(), node };
+            let line = SimTransport { cluster: cluster.clone(), node };
             let secret = ClusterSecret::from_bytes([7; 32]);
             let identity = Identity { cluster: ClusterId(1), secret, name: format!("node {node}") };
             let options = ClientOptions { holds_after: 2, ..ClientOptions::new("manager", identity) };

@@ -7,7 +7,7 @@ impl Setup {
     async fn pause(&self, seconds: u64, meanwhile: impl Future<Output = ()>) {
         self.cluster.network.stop(1);
         tokio::join!(sleep(Duration::from_secs(seconds)), meanwhile);
-        self.cluster.network.go_on(1);
+        self.cluster.network.resume(1);
     }
 }
 

@@ -1,4 +1,4 @@
-//! The durability workload ([`crate::durability`]) on the shipped client and metadata server, while an operator runs `gc` and
+//! The durability workload ([`crate::durability`]) on the production client and metadata server, while an operator runs `gc` and
 //! `fsck`, the metadata server is killed or restored from a lagging backup, and storage loses chunks for good.
 
 mod operator;
@@ -20,7 +20,7 @@ use store::BackedUpStore;
 use tokio::time::sleep;
 
 /// Programs work for this long in simulated time: several times the delay of the garbage worker.
-const WORK: Duration = Duration::from_secs(50);
+const WORKLOAD_DURATION: Duration = Duration::from_secs(50);
 /// Longest pause of a program between two operations.
 const MAX_PAUSE: Duration = Duration::from_secs(4);
 /// Between two backups, as in the store.
@@ -51,7 +51,7 @@ fn has_restores(seed: u64) -> bool {
 }
 
 fn is_over() -> bool {
-    elapsed() >= WORK
+    elapsed() >= WORKLOAD_DURATION
 }
 
 impl Run {

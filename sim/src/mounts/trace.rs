@@ -1,4 +1,4 @@
-//! What passes between clients and the meta server, for who replays a world.
+//! The trace of requests that a replay prints.
 
 use super::time::elapsed;
 use crate::posix::Errno;
@@ -9,9 +9,9 @@ use prost::Message;
 use std::fmt::Debug;
 
 fn pair<Q: Message + Default + Debug, R: Message + Default + Debug>(head: &[u8], reply: &[u8]) -> String {
-    let (question, answer) = (Q::decode(head), R::decode(reply));
-    // Who asks, where things lie and what nobody has set are in the way.
-    let text = format!("{:?} → {:?}", question.unwrap_or_default(), answer.unwrap_or_default());
+    let (request, answer) = (Q::decode(head), R::decode(reply));
+    // Omit the caller, the layout and default values, for readability.
+    let text = format!("{:?} → {:?}", request.unwrap_or_default(), answer.unwrap_or_default());
     let mut short = text.replace("Some(", "(");
     for (from, to) in [("caller: (Caller {", "}), "), ("layout: (", "}), ")] {
         while let Some(at) = short.find(from) {
@@ -19,12 +19,11 @@ fn pair<Q: Message + Default + Debug, R: Message + Default + Debug>(head: &[u8],
             short.replace_range(at..end, "");
         }
     }
-    let is_telling =
-        |part: &&str| !["None", ": 0", "false", "\"\"", "[]"].iter().any(|end| part.ends_with(end));
-    short.split(", ").filter(is_telling).collect::<Vec<_>>().join(", ")
+    let is_set = |part: &&str| !["None", ": 0", "false", "\"\"", "[]"].iter().any(|end| part.ends_with(end));
+    short.split(", ").filter(is_set).collect::<Vec<_>>().join(", ")
 }
 
-/// Prints a call of `node` that began at `began` and has its answer.
+/// Prints a completed metadata call of `node`.
 pub(super) fn call(node: u32, number: u16, head: &[u8], answer: &Result<Vec<u8>, MetaError>, began: f64) {
     let reply = answer.as_deref().unwrap_or_default();
     let text = match number {
@@ -49,7 +48,7 @@ pub(super) fn call(node: u32, number: u16, head: &[u8], answer: &Result<Vec<u8>,
     println!("{began:.3}..{:.3}  node {node}: {text}{error}", elapsed().as_secs_f64());
 }
 
-/// Prints what a kernel has asked its mount. An answer that leads to an inode begins with its number.
+/// Prints a FUSE request. A reply with an inode begins with the node id.
 pub(super) fn request(node: u32, thread: u32, (opcode, inode): (u32, u64), answer: &Result<Vec<u8>, Errno>) {
     let answer = answer.as_ref().map(|answer| answer.first_chunk().copied().map(u64::from_ne_bytes));
     println!(
