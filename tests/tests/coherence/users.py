@@ -60,8 +60,8 @@ def mapped_checkpoint(here: str, there: str) -> None:
     with open(f"{there}/model", "wb") as file:
         file.write(b"\0" * size)
     for step in range(1, 8):
-        reader = open(f"{here}/model", "rb")
-        old = mmap.mmap(reader.fileno(), 0, access=mmap.ACCESS_READ)
+        reader = os.open(f"{here}/model", os.O_RDONLY)
+        old = mmap.mmap(reader, 0, access=mmap.ACCESS_READ)
         expect(old[:1], bytes([step - 1]), f"first byte before step {step}")
         with open(f"{there}/model.tmp", "wb") as file:
             file.write(bytes([step]) * (size + step))
@@ -72,7 +72,7 @@ def mapped_checkpoint(here: str, there: str) -> None:
             if file.read() != bytes([step]) * (size + step):
                 raise SystemExit(f"step {step}: the new checkpoint is incomplete")
         old.close()
-        reader.close()
+        os.close(reader)
 
 
 def shared_mapping(here: str, there: str) -> None:
@@ -81,15 +81,15 @@ def shared_mapping(here: str, there: str) -> None:
         file.write(bytes(size))
     maps = []
     for directory in (here, there):
-        file = open(f"{directory}/array", "r+b")
-        maps.append((mmap.mmap(file.fileno(), size), file))
+        file = os.open(f"{directory}/array", os.O_RDWR)
+        maps.append((mmap.mmap(file, size), file))
     for turn in range(20):
         offset = turn * 9973 % (size - 5000)
         mapped, _ = maps[turn % 2]
         mapped[offset : offset + 5000] = bytes([turn + 1]) * 5000
         mapped.flush()
         _, file = maps[1 - turn % 2]
-        found = os.pread(file.fileno(), 5000, offset)
+        found = os.pread(file, 5000, offset)
         expect(found, bytes([turn + 1]) * 5000, f"bytes from {offset}, turn {turn}")
 
 

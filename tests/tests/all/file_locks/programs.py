@@ -13,6 +13,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from functools import partial
 
 HOW = {"flock": fcntl.flock, "lockf": fcntl.lockf}
 
@@ -32,16 +33,16 @@ def worker():
     def opens(name, path):
         files[name] = os.open(path, os.O_RDWR | os.O_CREAT)
 
-    known = dict(
-        opens=opens,
-        dup=lambda name, old: files.__setitem__(name, os.dup(files[old])),
-        close=lambda name: os.close(files.pop(name)),
-        record=lambda *lock: record(fcntl.F_SETLK, *lock) and None,
-        wait=lambda *lock: record(fcntl.F_SETLKW, *lock) and None,
-        of_file=lambda *lock: record(37, *lock) and None,  # F_OFD_SETLK
-        get=get,
-        flock=lambda name, how: fcntl.flock(files[name], how),
-    )
+    known = {
+        "opens": opens,
+        "dup": lambda name, old: files.__setitem__(name, os.dup(files[old])),
+        "close": lambda name: os.close(files.pop(name)),
+        "record": lambda *lock: record(fcntl.F_SETLK, *lock) and None,
+        "wait": lambda *lock: record(fcntl.F_SETLKW, *lock) and None,
+        "of_file": lambda *lock: record(37, *lock) and None,  # F_OFD_SETLK
+        "get": get,
+        "flock": lambda name, how: fcntl.flock(files[name], how),
+    }
     for line in sys.stdin:
         try:
             print(eval(line, known), flush=True)
@@ -143,7 +144,8 @@ def count(a, b, synced=0, times=60):
                 os._exit(0)
             children.append(pid)
         assert all(os.waitpid(pid, 0)[1] == 0 for pid in children), "a child failed"
-        number = int(open(f"{b}/{path}", "rb").read())
+        with open(f"{b}/{path}", "rb") as file:
+            number = int(file.read())
         assert number == 4 * times, f"{name}: {number} instead of {4 * times}"
 
 
@@ -226,7 +228,7 @@ def ends(a, b):
         with open(f"{b}/ends", "r+") as file:
             signal.setitimer(signal.ITIMER_REAL, 0.5)
             try:
-                promptly("a signal ends the wait", lambda: lock(file, fcntl.LOCK_EX))
+                promptly("a signal ends the wait", partial(lock, file, fcntl.LOCK_EX))
                 raise AssertionError("two processes hold the lock")
             except Interrupted:
                 pass
@@ -236,12 +238,12 @@ def ends(a, b):
 
 def hold(a, b):
     """Locks a file, prints "held", and writes to the file once per input line."""
-    file = open(f"{a}/held", "w")
+    file = os.open(f"{a}/held", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666)
     fcntl.flock(file, fcntl.LOCK_EX)
     print("held", flush=True)
     for _ in sys.stdin:
         try:
-            os.write(file.fileno(), b"x")
+            os.write(file, b"x")
             print("written", flush=True)
         except OSError as error:
             print(errno.errorcode[error.errno], flush=True)
@@ -249,7 +251,7 @@ def hold(a, b):
 
 def take(a, b):
     """Prints whether the lock is free, and then waits for it."""
-    file = open(f"{a}/held", "r+")
+    file = os.open(f"{a}/held", os.O_RDWR)
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         print("free", flush=True)
