@@ -125,15 +125,19 @@ impl CheckToken {
     /// Refuses what does not come from a member.
     pub fn check(&self, headers: &MetadataMap) -> Result<(), Status> {
         let token = token_of(headers).ok_or_else(|| {
-            Status::unauthenticated("no token: point FIREFLY_STATE or --state at the cluster's folder")
+            Status::unauthenticated(
+                "the request has no token: set FIREFLY_STATE or --state to the cluster's state directory",
+            )
         })?;
         // Comparing MACs of the tokens hides, in time, how much of a wrong token was right.
         if self.secret.verify(&[token.as_bytes()], &self.expected) {
             return Ok(());
         }
         Err(Status::unauthenticated(match token.starts_with(PERSONS) {
-            true => "this needs the cluster's secret: a person's token is for jobs and nodes",
-            false => "wrong token: this command holds the secret of another cluster",
+            true => {
+                "this operation requires the cluster's secret: a user token is valid only for jobs and nodes"
+            }
+            false => "invalid token: the command uses the secret of another cluster",
         }))
     }
 }
@@ -158,7 +162,7 @@ mod tests {
         assert!(check.call(with(&ClusterSecret::from_bytes([2; 32]))).is_err());
         assert!(check.call(Request::new(())).is_err());
         let person = AddToken::person("fft_00").unwrap().call(Request::new(())).unwrap();
-        assert!(check.call(person).unwrap_err().message().contains("needs the cluster's secret"));
+        assert!(check.call(person).unwrap_err().message().contains("requires the cluster's secret"));
     }
 
     #[test]

@@ -36,7 +36,7 @@ impl Anywhere {
     pub(crate) async fn find(self) -> Result<Vec<String>, String> {
         match FINDER.get() {
             Some(finder) => finder.find(self.0).await,
-            None => Err(format!("nobody knows where a {} runs", self.0)),
+            None => Err(format!("cannot find a {}: service discovery is not configured", self.0)),
         }
     }
 }

@@ -232,7 +232,7 @@ impl Inner {
     async fn learn(self: &Arc<Self>) -> Result<(), Status> {
         let mut directory = DirectoryClient::new(self.authenticated());
         let answer = tokio::time::timeout(ANSWER, directory.list_servers(ListServersRequest {})).await;
-        let reply = answer.map_err(|_| Status::deadline_exceeded("no answer"))??;
+        let reply = answer.map_err(|_| Status::deadline_exceeded("no response"))??;
         self.search.members.learn(reply.into_inner().servers);
         Ok(())
     }

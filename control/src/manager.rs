@@ -41,7 +41,7 @@ impl Link {
             Ok(Err(status)) => from_status(&status),
             Err(_) => {
                 let asked = self.addresses().join(" or ");
-                WireError::new(ErrorKind::Timeout, format!("{asked} did not answer in {limit:?}"))
+                WireError::new(ErrorKind::Timeout, format!("{asked} did not respond within {limit:?}"))
             }
         };
         // Another cluster may have got the address of one of several servers.
@@ -60,7 +60,7 @@ impl Link {
     ) -> Result<T, WireError> {
         tokio::select! {
             answer = self.within(ANSWER, question, ask) => answer,
-            () = self.replaced() => Err(WireError::new(ErrorKind::Unavailable, "another server leads now")),
+            () = self.replaced() => Err(WireError::new(ErrorKind::Unavailable, "the leader has changed")),
         }
     }
 }

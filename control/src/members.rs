@@ -21,7 +21,7 @@ pub fn remember_in(folder: PathBuf) {
 
 /// What a configuration names is no address.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{0:?} is not an address that can be dialled: expected HOST:PORT, or several with commas between")]
+#[error("{0:?} is not a valid address: expected HOST:PORT, or a comma-separated list of them")]
 pub struct AddressError(pub String);
 
 /// Servers of which one answers.
@@ -82,13 +82,13 @@ impl Members {
         if newest.is_empty() || newest == *learnt {
             return;
         }
-        tracing::debug!(servers = ?newest.values(), "who the servers are has changed");
+        tracing::debug!(servers = ?newest.values(), "the list of servers has changed");
         let text: String = newest.iter().map(|(id, address)| format!("{id} {address}\n")).collect();
         *learnt = newest;
         if let Some(path) = &self.memory
             && let Err(error) = write(path, &text)
         {
-            tracing::debug!(%error, path = %path.display(), "the servers' addresses are not kept");
+            tracing::debug!(%error, path = %path.display(), "cannot save the server addresses");
         }
     }
 }

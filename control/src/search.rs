@@ -88,12 +88,12 @@ async fn insist(address: String, caller: Caller, until: Instant) -> Result<Leade
 async fn dial(address: &str, caller: &Caller) -> Result<Leader, Unreachable> {
     // Each time anew: a container that is started again has another address under the same name.
     let found = lookup_host(address).await.map_err(|error| error.to_string())?;
-    let mut why = "the name has no address".to_owned().into();
+    let mut why = "the host name resolves to no address".to_owned().into();
     for at in found {
         match tokio::time::timeout(HELLO, greet(at, caller)).await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(error)) => why = error,
-            Err(_) => why = format!("no answer in {} s", HELLO.as_secs()).into(),
+            Err(_) => why = format!("no response within {} s", HELLO.as_secs()).into(),
         }
     }
     Err(why)

@@ -102,19 +102,19 @@ impl Session {
                 Ok(reply) => lease = self::lease(reply.lease_ms),
                 // A stale or unknown session is not coming back: open the next epoch of it. That happens every hour, too.
                 Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Stale) => {
-                    tracing::debug!(%error, "opening the next epoch of our session");
+                    tracing::debug!(%error, "opening the next session epoch");
                     match open(&*self.manager, self.client_id, &self.description, self.attempt).await {
                         Ok(reply) => self.epoch.store(reply.session_epoch, Ordering::Release),
                         Err(error) if error.kind == ErrorKind::PermissionDenied => {
-                            tracing::error!(%error, "this process has no access any more");
+                            tracing::error!(%error, "the manager has revoked the access of this process");
                             let _ = self.over.set(error);
                             return;
                         }
-                        Err(error) => tracing::warn!(%error, "no new session yet"),
+                        Err(error) => tracing::warn!(%error, "cannot open a new session; retrying"),
                     }
                 }
                 // Any other failure is the manager's absence, which the lease outlasts.
-                Err(error) => tracing::debug!(%error, "session not renewed; trying again"),
+                Err(error) => tracing::debug!(%error, "cannot renew the session; retrying"),
             }
             // Whatever the table says about us, the manager is not asked without a pause.
             tokio::time::sleep(Backoff::CLUSTER.most.min(lease / 3)).await;
@@ -130,7 +130,7 @@ impl Session {
             closed = self.manager.close_session(request).await;
         }
         if let Err(error) = closed {
-            tracing::debug!(%error, "session not closed");
+            tracing::debug!(%error, "cannot close the session");
         }
     }
 }

@@ -14,7 +14,7 @@ impl Trouble {
     /// It did not work; returns how long to wait.
     pub(crate) fn again(&mut self, wanted: &'static str, error: &WireError) -> Duration {
         if self.tries == 0 {
-            tracing::warn!(wanted, %error, "the manager does not answer or refuses; trying again");
+            tracing::warn!(wanted, %error, "a request to the manager failed; retrying");
             self.since = Some(Instant::now());
         }
         self.tries = self.tries.saturating_add(1);
@@ -24,7 +24,7 @@ impl Trouble {
     /// It worked.
     pub(crate) fn over(&mut self, wanted: &'static str) {
         if let Some(since) = self.since.take() {
-            tracing::info!(wanted, after = ?since.elapsed(), "the manager answers again");
+            tracing::info!(wanted, after = ?since.elapsed(), "the manager is responding again");
         }
         self.tries = 0;
     }

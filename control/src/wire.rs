@@ -93,11 +93,12 @@ impl Dial {
             Ok(stream) => Ok(Wire(Either::Right(Box::new(stream.into())))),
             Err(error) if speaks_no_tls(&error) && self.plain => Ok(Wire(Either::Left(connect(at).await?))),
             Err(error) if speaks_no_tls(&error) => {
-                Err(format!("the server at {at} does not speak TLS, which `tls` asks for").into())
+                Err(format!("the server at {at} does not use TLS, but `tls` is set here").into())
             }
             Err(error) if is_stranger(&error) => Err(Unreachable {
                 why: format!(
-                    "the server at {at} belongs to another cluster than the secret or token that is held here"
+                    "the server at {at} belongs to another cluster: check the address and the secret or \
+                     token"
                 ),
                 is_refusal: true,
             }),
@@ -107,7 +108,7 @@ impl Dial {
 
     /// Connects to one of the addresses that a name stands for.
     pub async fn to_host(&self, address: &str) -> Result<Wire, Unreachable> {
-        let mut last = "the name has no address".to_owned().into();
+        let mut last = "the host name resolves to no address".to_owned().into();
         for at in lookup_host(address).await? {
             match self.to(at).await {
                 Ok(wire) => return Ok(wire),
@@ -168,7 +169,7 @@ pub fn incoming(
                         Ok((stream, _)) => silent.push(greet(stream, tls.clone())),
                         Err(error) => {
                             // Perhaps this process has too many files open; others may end.
-                            tracing::warn!(%error, "a connection cannot be taken");
+                            tracing::warn!(%error, "cannot accept a connection");
                             tokio::time::sleep(AGAIN).await;
                         }
                     },
@@ -312,7 +313,7 @@ mod tests {
         let (old, new) = (server(false).await, server(true).await);
         let dial = |plain| Dial { plain, ..Dial::new(&secret(1)) };
         let refused = dial(false).to(old).await.unwrap_err();
-        assert!(refused.why.contains("does not speak TLS"), "{refused}");
+        assert!(refused.why.contains("does not use TLS"), "{refused}");
         assert!(dial(true).to(old).await.is_ok() && dial(false).to(new).await.is_ok());
     }
 

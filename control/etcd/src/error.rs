@@ -7,16 +7,19 @@ pub enum EtcdError {
     #[error("[etcd]: {0}")]
     Settings(String),
     /// It does not answer, or cannot decide.
-    #[error("etcd does not serve: {0}")]
+    #[error("etcd is unavailable: {0}")]
     Away(String),
     /// It has no room.
-    #[error("etcd has no room left: compact and defragment it, then `etcdctl alarm disarm`")]
+    #[error("etcd is out of space: compact and defragment it, then run `etcdctl alarm disarm`")]
     Full,
     /// It does not let this user in.
-    #[error("etcd refuses: {0}; see `user` and `password_file` in [etcd], and what that user's role may do")]
+    #[error(
+        "etcd denied access: {0}; check `user` and `password_file` in [etcd], and the permissions of that \
+         user's role"
+    )]
     Refused(String),
     /// It knows no server of a role.
-    #[error("etcd knows no {0} that runs: start one, with the same [etcd] in its configuration")]
+    #[error("no running {0} is registered in etcd: start one with the same [etcd] settings")]
     Nobody(String),
 }
 

@@ -14,24 +14,24 @@ const ALIVE: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EtcdSettings {
-    /// Its members, such as `["https://10.0.0.1:2379"]`.
+    /// The etcd endpoints, such as `["https://10.0.0.1:2379"]`.
     pub endpoints: Vec<String>,
-    /// What the names of all keys begin with; the cluster's identity follows. Default `/firefly`.
+    /// Prefix of all keys, followed by the cluster id. Default `/firefly`.
     #[serde(default = "usual_prefix")]
     pub prefix: String,
-    /// Who asks, where etcd wants to know. It needs the right to read and write below the prefix.
+    /// User name, if etcd requires authentication. The user needs read and write permission below the prefix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
     /// File with that user's password, mode 0600.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password_file: Option<PathBuf>,
-    /// File with the certificates by which etcd's are checked (PEM). Default: those that the system trusts.
+    /// File with the CA certificates that verify etcd (PEM). Default: the system's trust store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_file: Option<PathBuf>,
-    /// File with a certificate of one's own (PEM), where etcd wants one.
+    /// File with a client certificate (PEM), if etcd requires one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cert_file: Option<PathBuf>,
-    /// File with its key (PEM), mode 0600.
+    /// File with the key of the client certificate (PEM), mode 0600.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_file: Option<PathBuf>,
 }
@@ -67,22 +67,20 @@ impl EtcdSettings {
     pub(crate) fn check(&self) -> Result<(), EtcdError> {
         let refuse = |why: &str| Err(EtcdError::Settings(why.to_owned()));
         if self.endpoints.is_empty() {
-            return refuse("`endpoints` names none");
+            return refuse("`endpoints` is empty");
         }
         if let Some(wrong) = self.endpoints.iter().find(|it| !is_tls(it) && !it.starts_with("http://")) {
-            return refuse(&format!(
-                "{wrong:?} in `endpoints` begins neither with https:// nor with http://"
-            ));
+            return refuse(&format!("{wrong:?} in `endpoints` must start with https:// or http://"));
         }
         if self.user.is_some() != self.password_file.is_some() {
-            return refuse("`user` and `password_file` go together");
+            return refuse("`user` and `password_file` must be set together");
         }
         if self.cert_file.is_some() != self.key_file.is_some() {
-            return refuse("`cert_file` and `key_file` go together");
+            return refuse("`cert_file` and `key_file` must be set together");
         }
         let has_files = self.ca_file.is_some() || self.cert_file.is_some();
         if has_files && !self.endpoints.iter().all(|endpoint| is_tls(endpoint)) {
-            return refuse("`ca_file` and `cert_file` are for endpoints that begin with https://");
+            return refuse("`ca_file` and `cert_file` require endpoints that start with https://");
         }
         Ok(())
     }

@@ -68,7 +68,7 @@ impl Site {
             let error = match tokio::time::timeout(ANSWER, answer).await {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(error)) => error,
-                Err(_) => EtcdError::Away(format!("no answer in {} s", ANSWER.as_secs())),
+                Err(_) => EtcdError::Away(format!("no response within {} s", ANSWER.as_secs())),
             };
             {
                 let mut connected = lock(&self.0.connected);

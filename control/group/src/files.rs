@@ -21,7 +21,7 @@ const PIECE: u32 = 1 << 20;
 fn refused(error: &io::Error) -> Status {
     let kind =
         if error.kind() == io::ErrorKind::NotFound { ErrorKind::NotFound } else { ErrorKind::Internal };
-    to_status(&WireError::new(kind, format!("a file that goes with the store: {error}")))
+    to_status(&WireError::new(kind, format!("cannot read an auxiliary file of the store: {error}")))
 }
 
 /// Only names of files in the folder itself lead anywhere.
@@ -87,7 +87,10 @@ pub(crate) async fn follow(store: &Store, folder: &Path, secret: &ClusterSecret)
     loop {
         tokio::time::sleep(LOOK).await;
         if let Err(error) = copy(store, folder, secret, &mut same).await {
-            tracing::debug!(error = error.message(), "files that go with the store are copied later");
+            tracing::debug!(
+                error = error.message(),
+                "cannot copy the store's auxiliary files; retrying later"
+            );
         }
     }
 }

@@ -26,11 +26,13 @@ use tonic::{Request, Response, Status, Streaming};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberSettings {
-    /// The server's number among them. The first one, which has the data, is 1; `ff store add` takes in the others.
+    /// Id of this member. The first member, which holds the initial data, is 1; `ff store add` adds the
+    /// others.
     pub id: u64,
-    /// Address for the others. On the server's own address only the one answers that leads.
+    /// Address for Raft traffic from the other members. Only the leader serves requests on the role's own
+    /// address.
     pub listen: SocketAddr,
-    /// Address that the others dial, `host:port`, where it is not `listen`.
+    /// Address that the other members connect to, as `host:port`, if it differs from `listen`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
 }
@@ -43,8 +45,8 @@ pub enum GroupError {
     Store(String, StoreError),
     /// The first member of a group has lost its data, and the group lives on.
     #[error(
-        "{0} is empty, but {1} has this server for member 1 of its group: remove it there (`ff store remove`), give it a \
-         new `member.id`, start it, and add it (`ff store add`)"
+        "{0} is empty, but {1} lists this server as member 1 of its group: remove the member there (`ff \
+         store remove`), give this server a new `member.id`, start it, and add it (`ff store add`)"
     )]
     Lost(String, String),
     /// The address for the others cannot be listened on.
@@ -94,10 +96,10 @@ pub async fn open(
         .serve_with_incoming_shutdown(members_and_others(listener, secret), stop.clone().cancelled_owned());
     tokio::spawn(async move {
         if let Err(error) = server.await {
-            tracing::error!(%error, "the store's group is not answered any more");
+            tracing::error!(%error, "the Raft listener of the store has failed");
         }
     });
-    tracing::info!(id, address, "the store is a member of a group");
+    tracing::info!(id, address, "the store is a member of a Raft group");
     if id == 1 && is_new && !is_founded {
         // With an empty folder the first member makes a group of its own. If it has only lost its data, there are two then,
         // and who asks this one finds an empty cluster.
@@ -106,7 +108,7 @@ pub async fn open(
                 // Closing writes to the folder, which is to be empty at the next start, too.
                 tokio::task::spawn_blocking(move || drop(store)).await.ok();
                 let removed = std::fs::remove_dir_all(dir);
-                removed.unwrap_or_else(|error| tracing::error!(%error, "{} cannot be emptied", dir.display()));
+                removed.unwrap_or_else(|error| tracing::error!(%error, "cannot empty {}", dir.display()));
                 return Err(GroupError::Lost(dir.display().to_string(), by));
             }
             () = tokio::time::sleep(OTHERS_SPEAK) => {}
@@ -199,7 +201,8 @@ impl Group for Service {
     }
 
     async fn read_file(&self, request: Request<ReadFileRequest>) -> Result<Response<ReadFileReply>, Status> {
-        let folder = self.files.clone().ok_or_else(|| Status::not_found("no files go with this store"))?;
+        let folder =
+            self.files.clone().ok_or_else(|| Status::not_found("this store has no auxiliary files"))?;
         let read = tokio::task::spawn_blocking(move || files::read(&folder, request.get_ref())).await;
         read.map_err(|error| Status::internal(error.to_string()))?.map(Response::new)
     }

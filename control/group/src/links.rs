@@ -99,7 +99,7 @@ impl Peers for Links {
 async fn talk(address: String, secret: ClusterSecret, mut inbox: mpsc::Receiver<Vec<u8>>) {
     let mut client = match client(&address, &secret) {
         Ok(client) => client,
-        Err(error) => return tracing::error!(%error, "a member of the store's group cannot be reached"),
+        Err(error) => return tracing::error!(%error, "cannot connect to a member of the store's group"),
     };
     let mut is_silent = false;
     while let Some(first) = inbox.recv().await {
@@ -122,7 +122,7 @@ async fn talk(address: String, secret: ClusterSecret, mut inbox: mpsc::Receiver<
                 tracing::warn!(
                     address,
                     why = status.message(),
-                    "a member of the store's group does not answer"
+                    "a member of the store's group is not responding"
                 );
                 is_silent = true;
             }

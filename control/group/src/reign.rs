@@ -28,7 +28,7 @@ pub async fn reign<E, F: Future<Output = Result<(), E>>>(
             () = stop.cancelled() => return Ok(()),
             // Whoever watches the process starts it again.
             error = &mut failure => {
-                tracing::error!(%error, "the server ends: its store has stopped");
+                tracing::error!(%error, "the server is exiting because its store has stopped");
                 return Ok(());
             }
             () = store.led() => {}
@@ -47,7 +47,7 @@ pub async fn reign<E, F: Future<Output = Result<(), E>>>(
         match ended {
             Err(error) if !is_over => return Err(error),
             _ if stop.is_cancelled() => return Ok(()),
-            _ => tracing::info!("another server may lead now"),
+            _ => tracing::info!("this member is no longer the leader"),
         }
     }
 }
