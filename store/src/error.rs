@@ -9,18 +9,18 @@ use std::sync::Arc;
 pub enum StoreError {
     /// A transaction that committed in between wrote something that this one had read, or this
     /// one's snapshot is too old to be checked. Nothing was written; run it again from the start.
-    #[error("the transaction lost against a concurrent one; run it again from the start")]
+    #[error("the transaction conflicted with a concurrent one; retry it from the start")]
     Conflict,
     /// Keys are 1 byte to [`crate::MAX_KEY_BYTES`].
-    #[error("a key of {0} bytes was given; keys have 1 to {max} bytes", max = crate::MAX_KEY_BYTES)]
+    #[error("invalid key of {0} bytes: keys have 1 to {max} bytes", max = crate::MAX_KEY_BYTES)]
     KeySize(usize),
     /// Values are at most [`crate::MAX_VALUE_BYTES`].
-    #[error("a value of {0} bytes was given; values have at most {max} bytes: split it", max = crate::MAX_VALUE_BYTES)]
+    #[error("a value of {0} bytes exceeds the limit of {max} bytes: split it", max = crate::MAX_VALUE_BYTES)]
     ValueTooLarge(usize),
     /// Reads and writes of one transaction together exceed a limit.
     #[error(
-        "the transaction holds {ops} operations of {bytes} bytes; at most {max_ops} and {max_bytes} are taken: \
-         commit smaller steps",
+        "the transaction has {ops} operations and {bytes} bytes, but the limits are {max_ops} and \
+         {max_bytes}: commit in smaller steps",
         max_ops = crate::MAX_TXN_OPS, max_bytes = crate::MAX_TXN_BYTES
     )]
     TxnTooLarge {
@@ -31,11 +31,12 @@ pub enum StoreError {
     },
     /// Stored bytes are not what was stored.
     #[error(
-        "the store is damaged: {0}; restore the folder from a copy, or start it empty if its data can be lost"
+        "the store is damaged: {0}; restore its directory from a backup, or start with an empty one if its \
+         data can be lost"
     )]
     Corrupt(String),
     /// Another process, or another handle in this one, has the store open.
-    #[error("the store {0} is open already; one process at a time can have it: stop the other one first")]
+    #[error("the store {0} is already open in another process: stop that process first")]
     InUse(String),
     /// The file system refused.
     #[error("{doing}: {source}")]
@@ -50,7 +51,7 @@ pub enum StoreError {
     #[error("the store has stopped: {0}; open it again")]
     Failed(String),
     /// Another member of the store's group leads, or none does. A transaction that was being committed may count.
-    #[error("this member of the store's group does not lead now: ask the one that does")]
+    #[error("this member of the store's group is not the leader: send the request to the leader")]
     NotLeading,
     /// The group cannot take a member as it is.
     #[error("{0}")]

@@ -188,7 +188,7 @@ impl Group {
             ..Config::new(id)
         };
         let raft = RawNode::new(&config, view, &logger())
-            .map_err(|e| StoreError::Corrupt(format!("raft refuses the recovered state: {e}")))?;
+            .map_err(|e| StoreError::Corrupt(format!("Raft rejects the recovered state: {e}")))?;
         let checkpoints = [applied; KEPT];
         let (unsaved, waiting, heard) = (VecDeque::new(), VecDeque::new(), BTreeMap::new());
         Ok(Self {
@@ -277,9 +277,9 @@ impl Group {
         if self.is_stranger(of) {
             if self.complains(&address) {
                 tracing::error!(
-                    "the server at {address} has this one for a member of its group, but the folder here has the data of \
-                     another group: if it belongs to that one, remove this member there, empty the folder and add it \
-                     under a new number"
+                    "the server at {address} lists this server as a member of its group, but the directory \
+                     here holds the data of another group: to join that group, remove this member there, \
+                     empty the directory and add the member with a new id"
                 );
             }
             return Ok(());
@@ -287,8 +287,8 @@ impl Group {
         if message.to != self.id {
             if self.complains(&address) {
                 tracing::error!(
-                    "the server at {address} looks for member {} here, and this is member {}: correct `member.id`, or the \
-                     address that the others have of this one",
+                    "the server at {address} expects member {} here, but this is member {}: correct \
+                     `member.id`, or this member's address on the other members",
                     message.to,
                     self.id
                 );
@@ -310,8 +310,8 @@ impl Group {
             && message.commit > self.raft.raft.raft_log.last_index()
         {
             return Err(StoreError::Member(format!(
-                "member {} has lost part of what it had acknowledged: remove it from the group, empty its folder and \
-                 add it again",
+                "member {} has lost log entries that it had acknowledged: remove it from the group, empty \
+                 its directory and add it again",
                 self.id
             )));
         }
@@ -319,7 +319,7 @@ impl Group {
             // It was removed, or has not heard of the sender yet.
             Ok(()) | Err(raft::Error::StepPeerNotFound) => Ok(()),
             Err(error) => {
-                tracing::debug!(%error, "a message without effect");
+                tracing::debug!(%error, "ignoring a Raft message");
                 Ok(())
             }
         }
@@ -640,7 +640,7 @@ impl Group {
     /// The membership changes.
     fn take_in(&mut self, entry: &Entry, now: Nanos) -> Result<Members, StoreError> {
         let unreadable = || {
-            StoreError::Corrupt(format!("log entry {} changes the membership, nobody knows how", entry.index))
+            StoreError::Corrupt(format!("cannot decode the membership change in log entry {}", entry.index))
         };
         let has_decided = self.members.decides(self.id);
         let (changed, context) = if entry.get_entry_type() == EntryType::EntryConfChange {

@@ -40,7 +40,7 @@ impl Ledger {
         let (log, recovered) = SegmentLog::open(disk, machine.store_id, machine.first_segment)?;
         let torn_bytes = recovered.torn_bytes;
         if torn_bytes > 0 {
-            tracing::info!(torn_bytes, "cut an unfinished, never acknowledged batch off the log");
+            tracing::info!(torn_bytes, "truncated an incomplete, unacknowledged batch at the end of the log");
         }
         if machine.first_segment == 0 {
             // From now on an absent log is noticed.

@@ -108,7 +108,7 @@ impl Machine {
         let number = |name: &str| -> Result<u64, StoreError> {
             match numbers.get(name).map_err(wrong)? {
                 Some(value) => Ok(value.value()),
-                None => Err(StoreError::Corrupt(format!("state machine: number {name:?} is missing"))),
+                None => Err(StoreError::Corrupt(format!("state machine: the value {name:?} is missing"))),
             }
         };
         let version = number("version")?;
@@ -157,7 +157,7 @@ impl Machine {
             };
             let record = TxnRecord::decode(payload).ok_or_else(|| {
                 StoreError::Corrupt(format!(
-                    "log entry {} passes its checksum but is no transaction of this release",
+                    "log entry {} passes its checksum, but this release cannot decode its transaction",
                     position.applied
                 ))
             })?;
@@ -202,7 +202,7 @@ impl Machine {
 
     /// Takes in a piece of a picture. `first`: what came before is of another one.
     pub(crate) fn stage(&self, first: bool, pairs: &Pairs) -> Result<(), StoreError> {
-        let doing = "taking in a picture of the store";
+        let doing = "receiving a snapshot of the store";
         let txn = self.unsynced(doing)?;
         if first {
             txn.delete_table(COMING).map_err(|e| StoreError::engine(doing, e))?;
@@ -219,7 +219,7 @@ impl Machine {
 
     /// Puts the picture that has come in the place of the data, durable on return.
     pub(crate) fn install(&mut self, head: SnapshotHead, first_segment: u64) -> Result<(), StoreError> {
-        let doing = "installing a picture of the store";
+        let doing = "installing a snapshot of the store";
         let txn = self.unsynced(doing)?;
         self.writes.hold().discard();
         txn.delete_table(TREE).map_err(|e| StoreError::engine(doing, e))?;

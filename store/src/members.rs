@@ -123,7 +123,7 @@ impl Introduction {
         let is_new = !voters.contains(&self.id) && !learners.contains(&self.id);
         if self.id == 0 || self.address.len() > MAX_ADDRESS_BYTES {
             return Err(StoreError::Member(format!(
-                "a member has a number from 1 and an address of at most {MAX_ADDRESS_BYTES} bytes"
+                "a member needs an id of 1 or higher and an address of at most {MAX_ADDRESS_BYTES} bytes"
             )));
         }
         if is_new && voters.len() + learners.len() == MAX_MEMBERS {

@@ -140,10 +140,10 @@ pub struct Store {
 
 fn real_disk(dir: &Path) -> Result<Arc<dyn Disk>, StoreError> {
     let disk = RealDisk::open(dir)
-        .map_err(|e| StoreError::io(format!("opening the store folder {}", dir.display()), e))?;
+        .map_err(|e| StoreError::io(format!("opening the store directory {}", dir.display()), e))?;
     // Runs that kill servers ask for it, as for `fs3_storage::engine::LossyDisk`; releases do not listen.
     if cfg!(debug_assertions) && std::env::var_os("FIREFLY_LOSSY_DISK").is_some() {
-        tracing::warn!(dir = %dir.display(), "what is not synced is lost with this process");
+        tracing::warn!(dir = %dir.display(), "simulating a lossy disk: unsynced writes are lost when this process exits");
         return Ok(Arc::new(VolatileDisk(disk)));
     }
     Ok(Arc::new(disk))
@@ -217,10 +217,13 @@ impl Store {
             Ledger::open(real_disk(dir)?, options.cache_bytes, options.checkpoint_bytes, founding)?;
         let is = ledger.machine().member;
         if is != member {
-            return refuse(format!("it is of member {is}, not of {member}"));
+            return refuse(format!("it belongs to member {is}, not to member {member}"));
         }
         if view.changes_members() {
-            return refuse("members were being added or removed when it stopped: take another one's".into());
+            return refuse(
+                "a membership change was in progress when it stopped: use the directory of another member"
+                    .into(),
+            );
         }
         ledger.keep_only_this()
     }
@@ -245,7 +248,8 @@ impl Store {
         let writes = machine.writes.clone();
         if !members.is_alone(member) && membership.is_none() {
             return Err(StoreError::Member(format!(
-                "{place} belongs to a group of several members; the settings say nothing of them"
+                "{place} belongs to a group of several members, but the configuration has no `member` \
+                 section"
             )));
         }
         let started_empty = new_group != 0 && members.group == new_group;
@@ -262,7 +266,7 @@ impl Store {
             .name("store".into())
             .spawn(move || {
                 if let Err(error) = driver.run(&inbox) {
-                    tracing::error!(%place, %error, "the store stops");
+                    tracing::error!(%place, %error, "the store is stopping");
                 }
             })
             .map_err(|e| StoreError::io("starting the store's thread", e))?;
@@ -327,7 +331,7 @@ impl Store {
     /// Takes in what another member's [`crate::Peers`] have carried here.
     pub async fn receive(&self, bytes: &[u8]) -> Result<(), StoreError> {
         let Some((sender, said)) = Said::decode(bytes) else {
-            return Err(StoreError::Member("that is not what members of a group say to each other".into()));
+            return Err(StoreError::Member("cannot decode a message from a member of the group".into()));
         };
         let gone = || self.queue.shared.gone();
         match said {
@@ -347,7 +351,10 @@ impl Store {
     /// Adds a member, whose store is open and empty. Returns once it has a say.
     pub async fn add(&self, id: u64, address: &str) -> Result<(), StoreError> {
         let Some(own) = &self.membership else {
-            return Err(StoreError::Member("this store was opened without a way to other members".into()));
+            return Err(StoreError::Member(
+                "this store was opened without a `member` configuration, so it cannot reach other members"
+                    .into(),
+            ));
         };
         // Whoever comes must know where this one is.
         self.change(ConfChangeType::AddNode, own.id, &own.address).await?;
@@ -357,7 +364,8 @@ impl Store {
             if !self.catches_up(id).await? {
                 self.remove(id).await?;
                 return Err(StoreError::Member(format!(
-                    "no member {id} answers at {address}: its server must run, with this number and an empty folder"
+                    "member {id} does not respond at {address}: start its server with this id and an empty \
+                     directory"
                 )));
             }
         }

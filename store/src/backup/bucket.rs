@@ -95,7 +95,7 @@ impl Client {
             Some(endpoint) => endpoint.clone(),
             None => format!("https://s3.{}.amazonaws.com", access.region),
         };
-        let refuse = |why: String| wrong(format!("{endpoint:?} is not the address of a server: {why}"));
+        let refuse = |why: String| wrong(format!("{endpoint:?} is not a valid server address: {why}"));
         let address = endpoint.parse().map_err(|error: url::ParseError| refuse(error.to_string()))?;
         // Self-hosted servers seldom have a host name per bucket, and a wildcard certificate covers only one level.
         let is_in_host = access.is_in_host.unwrap_or(access.endpoint.is_none() && !name.contains('.'));
@@ -188,7 +188,7 @@ impl Bucket {
             let limit = if has_contact { self.retry.after_contact } else { self.retry.before_contact };
             let delay = DELAYS.delay(attempts, Duration::ZERO, rand::random()).unwrap_or(DELAYS.most);
             if attempts >= MIN_ATTEMPTS && started.elapsed() + delay > limit {
-                break wrong(format!("{} does not serve: {why}", client.server()));
+                break wrong(format!("{} is unavailable: {why}", client.server()));
             }
             if attempts.is_multiple_of(10) {
                 tracing::warn!(server = client.server(), attempts, why, "retrying an S3 request");

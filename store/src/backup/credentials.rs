@@ -109,9 +109,9 @@ impl Access {
                 file.display()
             ),
             None => format!(
-                "there are no keys for it: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write them into \
-                 ~/.aws/credentials, section [{profile}], of the user that the servers run as, or name a file with \
-                 `backup_keys`"
+                "no S3 credentials found: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or add them to \
+                 section [{profile}] of ~/.aws/credentials of the user that the servers run as, or name a \
+                 credentials file with `backup_keys`"
             ),
         })?;
         let of_services = || {
@@ -126,9 +126,11 @@ impl Access {
             // Other servers seldom care.
             (None, Some(_)) => "us-east-1".into(),
             (None, None) => {
-                return Err("its region is not known: set AWS_REGION, or `region` in the file with the keys; for a server \
-                            other than Amazon's, set AWS_ENDPOINT_URL or `endpoint_url`"
-                    .into());
+                return Err(
+                    "its region is unknown: set AWS_REGION, or `region` in the credentials file; for a \
+                     server other than Amazon's, set AWS_ENDPOINT_URL or `endpoint_url`"
+                        .into(),
+                );
             }
         };
         let is_in_host = match value(&[], "addressing_style").as_deref() {
@@ -203,7 +205,7 @@ mod tests {
         let refusal =
             |named, variables: &[(&str, &str)]| find(named, variables, &[("/empty", "")]).err().unwrap();
         assert!(refusal(None, &[("HOME", "/h")]).contains("AWS_ACCESS_KEY_ID"));
-        assert!(refusal(None, &[("AWS_ACCESS_KEY_ID", "half")]).contains("no keys"));
+        assert!(refusal(None, &[("AWS_ACCESS_KEY_ID", "half")]).contains("no S3 credentials"));
         assert!(refusal(Some("/empty"), &[]).contains("/empty has no `aws_access_key_id`"));
         assert!(refusal(Some("/absent"), &[]).contains("cannot read /absent"));
         let keys = [("AWS_ACCESS_KEY_ID", "A"), ("AWS_SECRET_ACCESS_KEY", "a")];

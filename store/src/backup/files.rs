@@ -76,7 +76,7 @@ fn check(name: Name, bytes: Vec<u8>) -> io::Result<Checked> {
         let original = Name { run: head.run, number: head.number, ..name }.text();
         return Err(io::Error::new(
             ErrorKind::InvalidData,
-            format!("it was written as {original}; name it so again"),
+            format!("it was written as {original}; restore that name"),
         ));
     }
     Ok(Checked { bytes, moment: head.moment })

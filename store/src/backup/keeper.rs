@@ -94,7 +94,7 @@ impl Drop for Keeper {
         self.stop = None;
         let ended = self.ended.get_mut().unwrap_or_else(PoisonError::into_inner);
         if ended.recv_timeout(FLUSH_TIMEOUT) == Err(mpsc::RecvTimeoutError::Timeout) {
-            tracing::warn!("the backup lacks the last changes: its location did not take them in time");
+            tracing::warn!("the backup is missing the last changes: the upload timed out");
         }
     }
 }

@@ -225,7 +225,7 @@ async fn what_is_damaged_or_missing_is_named_and_what_is_before_it_can_be_had() 
     assert_eq!(restored(&backup).await.unwrap(), [(b"key".to_vec(), b"0".to_vec())]);
     std::fs::write(&third, bytes).unwrap();
     std::fs::copy(&third, &second).unwrap();
-    assert!(refusal(restored(&backup).await).contains("name it so again"), "it was written as the first");
+    assert!(refusal(restored(&backup).await).contains("restore that name"), "it was written as the first");
 
     let into = dir.path().join("taken");
     std::fs::create_dir_all(into.join("log")).unwrap();

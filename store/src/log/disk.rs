@@ -187,7 +187,7 @@ impl DiskFile for RealFile {
         if self.end > self.written && bytes.len() <= SHORT_FRAME && self.room.has_plenty() {
             self.written = self.end + AHEAD as u64;
             if let Err(error) = self.file.write_all_at(&vec![0; AHEAD], self.end) {
-                tracing::debug!(%error, "the log grows with each frame");
+                tracing::debug!(%error, "cannot preallocate the log; it grows with each frame");
             }
         }
         Ok(())

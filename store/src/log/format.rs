@@ -49,10 +49,10 @@ impl SegmentHeader {
     /// `Err` holds what is wrong.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
         let Some(head) = bytes.get(..SEGMENT_HEADER_BYTES) else {
-            return Err(format!("{} bytes are shorter than a segment header", bytes.len()));
+            return Err(format!("a segment of {} bytes is shorter than its header", bytes.len()));
         };
         if head[..8] != SEGMENT_MAGIC {
-            return Err("it does not start like a log segment".into());
+            return Err("it has no log segment header".into());
         }
         if le32(head, 60) != crc32c::crc32c(&head[..60]) {
             return Err("the segment header fails its checksum".into());
@@ -155,7 +155,7 @@ pub(crate) fn parse_frame(bytes: &[u8], store_id: u64, segment: u64) -> Parsed {
         return Parsed::End;
     }
     let Some(head) = bytes.get(..FRAME_HEADER_BYTES) else {
-        return Parsed::Bad("a frame header is cut short".into());
+        return Parsed::Bad("a frame header is truncated".into());
     };
     if le32(head, 0) != FRAME_MAGIC {
         return Parsed::Bad("no frame starts here".into());
@@ -165,7 +165,7 @@ pub(crate) fn parse_frame(bytes: &[u8], store_id: u64, segment: u64) -> Parsed {
         return Parsed::Bad(format!("a frame claims {length} bytes"));
     }
     let Some(payload) = bytes.get(FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + length) else {
-        return Parsed::Bad("a frame is cut short".into());
+        return Parsed::Bad("a frame is truncated".into());
     };
     if le32(head, 20) != frame_crc(store_id, segment, &head[..20], payload) {
         return Parsed::Bad("a frame fails its checksum".into());
@@ -175,7 +175,7 @@ pub(crate) fn parse_frame(bytes: &[u8], store_id: u64, segment: u64) -> Parsed {
         Some(records) => {
             Parsed::Frame(Frame { sequence: le64(head, 8), records, bytes: padded.min(bytes.len()) })
         }
-        None => Parsed::Bad("a frame checks out but its records make no sense".into()),
+        None => Parsed::Bad("a frame passes its checksum, but its records are invalid".into()),
     }
 }
 

@@ -60,7 +60,7 @@ impl SegmentLog {
         store_id: u64,
         first_needed: u64,
     ) -> Result<(Self, Recovered), StoreError> {
-        let listing = disk.list().map_err(|e| StoreError::io("listing the log folder", e))?;
+        let listing = disk.list().map_err(|e| StoreError::io("listing the log directory", e))?;
         let mut segments: Vec<u64> = listing.iter().filter_map(|n| segment_of(n)).collect();
         segments.sort_unstable();
         // Older ones are leftovers of a compaction that was cut short.
@@ -68,7 +68,7 @@ impl SegmentLog {
         let contiguous = segments.windows(2).all(|w| w[1] == w[0] + 1);
         if !contiguous || (first_needed > 0 && segments.first() != Some(&first_needed)) {
             return Err(StoreError::Corrupt(format!(
-                "segments {first_needed:#x} and up are wanted in the log, {segments:x?} are there"
+                "the log needs segments {first_needed:#x} and up, but has {segments:x?}"
             )));
         }
 
@@ -186,7 +186,7 @@ impl SegmentLog {
                 .map_err(|e| StoreError::io(format!("removing {}", file_name(segment)), e))?;
         }
         self.closed.drain(..gone.len());
-        self.disk.sync_dir().map_err(|e| StoreError::io("syncing the log folder", e))
+        self.disk.sync_dir().map_err(|e| StoreError::io("syncing the log directory", e))
     }
 
     pub(crate) fn segment_bytes(&self) -> u64 {
@@ -251,17 +251,19 @@ impl Replay {
                 // Its creation was cut short, before anything was acknowledged in it.
                 self.recovered.torn_bytes += torn(&bytes);
                 disk.remove(&name).map_err(|e| StoreError::io(format!("removing {name}"), e))?;
-                disk.sync_dir().map_err(|e| StoreError::io("syncing the log folder", e))?;
+                disk.sync_dir().map_err(|e| StoreError::io("syncing the log directory", e))?;
                 return Ok(false);
             }
         };
         if header.store_id != store_id || header.segment != segment {
-            return Err(corrupt("it belongs to another store: the folder holds a mixture".into()));
+            return Err(corrupt(
+                "it belongs to another store: the directory mixes files of several stores".into(),
+            ));
         }
         let mut next_frame = self.next_frame.unwrap_or(header.first_frame);
         if header.first_frame != next_frame {
             return Err(corrupt(format!(
-                "it starts with frame {}, {next_frame} is wanted",
+                "it starts with frame {} instead of {next_frame}",
                 header.first_frame
             )));
         }
@@ -272,7 +274,7 @@ impl Replay {
                 Parsed::Frame(frame) => {
                     if frame.sequence != next_frame {
                         return Err(corrupt(format!(
-                            "frame {} stands where {next_frame} is wanted",
+                            "found frame {} instead of {next_frame}",
                             frame.sequence
                         )));
                     }
@@ -284,7 +286,7 @@ impl Replay {
                 }
                 Parsed::Bad(what) => {
                     if !is_last {
-                        return Err(corrupt(format!("{what} at byte {at}, in a segment that was closed")));
+                        return Err(corrupt(format!("{what} at byte {at}, in a closed segment")));
                     }
                     if let Some(next) = find_frame(&bytes, at + 1, store_id, segment) {
                         return Err(corrupt(format!(
@@ -293,7 +295,7 @@ impl Replay {
                     }
                     self.recovered.torn_bytes += torn(&bytes[at..]);
                     disk.truncate(&name, at as u64)
-                        .map_err(|e| StoreError::io(format!("cutting the torn tail off {name}"), e))?;
+                        .map_err(|e| StoreError::io(format!("truncating the torn tail of {name}"), e))?;
                     break;
                 }
             }

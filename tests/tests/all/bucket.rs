@@ -46,10 +46,10 @@ fn an_s3_backup_catches_up_after_an_outage_and_restores_lost_servers() {
     eventually("the status shows why the backup lags", || {
         backups(&cluster)
             .iter()
-            .any(|backup| backup["why"].as_str().is_some_and(|why| why.contains("does not serve")))
+            .any(|backup| backup["why"].as_str().is_some_and(|why| why.contains("is unavailable")))
     });
     let table = cluster.ff(&["store", "status"]).ok();
-    assert!(table.contains("does not serve"), "{table}");
+    assert!(table.contains("is unavailable"), "{table}");
     server.up();
     eventually("the backup catches up", || is_fresh(&cluster));
 
