@@ -22,7 +22,7 @@ pub fn pass(socket: impl AsFd, bytes: &[u8], descriptors: &[BorrowedFd<'_>]) -> 
         return Err(io::Error::other("too many descriptors for one message"));
     }
     let sent = rustix::net::sendmsg(socket, &[IoSlice::new(bytes)], &mut control, SendFlags::NOSIGNAL)?;
-    if sent == bytes.len() { Ok(()) } else { Err(io::Error::other("the message was cut")) }
+    if sent == bytes.len() { Ok(()) } else { Err(io::Error::other("the message was truncated")) }
 }
 
 /// Receives what [`pass`] sent: how many bytes, and the descriptors.

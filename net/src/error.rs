@@ -18,7 +18,8 @@ pub enum CallError {
     Remote(#[from] WireError),
     /// No answer in time.
     #[error(
-        "no answer from {peer} to method {method} within {after:?}: it may or may not have happened; ask again with the same request id"
+        "no response from {peer} to method {method} within {after:?}: the call may or may not have taken \
+         effect; retry with the same request id"
     )]
     Timeout {
         /// Address called.
@@ -30,7 +31,8 @@ pub enum CallError {
     },
     /// The connection ended while the call was in flight.
     #[error(
-        "the connection to {peer} ended before the answer came ({reason}): the call may or may not have happened"
+        "the connection to {peer} ended before the response arrived ({reason}): the call may or may not \
+         have taken effect"
     )]
     Disconnected {
         /// Address called.
@@ -47,7 +49,7 @@ pub enum CallError {
         source: io::Error,
     },
     /// The handshake failed; nothing was sent.
-    #[error("{peer} and this process did not come to terms: {reason}")]
+    #[error("the handshake with {peer} failed: {reason}")]
     Refused {
         /// Address called.
         peer: String,
@@ -89,7 +91,7 @@ impl CallError {
 #[non_exhaustive]
 pub enum HandshakeError {
     /// The other side does not speak this protocol at all.
-    #[error("what came is not a Firefly handshake")]
+    #[error("the peer did not send a Firefly handshake")]
     NotFirefly,
     /// A field holds a value that this version does not define.
     #[error("a handshake message is malformed: {0}")]
@@ -112,16 +114,16 @@ pub enum HandshakeError {
     #[error("the server belongs to another cluster; check the address and the cluster id")]
     WrongCluster,
     /// An RPC client met a channel listener, or the other way round.
-    #[error("the port serves another purpose (RPC against channel); check the address")]
+    #[error("the port serves another protocol (RPC instead of channels, or the reverse); check the address")]
     WrongPurpose,
     /// The other side does not hold the same secret.
-    #[error("the other side does not hold the same cluster secret; check the secret files of both")]
+    #[error("the peer has a different cluster secret; check the secret files on both sides")]
     WrongSecret,
     /// The server takes no more connections now.
-    #[error("the server is at its limit of connections; try again later")]
+    #[error("the server has reached its connection limit; try again later")]
     Full,
     /// Only RDMA may be used, and this device does not reach the other side.
-    #[error("RDMA was asked for and does not work (device {device}): {reason}")]
+    #[error("RDMA is required but does not work (device {device}): {reason}")]
     Rail {
         /// This side's device.
         device: String,
@@ -129,16 +131,16 @@ pub enum HandshakeError {
         reason: String,
     },
     /// What the sides said about their RDMA devices makes no sense.
-    #[error("the negotiation of RDMA went wrong: {0}")]
+    #[error("RDMA negotiation failed: {0}")]
     Negotiation(String),
     /// The server asks for TLS and this side did not use it.
-    #[error("the server uses TLS and this side does not; set `tls` alike on both")]
+    #[error("the server uses TLS and this side does not; set `tls` to the same value on both")]
     TlsWanted,
     /// TLS was not agreed on.
     #[error("TLS failed: {0}")]
     Tls(String),
     /// Took too long.
-    #[error("the handshake did not finish in time")]
+    #[error("the handshake timed out")]
     TimedOut,
     /// The connection ended during the handshake.
     #[error("the connection ended during the handshake: {0}")]
@@ -169,16 +171,16 @@ pub enum LinkError {
     #[error("the transport failed: {0}")]
     Io(#[from] io::Error),
     /// The peer neither takes nor gives the bytes of a message that has begun.
-    #[error("the peer moved no byte of a message for {0:?}")]
+    #[error("the transfer of a message stalled for {0:?}")]
     Stalled(Duration),
     /// The peer moves the bytes of a message, but hardly: its memory would be held for ever.
-    #[error("the peer moved a message slower than {0} bytes a second")]
+    #[error("the peer transferred a message slower than {0} bytes per second")]
     Dribbled(u64),
     /// The peer's host acknowledges nothing any more: power, cable or network.
     #[error("the peer's host has acknowledged nothing for {0:?}")]
     Vanished(Duration),
     /// The peer sent something that the protocol does not allow.
-    #[error("the peer broke the protocol: {0}")]
+    #[error("the peer violated the protocol: {0}")]
     Protocol(String),
     /// A device said no.
     #[error("{device}: {what} failed: {reason}")]

@@ -63,7 +63,7 @@ pub enum Traffic {
 pub struct Class {
     /// InfiniBand service level, 0 to 15.
     pub service_level: u8,
-    /// Traffic class of RoCE packets and type of service (IP_TOS) of TCP's: the DSCP times four.
+    /// Traffic class of RoCE packets and type of service (IP_TOS) of TCP packets: the DSCP times four.
     pub traffic_class: u8,
 }
 
@@ -71,31 +71,29 @@ pub struct Class {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct NetOptions {
-    /// Which transports may be used. Default auto. `FIREFLY_TRANSPORT` overrides it.
+    /// Allowed transports: auto, tcp or rdma. Default auto. `FIREFLY_TRANSPORT` overrides it.
     pub transport: Transport,
-    /// RDMA devices to use: "mlx5_0" (all its ports), "mlx5_0:2" (one port), "mlx5_*" (all whose
-    /// name begins so, perhaps none). Default: all. `FIREFLY_RDMA_DEVICES` (with commas between)
-    /// overrides it.
+    /// RDMA devices to use: "mlx5_0" (all its ports), "mlx5_0:2" (one port) or "mlx5_*" (all devices with
+    /// that prefix, possibly none). Default: all. `FIREFLY_RDMA_DEVICES` (comma-separated) overrides it.
     pub devices: Vec<String>,
-    /// Whether calls give their peers a right to memory that ends with the call (memory windows of
-    /// type 2), where a device has them, instead of one that lasts as long as the memory is
-    /// registered. Default false, because it depends on the driver doing it well: Soft-RoCE of Linux
-    /// 6.12 does it wrong when packets are lost. Costs a request for each payload.
+    /// Use type 2 memory windows on devices that have them, so that a peer can access a buffer only during
+    /// its call, not for as long as the memory is registered. Costs one work request per payload. Default
+    /// false, because it relies on the driver: Soft-RoCE in Linux 6.12 mishandles it when packets are lost.
     pub memory_windows: bool,
-    /// Encrypt what goes between members, by TLS 1.3 on TCP: for networks that others can read or
-    /// write. Default no: members are trusted to deliver what they send, and encrypting takes the
-    /// processor's time. RDMA is not used then. Must be alike on all.
+    /// Encrypt traffic within the cluster with TLS 1.3 over TCP, for untrusted networks. It disables RDMA and
+    /// must be the same on all nodes. Default false: the network is trusted, and encryption costs CPU time.
     pub tls: bool,
-    /// File data.
+    /// Traffic class of file data.
     pub storage: Class,
-    /// Metadata and other small calls.
+    /// Traffic class of metadata and other small calls.
     pub control: Class,
-    /// Collectives.
+    /// Traffic class of collectives.
     pub collective: Class,
-    /// How long RDMA adapters wait for a peer's confirmation before they repeat a packet of a collective: 4.096
-    /// microseconds times two to this power, 31 at most. Default 18: with the repeats, a path may fail for eight seconds.
+    /// RDMA acknowledgement timeout for collectives, after which the adapter retransmits a packet: 4.096
+    /// microseconds times two to this power, at most 31. Default 18: with the retries, a path may be down for
+    /// eight seconds.
     pub collective_timeout: Option<u8>,
-    /// How often they repeat it before the peer counts as lost, 7 at most. Default 7.
+    /// Number of retransmissions before the peer counts as lost, at most 7. Default 7.
     pub collective_retries: Option<u8>,
 }
 
@@ -144,16 +142,21 @@ impl NetOptions {
 #[non_exhaustive]
 pub enum FabricError {
     /// No such transport.
-    #[error("{0:?} is no transport: give auto, tcp or rdma (option net.transport, or {TRANSPORT_VARIABLE})")]
+    #[error(
+        "{0:?} is not a valid transport: use auto, tcp or rdma (option net.transport, or \
+         {TRANSPORT_VARIABLE})"
+    )]
     Transport(String),
     /// Not the name of a device.
     #[error(
-        "{0:?} names no RDMA device: give names such as mlx5_0, mlx5_0:1 or mlx5_* (option net.devices, or {DEVICES_VARIABLE})"
+        "{0:?} is not a valid RDMA device name: use names such as mlx5_0, mlx5_0:1 or mlx5_* (option \
+         net.devices, or {DEVICES_VARIABLE})"
     )]
     DeviceName(String),
     /// A device that was named is not there.
     #[error(
-        "there is no RDMA device {name:?} (option net.devices, or {DEVICES_VARIABLE}); this machine has: {found}. A name such as mlx5_* may match none"
+        "there is no RDMA device {name:?} (option net.devices, or {DEVICES_VARIABLE}); this machine has: \
+         {found}. To make a device optional, use a pattern such as mlx5_*"
     )]
     NoSuchDevice {
         /// As asked for.
@@ -162,13 +165,13 @@ pub enum FabricError {
         found: String,
     },
     /// An InfiniBand service level is a number of four bits.
-    #[error("service level {0} is over 15")]
+    #[error("service level {0} exceeds the maximum of 15")]
     ServiceLevel(u8),
     /// A queue pair's time limit has five bits, its number of repeats three.
-    #[error("collective_timeout is {0} and collective_retries {1}: at most 31 and 7 are possible")]
+    #[error("collective_timeout is {0} and collective_retries is {1}: the limits are 31 and 7")]
     Repeats(u8, u8),
     /// [`Fabric::install`] came after the first use.
-    #[error("the process's network is in use already: options given now would have no effect")]
+    #[error("cannot set network options: this process is already using the network")]
     InUse,
 }
 
@@ -314,7 +317,7 @@ impl Fabric {
         }
         let wanted = options.devices.iter().map(|text| Wanted::parse(text)).collect::<Result<Vec<_>, _>>()?;
         let (rails, why_none) = match options.transport {
-            _ if options.tls => (Vec::new(), Some("TLS was asked for, which RDMA does not carry".to_owned())),
+            _ if options.tls => (Vec::new(), Some("TLS is enabled, and RDMA does not support it".to_owned())),
             Transport::Tcp => (Vec::new(), Some("TCP was asked for".to_owned())),
             Transport::Auto | Transport::Rdma => match Device::names() {
                 Ok(names) => find_rails(&wanted, &names, options.memory_windows)?,
@@ -353,7 +356,7 @@ impl Fabric {
         SHARED
             .get_or_init(|| {
                 NetOptions::default().overridden().and_then(Fabric::open).unwrap_or_else(|error| {
-                    tracing::error!(%error, "the network's options cannot be followed");
+                    tracing::error!(%error, "cannot apply the network options");
                     let options = NetOptions::default();
                     let why_none = Some(error.to_string());
                     let rails = Vec::new();
@@ -471,7 +474,7 @@ fn find_rails(
         (true, true, false) => Some(format!("no RDMA device matches; this machine has: {}", found())),
     };
     for problem in problems {
-        tracing::warn!(%problem, "an RDMA device is left out");
+        tracing::warn!(%problem, "skipping an RDMA device");
     }
     Ok((rails, why_none))
 }

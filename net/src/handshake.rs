@@ -216,7 +216,7 @@ impl Initiator {
             Status::WrongSecret => HandshakeError::WrongSecret,
             Status::Full => HandshakeError::Full,
             Status::TlsWanted => HandshakeError::TlsWanted,
-            Status::Ok | Status::Malformed => HandshakeError::Malformed("the server says so"),
+            Status::Ok | Status::Malformed => HandshakeError::Malformed("the server rejected it"),
         }
     }
 

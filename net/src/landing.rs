@@ -82,7 +82,7 @@ impl Drop for Map {
     fn drop(&mut self) {
         // SAFETY: mapped in `new`, and whoever had the kernel write there held this.
         if let Err(error) = unsafe { rustix::mm::munmap(self.at.as_ptr().cast(), self.len) } {
-            tracing::warn!(%error, "a client's memory stays mapped");
+            tracing::warn!(%error, "cannot unmap a client's memory");
         }
     }
 }
@@ -101,7 +101,7 @@ impl Place {
             return None;
         }
         let map = self.memory.map(self.window);
-        let map = map.inspect_err(|error| tracing::debug!(%error, "a client's memory cannot be mapped"));
+        let map = map.inspect_err(|error| tracing::debug!(%error, "cannot map a client's memory"));
         Some(Landing { map: map.ok()?, address: self.window.address, len })
     }
 }

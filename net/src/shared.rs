@@ -45,7 +45,9 @@ impl Memory {
     pub(crate) fn get() -> Option<&'static Memory> {
         let memory = MEMORY.get_or_init(|| {
             Memory::new()
-                .inspect_err(|error| tracing::info!(%error, "no memory to share with this machine's servers"))
+                .inspect_err(
+                    |error| tracing::info!(%error, "cannot create shared memory for servers on this machine"),
+                )
                 .ok()
         });
         memory.as_ref().filter(|memory| memory.is_ours())
@@ -106,7 +108,7 @@ impl Drop for Piece {
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let freed = rustix::fs::fallocate(&self.memory.file, hole, self.offset, self.len as u64);
         if let Err(error) = unmapped.and(freed) {
-            tracing::warn!(%error, "payload memory stays taken");
+            tracing::warn!(%error, "cannot free payload memory");
         }
     }
 }

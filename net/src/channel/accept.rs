@@ -130,7 +130,7 @@ impl Making {
                     // Nothing is said here meanwhile; the end is noticed.
                     return match self.talk.hear(1) {
                         Ok(None) => self.overdue(),
-                        Ok(Some(_)) => Some(Outcome::Refused("it spoke out of turn".into())),
+                        Ok(Some(_)) => Some(Outcome::Refused("it sent a frame out of order".into())),
                         Err(e) => Some(Outcome::Refused(e.to_string())),
                     };
                 }
@@ -212,7 +212,7 @@ impl Making {
                 channel.give_up();
                 self.without_rdma(main, why, false)
             }
-            (_, frame) => Stage::Over(Outcome::Refused(format!("{frame:?} came out of turn"))),
+            (_, frame) => Stage::Over(Outcome::Refused(format!("unexpected frame {frame:?}"))),
         }
     }
 
@@ -298,7 +298,9 @@ impl ChannelListener {
                         match take_lane(&mut making, id, index, talk) {
                             // Its channel may be complete now: look at all again.
                             Ok(()) => at = 0,
-                            Err(reason) => tracing::warn!(%peer, %reason, "refused a channel's connection"),
+                            Err(reason) => {
+                                tracing::warn!(%peer, %reason, "refused a connection for a channel")
+                            }
                         }
                     }
                     Outcome::Refused(reason) => tracing::warn!(%peer, %reason, "refused a channel"),
@@ -308,7 +310,7 @@ impl ChannelListener {
                 }
             }
             if Instant::now() >= deadline {
-                return Err(ChannelError::Deadline("a channel from a peer with the right secret".into()));
+                return Err(ChannelError::Deadline("accepting an authenticated channel".into()));
             }
             while making.len() < MAX_HANDSHAKES {
                 match self.listener.accept() {
@@ -351,12 +353,12 @@ fn take_lane(making: &mut [Making], id: [u8; 16], index: usize, mut talk: Talk) 
         _ => None,
     });
     let Some(place @ None) = place else {
-        return Err(format!("no channel waits for its connection {index}"));
+        return Err(format!("no channel expects connection {index}"));
     };
     talk.say(&Frame::Ready.encode());
     match talk.flush() {
         Ok(true) => *place = Some(talk.stream),
-        Ok(false) => return Err("a socket without room for three bytes".into()),
+        Ok(false) => return Err("the socket's send buffer is full".into()),
         Err(e) => return Err(e.to_string()),
     }
     Ok(())

@@ -68,7 +68,7 @@ impl Dial<'_> {
     }
 
     fn overdue(&self) -> ChannelError {
-        ChannelError::Deadline(format!("a channel to {}", self.addr))
+        ChannelError::Deadline(format!("connecting a channel to {}", self.addr))
     }
 
     /// Waits until the talk can go on.
@@ -134,7 +134,7 @@ impl Dial<'_> {
     }
 
     fn unexpected(&self, frame: &Frame) -> ChannelError {
-        ChannelError::Protocol(format!("{frame:?} is no answer at this place of the negotiation"))
+        ChannelError::Protocol(format!("unexpected frame {frame:?} during the negotiation"))
     }
 
     fn negotiate(
@@ -239,7 +239,7 @@ impl Dial<'_> {
         channel.probe()?;
         while !channel.heard() {
             if Instant::now() >= until {
-                return Err(ChannelError::Deadline("a message each way over the queue pairs".into()));
+                return Err(ChannelError::Deadline("the RDMA probe of the queue pairs".into()));
             }
             let mut fds = Vec::new();
             channel.poll_fds(&mut fds);

@@ -78,7 +78,7 @@ pub enum ChannelError {
         reason: String,
     },
     /// The peer broke the protocol.
-    #[error("the peer broke the channel's protocol: {0}")]
+    #[error("the peer violated the channel protocol: {0}")]
     Protocol(String),
     /// An RDMA device could not do its work.
     #[error("{device}: {what}: {reason}")]
@@ -92,7 +92,8 @@ pub enum ChannelError {
     },
     /// RDMA was demanded and cannot be had.
     #[error(
-        "{peer} cannot be reached by RDMA, which was demanded: {why}; repair it, or allow TCP (transport auto)"
+        "RDMA is required, but {peer} is not reachable over it: {why}; fix the RDMA path, or allow TCP \
+         (transport auto)"
     )]
     NoRdma {
         /// Address of the peer.
@@ -105,14 +106,15 @@ pub enum ChannelError {
     Options(FabricError),
     /// Encryption was asked for.
     #[error(
-        "TLS was asked for (option net.tls), and channels do not encrypt: run collectives in processes whose network is without it"
+        "net.tls is set, but channels do not support encryption: run collectives in processes without \
+         net.tls"
     )]
     NotEncrypted,
     /// The caller broke the channel's rules; nothing was done.
     #[error("misuse of a channel: {0}")]
     Misuse(&'static str),
     /// Not done by the deadline.
-    #[error("{0} was not done by the deadline")]
+    #[error("{0} timed out")]
     Deadline(String),
     /// The peer could not be reached.
     #[error("cannot connect a channel to {peer}: {reason}")]
@@ -161,7 +163,7 @@ impl ChannelError {
             }
             other => ChannelError::Device {
                 device: device.to_owned(),
-                what: "its work failed".to_owned(),
+                what: "a work request failed".to_owned(),
                 reason: other.to_string(),
             },
         }

@@ -190,7 +190,8 @@ impl Frame {
             && version != VERSION
         {
             return Err(ChannelError::Protocol(format!(
-                "the peer negotiates in version {version}, this side in {VERSION}: run one version in a job"
+                "the peer uses negotiation version {version} and this side {VERSION}: run the same release \
+                 on all ranks of a job"
             )));
         }
         Frame::read(Fields(body)).map_err(|what| {
@@ -248,7 +249,7 @@ pub(super) fn choose<'a>(
         }
     }
     if at.0.to_canonical().is_loopback() && !demanded {
-        return without("the peer is reached by loopback".into());
+        return without("the peer is on a loopback address".into());
     }
     match pair(&theirs.rails, ports, at, spread, Some(Suits { theirs: &theirs.suits, ours: &ours.suits })) {
         Some(pair) => Choice::Rails(pair),

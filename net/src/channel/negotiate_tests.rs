@@ -57,7 +57,7 @@ fn frames_round_trip_and_nothing_shorter_or_longer_is_read() {
     let mut newer = frames()[0].encode();
     newer[3] = 3;
     let error = decode(&newer).unwrap_err().to_string();
-    assert!(error.contains("version 3, this side in 2"), "{error}");
+    assert!(error.contains("version 3 and this side 2"), "{error}");
     assert!(Frame::body_len([0, 0]).is_err() && Frame::body_len([1, 8]).is_err());
 }
 

@@ -142,7 +142,7 @@ impl StripedChannel {
             let Some(head) = self.sockets[i].peek_wire()? else { return Ok(moved) };
             if head != part_header(number, i, len) {
                 return Err(ChannelError::Protocol(format!(
-                    "a part of {} bytes that is not that of message {number}",
+                    "a part of {} bytes does not belong to message {number}",
                     head.len
                 )));
             }
@@ -197,7 +197,9 @@ impl Channel for StripedChannel {
             return Err(ChannelError::Misuse("post_recv without a peeked message"));
         };
         if next.len != len {
-            return Err(ChannelError::Misuse("post_recv with another length than the peeked message's"));
+            return Err(ChannelError::Misuse(
+                "post_recv with a length other than that of the peeked message",
+            ));
         }
         let parts = if next.place == Place::Striped { self.sockets.len() } else { 1 };
         let number = self.recvs.push(token, parts);

@@ -103,7 +103,7 @@ impl TcpChannel {
     ) -> Result<(), ChannelError> {
         self.check()?;
         if wire.len as u64 > MAX_LEN {
-            return Err(ChannelError::Misuse("a message is longer than a channel takes"));
+            return Err(ChannelError::Misuse("the message exceeds the maximum length of a channel"));
         }
         self.sends.push_back(Send { token, wire: wire.encode(), ptr, len });
         Ok(())
@@ -327,7 +327,9 @@ impl Channel for TcpChannel {
             return Err(ChannelError::Misuse("post_recv without a peeked message"));
         };
         if next.len != len {
-            return Err(ChannelError::Misuse("post_recv with another length than the peeked message's"));
+            return Err(ChannelError::Misuse(
+                "post_recv with a length other than that of the peeked message",
+            ));
         }
         self.post_landing(token, ptr, len);
         Ok(())

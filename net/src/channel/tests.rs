@@ -326,7 +326,7 @@ fn parts_out_of_step_are_noticed() {
     let (channel, _) = listener.accept(&secret(1), soon(), &tcp(2)).unwrap();
     let error = Rank::new(channel, vec![]).until_error();
     let text = error.to_string();
-    assert!(text.contains("connection 2 of 2") && text.contains("is not that of message 0"), "{text}");
+    assert!(text.contains("connection 2 of 2") && text.contains("does not belong to message 0"), "{text}");
     drop(thread.join().unwrap());
 }
 

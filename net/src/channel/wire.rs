@@ -55,10 +55,13 @@ impl WireHeader {
     pub(super) fn decode(wire: &[u8; WIRE_HEADER], allowed: &[Place]) -> Result<WireHeader, ChannelError> {
         let broken = |what: String| Err(ChannelError::Protocol(what));
         if wire[..4] != MAGIC {
-            return broken(format!("a message starts with {:02x?}, not with its magic", &wire[..4]));
+            return broken(format!("a message starts with {:02x?} instead of the magic number", &wire[..4]));
         }
         let Some(&place) = allowed.iter().find(|p| **p as u8 == wire[4]) else {
-            return broken(format!("a message's payload is in place {}, which is not in use here", wire[4]));
+            return broken(format!(
+                "a message uses payload placement {}, which this channel does not support",
+                wire[4]
+            ));
         };
         if wire[5..8] != [0; 3] {
             return broken("reserved bytes of a message are not zero".into());
@@ -98,7 +101,7 @@ mod tests {
     fn a_place_that_is_not_in_use_is_refused() {
         let offered = WireHeader { place: Place::Offered, len: 5, header: [1; HEADER_BYTES] };
         let error = WireHeader::decode(&offered.encode(), &[Place::Follows]).unwrap_err().to_string();
-        assert!(error.contains("place 1, which is not in use"), "{error}");
+        assert!(error.contains("placement 1, which this channel does not support"), "{error}");
         assert_eq!(WireHeader::decode(&offered.encode(), &ALL).unwrap(), offered);
     }
 

@@ -140,13 +140,15 @@ impl Memory {
     /// Fetches a request's payload.
     pub(super) fn pull(&self, from: Window, into: &mut [u8]) -> Result<(), LinkError> {
         let Memory::Theirs(memory) = self else {
-            return Err(LinkError::Protocol("a server named memory of its own".into()));
+            return Err(LinkError::Protocol("the server referred to its own memory".into()));
         };
         let mut done = 0;
         while done < into.len() {
             match rustix::io::pread(&memory.file, &mut into[done..], from.address.saturating_add(done as u64))
             {
-                Ok(0) => return Err(LinkError::Protocol("a payload lies beyond the client's memory".into())),
+                Ok(0) => {
+                    return Err(LinkError::Protocol("a payload is outside the client's shared memory".into()));
+                }
                 Ok(n) => done += n,
                 Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return Err(io::Error::from(error).into()),

@@ -325,7 +325,7 @@ impl<R: ReadHalf> TcpRx<R> {
                 return Err(if self.to == self.from {
                     LinkError::Closed
                 } else {
-                    LinkError::Protocol("the stream ended within a message".into())
+                    LinkError::Protocol("the stream ended in the middle of a message".into())
                 });
             }
             self.counters.add_received(got);
@@ -363,7 +363,7 @@ impl<R: ReadHalf> TcpRx<R> {
                 () = tokio::time::sleep_until(deadline) => return Err(error),
             };
             if got == 0 {
-                return Err(LinkError::Protocol("the stream ended within a message".into()));
+                return Err(LinkError::Protocol("the stream ended in the middle of a message".into()));
             }
             self.counters.add_received(got);
             at += got;

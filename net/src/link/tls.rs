@@ -63,7 +63,7 @@ fn refused(error: io::Error) -> HandshakeError {
             | AlertDescription::CertificateUnknown,
         ) => HandshakeError::WrongSecret,
         Error::AlertReceived(AlertDescription::ProtocolVersion) => HandshakeError::Tls(
-            "this side uses TLS and the server does not; set `tls` alike on both".to_owned(),
+            "this side uses TLS and the server does not; set `tls` to the same value on both".to_owned(),
         ),
         other => HandshakeError::Tls(other.to_string()),
     }

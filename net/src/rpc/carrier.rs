@@ -180,7 +180,7 @@ impl Carriers {
         }
         if hello[0] & OFFER_RDMA == 0 {
             stream.write_u8(USE_TCP).await.map_err(ended)?;
-            let why_tcp = Some("the client offers nothing that this side knows".to_owned());
+            let why_tcp = Some("the client offers no transport that this side knows".to_owned());
             return Ok(Made { link: Link::Tcp(tcp::split(stream, options)), why_tcp });
         }
         stream.write_u8(NEGOTIATE).await.map_err(ended)?;
@@ -304,7 +304,7 @@ async fn dial_rail(
     match stream.read_u8().await.map_err(ended)? {
         NEGOTIATE => {}
         USE_TCP => return Ok(Err("the server has no RDMA, or is older than this client".into())),
-        _ => return Err(HandshakeError::Malformed("a carrier was chosen that was not offered")),
+        _ => return Err(HandshakeError::Malformed("the server chose a transport that was not offered")),
     }
     let local = stream.local_addr().map_err(ended)?.ip();
     let rail = match rail.port() {
@@ -328,7 +328,7 @@ async fn dial_rail(
         other => return Err(malformed(other.unexpected("Ready"))),
     }
     if let Err(e) = draft.probe().await {
-        let why = format!("{} does not reach the server's {}: {e}", rail.rail.name(), peer.place.name);
+        let why = format!("{} cannot reach the server's {}: {e}", rail.rail.name(), peer.place.name);
         return refuse(stream, why).await;
     }
     write_frame(stream, &Frame::Use).await?;

@@ -476,7 +476,7 @@ async fn servers_that_break_the_negotiation_are_precise_errors() {
     };
     let frame = |frame: Frame| [&[NEGOTIATE][..], &frame.encode()].concat();
     for (answer, reason) in [
-        (vec![7], "a carrier was chosen that was not offered"),
+        (vec![7], "the server chose a transport that was not offered"),
         (frame(Frame::Use), "a Use came where Accept was due"),
         (vec![NEGOTIATE, 0xFF, 0xFF], "a frame of 65535 bytes"),
     ] {
@@ -528,6 +528,6 @@ async fn rdma_that_was_asked_for_and_is_not_there_is_an_error() {
     let must = client(Fabric::open(options).unwrap());
     let error = must.call(&server.peer, call(ECHO, b"")).await.unwrap_err();
     println!("{error}");
-    assert!(error.to_string().contains("RDMA was asked for and does not work"), "{error}");
+    assert!(error.to_string().contains("RDMA is required but does not work"), "{error}");
     server.stop().await;
 }

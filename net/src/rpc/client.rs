@@ -173,7 +173,7 @@ impl Client {
         let call = Call { method: INFO_METHOD, head: Bytes::new(), send: None, recv: None, timeout };
         let head = self.call(peer, call).await?.head;
         serde_json::from_slice(&head).map_err(|e| {
-            let message = format!("{peer} says about its network what is not understood: {e}");
+            let message = format!("cannot parse the network status of {peer}: {e}");
             CallError::Remote(WireError::new(ErrorKind::Unsupported, message))
         })
     }

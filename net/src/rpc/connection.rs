@@ -184,7 +184,7 @@ impl Connection {
         self.retired.store(true, Ordering::SeqCst);
         let idle = self.lock().in_flight.is_empty();
         if idle {
-            self.end("another connection took its place".into());
+            self.end("it was replaced by another connection".into());
         }
     }
 
@@ -349,14 +349,16 @@ impl Connection {
         }
         drop(turn);
         if too_many {
-            self.end(format!("{MAX_QUARANTINED} calls in a row were given up unanswered"));
+            self.end(format!("{MAX_QUARANTINED} consecutive calls were abandoned without a response"));
         }
     }
 
     /// The reply to `id` is there and asks to be sent.
     fn ready(self: &Arc<Self>, id: u64, bytes: usize) -> Result<(), LinkError> {
         let Some(incast) = &self.incast else {
-            return Err(LinkError::Protocol("a reply asks in a protocol that knows no grants".into()));
+            return Err(LinkError::Protocol(
+                "a reply requested a grant, but this protocol version has no grants".into(),
+            ));
         };
         let wanted = {
             let mut calls = self.lock();
@@ -367,7 +369,11 @@ impl Connection {
                         if wanted { Turn::InLine(incast.wait(self, id, bytes)) } else { Turn::Free(None) };
                     wanted
                 }
-                _ => return Err(LinkError::Protocol(format!("a reply to call {id} asks, which need not"))),
+                _ => {
+                    return Err(LinkError::Protocol(format!(
+                        "the reply to call {id} requested a grant that it does not need"
+                    )));
+                }
             }
         };
         if wanted {
@@ -428,8 +434,7 @@ impl Connection {
             let overdue = calls.quarantined > 0 && calls.in_flight.values().any(is_overdue);
             drop(calls);
             if overdue {
-                return self
-                    .end(format!("a call that was given up stayed unanswered for {MAX_QUARANTINE:?}"));
+                return self.end(format!("an abandoned call had no response for {MAX_QUARANTINE:?}"));
             }
         }
     }
@@ -483,7 +488,7 @@ async fn read_one<R: LinkRx>(me: &Arc<Connection>, rx: &mut R) -> Result<(), Lin
         FrameKind::Request | FrameKind::Grant => return broken(format!("a server sent a {kind:?}")),
     }
     let Some(mut call) = me.take(id) else {
-        return broken(format!("an answer to call {id}, which is not in flight"));
+        return broken(format!("a response to call {id}, which is not in flight"));
     };
     if kind == FrameKind::Error {
         let message = String::from_utf8_lossy(&incoming.head).into_owned();

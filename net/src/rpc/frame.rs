@@ -83,7 +83,7 @@ impl Header {
         let u32_at = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
         if bytes[..2] != MAGIC {
             return broken(format!(
-                "a frame starts with {:02x}{:02x}, not with its magic",
+                "a frame starts with {:02x}{:02x} instead of the magic number",
                 bytes[0], bytes[1]
             ));
         }

@@ -113,7 +113,7 @@ async fn with_and_without_tls_do_not_meet_and_say_why() {
         assert_eq!((got.head.as_ref(), got.data.unwrap().len()), (&b"over TLS"[..], len));
     }
     assert_eq!(member.transport(&secure.peer), Some("tls"));
-    assert!(member.peers()[0].why_not_rdma.as_ref().unwrap().contains("TLS was asked for"));
+    assert!(member.peers()[0].why_not_rdma.as_ref().unwrap().contains("TLS is enabled"));
     let refused = async |client: &Client, peer: &str| match client.call(peer, call(ECHO, b"")).await {
         Err(CallError::Refused { reason, .. }) => reason,
         other => panic!("{other:?}"),
@@ -238,7 +238,7 @@ async fn a_server_that_never_reads_is_given_up_by_name() {
         tokio::join!(serve_raw(&listener), client.call(&peer, Call { send, ..call(ECHO, b"") }));
     let error = ours.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Disconnected);
-    assert!(error.to_string().contains("moved no byte of a message for 300ms"), "{error}");
+    assert!(error.to_string().contains("a message stalled for 300ms"), "{error}");
     until("its memory is free", || client.pool().in_use() == 0).await;
     drop(theirs);
 }
@@ -267,8 +267,8 @@ async fn a_server_that_breaks_the_protocol_loses_the_client_and_no_memory() {
         ("sent a Request", header(FrameKind::Request, 1, 0).encode().to_vec()),
         ("not in flight", header(FrameKind::Reply, 999, 0).encode().to_vec()),
         ("for a buffer of 4096", header(FrameKind::Reply, 1, 4097).encode().to_vec()),
-        ("not with its magic", vec![3; HEADER_BYTES]),
-        ("within a message", header(FrameKind::Reply, 1, 100).encode().to_vec()),
+        ("instead of the magic number", vec![3; HEADER_BYTES]),
+        ("in the middle of a message", header(FrameKind::Reply, 1, 100).encode().to_vec()),
     ];
     for (reason, bytes) in cases {
         let recv = client.pool().try_alloc(4096);

@@ -181,7 +181,7 @@ async fn many_servers_and_a_small_budget() {
     until("all memory comes back", || client.pool().in_use() == 0).await;
 }
 
-/// A server of the release before knows no grants and is not asked to ask.
+/// A server of the release before has no grants and is not asked to ask.
 #[tokio::test]
 async fn an_older_server_is_spoken_to_as_before() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -205,7 +205,7 @@ async fn an_older_server_is_spoken_to_as_before() {
     let request = next(&mut stream).await;
     ready(&mut stream, request.call).await;
     let error = call.await.unwrap().unwrap_err();
-    assert!(error.to_string().contains("knows no grants"), "{error}");
+    assert!(error.to_string().contains("has no grants"), "{error}");
 }
 
 /// Requests with payload wait for the server's memory, which replies hold that wait for grants,

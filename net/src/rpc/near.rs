@@ -47,7 +47,9 @@ pub(super) async fn accept(stream: &mut TcpStream) -> io::Result<Option<(tokio::
         // The client had said the token when it said that it comes: who has not said it is somebody else.
         match receive(&near, token) {
             Ok(memory) => return Ok(Some((near, memory))),
-            Err(error) => tracing::warn!(%error, "somebody else came to take a client's place"),
+            Err(error) => {
+                tracing::warn!(%error, "rejected a local connection that is not from the expected client")
+            }
         }
     }
 }
@@ -56,10 +58,10 @@ fn receive(near: &tokio::net::UnixStream, token: &[u8]) -> io::Result<OwnedFd> {
     let mut said = [0; TOKEN_BYTES];
     let (received, passed) = descriptors::receive(near, &mut said)?;
     if received != TOKEN_BYTES || said != token {
-        return Err(io::Error::other("it does not say the token"));
+        return Err(io::Error::other("it sent the wrong token"));
     }
     let memory = passed.into_iter().next().filter(is_memory);
-    memory.ok_or_else(|| io::Error::other("it passed no memory"))
+    memory.ok_or_else(|| io::Error::other("it passed no shared memory"))
 }
 
 /// The client's side. `None` if the server wants TCP.
@@ -71,7 +73,7 @@ pub(super) async fn dial(stream: &mut TcpStream) -> io::Result<Option<tokio::net
     stream.read_exact(&mut offer).await?;
     let near = hand_over(offer.split_at(NAME_BYTES));
     stream.write_u8(if near.is_ok() { COMES } else { STAYS }).await?;
-    Ok(near.inspect_err(|error| tracing::info!(%error, "a server on this machine is reached by TCP")).ok())
+    Ok(near.inspect_err(|error| tracing::info!(%error, "using TCP for a server on this machine")).ok())
 }
 
 fn hand_over((name, token): (&[u8], &[u8])) -> io::Result<tokio::net::UnixStream> {

@@ -211,7 +211,7 @@ impl Peer {
         drop(state);
         if let (Want::Rail(rail), true) = (ended.want, ended.connection.device_failed()) {
             let why = ended.connection.over().unwrap_or_default();
-            tracing::warn!(peer = self.address, rail, %why, "a rail failed; its calls go another way");
+            tracing::warn!(peer = self.address, rail, %why, "a rail failed; its calls use another path");
             lock(&self.plan).failed(rail, why, Instant::now(), jitter());
         }
         None
@@ -263,7 +263,7 @@ impl Peer {
         let me = self.clone();
         tokio::spawn(async move {
             if let Err(error) = me.dial(lane).await {
-                tracing::debug!(peer = me.address, lane, %error, "a lane is not there yet");
+                tracing::debug!(peer = me.address, lane, %error, "cannot open an additional connection yet");
             }
         });
     }
@@ -292,7 +292,7 @@ impl Peer {
             }
             Ok(current) => {
                 if let Some(old) = old.take_if(|old| old.want == current.want) {
-                    current.connection.close("it is no better than the one before");
+                    current.connection.close("it is no better than the existing connection");
                     return Ok(old.connection);
                 }
                 // One that stood in ends when its last answer has come: nothing new goes to it.
@@ -325,7 +325,7 @@ impl Peer {
                     return Ok(Current { want, connection });
                 }
                 (Ok((connection, Some(why))), Want::Rail(rail)) => {
-                    tracing::info!(peer = self.address, rail, %why, "a rail does not reach a server");
+                    tracing::info!(peer = self.address, rail, %why, "a rail cannot reach a server");
                     let next = {
                         let mut plan = lock(&self.plan);
                         plan.failed(rail, why.clone(), Instant::now(), jitter());
@@ -341,7 +341,7 @@ impl Peer {
                     Err(CallError::Refused { reason: HandshakeError::Rail { reason, .. }, .. }),
                     Want::Rail(rail),
                 ) => {
-                    tracing::warn!(peer = self.address, rail, %reason, "a rail does not reach a server");
+                    tracing::warn!(peer = self.address, rail, %reason, "a rail cannot reach a server");
                     lock(&self.plan).failed(rail, reason, Instant::now(), jitter());
                 }
                 (Err(error), _) => return Err(error),

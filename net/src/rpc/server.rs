@@ -259,7 +259,7 @@ async fn serve(
             Some(_) => machine = Responder::tls_wanted(terms),
             None if begins_with_tls => {
                 tls::tell_no_tls(&mut stream).await;
-                let why = "the client uses TLS and this server does not; set `tls` alike on both";
+                let why = "the client uses TLS and this server does not; set `tls` to the same value on both";
                 return Err(HandshakeError::Tls(why.to_owned()));
             }
             None => {}

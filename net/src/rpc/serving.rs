@@ -350,7 +350,9 @@ impl Serving {
         let Some(Parked { answer, reply, .. }) = lock(&self.parked).replies.remove(&call) else { return };
         match send {
             true => answer.push(reply),
-            false => answer.refuse(WireError::new(ErrorKind::Timeout, "the caller has given up"), true),
+            false => {
+                answer.refuse(WireError::new(ErrorKind::Timeout, "the caller has abandoned the call"), true)
+            }
         }
     }
 
@@ -361,7 +363,7 @@ impl Serving {
             parking.replies.extract_if(|_, parked| which(parked)).map(|(_, parked)| parked).collect()
         };
         for Parked { answer, .. } in gone {
-            let message = format!("the reply was there, but its caller did not take it: {why}");
+            let message = format!("the reply was ready, but the caller did not fetch it: {why}");
             answer.refuse(WireError::new(ErrorKind::Timeout, message), true);
         }
     }
@@ -406,7 +408,7 @@ impl Drop for Later {
     fn drop(&mut self) {
         if let Some((answer, _)) = self.0.take() {
             let (peer, call) = (&answer.serving.peer, answer.call);
-            tracing::error!(%peer, call, "the service let go of a call");
+            tracing::error!(%peer, call, "the service dropped a call without replying");
             let message = "the server failed while handling the call; see its log";
             answer.send(Err(WireError::new(ErrorKind::Internal, message)), true);
         }
@@ -455,7 +457,8 @@ impl Answer {
             }
             if data > self.reply_capacity {
                 let message = format!(
-                    "the reply's payload has {data} bytes, the caller's buffer takes {}; ask for less or give a larger one",
+                    "the reply's payload has {data} bytes, but the caller's buffer holds {}; request less \
+                     or pass a larger buffer",
                     self.reply_capacity
                 );
                 return Err(WireError::new(ErrorKind::TooLarge, message));
@@ -463,7 +466,10 @@ impl Answer {
             if let Some(Payload::Landed(landing)) = &reply.data
                 && !landing.is_at(self.window)
             {
-                return Err(WireError::new(ErrorKind::Internal, "the reply's payload landed in another call"));
+                return Err(WireError::new(
+                    ErrorKind::Internal,
+                    "the reply's payload was written to the buffer of another call",
+                ));
             }
             Ok(reply)
         });

@@ -49,7 +49,7 @@ impl Completions {
         let (api, name) = (device.api, device.name());
         // SAFETY: an open device.
         let channel = unsafe { (api.ibv_create_comp_channel)(device.context.as_ptr()) };
-        let channel = NonNull::new(channel).ok_or_else(|| failed(name, "making a completion channel"))?;
+        let channel = NonNull::new(channel).ok_or_else(|| failed(name, "creating a completion channel"))?;
         let none = std::ptr::null_mut::<c_void>();
         let size = room.min(device.limits().completions) as c_int;
         // SAFETY: an open device.
@@ -59,7 +59,7 @@ impl Completions {
         let cq =
             unsafe { (api.ibv_create_cq)(device.context.as_ptr(), size, none, channel.as_ptr(), vector) };
         let Some(cq) = NonNull::new(cq) else {
-            let error = failed(name, "making a completion queue");
+            let error = failed(name, "creating a completion queue");
             // SAFETY: made above, used by nothing.
             unsafe { (api.ibv_destroy_comp_channel)(channel.as_ptr()) };
             return Err(error);
@@ -121,7 +121,7 @@ impl Completions {
         let n =
             unsafe { ((*self.device.context.as_ptr()).ops.poll_cq)(self.cq.as_ptr(), 16, some.as_mut_ptr()) };
         let Ok(n) = usize::try_from(n) else {
-            return Err(refused(self.device.name(), "polling completions", "the library says no"));
+            return Err(refused(self.device.name(), "polling completions", "libibverbs returned an error"));
         };
         let n = n.min(some.len());
         some[..n].iter().for_each(|wc| give(wc.qp_num, Completion::of(wc)));

@@ -157,13 +157,14 @@ impl Device {
     /// # Errors
     /// There is no library, no such device, or the device says no.
     pub(crate) fn open(name: &str, windows: bool) -> Result<Arc<Device>, LinkError> {
-        let list = List::get().map_err(|reason| refused(name, "finding it", &reason))?;
+        let list = List::get().map_err(|reason| refused(name, "finding the device", &reason))?;
         let api = list.api;
         let found = list.names().find(|(n, _)| n == name);
-        let (_, device) = found.ok_or_else(|| refused(name, "finding it", "no RDMA device has this name"))?;
+        let (_, device) =
+            found.ok_or_else(|| refused(name, "finding the device", "no RDMA device has this name"))?;
         // SAFETY: a device of the list, which is alive.
         let context = NonNull::new(unsafe { (api.ibv_open_device)(device) });
-        let context = context.ok_or_else(|| failed(name, "opening it"))?;
+        let context = context.ok_or_else(|| failed(name, "opening the device"))?;
         drop(list);
         let close = |error| {
             // SAFETY: opened above, nothing else uses it.
@@ -173,7 +174,7 @@ impl Device {
         let mut attr = MaybeUninit::<ffi::ibv_device_attr>::zeroed();
         // SAFETY: an open device and an out parameter of the library's own layout.
         let code = unsafe { (api.ibv_query_device)(context.as_ptr(), attr.as_mut_ptr()) };
-        if let Err(e) = check(code, name, "asking for its limits") {
+        if let Err(e) = check(code, name, "querying the device limits") {
             return close(e);
         }
         // SAFETY: plain numbers: zeros are valid, and the call succeeded.
@@ -185,7 +186,7 @@ impl Device {
         }
         // SAFETY: an open device.
         let Some(pd) = NonNull::new(unsafe { (api.ibv_alloc_pd)(context.as_ptr()) }) else {
-            return close(failed(name, "making a protection domain"));
+            return close(failed(name, "allocating a protection domain"));
         };
         let at_least_1 = |n: c_int| u32::try_from(n).unwrap_or(0).max(1);
         let type_2 = ffi::IBV_DEVICE_MEM_WINDOW_TYPE_2A | ffi::IBV_DEVICE_MEM_WINDOW_TYPE_2B;
@@ -280,7 +281,7 @@ impl Device {
         let gids = port::sort_gids(link, gids);
         let Some(gid) = gids.first().copied() else {
             return Err(format!(
-                "port {number} has no address: give its network interface an IP address and set it up"
+                "port {number} has no address: give its network interface an IP address and bring it up"
             ));
         };
         if !(1..=5).contains(&attr.active_mtu) {

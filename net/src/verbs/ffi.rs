@@ -449,10 +449,12 @@ fn fork_warning(answer: c_int) -> Option<&'static str> {
     match answer {
         0 => None,
         libc::EINVAL => Some(
-            "another library of this process has registered RDMA memory already, which a fork may now damage: set \
-             RDMAV_FORK_SAFE=1 in the environment of programs that fork",
+            "another library in this process has already registered RDMA memory, which a fork may now \
+             corrupt: set RDMAV_FORK_SAFE=1 in the environment of programs that fork",
         ),
-        _ => Some("this kernel protects RDMA memory from no fork: programs that fork should use TCP"),
+        _ => {
+            Some("this kernel does not protect RDMA memory across a fork: programs that fork should use TCP")
+        }
     }
 }
 

@@ -74,11 +74,11 @@ pub(crate) enum FrameError {
     Length(usize),
     #[error("version {0} of the RDMA negotiation (this side speaks {VERSION}); upgrade the older one")]
     Version(u8),
-    #[error("kind {0} of a frame")]
+    #[error("unknown frame kind {0}")]
     Kind(u8),
     #[error("{0} of a frame is not valid")]
     Field(&'static str),
-    #[error("a {got} came where {wanted} was due")]
+    #[error("received {got} instead of {wanted}")]
     Unexpected { got: &'static str, wanted: &'static str },
 }
 
@@ -209,7 +209,7 @@ impl<'a> Fields<'a> {
     pub(crate) fn text(&mut self, max: usize) -> Result<String, FrameError> {
         let len = usize::from(u16::from_le_bytes(self.array()?));
         if len > max {
-            return Err(FrameError::Field("a text's length"));
+            return Err(FrameError::Field("a string length"));
         }
         // It goes to logs and into messages: keep it printable.
         let text = String::from_utf8_lossy(self.take(len)?);
@@ -235,7 +235,7 @@ impl<'a> Fields<'a> {
         let windows = match self.u8()? {
             0 => false,
             1 => true,
-            _ => return Err(FrameError::Field("the kind of keys")),
+            _ => return Err(FrameError::Field("the key type")),
         };
         // Numbers of queue pairs and packets have 24 bits; 0 and 1 are management queue pairs.
         if !(2..=0xFF_FFFF).contains(&qp) {

@@ -237,7 +237,7 @@ impl Queue {
             match NonNull::new(unsafe { (api.ibv_create_qp)(device.pd.as_ptr(), &mut init) }) {
                 Some(qp) => break (qp, init.cap),
                 None if inline > 0 => inline /= 2,
-                None => return Err(failed(name, "making a queue pair")),
+                None => return Err(failed(name, "creating a queue pair")),
             }
         };
         device.counters.queue_pairs.fetch_add(1, Ordering::Relaxed);

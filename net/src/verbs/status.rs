@@ -25,18 +25,20 @@ pub enum WorkError {
     LocalProtection,
     /// 5
     #[error(
-        "the work was flushed: the queue pair had failed before; the first error of the connection tells the cause"
+        "the work request was flushed because the queue pair had already failed; the connection's first \
+         error shows the cause"
     )]
     Flushed,
     /// 6
     #[error("a memory window could not be bound: its region does not allow it")]
     WindowBind,
     /// 7
-    #[error("the peer's device sent a response that makes no sense: a fault of a device or of the path")]
+    #[error("the peer's device sent an invalid response: a fault of a device or of the path")]
     BadResponse,
     /// 8
     #[error(
-        "the peer wrote to memory of this side that it may not write to: a fault of the peer, or a call that was over"
+        "the peer wrote to local memory without permission: a fault of the peer, or a call that had already \
+         ended"
     )]
     LocalAccess,
     /// 9
@@ -46,7 +48,8 @@ pub enum WorkError {
     RemoteInvalidRequest,
     /// 10
     #[error(
-        "the peer's device refused access to its memory: the key is not valid (any more), or the range is outside of what it names"
+        "the peer's device refused access to its memory: the key is invalid or has expired, or the range is \
+         outside its region"
     )]
     RemoteAccess,
     /// 11
@@ -54,7 +57,8 @@ pub enum WorkError {
     RemoteOperation,
     /// 12
     #[error(
-        "the peer's device did not answer after all retransmissions: the peer's process or machine is gone, or the path between the two devices is broken"
+        "the peer's device did not respond after all retransmissions: the peer's process or machine is \
+         down, or the path between the two devices is broken"
     )]
     NoAnswer,
     /// 13
@@ -63,16 +67,16 @@ pub enum WorkError {
     )]
     ReceiverNotReady,
     /// 15
-    #[error("the peer's device refused a READ as invalid: more of them at one time than was agreed")]
+    #[error("the peer's device refused a READ as invalid: more READs were in flight than negotiated")]
     RemoteInvalidRead,
     /// 16
     #[error("the peer aborted the operation")]
     RemoteAborted,
     /// 19
-    #[error("the device failed for good: reset or replace it")]
+    #[error("the device has failed permanently: reset or replace it")]
     DeviceFatal,
     /// 20
-    #[error("the peer's response did not come in time")]
+    #[error("the peer's response timed out")]
     ResponseTimeout,
     /// 21
     #[error("the device reports a transport error without details; see the kernel's log")]
@@ -145,8 +149,8 @@ pub(crate) fn concerns(event: u32) -> Concerns {
         event::PORT_ACTIVE | event::LID_CHANGE | event::GID_CHANGE => Concerns::PortUp,
         event::CQ_ERR => Concerns::Queue("the completion queue overran"),
         event::QP_FATAL => Concerns::Queue("the queue pair failed within the device"),
-        event::QP_REQ_ERR => Concerns::Queue("the peer sent a request that is invalid"),
-        event::QP_ACCESS_ERR => Concerns::Queue("the peer asked for memory that it may not reach"),
+        event::QP_REQ_ERR => Concerns::Queue("the peer sent an invalid request"),
+        event::QP_ACCESS_ERR => Concerns::Queue("the peer accessed memory without permission"),
         event::PATH_MIG_ERR => Concerns::Queue("the device could not move to another path"),
         event::COMM_EST | event::SQ_DRAINED | event::PATH_MIG | event::QP_LAST_WQE_REACHED => {
             Concerns::Nothing
@@ -170,8 +174,8 @@ mod tests {
             (4, "local memory is not registered"),
             (5, "flushed"),
             (6, "memory window"),
-            (7, "makes no sense"),
-            (8, "wrote to memory of this side"),
+            (7, "invalid response"),
+            (8, "wrote to local memory"),
             (9, "refused the request as invalid"),
             (10, "refused access to its memory"),
             (11, "could not complete"),
@@ -179,8 +183,8 @@ mod tests {
             (13, "no receive posted"),
             (15, "refused a READ"),
             (16, "aborted"),
-            (19, "failed for good"),
-            (20, "did not come in time"),
+            (19, "failed permanently"),
+            (20, "timed out"),
             (21, "without details"),
             (3, "status 3"),
             (14, "status 14"),

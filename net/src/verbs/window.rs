@@ -33,7 +33,7 @@ impl MemoryWindow {
         // SAFETY: a live protection domain.
         let mw = alloc
             .map_or(std::ptr::null_mut(), |alloc| unsafe { alloc(device.pd.as_ptr(), ffi::IBV_MW_TYPE_2) });
-        let mw = NonNull::new(mw).ok_or_else(|| failed(device.name(), "making a memory window"))?;
+        let mw = NonNull::new(mw).ok_or_else(|| failed(device.name(), "creating a memory window"))?;
         Ok(MemoryWindow { mw, device: device.clone() })
     }
 

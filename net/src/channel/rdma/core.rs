@@ -321,7 +321,7 @@ impl Core {
         key: Option<u32>,
     ) -> Result<(), ChannelError> {
         if len as u64 > MAX_LEN {
-            return Err(ChannelError::Misuse("a message is longer than a channel takes"));
+            return Err(ChannelError::Misuse("the message exceeds the maximum length of a channel"));
         }
         self.sends.push_back(Send { token, header: *header, ptr, len, key, stage: Stage::Queued });
         Ok(())
@@ -343,7 +343,7 @@ impl Core {
         let Some(head) = pop_if(&mut self.heads, |h| h.incoming.len == len) else {
             return Err(ChannelError::Misuse(match self.heads.front() {
                 None => "post_recv without a peeked message",
-                Some(_) => "post_recv with another length than the peeked message's",
+                Some(_) => "post_recv with a length other than that of the peeked message",
             }));
         };
         let landing = match (head.offer, key) {
@@ -444,7 +444,7 @@ impl Core {
             let recv = self.recvs.iter_mut().find(|r| r.landing == Landing::Direct);
             let Some(recv) = recv.filter(|r| len <= r.len) else {
                 return Err(ChannelError::Protocol(format!(
-                    "the end of a payload ({len} bytes) that no posted memory waits for"
+                    "the end of a payload ({len} bytes) arrived without a posted receive buffer"
                 )));
             };
             recv.landing = Landing::Done;
@@ -479,7 +479,7 @@ impl Core {
                 let send = self.answered(offer)?;
                 if len != send.len as u64 {
                     return Err(ChannelError::Protocol(format!(
-                        "the peer has {len} bytes for an offer of {}",
+                        "the peer posted {len} bytes for an offer of {}",
                         send.len
                     )));
                 }
@@ -573,7 +573,7 @@ impl Core {
                     let unchecked = false;
                     let Some(at) = at.filter(|at| self.recvs[*at].len == len || unchecked) else {
                         return Err(ChannelError::Protocol(format!(
-                            "a late payload of {len} bytes that no posted memory waits for"
+                            "a late payload of {len} bytes arrived without a posted receive buffer"
                         )));
                     };
                     self.recvs[at].landing = Landing::Stream;
@@ -582,7 +582,7 @@ impl Core {
                 }
                 Place::Offered => {
                     if len == 0 {
-                        return Err(ChannelError::Protocol("an offer of nothing".into()));
+                        return Err(ChannelError::Protocol("an empty offer".into()));
                     }
                     self.heads.push_back(Head { incoming, offer: Some(self.offers_seen) });
                     self.offers_seen += 1;
@@ -592,7 +592,7 @@ impl Core {
                         || self.recvs.iter().any(|r| r.landing == Landing::Late);
                     if len > 0 && unsettled {
                         return Err(ChannelError::Protocol(
-                            "a payload in the stream behind an offer that is not settled".into(),
+                            "an inline payload arrived before an earlier offer was settled".into(),
                         ));
                     }
                     self.heads.push_back(Head { incoming, offer: None });

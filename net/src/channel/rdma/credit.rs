@@ -118,7 +118,7 @@ impl Outward {
         let taken = self.taken + (u64::from(credit.pieces).wrapping_sub(self.taken) % PIECES);
         if units * UNIT as u64 > self.head || taken > self.pieces {
             return Err(ChannelError::Protocol(format!(
-                "the peer gives back credit for {} ring bytes and {taken} pieces; {} and {} were sent",
+                "the peer returned credit for {} ring bytes and {taken} pieces, but only {} and {} were sent",
                 units * UNIT as u64,
                 self.head,
                 self.pieces

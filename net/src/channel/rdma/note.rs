@@ -55,13 +55,13 @@ impl Note {
 
     pub(super) fn decode(bytes: &[u8]) -> Result<(Note, Credit), ChannelError> {
         let broken = |what: String| ChannelError::Protocol(what);
-        let bytes: &[u8; NOTE_BYTES] = bytes
-            .try_into()
-            .map_err(|_| broken(format!("a note of {} bytes instead of {NOTE_BYTES}", bytes.len())))?;
+        let bytes: &[u8; NOTE_BYTES] = bytes.try_into().map_err(|_| {
+            broken(format!("a control message has {} bytes instead of {NOTE_BYTES}", bytes.len()))
+        })?;
         let u32_at = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
         let u64_at = |at: usize| u64::from(u32_at(at)) | u64::from(u32_at(at + 4)) << 32;
         if bytes[..4] != MAGIC || bytes[5..8] != [0; 3] {
-            return Err(broken(format!("a note starts with {:02x?}", &bytes[..8])));
+            return Err(broken(format!("a control message starts with {:02x?}", &bytes[..8])));
         }
         let (key, offer, address, len) = (u32_at(12), u64_at(16), u64_at(24), u64_at(32));
         let note = match bytes[4] {
@@ -69,11 +69,11 @@ impl Note {
             2 => Note::Probe,
             3 => Note::Clear { offer, address, key, len },
             4 => Note::Ring { offer },
-            other => return Err(broken(format!("a note of kind {other}, which is not defined"))),
+            other => return Err(broken(format!("a control message has the unknown kind {other}"))),
         };
         let credit = Credit::decode(u32_at(8));
         if credit.direct || note.encode(credit) != *bytes {
-            return Err(broken("a note has fields that its kind does not use".into()));
+            return Err(broken("a control message has fields that its kind does not use".into()));
         }
         Ok((note, credit))
     }

@@ -517,7 +517,7 @@ fn a_late_payload_of_another_length_ends_the_channel() {
     };
     assert_eq!(lie(None, 300), Ok(()));
     let error = lie(None, 301).unwrap_err();
-    assert!(error.contains("a late payload of 301 bytes that no posted memory waits for"), "{error}");
+    assert!(error.contains("a late payload of 301 bytes arrived without a posted receive buffer"), "{error}");
     assert_eq!(lie(Some(Bug::UncheckedLate), 301), Ok(()));
 }
 
@@ -529,16 +529,16 @@ fn what_nobody_asked_for_ends_the_channel() {
         assert!(matches!(&error, ChannelError::Protocol(text) if text.contains(what)), "{what}: {error}");
     };
     let credit = Credit::decode(0);
-    refused("that no posted memory waits for", &|v| v.core.piece_arrived(10, 1 << 31));
-    refused("gives back credit", &|v| v.core.note_arrived(&Note::Credit.encode(Credit::decode(1))));
-    refused("gives back credit", &|v| v.core.note_arrived(&Note::Credit.encode(Credit::decode(1 << 16))));
+    refused("without a posted receive buffer", &|v| v.core.piece_arrived(10, 1 << 31));
+    refused("returned credit", &|v| v.core.note_arrived(&Note::Credit.encode(Credit::decode(1))));
+    refused("returned credit", &|v| v.core.note_arrived(&Note::Credit.encode(Credit::decode(1 << 16))));
     refused("answers offer 0", &|v| v.core.note_arrived(&Note::Ring { offer: 0 }.encode(credit)));
-    refused("a note of 3 bytes", &|v| v.core.note_arrived(&[1, 2, 3]));
-    refused("an offer of nothing", &|v| {
+    refused("a control message has 3 bytes", &|v| v.core.note_arrived(&[1, 2, 3]));
+    refused("an empty offer", &|v| {
         v.ring[..WIRE_HEADER].copy_from_slice(&record(Place::Offered, 0));
         v.core.piece_arrived(WIRE_HEADER, 0)
     });
-    refused("behind an offer that is not settled", &|v| {
+    refused("before an earlier offer was settled", &|v| {
         v.ring[..WIRE_HEADER].copy_from_slice(&record(Place::Offered, 300));
         v.ring[WIRE_HEADER..2 * WIRE_HEADER].copy_from_slice(&record(Place::Follows, 5));
         v.core.piece_arrived(2 * WIRE_HEADER, 0)

@@ -235,7 +235,7 @@ fn verbs_are_chosen_by_policy_and_devices() {
     // By loopback, TCP unless RDMA is demanded.
     let (left, _right) = try_pair((&auto(&a), &auto(&b)));
     let left = left.unwrap();
-    assert_eq!((left.transport(), left.why_not_rdma()), ("tcp", Some("the peer is reached by loopback")));
+    assert_eq!((left.transport(), left.why_not_rdma()), ("tcp", Some("the peer is on a loopback address")));
     let (left, _right) = try_pair((&auto(&a), &tcp));
     assert_eq!(left.unwrap().why_not_rdma(), Some("here: TCP was asked for"));
 }
@@ -276,7 +276,7 @@ fn verbs_fall_back_to_tcp_when_no_probe_gets_through() {
     for channel in [left.unwrap(), right.unwrap()] {
         println!("{:?}", channel.why_not_rdma());
         assert_eq!(channel.transport(), "tcp");
-        assert!(channel.why_not_rdma().unwrap().contains("a message each way over the queue pairs"));
+        assert!(channel.why_not_rdma().unwrap().contains("the RDMA probe of the queue pairs"));
     }
     for error in [refused_left.err().unwrap(), refused_right.err().unwrap()] {
         assert!(matches!(error, ChannelError::NoRdma { .. }), "{error}");

@@ -269,7 +269,7 @@ impl VerbsChannel {
 
     /// Nobody will use it: what is under way is not worth waiting for.
     pub(in crate::channel) fn give_up(&mut self) {
-        self.failed = Some(ChannelError::Closed { reason: "it was given up".into() });
+        self.failed = Some(ChannelError::Closed { reason: "it was abandoned".into() });
     }
 
     fn take(&mut self, completed: Completed) -> Result<(), ChannelError> {
@@ -379,12 +379,14 @@ impl VerbsChannel {
         let got = unsafe { libc::recv(side.as_raw_fd(), byte.as_mut_ptr().cast(), 1, flags) };
         match got {
             0 => Err(ChannelError::Closed { reason: "the peer closed it".into() }),
-            1.. => Err(ChannelError::Protocol("bytes beside the queue pair".into())),
+            1.. => {
+                Err(ChannelError::Protocol("unexpected data on the TCP connection of the queue pair".into()))
+            }
             _ => {
                 let e = io::Error::last_os_error();
                 match e.kind() {
                     io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted => Ok(()),
-                    _ => Err(ChannelError::closed("the connection beside the queue pair failed", &e)),
+                    _ => Err(ChannelError::closed("the TCP connection of the queue pair failed", &e)),
                 }
             }
         }

@@ -49,8 +49,8 @@ impl Draft {
         let slab = Slab::new(&rail.device, SLOT, RECEIVES + SEND_SLOTS)?;
         let queue = Queue::new(&rail.device, &at.port, &options, None)?;
         if (queue.options().sends as usize) < SENDS || (queue.options().receives as usize) < RECEIVES {
-            let reason = format!("it takes queues of {} requests only", rail.device.limits().queue);
-            return Err(LinkError::Device { device: rail.name(), what: "making a queue pair", reason });
+            let reason = format!("its queues hold only {} requests", rail.device.limits().queue);
+            return Err(LinkError::Device { device: rail.name(), what: "creating a queue pair", reason });
         }
         let inline_limit = queue.inline_limit();
         let events = queue.completions().events()?;
@@ -97,7 +97,7 @@ impl Draft {
                 let weak = Arc::downgrade(&shared);
                 queue.on_failure(move |reason| {
                     if let Some(shared) = weak.upgrade() {
-                        shared.end(shared.device_says("keeping the queue pair", reason.to_owned()));
+                        shared.end(shared.device_says("using the queue pair", reason.to_owned()));
                     }
                 });
             }
@@ -127,7 +127,8 @@ impl Draft {
     /// its own.
     pub(crate) async fn connect(&self, peer: &End) -> Result<(), LinkError> {
         if peer.bytes < SLOT as u32 {
-            let what = format!("receives of {} bytes; this side sends up to {SLOT}", peer.bytes);
+            let what =
+                format!("the peer's receive buffers have {} bytes; this side sends up to {SLOT}", peer.bytes);
             return Err(LinkError::Protocol(what));
         }
         let (shared, peer) = (self.shared.clone(), peer.clone());
@@ -150,9 +151,9 @@ impl Draft {
             }
             connected
         });
-        connecting
-            .await
-            .unwrap_or_else(|e| Err(LinkError::Protocol(format!("connecting was cut short: {e}"))))
+        connecting.await.unwrap_or_else(|e| {
+            Err(LinkError::Protocol(format!("the connection attempt was interrupted: {e}")))
+        })
     }
 
     /// Sends `probe` to the peer.
@@ -191,10 +192,10 @@ impl Draft {
         self.send_probe(probe)?;
         match tokio::time::timeout(PROBE_TIME, self.next_probe()).await {
             Ok(Ok(back)) if back == probe => Ok(()),
-            Ok(Ok(_)) => Err(LinkError::Protocol("another probe came back".into())),
+            Ok(Ok(_)) => Err(LinkError::Protocol("the probe reply does not match".into())),
             Ok(Err(e)) => Err(e),
             Err(_) => {
-                let reason = format!("no message came back over it within {PROBE_TIME:?}");
+                let reason = format!("no probe reply within {PROBE_TIME:?}");
                 Err(self.shared.device_says("probing the path", reason))
             }
         }

@@ -14,9 +14,9 @@
 /// What a peer did that its credits do not allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Violation {
-    #[error("a message came for which no receive had been granted")]
+    #[error("a message arrived without a granted receive")]
     Overrun,
-    #[error("a grant of {granted} receives, of which there are {receives}")]
+    #[error("the peer granted {granted} receives, but has only {receives}")]
     Grant { granted: u32, receives: u32 },
 }
 

@@ -297,7 +297,7 @@ impl Shared {
             return self.post(state, op, Some(local), Work::Nothing, how);
         }
         let Some(slot) = state.free.pop() else {
-            return Err(LinkError::Protocol("no slot to send from, although room was checked".into()));
+            return Err(LinkError::Protocol("no send slot is free, although capacity was checked".into()));
         };
         // SAFETY: a free slot is not posted.
         copy(unsafe { state.slab.write(slot) });
@@ -373,7 +373,7 @@ impl Shared {
                     Some(Work::Read { .. }) => "READ",
                     Some(Work::Write { .. }) => "WRITE",
                     Some(Work::Slot(_) | Work::Nothing) => "SEND",
-                    Some(Work::Window(_)) => "taking back a memory window",
+                    Some(Work::Window(_)) => "invalidating a memory window",
                     None => "receiving",
                 };
                 Err(LinkError::Work { device: self.rail.name(), what, error })
@@ -523,11 +523,11 @@ async fn pump(shared: Arc<Shared>, events: AsyncFd<OwnedFd>, mut side: TcpStream
             // What had arrived before the peer closed still counts.
             got = side.read(&mut byte) => shared.pump().and(Err(match got {
                 Ok(0) => LinkError::Closed,
-                Ok(_) => LinkError::Protocol("bytes beside the queue pair".into()),
+                Ok(_) => LinkError::Protocol("unexpected data on the TCP connection of the queue pair".into()),
                 Err(e) => e.into(),
             })),
             () = pulse.due() => pulse.check(side.as_fd()),
-            reason = shared.rail.until_down() => Err(shared.device_says("carrying the connection", reason)),
+            reason = shared.rail.until_down() => Err(shared.device_says("using the connection", reason)),
             () = shared.stop.cancelled() => {
                 shared.gone.cancelled().await;
                 return;

@@ -81,7 +81,7 @@ impl LinkRx for VerbsRx {
     async fn pull(&mut self, from: &Incoming, into: BufMut) -> Result<BufMut, LinkError> {
         let shared = self.half.0.clone();
         let Some(source) = from.source.filter(|w| w.len as usize == into.len()) else {
-            return Err(LinkError::Protocol("nothing to pull".into()));
+            return Err(LinkError::Protocol("the message has no matching payload to read".into()));
         };
         let len = into.len();
         let local = piece(into.as_ptr(), len, shared.device().keys_of_mut(&into)?.local);

@@ -375,7 +375,7 @@ async fn a_sender_without_credits_waits_and_then_gives_up() {
     let mut batch: VecDeque<Outgoing> = (0..500).map(|call| request(call, None, None)).collect();
     let error = ct.send(&mut batch).await.unwrap_err();
     assert!(matches!(error, LinkError::Stalled(_)) || matches!(error, LinkError::Over(_)), "{error}");
-    assert!(error.to_string().contains("moved no byte"), "{error}");
+    assert!(error.to_string().contains("a message stalled"), "{error}");
     assert!(cr.recv().await.is_err(), "both halves know");
 }
 
@@ -408,7 +408,7 @@ async fn a_sender_that_ignores_credits_is_refused_by_the_device() {
 #[ignore = "needs RDMA devices: tests/rdma-vm/run.sh"]
 async fn a_peer_that_breaks_the_messages_rules_is_given_up() {
     for (bytes, reason) in [
-        ([wire::part_header(Kind::Grant, 100_000)].concat(), "a grant of 100000 receives"),
+        ([wire::part_header(Kind::Grant, 100_000)].concat(), "granted 100000 receives"),
         (vec![9; 20], "a SEND of kind 9"),
         ([&wire::part_header(Kind::Probe, 64)[..], &[0; 8]].concat(), "a probe on a link that is in use"),
         ([&wire::part_header(Kind::Part, 64)[..], &[0; 3]].concat(), "a message of 3 bytes"),

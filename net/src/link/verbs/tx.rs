@@ -51,7 +51,9 @@ impl VerbsTx {
             // A reply's payload goes into the caller's window. The SEND that follows on the same
             // queue pair arrives after it.
             let Some(window) = message.window.filter(|w| w.len as usize >= payload.len()) else {
-                return Err(LinkError::Protocol("a reply's payload without a window that takes it".into()));
+                return Err(LinkError::Protocol(
+                    "the reply's payload has no window that is large enough".into(),
+                ));
             };
             if !Shared::has_room(&state, 1) {
                 return Ok(false);
