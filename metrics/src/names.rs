@@ -40,87 +40,87 @@ macro_rules! metrics {
 metrics! {
     /// Every process
     PROCESS {
-        BUILD Gauge "firefly_build_info" ["release"] "The release that runs; always 1"
-        STARTED Gauge "process_start_time_seconds" [] "When the process started, in seconds since 1970"
-        CPU Counter "process_cpu_seconds_total" [] "Processor time of the process"
-        MEMORY Gauge "process_resident_memory_bytes" [] "Memory that the process has"
-        FILES Gauge "process_open_fds" [] "Files and connections that the process has open"
-        READY Gauge "firefly_role_ready" ["role"] "1 if the role does its work or is ready to take over, as /readyz says"
-        LEADS Gauge "firefly_role_leads" ["role"] "1 if this one of several managers, meta servers or schedulers answers"
+        BUILD Gauge "firefly_build_info" ["release"] "The running release; always 1"
+        STARTED Gauge "process_start_time_seconds" [] "Start time of the process, in seconds since the Unix epoch"
+        CPU Counter "process_cpu_seconds_total" [] "CPU time of the process"
+        MEMORY Gauge "process_resident_memory_bytes" [] "Resident memory of the process"
+        FILES Gauge "process_open_fds" [] "Open file descriptors of the process, including connections"
+        READY Gauge "firefly_role_ready" ["role"] "1 if the role is serving or is ready to take over, as reported by /readyz"
+        LEADS Gauge "firefly_role_leads" ["role"] "1 if this manager, metadata server or scheduler is the leader"
     }
-    /// Servers that answer requests: manager, meta, storage, scheduler
+    /// Manager, metadata server, storage server and scheduler
     SERVERS {
-        REQUESTS Histogram "firefly_request_duration_seconds" ["role" "method"] "From the arrival of a request to its answer. Some are held until there is news: watch, lock, GetRouting, WatchJob"
-        FAILURES Counter "firefly_request_failures_total" ["role" "method"] "Requests that failed by a fault of the server or of its disk"
-        RECEIVED Counter "firefly_request_received_bytes_total" ["role" "method"] "File data that came with requests"
-        SENT Counter "firefly_request_sent_bytes_total" ["role" "method"] "File data that went back"
-        EVENTS Counter "firefly_server_events_total" ["role" "event"] "What `ff fs workers --counters` shows: blocks repaired, chunks removed, heartbeats lost"
-        BLOCKED Gauge "firefly_worker_blocked" ["role" "worker"] "1 if a background worker has work that it cannot do now; `ff fs workers` says why"
+        REQUESTS Histogram "firefly_request_duration_seconds" ["role" "method"] "Request latency, from arrival to reply. These methods are long polls: watch, lock, GetRouting, WatchJob"
+        FAILURES Counter "firefly_request_failures_total" ["role" "method"] "Requests that failed because of a server or disk fault"
+        RECEIVED Counter "firefly_request_received_bytes_total" ["role" "method"] "File data received in requests"
+        SENT Counter "firefly_request_sent_bytes_total" ["role" "method"] "File data sent in replies"
+        EVENTS Counter "firefly_server_events_total" ["role" "event"] "The counters of `ff fs workers --counters`, such as repaired blocks, removed chunks and lost heartbeats"
+        BLOCKED Gauge "firefly_worker_blocked" ["role" "worker"] "1 if a background worker has work but is blocked; `ff fs workers` shows the reason"
     }
-    /// Stores of manager, meta and scheduler
+    /// Stores of the manager, metadata server and scheduler
     STORES {
-        SYNCS Histogram "firefly_store_sync_duration_seconds" ["role"] "How long the disk takes to make a batch of changes durable"
+        SYNCS Histogram "firefly_store_sync_duration_seconds" ["role"] "Time to sync a batch of changes to disk"
         COMMITS Counter "firefly_store_commits_total" ["role"] "Transactions committed"
-        CONFLICTS Counter "firefly_store_conflicts_total" ["role"] "Transactions refused since another one was faster; they are tried again"
-        STORE_FULL Gauge "firefly_store_disk_full" ["role"] "1 if the store's disk has too little room left for additions"
-        MEMBER_LACKS Gauge "firefly_store_member_lacks_entries" ["role" "member"] "Entries of the log that a member lacks, as the one that leads knows"
-        MEMBER_ANSWERS Gauge "firefly_store_member_answers" ["role" "member"] "1 if the one that leads has heard the member lately"
-        BACKUP_AGE Gauge "firefly_backup_age_seconds" ["role"] "How old the backup is that the role keeps"
+        CONFLICTS Counter "firefly_store_conflicts_total" ["role"] "Transactions that conflicted with a concurrent one; they are retried"
+        STORE_FULL Gauge "firefly_store_disk_full" ["role"] "1 if the store's disk has too little free space to add data"
+        MEMBER_LACKS Gauge "firefly_store_member_lacks_entries" ["role" "member"] "Replication lag of a member in log entries, as seen by the leader"
+        MEMBER_ANSWERS Gauge "firefly_store_member_answers" ["role" "member"] "1 if the leader has recently heard from the member"
+        BACKUP_AGE Gauge "firefly_backup_age_seconds" ["role"] "Age of the role's backup"
         BACKUP_UNHEALTHY Gauge "firefly_backup_unhealthy" ["role"] "1 if the backup of the leader is incomplete, damaged, unreachable or lagging; 0 if it is healthy or not configured"
     }
-    /// Manager that leads
+    /// Manager (leader only)
     MANAGER {
-        CHAINS Gauge "firefly_chains" ["health"] "Replication chains: whole, degraded (copies are missing or being filled), down (no copy serves)"
+        CHAINS Gauge "firefly_chains" ["health"] "Replication chains by health: whole (healthy), degraded (replicas are missing or resyncing), down (no replica is serving)"
         TARGETS Gauge "firefly_targets" ["state"] "Storage targets by state"
-        FS_SERVERS Gauge "firefly_fs_servers" ["role" "state"] "Storage and meta servers that are alive or silent"
-        SPACE_USED Gauge "firefly_fs_used_bytes" ["node"] "What the targets of a storage server hold"
-        SPACE_ALL Gauge "firefly_fs_capacity_bytes" ["node"] "What they can hold"
+        FS_SERVERS Gauge "firefly_fs_servers" ["role" "state"] "Storage and metadata servers by state: alive, or silent (no heartbeat)"
+        SPACE_USED Gauge "firefly_fs_used_bytes" ["node"] "Bytes stored in the targets of a storage server"
+        SPACE_ALL Gauge "firefly_fs_capacity_bytes" ["node"] "Capacity of the targets of a storage server"
     }
     /// Storage server
     STORAGE {
-        TARGET_USED Gauge "firefly_target_used_bytes" ["target"] "What a target holds"
-        TARGET_ALL Gauge "firefly_target_capacity_bytes" ["target"] "What it can hold"
-        DISK_FREE Gauge "firefly_target_disk_free_bytes" ["target"] "What its disk has left for it; 0 on a device of its own"
-        TARGET_FULL Gauge "firefly_target_full" ["target"] "1 if it refuses writes that need room"
-        TARGET_SERVES Gauge "firefly_target_online" ["target"] "1 if it has all its data and serves"
-        FILLED Counter "firefly_target_filled_bytes_total" ["target"] "What was copied into it since it came back"
+        TARGET_USED Gauge "firefly_target_used_bytes" ["target"] "Bytes stored in a target"
+        TARGET_ALL Gauge "firefly_target_capacity_bytes" ["target"] "Capacity of a target"
+        DISK_FREE Gauge "firefly_target_disk_free_bytes" ["target"] "Free disk space available to a target; 0 on a dedicated block device"
+        TARGET_FULL Gauge "firefly_target_full" ["target"] "1 if the target rejects writes that need more disk space"
+        TARGET_SERVES Gauge "firefly_target_online" ["target"] "1 if the target is up to date and serving"
+        FILLED Counter "firefly_target_filled_bytes_total" ["target"] "Bytes resynced to the target since it came back online"
     }
-    /// Scheduler that leads
+    /// Scheduler (leader only)
     SCHEDULER {
         JOBS Gauge "firefly_jobs" ["state"] "Jobs that have not ended"
         ENDED Counter "firefly_jobs_ended_total" ["state"] "Jobs that have ended: succeeded, failed or stopped"
-        JOB_WAITS Histogram "firefly_job_wait_seconds" [] "How long jobs waited for room before each start"
-        LONGEST_WAIT Gauge "firefly_job_longest_wait_seconds" [] "How long the job has waited that waits longest for room now"
+        JOB_WAITS Histogram "firefly_job_wait_seconds" [] "Time that jobs waited in the queue before each start"
+        LONGEST_WAIT Gauge "firefly_job_longest_wait_seconds" [] "Queue time of the longest-waiting job"
         NODES Gauge "firefly_nodes" ["state"] "Compute nodes: ready, lost, cordoned"
-        GPUS Gauge "firefly_gpus" ["group" "use"] "GPUs by what becomes of them: runs, turns (being prepared, saving, ending), kept (free, for the job that goes next), free, aside (on nodes set aside), lost"
-        SLOTS Gauge "firefly_slots" ["group" "use"] "The same for places of ranks"
-        LOGS_KEPT Gauge "firefly_job_logs_bytes" [] "Output of jobs that is kept"
-        LOGS_CAME Counter "firefly_job_logs_received_bytes_total" [] "Output of jobs that has come from the nodes"
+        GPUS Gauge "firefly_gpus" ["group" "use"] "GPUs by use: runs (running a rank), turns (a job is starting, checkpointing or stopping), kept (reserved for the next job), free, aside (on cordoned nodes), lost"
+        SLOTS Gauge "firefly_slots" ["group" "use"] "Rank slots by use, with the same values as for GPUs"
+        LOGS_KEPT Gauge "firefly_job_logs_bytes" [] "Size of the stored job logs"
+        LOGS_CAME Counter "firefly_job_logs_received_bytes_total" [] "Job log bytes received from the nodes"
     }
     /// Agent
     AGENT {
-        RANKS Gauge "firefly_ranks_running" [] "Ranks that run on the node"
-        CHECK Gauge "firefly_node_check" ["check"] "What a check of the node has found: 0 nothing, 1 it does not work, 2 a warning, 3 jobs fail here"
-        GPU_UTIL Gauge "DCGM_FI_DEV_GPU_UTIL" ["gpu" "UUID"] "Percent of time in which a GPU computed"
-        GPU_COPY Gauge "DCGM_FI_DEV_MEM_COPY_UTIL" ["gpu" "UUID"] "Percent of time in which its memory was read or written"
-        GPU_USED Gauge "DCGM_FI_DEV_FB_USED" ["gpu" "UUID"] "Memory used, in MiB"
-        GPU_FREE Gauge "DCGM_FI_DEV_FB_FREE" ["gpu" "UUID"] "Memory free, in MiB"
+        RANKS Gauge "firefly_ranks_running" [] "Ranks running on the node"
+        CHECK Gauge "firefly_node_check" ["check"] "Result of a node health check: 0 passed, 1 the check itself failed, 2 warning, 3 jobs fail on this node"
+        GPU_UTIL Gauge "DCGM_FI_DEV_GPU_UTIL" ["gpu" "UUID"] "GPU utilisation, in percent of time"
+        GPU_COPY Gauge "DCGM_FI_DEV_MEM_COPY_UTIL" ["gpu" "UUID"] "GPU memory utilisation, in percent of time spent reading or writing"
+        GPU_USED Gauge "DCGM_FI_DEV_FB_USED" ["gpu" "UUID"] "GPU memory used, in MiB"
+        GPU_FREE Gauge "DCGM_FI_DEV_FB_FREE" ["gpu" "UUID"] "GPU memory free, in MiB"
         GPU_TEMP Gauge "DCGM_FI_DEV_GPU_TEMP" ["gpu" "UUID"] "Temperature, in °C"
         GPU_POWER Gauge "DCGM_FI_DEV_POWER_USAGE" ["gpu" "UUID"] "Power, in W"
-        GPU_CLOCK Gauge "DCGM_FI_DEV_SM_CLOCK" ["gpu" "UUID"] "Clock of its processors, in MHz"
+        GPU_CLOCK Gauge "DCGM_FI_DEV_SM_CLOCK" ["gpu" "UUID"] "SM clock frequency, in MHz"
     }
     /// Mount
     MOUNTS {
-        MOUNT Gauge "firefly_mount_info" ["mountpoint"] "Where it is mounted; always 1"
-        OPERATIONS Histogram "firefly_mount_operation_duration_seconds" ["operation"] "How long programs waited for an operation. Locks wait for others"
+        MOUNT Gauge "firefly_mount_info" ["mountpoint"] "The mount point; always 1"
+        OPERATIONS Histogram "firefly_mount_operation_duration_seconds" ["operation"] "Latency of file system operations. Lock operations include the wait for other holders"
         OPERATION_FAILURES Counter "firefly_mount_operation_failures_total" ["operation"] "Operations that ended in an I/O error or a timeout"
         READ Counter "firefly_client_read_bytes_total" [] "File data read from storage servers"
-        WRITTEN Counter "firefly_client_written_bytes_total" [] "File data that storage servers have acknowledged"
-        RETRIES Counter "firefly_client_retries_total" [] "Calls repeated after a failure"
-        SWITCHES Counter "firefly_client_replica_switches_total" [] "Reads that another copy answered after one had failed"
-        MISMATCHES Counter "firefly_client_checksum_mismatches_total" [] "Data that arrived damaged and was read again"
+        WRITTEN Counter "firefly_client_written_bytes_total" [] "File data acknowledged by storage servers"
+        RETRIES Counter "firefly_client_retries_total" [] "Calls retried after a failure"
+        SWITCHES Counter "firefly_client_replica_switches_total" [] "Reads served by another replica after one failed"
+        MISMATCHES Counter "firefly_client_checksum_mismatches_total" [] "Reads that failed their checksum and were retried"
         MISSING_CHUNKS Counter "firefly_client_missing_chunks_total" [] "Reads and writes that failed with EIO because a chunk had lost data"
-        DIRTY Gauge "firefly_client_dirty_bytes" [] "Written data that waits in memory"
+        DIRTY Gauge "firefly_client_dirty_bytes" [] "Dirty data buffered in memory"
     }
 }
 

@@ -24,7 +24,7 @@ static NUMBERS: AtomicU64 = AtomicU64::new(0);
 
 /// A part tells as long as this lives.
 #[derive(Debug)]
-#[must_use = "dropped, it tells nothing any more"]
+#[must_use = "dropping this unregisters the collector"]
 pub struct Offer(u64);
 
 impl Offer {
