@@ -17,9 +17,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
     let wide = |bytes: &[u8], join: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks::<2>();
         let text = String::from_utf16(&pairs.iter().map(|pair| join(*pair)).collect::<Vec<u16>>());
-        text.ok()
-            .filter(|_| rest.is_empty())
-            .ok_or(NotText { line: None, what: "this is damaged UTF-16 text" })
+        text.ok().filter(|_| rest.is_empty()).ok_or(NotText { line: None, what: "invalid UTF-16 text" })
     };
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes)?,
@@ -34,7 +32,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
         }
     };
     if text.contains('\0') {
-        return Err(NotText { line: None, what: "this is no text" });
+        return Err(NotText { line: None, what: "this is not a text file" });
     }
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }

@@ -100,7 +100,7 @@ impl<'de> Deserialize<'de> for ByteSize {
             type Value = ByteSize;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a number of bytes or a text such as \"64MiB\"")
+                f.write_str("a number of bytes or a string such as \"64MiB\"")
             }
 
             fn visit_u64<E>(self, v: u64) -> Result<ByteSize, E> {

@@ -412,6 +412,6 @@ mod tests {
             assert!(error.contains(told), "{text:?}: {error}");
         }
         assert!(read(b"nodes,user\n1,\xe4nn\n").unwrap_err().contains("line 2: this is not UTF-8 text"));
-        assert!(read(b"PK\x03\x04\0\0").unwrap_err().contains("no text"));
+        assert!(read(b"PK\x03\x04\0\0").unwrap_err().contains("not a text file"));
     }
 }
