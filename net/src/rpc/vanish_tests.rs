@@ -68,7 +68,7 @@ async fn a_host_that_vanishes_is_noticed_idle_and_busy() {
     let host = match OtherHost::new() {
         Ok(host) => host,
         Err(why) => {
-            eprintln!("NOT TESTED: a peer whose host vanishes; this needs root and iproute2 ({why})");
+            firefly_types::testing::skip(&format!("a vanishing peer needs root and iproute2: {why}"));
             return;
         }
     };

@@ -17,7 +17,7 @@ impl Disk {
         mount.args(["-t", "tmpfs", "-o", "size=64m", "none"]).arg(disk.0.path());
         let is_mounted = mount.status().is_ok_and(|status| status.success());
         if !is_mounted {
-            println!("not tested: mounting a tmpfs needs root");
+            firefly_types::testing::skip("mounting a tmpfs needs root");
         }
         is_mounted.then_some(disk)
     }
