@@ -1,4 +1,4 @@
-//! Addresses as configurations and heartbeats name them: `host:port`, with an IP address or a name.
+//! Addresses in configurations and heartbeats: `host:port`, with an IP address or a host name.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
@@ -17,12 +17,12 @@ pub fn parse_address(text: &str) -> Option<&str> {
     (is_port && is_host).then_some(address)
 }
 
-/// Whether it stands for every interface of a machine, which only that machine itself can dial.
+/// Whether this is a wildcard address, to which other machines cannot connect.
 pub fn is_any(address: &str) -> bool {
     address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified())
 }
 
-/// Whether somebody may have called a machine so. What looks like an IP address and is none is a mistake.
+/// Whether this is a valid host name. A malformed IP address is not accepted as one.
 fn is_name(host: &str) -> bool {
     let is_label = |label: &str| {
         let is_letter = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
@@ -33,9 +33,9 @@ fn is_name(host: &str) -> bool {
     host.len() <= 253 && labels.split('.').all(is_label) && !last.chars().all(|c| c.is_ascii_digit())
 }
 
-/// Where others reach a server that listens on `listen`: what its configuration `advertise`s, else that address. One that
-/// listens on every interface is reached by the interface towards `peers`, best one that leaves this machine; `None` if
-/// there is none.
+/// The address at which others reach a server: `advertise` if it is set, otherwise `listen`. For a wildcard,
+/// it is the address of the interface that routes to `peers`, preferably not loopback, or `None` if there is
+/// no route.
 pub fn own_address(listen: SocketAddr, advertise: Option<&str>, peers: &[String]) -> Option<String> {
     if let Some(address) = advertise {
         return Some(address.to_owned());
@@ -46,7 +46,7 @@ pub fn own_address(listen: SocketAddr, advertise: Option<&str>, peers: &[String]
     let towards = |peer: &String| {
         let any = if listen.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" };
         let socket = UdpSocket::bind(any).ok()?;
-        // Sends nothing: the kernel only chooses the way.
+        // This sends nothing. The kernel only chooses a route.
         socket.connect(peer.as_str()).ok()?;
         Some(socket.local_addr().ok()?.ip().to_canonical()).filter(|ip| !ip.is_unspecified())
     };
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_and_names_can_be_dialled_and_nothing_else() {
+    fn only_valid_addresses_and_host_names_are_accepted() {
         for good in
             ["10.0.0.1:7400", "[fd00::1]:7400", "node-1:7400", "m.cluster_1.svc.local:1", "localhost.:65535"]
         {

@@ -1,8 +1,8 @@
-//! Bearer tokens on gRPC: the client side adds one to each request, the server side refuses
-//! requests without the right one. Compared in constant time.
+//! Bearer tokens for gRPC. The client adds one to each request, and the server rejects requests without the
+//! right one. Tokens are compared in constant time.
 //!
-//! Members prove the cluster's secret. A person who does not hold it has a token that the scheduler has made
-//! (`PERSONS`); only the scheduler takes those.
+//! Cluster members prove knowledge of the cluster secret. A user without the secret has a token that the
+//! scheduler issued (`PERSONS`), and only the scheduler accepts it.
 
 use firefly_tls::ServerKey;
 use firefly_types::ClusterSecret;
@@ -10,23 +10,24 @@ use std::sync::OnceLock;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::{Request, Status};
 
-/// Persons' tokens begin with this, so that programs that look for secrets in texts find them.
+/// The prefix of user tokens, which lets secret scanners recognise them.
 pub const PERSONS: &str = "fft_";
-/// The header in which a member says on whose behalf it asks. Nothing is decided by it: whoever holds the secret may do
-/// everything, and could say anything here.
+/// The header in which a member names the user it acts for. It is informational: a holder of the secret has
+/// all permissions and could send any value.
 pub const USER_HEADER: &str = "firefly-user";
 
-/// A person's token that this process shows in place of the cluster's secret, and the key of the servers that it is for.
-static SHOWN: OnceLock<(MetadataValue<Ascii>, Option<ServerKey>)> = OnceLock::new();
-/// On whose behalf this process asks.
+/// The user token that this process presents instead of the cluster secret, and the key of the servers it is
+/// for.
+static USER_TOKEN: OnceLock<(MetadataValue<Ascii>, Option<ServerKey>)> = OnceLock::new();
+/// The user that this process acts for.
 static USER: OnceLock<MetadataValue<Ascii>> = OnceLock::new();
 
-/// A person's token as it is handed out: with the key by which its holder knows the cluster's servers.
+/// A user token as it is issued: with the key by which its holder authenticates the cluster's servers.
 pub fn with_server_key(token: &str, secret: &ClusterSecret) -> String {
     format!("{token}_{}", ServerKey::of(secret))
 }
 
-/// What a person's token proves, and the key of the servers. Tokens that were made without have none.
+/// Splits a user token into its credential and the server key. Older tokens have no key.
 pub fn parts_of(token: &str) -> (&str, Option<ServerKey>) {
     let parts = token.rsplit_once('_').and_then(|(proof, key)| {
         let key = key.parse().ok().filter(|_| proof.len() > PERSONS.len())?;
@@ -35,28 +36,27 @@ pub fn parts_of(token: &str) -> (&str, Option<ServerKey>) {
     parts.unwrap_or((token, None))
 }
 
-/// From now on, this process shows a person's token wherever it would prove the cluster's secret. `false`: the text is no
-/// such token.
+/// Makes this process present a user token instead of the cluster secret. Returns false if the text is not a
+/// user token.
 pub fn show(token: &str) -> bool {
     let (proof, key) = parts_of(token);
     let is_token =
         proof.strip_prefix(PERSONS).is_some_and(|rest| rest.bytes().all(|b| b.is_ascii_hexdigit()));
     let Some(value) = header(proof).filter(|_| is_token) else { return false };
-    // The first call counts: a process speaks for one person.
-    let _ = SHOWN.set((value, key));
+    // The first call wins: a process acts for one user.
+    let _ = USER_TOKEN.set((value, key));
     true
 }
 
-/// The key of the servers that prove this secret, or for which this process shows a person's token. `None`: that one does
-/// not say.
+/// The server key for this secret, or the one in this process's user token. `None` if that token has no key.
 pub(crate) fn server_key(secret: &ClusterSecret) -> Option<ServerKey> {
-    SHOWN.get().map_or_else(|| Some(ServerKey::of(secret)), |(_, key)| *key)
+    USER_TOKEN.get().map_or_else(|| Some(ServerKey::of(secret)), |(_, key)| *key)
 }
 
-/// From now on, this process says that it asks on this user's behalf.
+/// Makes this process name `user` in its requests.
 pub fn speak_for(user: &str) {
     if let Ok(value) = user.parse() {
-        // As above.
+        // The first call wins.
         let _ = USER.set(value);
     }
 }
@@ -74,20 +74,20 @@ pub struct AddToken(MetadataValue<Ascii>);
 impl AddToken {
     /// A client-side interceptor that proves membership by `secret`.
     pub fn new(secret: &ClusterSecret) -> Self {
-        SHOWN.get().map_or_else(|| Self::member(secret), |(token, _)| Self(token.clone()))
+        USER_TOKEN.get().map_or_else(|| Self::member(secret), |(token, _)| Self(token.clone()))
     }
 
-    /// The same, whatever this process shows to others.
+    /// An interceptor that uses `secret` even if this process has a user token.
     pub fn member(secret: &ClusterSecret) -> Self {
         Self(header(&secret.bearer_token()).expect("hexadecimal digits are ASCII"))
     }
 
-    /// Shows a person's token; `None` if it is no text for a header.
+    /// An interceptor that presents a user token. `None` if it is not a valid header value.
     pub fn person(token: &str) -> Option<Self> {
         header(token).map(Self)
     }
 
-    /// Puts it into a request's headers, in place of what is there.
+    /// Sets the token in a request's headers, replacing any other.
     pub fn add_to(&self, headers: &mut MetadataMap) {
         headers.insert("authorization", self.0.clone());
     }
@@ -122,14 +122,14 @@ impl CheckToken {
         Self { secret: secret.clone(), expected }
     }
 
-    /// Refuses what does not come from a member.
+    /// Rejects a request that is not from a member.
     pub fn check(&self, headers: &MetadataMap) -> Result<(), Status> {
         let token = token_of(headers).ok_or_else(|| {
             Status::unauthenticated(
                 "the request has no token: set FIREFLY_STATE or --state to the cluster's state directory",
             )
         })?;
-        // Comparing MACs of the tokens hides, in time, how much of a wrong token was right.
+        // Comparing MACs prevents a timing leak of how much of a token was right.
         if self.secret.verify(&[token.as_bytes()], &self.expected) {
             return Ok(());
         }
@@ -166,11 +166,11 @@ mod tests {
     }
 
     #[test]
-    fn a_persons_token_says_whose_servers_it_is_for() {
+    fn a_user_token_carries_the_server_key() {
         let secret = ClusterSecret::from_bytes([1; 32]);
         let token = format!("{PERSONS}{}", "7a".repeat(32));
-        let handed_out = with_server_key(&token, &secret);
-        assert_eq!(parts_of(&handed_out), (&*token, Some(ServerKey::of(&secret))));
+        let issued = with_server_key(&token, &secret);
+        assert_eq!(parts_of(&issued), (&*token, Some(ServerKey::of(&secret))));
         assert_eq!(parts_of(&token), (&*token, None));
         for odd in ["", "_", "fft_", "fft_00_12"] {
             assert_eq!(parts_of(odd), (odd, None), "{odd}");
@@ -178,10 +178,10 @@ mod tests {
     }
 
     #[test]
-    fn only_a_persons_token_is_shown_in_place_of_the_secret() {
+    fn only_a_user_token_replaces_the_secret() {
         for wrong in ["", "fft", "00", "fft_0\n", "fft_0 0", "fft_é"] {
             assert!(!show(wrong), "{wrong:?}");
         }
-        assert!(SHOWN.get().is_none());
+        assert!(USER_TOKEN.get().is_none());
     }
 }

@@ -1,4 +1,4 @@
-//! The server's side of learning addresses: whoever leads says where the others are.
+//! The server side of address discovery: the leader lists all servers of its role.
 
 use crate::auth::CheckToken;
 use firefly_proto::store::directory_server::{Directory as Service, DirectoryServer};
@@ -9,32 +9,32 @@ use std::sync::Arc;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status};
 
-/// Knows where all servers of a role answer while they lead.
+/// A source of the service addresses of a role's members.
 pub trait Directory: Send + Sync + 'static {
-    /// All of them, if this one leads. One whose address is not known now has an empty one.
+    /// All servers, if this one is the leader. An unknown address is empty.
     fn servers(&self) -> BoxFuture<'_, Result<Vec<Server>, Status>>;
 }
 
-/// One that stands alone.
+/// A server that is not replicated.
 impl Directory for Server {
     fn servers(&self) -> BoxFuture<'_, Result<Vec<Server>, Status>> {
         Box::pin(std::future::ready(Ok(vec![self.clone()])))
     }
 }
 
-/// Answers [`ListServersRequest`].
-pub struct Answering(Arc<dyn Directory>);
+/// Handles [`ListServersRequest`].
+pub struct DirectoryHandler(Arc<dyn Directory>);
 
-/// To be served beside the role's own service.
-pub type DirectoryService = InterceptedService<DirectoryServer<Answering>, CheckToken>;
+/// The service to run next to the role's own.
+pub type DirectoryService = InterceptedService<DirectoryServer<DirectoryHandler>, CheckToken>;
 
-/// The service for those who hold `secret`.
+/// Creates the service, for holders of `secret`.
 pub fn directory(of: Arc<dyn Directory>, secret: &ClusterSecret) -> DirectoryService {
-    DirectoryServer::with_interceptor(Answering(of), CheckToken::new(secret))
+    DirectoryServer::with_interceptor(DirectoryHandler(of), CheckToken::new(secret))
 }
 
 #[tonic::async_trait]
-impl Service for Answering {
+impl Service for DirectoryHandler {
     async fn list_servers(
         &self,
         _: Request<ListServersRequest>,

@@ -1,33 +1,33 @@
-//! Servers that no configuration names, because the site has another place that knows them.
+//! Service discovery for servers whose addresses are not configured.
 
 use futures::future::BoxFuture;
 use std::sync::{Arc, OnceLock};
 
-/// In place of addresses: the managers that the [`Finder`] knows.
+/// Configured instead of addresses, this selects the managers that the [`Finder`] returns.
 pub const MANAGER: &str = "manager";
-/// In place of addresses: the schedulers that the [`Finder`] knows.
+/// Configured instead of addresses, this selects the schedulers that the [`Finder`] returns.
 pub const SCHEDULER: &str = "scheduler";
 
-/// Knows where servers run.
+/// A service discovery backend.
 pub trait Finder: Send + Sync + 'static {
-    /// The addresses of all servers of a role that run, or why there are none.
+    /// The addresses of all running servers of a role, or the reason why there are none.
     fn find<'a>(&'a self, role: &'a str) -> BoxFuture<'a, Result<Vec<String>, String>>;
 }
 
 static FINDER: OnceLock<Arc<dyn Finder>> = OnceLock::new();
 
-/// From now on, this process asks `finder` for servers that are not named. They are remembered for when it is away.
+/// Sets this process's service discovery backend. Its results are remembered for when it is unavailable.
 pub fn find_by(finder: impl Finder) {
-    // The first call counts: a process belongs to one cluster.
+    // The first call wins: a process belongs to one cluster.
     let _ = FINDER.set(Arc::new(finder));
 }
 
-/// Servers of a role, wherever they run.
+/// The servers of a role, to be located by service discovery.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Anywhere(&'static str);
+pub(crate) struct Discovery(&'static str);
 
-impl Anywhere {
-    /// If that is what a configuration says.
+impl Discovery {
+    /// `Some` if the configured value names a role and a backend is set.
     pub(crate) fn named(configured: &str) -> Option<Self> {
         FINDER.get()?;
         [MANAGER, SCHEDULER].into_iter().find(|role| *role == configured).map(Self)

@@ -1,16 +1,16 @@
-//! How well the chains of the file system are.
+//! The health of the file system's chains.
 
 use firefly_proto::mgmtd::{ChainInfo, PublicState, RoutingTable};
 use std::collections::BTreeMap;
 
-/// Health of the chains, counted.
+/// Numbers of chains by health.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct ChainHealth {
-    /// All copies serve.
+    /// All replicas are serving.
     pub whole: usize,
-    /// Serves, with copies missing or being filled; or its coded data can be computed without it.
+    /// Serving with missing or resyncing replicas, or erasure-coded and recoverable from its group.
     pub degraded: usize,
-    /// No copy serves.
+    /// No replica is serving.
     pub down: usize,
 }
 
@@ -19,7 +19,7 @@ impl ChainHealth {
     pub fn of(table: &RoutingTable) -> Self {
         let serving =
             |chain: &ChainInfo| chain.states().filter(|state| *state == PublicState::Serving).count();
-        // Of coded data: the group, if the chain has no target or one that lacks chunks.
+        // For an erasure-coded chain that has no target or lacks chunks: its group and parity count.
         let lacks = |chain: &ChainInfo| {
             let coding = chain.coding.filter(|coding| coding.refilling || serving(chain) == 0);
             coding.map(|coding| (coding.group, coding.parity_chunks))
@@ -28,7 +28,7 @@ impl ChainHealth {
         table.chains.iter().filter_map(lacks).for_each(|(group, _)| *lost.entry(group).or_default() += 1);
         let mut health = Self::default();
         for chain in &table.chains {
-            // What lies there is computed from the rest of its group.
+            // Its data can be reconstructed from the rest of its group.
             if lacks(chain).is_some_and(|(group, parity)| lost[&group] <= parity) {
                 health.degraded += 1;
                 continue;
@@ -42,7 +42,7 @@ impl ChainHealth {
         health
     }
 
-    /// Every chain has all its copies.
+    /// Whether every chain is fully replicated.
     pub fn is_whole(&self) -> bool {
         self.degraded == 0 && self.down == 0 && self.whole > 0
     }

@@ -1,48 +1,49 @@
-//! The loop of a server that the manager watches.
+//! The heartbeat loop of a server that the manager monitors.
 
+use crate::backoff::OutageBackoff;
 use crate::link::Link;
 use crate::report::Report;
 use crate::times::FIRST_BEAT;
-use crate::trouble::Trouble;
 use firefly_proto::mgmtd::{HeartbeatReply, HeartbeatRequest};
 use firefly_types::ErrorKind;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// Sends heartbeats until `stop`, and at once when `hurry` is rung. `say` is called right before each is sent, and `heard`
-/// with its answer; what `report` tells goes with them. If another process has taken the place of this one, `stop` is
-/// fired: whoever watches the process starts it again, and it learns whether its place is free.
+/// Sends heartbeats until `stop`, and at once when `wake` is notified. `build` builds each request just before
+/// it is sent, and `on_reply` receives the reply. Each heartbeat includes `report`.
+///
+/// If another process has replaced this one, `stop` is cancelled. The supervisor then restarts the process,
+/// which learns whether its node id is free.
 pub async fn heartbeats<T>(
     manager: Link,
-    mut say: impl FnMut() -> (HeartbeatRequest, T),
-    mut heard: impl FnMut(T, HeartbeatReply),
+    mut build: impl FnMut() -> (HeartbeatRequest, T),
+    mut on_reply: impl FnMut(T, HeartbeatReply),
     report: &Report,
-    hurry: &Notify,
+    wake: &Notify,
     stop: CancellationToken,
 ) {
-    let (mut trouble, mut patience) = (Trouble::default(), FIRST_BEAT);
+    let (mut backoff, mut timeout) = (OutageBackoff::default(), FIRST_BEAT);
     let lost = report.counter("heartbeats without an answer");
     loop {
         let (workers, counters) = (report.workers(), report.counters());
-        let (request, sent) = say();
+        let (request, sent) = build();
         let request = HeartbeatRequest { workers, counters, ..request };
         let mut client = manager.manager();
-        let asked =
-            manager.within(patience, request, move |request| async move { client.heartbeat(request).await });
+        let call =
+            manager.within(timeout, request, move |request| async move { client.heartbeat(request).await });
         let answer = tokio::select! {
-            answer = asked => answer,
+            answer = call => answer,
             () = stop.cancelled() => return,
         };
         let wait = match answer {
             Ok(reply) => {
-                trouble.over("heartbeats");
+                backoff.succeeded("heartbeats");
                 let interval = Duration::from_millis(reply.interval_ms.into());
                 let interval = interval.clamp(Duration::from_millis(10), Duration::from_secs(60));
-                heard(sent, reply);
-                // A lease is at least three intervals: the answer to a heartbeat that is lost must not be waited for until
-                // it is over.
-                patience = FIRST_BEAT.min(2 * interval);
+                on_reply(sent, reply);
+                // A lease lasts at least three intervals. Waiting for a lost reply must not use it up.
+                timeout = FIRST_BEAT.min(2 * interval);
                 interval
             }
             Err(error) if error.kind == ErrorKind::Stale => {
@@ -52,12 +53,12 @@ pub async fn heartbeats<T>(
             }
             Err(error) => {
                 lost.add(1);
-                trouble.again("heartbeats", &error).min(Duration::from_millis(200))
+                backoff.failed("heartbeats", &error).min(Duration::from_millis(200))
             }
         };
         tokio::select! {
             () = stop.cancelled() => return,
-            () = hurry.notified() => {}
+            () = wake.notified() => {}
             () = tokio::time::sleep(wait) => {}
         }
     }

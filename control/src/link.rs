@@ -1,9 +1,9 @@
-//! A connection to the server of a role that leads, whichever that is.
+//! A connection to the current leader of a role.
 
 use crate::auth::AddToken;
 use crate::members::{AddressError, Members};
+use crate::retry::{Mode, Steady};
 use crate::search::{Caller, Leader, Unreachable, search};
-use crate::steady::{Steady, Way};
 use crate::times::{ALIVE, ANSWER, DOUBT, ELECTION, LEARN, RESTART};
 use crate::wire::Wire;
 use firefly_proto::mgmtd::manager_client::ManagerClient;
@@ -21,35 +21,34 @@ use tonic::Status;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-/// Largest answer of a manager, bytes: a routing table of a hundred thousand targets passes
-/// gRPC's default of 4 MiB.
-const MOST_ANSWER_BYTES: usize = 64 << 20;
+/// Size limit of a reply. A routing table of a hundred thousand targets exceeds gRPC's default of 4 MiB.
+const MAX_REPLY_BYTES: usize = 64 << 20;
 
 /// A connection that proves membership with every request.
 pub type Authenticated = InterceptedService<Steady, AddToken>;
 
-/// A conversation with managers, or with schedulers. It connects when something is asked, and again when the connection
-/// is lost, to whichever leads then.
+/// A connection to the managers or to the schedulers. It connects on first use, and reconnects to the current
+/// leader after a failure.
 #[derive(Clone)]
 pub struct Link(Arc<Inner>);
 
 pub(crate) struct Inner {
     search: Arc<Search>,
     channel: Mutex<Channel>,
-    /// It is a command's: what is not answered is asked again.
-    repeats: bool,
+    /// Whether unanswered requests are retried, as they are for commands.
+    retries: bool,
 }
 
-/// How the one that leads is found.
+/// The state of leader discovery.
 struct Search {
     members: Members,
     caller: Caller,
-    /// How long it is looked for where there is one server, and where there are several.
-    patience: [Duration; 2],
-    /// A connection that nobody uses yet.
+    /// The search timeout with one server, and with several.
+    timeout: [Duration; 2],
+    /// A connection that is not in use yet.
     found: Mutex<Option<Wire>>,
-    /// The server that was connected to last.
-    asked: Mutex<Option<SocketAddr>>,
+    /// The server of the most recent connection.
+    connected_to: Mutex<Option<SocketAddr>>,
 }
 
 impl Search {
@@ -59,19 +58,19 @@ impl Search {
             Some(found) => found,
             None => self.find().await?,
         };
-        *lock(&self.asked) = stream.peer_addr().ok();
+        *lock(&self.connected_to) = stream.peer_addr().ok();
         Ok(stream)
     }
 
     async fn find(&self) -> Result<Wire, Unreachable> {
         let known = self.members.all();
-        let mut found = self.look_at(known.clone()).await;
+        let mut found = self.search_among(known.clone()).await;
         if found.is_err()
-            && let Some(anywhere) = self.members.anywhere
+            && let Some(discovery) = self.members.discovery
         {
-            found = match anywhere.find().await {
+            found = match discovery.find().await {
                 Ok(others) if others.iter().all(|other| known.contains(other)) => found,
-                Ok(others) => self.look_at(others).await,
+                Ok(others) => self.search_among(others).await,
                 Err(why) => Err(why.into()),
             };
         }
@@ -80,22 +79,23 @@ impl Search {
         Ok(stream)
     }
 
-    async fn look_at(&self, addresses: Vec<String>) -> Result<Leader, Unreachable> {
-        let patience = self.patience(addresses.len());
-        search(addresses, &self.caller, patience).await
+    async fn search_among(&self, addresses: Vec<String>) -> Result<Leader, Unreachable> {
+        let timeout = self.timeout(addresses.len());
+        search(addresses, &self.caller, timeout).await
     }
 
-    fn patience(&self, servers: usize) -> Duration {
-        self.patience[usize::from(servers > 1)]
+    fn timeout(&self, servers: usize) -> Duration {
+        self.timeout[usize::from(servers > 1)]
     }
 
-    /// Whether another server leads than the one that was connected to last. The next connection is to that one then.
-    async fn finds_another(&self) -> bool {
+    /// Whether the leader has changed since the last connection. If so, the next connection goes to the new
+    /// leader.
+    async fn has_new_leader(&self) -> bool {
         let known = self.members.all();
-        // A single server that does not answer has no successor.
+        // A single server has no successor.
         if known.len() > 1
             && let Ok((stream, _)) = search(known, &self.caller, ELECTION).await
-            && stream.peer_addr().ok() != *lock(&self.asked)
+            && stream.peer_addr().ok() != *lock(&self.connected_to)
         {
             *lock(&self.found) = Some(stream);
             return true;
@@ -109,7 +109,7 @@ impl Search {
             let search = search.clone();
             async move { search.run().await.map(TokioIo::new) }
         });
-        // Where the server is, the connector finds out.
+        // The connector finds the real address.
         Endpoint::from_static("http://firefly")
             .http2_keep_alive_interval(ALIVE)
             .keep_alive_timeout(ALIVE)
@@ -118,10 +118,10 @@ impl Search {
 }
 
 impl Link {
-    /// With the servers at `addresses`, several with commas between. As long as the link is there, it learns of others. To
-    /// be called within a runtime.
+    /// A link to the servers at the comma-separated `addresses`. It keeps learning of other members while it
+    /// exists. Must be called within a runtime.
     pub fn open(addresses: &str, secret: &ClusterSecret) -> Result<Self, AddressError> {
-        // Loops that talk to one server try again by themselves, and log why.
+        // Loops that use a single server retry by themselves and log the cause.
         let link = Self::new(addresses, secret, [Duration::ZERO, ELECTION], false)?;
         tokio::spawn(learn(Arc::downgrade(&link.0)));
         Ok(link)
@@ -130,28 +130,28 @@ impl Link {
     fn new(
         addresses: &str,
         secret: &ClusterSecret,
-        patience: [Duration; 2],
-        repeats: bool,
+        timeout: [Duration; 2],
+        retries: bool,
     ) -> Result<Self, AddressError> {
         let (members, caller) = (Members::new(addresses)?, Caller::new(secret));
-        let (found, asked) = (Mutex::default(), Mutex::default());
-        let search = Arc::new(Search { members, caller, patience, found, asked });
+        let (found, connected_to) = (Mutex::default(), Mutex::default());
+        let search = Arc::new(Search { members, caller, timeout, found, connected_to });
         let channel = Mutex::new(search.channel());
-        Ok(Self(Arc::new(Inner { search, channel, repeats })))
+        Ok(Self(Arc::new(Inner { search, channel, retries })))
     }
 
-    /// As [`Link::open`], for a command: connects now, and asks again when a server is lost before it has answered. Waits
-    /// for servers that are being started or are taking over, unless none `may_come`.
+    /// Like [`Link::open`], for a command: connects now, and retries requests whose server fails before
+    /// replying. With `wait_for_start`, it waits for a server that is starting or taking over.
     pub async fn connect(
         addresses: &str,
         secret: &ClusterSecret,
-        may_come: bool,
+        wait_for_start: bool,
     ) -> Result<Result<Self, Unreachable>, AddressError> {
-        let patience = if may_come { [RESTART, ELECTION] } else { [Duration::ZERO; 2] };
-        let link = Self::new(addresses, secret, patience, true)?;
+        let timeout = if wait_for_start { [RESTART, ELECTION] } else { [Duration::ZERO; 2] };
+        let link = Self::new(addresses, secret, timeout, true)?;
         Ok(match link.0.search.run().await {
             Err(why) if !why.is_refusal => Err(why),
-            // Of a refusal, the answer to whatever is asked says so.
+            // A refusal is reported as the reply to the first request.
             found => {
                 *lock(&link.0.search.found) = found.ok();
                 Ok(link)
@@ -159,42 +159,42 @@ impl Link {
         })
     }
 
-    /// The servers' addresses as known now.
+    /// The currently known addresses of the servers.
     pub fn addresses(&self) -> Vec<String> {
         self.0.search.members.all()
     }
 
-    /// The connection may lead nowhere: whatever is asked from now on takes a new one.
+    /// Abandons the connection, which may be dead. Later requests use a new one.
     pub fn doubt(&self) {
         self.0.doubt();
     }
 
-    /// Returns once another server leads than the one that is being asked. The next question goes there.
+    /// Waits until the leader has changed. The next request goes to the new leader.
     pub(crate) async fn replaced(&self) {
         self.0.replaced().await;
     }
 
-    /// For clients of any service.
+    /// A channel for the client of any service.
     pub fn authenticated(&self) -> Authenticated {
         self.0.authenticated()
     }
 
     /// The fs3 manager.
     pub fn manager(&self) -> ManagerClient<Authenticated> {
-        ManagerClient::new(self.authenticated()).max_decoding_message_size(MOST_ANSWER_BYTES)
+        ManagerClient::new(self.authenticated()).max_decoding_message_size(MAX_REPLY_BYTES)
     }
 
-    /// What the fs3 manager answers to operators.
+    /// The fs3 manager's operator service.
     pub fn operator(&self) -> OperatorClient<Authenticated> {
         OperatorClient::new(self.authenticated())
     }
 
     /// The scheduler.
     pub fn scheduler(&self) -> SchedulerClient<Authenticated> {
-        SchedulerClient::new(self.authenticated()).max_decoding_message_size(MOST_ANSWER_BYTES)
+        SchedulerClient::new(self.authenticated()).max_decoding_message_size(MAX_REPLY_BYTES)
     }
 
-    /// The scheduler's side for agents.
+    /// The scheduler's service for agents.
     pub fn gateway(&self) -> AgentGatewayClient<Authenticated> {
         AgentGatewayClient::new(self.authenticated())
     }
@@ -202,8 +202,8 @@ impl Link {
 
 impl Inner {
     fn authenticated(self: &Arc<Self>) -> Authenticated {
-        let way = if self.repeats { Way::Repeated(self.clone()) } else { Way::Once(self.channel()) };
-        InterceptedService::new(Steady(way), self.search.caller.token.clone())
+        let mode = if self.retries { Mode::Retry(self.clone()) } else { Mode::Once(self.channel()) };
+        InterceptedService::new(Steady(mode), self.search.caller.token.clone())
     }
 
     pub(crate) fn doubt(&self) {
@@ -214,16 +214,16 @@ impl Inner {
         lock(&self.channel).clone()
     }
 
-    /// How long it is asked again.
-    pub(crate) fn patience(&self) -> Duration {
-        self.search.patience(self.search.members.all().len())
+    /// How long a request is retried.
+    pub(crate) fn timeout(&self) -> Duration {
+        self.search.timeout(self.search.members.all().len())
     }
 
-    /// Returns once another server leads than the one that is being asked. The next question goes there.
+    /// Waits until the leader has changed. The next request goes to the new leader.
     pub(crate) async fn replaced(&self) {
         loop {
             tokio::time::sleep(DOUBT).await;
-            if self.search.finds_another().await {
+            if self.search.has_new_leader().await {
                 return self.doubt();
             }
         }
@@ -238,12 +238,12 @@ impl Inner {
     }
 }
 
-/// Keeps up with who the servers are, as long as somebody uses the link.
+/// Refreshes the list of servers while the link is in use.
 async fn learn(link: Weak<Inner>) {
     loop {
         tokio::time::sleep(LEARN).await;
         let Some(inner) = link.upgrade() else { return };
-        // A server that does not answer this does not answer the link's other questions either, and those say so.
+        // If this fails, the link's other requests fail too and report the error.
         let _ = inner.learn().await;
     }
 }

@@ -1,4 +1,4 @@
-//! What everybody asks a manager. The simulator brings its own.
+//! The manager's client interface. The simulator has its own implementation.
 
 use crate::link::Link;
 use crate::times::ANSWER;
@@ -12,54 +12,54 @@ use futures::future::BoxFuture;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
 
-/// What comes of a question.
+/// The pending result of a request.
 pub type Answer<'a, T> = BoxFuture<'a, Result<T, WireError>>;
 
-/// The manager that leads. Each question ends within its time.
+/// The current leader among the managers. Every request has a timeout.
 pub trait Manager: Send + Sync + 'static {
-    /// The routing table, at once if newer than the known one.
+    /// The routing table. Returns at once if it is newer than the known version.
     fn get_routing(&self, request: GetRoutingRequest) -> Answer<'_, RoutingTable>;
-    /// A session, or the next epoch of one.
+    /// Opens a session, or its next epoch.
     fn open_session(&self, request: OpenSessionRequest) -> Answer<'_, OpenSessionReply>;
-    /// The session goes on.
+    /// Renews a session.
     fn renew_session(&self, request: RenewSessionRequest) -> Answer<'_, RenewSessionReply>;
-    /// The session has ended.
+    /// Closes a session.
     fn close_session(&self, request: CloseSessionRequest) -> Answer<'_, ()>;
 }
 
 impl Link {
-    /// An answer within `limit`. Without one, the connection may lead to a machine that is gone: the next question takes
-    /// another.
+    /// Sends a request with the timeout `limit`. After a timeout the peer may be dead, so the next request
+    /// uses a new connection.
     pub(crate) async fn within<Q, T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
         limit: Duration,
-        question: Q,
-        ask: impl FnOnce(Request<Q>) -> F,
+        request_message: Q,
+        send: impl FnOnce(Request<Q>) -> F,
     ) -> Result<T, WireError> {
-        let error = match tokio::time::timeout(limit, ask(Request::new(question))).await {
+        let error = match tokio::time::timeout(limit, send(Request::new(request_message))).await {
             Ok(Ok(answer)) => return Ok(answer.into_inner()),
             Ok(Err(status)) => from_status(&status),
             Err(_) => {
-                let asked = self.addresses().join(" or ");
-                WireError::new(ErrorKind::Timeout, format!("{asked} did not respond within {limit:?}"))
+                let servers = self.addresses().join(" or ");
+                WireError::new(ErrorKind::Timeout, format!("{servers} did not respond within {limit:?}"))
             }
         };
-        // Another cluster may have got the address of one of several servers.
+        // Another cluster may have taken over the address of one of the servers.
         if matches!(error.kind, ErrorKind::Timeout | ErrorKind::Unauthenticated) {
             self.doubt();
         }
         Err(error)
     }
 
-    /// An answer that a person waits for, as all do who begin to use the cluster: if another server leads meanwhile, that
-    /// one is to be asked.
-    async fn soon<Q, T, F: Future<Output = Result<Response<T>, Status>>>(
+    /// Sends an interactive request, such as a client's first ones. It fails early if the leader changes, so
+    /// that the caller retries there.
+    async fn interactive<Q, T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
-        question: Q,
-        ask: impl FnOnce(Request<Q>) -> F,
+        request_message: Q,
+        send: impl FnOnce(Request<Q>) -> F,
     ) -> Result<T, WireError> {
         tokio::select! {
-            answer = self.within(ANSWER, question, ask) => answer,
+            answer = self.within(ANSWER, request_message, send) => answer,
             () = self.replaced() => Err(WireError::new(ErrorKind::Unavailable, "the leader has changed")),
         }
     }
@@ -68,16 +68,16 @@ impl Link {
 impl Manager for Link {
     fn get_routing(&self, request: GetRoutingRequest) -> Answer<'_, RoutingTable> {
         let (wait, mut manager) = (Duration::from_millis(request.wait_ms.into()), self.manager());
-        let ask = move |request| async move { manager.get_routing(request).await };
+        let send = move |request| async move { manager.get_routing(request).await };
         match wait {
-            Duration::ZERO => Box::pin(self.soon(request, ask)),
-            wait => Box::pin(self.within(wait + ANSWER, request, ask)),
+            Duration::ZERO => Box::pin(self.interactive(request, send)),
+            wait => Box::pin(self.within(wait + ANSWER, request, send)),
         }
     }
 
     fn open_session(&self, request: OpenSessionRequest) -> Answer<'_, OpenSessionReply> {
         let mut manager = self.manager();
-        Box::pin(self.soon(request, move |request| async move { manager.open_session(request).await }))
+        Box::pin(self.interactive(request, move |request| async move { manager.open_session(request).await }))
     }
 
     fn renew_session(&self, request: RenewSessionRequest) -> Answer<'_, RenewSessionReply> {
@@ -91,8 +91,8 @@ impl Manager for Link {
 
     fn close_session(&self, request: CloseSessionRequest) -> Answer<'_, ()> {
         let mut manager = self.manager();
-        // A command that ends waits for it.
+        // An exiting command waits for this.
         let close = move |request| async move { manager.close_session(request).await };
-        Box::pin(async move { self.soon(request, close).await.map(drop) })
+        Box::pin(async move { self.interactive(request, close).await.map(drop) })
     }
 }

@@ -1,7 +1,7 @@
-//! Where the servers of a role answer: as a configuration says, and as they said themselves.
+//! The addresses of a role's servers: those configured, and those learned from the leader.
 
 use crate::address::{is_any, parse_address};
-use crate::finder::Anywhere;
+use crate::finder::Discovery;
 use firefly_proto::store::Server;
 use firefly_types::lock;
 use std::collections::BTreeMap;
@@ -10,60 +10,64 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock};
 
-/// Where this process keeps what it learns.
-static MEMORY: OnceLock<PathBuf> = OnceLock::new();
+/// The directory in which this process saves learned addresses.
+static CACHE_DIR: OnceLock<PathBuf> = OnceLock::new();
 
-/// From now on, what is learnt of servers is kept in `folder` for the next start: what was configured may be gone by then.
-pub fn remember_in(folder: PathBuf) {
-    // The first call counts: a process belongs to one cluster.
-    let _ = MEMORY.set(folder);
+/// Saves learned addresses in `cache_dir` for the next start, because the configured servers may be gone by
+/// then.
+pub fn remember_in(cache_dir: PathBuf) {
+    // The first call wins: a process belongs to one cluster.
+    let _ = CACHE_DIR.set(cache_dir);
 }
 
-/// What a configuration names is no address.
+/// An invalid address in a configuration.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0:?} is not a valid address: expected HOST:PORT, or a comma-separated list of them")]
 pub struct AddressError(pub String);
 
-/// Servers of which one answers.
+/// The servers of one role.
 #[derive(Debug)]
 pub(crate) struct Members {
     configured: Vec<String>,
-    /// In place of those.
-    pub(crate) anywhere: Option<Anywhere>,
-    /// By number, what they said.
-    learnt: Mutex<BTreeMap<u64, String>>,
-    /// Keeps that for the next start: what was configured may be gone by then.
-    memory: Option<PathBuf>,
+    /// Service discovery, instead of configured addresses.
+    pub(crate) discovery: Option<Discovery>,
+    /// The learned addresses, by member id.
+    learned: Mutex<BTreeMap<u64, String>>,
+    /// The file that saves them for the next start.
+    cache_file: Option<PathBuf>,
 }
 
 impl Members {
-    /// Those of a configuration: `host:port`, several with commas between; and those that were learnt before.
+    /// The configured servers (comma-separated `host:port`), and those learned earlier.
     pub(crate) fn new(configured: &str) -> Result<Self, AddressError> {
-        Self::remembered(configured, MEMORY.get().map(PathBuf::as_path))
+        Self::remembered(configured, CACHE_DIR.get().map(PathBuf::as_path))
     }
 
-    fn remembered(configured: &str, folder: Option<&Path>) -> Result<Self, AddressError> {
-        let anywhere = Anywhere::named(configured);
-        let address = |text: &str| match anywhere {
+    fn remembered(configured: &str, cache_dir: Option<&Path>) -> Result<Self, AddressError> {
+        let discovery = Discovery::named(configured);
+        let address = |text: &str| match discovery {
             Some(_) => Some(text.to_owned()),
             None => parse_address(text).map(str::to_owned),
         };
         let addresses: Option<Vec<String>> = configured.split(',').map(address).collect();
         let mut configured = addresses.ok_or_else(|| AddressError(configured.to_owned()))?;
-        // Where other addresses are configured, or the cluster is a copy, the servers of before must not be looked for.
-        let memory = folder.map(|folder| folder.join(format!("servers-{:016x}", fingerprint(&configured))));
-        if anywhere.is_some() {
+        // The file name depends on the configuration, so that a reconfigured or copied cluster does not use
+        // the old servers.
+        let cache_file =
+            cache_dir.map(|cache_dir| cache_dir.join(format!("servers-{:016x}", fingerprint(&configured))));
+        if discovery.is_some() {
             configured.clear();
         }
-        let learnt = memory.as_ref().and_then(|path| std::fs::read_to_string(path).ok()).unwrap_or_default();
-        let learnt = Mutex::new(learnt.lines().filter_map(read_line).collect());
-        Ok(Self { configured, anywhere, learnt, memory })
+        let learned =
+            cache_file.as_ref().and_then(|path| std::fs::read_to_string(path).ok()).unwrap_or_default();
+        let learned = Mutex::new(learned.lines().filter_map(read_line).collect());
+        Ok(Self { configured, discovery, learned, cache_file })
     }
 
     /// All addresses.
     pub(crate) fn all(&self) -> Vec<String> {
         let mut all = self.configured.clone();
-        for address in lock(&self.learnt).values() {
+        for address in lock(&self.learned).values() {
             if !all.contains(address) {
                 all.push(address.clone());
             }
@@ -71,21 +75,21 @@ impl Members {
         all
     }
 
-    /// The servers are these, by the word of the one that answers. It may not know the addresses of all.
+    /// Updates the list from the leader's reply, in which some addresses may be unknown.
     pub(crate) fn learn(&self, servers: Vec<Server>) {
-        let mut learnt = lock(&self.learnt);
+        let mut learned = lock(&self.learned);
         let known = |Server { id, address }: Server| {
             let address = parse_address(&address).filter(|it| !is_any(it)).map(str::to_owned);
-            Some((id, address.or_else(|| learnt.get(&id).cloned())?))
+            Some((id, address.or_else(|| learned.get(&id).cloned())?))
         };
         let newest: BTreeMap<u64, String> = servers.into_iter().filter_map(known).collect();
-        if newest.is_empty() || newest == *learnt {
+        if newest.is_empty() || newest == *learned {
             return;
         }
         tracing::debug!(servers = ?newest.values(), "the list of servers has changed");
         let text: String = newest.iter().map(|(id, address)| format!("{id} {address}\n")).collect();
-        *learnt = newest;
-        if let Some(path) = &self.memory
+        *learned = newest;
+        if let Some(path) = &self.cache_file
             && let Err(error) = write(path, &text)
         {
             tracing::debug!(%error, path = %path.display(), "cannot save the server addresses");
@@ -93,7 +97,7 @@ impl Members {
     }
 }
 
-/// FNV-1a: the same in every release.
+/// FNV-1a, which is stable across releases.
 fn fingerprint(addresses: &[String]) -> u64 {
     let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
     addresses.join(",").bytes().fold(0xcbf2_9ce4_8422_2325, step)
@@ -122,26 +126,30 @@ mod tests {
     }
 
     #[test]
-    fn what_was_learnt_outlives_the_process() {
+    fn learned_addresses_survive_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = Some(dir.path());
-        let members = Members::remembered("one:1", folder).unwrap();
+        let cache_dir = Some(dir.path());
+        let members = Members::remembered("one:1", cache_dir).unwrap();
         members.learn(vec![server(1, "one:1"), server(2, "two:1"), server(3, "0.0.0.0:1")]);
-        // The one that answers does not know for the moment where the second is.
+        // The leader temporarily does not know the second address.
         members.learn(vec![server(1, "one:1"), server(2, "")]);
         assert_eq!(members.all(), ["one:1", "two:1"]);
-        let again = Members::remembered("http://one:1", folder).unwrap();
+        let again = Members::remembered("http://one:1", cache_dir).unwrap();
         assert_eq!(again.all(), ["one:1", "two:1"]);
-        assert_eq!(Members::remembered("other:1", folder).unwrap().all(), ["other:1"], "another cluster");
+        assert_eq!(Members::remembered("other:1", cache_dir).unwrap().all(), ["other:1"], "another cluster");
         again.learn(vec![server(1, "one:1")]);
         assert_eq!(again.all(), ["one:1"], "the second was removed");
         again.learn(Vec::new());
-        std::fs::write(again.memory.unwrap(), "\0\n2\nx y\n4 nowhere\n5 later:7400\n").unwrap();
-        assert_eq!(Members::remembered("one:1", folder).unwrap().all(), ["one:1", "later:7400"], "damaged");
+        std::fs::write(again.cache_file.unwrap(), "\0\n2\nx y\n4 nowhere\n5 later:7400\n").unwrap();
+        assert_eq!(
+            Members::remembered("one:1", cache_dir).unwrap().all(),
+            ["one:1", "later:7400"],
+            "damaged"
+        );
     }
 
     #[test]
-    fn a_configuration_names_addresses_or_is_refused() {
+    fn invalid_configured_addresses_are_rejected() {
         assert_eq!(Members::new("a:1, http://b:2/").unwrap().all(), ["a:1", "b:2"]);
         for wrong in ["nowhere", "a:1,", "", "a:1;b:2"] {
             assert_eq!(Members::new(wrong).unwrap_err(), AddressError(wrong.to_owned()));

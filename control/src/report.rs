@@ -1,5 +1,5 @@
-//! What a server says of itself, for people: how far its background workers are, and how often things have happened.
-//! Heartbeats take it to the manager, where `ff fs workers` reads it.
+//! A server's status report: the progress of its background workers, and event counters. Heartbeats carry it
+//! to the manager, where `ff fs workers` reads it.
 
 use firefly_metrics::{Calls, Sample, names};
 use firefly_proto::mgmtd::{Counter as Count, WorkerInfo, WorkerState};
@@ -8,27 +8,27 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
-/// What a worker is at.
+/// The state of a worker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Activity {
     /// Nothing to do.
     Idle,
-    /// At it.
+    /// Making progress.
     Working,
     /// There is work that cannot be done now; [`Status::detail`] says why.
     Blocked,
 }
 
-/// How far a worker is.
+/// The progress of a worker.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Status {
-    /// What it is at.
+    /// Its state.
     pub activity: Activity,
-    /// Finished, in the worker's own unit, which `detail` names.
+    /// Completed work, in the unit that `detail` names.
     pub done: u64,
-    /// Of how many; zero if that is not known.
+    /// Total work; zero if unknown.
     pub total: u64,
-    /// In words.
+    /// A description for operators.
     pub detail: String,
 }
 
@@ -39,18 +39,18 @@ impl Status {
     }
 }
 
-/// A background worker over some state `S`, so that people can see it and know what holds it back. It keeps nothing of its
-/// own that a restart could lose: what is left to do follows from the state.
+/// A background worker over a state `S`, as operators see it. It has no state of its own that a restart could
+/// lose: the remaining work follows from `S`.
 pub trait Worker<S: ?Sized> {
-    /// Short and unique; what a person calls it.
+    /// A short, unique name.
     fn name(&self) -> &'static str;
-    /// What bounds it, in words.
+    /// A description of its rate limit.
     fn throttle(&self, state: &S) -> String;
-    /// How far it is. Asked with every heartbeat, so it must not wait.
+    /// Its progress. Called for every heartbeat, so it must not block.
     fn status(&self, state: &S) -> Status;
 }
 
-/// As it travels.
+/// The wire form of a worker's status.
 pub fn worker_info<S: ?Sized>(worker: &(impl Worker<S> + ?Sized), state: &S) -> WorkerInfo {
     let Status { activity, done, total, detail } = worker.status(state);
     let activity = match activity {
@@ -62,44 +62,44 @@ pub fn worker_info<S: ?Sized>(worker: &(impl Worker<S> + ?Sized), state: &S) -> 
     WorkerInfo { name, state: activity.into(), done, total, detail, throttle }
 }
 
-/// What metrics tell of a worker.
+/// The metric sample for a worker.
 pub fn blocked(role: &str, worker: &WorkerInfo) -> Sample {
     let is_blocked = worker.state() == WorkerState::Blocked;
     names::BLOCKED.counts(&[role, &worker.name], is_blocked.into())
 }
 
-/// Counts something since the server's start.
+/// An event counter, which starts at zero with the server.
 #[derive(Clone, Debug, Default)]
 pub struct Counter(Arc<AtomicU64>);
 
 impl Counter {
-    /// So much more of it.
+    /// Adds to the counter.
     pub fn add(&self, more: u64) {
         self.0.fetch_add(more, Ordering::Relaxed);
     }
 
-    /// Takes over what is counted elsewhere.
+    /// Raises the counter to a total that is counted elsewhere.
     pub fn reach(&self, total: u64) {
         self.0.fetch_max(total, Ordering::Relaxed);
     }
 }
 
-type Look = Box<dyn Fn() -> Option<WorkerInfo> + Send + Sync>;
+type StatusFn = Box<dyn Fn() -> Option<WorkerInfo> + Send + Sync>;
 
 /// The workers and counters of one server.
 #[derive(Default)]
 pub struct Report {
-    workers: Mutex<Vec<Look>>,
+    workers: Mutex<Vec<StatusFn>>,
     counters: Mutex<BTreeMap<&'static str, Counter>>,
     calls: OnceLock<Arc<Calls>>,
 }
 
-/// What a server says of the calls that it has answered. `ff fs stats` looks for these.
+/// The names of the counters of served requests. `ff fs stats` matches on them.
 pub const ANSWERED: [&str; 4] =
     ["requests answered", "microseconds for them", "bytes taken in", "bytes given out"];
 
 impl Report {
-    /// Tells of `worker` from now on, as long as `state` is there.
+    /// Adds `worker` to the report for as long as `state` exists.
     pub fn tell_of<S: Send + Sync + 'static>(
         &self,
         worker: impl Worker<S> + Send + Sync + 'static,
@@ -114,29 +114,29 @@ impl Report {
         lock(&self.counters).entry(name).or_default().clone()
     }
 
-    /// Also tells of the calls that the server answers.
+    /// Adds the statistics of the server's requests to the report.
     pub fn tell_of_calls(&self, calls: Arc<Calls>) {
         let _ = self.calls.set(calls);
     }
 
-    /// All workers as they are now.
+    /// The current status of all workers.
     pub fn workers(&self) -> Vec<WorkerInfo> {
-        lock(&self.workers).iter().filter_map(|look| look()).collect()
+        lock(&self.workers).iter().filter_map(|status| status()).collect()
     }
 
-    /// All counters as they are now.
+    /// The current values of all counters.
     pub fn counters(&self) -> Vec<Count> {
         let count = |(name, counter): (&&str, &Counter)| Count {
             name: (*name).to_owned(),
             value: counter.0.load(Ordering::Relaxed),
         };
-        let answered = self.calls.get().map(|calls| calls.totals()).into_iter().flatten();
-        let answered = ANSWERED.iter().zip(answered);
-        let answered = answered.map(|(name, value)| Count { name: (*name).to_owned(), value });
-        lock(&self.counters).iter().map(count).chain(answered).collect()
+        let served = self.calls.get().map(|calls| calls.totals()).into_iter().flatten();
+        let served = ANSWERED.iter().zip(served);
+        let served = served.map(|(name, value)| Count { name: (*name).to_owned(), value });
+        lock(&self.counters).iter().map(count).chain(served).collect()
     }
 
-    /// What metrics tell of a server of this role.
+    /// The metric samples for a server of this role.
     pub fn samples(&self, role: &str) -> Vec<Sample> {
         let mut samples = self.calls.get().map_or_else(Vec::new, |calls| calls.samples(role));
         for (event, Counter(count)) in &*lock(&self.counters) {
@@ -171,12 +171,12 @@ mod tests {
     }
 
     #[test]
-    fn workers_and_counters_are_told_as_they_are_now() {
+    fn the_report_has_the_current_workers_and_counters() {
         let (report, rooms) = (Report::default(), Arc::new(Mutex::new(3)));
         report.tell_of(Sweeper, &rooms);
-        let [told] = &report.workers()[..] else { panic!("one worker") };
+        let [info] = &report.workers()[..] else { panic!("one worker") };
         assert_eq!(
-            (told.state(), told.done, told.total, told.throttle.as_str()),
+            (info.state(), info.done, info.total, info.throttle.as_str()),
             (WorkerState::Blocked, 1, 3, "one broom")
         );
         *lock(&rooms) = 0;

@@ -1,15 +1,15 @@
-//! The newest routing table, by a question that the manager holds until there is one.
+//! Long polling for the newest routing table.
 
+use crate::backoff::OutageBackoff;
 use crate::manager::Manager;
 use crate::times::{AGAIN, LONG_POLL};
-use crate::trouble::Trouble;
 use firefly_proto::mgmtd::{GetRoutingRequest, RoutingTable};
 use firefly_types::{Backoff, WireError};
 use std::sync::Arc;
 use std::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Hands every routing table that is newer than `known` to `take`, until `stop`.
+/// Passes every routing table that is newer than `known` to `take`, until `stop`.
 pub async fn follow_routing<F: Future<Output = ()>>(
     manager: Arc<dyn Manager>,
     known: u64,
@@ -24,34 +24,35 @@ async fn follow<F: Future<Output = ()>>(
     mut known: u64,
     mut take: impl FnMut(RoutingTable) -> F,
 ) {
-    let mut trouble = Trouble::default();
+    let mut backoff = OutageBackoff::default();
     loop {
-        // The first is answered at once.
+        // The first request returns at once.
         let wait_ms = if known == 0 { 0 } else { LONG_POLL.as_millis() as u32 };
         match manager.get_routing(GetRoutingRequest { known_version: known, wait_ms }).await {
             Ok(table) => {
-                trouble.over("routing table");
+                backoff.succeeded("routing table");
                 // A manager that lost its state would send an older one: never go back.
                 if table.version > known {
                     known = table.version;
                     take(table).await;
                 } else {
-                    // A manager that is stopping answers at once.
+                    // A stopping manager replies at once.
                     tokio::time::sleep(AGAIN).await;
                 }
             }
-            Err(error) => tokio::time::sleep(trouble.again("routing table", &error)).await,
+            Err(error) => tokio::time::sleep(backoff.failed("routing table", &error)).await,
         }
     }
 }
 
-/// Asks until there is an answer or the cluster's patience has ended, so that clients and servers may start in any order.
+/// Retries until the request succeeds or [`Backoff::CLUSTER`] runs out, so that clients and servers can start
+/// in any order.
 pub async fn patiently<T, F: Future<Output = Result<T, WireError>>>(
-    mut ask: impl FnMut() -> F,
+    mut request: impl FnMut() -> F,
 ) -> Result<T, WireError> {
     let (start, mut tries) = (Instant::now(), 0);
     loop {
-        let error = match ask().await {
+        let error = match request().await {
             Err(error) if error.kind.is_retryable() => error,
             ended => return ended,
         };
@@ -72,7 +73,7 @@ mod tests {
     use std::sync::Mutex;
     use tokio::sync::Notify;
 
-    /// Answers with these versions, one after the other, and then rings.
+    /// Replies with these versions in turn, and then notifies.
     struct Scripted(Mutex<Vec<Result<u64, ErrorKind>>>, Notify);
 
     impl Manager for Scripted {
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_newer_tables_are_taken_whatever_fails_between() {
+    async fn only_newer_tables_are_taken_despite_failures() {
         let mut script =
             vec![Ok(0), Ok(3), Err(ErrorKind::Unavailable), Ok(2), Ok(3), Err(ErrorKind::Stale), Ok(5)];
         script.reverse();

@@ -1,7 +1,7 @@
-//! Finds the server that leads: dials all addresses at once and asks each who the servers are.
+//! Leader discovery: connects to all addresses concurrently and requests the list of servers from each.
 //!
-//! That a port takes connections proves little: the server behind it may be stopped, may have been cut off from the
-//! others, or may belong to another cluster that was given the address since.
+//! An open port proves little. The server behind it may be stopped, may be partitioned from the others, or
+//! may belong to another cluster that has taken over the address.
 
 use crate::auth::AddToken;
 use crate::times::{AGAIN, HELLO};
@@ -18,12 +18,12 @@ use tokio::task::JoinSet;
 use tonic::Code;
 use tonic::transport::{Endpoint, Uri};
 
-/// Why none of the servers was found.
+/// The reason why no leader was found.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{why}")]
 pub struct Unreachable {
     pub(crate) why: String,
-    /// A server answered, and has nothing to do with us.
+    /// A server responded and rejected the credentials.
     pub(crate) is_refusal: bool,
 }
 
@@ -33,7 +33,7 @@ impl From<String> for Unreachable {
     }
 }
 
-/// What is needed to be let in.
+/// The credentials and TLS settings of a client.
 #[derive(Clone)]
 pub(crate) struct Caller {
     pub(crate) token: AddToken,
@@ -46,19 +46,19 @@ impl Caller {
     }
 }
 
-/// A connection to the server that leads, and the servers that it knows; none if it is of the release before.
+/// A connection to the leader, and the servers that it knows. A server of release e8f8e46 lists none.
 pub(crate) type Leader = (Wire, Vec<Server>);
 
-/// Tries each of `addresses` until one leads or `patience` has passed, and at least once.
+/// Tries each of `addresses` at least once, until one is the leader or `timeout` has passed.
 pub(crate) async fn search(
     addresses: Vec<String>,
     caller: &Caller,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Leader, Unreachable> {
-    let until = Instant::now() + patience;
+    let until = Instant::now() + timeout;
     let mut tries = JoinSet::new();
     for address in addresses {
-        tries.spawn(insist(address, caller.clone(), until));
+        tries.spawn(retry_dial(address, caller.clone(), until));
     }
     let (mut refusal, mut reasons) = (None, Vec::new());
     while let Some(tried) = tries.join_next().await {
@@ -73,7 +73,7 @@ pub(crate) async fn search(
     Err(refusal.unwrap_or_else(|| reasons.join("; ").into()))
 }
 
-async fn insist(address: String, caller: Caller, until: Instant) -> Result<Leader, Unreachable> {
+async fn retry_dial(address: String, caller: Caller, until: Instant) -> Result<Leader, Unreachable> {
     loop {
         match dial(&address, &caller).await {
             Err(reason) if !reason.is_refusal && Instant::now() + AGAIN < until => {
@@ -86,11 +86,11 @@ async fn insist(address: String, caller: Caller, until: Instant) -> Result<Leade
 }
 
 async fn dial(address: &str, caller: &Caller) -> Result<Leader, Unreachable> {
-    // Each time anew: a container that is started again has another address under the same name.
+    // Resolve each time: a restarted container has a new address under the same name.
     let found = lookup_host(address).await.map_err(|error| error.to_string())?;
     let mut why = "the host name resolves to no address".to_owned().into();
     for at in found {
-        match tokio::time::timeout(HELLO, greet(at, caller)).await {
+        match tokio::time::timeout(HELLO, probe(at, caller)).await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(error)) => why = error,
             Err(_) => why = format!("no response within {} s", HELLO.as_secs()).into(),
@@ -99,11 +99,11 @@ async fn dial(address: &str, caller: &Caller) -> Result<Leader, Unreachable> {
     Err(why)
 }
 
-async fn greet(at: SocketAddr, caller: &Caller) -> Result<Leader, Unreachable> {
-    // What is asked on it stays there: the connection for everything else is one of its own.
-    let mut asked = Some(caller.dial.to(at).await?);
+async fn probe(at: SocketAddr, caller: &Caller) -> Result<Leader, Unreachable> {
+    // The probe consumes its connection, so the caller gets a second one.
+    let mut stream = Some(caller.dial.to(at).await?);
     let once = tower::service_fn(move |_: Uri| {
-        std::future::ready(asked.take().map(TokioIo::new).ok_or(io::ErrorKind::NotConnected))
+        std::future::ready(stream.take().map(TokioIo::new).ok_or(io::ErrorKind::NotConnected))
     });
     let once = tower::ServiceExt::map_err(once, io::Error::from);
     let channel = Endpoint::from_static("http://firefly").connect_with_connector(once).await;
@@ -131,7 +131,7 @@ mod tests {
         ClusterSecret::from_bytes([of; 32])
     }
 
-    /// A server that leads a cluster.
+    /// Starts a leader.
     async fn leader(secret: &ClusterSecret) -> String {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -141,20 +141,20 @@ mod tests {
         address
     }
 
-    /// Takes connections and says nothing, like a process that is stopped.
+    /// Accepts connections and never responds, like a stopped process.
     fn stopped() -> (std::net::TcpListener, String) {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         (listener, address)
     }
 
-    async fn find(addresses: &[&String], patience: Duration) -> Result<Leader, Unreachable> {
+    async fn find(addresses: &[&String], timeout: Duration) -> Result<Leader, Unreachable> {
         let addresses = addresses.iter().map(|it| (*it).clone()).collect();
-        search(addresses, &Caller::new(&secret(1)), patience).await
+        search(addresses, &Caller::new(&secret(1)), timeout).await
     }
 
     #[tokio::test]
-    async fn the_one_that_leads_is_found_among_all_others() {
+    async fn the_leader_is_found_among_dead_and_foreign_servers() {
         let (_listener, stopped) = stopped();
         let (_, gone) = self::stopped();
         let (nowhere, other) = ("no-such-host.invalid:1".to_owned(), leader(&secret(2)).await);
@@ -168,20 +168,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_one_every_address_says_why() {
+    async fn without_a_leader_the_error_has_the_cause_for_each_address() {
         let (_, gone) = stopped();
         let nowhere = "no-such-host.invalid:1".to_owned();
         let error = find(&[&nowhere, &gone], Duration::ZERO).await.unwrap_err().to_string();
         assert!(error.contains(&format!("{gone}: Connection refused")), "{error}");
         assert!(error.contains(&format!("{nowhere}: failed to lookup")), "{error}");
-        // What refuses our secret says more than what is not there.
+        // A refusal of the secret is more informative than a dead address.
         let other = leader(&secret(2)).await;
         let refused = find(&[&gone, &other], Duration::ZERO).await.unwrap_err();
         assert!(refused.is_refusal && refused.why.contains("another cluster"), "{refused:?}");
     }
 
     #[tokio::test]
-    async fn a_server_that_comes_in_time_is_found() {
+    async fn a_server_that_starts_within_the_timeout_is_found() {
         let (_, address) = stopped();
         let begins = async {
             tokio::time::sleep(Duration::from_millis(200)).await;

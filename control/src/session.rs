@@ -1,4 +1,4 @@
-//! A client's session: its number, and the epoch that every request to change data carries.
+//! A client's session: its id, and the epoch that every mutating request carries.
 
 use crate::manager::Manager;
 use crate::routing::patiently;
@@ -8,14 +8,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// Our session with the cluster.
+/// A session with the cluster.
 pub struct Session {
     manager: Arc<dyn Manager>,
-    /// Number of the client.
+    /// The client id.
     pub client_id: u64,
-    /// Attempt epoch and job that it belongs to; zero outside jobs.
+    /// The attempt epoch and job id; zero outside jobs.
     pub attempt: (u32, u64),
-    /// The cluster's identity, as its manager says.
+    /// The cluster id, as reported by the manager.
     pub cluster_id: String,
     epoch: AtomicU64,
     lease: Duration,
@@ -39,7 +39,7 @@ async fn open(
 }
 
 impl Session {
-    /// Opens one. [`Session::keep`] has to run from then on.
+    /// Opens a session. [`Session::keep`] must run from then on.
     pub async fn open(
         manager: Arc<dyn Manager>,
         description: &str,
@@ -58,8 +58,8 @@ impl Session {
         }))
     }
 
-    /// The session of another process of the same cluster, for this one to go on with. Nobody knows when it was renewed last, so
-    /// [`Session::keep`] does that soon.
+    /// Takes over the session of another process of the same cluster. The time of its last renewal is
+    /// unknown, so [`Session::keep`] renews it soon.
     pub fn of_other(&self, client_id: u64, epoch: u64) -> Arc<Self> {
         Arc::new(Self {
             manager: self.manager.clone(),
@@ -73,7 +73,7 @@ impl Session {
         })
     }
 
-    /// Who gave it.
+    /// The manager that issued the session.
     pub fn manager(&self) -> &dyn Manager {
         &*self.manager
     }
@@ -83,24 +83,25 @@ impl Session {
         self.epoch.load(Ordering::Acquire)
     }
 
-    /// Why there will be no further session, if so: somebody else has taken the place of this process.
+    /// The error that has ended the session permanently, because another process has replaced this one.
     pub fn is_over(&self) -> Option<&WireError> {
         self.over.get()
     }
 
-    /// Renews the session until there can be none any more. `ended` waits until servers refuse an epoch of ours.
+    /// Renews the session until it ends permanently. `ended` waits until servers reject the given epoch.
     pub async fn keep<F: Future<Output = ()>>(&self, ended: impl Fn(u64) -> F) {
         let mut lease = self.lease;
         loop {
             tokio::select! {
                 () = tokio::time::sleep(lease / 3) => {}
-                // Who was silent for too long is refused by all servers until then.
+                // After an expiry, all servers reject this client until it has a new epoch.
                 () = ended(self.epoch()) => {}
             }
             let request = RenewSessionRequest { client_id: self.client_id, session_epoch: self.epoch() };
             match self.manager.renew_session(request).await {
                 Ok(reply) => lease = self::lease(reply.lease_ms),
-                // A stale or unknown session is not coming back: open the next epoch of it. That happens every hour, too.
+                // A stale or unknown session cannot be renewed, so open its next epoch. This also happens
+                // every hour.
                 Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Stale) => {
                     tracing::debug!(%error, "opening the next session epoch");
                     match open(&*self.manager, self.client_id, &self.description, self.attempt).await {
@@ -113,20 +114,20 @@ impl Session {
                         Err(error) => tracing::warn!(%error, "cannot open a new session; retrying"),
                     }
                 }
-                // Any other failure is the manager's absence, which the lease outlasts.
+                // Any other failure is a manager outage, which the lease outlasts.
                 Err(error) => tracing::debug!(%error, "cannot renew the session; retrying"),
             }
-            // Whatever the table says about us, the manager is not asked without a pause.
+            // Pause in any case, so that a table that keeps rejecting this client causes no busy loop.
             tokio::time::sleep(Backoff::CLUSTER.most.min(lease / 3)).await;
         }
     }
 
-    /// Ends it. One that is not closed ends with its lease.
+    /// Closes the session. Otherwise it expires with its lease.
     pub async fn close(&self) {
         let request = CloseSessionRequest { client_id: self.client_id, session_epoch: self.epoch() };
         let mut closed = self.manager.close_session(request).await;
         if closed.as_ref().is_err_and(|error| error.kind == ErrorKind::Unavailable) {
-            // That manager is lost; whoever leads now is asked next.
+            // That manager has failed. The retry goes to the new leader.
             closed = self.manager.close_session(request).await;
         }
         if let Err(error) = closed {

@@ -1,81 +1,84 @@
-//! What the chains of the file system hold, and what can still be written.
+//! Used and free space of the file system.
 //!
-//! What is free belongs to disks, and targets share them: several chains of a server, and on one machine several
-//! servers. What can still be written is found by filling all chains evenly until each has a copy without room.
+//! Free space belongs to disks, which targets share: a server has several chains, and a machine may have
+//! several servers. The writable space is computed by filling all chains evenly until each has a full
+//! replica.
 
 use firefly_proto::mgmtd::{RoutingTable, TargetInfo};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What chains hold and can still take, each byte counted once however many copies it has. Erasure-coded data count as data with
-/// copies that take as much room: so used and free ones together stay what they are when files are coded.
+/// Used and free bytes, each counted once regardless of replication. Erasure-coded data counts as the amount
+/// of replicated data that would use the same disk space, so the total does not change when files are
+/// encoded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Space {
-    /// Bytes that are held.
+    /// Bytes stored.
     pub used: u64,
     /// Bytes that can still be written.
     pub free: u64,
 }
 
-/// Room of a disk, and of what its targets hold in reserve.
+/// The free space of a disk, and the space that its targets have preallocated.
 #[derive(Clone, Copy, Default)]
 struct Disk {
     free: u64,
-    /// What its targets could take, were each alone.
-    most: u64,
-    /// Free room that targets have for themselves.
+    /// The sum of its targets' free space, each counted as if it were alone.
+    upper_bound: u64,
+    /// Free space that targets have preallocated.
     own: u64,
 }
 
 impl Space {
-    /// Of the chains of `table`.
+    /// Computes the space of the chains in `table`.
     pub fn of(table: &RoutingTable) -> Self {
-        // Servers before this release name no disk: then each server has one, and its fullest target tells.
+        // Servers of release e8f8e46 report no disk. Assume one per server, limited by its fullest target.
         let disk_of = |t: &TargetInfo| match t.disk_id {
             0 => (u64::from(t.node_id), true),
             id => (id, false),
         };
-        let room_of = |t: &TargetInfo| t.capacity_bytes.saturating_sub(t.used_bytes);
+        let available_of = |t: &TargetInfo| t.capacity_bytes.saturating_sub(t.used_bytes);
         let mut disks: BTreeMap<(u64, bool), Disk> = BTreeMap::new();
         let known: Vec<_> = table.targets.iter().filter(|t| t.capacity_bytes > 0).collect();
         for target in &known {
-            let room = room_of(target);
-            let free = if target.disk_id == 0 { room } else { target.disk_free_bytes };
+            let target_free = available_of(target);
+            let free = if target.disk_id == 0 { target_free } else { target.disk_free_bytes };
             let disk = disks.entry(disk_of(target)).or_insert(Disk { free, ..Disk::default() });
-            // Reports are of different moments.
+            // The reports are from different times.
             disk.free = disk.free.min(free);
-            disk.most = disk.most.saturating_add(room);
-            disk.own = disk.own.saturating_add(room.saturating_sub(free));
+            disk.upper_bound = disk.upper_bound.saturating_add(target_free);
+            disk.own = disk.own.saturating_add(target_free.saturating_sub(free));
         }
-        let mut rooms: BTreeMap<_, u64> =
-            disks.into_iter().map(|(id, d)| (id, d.free.saturating_add(d.own).min(d.most))).collect();
+        let mut available: BTreeMap<_, u64> =
+            disks.into_iter().map(|(id, d)| (id, d.free.saturating_add(d.own).min(d.upper_bound))).collect();
         let mut chains: BTreeMap<u32, (u64, Vec<(u64, bool)>)> = BTreeMap::new();
         for target in known {
-            let (used, copies) = chains.entry(target.chain_id).or_default();
+            let (used, replicas) = chains.entry(target.chain_id).or_default();
             *used = (*used).max(target.used_bytes);
-            copies.push(disk_of(target));
+            replicas.push(disk_of(target));
         }
         let coded: BTreeSet<u32> =
             table.chains.iter().filter(|chain| chain.coding.is_some()).map(|chain| chain.chain_id).collect();
         let (coded, chains): (Vec<_>, Vec<_>) = chains.into_iter().partition(|(id, _)| coded.contains(id));
         let used = |chains: &[(u32, (u64, _))]| chains.iter().map(|(_, (used, _))| used).sum::<u64>();
         let used = used(&chains) + used(&coded) / u64::from(table.replication.max(1));
-        let chains = chains.into_iter().map(|(_, (_, copies))| copies).collect();
-        Self { used, free: fill(chains, &mut rooms) }
+        let chains = chains.into_iter().map(|(_, (_, replicas))| replicas).collect();
+        Self { used, free: fill(chains, &mut available) }
     }
 }
 
-/// Bytes that chains take if all are written alike, where each byte takes one on the disk of every copy.
-fn fill<K: Ord + Copy>(mut chains: Vec<Vec<K>>, rooms: &mut BTreeMap<K, u64>) -> u64 {
+/// The bytes that the chains accept if they are written evenly. Each byte uses one byte on the disk of every
+/// replica.
+fn fill<K: Ord + Copy>(mut chains: Vec<Vec<K>>, available: &mut BTreeMap<K, u64>) -> u64 {
     let mut written = 0;
     while !chains.is_empty() {
-        let mut copies: BTreeMap<K, u64> = BTreeMap::new();
-        chains.iter().flatten().for_each(|disk| *copies.entry(*disk).or_default() += 1);
-        let each = copies.iter().map(|(disk, count)| rooms[disk] / count).min().unwrap_or(0);
+        let mut replicas: BTreeMap<K, u64> = BTreeMap::new();
+        chains.iter().flatten().for_each(|disk| *replicas.entry(*disk).or_default() += 1);
+        let each = replicas.iter().map(|(disk, count)| available[disk] / count).min().unwrap_or(0);
         written += each * chains.len() as u64;
-        for (disk, count) in &copies {
-            *rooms.get_mut(disk).expect("each copy has a disk") -= each * count;
+        for (disk, count) in &replicas {
+            *available.get_mut(disk).expect("each copy has a disk") -= each * count;
         }
-        chains.retain(|chain| chain.iter().all(|disk| rooms[disk] >= copies[disk]));
+        chains.retain(|chain| chain.iter().all(|disk| available[disk] >= replicas[disk]));
     }
     written
 }
@@ -85,7 +88,7 @@ mod tests {
     use super::*;
     use firefly_proto::mgmtd::{ChainCoding, ChainInfo};
 
-    /// Targets as (chain, node, disk, used, own free room, free on the disk).
+    /// Targets as (chain, node, disk, used, preallocated free space, free on the disk).
     fn space(targets: &[(u32, u32, u64, u64, u64, u64)]) -> (u64, u64) {
         let targets = targets.iter().map(|&(chain_id, node_id, disk_id, used, own, free)| TargetInfo {
             chain_id,
@@ -102,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn coded_data_count_as_what_they_leave_to_others() {
+    fn erasure_coded_data_counts_by_its_disk_usage() {
         let target = |chain_id, node_id, used_bytes| TargetInfo {
             chain_id,
             node_id,
@@ -121,25 +124,25 @@ mod tests {
     }
 
     #[test]
-    fn each_disk_counts_once_and_each_byte_takes_a_copy_of_each() {
-        // Three servers on one disk, as `ff up` has them, two copies.
+    fn each_disk_counts_once_and_each_byte_counts_per_replica() {
+        // Three servers on one disk, as with `ff up`, and two replicas.
         let one_disk =
             [(1, 3, 9, 10, 0, 600), (1, 4, 9, 10, 0, 600), (2, 4, 9, 30, 0, 600), (2, 5, 9, 30, 0, 600)];
         assert_eq!(space(&one_disk), (40, 300));
-        // Each server has its own.
+        // Each server has its own disk.
         let own_disks =
             [(1, 3, 7, 10, 0, 600), (1, 4, 8, 10, 0, 600), (2, 3, 7, 0, 0, 600), (2, 4, 8, 0, 0, 600)];
         assert_eq!(space(&own_disks), (10, 600));
-        // What volumes have reserved can be written as well.
+        // Preallocated space is writable too.
         assert_eq!(space(&[(1, 3, 7, 0, 50, 100), (1, 4, 8, 0, 50, 100)]), (0, 150));
-        // Two chains go on when the one with the small disk is full.
+        // The second chain continues when the one with the small disk is full.
         let uneven =
             [(1, 3, 6, 0, 0, 100), (1, 4, 7, 0, 0, 1000), (2, 4, 7, 0, 0, 1000), (2, 5, 8, 0, 0, 1000)];
         assert_eq!(space(&uneven), (0, 1000));
-        // Servers of the release before.
+        // Servers of release e8f8e46.
         assert_eq!(space(&[(1, 3, 0, 10, 0, 600), (1, 4, 0, 10, 0, 600)]), (10, 600));
         assert_eq!(space(&[]), (0, 0));
-        // A limit that the configuration sets counts, and not the disk behind it.
+        // A configured capacity limit takes precedence over the disk's size.
         let limited = |chain_id, node_id, disk_id| TargetInfo {
             chain_id,
             node_id,

@@ -1,4 +1,4 @@
-//! Counts what a gRPC server answers.
+//! Request metrics for a gRPC server.
 
 use firefly_metrics::{Call, Calls, Sample};
 use futures::future::BoxFuture;
@@ -10,8 +10,8 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tower::{Layer, Service};
 
-/// A layer around all services of a server. Methods whose names it does not know are not counted, so that nobody can make
-/// new ones up.
+/// A layer around all services of a server. Unknown methods are not counted, so that clients cannot create
+/// new series.
 #[derive(Clone, Debug)]
 pub struct Timed {
     names: &'static [&'static str],
@@ -24,7 +24,7 @@ impl Timed {
         Self { names, calls: Arc::new(Calls::new(names)) }
     }
 
-    /// What metrics tell of them.
+    /// The metric samples of these calls.
     pub fn samples(&self, role: &str) -> Vec<Sample> {
         self.calls.samples(role)
     }
@@ -38,7 +38,7 @@ impl<S> Layer<S> for Timed {
     }
 }
 
-/// Services whose answers are counted.
+/// A service whose replies are counted.
 #[derive(Clone, Debug)]
 pub struct TimedService<S> {
     timed: Timed,
@@ -59,18 +59,18 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let asked = request.uri().path().rsplit('/').next().unwrap_or_default();
-        let method = self.timed.names.iter().position(|name| *name == asked);
-        let (answer, calls, came) = (self.inner.call(request), self.timed.calls.clone(), Instant::now());
+        let requested = request.uri().path().rsplit('/').next().unwrap_or_default();
+        let method = self.timed.names.iter().position(|name| *name == requested);
+        let (answer, calls, started) = (self.inner.call(request), self.timed.calls.clone(), Instant::now());
         Box::pin(async move {
             let answer = answer.await;
             if let Some(method) = method {
-                // An error comes in the headers, where nothing was answered before it.
+                // An error before the first message is in the headers.
                 let status = answer.as_ref().ok().and_then(|answer| answer.headers().get("grpc-status"));
                 let code = status.map_or(Code::Ok, |code| Code::from_bytes(code.as_bytes()));
                 let failed =
                     matches!(code, Code::Internal | Code::DataLoss | Code::Unavailable | Code::Unknown);
-                calls.ended(method, Call { took: came.elapsed(), failed, ..Call::default() });
+                calls.ended(method, Call { took: started.elapsed(), failed, ..Call::default() });
             }
             answer
         })

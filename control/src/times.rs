@@ -1,33 +1,34 @@
-//! How long everybody waits for managers and schedulers.
+//! Timeouts and intervals for connections to managers and schedulers.
 
 use std::time::Duration;
 
-/// On a connection that is in use, a sign of life is asked for this often, and waited for as long.
+/// Interval and timeout of keep-alive pings on a connection in use.
 pub const ALIVE: Duration = Duration::from_secs(2);
 
-/// Longest wait for a short answer.
+/// Timeout of a short request.
 pub const ANSWER: Duration = Duration::from_secs(3);
 
-/// Longest wait until a server has said who it is.
+/// Timeout until a server has identified itself.
 pub const HELLO: Duration = Duration::from_secs(2);
 
-/// Between two tries to find somebody who answers.
+/// Pause between attempts to find a server.
 pub const AGAIN: Duration = Duration::from_millis(50);
 
-/// A command that has waited so long for an answer looks whether another server leads meanwhile.
+/// A command that has waited this long for a reply checks whether the leader has changed.
 pub const DOUBT: Duration = Duration::from_millis(500);
 
-/// Longest wait for the answer to a heartbeat before the manager has said how often it wants to hear.
+/// Timeout of a heartbeat until the manager has announced its heartbeat interval.
 pub const FIRST_BEAT: Duration = Duration::from_secs(2);
 
-/// How long a manager may hold a question for a newer routing table: the price of a dead connection that looks alive.
+/// Duration of a long poll for the routing table. It bounds the delay from a dead connection that looks
+/// alive.
 pub const LONG_POLL: Duration = Duration::from_secs(10);
 
-/// Between two questions who the servers of a role are.
+/// Interval between refreshes of a role's server list.
 pub const LEARN: Duration = Duration::from_secs(5);
 
-/// While none of several servers answers, another one is about to take over: that takes a second or two.
+/// How long to wait for a new leader. An election takes a second or two.
 pub const ELECTION: Duration = Duration::from_secs(5);
 
-/// A server that is started anew, for instance with another release, is back within this time.
+/// How long to wait for a single server that restarts, for example during an upgrade.
 pub const RESTART: Duration = Duration::from_secs(2);

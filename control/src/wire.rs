@@ -1,8 +1,9 @@
-//! What gRPC of the control plane runs on: TCP, with TLS inside.
+//! The transport of the control plane's gRPC: TCP with TLS.
 //!
-//! Servers take both on one port, so that programs which speak plain gRPC go on. Members dial with TLS, and know the
-//! server by the key that both derive from the cluster's secret ([`firefly_tls`]). Only a server of the release before,
-//! which speaks no TLS, is dialled without; not even that where [`encrypt_always`] was called.
+//! Servers accept TLS and plain TCP on one port, so that plain gRPC clients keep working. Members connect
+//! with TLS, and authenticate the server by a key that both derive from the cluster secret ([`firefly_tls`]).
+//! They fall back to plain TCP only for a server of release e8f8e46, which has no TLS, and never after
+//! [`encrypt_always`].
 
 use crate::auth::server_key;
 use crate::search::Unreachable;
@@ -22,14 +23,14 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_util::either::Either;
 use tonic::transport::server::Connected;
 
-/// Connections that have not said a word yet, at most: more wait in the kernel.
-const SILENT: usize = 1024;
+/// Limit on accepted connections that have not sent anything yet. Further ones wait in the kernel.
+const MAX_PENDING_HANDSHAKES: usize = 1024;
 
-static ALWAYS: AtomicBool = AtomicBool::new(false);
+static REQUIRE_TLS: AtomicBool = AtomicBool::new(false);
 
-/// From now on, this process tells nothing to servers without TLS.
+/// Makes this process refuse servers without TLS.
 pub fn encrypt_always() {
-    ALWAYS.store(true, Relaxed);
+    REQUIRE_TLS.store(true, Relaxed);
 }
 
 /// A connection.
@@ -44,7 +45,7 @@ impl Wire {
         }
     }
 
-    /// Who is at the other end.
+    /// The peer's address.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         self.socket().peer_addr()
     }
@@ -56,46 +57,46 @@ impl From<io::Error> for Unreachable {
     }
 }
 
-/// Where a request comes from: among the extensions of each that a server of [`incoming`] is asked.
+/// The origin of a request. A server that uses [`incoming`] finds it in each request's extensions.
 #[derive(Clone, Copy, Debug)]
 pub struct Sender {
-    /// The other end of the connection.
+    /// The peer's address.
     pub address: Option<SocketAddr>,
-    /// Whether TLS was spoken on it.
+    /// Whether the connection uses TLS.
     pub is_encrypted: bool,
 }
 
 impl Sender {
-    /// Whether nobody between can have read or changed the request.
+    /// Whether the request is safe from eavesdropping and tampering in transit.
     pub fn is_private(&self) -> bool {
         self.is_encrypted || self.address.is_some_and(|address| address.ip().to_canonical().is_loopback())
     }
 }
 
-/// How servers of one cluster are dialled.
+/// A connector for the servers of one cluster.
 #[derive(Clone)]
 pub struct Dial {
     tls: TlsConnector,
-    /// Whether a server that speaks no TLS is talked to.
+    /// Whether servers without TLS are accepted.
     plain: bool,
 }
 
 impl Dial {
-    /// Of the cluster with this secret, or of the one whose token this process shows.
+    /// A connector for the cluster with this secret, or for the cluster of this process's user token.
     pub fn new(secret: &ClusterSecret) -> Self {
         let tls = Arc::new(firefly_tls::guest(server_key(secret))).into();
-        Self { tls, plain: !ALWAYS.load(Relaxed) }
+        Self { tls, plain: !REQUIRE_TLS.load(Relaxed) }
     }
 
     /// Connects.
     pub(crate) async fn to(&self, at: SocketAddr) -> Result<Wire, Unreachable> {
         match self.tls.connect(firefly_tls::name(), connect(at).await?).await {
             Ok(stream) => Ok(Wire(Either::Right(Box::new(stream.into())))),
-            Err(error) if speaks_no_tls(&error) && self.plain => Ok(Wire(Either::Left(connect(at).await?))),
-            Err(error) if speaks_no_tls(&error) => {
+            Err(error) if lacks_tls(&error) && self.plain => Ok(Wire(Either::Left(connect(at).await?))),
+            Err(error) if lacks_tls(&error) => {
                 Err(format!("the server at {at} does not use TLS, but `tls` is set here").into())
             }
-            Err(error) if is_stranger(&error) => Err(Unreachable {
+            Err(error) if is_other_cluster(&error) => Err(Unreachable {
                 why: format!(
                     "the server at {at} belongs to another cluster: check the address and the secret or \
                      token"
@@ -106,7 +107,7 @@ impl Dial {
         }
     }
 
-    /// Connects to one of the addresses that a name stands for.
+    /// Connects to one of the addresses to which a name resolves.
     pub async fn to_host(&self, address: &str) -> Result<Wire, Unreachable> {
         let mut last = "the host name resolves to no address".to_owned().into();
         for at in lookup_host(address).await? {
@@ -119,9 +120,9 @@ impl Dial {
     }
 }
 
-/// Whether the server took the beginning of TLS for something else. Servers of the release before answer it as one of
-/// HTTP/2 does what it cannot read, or hang up.
-fn speaks_no_tls(error: &io::Error) -> bool {
+/// Whether the server misread the TLS handshake. Servers of release e8f8e46 reply with an HTTP/2 error or
+/// close the connection.
+fn lacks_tls(error: &io::Error) -> bool {
     match error.get_ref().and_then(|error| error.downcast_ref()) {
         Some(rustls::Error::InvalidMessage(_)) => true,
         Some(_) => false,
@@ -129,15 +130,15 @@ fn speaks_no_tls(error: &io::Error) -> bool {
     }
 }
 
-fn is_stranger(error: &io::Error) -> bool {
+fn is_other_cluster(error: &io::Error) -> bool {
     let error = error.get_ref().and_then(|error| error.downcast_ref());
     matches!(error, Some(rustls::Error::InvalidCertificate(_)))
 }
 
 async fn connect(at: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(at).await?;
-    // Where nobody listens on a port of this machine, the kernel may choose that port for this end: then the stream leads
-    // back here.
+    // If nothing listens on a local port, the kernel may pick that port for this end, and the socket connects
+    // to itself.
     if stream.local_addr()? == stream.peer_addr()? {
         return Err(io::ErrorKind::ConnectionRefused.into());
     }
@@ -145,7 +146,7 @@ async fn connect(at: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Who comes to the `listener` of a gRPC server.
+/// The connections to the `listener` of a gRPC server, with the cluster's TLS key.
 pub fn members_and_others(
     listener: TcpListener,
     secret: &ClusterSecret,
@@ -153,28 +154,28 @@ pub fn members_and_others(
     incoming(listener, Some(Arc::new(firefly_tls::for_all(secret))))
 }
 
-/// Who comes to `listener`, with and without TLS.
+/// The connections to `listener`, with and without TLS.
 pub fn incoming(
     listener: TcpListener,
     tls: Option<Arc<ServerConfig>>,
 ) -> impl Stream<Item = io::Result<Wire>> + use<> {
     let tls = tls.map(TlsAcceptor::from);
-    // Whoever hesitates holds up nobody else.
-    stream::unfold((listener, FuturesUnordered::new()), move |(listener, mut silent)| {
+    // Handshakes run concurrently, so that a slow client delays no other.
+    stream::unfold((listener, FuturesUnordered::new()), move |(listener, mut pending)| {
         let tls = tls.clone();
         async move {
             loop {
                 tokio::select! {
-                    accepted = listener.accept(), if silent.len() < SILENT => match accepted {
-                        Ok((stream, _)) => silent.push(greet(stream, tls.clone())),
+                    accepted = listener.accept(), if pending.len() < MAX_PENDING_HANDSHAKES => match accepted {
+                        Ok((stream, _)) => pending.push(handshake(stream, tls.clone())),
                         Err(error) => {
-                            // Perhaps this process has too many files open; others may end.
+                            // This process may be out of file descriptors until other connections close.
                             tracing::warn!(%error, "cannot accept a connection");
                             tokio::time::sleep(AGAIN).await;
                         }
                     },
-                    Some(greeted) = silent.next() => if let Some(wire) = greeted {
-                        return Some((Ok(wire), (listener, silent)));
+                    Some(established) = pending.next() => if let Some(wire) = established {
+                        return Some((Ok(wire), (listener, pending)));
                     },
                 }
             }
@@ -182,9 +183,9 @@ pub fn incoming(
     })
 }
 
-/// `None`: nothing came of it.
-async fn greet(stream: TcpStream, tls: Option<TlsAcceptor>) -> Option<Wire> {
-    let greeted = tokio::time::timeout(HELLO, async {
+/// Returns `None` if the handshake fails or times out.
+async fn handshake(stream: TcpStream, tls: Option<TlsAcceptor>) -> Option<Wire> {
+    let established = tokio::time::timeout(HELLO, async {
         stream.set_nodelay(true)?;
         if firefly_tls::begins_with_tls(&stream).await?
             && let Some(tls) = tls
@@ -193,7 +194,7 @@ async fn greet(stream: TcpStream, tls: Option<TlsAcceptor>) -> Option<Wire> {
         }
         Ok::<_, io::Error>(Either::Left(stream))
     });
-    greeted.await.ok()?.ok().map(Wire)
+    established.await.ok()?.ok().map(Wire)
 }
 
 impl Connected for Wire {
@@ -252,64 +253,67 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tonic::transport::server::{Server as Grpc, TcpIncoming};
 
-    /// What the server tells of itself.
-    const SAID: &str = "a-name-that-others-need-not-know:7400";
+    /// The address that the server reports.
+    const REPORTED_ADDRESS: &str = "a-name-that-others-need-not-know:7400";
 
     fn secret(of: u8) -> ClusterSecret {
         ClusterSecret::from_bytes([of; 32])
     }
 
-    /// A server with TLS, or one of the release before.
-    async fn server(speaks_tls: bool) -> SocketAddr {
+    /// Starts a server with TLS, or without it like release e8f8e46.
+    async fn server(has_tls: bool) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = listener.local_addr().unwrap();
-        let said = Server { id: 1, address: SAID.into() };
-        let server = Grpc::builder().add_service(directory(Arc::new(said), &secret(1)));
-        match speaks_tls {
+        let own = Server { id: 1, address: REPORTED_ADDRESS.into() };
+        let server = Grpc::builder().add_service(directory(Arc::new(own), &secret(1)));
+        match has_tls {
             true => drop(tokio::spawn(server.serve_with_incoming(members_and_others(listener, &secret(1))))),
             false => drop(tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)))),
         }
         at
     }
 
-    /// Passes on what goes between a client and the server, and keeps what that says.
-    async fn listen_in(server: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
+    /// Starts a proxy that records what the server sends.
+    async fn recording_proxy(server: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (at, heard) = (listener.local_addr().unwrap(), Arc::<Mutex<Vec<u8>>>::default());
-        let keeps = heard.clone();
+        let (at, recorded) = (listener.local_addr().unwrap(), Arc::<Mutex<Vec<u8>>>::default());
+        let recorder = recorded.clone();
         tokio::spawn(async move {
             while let Ok((near, _)) = listener.accept().await {
                 let (mut far_reads, mut far_writes) = TcpStream::connect(server).await.unwrap().into_split();
                 let (mut near_reads, mut near_writes) = near.into_split();
                 tokio::spawn(async move { tokio::io::copy(&mut near_reads, &mut far_writes).await });
-                let keeps = keeps.clone();
+                let recorder = recorder.clone();
                 tokio::spawn(async move {
                     let mut piece = [0; 4096];
                     while let Ok(length @ 1..) = far_reads.read(&mut piece).await {
-                        lock(&keeps).extend_from_slice(&piece[..length]);
+                        lock(&recorder).extend_from_slice(&piece[..length]);
                         let _ = near_writes.write_all(&piece[..length]).await;
                     }
                 });
             }
         });
-        (at, heard)
+        (at, recorded)
     }
 
     #[tokio::test]
-    async fn who_listens_in_learns_nothing() {
-        for (speaks_tls, is_heard) in [(true, false), (false, true)] {
-            let (at, heard) = listen_in(server(speaks_tls).await).await;
+    async fn tls_hides_replies_from_an_eavesdropper() {
+        for (has_tls, is_readable) in [(true, false), (false, true)] {
+            let (at, recorded) = recording_proxy(server(has_tls).await).await;
             let link = Link::open(&at.to_string(), &secret(1)).unwrap();
             let mut directory = DirectoryClient::new(link.authenticated());
-            let told = directory.list_servers(ListServersRequest {}).await.unwrap().into_inner().servers;
-            assert_eq!(told[0].address, SAID);
-            let heard = lock(&heard);
-            assert_eq!(heard.windows(SAID.len()).any(|piece| piece == SAID.as_bytes()), is_heard);
+            let servers = directory.list_servers(ListServersRequest {}).await.unwrap().into_inner().servers;
+            assert_eq!(servers[0].address, REPORTED_ADDRESS);
+            let recorded = lock(&recorded);
+            assert_eq!(
+                recorded.windows(REPORTED_ADDRESS.len()).any(|piece| piece == REPORTED_ADDRESS.as_bytes()),
+                is_readable
+            );
         }
     }
 
     #[tokio::test]
-    async fn where_tls_is_wanted_a_server_without_it_is_told_nothing() {
+    async fn a_server_without_tls_is_refused_if_tls_is_required() {
         let (old, new) = (server(false).await, server(true).await);
         let dial = |plain| Dial { plain, ..Dial::new(&secret(1)) };
         let refused = dial(false).to(old).await.unwrap_err();
@@ -318,11 +322,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_says_nothing_holds_up_nobody() {
+    async fn silent_connections_do_not_delay_others() {
         let at = server(true).await;
-        let mut silent = Vec::new();
+        let mut pending = Vec::new();
         for _ in 0..50 {
-            silent.push(TcpStream::connect(at).await.unwrap());
+            pending.push(TcpStream::connect(at).await.unwrap());
         }
         let met = tokio::time::timeout(HELLO / 2, Dial::new(&secret(1)).to(at)).await;
         assert!(met.unwrap().is_ok());

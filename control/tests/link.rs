@@ -1,4 +1,4 @@
-//! Finding the server that leads, with real ones on loopback.
+//! Leader discovery, with real servers on loopback.
 
 use firefly_control::{Directory, Link, directory};
 use firefly_proto::store::directory_client::DirectoryClient;
@@ -11,7 +11,7 @@ use tokio::runtime::Runtime;
 use tonic::Status;
 use tonic::transport::server::TcpIncoming;
 
-/// A server that ends like a process that is killed: with all of its connections.
+/// A server that drops all its connections when it stops, like a killed process.
 struct Process(Option<Runtime>);
 
 impl Drop for Process {
@@ -41,14 +41,14 @@ fn serve(listener: TcpListener, servers: Vec<Server>, secret: &ClusterSecret) ->
     Process(Some(runtime))
 }
 
-/// Who answers.
+/// The servers that the leader lists.
 async fn ask(link: &Link) -> Result<Vec<Server>, Status> {
     let mut directory = DirectoryClient::new(link.authenticated());
     Ok(directory.list_servers(ListServersRequest {}).await?.into_inner().servers)
 }
 
 #[tokio::test]
-async fn a_link_goes_on_with_a_server_that_it_was_never_told_of() {
+async fn a_link_fails_over_to_a_learned_server() {
     let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let [first, second] = listeners.each_ref().map(|it| it.local_addr().unwrap().to_string());
     let server = |id, address: &String| Server { id, address: address.clone() };
@@ -61,7 +61,7 @@ async fn a_link_goes_on_with_a_server_that_it_was_never_told_of() {
     drop(one);
     let left = vec![server(2, &second)];
     let _two = serve(two, left.clone(), &secret(1));
-    // The connection to the first breaks under one question at most.
+    // At most one request fails on the broken connection to the first server.
     let answered = match ask(&link).await {
         Err(_) => ask(&link).await,
         answered => answered,
@@ -70,7 +70,7 @@ async fn a_link_goes_on_with_a_server_that_it_was_never_told_of() {
 }
 
 #[tokio::test]
-async fn who_holds_another_secret_hears_so() {
+async fn a_wrong_secret_is_reported() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let _server = serve(listener, Vec::new(), &secret(1));
@@ -85,16 +85,16 @@ async fn who_holds_another_secret_hears_so() {
 }
 
 #[tokio::test]
-async fn where_nothing_runs_a_command_hears_so_without_waiting() {
+async fn a_command_fails_at_once_if_no_server_is_expected() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     drop(listener);
     let secret = secret(1);
-    let patient = Link::connect(&address, &secret, true);
-    let told = tokio::select! {
+    let waiting = Link::connect(&address, &secret, true);
+    let result = tokio::select! {
         biased;
-        _ = patient => panic!("it waits for a server that is started anew"),
-        told = Link::connect(&address, &secret, false) => told.unwrap(),
+        _ = waiting => panic!("it must wait for a restarting server"),
+        result = Link::connect(&address, &secret, false) => result.unwrap(),
     };
-    assert!(told.is_err_and(|why| why.to_string().contains(&address)));
+    assert!(result.is_err_and(|why| why.to_string().contains(&address)));
 }

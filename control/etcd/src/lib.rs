@@ -1,26 +1,26 @@
-//! The control plane as a site's etcd shows it, for sites that run one: operators see with the tools that they have which
-//! servers run and who leads, clients find the servers by it, and settings can stand in it.
+//! A mirror of the control plane's state in an external etcd. Operators can see the running servers and the
+//! leaders with their usual tools, clients can discover servers, and settings can be stored there.
 //!
 //! ```text
-//! PREFIX/CLUSTER/servers/manager/1     a server that runs, as JSON; gone about 10 s after it
-//! PREFIX/CLUSTER/leaders/manager/now   the one that leads: `etcdctl elect --listen PREFIX/CLUSTER/leaders/manager`
-//! PREFIX/CLUSTER/settings/manager      what an operator has put there
+//! PREFIX/CLUSTER/servers/manager/1     a running server, as JSON; expires about 10 s after it stops
+//! PREFIX/CLUSTER/leaders/manager/now   the leader: `etcdctl elect --listen PREFIX/CLUSTER/leaders/manager`
+//! PREFIX/CLUSTER/settings/manager      settings written by an operator
 //! ```
 //!
 //! Invariants:
 //!
-//! * etcd is told who leads and never asked: the store's group decides, so nothing that runs stops with etcd.
-//! * Whatever is lost in it comes back by itself within seconds, whether a key, a lease or all data.
+//! * Leadership is only published to etcd. The Raft group decides it, so an etcd outage stops nothing that runs.
+//! * A lost key, a lost lease or a complete loss of data is repaired automatically within seconds.
 
 mod error;
 mod follow;
-mod presence;
+mod outage;
+mod registration;
 mod settings;
 mod site;
-mod trouble;
 
 pub use error::EtcdError;
 pub use follow::follow;
-pub use presence::{Server, announce};
+pub use registration::{Server, announce};
 pub use settings::EtcdSettings;
 pub use site::Site;

@@ -1,4 +1,4 @@
-//! How a site's etcd is reached.
+//! Connection settings for etcd.
 
 use crate::EtcdError;
 use etcd_client::{Certificate, ConnectOptions, Identity, TlsOptions};
@@ -6,18 +6,19 @@ use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Longest wait for a connection, and for a sign of life on one.
-const CONNECT: Duration = Duration::from_secs(2);
-const ALIVE: Duration = Duration::from_secs(5);
+/// Timeouts for connecting and for keep-alive pings.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
-/// A site's etcd: it shows who runs and leads, tells clients where, and may hold settings.
+/// An external etcd, which shows the running servers and leaders, provides service discovery, and may hold
+/// settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EtcdSettings {
     /// The etcd endpoints, such as `["https://10.0.0.1:2379"]`.
     pub endpoints: Vec<String>,
     /// Prefix of all keys, followed by the cluster id. Default `/firefly`.
-    #[serde(default = "usual_prefix")]
+    #[serde(default = "default_prefix")]
     pub prefix: String,
     /// User name, if etcd requires authentication. The user needs read and write permission below the prefix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -36,7 +37,7 @@ pub struct EtcdSettings {
     pub key_file: Option<PathBuf>,
 }
 
-fn usual_prefix() -> String {
+fn default_prefix() -> String {
     "/firefly".into()
 }
 
@@ -50,11 +51,11 @@ fn read(path: &Path) -> Result<String, EtcdError> {
 }
 
 impl EtcdSettings {
-    /// An etcd that everybody may use.
+    /// Settings for an etcd without authentication.
     pub fn new(endpoints: Vec<String>) -> Self {
         Self {
             endpoints,
-            prefix: usual_prefix(),
+            prefix: default_prefix(),
             user: None,
             password_file: None,
             ca_file: None,
@@ -63,7 +64,7 @@ impl EtcdSettings {
         }
     }
 
-    /// Refuses what cannot work.
+    /// Rejects invalid combinations.
     pub(crate) fn check(&self) -> Result<(), EtcdError> {
         let refuse = |why: &str| Err(EtcdError::Settings(why.to_owned()));
         if self.endpoints.is_empty() {
@@ -85,12 +86,13 @@ impl EtcdSettings {
         Ok(())
     }
 
-    /// How one of the endpoints is reached. The files are read each time, so that what was corrected counts.
+    /// The connection options for one endpoint. The files are read each time, so that a correction needs no
+    /// restart.
     pub(crate) fn options(&self, endpoint: &str) -> Result<ConnectOptions, EtcdError> {
         let mut options = ConnectOptions::new()
-            .with_connect_timeout(CONNECT)
-            .with_keep_alive(ALIVE, ALIVE)
-            // A member that is cut off from the others is as good as none.
+            .with_connect_timeout(CONNECT_TIMEOUT)
+            .with_keep_alive(KEEP_ALIVE, KEEP_ALIVE)
+            // A member that is partitioned from the others is of no use.
             .with_require_leader(true)
             .with_auto_token_refresh(true);
         if let (Some(user), Some(file)) = (&self.user, &self.password_file) {
@@ -115,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_work_is_refused_by_name() {
+    fn invalid_settings_are_rejected_by_key_name() {
         let good = EtcdSettings::new(vec!["https://a:2379".into()]);
         good.check().unwrap();
         let refused = |named: &str, change: fn(&mut EtcdSettings)| {

@@ -1,4 +1,4 @@
-//! What a server says of its store's backup.
+//! The service that reports the state of a store's backup.
 
 use firefly_control::CheckToken;
 use firefly_proto::store::backups_server::{Backups, BackupsServer};
@@ -9,17 +9,17 @@ use std::sync::{Arc, Weak};
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status};
 
-/// The answer to who asks for it.
+/// Converts a backup's status to its wire form.
 pub fn backup_reply(status: Option<BackupStatus>) -> GetBackupReply {
     let backup = |BackupStatus { place, moment, why }| {
-        // A moment ahead of this clock is one that was set back.
+        // A moment in the future means that the clock was set back.
         let age = moment.map(|moment| moment.elapsed().unwrap_or_default().as_millis() as u64);
         Backup { place, age_ms: age, why: why.unwrap_or_default() }
     };
     GetBackupReply { backup: status.map(backup) }
 }
 
-/// The server closes its store when it ends, whoever still asks.
+/// Holds the store weakly, so that a stopping server can close it despite requests in flight.
 pub struct Service(Weak<Store>);
 
 #[tonic::async_trait]
@@ -31,7 +31,7 @@ impl Backups for Service {
     }
 }
 
-/// For the servers that answer by gRPC.
+/// The service, for roles that use gRPC.
 pub fn backups(
     store: &Arc<Store>,
     secret: &ClusterSecret,

@@ -1,7 +1,7 @@
-//! A server's store as a member of a group.
+//! A server's store as a member of a Raft group.
 
 use crate::files;
-use crate::links::{Links, MOST_BYTES};
+use crate::links::{Links, MAX_MESSAGE_BYTES};
 use firefly_control::{CheckToken, members_and_others};
 use firefly_proto::status::to_status;
 use firefly_proto::store::group_server::{Group, GroupServer};
@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status, Streaming};
 
-/// One of several servers that keep the same state, so that the others go on when it is lost.
+/// Membership in a replicated control plane role, for high availability.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberSettings {
@@ -37,25 +37,26 @@ pub struct MemberSettings {
     pub advertise: Option<String>,
 }
 
-/// Why a store does not open.
+/// A failure to open a replicated store.
 #[derive(Debug, thiserror::Error)]
 pub enum GroupError {
-    /// The store's own reason.
+    /// The store cannot be opened.
     #[error("cannot open the store {0}: {1}")]
     Store(String, StoreError),
-    /// The first member of a group has lost its data, and the group lives on.
+    /// The first member has lost its data, but its group still exists.
     #[error(
         "{0} is empty, but {1} lists this server as member 1 of its group: remove the member there (`ff \
          store remove`), give this server a new `member.id`, start it, and add it (`ff store add`)"
     )]
     Lost(String, String),
-    /// The address for the others cannot be listened on.
+    /// The Raft address cannot be bound.
     #[error("cannot listen on {0}: {1}; is another server running there?")]
     Listen(SocketAddr, std::io::Error),
 }
 
-/// Opens the store in `dir` as a member of a group. It answers the others until `stop` fires. `files`: the folder of those
-/// that go with the store. `server`: where the member's role answers while it leads.
+/// Opens the store in `dir` as a member of a group, and serves the other members until `stop` fires. `files`
+/// is the directory of the auxiliary files. `server` is the address at which the role serves while this
+/// member is the leader.
 pub async fn open(
     dir: &Path,
     files: Option<&Path>,
@@ -67,7 +68,7 @@ pub async fn open(
 ) -> Result<Arc<Store>, GroupError> {
     let MemberSettings { id, listen, advertise } = group.clone();
     let is_new = !dir.join("state.redb").exists();
-    let is_founded = std::fs::remove_file(dir.join(FOUNDS)).is_ok();
+    let is_bootstrap = std::fs::remove_file(dir.join(FOUNDS)).is_ok();
     let listener = TcpListener::bind(listen)
         .await
         .and_then(firefly_types::listen::for_many)
@@ -77,19 +78,22 @@ pub async fn open(
         None => listener.local_addr().map_err(|error| GroupError::Listen(listen, error))?.to_string(),
     };
     let membership = Membership { id, address: address.clone(), peers: Arc::new(Links::new(secret)) };
-    let folder = dir.to_owned();
-    let opened = tokio::task::spawn_blocking(move || Store::open_member(&folder, options, membership)).await;
+    let directory = dir.to_owned();
+    let opened =
+        tokio::task::spawn_blocking(move || Store::open_member(&directory, options, membership)).await;
     let opened = opened.unwrap_or_else(|error| Err(StoreError::Failed(error.to_string())));
     let store = opened.map_err(|error| GroupError::Store(dir.display().to_string(), error))?;
-    // The server closes its store when it ends, whoever still talks to it.
+    // A weak reference lets a stopping server close its store despite open connections.
     let service = GroupServer::new(Service {
         id,
         server: server.to_owned(),
         store: Arc::downgrade(&store),
         files: files.map(Path::to_owned),
     });
-    let service =
-        InterceptedService::new(service.max_decoding_message_size(MOST_BYTES), CheckToken::new(secret));
+    let service = InterceptedService::new(
+        service.max_decoding_message_size(MAX_MESSAGE_BYTES),
+        CheckToken::new(secret),
+    );
     let server = tonic::transport::Server::builder()
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .add_service(service)
@@ -100,29 +104,29 @@ pub async fn open(
         }
     });
     tracing::info!(id, address, "the store is a member of a Raft group");
-    if id == 1 && is_new && !is_founded {
-        // With an empty folder the first member makes a group of its own. If it has only lost its data, there are two then,
-        // and who asks this one finds an empty cluster.
+    if id == 1 && is_new && !is_bootstrap {
+        // With an empty directory, the first member creates a new group. If it has only lost its data, there
+        // would be two groups, and clients of this one would see an empty cluster.
         tokio::select! {
             by = store.claimed() => {
-                // Closing writes to the folder, which is to be empty at the next start, too.
+                // Closing writes to the directory, which must be empty at the next start too.
                 tokio::task::spawn_blocking(move || drop(store)).await.ok();
                 let removed = std::fs::remove_dir_all(dir);
                 removed.unwrap_or_else(|error| tracing::error!(%error, "cannot empty {}", dir.display()));
                 return Err(GroupError::Lost(dir.display().to_string(), by));
             }
-            () = tokio::time::sleep(OTHERS_SPEAK) => {}
+            () = tokio::time::sleep(CONTACT_TIMEOUT) => {}
         }
     }
     Ok(store)
 }
 
-/// The file that says of an empty folder that a new group begins there. It goes with the folder, so nobody mistakes a
-/// lost one for it.
+/// The marker file that permits a new group in an empty directory. It is lost with the directory, so data
+/// loss is not mistaken for a first start.
 pub const FOUNDS: &str = "founds";
 
-/// A member that runs says something to all others within this time, whether its group has a leader or not.
-const OTHERS_SPEAK: Duration = Duration::from_secs(2);
+/// A running member contacts all others within this time, with or without a leader.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 struct Service {
@@ -145,8 +149,8 @@ fn status(error: StoreError) -> Status {
 #[tonic::async_trait]
 impl Group for Service {
     async fn talk(&self, request: Request<Streaming<Said>>) -> Result<Response<TalkReply>, Status> {
-        let mut said = request.into_inner();
-        while let Some(Said { bytes }) = said.message().await? {
+        let mut messages = request.into_inner();
+        while let Some(Said { bytes }) = messages.message().await? {
             self.store()?.receive(&bytes).await.map_err(status)?;
         }
         Ok(Response::new(TalkReply {}))
@@ -201,9 +205,9 @@ impl Group for Service {
     }
 
     async fn read_file(&self, request: Request<ReadFileRequest>) -> Result<Response<ReadFileReply>, Status> {
-        let folder =
+        let directory =
             self.files.clone().ok_or_else(|| Status::not_found("this store has no auxiliary files"))?;
-        let read = tokio::task::spawn_blocking(move || files::read(&folder, request.get_ref())).await;
+        let read = tokio::task::spawn_blocking(move || files::read(&directory, request.get_ref())).await;
         read.map_err(|error| Status::internal(error.to_string()))?.map(Response::new)
     }
 }
@@ -218,7 +222,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_first_member_that_has_lost_its_data_does_not_begin_anew() {
+    async fn a_first_member_that_has_lost_its_data_does_not_start_a_new_group() {
         let scratch = tempfile::tempdir().unwrap();
         let (dir, secret) = (scratch.path().join("1"), ClusterSecret::generate());
         let (one, two, stop) = (member(1), member(2), CancellationToken::new());
@@ -236,7 +240,7 @@ mod tests {
         std::fs::remove_dir_all(&dir).unwrap();
         let lost = loop {
             match start(&one, &CancellationToken::new()).await {
-                // Its server is still ending.
+                // The previous server is still stopping.
                 Err(GroupError::Listen(..)) => tokio::time::sleep(Duration::from_millis(50)).await,
                 other => break other.map(|_| "it has made a group of its own"),
             }

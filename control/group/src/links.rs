@@ -1,4 +1,4 @@
-//! The way to the other members of a store's group, over gRPC.
+//! The gRPC transport between the members of a Raft group.
 
 use firefly_control::{AddToken, Dial, parse_address};
 use firefly_proto::status::from_status;
@@ -16,31 +16,31 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-/// Largest piece of what members say: the largest transaction, and room for what is around it.
-pub(crate) const MOST_BYTES: usize = 32 << 20;
-/// Messages that wait for one member at most; raft says again what is lost.
-const QUEUE: usize = 1024;
-/// Longest wait for a connection, and for a sign of life on one.
-const SILENCE: Duration = Duration::from_secs(1);
-/// Before a member that does not answer is dialled again.
-const PAUSE: Duration = Duration::from_millis(50);
-/// Longest wait until a member has taken in a piece of a picture: its disk may be slow.
-const TAKES_IN: Duration = Duration::from_secs(60);
+/// Size limit of a Raft message: the largest transaction plus overhead.
+pub(crate) const MAX_MESSAGE_BYTES: usize = 32 << 20;
+/// Messages queued per member. Raft retransmits what is dropped.
+const MAX_QUEUED_MESSAGES: usize = 1024;
+/// Timeout for connecting and for keep-alive pings.
+const LINK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pause before reconnecting to an unresponsive member.
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
+/// Timeout for delivering one piece of a snapshot. The member's disk may be slow.
+const SNAPSHOT_PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What one member of a group answers.
+/// A client of one member's group service.
 pub type Member = GroupClient<InterceptedService<Channel, AddToken>>;
 
 pub(crate) struct Links {
     runtime: Handle,
     secret: ClusterSecret,
-    /// By address, what is to be said there.
+    /// The outgoing messages, by address.
     queues: Mutex<HashMap<String, mpsc::Sender<Vec<u8>>>>,
-    /// For pictures.
+    /// The clients for snapshots.
     clients: Mutex<HashMap<String, Member>>,
 }
 
 impl Links {
-    /// Within the runtime that is to carry them.
+    /// Must be called within the runtime that will run the connections.
     pub(crate) fn new(secret: &ClusterSecret) -> Self {
         Self {
             runtime: Handle::current(),
@@ -51,7 +51,7 @@ impl Links {
     }
 }
 
-/// A member's group service, connected when it is asked.
+/// A client of a member's group service, which connects on first use.
 pub fn client(address: &str, secret: &ClusterSecret) -> Result<Member, StoreError> {
     let wrong = || StoreError::Member(format!("{address:?} is not an address: expected HOST:PORT"));
     let (address, dial) = (parse_address(address).ok_or_else(wrong)?.to_string(), Dial::new(secret));
@@ -60,22 +60,23 @@ pub fn client(address: &str, secret: &ClusterSecret) -> Result<Member, StoreErro
         async move { dial.to_host(&address).await.map(TokioIo::new) }
     });
     let channel = Endpoint::from_static("http://firefly")
-        .connect_timeout(SILENCE)
-        .http2_keep_alive_interval(SILENCE)
-        .keep_alive_timeout(SILENCE)
+        .connect_timeout(LINK_TIMEOUT)
+        .http2_keep_alive_interval(LINK_TIMEOUT)
+        .keep_alive_timeout(LINK_TIMEOUT)
         .connect_with_connector_lazy(connector);
-    Ok(GroupClient::with_interceptor(channel, AddToken::new(secret)).max_decoding_message_size(MOST_BYTES))
+    Ok(GroupClient::with_interceptor(channel, AddToken::new(secret))
+        .max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
 
 impl Peers for Links {
     fn send(&self, address: &str, bytes: Vec<u8>) {
         let mut queues = lock(&self.queues);
         let queue = queues.entry(address.to_owned()).or_insert_with(|| {
-            let (queue, inbox) = mpsc::channel(QUEUE);
-            self.runtime.spawn(talk(address.to_owned(), self.secret.clone(), inbox));
+            let (queue, inbox) = mpsc::channel(MAX_QUEUED_MESSAGES);
+            self.runtime.spawn(send_queued(address.to_owned(), self.secret.clone(), inbox));
             queue
         });
-        // Raft says it again.
+        // Raft retransmits a dropped message.
         let _ = queue.try_send(bytes);
     }
 
@@ -89,28 +90,28 @@ impl Peers for Links {
             }
         };
         let mut request = tonic::Request::new(Said { bytes });
-        request.set_timeout(TAKES_IN);
+        request.set_timeout(SNAPSHOT_PIECE_TIMEOUT);
         let answer = self.runtime.block_on(client.deliver(request));
         answer.map(drop).map_err(|status| StoreError::Failed(from_status(&status).message))
     }
 }
 
-/// Says what is queued, on one stream after the other.
-async fn talk(address: String, secret: ClusterSecret, mut inbox: mpsc::Receiver<Vec<u8>>) {
+/// Sends queued messages, and opens a new stream whenever one ends.
+async fn send_queued(address: String, secret: ClusterSecret, mut inbox: mpsc::Receiver<Vec<u8>>) {
     let mut client = match client(&address, &secret) {
         Ok(client) => client,
         Err(error) => return tracing::error!(%error, "cannot connect to a member of the store's group"),
     };
-    let mut is_silent = false;
+    let mut is_down = false;
     while let Some(first) = inbox.recv().await {
-        let (stream, said) = mpsc::channel(QUEUE);
-        // There is room for it.
+        let (stream, outgoing) = mpsc::channel(MAX_QUEUED_MESSAGES);
+        // The new channel has capacity.
         let _ = stream.try_send(Said { bytes: first });
-        let talking = client.talk(ReceiverStream::new(said));
-        tokio::pin!(talking);
+        let sending = client.talk(ReceiverStream::new(outgoing));
+        tokio::pin!(sending);
         let end = loop {
             tokio::select! {
-                end = &mut talking => break end,
+                end = &mut sending => break end,
                 bytes = inbox.recv() => match bytes {
                     Some(bytes) => _ = stream.try_send(Said { bytes }),
                     None => return,
@@ -118,19 +119,19 @@ async fn talk(address: String, secret: ClusterSecret, mut inbox: mpsc::Receiver<
             }
         };
         match end {
-            Err(status) if !is_silent => {
+            Err(status) if !is_down => {
                 tracing::warn!(
                     address,
                     why = status.message(),
                     "a member of the store's group is not responding"
                 );
-                is_silent = true;
+                is_down = true;
             }
             Err(_) => {}
-            Ok(_) => is_silent = false,
+            Ok(_) => is_down = false,
         }
-        tokio::time::sleep(PAUSE).await;
-        // What was said meanwhile is old.
+        tokio::time::sleep(RECONNECT_DELAY).await;
+        // Messages that were queued meanwhile are stale.
         while inbox.try_recv().is_ok() {}
     }
 }

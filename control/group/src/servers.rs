@@ -1,4 +1,4 @@
-//! Where the members of a group answer while they lead, as the one that leads finds out from the others.
+//! The service addresses of a group's members, which the leader collects from them.
 
 use crate::links::{Member, client};
 use firefly_control::Directory;
@@ -13,10 +13,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tonic::Status;
 
-/// Between two questions to the others.
-const EVERY: Duration = Duration::from_secs(1);
-/// Longest wait for a member that may not run.
-const ANSWER: Duration = Duration::from_millis(500);
+/// Interval between queries to the other members.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for a member, which may be down.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The servers of a group.
 pub struct Servers {
@@ -25,10 +25,10 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// As the members of `store`'s group say, of which `own` is this one. To be called within a runtime.
+    /// Tracks the members of `store`'s group. `own` is this member. Must be called within a runtime.
     pub fn new(store: &Arc<Store>, own: Server, secret: &ClusterSecret) -> Self {
         let (sender, known) = watch::channel(vec![own.clone()]);
-        tokio::spawn(ask_all(Arc::downgrade(store), own, secret.clone(), sender));
+        tokio::spawn(poll_members(Arc::downgrade(store), own, secret.clone(), sender));
         Self { store: Arc::downgrade(store), known }
     }
 }
@@ -38,15 +38,20 @@ impl Directory for Servers {
         Box::pin(async move {
             let refused = |error: StoreError| to_status(&error.into());
             let store = self.store.upgrade().ok_or_else(|| refused(StoreError::Closed))?;
-            // One that was cut off from the others believes for a moment that it still leads.
+            // A partitioned leader still considers itself the leader for a moment.
             store.assured().await.map_err(refused)?;
             Ok(self.known.borrow().clone())
         })
     }
 }
 
-/// Keeps up with the others as long as somebody wants to know.
-async fn ask_all(store: Weak<Store>, own: Server, secret: ClusterSecret, known: watch::Sender<Vec<Server>>) {
+/// Polls the other members for as long as the result has a receiver.
+async fn poll_members(
+    store: Weak<Store>,
+    own: Server,
+    secret: ClusterSecret,
+    known: watch::Sender<Vec<Server>>,
+) {
     let mut clients: HashMap<String, Member> = HashMap::new();
     loop {
         let Some(members) = store.upgrade().map(|store| async move { store.members().await }) else { return };
@@ -60,26 +65,27 @@ async fn ask_all(store: Weak<Store>, own: Server, secret: ClusterSecret, known: 
                 }
             }
             let before = known.borrow().clone();
-            let asked = members.iter().map(|member| ask(member, &own, clients.get(&member.address), &before));
-            known.send_replace(join_all(asked).await);
+            let queries =
+                members.iter().map(|member| query(member, &own, clients.get(&member.address), &before));
+            known.send_replace(join_all(queries).await);
         }
         tokio::select! {
             () = known.closed() => return,
-            () = tokio::time::sleep(EVERY) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }
 
-async fn ask(member: &MemberStatus, own: &Server, client: Option<&Member>, before: &[Server]) -> Server {
+async fn query(member: &MemberStatus, own: &Server, client: Option<&Member>, before: &[Server]) -> Server {
     let id = member.id;
     if id == own.id {
         return own.clone();
     }
-    let asked = async {
+    let queries = async {
         let members = client?.clone().list_members(ListMembersRequest {}).await.ok()?;
         Some(members.into_inner().own_server).filter(|server| !server.is_empty())
     };
-    let told = tokio::time::timeout(ANSWER, asked).await.ok().flatten();
+    let reported = tokio::time::timeout(REQUEST_TIMEOUT, queries).await.ok().flatten();
     let known = || before.iter().find(|server| server.id == id).map(|server| server.address.clone());
-    Server { id, address: told.or_else(known).unwrap_or_default() }
+    Server { id, address: reported.or_else(known).unwrap_or_default() }
 }

@@ -1,11 +1,11 @@
-//! Says once that etcd is of no use, and once that it is again.
+//! Logging of etcd outages: once at the start and once at the end.
 
 use crate::EtcdError;
 
 #[derive(Default)]
-pub(crate) struct Trouble(bool);
+pub(crate) struct OutageLog(bool);
 
-impl Trouble {
+impl OutageLog {
     pub(crate) fn note(&mut self, what: &str, error: Option<EtcdError>) {
         let before = std::mem::replace(&mut self.0, error.is_some());
         match error {

@@ -1,4 +1,4 @@
-//! A server that answers only while its store leads.
+//! The loop that runs a role only while its store is the leader.
 
 use crate::files::follow;
 use firefly_store::Store;
@@ -7,8 +7,9 @@ use std::path::Path;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
-/// Runs `serve` each time the store leads, until `stop` fires; in between the `files` that go with the store are copied.
-/// `serve` is to end when its token fires, which happens when another member may lead. Its error counts only if the store still leads then: else it is the end of the reign.
+/// Runs `serve` whenever the store is the leader, until `stop` fires. As a follower, it copies the auxiliary
+/// `files`. `serve` must return when its token fires, which happens when leadership may be lost. Its error is
+/// returned only if the store is still the leader; otherwise it just ends that term.
 pub async fn reign<E, F: Future<Output = Result<(), E>>>(
     store: Arc<Store>,
     stop: CancellationToken,
@@ -18,32 +19,32 @@ pub async fn reign<E, F: Future<Output = Result<(), E>>>(
     let failure = store.failure();
     tokio::pin!(failure);
     loop {
-        let stands_by = async {
+        let following = async {
             match files {
-                Some((folder, secret)) => follow(&store, folder, secret).await,
+                Some((dir, secret)) => follow(&store, dir, secret).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
             () = stop.cancelled() => return Ok(()),
-            // Whoever watches the process starts it again.
+            // The supervisor restarts the process.
             error = &mut failure => {
                 tracing::error!(%error, "the server is exiting because its store has stopped");
                 return Ok(());
             }
             () = store.led() => {}
-            never = stands_by => never,
+            never = following => never,
         }
-        let reign = stop.child_token();
-        let (ends, deposed) = (reign.clone(), store.deposed());
+        let term = stop.child_token();
+        let (ends, deposed) = (term.clone(), store.deposed());
         let watch = tokio::spawn(async move {
             deposed.await;
             ends.cancel();
         });
-        let ended = serve(store.clone(), reign.clone()).await;
+        let ended = serve(store.clone(), term.clone()).await;
         watch.abort();
-        let is_over = reign.is_cancelled() || !store.leads();
-        reign.cancel();
+        let is_over = term.is_cancelled() || !store.leads();
+        term.cancel();
         match ended {
             Err(error) if !is_over => return Err(error),
             _ if stop.is_cancelled() => return Ok(()),

@@ -1,18 +1,17 @@
-//! A loop that never gives up on its server: waits longer from try to try, and says once that the server is away and
-//! once that it is back.
+//! Backoff for a loop that retries forever. It logs once at the start of an outage and once at its end.
 
 use firefly_types::{Backoff, WireError};
 use std::time::{Duration, Instant};
 
 #[derive(Default)]
-pub(crate) struct Trouble {
+pub(crate) struct OutageBackoff {
     since: Option<Instant>,
     tries: u32,
 }
 
-impl Trouble {
-    /// It did not work; returns how long to wait.
-    pub(crate) fn again(&mut self, wanted: &'static str, error: &WireError) -> Duration {
+impl OutageBackoff {
+    /// Records a failure. Returns the time to wait.
+    pub(crate) fn failed(&mut self, wanted: &'static str, error: &WireError) -> Duration {
         if self.tries == 0 {
             tracing::warn!(wanted, %error, "a request to the manager failed; retrying");
             self.since = Some(Instant::now());
@@ -21,8 +20,8 @@ impl Trouble {
         Backoff::CLUSTER.delay(self.tries, Duration::ZERO, rand::random()).unwrap_or(Backoff::CLUSTER.most)
     }
 
-    /// It worked.
-    pub(crate) fn over(&mut self, wanted: &'static str) {
+    /// Records a success.
+    pub(crate) fn succeeded(&mut self, wanted: &'static str) {
         if let Some(since) = self.since.take() {
             tracing::info!(wanted, after = ?since.elapsed(), "the manager is responding again");
         }

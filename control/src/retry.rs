@@ -1,8 +1,8 @@
-//! A person's question outlives the server that it was sent to: when that is lost before it has answered, whoever leads
-//! then is asked the same.
+//! Retry on failover: a user's request is repeated on the new leader if the server fails before replying.
 //!
-//! So the lost one may have done already what is asked again. All that commands ask for may be: it sets a state, or carries
-//! a key by which a scheduler knows it. Servers' own loops ask without this; they try again in their own ways.
+//! The failed server may already have executed the request. That is safe, because every command is
+//! idempotent: it sets a state, or carries a key by which the scheduler recognises it. The servers' own loops
+//! do not use this and retry in their own ways.
 
 use crate::link::Inner;
 use crate::search::Unreachable;
@@ -21,16 +21,16 @@ use tonic::transport::{Channel, Error};
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
-/// Carries the calls of a [`crate::Link`].
+/// The transport of a [`crate::Link`].
 #[derive(Clone)]
-pub struct Steady(pub(crate) Way);
+pub struct Steady(pub(crate) Mode);
 
 #[derive(Clone)]
-pub(crate) enum Way {
+pub(crate) enum Mode {
     /// Each call is made once.
     Once(Channel),
-    /// For a command: until somebody answers.
-    Repeated(Arc<Inner>),
+    /// For a command: each call is retried until a server replies.
+    Retry(Arc<Inner>),
 }
 
 impl Service<Request<Body>> for Steady {
@@ -40,45 +40,45 @@ impl Service<Request<Body>> for Steady {
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
         match &mut self.0 {
-            Way::Once(channel) => Service::poll_ready(channel, context),
-            // Each try waits for a connection of its own.
-            Way::Repeated(_) => Poll::Ready(Ok(())),
+            Mode::Once(channel) => Service::poll_ready(channel, context),
+            // Each attempt waits for its own connection.
+            Mode::Retry(_) => Poll::Ready(Ok(())),
         }
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         match &mut self.0 {
-            Way::Once(channel) => Box::pin(Service::call(channel, request).map(or_refusal)),
-            Way::Repeated(link) => Box::pin(ask(link.clone(), request)),
+            Mode::Once(channel) => Box::pin(Service::call(channel, request).map(or_refusal)),
+            Mode::Retry(link) => Box::pin(call_with_retries(link.clone(), request)),
         }
     }
 }
 
-async fn ask(link: Arc<Inner>, request: Request<Body>) -> Result<Response<Body>, Error> {
+async fn call_with_retries(link: Arc<Inner>, request: Request<Body>) -> Result<Response<Body>, Error> {
     let (head, body) = request.into_parts();
-    let message = match whole(body) {
+    let message = match unary_message(body) {
         Ok(message) => message,
-        // A stream that goes on cannot be sent from its beginning again.
+        // A streaming request cannot be replayed.
         Err(body) => return link.channel().oneshot(Request::from_parts(head, body)).await,
     };
-    let until = Instant::now() + link.patience();
+    let until = Instant::now() + link.timeout();
     loop {
         let again = Request::from_parts(head.clone(), Body::new(Full::new(message.clone())));
         let answer = tokio::select! {
             answer = link.channel().oneshot(again) => or_refusal(answer),
-            // The one that was asked is stopped, or cut off, and will not answer.
+            // The old leader is stopped or partitioned and will not reply.
             () = link.replaced() => continue,
         };
-        if !answer.as_ref().map_or(true, is_away) || Instant::now() + AGAIN >= until {
+        if !answer.as_ref().map_or(true, is_unavailable) || Instant::now() + AGAIN >= until {
             return answer;
         }
-        // It may go on to refuse on this connection.
+        // The server may keep refusing on this connection.
         link.doubt();
         tokio::time::sleep(AGAIN).await;
     }
 }
 
-/// To be refused by the only server that is there is an answer, not a failure to connect.
+/// Turns a refusal by the only reachable server into a reply instead of a connection failure.
 fn or_refusal(answer: Result<Response<Body>, Error>) -> Result<Response<Body>, Error> {
     let Err(error) = &answer else { return answer };
     let mut reasons = successors(Some(error as &dyn std::error::Error), |error| error.source());
@@ -88,27 +88,27 @@ fn or_refusal(answer: Result<Response<Body>, Error>) -> Result<Response<Body>, E
     }
 }
 
-/// The server ends, or does not lead any more.
-fn is_away(answer: &Response<Body>) -> bool {
+/// Whether the server is stopping or is no longer the leader.
+fn is_unavailable(answer: &Response<Body>) -> bool {
     let status = answer.headers().get("grpc-status");
     status.is_some_and(|status| Code::from_bytes(status.as_bytes()) == Code::Unavailable)
 }
 
-/// The message, if there is one and all of it is there, as with every call that is no stream. Else the body as it was.
-fn whole(mut body: Body) -> Result<Bytes, Body> {
-    let mut begun = Vec::new();
-    while begun.len() < 2
+/// The complete message of a unary request. For a stream, returns the body unchanged as the error.
+fn unary_message(mut body: Body) -> Result<Bytes, Body> {
+    let mut started = Vec::new();
+    while started.len() < 2
         && let Some(next) = body.frame().now_or_never()
     {
-        match (next, &begun[..]) {
-            (Some(frame), _) => begun.push(frame),
+        match (next, &started[..]) {
+            (Some(frame), _) => started.push(frame),
             (None, [Ok(frame)]) if frame.is_data() => {
                 return Ok(frame.data_ref().cloned().unwrap_or_default());
             }
             (None, _) => break,
         }
     }
-    Err(Body::new(StreamBody::new(stream::iter(begun).chain(BodyStream::new(body)))))
+    Err(Body::new(StreamBody::new(stream::iter(started).chain(BodyStream::new(body)))))
 }
 
 #[cfg(test)]
@@ -127,42 +127,42 @@ mod tests {
     use tonic::Status;
     use tonic::transport::server::{Server as Grpc, TcpIncoming};
 
-    /// What a server does with a question.
+    /// How a test server handles a request.
     #[derive(Clone, Copy)]
-    enum Does {
+    enum Behaviour {
         Answers,
-        /// As one that is stopped or cut off.
+        /// Like a stopped or partitioned server.
         Hangs,
         Ends,
     }
 
-    struct Asked(Does, Arc<AtomicU32>);
+    struct TestServer(Behaviour, Arc<AtomicU32>);
 
     #[tonic::async_trait]
-    impl Backups for Asked {
+    impl Backups for TestServer {
         async fn get_backup(
             &self,
             _: tonic::Request<GetBackupRequest>,
         ) -> Result<tonic::Response<GetBackupReply>, Status> {
             self.1.fetch_add(1, Ordering::Relaxed);
             match self.0 {
-                Does::Answers => Ok(tonic::Response::new(GetBackupReply::default())),
-                Does::Hangs => std::future::pending().await,
-                Does::Ends => Err(Status::unavailable("the server is stopping")),
+                Behaviour::Answers => Ok(tonic::Response::new(GetBackupReply::default())),
+                Behaviour::Hangs => std::future::pending().await,
+                Behaviour::Ends => Err(Status::unavailable("the server is stopping")),
             }
         }
     }
 
-    /// Serves on this port as the one that leads; returns how often it is asked.
-    async fn lead(port: u16, does: Does) -> (u16, Arc<AtomicU32>, JoinHandle<()>) {
+    /// Serves on this port as the leader. Returns the port, a request counter and the server's task.
+    async fn lead(port: u16, behaviour: Behaviour) -> (u16, Arc<AtomicU32>, JoinHandle<()>) {
         let listener = tokio::net::TcpListener::bind(("127.0.0.1", port)).await.unwrap();
-        let (address, asked) = (listener.local_addr().unwrap(), Arc::new(AtomicU32::new(0)));
+        let (address, requests) = (listener.local_addr().unwrap(), Arc::new(AtomicU32::new(0)));
         let own = Server { id: 1, address: address.to_string() };
         let server = Grpc::builder()
             .add_service(directory(Arc::new(own), &secret()))
-            .add_service(BackupsServer::new(Asked(does, asked.clone())));
+            .add_service(BackupsServer::new(TestServer(behaviour, requests.clone())));
         let server = server.serve_with_incoming(TcpIncoming::from(listener));
-        (address.port(), asked, tokio::spawn(async move { server.await.unwrap() }))
+        (address.port(), requests, tokio::spawn(async move { server.await.unwrap() }))
     }
 
     fn secret() -> ClusterSecret {
@@ -175,55 +175,55 @@ mod tests {
         BackupsClient::new(link.authenticated())
     }
 
-    /// A port that nobody listens on yet.
+    /// An unused port.
     fn free() -> u16 {
         std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
     }
 
     #[tokio::test]
-    async fn who_leads_next_answers_what_the_one_before_was_asked() {
-        for does in [Does::Hangs, Does::Ends] {
-            let (next, (first, asked, server)) = (free(), lead(0, does).await);
+    async fn a_request_is_retried_on_the_new_leader() {
+        for behaviour in [Behaviour::Hangs, Behaviour::Ends] {
+            let (next, (first, requests, server)) = (free(), lead(0, behaviour).await);
             let mut client = connect(&[first, next]).await;
-            let begun = Instant::now();
-            let question = tokio::spawn(async move { client.get_backup(GetBackupRequest {}).await });
-            while asked.load(Ordering::Relaxed) == 0 {
+            let started = Instant::now();
+            let call = tokio::spawn(async move { client.get_backup(GetBackupRequest {}).await });
+            while requests.load(Ordering::Relaxed) == 0 {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
-            // It takes no new connections, and those that there are say nothing more.
+            // It accepts no new connections, and the existing ones stay silent.
             server.abort();
-            let (_, asked, _) = lead(next, Does::Answers).await;
-            question.await.unwrap().unwrap();
-            assert_eq!(asked.load(Ordering::Relaxed), 1);
-            assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
+            let (_, requests, _) = lead(next, Behaviour::Answers).await;
+            call.await.unwrap().unwrap();
+            assert_eq!(requests.load(Ordering::Relaxed), 1);
+            assert!(started.elapsed() < Duration::from_secs(2), "{:?}", started.elapsed());
         }
     }
 
     #[tokio::test]
-    async fn a_slow_server_that_still_leads_is_asked_once() {
-        let (first, asked, _) = lead(0, Does::Hangs).await;
+    async fn a_request_to_a_slow_leader_is_not_retried() {
+        let (first, requests, _) = lead(0, Behaviour::Hangs).await;
         let mut client = connect(&[first, free()]).await;
-        let question = client.get_backup(GetBackupRequest {});
-        assert!(tokio::time::timeout(Duration::from_secs(2), question).await.is_err());
-        assert_eq!(asked.load(Ordering::Relaxed), 1);
+        let call = client.get_backup(GetBackupRequest {});
+        assert!(tokio::time::timeout(Duration::from_secs(2), call).await.is_err());
+        assert_eq!(requests.load(Ordering::Relaxed), 1);
     }
 
     #[tokio::test]
-    async fn what_nobody_answers_ends_with_the_last_reason() {
-        let (only, asked, _) = lead(0, Does::Ends).await;
+    async fn an_unserved_request_fails_with_the_last_error() {
+        let (only, requests, _) = lead(0, Behaviour::Ends).await;
         let error = connect(&[only]).await.get_backup(GetBackupRequest {}).await.unwrap_err();
         assert_eq!(error.message(), "the server is stopping");
-        assert!(asked.load(Ordering::Relaxed) > 1);
+        assert!(requests.load(Ordering::Relaxed) > 1);
     }
 
     #[tokio::test]
-    async fn only_messages_that_are_there_as_a_whole_are_sent_again() {
+    async fn only_unary_requests_are_retried() {
         let bytes = Bytes::from_static(b"one");
-        assert_eq!(whole(Body::new(Full::new(bytes.clone()))).unwrap(), bytes);
+        assert_eq!(unary_message(Body::new(Full::new(bytes.clone()))).unwrap(), bytes);
         let (sender, receiver) = futures::channel::mpsc::unbounded();
         let frame = |text: &'static [u8]| Ok::<_, Status>(Frame::data(Bytes::from_static(text)));
         sender.unbounded_send(frame(b"one")).unwrap();
-        let stream = whole(Body::new(StreamBody::new(receiver))).unwrap_err();
+        let stream = unary_message(Body::new(StreamBody::new(receiver))).unwrap_err();
         sender.unbounded_send(frame(b" two")).unwrap();
         drop(sender);
         assert_eq!(stream.collect().await.unwrap().to_bytes(), "one two");
