@@ -32,7 +32,7 @@ pub use region::Region;
 
 use crate::error::{HandshakeError, LinkError};
 use crate::fabric::{Fabric, FabricError};
-use crate::verbs::nearness::Spot;
+use crate::verbs::topology::Location;
 use firefly_types::ErrorKind;
 use std::collections::VecDeque;
 use std::io;
@@ -199,7 +199,7 @@ impl ChannelOptions {
 
 /// A place in this machine. The default is none: no port is nearer than another.
 #[derive(Clone, Debug, Default)]
-pub struct Near(pub(crate) Spot);
+pub struct Near(pub(crate) Location);
 
 impl Near {
     /// The device at a PCI address, such as "0000:17:00.0".
@@ -208,7 +208,7 @@ impl Near {
         let address = address.trim().to_ascii_lowercase();
         let known = |c: char| c.is_ascii_hexdigit() || ":.".contains(c);
         match !address.is_empty() && address.chars().all(known) {
-            true => Near(Spot::of_device(&Path::new("/sys/bus/pci/devices").join(address))),
+            true => Near(Location::of_device(&Path::new("/sys/bus/pci/devices").join(address))),
             false => Near::default(),
         }
     }
@@ -217,12 +217,12 @@ impl Near {
     pub fn cores() -> Near {
         let Ok(allowed) = rustix::thread::sched_getaffinity(None) else { return Near::default() };
         let cores: Vec<usize> = (0..1024).filter(|&core| allowed.is_set(core)).collect();
-        Near(Spot::of_cores(Path::new("/sys/devices/system/node"), &cores))
+        Near(Location::of_cores(Path::new("/sys/devices/system/node"), &cores))
     }
 
     /// Whether the machine has told where it is.
     pub fn is_known(&self) -> bool {
-        self.0 != Spot::default()
+        self.0 != Location::default()
     }
 }
 

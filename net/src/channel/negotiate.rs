@@ -38,7 +38,7 @@ pub(super) struct Wishes {
     pub(super) policy: Transport,
     pub(super) sockets: usize,
     pub(super) rails: Vec<Place>,
-    /// By rail, how well it suits this side's data: see [`crate::verbs::nearness::suits`].
+    /// By rail, how well it suits this side's data: see [`crate::verbs::topology::suits`].
     pub(super) suits: Vec<u8>,
     /// Why there are no rails.
     pub(super) why_none: String,

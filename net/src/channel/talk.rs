@@ -7,7 +7,7 @@ use crate::error::HandshakeError;
 use crate::fabric::{Class, Traffic};
 use crate::handshake::{Purpose, Terms};
 use crate::verbs::ActiveRail;
-use crate::verbs::nearness::suits;
+use crate::verbs::topology::suits;
 use firefly_types::{ClusterId, ClusterSecret};
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, TcpStream};

@@ -147,7 +147,9 @@ impl Memory {
             match rustix::io::pread(&memory.file, &mut into[done..], from.address.saturating_add(done as u64))
             {
                 Ok(0) => {
-                    return Err(LinkError::Protocol("a payload is outside the client's shared memory".into()));
+                    return Err(LinkError::Protocol(
+                        "a payload is outside the client's shared memory".into(),
+                    ));
                 }
                 Ok(n) => done += n,
                 Err(rustix::io::Errno::INTR) => {}

@@ -1,12 +1,11 @@
-//! A completion queue and the channel of its events: what a device has done, for one queue pair or for several.
+//! A completion queue and its event channel, for one or several queue pairs.
 //!
-//! Completions are taken by poll-then-arm, which loses none and costs an event only when there is
-//! something to wait for:
+//! Completions are taken by poll-then-arm, which loses none and costs an event only when the caller must wait:
 //!
 //! ```text
-//!   poll until empty ── something came ──> handle it, poll again
+//!   poll until empty ── completions ──> handle them, poll again
 //!        │ nothing
-//!      arm ──> poll once more ── something came ──> handle it (the event comes later, or not)
+//!      arm ──> poll once more ── completions ──> handle them (the event comes later, or not)
 //!        │ nothing
 //!   wait for the descriptor ──> take_events ──> poll
 //! ```
@@ -22,11 +21,11 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Completion queues that this process has made. Each tells its events to another core than the one before, and
-/// processes of one machine begin at different ones.
-static MADE: AtomicU32 = AtomicU32::new(0);
+/// The number of completion queues that this process has created. Consecutive queues signal different cores,
+/// and processes on one machine start at different ones.
+static CREATED: AtomicU32 = AtomicU32::new(0);
 
-/// Dropped after the queue pairs that it serves, which hold it.
+/// A completion queue. It outlives its queue pairs, which hold references to it.
 pub(crate) struct Completions {
     device: Arc<Device>,
     channel: NonNull<ffi::ibv_comp_channel>,
@@ -38,29 +37,29 @@ unsafe impl Send for Completions {}
 // SAFETY: as above.
 unsafe impl Sync for Completions {}
 
-/// Which of a device's completion vectors tells of the events of the `made`th queue of process `process`.
-fn vector(process: u32, made: u32, vectors: c_int) -> c_int {
-    (process.wrapping_add(made) % (vectors.max(1) as u32)) as c_int
+/// The completion vector for the queue with this index in `process`.
+fn vector(process: u32, index: u32, vectors: c_int) -> c_int {
+    (process.wrapping_add(index) % (vectors.max(1) as u32)) as c_int
 }
 
 impl Completions {
-    /// With room for `room` completions, or as many as the device allows; armed.
-    pub(crate) fn new(device: &Arc<Device>, room: u32) -> Result<Arc<Completions>, LinkError> {
+    /// Creates an armed queue for `capacity` completions, or as many as the device allows.
+    pub(crate) fn new(device: &Arc<Device>, capacity: u32) -> Result<Arc<Completions>, LinkError> {
         let (api, name) = (device.api, device.name());
         // SAFETY: an open device.
         let channel = unsafe { (api.ibv_create_comp_channel)(device.context.as_ptr()) };
         let channel = NonNull::new(channel).ok_or_else(|| failed(name, "creating a completion channel"))?;
         let none = std::ptr::null_mut::<c_void>();
-        let size = room.min(device.limits().completions) as c_int;
+        let size = capacity.min(device.limits().completions) as c_int;
         // SAFETY: an open device.
         let vectors = unsafe { device.context.as_ref() }.num_comp_vectors;
-        let vector = vector(std::process::id(), MADE.fetch_add(1, Ordering::Relaxed), vectors);
+        let vector = vector(std::process::id(), CREATED.fetch_add(1, Ordering::Relaxed), vectors);
         // SAFETY: an open device and a live channel of it.
         let cq =
             unsafe { (api.ibv_create_cq)(device.context.as_ptr(), size, none, channel.as_ptr(), vector) };
         let Some(cq) = NonNull::new(cq) else {
             let error = failed(name, "creating a completion queue");
-            // SAFETY: made above, used by nothing.
+            // SAFETY: created above and not in use.
             unsafe { (api.ibv_destroy_comp_channel)(channel.as_ptr()) };
             return Err(error);
         };
@@ -84,15 +83,15 @@ impl Completions {
         unsafe { self.channel.as_ref() }.fd
     }
 
-    /// The same descriptor with a life of its own.
+    /// An owned duplicate of that descriptor.
     pub(crate) fn events(&self) -> io::Result<OwnedFd> {
         // SAFETY: a plain system call on a live descriptor.
         let fd = unsafe { libc::fcntl(self.fd(), libc::F_DUPFD_CLOEXEC, 0) };
-        // SAFETY: just made, owned by nobody else.
+        // SAFETY: the descriptor is new and has no other owner.
         if fd < 0 { Err(io::Error::last_os_error()) } else { Ok(unsafe { OwnedFd::from_raw_fd(fd) }) }
     }
 
-    /// Asks for an event when the next completion comes. What came before makes none: poll again.
+    /// Requests an event for the next completion. Earlier completions raise none, so poll again.
     pub(crate) fn arm(&self) -> Result<(), LinkError> {
         // SAFETY: the context's table has this entry; a live completion queue.
         let code = unsafe { ((*self.device.context.as_ptr()).ops.req_notify_cq)(self.cq.as_ptr(), 0) };
@@ -114,17 +113,19 @@ impl Completions {
         events
     }
 
-    /// Takes completions, 16 at most, and gives each with the number of its queue pair; returns how many.
-    pub(crate) fn poll(&self, mut give: impl FnMut(u32, Completion)) -> Result<usize, LinkError> {
-        let mut some = [ffi::ibv_wc::default(); 16];
-        // SAFETY: the context's table has this entry; room for 16.
-        let n =
-            unsafe { ((*self.device.context.as_ptr()).ops.poll_cq)(self.cq.as_ptr(), 16, some.as_mut_ptr()) };
+    /// Takes up to 16 completions, and passes each to `handle` with its queue pair number. Returns their
+    /// number.
+    pub(crate) fn poll(&self, mut handle: impl FnMut(u32, Completion)) -> Result<usize, LinkError> {
+        let mut batch = [ffi::ibv_wc::default(); 16];
+        // SAFETY: the context's table has this entry, and the array holds 16 completions.
+        let n = unsafe {
+            ((*self.device.context.as_ptr()).ops.poll_cq)(self.cq.as_ptr(), 16, batch.as_mut_ptr())
+        };
         let Ok(n) = usize::try_from(n) else {
             return Err(refused(self.device.name(), "polling completions", "libibverbs returned an error"));
         };
-        let n = n.min(some.len());
-        some[..n].iter().for_each(|wc| give(wc.qp_num, Completion::of(wc)));
+        let n = n.min(batch.len());
+        batch[..n].iter().for_each(|wc| handle(wc.qp_num, Completion::of(wc)));
         self.device.counters.completions.fetch_add(n as u64, Ordering::Relaxed);
         Ok(n)
     }
@@ -146,8 +147,8 @@ mod tests {
     use super::vector;
 
     #[test]
-    fn queues_and_processes_take_turns_over_the_vectors() {
-        let of = |process| (0..4).map(|made| vector(process, made, 3)).collect::<Vec<_>>();
+    fn queues_and_processes_rotate_over_the_vectors() {
+        let of = |process| (0..4).map(|index| vector(process, index, 3)).collect::<Vec<_>>();
         assert_eq!((of(300), of(301)), (vec![0, 1, 2, 0], vec![1, 2, 0, 1]));
         assert_eq!(vector(7, 9, 0), 0, "a driver that names none has one");
         assert_eq!(vector(u32::MAX, 2, 4), 1);

@@ -1,8 +1,8 @@
 //! An open device with its protection domain, and memory registered with it.
 
 use super::ffi::{self, Api};
-use super::nearness::Spot;
 use super::port::{self, Gid, LinkLayer, Port};
+use super::topology::Location;
 use crate::buf::{Buf, BufMut};
 use crate::error::LinkError;
 use firefly_types::lock;
@@ -63,7 +63,7 @@ pub(crate) struct Device {
     pub(super) api: &'static Api,
     name: String,
     /// Where it is in the machine.
-    spot: Spot,
+    spot: Location,
     pub(super) context: NonNull<ffi::ibv_context>,
     pub(super) pd: NonNull<ffi::ibv_pd>,
     instance: u64,
@@ -202,7 +202,7 @@ impl Device {
         Ok(Arc::new(Device {
             api,
             name: name.to_owned(),
-            spot: Spot::of_device(&Path::new("/sys/class/infiniband").join(name).join("device")),
+            spot: Location::of_device(&Path::new("/sys/class/infiniband").join(name).join("device")),
             context,
             pd,
             instance: NEXT_INSTANCE.fetch_add(1, Ordering::Relaxed),
@@ -219,7 +219,7 @@ impl Device {
     }
 
     /// Where it is in the machine.
-    pub(crate) fn spot(&self) -> &Spot {
+    pub(crate) fn spot(&self) -> &Location {
         &self.spot
     }
 

@@ -7,7 +7,6 @@ pub(crate) mod device;
 #[cfg(test)]
 pub(crate) mod ear;
 pub(crate) mod ffi;
-pub(crate) mod nearness;
 pub(crate) mod negotiate;
 pub(crate) mod pairing;
 pub(crate) mod port;
@@ -15,6 +14,7 @@ pub(crate) mod queue;
 pub(crate) mod rail;
 pub(crate) mod slab;
 pub(crate) mod status;
+pub(crate) mod topology;
 pub(crate) mod window;
 
 pub(crate) use completions::Completions;

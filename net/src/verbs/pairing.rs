@@ -9,9 +9,9 @@
 //! name, which often points at a slow port for management. There two ports that are for data come first, then two of one
 //! network, then those that suit both sides best.
 
-use super::nearness::MANAGEMENT;
 use super::negotiate::Place;
 use super::port::{Gid, Port, same_network};
+use super::topology::MANAGEMENT;
 use std::cmp::Reverse;
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -33,7 +33,7 @@ struct Fit {
     same_number: bool,
 }
 
-/// How well the ports of two sides suit the data, as [`super::nearness::suits`] says.
+/// How well the ports of two sides suit the data, as [`super::topology::suits`] says.
 #[derive(Clone, Copy)]
 pub(crate) struct Suits<'a> {
     pub(crate) theirs: &'a [u8],

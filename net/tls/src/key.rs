@@ -8,20 +8,20 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// What comes before the 32 bytes of an Ed25519 seed in PKCS #8 (RFC 8410).
+/// The prefix of a 32-byte Ed25519 seed in PKCS #8 (RFC 8410).
 const PRIVATE: [u8; 16] = *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
-/// What comes before those of a public key.
+/// The prefix of a public key.
 const PUBLIC: [u8; 12] = *b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
 
-/// The public half. It is no secret: who knows it can tell the cluster's servers from others. Written as 64 hexadecimal
+/// The cluster's public key, which authenticates its servers and is not secret. Written as 64 hexadecimal
 /// digits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ServerKey([u8; 32]);
 
 impl ServerKey {
-    /// That of the cluster with this secret.
+    /// The key of the cluster with this secret.
     pub fn of(secret: &ClusterSecret) -> Self {
-        let public = Held::of(secret).public;
+        let public = KeyPair::of(secret).public;
         let bytes = public.strip_prefix(&PUBLIC).and_then(|bytes| bytes.try_into().ok());
         Self(bytes.expect("a public Ed25519 key"))
     }
@@ -45,13 +45,13 @@ impl FromStr for ServerKey {
     }
 }
 
-/// Both halves.
-pub(crate) struct Held {
+/// The private and the public key.
+pub(crate) struct KeyPair {
     pub(crate) public: SubjectPublicKeyInfoDer<'static>,
     pub(crate) certified: Arc<CertifiedKey>,
 }
 
-impl Held {
+impl KeyPair {
     pub(crate) fn of(secret: &ClusterSecret) -> Self {
         let mut key = PRIVATE.to_vec();
         // HMAC of a label with the secret as its key: one block of HKDF's expansion (RFC 5869).
@@ -66,7 +66,7 @@ impl Held {
         Self { public, certified: Arc::new(CertifiedKey::new(presented, key)) }
     }
 
-    /// Signs as before and shows another key.
+    /// Signs with the same private key, but presents another public key.
     #[cfg(test)]
     pub(crate) fn presenting(&self, public: &SubjectPublicKeyInfoDer<'static>) -> Self {
         Self::assemble(public.clone(), self.certified.key.clone())
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_key_is_text_and_comes_back() {
+    fn a_server_key_round_trips_through_text() {
         let key = ServerKey::of(&ClusterSecret::from_bytes([7; 32]));
         assert_eq!(key.to_string().parse(), Ok(key));
         assert_eq!(key.to_string().len(), 64);

@@ -1,9 +1,9 @@
-//! TLS without certificates to issue: one Ed25519 key, derived from the cluster's secret, is presented itself (RFC 7250) and
-//! compared.
+//! TLS without a certificate authority. One Ed25519 key, derived from the cluster secret, is presented as a
+//! raw public key (RFC 7250) and compared.
 //!
-//! * Members prove it to each other: [`member`] and [`of_members`].
-//! * Who holds no secret but knows the public half ([`ServerKey`]) can tell the cluster's servers from others: [`guest`] and
-//!   [`for_all`].
+//! * Members authenticate each other with it: [`member`] and [`of_members`].
+//! * A client that has only the public key ([`ServerKey`]) can authenticate the cluster's servers: [`guest`]
+//!   and [`for_all`].
 
 mod key;
 mod verify;
@@ -11,7 +11,7 @@ mod verify;
 pub use key::ServerKey;
 
 use firefly_types::ClusterSecret;
-use key::Held;
+use key::KeyPair;
 use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption, WantsClientCert};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::ServerName;
@@ -20,79 +20,79 @@ use rustls::{ClientConfig, ConfigBuilder, ServerConfig, SupportedProtocolVersion
 use std::io;
 use std::sync::Arc;
 use tokio::net::TcpStream;
-use verify::Known;
+use verify::KeyVerifier;
 
 const VERSIONS: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13];
-const SPEAKS_IT: &str = "ring speaks TLS 1.3";
-/// First byte of every TLS connection: a handshake record. No other conversation here starts so.
+const SUPPORTS_TLS13: &str = "ring speaks TLS 1.3";
+/// The first byte of every TLS connection: a handshake record. No other protocol here starts with it.
 const RECORD: u8 = 0x16;
 
-/// How a member dials another one. Both sides prove that they are members.
+/// The client configuration of a member, for mutual authentication.
 pub fn member(secret: &ClusterSecret) -> ClientConfig {
-    dials_as(&Held::of(secret))
+    client_config(&KeyPair::of(secret))
 }
 
-/// How a member is dialled by another one.
+/// The server configuration of a member, for mutual authentication.
 pub fn of_members(secret: &ClusterSecret) -> ServerConfig {
-    dialled_as(&Held::of(secret))
+    server_config(&KeyPair::of(secret))
 }
 
-/// How anybody dials a server of the cluster with this key. `None`: any server that speaks TLS will do, so that only those
-/// are shut out who listen and do not answer.
+/// The configuration of a client without the secret, which authenticates the server by `key`. With `None` it
+/// accepts any server, which protects only against passive eavesdropping.
 pub fn guest(key: Option<ServerKey>) -> ClientConfig {
-    let known = Arc::new(Known::new(key.map(|key| key.to_der())));
-    let mut client = client(&known).with_no_client_auth();
+    let verifier = Arc::new(KeyVerifier::new(key.map(|key| key.to_der())));
+    let mut client = client(&verifier).with_no_client_auth();
     client.resumption = Resumption::disabled();
     client
 }
 
-/// How a server is dialled by everybody. Who is there, it learns by what is said inside.
+/// The configuration of a server that accepts any client. The protocol inside authenticates the client.
 pub fn for_all(secret: &ClusterSecret) -> ServerConfig {
-    let held = Held::of(secret);
-    let mut server = server().with_no_client_auth().with_cert_resolver(presents(&held));
+    let keys = KeyPair::of(secret);
+    let mut server = server().with_no_client_auth().with_cert_resolver(resolver(&keys));
     server.send_tls13_tickets = 0;
     server
 }
 
-/// What the dialling side has to name. Nobody looks at it: the key says who is there.
+/// The server name that a client must pass. It is ignored, because the key identifies the server.
 pub fn name() -> ServerName<'static> {
     ServerName::try_from("firefly").expect("a valid name")
 }
 
-/// Whether the peer begins with TLS. Nothing is taken from the stream.
+/// Whether the peer starts with TLS. Consumes nothing from the stream.
 pub async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     Ok(stream.peek(&mut first).await? == 1 && first[0] == RECORD)
 }
 
-fn dials_as(held: &Held) -> ClientConfig {
-    let known = Arc::new(Known::new(Some(held.public.clone())));
-    let presents = Arc::new(AlwaysResolvesClientRawPublicKeys::new(held.certified.clone()));
-    let mut client = client(&known).with_client_cert_resolver(presents);
-    // Connections live long; every one of them proves both sides.
+fn client_config(keys: &KeyPair) -> ClientConfig {
+    let verifier = Arc::new(KeyVerifier::new(Some(keys.public.clone())));
+    let resolver = Arc::new(AlwaysResolvesClientRawPublicKeys::new(keys.certified.clone()));
+    let mut client = client(&verifier).with_client_cert_resolver(resolver);
+    // Connections are long-lived, so each one does a full mutual handshake.
     client.resumption = Resumption::disabled();
     client
 }
 
-fn dialled_as(held: &Held) -> ServerConfig {
-    let known = Arc::new(Known::new(Some(held.public.clone())));
-    let mut server = server().with_client_cert_verifier(known).with_cert_resolver(presents(held));
+fn server_config(keys: &KeyPair) -> ServerConfig {
+    let verifier = Arc::new(KeyVerifier::new(Some(keys.public.clone())));
+    let mut server = server().with_client_cert_verifier(verifier).with_cert_resolver(resolver(keys));
     server.send_tls13_tickets = 0;
     server
 }
 
-fn presents(held: &Held) -> Arc<AlwaysResolvesServerRawPublicKeys> {
-    Arc::new(AlwaysResolvesServerRawPublicKeys::new(held.certified.clone()))
+fn resolver(keys: &KeyPair) -> Arc<AlwaysResolvesServerRawPublicKeys> {
+    Arc::new(AlwaysResolvesServerRawPublicKeys::new(keys.certified.clone()))
 }
 
-fn client(known: &Arc<Known>) -> ConfigBuilder<ClientConfig, WantsClientCert> {
+fn client(verifier: &Arc<KeyVerifier>) -> ConfigBuilder<ClientConfig, WantsClientCert> {
     let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(VERSIONS);
-    builder.expect(SPEAKS_IT).dangerous().with_custom_certificate_verifier(known.clone())
+    builder.expect(SUPPORTS_TLS13).dangerous().with_custom_certificate_verifier(verifier.clone())
 }
 
 fn server() -> ConfigBuilder<ServerConfig, WantsVerifier> {
     let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(VERSIONS);
-    builder.expect(SPEAKS_IT)
+    builder.expect(SUPPORTS_TLS13)
 }
 
 fn provider() -> Arc<CryptoProvider> {
@@ -110,19 +110,19 @@ mod tests {
         ClusterSecret::from_bytes([of; 32])
     }
 
-    /// What the client makes of the server.
-    async fn meet(client: ClientConfig, server: ServerConfig) -> Result<(), Option<Error>> {
+    /// Performs a handshake and returns the client's result.
+    async fn handshake(client: ClientConfig, server: ServerConfig) -> Result<(), Option<Error>> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (far, _) = listener.accept().await.unwrap();
         assert!(!begins_with_tls_soon(&far).await);
         let dials = async {
-            let met = TlsConnector::from(Arc::new(client)).connect(name(), near).await;
-            met.map(drop).map_err(|e| e.get_ref().and_then(|e| e.downcast_ref::<Error>()).cloned())
+            let outcome = TlsConnector::from(Arc::new(client)).connect(name(), near).await;
+            outcome.map(drop).map_err(|e| e.get_ref().and_then(|e| e.downcast_ref::<Error>()).cloned())
         };
         let answers = async {
             assert!(begins_with_tls(&far).await.unwrap());
-            // What the server thinks of it, the client hears.
+            // The client's result reflects a failure here.
             let _ = TlsAcceptor::from(Arc::new(server)).accept(far).await;
         };
         tokio::join!(dials, answers).0
@@ -133,31 +133,31 @@ mod tests {
         matches!(tokio::time::timeout(soon, begins_with_tls(stream)).await, Ok(Ok(true)))
     }
 
-    const NOT_IT: Error = Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure);
+    const WRONG_KEY: Error = Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure);
 
     #[tokio::test]
-    async fn a_guest_knows_the_clusters_servers_by_their_key() {
+    async fn a_guest_authenticates_servers_by_their_key() {
         let of_cluster = ServerKey::of(&secret(1));
         let guest = |key| guest(key);
-        assert_eq!(meet(guest(Some(of_cluster)), for_all(&secret(1))).await, Ok(()));
-        assert_eq!(meet(guest(Some(of_cluster)), for_all(&secret(2))).await, Err(Some(NOT_IT)));
-        assert_eq!(meet(guest(None), for_all(&secret(2))).await, Ok(()));
+        assert_eq!(handshake(guest(Some(of_cluster)), for_all(&secret(1))).await, Ok(()));
+        assert_eq!(handshake(guest(Some(of_cluster)), for_all(&secret(2))).await, Err(Some(WRONG_KEY)));
+        assert_eq!(handshake(guest(None), for_all(&secret(2))).await, Ok(()));
     }
 
     #[tokio::test]
-    async fn members_know_each_other() {
-        assert_eq!(meet(member(&secret(1)), of_members(&secret(1))).await, Ok(()));
-        assert_eq!(meet(member(&secret(1)), of_members(&secret(2))).await, Err(Some(NOT_IT)));
+    async fn members_authenticate_each_other() {
+        assert_eq!(handshake(member(&secret(1)), of_members(&secret(1))).await, Ok(()));
+        assert_eq!(handshake(member(&secret(1)), of_members(&secret(2))).await, Err(Some(WRONG_KEY)));
     }
 
-    /// A server that presents the right key, which is no secret, without holding it.
+    /// A server that presents the right public key without having the private key.
     #[tokio::test]
     async fn presenting_the_public_key_is_not_enough() {
-        for (signs_with, met) in [(1, true), (2, false)] {
-            let held = Held::of(&secret(signs_with));
-            let server = held.presenting(&Held::of(&secret(1)).public);
-            let met_it = meet(member(&secret(1)), dialled_as(&server)).await;
-            assert_eq!(met_it.is_ok(), met, "{met_it:?}");
+        for (signs_with, outcome) in [(1, true), (2, false)] {
+            let keys = KeyPair::of(&secret(signs_with));
+            let server = keys.presenting(&KeyPair::of(&secret(1)).public);
+            let result = handshake(member(&secret(1)), server_config(&server)).await;
+            assert_eq!(result.is_ok(), outcome, "{result:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The peer is who holds the key that we know.
+//! Verification of the peer against a known public key.
 
 use crate::provider;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -7,14 +7,14 @@ use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, Uni
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
-/// Accepts one key, or any where none is known.
+/// Accepts one key, or any key if none is given.
 #[derive(Debug)]
-pub(crate) struct Known {
+pub(crate) struct KeyVerifier {
     key: Option<SubjectPublicKeyInfoDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Known {
+impl KeyVerifier {
     pub(crate) fn new(key: Option<SubjectPublicKeyInfoDer<'static>>) -> Self {
         Self { key, algorithms: provider().signature_verification_algorithms }
     }
@@ -43,7 +43,7 @@ fn no_tls12() -> Result<HandshakeSignatureValid, Error> {
     Err(Error::General("TLS 1.2 is not supported".into()))
 }
 
-impl ServerCertVerifier for Known {
+impl ServerCertVerifier for KeyVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -82,7 +82,7 @@ impl ServerCertVerifier for Known {
     }
 }
 
-impl ClientCertVerifier for Known {
+impl ClientCertVerifier for KeyVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

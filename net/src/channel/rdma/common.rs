@@ -1,5 +1,5 @@
-//! One completion queue for all channels of a caller: with a thousand peers there is still one descriptor to wait for and
-//! one queue to look at. Whoever looks puts what has come into the inboxes of the channels that it is for.
+//! Completion queues shared by all channels of a caller. Even with a thousand peers, the caller waits on few
+//! descriptors and polls few queues. Each poll dispatches the completions to the inboxes of their channels.
 
 use crate::channel::ChannelError;
 use crate::error::LinkError;
@@ -10,26 +10,26 @@ use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// Channels of one completion queue: it takes four megabytes of pinned memory then.
-const MOST_CHANNELS: usize = 256;
-/// Batches of completions that one look takes of a queue, so that a fast peer does not keep the caller from the rest.
-const BATCHES: usize = 16;
+/// Channels per completion queue. A full queue pins four megabytes of memory.
+const MAX_CHANNELS: usize = 256;
+/// Batches of completions taken from a queue per poll, so that a fast peer cannot starve the others.
+const MAX_BATCHES: usize = 16;
 
-/// What the channels of one caller have in common; clones are the same. The caller looks for all of them
-/// ([`Common::collect`]) and waits for all of them ([`Common::arm`], [`Common::poll_fds`]).
+/// The state shared by the channels of one caller; clones refer to the same state. The caller polls for all
+/// channels ([`Common::collect`]) and waits for all of them ([`Common::arm`], [`Common::poll_fds`]).
 #[derive(Clone)]
 pub struct Common(Arc<Inner>);
 
 struct Inner {
-    trays: Mutex<Vec<Arc<Tray>>>,
-    /// Channels that there will be.
+    queues: Mutex<Vec<Arc<SharedQueue>>>,
+    /// The expected number of channels.
     channels: usize,
-    news: Arc<News>,
+    ready: Arc<ReadyList>,
 }
 
-/// Channels that have something, each once, and how many have had a number.
+/// The channels with pending work, each listed once, and the last channel number assigned.
 #[derive(Default)]
-struct News(Mutex<(Vec<u32>, u32)>);
+struct ReadyList(Mutex<(Vec<u32>, u32)>);
 
 impl std::fmt::Debug for Common {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -38,69 +38,77 @@ impl std::fmt::Debug for Common {
 }
 
 impl Common {
-    /// For so many channels, or more.
+    /// Sized for this many channels, though more can be added.
     pub fn new(channels: usize) -> Common {
-        Common(Arc::new(Inner { trays: Mutex::default(), channels, news: Arc::default() }))
+        Common(Arc::new(Inner { queues: Mutex::default(), channels, ready: Arc::default() }))
     }
 
-    /// A queue of `device` with room for another channel, each of which has up to `each` completions under way.
-    pub(super) fn tray(&self, device: &Arc<Device>, each: usize) -> Result<Arc<Tray>, LinkError> {
-        let mut trays = lock(&self.0.trays);
-        let found = trays.iter().find(|t| Arc::ptr_eq(t.queue.device(), device) && t.has_room());
-        if let Some(tray) = found {
-            return Ok(tray.clone());
+    /// A queue of `device` with capacity for another channel. Each channel has up to `each` completions in
+    /// flight.
+    pub(super) fn shared_queue(
+        &self,
+        device: &Arc<Device>,
+        each: usize,
+    ) -> Result<Arc<SharedQueue>, LinkError> {
+        let mut queues = lock(&self.0.queues);
+        let found = queues.iter().find(|t| Arc::ptr_eq(t.queue.device(), device) && t.has_capacity());
+        if let Some(shared_queue) = found {
+            return Ok(shared_queue.clone());
         }
-        let most = device.limits().completions as usize / each;
-        let channels = self.0.channels.clamp(1, MOST_CHANNELS).min(most).max(1);
+        let max_channels = device.limits().completions as usize / each;
+        let channels = self.0.channels.clamp(1, MAX_CHANNELS).min(max_channels).max(1);
         let queue = Completions::new(device, (channels * each) as u32)?;
-        // As the queue was made.
+        // A new queue is armed.
         let state = State { armed: true, inboxes: HashMap::new() };
-        let tray = Arc::new(Tray { queue, channels, state: Mutex::new(state), news: self.0.news.clone() });
-        trays.push(tray.clone());
-        Ok(tray)
+        let shared_queue =
+            Arc::new(SharedQueue { queue, channels, state: Mutex::new(state), ready: self.0.ready.clone() });
+        queues.push(shared_queue.clone());
+        Ok(shared_queue)
     }
 
-    /// Takes what devices have done, and adds the [numbers](crate::Channel::number) of channels that have something
-    /// since to `news`; whether anything was taken.
+    /// Polls the devices, and appends the [numbers](crate::Channel::number) of the channels with new work to
+    /// `ready`. Returns whether there were completions.
     ///
     /// # Errors
-    /// A device does not say what it has done.
-    pub fn collect(&self, news: &mut Vec<u32>) -> Result<bool, ChannelError> {
+    /// If polling a device fails.
+    pub fn collect(&self, ready: &mut Vec<u32>) -> Result<bool, ChannelError> {
         let mut any = false;
-        for tray in lock(&self.0.trays).iter() {
+        for shared_queue in lock(&self.0.queues).iter() {
             let mut batches = 0;
-            while batches < BATCHES && tray.collect().map_err(|e| tray.failed(e))? > 0 {
+            while batches < MAX_BATCHES && shared_queue.collect().map_err(|e| shared_queue.failed(e))? > 0 {
                 batches += 1;
             }
             any |= batches > 0;
         }
-        news.append(&mut lock(&self.0.news.0).0);
+        ready.append(&mut lock(&self.0.ready.0).0);
         Ok(any)
     }
 
-    /// Has the next completion make a descriptor readable. What came before makes none: collect once more before you
-    /// wait. `woken`: one was readable.
+    /// Makes the next completion signal a descriptor. Earlier completions do not, so collect once more before
+    /// waiting. `woken` says that a descriptor was readable.
     ///
     /// # Errors
-    /// A device refuses.
+    /// If a device fails.
     pub fn arm(&self, woken: bool) -> Result<(), ChannelError> {
-        let mut trays = lock(&self.0.trays);
-        trays.iter_mut().try_for_each(|tray| tray.arm(woken).map_err(|e| tray.failed(e)))
+        let mut queues = lock(&self.0.queues);
+        queues
+            .iter_mut()
+            .try_for_each(|shared_queue| shared_queue.arm(woken).map_err(|e| shared_queue.failed(e)))
     }
 
     /// Adds the file descriptors to poll for readability.
     pub fn poll_fds(&self, out: &mut Vec<RawFd>) {
-        out.extend(lock(&self.0.trays).iter().map(|tray| tray.fd()));
+        out.extend(lock(&self.0.queues).iter().map(|shared_queue| shared_queue.fd()));
     }
 }
 
-/// What has come for one channel.
+/// The completions of one channel.
 pub(super) struct Inbox {
     pub(super) number: u32,
-    /// The channel must look: for what has arrived, or for another reason.
+    /// The channel must run, because of completions or for another reason.
     any: AtomicBool,
     arrived: Mutex<Vec<Completion>>,
-    news: Arc<News>,
+    ready: Arc<ReadyList>,
 }
 
 impl Inbox {
@@ -108,14 +116,14 @@ impl Inbox {
         self.any.load(Ordering::Acquire)
     }
 
-    /// Makes the channel look.
+    /// Marks the channel as ready.
     pub(super) fn ring(&self) {
         if !self.any.swap(true, Ordering::AcqRel) {
-            lock(&self.news.0).0.push(self.number);
+            lock(&self.ready.0).0.push(self.number);
         }
     }
 
-    /// Adds what has been collected for the channel; whether it was anything.
+    /// Appends the channel's completions to `out`. Returns whether `out` has any.
     pub(super) fn take(&self, out: &mut Vec<Completion>) -> bool {
         if !self.any.swap(false, Ordering::AcqRel) {
             return false;
@@ -127,22 +135,22 @@ impl Inbox {
 }
 
 struct State {
-    /// The next completion makes an event.
+    /// The next completion raises an event.
     armed: bool,
     /// By queue pair.
     inboxes: HashMap<u32, Arc<Inbox>>,
 }
 
-/// One completion queue and whose completions it takes.
-pub(super) struct Tray {
+/// One completion queue and the inboxes of its channels.
+pub(super) struct SharedQueue {
     queue: Arc<Completions>,
     channels: usize,
     state: Mutex<State>,
-    news: Arc<News>,
+    ready: Arc<ReadyList>,
 }
 
-impl Tray {
-    fn has_room(&self) -> bool {
+impl SharedQueue {
+    fn has_capacity(&self) -> bool {
         lock(&self.state).inboxes.len() < self.channels
     }
 
@@ -158,35 +166,35 @@ impl Tray {
         self.queue.fd()
     }
 
-    /// What completes for a queue pair comes to this inbox from now on.
+    /// Creates the inbox for a queue pair's completions.
     pub(super) fn add(&self, queue_pair: u32) -> Arc<Inbox> {
         let number = {
-            let (_, numbers) = &mut *lock(&self.news.0);
+            let (_, numbers) = &mut *lock(&self.ready.0);
             *numbers += 1;
             *numbers
         };
-        let (any, arrived, news) = (AtomicBool::new(false), Mutex::default(), self.news.clone());
-        let inbox = Arc::new(Inbox { number, any, arrived, news });
+        let (any, arrived, ready) = (AtomicBool::new(false), Mutex::default(), self.ready.clone());
+        let inbox = Arc::new(Inbox { number, any, arrived, ready });
         lock(&self.state).inboxes.insert(queue_pair, inbox.clone());
         inbox
     }
 
-    /// The queue pair is gone.
+    /// Removes the inbox of a destroyed queue pair.
     pub(super) fn remove(&self, queue_pair: u32) {
         lock(&self.state).inboxes.remove(&queue_pair);
     }
 
-    /// Takes some completions, for whomever; returns how many.
+    /// Dispatches one batch of completions. Returns their number.
     fn collect(&self) -> Result<usize, LinkError> {
         let mut state = lock(&self.state);
         let taken = self.queue.poll(|queue_pair, completion| {
-            // Without an inbox it is for a channel that is gone.
+            // A completion without an inbox belongs to a closed channel.
             if let Some(inbox) = state.inboxes.get(&queue_pair) {
                 lock(&inbox.arrived).push(completion);
                 inbox.ring();
             }
         })?;
-        // Its event has come, or is about to.
+        // A completion has raised the event, or is about to.
         state.armed &= taken == 0;
         Ok(taken)
     }
@@ -202,8 +210,8 @@ impl Tray {
         Ok(())
     }
 
-    /// Collects, and adds what has come for `inbox`; whether anything has come, for whomever. After `false` the next
-    /// completion makes an event.
+    /// Polls, and appends the completions of `inbox` to `out`. Returns whether there were completions for any
+    /// channel. After `false`, the next completion raises an event.
     pub(super) fn take(
         &self,
         inbox: &Inbox,

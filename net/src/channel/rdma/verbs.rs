@@ -6,7 +6,7 @@
 //! write that is under way when a channel is dropped lands in the channel's own ring, in a region
 //! that its owner still holds, or nowhere.
 
-use super::common::{Common, Inbox, Tray};
+use super::common::{Common, Inbox, SharedQueue};
 use super::core::{Core, Key, Shape, To, Work};
 use super::credit::{MAX_RECEIVES, MAX_RING, MIN_RECEIVES, MIN_RING};
 use super::note::NOTE_BYTES;
@@ -97,7 +97,7 @@ fn shape_of(Endpoint { end, ring: (at, _) }: &Endpoint) -> Result<Shape, Channel
 /// they must go.
 pub(in crate::channel) struct Half {
     queue: Queue,
-    tray: Arc<Tray>,
+    shared_queue: Arc<SharedQueue>,
     inbox: Arc<Inbox>,
     ring: verbs::Region,
     rest: verbs::Region,
@@ -124,7 +124,7 @@ impl Half {
             ..QueueOptions::default()
         }
         .within(device);
-        let tray = common.tray(device, (options.sends + options.receives) as usize)?;
+        let shared_queue = common.shared_queue(device, (options.sends + options.receives) as usize)?;
         let pages = Pages::new(RING + STAGE + RECEIVES * SLOT);
         // SAFETY: the pages are freed after the registrations (order of fields), and are accessed
         // by raw pointers only.
@@ -135,9 +135,9 @@ impl Half {
                 verbs::Region::new(device, pages.at(RING), rest, Reach::Local)?,
             )
         };
-        let queue = Queue::new(device, &at.port, &options, Some(tray.queue()))?;
-        let inbox = tray.add(queue.number());
-        let half = Half { queue, tray, inbox, ring, rest, pages, place: at.place() };
+        let queue = Queue::new(device, &at.port, &options, Some(shared_queue.queue()))?;
+        let inbox = shared_queue.add(queue.number());
+        let half = Half { queue, shared_queue, inbox, ring, rest, pages, place: at.place() };
         for slot in 0..half.receives() {
             half.post_receive(slot)?;
         }
@@ -207,7 +207,7 @@ impl Half {
 
 impl Drop for Half {
     fn drop(&mut self) {
-        self.tray.remove(self.queue.number());
+        self.shared_queue.remove(self.queue.number());
     }
 }
 
@@ -322,7 +322,7 @@ impl VerbsChannel {
             let mut batch = std::mem::take(&mut self.batch);
             let polled = match self.watched && !woken {
                 true => Ok(self.half.inbox.take(&mut batch)),
-                false => self.half.tray.take(&self.half.inbox, woken, &mut batch),
+                false => self.half.shared_queue.take(&self.half.inbox, woken, &mut batch),
             };
             self.completions += batch.len() as u64;
             let taken = batch.drain(..).try_for_each(|completed| self.take(completed));
@@ -500,13 +500,13 @@ impl Channel for VerbsChannel {
 
     fn poll_fds(&self, out: &mut Vec<(RawFd, bool)>) {
         if !self.watched {
-            out.push((self.half.tray.fd(), false));
+            out.push((self.half.shared_queue.fd(), false));
         }
         out.extend(self.side.iter().map(|side| (side.as_raw_fd(), false)));
     }
 
     fn fork_fds(&self, out: &mut Vec<RawFd>) {
-        out.push(self.half.tray.fd());
+        out.push(self.half.shared_queue.fd());
         out.extend(self.side.iter().map(AsRawFd::as_raw_fd));
         // As long as a child holds the device open, the kernel keeps the queue pair alive.
         out.extend(self.device().fork_fds());
@@ -536,7 +536,7 @@ impl Drop for VerbsChannel {
         let healthy = self.ending.is_none() && self.failed.is_none();
         let mut batch = Vec::new();
         while healthy && self.core.unacknowledged() && self.look_at_side().is_ok() {
-            let polled = self.half.tray.take(&self.half.inbox, true, &mut batch);
+            let polled = self.half.shared_queue.take(&self.half.inbox, true, &mut batch);
             let idle = matches!(polled, Ok(false));
             let failed = polled.is_err() || batch.iter().any(|c| c.result.is_err());
             for completed in batch.drain(..) {
@@ -549,7 +549,7 @@ impl Drop for VerbsChannel {
                 return;
             }
             if idle {
-                let fds = self.side.iter().map(AsRawFd::as_raw_fd).chain([self.half.tray.fd()]);
+                let fds = self.side.iter().map(AsRawFd::as_raw_fd).chain([self.half.shared_queue.fd()]);
                 let mut fds: Vec<_> =
                     fds.map(|fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 }).collect();
                 // SAFETY: a live array of its length.

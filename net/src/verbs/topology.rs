@@ -1,27 +1,27 @@
-//! Which of a machine's network ports suit what is sent: those nearest to the memory that it lies in, then the fastest,
-//! as NCCL chooses. The kernel tells in sysfs where devices are.
+//! Ranking of a machine's network ports by topology: nearest to the data's memory first, then fastest, as in
+//! NCCL. Device locations come from sysfs.
 
 use std::cmp::Reverse;
 use std::path::Path;
 
-/// A port whose speed is less than this part of the fastest one's is there for management, whatever it speaks.
-const LEAST_PART: u32 = 2;
-/// The mark of such a port among [`suits`]: it comes after all others, on either side.
+/// A port that is slower than the fastest by more than this factor counts as a management port.
+const MANAGEMENT_SLOWDOWN: u32 = 2;
+/// The flag of a management port in the result of [`suits`]. It ranks after all others, on either side.
 pub(crate) const MANAGEMENT: u8 = 1 << 7;
 
-/// Where a device or a thread is in the machine. Nowhere, if nobody knows or it may be anywhere.
+/// The location of a device or thread in the machine. The default means unknown or unrestricted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Spot {
-    /// PCI addresses of what is passed on the way to a device, from the root on.
+pub(crate) struct Location {
+    /// The PCI addresses on the path from the root to the device.
     path: Vec<String>,
     /// NUMA node.
     node: Option<u32>,
 }
 
-/// How far a port is from where data lie. Less is nearer.
+/// The distance between a port and the data. Less is nearer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Distance {
-    /// Below the same root port, so many bridges and devices apart.
+    /// Below the same root port, this many bridges and devices apart.
     Switch(usize),
     /// Below the same root of the PCI tree.
     Root,
@@ -30,22 +30,22 @@ enum Distance {
     Machine,
 }
 
-impl Spot {
-    /// Of a device; `folder` is its own in sysfs, or a link to it.
-    pub(crate) fn of_device(folder: &Path) -> Spot {
-        let Ok(folder) = folder.canonicalize() else { return Spot::default() };
-        let steps = folder.iter().map(|step| step.to_string_lossy().into_owned());
-        let node = std::fs::read_to_string(folder.join("numa_node")).ok();
-        Spot {
+impl Location {
+    /// The location of a device. `dir` is its sysfs directory, or a link to it.
+    pub(crate) fn of_device(dir: &Path) -> Location {
+        let Ok(dir) = dir.canonicalize() else { return Location::default() };
+        let steps = dir.iter().map(|step| step.to_string_lossy().into_owned());
+        let node = std::fs::read_to_string(dir.join("numa_node")).ok();
+        Location {
             path: steps.filter(|step| step.contains(':')).collect(),
-            // -1: the firmware does not say.
+            // -1 means that the firmware reports no node.
             node: node.and_then(|text| text.trim().parse().ok()),
         }
     }
 
-    /// Of a thread that may run on `cores`; `folder` is that of the NUMA nodes in sysfs.
-    pub(crate) fn of_cores(folder: &Path, cores: &[usize]) -> Spot {
-        let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    /// The location of a thread that may run on `cores`. `dir` is the sysfs directory of the NUMA nodes.
+    pub(crate) fn of_cores(dir: &Path, cores: &[usize]) -> Location {
+        let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
         let node = entries.filter_map(|entry| {
             let node: u32 = entry.file_name().to_str()?.strip_prefix("node")?.parse().ok()?;
             let list = std::fs::read_to_string(entry.path().join("cpulist")).ok()?;
@@ -53,10 +53,10 @@ impl Spot {
             let holds = |core: &usize| ranges.iter().any(|(first, last)| (first..=last).contains(&core));
             (!cores.is_empty() && cores.iter().all(holds)).then_some(node)
         });
-        Spot { path: Vec::new(), node: node.min() }
+        Location { path: Vec::new(), node: node.min() }
     }
 
-    fn distance(&self, other: &Spot) -> Distance {
+    fn distance(&self, other: &Location) -> Distance {
         let shared = self.path.iter().zip(&other.path).take_while(|(a, b)| a == b).count();
         match shared {
             0 if self.node.is_some() && self.node == other.node => Distance::Node,
@@ -73,18 +73,19 @@ fn range(text: &str) -> Option<(usize, usize)> {
     Some((first.parse().ok()?, last.parse().ok()?))
 }
 
-/// How well each of `ports` (place and speed) suits data at `data`: 0 for the best, equal numbers for equals.
-pub(crate) fn suits(data: &Spot, ports: &[(&Spot, u32)]) -> Vec<u8> {
+/// The rank of each of `ports` (location and speed) for data at `data`. 0 is best, and equal ports have equal
+/// ranks.
+pub(crate) fn suits(data: &Location, ports: &[(&Location, u32)]) -> Vec<u8> {
     let fastest = ports.iter().map(|(_, speed)| *speed).max().unwrap_or(0);
     let keys: Vec<_> = ports
         .iter()
-        .map(|(spot, speed)| (speed * LEAST_PART < fastest, data.distance(spot), Reverse(*speed)))
+        .map(|(spot, speed)| (speed * MANAGEMENT_SLOWDOWN < fastest, data.distance(spot), Reverse(*speed)))
         .collect();
     let mut order = keys.clone();
     order.sort_unstable();
     order.dedup();
-    let place = |key| order.binary_search(key).unwrap_or(0).min(usize::from(MANAGEMENT) - 1) as u8;
-    keys.iter().map(|key| place(key) | if key.0 { MANAGEMENT } else { 0 }).collect()
+    let rank = |key| order.binary_search(key).unwrap_or(0).min(usize::from(MANAGEMENT) - 1) as u8;
+    keys.iter().map(|key| rank(key) | if key.0 { MANAGEMENT } else { 0 }).collect()
 }
 
 #[cfg(test)]
@@ -93,8 +94,8 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::symlink;
 
-    /// A machine of two sockets. On each a switch joins two GPUs and two cards of 200 Gbit/s; a management card of 25
-    /// hangs at the first socket's other root port. Folders and links as the kernel makes them.
+    /// A sysfs tree of a two-socket machine. On each socket, a switch connects two GPUs and two 200 Gbit/s
+    /// cards. A 25 Gbit/s management card is on the first socket's other root port.
     struct Machine(tempfile::TempDir);
 
     const GPUS: [&str; 4] = ["0000:19:00.0", "0000:1a:00.0", "0000:99:00.0", "0000:9a:00.0"];
@@ -130,31 +131,31 @@ mod tests {
         }
 
         fn device(&self, path: &str, address: &str, node: usize) {
-            let folder = self.at(&format!("devices/{path}"));
-            fs::create_dir_all(&folder).unwrap();
-            fs::write(folder.join("numa_node"), format!("{node}\n")).unwrap();
+            let dir = self.at(&format!("devices/{path}"));
+            fs::create_dir_all(&dir).unwrap();
+            fs::write(dir.join("numa_node"), format!("{node}\n")).unwrap();
             fs::create_dir_all(self.at("bus/pci/devices")).unwrap();
-            symlink(&folder, self.at(&format!("bus/pci/devices/{address}"))).unwrap();
+            symlink(&dir, self.at(&format!("bus/pci/devices/{address}"))).unwrap();
         }
 
         fn card(&self, name: &str, address: &str) {
-            let folder = self.at(&format!("class/infiniband/{name}"));
-            fs::create_dir_all(&folder).unwrap();
-            symlink(self.at(&format!("bus/pci/devices/{address}")), folder.join("device")).unwrap();
+            let dir = self.at(&format!("class/infiniband/{name}"));
+            fs::create_dir_all(&dir).unwrap();
+            symlink(self.at(&format!("bus/pci/devices/{address}")), dir.join("device")).unwrap();
         }
 
-        fn spot(&self, address: &str) -> Spot {
-            Spot::of_device(&self.at(&format!("bus/pci/devices/{address}")))
+        fn spot(&self, address: &str) -> Location {
+            Location::of_device(&self.at(&format!("bus/pci/devices/{address}")))
         }
 
-        fn cores(&self, cores: &[usize]) -> Spot {
-            Spot::of_cores(&self.at("devices/system/node"), cores)
+        fn cores(&self, cores: &[usize]) -> Location {
+            Location::of_cores(&self.at("devices/system/node"), cores)
         }
 
-        /// How the four fast cards and the one for management suit data at `data`.
-        fn suits(&self, data: &Spot) -> Vec<u8> {
+        /// The ranks of the four fast cards and the management card for data at `data`.
+        fn suits(&self, data: &Location) -> Vec<u8> {
             let names = ["mlx5_0", "mlx5_1", "mlx5_2", "mlx5_3", "bnxt_re0"];
-            let spots = names.map(|n| Spot::of_device(&self.at(&format!("class/infiniband/{n}/device"))));
+            let spots = names.map(|n| Location::of_device(&self.at(&format!("class/infiniband/{n}/device"))));
             suits(data, &[0, 1, 2, 3, 4].map(|i| (&spots[i], if i < 4 { 2000 } else { 250 })))
         }
     }
@@ -180,16 +181,16 @@ mod tests {
     }
 
     #[test]
-    fn nearness_counts_before_speed_and_management_for_nothing() {
+    fn distance_ranks_before_speed_and_management_ports_rank_last() {
         let machine = Machine::new();
         let (near, far) = (machine.spot("0000:1b:00.0"), machine.spot("0000:9b:00.0"));
         let gpu = machine.spot(GPUS[0]);
         assert_eq!(suits(&gpu, &[(&far, 2000), (&near, 1000)]), [1, 0]);
         assert_eq!(suits(&gpu, &[(&near, 1000), (&near, 2000)]), [1, 0]);
         assert_eq!(suits(&gpu, &[(&far, 2000), (&near, 250)]), [0, 1 | MANAGEMENT]);
-        // Where nobody knows anything, all are alike.
+        // Without topology information, all ports are equal.
         let nowhere = machine.spot("0000:00:00.0");
-        assert_eq!(nowhere, Spot::of_device(&machine.at("class/infiniband/rxe0/device")));
+        assert_eq!(nowhere, Location::of_device(&machine.at("class/infiniband/rxe0/device")));
         assert_eq!(suits(&gpu, &[(&nowhere, 0), (&nowhere, 0)]), [0, 0]);
         assert!(suits(&gpu, &[]).is_empty());
     }
