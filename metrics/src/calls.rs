@@ -1,51 +1,51 @@
-//! Calls that a server answers or a mount takes, by what they ask.
+//! Statistics of the calls that a server or a mount handles, by method.
 
 use crate::names::{FAILURES, RECEIVED, REQUESTS, SENT};
 use crate::{Sample, Spread, Timing};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Calls that wait for others, and say nothing of how fast a server is.
-const HELD: [&str; 2] = ["watch", "lock"];
+/// Long polls, whose duration says nothing about a server's speed.
+const LONG_POLLS: [&str; 2] = ["watch", "lock"];
 
-/// How one call ended.
+/// The outcome of one call.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Call {
-    /// From its arrival to its answer.
+    /// Time from arrival to reply.
     pub took: Duration,
-    /// Not by a fault of the one who asked.
+    /// It failed through no fault of the caller.
     pub failed: bool,
-    /// Bytes of payload that came with it.
+    /// Payload bytes received.
     pub received: u64,
-    /// Bytes of payload that went back.
+    /// Payload bytes sent.
     pub sent: u64,
 }
 
-/// Of one kind. On lines of the cache of its own: many threads count.
+/// The counters of one method. Aligned to a cache line, because many threads update them.
 #[derive(Debug, Default)]
 #[repr(align(64))]
-struct Kind {
+struct MethodStats {
     timing: Timing,
     failed: AtomicU64,
     received: AtomicU64,
     sent: AtomicU64,
 }
 
-/// Counts calls of kinds that are known beforehand.
+/// Counters for a fixed set of methods.
 #[derive(Debug)]
 pub struct Calls {
-    /// An empty name is of a number that nobody uses.
+    /// An empty name marks an unused method number.
     names: &'static [&'static str],
-    kinds: Box<[Kind]>,
+    kinds: Box<[MethodStats]>,
 }
 
 impl Calls {
-    /// For kinds of these names.
+    /// Creates counters for methods with these names.
     pub fn new(names: &'static [&'static str]) -> Self {
-        Self { names, kinds: names.iter().map(|_| Kind::default()).collect() }
+        Self { names, kinds: names.iter().map(|_| MethodStats::default()).collect() }
     }
 
-    /// One of kind `number` has ended. Others than those known are not counted.
+    /// Records a completed call of method `number`. Unknown methods are ignored.
     pub fn ended(&self, number: usize, call: Call) {
         let Some(kind) = self.kinds.get(number) else { return };
         kind.timing.took(call.took);
@@ -58,37 +58,37 @@ impl Calls {
         }
     }
 
-    /// Of each kind that there were calls of: name, times, failures, bytes received and sent.
+    /// For each method that was called: its name, its latencies, and its failures, bytes received and bytes
+    /// sent.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, Spread, [u64; 3])> {
-        let told = |(name, kind): (&&'static str, &Kind)| {
+        let snapshot = |(name, kind): (&&'static str, &MethodStats)| {
             let counts = [&kind.failed, &kind.received, &kind.sent].map(|counter| counter.load(Relaxed));
             (*name, kind.timing.spread(), counts)
         };
         self.names
             .iter()
             .zip(&self.kinds)
-            .map(told)
+            .map(snapshot)
             .filter(|(name, spread, _)| !name.is_empty() && spread.count() > 0)
     }
 
-    /// How many calls were answered, microseconds that they took, bytes received and sent; without those that are held until
-    /// there is news.
+    /// The number of calls, their total microseconds, and the bytes received and sent, excluding long polls.
     pub fn totals(&self) -> [u64; 4] {
-        let answered = self.all().filter(|(name, ..)| !HELD.contains(name));
-        answered.fold([0; 4], |[calls, micros, all_received, all_sent], (_, spread, [_, received, sent])| {
+        let served = self.all().filter(|(name, ..)| !LONG_POLLS.contains(name));
+        served.fold([0; 4], |[calls, micros, all_received, all_sent], (_, spread, [_, received, sent])| {
             let took = (spread.seconds * 1e6) as u64;
             [calls + spread.count(), micros + took, all_received + received, all_sent + sent]
         })
     }
 
-    /// As a server of this role tells them.
+    /// The metric samples for a server of this role.
     pub fn samples(&self, role: &str) -> Vec<Sample> {
         let mut samples = Vec::new();
         for (name, spread, [failed, received, sent]) in self.all() {
             samples.push(REQUESTS.spreads(&[role, name], spread));
             samples.push(FAILURES.counts(&[role, name], failed));
             for (metric, bytes) in [(&RECEIVED, received), (&SENT, sent)] {
-                // Most never carry any.
+                // Most methods never have a payload.
                 samples.extend((bytes > 0).then(|| metric.counts(&[role, name], bytes)));
             }
         }
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_are_counted_by_kind_and_strangers_are_not() {
+    fn calls_are_counted_by_method_and_unknown_ones_are_ignored() {
         let calls = Calls::new(&["", "read", "write"]);
         calls.ended(1, Call { sent: 4096, ..Call::default() });
         calls.ended(1, Call { failed: true, ..Call::default() });

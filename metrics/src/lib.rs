@@ -1,36 +1,36 @@
-//! What a process counts and measures, for Prometheus and for people.
+//! The metrics of a process, for Prometheus and for the command line.
 //!
-//! * [`names`] is the one table of all metrics, of which docs/metrics.md is made. Series grow with nodes and disks, never
-//!   with jobs, users or files.
-//! * Hot paths add to relaxed atomics ([`Timing`], [`Calls`]) and take no lock. Everything else is looked up when somebody
-//!   asks: each part of a process says how ([`offer`]).
-//! * [`Standing`] is what `/readyz` tells of a role.
+//! * [`names`] is the table of all metrics, from which docs/metrics.md is generated. Series grow with nodes
+//!   and disks, never with jobs, users or files.
+//! * Hot paths update relaxed atomics ([`Timing`], [`Calls`]) and take no lock. Everything else is computed
+//!   on each scrape by the collectors that components register ([`offer`]).
+//! * [`Standing`] is a role's state in `/readyz`.
 //!
-//! The listener is `cli`'s, one for each process.
+//! The HTTP listener is not part of this crate. Each process has one.
 
 mod calls;
 pub mod names;
-mod parts;
+mod registry;
 mod text;
 mod timing;
 
 pub use calls::{Call, Calls};
 pub use names::{Kind, Metric};
-pub use parts::{Offer, Standing, Told, look, offer, standings, stands};
+pub use registry::{Offer, Standing, Told, look, offer, standings, stands};
 pub use text::{Format, encode};
 pub use timing::{Spread, Timing, WAITS};
 
-/// What a metric says now.
+/// The current value of one series.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sample {
     pub metric: &'static Metric,
-    /// Values of its labels, in their order.
+    /// Its label values, in the order of the metric's labels.
     pub labels: Vec<String>,
-    /// How much.
+    /// Its value.
     pub value: Value,
 }
 
-/// How much.
+/// The value of a sample.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
     /// Of a gauge or counter.
@@ -40,17 +40,17 @@ pub enum Value {
 }
 
 impl Metric {
-    /// A value, with one for each label.
+    /// A sample with one value for each label.
     pub fn is(&'static self, labels: &[&str], value: f64) -> Sample {
         self.sample(labels, Value::Number(value))
     }
 
-    /// The same with what was counted, or bytes.
+    /// A sample of an integer, such as a count or a size.
     pub fn counts(&'static self, labels: &[&str], value: u64) -> Sample {
         self.is(labels, value as f64)
     }
 
-    /// What was measured.
+    /// A sample of a histogram.
     pub fn spreads(&'static self, labels: &[&str], spread: Spread) -> Sample {
         self.sample(labels, Value::Spread(spread))
     }

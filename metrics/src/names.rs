@@ -1,26 +1,26 @@
-//! Every metric there is. docs/metrics.md is made of this file.
+//! The table of all metrics. docs/metrics.md is generated from it.
 
-/// How a metric moves.
+/// The type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Up and down.
+    /// Can rise and fall.
     Gauge,
-    /// Only up, until the process starts anew.
+    /// Only rises, until the process restarts.
     Counter,
-    /// Times by size.
+    /// Durations in buckets.
     Histogram,
 }
 
-/// What can be asked for.
+/// The description of a metric.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Metric {
-    /// With its base unit.
+    /// Its name, including its base unit.
     pub name: &'static str,
-    /// How it moves.
+    /// Its type.
     pub kind: Kind,
-    /// By what it is told apart.
+    /// Its label names.
     pub labels: &'static [&'static str],
-    /// What it says.
+    /// Its help text.
     pub help: &'static str,
 }
 
@@ -32,7 +32,7 @@ macro_rules! metrics {
                 Metric { name: $name, kind: Kind::$kind, labels: &[$($label),*], help: $help };
         )+)+
 
-        /// All of them, by who tells them.
+        /// All metrics, grouped by the process that exports them.
         pub static ALL: &[(&str, &[&Metric])] = &[$((concat!($($section),+), &[$(&$id),+])),+];
     };
 }
@@ -130,7 +130,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn names_are_unique_and_say_what_they_are() {
+    fn names_are_unique_and_follow_the_conventions() {
         let mut seen = BTreeSet::new();
         for metric in ALL.iter().flat_map(|(_, metrics)| *metrics) {
             let name = metric.name;

@@ -1,4 +1,4 @@
-//! What Prometheus reads. The formats are `prometheus-client`'s.
+//! The Prometheus exposition formats, encoded by `prometheus-client`.
 
 use crate::{Kind, Metric, Sample, Value};
 use prometheus_client::collector::Collector;
@@ -10,22 +10,22 @@ use prometheus_client::registry::Registry;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// In which way it is written down.
+/// An exposition format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// Of Prometheus, 0.0.4: what tools read that ask for nothing else.
+    /// The Prometheus text format 0.0.4, which is the default.
     Text,
     /// OpenMetrics 1.0.
     OpenMetrics,
 }
 
 impl Format {
-    /// What a client takes that says this in its header `Accept`.
+    /// The format for a client that sends this `Accept` header.
     pub fn accepted(accept: &str) -> Self {
         if accept.contains("application/openmetrics-text") { Self::OpenMetrics } else { Self::Text }
     }
 
-    /// The header `Content-Type`.
+    /// The `Content-Type` header.
     pub fn content_type(self) -> &'static str {
         match self {
             Self::Text => prometheus_text::CONTENT_TYPE,
@@ -34,20 +34,20 @@ impl Format {
     }
 }
 
-/// Values by their labels. Of two with the same labels the later one counts.
+/// Values by their labels. If two samples have the same labels, the later one wins.
 type Values = BTreeMap<Vec<String>, Value>;
 
 #[derive(Debug)]
-struct Picture(BTreeMap<&'static str, (&'static Metric, Values)>);
+struct Snapshot(BTreeMap<&'static str, (&'static Metric, Values)>);
 
-/// Writes everything down that was told.
+/// Encodes all samples.
 pub fn encode(samples: Vec<Sample>, format: Format) -> String {
     let mut all: BTreeMap<&'static str, (&'static Metric, Values)> = BTreeMap::new();
     for Sample { metric, labels, value } in samples {
         all.entry(metric.name).or_insert_with(|| (metric, Values::new())).1.insert(labels, value);
     }
     let mut registry = Registry::default();
-    registry.register_collector(Box::new(Picture(all)));
+    registry.register_collector(Box::new(Snapshot(all)));
     let mut out = String::new();
     let written = match format {
         Format::Text => prometheus_text::encode(&mut out, &registry),
@@ -67,7 +67,7 @@ impl EncodeLabelSet for Labels<'_> {
     }
 }
 
-impl Collector for Picture {
+impl Collector for Snapshot {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         for (metric, values) in self.0.values() {
             let kind = match metric.kind {
@@ -75,7 +75,7 @@ impl Collector for Picture {
                 Kind::Counter => MetricType::Counter,
                 Kind::Histogram => MetricType::Histogram,
             };
-            // The library adds it again.
+            // The library appends the suffix again.
             let name = metric.name.strip_suffix("_total").unwrap_or(metric.name);
             let mut family = encoder.encode_descriptor(name, metric.help, None, kind)?;
             for (labels, value) in values {
@@ -93,7 +93,7 @@ impl Collector for Picture {
 
 fn write(kind: Kind, value: &Value, encoder: &mut MetricEncoder<'_>) -> fmt::Result {
     match value {
-        // Whole numbers as such: they are most, and half as long.
+        // Most values are integers, which are half as long without a fraction.
         Value::Number(number) => match (kind, number.fract() == 0.0 && (0.0..9e15).contains(number)) {
             (Kind::Counter, true) => encoder.encode_counter::<NoLabelSet, u64, f64>(&(*number as u64), None),
             (Kind::Counter, false) => encoder.encode_counter::<NoLabelSet, f64, f64>(number, None),
@@ -118,7 +118,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn both_formats_say_the_same() {
+    fn both_formats_contain_the_samples() {
         let timing = Timing::default();
         timing.took(Duration::from_millis(2));
         let samples = || {
@@ -146,7 +146,7 @@ mod tests {
         assert!(open.contains("# TYPE process_cpu_seconds counter\n") && open.ends_with("# EOF\n"), "{open}");
     }
 
-    /// As Prometheus reads a label's value.
+    /// Unescapes a label value as Prometheus does.
     fn unescaped(text: &str) -> Option<String> {
         let (mut out, mut rest) = (String::new(), text.chars());
         loop {
@@ -164,7 +164,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_users_text_stays_text(path in "(\\PC|[\"\\\\\n}{,=])*") {
+        fn label_values_are_escaped(path in "(\\PC|[\"\\\\\n}{,=])*") {
             for format in [Format::Text, Format::OpenMetrics] {
                 let text = encode(vec![MOUNT.is(&[&path], 1.0)], format);
                 let (_, value) = text.split_once("{mountpoint=\"").unwrap();

@@ -1,13 +1,13 @@
-//! How long things take, counted by size.
+//! Latency histograms.
 
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Upper bounds of the counts, in nanoseconds. What takes longer than the last has a count of its own.
+/// Upper bounds of the buckets, in nanoseconds. An extra bucket counts longer durations.
 pub(crate) type Bounds = [u64; 13];
 
-/// For calls: two for each factor of ten, from 30 µs to 30 s.
+/// Buckets for calls: two per factor of ten, from 30 µs to 30 s.
 pub(crate) static CALLS: Bounds = [
     30_000,
     100_000,
@@ -27,7 +27,7 @@ pub(crate) static CALLS: Bounds = [
 const SECOND: u64 = 1_000_000_000;
 const HOUR: u64 = 3_600 * SECOND;
 
-/// For jobs that wait: from a second to a month.
+/// Buckets for the queue times of jobs: from a second to a month.
 pub static WAITS: Bounds = [
     SECOND,
     10 * SECOND,
@@ -44,10 +44,10 @@ pub static WAITS: Bounds = [
     720 * HOUR,
 ];
 
-/// Nanoseconds in the unit of the sum, which holds the waits of many jobs over years.
+/// The unit of the sum in nanoseconds, coarse enough to hold years of queue times of many jobs.
 const UNIT: u64 = 100;
 
-/// Counts how long something takes. Adding costs two relaxed additions.
+/// A histogram of durations. Recording one costs two relaxed additions.
 #[derive(Debug)]
 pub struct Timing {
     bounds: &'static Bounds,
@@ -62,19 +62,19 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// One that counts within these bounds.
+    /// Creates a histogram with these buckets.
     pub fn new(bounds: &'static Bounds) -> Self {
         Self { bounds, counts: Default::default(), sum: AtomicU64::new(0) }
     }
 
-    /// It took so long once more.
+    /// Records a duration.
     pub fn took(&self, time: Duration) {
         let nanos = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         self.counts[self.bounds.partition_point(|bound| *bound < nanos)].fetch_add(1, Relaxed);
         self.sum.fetch_add(nanos / UNIT, Relaxed);
     }
 
-    /// What was measured up to now.
+    /// A snapshot of the histogram.
     pub fn spread(&self) -> Spread {
         let counts = self.counts.iter().map(|count| count.load(Relaxed)).collect();
         let seconds = self.sum.load(Relaxed) as f64 / (1e9 / UNIT as f64);
@@ -82,15 +82,15 @@ impl Timing {
     }
 }
 
-/// Times by size.
+/// A snapshot of a histogram.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Spread {
-    /// All together.
+    /// The sum of all durations.
     pub seconds: f64,
-    /// How many were within each bound and not within the one before, and last those beyond.
+    /// The count of each bucket (not cumulative), followed by the overflow bucket.
     pub counts: Vec<u64>,
-    /// What travels is of calls.
+    /// Serialised snapshots always use the buckets for calls.
     #[serde(skip, default = "calls")]
     bounds: &'static Bounds,
 }
@@ -111,12 +111,12 @@ impl Spread {
         self.bounds.iter().map(|bound| *bound as f64 / 1e9)
     }
 
-    /// How many.
+    /// The number of durations.
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// What came after `earlier`.
+    /// The durations that were recorded after `earlier`.
     pub fn since(&self, earlier: &Self) -> Self {
         let before = earlier.counts.iter().copied().chain(std::iter::repeat(0));
         Self {
@@ -126,7 +126,7 @@ impl Spread {
         }
     }
 
-    /// Both together.
+    /// The sum of two snapshots.
     pub fn plus(&self, other: &Self) -> Self {
         let (long, short) =
             if self.counts.len() < other.counts.len() { (other, self) } else { (self, other) };
@@ -138,13 +138,13 @@ impl Spread {
         }
     }
 
-    /// Seconds that one took on average; 0 if there was none.
+    /// The mean in seconds; 0 if the snapshot is empty.
     pub fn mean(&self) -> f64 {
         self.seconds / self.count().max(1) as f64
     }
 
-    /// Seconds within which such a share of them was done, as exactly as the counts tell: evenly spread within each. What
-    /// took longer than the last bound counts as that.
+    /// The quantile `share` in seconds, interpolated linearly within its bucket. Durations beyond the last
+    /// bound count as that bound.
     pub fn quantile(&self, share: f64) -> f64 {
         let wanted = share.clamp(0.0, 1.0) * self.count() as f64;
         let (mut below, mut from) = (0.0, 0.0);
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_counted_where_they_belong() {
+    fn durations_are_counted_in_their_buckets() {
         let timing = Timing::default();
         for micros in [1, 30, 31, 100, 2_000_000, 40_000_000] {
             timing.took(Duration::from_micros(micros));
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_lie_within_the_bounds_that_hold_them() {
+    fn quantiles_are_within_their_buckets() {
         let timing = Timing::default();
         for _ in 0..99 {
             timing.took(Duration::from_micros(200));

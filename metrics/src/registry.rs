@@ -1,0 +1,133 @@
+//! The registry of this process's metric collectors and readiness checks.
+
+use crate::Sample;
+use firefly_types::lock;
+use std::fmt;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+/// The pending samples of one collector.
+pub type Told = Pin<Box<dyn Future<Output = Vec<Sample>> + Send>>;
+
+type Collector = Arc<dyn Fn() -> Told + Send + Sync>;
+type ReadinessCheck = Arc<dyn Fn() -> Standing + Send + Sync>;
+
+enum Entry {
+    Samples(Collector),
+    Readiness(&'static str, ReadinessCheck),
+}
+
+/// The registry is global, because Prometheus scrapes processes.
+static REGISTRY: Mutex<Vec<(u64, Entry)>> = Mutex::new(Vec::new());
+static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+
+/// The registration of a collector or readiness check. Dropping it unregisters.
+#[derive(Debug)]
+#[must_use = "dropping this unregisters the collector"]
+pub struct Offer(u64);
+
+impl Offer {
+    /// Keeps the registration for the life of the process.
+    pub fn for_good(self) {
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for Offer {
+    fn drop(&mut self) {
+        lock(&REGISTRY).retain(|(number, _)| *number != self.0);
+    }
+}
+
+fn add(entry: Entry) -> Offer {
+    let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+    lock(&REGISTRY).push((number, entry));
+    Offer(number)
+}
+
+/// Registers a collector, which is called on every scrape.
+pub fn offer<F: Future<Output = Vec<Sample>> + Send + 'static>(
+    callback: impl Fn() -> F + Send + Sync + 'static,
+) -> Offer {
+    add(Entry::Samples(Arc::new(move || Box::pin(callback()))))
+}
+
+/// Starts all collectors. The caller awaits them together, with a timeout.
+pub fn look() -> Vec<Told> {
+    let collectors: Vec<Collector> = {
+        let entries = lock(&REGISTRY);
+        let collectors = entries.iter().filter_map(|(_, entry)| match entry {
+            Entry::Samples(callback) => Some(callback.clone()),
+            Entry::Readiness(..) => None,
+        });
+        collectors.collect()
+    };
+    collectors.iter().map(|callback| callback()).collect()
+}
+
+/// The readiness of a role.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// It is serving.
+    Serves,
+    /// It is the leader of a replicated role.
+    Leads,
+    /// It is a follower, and ready to take over.
+    StandsBy,
+    /// It cannot serve, for this reason.
+    Waits(String),
+}
+
+impl Standing {
+    /// Whether the role is healthy.
+    pub fn is_ready(&self) -> bool {
+        !matches!(self, Self::Waits(_))
+    }
+}
+
+impl fmt::Display for Standing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Serves => f.write_str("serves"),
+            Self::Leads => f.write_str("leads"),
+            Self::StandsBy => f.write_str("stands by: another one leads"),
+            Self::Waits(why) => write!(f, "not ready: {why}"),
+        }
+    }
+}
+
+/// Registers a role's readiness check.
+pub fn stands(role: &'static str, callback: impl Fn() -> Standing + Send + Sync + 'static) -> Offer {
+    add(Entry::Readiness(role, Arc::new(callback)))
+}
+
+/// The readiness of all roles of this process.
+pub fn standings() -> Vec<(&'static str, Standing)> {
+    let stands: Vec<(&'static str, ReadinessCheck)> = {
+        let entries = lock(&REGISTRY);
+        let stands = entries.iter().filter_map(|(_, entry)| match entry {
+            Entry::Readiness(role, callback) => Some((*role, callback.clone())),
+            Entry::Samples(_) => None,
+        });
+        stands.collect()
+    };
+    stands.into_iter().map(|(role, callback)| (role, callback())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_role_is_reported_while_it_is_registered() {
+        let first = stands("manager", || Standing::StandsBy);
+        let second = stands("meta", || Standing::Waits("no manager answers".into()));
+        assert_eq!(standings().len(), 2);
+        drop(first);
+        let [(role, standing)] = &standings()[..] else { panic!("one role") };
+        assert_eq!((*role, standing.is_ready()), ("meta", false));
+        assert_eq!(standing.to_string(), "not ready: no manager answers");
+        drop(second);
+    }
+}
