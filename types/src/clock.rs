@@ -4,7 +4,8 @@ use crate::Nanos;
 use rustix::time::{ClockId, clock_gettime};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// CLOCK_BOOTTIME, which all processes of a machine share. It goes on while the machine is suspended: leases end then, too.
+/// CLOCK_BOOTTIME, which all processes of a machine share. It keeps running during suspend, so leases still
+/// expire.
 pub fn boottime() -> Nanos {
     let now = clock_gettime(ClockId::Boottime);
     Nanos(now.tv_sec.unsigned_abs() * 1_000_000_000 + now.tv_nsec.unsigned_abs())

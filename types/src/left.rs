@@ -1,23 +1,22 @@
-//! How much of a file system this process may use. statfs(2) does not tell of the limits that its user and its group have
-//! there.
+//! The disk space available to this process. statfs(2) does not reflect its user and group quotas.
 
 use rustix::fs::fstatvfs;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
-/// Bytes of a file system, as far as they are this process's to use.
+/// The size of a file system, limited by this process's quotas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Left {
-    /// Free and used ones.
+    /// Free and used bytes.
     pub total: u64,
-    /// Free ones.
+    /// Free bytes.
     pub free: u64,
 }
 
-/// What is left on the file system that holds an open file or folder.
+/// The space on the file system that holds an open file or directory.
 ///
 /// # Errors
-/// If the file system does not say.
+/// If statfs(2) fails.
 pub fn left(file: impl AsFd) -> io::Result<Left> {
     let disk = fstatvfs(&file)?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
@@ -31,9 +30,9 @@ pub fn left(file: impl AsFd) -> io::Result<Left> {
     Ok(left)
 }
 
-/// The most bytes that a user or group may have there, and those that it has. `None`: there is no limit.
+/// The hard limit and the usage of a user or group, in bytes. `None` if there is no limit.
 fn quota(file: BorrowedFd<'_>, kind: i32, id: u32) -> Option<(u64, u64)> {
-    /// Bytes of a block in which limits are counted.
+    /// The unit of quota limits, in bytes.
     const BLOCK: u64 = 1024;
     // SAFETY: zeros are a valid dqblk; the kernel fills it, and it outlives the call. The descriptor is open.
     let (result, quota) = unsafe {

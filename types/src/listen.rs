@@ -1,10 +1,11 @@
-//! Listeners that a whole cluster dials at the same moment, as after a restart.
+//! Listeners to which a whole cluster connects at once, for example after a restart.
 
 use std::io;
 use std::os::fd::AsFd;
 
-/// Lets as many connections wait as the kernel allows (`net.core.somaxconn`, 4,096 unless changed). std and tokio ask for 128, and
-/// the kernel ignores those beyond: their TCP tries again after a second, then after two more.
+/// Raises the listen backlog to the kernel's limit (`net.core.somaxconn`, 4,096 by default). std and tokio
+/// request 128. The kernel drops connections beyond the backlog, and TCP retries them after one second and
+/// again after two more.
 pub fn for_many<L: AsFd>(listener: L) -> io::Result<L> {
     rustix::net::listen(&listener, i32::MAX)?;
     Ok(listener)
@@ -16,7 +17,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn hundreds_are_connected_before_the_server_takes_one() {
+    fn hundreds_connect_before_the_first_accept() {
         let listener = TcpListener::bind("127.0.0.1:0").and_then(super::for_many).unwrap();
         let address = listener.local_addr().unwrap();
         let _connected: Vec<TcpStream> =

@@ -1,18 +1,18 @@
-//! Text files as people, editors and spreadsheets save them.
+//! Decoding of text files as editors and spreadsheets save them, and safe terminal output.
 
 use std::borrow::Cow;
 
-/// Why a file is no text.
+/// The reason why a file is not valid text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}{what}", line.map(|line| format!("line {line}: ")).unwrap_or_default())]
 pub struct NotText {
-    /// Where, if that is known.
+    /// The line number, if it is known.
     pub line: Option<u64>,
-    /// What is wrong with it.
+    /// The cause.
     pub what: &'static str,
 }
 
-/// The text, whatever its byte-order mark says it is in, with plain line ends.
+/// Decodes text according to its byte-order mark, and normalises line endings to `\n`.
 pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
     let wide = |bytes: &[u8], join: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks::<2>();
@@ -37,12 +37,12 @@ pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
-/// Whether a character changes how the text around it is shown, instead of being shown.
+/// Whether this is a control character, or one that changes how the surrounding text is displayed.
 pub fn is_unseen(c: char) -> bool {
     c.is_control() || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Somebody's text for one line of a terminal: such characters are written as `\n` or `\u{1b}`.
+/// Makes untrusted text safe for one terminal line, by escaping such characters as `\n` or `\u{1b}`.
 pub fn visible(text: &str) -> Cow<'_, str> {
     if !text.contains(is_unseen) {
         return text.into();
@@ -50,13 +50,13 @@ pub fn visible(text: &str) -> Cow<'_, str> {
     text.chars().map(|c| if is_unseen(c) { c.escape_default().to_string() } else { c.into() }).collect()
 }
 
-/// Writes a line to the standard error, and goes on where that cannot be: nobody reads it any more, or it is a file on a
-/// full disk. What [`eprintln`](crate::eprintln) calls.
+/// Writes a line to standard error and ignores failures, such as a closed pipe or a full disk.
+/// [`eprintln`](crate::eprintln) calls this.
 pub fn complain(line: std::fmt::Arguments<'_>) {
     let _ = std::io::Write::write_fmt(&mut std::io::stderr().lock(), format_args!("{line}\n"));
 }
 
-/// As the standard macro, which panics where it cannot write.
+/// Like the standard macro, but it does not panic if the write fails.
 #[macro_export]
 macro_rules! eprintln {
     ($($text:tt)*) => { $crate::text::complain(format_args!($($text)*)) };
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_the_same_however_it_was_saved() {
+    fn encodings_and_line_endings_are_normalised() {
         let text = "a = \"é\"\nb\n";
         let wide = |order: fn(u16) -> [u8; 2]| -> Vec<u8> {
             [0xfeff].into_iter().chain(text.replace('\n', "\r\n").encode_utf16()).flat_map(order).collect()

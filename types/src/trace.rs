@@ -1,15 +1,16 @@
-//! What the processes of a job did, and when: the last events of each thing that records some (ffreduce, checkpoints,
-//! `firefly.job`, a rank's shim). They stand in files in the folder `FIREFLY_TRACE`, in the node's memory, so that others can
-//! read them while the process runs and after it has crashed. Python writes the same (`python/firefly/_trace.py`).
+//! Trace files: the most recent events of each component of a job's processes (ffreduce, checkpoints,
+//! `firefly.job`, a rank's shim). The files are in the memory-backed directory `FIREFLY_TRACE`, so other
+//! processes can read them while the writer runs and after it has crashed. Python writes the same format
+//! (`python/firefly/_trace.py`).
 //!
 //! ```text
-//! file PID.NUMBER = magic u64 | pid u64 | name of the lane, 48 bytes | records, the n-th at 64 + 64 * (n mod 8192)
+//! file PID.NUMBER = magic u64 | pid u64 | name of the track, 48 bytes | records, the n-th at 64 + 64 * (n mod 8192)
 //! record = n + 1 u64 | begin, duration u64: nanoseconds of CLOCK_BOOTTIME | bytes u64 | name, 32 bytes
 //! ```
 //!
-//! In a lane whose name begins with `value: `, bytes are the bits of an f64: what something was at that moment.
+//! In a track whose name starts with `value: `, `bytes` holds the bits of an f64: a value at that moment.
 //!
-//! Numbers are little-endian; names are filled up with zeros.
+//! Numbers are little-endian, and names are padded with zeros.
 
 use crate::clock::boottime;
 use std::fs::{File, OpenOptions};
@@ -18,79 +19,80 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Where a rank's processes leave their events.
+/// The environment variable that names the directory for a rank's trace files.
 pub const FOLDER: &str = "FIREFLY_TRACE";
-/// The lane of how much a rank's processes read and wrote, second by second.
+/// The track of a rank's read and write throughput, per second.
 pub const RATES: &str = "reads and writes";
-/// Lanes whose names begin so are curves of what the program reports: each event is a point, and has its value in place of the
-/// bytes.
+/// The name prefix of tracks with values that the program reports. Each event is a point, with its value in
+/// place of the bytes.
 pub const VALUE: &str = "value: ";
 
 const MAGIC: u64 = 0x3163_7254_5352_4646; // "FFRSTrc1"
-/// Of the header, and of each record.
+/// The size of the header and of each record.
 const BYTES: usize = 64;
 const RECORDS: u64 = 8192;
-/// Lanes that one process can have here.
-const MOST_FILES: u32 = 32;
-/// Events are written so many at a time.
-const MOST_KEPT: usize = 64;
-/// Files that are read of one rank, those that changed last.
-const MOST_LANES: usize = 64;
+/// Tracks per process.
+const MAX_FILES: u32 = 32;
+/// Events are buffered and written this many at a time.
+const MAX_BUFFERED_EVENTS: usize = 64;
+/// Files read per rank; the most recently modified ones are used.
+const MAX_TRACKS: usize = 64;
 
-/// Files that this process has made.
+/// The number of files that this process has created.
 static NUMBER: AtomicU32 = AtomicU32::new(0);
 
-/// Something that took time.
+/// A timed event.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Event {
-    /// What it was.
+    /// Its name.
     pub name: String,
     /// Nanoseconds of CLOCK_BOOTTIME.
     pub begin: u64,
     /// In nanoseconds.
     pub duration: u64,
-    /// Bytes that it moved, or 0.
+    /// Bytes transferred, or 0.
     pub bytes: u64,
 }
 
-/// Events of one kind from one process, in the order in which they ended.
+/// A track: the events of one kind from one process, in the order in which they ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lane {
-    /// What they have in common.
+    /// The track's name.
     pub name: String,
-    /// Who recorded them.
+    /// The process that recorded it.
     pub pid: u32,
-    /// The last of them.
+    /// The most recent events.
     pub events: Vec<Event>,
 }
 
-/// Writes a lane.
+/// The writer of a track.
 #[derive(Debug)]
 pub struct Recorder {
     file: File,
-    /// Events so far.
+    /// The number of events recorded.
     count: u64,
-    kept: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl Recorder {
-    /// `None` where nobody wants to know, or there is no room.
+    /// `None` if tracing is off, the process has too many tracks, or the file cannot be created.
     pub fn open(lane: &str) -> Option<Self> {
-        let folder = PathBuf::from(std::env::var_os(FOLDER)?);
-        let has_room = NUMBER.load(Ordering::Relaxed) < MOST_FILES;
-        has_room.then(|| Self::create(&folder, lane).ok()).flatten()
+        let directory = PathBuf::from(std::env::var_os(FOLDER)?);
+        let is_below_limit = NUMBER.load(Ordering::Relaxed) < MAX_FILES;
+        is_below_limit.then(|| Self::create(&directory, lane).ok()).flatten()
     }
 
-    /// A lane in a folder of the caller's choice.
-    pub fn create(folder: &Path, lane: &str) -> io::Result<Self> {
+    /// Creates a track in the given directory.
+    pub fn create(directory: &Path, lane: &str) -> io::Result<Self> {
         let pid = std::process::id();
         let file = loop {
             let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-            // A new file and nothing else: the folder is the user's, and the shim may be root.
+            // Only ever create a new file: the directory belongs to the user, and the shim may be root.
             let mut new = OpenOptions::new();
-            match new.write(true).create_new(true).mode(0o600).open(folder.join(format!("{pid}.{number}"))) {
-                // Another library of this process counts for itself.
-                Err(e) if e.kind() == io::ErrorKind::AlreadyExists && number < MOST_FILES => {}
+            match new.write(true).create_new(true).mode(0o600).open(directory.join(format!("{pid}.{number}")))
+            {
+                // Another library in this process has its own counter.
+                Err(e) if e.kind() == io::ErrorKind::AlreadyExists && number < MAX_FILES => {}
                 file => break file?,
             }
         };
@@ -99,10 +101,11 @@ impl Recorder {
         header[8..16].copy_from_slice(&u64::from(pid).to_le_bytes());
         put(&mut header[16..], lane);
         file.write_all_at(&header, 0)?;
-        Ok(Self { file, count: 0, kept: Vec::with_capacity(MOST_KEPT * BYTES) })
+        Ok(Self { file, count: 0, buffer: Vec::with_capacity(MAX_BUFFERED_EVENTS * BYTES) })
     }
 
-    /// Remembers something that ends now and began so long ago. It is written with the next ones, or by `flush`.
+    /// Records an event that ends now and lasted `duration`. It is written with the next batch, or by
+    /// `flush`.
     pub fn ended(&mut self, name: &str, duration: std::time::Duration, bytes: u64) {
         let duration = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         self.count += 1;
@@ -112,18 +115,18 @@ impl Recorder {
             record[8 * i..8 * i + 8].copy_from_slice(&number.to_le_bytes());
         }
         put(&mut record[32..], name);
-        self.kept.extend_from_slice(&record);
-        if self.kept.len() == MOST_KEPT * BYTES || self.count.is_multiple_of(RECORDS) {
+        self.buffer.extend_from_slice(&record);
+        if self.buffer.len() == MAX_BUFFERED_EVENTS * BYTES || self.count.is_multiple_of(RECORDS) {
             self.flush();
         }
     }
 
-    /// Writes what is kept. What there is no room for is lost: nobody waits for it.
+    /// Writes the buffered events. If there is no space they are dropped, so that tracing never blocks.
     pub fn flush(&mut self) {
-        if !self.kept.is_empty() {
-            let first = (self.count - (self.kept.len() / BYTES) as u64) % RECORDS;
-            let _ = self.file.write_all_at(&self.kept, BYTES as u64 * (1 + first));
-            self.kept.clear();
+        if !self.buffer.is_empty() {
+            let first = (self.count - (self.buffer.len() / BYTES) as u64) % RECORDS;
+            let _ = self.file.write_all_at(&self.buffer, BYTES as u64 * (1 + first));
+            self.buffer.clear();
         }
     }
 }
@@ -134,21 +137,21 @@ impl Drop for Recorder {
     }
 }
 
-/// Fills a field with a name, cut to whole characters.
+/// Copies a name into a field, truncated at a character boundary.
 fn put(field: &mut [u8], name: &str) {
     let end = (0..=field.len()).rev().find(|end| name.is_char_boundary(*end)).unwrap_or(0);
     field[..end].copy_from_slice(&name.as_bytes()[..end]);
 }
 
-/// All lanes in a folder. Whoever has it may have put anything there.
-pub fn lanes(folder: &Path) -> io::Result<Vec<Lane>> {
+/// All tracks in a directory, whose contents are untrusted.
+pub fn lanes(directory: &Path) -> io::Result<Vec<Lane>> {
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         files.push((entry.metadata()?.modified()?, entry.path()));
     }
     files.sort_unstable();
-    let newest = files.iter().rev().take(MOST_LANES);
+    let newest = files.iter().rev().take(MAX_TRACKS);
     let mut lanes: Vec<Lane> = newest.filter_map(|(_, path)| read(path).ok().flatten()).collect();
     lanes.sort_by(|a, b| (&a.name, a.pid).cmp(&(&b.name, b.pid)));
     Ok(lanes)
@@ -165,7 +168,7 @@ fn read(path: &Path) -> io::Result<Option<Lane>> {
     Ok(decode(&bytes))
 }
 
-/// What a file says; `None` if it is none of ours.
+/// Decodes a trace file. `None` if it is not one.
 pub fn decode(bytes: &[u8]) -> Option<Lane> {
     let number = |bytes: &[u8], at: usize| {
         bytes[8 * at..8 * at + 8].try_into().map(u64::from_le_bytes).unwrap_or_default()
@@ -206,7 +209,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn the_last_events_of_each_lane_are_found() {
+    fn the_last_events_of_each_track_are_read() {
         let dir = tempfile::tempdir().unwrap();
         let before = boottime().0;
         let taken = NUMBER.load(Ordering::Relaxed);
@@ -236,7 +239,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_file_brings_the_reader_down(mut bytes in proptest::collection::vec(0u8.., 0..300), is_ours: bool) {
+        fn no_file_makes_the_reader_panic(mut bytes in proptest::collection::vec(0u8.., 0..300), is_ours: bool) {
             if is_ours && bytes.len() >= 16 {
                 bytes[..8].copy_from_slice(&MAGIC.to_le_bytes());
                 bytes[8..16].copy_from_slice(&7u64.to_le_bytes());
