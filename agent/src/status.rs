@@ -2,7 +2,7 @@
 
 use crate::checks::CheckResults;
 use crate::gpu::Gpus;
-use firefly_metrics::{Offer, Standing, names};
+use firefly_metrics::{Readiness, Registration, names};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -27,17 +27,19 @@ pub(crate) struct AgentStatus {
 
 impl AgentStatus {
     /// Exports the agent's metrics and health until the returned guards are dropped.
-    pub(crate) fn export(self: &Arc<Self>) -> (Offer, Offer) {
+    pub(crate) fn export(self: &Arc<Self>) -> (Registration, Registration) {
         let (for_metrics, for_health) = (self.clone(), self.clone());
-        let metrics = firefly_metrics::offer(move || {
+        let metrics = firefly_metrics::register_collector(move || {
             let mut samples = for_metrics.gpus.samples();
             samples.extend(for_metrics.checks.samples());
             samples.push(names::RANKS.counts(&[], for_metrics.ranks.load(Relaxed)));
             std::future::ready(samples)
         });
-        let health = firefly_metrics::stands("agent", move || match for_health.is_connected.load(Relaxed) {
-            true => Standing::Serves,
-            false => Standing::Waits("the scheduler is unreachable; running ranks continue".into()),
+        let health = firefly_metrics::register_readiness("agent", move || {
+            match for_health.is_connected.load(Relaxed) {
+                true => Readiness::Serves,
+                false => Readiness::Waits("the scheduler is unreachable; running ranks continue".into()),
+            }
         });
         (metrics, health)
     }

@@ -68,7 +68,7 @@ pub(crate) async fn attach(
     connected: &mut bool,
 ) -> Result<(), String> {
     // The connection before has ended, or its scheduler was silent.
-    scheduler.doubt();
+    scheduler.reconnect();
     let mut client = scheduler.gateway();
     let (up, reports) = mpsc::channel::<wire::AgentReport>(64);
     ranks.new_stream();

@@ -118,7 +118,11 @@ impl Global {
             || !machines.join("cluster.toml").exists();
         let state = if is_own { &own } else { machines };
         // Where addresses are learnt by the machine's servers, who may not write there still reads them.
-        firefly_control::remember_in(if state == machines { MACHINE_DATA.into() } else { state.to_owned() });
+        firefly_control::set_address_cache(if state == machines {
+            MACHINE_DATA.into()
+        } else {
+            state.to_owned()
+        });
         Context::open(state, self.json)
     }
 }
@@ -160,7 +164,7 @@ impl Context {
             etcd::open(cluster.etcd.as_ref(), &cluster.cluster_id, [&cluster.manager, &cluster.scheduler]);
         if site.with_context(|| description.display().to_string())?.is_some() {
             // Servers that are not named must be known while etcd is away.
-            firefly_control::remember_in(state.to_owned());
+            firefly_control::set_address_cache(state.to_owned());
         }
         let path = state.join("secret");
         if let Err(error) = std::fs::File::open(&path)
@@ -175,7 +179,7 @@ impl Context {
                 eprintln!("ff: {warning}");
             }
         });
-        firefly_control::speak_for(&caller());
+        firefly_control::set_acting_user(&caller());
         if cluster.net.tls {
             firefly_control::encrypt_always();
         }

@@ -29,7 +29,7 @@ pub fn open<'a>(
     };
     let cluster = cluster.parse().context("cluster_id is not 32 hexadecimal digits")?;
     let site = Site::new(etcd.clone(), cluster)?;
-    firefly_control::find_by(site.clone());
+    firefly_control::set_finder(site.clone());
     Ok(Some(site))
 }
 

@@ -39,7 +39,7 @@ fn token(state: &Path) -> Result<Option<(String, String)>> {
 /// The context of a user with a token, if there is a token.
 pub(crate) fn open(state: &Path, json: bool) -> Result<Option<Context>> {
     let Some((token, source)) = token(state)? else { return Ok(None) };
-    if !firefly_control::show(&token) {
+    if !firefly_control::use_token(&token) {
         bail!("invalid user token in {source}: a token starts with fft_; create one with `ff token create`");
     }
     let description = state.join("cluster.toml");

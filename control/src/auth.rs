@@ -2,7 +2,7 @@
 //! right one. Tokens are compared in constant time.
 //!
 //! Cluster members prove knowledge of the cluster secret. A user without the secret has a token that the
-//! scheduler issued (`PERSONS`), and only the scheduler accepts it.
+//! scheduler issued (`USER_TOKEN_PREFIX`), and only the scheduler accepts it.
 
 use firefly_tls::ServerKey;
 use firefly_types::ClusterSecret;
@@ -11,7 +11,7 @@ use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::{Request, Status};
 
 /// The prefix of user tokens, which lets secret scanners recognise them.
-pub const PERSONS: &str = "fft_";
+pub const USER_TOKEN_PREFIX: &str = "fft_";
 /// The header in which a member names the user it acts for. It is informational: a holder of the secret has
 /// all permissions and could send any value.
 pub const USER_HEADER: &str = "firefly-user";
@@ -28,9 +28,9 @@ pub fn with_server_key(token: &str, secret: &ClusterSecret) -> String {
 }
 
 /// Splits a user token into its credential and the server key. Older tokens have no key.
-pub fn parts_of(token: &str) -> (&str, Option<ServerKey>) {
+pub fn split_token(token: &str) -> (&str, Option<ServerKey>) {
     let parts = token.rsplit_once('_').and_then(|(proof, key)| {
-        let key = key.parse().ok().filter(|_| proof.len() > PERSONS.len())?;
+        let key = key.parse().ok().filter(|_| proof.len() > USER_TOKEN_PREFIX.len())?;
         Some((proof, Some(key)))
     });
     parts.unwrap_or((token, None))
@@ -38,10 +38,10 @@ pub fn parts_of(token: &str) -> (&str, Option<ServerKey>) {
 
 /// Makes this process present a user token instead of the cluster secret. Returns false if the text is not a
 /// user token.
-pub fn show(token: &str) -> bool {
-    let (proof, key) = parts_of(token);
+pub fn use_token(token: &str) -> bool {
+    let (proof, key) = split_token(token);
     let is_token =
-        proof.strip_prefix(PERSONS).is_some_and(|rest| rest.bytes().all(|b| b.is_ascii_hexdigit()));
+        proof.strip_prefix(USER_TOKEN_PREFIX).is_some_and(|rest| rest.bytes().all(|b| b.is_ascii_hexdigit()));
     let Some(value) = header(proof).filter(|_| is_token) else { return false };
     // The first call wins: a process acts for one user.
     let _ = USER_TOKEN.set((value, key));
@@ -54,7 +54,7 @@ pub(crate) fn server_key(secret: &ClusterSecret) -> Option<ServerKey> {
 }
 
 /// Makes this process name `user` in its requests.
-pub fn speak_for(user: &str) {
+pub fn set_acting_user(user: &str) {
     if let Ok(value) = user.parse() {
         // The first call wins.
         let _ = USER.set(value);
@@ -133,7 +133,7 @@ impl CheckToken {
         if self.secret.verify(&[token.as_bytes()], &self.expected) {
             return Ok(());
         }
-        Err(Status::unauthenticated(match token.starts_with(PERSONS) {
+        Err(Status::unauthenticated(match token.starts_with(USER_TOKEN_PREFIX) {
             true => {
                 "this operation requires the cluster's secret: a user token is valid only for jobs and nodes"
             }
@@ -168,19 +168,19 @@ mod tests {
     #[test]
     fn a_user_token_carries_the_server_key() {
         let secret = ClusterSecret::from_bytes([1; 32]);
-        let token = format!("{PERSONS}{}", "7a".repeat(32));
+        let token = format!("{USER_TOKEN_PREFIX}{}", "7a".repeat(32));
         let issued = with_server_key(&token, &secret);
-        assert_eq!(parts_of(&issued), (&*token, Some(ServerKey::of(&secret))));
-        assert_eq!(parts_of(&token), (&*token, None));
+        assert_eq!(split_token(&issued), (&*token, Some(ServerKey::of(&secret))));
+        assert_eq!(split_token(&token), (&*token, None));
         for odd in ["", "_", "fft_", "fft_00_12"] {
-            assert_eq!(parts_of(odd), (odd, None), "{odd}");
+            assert_eq!(split_token(odd), (odd, None), "{odd}");
         }
     }
 
     #[test]
     fn only_a_user_token_replaces_the_secret() {
         for wrong in ["", "fft", "00", "fft_0\n", "fft_0 0", "fft_é"] {
-            assert!(!show(wrong), "{wrong:?}");
+            assert!(!use_token(wrong), "{wrong:?}");
         }
         assert!(USER_TOKEN.get().is_none());
     }

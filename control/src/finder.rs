@@ -17,7 +17,7 @@ pub trait Finder: Send + Sync + 'static {
 static FINDER: OnceLock<Arc<dyn Finder>> = OnceLock::new();
 
 /// Sets this process's service discovery backend. Its results are remembered for when it is unavailable.
-pub fn find_by(finder: impl Finder) {
+pub fn set_finder(finder: impl Finder) {
     // The first call wins: a process belongs to one cluster.
     let _ = FINDER.set(Arc::new(finder));
 }

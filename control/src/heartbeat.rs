@@ -3,7 +3,7 @@
 use crate::backoff::OutageBackoff;
 use crate::link::Link;
 use crate::report::Report;
-use crate::times::FIRST_BEAT;
+use crate::times::FIRST_HEARTBEAT_TIMEOUT;
 use firefly_proto::mgmtd::{HeartbeatReply, HeartbeatRequest};
 use firefly_types::ErrorKind;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub async fn heartbeats<T>(
     wake: &Notify,
     stop: CancellationToken,
 ) {
-    let (mut backoff, mut timeout) = (OutageBackoff::default(), FIRST_BEAT);
+    let (mut backoff, mut timeout) = (OutageBackoff::default(), FIRST_HEARTBEAT_TIMEOUT);
     let lost = report.counter("heartbeats without an answer");
     loop {
         let (workers, counters) = (report.workers(), report.counters());
@@ -43,7 +43,7 @@ pub async fn heartbeats<T>(
                 let interval = interval.clamp(Duration::from_millis(10), Duration::from_secs(60));
                 on_reply(sent, reply);
                 // A lease lasts at least three intervals. Waiting for a lost reply must not use it up.
-                timeout = FIRST_BEAT.min(2 * interval);
+                timeout = FIRST_HEARTBEAT_TIMEOUT.min(2 * interval);
                 interval
             }
             Err(error) if error.kind == ErrorKind::Stale => {

@@ -3,7 +3,7 @@
 //!
 //! * Only the leader of a role serves. [`Link`] connects to all known addresses, and learns the other members
 //!   from the leader, including those added later.
-//! * A command's request is retried if the server fails before replying ([`Steady`]).
+//! * A command's request is retried if the server fails before replying ([`RetryChannel`]).
 //! * A [`Finder`] locates servers whose addresses are not configured.
 //! * [`heartbeats`] is the loop of a server that the manager monitors. [`follow_routing`] tracks the routing
 //!   table. A [`Session`] permits a client to change data.
@@ -33,20 +33,21 @@ mod wire;
 
 pub use address::{is_any, own_address, parse_address};
 pub use auth::{
-    AddToken, CheckToken, PERSONS, USER_HEADER, parts_of, show, speak_for, token_of, with_server_key,
+    AddToken, CheckToken, USER_HEADER, USER_TOKEN_PREFIX, set_acting_user, split_token, token_of, use_token,
+    with_server_key,
 };
 pub use directory::{Directory, DirectoryService, directory};
-pub use finder::{Finder, MANAGER, SCHEDULER, find_by};
+pub use finder::{Finder, MANAGER, SCHEDULER, set_finder};
 pub use health::ChainHealth;
 pub use heartbeat::heartbeats;
 pub use link::{Authenticated, Link};
 pub use manager::{Answer, Manager};
-pub use members::{AddressError, remember_in};
-pub use report::{ANSWERED, Activity, Counter, Report, Status, Worker, blocked, worker_info};
-pub use retry::Steady;
-pub use routing::{follow_routing, patiently};
+pub use members::{AddressError, set_address_cache};
+pub use report::{Activity, Counter, REQUEST_COUNTERS, Report, Status, Worker, blocked, worker_info};
+pub use retry::RetryChannel;
+pub use routing::{follow_routing, with_retries};
 pub use search::Unreachable;
 pub use session::Session;
 pub use space::Space;
 pub use timed::Timed;
-pub use wire::{Dial, Sender, Wire, encrypt_always, incoming, members_and_others};
+pub use wire::{Dial, Sender, Wire, accept_connections, encrypt_always, incoming};

@@ -2,9 +2,11 @@
 
 use crate::auth::AddToken;
 use crate::members::{AddressError, Members};
-use crate::retry::{Mode, Steady};
+use crate::retry::{Mode, RetryChannel};
 use crate::search::{Caller, Leader, Unreachable, search};
-use crate::times::{ALIVE, ANSWER, DOUBT, ELECTION, LEARN, RESTART};
+use crate::times::{
+    ELECTION, KEEP_ALIVE, LEADER_CHECK_INTERVAL, MEMBER_REFRESH_INTERVAL, REQUEST_TIMEOUT, RESTART,
+};
 use crate::wire::Wire;
 use firefly_proto::mgmtd::manager_client::ManagerClient;
 use firefly_proto::mgmtd::operator_client::OperatorClient;
@@ -25,7 +27,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 const MAX_REPLY_BYTES: usize = 64 << 20;
 
 /// A connection that proves membership with every request.
-pub type Authenticated = InterceptedService<Steady, AddToken>;
+pub type Authenticated = InterceptedService<RetryChannel, AddToken>;
 
 /// A connection to the managers or to the schedulers. It connects on first use, and reconnects to the current
 /// leader after a failure.
@@ -111,8 +113,8 @@ impl Search {
         });
         // The connector finds the real address.
         Endpoint::from_static("http://firefly")
-            .http2_keep_alive_interval(ALIVE)
-            .keep_alive_timeout(ALIVE)
+            .http2_keep_alive_interval(KEEP_ALIVE)
+            .keep_alive_timeout(KEEP_ALIVE)
             .connect_with_connector_lazy(connector)
     }
 }
@@ -165,8 +167,8 @@ impl Link {
     }
 
     /// Abandons the connection, which may be dead. Later requests use a new one.
-    pub fn doubt(&self) {
-        self.0.doubt();
+    pub fn reconnect(&self) {
+        self.0.reconnect();
     }
 
     /// Waits until the leader has changed. The next request goes to the new leader.
@@ -203,10 +205,10 @@ impl Link {
 impl Inner {
     fn authenticated(self: &Arc<Self>) -> Authenticated {
         let mode = if self.retries { Mode::Retry(self.clone()) } else { Mode::Once(self.channel()) };
-        InterceptedService::new(Steady(mode), self.search.caller.token.clone())
+        InterceptedService::new(RetryChannel(mode), self.search.caller.token.clone())
     }
 
-    pub(crate) fn doubt(&self) {
+    pub(crate) fn reconnect(&self) {
         *lock(&self.channel) = self.search.channel();
     }
 
@@ -222,16 +224,17 @@ impl Inner {
     /// Waits until the leader has changed. The next request goes to the new leader.
     pub(crate) async fn replaced(&self) {
         loop {
-            tokio::time::sleep(DOUBT).await;
+            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
             if self.search.has_new_leader().await {
-                return self.doubt();
+                return self.reconnect();
             }
         }
     }
 
     async fn learn(self: &Arc<Self>) -> Result<(), Status> {
         let mut directory = DirectoryClient::new(self.authenticated());
-        let answer = tokio::time::timeout(ANSWER, directory.list_servers(ListServersRequest {})).await;
+        let answer =
+            tokio::time::timeout(REQUEST_TIMEOUT, directory.list_servers(ListServersRequest {})).await;
         let reply = answer.map_err(|_| Status::deadline_exceeded("no response"))??;
         self.search.members.learn(reply.into_inner().servers);
         Ok(())
@@ -241,7 +244,7 @@ impl Inner {
 /// Refreshes the list of servers while the link is in use.
 async fn learn(link: Weak<Inner>) {
     loop {
-        tokio::time::sleep(LEARN).await;
+        tokio::time::sleep(MEMBER_REFRESH_INTERVAL).await;
         let Some(inner) = link.upgrade() else { return };
         // If this fails, the link's other requests fail too and report the error.
         let _ = inner.learn().await;

@@ -1,7 +1,7 @@
 //! The manager's client interface. The simulator has its own implementation.
 
 use crate::link::Link;
-use crate::times::ANSWER;
+use crate::times::REQUEST_TIMEOUT;
 use firefly_proto::mgmtd::{
     CloseSessionRequest, GetRoutingRequest, OpenSessionReply, OpenSessionRequest, RenewSessionReply,
     RenewSessionRequest, RoutingTable,
@@ -46,7 +46,7 @@ impl Link {
         };
         // Another cluster may have taken over the address of one of the servers.
         if matches!(error.kind, ErrorKind::Timeout | ErrorKind::Unauthenticated) {
-            self.doubt();
+            self.reconnect();
         }
         Err(error)
     }
@@ -59,7 +59,7 @@ impl Link {
         send: impl FnOnce(Request<Q>) -> F,
     ) -> Result<T, WireError> {
         tokio::select! {
-            answer = self.within(ANSWER, request_message, send) => answer,
+            answer = self.within(REQUEST_TIMEOUT, request_message, send) => answer,
             () = self.replaced() => Err(WireError::new(ErrorKind::Unavailable, "the leader has changed")),
         }
     }
@@ -71,7 +71,7 @@ impl Manager for Link {
         let send = move |request| async move { manager.get_routing(request).await };
         match wait {
             Duration::ZERO => Box::pin(self.interactive(request, send)),
-            wait => Box::pin(self.within(wait + ANSWER, request, send)),
+            wait => Box::pin(self.within(wait + REQUEST_TIMEOUT, request, send)),
         }
     }
 
@@ -82,11 +82,9 @@ impl Manager for Link {
 
     fn renew_session(&self, request: RenewSessionRequest) -> Answer<'_, RenewSessionReply> {
         let mut manager = self.manager();
-        Box::pin(self.within(
-            ANSWER,
-            request,
-            move |request| async move { manager.renew_session(request).await },
-        ))
+        Box::pin(self.within(REQUEST_TIMEOUT, request, move |request| async move {
+            manager.renew_session(request).await
+        }))
     }
 
     fn close_session(&self, request: CloseSessionRequest) -> Answer<'_, ()> {

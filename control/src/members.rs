@@ -15,7 +15,7 @@ static CACHE_DIR: OnceLock<PathBuf> = OnceLock::new();
 
 /// Saves learned addresses in `cache_dir` for the next start, because the configured servers may be gone by
 /// then.
-pub fn remember_in(cache_dir: PathBuf) {
+pub fn set_address_cache(cache_dir: PathBuf) {
     // The first call wins: a process belongs to one cluster.
     let _ = CACHE_DIR.set(cache_dir);
 }

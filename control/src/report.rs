@@ -95,12 +95,12 @@ pub struct Report {
 }
 
 /// The names of the counters of served requests. `ff fs stats` matches on them.
-pub const ANSWERED: [&str; 4] =
+pub const REQUEST_COUNTERS: [&str; 4] =
     ["requests answered", "microseconds for them", "bytes taken in", "bytes given out"];
 
 impl Report {
     /// Adds `worker` to the report for as long as `state` exists.
-    pub fn tell_of<S: Send + Sync + 'static>(
+    pub fn add_worker<S: Send + Sync + 'static>(
         &self,
         worker: impl Worker<S> + Send + Sync + 'static,
         state: &Arc<S>,
@@ -115,7 +115,7 @@ impl Report {
     }
 
     /// Adds the statistics of the server's requests to the report.
-    pub fn tell_of_calls(&self, calls: Arc<Calls>) {
+    pub fn set_calls(&self, calls: Arc<Calls>) {
         let _ = self.calls.set(calls);
     }
 
@@ -131,7 +131,7 @@ impl Report {
             value: counter.0.load(Ordering::Relaxed),
         };
         let served = self.calls.get().map(|calls| calls.totals()).into_iter().flatten();
-        let served = ANSWERED.iter().zip(served);
+        let served = REQUEST_COUNTERS.iter().zip(served);
         let served = served.map(|(name, value)| Count { name: (*name).to_owned(), value });
         lock(&self.counters).iter().map(count).chain(served).collect()
     }
@@ -173,7 +173,7 @@ mod tests {
     #[test]
     fn the_report_has_the_current_workers_and_counters() {
         let (report, rooms) = (Report::default(), Arc::new(Mutex::new(3)));
-        report.tell_of(Sweeper, &rooms);
+        report.add_worker(Sweeper, &rooms);
         let [info] = &report.workers()[..] else { panic!("one worker") };
         assert_eq!(
             (info.state(), info.done, info.total, info.throttle.as_str()),
@@ -192,7 +192,7 @@ mod tests {
         assert_eq!(counted, [("brooms lost".to_owned(), 0), ("rooms".to_owned(), 3)]);
 
         let calls = Arc::new(Calls::new(&["read", "watch"]));
-        report.tell_of_calls(calls.clone());
+        report.set_calls(calls.clone());
         for kind in 0..2 {
             let took = std::time::Duration::from_millis(3);
             calls.ended(kind, firefly_metrics::Call { took, sent: 5, ..Default::default() });

@@ -6,7 +6,7 @@
 
 use crate::link::Inner;
 use crate::search::Unreachable;
-use crate::times::AGAIN;
+use crate::times::RETRY_INTERVAL;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
@@ -23,7 +23,7 @@ use tower::ServiceExt;
 
 /// The transport of a [`crate::Link`].
 #[derive(Clone)]
-pub struct Steady(pub(crate) Mode);
+pub struct RetryChannel(pub(crate) Mode);
 
 #[derive(Clone)]
 pub(crate) enum Mode {
@@ -33,7 +33,7 @@ pub(crate) enum Mode {
     Retry(Arc<Inner>),
 }
 
-impl Service<Request<Body>> for Steady {
+impl Service<Request<Body>> for RetryChannel {
     type Response = Response<Body>;
     type Error = Error;
     type Future = BoxFuture<'static, Result<Response<Body>, Error>>;
@@ -69,12 +69,12 @@ async fn call_with_retries(link: Arc<Inner>, request: Request<Body>) -> Result<R
             // The old leader is stopped or partitioned and will not reply.
             () = link.replaced() => continue,
         };
-        if !answer.as_ref().map_or(true, is_unavailable) || Instant::now() + AGAIN >= until {
+        if !answer.as_ref().map_or(true, is_unavailable) || Instant::now() + RETRY_INTERVAL >= until {
             return answer;
         }
         // The server may keep refusing on this connection.
-        link.doubt();
-        tokio::time::sleep(AGAIN).await;
+        link.reconnect();
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 

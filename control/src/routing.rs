@@ -2,7 +2,7 @@
 
 use crate::backoff::OutageBackoff;
 use crate::manager::Manager;
-use crate::times::{AGAIN, LONG_POLL};
+use crate::times::{LONG_POLL, RETRY_INTERVAL};
 use firefly_proto::mgmtd::{GetRoutingRequest, RoutingTable};
 use firefly_types::{Backoff, WireError};
 use std::sync::Arc;
@@ -37,7 +37,7 @@ async fn follow<F: Future<Output = ()>>(
                     take(table).await;
                 } else {
                     // A stopping manager replies at once.
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }
             Err(error) => tokio::time::sleep(backoff.failed("routing table", &error)).await,
@@ -47,7 +47,7 @@ async fn follow<F: Future<Output = ()>>(
 
 /// Retries until the request succeeds or [`Backoff::CLUSTER`] runs out, so that clients and servers can start
 /// in any order.
-pub async fn patiently<T, F: Future<Output = Result<T, WireError>>>(
+pub async fn with_retries<T, F: Future<Output = Result<T, WireError>>>(
     mut request: impl FnMut() -> F,
 ) -> Result<T, WireError> {
     let (start, mut tries) = (Instant::now(), 0);

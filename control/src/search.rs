@@ -4,7 +4,7 @@
 //! may belong to another cluster that has taken over the address.
 
 use crate::auth::AddToken;
-use crate::times::{AGAIN, HELLO};
+use crate::times::{HANDSHAKE_TIMEOUT, RETRY_INTERVAL};
 use crate::wire::{Dial, Wire};
 use firefly_proto::store::directory_client::DirectoryClient;
 use firefly_proto::store::{ListServersRequest, Server};
@@ -76,8 +76,8 @@ pub(crate) async fn search(
 async fn retry_dial(address: String, caller: Caller, until: Instant) -> Result<Leader, Unreachable> {
     loop {
         match dial(&address, &caller).await {
-            Err(reason) if !reason.is_refusal && Instant::now() + AGAIN < until => {
-                tokio::time::sleep(AGAIN).await;
+            Err(reason) if !reason.is_refusal && Instant::now() + RETRY_INTERVAL < until => {
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
             Err(reason) if !reason.is_refusal => return Err(format!("{address}: {reason}").into()),
             ended => return ended,
@@ -90,10 +90,10 @@ async fn dial(address: &str, caller: &Caller) -> Result<Leader, Unreachable> {
     let found = lookup_host(address).await.map_err(|error| error.to_string())?;
     let mut why = "the host name resolves to no address".to_owned().into();
     for at in found {
-        match tokio::time::timeout(HELLO, probe(at, caller)).await {
+        match tokio::time::timeout(HANDSHAKE_TIMEOUT, probe(at, caller)).await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(error)) => why = error,
-            Err(_) => why = format!("no response within {} s", HELLO.as_secs()).into(),
+            Err(_) => why = format!("no response within {} s", HANDSHAKE_TIMEOUT.as_secs()).into(),
         }
     }
     Err(why)

@@ -1,7 +1,7 @@
 //! A client's session: its id, and the epoch that every mutating request carries.
 
 use crate::manager::Manager;
-use crate::routing::patiently;
+use crate::routing::with_retries;
 use firefly_proto::mgmtd::{CloseSessionRequest, OpenSessionReply, OpenSessionRequest, RenewSessionRequest};
 use firefly_types::{Backoff, ErrorKind, WireError};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,7 +35,7 @@ async fn open(
 ) -> Result<OpenSessionReply, WireError> {
     let description = description.to_owned();
     let request = OpenSessionRequest { client_id, description, attempt_epoch, job_id };
-    patiently(|| manager.open_session(request.clone())).await
+    with_retries(|| manager.open_session(request.clone())).await
 }
 
 impl Session {
@@ -60,7 +60,7 @@ impl Session {
 
     /// Takes over the session of another process of the same cluster. The time of its last renewal is
     /// unknown, so [`Session::keep`] renews it soon.
-    pub fn of_other(&self, client_id: u64, epoch: u64) -> Arc<Self> {
+    pub fn take_over(&self, client_id: u64, epoch: u64) -> Arc<Self> {
         Arc::new(Self {
             manager: self.manager.clone(),
             client_id,

@@ -3,29 +3,29 @@
 use std::time::Duration;
 
 /// Interval and timeout of keep-alive pings on a connection in use.
-pub const ALIVE: Duration = Duration::from_secs(2);
+pub const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
 /// Timeout of a short request.
-pub const ANSWER: Duration = Duration::from_secs(3);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout until a server has identified itself.
-pub const HELLO: Duration = Duration::from_secs(2);
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Pause between attempts to find a server.
-pub const AGAIN: Duration = Duration::from_millis(50);
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A command that has waited this long for a reply checks whether the leader has changed.
-pub const DOUBT: Duration = Duration::from_millis(500);
+pub const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Timeout of a heartbeat until the manager has announced its heartbeat interval.
-pub const FIRST_BEAT: Duration = Duration::from_secs(2);
+pub const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Duration of a long poll for the routing table. It bounds the delay from a dead connection that looks
 /// alive.
 pub const LONG_POLL: Duration = Duration::from_secs(10);
 
 /// Interval between refreshes of a role's server list.
-pub const LEARN: Duration = Duration::from_secs(5);
+pub const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long to wait for a new leader. An election takes a second or two.
 pub const ELECTION: Duration = Duration::from_secs(5);

@@ -7,7 +7,7 @@
 
 use crate::auth::server_key;
 use crate::search::Unreachable;
-use crate::times::{AGAIN, HELLO};
+use crate::times::{HANDSHAKE_TIMEOUT, RETRY_INTERVAL};
 use firefly_types::ClusterSecret;
 use futures::stream::{self, FuturesUnordered, Stream, StreamExt};
 use std::io;
@@ -147,7 +147,7 @@ async fn connect(at: SocketAddr) -> io::Result<TcpStream> {
 }
 
 /// The connections to the `listener` of a gRPC server, with the cluster's TLS key.
-pub fn members_and_others(
+pub fn accept_connections(
     listener: TcpListener,
     secret: &ClusterSecret,
 ) -> impl Stream<Item = io::Result<Wire>> + use<> {
@@ -171,7 +171,7 @@ pub fn incoming(
                         Err(error) => {
                             // This process may be out of file descriptors until other connections close.
                             tracing::warn!(%error, "cannot accept a connection");
-                            tokio::time::sleep(AGAIN).await;
+                            tokio::time::sleep(RETRY_INTERVAL).await;
                         }
                     },
                     Some(established) = pending.next() => if let Some(wire) = established {
@@ -185,7 +185,7 @@ pub fn incoming(
 
 /// Returns `None` if the handshake fails or times out.
 async fn handshake(stream: TcpStream, tls: Option<TlsAcceptor>) -> Option<Wire> {
-    let established = tokio::time::timeout(HELLO, async {
+    let established = tokio::time::timeout(HANDSHAKE_TIMEOUT, async {
         stream.set_nodelay(true)?;
         if firefly_tls::begins_with_tls(&stream).await?
             && let Some(tls) = tls
@@ -267,7 +267,7 @@ mod tests {
         let own = Server { id: 1, address: REPORTED_ADDRESS.into() };
         let server = Grpc::builder().add_service(directory(Arc::new(own), &secret(1)));
         match has_tls {
-            true => drop(tokio::spawn(server.serve_with_incoming(members_and_others(listener, &secret(1))))),
+            true => drop(tokio::spawn(server.serve_with_incoming(accept_connections(listener, &secret(1))))),
             false => drop(tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)))),
         }
         at
@@ -328,7 +328,7 @@ mod tests {
         for _ in 0..50 {
             pending.push(TcpStream::connect(at).await.unwrap());
         }
-        let met = tokio::time::timeout(HELLO / 2, Dial::new(&secret(1)).to(at)).await;
+        let met = tokio::time::timeout(HANDSHAKE_TIMEOUT / 2, Dial::new(&secret(1)).to(at)).await;
         assert!(met.unwrap().is_ok());
     }
 }

@@ -171,7 +171,7 @@ impl LocalCluster {
             for store in ["manager", "meta", "scheduler/store"] {
                 let dir = self.state().join(store);
                 fs::create_dir_all(&dir)
-                    .and_then(|()| fs::write(dir.join(firefly_group::FOUNDS), ""))
+                    .and_then(|()| fs::write(dir.join(firefly_group::BOOTSTRAP_FILE), ""))
                     .with_context(|| format!("cannot make {}", dir.display()))?;
             }
         }

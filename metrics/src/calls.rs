@@ -1,7 +1,7 @@
 //! Statistics of the calls that a server or a mount handles, by method.
 
 use crate::names::{FAILURES, RECEIVED, REQUESTS, SENT};
-use crate::{Sample, Spread, Timing};
+use crate::{Histogram, Sample, Timing};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -60,32 +60,32 @@ impl Calls {
 
     /// For each method that was called: its name, its latencies, and its failures, bytes received and bytes
     /// sent.
-    pub fn all(&self) -> impl Iterator<Item = (&'static str, Spread, [u64; 3])> {
+    pub fn all(&self) -> impl Iterator<Item = (&'static str, Histogram, [u64; 3])> {
         let snapshot = |(name, kind): (&&'static str, &MethodStats)| {
             let counts = [&kind.failed, &kind.received, &kind.sent].map(|counter| counter.load(Relaxed));
-            (*name, kind.timing.spread(), counts)
+            (*name, kind.timing.snapshot(), counts)
         };
         self.names
             .iter()
             .zip(&self.kinds)
             .map(snapshot)
-            .filter(|(name, spread, _)| !name.is_empty() && spread.count() > 0)
+            .filter(|(name, histogram, _)| !name.is_empty() && histogram.count() > 0)
     }
 
     /// The number of calls, their total microseconds, and the bytes received and sent, excluding long polls.
     pub fn totals(&self) -> [u64; 4] {
         let served = self.all().filter(|(name, ..)| !LONG_POLLS.contains(name));
-        served.fold([0; 4], |[calls, micros, all_received, all_sent], (_, spread, [_, received, sent])| {
-            let took = (spread.seconds * 1e6) as u64;
-            [calls + spread.count(), micros + took, all_received + received, all_sent + sent]
+        served.fold([0; 4], |[calls, micros, all_received, all_sent], (_, histogram, [_, received, sent])| {
+            let took = (histogram.seconds * 1e6) as u64;
+            [calls + histogram.count(), micros + took, all_received + received, all_sent + sent]
         })
     }
 
     /// The metric samples for a server of this role.
     pub fn samples(&self, role: &str) -> Vec<Sample> {
         let mut samples = Vec::new();
-        for (name, spread, [failed, received, sent]) in self.all() {
-            samples.push(REQUESTS.spreads(&[role, name], spread));
+        for (name, histogram, [failed, received, sent]) in self.all() {
+            samples.push(REQUESTS.histogram(&[role, name], histogram));
             samples.push(FAILURES.counts(&[role, name], failed));
             for (metric, bytes) in [(&RECEIVED, received), (&SENT, sent)] {
                 // Most methods never have a payload.
@@ -106,7 +106,8 @@ mod tests {
         calls.ended(1, Call { sent: 4096, ..Call::default() });
         calls.ended(1, Call { failed: true, ..Call::default() });
         calls.ended(7, Call::default());
-        let all: Vec<_> = calls.all().map(|(name, spread, counts)| (name, spread.count(), counts)).collect();
+        let all: Vec<_> =
+            calls.all().map(|(name, histogram, counts)| (name, histogram.count(), counts)).collect();
         assert_eq!(all, [("read", 2, [1, 0, 4096])]);
         let samples = calls.samples("storage");
         assert_eq!(samples.len(), 3, "{samples:?}");

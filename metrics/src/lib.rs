@@ -3,8 +3,8 @@
 //! * [`names`] is the table of all metrics, from which docs/metrics.md is generated. Series grow with nodes
 //!   and disks, never with jobs, users or files.
 //! * Hot paths update relaxed atomics ([`Timing`], [`Calls`]) and take no lock. Everything else is computed
-//!   on each scrape by the collectors that components register ([`offer`]).
-//! * [`Standing`] is a role's state in `/readyz`.
+//!   on each scrape by the collectors that components register ([`register_collector`]).
+//! * [`Readiness`] is a role's state in `/readyz`.
 //!
 //! The HTTP listener is not part of this crate. Each process has one.
 
@@ -16,9 +16,11 @@ mod timing;
 
 pub use calls::{Call, Calls};
 pub use names::{Kind, Metric};
-pub use registry::{Offer, Standing, Told, look, offer, standings, stands};
+pub use registry::{
+    PendingSamples, Readiness, Registration, collect, readiness, register_collector, register_readiness,
+};
 pub use text::{Format, encode};
-pub use timing::{Spread, Timing, WAITS};
+pub use timing::{Histogram, Timing, WAITS};
 
 /// The current value of one series.
 #[derive(Clone, Debug, PartialEq)]
@@ -36,7 +38,7 @@ pub enum Value {
     /// Of a gauge or counter.
     Number(f64),
     /// Of a histogram.
-    Spread(Spread),
+    Histogram(Histogram),
 }
 
 impl Metric {
@@ -51,8 +53,8 @@ impl Metric {
     }
 
     /// A sample of a histogram.
-    pub fn spreads(&'static self, labels: &[&str], spread: Spread) -> Sample {
-        self.sample(labels, Value::Spread(spread))
+    pub fn histogram(&'static self, labels: &[&str], histogram: Histogram) -> Sample {
+        self.sample(labels, Value::Histogram(histogram))
     }
 
     fn sample(&'static self, labels: &[&str], value: Value) -> Sample {

@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 /// The pending samples of one collector.
-pub type Told = Pin<Box<dyn Future<Output = Vec<Sample>> + Send>>;
+pub type PendingSamples = Pin<Box<dyn Future<Output = Vec<Sample>> + Send>>;
 
-type Collector = Arc<dyn Fn() -> Told + Send + Sync>;
-type ReadinessCheck = Arc<dyn Fn() -> Standing + Send + Sync>;
+type Collector = Arc<dyn Fn() -> PendingSamples + Send + Sync>;
+type ReadinessCheck = Arc<dyn Fn() -> Readiness + Send + Sync>;
 
 enum Entry {
     Samples(Collector),
@@ -25,36 +25,36 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(0);
 /// The registration of a collector or readiness check. Dropping it unregisters.
 #[derive(Debug)]
 #[must_use = "dropping this unregisters the collector"]
-pub struct Offer(u64);
+pub struct Registration(u64);
 
-impl Offer {
+impl Registration {
     /// Keeps the registration for the life of the process.
-    pub fn for_good(self) {
+    pub fn keep_forever(self) {
         std::mem::forget(self);
     }
 }
 
-impl Drop for Offer {
+impl Drop for Registration {
     fn drop(&mut self) {
         lock(&REGISTRY).retain(|(number, _)| *number != self.0);
     }
 }
 
-fn add(entry: Entry) -> Offer {
+fn add(entry: Entry) -> Registration {
     let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
     lock(&REGISTRY).push((number, entry));
-    Offer(number)
+    Registration(number)
 }
 
 /// Registers a collector, which is called on every scrape.
-pub fn offer<F: Future<Output = Vec<Sample>> + Send + 'static>(
+pub fn register_collector<F: Future<Output = Vec<Sample>> + Send + 'static>(
     callback: impl Fn() -> F + Send + Sync + 'static,
-) -> Offer {
+) -> Registration {
     add(Entry::Samples(Arc::new(move || Box::pin(callback()))))
 }
 
 /// Starts all collectors. The caller awaits them together, with a timeout.
-pub fn look() -> Vec<Told> {
+pub fn collect() -> Vec<PendingSamples> {
     let collectors: Vec<Collector> = {
         let entries = lock(&REGISTRY);
         let collectors = entries.iter().filter_map(|(_, entry)| match entry {
@@ -68,7 +68,7 @@ pub fn look() -> Vec<Told> {
 
 /// The readiness of a role.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum Readiness {
     /// It is serving.
     Serves,
     /// It is the leader of a replicated role.
@@ -79,14 +79,14 @@ pub enum Standing {
     Waits(String),
 }
 
-impl Standing {
+impl Readiness {
     /// Whether the role is healthy.
     pub fn is_ready(&self) -> bool {
         !matches!(self, Self::Waits(_))
     }
 }
 
-impl fmt::Display for Standing {
+impl fmt::Display for Readiness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Serves => f.write_str("serves"),
@@ -98,21 +98,24 @@ impl fmt::Display for Standing {
 }
 
 /// Registers a role's readiness check.
-pub fn stands(role: &'static str, callback: impl Fn() -> Standing + Send + Sync + 'static) -> Offer {
+pub fn register_readiness(
+    role: &'static str,
+    callback: impl Fn() -> Readiness + Send + Sync + 'static,
+) -> Registration {
     add(Entry::Readiness(role, Arc::new(callback)))
 }
 
 /// The readiness of all roles of this process.
-pub fn standings() -> Vec<(&'static str, Standing)> {
-    let stands: Vec<(&'static str, ReadinessCheck)> = {
+pub fn readiness() -> Vec<(&'static str, Readiness)> {
+    let checks: Vec<(&'static str, ReadinessCheck)> = {
         let entries = lock(&REGISTRY);
-        let stands = entries.iter().filter_map(|(_, entry)| match entry {
+        let checks = entries.iter().filter_map(|(_, entry)| match entry {
             Entry::Readiness(role, callback) => Some((*role, callback.clone())),
             Entry::Samples(_) => None,
         });
-        stands.collect()
+        checks.collect()
     };
-    stands.into_iter().map(|(role, callback)| (role, callback())).collect()
+    checks.into_iter().map(|(role, callback)| (role, callback())).collect()
 }
 
 #[cfg(test)]
@@ -121,13 +124,13 @@ mod tests {
 
     #[test]
     fn a_role_is_reported_while_it_is_registered() {
-        let first = stands("manager", || Standing::StandsBy);
-        let second = stands("meta", || Standing::Waits("no manager answers".into()));
-        assert_eq!(standings().len(), 2);
+        let first = register_readiness("manager", || Readiness::StandsBy);
+        let second = register_readiness("meta", || Readiness::Waits("no manager answers".into()));
+        assert_eq!(readiness().len(), 2);
         drop(first);
-        let [(role, standing)] = &standings()[..] else { panic!("one role") };
-        assert_eq!((*role, standing.is_ready()), ("meta", false));
-        assert_eq!(standing.to_string(), "not ready: no manager answers");
+        let [(role, state)] = &readiness()[..] else { panic!("one role") };
+        assert_eq!((*role, state.is_ready()), ("meta", false));
+        assert_eq!(state.to_string(), "not ready: no manager answers");
         drop(second);
     }
 }

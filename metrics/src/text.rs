@@ -100,11 +100,11 @@ fn write(kind: Kind, value: &Value, encoder: &mut MetricEncoder<'_>) -> fmt::Res
             (_, true) => encoder.encode_gauge(&(*number as u64)),
             (_, false) => encoder.encode_gauge(number),
         },
-        Value::Spread(spread) => {
-            let bounds = spread.bounds().chain([f64::INFINITY]);
-            let counts = spread.counts.iter().copied().chain(std::iter::repeat(0));
+        Value::Histogram(histogram) => {
+            let bounds = histogram.bounds().chain([f64::INFINITY]);
+            let counts = histogram.counts.iter().copied().chain(std::iter::repeat(0));
             let buckets: Vec<(f64, u64)> = bounds.zip(counts).collect();
-            encoder.encode_histogram::<NoLabelSet>(spread.seconds, spread.count(), &buckets, None)
+            encoder.encode_histogram::<NoLabelSet>(histogram.seconds, histogram.count(), &buckets, None)
         }
     }
 }
@@ -126,7 +126,7 @@ mod tests {
                 CHAINS.counts(&["whole"], 7),
                 CPU.is(&[], 1.5),
                 CHAINS.counts(&["whole"], 8),
-                REQUESTS.spreads(&["storage", "read"], timing.spread()),
+                REQUESTS.histogram(&["storage", "read"], timing.snapshot()),
             ]
         };
         let text = encode(samples(), Format::Text);

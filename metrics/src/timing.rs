@@ -75,17 +75,17 @@ impl Timing {
     }
 
     /// A snapshot of the histogram.
-    pub fn spread(&self) -> Spread {
+    pub fn snapshot(&self) -> Histogram {
         let counts = self.counts.iter().map(|count| count.load(Relaxed)).collect();
         let seconds = self.sum.load(Relaxed) as f64 / (1e9 / UNIT as f64);
-        Spread { seconds, counts, bounds: self.bounds }
+        Histogram { seconds, counts, bounds: self.bounds }
     }
 }
 
 /// A snapshot of a histogram.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Spread {
+pub struct Histogram {
     /// The sum of all durations.
     pub seconds: f64,
     /// The count of each bucket (not cumulative), followed by the overflow bucket.
@@ -99,13 +99,13 @@ fn calls() -> &'static Bounds {
     &CALLS
 }
 
-impl Default for Spread {
+impl Default for Histogram {
     fn default() -> Self {
         Self { seconds: 0.0, counts: Vec::new(), bounds: calls() }
     }
 }
 
-impl Spread {
+impl Histogram {
     /// The bounds, in seconds.
     pub(crate) fn bounds(&self) -> impl Iterator<Item = f64> {
         self.bounds.iter().map(|bound| *bound as f64 / 1e9)
@@ -169,15 +169,15 @@ mod tests {
         for micros in [1, 30, 31, 100, 2_000_000, 40_000_000] {
             timing.took(Duration::from_micros(micros));
         }
-        let spread = timing.spread();
-        assert_eq!((spread.counts[0], spread.counts[1], spread.counts[10]), (2, 2, 1));
-        assert_eq!((spread.counts[13], spread.count()), (1, 6));
-        assert!((spread.seconds - 42.000_162).abs() < 1e-9, "{}", spread.seconds);
+        let histogram = timing.snapshot();
+        assert_eq!((histogram.counts[0], histogram.counts[1], histogram.counts[10]), (2, 2, 1));
+        assert_eq!((histogram.counts[13], histogram.count()), (1, 6));
+        assert!((histogram.seconds - 42.000_162).abs() < 1e-9, "{}", histogram.seconds);
         timing.took(Duration::from_micros(5));
-        let later = timing.spread().since(&spread);
+        let later = timing.snapshot().since(&histogram);
         assert_eq!((later.count(), later.counts[0]), (1, 1));
-        assert_eq!(later.plus(&spread).counts, timing.spread().counts);
-        assert_eq!(Spread::default().plus(&later).counts, later.counts);
+        assert_eq!(later.plus(&histogram).counts, timing.snapshot().counts);
+        assert_eq!(Histogram::default().plus(&later).counts, later.counts);
     }
 
     #[test]
@@ -187,13 +187,13 @@ mod tests {
             timing.took(Duration::from_micros(200));
         }
         timing.took(Duration::from_millis(20));
-        let spread = timing.spread();
-        assert!((0.000_1..=0.000_3).contains(&spread.quantile(0.5)));
-        assert!((0.000_1..=0.000_3).contains(&spread.quantile(0.99)));
-        assert!((0.01..=0.03).contains(&spread.quantile(1.0)));
-        assert!((spread.mean() - 0.000_398).abs() < 1e-6);
-        assert!(Spread::default().quantile(0.5).abs() < f64::EPSILON);
+        let histogram = timing.snapshot();
+        assert!((0.000_1..=0.000_3).contains(&histogram.quantile(0.5)));
+        assert!((0.000_1..=0.000_3).contains(&histogram.quantile(0.99)));
+        assert!((0.01..=0.03).contains(&histogram.quantile(1.0)));
+        assert!((histogram.mean() - 0.000_398).abs() < 1e-6);
+        assert!(Histogram::default().quantile(0.5).abs() < f64::EPSILON);
         timing.took(Duration::from_secs(100));
-        assert!((timing.spread().quantile(1.0) - 30.0).abs() < 1e-9);
+        assert!((timing.snapshot().quantile(1.0) - 30.0).abs() < 1e-9);
     }
 }

@@ -5,7 +5,7 @@ use anyhow::{Context as _, Result};
 use firefly_control::{Directory, own_address};
 use firefly_etcd::{Site, announce};
 use firefly_group::{MemberSettings, Servers};
-use firefly_metrics::Standing;
+use firefly_metrics::Readiness;
 use firefly_proto::store::Server;
 use firefly_store::{Store, StoreOptions};
 use firefly_types::{ClusterId, ClusterSecret};
@@ -73,7 +73,7 @@ impl Place {
     /// Has metrics and `/readyz` tell of the store, and so of the role.
     fn tell_of(&self, store: &Arc<Store>) {
         let (told, stands, role) = (Arc::downgrade(store), Arc::downgrade(store), self.role);
-        let tells = firefly_metrics::offer(move || {
+        let tells = firefly_metrics::register_collector(move || {
             let store = told.upgrade();
             async move {
                 match store {
@@ -82,16 +82,16 @@ impl Place {
                 }
             }
         });
-        tells.for_good();
+        tells.keep_forever();
         let is_one_of_several = self.member.is_some();
-        let stands = firefly_metrics::stands(role, move || match stands.upgrade() {
-            None => Standing::Waits("it has ended".into()),
-            Some(store) if store.leads() && is_one_of_several => Standing::Leads,
-            Some(store) if store.leads() => Standing::Serves,
-            Some(store) if store.has_leader() => Standing::StandsBy,
-            Some(_) => Standing::Waits("no member leads; more than half of them are needed for that".into()),
+        let stands = firefly_metrics::register_readiness(role, move || match stands.upgrade() {
+            None => Readiness::Waits("it has ended".into()),
+            Some(store) if store.leads() && is_one_of_several => Readiness::Leads,
+            Some(store) if store.leads() => Readiness::Serves,
+            Some(store) if store.has_leader() => Readiness::StandsBy,
+            Some(_) => Readiness::Waits("no member leads; more than half of them are needed for that".into()),
         });
-        stands.for_good();
+        stands.keep_forever();
     }
 
     /// Shows the role in a site's etcd. `settings`: what became of those that stand there.
@@ -133,7 +133,7 @@ pub(crate) fn when_it_leads<F: Future<Output = Result<()>> + Send + 'static>(
     let (stop, secret) = (stop.clone(), place.secret.clone());
     Box::pin(async move {
         let files = files.as_deref().map(|folder| (folder, &secret));
-        let ended = firefly_group::reign(store.clone(), stop, files, serve).await;
+        let ended = firefly_group::serve_while_leader(store.clone(), stop, files, serve).await;
         // Closing writes a checkpoint, which blocks.
         tokio::task::spawn_blocking(move || drop(store)).await?;
         ended

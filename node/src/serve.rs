@@ -103,7 +103,7 @@ async fn start(config: NodeConfig, file: &Path, stop: &CancellationToken) -> Res
         tracing::warn!("{warning}");
     }
     if let Some(folder) = config.data_dirs().next().and_then(Path::parent) {
-        firefly_control::remember_in(folder.to_owned());
+        firefly_control::set_address_cache(folder.to_owned());
     }
     if config.net.tls {
         firefly_control::encrypt_always();

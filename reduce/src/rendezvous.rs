@@ -155,9 +155,12 @@ fn serve(address: SocketAddr, secret: &ClusterSecret) -> Result<(), StoreError> 
     if servers.contains_key(&address) {
         return Ok(());
     }
-    let listener = TcpListener::bind(address).and_then(firefly_types::listen::for_many).map_err(|e| {
-        failed(format!("cannot listen at {address} for the rendezvous: {e}; set MASTER_PORT to a free port"))
-    })?;
+    let listener =
+        TcpListener::bind(address).and_then(firefly_types::listen::with_max_backlog).map_err(|e| {
+            failed(format!(
+                "cannot listen at {address} for the rendezvous: {e}; set MASTER_PORT to a free port"
+            ))
+        })?;
     let store = Arc::new(MemoryStore::default());
     servers.insert(address, store.clone());
     let secret = secret.clone();

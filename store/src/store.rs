@@ -461,7 +461,7 @@ impl Store {
     pub async fn samples(&self, role: &str) -> Vec<Sample> {
         let stats = self.stats();
         let mut samples = vec![
-            names::SYNCS.spreads(&[role], self.queue.shared.syncs.spread()),
+            names::SYNCS.histogram(&[role], self.queue.shared.syncs.snapshot()),
             names::COMMITS.counts(&[role], stats.committed),
             names::CONFLICTS.counts(&[role], stats.conflicts),
             names::STORE_FULL.counts(&[role], self.is_short().into()),
@@ -488,7 +488,7 @@ impl Store {
         let shared = &self.queue.shared;
         StoreStats {
             applied: shared.applied.load(Ordering::Relaxed),
-            syncs: shared.syncs.spread().count(),
+            syncs: shared.syncs.snapshot().count(),
             committed: shared.committed.load(Ordering::Relaxed),
             conflicts: shared.conflicts.load(Ordering::Relaxed),
             torn_bytes: shared.torn_bytes,

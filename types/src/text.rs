@@ -38,28 +38,28 @@ pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
 }
 
 /// Whether this is a control character, or one that changes how the surrounding text is displayed.
-pub fn is_unseen(c: char) -> bool {
+pub fn is_invisible(c: char) -> bool {
     c.is_control() || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Makes untrusted text safe for one terminal line, by escaping such characters as `\n` or `\u{1b}`.
 pub fn visible(text: &str) -> Cow<'_, str> {
-    if !text.contains(is_unseen) {
+    if !text.contains(is_invisible) {
         return text.into();
     }
-    text.chars().map(|c| if is_unseen(c) { c.escape_default().to_string() } else { c.into() }).collect()
+    text.chars().map(|c| if is_invisible(c) { c.escape_default().to_string() } else { c.into() }).collect()
 }
 
 /// Writes a line to standard error and ignores failures, such as a closed pipe or a full disk.
 /// [`eprintln`](crate::eprintln) calls this.
-pub fn complain(line: std::fmt::Arguments<'_>) {
+pub fn write_stderr(line: std::fmt::Arguments<'_>) {
     let _ = std::io::Write::write_fmt(&mut std::io::stderr().lock(), format_args!("{line}\n"));
 }
 
 /// Like the standard macro, but it does not panic if the write fails.
 #[macro_export]
 macro_rules! eprintln {
-    ($($text:tt)*) => { $crate::text::complain(format_args!($($text)*)) };
+    ($($text:tt)*) => { $crate::text::write_stderr(format_args!($($text)*)) };
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The environment variable that names the directory for a rank's trace files.
-pub const FOLDER: &str = "FIREFLY_TRACE";
+pub const DIR_VARIABLE: &str = "FIREFLY_TRACE";
 /// The track of a rank's read and write throughput, per second.
 pub const RATES: &str = "reads and writes";
 /// The name prefix of tracks with values that the program reports. Each event is a point, with its value in
@@ -77,7 +77,7 @@ pub struct Recorder {
 impl Recorder {
     /// `None` if tracing is off, the process has too many tracks, or the file cannot be created.
     pub fn open(lane: &str) -> Option<Self> {
-        let directory = PathBuf::from(std::env::var_os(FOLDER)?);
+        let directory = PathBuf::from(std::env::var_os(DIR_VARIABLE)?);
         let is_below_limit = NUMBER.load(Ordering::Relaxed) < MAX_FILES;
         is_below_limit.then(|| Self::create(&directory, lane).ok()).flatten()
     }

@@ -134,7 +134,7 @@ pub(crate) fn spawn(prepare: &Prepare, start: &Start, dir: &Path) -> Result<Chil
     let key = dir.file_name().unwrap_or_default().to_string_lossy();
     // Nor is there where the memory is full.
     let meter = IoMeter::open(state, &key, credentials.as_ref()).ok().map(|(folder, meter)| {
-        env.insert(firefly_types::trace::FOLDER.to_owned(), folder.display().to_string());
+        env.insert(firefly_types::trace::DIR_VARIABLE.to_owned(), folder.display().to_string());
         meter
     });
     let directory = match prepare.working_directory.as_str() {

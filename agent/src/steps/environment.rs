@@ -11,7 +11,7 @@ const PER_RANK: [&str; 11] = [
     "FIREFLY_NODE_ID",
     "FIREFLY_STATUS",
     "FIREFLY_CONTROL",
-    firefly_types::trace::FOLDER,
+    firefly_types::trace::DIR_VARIABLE,
     "FIREFLY_JOB_SECRET",
     "FIREFLY_EPOCH",
     "TORCHELASTIC_ERROR_FILE",

@@ -146,7 +146,7 @@ async fn listen(hub: &str) -> io::Result<TcpListener> {
         }
         other => other,
     }
-    .and_then(firefly_types::listen::for_many)
+    .and_then(firefly_types::listen::with_max_backlog)
     .map_err(|e| io::Error::new(e.kind(), format!("cannot listen on {hub} for the job's `srun`: {e}")))
 }
 

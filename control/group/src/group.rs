@@ -2,7 +2,7 @@
 
 use crate::files;
 use crate::links::{Links, MAX_MESSAGE_BYTES};
-use firefly_control::{CheckToken, members_and_others};
+use firefly_control::{CheckToken, accept_connections};
 use firefly_proto::status::to_status;
 use firefly_proto::store::group_server::{Group, GroupServer};
 use firefly_proto::store::{
@@ -68,10 +68,10 @@ pub async fn open(
 ) -> Result<Arc<Store>, GroupError> {
     let MemberSettings { id, listen, advertise } = group.clone();
     let is_new = !dir.join("state.redb").exists();
-    let is_bootstrap = std::fs::remove_file(dir.join(FOUNDS)).is_ok();
+    let is_bootstrap = std::fs::remove_file(dir.join(BOOTSTRAP_FILE)).is_ok();
     let listener = TcpListener::bind(listen)
         .await
-        .and_then(firefly_types::listen::for_many)
+        .and_then(firefly_types::listen::with_max_backlog)
         .map_err(|error| GroupError::Listen(listen, error))?;
     let address = match advertise {
         Some(address) => address,
@@ -97,7 +97,7 @@ pub async fn open(
     let server = tonic::transport::Server::builder()
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .add_service(service)
-        .serve_with_incoming_shutdown(members_and_others(listener, secret), stop.clone().cancelled_owned());
+        .serve_with_incoming_shutdown(accept_connections(listener, secret), stop.clone().cancelled_owned());
     tokio::spawn(async move {
         if let Err(error) = server.await {
             tracing::error!(%error, "the Raft listener of the store has failed");
@@ -123,7 +123,7 @@ pub async fn open(
 
 /// The marker file that permits a new group in an empty directory. It is lost with the directory, so data
 /// loss is not mistaken for a first start.
-pub const FOUNDS: &str = "founds";
+pub const BOOTSTRAP_FILE: &str = "founds";
 
 /// A running member contacts all others within this time, with or without a leader.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -231,7 +231,7 @@ mod tests {
             open(&dir, None, StoreOptions::default(), group, "", &secret, stop).await
         };
         std::fs::create_dir(&dir).unwrap();
-        std::fs::write(dir.join(FOUNDS), "").unwrap();
+        std::fs::write(dir.join(BOOTSTRAP_FILE), "").unwrap();
         let (first, second) =
             (start(&one, &stop).await.unwrap(), start(&two, &CancellationToken::new()).await.unwrap());
         first.add(2, &two.listen.to_string()).await.unwrap();

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 /// Runs `serve` whenever the store is the leader, until `stop` fires. As a follower, it copies the auxiliary
 /// `files`. `serve` must return when its token fires, which happens when leadership may be lost. Its error is
 /// returned only if the store is still the leader; otherwise it just ends that term.
-pub async fn reign<E, F: Future<Output = Result<(), E>>>(
+pub async fn serve_while_leader<E, F: Future<Output = Result<(), E>>>(
     store: Arc<Store>,
     stop: CancellationToken,
     files: Option<(&Path, &ClusterSecret)>,

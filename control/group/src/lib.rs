@@ -10,7 +10,7 @@ mod links;
 mod servers;
 
 pub use backup::{backup_reply, backups};
-pub use group::{FOUNDS, GroupError, MemberSettings, open};
-pub use leadership::reign;
+pub use group::{BOOTSTRAP_FILE, GroupError, MemberSettings, open};
+pub use leadership::serve_while_leader;
 pub use links::{Member, client};
 pub use servers::Servers;

@@ -114,7 +114,7 @@ impl Fs3 {
         let (stop, stats) = (CancellationToken::new(), Arc::new(Stats::default()));
         let guard = stop.clone().drop_guard();
         let routing = RoutingCache::start(net.manager(), stats.clone(), stop.clone()).await?;
-        let session = self.shared.session.of_other(state.client_id, state.epoch);
+        let session = self.shared.session.take_over(state.client_id, state.epoch);
         let shared = Arc::new(Shared::new(options, net, routing, session, stats, guard.disarm()));
         let gate = ManuallyDrop::new(shared.meta.gate.clone().write_owned().await);
         shared.meta.lanes.continue_from(&state.meta_lanes)?;

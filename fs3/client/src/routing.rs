@@ -2,7 +2,7 @@
 
 use crate::FsError;
 use crate::stats::{Stats, add};
-use firefly_control::{Manager, Session, follow_routing, patiently};
+use firefly_control::{Manager, Session, follow_routing, with_retries};
 use firefly_proto::mgmtd::{EndedSession, GetRoutingRequest, NodeRole, PublicState, RoutingTable};
 use firefly_types::{ChainId, TargetId};
 use std::cmp::Reverse;
@@ -113,7 +113,7 @@ impl RoutingCache {
         stats: Arc<Stats>,
         stop: CancellationToken,
     ) -> Result<Self, FsError> {
-        let first = patiently(|| manager.get_routing(GetRoutingRequest::default())).await;
+        let first = with_retries(|| manager.get_routing(GetRoutingRequest::default())).await;
         let first =
             first.map_err(|error| FsError::Remote { what: "fetching the routing table".into(), error })?;
         add(&stats.routing_updates, 1);

@@ -2,18 +2,18 @@
 
 use crate::fs::Core;
 use crate::kernel::Notifier;
-use firefly_metrics::{Offer, Sample, Standing, names};
+use firefly_metrics::{Readiness, Registration, Sample, names};
 use std::path::Path;
 use std::sync::Arc;
 
 /// Exports the metrics of the mount at `path` while the result exists.
-pub(crate) fn offer(core: &Arc<Core>, path: &Path) -> (Offer, Offer) {
+pub(crate) fn offer(core: &Arc<Core>, path: &Path) -> (Registration, Registration) {
     let (core, path) = (Arc::downgrade(core), path.display().to_string());
-    let collector = firefly_metrics::offer(move || {
+    let collector = firefly_metrics::register_collector(move || {
         let samples = core.upgrade().map_or_else(Vec::new, |core| samples(&core, &path));
         std::future::ready(samples)
     });
-    (collector, firefly_metrics::stands("mount", || Standing::Serves))
+    (collector, firefly_metrics::register_readiness("mount", || Readiness::Serves))
 }
 
 fn samples(core: &Core, path: &str) -> Vec<Sample> {
@@ -31,7 +31,7 @@ fn samples(core: &Core, path: &str) -> Vec<Sample> {
     for (operation, spread, [failed, ..]) in
         core.notifier().map(Notifier::calls).into_iter().flat_map(|c| c.all())
     {
-        samples.push(names::OPERATIONS.spreads(&[operation], spread));
+        samples.push(names::OPERATIONS.histogram(&[operation], spread));
         samples.push(names::OPERATION_FAILURES.counts(&[operation], failed));
     }
     samples

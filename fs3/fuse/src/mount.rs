@@ -3,7 +3,7 @@
 use crate::fs::{Core, MountFs};
 use crate::handover::{HandoverListener, hand_over};
 use crate::kernel::{MountConfig, Session, Simulated, Taker};
-use firefly_metrics::Offer;
+use firefly_metrics::Registration;
 use fs3_client::Fs3;
 use fs3ring::layout::Address;
 use std::io;
@@ -201,7 +201,7 @@ pub struct Mounted {
     core: Arc<Core>,
     session: Option<Session>,
     door: Option<HandoverListener>,
-    _offers: (Offer, Offer),
+    _offers: (Registration, Registration),
 }
 
 impl Mounted {

@@ -12,7 +12,7 @@ use crate::kernel::{
 use crate::known::{Changing, Name, hash};
 use crate::rename_race::LookupResult;
 use crate::stale_retry::Intent;
-use firefly_metrics::{Calls, Spread};
+use firefly_metrics::{Calls, Histogram};
 use firefly_types::ErrorKind;
 use fs3_client::{Credentials, Entry, FsError, Inode, InodeKind, NewNode, OpenMode, RequestStamp, SetAttr};
 use std::os::unix::ffi::OsStrExt as _;
@@ -38,7 +38,7 @@ const LIST: &[u8] = b"system.posix_acl_";
 const STATS_XATTR: &[u8] = b"user.firefly.stats";
 
 fn stats_json(stats: &fs3_client::ClientStats, kernel: Option<&Notifier>) -> String {
-    let operation = |(name, spread, [failed, received, sent]): (&str, Spread, [u64; 3])| {
+    let operation = |(name, spread, [failed, received, sent]): (&str, Histogram, [u64; 3])| {
         format!(
             "{{\"operation\":\"{name}\",\"seconds\":{},\"counts\":{:?},\"failed\":{failed},\"received\":{received},\"sent\":{sent}}}",
             spread.seconds, spread.counts,

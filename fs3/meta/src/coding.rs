@@ -204,7 +204,7 @@ pub(crate) async fn run(
     stop: CancellationToken,
 ) {
     let last = Arc::new(Mutex::new(status(&Pass::default())));
-    report.tell_of(StatusWorker { name: "coding", throttle: "one file at a time".into() }, &last);
+    report.add_worker(StatusWorker { name: "coding", throttle: "one file at a time".into() }, &last);
     let mut is_recovered = false;
     loop {
         let began = Instant::now();
@@ -259,7 +259,7 @@ pub(crate) async fn refill(
 ) {
     let idle = || Status::idle("no erasure-coded target needs a rebuild");
     let last = Arc::new(Mutex::new(idle()));
-    report.tell_of(StatusWorker { name: "parity", throttle: "one target at a time".into() }, &last);
+    report.add_worker(StatusWorker { name: "parity", throttle: "one target at a time".into() }, &last);
     let mut previous = None;
     loop {
         let next = {

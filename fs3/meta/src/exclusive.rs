@@ -63,7 +63,7 @@ impl Holds {
 
 impl Meta {
     /// Sets the storage client with which the server truncates, copies and removes chunks.
-    pub fn cut_with(&self, chunk_store: Arc<dyn ChunkRemover>) {
+    pub fn set_chunk_store(&self, chunk_store: Arc<dyn ChunkRemover>) {
         // Set once, by the one call of `serve`.
         let _ = self.chunk_store.set(chunk_store);
     }

@@ -469,7 +469,7 @@ pub async fn run(
     stop: CancellationToken,
 ) {
     let last = Arc::new(Mutex::new(Pass::default()));
-    report.tell_of(Collector, &last);
+    report.add_worker(Collector, &last);
     let [files, removed] = ["removed files without data", "chunks removed"].map(|name| report.counter(name));
     let (mut failures, mut failing_since) = (0, Instant::now());
     loop {

@@ -42,7 +42,7 @@ impl Meta {
 pub(crate) async fn run(meta: Arc<Meta>, report: Arc<Report>, stop: CancellationToken) {
     let idle = || Status::idle("no moved directory has settings left to inherit");
     let status = Arc::new(Mutex::new(idle()));
-    report.tell_of(
+    report.add_worker(
         StatusWorker { name: "inheritance", throttle: format!("{PAGE} entries per transaction") },
         &status,
     );

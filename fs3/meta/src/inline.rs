@@ -22,7 +22,7 @@ impl Default for InlineLimit {
 
 impl Meta {
     /// Sets the size limit for inline data, up to [`MAX_SMALL`].
-    pub fn set_most_small(&self, bytes: usize) {
+    pub fn set_inline_limit(&self, bytes: usize) {
         self.inline_limit.0.store(bytes.min(MAX_SMALL), Ordering::Relaxed);
     }
 

@@ -1,10 +1,10 @@
 //! The lock service: RPC access to the in-memory table of [`fs3_core::locks`]. A blocked request is a long
 //! poll that the client repeats, so no state depends on a connection.
 //!
-//! The locks of a client that is unresponsive for [`LAPSE`] are released. The client stops using them
+//! The locks of a client that is unresponsive for [`SESSION_TIMEOUT`] are released. The client stops using them
 //! earlier, because it measures from the time at which it sent its last answered request.
 //!
-//! After a restart, clients have [`RECOVERY`] to reclaim their locks. Two facts are stored for this: the time
+//! After a restart, clients have [`GRACE_PERIOD`] to reclaim their locks. Two facts are stored for this: the time
 //! since which locks have been granted (a client that did not reclaim from the previous server has none), and
 //! the clients whose locks were revoked since then. While no client uses locks, nothing is stored and a
 //! restart causes no delay.
@@ -30,10 +30,10 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// A client that is unresponsive for this long loses its lock session and its locks.
-pub const LAPSE: Duration = Duration::from_secs(4);
+pub const SESSION_TIMEOUT: Duration = Duration::from_secs(4);
 /// Grace period after a start, in which clients can reclaim their locks. They notice a restart within a
 /// second or two.
-pub const RECOVERY: Duration = Duration::from_secs(5);
+pub const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// A request that has queued for this long may bypass the queue if the lock is free, because the requests
 /// ahead of it may depend on its owner.
 const QUEUE_BYPASS_DELAY: Duration = Duration::from_secs(5);
@@ -112,7 +112,7 @@ impl Locks {
         let desk = Desk::new(opened, recovers);
         let state = Mutex::new(State { desk, waiting: HashMap::new(), last_seen: HashMap::new() });
         let stored = tokio::sync::Mutex::new(recovers);
-        Ok(Self { kv, clock, state, opened, grace_until: now.after(RECOVERY), stored })
+        Ok(Self { kv, clock, state, opened, grace_until: now.after(GRACE_PERIOD), stored })
     }
 
     /// Whether a method belongs to the lock service.
@@ -209,7 +209,7 @@ impl Locks {
         let joined = joined
             .map_err(|_| MetaError::Invalid("this client has already opened a newer lock session".into()))?;
         state.last_seen.insert(client, self.clock.monotonic());
-        let lapse_ms = LAPSE.as_millis() as u32;
+        let lapse_ms = SESSION_TIMEOUT.as_millis() as u32;
         Ok(wire::LockJoinReply { tenure: joined.tenure, keeps: joined.keeps, lapse_ms })
     }
 
@@ -393,7 +393,8 @@ impl Locks {
             let expired: Vec<ClientId> = {
                 let mut state = self.state();
                 state.last_seen.values_mut().for_each(|last_seen| *last_seen = last_seen.after(stalled));
-                let expired = state.last_seen.iter().filter(|(_, last_seen)| now.since(**last_seen) >= LAPSE);
+                let expired =
+                    state.last_seen.iter().filter(|(_, last_seen)| now.since(**last_seen) >= SESSION_TIMEOUT);
                 expired.map(|(client, _)| *client).collect()
             };
             for client in expired {
@@ -407,7 +408,7 @@ impl Locks {
 
 impl Meta {
     /// Releases the locks of unresponsive clients, until `stop`.
-    pub async fn give_up_silent_locks(&self, stop: CancellationToken) {
+    pub async fn expire_lock_sessions(&self, stop: CancellationToken) {
         self.locks.expire_clients(stop).await;
     }
 

@@ -109,7 +109,7 @@ impl Worker<AtomicU64> for QuotaScan {
 /// Scans whenever a quota is added or removed, until `stop`.
 pub(crate) async fn run(meta: Arc<Meta>, report: Arc<Report>, stop: CancellationToken) {
     let running = Arc::new(AtomicU64::new(0));
-    report.tell_of(QuotaScan, &running);
+    report.add_worker(QuotaScan, &running);
     loop {
         running.store(1, Ordering::Relaxed);
         let counted = tokio::select! {

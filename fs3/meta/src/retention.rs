@@ -172,7 +172,7 @@ pub(crate) async fn run(meta: Arc<Meta>, manager: Link, report: Arc<Report>, sto
     let idle = || Status::idle("no deleted data is waiting for the backup");
     let last = Arc::new(Mutex::new(idle()));
     let throttle = format!("checks every {} s", INTERVAL.as_secs());
-    report.tell_of(StatusWorker { name: "retention", throttle }, &last);
+    report.add_worker(StatusWorker { name: "retention", throttle }, &last);
     let released = report.counter("deletions ahead of the backup");
     let watch = async {
         loop {

@@ -226,14 +226,14 @@ async fn start(
     let stopped = store.failure();
     let meta = Meta::open(store, Arc::new(WallClock::default()), root).await?;
 
-    meta.set_most_small(small);
+    meta.set_inline_limit(small);
     meta.set_backup_retention(Duration::from_secs(settings.backup_retention_s));
-    meta.cut_with(chunks.clone());
+    meta.set_chunk_store(chunks.clone());
     // Until the manager has said it.
     meta.set_format(0);
     let service = Arc::new(MetaService::new(meta.clone()));
     let report = Arc::new(Report::default());
-    report.tell_of_calls(service.counted());
+    report.set_calls(service.counted());
     let server = Server::bind(config.listen, config.identity, service)
         .map_err(|source| ServeError::Listen { addr: config.listen, source })?;
     let addr = server.local_addr();
@@ -264,7 +264,7 @@ async fn start(
     let routing = Arc::new(AtomicU64::new(0));
     let ended = Arc::new(Mutex::new(EndedSessions::default()));
     let told = report.clone();
-    let offer = firefly_metrics::offer(move || std::future::ready(told.samples("meta")));
+    let offer = firefly_metrics::register_collector(move || std::future::ready(told.samples("meta")));
     tasks.spawn(manager::heartbeats(
         manager.clone(),
         meta.clone(),
@@ -299,7 +299,7 @@ async fn start(
     let timeout = seconds(settings.client_timeout_s.max(1));
     tasks.spawn(expire_clients(meta.clone(), timeout, ended, stop.clone()));
     let (locks, until) = (meta.clone(), stop.clone());
-    tasks.spawn(async move { locks.give_up_silent_locks(until).await });
+    tasks.spawn(async move { locks.expire_lock_sessions(until).await });
     tasks.spawn(async move {
         server.run(stop).await;
         drop(offer);

@@ -98,7 +98,7 @@ impl Meta {
 /// Purges the trash until `stop`.
 pub(crate) async fn run(meta: Arc<Meta>, manager: Link, report: Arc<Report>, stop: CancellationToken) {
     let last = Arc::new(Mutex::new(Status::idle("the trash is empty")));
-    report.tell_of(
+    report.add_worker(
         StatusWorker { name: "trash", throttle: format!("checks every {} s", INTERVAL.as_secs()) },
         &last,
     );

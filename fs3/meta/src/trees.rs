@@ -146,7 +146,7 @@ impl Worker<AtomicU64> for Removal {
 /// Deletes the contents of removed directories until `stop`.
 pub(crate) async fn run(meta: Arc<Meta>, report: Arc<Report>, stop: CancellationToken) {
     let removed = Arc::new(AtomicU64::new(0));
-    report.tell_of(Removal, &removed);
+    report.add_worker(Removal, &removed);
     loop {
         let pass = tokio::select! {
             pass = meta.delete_condemned_counting(&removed) => pass,

@@ -77,7 +77,7 @@ pub async fn serve_on(
 
     let listener = tokio::net::TcpListener::bind(listen)
         .await
-        .and_then(firefly_types::listen::for_many)
+        .and_then(firefly_types::listen::with_max_backlog)
         .map_err(|source| MgmtdError::Listen { addr: listen, source })?;
     let addr = listener.local_addr().map_err(|source| MgmtdError::Listen { addr: listen, source })?;
 
@@ -118,7 +118,7 @@ pub async fn serve_on(
     };
     let timed = Timed::new(&MANAGER);
     let (asked, answered) = (service.clone(), timed.clone());
-    let offer = firefly_metrics::offer(move || {
+    let offer = firefly_metrics::register_collector(move || {
         let (asked, mut samples) = (asked.clone(), answered.samples("manager"));
         async move {
             // A manager that stops has nothing more to say.
@@ -134,7 +134,7 @@ pub async fn serve_on(
     let service = ManagerServer::with_interceptor(service, CheckToken::new(&identity.secret));
     let backups = firefly_group::backups(&store, &identity.secret);
     let servers = directory(servers, &identity.secret);
-    let incoming = firefly_control::members_and_others(listener, &identity.secret);
+    let incoming = firefly_control::accept_connections(listener, &identity.secret);
     let task = tokio::spawn(async move {
         let _offer = offer;
         let server = tonic::transport::Server::builder()

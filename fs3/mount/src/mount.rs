@@ -5,7 +5,7 @@ use crate::users::{User, real_path, users};
 use anyhow::{Context as _, Result, bail};
 use firefly_context::process::{ProcessRecord, detached, signal, start_ticks, wait_gone};
 use firefly_context::{Origin, SOURCE_PREFIX, StateDir};
-use firefly_metrics::Spread;
+use firefly_metrics::Histogram;
 use serde::{Deserialize, Serialize};
 use std::ffi::CString;
 use std::fs;
@@ -313,7 +313,7 @@ pub struct Operation {
     pub operation: String,
     /// How long they waited.
     #[serde(flatten)]
-    pub spread: Spread,
+    pub spread: Histogram,
     /// How many ended in an I/O error or a timeout.
     pub failed: u64,
     /// Bytes that were written.

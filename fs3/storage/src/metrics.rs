@@ -2,20 +2,20 @@
 
 use crate::clock::now;
 use crate::node::Node;
-use firefly_metrics::{Offer, Sample, Standing, names};
+use firefly_metrics::{Readiness, Registration, Sample, names};
 use firefly_proto::mgmtd::LocalState;
 use std::sync::Arc;
 
 /// Exports the node's metrics and readiness until the result is dropped.
-pub(crate) fn offer(node: &Arc<Node>) -> (Offer, Offer) {
+pub(crate) fn offer(node: &Arc<Node>) -> (Registration, Registration) {
     let (for_samples, readiness) = (Arc::downgrade(node), Arc::downgrade(node));
-    let samples_offer = firefly_metrics::offer(move || {
+    let samples_offer = firefly_metrics::register_collector(move || {
         let node = for_samples.upgrade();
         async move { node.map_or_else(Vec::new, |node| samples(&node)) }
     });
-    let readiness = firefly_metrics::stands("storage", move || match readiness.upgrade() {
-        Some(node) if node.lease_until() > now() => Standing::Serves,
-        _ => Standing::Waits("it has no lease, because the manager is not responding".into()),
+    let readiness = firefly_metrics::register_readiness("storage", move || match readiness.upgrade() {
+        Some(node) if node.lease_until() > now() => Readiness::Serves,
+        _ => Readiness::Waits("it has no lease, because the manager is not responding".into()),
     });
     (samples_offer, readiness)
 }

@@ -118,7 +118,7 @@ async fn start(config: StorageConfig, stop: CancellationToken) -> Result<Running
     let manager = Link::open(&config.manager, &config.identity.secret)?;
     let node = Node::new(config.clone(), incarnation, labelled);
     let calls = Arc::new(Calls::new(&STORAGE));
-    node.report.tell_of_calls(Arc::clone(&calls));
+    node.report.set_calls(Arc::clone(&calls));
     let service = Arc::new(StorageService { node: Arc::clone(&node), calls });
     let options =
         ServerOptions { pool: node.pool().clone(), traffic: Traffic::Storage, ..ServerOptions::default() };

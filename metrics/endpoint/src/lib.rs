@@ -5,7 +5,7 @@ use axum::Router;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use firefly_metrics::{Format, Offer, Sample, names};
+use firefly_metrics::{Format, Registration, Sample, names};
 use serde::{Deserialize, Serialize};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -35,7 +35,7 @@ const PATIENCE: Duration = Duration::from_secs(3);
 pub struct Endpoint {
     has_begun: Arc<AtomicBool>,
     file: Option<PathBuf>,
-    _offer: Offer,
+    _offer: Registration,
 }
 
 impl Endpoint {
@@ -44,7 +44,7 @@ impl Endpoint {
     pub async fn open(settings: &MetricsSettings, file: Option<PathBuf>) -> Result<Self> {
         let has_begun = Arc::new(AtomicBool::new(false));
         let began = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-        let offer = firefly_metrics::offer(move || std::future::ready(of_process(began)));
+        let offer = firefly_metrics::register_collector(move || std::future::ready(of_process(began)));
         let mut endpoint = Self { has_begun: has_begun.clone(), file: None, _offer: offer };
         let listener = match bind(settings.listen).await {
             Ok(listener) => listener,
@@ -133,10 +133,10 @@ pub fn told_by(file: &Path) -> Option<String> {
 async fn metrics(headers: HeaderMap) -> Response {
     let accepted = headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
     let format = Format::accepted(accepted);
-    let looks = firefly_metrics::look().into_iter().map(|look| tokio::time::timeout(PATIENCE, look));
+    let looks = firefly_metrics::collect().into_iter().map(|look| tokio::time::timeout(PATIENCE, look));
     let told = futures::future::join_all(looks).await;
     let mut samples: Vec<Sample> = told.into_iter().flatten().flatten().collect();
-    let standings = firefly_metrics::standings();
+    let standings = firefly_metrics::readiness();
     samples.extend(
         standings.iter().map(|(role, standing)| names::READY.counts(&[role], standing.is_ready().into())),
     );
@@ -145,7 +145,7 @@ async fn metrics(headers: HeaderMap) -> Response {
 }
 
 fn readiness(has_begun: bool) -> Response {
-    let standings = firefly_metrics::standings();
+    let standings = firefly_metrics::readiness();
     let is_ready = has_begun && standings.iter().all(|(_, standing)| standing.is_ready());
     let mut said: String = standings.iter().map(|(role, standing)| format!("{role}: {standing}\n")).collect();
     if !has_begun {

@@ -250,7 +250,7 @@ pub struct ChannelListener {
 impl ChannelListener {
     /// Listens on `addr`; port 0 takes a free one.
     pub fn bind(addr: SocketAddr) -> io::Result<ChannelListener> {
-        let listener = TcpListener::bind(addr).and_then(firefly_types::listen::for_many)?;
+        let listener = TcpListener::bind(addr).and_then(firefly_types::listen::with_max_backlog)?;
         listener.set_nonblocking(true)?;
         Ok(ChannelListener { listener, making: Mutex::default() })
     }

@@ -142,7 +142,7 @@ impl Server {
         options: ServerOptions,
     ) -> io::Result<Server> {
         // std sets SO_REUSEADDR, so a restarted server gets its port back at once.
-        let listener = std::net::TcpListener::bind(addr).and_then(firefly_types::listen::for_many)?;
+        let listener = std::net::TcpListener::bind(addr).and_then(firefly_types::listen::with_max_backlog)?;
         listener.set_nonblocking(true)?;
         Ok(Server { listener, shared: Arc::new(Shared::new(identity, service, options)) })
     }

@@ -32,7 +32,7 @@ const KEPT_BACK: [&str; 17] = [
     firefly_context::TOKEN_VARIABLE,
     firefly_context::SCHEDULER_VARIABLE,
     "FIREFLY_SHADOW",
-    firefly_types::trace::FOLDER,
+    firefly_types::trace::DIR_VARIABLE,
     "FIREFLY_LOG",
     "FIREFLY_STATUS",
     "FIREFLY_NODE_ID",

@@ -4,7 +4,7 @@ use crate::amount::Amount;
 use crate::event::Refusal;
 use crate::node::Node;
 use firefly_types::JobId;
-use firefly_types::text::is_unseen;
+use firefly_types::text::is_invisible;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -246,7 +246,7 @@ impl JobSpec {
                 nodes, self.ranks_per_node
             ));
         }
-        if self.name.len() > 255 || self.name.chars().any(is_unseen) {
+        if self.name.len() > 255 || self.name.chars().any(is_invisible) {
             return refuse(
                 "a job name can have at most 255 bytes, and no control or text direction \
                  characters"
@@ -304,7 +304,7 @@ impl JobSpec {
         let refuse = |what: String| Err(Refusal::Invalid(what));
         let names = [("group", &self.group), ("user", &self.user)];
         for (what, name) in names {
-            if name.len() > 255 || name.chars().any(is_unseen) || name == "*" {
+            if name.len() > 255 || name.chars().any(is_invisible) || name == "*" {
                 return refuse(format!("{name:?} is not a valid {what} name"));
             }
         }

@@ -82,8 +82,10 @@ pub async fn serve_on(
     events.begin(now, config.policy.clone(), loaded.records.clone());
     let core = Core::restore(config.policy.clone(), loaded.records, now);
     let listen = |source| SchedulerError::Listen { address: config.listen, source };
-    let listener =
-        TcpListener::bind(config.listen).await.and_then(firefly_types::listen::for_many).map_err(listen)?;
+    let listener = TcpListener::bind(config.listen)
+        .await
+        .and_then(firefly_types::listen::with_max_backlog)
+        .map_err(listen)?;
     let addr = listener.local_addr().map_err(listen)?;
 
     let counts = Arc::new(Counts::new(&core));
@@ -136,7 +138,7 @@ pub async fn serve_on(
     let timed = Timed::new(&SCHEDULER);
     let offer = {
         let (actor, logs, counts, timed) = (handle.clone(), logs.clone(), counts.clone(), timed.clone());
-        firefly_metrics::offer(move || {
+        firefly_metrics::register_collector(move || {
             let (actor, logs, counts) = (actor.clone(), logs.clone(), counts.clone());
             let mut samples = timed.samples("scheduler");
             async move {
@@ -159,7 +161,7 @@ pub async fn serve_on(
         newest: Newest::default(),
         agents: Agents::default(),
     };
-    let incoming = firefly_control::members_and_others(listener, &config.secret);
+    let incoming = firefly_control::accept_connections(listener, &config.secret);
     let server = tonic::transport::Server::builder()
         // A node or a person whose machine vanished is noticed, however quiet the stream.
         .http2_keepalive_interval(Some(Duration::from_secs(10)))

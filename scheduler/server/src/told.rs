@@ -83,7 +83,7 @@ impl Counts {
         let ended = ended
             .map(|(state, count)| names::ENDED.counts(&[state_word(*state)], count.load(Ordering::Relaxed)));
         let more = [
-            names::JOB_WAITS.spreads(&[], self.waits.spread()),
+            names::JOB_WAITS.histogram(&[], self.waits.snapshot()),
             names::LOGS_CAME.counts(&[], self.output.load(Ordering::Relaxed)),
         ];
         ended.chain(more).collect()

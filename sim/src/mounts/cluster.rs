@@ -198,8 +198,8 @@ impl Cluster {
             groups: [((scheme(), 1), GROUP.to_vec())].into(),
             ..ClusterLayout::default()
         });
-        meta.cut_with(chunks.clone());
-        meta.set_most_small(INLINE_LIMITS[self.options.seed as usize % INLINE_LIMITS.len()]);
+        meta.set_chunk_store(chunks.clone());
+        meta.set_inline_limit(INLINE_LIMITS[self.options.seed as usize % INLINE_LIMITS.len()]);
         if self.options.bug == Some(Bug::ChangeTwice) {
             meta.switch_off_dedupe();
         }
@@ -217,7 +217,7 @@ impl Cluster {
             CancellationToken::new(),
         ));
         let locks = meta.clone();
-        tasks.spawn(async move { locks.give_up_silent_locks(CancellationToken::new()).await });
+        tasks.spawn(async move { locks.expire_lock_sessions(CancellationToken::new()).await });
         if self.options.clones {
             enable_coding(self.kv.as_ref()).await;
         }

@@ -7,8 +7,8 @@ use crate::watch::{Screen, curve, push};
 use anyhow::{Result, bail};
 use firefly_console::table::table;
 use firefly_context::{Global, sentence};
-use firefly_control::ANSWERED;
-use firefly_metrics::Spread;
+use firefly_control::REQUEST_COUNTERS;
+use firefly_metrics::Histogram;
 use firefly_proto::mgmtd::{ListWorkersRequest, ServerReport};
 use firefly_types::ByteSize;
 use fs3_mount::{MountStats, Operation};
@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 struct Sample {
     at: Instant,
     mounts: BTreeMap<PathBuf, MountStats>,
-    /// The counters that [`ANSWERED`] names, by server.
+    /// The counters that [`REQUEST_COUNTERS`] names, by server.
     servers: BTreeMap<String, [u64; 4]>,
 }
 
@@ -40,7 +40,7 @@ async fn sample(only: Option<&Path>, global: &Global) -> Result<Sample> {
 fn request_counters(server: &ServerReport) -> Option<(String, [u64; 4])> {
     let count = |name: &str| server.counters.iter().find(|counter| counter.name == name).map(|c| c.value);
     let mut counts = [0; 4];
-    for (to, name) in counts.iter_mut().zip(ANSWERED) {
+    for (to, name) in counts.iter_mut().zip(REQUEST_COUNTERS) {
         *to = count(name)?;
     }
     Some((format!("{} n{}", role_name(server.role()), server.node_id), counts))
@@ -72,12 +72,12 @@ struct Rates {
     operations: f64,
     read: f64,
     written: f64,
-    spread: Spread,
+    spread: Histogram,
 }
 
 impl Rates {
     fn of(operations: &[Operation], seconds: f64) -> Self {
-        let spread = operations.iter().fold(Spread::default(), |sum, o| sum.plus(&o.spread));
+        let spread = operations.iter().fold(Histogram::default(), |sum, o| sum.plus(&o.spread));
         let bytes = |name: &str, of: fn(&Operation) -> u64| {
             rate(operations.iter().filter(|o| o.operation == name).map(of).sum(), seconds)
         };

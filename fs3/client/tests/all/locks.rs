@@ -166,11 +166,11 @@ async fn locks_survive_a_server_restart() {
     tokio::time::sleep(Duration::from_millis(100)).await;
     cluster.stop_meta().await;
     // Longer than the session timeout.
-    tokio::time::sleep(fs3_meta::locks::LAPSE).await;
+    tokio::time::sleep(fs3_meta::locks::SESSION_TIMEOUT).await;
     assert!(!session.is_valid() && !session.is_lost());
     cluster.start_meta().await;
     assert!(session.wait_valid().await);
-    tokio::time::sleep(fs3_meta::locks::RECOVERY + Duration::from_secs(1)).await;
+    tokio::time::sleep(fs3_meta::locks::GRACE_PERIOD + Duration::from_secs(1)).await;
     assert!(session.is_valid() && !waiting.is_finished());
     a.release_owner(whole(1)).await.unwrap();
     waiting.await.unwrap().unwrap();
@@ -209,14 +209,14 @@ async fn a_partitioned_client_stops_trusting_its_locks_before_they_are_reassigne
     let b = cluster.connect().await;
     let session = a.lock(whole(1), exclusive(), false, pending()).await.unwrap();
     // The timeout runs from the last renewal, not from the lock request.
-    tokio::time::sleep(fs3_meta::locks::LAPSE + Duration::from_secs(1)).await;
+    tokio::time::sleep(fs3_meta::locks::SESSION_TIMEOUT + Duration::from_secs(1)).await;
     let refused = b.lock(whole(1), exclusive(), false, pending()).await;
     assert!(matches!(refused, Err(LockError::Conflict)) && session.is_valid());
     partition.cancel();
     let begun = Instant::now();
     b.lock(whole(1), exclusive(), true, pending()).await.unwrap();
     assert!(!session.is_valid(), "both hold the lock");
-    assert!(begun.elapsed() < 3 * fs3_meta::locks::LAPSE, "reassigned after {:?}", begun.elapsed());
+    assert!(begun.elapsed() < 3 * fs3_meta::locks::SESSION_TIMEOUT, "reassigned after {:?}", begun.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -272,7 +272,7 @@ pub(crate) async fn start(
         groups: (1..).zip(groups).map(|(group, chains)| (("2+1".parse().unwrap(), group), chains)).collect(),
         ..ClusterLayout::default()
     });
-    meta.cut_with(chains.clone());
+    meta.set_chunk_store(chains.clone());
     meta
 }
 

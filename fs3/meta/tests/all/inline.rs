@@ -86,7 +86,7 @@ impl Fixture {
     async fn new() -> Self {
         let (kv, chains) = (Arc::new(Filling::default()), Arc::new(Chains::default()));
         let meta = open(kv.clone(), Arc::default()).await;
-        meta.cut_with(chains.clone());
+        meta.set_chunk_store(chains.clone());
         Self { kv, chains, meta, client: Self::knowing(1) }
     }
 

@@ -263,7 +263,7 @@ async fn a_long_scan_resumes_on_its_snapshot() {
     let fast = fixture.meta.clone();
     let slow = fs3_meta::Meta::open(fixture.kv.clone(), Arc::new(SlowClock::default()), common::OPEN_ROOT);
     let slow = slow.await.unwrap();
-    slow.cut_with(fixture.chains.clone());
+    slow.set_chunk_store(fixture.chains.clone());
     fixture.meta = slow.clone();
     assert!(fixture.discard(&candidates, true).await.unwrap().pending);
 

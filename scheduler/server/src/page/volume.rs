@@ -2,7 +2,7 @@
 
 use super::Site;
 use super::visitor::Refusal;
-use firefly_control::{ANSWERED, ChainHealth, Link, Space};
+use firefly_control::{ChainHealth, Link, REQUEST_COUNTERS, Space};
 use firefly_proto::mgmtd::{
     GetRoutingRequest, ListWorkersReply, ListWorkersRequest, NodeInfo, NodeRole, RoutingTable, WorkerState,
 };
@@ -68,7 +68,7 @@ fn server(node: &NodeInfo, table: &RoutingTable, told: &ListWorkersReply) -> Val
         "draining": node.draining,
         "holds": own.map(|target| target.used_bytes).sum::<u64>(),
         // Totals since its start: a browser compares two looks.
-        "counts": ANSWERED.map(counted),
+        "counts": REQUEST_COUNTERS.map(counted),
     })
 }
 
@@ -107,7 +107,7 @@ mod tests {
             detail: "<b>no room</b>".into(),
             ..WorkerInfo::default()
         };
-        let counter = Counter { name: ANSWERED[0].into(), value: 7 };
+        let counter = Counter { name: REQUEST_COUNTERS[0].into(), value: 7 };
         let report = ServerReport {
             node_id: 3,
             workers: vec![worker],

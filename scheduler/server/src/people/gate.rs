@@ -4,7 +4,7 @@ use super::rights::may;
 use super::{Caller, Kind, People, Refused, Role, Token, hash_of};
 use crate::convert::status;
 use firefly_control::{
-    AddToken, CheckToken, PERSONS, Sender, USER_HEADER, parts_of, token_of, with_server_key,
+    AddToken, CheckToken, Sender, USER_HEADER, USER_TOKEN_PREFIX, split_token, token_of, with_server_key,
 };
 use firefly_types::{ClusterSecret, ErrorKind};
 use futures::future::Either;
@@ -47,7 +47,7 @@ impl Gate {
 
     /// What is kept of a token.
     pub(crate) fn hash(&self, token: &str) -> String {
-        hash_of(&self.secret, parts_of(token).0)
+        hash_of(&self.secret, split_token(token).0)
     }
 
     /// A person's token as it is handed out.
@@ -67,7 +67,7 @@ impl Gate {
 
     /// Who sends a request with these headers to `path`; refuses those who may not.
     fn admit(&self, headers: &mut MetadataMap, path: &str, from: String) -> Result<Caller, Status> {
-        let shown = token_of(headers).filter(|token| token.starts_with(PERSONS));
+        let shown = token_of(headers).filter(|token| token.starts_with(USER_TOKEN_PREFIX));
         let Some(token) = shown.map(|shown| self.token(shown)).transpose()? else {
             self.members.check(headers)?;
             let user = headers.get(USER_HEADER).and_then(|user| user.to_str().ok()).unwrap_or_default();

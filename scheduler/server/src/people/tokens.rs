@@ -1,7 +1,7 @@
 //! The tokens of persons, and what becomes of them. Pure: time, randomness and keys come from outside.
 
 use super::Role;
-use firefly_control::PERSONS;
+use firefly_control::USER_TOKEN_PREFIX;
 use firefly_proto::scheduler as wire;
 use firefly_types::{ClusterSecret, ErrorKind};
 use serde::{Deserialize, Serialize};
@@ -86,7 +86,7 @@ impl Token {
 
 /// A new token: the text that proves it.
 pub(crate) fn fresh() -> String {
-    format!("{PERSONS}{}", ClusterSecret::generate().to_hex())
+    format!("{USER_TOKEN_PREFIX}{}", ClusterSecret::generate().to_hex())
 }
 
 /// What is kept of a token. Keyed by the cluster's secret, so that a copy of the cluster, which has another one, does not
@@ -379,9 +379,13 @@ mod tests {
     fn a_copy_of_the_cluster_lets_nobody_in() {
         let token = fresh();
         let hash = |of: u8| hash_of(&ClusterSecret::from_bytes([of; 32]), &token);
-        assert!(token.starts_with(PERSONS) && token.len() == PERSONS.len() + 64 && token != fresh());
+        assert!(
+            token.starts_with(USER_TOKEN_PREFIX)
+                && token.len() == USER_TOKEN_PREFIX.len() + 64
+                && token != fresh()
+        );
         assert_eq!(hash(1), hash(1));
         assert_ne!(hash(1), hash(2));
-        assert!(!hash(1).contains(&token[PERSONS.len()..]));
+        assert!(!hash(1).contains(&token[USER_TOKEN_PREFIX.len()..]));
     }
 }
