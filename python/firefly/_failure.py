@@ -3,18 +3,27 @@
 import sys
 from types import ModuleType
 
+from ._groups import nccl_backends
+
 __all__ = ["clear_failure", "failure"]
 
 
-def _backend() -> ModuleType | None:
+def _native() -> ModuleType | None:
     # It is loaded with the first group. Before that, no collective can have failed.
-    return sys.modules.get(f"{__package__}._C")
+    native = sys.modules.get(f"{__package__}._C")
+    return native if hasattr(native, "failure") else None
 
 
 def failure() -> str | None:
-    """The error of the first ffreduce collective that failed in this process, if any."""
-    backend = _backend()
-    return backend.failure() if backend else None
+    """The error of the first ffreduce collective that failed in this process, or that of a broken NCCL group."""
+    native = _native()
+    if native and (cause := native.failure()):
+        return str(cause)
+    # The kernels of an aborted NCCL operation end without a result, and the stream continues.
+    for group, backend in nccl_backends():
+        if (error := backend.get_error().name) != "SUCCESS":
+            return f"NCCL group {group.group_name!r} reports {error}"
+    return None
 
 
 def clear_failure() -> None:
@@ -24,5 +33,5 @@ def clear_failure() -> None:
     restoring or recomputing those tensors. `Checkpoints.load` calls it when it has loaded a checkpoint. Groups that
     have already raised an error stay broken.
     """
-    if backend := _backend():
-        backend.clear_failure()
+    if native := _native():
+        native.clear_failure()

@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 
 from firefly import _trace
+from firefly._failure import clear_failure
 
 from . import native
 from .in_memory import FoundSnapshot, InMemoryCheckpoints
@@ -30,7 +31,7 @@ from .ranks import Ranks
 from .reading import Loaded, files_for, listed, mismatches, read_index
 from .replicas import RankContent, first_owners
 from .state import State, TensorCache, flatten
-from .writing import Share, write
+from .writing import Share, require_valid_state, write
 
 __all__ = ["Checkpoints"]
 
@@ -107,7 +108,10 @@ class Checkpoints:
         """
         in_memory = self._in_memory
         if in_memory is None:
+            # This rank alone raises, because the call is not collective without in-memory checkpoints.
+            require_valid_state()
             return
+        in_memory.wait_for_devices()
         ranks = Ranks(self._group)
         flat = _FlatState(self._cache, ranks, step, state)
         changed = not in_memory.planned or not flat.fits(self._planned_for) or flat.step <= in_memory.step
@@ -330,6 +334,7 @@ class Checkpoints:
             raise
         assert loaded is not None
         loaded.install()
+        clear_failure()
 
     def _check_all_used(
         self, ranks: Ranks, state: MutableMapping[str, Any], parts: State, path: str, index: Index
@@ -354,6 +359,7 @@ class _FlatState:
         self.encoded: dict[str, tuple[Path, Any]] = {}
         self.problem: Exception | None = None
         try:
+            require_valid_state()
             with torch.no_grad():
                 self.parts = flatten(state, ranks.rank, cache=cache)
             self.encoded = self.parts.encoded()

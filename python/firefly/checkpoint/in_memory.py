@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 
 from .._address import bind
 from . import native
+from .device_copy import DeviceCopy
 from .layout import CheckpointError, Index, Part, Path, merge, parse
 from .memory import SharedFile
 from .ranks import Ranks
@@ -43,7 +44,7 @@ class InMemoryCheckpoints:
         self._shares: list[Share] = []
         self._files: dict[tuple[int, int], SharedFile] = {}
         self._on_node: set[int] | None = None
-        self._copies: list[native.MemoryCopy] = []
+        self._copies: list[native.MemoryCopy | DeviceCopy] = []
         self._link: native.Link | None = None
         self._address: tuple[str, int, bytes] | None = None
         self._hooked: weakref.WeakSet[Optimizer] = weakref.WeakSet()
@@ -149,15 +150,31 @@ class InMemoryCheckpoints:
         for optimizer in state.optimizers:
             if optimizer not in self._hooked:
                 self._hooked.add(optimizer)
-                optimizer.register_step_pre_hook(lambda *_: self.wait())
+                optimizer.register_step_pre_hook(lambda *_: self._before_step())
+
+    def _before_step(self) -> None:
+        for copy in self._copies:
+            if isinstance(copy, DeviceCopy):
+                copy.block_streams()
+            else:
+                self._wait_for(copy)
 
     def wait(self) -> None:
-        """Waits until the tensors may change again."""
+        """Waits until the copies in this node's memory are complete."""
         for copy in self._copies:
-            try:
-                copy.wait(committed=False)
-            except (OSError, CheckpointError) as error:
-                self.problem = error
+            self._wait_for(copy)
+
+    def wait_for_devices(self) -> None:
+        """Keeps the host at most one step ahead of the devices. Otherwise it would find them busy and skip steps."""
+        for copy in self._copies:
+            if isinstance(copy, DeviceCopy):
+                self._wait_for(copy)
+
+    def _wait_for(self, copy: native.MemoryCopy | DeviceCopy) -> None:
+        try:
+            copy.wait(committed=False)
+        except (OSError, CheckpointError) as error:
+            self.problem = error
 
     def saved(self, step: int) -> None:
         """Records that `step` is on disk."""

@@ -8,23 +8,26 @@ from collections.abc import Iterable, Sequence
 import torch
 
 from . import native
-from .layout import ALIGNMENT
+from .registration import Registration
 
-__all__ = ["Memory", "SharedFile", "copy", "is_plain", "pack"]
+__all__ = ["Memory", "SharedFile", "accelerator_of", "copy", "is_plain", "pack", "view_like"]
 
 
 class Memory:
-    """The staging buffer, pinned if there is an accelerator."""
+    """The staging buffer."""
 
     def __init__(self) -> None:
         self._bytes = torch.empty(0, dtype=torch.uint8)
+        self._registration: Registration | None = None
         self._process = os.getpid()
 
-    def reserve(self, size: int) -> torch.Tensor:
-        """An aligned buffer of at least `size` bytes. Its previous content may be lost."""
-        if self._bytes.numel() < size or self._process != os.getpid():
-            self._bytes = torch.empty(0, dtype=torch.uint8)
+    def reserve(self, size: int, device: torch.device | None = None) -> torch.Tensor:
+        """A page-aligned buffer of at least `size` bytes, pinned if `device` is given. Its content may be lost."""
+        # The buffer of a load is replaced instead of pinned: under DDP it holds the whole state, not one share.
+        if self._bytes.numel() < size or self._process != os.getpid() or (device and not self._registration):
+            self._bytes, self._registration = torch.empty(0, dtype=torch.uint8), None
             self._bytes, self._process = _allocate(size + size // 64), os.getpid()
+            self._registration = Registration(self._bytes, device) if device else None
         return self._bytes
 
 
@@ -34,23 +37,29 @@ class SharedFile:
     def __init__(self, path: str) -> None:
         self.path = path
         self._file = io.FileIO(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600), "r+")
+        self._registration: Registration | None = None
         self._bytes = torch.empty(0, dtype=torch.uint8)
 
-    def reserve(self, size: int) -> torch.Tensor:
-        """Invalidates the file, resizes it and returns its mapping."""
+    def reserve(self, size: int, device: torch.device | None = None) -> torch.Tensor:
+        """Invalidates the file, resizes it and returns its mapping, which is pinned if `device` is given."""
         file = self._file.fileno()
         os.pwrite(file, bytes(8), 0)
         if os.fstat(file).st_size < size:
             # A lack of memory raises here, instead of causing SIGBUS at a later write.
             os.posix_fallocate(file, 0, size)
+            # If the file was larger once, the device would still write to the pages that truncation removed.
+            self._registration = None
         os.truncate(file, size)
         if self._bytes.numel() < size:
             # Faulting pages in one by one takes longer than writing them.
             mapping = mmap.mmap(file, 0, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
             self._bytes = torch.frombuffer(mapping, dtype=torch.uint8)
+        if device and not self._registration:
+            self._registration = Registration(self._bytes[:size], device)
         return self._bytes[:size]
 
     def close(self) -> None:
+        self._registration = None
         self._file.close()
 
     def __del__(self) -> None:
@@ -63,9 +72,6 @@ class SharedFile:
 
 def _allocate(size: int) -> torch.Tensor:
     size = -(-size // mmap.PAGESIZE) * mmap.PAGESIZE
-    if torch.accelerator.is_available():
-        pinned = torch.empty(size + ALIGNMENT, dtype=torch.uint8, pin_memory=True)
-        return pinned[-pinned.data_ptr() % ALIGNMENT :]
     memory = mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     try:
         # After a fork, such as of a data loader worker, the kernel would copy each page that we write to. A direct
@@ -76,6 +82,16 @@ def _allocate(size: int) -> torch.Tensor:
     return torch.frombuffer(memory, dtype=torch.uint8)
 
 
+def accelerator_of(tensors: Iterable[torch.Tensor]) -> torch.device | None:
+    """The device of the first tensor that is not on the host."""
+    return next((tensor.device for tensor in tensors if not tensor.is_cpu), None)
+
+
+def view_like(tensor: torch.Tensor, memory: torch.Tensor, offset: int) -> torch.Tensor:
+    """The bytes of `memory` from `offset` on, with the type and shape of `tensor`."""
+    return memory[offset : offset + tensor.nbytes].view(tensor.dtype).view(tensor.shape)
+
+
 def pack(contents: Sequence[torch.Tensor], places: Sequence[tuple[int, int]], memory: torch.Tensor) -> None:
     """Copies tensors into `memory`. `places` has the offset and size of each."""
     start = memory.data_ptr()
@@ -84,7 +100,7 @@ def pack(contents: Sequence[torch.Tensor], places: Sequence[tuple[int, int]], me
         if is_plain(content):
             plain.append((content.data_ptr(), start + offset, size))
         else:
-            others.append((content, memory[offset : offset + size].view(content.dtype).view(content.shape)))
+            others.append((content, view_like(content, memory, offset)))
     _copy(plain, others)
 
 
@@ -103,8 +119,8 @@ def _copy(plain: list[tuple[int, int, int]], others: list[tuple[torch.Tensor, to
     for source, target in others:
         target.copy_(source, non_blocking=True)
     native.copy(plain)
-    if any(not (source.is_cpu and target.is_cpu) for source, target in others):
-        torch.accelerator.synchronize()
+    for device in {tensor.device for pair in others for tensor in pair if not tensor.is_cpu}:
+        torch.accelerator.current_stream(device).synchronize()
 
 
 def is_plain(tensor: torch.Tensor) -> bool:

@@ -6,14 +6,25 @@ from typing import Any
 
 import torch
 
+from .._failure import failure
 from .._native import table
 from . import native
-from .layout import ITEM_BYTES, Content, Held, Part, Path, Stored, name_of
-from .memory import Memory, SharedFile, is_plain, pack
+from .device_copy import DeviceCopy
+from .layout import ITEM_BYTES, CheckpointError, Content, Held, Part, Path, Stored, name_of
+from .memory import Memory, SharedFile, accelerator_of, is_plain, pack, view_like
 from .reading import within
 from .state import State, Tensor
 
-__all__ = ["Share", "file_order", "follow", "write"]
+__all__ = ["Share", "file_order", "follow", "require_valid_state", "write"]
+
+
+def require_valid_state() -> None:
+    """Raises if a collective has failed. Its output may be anywhere in the state, and would get valid checksums."""
+    if cause := failure():
+        raise CheckpointError(
+            "cannot save: a collective failed in this process, so the state may be invalid. Restart, load a checkpoint, "
+            f"or repair the state and call firefly.clear_failure(). Cause: {cause}"
+        )
 
 
 def file_order(part: Stored) -> Any:
@@ -58,9 +69,14 @@ class _Sources:
             within(each.local[part.held], part.box, each.held.boxes[part.held])
             for each, part in zip(of, parts, strict=True)
         ]
-        later = [each.stable and is_plain(tensor) for each, tensor in zip(of, self.tensors, strict=True)]
-        self.immediate = [at for at, waits in enumerate(later) if not waits]
-        """The indices of tensors that must be copied before training continues."""
+        self.device = accelerator_of(self.tensors)
+        # With device tensors, the optimizer's step does not wait on the host, so host tensors cannot be copied later.
+        later = [
+            each.stable and is_plain(tensor) and not self.device for each, tensor in zip(of, self.tensors, strict=True)
+        ]
+        self.immediate = [at for at, tensor in enumerate(self.tensors) if tensor.is_cpu and not later[at]]
+        """The indices of host tensors that must be copied before training continues."""
+        self.on_device = [at for at, tensor in enumerate(self.tensors) if not tensor.is_cpu]
         addresses = [tensor.data_ptr() if waits else 0 for tensor, waits in zip(self.tensors, later, strict=True)]
         self.rows = table([(at, *place) for at, place in zip(addresses, content.places, strict=True)], 3)
         """For each tensor: its address (0 if it is copied in another way), its offset in the data, and its size."""
@@ -83,10 +99,11 @@ def write(
     head = content.header(place, list(values))
     start = len(head.text)
     places = [(start + offset, size) for offset, size in content.places]
-    file = memory.reserve(start + content.bytes)
+    file = memory.reserve(start + content.bytes, accelerator_of(tensors))
     file[:start] = torch.frombuffer(bytearray(head.text), dtype=torch.uint8)
     with torch.no_grad():
         pack(tensors, places, file)
+    require_valid_state()  # a collective on a device may have failed while the copy waited for it
     return native.Save(
         folder,
         place,
@@ -107,15 +124,15 @@ def follow(
     values: Iterable[tuple[Path, Any]],
     memory: SharedFile,
     to: tuple[native.Link, int, int] | None = None,
-) -> native.MemoryCopy:
+) -> native.MemoryCopy | DeviceCopy:
     """Starts an in-memory checkpoint. Stable tensors must not change until it is written. `to` is as in
     `MemoryCopy`.
     """
     head = share.content.header(place, list(values))
     start = len(head.text)
-    file = memory.reserve(start + share.content.bytes)
-    file[8:start] = torch.frombuffer(bytearray(head.text), dtype=torch.uint8)[8:]
     sources = share.sources(state)
+    file = memory.reserve(start + share.content.bytes, sources.device)
+    file[8:start] = torch.frombuffer(bytearray(head.text), dtype=torch.uint8)[8:]
     rows = sources.rows.copy()
     rows[:, 1] += start
     with torch.no_grad():
@@ -124,12 +141,23 @@ def follow(
             [(int(rows[at, 1]), int(rows[at, 2])) for at in sources.immediate],
             file,
         )
-    return native.MemoryCopy(
-        memory.path,
-        file=(file.data_ptr(), start + share.content.bytes, start),
-        check_at=head.check_at,
-        checksums_at=head.checksums_at,
-        pieces=rows,
-        owner=(file, sources),
-        to=to,
-    )
+
+    def finish() -> native.MemoryCopy:
+        require_valid_state()
+        return native.MemoryCopy(
+            memory.path,
+            file=(file.data_ptr(), start + share.content.bytes, start),
+            check_at=head.check_at,
+            checksums_at=head.checksums_at,
+            pieces=rows,
+            owner=(file, sources),
+            to=to,
+        )
+
+    if not sources.on_device:
+        return finish()
+    copies = [
+        (sources.tensors[at], view_like(sources.tensors[at], file, int(rows[at, 1])), sources.of[at].stable)
+        for at in sources.on_device
+    ]
+    return DeviceCopy(copies, finish)
