@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from . import _environment, _affinity
+from . import _affinity, _environment, _intra_node
 
 NAME = "ffreduce"
 # Ranks of a job in which each has a connection of its own to the store, besides torch's. The store's server may be in
@@ -60,11 +60,13 @@ def _creator(name: str):
     def create(options, backend_options):
         if getattr(backend_options, "encryption_psk", None) is not None:
             raise NotImplementedError("ffreduce does not support encryption; use NCCL where encryption_psk is needed")
-        if backend_options is not None:
+        hybrid = _intra_node.enabled()
+        if backend_options is not None and not hybrid:
             _environment.warn_of_options(backend_options)
         if options.enable_reconfigure:
             raise NotImplementedError("ffreduce cannot reconfigure a group; create a new one instead")
-        _environment.warn_once()
+        if not hybrid:  # NCCL reads its own settings
+            _environment.warn_once()
         timeout = options.timeout
         if not isinstance(timeout, timedelta):
             timeout = timedelta(seconds=float(timeout))
@@ -88,7 +90,7 @@ def _creator(name: str):
                     options.store, options.group_rank, options.group_size, timeout, name, options.group_id, shares
                 )
         _environment.announce(backend, name, options.group_id, time.monotonic() - started)
-        return backend
+        return _intra_node.assign(options, backend_options, backend) if hybrid else backend
 
     return create
 
