@@ -36,7 +36,9 @@ class Attention(nn.Module):
             seen = functional.scaled_dot_product_attention(query, key, value, is_causal=True)
         else:
             scores = query @ key.transpose(2, 3) / math.sqrt(width // 4)
-            scores = scores.masked_fill(torch.ones(length, length, dtype=torch.bool).triu(1), -math.inf)
+            scores = scores.masked_fill(
+                torch.ones(length, length, dtype=torch.bool, device=x.device).triu(1), -math.inf
+            )
             seen = scores.softmax(-1) @ value
         return self.out(seen.transpose(1, 2).reshape(batch, length, width))
 
@@ -70,7 +72,7 @@ class Transformer(nn.Module):
         self.head.weight = self.words.weight
 
     def forward(self, words):
-        x = self.words(words) + self.places(torch.arange(words.shape[1]))
+        x = self.words(words) + self.places(torch.arange(words.shape[1], device=words.device))
         for block in self.blocks:
             x = block(x)
         return self.head(self.norm(x))
@@ -108,7 +110,9 @@ def single_process(model, data, size, epochs=1):
 
 
 def gradients(model):
-    return {name.removeprefix("module."): whole(param.grad).clone() for name, param in model.named_parameters()}
+    return {
+        name.removeprefix("module."): whole(param.grad).to("cpu", copy=True) for name, param in model.named_parameters()
+    }
 
 
 def whole(tensor):

@@ -85,7 +85,8 @@ class Reproducible:
             )
         if self._backend is None and plan.dp > 1 and not plan.zero:
             raise PlanError(
-                "reproducible needs the backend ffreduce, whose sums do not depend on the ranks, or zero=1, 2, 3"
+                "reproducible needs the backend ffreduce, whose sums do not depend on the ranks, or zero=1, 2, 3; "
+                'let scale.start create the process group, or use backend "ffreduce" without FIREFLY_INTRA_NODE'
             )
         self._params: list[nn.Parameter] = []
         self._names: dict[nn.Parameter, str] = {}

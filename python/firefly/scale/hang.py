@@ -8,6 +8,8 @@ __all__ = ["Hang", "RankStatus", "Reports", "Traffic", "Wait", "explain", "forma
 
 _RECHECK_SECONDS = 0.3
 """Seconds between two checks of ranks that have all reached the operation."""
+_DEVICE_WAIT_SECONDS = 10.0
+"""How long an operation that all ranks have enqueued may stay incomplete. Their GPUs may be running earlier kernels."""
 
 
 @dataclass(frozen=True)
@@ -21,6 +23,8 @@ class Wait:
     seconds: float
     missing: tuple[int, ...] | None
     """The ranks that it waits for, or None if the backend does not report them."""
+    on_device: bool = False
+    """The operation is incomplete on the GPU. The rank's thread may be waiting for it, or for something else."""
 
 
 @dataclass(frozen=True)
@@ -127,10 +131,13 @@ def format_ranks(ranks: Iterable[int]) -> str:
 def explain(statuses: Mapping[int, RankStatus]) -> Hang | None:
     """The hang that the ranks' statuses show, or None if no rank waits."""
     waits = {rank: status.wait for rank, status in statuses.items() if status.wait}
+    missing = {rank: _missing(rank, wait, statuses) for rank, wait in waits.items()}
+    # An operation that all ranks have enqueued does not excuse a rank that is late for another one.
+    others = {rank: wait for rank, wait in waits.items() if missing[rank] or not wait.on_device}
+    waits = others or {rank: wait for rank, wait in waits.items() if wait.seconds >= _DEVICE_WAIT_SECONDS}
     if not waits:
         return None
-    missing = {rank: _missing(rank, wait, statuses) for rank, wait in waits.items()}
-    pairs = [(rank, other) for rank, others in missing.items() for other in others]
+    pairs = [(rank, other) for rank in waits for other in missing[rank]]
     # A rank is not to blame if it waits itself, or if it has already done its part.
     absent = {other for rank, other in pairs if other not in waits and not _arrived(statuses, other, waits[rank])}
     arrived = [(rank, other) for rank, other in pairs if _arrived(statuses, other, waits[rank])]
@@ -147,6 +154,9 @@ def explain(statuses: Mapping[int, RankStatus]) -> Hang | None:
         who = format_ranks(ends)
         between = " and ".join(map(format_ranks, (common, ends - common))) if len(common) == 1 else who
         head = f"the link between {between} is down or slow: the ranks are in the operation, but no data arrives"
+    elif not others:
+        who = format_ranks(waits)
+        head = f"NCCL is stalled on {who} although no rank is late: a GPU is busy or hangs, sizes differ, or a link is down"
     else:
         who = format_ranks(waits)
         alone = len({wait.operation for wait in waits.values()}) == 1 and not pairs
@@ -179,7 +189,8 @@ def _same(one: Wait | None, other: Wait) -> bool:
 
 def _arrived(statuses: Mapping[int, RankStatus], rank: int, wait: Wait) -> bool:
     """Whether a rank has started the operation in which another rank waits for it."""
-    return rank in statuses and statuses[rank].numbers.get(wait.group, 0) >= wait.number > 0
+    # For NCCL, `_missing` has compared the numbers already.
+    return not wait.on_device and rank in statuses and statuses[rank].numbers.get(wait.group, 0) >= wait.number > 0
 
 
 def _missing(rank: int, wait: Wait, statuses: Mapping[int, RankStatus]) -> tuple[int, ...]:
@@ -187,6 +198,8 @@ def _missing(rank: int, wait: Wait, statuses: Mapping[int, RankStatus]) -> tuple
         return wait.missing
     # The ranks that have started fewer operations in a common group. A silent rank may be in any group.
     mine = statuses[rank].numbers
+    if wait.on_device:
+        mine = {wait.group: mine.get(wait.group, 0)}
     return tuple(
         other
         for other, status in statuses.items()

@@ -122,7 +122,7 @@ class _Monitor(threading.Thread):
         if self._notified and now != self._notified:
             self._notified, self._notify_at = None, 0.0
             self._send(self._coordinator, "on", time.monotonic() - self._since)
-        if wait and now and not self._notified and not self._probe.computes():
+        if wait and now and not self._notified and (wait.on_device or not self._probe.computes()):
             self._notified, self._since, self._coordinator = now, time.monotonic() - wait.seconds, 0
             self._notify()
 

@@ -18,7 +18,9 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
 import firefly
+from firefly._groups import backend_of, nccl_backends
 
+from . import hang_nccl
 from .hang import RankStatus, Traffic, Wait
 
 __all__ = ["LastLine", "Probe", "inspect_process", "machine"]
@@ -30,6 +32,8 @@ _LIBRARIES = tuple({sysconfig.get_path(name) + os.sep for name in ("stdlib", "pl
 _LOADERS = (_TORCH + "utils/data", _FIREFLY + "data")
 _DEBUGGERS = ("bdb", "pdb", "pydevd", "_pydevd_bundle", "debugpy")
 _LINE_BYTES = 1024
+_RECORDER_AFTER = 0.5
+"""Seconds that the thread must stay at one instruction before NCCL's flight recorder is read."""
 _STATES = {
     "T": "is stopped (`kill -CONT {pid}` resumes it)",
     "t": "is stopped by a debugger",
@@ -107,33 +111,44 @@ class Probe:
         groups = [str(group.group_name) for group in _groups()]
         if groups != self._groups:
             self._groups, self._pages = groups, {page: Traffic() for page in _own_pages()}
-        if not self._pages:
-            return self._wait_by_frames()
         found = [wait for page, traffic in self._pages.items() if (wait := _read(page, traffic))]
         # The thread itself waits for the most recently started operation.
-        return min(found, key=lambda wait: wait.seconds, default=None)
+        wait = min(found, key=lambda wait: wait.seconds, default=None)
+        nccl = {backend.name() for _, backend in nccl_backends()}
+        if not nccl:
+            return wait if self._pages else self._wait_by_frames()
+        # CUDA spins while it waits, in any function that needs a result. Only the recorder shows what it waits for.
+        stalled = self._stalled_seconds(self._frames()) >= _RECORDER_AFTER
+        if stalled and (not wait or self.computes()):
+            wait = hang_nccl.pending(nccl) or wait
+        return wait or (None if self._pages else self._wait_by_frames())
 
     def status(self) -> RankStatus:
         """The thread's status. Takes a few milliseconds."""
         frames = self._frames()
         wait, computes = self.wait(), self.computes()
-        numbers = {str(group.group_name): _number(group) for group in _groups()}
+        numbers, on_gpu = _numbers(), torch.cuda.is_initialized()
         files = [frame.f_code.co_filename for frame in frames]
         if any(map(_is_debuggers, frames)):
             frames = list(dropwhile(lambda frame: not _is_debuggers(frame), frames))
             activity = "is in a debugger"
         elif distributed_c10d.__file__ not in files and any(file.startswith(_LOADERS) for file in files):
             activity = "waits for its data loader"
-        elif wait and not computes:
+        elif wait and not computes and on_gpu and wait.number and wait.missing == ():
+            # ffreduce misses no other rank, so this rank's own data has not left the device.
+            activity, numbers[wait.group] = "waits for earlier kernels on its GPU", wait.number - 1
+        elif wait and not computes and not wait.on_device:
             return RankStatus("waits", _user_line(frames), wait=wait, numbers=numbers)
         elif not any(map(_is_users, frames)):
             activity = "has reached the end of its program"
+        elif computes:
+            activity = "computes or waits for its GPU" if on_gpu else "computes"
         else:
-            activity = "computes" if computes else "sleeps or waits"
+            activity = "sleeps or waits"
         details = self._error(ended=not any(map(_is_users, frames)))
-        if activity not in ("computes", "is in a debugger"):
+        if not activity.startswith(("computes", "is in a debugger")):
             details += "".join(f"; its thread {name} is at {at}" for name, at in self._others())
-        return RankStatus(activity, _user_line(frames), details, numbers=numbers)
+        return RankStatus(activity, _user_line(frames), details, wait if wait and wait.on_device else None, numbers)
 
     def computes(self) -> bool:
         """Whether the thread keeps a core busy."""
@@ -175,13 +190,19 @@ class Probe:
             trace = trace.tb_next
         return f", after {type(error).__name__}: {str(error)[:100]}{line and f' ({line})'}"
 
+    def _stalled_seconds(self, frames: list[FrameType]) -> float:
+        """How long the thread has been at the same instruction without starting an operation."""
+        now = (_numbers(), [(id(frame), frame.f_lasti) for frame in frames])
+        if not frames or now != self._seen:
+            self._seen, self._since = now, time.monotonic()
+            return 0.0
+        return time.monotonic() - self._since
+
     def _wait_by_frames(self) -> Wait | None:
         """For other backends: the thread stays in a torch.distributed function, in backward() or in a `wait()`."""
         frames = self._frames()
-        numbers = [_number(group) for group in _groups()]
-        now = (numbers, [(id(frame), frame.f_lasti) for frame in frames])
-        if not frames or now != self._seen:
-            self._seen, self._since = now, time.monotonic()
+        seconds = self._stalled_seconds(frames)
+        if not seconds:
             return None
         names = [
             frame.f_code.co_name
@@ -192,7 +213,7 @@ class Probe:
             return None
         name = names[-1] if names else "wait()"
         name = "backward()" if name == "_engine_run_backward" else name
-        return Wait(name, "", sum(numbers), time.monotonic() - self._since, None)
+        return Wait(name, "", sum(_numbers().values()), seconds, None)
 
 
 def _groups() -> dict[dist.ProcessGroup, dict[int, int]]:
@@ -201,9 +222,15 @@ def _groups() -> dict[dist.ProcessGroup, dict[int, int]]:
     return {group: ranks for group, ranks in found if isinstance(group, dist.ProcessGroup)}
 
 
-def _number(group: Any) -> int:
+def _numbers() -> dict[str, int]:
+    """The number of operations that this rank has started, for each backend of each group."""
+    numbers = {str(group.group_name): _number(backend_of(group, "cpu") or group) for group in _groups()}
+    return numbers | {hang_nccl.group_key(group.group_name): _number(backend) for group, backend in nccl_backends()}
+
+
+def _number(backend: Any) -> int:
     try:
-        return int(group._get_sequence_number_for_group())
+        return int(backend._get_sequence_number_for_group())
     except RuntimeError:  # broken, or a backend that does not count
         return 0
 

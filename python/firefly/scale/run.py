@@ -42,9 +42,10 @@ def start(plan: str | Plan | None = None, *, backend: str | None = None) -> "Run
 
     plan     a string or `Plan`; by default FIREFLY_PLAN, or all ranks as `dp`
     backend  the torch.distributed backend; by default ffreduce, and the accelerator's own for tensors on one
+             unless the plan is `reproducible`
     """
     text = os.environ.get("FIREFLY_PLAN", "") if plan is None else str(plan)
-    device = join(backend)
+    device = join(backend, text)
     agree(text)
     monitor_hangs()
     return Run(Plan.parse(text).for_ranks(dist.get_world_size()), device)

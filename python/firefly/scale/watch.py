@@ -47,6 +47,10 @@ class GradientCheck:
         self._outputs = [local(tensor).sum() for tensor in real]
 
     def __call__(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
+        # GradScaler also calls a fused optimizer after an overflow, and sets this to make it skip the step.
+        if (overflow := getattr(optimizer, "found_inf", None)) is not None:
+            self._require_same_decision(overflow)
+            return
         wrong = self._first_non_finite()
         if not self._everywhere:
             finite = torch.tensor(float(wrong is None), device=self._device)
@@ -65,6 +69,18 @@ class GradientCheck:
             else "the model's output was finite on every rank, so the cause is in backward()"
         )
         raise NotFinite(f"the gradient of {name} is not finite; {where}. No step was taken")
+
+    def _require_same_decision(self, overflow: torch.Tensor) -> None:
+        """A scaler sees only its rank's gradients. If the scalers disagreed, the ranks' weights would diverge."""
+        if self._everywhere:
+            return
+        skipping = (local(overflow) != 0).to(self._device, torch.int32)
+        dist.all_reduce(skipping)
+        if 0 < int(skipping) < dist.get_world_size():
+            raise NotFinite(
+                f"GradScaler found an overflow on only {int(skipping)} of {dist.get_world_size()} ranks, because they "
+                "hold different parameters; use bfloat16, which needs no loss scaling. No step was taken"
+            )
 
     def _first_non_finite(self) -> str | None:
         """The first parameter whose gradient is not finite."""

@@ -1,5 +1,6 @@
 """The start of a run: the process group, the check that all ranks match, and the device mesh."""
 
+import contextlib
 import os
 from typing import Any
 
@@ -8,8 +9,9 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 import firefly
+from firefly import _intra_node
 
-from .plan import Plan
+from .plan import Plan, PlanError
 
 __all__ = ["Mismatch", "agree", "expert_mesh", "gather", "join", "make_mesh"]
 
@@ -18,7 +20,7 @@ class Mismatch(RuntimeError):
     """The ranks have different plans, or different versions of torch or firefly."""
 
 
-def join(backend: str | None) -> torch.device:
+def join(backend: str | None, plan: str) -> torch.device:
     """Forms the default group unless the caller has, and returns this rank's device."""
     accelerator = torch.accelerator.current_accelerator(check_available=True)
     device = accelerator or torch.device("cpu")
@@ -27,14 +29,23 @@ def join(backend: str | None) -> torch.device:
         torch.accelerator.set_device_index(at)
         device = torch.device(accelerator.type, at)
     if not dist.is_initialized():
-        if backend is None:
-            usual = dist.Backend.default_device_backend_map
-            backend = f"cpu:ffreduce,{device.type}:{usual[device.type]}" if accelerator else "ffreduce"
+        backend = backend or _default_backend(device, plan)
         if "WORLD_SIZE" in os.environ:
             dist.init_process_group(backend)
         else:
             dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)
     return device
+
+
+def _default_backend(device: torch.device, plan: str) -> str:
+    with contextlib.suppress(PlanError):  # raised later, when the ranks have compared their plans
+        if Plan.parse(plan).reproducible:
+            # Only ffreduce's sums do not depend on the ranks, so no group may be left to NCCL.
+            os.environ.pop(_intra_node.VARIABLE, None)
+            return "ffreduce"
+    if device.type == "cpu" or _intra_node.enabled():
+        return "ffreduce"
+    return f"cpu:ffreduce,{device.type}:{dist.Backend.default_device_backend_map[device.type]}"
 
 
 def gather(value: Any) -> list[Any]:
