@@ -5,7 +5,7 @@
 //! network; else two of the same number, since machines of a cluster are wired alike; else any two, and the probe
 //! judges. Equals are taken in turn.
 //!
-//! Where it matters which port suits the data ([`super::nearness`]), the connection says little: it goes by the host's
+//! Where it matters which port suits the data ([`super::topology`]), the connection says little: it goes by the host's
 //! name, which often points at a slow port for management. There two ports that are for data come first, then two of one
 //! network, then those that suit both sides best.
 
