@@ -21,7 +21,7 @@
 //! * **Checkpoints are incremental** ([`checkpoint`]): they write the pages that changed, beside the
 //!   groups that go on, and free the log behind them.
 //! * **Space is accounted to the block** ([`audit`]). The volume grows in steps that fit what it holds, and
-//!   gives back what it does not need ([`room`]). A disk without room is full, not broken.
+//!   gives back what it does not need ([`space`]). A disk without room is full, not broken.
 //! * **A failed write or flush ends the target** (`fsync` may report an error once and forget it:
 //!   Rebello et al., ATC 2020). Nothing is retried.
 //!
