@@ -35,7 +35,7 @@ __all__ = ["Batches", "Records", "write_records"]
 _DECIDED = {
     "sampler": "the order follows from `seed`",
     "batch_sampler": "the order follows from `seed`",
-    "generator": "give `seed`",
+    "generator": "pass `seed` instead",
     "in_order": "batches always come in order",
 }
 
@@ -76,9 +76,9 @@ class Batches:
                 raise TypeError(f"Batches takes no `{name}`: {_DECIDED[name]}")
         for name, number, least in (("batch_size", batch_size, 1), ("seed", seed, 0)):
             if not isinstance(number, int) or number < least:
-                raise ValueError(f"{name} is a whole number from {least} up, not {number!r}")
+                raise ValueError(f"{name} must be an integer of at least {least}, not {number!r}")
         if (rank is None) != (ranks is None):
-            raise ValueError("`rank` and `ranks` go together")
+            raise ValueError("pass both `rank` and `ranks`, or neither")
         self._place = None
         if rank is not None and ranks is not None:
             parts = (rank,) if isinstance(rank, int) else tuple(rank)
@@ -86,7 +86,7 @@ class Batches:
                 if not 0 <= part < ranks:
                     raise ValueError(f"rank {part} of {ranks} does not exist")
             if not parts:
-                raise ValueError("`rank` is an empty list: this process would get nothing")
+                raise ValueError("`rank` is an empty list, so this process would get no samples")
             self._place = (parts, ranks)
         self._group = group
 
@@ -98,8 +98,7 @@ class Batches:
         can_shuffle = mapped or len(lengths or ()) > 1
         if shuffle and not can_shuffle:
             raise ValueError(
-                "a data set that is only iterated keeps its own order: shuffle=True needs `__getitem__` and `__len__`, "
-                "or `shards`"
+                "cannot shuffle an iterable data set: shuffle=True needs `__getitem__` and `__len__`, or `shards`"
             )
         self._shuffle = can_shuffle if shuffle is None else shuffle
         # As a DataLoader has them.
@@ -152,7 +151,7 @@ class Batches:
     def __len__(self) -> int:
         """Batches in a whole epoch."""
         if self._length is None:
-            raise TypeError("the data set does not know its length")
+            raise TypeError("cannot count the batches: the data set has no length")
         return batches_left(0, self.batch_size, self._length, self.drop_last)
 
     def __iter__(self) -> Iterator[Any]:
@@ -167,7 +166,7 @@ class Batches:
         if self._position and not self._skips and parts[0] == 0:
             self._skips = True  # said once
             warnings.warn(
-                f"the data set has no method `skip`: it is read from its start to come to sample {self._position}",
+                f"the data set has no method `skip`: it is reread from the start up to sample {self._position}",
                 stacklevel=2,
             )
         self._generator.manual_seed(Order(self._seed, self._epoch).seed(~self._position))
@@ -183,7 +182,7 @@ class Batches:
             self._weight = mine * ranks / size
             yield batch
             if self._pass is not this:
-                raise RuntimeError("this pass is over: another one has begun, or a state was loaded")
+                raise RuntimeError("this iterator is invalid: another loop has started, or a state was loaded")
         self._epoch, self._position = self._epoch + 1, 0
 
     def state_dict(self) -> dict[str, Any]:
@@ -206,7 +205,7 @@ class Batches:
             if changed:
                 raise ValueError(_CHANGED.format(changed))
         if self._length is not None and saved.position > self._length:
-            raise ValueError(f"{saved.position} samples were consumed, and the data set has {self._length} now")
+            raise ValueError(f"cannot resume at sample {saved.position}: the data set has only {self._length} samples")
         if not self._looked:
             self._known = replace(self._known, looks=() if accept_changes else saved.known.looks)
         self._seed, self._epoch, self._position = saved.seed, saved.epoch, saved.position
@@ -231,7 +230,7 @@ class Batches:
         if smallest is None or smallest >= ranks:
             return None
         return (
-            f"the last batch of an epoch can be as small as {smallest}, too few for {ranks} ranks: give a batch_size "
+            f"the last batch of an epoch can be as small as {smallest}, too few for {ranks} ranks: use a batch_size "
             f"of {2 * ranks} or more, or drop_last=True and at least {ranks}"
         )
 
@@ -239,8 +238,8 @@ class Batches:
         """Takes note of what the samples look like, and says what has changed."""
         if isinstance(looks, int):
             warnings.warn(
-                f"sample {looks} is another each time it is read: its random numbers come neither from `random` nor "
-                "from the global generators of torch (CPU) and numpy, so they differ after a stop",
+                f"sample {looks} differs each time it is read, so it will also differ after a restart; draw its random "
+                "numbers from `random` or from the global generators of torch (CPU) and numpy",
                 stacklevel=3,
             )
             looks = []
@@ -269,8 +268,8 @@ class Batches:
 
 
 _CHANGED = (
-    "the data set changed since the state was saved: it {}. Give the data set of then, or "
-    "load_state_dict(state, accept_changes=True), after which samples of this epoch can be missed or seen twice"
+    "the data set changed since the state was saved: it {}. Use the original data set, or call "
+    "load_state_dict(state, accept_changes=True), which may skip or repeat samples of this epoch"
 )
 
 
@@ -289,7 +288,7 @@ def _disagreement(everyone: list[dict[str, Any]]) -> str | None:
                 return f"ranks differ: `{name}` is {state[name]} on rank {at} and {usual[name]} on rank 0"
         other = State.from_dict(usual).known.difference(State.from_dict(state).known)
         if other:
-            return f"rank {at} has another data set than rank 0: compared with that one, it {other}"
+            return f"rank {at} has a different data set from rank 0: in comparison, it {other}"
     missing = set(range(everyone[0]["ranks"])).difference(*(each["parts"] for each in everyone))
     if missing:
         return f"no process has rank {min(missing)} of {everyone[0]['ranks']}: its part of each batch would be missing"
@@ -308,11 +307,11 @@ def _has_indices(dataset: Any) -> bool:
 def _lengths(dataset: Any) -> list[int] | None:
     """How many samples each shard of an iterable data set has; None if the data set does not know."""
     if hasattr(dataset, "__next__"):
-        raise TypeError("an iterator can be read only once: give the data set that makes it")
+        raise TypeError("an iterator can be read only once: pass the data set that creates it")
     if hasattr(dataset, "shards"):
         return [len(shard) for shard in dataset.shards]
     if not hasattr(dataset, "__iter__"):
-        raise TypeError(f"{type(dataset).__name__} is no data set: it needs `__getitem__` and `__len__`, or `__iter__`")
+        raise TypeError(f"{type(dataset).__name__} is not a data set: it needs `__getitem__` and `__len__`, or `__iter__`")
     return [len(dataset)] if hasattr(dataset, "__len__") else None
 
 

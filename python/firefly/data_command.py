@@ -13,22 +13,22 @@ __all__ = ["main"]
 def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m firefly.data", description="Packed samples: docs/data.md")
     commands = parser.add_subparsers(dest="command", required=True)
-    pack = commands.add_parser("pack", help="pack all files of a folder, in order of their names")
-    pack.add_argument("folder")
+    pack = commands.add_parser("pack", help="pack all files of a directory, sorted by name")
+    pack.add_argument("folder", metavar="directory")
     pack.add_argument("out", help="the file to write")
-    check = commands.add_parser("check", help="read all samples and compare their checksums")
-    check.add_argument("path", help="a file, or a folder with all parts of a data set")
+    check = commands.add_parser("check", help="read all samples and verify their checksums")
+    check.add_argument("path", help="a file, or a directory with all parts of a data set")
     chosen = parser.parse_args(arguments)
     try:
         if chosen.command == "pack":
             if os.path.realpath(chosen.out).startswith(os.path.join(os.path.realpath(chosen.folder), "")):
-                raise ValueError(f"{chosen.out}: lies in the folder that is packed: write it elsewhere")
+                raise ValueError(f"{chosen.out}: is inside the directory being packed; choose another path")
             number = write_records(chosen.out, _files(chosen.folder), _named)
             print(f"{chosen.out}: {number} samples")
         else:
             records = Records(chosen.path)
             records.check()
-            print(f"{chosen.path}: {len(records)} samples, all whole")
+            print(f"{chosen.path}: {len(records)} samples, no corruption")
     except (OSError, ValueError) as error:
         print(f"firefly.data: {error}", file=sys.stderr)
         return 1
@@ -47,7 +47,7 @@ def _files(folder: str) -> Iterator[tuple[str, str]]:
         for name in sorted(names + links):
             path = os.path.join(parent, name)
             if not os.path.isfile(path):
-                raise ValueError(f"{path}: is no file that can be packed")
+                raise ValueError(f"{path}: cannot be packed: it is not a regular file")
             yield os.path.relpath(path, folder), path
 
 

@@ -192,7 +192,7 @@ class ShardReader(_Iterated):
 
     def _name(self, shard: int) -> str:
         what = f"shard {shard} of the data set" if hasattr(self.dataset, "shards") else "the data set"
-        return f"{what} says that it has {self.lengths[shard]} samples (`len`), but"
+        return f"{what} reports {self.lengths[shard]} samples (`len`), but"
 
 
 class StreamReader(_Iterated):
@@ -283,7 +283,7 @@ def _no_worker() -> Iterator[None]:
     worker._worker_info = None
     if get_worker_info() is not None:
         raise RuntimeError(
-            "this release of torch does not let firefly.data iterate a data set in a worker: num_workers=0"
+            "cannot iterate a data set in a worker with this version of torch; set num_workers=0"
         )
     try:
         yield

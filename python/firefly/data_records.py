@@ -66,7 +66,7 @@ def write_records(
                 memory = np.frombuffer(content, np.uint8)
             except (TypeError, ValueError, BufferError) as error:
                 what = f"{os.fspath(path)}: sample {number - 1} is {type(content).__name__}, not bytes"
-                raise TypeError(f"{what}: give `encode` a function that makes bytes of it") from error
+                raise TypeError(f"{what}: pass `encode`, a function that converts it to bytes") from error
             _call(_library().ffd_append, writer, memory.ctypes.data, memory.size)
         whole = True
     finally:
@@ -116,7 +116,7 @@ class Records(Dataset[Any]):
         outside = (wanted < 0) | (wanted >= self._length)
         if outside.any():
             index = indices[int(outside.argmax())]
-            raise IndexError(f"{self.path}: there is no sample {index}: it has {self._length}")
+            raise IndexError(f"{self.path}: sample {index} is out of range for {self._length} samples")
         places, batch = np.empty((len(wanted), 2), np.uint64), c_void_p()
         _call(_library().ffd_read, self._handle, wanted.ctypes.data, len(wanted), places.ctypes.data, byref(batch))
         try:

@@ -33,12 +33,12 @@ class Known:
         if self.samples != now.samples:
             return f"had {_count(self.samples)} and has {_count(now.samples)} now"
         if self.shards != now.shards:
-            return "has as many samples as before, but in other shards"
+            return "has as many samples as before, but in different shards"
         # Where nobody has looked, or looking does not help, there is nothing to compare.
         for at, (old, new) in enumerate(zip(self.looks, now.looks, strict=False)):
             # Other processors and libraries round real numbers otherwise.
             if old[0] != new[0] or not math.isclose(old[1], new[1], rel_tol=1e-3, abs_tol=1e-6):
-                return f"has as many samples as before, but sample {looked_at(self.samples or 0)[at]} is another"
+                return f"has as many samples as before, but sample {looked_at(self.samples or 0)[at]} differs"
         return None
 
 
@@ -79,11 +79,11 @@ class State:
     def from_dict(cls, record: Mapping[str, Any]) -> "State":
         """The state that `to_dict` made a record of, or a ValueError."""
         if not isinstance(record, Mapping) or not isinstance(record.get("version"), int):
-            raise ValueError("this is no state of firefly.data: it has no version")  # noqa: TRY004 one kind for all
+            raise ValueError("not a firefly.data state: it has no version")  # noqa: TRY004 - callers catch one type
         if record["version"] > VERSION:
             raise ValueError(
                 f"a later release of firefly saved this state of the data (version {record['version']}, and this "
-                f"release reads up to {VERSION}): go on with that release or a newer one"
+                f"release reads up to {VERSION}): resume with that release or a newer one"
             )
         try:
             fields = {name: value for name, value in record.items() if name != "check"}

@@ -1,4 +1,4 @@
-"""What a job and the scheduler say to each other: progress, checkpoints, and giving way.
+"""The job's interface to the scheduler: progress, checkpoints and preemption.
 
     from firefly import job
 
@@ -6,18 +6,17 @@
     for step in range(start, steps):
         train(step)
         job.report_progress(step)
-        job.report(loss=loss)               # a curve on the job's page
+        job.report(loss=loss)               # plotted in the web UI
         if job.should_suspend_together():   # every rank gets the same answer at the same step
             save(path)
             job.saved(step, path)
             sys.exit(0)
 
-Needs neither torch nor the rest of the package, and does nothing outside a job. A job is only asked to
-give way if it was submitted with `--suspendable`; it goes on later, as a new attempt. Who does not exit in
-time is ended.
+The module works without torch, and does nothing outside a job. A job is asked to suspend only if it was submitted
+with `--suspendable`. It resumes later as a new attempt. A job that does not exit in time is killed.
 
-Without Python: the file `suspend` in $FIREFLY_CONTROL appears when the job shall give way; lines written to
-the fifo `say` beside it tell of progress: `step 120`, `received 120`, `saved 120 /ckpt/120`, `leave 120`.
+Without Python: the file `suspend` appears in $FIREFLY_CONTROL when the job is preempted. Report progress by writing
+lines to the FIFO `say` in that directory: `step 120`, `received 120`, `saved 120 /ckpt/120`, `leave 120`.
 """
 
 import json
@@ -64,8 +63,8 @@ def _control(name: str) -> str | None:
             os.stat(folder)
         except OSError as error:
             warnings.warn(
-                f"this process cannot reach $FIREFLY_CONTROL ({error}): the scheduler hears nothing of its progress, "
-                "and it will be ended instead of asked to save",
+                f"this process cannot reach $FIREFLY_CONTROL ({error}): it cannot report progress to the scheduler, "
+                "and on preemption it will be killed instead of asked to save",
                 RuntimeWarning,
                 stacklevel=3,
             )
@@ -79,7 +78,7 @@ def _say(line: str, must: bool = False) -> None:
         return
     data = line.encode() + b"\n"
     if len(data) > _MOST_BYTES or "\n" in line:
-        raise ValueError(f"a path has less than {_MOST_BYTES} bytes and no line breaks: {line[:100]!r}")
+        raise ValueError(f"a checkpoint path must be one line of less than {_MOST_BYTES} bytes: {line[:100]!r}")
     for _ in range(100 if must else 1):
         try:
             fifo = os.open(path, os.O_WRONLY | os.O_NONBLOCK)
@@ -103,14 +102,14 @@ def resume_step() -> int | None:
 
 
 def resume_path() -> str | None:
-    """Where it was saved, as `saved` was told, or None."""
+    """The path that an earlier attempt passed to `saved`, or None."""
     return os.environ.get("FIREFLY_RESUME_FROM") or None
 
 
 def report_progress(step: int, saved: str | bool = False) -> None:
-    """Says that the job has come to `step`. Cheap: call it at every step, on every rank or on rank 0.
+    """Reports that the job has reached `step`. It is cheap enough for every step, on every rank or on rank 0.
 
-    `saved`: the step is saved; a string says where. It is what `saved()` does.
+    `saved`: True or a path also reports a checkpoint of this step, as `saved()` does.
     """
     global _step, _since
     _step = _number(step)
@@ -124,9 +123,9 @@ def report_progress(step: int, saved: str | bool = False) -> None:
 
 
 def report(**values: float) -> None:
-    """Draws curves on the job's page and in `ff job trace`: `report(loss=loss.item(), tokens_per_second=speed)`.
+    """Plots values in the web UI and in `ff job trace`: `report(loss=loss.item(), tokens_per_second=speed)`.
 
-    Cheap: call it at every step, on rank 0 or on those whose numbers differ.
+    It is cheap enough for every step. Call it on rank 0, or on each rank whose values differ.
     """
     for name, number in values.items():
         if name not in _curves:
@@ -135,10 +134,10 @@ def report(**values: float) -> None:
 
 
 def saved(step: int, path: str | os.PathLike | None = None) -> None:
-    """Says that `step` is saved, wholly: call it on rank 0 after all ranks have written their part.
+    """Reports a complete checkpoint of `step`. Call it on rank 0 after all ranks have written their part.
 
-    The next attempt finds it in `resume_step()` and `resume_path()`. Regular checkpoints count, too: the
-    scheduler rather suspends jobs that have little to lose.
+    The next attempt finds it in `resume_step()` and `resume_path()`. Report periodic checkpoints too: the
+    scheduler prefers to preempt jobs that have little work to lose.
     """
     report_progress(step, saved=os.fspath(path) if path else True)
 
@@ -162,8 +161,8 @@ def should_suspend() -> bool:
 def should_suspend_together(largest=None) -> bool:
     """Like `should_suspend`, with one answer for all ranks: call it on each of them at the same steps.
 
-    `largest(n)` gives every rank the largest `n` of all; by default torch.distributed does that, with one small
-    all-reduce. To spare it, ask only every few steps.
+    `largest(n)` returns the maximum of `n` over all ranks. The default is a small all-reduce with
+    torch.distributed. To reduce that cost, call this function only every few steps.
     """
     asked = int(should_suspend())
     if largest is None:
@@ -177,7 +176,7 @@ def _largest_by_torch(number: int) -> int:
     if dist is None or not dist.is_available() or not dist.is_initialized():
         if int(os.environ.get("WORLD_SIZE", "1")) > 1:
             raise RuntimeError(
-                "the ranks cannot agree: call torch.distributed.init_process_group first, or pass `largest`"
+                "cannot agree on suspension without a process group: call torch.distributed.init_process_group first, or pass `largest`"
             )
         return number
     import torch
@@ -188,10 +187,10 @@ def _largest_by_torch(number: int) -> int:
 
 
 def leave() -> bool:
-    """Asked to give way, and with everything saved: ends all ranks of the job at once, wherever they are.
+    """Terminates all ranks immediately if the job is being preempted. Call it after saving.
 
-    For programs in which one rank saves and the others do not know of it. Returns, with False, only if the job is not
-    asked to give way.
+    It is for programs in which one rank saves without involving the others. It returns False if the job is
+    not being preempted.
     """
     if not should_suspend():
         return False
@@ -201,7 +200,7 @@ def leave() -> bool:
 
 
 def time_left() -> float | None:
-    """Seconds until the job is ended if it does not exit, or None if it is not asked to."""
+    """Seconds until a preempted job is killed, or None if the job is not being preempted."""
     path = _control("suspend")
     try:
         with open(path or os.devnull) as file:
@@ -214,5 +213,5 @@ def time_left() -> float | None:
 def _number(step: int) -> int:
     number = int(step)
     if number < 0:
-        raise ValueError(f"a step is not negative: {step}")
+        raise ValueError(f"a step must not be negative: {step}")
     return number

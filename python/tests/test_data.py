@@ -176,7 +176,7 @@ def test_who_can_skip_reads_nothing_again():
             assert next(iter(after))[0][0] == 110
         assert len(read) == again + 20
         texts = [str(each.message) for each in told]
-        assert texts == ["the data set has no method `skip`: it is read from its start to come to sample 100"] * bool(
+        assert texts == ["the data set has no method `skip`: it is reread from the start up to sample 100"] * bool(
             again
         )
 
@@ -391,8 +391,8 @@ def test_ranks_that_differ_are_named_on_all():
             "`seed` is 1 on rank 1 and 0 on rank 0",
             "`batch_size` is 9 on rank 1 and 8 on rank 0",
             "rank 1: the last batch of an epoch can be as small as 1, too few for 2 ranks",
-            "rank 1 has another data set than rank 0: compared with that one, it had 40 samples and has 41 samples now",
-            "rank 1 has another data set than rank 0: compared with that one, it has as many samples as before",
+            "rank 1 has a different data set from rank 0: in comparison, it had 40 samples and has 41 samples now",
+            "rank 1 has a different data set from rank 0: in comparison, it has as many samples as before",
             "rank 1: the data set changed since the state was saved: it has as many samples as before, but sample 0",
         ],
         strict=True,
@@ -417,15 +417,15 @@ def test_a_data_set_that_changed():
     assert goes_on(TensorDataset(images), state) == 4
     for other, how in (
         (TensorDataset(images[:19]), "it had 20 samples and has 19 samples now"),
-        (TensorDataset(images.flip(0)), "sample 0 is another"),
+        (TensorDataset(images.flip(0)), "sample 0 differs"),
         (TensorDataset(images.double()), None),  # as large, and rounded otherwise: the same
-        (TensorDataset(images.view(20, 9)), "sample 0 is another"),
+        (TensorDataset(images.view(20, 9)), "sample 0 differs"),
     ):
         if how:
             with pytest.raises(ValueError, match=f"the data set changed since the state was saved: .*{how}"):
                 goes_on(other, state)
         assert goes_on(other, state, accept_changes=True) == 4
-    with pytest.raises(ValueError, match="in other shards"):
+    with pytest.raises(ValueError, match="in different shards"):
         goes_on(Sharded([10, 10]), saved(Sharded([15, 5])))
     with pytest.raises(ValueError, match="it has 3 samples now, and 4 of epoch 0 were consumed"):
         goes_on(Stream(3), saved(Stream(20)))
@@ -452,31 +452,31 @@ def test_samples_with_a_generator_of_their_own_are_told_of():
             return numpy.random.default_rng().random()
 
     batches = Batches(Own(20), 4)
-    with pytest.warns(UserWarning, match="sample 0 is another each time it is read"):
+    with pytest.warns(UserWarning, match="sample 0 differs each time it is read"):
         next(iter(batches))
     again = Batches(Own(20), 4)
     again.load_state_dict(batches.state_dict())
-    with pytest.warns(UserWarning, match="sample 0 is another"):
+    with pytest.warns(UserWarning, match="sample 0 differs"):
         assert len(list(again)) == 4
 
 
 @pytest.mark.parametrize(
     ("arguments", "options", "error"),
     [
-        ((range(10), 5), {"seed": -1}, "seed is a whole number from 0 up, not -1"),
-        ((range(10), 0), {}, "batch_size is a whole number from 1 up"),
-        ((range(10), 2.5), {}, "batch_size is a whole number"),
+        ((range(10), 5), {"seed": -1}, "seed must be an integer of at least 0, not -1"),
+        ((range(10), 0), {}, "batch_size must be an integer of at least 1"),
+        ((range(10), 2.5), {}, "batch_size must be an integer"),
         (([], 5), {}, "the data set is empty"),
         ((range(10), 11), {}, "a batch of 11 is larger than the data set, which has 10 samples"),
         ((Stream(0), 5), {}, "the data set is empty"),
         ((Stream(10), 11), {}, "a batch of 11 is larger than the data set, which has 10 samples"),
         ((Sharded([0, 0]), 5), {}, "the data set is empty"),
-        ((Stream(10), 5), {"shuffle": True}, "keeps its own order"),
+        ((Stream(10), 5), {"shuffle": True}, "cannot shuffle an iterable data set"),
         ((iter(range(10)), 5), {}, "an iterator can be read only once"),
-        ((7, 5), {}, "int is no data set"),
-        ((range(10), 5), {"rank": 1}, "`rank` and `ranks` go together"),
+        ((7, 5), {}, "int is not a data set"),
+        ((range(10), 5), {"rank": 1}, "pass both `rank` and `ranks`, or neither"),
         ((range(10), 5), {"rank": 2, "ranks": 2}, "rank 2 of 2 does not exist"),
-        ((range(10), 5), {"rank": 0, "ranks": 6}, "can be as small as 5, too few for 6 ranks: give a batch_size of 12"),
+        ((range(10), 5), {"rank": 0, "ranks": 6}, "can be as small as 5, too few for 6 ranks: use a batch_size of 12"),
         ((range(11), 5), {"rank": 0, "ranks": 4}, "can be as small as 3, too few for 4 ranks"),
         ((Stream(10), 5), {"rank": 0, "ranks": 4}, "can be as small as 3, too few for 4 ranks"),
         ((range(10), 5), {"sampler": [1]}, "takes no `sampler`: the order follows from `seed`"),
@@ -504,7 +504,7 @@ def test_one_pass_at_a_time():
     first = iter(batches)
     next(first)
     next(iter(batches))
-    with pytest.raises(RuntimeError, match="this pass is over: another one has begun, or a state was loaded"):
+    with pytest.raises(RuntimeError, match="this iterator is invalid: another loop has started, or a state was loaded"):
         next(first)
     assert batches.position == 10
 

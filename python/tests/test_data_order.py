@@ -203,7 +203,7 @@ def test_a_damaged_record_is_refused():
     with pytest.raises(ValueError, match="is damaged"):
         State.from_dict({**RECORD, "position": 641})
     for nothing in ({}, None, [], {"version": "1"}, {"epoch": 1}):
-        with pytest.raises(ValueError, match="no state of firefly.data"):
+        with pytest.raises(ValueError, match="not a firefly.data state"):
             State.from_dict(nothing)
     with pytest.raises(ValueError, match=r"a later release of firefly saved .* \(version 2,"):
         State.from_dict({**RECORD, "version": 2, "more": 1})
@@ -215,8 +215,8 @@ def test_how_a_data_set_changed():
     assert known.difference(Known(1001, None, known.looks)) == "had 1000 samples and has 1001 samples now"
     assert known.difference(Known(None)) == "had 1000 samples and has no known length now"
     other = Known(1000, None, (known.looks[0], (124, 0.51)))
-    assert known.difference(other) == "has as many samples as before, but sample 333 is another"
-    assert known.difference(Known(1000, 5)) == "has as many samples as before, but in other shards"
+    assert known.difference(other) == "has as many samples as before, but sample 333 differs"
+    assert known.difference(Known(1000, 5)) == "has as many samples as before, but in different shards"
     # Rounding is no change, and who has not looked cannot tell.
     assert known.difference(Known(1000, None, ((123, 0.250001), (124, 0.5)))) is None
     assert known.difference(Known(1000)) is None

@@ -55,7 +55,7 @@ def test_any_samples_in_any_order(packed, cache):
         assert records.__getitems__(wanted) == [samples[index] for index in wanted]
     # Neighbours, joined to large requests.
     assert records.__getitems__(range(len(samples))) == samples
-    with pytest.raises(IndexError, match=r"packed: there is no sample 1200: it has 1200"):
+    with pytest.raises(IndexError, match=r"packed: sample 1200 is out of range for 1200 samples"):
         records.__getitems__([3, 1200])
 
 
@@ -163,7 +163,7 @@ def test_what_a_sample_can_be(tmp_path):
     rows = [{"text": "one"}, {"text": "two"}]
     write_records(tmp_path / "rows", rows, lambda row: json.dumps(row).encode())
     assert list(Records(tmp_path / "rows", json.loads)) == rows
-    with pytest.raises(TypeError, match="new: sample 1 is str, not bytes: give `encode`"):
+    with pytest.raises(TypeError, match="new: sample 1 is str, not bytes: pass `encode`"):
         write_records(tmp_path / "new", [b"a", "b"])
     with pytest.raises(ValueError, match="new: sample 1 has 4294967296 bytes, but the limit is 4294967295"):
         write_records(tmp_path / "new", [b"a", numpy.empty(1 << 32, numpy.uint8)])
@@ -257,10 +257,10 @@ def test_commands(tmp_path, monkeypatch, capsys):
 
     assert command("pack", "folder", "packed") == (0, "packed: 2 samples\n")
     assert [sample.split(b"\0", 1) for sample in Records("packed")] == [[b"2.png", b""], [b"cats/1.png", b"one\0"]]
-    assert command("check", "packed") == (0, "packed: 2 samples, all whole\n")
+    assert command("check", "packed") == (0, "packed: 2 samples, no corruption\n")
     for arguments, what in (
         (("pack", "folder", "packed"), "packed: exists already"),
-        (("pack", "folder", "folder/packed"), "folder/packed: lies in the folder"),
+        (("pack", "folder", "folder/packed"), "folder/packed: is inside the directory"),
         (("pack", "nowhere", "other"), "nowhere"),
         (("check", "folder"), "folder: contains no packed samples"),
     ):

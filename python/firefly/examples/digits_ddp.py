@@ -170,8 +170,8 @@ def reduce_stats() -> dict:
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--data", required=True, type=Path, help="folder written by prepare_digits")
-    parser.add_argument("--checkpoint", type=Path, help="folder for checkpoints; none are written without it")
+    parser.add_argument("--data", required=True, type=Path, help="directory written by prepare_digits")
+    parser.add_argument("--checkpoint", type=Path, help="directory for checkpoints; none are written without it")
     parser.add_argument("--layout", choices=["files", "packed"], default="packed", help="how to read the samples")
     parser.add_argument("--backend", default="ffreduce")
     parser.add_argument("--epochs", type=int, default=16)
@@ -182,7 +182,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--threads", type=int, default=1, help="compute threads per rank")
     parser.add_argument("--checkpoint-every", type=int, default=50, metavar="STEPS")
     parser.add_argument("--log-every", type=int, default=20, metavar="STEPS")
-    parser.add_argument("--timeout", type=float, default=60, metavar="SECONDS", help="of each collective")
+    parser.add_argument("--timeout", type=float, default=60, metavar="SECONDS", help="timeout of each collective")
     return parser.parse_args()
 
 

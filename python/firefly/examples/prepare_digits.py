@@ -63,9 +63,9 @@ def npy(array: np.ndarray) -> bytes:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--out", required=True, type=Path, help="folder to write, made when missing")
+    parser.add_argument("--out", required=True, type=Path, help="output directory, created if missing")
     parser.add_argument("--csv", help="digits.csv or digits.csv.gz instead of scikit-learn")
-    parser.add_argument("--packed-only", action="store_true", help="no single image files")
+    parser.add_argument("--packed-only", action="store_true", help="write no individual image files")
     args = parser.parse_args()
 
     pixels, labels = load(args.csv)

@@ -29,14 +29,14 @@ def train(
 ) -> None:
     """Trains what `make` returns with AdamW, under whatever plan the command line gives. `about` is for --help."""
     parser = argparse.ArgumentParser(description=about)
-    parser.add_argument("--plan", help='how the ranks share the work, such as "dp=2 tp=2" [env: FIREFLY_PLAN]')
-    parser.add_argument("--backend", help="of torch.distributed: ffreduce (default on the CPU), gloo, nccl")
-    parser.add_argument("--batch", type=int, default=batch, help="samples in a step, of all ranks [%(default)s]")
-    parser.add_argument("--epochs", type=int, default=epochs, help="[%(default)s]")
-    parser.add_argument("--steps", type=int, help="end after so many, wherever the epochs stand")
+    parser.add_argument("--plan", help='parallelism plan, such as "dp=2 tp=2" [env: FIREFLY_PLAN]')
+    parser.add_argument("--backend", help="torch.distributed backend: ffreduce (default on the CPU), gloo, nccl")
+    parser.add_argument("--batch", type=int, default=batch, help="global batch size [%(default)s]")
+    parser.add_argument("--epochs", type=int, default=epochs, help="number of epochs [%(default)s]")
+    parser.add_argument("--steps", type=int, help="stop after this many steps")
     parser.add_argument("--rate", type=float, default=rate, help="learning rate [%(default)s]")
-    parser.add_argument("--checkpoints", metavar="FOLDER", help="go on from the last one there, and write more")
-    parser.add_argument("--every", type=int, default=100, metavar="STEPS", help="between two of them [%(default)s]")
+    parser.add_argument("--checkpoints", metavar="DIR", help="directory to resume from and save checkpoints to")
+    parser.add_argument("--every", type=int, default=100, metavar="STEPS", help="checkpoint interval [%(default)s]")
     options = parser.parse_args()
 
     run = scale.start(options.plan, backend=options.backend)
@@ -67,7 +67,7 @@ def train(
     if speaks:
         if losses:
             print(f"\nloss\n{curve(losses)}\n")
-        print(f"{len(losses)} steps, {len(losses) / seconds:.1f} a second; weights and optimizer: {bits[:16]}")
+        print(f"{len(losses)} steps, {len(losses) / seconds:.1f} per second; digest of weights and optimizer: {bits[:16]}")
     dist.destroy_process_group()
 
 

@@ -25,5 +25,5 @@ __all__ = [
 
 def __getattr__(name: str) -> object:
     raise AttributeError(
-        f"hfai.{name} is not there: of hfai, Firefly has what {client.__name__} names; see docs/moving.md"
+        f"hfai.{name} is not available: Firefly provides only the functions of {client.__name__}; see docs/moving.md"
     )

@@ -55,7 +55,7 @@ def receive_suspend_command(timeout: int = 500, raise_exception: bool = False) -
 def go_suspend(timeout: int = 500, raise_exception: bool = False) -> None:
     """Ends the job's processes on all nodes; it goes on later. Returns only if nobody has asked for that."""
     if not job.leave():
-        _failed("go_suspend: nobody has asked the job to give way, so it goes on", raise_exception)
+        _failed("go_suspend: the job is not being preempted, so it continues", raise_exception)
 
 
 def get_whole_life_state() -> int | None:
@@ -79,9 +79,9 @@ def set_watchdog_time(seconds: int) -> dict[str, object] | None:
     """Nothing ends a job here because it is silent, so it has as long as it wants."""
     if _job() is None:
         return None
-    told = "jobs are not ended for being silent; `ff run --progress-timeout` watches over steps"
-    print(f"hfai: set_watchdog_time: {told}", file=sys.stderr)
-    return {"success": 1, "msg": told}
+    message = "there is no log watchdog; use `ff run --progress-timeout` to detect stalled steps"
+    print(f"hfai: set_watchdog_time: {message}", file=sys.stderr)
+    return {"success": 1, "msg": message}
 
 
 def set_priority(priority: int, timeout: int = 500, raise_exception: bool = False) -> bool:
@@ -98,5 +98,5 @@ def set_priority(priority: int, timeout: int = 500, raise_exception: bool = Fals
             [ff, "job", "priority", f"j{number}", wanted], check=False, capture_output=True, text=True, timeout=timeout
         )
     except subprocess.TimeoutExpired:
-        return _failed(f"set_priority: no answer within {timeout} s", raise_exception)
+        return _failed(f"set_priority: `ff job priority` timed out after {timeout} s", raise_exception)
     return done.returncode == 0 or _failed(f"set_priority: {done.stderr.strip()}", raise_exception)
