@@ -1,15 +1,15 @@
-"""Batches in an order that no stop and no number of ranks changes.
+"""Resumable batches whose order does not depend on restarts or on the number of ranks.
 
     from firefly.data import Batches
 
-    batches = Batches(dataset, 512, num_workers=4)       # was: DataLoader(dataset, 64, sampler=..., num_workers=4)
+    batches = Batches(dataset, 512, num_workers=4)       # replaces DataLoader(dataset, 64, sampler=...)
     for epoch in range(batches.epoch, 10):
         for batch in batches:                            # this rank's part of each global batch
             train(batch)
             save({"model": ..., "data": batches.state_dict()})
 
-docs/data.md is the manual. `data_order` has the order itself, `data_read` what runs in the loader's workers,
-`data_records` packed samples.
+See docs/data.md. `data_order` defines the order, `data_read` runs in the loader's workers, and `data_records`
+handles packed samples.
 """
 
 import os
@@ -27,12 +27,12 @@ from torch.utils.data import DataLoader, IterableDataset, default_collate
 from .data_order import Order, batches_left, smallest_batch
 from .data_read import MapReader, Reader, Request, ShardReader, StreamReader, too_small
 from .data_records import Records, write_records
-from .data_state import Known, State
+from .data_state import Identity, State
 
 __all__ = ["Batches", "Records", "write_records"]
 
-# What a DataLoader could be told about the order, and who decides it here.
-_DECIDED = {
+# DataLoader arguments that control the order, with the reason why each is rejected.
+_REJECTED_ARGUMENTS = {
     "sampler": "the order follows from `seed`",
     "batch_sampler": "the order follows from `seed`",
     "generator": "pass `seed` instead",
@@ -41,9 +41,9 @@ _DECIDED = {
 
 
 class Batches:
-    """The batches of a data set: iterate over it once for each epoch.
+    """The batches of a data set. Each iteration covers one epoch.
 
-    A pass goes on where the last one stopped, also in another process that has loaded the state.
+    An iteration continues where the last one stopped, also in another process that has loaded the state.
     """
 
     def __init__(
@@ -60,20 +60,21 @@ class Batches:
         collate_fn: Callable[[list], Any] | None = None,
         **loader: Any,
     ) -> None:
-        """
-        batch_size  samples in a batch, of all ranks together
-        seed        of the order, and of the random numbers that samples are made with
-        shuffle     by default whatever can be: samples that have an index, shards; a stream keeps its order
-        drop_last   leave out of each epoch what does not fill a batch
-        rank, ranks which part of each batch this process gets; by default its place in `group`. With a list of parts it
-                    gets one after the other, each collated for itself
-        group       the processes that share the batches; by default all of torch.distributed, or, where that is not
-                    initialized, RANK and WORLD_SIZE
+        """Creates the loader.
+
+        batch_size  the global batch size, over all ranks
+        seed        seeds the order and the samples' random numbers
+        shuffle     by default on for indexed and sharded data sets; a stream keeps its order
+        drop_last   skip the samples of each epoch that do not fill a batch
+        rank, ranks which part of each batch this process gets; by default its rank in `group`. A list of parts is
+                    yielded in order, each collated separately
+        group       the processes that share the batches; by default all of torch.distributed, or RANK and WORLD_SIZE
+                    if that is not initialized
         collate_fn, loader   DataLoader's own: num_workers, pin_memory, persistent_workers, prefetch_factor, ...
         """
         for name in loader:
-            if name in _DECIDED:
-                raise TypeError(f"Batches takes no `{name}`: {_DECIDED[name]}")
+            if name in _REJECTED_ARGUMENTS:
+                raise TypeError(f"Batches takes no `{name}`: {_REJECTED_ARGUMENTS[name]}")
         for name, number, least in (("batch_size", batch_size, 1), ("seed", seed, 0)):
             if not isinstance(number, int) or number < least:
                 raise ValueError(f"{name} must be an integer of at least {least}, not {number!r}")
@@ -101,16 +102,16 @@ class Batches:
                 "cannot shuffle an iterable data set: shuffle=True needs `__getitem__` and `__len__`, or `shards`"
             )
         self._shuffle = can_shuffle if shuffle is None else shuffle
-        # As a DataLoader has them.
+        # The same attributes as DataLoader.
         self.dataset, self.batch_size, self.drop_last = dataset, batch_size, drop_last
         self._length = length
         self._seed, self._epoch, self._position = seed, 0, 0
         self._weight = 1.0
         self._size = 0
-        self._pass: object = None
-        # Until its samples were looked at, a data set is taken for the one in the loaded state.
-        self._known = Known(length, None if mapped or lengths is None else crc32(repr(lengths).encode()))
-        self._looked = not mapped
+        self._iteration: object = None
+        # Until its samples are fingerprinted, the data set is assumed to match the loaded state.
+        self._identity = Identity(length, None if mapped or lengths is None else crc32(repr(lengths).encode()))
+        self._fingerprinted = not mapped
         self._skips = mapped or all(hasattr(each, "skip") for each in getattr(dataset, "shards", [dataset]))
 
         settings = (batch_size, length, self._shuffle, drop_last, collate_fn or default_collate)
@@ -125,55 +126,55 @@ class Batches:
         # A loader without a generator draws from the trainer's.
         self._generator = torch.Generator()
         self._loader = DataLoader(
-            reader, None, sampler=self._requests, collate_fn=_as_it_is, generator=self._generator, **loader
+            reader, None, sampler=self._requests, collate_fn=_unchanged, generator=self._generator, **loader
         )
 
     @property
     def epoch(self) -> int:
-        """The epoch that is under way, from 0."""
+        """The current epoch, counted from 0."""
         return self._epoch
 
     @property
     def position(self) -> int:
-        """How many samples of the epoch the training loops of all ranks have been given."""
+        """The number of samples of this epoch that were delivered to all ranks."""
         return self._position
 
     @property
     def size(self) -> int:
-        """How many samples all ranks together have in the last batch."""
+        """The global size of the latest batch."""
         return self._size
 
     @property
     def weight(self) -> float:
-        """What this rank's mean over the last batch counts in an average over ranks: 1 where all parts are equal."""
+        """The weight of this rank's mean over the latest batch in an average over ranks: 1 if all parts are equal."""
         return self._weight
 
     def __len__(self) -> int:
-        """Batches in a whole epoch."""
+        """The number of batches in a full epoch."""
         if self._length is None:
             raise TypeError("cannot count the batches: the data set has no length")
         return batches_left(0, self.batch_size, self._length, self.drop_last)
 
     def __iter__(self) -> Iterator[Any]:
-        """The batches that are left of the epoch."""
-        this = self._pass = object()
+        """Yields the remaining batches of the epoch."""
+        this = self._iteration = object()
         parts, ranks = self._rank()
         number = None
         if self._length is not None:
             number = batches_left(self._position, self.batch_size, self._length, self.drop_last)
         first = Request(self._seed, self._epoch, self._position, 0, parts[0], ranks)
-        self._requests.next = _requests(first, number, parts, look=not self._looked)
+        self._requests.next = _requests(first, number, parts, fingerprint=not self._fingerprinted)
         if self._position and not self._skips and parts[0] == 0:
-            self._skips = True  # said once
+            self._skips = True  # warn only once
             warnings.warn(
                 f"the data set has no method `skip`: it is reread from the start up to sample {self._position}",
                 stacklevel=2,
             )
         self._generator.manual_seed(Order(self._seed, self._epoch).seed(~self._position))
-        answers = iter(self._loader)
-        changed = None if self._looked else self._compare(next(answers)[2])
+        responses = iter(self._loader)
+        changed = None if self._fingerprinted else self._compare(next(responses)[2])
         self._agree(parts, ranks, changed or self._too_few(ranks))
-        for at, (size, mine, batch) in enumerate(answers, 1):
+        for at, (size, mine, batch) in enumerate(responses, 1):
             if size == 0:
                 break
             self._size = size
@@ -181,19 +182,21 @@ class Batches:
                 self._position += size
             self._weight = mine * ranks / size
             yield batch
-            if self._pass is not this:
+            if self._iteration is not this:
                 raise RuntimeError("this iterator is invalid: another loop has started, or a state was loaded")
         self._epoch, self._position = self._epoch + 1, 0
 
     def state_dict(self) -> dict[str, Any]:
-        """Where the training loop stands, the same on every rank. The batch that it was given last is consumed;
-        of a batch in several parts, when the last one was given."""
-        return State(self._seed, self._epoch, self._position, self._shuffle, self._known).to_dict()
+        """Returns the position in the data, which is identical on all ranks.
+
+        A batch counts as consumed once it, or its last part, has been yielded.
+        """
+        return State(self._seed, self._epoch, self._position, self._shuffle, self._identity).to_dict()
 
     def load_state_dict(self, state: Mapping[str, Any], accept_changes: bool = False) -> None:
-        """Goes on where `state` was taken, with its seed.
+        """Resumes at the position and with the seed of `state`.
 
-        If the data set has changed since, that is an error, here or at the first batch, unless `accept_changes`.
+        Unless `accept_changes` is set, a changed data set raises an error, here or at the first batch.
         """
         saved = State.from_dict(state)
         if saved.shuffle != self._shuffle:
@@ -201,15 +204,15 @@ class Batches:
                 f"the state was saved with shuffle={saved.shuffle}, and these batches have {self._shuffle}"
             )
         if not accept_changes:
-            changed = saved.known.difference(self._known)
+            changed = saved.identity.difference(self._identity)
             if changed:
                 raise ValueError(_CHANGED.format(changed))
         if self._length is not None and saved.position > self._length:
             raise ValueError(f"cannot resume at sample {saved.position}: the data set has only {self._length} samples")
-        if not self._looked:
-            self._known = replace(self._known, looks=() if accept_changes else saved.known.looks)
+        if not self._fingerprinted:
+            self._identity = replace(self._identity, fingerprints=() if accept_changes else saved.identity.fingerprints)
         self._seed, self._epoch, self._position = saved.seed, saved.epoch, saved.position
-        self._pass = None
+        self._iteration = None
 
     def _rank(self) -> tuple[tuple[int, ...], int]:
         if self._place is not None:
@@ -222,7 +225,7 @@ class Batches:
         return (rank,), dist.get_world_size(self._group)
 
     def _too_few(self, ranks: int) -> str | None:
-        """What is wrong if a rank is left without a sample: it could not take part in the step."""
+        """Returns an error message if a rank would get no sample, and so could not take part in a step."""
         if self._length is not None:
             smallest = smallest_batch(self._position, self.batch_size, self._length, self.drop_last)
         else:
@@ -234,26 +237,26 @@ class Batches:
             f"of {2 * ranks} or more, or drop_last=True and at least {ranks}"
         )
 
-    def _compare(self, looks: list | int) -> str | None:
-        """Takes note of what the samples look like, and says what has changed."""
-        if isinstance(looks, int):
+    def _compare(self, fingerprints: list | int) -> str | None:
+        """Records the samples' fingerprints, and returns an error message if they have changed."""
+        if isinstance(fingerprints, int):
             warnings.warn(
-                f"sample {looks} differs each time it is read, so it will also differ after a restart; draw its random "
-                "numbers from `random` or from the global generators of torch (CPU) and numpy",
+                f"sample {fingerprints} differs each time it is read, so it will also differ after a restart; "
+                "draw its random numbers from `random` or from the global generators of torch (CPU) and numpy",
                 stacklevel=3,
             )
-            looks = []
-        now = replace(self._known, looks=tuple((exact, size) for exact, size in looks))
-        changed = self._known.difference(now)
+            fingerprints = []
+        now = replace(self._identity, fingerprints=tuple((exact, size) for exact, size in fingerprints))
+        changed = self._identity.difference(now)
         if changed is None:
-            self._known, self._looked = now, True
+            self._identity, self._fingerprinted = now, True
         return changed and _CHANGED.format(changed)
 
-    def _agree(self, parts: tuple[int, ...], ranks: int, wrong: str | None) -> None:
-        """Raises on every rank what is wrong on one, or where they differ."""
+    def _agree(self, parts: tuple[int, ...], ranks: int, error: str | None) -> None:
+        """Raises on every rank if one has an error, or if their settings differ."""
         if ranks > 1 and _distributed():
             mine = {
-                "wrong": wrong,
+                "error": error,
                 "parts": parts,
                 "ranks": ranks,
                 "batch_size": self.batch_size,
@@ -262,9 +265,9 @@ class Batches:
             }
             everyone: list[Any] = [None] * dist.get_world_size(self._group)
             dist.all_gather_object(everyone, mine, group=self._group)
-            wrong = _disagreement(everyone)
-        if wrong:
-            raise ValueError(wrong)
+            error = _disagreement(everyone)
+        if error:
+            raise ValueError(error)
 
 
 _CHANGED = (
@@ -274,10 +277,10 @@ _CHANGED = (
 
 
 def _disagreement(everyone: list[dict[str, Any]]) -> str | None:
-    """What one rank says is wrong, or the first thing in which one differs from rank 0."""
+    """Returns the first rank's error, or the first difference from rank 0."""
     for at, each in enumerate(everyone):
-        if each["wrong"]:
-            return f"rank {at}: {each['wrong']}"
+        if each["error"]:
+            return f"rank {at}: {each['error']}"
     for at, each in enumerate(everyone):
         for name in ("ranks", "batch_size", "drop_last"):
             if each[name] != everyone[0][name]:
@@ -286,7 +289,7 @@ def _disagreement(everyone: list[dict[str, Any]]) -> str | None:
         for name in ("seed", "epoch", "position", "shuffle"):
             if state[name] != usual[name]:
                 return f"ranks differ: `{name}` is {state[name]} on rank {at} and {usual[name]} on rank 0"
-        other = State.from_dict(usual).known.difference(State.from_dict(state).known)
+        other = State.from_dict(usual).identity.difference(State.from_dict(state).identity)
         if other:
             return f"rank {at} has a different data set from rank 0: in comparison, it {other}"
     missing = set(range(everyone[0]["ranks"])).difference(*(each["parts"] for each in everyone))
@@ -305,20 +308,24 @@ def _has_indices(dataset: Any) -> bool:
 
 
 def _lengths(dataset: Any) -> list[int] | None:
-    """How many samples each shard of an iterable data set has; None if the data set does not know."""
+    """Returns the length of each shard of an iterable data set, or None if it has no length."""
     if hasattr(dataset, "__next__"):
         raise TypeError("an iterator can be read only once: pass the data set that creates it")
     if hasattr(dataset, "shards"):
         return [len(shard) for shard in dataset.shards]
     if not hasattr(dataset, "__iter__"):
-        raise TypeError(f"{type(dataset).__name__} is not a data set: it needs `__getitem__` and `__len__`, or `__iter__`")
+        raise TypeError(
+            f"{type(dataset).__name__} is not a data set: it needs `__getitem__` and `__len__`, or `__iter__`"
+        )
     return [len(dataset)] if hasattr(dataset, "__len__") else None
 
 
-def _requests(first: Request, number: int | None, parts: tuple[int, ...], look: bool) -> Iterator[Request | None]:
-    """What the loader's workers shall read in one pass: these parts of `number` batches, or of all that there are."""
-    # Not a method: what is left of a pass must not keep its `Batches`, and so the workers, alive.
-    if look:
+def _requests(
+    first: Request, number: int | None, parts: tuple[int, ...], fingerprint: bool
+) -> Iterator[Request | None]:
+    """Yields the requests of one iteration: `parts` of `number` batches, or of all batches if `number` is None."""
+    # Not a method, because an abandoned iteration must not keep its `Batches` and their workers alive.
+    if fingerprint:
         yield None
     for each in count() if number is None else range(number):
         for part in parts:
@@ -326,7 +333,7 @@ def _requests(first: Request, number: int | None, parts: tuple[int, ...], look: 
 
 
 class _Requests:
-    """The loader's sampler: it gives what the next pass asks for."""
+    """The loader's sampler, which yields the requests of the next iteration."""
 
     next: Iterator[Request | None] = iter(())
 
@@ -334,7 +341,7 @@ class _Requests:
         return self.next
 
 
-def _as_it_is(answer: Any) -> Any:
+def _unchanged(answer: Any) -> Any:
     return answer
 
 

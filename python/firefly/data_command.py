@@ -1,4 +1,4 @@
-"""python -m firefly.data: packs a folder of files, and checks what is packed."""
+"""The command `python -m firefly.data`, which packs a directory of files and verifies packed samples."""
 
 import argparse
 import os
@@ -36,7 +36,7 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def _files(folder: str) -> Iterator[tuple[str, str]]:
-    """Path in the folder, and path to open, of all files below it."""
+    """Yields the relative and the full path of every file below a directory."""
 
     def fail(error: OSError) -> None:
         raise error

@@ -1,13 +1,13 @@
-"""Which sample stands where: the order of `firefly.data`, as functions of numbers alone.
+"""The sample order of `firefly.data`, as pure functions.
 
-    an epoch      positions 0, 1, 2, ... of one order, which seed and epoch determine (`Order`)
-    a batch       a range of positions (`batch_at`); where it begins follows from what was consumed before
-    a rank        gets a range of each batch (`share`)
-    shards        are read in turn, and the turns follow from their lengths (`Turns`)
+    epoch    positions 0, 1, 2, ... of an order that seed and epoch determine (`Order`)
+    batch    a range of positions (`batch_at`), whose start follows from the samples consumed before
+    rank     gets a range of each batch (`share`)
+    shards   are interleaved in an order that follows from their lengths (`Turns`)
 
-So nothing here knows how many ranks or workers there are but `share`, and nothing is remembered but how many samples
-were consumed. Saved positions mean this order: a change to it is a new version of the state (docs/formats.md).
-Needs no other module of the package, nor torch.
+Only `share` depends on the number of ranks, and the only state is the number of consumed samples. Saved positions refer
+to this order, so a change needs a new state version (docs/formats.md). The module imports neither torch nor the rest of
+the package.
 """
 
 import hashlib
@@ -21,23 +21,23 @@ _64 = (1 << 64) - 1
 
 
 def _keys(number: int, *what: object) -> list[int]:
-    """`number` words of 64 bits that `what` determines."""
+    """Derives `number` 64-bit words from `what`."""
     digests = (hashlib.blake2b(repr((at, *what)).encode(), digest_size=8).digest() for at in range(number))
     return [int.from_bytes(digest, "little") for digest in digests]
 
 
 class Permutation:
-    """Numbers 0 to length - 1 in an order that looks random, without a list of them.
+    """A pseudorandom permutation of 0 to length - 1 in constant memory.
 
-    A Feistel network permutes the next larger power of two; who lands outside walks on until inside.
+    A Feistel network permutes the next power of two. Cycle walking maps results back into the range.
     """
 
     ROUNDS = 5
     # On fewer numbers the network reaches some orders much more often than others.
-    FEWEST_BITS = 6
+    MIN_BITS = 6
 
     def __init__(self, length: int, *key: object) -> None:
-        bits = max((length - 1).bit_length(), self.FEWEST_BITS)
+        bits = max((length - 1).bit_length(), self.MIN_BITS)
         self.length = length
         self._shift = bits // 2
         self._low, self._high = (1 << self._shift) - 1, (1 << (bits - self._shift)) - 1
@@ -59,7 +59,7 @@ class Permutation:
 
 
 class Order:
-    """The samples of one epoch: which one stands at a position, and what its random numbers begin with."""
+    """The order of one epoch: the sample and the random seed at each position."""
 
     def __init__(self, seed: int, epoch: int, length: int | None = None, shuffle: bool = False) -> None:
         self._permutation = Permutation(length, seed, epoch) if shuffle and length else None
@@ -69,7 +69,7 @@ class Order:
         return position if self._permutation is None else self._permutation[position]
 
     def seed(self, position: int) -> int:
-        """64 bits for the random generators that the sample at `position` meets."""
+        """Returns the 64-bit seed of the sample at `position`."""
         # splitmix64, of which this is the position-th number.
         word = (self._key + position * 0x9E3779B97F4A7C15) & _64
         word = (word ^ (word >> 30)) * 0xBF58476D1CE4E5B9 & _64
@@ -78,10 +78,10 @@ class Order:
 
 
 def batch_at(first: int, number: int, size: int, length: int, drop_last: bool = False) -> range:
-    """The positions of the `number`-th batch after `first`, in an epoch of `length`; empty behind the last.
+    """Returns the positions of the `number`-th batch after `first` in an epoch of `length`, or an empty range.
 
-    Batches have `size` samples. What does not fill the last one is shared by the last two, half each: so no batch
-    has less than half of `size`, and there is something in it for every rank.
+    Batches have `size` samples. The last two share the remainder equally, so that no batch has less than half of
+    `size` and every rank gets a sample.
     """
     start = first + number * size
     left = length - start
@@ -115,17 +115,17 @@ def share(batch: range, rank: int, ranks: int) -> range:
 
 
 class Turns:
-    """The order in which shards of known lengths are read: `RUN` samples of one, then of the next.
+    """The interleaving of shards with known lengths: `RUN` samples of one, then of the next.
 
-    `GROUP` shards take turns; when all of them are at their end the next ones follow. So a reader has few shards
-    open, and ranks and workers whose parts fall into different runs read different shards.
+    `GROUP` shards are interleaved at a time. A reader therefore has few shards open, and ranks and workers whose
+    parts fall into different runs read different shards.
     """
 
     RUN = 16
     GROUP = 64
 
     def __init__(self, lengths: Sequence[int], order: Order) -> None:
-        """`order` says in which order the shards come."""
+        """`order` is the order of the shards."""
         self._shards = [order.index(at) for at in range(len(lengths))]
         self._lengths = [lengths[shard] for shard in self._shards]
         groups = range(0, len(lengths), self.GROUP)
@@ -134,7 +134,7 @@ class Turns:
         self._stretches: list[tuple[int, int, list[int]]] = []
 
     def at(self, position: int) -> tuple[int, int, int]:
-        """Shard, place in it, and how many samples follow there (this one too) before the next shard's turn."""
+        """Returns the shard, the index in it, and the number of samples left in this run, including this one."""
         group = bisect_right(self._ends, position)
         if group != self._group:
             self._enter(group)

@@ -1,9 +1,8 @@
-"""Reads the samples of one batch for `firefly.data`, in the loader's worker processes or in the trainer itself.
+"""The readers of `firefly.data`, which run in the loader's worker processes or in the trainer.
 
-torch's DataLoader takes a reader for a map-style data set whose items are whole batches, asked for by a `Request`. So a
-worker has everything that the order depends on in hand, and the DataLoader keeps the answers in the order of the
-requests. Each answer is the number of samples that all ranks together have in the batch (0 behind the last batch), the
-number that this rank has, and these, collated.
+To torch's DataLoader, a reader is a map-style data set whose items are batches and whose indices are `Request`s. A
+request holds everything that the order depends on, and the DataLoader returns responses in request order. A response
+is the global batch size (0 after the last batch), this rank's number of samples, and those samples, collated.
 """
 
 import math
@@ -23,7 +22,7 @@ from torch.utils.data._utils import worker
 from . import _trace
 from .data_order import Order, Turns, batch_at, share
 from .data_records import Records
-from .data_state import looked_at
+from .data_state import probe_indices
 
 
 class Request(NamedTuple):
@@ -37,13 +36,13 @@ class Request(NamedTuple):
     ranks: int
 
 
-Answer = tuple[int, int, Any]
+Response = tuple[int, int, Any]
 
-_lane = _trace.Track("samples")
+_track = _trace.Track("samples")
 
 
-class Reader(Dataset[Answer]):
-    """What all readers do: the share of a batch, and random numbers that belong to samples."""
+class Reader(Dataset[Response]):
+    """The base of all readers: it selects a rank's part of a batch, and seeds each sample."""
 
     def __init__(
         self,
@@ -59,8 +58,8 @@ class Reader(Dataset[Answer]):
         self.epoch: tuple[int, int] | None = None
         self.order = Order(0, 0)
 
-    def __getitem__(self, request: Request) -> Answer:
-        with _lane.during("batch"), _random_numbers_of_our_own():
+    def __getitem__(self, request: Request) -> Response:
+        with _track.during("batch"), _preserved_random_state():
             if self.epoch != (request.seed, request.epoch):
                 self.epoch = request.seed, request.epoch
                 self.begin(request.seed, request.epoch)
@@ -74,12 +73,12 @@ class Reader(Dataset[Answer]):
                 )
             mine = share(batch, request.rank, request.ranks)
             samples = self.samples(mine)
-            # Random numbers that make a batch of samples (masks, mixtures) are no sample's.
+            # The random numbers of collation (masks, mixing) belong to no single sample.
             _seed(self.order.seed(~mine.start))
             return len(batch), len(samples), self.collate(samples)
 
     def begin(self, seed: int, epoch: int) -> None:
-        """An epoch begins, or another one is gone on with."""
+        """Starts or resumes an epoch."""
         self.order = Order(seed, epoch, self.length, self.shuffle)
 
     def batch(self, request: Request) -> range:
@@ -91,47 +90,47 @@ class Reader(Dataset[Answer]):
 
 
 class MapReader(Reader):
-    """Of a data set with `__getitem__`. A request that is None asks what the data set looks like."""
+    """A reader of a data set with `__getitem__`. The request None asks for the data set's fingerprints."""
 
-    def __getitem__(self, request: Request | None) -> Answer:
+    def __getitem__(self, request: Request | None) -> Response:
         if request is None:
-            with _random_numbers_of_our_own():
-                return 0, 0, self.looks()
+            with _preserved_random_state():
+                return 0, 0, self.fingerprints()
         return super().__getitem__(request)
 
     def samples(self, positions: range) -> list:
         samples = []
-        iterator = together(self.dataset, [self.order.index(position) for position in positions])
+        iterator = read_samples(self.dataset, [self.order.index(position) for position in positions])
         for position in positions:
             _seed(self.order.seed(position))
             samples.append(next(iterator))
         return samples
 
-    def looks(self) -> list[tuple[int, float]] | int:
-        """What `looked_at` samples look like, or the first that looks otherwise when it is read again."""
-        looks = []
+    def fingerprints(self) -> list[tuple[int, float]] | int:
+        """Returns the fingerprints of the probed samples, or the index of the first that differs when reread."""
+        fingerprints = []
         assert self.length is not None
-        for index in looked_at(self.length):
-            first, again = (self._look(index) for _ in range(2))
+        for index in probe_indices(self.length):
+            first, again = (self._fingerprint(index) for _ in range(2))
             if first != again:
                 return index
-            looks.append(first)
-        return looks
+            fingerprints.append(first)
+        return fingerprints
 
-    def _look(self, index: int) -> tuple[int, float]:
+    def _fingerprint(self, index: int) -> tuple[int, float]:
         _seed(index)
-        return look(self.dataset[index])
+        return fingerprint(self.dataset[index])
 
 
-def together(dataset: Any, indices: list[int]) -> Iterator:
-    """Samples, each made when it is asked for; packed ones are read together before."""
+def read_samples(dataset: Any, indices: list[int]) -> Iterator:
+    """Returns the samples lazily. Packed samples are first read in one request."""
     if type(dataset) is Subset:
-        return together(dataset.dataset, [dataset.indices[index] for index in indices])
+        return read_samples(dataset.dataset, [dataset.indices[index] for index in indices])
     return dataset.read(indices) if isinstance(dataset, Records) else map(dataset.__getitem__, indices)
 
 
-class _Iterated(Reader):
-    """Of a data set that is iterated: what is common to those with and without known lengths."""
+class _IterableReader(Reader):
+    """The base of the readers of iterable data sets."""
 
     def begin(self, seed: int, epoch: int) -> None:
         super().begin(seed, epoch)
@@ -140,14 +139,14 @@ class _Iterated(Reader):
 
     @staticmethod
     def open(samples: Any, place: int) -> tuple[Iterator, int]:
-        """An iterator, and the place of what it gives next: `place`, or 0 if only reading leads there."""
+        """Returns an iterator and the index of its next sample: `place`, or 0 if the data set cannot skip."""
         if place and hasattr(samples, "skip"):
             return iter(samples.skip(place)), place
         return iter(samples), 0
 
 
-class ShardReader(_Iterated):
-    """Of shards that know their lengths: each reader opens those that its samples are in."""
+class ShardReader(_IterableReader):
+    """A reader of shards with known lengths. It opens only the shards that hold its samples."""
 
     def __init__(self, dataset: Any, lengths: Sequence[int], *settings: Any) -> None:
         super().__init__(dataset, *settings)
@@ -195,16 +194,16 @@ class ShardReader(_Iterated):
         return f"{what} reports {self.lengths[shard]} samples (`len`), but"
 
 
-class StreamReader(_Iterated):
-    """Of a data set that does not know its length: every reader reads all of it.
+class StreamReader(_IterableReader):
+    """A reader of a data set without a length. Every reader reads all of it.
 
-    It reads one batch ahead, because the last two batches of an epoch share what is left.
+    It reads one batch ahead, because the last two batches of an epoch share the remainder.
     """
 
     def begin(self, seed: int, epoch: int) -> None:
         super().begin(seed, epoch)
         self.iterator: Iterator | None = None
-        # What was read and may be asked for, from position `at` on.
+        # The buffered samples, from position `at` on.
         self.read: deque = deque()
         self.at = 0
         self.ended = False
@@ -213,7 +212,7 @@ class StreamReader(_Iterated):
         start = request.first + request.number * self.size
         # The last batch begins up to half a batch earlier than if all were full.
         keep = max(request.first, start - self.size // 2)
-        # If reading fails, an iterator is at its end: the next try shall open another.
+        # A failed read exhausts the iterator, so a retry must open a new one.
         iterator, self.iterator = self.iterator, None
         with _no_worker():
             if iterator is None or keep < self.at:
@@ -226,9 +225,9 @@ class StreamReader(_Iterated):
                     self.read.append(next(iterator))
                 except StopIteration:
                     self.ended = True
-                self._forget(keep)
+                self._discard(keep)
         self.iterator = iterator
-        self._forget(keep)
+        self._discard(keep)
         end = self.at + len(self.read)
         if end < request.first:
             raise ValueError(
@@ -239,7 +238,7 @@ class StreamReader(_Iterated):
             raise ValueError(too_small(self.size, end))
         return batch_at(request.first, request.number, self.size, end, self.drop_last)
 
-    def _forget(self, before: int) -> None:
+    def _discard(self, before: int) -> None:
         while self.read and self.at < before:
             self.read.popleft()
             self.at += 1
@@ -249,7 +248,7 @@ class StreamReader(_Iterated):
 
 
 def too_small(size: int, length: int) -> str:
-    """Why no batch of `size` can be had."""
+    """Returns the error message for a data set that cannot fill a batch of `size`."""
     return (
         f"a batch of {size} is larger than the data set, which has {length} samples"
         if length
@@ -265,8 +264,8 @@ def _seed(seed: int) -> None:
 
 
 @contextmanager
-def _random_numbers_of_our_own() -> Iterator[None]:
-    """Leaves the generators as they were: without workers, they are the trainer's."""
+def _preserved_random_state() -> Iterator[None]:
+    """Restores the generators afterwards, because without workers they are the trainer's."""
     states = torch.default_generator.get_state(), random.getstate(), numpy.random.get_state()
     try:
         yield
@@ -278,29 +277,27 @@ def _random_numbers_of_our_own() -> Iterator[None]:
 
 @contextmanager
 def _no_worker() -> Iterator[None]:
-    """Hides from a data set that a worker reads it: many then leave out what they take for other workers' samples."""
+    """Hides the worker from the data set, which would otherwise skip the samples of other workers."""
     info = get_worker_info()
     worker._worker_info = None
     if get_worker_info() is not None:
-        raise RuntimeError(
-            "cannot iterate a data set in a worker with this version of torch; set num_workers=0"
-        )
+        raise RuntimeError("cannot iterate a data set in a worker with this version of torch; set num_workers=0")
     try:
         yield
     finally:
         worker._worker_info = info
 
 
-def look(sample: Any) -> tuple[int, float]:
-    """A checksum of all that is exact in a sample, and the mean size of its real numbers."""
+def fingerprint(sample: Any) -> tuple[int, float]:
+    """Returns a checksum of a sample's exact values, and the mean magnitude of its floating-point values."""
     exact: list[str] = []
     real: list[float] = []
-    _look(sample, exact, real)
+    _collect(sample, exact, real)
     size = math.fsum(real) / len(real) if real else 0.0
     return zlib.crc32("\n".join(exact).encode(errors="replace")), size if math.isfinite(size) else -1.0
 
 
-def _look(value: Any, exact: list[str], real: list[float]) -> None:
+def _collect(value: Any, exact: list[str], real: list[float]) -> None:
     if isinstance(value, float):
         real.append(abs(value))
     elif value is None or isinstance(value, (int, str, bytes)):
@@ -308,14 +305,14 @@ def _look(value: Any, exact: list[str], real: list[float]) -> None:
     elif isinstance(value, dict):
         exact.append(repr(list(value)))
         for each in value.values():
-            _look(each, exact, real)
+            _collect(each, exact, real)
     elif isinstance(value, (list, tuple)):
         exact.append(str(len(value)))
         for each in value:
-            _look(each, exact, real)
+            _collect(each, exact, real)
     elif isinstance(value, torch.Tensor) and value.layout == torch.strided:
         value = value.detach().cpu()
-        _look(value.double().numpy() if value.is_floating_point() else value.resolve_conj().numpy(), exact, real)
+        _collect(value.double().numpy() if value.is_floating_point() else value.resolve_conj().numpy(), exact, real)
     elif hasattr(value, "__array_interface__"):  # numpy's own, and images
         array = numpy.asarray(value)
         exact.append(f"{array.dtype.kind} {array.shape}")

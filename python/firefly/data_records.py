@@ -1,6 +1,6 @@
-"""Packed samples: any number of them in a few large files, read a batch at a time.
+"""Packed samples: many samples in a few large files, read one batch at a time.
 
-Files are written and read by python/native/src/records, without Python's lock; docs/formats.md has the format.
+python/native/src/records reads and writes the files without the GIL. docs/formats.md describes the format.
 """
 
 import ctypes
@@ -21,7 +21,7 @@ __all__ = ["Records", "write_records"]
 
 @cache
 def _library() -> ctypes.CDLL:
-    """Loaded when it is needed: `Batches` works without it."""
+    """Loads the library on first use, because `Batches` works without it."""
     return functions(
         ("ffd_open", c_int, (c_char_p, c_uint64, POINTER(c_void_p), c_void_p, Text)),
         ("ffd_read", c_int, (c_void_p, c_void_p, c_size_t, c_void_p, POINTER(c_void_p), Text)),
@@ -47,10 +47,10 @@ def write_records(
     part: int = 0,
     parts: int | None = None,
 ) -> int:
-    """Packs samples into the file `path`, which is whole or does not exist; gives their number.
+    """Packs samples into the file `path`, which appears atomically, and returns their number.
 
-    encode       makes bytes of a sample; without it samples are bytes, or what numpy takes for them
-    part, parts  several processes pack a data set together: each writes one of the parts in the folder `path`
+    encode       converts a sample to bytes; without it, samples must be bytes-like
+    part, parts  for several processes that pack one data set: each writes one part into the directory `path`
     """
     if parts is not None and not 0 <= part < parts:
         raise ValueError(f"part {part} of {parts} does not exist")
@@ -58,7 +58,7 @@ def write_records(
         raise ValueError("`part` needs `parts`")
     writer = c_void_p()
     _call(_library().ffd_create, os.fsencode(path), part, parts or 0, byref(writer))
-    number, whole = 0, False
+    number, complete = 0, False
     try:
         for number, sample in enumerate(samples, 1):
             content = sample if encode is None else encode(sample)
@@ -68,17 +68,17 @@ def write_records(
                 what = f"{os.fspath(path)}: sample {number - 1} is {type(content).__name__}, not bytes"
                 raise TypeError(f"{what}: pass `encode`, a function that converts it to bytes") from error
             _call(_library().ffd_append, writer, memory.ctypes.data, memory.size)
-        whole = True
+        complete = True
     finally:
-        _call(_library().ffd_finish, writer, whole)
+        _call(_library().ffd_finish, writer, complete)
     return number
 
 
 class Records(Dataset[Any]):
-    """The samples of a file or a folder that `write_records` or FFRecord has written.
+    """The samples of a file or directory that `write_records` or FFRecord wrote.
 
-    decode  makes a sample of its bytes, in the worker that reads it
-    cache   whether the system keeps in memory what was read; by default if all of it fits into half of the memory
+    decode  converts bytes to a sample, in the worker that reads it
+    cache   whether reads use the page cache; by default if the data set fits in half of the memory
     """
 
     def __init__(self, path: Path, decode: Callable[[bytes], Any] | None = None, *, cache: bool | None = None) -> None:
@@ -98,16 +98,16 @@ class Records(Dataset[Any]):
         return next(self.read([index]))
 
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
-        """torch's DataLoader asks so for a batch."""
+        """Returns a batch for torch's DataLoader."""
         return list(self.read(indices))
 
     def read(self, indices: Sequence[int]) -> Iterator[Any]:
-        """Samples that are read together, at once. Each is decoded when the iterator comes to it."""
+        """Reads several samples in one request. The iterator decodes them lazily."""
         contents = self._contents(indices)
         return iter(contents) if self.decode is None else map(self.decode, contents)
 
     def check(self) -> None:
-        """Reads everything, and raises what is damaged."""
+        """Reads all samples, and raises an error if one is corrupt."""
         _call(_library().ffd_check, self._handle, threads())
 
     def _contents(self, indices: Sequence[int]) -> list[bytes]:
@@ -128,7 +128,7 @@ class Records(Dataset[Any]):
         return {"path": self.path, "decode": self.decode, "cache": self.cache, "identity": self._identity}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """For a worker that is no fork: it opens the same files."""
+        """Reopens the files in a worker that was spawned instead of forked."""
         self.__init__(state["path"], state["decode"], cache=state["cache"])  # type: ignore[misc]
         if self._identity != state["identity"]:
             raise ValueError(f"{self.path}: the data set changed since this process's parent opened it")

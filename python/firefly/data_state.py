@@ -1,7 +1,7 @@
-"""What `firefly.data` saves: where a run stands in its data, in a few numbers that are the same on every rank.
+"""The saved state of `firefly.data`: a run's position in its data, which is identical on all ranks.
 
-A record that is damaged, or that a later release wrote, is refused, and two data sets tell in words how they differ.
-docs/formats.md has the fields. Needs no other module of the package, nor torch.
+Corrupt records and those of later releases are rejected. docs/formats.md lists the fields. The module imports neither
+torch nor the rest of the package.
 """
 
 import json
@@ -11,39 +11,39 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-__all__ = ["VERSION", "Known", "State", "looked_at"]
+__all__ = ["VERSION", "Identity", "State", "probe_indices"]
 
-# Of the fields, and of the order in which a position is a place.
+# The version of the fields, and of the sample order that positions refer to.
 VERSION = 1
 
 
 @dataclass(frozen=True)
-class Known:
-    """By what a data set is known again."""
+class Identity:
+    """The properties that identify a data set."""
 
     samples: int | None
-    """None if only reading to the end would tell."""
+    """None if the data set has no length."""
     shards: int | None = None
     """Checksum of the shards' lengths, where it has shards."""
-    looks: tuple[tuple[int, float], ...] = ()
-    """Of the samples `looked_at`: checksum of all that is exact in them, mean size of their real numbers."""
+    fingerprints: tuple[tuple[int, float], ...] = ()
+    """For each probed sample: a checksum of its exact values, and the mean magnitude of its floats."""
 
-    def difference(self, now: "Known") -> str | None:
-        """What is otherwise in `now`, in words that go on after "the data set"."""
+    def difference(self, now: "Identity") -> str | None:
+        """Describes how `now` differs, as the predicate of a sentence about the data set."""
         if self.samples != now.samples:
             return f"had {_count(self.samples)} and has {_count(now.samples)} now"
         if self.shards != now.shards:
             return "has as many samples as before, but in different shards"
-        # Where nobody has looked, or looking does not help, there is nothing to compare.
-        for at, (old, new) in enumerate(zip(self.looks, now.looks, strict=False)):
-            # Other processors and libraries round real numbers otherwise.
+        # Fingerprints are empty before the first batch, and for nondeterministic samples.
+        for at, (old, new) in enumerate(zip(self.fingerprints, now.fingerprints, strict=False)):
+            # Rounding differs between CPUs and libraries.
             if old[0] != new[0] or not math.isclose(old[1], new[1], rel_tol=1e-3, abs_tol=1e-6):
-                return f"has as many samples as before, but sample {looked_at(self.samples or 0)[at]} differs"
+                return f"has as many samples as before, but sample {probe_indices(self.samples or 0)[at]} differs"
         return None
 
 
-def looked_at(samples: int) -> list[int]:
-    """The samples by which a data set is known: the first, the last, and two between."""
+def probe_indices(samples: int) -> list[int]:
+    """Returns the indices of the fingerprinted samples: the first, the last, and two in between."""
     return sorted({0, samples // 3, 2 * samples // 3, samples - 1})
 
 
@@ -53,31 +53,31 @@ def _count(samples: int | None) -> str:
 
 @dataclass(frozen=True)
 class State:
-    """Where a run stands: `position` samples of `epoch` are consumed."""
+    """A run's progress: `position` samples of `epoch` are consumed."""
 
     seed: int
     epoch: int
     position: int
     shuffle: bool
-    known: Known
+    identity: Identity
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain numbers, for any checkpoint and for JSON."""
+        """Returns plain values, which suit any checkpoint and JSON."""
         fields = {
             "version": VERSION,
             "seed": self.seed,
             "epoch": self.epoch,
             "position": self.position,
             "shuffle": self.shuffle,
-            "samples": self.known.samples,
-            "shards": self.known.shards,
-            "looks": [list(look) for look in self.known.looks],
+            "samples": self.identity.samples,
+            "shards": self.identity.shards,
+            "looks": [list(each) for each in self.identity.fingerprints],
         }
         return {**fields, "check": _check(fields)}
 
     @classmethod
     def from_dict(cls, record: Mapping[str, Any]) -> "State":
-        """The state that `to_dict` made a record of, or a ValueError."""
+        """Parses the result of `to_dict`, or raises ValueError."""
         if not isinstance(record, Mapping) or not isinstance(record.get("version"), int):
             raise ValueError("not a firefly.data state: it has no version")  # noqa: TRY004 - callers catch one type
         if record["version"] > VERSION:
@@ -89,9 +89,9 @@ class State:
             fields = {name: value for name, value in record.items() if name != "check"}
             if record["check"] != _check(fields):
                 raise ValueError("its checksum is wrong")
-            looks = tuple((int(exact), float(size)) for exact, size in record["looks"])
-            known = Known(record["samples"], record["shards"], looks)
-            return cls(record["seed"], record["epoch"], record["position"], record["shuffle"], known)
+            fingerprints = tuple((int(exact), float(size)) for exact, size in record["looks"])
+            identity = Identity(record["samples"], record["shards"], fingerprints)
+            return cls(record["seed"], record["epoch"], record["position"], record["shuffle"], identity)
         except (KeyError, TypeError, ValueError) as error:
             why = f"it has no {error}" if isinstance(error, KeyError) else str(error)
             raise ValueError(f"the saved state of the data is damaged ({why}): load an earlier checkpoint") from None

@@ -1,4 +1,4 @@
-"""Many small reads and writes on an fs3 mount at once, without a system call for each: docs/ring.md."""
+"""Batched reads and writes on an fs3 mount, without a system call for each. See docs/ring.md."""
 
 import ctypes
 import math
@@ -47,16 +47,16 @@ def _descriptor(file: File) -> int:
 
 
 class Ring:
-    """Memory that this process shares with the mount that `file` lies on.
+    """A request queue and buffer that this process shares with the mount that holds `file`.
 
-    entries  reads and writes that may be on their way at once, 4096 at most
-    size     bytes of `memory`, 256 MiB at most
+    entries  the maximum number of requests in flight, at most 4096
+    size     the size of `memory` in bytes, at most 256 MiB
 
-    An OSError with errno ENOTSUP says that there is no ring for this file: read it as ever.
+    An OSError with errno ENOTSUP means that the file does not support rings; use ordinary reads instead.
     """
 
     memory: np.ndarray
-    """Where reads go and writes come from. What lies there is the mount's from `read` or `write` until that is done."""
+    """The buffer of reads and writes. Do not touch a request's range until the request has completed."""
 
     def __init__(self, file: File, entries: int = 256, size: int = 8 << 20) -> None:
         handle, length = c_void_p(), c_size_t()
@@ -75,25 +75,25 @@ class Ring:
         return self._handle
 
     def add(self, file: File) -> int:
-        """Shows the ring an open file; gives its name in `read` and `write`, good until the file is closed."""
+        """Registers an open file, and returns its handle for `read` and `write`, valid until the file is closed."""
         name = c_uint64()
         _check(_library().fs3_ring_add(self._open(), _descriptor(file), byref(name)))
         return name.value
 
     def read(self, file: int, offset: int, place: int, size: int, tag: int = 0) -> None:
-        """Writes down that `size` bytes from `offset` of a file are to be read to `memory[place:]`."""
+        """Queues a read of `size` bytes at `offset` of a file into `memory[place:]`."""
         _check(_library().fs3_ring_read(self._open(), file, offset, self._start + place, size, tag))
         self._pending += 1
 
     def write(self, file: int, offset: int, place: int, size: int, tag: int = 0) -> None:
-        """Writes down that `memory[place:][:size]` is to be written to a file at `offset`. When it is done, it is on storage."""
+        """Queues a write of `memory[place:][:size]` to a file at `offset`. A completed write is durable."""
         _check(_library().fs3_ring_write(self._open(), file, offset, self._start + place, size, tag))
         self._pending += 1
 
     def wait(self, least: int | None = None, timeout: float | None = None) -> list[tuple[int, int]]:
-        """Lets the mount begin, and waits until so many reads and writes are done, by default all, or for so many seconds.
+        """Submits the queued requests, and waits for `least` completions (default: all) or for `timeout` seconds.
 
-        Gives the tag of each that is done, and its bytes, or minus an errno.
+        Returns the tag of each completed request with its byte count, or with a negative errno.
         """
         done, count = np.empty((max(self._pending, 1), 2), np.int64), c_size_t()
         least = self._pending if least is None else least
@@ -102,7 +102,7 @@ class Ring:
             left = -1 if end is None else max(0, math.ceil((end - time.monotonic()) * 1000))
             wait, into = _library().fs3_ring_wait, done.ctypes.data
             errno = wait(self._open(), least, left, into, len(done), byref(count))
-            # As for all of Python's calls: the signal's handler has run, and has raised nothing.
+            # Retry after a signal whose handler did not raise, as Python's own calls do.
             if errno != EINTR:
                 break
         _check(errno)
@@ -110,5 +110,5 @@ class Ring:
         return [(tag % 2**64, result) for tag, result in done[: count.value].tolist()]
 
     def close(self) -> None:
-        """Gives everything back, the memory as soon as no array shows it any more."""
+        """Closes the ring. Its memory is released when no array refers to it any more."""
         self._handle, self.memory = None, np.empty(0, np.uint8)

@@ -24,10 +24,10 @@ class Augmented:
     def __getitem__(self, index):
         if not 0 <= index < self.length:
             raise IndexError(index)
-        return index, sample_of_luck()
+        return index, random_draws()
 
 
-def sample_of_luck():
+def random_draws():
     return torch.rand(1).item(), random.random(), numpy.random.rand()
 
 
@@ -40,7 +40,7 @@ class Stream(IterableDataset):
     def __iter__(self):
         info = get_worker_info()
         for index in range(self.first + (info.id if info else 0), self.length, info.num_workers if info else 1):
-            yield index, sample_of_luck()
+            yield index, random_draws()
 
 
 class SkippingStream(Stream):
@@ -61,7 +61,7 @@ class Shard:
         for index in range(self.first, self.first + self.length):
             if self.read is not None:
                 self.read.append(index)
-            yield index, sample_of_luck()
+            yield index, random_draws()
 
 
 class SkippingShard(Shard):
@@ -83,7 +83,7 @@ KINDS = {
 }
 
 
-def together(dataset, size, ranks=1, **options):
+def per_rank(dataset, size, ranks=1, **options):
     """One Batches for each rank, in this process."""
     return [Batches(dataset, size, rank=rank, ranks=ranks, collate_fn=list, **options) for rank in range(ranks)]
 
@@ -106,26 +106,26 @@ def same_on_all(everyone):
 def test_stops_ranks_and_workers_change_nothing(kind):
     """Numbers and random numbers of all samples, through two epochs."""
     for seed in range(4):
-        chance = random.Random(f"{kind} {seed}")
-        length, size = chance.randint(30, 60), chance.randint(7, 12)
+        rng = random.Random(f"{kind} {seed}")
+        length, size = rng.randint(30, 60), rng.randint(7, 12)
         dataset = KINDS[kind](length)
-        (alone,) = together(dataset, size, seed=seed)
+        (alone,) = per_rank(dataset, size, seed=seed)
         expected = [[sample for batch in alone for sample in batch] for _ in range(2)]
         assert [sorted(index for index, _ in epoch) for epoch in expected] == [list(range(length))] * 2
-        assert len({luck for epoch in expected for _, luck in epoch}) == 2 * length
+        assert len({draws for epoch in expected for _, draws in epoch}) == 2 * length
 
         seen, state = [[], []], None
         while state is None or state["epoch"] < 2:
-            workers = chance.choice([0, 0, 1, 2, 3])
-            persistent = {"persistent_workers": True} if workers and chance.random() < 0.5 else {}
+            workers = rng.choice([0, 0, 1, 2, 3])
+            persistent = {"persistent_workers": True} if workers and rng.random() < 0.5 else {}
             # The state brings the seed.
-            everyone = together(
-                dataset, size, chance.randint(1, 4), seed=0 if state else seed, num_workers=workers, **persistent
+            everyone = per_rank(
+                dataset, size, rng.randint(1, 4), seed=0 if state else seed, num_workers=workers, **persistent
             )
             for each in everyone:
                 if state:
                     each.load_state_dict(state)
-            stop = chance.randint(1, 12)
+            stop = rng.randint(1, 12)
             while stop and everyone[0].epoch < 2:
                 epoch = everyone[0].epoch
                 for batch in steps(everyone):
@@ -148,8 +148,8 @@ def test_torchs_own_loader_depends_on_its_workers():
 
     torch.manual_seed(0)
     assert [index for index, _ in read(Stream(20), 2)] != list(range(20))
-    luck = [read(Augmented(20), workers) for workers in (1, 2)]
-    assert luck[0] != luck[1]
+    draws = [read(Augmented(20), workers) for workers in (1, 2)]
+    assert draws[0] != draws[1]
 
 
 def test_ranks_read_their_own_shards():
@@ -161,7 +161,7 @@ def test_ranks_read_their_own_shards():
     assert sorted(index for each in read for index in each) == list(range(16 * 64))
 
 
-def test_who_can_skip_reads_nothing_again():
+def test_skip_avoids_rereading():
     for kind, again in ((SkippingShard, 0), (Shard, 100)):
         before = Batches(Sharded([200], kind), 10, collate_fn=list)
         for _ in before:
@@ -170,18 +170,18 @@ def test_who_can_skip_reads_nothing_again():
         read = []
         after = Batches(Sharded([200], kind, read), 10, collate_fn=list)
         after.load_state_dict(before.state_dict())
-        with warnings.catch_warnings(record=True) as told:
+        with warnings.catch_warnings(record=True) as warned:
             warnings.simplefilter("always")
             assert next(iter(after))[0][0] == 100
             assert next(iter(after))[0][0] == 110
         assert len(read) == again + 20
-        texts = [str(each.message) for each in told]
+        texts = [str(each.message) for each in warned]
         assert texts == ["the data set has no method `skip`: it is reread from the start up to sample 100"] * bool(
             again
         )
 
 
-def test_a_state_taken_anywhere_goes_on_right_there():
+def test_every_state_resumes_at_its_position():
     """Also after the last batch, where what follows an epoch is still to be done, and after the epoch."""
     batches = Batches(range(10), 5)
     states = [batches.state_dict()]
@@ -197,7 +197,7 @@ def test_a_state_taken_anywhere_goes_on_right_there():
     assert left == [2, 1, 0, 2]
 
 
-def test_another_batch_size_goes_on_in_the_same_order():
+def test_another_batch_size_keeps_the_order():
     whole = [sample for batch in Batches(range(50), 10, collate_fn=list) for sample in batch]
     seen, state = [], Batches(range(50), 10).state_dict()
     for size in (10, 7, 25):
@@ -211,7 +211,7 @@ def test_another_batch_size_goes_on_in_the_same_order():
     assert seen == whole
 
 
-def test_a_pass_takes_the_ranks_that_there_are(monkeypatch):
+def test_each_iteration_uses_the_current_ranks(monkeypatch):
     """A job goes on with fewer ranks, in the same process."""
     batches = Batches(range(40), 10, shuffle=False, collate_fn=list)
     monkeypatch.setenv("RANK", "1")
@@ -222,7 +222,7 @@ def test_a_pass_takes_the_ranks_that_there_are(monkeypatch):
     assert next(iter(batches)) == list(range(10, 20))
 
 
-def test_a_data_set_with_an_order_for_each_epoch_is_told_the_epoch():
+def test_set_epoch_is_called():
     class Ordered(Stream):
         def set_epoch(self, epoch):
             self.first = epoch
@@ -275,7 +275,7 @@ def test_the_trainers_random_numbers_are_left_alone():
         torch.manual_seed(0), random.seed(0), numpy.random.seed(0)
         for _ in Batches(dataset, 5) if dataset else ():
             pass
-        return sample_of_luck()
+        return random_draws()
 
     assert drawn(Augmented(20)) == drawn(Stream(20)) == drawn(None)
 
@@ -319,7 +319,7 @@ def test_ranks_share_batches_through_their_group():
             yield batch, batches.state_dict()
 
     parts = run(3, lambda rank: list(train(rank)))
-    (alone,) = together(Augmented(50), 16, seed=3)
+    (alone,) = per_rank(Augmented(50), 16, seed=3)
     for number, batch in enumerate(alone):
         assert [sample for rank in range(3) for sample in parts[rank][number][0]] == batch
         assert all(parts[rank][number][1] == alone.state_dict() for rank in range(3))
@@ -328,12 +328,12 @@ def test_ranks_share_batches_through_their_group():
 def test_jobs_of_other_sizes_go_on_where_one_stopped():
     """Each time all processes end, and others begin with what one of them had saved."""
     for seed in range(3):
-        chance = random.Random(seed)
-        (alone,) = together(Augmented(67), 9, seed=seed)
+        rng = random.Random(seed)
+        (alone,) = per_rank(Augmented(67), 9, seed=seed)
         expected = [sample for batch in alone for sample in batch]
         seen, state = [], None
         while len(seen) < 67:
-            ranks, workers, stop = chance.randint(1, 4), chance.randint(0, 2), chance.randint(1, 5)
+            ranks, workers, stop = rng.randint(1, 4), rng.randint(0, 2), rng.randint(1, 5)
 
             def train(rank, seed=seed, state=state, workers=workers, stop=stop):
                 batches = Batches(Augmented(67), 9, seed=seed, num_workers=workers, collate_fn=list)
@@ -343,7 +343,7 @@ def test_jobs_of_other_sizes_go_on_where_one_stopped():
 
             for parts in zip(*run(ranks, train), strict=True):
                 seen += [sample for batch, _ in parts for sample in batch]
-                state = chance.choice(parts)[1]
+                state = rng.choice(parts)[1]
         assert seen == expected
 
 
@@ -407,14 +407,14 @@ def test_a_data_set_that_changed():
         next(iter(batches))
         return batches.state_dict()
 
-    def goes_on(dataset, state, **options):
+    def resume(dataset, state, **options):
         batches = Batches(dataset, 4)
         batches.load_state_dict(state, **options)
         return len(list(batches))
 
     images = torch.rand(20, 3, 3)
     state = saved(TensorDataset(images))
-    assert goes_on(TensorDataset(images), state) == 4
+    assert resume(TensorDataset(images), state) == 4
     for other, how in (
         (TensorDataset(images[:19]), "it had 20 samples and has 19 samples now"),
         (TensorDataset(images.flip(0)), "sample 0 differs"),
@@ -423,17 +423,17 @@ def test_a_data_set_that_changed():
     ):
         if how:
             with pytest.raises(ValueError, match=f"the data set changed since the state was saved: .*{how}"):
-                goes_on(other, state)
-        assert goes_on(other, state, accept_changes=True) == 4
+                resume(other, state)
+        assert resume(other, state, accept_changes=True) == 4
     with pytest.raises(ValueError, match="in different shards"):
-        goes_on(Sharded([10, 10]), saved(Sharded([15, 5])))
+        resume(Sharded([10, 10]), saved(Sharded([15, 5])))
     with pytest.raises(ValueError, match="it has 3 samples now, and 4 of epoch 0 were consumed"):
-        goes_on(Stream(3), saved(Stream(20)))
+        resume(Stream(3), saved(Stream(20)))
     with pytest.raises(ValueError, match="saved with shuffle=True, and these batches have False"):
         Batches(range(20), 4, shuffle=False).load_state_dict(saved(range(20)))
 
 
-def test_four_samples_are_read_twice_to_know_the_data_set():
+def test_four_samples_are_read_twice_as_a_fingerprint():
     class Noted(list):
         def __getitem__(self, index):
             read.append(index)
@@ -446,7 +446,7 @@ def test_four_samples_are_read_twice_to_know_the_data_set():
     assert read == [0, 0, 10, 10, 20, 20, 29, 29, *range(30), *range(30)]
 
 
-def test_samples_with_a_generator_of_their_own_are_told_of():
+def test_samples_with_their_own_generator_cause_a_warning():
     class Own(Augmented):
         def __getitem__(self, index):
             return numpy.random.default_rng().random()

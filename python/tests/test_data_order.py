@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 from firefly.data_order import Order, Permutation, Turns, batch_at, batches_left, share, smallest_batch
-from firefly.data_state import Known, State
+from firefly.data_state import Identity, State
 
 SOURCE = Path(__file__).resolve().parents[1]
 
@@ -33,7 +33,7 @@ def consumed(random, seed, epoch, length, shuffle, prefetched=0):
                 seen += [order.index(each) for each in share(batch, rank, ranks)]
             position += len(batch)
         position = batch_at(first, stop - 1 + prefetched, size, length).stop
-        record = json.loads(json.dumps(State(seed, epoch, position, shuffle, Known(length)).to_dict()))
+        record = json.loads(json.dumps(State(seed, epoch, position, shuffle, Identity(length)).to_dict()))
         state = State.from_dict(record)
         seed, epoch, position, shuffle = state.seed, state.epoch, state.position, state.shuffle
     return seen
@@ -172,7 +172,7 @@ ORDER = [494, 957, 350, 728, 233, 870, 591, 742]
 SEEDS = [2824870743088961557, 9464791264429177940]
 TURNS = [(0, 0, 16), (2, 0, 16), (1, 1, 15), (0, 18, 14), (2, 32, 1)]
 
-STATE = State(7, 2, 640, True, Known(1000, None, ((123, 0.25), (124, 0.5))))
+STATE = State(7, 2, 640, True, Identity(1000, None, ((123, 0.25), (124, 0.5))))
 RECORD = {
     "version": 1,
     "seed": 7,
@@ -210,16 +210,18 @@ def test_a_damaged_record_is_refused():
 
 
 def test_how_a_data_set_changed():
-    known = STATE.known
-    assert known.difference(known) is None
-    assert known.difference(Known(1001, None, known.looks)) == "had 1000 samples and has 1001 samples now"
-    assert known.difference(Known(None)) == "had 1000 samples and has no known length now"
-    other = Known(1000, None, (known.looks[0], (124, 0.51)))
-    assert known.difference(other) == "has as many samples as before, but sample 333 differs"
-    assert known.difference(Known(1000, 5)) == "has as many samples as before, but in different shards"
+    identity = STATE.identity
+    assert identity.difference(identity) is None
+    assert (
+        identity.difference(Identity(1001, None, identity.fingerprints)) == "had 1000 samples and has 1001 samples now"
+    )
+    assert identity.difference(Identity(None)) == "had 1000 samples and has no known length now"
+    other = Identity(1000, None, (identity.fingerprints[0], (124, 0.51)))
+    assert identity.difference(other) == "has as many samples as before, but sample 333 differs"
+    assert identity.difference(Identity(1000, 5)) == "has as many samples as before, but in different shards"
     # Rounding is no change, and who has not looked cannot tell.
-    assert known.difference(Known(1000, None, ((123, 0.250001), (124, 0.5)))) is None
-    assert known.difference(Known(1000)) is None
+    assert identity.difference(Identity(1000, None, ((123, 0.250001), (124, 0.5)))) is None
+    assert identity.difference(Identity(1000)) is None
 
 
 def test_it_needs_no_torch():

@@ -12,25 +12,25 @@ from harness import run
 
 
 def trained(module, *options):
-    """What rank 0 says."""
+    """Returns a function that runs an example and returns its output."""
 
     def train(rank):
         sys.argv = ["trainer", *options]
-        said = io.StringIO()
-        with contextlib.redirect_stdout(said):
+        output = io.StringIO()
+        with contextlib.redirect_stdout(output):
             runpy.run_module(f"firefly.examples.{module}", run_name="__main__")
-        return said.getvalue()
+        return output.getvalue()
 
     return train
 
 
 @pytest.mark.parametrize("module, plan", [("gpt", "tp=2"), ("moe", "ep=2"), ("digits", "dp=2")])
 def test_a_trainer_learns_on_two_ranks(module, plan):
-    said, other = run(2, trained(module, "--plan", plan, "--steps", "4", "--batch", "8"))
-    assert "\n4 steps, " in said and "steps" not in other
+    output, other = run(2, trained(module, "--plan", plan, "--steps", "4", "--batch", "8"))
+    assert "\n4 steps, " in output and "steps" not in other
 
 
-def test_a_trainer_gives_the_same_bits_on_one_rank_and_on_two():
+def test_a_trainer_is_bitwise_reproducible_on_one_rank_and_on_two():
     train = trained("digits", "--plan", "reproducible microbatch=8", "--steps", "4", "--batch", "32")
     one, two = run(1, train)[0], run(2, train)[0]
     assert one.rsplit("optimizer: ")[1] == two.rsplit("optimizer: ")[1]

@@ -1,8 +1,8 @@
-"""Trains a small GPT, character by character, on the language reference that every Python brings along.
+"""Trains a small GPT, character by character, on Python's bundled language reference.
 
-    python -m firefly.examples.gpt
-    torchrun --nproc-per-node 4 -m firefly.examples.gpt --plan "dp=2 tp=2"
-    ff run -n 2 -- python -m firefly.examples.gpt --checkpoints /mnt/fs3/gpt
+python -m firefly.examples.gpt
+torchrun --nproc-per-node 4 -m firefly.examples.gpt --plan "dp=2 tp=2"
+ff run -n 2 -- python -m firefly.examples.gpt --checkpoints /mnt/fs3/gpt
 """
 
 from torch import nn
@@ -18,7 +18,7 @@ def feed_forward() -> nn.Module:
 
 
 def model() -> nn.Module:
-    return GPT(WIDTH, layers=3, heads=4, between=feed_forward)
+    return GPT(WIDTH, layers=3, heads=4, feed_forward=feed_forward)
 
 
 if __name__ == "__main__":

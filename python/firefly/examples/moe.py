@@ -1,7 +1,7 @@
 """Trains the model of `gpt` with a mixture of experts in each layer.
 
-    python -m firefly.examples.moe
-    torchrun --nproc-per-node 4 -m firefly.examples.moe --plan "dp=4 ep=4"
+python -m firefly.examples.moe
+torchrun --nproc-per-node 4 -m firefly.examples.moe --plan "dp=4 ep=4"
 """
 
 from torch import nn
@@ -19,7 +19,7 @@ def expert() -> nn.Module:
 
 
 def model() -> nn.Module:
-    return GPT(WIDTH, layers=2, heads=4, between=lambda: MixtureOfExperts(WIDTH, experts=8, top=2, expert=expert))
+    return GPT(WIDTH, layers=2, heads=4, feed_forward=lambda: MixtureOfExperts(WIDTH, experts=8, top=2, expert=expert))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What the trainers for firefly.scale share: their options, the loop, and the curve of the loss."""
+"""The options, training loop and loss plot that the firefly.scale examples share."""
 
 import argparse
 import time
@@ -27,7 +27,7 @@ def train(
     epochs: int,
     rate: float,
 ) -> None:
-    """Trains what `make` returns with AdamW, under whatever plan the command line gives. `about` is for --help."""
+    """Trains the model that `make` returns with AdamW, under the plan from the command line. `about` is for --help."""
     parser = argparse.ArgumentParser(description=about)
     parser.add_argument("--plan", help='parallelism plan, such as "dp=2 tp=2" [env: FIREFLY_PLAN]')
     parser.add_argument("--backend", help="torch.distributed backend: ffreduce (default on the CPU), gloo, nccl")
@@ -42,7 +42,7 @@ def train(
     run = scale.start(options.plan, backend=options.backend)
     run.shard(make(), lambda params: torch.optim.AdamW(params, lr=options.rate), loss)
 
-    speaks = dist.get_rank() == 0
+    is_main = dist.get_rank() == 0
     losses: list[float] = []
     began = time.monotonic()
     batches = run.batches(
@@ -55,29 +55,31 @@ def train(
             continue
         losses.append(value)
         step = run.steps + 1
-        if speaks:
+        if is_main:
             job.report(loss=value)
-        if speaks and step % 20 == 0:
+        if is_main and step % 20 == 0:
             recent = losses[-20:]
             print(f"step {step}: loss {sum(recent) / len(recent):.3f}", flush=True)
         if step == options.steps:
             run.stop()
     seconds = time.monotonic() - began
-    bits = run.digest()
-    if speaks:
+    digest = run.digest()
+    if is_main:
         if losses:
             print(f"\nloss\n{curve(losses)}\n")
-        print(f"{len(losses)} steps, {len(losses) / seconds:.1f} per second; digest of weights and optimizer: {bits[:16]}")
+        print(
+            f"{len(losses)} steps, {len(losses) / seconds:.1f} per second; digest of weights and optimizer: {digest[:16]}"
+        )
     dist.destroy_process_group()
 
 
 def curve(values: Sequence[float], width: int = 72, height: int = 8) -> str:
-    """Draws values as columns of text, means of neighbours where there are more than `width`."""
+    """Plots values as columns of text. More than `width` values are averaged."""
     width = min(width, len(values))
     ends = [len(values) * column // width for column in range(width + 1)]
     means = [sum(values[a:b]) / (b - a) for a, b in pairwise(ends)]
     low, high = min(means), max(means)
-    # The lowest still shows.
+    # The minimum gets a visible bar too.
     eighths = [1 + round((mean - low) / ((high - low) or 1) * (8 * height - 1)) for mean in means]
     rows = ["".join(_EIGHTHS[min(max(top - 8 * row, 0), 8)] for top in eighths) for row in reversed(range(height))]
     names = {0: f"{high:.3f}", height - 1: f"{low:.3f}"}

@@ -1,4 +1,4 @@
-"""Packages that programs from other platforms import.
+"""Compatibility packages for programs from other platforms.
 
-`firefly-names.pth` puts this folder behind all installed packages, so that a real one of the same name goes first.
+`firefly-names.pth` appends this directory to the import path, so an installed package of the same name wins.
 """

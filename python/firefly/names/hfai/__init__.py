@@ -1,4 +1,4 @@
-"""What `import hfai` finds on Firefly: the names by which jobs of HAI give way, on top of `firefly.job`."""
+"""A replacement for `hfai`: HAI's preemption functions, built on `firefly.job`."""
 
 from . import client
 from .client import (

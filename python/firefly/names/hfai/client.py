@@ -1,6 +1,6 @@
-"""`hfai.client`: how a job of HAI is asked to give way, and what it leaves to its next attempt.
+"""A replacement for `hfai.client`: preemption, and the state that a job leaves for its next attempt.
 
-`timeout` and `raise_exception` are as there: how long a call may take, and whether its failure is an exception.
+As in HAI, `timeout` limits a call's duration, and `raise_exception` turns a failure into an exception.
 """
 
 import os
@@ -23,7 +23,7 @@ __all__ = [
 
 
 class EXP_PRIORITY(IntEnum):
-    """Priorities mean the same here; AUTO is the usual one."""
+    """HAI's priorities, which have the same values in Firefly. AUTO is normal priority."""
 
     EXTREME_HIGH = 50
     VERY_HIGH = 40
@@ -48,25 +48,25 @@ def _failed(what: str, raise_exception: bool) -> bool:
 
 
 def receive_suspend_command(timeout: int = 500, raise_exception: bool = False) -> bool:
-    """Whether the job shall save and call `go_suspend`. Only processes of its first node hear of it."""
+    """Whether the job should save and call `go_suspend`. It is True only on the first node."""
     return os.environ.get("GROUP_RANK", "0") == "0" and job.should_suspend()
 
 
 def go_suspend(timeout: int = 500, raise_exception: bool = False) -> None:
-    """Ends the job's processes on all nodes; it goes on later. Returns only if nobody has asked for that."""
+    """Terminates the job on all nodes, to resume later. Returns only if the job is not being preempted."""
     if not job.leave():
         _failed("go_suspend: the job is not being preempted, so it continues", raise_exception)
 
 
 def get_whole_life_state() -> int | None:
-    """What the attempt before has set, or the job file; None outside a job."""
+    """Returns the value set by the previous attempt or the job file, or None outside a job."""
     if _job() is None:
         return None
     return job.resume_step() or int(os.environ.get("MARSV2_WHOLE_LIFE_STATE") or 0)
 
 
 def set_whole_life_state(state: int, timeout: int = 500, raise_exception: bool = True) -> bool:
-    """Leaves a number to the next attempt. It shows as the step that the job has saved."""
+    """Stores a number for the next attempt. It is shown as the job's saved step."""
     if _job() is None:
         return False
     if os.environ.get("GROUP_RANK", "0") != "0":
@@ -76,7 +76,7 @@ def set_whole_life_state(state: int, timeout: int = 500, raise_exception: bool =
 
 
 def set_watchdog_time(seconds: int) -> dict[str, object] | None:
-    """Nothing ends a job here because it is silent, so it has as long as it wants."""
+    """Has no effect, because Firefly does not kill jobs that write no logs."""
     if _job() is None:
         return None
     message = "there is no log watchdog; use `ff run --progress-timeout` to detect stalled steps"
