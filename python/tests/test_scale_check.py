@@ -1,11 +1,12 @@
 """The estimates of `python -m firefly.scale check`, compared with real runs."""
 
+from functools import partial
+
 import firefly
 import pytest
-import torch
-import torch._dynamo  # DDP imports it at its first use, which is slow: once here instead of in every rank
 from firefly import scale
-from firefly.scale.check import _in_subprocess, check, simulate
+from firefly.scale.check import check, simulate, verify
+from firefly.scale.processes import in_subprocesses
 from firefly.scale.tree import local, total_bytes
 from harness import OURS, run
 from peak import peak
@@ -66,11 +67,8 @@ def test_estimated_traffic_and_memory_match_a_real_run(script):
 
     measured = run(2, body)[0]
     options = {"ep=2": ["--experts"]}
-    checked = {
-        plan: _in_subprocess(lambda plan=plan: simulate(script, options.get(plan, []), plan, 2)) for plan in plans
-    }
+    checked = {plan: in_subprocesses(partial(simulate, script, options.get(plan, []), plan, 2))[0] for plan in plans}
     for plan, (sent, most) in zip(plans, measured, strict=True):
-        assert not isinstance(checked[plan], str), checked[plan]
         estimated = {}
         for (name, _), size in checked[plan].sent.items():
             name = name.replace("-", "")
@@ -122,3 +120,97 @@ for batch in run.batches(data, 4):
     message, _ = capfd.readouterr()
     # The gradients, 24 bytes for the loss weight, and 12 per model for its unused parameters.
     assert "weights            128 B" in message and "all-reduce         176 B" in message
+
+
+VERIFIED = """
+import sys
+import torch
+from torch import nn
+import firefly.scale as scale
+
+run = scale.start("zero=3 microbatch=2")
+with torch.device("meta"):
+    norm = nn.BatchNorm1d(8) if "--batch-norm" in sys.argv else nn.LayerNorm(8)
+    model = nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.5), norm, nn.Linear(8, 4))
+optimizer = torch.optim.AdamW
+if "--by-shard" in sys.argv:
+    class optimizer(torch.optim.SGD):
+        def step(self):
+            for param in self.param_groups[0]["params"]:
+                for_rank = getattr(param.grad, "_local_tensor", param.grad)
+                getattr(param, "_local_tensor", param).data.sub_(for_rank / for_rank.norm())
+run.shard(model, optimizer, nn.functional.mse_loss)
+data = list(zip(*torch.randn(2, 64, 4)))
+for batch in run.batches(data, 8, checkpoints=sys.argv[1], every=1):
+    run.step(batch)
+"""
+
+
+def test_verify_compares_a_script_with_one_process(tmp_path, capfd):
+    script, checkpoints = tmp_path / "train.py", tmp_path / "checkpoints"
+    script.write_text(VERIFIED)
+
+    def outcome(*flags, plan=None):
+        code = verify(str(script), [str(checkpoints), *flags], plan, 2)
+        output = capfd.readouterr()
+        return code, output.out or output.err
+
+    code, message = outcome()
+    assert code == 0 and message.startswith("dp=2 zero=3 microbatch=2 on 2 ranks equals one process in 3 steps"), (
+        message
+    )
+    code, message = outcome("--batch-norm")
+    assert code == 1 and "differs from one process in step 1: the gradient of 0.weight is off by" in message
+    code, message = outcome("--by-shard")
+    assert code == 1 and "differs from one process in step 1: 0.weight is off by" in message
+    code, message = outcome(plan="ep=2")
+    assert code == 1 and "refused: ep=2 does not fit Sequential" in message
+    assert not checkpoints.exists()
+
+
+LARGE = """
+import sys
+import torch
+import transformers
+import firefly.scale as scale
+
+run = scale.start()
+kind, layers, width, inner, heads = sys.argv[1], *map(int, sys.argv[2:])
+config = getattr(transformers, f"{kind}Config")(
+    vocab_size=32000, num_hidden_layers=layers, hidden_size=width, intermediate_size=inner,
+    num_attention_heads=heads, num_key_value_heads=8,
+)
+with torch.device("meta"):
+    model = getattr(transformers, f"{kind}ForCausalLM")(config)
+run.shard(model, torch.optim.AdamW)
+data = [{"input_ids": row, "labels": row} for row in torch.zeros(64, 512, dtype=torch.long)]
+for batch in run.batches(data, 64):
+    run.step(batch)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "model, plan, parameters_per_rank",
+    [
+        ("Llama 80 8192 28672 64", "dp=64 zero=3 recompute precision=bf16", 69.0e9 / 64),
+        ("Mixtral 2 4096 14336 32", "dp=8 ep=8", 2.82e9 / 8 + 0.346e9),
+    ],
+    ids=["70B", "experts"],
+)
+def test_large_models_on_the_meta_device_are_estimated(tmp_path, capfd, model, plan, parameters_per_rank):
+    script = tmp_path / "train.py"
+    script.write_text(LARGE)
+    (estimate,) = in_subprocesses(partial(simulate, str(script), model.split(), plan, None))
+    # AdamW has two f32 values per parameter.
+    assert estimate.memory["Optstate"] == pytest.approx(8 * parameters_per_rank, rel=0.02)
+    if model.startswith("Llama"):
+        assert verify(str(script), model.split(), plan, None) == 1
+        assert "verify a configuration with fewer layers" in capfd.readouterr().err
+
+
+def test_a_model_on_the_meta_device_is_estimated(tmp_path, capfd):
+    script = tmp_path / "train.py"
+    script.write_text(VERIFIED)
+    assert check(str(script), [str(tmp_path / "checkpoints")], None, 4) == 0
+    assert capfd.readouterr().out.startswith("dp=4 zero=3 microbatch=2: 4 ranks")

@@ -9,9 +9,9 @@ import pytest
 import torch
 import torch._dynamo  # DDP imports it at its first use, which is slow: once here instead of in every rank
 from firefly import scale
-from firefly.scale.tensor import shard_dims
+from firefly.scale.tensor_plan import shard_dims
 from harness import error_of, run
-from scale_models import Transformer, adamw, loss, texts
+from scale_models import Transformer, adamw
 from torch import nn
 
 
@@ -51,8 +51,7 @@ def test_a_nan_gradient_stops_all_ranks_before_the_step(plan):
 
     for message in run(2, body):
         assert message == (
-            "the gradient of first.weight is not finite; the model's output was not finite on rank 1. "
-            "No step was taken"
+            "the gradient of first.weight is not finite; the model's output was not finite on rank 1. No step was taken"
         )
 
 
@@ -61,15 +60,11 @@ def test_a_plan_that_does_not_fit_the_model_is_refused_by_the_layer():
         running = scale.start("tp=3")
         few = error_of(lambda: running.shard(nn.ModuleDict({"head": nn.Linear(4, 2)}), adamw))
         none = error_of(lambda: running.shard(nn.Conv1d(4, 4, 1), adamw))
-        running.shard(Transformer(), adamw, loss)
-        (words, target), *_ = texts(1)
-        heads = error_of(lambda: running.step((words[None], target[None])))
-        return few[:2], none[:2], heads[:2]
+        return few[:2], none[:2]
 
-    few, none, heads = run(3, body)[0]
+    few, none = run(3, body)[0]
     assert few == ("PlanError", "tp=3 does not fit head.weight: the dimension to shard has size 2")
     assert none == ("PlanError", "tp=3 does not fit Conv1d: it has no linear layer to shard")
-    assert heads[0] == "PlanError" and heads[1].startswith("tp=3 does not fit blocks.1.attention: ")
 
 
 def test_weights_from_the_meta_device_are_the_same_under_every_plan():

@@ -39,6 +39,11 @@ def test_a_plan_round_trips_through_text(text, message):
         ("tp=2 pp=3", 4, "tp * pp = 6 does not divide the 4 ranks"),
         ("fsdp copies=3", 4, "copies=3 does not divide dp=4"),
         ("ep=3", 4, "ep=3 does not divide dp=4"),
+        ("precision=fp8", 2, "precision must be auto or bf16"),
+        ("cp=3", 4, "cp = 3 does not divide the 4 ranks"),
+        ("cp=2 tp=2", 4, "cp=2 cannot be used with tp=2"),
+        ("offload", 2, "offload needs zero"),
+        ("offload zero=3 pp=2", 2, "offload cannot be used with pp=2"),
     ],
 )
 def test_a_plan_that_does_not_fit_is_refused_by_the_name_of_the_setting(text, ranks, says):

@@ -60,7 +60,7 @@ class Reproducible:
     """Assigns the microbatches of a run to ranks, and sums their gradients."""
 
     def __init__(self, plan: Plan, group: dist.ProcessGroup, device: torch.device) -> None:
-        for name in ("tp", "pp", "ep", "copies"):
+        for name in ("tp", "cp", "pp", "ep", "copies"):
             if getattr(plan, name) > 1:
                 why = "it splits matrix products" if name == "tp" else "it changes the order of sums"
                 raise PlanError(f"{name}={getattr(plan, name)} cannot be used with reproducible: {why}; use dp or zero")

@@ -3,16 +3,11 @@
 It uses torch's fake tensors, fake process group and memory tracker.
 """
 
-import math
-import multiprocessing
-import os
-import runpy
 import sys
-import traceback
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import nullcontext, redirect_stdout
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 from typing import Any
@@ -28,14 +23,15 @@ from torch.distributed.tensor import DTensor
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 
-import firefly.scale
 from firefly.data import Batches
 from firefly.data_order import share
 
-from .experts import ddp_ignored, moe_layers
+from .experts import ddp_ignored, expert_groups, moe_layers
+from .fused_experts import Dispatcher
 from .memory import format_bytes
 from .pipeline import SCHEDULES
 from .plan import Plan, PlanError
+from .processes import Finished, ScriptError, in_subprocesses, resolve_plan, run_script
 from .run import Run
 from .schedule import Schedule, play
 from .shard import Sharder
@@ -43,8 +39,9 @@ from .stages import Call, split
 from .step import Part
 from .tensor import keep_ties
 from .tree import map_tensors, total_bytes
+from .verify import verify
 
-__all__ = ["Estimate", "check", "simulate"]
+__all__ = ["Estimate", "check", "simulate", "verify"]
 
 
 @dataclass
@@ -62,34 +59,23 @@ class Estimate:
     """Whether the model has experts. If so, the figures assume an even load."""
 
 
-class _Finished(BaseException):
-    """Two steps are done."""
-
-
 def simulate(script: str, arguments: Sequence[str], plan: str | None, ranks: int | None, stage: int = 0) -> Estimate:
     """Runs `script` as the first rank of a pipeline stage. The calling process is unusable afterwards."""
     result = Estimate()
 
     def start(own: str | Plan | None = None, **_: Any) -> Run:
-        text = plan or (str(own) if own is not None else os.environ.get("FIREFLY_PLAN", ""))
-        wanted = Plan.parse(text)
-        size = ranks or (wanted.dp or math.lcm(wanted.ep, wanted.copies)) * wanted.tp * wanted.pp
-        wanted = wanted.for_ranks(size)
+        wanted = resolve_plan(plan, own, ranks)
+        size = wanted.dp * wanted.tensor_ranks * wanted.pp
         dist.init_process_group("fake", store=FakeStore(), rank=stage * (size // wanted.pp), world_size=size)
         result.plan = wanted
         return _Run(wanted, result)
 
-    firefly.scale.start = start  # type: ignore[assignment]
     # torch reads rank numbers from meshes, so they need real tensors.
     make = DeviceMesh.__init__
     DeviceMesh.__init__ = _with_real_tensors(make)  # type: ignore[method-assign]
     # Interleaved microbatches confuse only the per-module statistics, which are not used.
     warnings.filterwarnings("ignore", "The module hierarchy tracking")
-    sys.argv = [script, *arguments]
-    sys.path.insert(0, os.path.dirname(os.path.abspath(script)))
-    try:
-        runpy.run_path(script, run_name="__main__")
-    except _Finished:
+    if run_script(script, arguments, start):
         return result
     raise PlanError(f"{script} ended before its second step: it needs firefly.scale.start, and two batches")
 
@@ -117,7 +103,7 @@ class _Run(Run):
         self._record = _Record(self.mesh, self._result)
         with self._fake, self._record:
             _make_fake(model, self._fake)
-            self._result.experts = bool(moe_layers(model))
+            self._result.experts = bool(expert_groups(model))
             for layer in moe_layers(model):
                 layer.experts.forward = partial(_even_load, layer.experts)  # type: ignore[method-assign]
             if self.plan.pp > 1:
@@ -173,6 +159,7 @@ class _Run(Run):
     def _sharder(self, model: nn.Module, layers: Sequence[str] | None, methods: Sequence[str]) -> Sharder:
         sharder = super()._sharder(model, layers, methods)
         sharder.replicate = self._replicate  # type: ignore[method-assign]
+        sharder.dispatcher = _EvenDispatcher
         return sharder
 
     def _replicate(self, module: nn.Module) -> nn.Module:
@@ -195,7 +182,7 @@ class _Run(Run):
         (peak,) = self._memory.get_tracker_snapshot("peak").values()
         self._result.memory = {getattr(kind, "value", kind): size for kind, size in peak.items()}
         self._result.sent += self._sent_by_ddp
-        raise _Finished
+        raise Finished
 
 
 class _Memory(MemTracker):
@@ -240,6 +227,12 @@ def _even_load(experts: Any, tokens: torch.Tensor, _: torch.Tensor) -> torch.Ten
     return all_to_all_single(made, sent, sent, group) if group else made
 
 
+class _EvenDispatcher(Dispatcher):
+    @staticmethod
+    def split_sizes(counts: torch.Tensor, tokens: int) -> list[int]:
+        return _shares(tokens, len(counts))
+
+
 def _shares(number: int, parts: int) -> list[int]:
     return [len(share(range(number), part, parts)) for part in range(parts)]
 
@@ -278,6 +271,11 @@ class _Record(TorchDispatchMode):
         if DTensor in types:
             # DTensor dispatches again with the local shards.
             return NotImplemented
+        if function is torch.ops.aten._grouped_mm.default:
+            # Its fake implementation takes only bf16.
+            left, right = args[:2]
+            groups = [len(args[2] if len(args) > 2 else kwargs["offs"])] if left.ndim == right.ndim == 2 else []
+            return left.new_empty(*groups, left.shape[-2], right.shape[-1])
         if function is torch.ops.c10d.allreduce_coalesced_.default:
             # The coalesced operation has no fake implementation, but the single one has.
             tensors, group, operation, *rest = args
@@ -317,41 +315,14 @@ def _is_group(value: torch.ScriptObject) -> bool:
 def check(script: str, arguments: Sequence[str], plan: str | None, ranks: int | None) -> int:
     """Prints a plan's resource needs, or why it is rejected. Returns the exit code."""
     stages: list[Estimate] = []
-    while not stages or len(stages) < stages[0].plan.pp:
-        answer = _in_subprocess(lambda: simulate(script, arguments, plan, ranks, len(stages)))
-        if isinstance(answer, str):
-            print(answer, file=sys.stderr)
-            return 1
-        stages.append(answer)
+    try:
+        while not stages or len(stages) < stages[0].plan.pp:
+            stages += in_subprocesses(partial(simulate, script, arguments, plan, ranks, len(stages)))
+    except ScriptError as error:
+        print(error, file=sys.stderr)
+        return 1
     print(describe(stages))
     return 0
-
-
-def _in_subprocess(function: Callable[[], Any]) -> Any:
-    """Returns the result of `function` in a child process, or an error message."""
-    receive, send = multiprocessing.get_context("fork").Pipe(duplex=False)
-
-    def run() -> None:
-        try:
-            # The script would print placeholder values.
-            with open(os.devnull, "w") as nowhere, redirect_stdout(nowhere):
-                answer = function()
-        except PlanError as error:
-            answer = f"refused: {error}"
-        except BaseException:  # noqa: BLE001 - whatever a script does
-            answer = traceback.format_exc()
-        send.send(answer)
-        os._exit(0)
-
-    process = multiprocessing.get_context("fork").Process(target=run)
-    process.start()
-    send.close()
-    try:
-        answer = receive.recv()
-    except EOFError:
-        answer = None
-    process.join()
-    return f"the script exited with code {process.exitcode}" if answer is None else answer
 
 
 def describe(stages: Sequence[Estimate]) -> str:
@@ -360,7 +331,7 @@ def describe(stages: Sequence[Estimate]) -> str:
     at, largest = max(enumerate(stages), key=lambda each: each[1].memory["Total"])
     where = f" of stage {at + 1}, the largest" if plan.pp > 1 else ""
     lines = [
-        f"{plan}: {plan.dp * plan.tp * plan.pp} ranks",
+        f"{plan}: {plan.dp * plan.tensor_ranks * plan.pp} ranks",
         f"memory of a rank{where}: {format_bytes(largest.memory['Total'])}",
     ]
     lines += [f"    {name:<14}{format_bytes(largest.memory.get(kind, 0)):>10}" for kind, name in _KINDS.items()]

@@ -11,9 +11,9 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.pipelining import PipelineStage
 from torch.distributed.pipelining.schedules import _Action, _ComputationType, _PipelineScheduleRuntime
 
-from .experts import moe_layers
+from .experts import divided_experts
 from .schedule import Action, Schedule, play
-from .stages import Call, ties
+from .stages import Call, check_call, ties
 from .tree import local, tensors
 
 __all__ = ["Engine"]
@@ -114,6 +114,7 @@ class Engine:
 
     def _runtime(self, calls: Sequence[Call], evaluate: bool) -> tuple[_PipelineScheduleRuntime, "list[_Stage]"]:
         """Returns a cached runtime. Each of torch's runtimes supports one microbatch count and one shape."""
+        check_call(self._parts[0], calls[0])
         key = len(calls), evaluate, _shapes(calls[0])
         if key not in self._runtimes:
             ranks, rank = self._group.size(), self._group.rank()
@@ -156,7 +157,7 @@ class _Stage(PipelineStage):
             super().perform_reduce_grad(grad_scale_factor)
             return
         groups: dict[dist.ProcessGroup, list[torch.Tensor]] = {}
-        experts = {p: layer.experts.replicas for layer in moe_layers(self.submod) for p in layer.experts.parameters()}
+        experts = {param: each.replicas for each in divided_experts(self.submod) for param in each.parameters()}
         for param in self.submod.parameters():
             group = experts.get(param) or self.replicas
             if param.requires_grad and group.size() > 1:

@@ -17,25 +17,26 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed._composable.replicate_with_fsdp import replicate
 from torch.distributed._functional_collectives import all_to_all_single
 from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.fsdp import FSDPModule, fully_shard
 from torch.distributed.tensor import DTensor, Replicate
 from torch.func import functional_call
 from torch.nn import functional
 
-from .plan import Plan, PlanError
+from .fused_experts import fused_experts
+from .plan import PlanError
+from .tree import ScaledGradient
 
 __all__ = [
     "MixtureOfExperts",
     "balance",
+    "check_experts",
     "ddp_ignored",
+    "divided_experts",
     "expert_groups",
     "moe_layers",
     "placement",
     "shard_experts",
-    "sync_expert_gradients",
     "without_experts",
 ]
 
@@ -211,12 +212,12 @@ class _Experts(nn.ModuleDict):
         """Runs every expert, even without tokens, so that its gradients are zero instead of None."""
         ranks, rank = (self.group.size(), self.group.rank()) if self.group else (1, 0)
         outputs = []
-        for expert, part in zip(self.slots[rank], _Scaled.apply(tokens, ranks).split(counts), strict=True):
+        for expert, part in zip(self.slots[rank], ScaledGradient.apply(tokens, ranks).split(counts), strict=True):
             if expert in borrowed:
                 outputs.append(functional_call(next(iter(self.values())), borrowed[expert], (part,)))
             else:
                 outputs.append(self[str(expert)](part))
-        return _Scaled.apply(torch.cat(outputs), 1 / ranks)
+        return ScaledGradient.apply(torch.cat(outputs), 1 / ranks)
 
     def _share_weights(
         self, group: dist.ProcessGroup
@@ -245,26 +246,24 @@ class _Experts(nn.ModuleDict):
         return borrowed, together
 
 
-class _Scaled(torch.autograd.Function):
-    """The identity, with a scaled gradient."""
+def check_experts(model: nn.Module, ranks: int) -> None:
+    """Rejects a model whose experts `ranks` ranks cannot divide."""
+    if not expert_groups(model):
+        raise PlanError(
+            f"ep={ranks} does not fit {type(model).__name__}: it has no MixtureOfExperts, and no module with stacked "
+            "expert weights"
+        )
+    for experts in fused_experts(model):
+        if experts.num_experts % ranks:
+            raise PlanError(f"ep={ranks} does not divide the {experts.num_experts} experts of {type(experts).__name__}")
 
-    @staticmethod
-    def forward(ctx: Any, tensor: torch.Tensor, factor: float) -> torch.Tensor:
-        ctx.factor = factor
-        return tensor.view_as(tensor)
 
-    @staticmethod
-    def backward(ctx: Any, *grads: torch.Tensor) -> Any:
-        return grads[0] * ctx.factor, None
-
-
-def shard_experts(model: nn.Module, plan: Plan, mesh: DeviceMesh) -> None:
-    """Keeps only this rank's experts in each layer. `mesh` has the dimensions `replicas` and `ep`."""
-    if not moe_layers(model) and plan.pp == 1:
-        raise PlanError(f"ep={plan.ep} does not fit {type(model).__name__}: it has no MixtureOfExperts")
+def shard_experts(model: nn.Module, mesh: DeviceMesh) -> None:
+    """Keeps only this rank's experts in each `MixtureOfExperts`. `mesh` has the dimensions `replicas` and `ep`."""
     for layer in moe_layers(model):
         layer.shard(mesh["ep"].get_group())
-        layer.experts.replicas = mesh["replicas"].get_group()
+    for experts in expert_groups(model):
+        experts.replicas = mesh["replicas"].get_group()
 
 
 @contextmanager
@@ -286,26 +285,11 @@ def without_experts(unit: nn.Module, mesh: DeviceMesh) -> Iterator[nn.Module]:
         parent._modules[key] = layer
 
 
-def sync_expert_gradients(unit: nn.Module, plan: Plan, mesh: DeviceMesh) -> None:
-    """Averages the gradients of a unit's experts over `replicas`, and shards the experts over them under `zero`. The
-    wrapper of the remaining model then skips the experts."""
-    for layer in moe_layers(unit):
-        if isinstance(layer.experts, FSDPModule):
-            continue
-        if plan.zero:
-            fully_shard(layer.experts, mesh=mesh["replicas"], reshard_after_forward=plan.zero == 3)
-        elif plan.tp > 1 or plan.pp == 1 and mesh["replicas"].size() > 1:
-            replicate(layer.experts, mesh=mesh["replicas"])
-
-
 def ddp_ignored(model: nn.Module) -> list[str]:
     """Returns the names of the tensors that differ between ranks, which DDP must not synchronise."""
-    names = []
-    for prefix, layer in model.named_modules():
-        if isinstance(layer, MixtureOfExperts):
-            own = [f"experts.{name}" for name, _ in layer.experts.named_parameters()] if layer.experts.replicas else []
-            names += [f"{prefix}.{name}".lstrip(".") for name in ["load", *own]]
-    return names
+    divided = {param for experts in divided_experts(model) for param in experts.parameters()}
+    loads = [f"{name}.load".lstrip(".") for name, layer in model.named_modules() if isinstance(layer, MixtureOfExperts)]
+    return loads + [name for name, param in model.named_parameters() if param in divided]
 
 
 def moe_layers(*modules: nn.Module) -> list["MixtureOfExperts"]:
@@ -313,8 +297,13 @@ def moe_layers(*modules: nn.Module) -> list["MixtureOfExperts"]:
 
 
 def expert_groups(*modules: nn.Module) -> list[Any]:
-    """Returns the modules that hold the experts of one layer each. Their `replicas` is set if `ep` divides them."""
-    return [layer.experts for layer in moe_layers(*modules)]
+    """Returns the modules that hold the experts of one layer each."""
+    return [layer.experts for layer in moe_layers(*modules)] + fused_experts(*modules)
+
+
+def divided_experts(*modules: nn.Module) -> list[Any]:
+    """Returns the expert groups that `ep` divides. Their `replicas` are the ranks with the same experts."""
+    return [experts for experts in expert_groups(*modules) if getattr(experts, "replicas", None) is not None]
 
 
 def balance(modules: Iterable[nn.Module], group: dist.ProcessGroup | None = None) -> None:

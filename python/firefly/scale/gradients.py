@@ -12,7 +12,7 @@ from torch import nn
 from torch.distributed.fsdp import FSDPModule
 
 from .ddp import DistributedDataParallel, inner
-from .experts import expert_groups
+from .experts import divided_experts
 from .plan import Plan, PlanError
 from .shard import unsharded_parameters
 from .tree import in_backward, local, map_tensors, on_backward
@@ -42,7 +42,7 @@ class Gradients:
     ) -> None:
         self._parts, self._plan, self._group, self._device, self._weighting = parts, plan, group, device, weighting
         self._all = [param for part in parts for param in part.parameters()]
-        experts = [group for group in expert_groups(*parts) if group.replicas is not None]
+        experts = divided_experts(*parts)
         skipped = {param for group in experts for param in group.parameters()}
         self._params = [param for param in dict.fromkeys(self._all) if param not in skipped]
         self._index = {param: index for index, param in enumerate(self._params)}
@@ -64,7 +64,7 @@ class Gradients:
         model.register_forward_hook(lambda module, args, output: on_backward(output, lambda _: self.begin()))
         for each in experts:
             # An expert's gradient comes from the tokens of several ranks, so it is weighted before the exchange.
-            each.register_forward_pre_hook(lambda module, args: _scaled(args, self._inverse_factor))
+            each.register_forward_pre_hook(lambda _, *given: _scaled(given, self._inverse_factor), with_kwargs=True)
             each.register_forward_hook(lambda module, args, output: _scaled(output, weighting.factor))
         if plan.zero and len(self._units) > 1:
             for unit, name in self._units.items():

@@ -30,11 +30,11 @@ def clip(parts: Sequence[nn.Module], plan: Plan, most: float, stage: int = 0) ->
     if not grads:
         raise RuntimeError("there are no gradients to clip: call this after backward(), and not with InBackward")
     norms = torch.stack([norm.float() for norm in torch._foreach_norm([local(grad) for grad in grads])])
-    if dist.get_world_size() == plan.dp and not plan.zero and not experts:
+    if dist.get_world_size() == plan.dp and not plan.zero and plan.ep == 1:
         # Every rank has all gradients.
         total = torch.linalg.vector_norm(norms)
     else:
-        ranks = plan.dp * plan.tp
+        ranks = plan.dp * plan.tensor_ranks
         copies = [
             (ranks // plan.ep if param in experts else ranks) / _shard_count(grad)
             for param, grad in zip(params, grads, strict=True)

@@ -65,9 +65,9 @@ def split(run: "Run", model: nn.Module) -> list[nn.Module]:
     ranks, rank = run.plan.pp, run.mesh["pp"].get_local_rank()
     total = ranks * SCHEDULES[run.plan.schedule][1]
     parts = stages.split(model, total, range(rank, total, ranks))
-    if run.plan.tp > 1:
+    if run.plan.tensor_ranks > 1:
         # Activations from another stage are replicated, and so must be the gradients that go back.
-        mesh = run.mesh["tp"]
+        mesh = run.mesh[run.plan.tensor_dim]
         for part in parts:
             part.register_forward_pre_hook(
                 lambda part, received: tuple(DTensor.from_local(each, mesh, [Replicate()]) for each in received)

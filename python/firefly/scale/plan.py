@@ -11,6 +11,7 @@ from typing import Any
 __all__ = ["SCHEDULES", "Plan", "PlanError"]
 
 SCHEDULES = ("gpipe", "1f1b", "interleaved", "zero-bubble")
+PRECISIONS = ("auto", "bf16")
 
 
 class PlanError(ValueError):
@@ -42,6 +43,14 @@ class Plan:
     """Bitwise identical results on any number of ranks."""
     seed: int = 0
     """Seed of initial weights, dropout and sample order."""
+    cp: int = 1
+    """Context-parallel size: ranks that divide each sequence, and all have the same weights."""
+    precision: str = "auto"
+    """`bf16` computes in bfloat16 with f32 master weights. `auto` keeps the model's own dtypes."""
+    recompute: bool = False
+    """Activation checkpointing: each layer keeps only its inputs, and runs again in the backward pass."""
+    offload: bool = False
+    """With `zero`: keeps the optimizer state, and the shards of weights and gradients, in CPU memory."""
 
     def __post_init__(self) -> None:
         for name, minimum in _MINIMUM.items():
@@ -54,8 +63,27 @@ class Plan:
             raise PlanError(f"schedule must be {' or '.join(SCHEDULES)}, not {self.schedule!r}")
         if self.copies > 1 and not self.zero:
             raise PlanError(f"copies={self.copies} needs zero=1, 2 or 3: without it every rank has a copy anyway")
+        if self.precision not in PRECISIONS:
+            raise PlanError(f"precision must be {' or '.join(PRECISIONS)}, not {self.precision!r}")
+        if self.cp > 1 and self.tp > 1:
+            raise PlanError(f"cp={self.cp} cannot be used with tp={self.tp}, which already divides the sequence")
+        if self.offload and not self.zero:
+            raise PlanError("offload needs zero=1, 2 or 3, because it moves the shards of the state to the CPU")
+        if self.offload and (self.pp > 1 or self.reproducible):
+            other = f"pp={self.pp}" if self.pp > 1 else "reproducible"
+            raise PlanError(f"offload cannot be used with {other}, which sums gradients on the device; remove one")
         if self.dp:
             self._check_dp()
+
+    @property
+    def tensor_ranks(self) -> int:
+        """The number of ranks that compute one microbatch's layers together: `tp` or `cp`."""
+        return self.tp * self.cp
+
+    @property
+    def tensor_dim(self) -> str:
+        """The mesh dimension of those ranks."""
+        return "cp" if self.cp > 1 else "tp"
 
     @classmethod
     def parse(cls, text: str) -> "Plan":
@@ -89,11 +117,11 @@ class Plan:
 
     def for_ranks(self, ranks: int) -> "Plan":
         """Returns this plan with `dp` resolved. Raises `PlanError` if it does not fit the number of ranks."""
-        others = self.tp * self.pp
+        others = self.tensor_ranks * self.pp
         if self.dp and self.dp * others != ranks:
             raise PlanError(f"{self} needs {self.dp * others} ranks, but the job has {ranks}; use dp=auto")
         if ranks % others:
-            name = "tp" if self.pp == 1 else "pp" if self.tp == 1 else "tp * pp"
+            name = " * ".join(name for name in ("tp", "cp", "pp") if getattr(self, name) > 1)
             raise PlanError(f"{name} = {others} does not divide the {ranks} ranks")
         return replace(self, dp=ranks // others)
 
@@ -103,7 +131,7 @@ class Plan:
                 raise PlanError(f"{name}={getattr(self, name)} does not divide dp={self.dp}")
 
 
-_MINIMUM = {"dp": 0, "tp": 1, "pp": 1, "ep": 1, "zero": 0, "copies": 1, "microbatch": 0, "seed": 0}
+_MINIMUM = {"dp": 0, "tp": 1, "cp": 1, "pp": 1, "ep": 1, "zero": 0, "copies": 1, "microbatch": 0, "seed": 0}
 _DEFAULTS: Mapping[str, Any] = {field.name: field.default for field in fields(Plan)}
 _SWITCH = {"1": True, "true": True, "yes": True, "on": True, "0": False, "false": False, "no": False, "off": False}
 

@@ -13,12 +13,15 @@ from torch.distributed.fsdp import FSDPModule, fully_shard
 from torch.distributed.tensor import DTensor
 
 from .ddp import DistributedDataParallel, inner
-from .experts import ddp_ignored, shard_experts, sync_expert_gradients, without_experts
+from .experts import check_experts, ddp_ignored, divided_experts, shard_experts, without_experts
+from .fused_experts import Dispatcher, fused_experts
 from .initial import Initialiser
 from .layers import find_layers
 from .methods import route_methods
 from .plan import Plan, PlanError
-from .tensor import explain_errors, full_tensors, parallelize, place_gradients, replicate_inputs, shard_dims
+from .tensor import explain_errors, full_tensors, parallelize, place_gradients, replicate_inputs
+from .tensor_plan import parameter_dims
+from .transforms import autocast_forward, check_recompute, disable_cache, fsdp_policies, keep_master_weights, recompute
 from .tree import Flat
 
 __all__ = ["Sharder", "unsharded_parameters"]
@@ -26,6 +29,8 @@ __all__ = ["Sharder", "unsharded_parameters"]
 
 class Sharder:
     """Shards one model, or its pipeline stages. It is created from the full model, so that all stages agree."""
+
+    dispatcher = Dispatcher
 
     def __init__(
         self,
@@ -37,22 +42,28 @@ class Sharder:
         layers: Sequence[str] | None,
         methods: Sequence[str],
     ) -> None:
-        self.plan, self._mesh, self._experts, self._methods = plan, mesh, experts, methods
-        self._initialiser = Initialiser(model, plan.seed, device)
+        self.plan, self._mesh, self._experts, self._methods, self._device = plan, mesh, experts, methods, device
+        self._tensor_mesh = mesh[plan.tensor_dim] if plan.tensor_ranks > 1 else None
+        self._zero = plan.zero > 0 and (plan.dp > 1 or plan.offload)
         self._layers = find_layers(model, layers)
-        self._zero = plan.zero > 0 and plan.dp > 1
+        self._dims = parameter_dims(model, plan.tp) if plan.tp > 1 else {}
+        if plan.ep > 1:
+            check_experts(model, plan.ep)
+        if plan.recompute:
+            check_recompute(model, self._layers)
+        self._initialiser = Initialiser(model, plan.seed, device)
 
     def shard(self, module: nn.Module) -> nn.Module:
         """Returns `module` with only this rank's shards. Weights on the meta device are created on the way."""
-        plan, mesh = self.plan, self._mesh
+        plan, tensor_mesh = self.plan, self._tensor_mesh
         if self._experts is not None:
-            shard_experts(module, plan, self._experts)
-        dims: dict[str, int] = {}
-        if plan.tp > 1:
-            with without_experts(module, mesh["tp"]) as rest:
-                dims = shard_dims(rest, plan.tp)
-        if plan.pp == 1 and (self._zero or plan.tp > 1):
+            shard_experts(module, self._experts)
+        if plan.pp == 1 and (self._zero or tensor_mesh is not None or plan.precision == "bf16"):
             route_methods(module, self._methods)
+        if plan.precision == "bf16":
+            autocast_forward(module, self._device, widen_output=plan.pp == 1)
+        if plan.recompute:
+            disable_cache(module)
         modules = dict(module.named_modules())
         # Other stages' layers and other ranks' experts have no parameters here.
         units = [name for name in self._layers if name in modules and list(modules[name].parameters())]
@@ -60,22 +71,13 @@ class Sharder:
         module.__dict__["_unsharded_parameters"] = unsharded
         # Layer by layer, so that no rank ever holds the full model.
         for name in [*units, ""]:
-            unit = modules[name]
-            self._initialiser.materialize(unit, name)
-            if plan.tp > 1:
-                inside = [key for key in dims if key == name or not name or key.startswith(f"{name}.")]
-                with without_experts(unit, mesh["tp"]) as rest:
-                    parallelize(rest, mesh["tp"], {key[len(name) :].lstrip("."): dims.pop(key) for key in inside})
-            if self._experts is not None:
-                sync_expert_gradients(unit, plan, self._experts)
-            if self._zero and not isinstance(unit, FSDPModule):
-                self._fully_shard(unit, unsharded)
-        if plan.tp > 1:
-            explain_errors(module, plan.tp)
+            self._shard_unit(modules[name], name, unsharded)
+        if tensor_mesh is not None:
+            explain_errors(module, f"{plan.tensor_dim}={plan.tensor_ranks}")
             if plan.pp == 1:
-                replicate_inputs(module, mesh["tp"])
+                replicate_inputs(module, tensor_mesh)
             module.register_forward_hook(lambda module, inputs, output: full_tensors(output))
-            if plan.dp == 1:
+            if not self._zero and plan.dp == 1:
                 place_gradients(module)
             elif not self._zero:
                 self._fully_shard(module, unsharded)
@@ -98,6 +100,33 @@ class Sharder:
         model.allows_unused = True
         return model
 
+    def _shard_unit(self, unit: nn.Module, name: str, unsharded: set[nn.Parameter]) -> None:
+        plan = self.plan
+        self._initialiser.materialize(unit, name)
+        if plan.precision == "bf16":
+            keep_master_weights(unit)
+        if plan.recompute and name:
+            recompute(unit)
+        if self._experts is not None or self._tensor_mesh is not None:
+            for experts in fused_experts(unit):
+                if not isinstance(next(experts.parameters()), DTensor):
+                    self.dispatcher(experts, None if self._experts is None else self._experts["ep"], self._tensor_mesh)
+        if self._tensor_mesh is not None:
+            with without_experts(unit, self._tensor_mesh) as rest:
+                parallelize(rest, name, self._tensor_mesh, self._dims)
+        # Experts are averaged only over the ranks that have them. The wrapper of the rest then skips them.
+        for experts in divided_experts(unit):
+            if self._experts is None or isinstance(experts, FSDPModule):
+                continue
+            replicas = self._experts["replicas"]
+            if plan.zero:
+                policies = fsdp_policies(experts, plan, self._device)
+                fully_shard(experts, mesh=replicas, reshard_after_forward=plan.zero == 3, **policies)
+            elif self._tensor_mesh is not None or (plan.pp == 1 and replicas.size() > 1):
+                replicate(experts, mesh=replicas)
+        if self._zero and not isinstance(unit, FSDPModule):
+            self._fully_shard(unit, unsharded)
+
     def _fully_shard(self, unit: nn.Module, unsharded: set[nn.Parameter]) -> None:
         plan = self.plan
         unsupported = _unsupported(unit, unsharded)
@@ -107,13 +136,14 @@ class Sharder:
                 "from the rest of its layer. Remove `zero`"
             )
         unsharded.update(unsupported.values())
-        if plan.tp > 1:
+        if self._tensor_mesh is not None:
             place_gradients(nn.ParameterList(unsupported.values()))
         # torch finds tensors in lists but not in arbitrary objects, and loses the gradients of those that it misses.
         unit.register_forward_hook(lambda module, inputs, output: Flat(output))
         if self._zero:
             mesh = self._mesh["copies", "shard"] if plan.copies > 1 else self._mesh["dp"]
-            fully_shard(unit, mesh=mesh, reshard_after_forward=plan.zero == 3, ignored_params=unsharded)
+            policies = fsdp_policies(unit, plan, self._device)
+            fully_shard(unit, mesh=mesh, reshard_after_forward=plan.zero == 3, ignored_params=unsharded, **policies)
         else:
             replicate(unit, mesh=self._mesh["dp"], ignored_params=unsharded)
         unit.register_forward_hook(lambda module, inputs, output: output.tree())
@@ -123,7 +153,9 @@ class Sharder:
         for name, module in _own_modules(model):
             keys = [key for key, param in module.named_parameters(recurse=False) if param not in unsharded]
             if name and keys:
-                module.register_forward_pre_hook(partial(_check_gathered, name, keys[0], int(self.plan.tp > 1)))
+                module.register_forward_pre_hook(
+                    partial(_check_gathered, name, keys[0], int(self._tensor_mesh is not None))
+                )
 
 
 def unsharded_parameters(model: nn.Module) -> list[nn.Parameter]:

@@ -29,7 +29,7 @@ from torch.utils.checkpoint import checkpoint
 from .layers import is_layer_list
 from .plan import PlanError
 
-__all__ = ["Call", "Tie", "balanced", "split", "ties"]
+__all__ = ["Call", "Tie", "balanced", "check_call", "split", "ties"]
 
 # With these settings, Hugging Face models collect a tensor from every layer.
 _COLLECTED_OUTPUTS = ("output_router_logits", "output_hidden_states", "output_attentions")
@@ -71,6 +71,17 @@ def ties(stage: nn.Module) -> list[Tie]:
     """Returns all tied parameters of the model that `stage` belongs to."""
     runner: Any = stage._runner
     return runner.ties
+
+
+def check_call(stage: nn.Module, call: Call) -> None:
+    """Rejects a call that asks for results of all layers. Every rank can tell, before any of them waits."""
+    runner: Any = stage._runner
+    for setting in _COLLECTED_OUTPUTS:
+        if call.kwargs.get(setting, getattr(getattr(stage, "config", None), setting, None)):
+            raise PlanError(
+                f"pp cannot split {runner.model} with {setting}: the last stage would see only its own layers. "
+                f"Set {setting}=False, or use a plan without pp"
+            )
 
 
 def _ties(model: nn.Module, name: str, ends: list[int]) -> list[Tie]:
@@ -232,12 +243,6 @@ class _StageRunner:
         self.checked = False
 
     def run(self, *received: Any, call: Call) -> Any:
-        for setting in _COLLECTED_OUTPUTS:
-            if call.kwargs.get(setting, getattr(getattr(self.stage, "config", None), setting, None)):
-                raise PlanError(
-                    f"pp cannot split {self.model} with {setting}: the last stage would see only its own layers. "
-                    f"Set {setting}=False, or use a plan without pp"
-                )
         call.begin(self.number)
         if self.checked and call.checkpoint:
             return checkpoint(self._forward, received, call, use_reentrant=False)

@@ -9,6 +9,7 @@ from torch.utils._pytree import register_pytree_node, tree_flatten, tree_iter, t
 
 __all__ = [
     "Flat",
+    "ScaledGradient",
     "count_samples",
     "in_backward",
     "local",
@@ -98,3 +99,16 @@ def _with_attributes(values: Any, context: Any) -> Any:
     value = kind.__new__(kind)
     vars(value).update(zip(names, values, strict=True))
     return value
+
+
+class ScaledGradient(torch.autograd.Function):
+    """The identity, with a scaled gradient."""
+
+    @staticmethod
+    def forward(ctx: Any, tensor: torch.Tensor, factor: float) -> torch.Tensor:
+        ctx.factor = factor
+        return tensor.view_as(tensor)
+
+    @staticmethod
+    def backward(ctx: Any, *grads: torch.Tensor) -> Any:
+        return grads[0] * ctx.factor, None

@@ -20,7 +20,7 @@ class Mismatch(RuntimeError):
     """The ranks have different plans, or different versions of torch or firefly."""
 
 
-def join(backend: str | None, plan: str) -> torch.device:
+def join(backend: str | None, plan: str, store: dist.Store | None = None) -> torch.device:
     """Forms the default group unless the caller has, and returns this rank's device."""
     accelerator = torch.accelerator.current_accelerator(check_available=True)
     device = accelerator or torch.device("cpu")
@@ -30,7 +30,10 @@ def join(backend: str | None, plan: str) -> torch.device:
         device = torch.device(accelerator.type, at)
     if not dist.is_initialized():
         backend = backend or _default_backend(device, plan)
-        if "WORLD_SIZE" in os.environ:
+        if store is not None:
+            rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+            dist.init_process_group(backend, store=store, rank=rank, world_size=size)
+        elif "WORLD_SIZE" in os.environ:
             dist.init_process_group(backend)
         else:
             dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)
@@ -70,9 +73,9 @@ def make_mesh(plan: Plan, device: torch.device) -> DeviceMesh:
 
     With `copies`, `dp` is flattened from `copies` and `shard`, and all three dimensions are available.
     """
-    sizes = {"pp": plan.pp, "copies": plan.copies, "shard": plan.dp // plan.copies, "tp": plan.tp}
+    sizes = {"pp": plan.pp, "copies": plan.copies, "shard": plan.dp // plan.copies, plan.tensor_dim: plan.tensor_ranks}
     if plan.copies == 1:
-        sizes = {"pp": plan.pp, "dp": plan.dp, "tp": plan.tp}
+        sizes = {"pp": plan.pp, "dp": plan.dp, plan.tensor_dim: plan.tensor_ranks}
     # Each dimension costs process groups, even if its size is 1.
     sizes = {name: size for name, size in sizes.items() if size > 1 or name in ("dp", "shard")}
     mesh = init_device_mesh(device.type, tuple(sizes.values()), mesh_dim_names=tuple(sizes))
