@@ -361,7 +361,9 @@ impl World {
         };
         let given_up = self.nodes.iter().enumerate().find_map(|(number, node)| {
             let gave_up = |(target, report): &(TargetId, Report)| {
-                report.local == LocalState::Offline && !node.core.gave_way(*target) && is_out(*target)
+                report.local == LocalState::Offline
+                    && !node.core.is_temporarily_offline(*target)
+                    && is_out(*target)
             };
             let reports = node.core.reports();
             reports.into_iter().find(gave_up).filter(|_| node.is_up).map(|(target, _)| (number, target))

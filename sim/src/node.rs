@@ -198,7 +198,7 @@ impl Node {
         Table {
             version: table.routing_version,
             targets: table.owners.iter().filter_map(member).collect(),
-            graves: table.graves.iter().filter(|(_, owner)| **owner == self.id).map(|(t, _)| *t).collect(),
+            removed: table.graves.iter().filter(|(_, owner)| **owner == self.id).map(|(t, _)| *t).collect(),
             ended: table.ended.clone(),
         }
     }
@@ -267,7 +267,7 @@ impl World {
         if self.nodes[node].core.version() < published {
             self.reach("leases that wait for a newer table");
         }
-        self.decide_on(node, node::Event::Heard { sent, lease, published, full, aside });
+        self.decide_on(node, node::Event::HeartbeatReply { sent, lease, published, full, isolated: aside });
     }
 
     /// Takes in a routing table.
@@ -282,7 +282,8 @@ impl World {
         }
         me.table = Rc::clone(table);
         let read = me.read(table, fewest);
-        let returns = |m: &&Member| !m.retiring && me.core.why_shut(m.target).is_some_and(is_replaced);
+        let returns =
+            |m: &&Member| !m.retiring && me.core.unavailable_reason(m.target).is_some_and(is_replaced);
         let returning = read.targets.iter().filter(returns).count();
         self.disk_accepted(node);
         self.reach_times("targets asked to stop and then to return", returning as u64);
@@ -299,8 +300,8 @@ impl World {
         }
         while let Some(action) = todo.pop_front() {
             let answer = match action {
-                node::Action::Open { target, opening, empties, .. } => {
-                    if empties.is_some() {
+                node::Action::Open { target, opening, wipe_reason, .. } => {
+                    if wipe_reason.is_some() {
                         self.blank(node, target);
                     }
                     let opened = self.open(node, target, opening);
@@ -313,13 +314,13 @@ impl World {
                     None
                 }
                 node::Action::Confirm => Some(node::Event::Confirmed),
-                node::Action::Bury(target) => {
+                node::Action::Delete(target) => {
                     self.nodes[node].disks.remove(&target);
                     self.damaged.remove(&target);
                     self.truth_of_disk.retain(|(t, _), _| *t != target);
                     None
                 }
-                node::Action::Tell(target, event) => {
+                node::Action::Send(target, event) => {
                     if let Event::Chain(view) = &event {
                         self.watch_promotion(node, target, view);
                     }
@@ -330,7 +331,7 @@ impl World {
                     self.report(node);
                     None
                 }
-                node::Action::Idle(target, reason) => {
+                node::Action::Unavailable(target, reason) => {
                     self.reach_times("targets asked to stop", is_replaced(&reason).into());
                     self.trace(None, || format!("{target} is not in use: {reason}"));
                     None
@@ -397,8 +398,8 @@ impl World {
                     self.truth.fail("a healthy disk can be opened", None, format!("{target}: {reason}"));
                 }
                 self.reach("damaged targets that did not open");
-                let (is_full, is_worthless) = (error.is_full(), error.is_worthless());
-                return Err(OpenError { reason, is_full, is_worthless });
+                let (is_full, is_unusable) = (error.is_full(), error.is_worthless());
+                return Err(OpenError { reason, is_full, is_unusable });
             }
         };
         let machine = Target::new(target, me.incarnation, target_options, recovered.clone());
@@ -535,7 +536,10 @@ impl World {
                     true => "targets filled completely",
                     false => "damaged targets taken offline",
                 });
-                self.decide_on(node, node::Event::Offline { target, opening, reason, gave_way });
+                self.decide_on(
+                    node,
+                    node::Event::Offline { target, opening, reason, is_temporary: gave_way },
+                );
             }
             other => self.truth.fail("the simulator handles every action", None, format!("{other:?}")),
         }

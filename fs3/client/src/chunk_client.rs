@@ -6,7 +6,7 @@ use crate::discard::RemovedFiles;
 use crate::options::ClientOptions;
 use crate::routing::{RoutingCache, open_session};
 use crate::stats::{ClientStats, Stats};
-use crate::world;
+use crate::transport;
 use firefly_control::Session;
 use firefly_net::Identity;
 use firefly_proto::storage::UpdateKind;
@@ -33,12 +33,12 @@ impl ChunkClient {
     /// Connects to the cluster whose manager is at `manager` ("http://ip:port" or "ip:port").
     pub async fn connect(manager: &str, identity: Identity) -> Result<Self, FsError> {
         let options = ClientOptions::new(manager, identity);
-        Self::connect_through(world::connect(&options)?, options).await
+        Self::connect_through(transport::connect(&options)?, options).await
     }
 
     /// As [`ChunkClient::connect`], over any transport.
     pub async fn connect_through(
-        net: Arc<dyn world::World>,
+        net: Arc<dyn transport::Transport>,
         options: ClientOptions,
     ) -> Result<Self, FsError> {
         let stop = CancellationToken::new();

@@ -9,7 +9,7 @@ use crate::parallel::all;
 use crate::retry::Retry;
 use crate::routing::{Chain, Replica, RoutingCache};
 use crate::stats::{Stats, add};
-use crate::world::World;
+use crate::transport::Transport;
 use bytes::Bytes;
 use firefly_control::Session;
 use firefly_net::{Buf, Call};
@@ -40,7 +40,7 @@ const SUSPECT_FOR: Duration = Duration::from_secs(3);
 pub(crate) const MOST_PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) struct ChunkIo {
-    net: Arc<dyn World>,
+    net: Arc<dyn Transport>,
     routing: RoutingCache,
     pub(crate) session: Arc<Session>,
     pub(crate) lanes: Lanes,
@@ -107,7 +107,7 @@ pub(crate) enum ReadOutcome {
 impl ChunkIo {
     pub(crate) fn new(
         options: &ClientOptions,
-        net: Arc<dyn World>,
+        net: Arc<dyn Transport>,
         routing: RoutingCache,
         session: Arc<Session>,
         stats: Arc<Stats>,
@@ -128,7 +128,7 @@ impl ChunkIo {
         }
     }
 
-    pub(crate) fn net(&self) -> &dyn World {
+    pub(crate) fn net(&self) -> &dyn Transport {
         self.net.as_ref()
     }
 

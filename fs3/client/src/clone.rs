@@ -31,7 +31,7 @@ impl File {
     /// Appends up to `len` bytes of `from`, starting at offset `at`, by sharing its chunks. `at`
     /// must be this file's size. Returns the number of bytes, or `None` if the caller must copy
     /// them.
-    pub async fn fill(&self, from: &File, at: u64, len: u64) -> Result<Option<u64>, FsError> {
+    pub async fn clone_range(&self, from: &File, at: u64, len: u64) -> Result<Option<u64>, FsError> {
         let (inode, source) = (&self.inode, &from.inode);
         if inode.id == source.id || inode.shared.leases.is_disabled() {
             return Ok(None);

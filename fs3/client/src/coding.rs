@@ -193,7 +193,7 @@ impl ChunkIo {
         }
         let from: Vec<usize> = found.iter().map(|(other, _)| *other).collect();
         let mut sum = vec![0; length as usize];
-        for (factor, (_, bytes)) in scheme.recipe(position, &from)?.into_iter().zip(&found) {
+        for (factor, (_, bytes)) in scheme.coefficients(position, &from)?.into_iter().zip(&found) {
             add(&mut sum, factor, bytes);
         }
         Some(self.payload(&sum).await)
@@ -259,9 +259,12 @@ impl ChunkClient {
                 try_join_all(data.iter().map(|shard| self.read_source(from, holes, layout, part, shard)))
                     .await?;
             for (nth, shard) in parity.iter().enumerate() {
-                let recipe = scheme.recipe(data.len() + nth, &every).unwrap_or_default();
+                let coefficients = scheme.coefficients(data.len() + nth, &every).unwrap_or_default();
                 let mut sum = vec![0; part.length_in(shard) as usize];
-                recipe.into_iter().zip(&pieces).for_each(|(factor, bytes)| add(&mut sum, factor, bytes));
+                coefficients
+                    .into_iter()
+                    .zip(&pieces)
+                    .for_each(|(factor, bytes)| add(&mut sum, factor, bytes));
                 pieces.push(io.payload(&sum).await);
             }
             let stored = shards.iter().zip(pieces).filter(|(_, bytes)| !bytes.is_empty());
@@ -311,7 +314,7 @@ impl ChunkClient {
 
     /// Rebuilds the missing or corrupt erasure-coded chunks on one chain. Returns their number.
     /// Idempotent.
-    pub async fn refill(&self, data: DataId, coded: &Coded, chain: ChainId) -> Result<u64, FsError> {
+    pub async fn rebuild(&self, data: DataId, coded: &Coded, chain: ChainId) -> Result<u64, FsError> {
         let positions = coded
             .stripes()
             .flat_map(|stripe| (0..coded.scheme().width()).map(move |position| (stripe, position)));

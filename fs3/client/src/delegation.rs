@@ -25,8 +25,8 @@ use firefly_proto::meta::{
 };
 use firefly_proto::methods::meta as method;
 use firefly_types::{Nanos, lock};
-use fs3_core::fresh::{Maker, of_new};
 use fs3_core::leases::LEASE;
+use fs3_core::new_inode::{Creator, group_and_mode};
 use futures::future::BoxFuture;
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -340,8 +340,9 @@ impl Delegations {
         held.pending_creates.insert(name.to_vec(), inode_id);
         self.last_used.store(now.0, Ordering::Relaxed);
         let is_in = who.gid == defaults.gid || who.groups.contains(&defaults.gid);
-        let maker = Maker { gid: who.gid, is_root: who.uid == 0, is_in_group: is_in };
-        let (gid, permissions) = of_new((defaults.mode, defaults.gid), &maker, false, mode & !who.umask);
+        let creator = Creator { gid: who.gid, is_root: who.uid == 0, is_in_group: is_in };
+        let (gid, permissions) =
+            group_and_mode((defaults.mode, defaults.gid), &creator, false, mode & !who.umask);
         let made = state::now();
         held.changed_at = Some(made);
         let attr = Inode {

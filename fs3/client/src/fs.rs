@@ -9,7 +9,7 @@ use crate::routing::{RoutingCache, open_session};
 use crate::shared::Shared;
 use crate::stats::{ClientStats, Stats};
 use crate::torn_reads::MAX_READ_RETRIES;
-use crate::world::{self, World};
+use crate::transport::{self, Transport};
 use crate::{Credentials, FsError};
 use firefly_net::BufMut;
 use firefly_proto::meta::*;
@@ -127,20 +127,20 @@ fn shown(name: &[u8]) -> std::borrow::Cow<'_, str> {
 impl Fs3 {
     /// Connects: waits for a routing table and opens a session.
     pub async fn connect(options: ClientOptions) -> Result<Arc<Self>, FsError> {
-        let net = world::connect(&options)?;
+        let net = transport::connect(&options)?;
         Self::connect_through(net, options).await
     }
 
     /// As [`Fs3::connect`], in a world that may be another one.
     pub fn connect_through(
-        net: Arc<dyn World>,
+        net: Arc<dyn Transport>,
         options: ClientOptions,
     ) -> BoxFuture<'static, Result<Arc<Self>, FsError>> {
         // Boxed here, so that the compiler makes the client's code in this crate: whoever calls may be optimised less.
         Box::pin(Self::begin(net, options))
     }
 
-    async fn begin(net: Arc<dyn World>, options: ClientOptions) -> Result<Arc<Self>, FsError> {
+    async fn begin(net: Arc<dyn Transport>, options: ClientOptions) -> Result<Arc<Self>, FsError> {
         let stop = CancellationToken::new();
         let guard = stop.clone().drop_guard();
         let stats = Arc::new(Stats::default());

@@ -10,7 +10,7 @@
 
 use crate::metaio::MetaIo;
 use crate::shared::Shared;
-use crate::{Credentials, FsError, world};
+use crate::{Credentials, FsError, transport};
 use firefly_proto::meta::{
     GetAttrRequest, Inode, InodeReply, Name, Recall, RecalledReply, RecalledRequest, WatchReply, WatchRequest,
 };
@@ -43,7 +43,7 @@ const RECLAIM_BATCH_SIZE: usize = 4096;
 
 /// The lease clock. It advances while the machine is suspended, because leases expire then too.
 pub(crate) fn now() -> Nanos {
-    if let Some(clock) = world::clock() {
+    if let Some(clock) = transport::clock() {
         return clock();
     }
     static START: OnceLock<(Instant, Nanos)> = OnceLock::new();

@@ -16,7 +16,7 @@
 //! * What one client was told of an inode holds until its lease ends or the meta server recalls it, which it does
 //!   before another client's change commits: after that change has returned, every look sees it.
 //!
-//! Layers, lower ones first: [`world`] (servers and the manager), [`attempt`], `lanes`, `retry`, `routing` → `chunkio`, `metaio`
+//! Layers, lower ones first: [`transport`] (servers and the manager), [`attempt`], `lanes`, `retry`, `routing` → `chunkio`, `metaio`
 //! (one request with its retries) → `discard` (chunks of many files), `dentry_cache`, `delegation`, `deferred_close` and `atime`
 //! (metadata), `batch` (many reads) → `extents`, `blocks`, `torn_reads`, `state`, `inode` (buffers of one file) → `file`, `read`,
 //! `fs`, `path`, `handover`.
@@ -67,8 +67,8 @@ mod space_grant;
 mod state;
 mod stats;
 mod torn_reads;
+pub mod transport;
 mod trash;
-pub mod world;
 mod writeback;
 
 pub use chunk_client::ChunkClient;

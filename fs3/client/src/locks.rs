@@ -19,7 +19,7 @@ use firefly_proto::meta::{self as wire, LockAnswer, LockFindReply, LockFindReque
 use firefly_proto::methods::locks as method;
 use firefly_types::ErrorKind;
 pub use fs3_core::locks::{Family as LockFamily, Mode as LockMode, Range as LockRange};
-use fs3_core::locks::{MOST_LOCKS, Ranges};
+use fs3_core::locks::{MAX_LOCKS, Ranges};
 pub(crate) use handover::LocksState;
 pub use session::LockSession;
 use std::collections::HashMap;
@@ -62,7 +62,7 @@ pub enum LockError {
     #[error("cannot lock the file: waiting for the lock would deadlock")]
     Deadlock,
     /// The limit on locks is reached.
-    #[error("cannot lock the file: the limit of {MOST_LOCKS} locks per file or per node is reached")]
+    #[error("cannot lock the file: the limit of {MAX_LOCKS} locks per file or per node is reached")]
     Full,
     /// The caller cancelled the request.
     #[error("interrupted")]
@@ -131,7 +131,7 @@ impl Default for Locks {
     fn default() -> Self {
         Self {
             // This limit is never reached, because the server refuses that many blocked requests.
-            lanes: Lanes::new(2 * MOST_LOCKS),
+            lanes: Lanes::new(2 * MAX_LOCKS),
             state: Mutex::default(),
             session_id: watch::Sender::new(0),
             wanted: Notify::new(),
@@ -182,7 +182,7 @@ fn to_wire(of: LockOwner, range: LockRange, mode: Option<LockMode>, pid: u32) ->
     };
     wire::FileLock {
         inode_id: of.inode,
-        whole: of.family == LockFamily::Whole,
+        whole: of.family == LockFamily::Flock,
         owner: of.owner,
         pid,
         first: range.first,
@@ -210,7 +210,7 @@ impl Change {
         match self.mode {
             None => had.next().is_some(),
             // flock(2) releases the old lock before it takes the new one.
-            Some(mode) if self.of.family == LockFamily::Whole => had.any(|had| had != mode),
+            Some(mode) if self.of.family == LockFamily::Flock => had.any(|had| had != mode),
             Some(mode) => had.any(|had| mode < had),
         }
     }
@@ -261,7 +261,7 @@ impl Shared {
         if is_release {
             self.flush_before_unlock(change.of.inode).await;
         }
-        let converts = is_release && change.mode.is_some() && change.of.family == LockFamily::Whole;
+        let converts = is_release && change.mode.is_some() && change.of.family == LockFamily::Flock;
         loop {
             let session = tokio::select! {
                 session = self.session_id() => session,

@@ -11,7 +11,7 @@ use crate::options::ClientOptions;
 use crate::retry::Retry;
 use crate::routing::RoutingCache;
 use crate::stats::{Stats, add};
-use crate::world::World;
+use crate::transport::Transport;
 use firefly_control::Session;
 use firefly_net::Call;
 use firefly_proto::meta::Caller;
@@ -47,7 +47,7 @@ impl Credentials {
 }
 
 pub(crate) struct MetaIo {
-    pub(crate) net: Arc<dyn World>,
+    pub(crate) net: Arc<dyn Transport>,
     routing: RoutingCache,
     session: Arc<Session>,
     pub(crate) lanes: Lanes,
@@ -110,7 +110,7 @@ fn brings_names(method: u16) -> bool {
 impl MetaIo {
     pub(crate) fn new(
         options: &ClientOptions,
-        net: Arc<dyn World>,
+        net: Arc<dyn Transport>,
         routing: RoutingCache,
         session: Arc<Session>,
         stats: Arc<Stats>,

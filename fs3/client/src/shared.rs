@@ -15,7 +15,7 @@ use crate::routing::RoutingCache;
 use crate::space::SpaceCache;
 use crate::space_grant::SpaceGrant;
 use crate::stats::Stats;
-use crate::world::World;
+use crate::transport::Transport;
 use firefly_control::Session;
 use firefly_proto::meta::{Inode, QuotaRecall};
 use firefly_types::lock;
@@ -54,7 +54,7 @@ pub(crate) struct Shared {
 impl Shared {
     pub(crate) fn new(
         options: ClientOptions,
-        net: Arc<dyn World>,
+        net: Arc<dyn Transport>,
         routing: RoutingCache,
         session: Arc<Session>,
         stats: Arc<Stats>,

@@ -20,7 +20,7 @@ pub struct Trash {
     /// Newest first. A name can appear several times.
     pub names: Vec<KeptName>,
     /// The current retention time. Zero: deletions bypass the trash.
-    pub keeps: Duration,
+    pub retention: Duration,
 }
 
 impl Fs3 {
@@ -37,7 +37,7 @@ impl Fs3 {
             let reply: ListTrashReply =
                 self.shared.meta.ask("listing the trash", method::LIST_TRASH, who, request).await?;
             trash.names.extend(reply.names);
-            trash.keeps = Duration::from_secs(reply.keep_s.into());
+            trash.retention = Duration::from_secs(reply.keep_s.into());
             if reply.next.is_empty() {
                 return Ok(trash);
             }

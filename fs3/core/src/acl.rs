@@ -28,7 +28,7 @@ const UNDEFINED_ID: u32 = u32::MAX;
 const VERSION: u32 = 2;
 
 /// Limit on entries, because every permission check reads the ACL.
-pub const MOST_ENTRIES: usize = 1024;
+pub const MAX_ENTRIES: usize = 1024;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Entry {
@@ -42,7 +42,7 @@ struct Entry {
 pub struct Acl(Vec<Entry>);
 
 /// The subject of a permission check.
-pub trait Asks {
+pub trait Subject {
     /// Whether it is this user.
     fn is_user(&self, uid: u32) -> bool;
     /// Whether the user is in this group.
@@ -56,7 +56,7 @@ impl Acl {
         let (version, entries) = bytes.split_at_checked(4)?;
         if version != VERSION.to_le_bytes()
             || !entries.len().is_multiple_of(8)
-            || entries.len() / 8 > MOST_ENTRIES
+            || entries.len() / 8 > MAX_ENTRIES
         {
             return None;
         }
@@ -151,7 +151,7 @@ impl Acl {
     }
 
     /// Whether the ACL grants all of `wanted` on an inode with this owner and group.
-    pub fn grants(&self, (owner, group): (u32, u32), who: &impl Asks, wanted: Permissions) -> bool {
+    pub fn grants(&self, (owner, group): (u32, u32), who: &impl Subject, wanted: Permissions) -> bool {
         let has = |permissions: Permissions| permissions & wanted == wanted;
         if who.is_user(owner) {
             return self.permissions(Tag::Owner).is_some_and(has);
@@ -182,7 +182,7 @@ mod tests {
 
     struct User(u32, &'static [u32]);
 
-    impl Asks for User {
+    impl Subject for User {
         fn is_user(&self, uid: u32) -> bool {
             self.0 == uid
         }
@@ -230,7 +230,7 @@ mod tests {
         for wrong in [&[][..], &[1, 0, 0, 0], &[2, 0, 0, 0, 1], &[2, 0, 0]] {
             assert!(Acl::parse(wrong).is_none());
         }
-        let many: Vec<_> = (0..MOST_ENTRIES as u32).map(|id| (2, 7, id)).collect();
+        let many: Vec<_> = (0..MAX_ENTRIES as u32).map(|id| (2, 7, id)).collect();
         let rest = [(4, 5, NONE), (0x10, 7, NONE), (0x20, 5, NONE)];
         assert!(acl(&[&[(1, 7, NONE)], &many[..], &rest].concat()).is_none());
     }

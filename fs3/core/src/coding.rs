@@ -82,7 +82,7 @@ impl Scheme {
 
     /// The coefficients that combine the chunks at `from` into the chunk at `wanted`. `None` unless
     /// `from` has exactly as many distinct chunks as the stripe has data chunks.
-    pub fn recipe(self, wanted: usize, from: &[usize]) -> Option<Vec<u8>> {
+    pub fn coefficients(self, wanted: usize, from: &[usize]) -> Option<Vec<u8>> {
         let data = usize::from(self.data);
         if from.len() != data {
             return None;
@@ -310,7 +310,7 @@ mod tests {
         let from: Vec<usize> = (0..data.len()).collect();
         let byte = |position| {
             let mut sum = [0];
-            for (factor, byte) in scheme.recipe(position, &from).unwrap().into_iter().zip(data) {
+            for (factor, byte) in scheme.coefficients(position, &from).unwrap().into_iter().zip(data) {
                 add(&mut sum, factor, &[*byte]);
             }
             sum[0]
@@ -345,14 +345,14 @@ mod tests {
                 let (lost, from): (Vec<usize>, Vec<usize>) =
                     (0..scheme.width()).partition(|position| lost & (1 << position) != 0);
                 for wanted in lost {
-                    let recipe = scheme.recipe(wanted, &from).expect("enough are left");
-                    let parts = recipe.iter().zip(&from);
+                    let coefficients = scheme.coefficients(wanted, &from).expect("enough are left");
+                    let parts = coefficients.iter().zip(&from);
                     let sum =
                         parts.fold(0, |sum, (factor, position)| sum ^ multiply(*factor, whole[*position]));
                     assert_eq!(sum, whole[wanted], "{scheme}: {wanted} from {from:?}");
                 }
             }
-            assert_eq!(scheme.recipe(0, &vec![1; data as usize]), None, "one chunk is not several");
+            assert_eq!(scheme.coefficients(0, &vec![1; data as usize]), None, "one chunk is not several");
         }
     }
 

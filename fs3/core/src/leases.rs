@@ -27,7 +27,7 @@ pub const LEASE: Duration = Duration::from_millis(1500);
 /// acknowledgements. By then the client has stopped using its caches and sending data, because it
 /// counts from sending a poll and the server from its arrival. It revalidates everything when it
 /// returns.
-pub const PRESENCE: Duration = Duration::from_secs(5);
+pub const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A position in the sequence of changes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -46,11 +46,11 @@ struct LastChange {
 
 /// The cached state that a change invalidates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Old {
+pub enum Invalidation {
     /// Attributes and data.
     Inode,
     /// Also a directory entry of the inode.
-    Name,
+    Entry,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -86,7 +86,7 @@ pub struct Leases {
     claims: u64,
     claimed: HashMap<InodeId, Claimed>,
     /// When each client expires.
-    present: HashMap<ClientId, Nanos>,
+    active: HashMap<ClientId, Nanos>,
 }
 
 impl Leases {
@@ -108,30 +108,30 @@ impl Leases {
 
     /// Records a poll, which keeps the client active.
     pub fn poll(&mut self, client: ClientId, now: Nanos) {
-        self.present.insert(client, now.after(PRESENCE));
+        self.active.insert(client, now.after(LIVENESS_TIMEOUT));
     }
 
     /// Whether the client is active, and so acknowledges recalls.
-    pub fn is_present(&self, client: ClientId, now: Nanos) -> bool {
-        self.present.get(&client).is_some_and(|until| now < *until)
+    pub fn is_active(&self, client: ClientId, now: Nanos) -> bool {
+        self.active.get(&client).is_some_and(|until| now < *until)
     }
 
     /// Whether any other client is active. If not, nothing can be cached elsewhere.
     pub fn has_others(&self, client: ClientId, now: Nanos) -> bool {
-        self.present.iter().any(|(other, until)| *other != client && now < *until)
+        self.active.iter().any(|(other, until)| *other != client && now < *until)
     }
 
     /// All active clients, sorted.
-    pub fn present(&self, now: Nanos) -> Vec<ClientId> {
-        let present = self.present.iter().filter(|(_, until)| now < **until);
-        let mut clients: Vec<ClientId> = present.map(|(client, _)| *client).collect();
+    pub fn active_clients(&self, now: Nanos) -> Vec<ClientId> {
+        let active = self.active.iter().filter(|(_, until)| now < **until);
+        let mut clients: Vec<ClientId> = active.map(|(client, _)| *client).collect();
         clients.sort_unstable();
         clients
     }
 
     /// Removes a client that has shut down or expired.
     pub fn leave(&mut self, client: ClientId) {
-        self.present.remove(&client);
+        self.active.remove(&client);
     }
 
     /// Call it before reading a reply from the store.
@@ -142,7 +142,7 @@ impl Leases {
     /// Grants `client` a lease on `inode` if that is safe for a reply that was read after `since`.
     pub fn grant(&mut self, client: ClientId, inode: InodeId, since: Mark, now: Nanos) -> bool {
         self.rotate(now);
-        if self.claimed.contains_key(&inode) || !self.is_present(client, now) {
+        if self.claimed.contains_key(&inode) || !self.is_active(client, now) {
             return false;
         }
         let changed = self.young.changed.get(&inode).or_else(|| self.old.changed.get(&inode));
@@ -183,12 +183,12 @@ impl Leases {
         claim: ClaimId,
         by: ClientId,
         inode: InodeId,
-        old: Old,
+        invalidation: Invalidation,
         now: Nanos,
     ) -> Vec<ClientId> {
         self.rotate(now);
         // A lease ends at the latest when its client expires.
-        let is_present = |client: &ClientId| self.present.get(client).is_some_and(|until| now < *until);
+        let is_active = |client: &ClientId| self.active.get(client).is_some_and(|until| now < *until);
         let claimed = self.claimed.entry(inode).or_default();
         if !claimed.by.contains(&claim) {
             claimed.is_contended |= !claimed.by.is_empty();
@@ -197,8 +197,8 @@ impl Leases {
         let mut holders: Vec<ClientId> = Vec::new();
         for segment in [&self.young, &self.old] {
             for Holder { client, names_only } in segment.held.get(&inode).into_iter().flatten() {
-                let has_it = old == Old::Name || !names_only;
-                if has_it && *client != by && is_present(client) && !holders.contains(client) {
+                let has_it = invalidation == Invalidation::Entry || !names_only;
+                if has_it && *client != by && is_active(client) && !holders.contains(client) {
                     holders.push(*client);
                 }
             }
@@ -227,7 +227,7 @@ impl Leases {
 
     /// Records that the client has invalidated the inode's attributes and data, or that its lease
     /// has run out.
-    pub fn forgotten(&mut self, client: ClientId, inode: InodeId) {
+    pub fn invalidated(&mut self, client: ClientId, inode: InodeId) {
         for segment in [&mut self.young, &mut self.old] {
             for holder in segment.held.get_mut(&inode).into_iter().flatten() {
                 holder.names_only |= holder.client == client;
@@ -236,14 +236,14 @@ impl Leases {
     }
 
     /// Ends a change by `by`, which modified `inodes` if `committed`. Returns whether `by` gets a
-    /// lease on `told`, the inode in its reply.
+    /// lease on `replied`, the inode in its reply.
     pub fn end(
         &mut self,
         claim: ClaimId,
         by: ClientId,
         inodes: &[InodeId],
         committed: bool,
-        told: Option<InodeId>,
+        replied: Option<InodeId>,
         now: Nanos,
     ) -> bool {
         self.rotate(now);
@@ -254,7 +254,7 @@ impl Leases {
                 self.young.changed.insert(*inode, LastChange { by, at: Mark(self.change_count) });
             }
             if let Some(claimed) = self.claimed.get_mut(inode) {
-                granted |= committed && told == Some(*inode) && !claimed.is_contended;
+                granted |= committed && replied == Some(*inode) && !claimed.is_contended;
                 claimed.by.retain(|c| *c != claim);
                 if claimed.exclusive == Some(claim) {
                     claimed.exclusive = None;
@@ -264,7 +264,7 @@ impl Leases {
                 }
             }
         }
-        granted && told.is_some_and(|inode| self.grant(by, inode, Mark(self.change_count), now))
+        granted && replied.is_some_and(|inode| self.grant(by, inode, Mark(self.change_count), now))
     }
 }
 
@@ -295,11 +295,11 @@ mod tests {
         let mark = leases.mark();
         assert!(leases.grant(A, FILE, mark, at(1)) && leases.grant(B, FILE, mark, at(1)));
         let change = leases.begin();
-        assert_eq!(leases.claim(change, A, FILE, Old::Inode, at(2)), [B]);
+        assert_eq!(leases.claim(change, A, FILE, Invalidation::Inode, at(2)), [B]);
         assert!(!leases.grant(B, FILE, leases.mark(), at(2)), "the inode is about to change");
-        leases.forgotten(B, FILE);
-        assert!(leases.claim(change, A, FILE, Old::Inode, at(3)).is_empty());
-        assert_eq!(leases.claim(change, A, FILE, Old::Name, at(3)), [B], "it may still have names");
+        leases.invalidated(B, FILE);
+        assert!(leases.claim(change, A, FILE, Invalidation::Inode, at(3)).is_empty());
+        assert_eq!(leases.claim(change, A, FILE, Invalidation::Entry, at(3)), [B], "it may still have names");
         let before = leases.mark();
         assert!(leases.end(change, A, &[FILE], true, Some(FILE), at(4)));
         assert!(!leases.grant(A, FILE, before, at(5)), "read before the change");
@@ -311,7 +311,7 @@ mod tests {
     #[test]
     fn an_expired_client_gets_no_lease() {
         let mut leases = both_active();
-        let late = Nanos::ZERO.after(PRESENCE);
+        let late = Nanos::ZERO.after(LIVENESS_TIMEOUT);
         assert!(!leases.grant(A, FILE, leases.mark(), late));
         leases.poll(A, late);
         assert!(leases.grant(A, FILE, leases.mark(), late));
@@ -340,7 +340,7 @@ mod tests {
             let clients = [A, B, ClientId(3)];
             let (mut now, mut version) = (0, [[0_u64; 3]; 3]);
             let mut polled = HashMap::new();
-            let (lease, presence) = (LEASE.as_millis() as u64, PRESENCE.as_millis() as u64);
+            let (lease, timeout) = (LEASE.as_millis() as u64, LIVENESS_TIMEOUT.as_millis() as u64);
             // Client, file, part, version and expiry of each cached item.
             let mut cached: Vec<(ClientId, usize, usize, u64, u64)> = Vec::new();
             let mut requests: Vec<(ClientId, usize, usize, [u64; 3], Mark, u64)> = Vec::new();
@@ -350,7 +350,7 @@ mod tests {
                 now += rng.random_range(0..200);
                 let (client, file) = (clients[rng.random_range(0..3)], rng.random_range(0..3_usize));
                 let part = rng.random_range(0..3_usize);
-                let old = if part == 0 { Old::Inode } else { Old::Name };
+                let old = if part == 0 { Invalidation::Inode } else { Invalidation::Entry };
                 let id = InodeId(file as u64 + 1);
                 match rng.random_range(0..6) {
                     0 => {
@@ -361,7 +361,7 @@ mod tests {
                     2 | 3 if !requests.is_empty() => {
                         let (client, file, part, seen, mark, asked) = requests.swap_remove(0);
                         if leases.grant(client, InodeId(file as u64 + 1), mark, at(now)) {
-                            let until = (asked + lease).min(polled[&client] + presence);
+                            let until = (asked + lease).min(polled[&client] + timeout);
                             cached.extend([0, part].map(|part| (client, file, part, seen[part], until)));
                         }
                     }
@@ -372,18 +372,20 @@ mod tests {
                     }
                     _ if !changing.is_empty() => {
                         let (claim, by, file, part) = changing.swap_remove(0);
-                        let (id, old) =
-                            (InodeId(file as u64 + 1), if part == 0 { Old::Inode } else { Old::Name });
+                        let (id, old) = (
+                            InodeId(file as u64 + 1),
+                            if part == 0 { Invalidation::Inode } else { Invalidation::Entry },
+                        );
                         for holder in leases.claim(claim, by, id, old, at(now)) {
                             cached
                                 .retain(|(c, f, p, ..)| (*c, *f) != (holder, file) || ![0, part].contains(p));
-                            leases.forgotten(holder, id);
+                            leases.invalidated(holder, id);
                         }
                         version[file][0] += 1;
                         version[file][part] += 1;
                         cached.retain(|(c, f, ..)| (*c, *f) != (by, file));
                         if leases.end(claim, by, &[id], true, Some(id), at(now)) {
-                            let until = (now + lease).min(polled[&by] + presence);
+                            let until = (now + lease).min(polled[&by] + timeout);
                             cached.push((by, file, 0, version[file][0], until));
                         }
                         commits += 1;

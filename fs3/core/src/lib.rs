@@ -11,7 +11,7 @@ pub mod target;
 pub mod chain;
 pub mod coding;
 pub mod format;
-pub mod fresh;
+pub mod new_inode;
 pub mod node;
 pub mod placement;
 pub mod shares;

@@ -22,7 +22,7 @@ pub struct Table {
     /// The node's targets.
     pub targets: Vec<Member>,
     /// Targets of the node that were permanently removed from their chains.
-    pub graves: Vec<TargetId>,
+    pub removed: Vec<TargetId>,
     /// Sessions whose requests are refused.
     pub ended: EndedSessions,
 }
@@ -50,7 +50,7 @@ pub struct OpenError {
     /// Its disk is full.
     pub is_full: bool,
     /// The data in its directory are unusable.
-    pub is_worthless: bool,
+    pub is_unusable: bool,
 }
 
 /// The condition of a target when it was closed.
@@ -70,7 +70,7 @@ pub enum Event {
     /// A routing table has arrived.
     Table(Table),
     /// The manager has replied to a heartbeat.
-    Heard {
+    HeartbeatReply {
         /// When the heartbeat was sent: the lease runs from there.
         sent: Nanos,
         /// Length of the lease.
@@ -80,7 +80,7 @@ pub enum Event {
         /// For each target with a full disk, whether it must go offline.
         full: Vec<(TargetId, bool)>,
         /// Targets that must go offline because they cannot receive or forward updates.
-        aside: Vec<TargetId>,
+        isolated: Vec<TargetId>,
     },
     /// [`Action::Open`] has completed.
     Opened(TargetId, Result<(), OpenError>),
@@ -98,7 +98,7 @@ pub enum Event {
         opening: u64,
         reason: String,
         /// The cause may be temporary: see [`target::Target::gave_way`].
-        gave_way: bool,
+        is_temporary: bool,
     },
     /// Time passed.
     Tick,
@@ -118,21 +118,21 @@ pub enum Action<B> {
         /// Distinguishes this opening from others.
         opening: u64,
         /// Wipe the directory first, for this reason.
-        empties: Option<String>,
+        wipe_reason: Option<String>,
     },
     /// Stop the target's state machine and close its files, if it is open. Result:
     /// [`Event::Closed`].
     Close(TargetId),
     /// Delete the files of a removed target.
-    Bury(TargetId),
+    Delete(TargetId),
     /// Pass an event to the target's state machine.
-    Tell(TargetId, target::Event<B>),
+    Send(TargetId, target::Event<B>),
     /// Report when all earlier actions have been executed. Result: [`Event::Confirmed`].
     Confirm,
     /// Send a heartbeat soon.
     Report,
     /// Log that the target is not in use, for this reason.
-    Idle(TargetId, String),
+    Unavailable(TargetId, String),
 }
 
 /// The node's report on a target. Its state machine and engine supply the other fields.
@@ -221,9 +221,9 @@ impl Slot {
     }
 
     /// Whether it is offline for a cause that may be temporary.
-    fn gave_way(&self) -> bool {
+    fn is_temporarily_offline(&self) -> bool {
         match self.state {
-            State::Open => self.offline.as_ref().is_some_and(|(_, gave_way)| *gave_way),
+            State::Open => self.offline.as_ref().is_some_and(|(_, is_temporary)| *is_temporary),
             State::Unavailable { is_full, .. } => is_full,
             State::Closing(_) | State::Opening { .. } => false,
         }
@@ -268,11 +268,11 @@ impl<B> Node<B> {
         self.now = now.max(self.now);
         match event {
             Event::Table(table) => self.on_table(table),
-            Event::Heard { sent, lease, published, full, aside } => {
+            Event::HeartbeatReply { sent, lease, published, full, isolated } => {
                 for (target, gives_way) in full {
                     self.send_event(target, target::Event::Room { gives_way });
                 }
-                for target in aside {
+                for target in isolated {
                     self.send_event(target, target::Event::Aside);
                 }
                 // Accept the lease only with the manager's current table. A process that has just
@@ -298,13 +298,13 @@ impl<B> Node<B> {
                     self.actions.push(Action::Report);
                 }
             }
-            Event::Offline { target, opening, reason, gave_way } => {
+            Event::Offline { target, opening, reason, is_temporary } => {
                 if let Some(slot) = self.opened(target, opening) {
-                    slot.offline = Some((reason, gave_way));
+                    slot.offline = Some((reason, is_temporary));
                     self.actions.push(Action::Report);
                 }
             }
-            Event::Tick => self.retry_stepped_down(),
+            Event::Tick => self.reopen_after_backoff(),
             Event::Stop => {
                 // A table that is never confirmed blocks all later ones.
                 self.pending_table = Some((self.version, true));
@@ -324,13 +324,13 @@ impl<B> Node<B> {
 
     fn send_event(&mut self, target: TargetId, event: target::Event<B>) {
         if self.slots.get(&target).is_some_and(|slot| matches!(slot.state, State::Open)) {
-            self.actions.push(Action::Tell(target, event));
+            self.actions.push(Action::Send(target, event));
         }
     }
 
     fn broadcast(&mut self, event: impl Fn() -> target::Event<B>) {
         let open = self.slots.iter().filter(|(_, slot)| matches!(slot.state, State::Open));
-        self.actions.extend(open.map(|(target, _)| Action::Tell(*target, event())));
+        self.actions.extend(open.map(|(target, _)| Action::Send(*target, event())));
     }
 
     /// Confirms the table once all targets have applied it. The manager interprets a heartbeat's
@@ -366,7 +366,7 @@ impl<B> Node<B> {
         for member in table.targets {
             self.apply_member(member);
         }
-        self.actions.extend(table.graves.into_iter().map(Action::Bury));
+        self.actions.extend(table.removed.into_iter().map(Action::Delete));
     }
 
     fn apply_member(&mut self, member: Member) {
@@ -395,7 +395,7 @@ impl<B> Node<B> {
         }
         match verdict {
             // A temporarily offline target is reopened only after its backoff.
-            Verdict::Reopen if slot.gave_way() => self.send_chain(target),
+            Verdict::Reopen if slot.is_temporarily_offline() => self.send_chain(target),
             // Its directory is back, or an operator has given up its data.
             Verdict::Keep if slot.is_missing() && !is_empty => self.open(target, false, None),
             Verdict::Keep => self.send_chain(target),
@@ -420,7 +420,7 @@ impl<B> Node<B> {
     fn mark_unavailable(&mut self, target: TargetId, reason: String, is_full: bool) {
         if let Some(slot) = self.slots.get_mut(&target) {
             slot.state = State::Unavailable { reason: reason.clone(), is_full };
-            self.actions.push(Action::Idle(target, reason));
+            self.actions.push(Action::Unavailable(target, reason));
         }
     }
 
@@ -447,13 +447,13 @@ impl<B> Node<B> {
         }
     }
 
-    fn open(&mut self, target: TargetId, may_empty: bool, empties: Option<String>) {
+    fn open(&mut self, target: TargetId, may_empty: bool, wipe_reason: Option<String>) {
         self.openings += 1;
         let opening = self.openings;
         if let Some(slot) = self.slots.get_mut(&target) {
             slot.state = State::Opening { may_empty };
             (slot.opening, slot.synced_at, slot.offline) = (opening, ChainVersion::default(), None);
-            self.actions.push(Action::Open { target, chain: slot.chain.id, opening, empties });
+            self.actions.push(Action::Open { target, chain: slot.chain.id, opening, wipe_reason });
         }
     }
 
@@ -468,7 +468,7 @@ impl<B> Node<B> {
                 self.send_event(target, target::Event::Lease(self.lease_until));
                 self.send_chain(target);
             }
-            Err(error) if error.is_worthless && may_empty => self.open(target, false, Some(error.reason)),
+            Err(error) if error.is_unusable && may_empty => self.open(target, false, Some(error.reason)),
             Err(error) => self.mark_unavailable(target, error.reason, error.is_full),
         }
     }
@@ -476,10 +476,12 @@ impl<B> Node<B> {
     /// Reopens temporarily offline targets after their backoff, so that their chains resync them.
     /// It waits until the manager has taken them out of service, because the manager would
     /// otherwise miss their restart.
-    fn retry_stepped_down(&mut self) {
+    fn reopen_after_backoff(&mut self) {
         let now = self.now;
         let mut due = Vec::new();
-        for (target, slot) in self.slots.iter_mut().filter(|(_, slot)| slot.is_out && slot.gave_way()) {
+        for (target, slot) in
+            self.slots.iter_mut().filter(|(_, slot)| slot.is_out && slot.is_temporarily_offline())
+        {
             let retry = &mut slot.retry;
             if now >= *retry.at.get_or_insert(now.after(retry.pause)) {
                 *retry = RetryBackoff { pause: retry.pause.saturating_mul(2), at: None };
@@ -503,7 +505,7 @@ impl<B> Node<B> {
     }
 
     /// Why a target of the node is not open; `None` if the node has no such target.
-    pub fn why_shut(&self, target: TargetId) -> Option<&str> {
+    pub fn unavailable_reason(&self, target: TargetId) -> Option<&str> {
         self.slots.get(&target).map(|slot| match &slot.state {
             State::Unavailable { reason, .. } => reason,
             _ => "it is being opened or closed",
@@ -511,8 +513,8 @@ impl<B> Node<B> {
     }
 
     /// Whether the target is offline for a cause that may be temporary.
-    pub fn gave_way(&self, target: TargetId) -> bool {
-        self.slots.get(&target).is_some_and(Slot::gave_way)
+    pub fn is_temporarily_offline(&self, target: TargetId) -> bool {
+        self.slots.get(&target).is_some_and(Slot::is_temporarily_offline)
     }
 
     /// Whether the manager may be about to restart the target's chain, and so needs its [`target::Watermarks`]. Without a

@@ -7,7 +7,7 @@ use firefly_types::{DataId, Generation};
 
 /// Limit on a file's extents, both shared and its own, because the inode record lists them. Beyond
 /// it, writes also copy the chunks between extents.
-pub const MOST_PARTS: usize = 256;
+pub const MAX_EXTENTS: usize = 256;
 
 /// A data id and generation.
 pub type Data = (DataId, Generation);
@@ -75,7 +75,7 @@ impl Shares {
     pub fn new(shares: Vec<Share>) -> Option<Self> {
         let in_order = shares.windows(2).all(|pair| pair[0].span.1 < pair[1].span.0);
         let is_valid = in_order && shares.iter().all(|share| share.span.0 <= share.span.1);
-        (is_valid && shares.len() <= MOST_PARTS).then_some(Self(shares))
+        (is_valid && shares.len() <= MAX_EXTENTS).then_some(Self(shares))
     }
 
     /// The shared extents, sorted.
@@ -211,7 +211,7 @@ impl Shares {
             next = Some(Step { share: Share { span: (first, last), ..*share }, copies });
         }
         let parts = next.map_or_else(|| self.parts(), |next| self.without(next.share.span).parts());
-        if parts <= MOST_PARTS {
+        if parts <= MAX_EXTENTS {
             return next;
         }
         let is_own_before = |nth: usize| match nth.checked_sub(1) {
@@ -290,7 +290,7 @@ mod tests {
     fn invalid_share_lists_are_rejected() {
         assert!(Shares::new(vec![share(5, 4, 1)]).is_none());
         assert!(Shares::new(vec![share(1, 4, 1), share(4, 5, 1)]).is_none());
-        assert!(Shares::new((0..=MOST_PARTS as u32).map(|n| share(n, n, 1)).collect()).is_none());
+        assert!(Shares::new((0..=MAX_EXTENTS as u32).map(|n| share(n, n, 1)).collect()).is_none());
     }
 
     proptest! {

@@ -229,7 +229,7 @@ impl Core {
         let id = to.inode_id();
         let changing = self.changing(id);
         let most = if range.is_wide { u64::MAX } else { u32::MAX.into() };
-        let filled = to.fill(from, range.offset, range.length.min(most)).await;
+        let filled = to.clone_range(from, range.offset, range.length.min(most)).await;
         drop(changing);
         match filled {
             Ok(Some(copied)) => {

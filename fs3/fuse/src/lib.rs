@@ -38,5 +38,5 @@ mod stale_retry;
 pub mod testing;
 
 pub use handover::{TakeOverError, take_over};
-pub use kernel::Taker;
+pub use kernel::SimulatedKernel;
 pub use mount::{MountError, MountOptions, Mounted, SimulatedMount, mount};

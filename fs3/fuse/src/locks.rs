@@ -72,7 +72,7 @@ pub(crate) fn are_supported(fs: &Arc<Fs3>, runtime: &tokio::runtime::Handle) -> 
 }
 
 fn family(flock: bool) -> LockFamily {
-    if flock { LockFamily::Whole } else { LockFamily::Records }
+    if flock { LockFamily::Flock } else { LockFamily::Posix }
 }
 
 fn owner(ino: INodeNo, lock: &Lock) -> LockOwner {
@@ -120,7 +120,7 @@ impl FileLocks {
         let state = |HeldLock { file, of, session }: &HeldLock| HeldLockState {
             file: *file,
             inode: of.inode,
-            whole: of.family == LockFamily::Whole,
+            whole: of.family == LockFamily::Flock,
             owner: of.owner,
             is_lost: session.is_lost(),
         };
@@ -299,7 +299,7 @@ impl Core {
 
     /// Releases a process's record locks when it closes any descriptor of the file.
     pub(crate) async fn release_process_locks(&self, inode: u64, process: u64) {
-        let is_owner = |held: &HeldLock| held.of.family == LockFamily::Records && held.of.owner == process;
+        let is_owner = |held: &HeldLock| held.of.family == LockFamily::Posix && held.of.owner == process;
         self.end_locks(inode, is_owner).await;
     }
 

@@ -2,7 +2,7 @@
 
 use crate::fs::{Core, MountFs};
 use crate::handover::{HandoverListener, hand_over};
-use crate::kernel::{MountConfig, Session, Simulated, Taker};
+use crate::kernel::{MountConfig, Session, Simulated, SimulatedKernel};
 use firefly_metrics::Registration;
 use fs3_client::Fs3;
 use fs3ring::layout::Address;
@@ -183,7 +183,12 @@ pub struct SimulatedMount(Simulated);
 impl SimulatedMount {
     /// Serves `fs` to `kernel`, which gets all that a mount writes to /dev/fuse and whose first request is `request`.
     /// Operations run on the tokio runtime that is current at the call.
-    pub fn new(fs: Arc<Fs3>, options: MountOptions, kernel: Taker, request: &[u8]) -> io::Result<Self> {
+    pub fn new(
+        fs: Arc<Fs3>,
+        options: MountOptions,
+        kernel: SimulatedKernel,
+        request: &[u8],
+    ) -> io::Result<Self> {
         let core = Arc::new(Core::new(fs, tokio::runtime::Handle::current(), options, true));
         crate::coherence::connect(&core);
         let ready = |notifier| core.set_notifier(notifier);

@@ -8,7 +8,7 @@
 use crate::fs::Core;
 use crate::kernel::{Errno, FileHandle};
 use crate::ring::Ring;
-use fs3ring::layout::{Address, Admission, Hello, Layout, Secret, Welcome, question};
+use fs3ring::layout::{Address, Admission, Hello, Layout, Secret, Welcome, ioctls};
 use fs3ring::memory::Shared;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use rustix::process::Resource;
@@ -118,8 +118,8 @@ impl Core {
         data: &[u8],
     ) -> Result<Vec<u8>, Errno> {
         match command {
-            question::ADDRESS => self.rings.address.get().map(|at| at.encode().to_vec()).ok_or(Errno::ENOTTY),
-            question::ADMIT => {
+            ioctls::ADDRESS => self.rings.address.get().map(|at| at.encode().to_vec()).ok_or(Errno::ENOTTY),
+            ioctls::ADMIT => {
                 let admission = Admission::decode(data.try_into().map_err(|_| Errno::EINVAL)?);
                 let ring = self.rings.open().get(&admission.ring).cloned().ok_or(Errno::ENXIO)?;
                 let FileHandle(file) = file.ok_or(Errno::EISDIR)?;

@@ -277,7 +277,7 @@ impl ChunkRemover for ClusterChunks {
         chain: ChainId,
     ) -> BoxFuture<'a, Result<u64, String>> {
         Box::pin(
-            async move { self.client().await?.refill(data, coded, chain).await.map_err(|e| e.to_string()) },
+            async move { self.client().await?.rebuild(data, coded, chain).await.map_err(|e| e.to_string()) },
         )
     }
 

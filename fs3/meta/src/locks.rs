@@ -21,7 +21,8 @@ use firefly_proto::methods::locks as method;
 use firefly_store::{Kv, Txn, transact};
 use firefly_types::{ClientId, InodeId, Nanos};
 use fs3_core::locks::{
-    Answer, Ask, Desk, Family, File, Found, Lane, Mode, Owner, Range, Refused, Survives, Want,
+    ConflictingLock, Family, File, LockServer, LockSpec, Mode, Operation, Outcome, Owner, Range,
+    ReclaimBounds, Rejection, RequestId,
 };
 use prost::Message;
 use std::collections::HashMap;
@@ -50,7 +51,7 @@ struct Waiting {
 }
 
 struct State {
-    desk: Desk,
+    desk: LockServer,
     waiting: HashMap<(ClientId, u32), Waiting>,
     last_seen: HashMap<ClientId, Nanos>,
 }
@@ -82,7 +83,7 @@ fn decode<M: Message + Default>(head: &[u8]) -> Result<M, MetaError> {
 impl State {
     /// Wakes the calls whose requests are no longer blocked.
     fn wake_waiters(&mut self) {
-        for request in self.desk.news() {
+        for request in self.desk.take_unblocked() {
             self.stop_waiting(request);
         }
     }
@@ -94,7 +95,7 @@ impl State {
     }
 
     fn end_session(&mut self, client: ClientId) {
-        self.desk.gone(client);
+        self.desk.end_session(client);
         self.last_seen.remove(&client);
         let lost: Vec<_> = self.waiting.keys().filter(|(of, _)| *of == client).copied().collect();
         for request in lost {
@@ -109,7 +110,7 @@ impl Locks {
         // No grace period is needed if no client had locks.
         let recovers = number(kv.begin().get(&keys::locks_since())?)?.is_some();
         let (opened, now) = (clock.tick(), clock.monotonic());
-        let desk = Desk::new(opened, recovers);
+        let desk = LockServer::new(opened, recovers);
         let state = Mutex::new(State { desk, waiting: HashMap::new(), last_seen: HashMap::new() });
         let stored = tokio::sync::Mutex::new(recovers);
         Ok(Self { kv, clock, state, opened, grace_until: now.after(GRACE_PERIOD), stored })
@@ -138,17 +139,17 @@ impl Locks {
             method::CLAIM => {
                 let r: wire::LockClaimRequest = decode(head)?;
                 let client = self.admit(r.caller)?.client;
-                let locks: Vec<Want> =
+                let locks: Vec<LockSpec> =
                     r.locks.iter().map(|lock| want(client, lock)).collect::<Result<_, _>>()?;
                 let mut state = self.state();
-                let kept = state.desk.claim(client, r.tenure, &locks) == Ok(true);
+                let kept = state.desk.reclaim(client, r.tenure, &locks) == Ok(true);
                 state.wake_waiters();
                 wire::LockClaimReply { kept }.encode_to_vec()
             }
             method::RENEW => {
                 let r: wire::LockRenewRequest = decode(head)?;
                 let client = self.admit(r.caller)?.client;
-                let known = self.state().desk.tenure(client) == Some(r.tenure);
+                let known = self.state().desk.session(client) == Some(r.tenure);
                 wire::LockRenewReply { known }.encode_to_vec()
             }
             method::LOCK => {
@@ -201,7 +202,10 @@ impl Locks {
         let survives = {
             let mut tx = self.kv.begin();
             let since = self::number(tx.get(&keys::locks_since())?)?.unwrap_or(self.opened);
-            Survives { since, revoked: self::number(tx.get(&keys::locks_revoked(client))?)?.unwrap_or(0) }
+            ReclaimBounds {
+                since,
+                revoked: self::number(tx.get(&keys::locks_revoked(client))?)?.unwrap_or(0),
+            }
         };
         let mut state = self.state();
         let joined = state.desk.join(client, number, before, self.clock.tick(), survives);
@@ -210,18 +214,19 @@ impl Locks {
             .map_err(|_| MetaError::Invalid("this client has already opened a newer lock session".into()))?;
         state.last_seen.insert(client, self.clock.monotonic());
         let lapse_ms = SESSION_TIMEOUT.as_millis() as u32;
-        Ok(wire::LockJoinReply { tenure: joined.tenure, keeps: joined.keeps, lapse_ms })
+        Ok(wire::LockJoinReply { tenure: joined.session, keeps: joined.may_reclaim, lapse_ms })
     }
 
     async fn lock(&self, caller: &Caller, r: &wire::LockRequest) -> Result<wire::LockAnswer, MetaError> {
-        let (client, lane) = (caller.client, Lane { channel: caller.channel, sequence: caller.sequence });
+        let (client, lane) =
+            (caller.client, RequestId { channel: caller.channel, sequence: caller.sequence });
         let lock =
             r.lock.as_ref().ok_or_else(|| MetaError::Invalid("the request contains no lock".into()))?;
         let ask = match lock.mode() {
             wire::LockMode::Unspecified => {
-                Ask::Unlock { file: file(lock), owner: owner(client, lock), range: range(lock)? }
+                Operation::Unlock { file: file(lock), owner: owner(client, lock), range: range(lock)? }
             }
-            _ => Ask::Lock { want: want(client, lock)?, waits: r.waits },
+            _ => Operation::Lock { spec: want(client, lock)?, waits: r.waits },
         };
         let deadline = PollDeadline::new(r.hold_ms);
         loop {
@@ -231,11 +236,11 @@ impl Locks {
                 let answer = if r.cancel {
                     state.desk.cancel(client, r.tenure, lane)
                 } else {
-                    state.desk.ask(client, r.tenure, lane, ask)
+                    state.desk.execute(client, r.tenure, lane, ask)
                 };
                 state.wake_waiters();
                 match answer {
-                    Ok(Answer::Waits) => {
+                    Ok(Outcome::Blocked) => {
                         let now = self.clock.monotonic();
                         let unblocked = CancellationToken::new();
                         let waiting = state
@@ -244,14 +249,14 @@ impl Locks {
                             .or_insert(Waiting { unblocked, since: now });
                         let unblocked = waiting.unblocked.clone();
                         if now.since(waiting.since) >= QUEUE_BYPASS_DELAY {
-                            state.desk.hurry(client, lane);
+                            state.desk.expedite(client, lane);
                             state.wake_waiters();
                         }
                         Some(unblocked)
                     }
-                    Err(Refused::Recovering) => None,
-                    Err(Refused::Stranger) => return Ok(wire::LockAnswer::Stranger),
-                    Err(Refused::Late) => {
+                    Err(Rejection::Recovering) => None,
+                    Err(Rejection::UnknownSession) => return Ok(wire::LockAnswer::Stranger),
+                    Err(Rejection::Stale) => {
                         return Err(MetaError::Invalid(
                             "this request is stale: a later one has arrived".into(),
                         ));
@@ -259,11 +264,11 @@ impl Locks {
                     Ok(answer) => {
                         state.stop_waiting((client, lane.channel));
                         return Ok(match answer {
-                            Answer::Granted => wire::LockAnswer::Done,
-                            Answer::Conflict => wire::LockAnswer::Conflict,
-                            Answer::Deadlock => wire::LockAnswer::Deadlock,
-                            Answer::Full => wire::LockAnswer::Full,
-                            Answer::Cancelled | Answer::Waits => wire::LockAnswer::Cancelled,
+                            Outcome::Granted => wire::LockAnswer::Done,
+                            Outcome::Conflict => wire::LockAnswer::Conflict,
+                            Outcome::Deadlock => wire::LockAnswer::Deadlock,
+                            Outcome::Full => wire::LockAnswer::Full,
+                            Outcome::Cancelled | Outcome::Blocked => wire::LockAnswer::Cancelled,
                         });
                     }
                 }
@@ -294,8 +299,8 @@ impl Locks {
                     let lock = Some(to_wire(want.file, &found));
                     return Ok(wire::LockFindReply { lock, client_id, ..answer(wire::LockAnswer::Done) });
                 }
-                Err(Refused::Recovering) if deadline.wait(None).await => {}
-                Err(Refused::Recovering) => return Ok(answer(wire::LockAnswer::Waits)),
+                Err(Rejection::Recovering) if deadline.wait(None).await => {}
+                Err(Rejection::Recovering) => return Ok(answer(wire::LockAnswer::Waits)),
                 Err(_) => return Ok(answer(wire::LockAnswer::Stranger)),
             }
         }
@@ -304,7 +309,7 @@ impl Locks {
     async fn leave(&self, client: ClientId, tenure: u64) -> Result<(), MetaError> {
         {
             let mut state = self.state();
-            if state.desk.tenure(client) == Some(tenure) {
+            if state.desk.session(client) == Some(tenure) {
                 state.end_session(client);
             }
         }
@@ -315,7 +320,7 @@ impl Locks {
     async fn expire_client(&self, client: ClientId) -> Result<(), MetaError> {
         let (tenure, locks) = {
             let state = self.state();
-            let Some(tenure) = state.desk.tenure(client) else { return Ok(()) };
+            let Some(tenure) = state.desk.session(client) else { return Ok(()) };
             (tenure, state.desk.locks_of(client))
         };
         if locks > 0 {
@@ -325,7 +330,7 @@ impl Locks {
         }
         {
             let mut state = self.state();
-            if state.desk.tenure(client) == Some(tenure) {
+            if state.desk.session(client) == Some(tenure) {
                 state.end_session(client);
             }
         }
@@ -366,7 +371,7 @@ impl Locks {
             // From now on, locks that were not reclaimed can be granted to others.
             let since = self.opened.to_be_bytes();
             self.store(|tx| tx.put(&keys::locks_since(), &since)).await?;
-            self.state().desk.recovered();
+            self.state().desk.end_grace_period();
         }
         Ok(())
     }
@@ -440,7 +445,7 @@ impl PollDeadline {
 }
 
 fn file(lock: &wire::FileLock) -> File {
-    File { inode: InodeId(lock.inode_id), family: if lock.whole { Family::Whole } else { Family::Records } }
+    File { inode: InodeId(lock.inode_id), family: if lock.whole { Family::Flock } else { Family::Posix } }
 }
 
 fn owner(client: ClientId, lock: &wire::FileLock) -> Owner {
@@ -455,7 +460,7 @@ fn range(lock: &wire::FileLock) -> Result<Range, MetaError> {
     })
 }
 
-fn want(client: ClientId, lock: &wire::FileLock) -> Result<Want, MetaError> {
+fn want(client: ClientId, lock: &wire::FileLock) -> Result<LockSpec, MetaError> {
     let mode = match lock.mode() {
         wire::LockMode::Shared => Mode::Shared,
         wire::LockMode::Exclusive => Mode::Exclusive,
@@ -463,13 +468,13 @@ fn want(client: ClientId, lock: &wire::FileLock) -> Result<Want, MetaError> {
             return Err(MetaError::Invalid("a lock must be shared or exclusive".into()));
         }
     };
-    Ok(Want { file: file(lock), owner: owner(client, lock), pid: lock.pid, range: range(lock)?, mode })
+    Ok(LockSpec { file: file(lock), owner: owner(client, lock), pid: lock.pid, range: range(lock)?, mode })
 }
 
-fn to_wire(file: File, found: &Found) -> wire::FileLock {
+fn to_wire(file: File, found: &ConflictingLock) -> wire::FileLock {
     wire::FileLock {
         inode_id: file.inode.0,
-        whole: file.family == Family::Whole,
+        whole: file.family == Family::Flock,
         owner: found.owner.number,
         pid: found.pid,
         first: found.range.first,

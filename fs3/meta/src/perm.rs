@@ -2,9 +2,9 @@
 
 use crate::error::MetaError;
 use crate::schema::{InodeRecord, Kind};
-use fs3_core::acl::Asks;
-pub(crate) use fs3_core::fresh::S_ISGID;
-use fs3_core::fresh::{Maker, S_IXGRP, of_new};
+use fs3_core::acl::Subject;
+pub(crate) use fs3_core::new_inode::S_ISGID;
+use fs3_core::new_inode::{Creator, S_IXGRP, group_and_mode};
 
 /// Set-user-id.
 pub(crate) const S_ISUID: u32 = 0o4000;
@@ -102,7 +102,7 @@ impl Cred {
     }
 }
 
-impl Asks for Cred {
+impl Subject for Cred {
     fn is_user(&self, uid: u32) -> bool {
         self.uid == uid
     }
@@ -124,6 +124,6 @@ pub(crate) fn without_set_id(kind: Kind, mode: u32) -> u32 {
 
 /// Owner group and mode of something new in `dir`.
 pub(crate) fn for_new(cred: &Cred, dir: &InodeRecord, kind: Kind, mode: u32) -> (u32, u32) {
-    let maker = Maker { gid: cred.gid, is_root: cred.is_root(), is_in_group: cred.in_group(dir.gid) };
-    of_new((dir.mode, dir.gid), &maker, kind == Kind::Directory, mode & MODE_BITS)
+    let creator = Creator { gid: cred.gid, is_root: cred.is_root(), is_in_group: cred.in_group(dir.gid) };
+    group_and_mode((dir.mode, dir.gid), &creator, kind == Kind::Directory, mode & MODE_BITS)
 }

@@ -6,7 +6,7 @@ use crate::clock::Clock;
 use crate::error::MetaError;
 use firefly_proto::meta as wire;
 use firefly_types::{ClientId, InodeId, Nanos, lock};
-use fs3_core::leases::{ClaimId, LEASE, Leases, Mark, Old, PRESENCE};
+use fs3_core::leases::{ClaimId, Invalidation, LEASE, LIVENESS_TIMEOUT, Leases, Mark};
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -88,7 +88,7 @@ impl Recaller {
             clock,
             instance,
             settled: Instant::now() + LEASE,
-            all_polled_by: if is_new { now } else { now.after(PRESENCE) },
+            all_polled_by: if is_new { now } else { now.after(LIVENESS_TIMEOUT) },
             state: Mutex::new(state),
             changed: Notify::new(),
         })
@@ -112,7 +112,7 @@ impl Recaller {
 
     /// Whether the client has no leases from this or any earlier server.
     pub(crate) fn is_absent(&self, client: ClientId) -> bool {
-        Instant::now() >= self.settled && !self.lock().leases.is_present(client, self.clock.monotonic())
+        Instant::now() >= self.settled && !self.lock().leases.is_active(client, self.clock.monotonic())
     }
 
     /// Take this before reading a reply from the store.
@@ -136,9 +136,10 @@ impl Recaller {
     pub(crate) fn liveness(&self, client: ClientId) -> Liveness {
         let now = self.clock.monotonic();
         let state = self.lock();
-        if state.leases.is_present(client, now) {
+        if state.leases.is_active(client, now) {
             Liveness::Alive
-        } else if state.legacy.get(&client).is_some_and(|last_seen| now.since(*last_seen) < PRESENCE) {
+        } else if state.legacy.get(&client).is_some_and(|last_seen| now.since(*last_seen) < LIVENESS_TIMEOUT)
+        {
             Liveness::Legacy
         } else if now < self.all_polled_by {
             Liveness::Alive
@@ -156,7 +157,7 @@ impl Recaller {
     /// Records a client's poll.
     pub(crate) fn poll(&self, client: ClientId, poll: &wire::WatchRequest) {
         let (mut state, now) = (self.lock(), self.clock.monotonic());
-        if !state.leases.is_present(client, now) {
+        if !state.leases.is_active(client, now) {
             state.fenced.remove(&client);
         }
         state.leases.poll(client, now);
@@ -172,7 +173,7 @@ impl Recaller {
 
     /// Waits for recalls for a polling client, and returns them.
     pub(crate) async fn recalls(&self, client: ClientId, poll: &wire::WatchRequest) -> wire::WatchReply {
-        let (instance, presence_ms) = (self.instance, PRESENCE.as_millis() as u32);
+        let (instance, presence_ms) = (self.instance, LIVENESS_TIMEOUT.as_millis() as u32);
         if poll.instance != instance || poll.more {
             return wire::WatchReply { instance, presence_ms, ..Default::default() };
         }
@@ -206,7 +207,7 @@ impl Recaller {
             !done
         });
         for inode in forgotten {
-            state.leases.forgotten(client, inode);
+            state.leases.invalidated(client, inode);
         }
         drop(state);
         self.changed.notify_waiters();
@@ -276,7 +277,7 @@ impl Recaller {
                         state.leases.leave(pending.client);
                         state.mailboxes.remove(&pending.client);
                     } else if !kind.look {
-                        state.leases.forgotten(pending.client, pending.inode);
+                        state.leases.invalidated(pending.client, pending.inode);
                     }
                     break;
                 }
@@ -327,7 +328,7 @@ impl Recaller {
 
     /// The clients that respond to recalls.
     pub(crate) fn clients(&self) -> Vec<ClientId> {
-        self.lock().leases.present(self.clock.monotonic())
+        self.lock().leases.active_clients(self.clock.monotonic())
     }
 
     /// Makes all clients return their unused reservations. False: some are still flushing, so ask again.
@@ -417,7 +418,7 @@ impl Claim {
             self.inodes.push(inode);
         }
         let now = self.recaller.clock.monotonic();
-        let holders = self.recaller.lock().leases.claim(self.id, self.by, inode, Old::Inode, now);
+        let holders = self.recaller.lock().leases.claim(self.id, self.by, inode, Invalidation::Inode, now);
         for client in holders {
             self.note(PendingRecall { client, inode, writes: false });
         }
@@ -433,7 +434,7 @@ impl Claim {
         });
         self.touch(inode);
         let now = self.recaller.clock.monotonic();
-        let holders = self.recaller.lock().leases.claim(self.id, self.by, inode, Old::Name, now);
+        let holders = self.recaller.lock().leases.claim(self.id, self.by, inode, Invalidation::Entry, now);
         for client in holders {
             if self.unnamed.get(&(client, inode)).is_none_or(|forgotten| *forgotten <= nth) {
                 self.note(PendingRecall { client, inode, writes: false });
@@ -471,7 +472,7 @@ impl Claim {
         let (mut state, now) = (self.recaller.lock(), self.recaller.clock.monotonic());
         for (client, inode) in self.fenced.drain(..) {
             // A client that has returned may have written since.
-            if !state.leases.is_present(client, now) {
+            if !state.leases.is_active(client, now) {
                 state.fenced.entry(client).or_default().insert(inode);
             }
         }

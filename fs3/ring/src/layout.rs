@@ -22,7 +22,7 @@ pub const READ: u64 = 1;
 pub const WRITE: u64 = 2;
 
 /// The two ioctls that a program sends on a file of the mount. Other file systems return ENOTTY.
-pub mod question {
+pub mod ioctls {
     /// Returns the [`Address`](super::Address) of the mount's socket.
     pub const ADDRESS: u32 = code::<64>(2, 0x80);
     /// Registers the file with a ring: [`Admission`](super::Admission).
@@ -57,7 +57,7 @@ impl Address {
         &self.0
     }
 
-    /// The output of [`question::ADDRESS`].
+    /// The output of [`ioctls::ADDRESS`].
     pub fn encode(&self) -> [u8; 64] {
         let mut bytes = [0; 64];
         bytes[..4].copy_from_slice(&VERSION.to_le_bytes());
@@ -78,7 +78,7 @@ impl Address {
 /// An unguessable id of a ring.
 pub type Secret = [u8; 16];
 
-/// The registration of a file with a ring: input and output of [`question::ADMIT`].
+/// The registration of a file with a ring: input and output of [`ioctls::ADMIT`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Admission {
     /// The ring's id.
@@ -251,7 +251,7 @@ mod tests {
 
     #[test]
     fn messages_have_the_documented_bytes() {
-        assert_eq!((question::ADDRESS, question::ADMIT), (0x8040_f380, 0xc018_f381));
+        assert_eq!((ioctls::ADDRESS, ioctls::ADMIT), (0x8040_f380, 0xc018_f381));
         let address = Address::new(b"fs3").unwrap();
         assert_eq!(address.encode()[..12], [1, 0, 0, 0, 3, 0, 0, 0, b'f', b's', b'3', 0]);
         assert_eq!(Address::decode(&address.encode()), Some(address));

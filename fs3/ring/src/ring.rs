@@ -2,7 +2,7 @@
 
 use crate::layout::{
     Address, Admission, Completion, Hello, Layout, MAX_IO_BYTES, READ, Secret, Submission, WRITE, Welcome,
-    question,
+    ioctls,
 };
 use crate::memory::{Shared, reaches};
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -71,7 +71,7 @@ impl Ring {
             )
         })?;
         // SAFETY: the buffer has the size that the ioctl number encodes.
-        let address = unsafe { rustix::ioctl::ioctl(file, Getter::<{ question::ADDRESS }, [u8; 64]>::new()) };
+        let address = unsafe { rustix::ioctl::ioctl(file, Getter::<{ ioctls::ADDRESS }, [u8; 64]>::new()) };
         let address = address.map_err(|_| {
             unsupported("cannot open a ring: the file is not on an fs3 mount that supports rings")
         })?;
@@ -110,7 +110,7 @@ impl Ring {
     pub fn add(&self, file: impl AsFd) -> io::Result<FileId> {
         let mut admission = Admission { ring: self.secret, file: 0 }.encode();
         // SAFETY: the buffer has the size that the ioctl number encodes.
-        unsafe { rustix::ioctl::ioctl(file, Updater::<{ question::ADMIT }, _>::new(&mut admission))? };
+        unsafe { rustix::ioctl::ioctl(file, Updater::<{ ioctls::ADMIT }, _>::new(&mut admission))? };
         Ok(FileId(Admission::decode(&admission).file))
     }
 
@@ -120,7 +120,7 @@ impl Ring {
     }
 
     /// How many more requests can be queued now.
-    pub fn room(&self) -> usize {
+    pub fn free_entries(&self) -> usize {
         (self.shared.layout().entries() - self.queued.wrapping_sub(self.taken)) as usize
     }
 
@@ -165,7 +165,7 @@ impl Ring {
         buffer_offset: Range<usize>,
         tag: u64,
     ) -> io::Result<()> {
-        if self.room() == 0 {
+        if self.free_entries() == 0 {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         let length = buffer_offset.len() as u64;

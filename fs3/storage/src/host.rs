@@ -367,7 +367,12 @@ impl<D: Disk + 'static> Host<D> {
                 };
                 tracing::error!(target_id = %self.id, reason, "the target is going offline");
                 let (target, opening) = (self.id, self.opening);
-                self.around.machine_said(node::Event::Offline { target, opening, reason, gave_way });
+                self.around.machine_said(node::Event::Offline {
+                    target,
+                    opening,
+                    reason,
+                    is_temporary: gave_way,
+                });
             }
             message => return Some(message),
         }

@@ -40,12 +40,12 @@ pub(crate) async fn heartbeats(node: Arc<Node>, listen: SocketAddr, manager: Lin
         (request, now())
     };
     let heard = |sent, reply: HeartbeatReply| {
-        node.step(Event::Heard {
+        node.step(Event::HeartbeatReply {
             sent,
             lease: Duration::from_millis(reply.lease_ms.into()),
             published: RoutingVersion(reply.routing_version),
             full: reply.full.iter().map(|f| (TargetId(f.target_id), f.gives_way)).collect(),
-            aside: reply.aside.iter().copied().map(TargetId).collect(),
+            isolated: reply.aside.iter().copied().map(TargetId).collect(),
         });
     };
     firefly_control::heartbeats(manager.clone(), say, heard, &node.report, &node.wake_report, stop).await;

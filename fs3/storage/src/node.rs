@@ -123,7 +123,7 @@ impl Node {
         if let Some(running) = lock(&self.open).get(&target) {
             return Ok(Arc::clone(&running.host));
         }
-        Err(match lock(&self.core).why_shut(target) {
+        Err(match lock(&self.core).unavailable_reason(target) {
             Some(reason) => WireError::new(
                 ErrorKind::Unavailable,
                 format!("target {target} is offline: {reason}; try another replica"),
@@ -282,7 +282,7 @@ impl Node {
         Table {
             version: RoutingVersion(table.version),
             targets: table.targets.iter().filter(|t| mine(t.node_id)).filter_map(member).collect(),
-            graves: table.graves.iter().filter(|g| mine(g.node_id)).map(|g| TargetId(g.target_id)).collect(),
+            removed: table.graves.iter().filter(|g| mine(g.node_id)).map(|g| TargetId(g.target_id)).collect(),
             ended: EndedSessions::new(table.oldest_session, ended.map(|e| (e.client_id, e.session_epoch))),
         }
     }
@@ -299,16 +299,16 @@ impl Node {
         let mut todo: VecDeque<Action<Checked>> = lock(&self.core).step(event, now()).into();
         while let Some(action) = todo.pop_front() {
             let answer = match action {
-                Action::Open { target, chain, opening, empties } => {
-                    Some(Event::Opened(target, self.open(target, chain, opening, empties)))
+                Action::Open { target, chain, opening, wipe_reason } => {
+                    Some(Event::Opened(target, self.open(target, chain, opening, wipe_reason)))
                 }
                 Action::Close(target) => Some(Event::Closed(target, self.close(target))),
                 Action::Confirm => Some(Event::Confirmed),
-                Action::Bury(target) => {
+                Action::Delete(target) => {
                     self.bury(target);
                     None
                 }
-                Action::Tell(target, event) => {
+                Action::Send(target, event) => {
                     if let Ok(host) = self.host(target) {
                         host.step(event);
                     }
@@ -318,7 +318,7 @@ impl Node {
                     self.report();
                     None
                 }
-                Action::Idle(target, reason) => {
+                Action::Unavailable(target, reason) => {
                     tracing::warn!(%target, reason, "the target is not in use");
                     None
                 }
@@ -346,22 +346,22 @@ impl Node {
         target: TargetId,
         chain: ChainId,
         opening: u64,
-        empties: Option<String>,
+        wipe_reason: Option<String>,
     ) -> Result<(), OpenError> {
         let dir = self.dir(target);
         let at = |error: &dyn std::fmt::Display| format!("{error} ({})", dir.display());
-        if let Some(why) = empties {
+        if let Some(why) = wipe_reason {
             tracing::warn!(%target, why, "the target's data is unusable: wiping it for a full resync");
             FileDisk::wipe(&dir).map_err(|error| OpenError {
                 reason: at(&format!("{why}; and the directory cannot be emptied: {error}")),
                 is_full: false,
-                is_worthless: false,
+                is_unusable: false,
             })?;
         }
         let running = self.start(target, chain, opening).map_err(|error| OpenError {
             reason: at(&error),
             is_full: error.is_full(),
-            is_worthless: error.is_worthless(),
+            is_unusable: error.is_worthless(),
         })?;
         lock(&self.open).insert(target, running);
         Ok(())

@@ -49,7 +49,7 @@ async fn with<T>(file: File, work: impl AsyncFnOnce(&File) -> Result<T, FsError>
 }
 
 async fn copy(source: &File, target: &File) -> Result<(), FsError> {
-    let mut offset = target.fill(source, 0, source.length()).await?.unwrap_or(0);
+    let mut offset = target.clone_range(source, 0, source.length()).await?.unwrap_or(0);
     loop {
         let bytes = source.read_at(offset, 1 << 20, false).await?;
         if bytes.is_empty() {

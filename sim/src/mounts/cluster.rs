@@ -17,10 +17,10 @@ use firefly_proto::methods::meta as method;
 use firefly_proto::mgmtd::*;
 use firefly_store::{Kv, MemKv};
 use firefly_types::{ClusterId, ClusterSecret, ErrorKind, WireError, lock};
-use fs3_client::world::World;
+use fs3_client::transport::Transport;
 use fs3_client::{ChunkClient, ClientOptions, Fs3};
 use fs3_core::coding::Scheme;
-use fs3_core::leases::PRESENCE;
+use fs3_core::leases::LIVENESS_TIMEOUT;
 #[cfg(not(test))]
 use fs3_meta::clock::WallClock;
 use fs3_meta::garbage::{ChunkRemover, ClusterChunks};
@@ -158,7 +158,7 @@ impl Cluster {
     /// then on.
     fn record_poll(&self, node: u32, asked: Duration) {
         let last = lock(&self.last_poll).insert(node, asked).unwrap_or(asked);
-        if elapsed() >= last + PRESENCE {
+        if elapsed() >= last + LIVENESS_TIMEOUT {
             self.counts.add("nodes that missed the liveness timeout");
             lock(&self.away).push(Absence {
                 node,
@@ -173,7 +173,7 @@ impl Cluster {
         // A killed node never polls again, and may have been silent before its death.
         let silent: Vec<u32> = lock(&self.last_poll)
             .iter()
-            .filter(|(_, last)| elapsed() >= **last + PRESENCE)
+            .filter(|(_, last)| elapsed() >= **last + LIVENESS_TIMEOUT)
             .map(|(node, _)| *node)
             .collect();
         silent.into_iter().for_each(|node| self.record_poll(node, elapsed()));
@@ -355,7 +355,7 @@ impl SimTransport {
     }
 }
 
-impl World for SimTransport {
+impl Transport for SimTransport {
     fn call<'a>(&'a self, peer: &'a str, call: Call) -> BoxFuture<'a, Result<Response, CallError>> {
         let Call { method, head, send, recv, timeout } = call;
         let (cluster, node, is_meta) = (self.cluster.clone(), self.node, peer == META);

@@ -192,7 +192,7 @@ impl Library {
         fd: Fd,
         LockCall { takes, waits, is_record }: LockCall,
     ) -> std::result::Result<(), Errno> {
-        let family = if is_record { LockFamily::Records } else { LockFamily::Whole };
+        let family = if is_record { LockFamily::Posix } else { LockFamily::Flock };
         let owner = LockOwner { inode: self.file(fd).inode_id(), family, owner: fd };
         if takes {
             let wanted = FileLock { range: LockRange::ALL, mode: LockMode::Exclusive, pid: 1 };

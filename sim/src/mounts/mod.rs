@@ -29,7 +29,7 @@ use crate::posix::{Verdict, check, overlapping_holds};
 pub use bugs::{BUGS, Bug, RECOVERY_BUGS};
 use cluster::Cluster;
 use firefly_types::Nanos;
-use fs3_client::world::set_clock;
+use fs3_client::transport::set_clock;
 use futures::future::join_all;
 use kernel::Kernel;
 use library::Library;

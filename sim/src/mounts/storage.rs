@@ -240,8 +240,8 @@ impl State {
 /// Computes the chunk at `position` of a stripe from other chunks.
 fn sum(coded: &Coded, stripe: u32, position: usize, from: &[usize], bytes: &[Vec<u8>]) -> Vec<u8> {
     let mut sum = vec![0; coded.shard(stripe, position).bytes as usize];
-    let recipe = coded.scheme().recipe(position, from).expect("these are enough");
-    for (factor, bytes) in recipe.into_iter().zip(bytes) {
+    let coefficients = coded.scheme().coefficients(position, from).expect("these are enough");
+    for (factor, bytes) in coefficients.into_iter().zip(bytes) {
         let length = bytes.len().min(sum.len());
         add(&mut sum, factor, &bytes[..length]);
     }

@@ -10,7 +10,7 @@ use firefly_proto::storage::{ListChunksReply, ListChunksRequest};
 use firefly_tests::{Cluster, eventually};
 use firefly_types::{ChainId, DataId, Generation};
 use fs3_client::fsck::Report;
-use fs3_client::world::World;
+use fs3_client::transport::Transport;
 use fs3_client::{ChunkClient, Credentials, Durability, Fs3, Inode, SetAttr};
 use fs3_core::coding::CODED;
 use fs3_core::layout::Layout;
@@ -199,7 +199,7 @@ impl Interposer {
     }
 }
 
-impl World for Interposer {
+impl Transport for Interposer {
     fn call<'a>(&'a self, peer: &'a str, mut call: Call) -> BoxFuture<'a, Result<Response, CallError>> {
         Box::pin(async move {
             if call.method == meta::LIST_FILES {

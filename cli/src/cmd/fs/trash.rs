@@ -149,7 +149,7 @@ async fn list(fs: &Fs3, who: &Credentials, path: &str, global: &Global) -> Resul
     let visit =
         |dir: Dir| -> BoxFuture<'_, _> { Box::pin(async move { fs.list_trash(who, dir.id, b"").await }) };
     let (found, _) = walk(fs, who, path, visit).await?;
-    let is_enabled = found.iter().any(|(_, _, trash)| !trash.keeps.is_zero());
+    let is_enabled = found.iter().any(|(_, _, trash)| !trash.retention.is_zero());
     let mut kept: Vec<(String, KeptName)> = Vec::new();
     for (dir, _, trash) in found {
         let path = |kept: &KeptName| join(&dir, &String::from_utf8_lossy(&kept.name));

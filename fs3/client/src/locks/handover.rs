@@ -43,7 +43,7 @@ impl Locks {
         self.lanes.continue_from(&before.lanes)?;
         let mut state = self.state();
         for lock in &before.held {
-            let family = if lock.whole { LockFamily::Whole } else { LockFamily::Records };
+            let family = if lock.whole { LockFamily::Flock } else { LockFamily::Posix };
             let range =
                 LockRange::new(lock.first, lock.last).ok_or_else(|| malformed("invalid lock range"))?;
             let mode = match lock.mode() {

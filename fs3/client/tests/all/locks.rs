@@ -76,11 +76,11 @@ impl Drop for Cluster {
 }
 
 fn whole(owner: u64) -> LockOwner {
-    LockOwner { inode: 7, family: LockFamily::Whole, owner }
+    LockOwner { inode: 7, family: LockFamily::Flock, owner }
 }
 
 fn records(inode: u64, owner: u64) -> LockOwner {
-    LockOwner { inode, family: LockFamily::Records, owner }
+    LockOwner { inode, family: LockFamily::Posix, owner }
 }
 
 fn exclusive() -> FileLock {

@@ -4,7 +4,7 @@
 //! * [`Ranges`]: one owner's locks on one file, split and merged as POSIX requires. The client also
 //!   uses it for its programs' locks.
 //! * [`Table`]: the locks and wait queues of all files.
-//! * [`Desk`]: the table behind exactly-once requests, with sessions and the grace period after a
+//! * [`LockServer`]: the table behind exactly-once requests, with sessions and the grace period after a
 //!   restart.
 //!
 //! The rules:
@@ -13,7 +13,7 @@
 //!   fcntl(2) locks are independent, as on a local disk.
 //! * Blocked requests are served in order of arrival, so that a stream of readers cannot starve a
 //!   writer. Three kinds of request bypass the queue: non-blocking ones, those whose owner holds a
-//!   lock that the earlier request waits for, and [expedited](Table::hurry) ones. Programs may rely
+//!   lock that the earlier request waits for, and [expedited](Table::expedite) ones. Programs may rely
 //!   on getting a free shared lock, such as a child whose parent holds one and waits for it.
 //! * A record lock that would deadlock is refused. flock(2) has no deadlock detection; it releases
 //!   the old lock before it waits for the new one.
@@ -26,14 +26,14 @@ mod table;
 mod tests;
 
 pub use ranges::Ranges;
-pub use server::{Answer, Ask, Desk, Joined, Lane, Refused, Survives};
-pub use table::{Found, Full, Table, Ticket, Verdict, Want};
+pub use server::{Joined, LockServer, Operation, Outcome, ReclaimBounds, Rejection, RequestId};
+pub use table::{ConflictingLock, Full, LockSpec, Table, Ticket, Verdict};
 
 use firefly_types::{ClientId, InodeId};
 
 /// Limit on locks per file and per client, counted after merging. Beyond it, requests fail with
 /// ENOLCK.
-pub const MOST_LOCKS: usize = 100_000;
+pub const MAX_LOCKS: usize = 100_000;
 
 /// The highest lockable offset; offsets are signed on Linux.
 pub const LAST_BYTE: u64 = i64::MAX as u64;
@@ -86,9 +86,9 @@ impl Mode {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub enum Family {
     /// fcntl(2): byte ranges.
-    Records,
+    Posix,
     /// flock(2): the whole file.
-    Whole,
+    Flock,
 }
 
 /// The locks of one family on one file.

@@ -4,18 +4,18 @@
 //! long. A server restart ends all sessions. During the following grace period, clients that the
 //! previous server had not expired reclaim their locks, and no new locks are granted.
 
-use super::table::Want;
-use super::{File, Found, MOST_LOCKS, Owner, Range, Table, Ticket, Verdict};
+use super::table::LockSpec;
+use super::{ConflictingLock, File, MAX_LOCKS, Owner, Range, Table, Ticket, Verdict};
 use firefly_types::ClientId;
 use std::collections::HashMap;
 
 /// Limit on a client's requests that are in flight or blocked.
-const MAX_CHANNELS: usize = MOST_LOCKS;
+const MAX_CHANNELS: usize = MAX_LOCKS;
 
 /// The id of a request. A channel carries one request at a time, and a retry repeats its sequence
 /// number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Lane {
+pub struct RequestId {
     /// Chosen by the client.
     pub channel: u32,
     /// Increases with each request on the channel.
@@ -24,10 +24,10 @@ pub struct Lane {
 
 /// A request that changes the lock table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ask {
+pub enum Operation {
     /// Takes a lock.
     Lock {
-        want: Want,
+        spec: LockSpec,
         /// Blocks until the lock is free.
         waits: bool,
     },
@@ -44,7 +44,7 @@ pub enum Ask {
 
 /// The result of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Answer {
+pub enum Outcome {
     /// The lock was taken or released.
     Granted,
     /// Another owner holds a conflicting lock, and the request does not block.
@@ -55,17 +55,17 @@ pub enum Answer {
     Full,
     /// The client cancelled the request.
     Cancelled,
-    /// The request is blocked. [`Desk::news`] reports its channel when that ends.
-    Waits,
+    /// The request is blocked. [`LockServer::take_unblocked`] reports its channel when that ends.
+    Blocked,
 }
 
 /// The reason why a request was not processed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Refused {
+pub enum Rejection {
     /// The session is unknown, so the client must join.
-    Stranger,
+    UnknownSession,
     /// The client has since sent a newer request on that channel, or joined again.
-    Late,
+    Stale,
     /// The grace period is not over; retry.
     Recovering,
 }
@@ -74,14 +74,14 @@ pub enum Refused {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Joined {
     /// The session id for the client's requests.
-    pub tenure: u64,
+    pub session: u64,
     /// The locks of its previous session are still valid, and it must reclaim them now.
-    pub keeps: bool,
+    pub may_reclaim: bool,
 }
 
 /// The bounds on sessions whose locks can be reclaimed after a restart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Survives {
+pub struct ReclaimBounds {
     /// The oldest such session. Older ones were not reclaimed before the previous server granted
     /// new locks.
     pub since: u64,
@@ -100,22 +100,22 @@ struct Client {
 
 #[derive(Clone, Copy)]
 enum RequestState {
-    Waits(Ticket),
-    Done(Answer),
+    Blocked(Ticket),
+    Done(Outcome),
 }
 
 /// See the [module](self).
-pub struct Desk {
+pub struct LockServer {
     table: Table,
     clients: HashMap<ClientId, Client>,
     waiters: HashMap<Ticket, (ClientId, u32)>,
     /// Lower session ids belong to previous servers.
     started_at: u64,
     is_recovering: bool,
-    news: Vec<(ClientId, u32)>,
+    unblocked: Vec<(ClientId, u32)>,
 }
 
-impl Desk {
+impl LockServer {
     /// `started_at` must exceed the session ids of all previous servers. `recovers` starts a grace
     /// period, for clients that may hold locks.
     pub fn new(started_at: u64, recovers: bool) -> Self {
@@ -125,7 +125,7 @@ impl Desk {
             waiters: HashMap::new(),
             started_at,
             is_recovering: recovers,
-            news: Vec::new(),
+            unblocked: Vec::new(),
         }
     }
 
@@ -135,7 +135,7 @@ impl Desk {
     }
 
     /// Ends the grace period.
-    pub fn recovered(&mut self) {
+    pub fn end_grace_period(&mut self) {
         self.is_recovering = false;
     }
 
@@ -146,54 +146,61 @@ impl Desk {
         client: ClientId,
         number: u64,
         before: u64,
-        tenure: u64,
-        survives: Survives,
-    ) -> Result<Joined, Refused> {
+        session: u64,
+        bounds: ReclaimBounds,
+    ) -> Result<Joined, Rejection> {
         if let Some(known) = self.clients.get(&client) {
             if number < known.number {
-                return Err(Refused::Late);
+                return Err(Rejection::Stale);
             }
             if number == known.number {
                 return Ok(known.joined);
             }
         }
-        self.gone(client);
-        let is_reclaimable =
-            before >= survives.since && before > survives.revoked && before < self.started_at;
-        let joined = Joined { tenure, keeps: self.is_recovering && before != 0 && is_reclaimable };
-        self.clients
-            .insert(client, Client { joined, number, may_reclaim: joined.keeps, channels: HashMap::new() });
+        self.end_session(client);
+        let is_reclaimable = before >= bounds.since && before > bounds.revoked && before < self.started_at;
+        let joined = Joined { session, may_reclaim: self.is_recovering && before != 0 && is_reclaimable };
+        self.clients.insert(
+            client,
+            Client { joined, number, may_reclaim: joined.may_reclaim, channels: HashMap::new() },
+        );
         Ok(joined)
     }
 
     /// Reclaims locks from the previous server. False: the client has lost these and all its other
     /// locks. After any other request of the client, a reclaim is a late duplicate.
-    pub fn claim(&mut self, client: ClientId, tenure: u64, locks: &[Want]) -> Result<bool, Refused> {
-        if !self.client(client, tenure)?.may_reclaim {
-            return Err(Refused::Late);
+    pub fn reclaim(&mut self, client: ClientId, session: u64, locks: &[LockSpec]) -> Result<bool, Rejection> {
+        if !self.client(client, session)?.may_reclaim {
+            return Err(Rejection::Stale);
         }
         let all =
-            self.is_recovering && locks.iter().all(|want| self.table.lock(*want, false) == Verdict::Granted);
+            self.is_recovering && locks.iter().all(|spec| self.table.lock(*spec, false) == Verdict::Granted);
         if !all {
-            self.gone(client);
+            self.end_session(client);
         }
         Ok(all)
     }
 
     /// Executes a request, or returns its current state if it is a retry.
-    pub fn ask(&mut self, client: ClientId, tenure: u64, lane: Lane, ask: Ask) -> Result<Answer, Refused> {
+    pub fn execute(
+        &mut self,
+        client: ClientId,
+        session: u64,
+        request: RequestId,
+        operation: Operation,
+    ) -> Result<Outcome, Rejection> {
         let is_recovering = self.is_recovering;
-        let known = self.client(client, tenure)?;
-        let superseded = match known.channels.get(&lane.channel) {
-            Some((sequence, state)) if *sequence == lane.sequence => return Ok(state.answer()),
-            Some((sequence, _)) if *sequence > lane.sequence => return Err(Refused::Late),
-            Some((_, RequestState::Waits(ticket))) => Some(*ticket),
+        let known = self.client(client, session)?;
+        let superseded = match known.channels.get(&request.channel) {
+            Some((sequence, state)) if *sequence == request.sequence => return Ok(state.answer()),
+            Some((sequence, _)) if *sequence > request.sequence => return Err(Rejection::Stale),
+            Some((_, RequestState::Blocked(ticket))) => Some(*ticket),
             Some(_) => None,
-            None if known.channels.len() >= MAX_CHANNELS => return Ok(Answer::Full),
+            None if known.channels.len() >= MAX_CHANNELS => return Ok(Outcome::Full),
             None => None,
         };
-        if is_recovering && matches!(ask, Ask::Lock { .. }) {
-            return Err(Refused::Recovering);
+        if is_recovering && matches!(operation, Operation::Lock { .. }) {
+            return Err(Rejection::Recovering);
         }
         if let Some(known) = self.clients.get_mut(&client) {
             known.may_reclaim = false;
@@ -202,66 +209,78 @@ impl Desk {
             self.waiters.remove(&ticket);
             self.table.cancel(ticket);
         }
-        let state = match ask {
-            Ask::Lock { want, waits } => match self.table.lock(want, waits) {
-                Verdict::Waits(ticket) => {
-                    self.waiters.insert(ticket, (client, lane.channel));
-                    RequestState::Waits(ticket)
+        let state = match operation {
+            Operation::Lock { spec, waits } => match self.table.lock(spec, waits) {
+                Verdict::Blocked(ticket) => {
+                    self.waiters.insert(ticket, (client, request.channel));
+                    RequestState::Blocked(ticket)
                 }
                 verdict => RequestState::Done(verdict.into()),
             },
-            Ask::Unlock { file, owner, range } => {
+            Operation::Unlock { file, owner, range } => {
                 let left = self.table.unlock(file, owner, range);
-                RequestState::Done(if left.is_ok() { Answer::Granted } else { Answer::Full })
+                RequestState::Done(if left.is_ok() { Outcome::Granted } else { Outcome::Full })
             }
         };
-        self.record(client, lane, state);
+        self.record(client, request, state);
         self.collect();
         Ok(state.answer())
     }
 
     /// Cancels a request and returns its outcome, which may be that the lock was granted.
-    pub fn cancel(&mut self, client: ClientId, tenure: u64, lane: Lane) -> Result<Answer, Refused> {
-        match self.client(client, tenure)?.channels.get(&lane.channel).copied() {
-            Some((sequence, _)) if sequence > lane.sequence => return Err(Refused::Late),
-            Some((sequence, RequestState::Done(answer))) if sequence == lane.sequence => return Ok(answer),
-            Some((_, RequestState::Waits(ticket))) => {
+    pub fn cancel(
+        &mut self,
+        client: ClientId,
+        session: u64,
+        request: RequestId,
+    ) -> Result<Outcome, Rejection> {
+        match self.client(client, session)?.channels.get(&request.channel).copied() {
+            Some((sequence, _)) if sequence > request.sequence => return Err(Rejection::Stale),
+            Some((sequence, RequestState::Done(answer))) if sequence == request.sequence => {
+                return Ok(answer);
+            }
+            Some((_, RequestState::Blocked(ticket))) => {
                 self.waiters.remove(&ticket);
                 self.table.cancel(ticket);
             }
             _ => {}
         }
         // Record it even if the request has not arrived, so that it is rejected when it does.
-        self.record(client, lane, RequestState::Done(Answer::Cancelled));
+        self.record(client, request, RequestState::Done(Outcome::Cancelled));
         self.collect();
-        Ok(Answer::Cancelled)
+        Ok(Outcome::Cancelled)
     }
 
     /// Lets a request that has been blocked for long bypass the queue.
-    pub fn hurry(&mut self, client: ClientId, lane: Lane) {
-        let state = self.clients.get(&client).and_then(|known| known.channels.get(&lane.channel));
-        if let Some((sequence, RequestState::Waits(ticket))) = state
-            && *sequence == lane.sequence
+    pub fn expedite(&mut self, client: ClientId, request: RequestId) {
+        let state = self.clients.get(&client).and_then(|known| known.channels.get(&request.channel));
+        if let Some((sequence, RequestState::Blocked(ticket))) = state
+            && *sequence == request.sequence
         {
-            self.table.hurry(*ticket);
+            self.table.expedite(*ticket);
             self.collect();
         }
     }
 
     /// A lock that conflicts with the given one.
-    pub fn find(&mut self, client: ClientId, tenure: u64, want: &Want) -> Result<Option<Found>, Refused> {
-        self.client(client, tenure)?;
-        match self.table.find(want) {
-            None if self.is_recovering => Err(Refused::Recovering),
+    pub fn find(
+        &mut self,
+        client: ClientId,
+        session: u64,
+        spec: &LockSpec,
+    ) -> Result<Option<ConflictingLock>, Rejection> {
+        self.client(client, session)?;
+        match self.table.find(spec) {
+            None if self.is_recovering => Err(Rejection::Recovering),
             found => Ok(found),
         }
     }
 
     /// Ends the session of a client that has left or expired, and releases its locks.
-    pub fn gone(&mut self, client: ClientId) {
+    pub fn end_session(&mut self, client: ClientId) {
         let Some(known) = self.clients.remove(&client) else { return };
         for (_, state) in known.channels.into_values() {
-            if let RequestState::Waits(ticket) = state {
+            if let RequestState::Blocked(ticket) = state {
                 self.waiters.remove(&ticket);
             }
         }
@@ -270,8 +289,8 @@ impl Desk {
     }
 
     /// The client's session id, if it has one.
-    pub fn tenure(&self, client: ClientId) -> Option<u64> {
-        self.clients.get(&client).map(|known| known.joined.tenure)
+    pub fn session(&self, client: ClientId) -> Option<u64> {
+        self.clients.get(&client).map(|known| known.joined.session)
     }
 
     /// How many locks the client has.
@@ -280,50 +299,53 @@ impl Desk {
     }
 
     /// The channels whose requests were unblocked since the last call.
-    pub fn news(&mut self) -> Vec<(ClientId, u32)> {
-        std::mem::take(&mut self.news)
+    pub fn take_unblocked(&mut self) -> Vec<(ClientId, u32)> {
+        std::mem::take(&mut self.unblocked)
     }
 
-    fn client(&self, client: ClientId, tenure: u64) -> Result<&Client, Refused> {
-        self.clients.get(&client).filter(|known| known.joined.tenure == tenure).ok_or(Refused::Stranger)
+    fn client(&self, client: ClientId, session: u64) -> Result<&Client, Rejection> {
+        self.clients
+            .get(&client)
+            .filter(|known| known.joined.session == session)
+            .ok_or(Rejection::UnknownSession)
     }
 
-    fn record(&mut self, client: ClientId, lane: Lane, state: RequestState) {
+    fn record(&mut self, client: ClientId, request: RequestId, state: RequestState) {
         if let Some(known) = self.clients.get_mut(&client) {
-            known.channels.insert(lane.channel, (lane.sequence, state));
+            known.channels.insert(request.channel, (request.sequence, state));
         }
     }
 
     fn collect(&mut self) {
-        for (ticket, verdict) in self.table.settled() {
+        for (ticket, verdict) in self.table.take_unblocked() {
             let Some((client, channel)) = self.waiters.remove(&ticket) else { continue };
             if let Some((_, state)) =
                 self.clients.get_mut(&client).and_then(|known| known.channels.get_mut(&channel))
             {
                 *state = RequestState::Done(verdict.into());
-                self.news.push((client, channel));
+                self.unblocked.push((client, channel));
             }
         }
     }
 }
 
 impl RequestState {
-    fn answer(self) -> Answer {
+    fn answer(self) -> Outcome {
         match self {
-            Self::Waits(_) => Answer::Waits,
+            Self::Blocked(_) => Outcome::Blocked,
             Self::Done(answer) => answer,
         }
     }
 }
 
-impl From<Verdict> for Answer {
+impl From<Verdict> for Outcome {
     fn from(verdict: Verdict) -> Self {
         match verdict {
             Verdict::Granted => Self::Granted,
             Verdict::Conflict => Self::Conflict,
             Verdict::Deadlock => Self::Deadlock,
             Verdict::Full => Self::Full,
-            Verdict::Waits(_) => Self::Waits,
+            Verdict::Blocked(_) => Self::Blocked,
         }
     }
 }

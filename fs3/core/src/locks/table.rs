@@ -1,7 +1,7 @@
 //! The locks and wait queues of all files.
 
 use super::intervals::{Intervals, Tag};
-use super::{Family, File, MOST_LOCKS, Mode, Owner, Range, Ranges};
+use super::{Family, File, MAX_LOCKS, Mode, Owner, Range, Ranges};
 use firefly_types::ClientId;
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -19,7 +19,7 @@ impl Tag for Owner {
 
 /// A requested lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Want {
+pub struct LockSpec {
     /// The file.
     pub file: File,
     /// The lock owner.
@@ -40,15 +40,15 @@ pub enum Verdict {
     Conflict,
     /// Blocking would deadlock: the holder waits for the owner.
     Deadlock,
-    /// The file or the client has [`MOST_LOCKS`].
+    /// The file or the client has [`MAX_LOCKS`].
     Full,
-    /// The request is blocked. [`Table::settled`] reports its result.
-    Waits(Ticket),
+    /// The request is blocked. [`Table::take_unblocked`] reports its result.
+    Blocked(Ticket),
 }
 
 /// A conflicting lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Found {
+pub struct ConflictingLock {
     /// Its owner.
     pub owner: Owner,
     /// The process that took it.
@@ -79,7 +79,7 @@ struct Held {
 
 #[derive(Clone, Copy)]
 struct Waiter {
-    want: Want,
+    spec: LockSpec,
     keeps_order: bool,
 }
 
@@ -100,7 +100,7 @@ pub struct Table {
     /// The blocked requests of each owner.
     waits_of: HashMap<Owner, BTreeSet<Ticket>>,
     last_ticket: u64,
-    settled: Vec<(Ticket, Verdict)>,
+    unblocked: Vec<(Ticket, Verdict)>,
     /// Negative control: the model test must detect it.
     #[cfg(test)]
     pub(super) injected_bug: Option<InjectedBug>,
@@ -120,28 +120,28 @@ pub(super) enum InjectedBug {
 
 impl Table {
     /// Requests a lock. With `waits`, it is queued until the lock is free.
-    pub fn lock(&mut self, want: Want, waits: bool) -> Verdict {
+    pub fn lock(&mut self, spec: LockSpec, waits: bool) -> Verdict {
         let mut keeps_order = waits;
-        if want.file.family == Family::Whole
-            && let Some(had) = self.mode_at(&want)
-            && had != want.mode
+        if spec.file.family == Family::Flock
+            && let Some(had) = self.mode_at(&spec)
+            && had != spec.mode
         {
             // A flock(2) conversion is not atomic: others may get in between, but two upgraders
             // cannot deadlock. Queued requests are waiting for this owner, so it goes first.
             keeps_order = false;
-            let free = !self.has_conflict(&want);
+            let free = !self.has_conflict(&spec);
             if !free {
-                self.release(want.file, want.owner);
-                return self.refuse_or_wait(want, waits);
+                self.release(spec.file, spec.owner);
+                return self.refuse_or_wait(spec, waits);
             }
         }
-        if self.has_conflict(&want) || (keeps_order && self.is_queued_behind(&want, None)) {
-            return self.refuse_or_wait(want, waits);
+        if self.has_conflict(&spec) || (keeps_order && self.is_queued_behind(&spec, None)) {
+            return self.refuse_or_wait(spec, waits);
         }
-        match self.put(&want, Some(want.mode)) {
+        match self.put(&spec, Some(spec.mode)) {
             Ok(frees) => {
                 if frees {
-                    self.wake(want.file, want.range);
+                    self.wake(spec.file, spec.range);
                 }
                 Verdict::Granted
             }
@@ -149,30 +149,30 @@ impl Table {
         }
     }
 
-    fn refuse_or_wait(&mut self, want: Want, waits: bool) -> Verdict {
+    fn refuse_or_wait(&mut self, spec: LockSpec, waits: bool) -> Verdict {
         if !waits {
             return Verdict::Conflict;
         }
-        if want.file.family == Family::Records && self.would_deadlock(&want) {
+        if spec.file.family == Family::Posix && self.would_deadlock(&spec) {
             return Verdict::Deadlock;
         }
-        let usage = self.clients.entry(want.owner.client).or_default();
-        if usage.count + usage.waiting.len() >= MOST_LOCKS {
+        let usage = self.clients.entry(spec.owner.client).or_default();
+        if usage.count + usage.waiting.len() >= MAX_LOCKS {
             return Verdict::Full;
         }
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
         usage.waiting.insert(ticket);
-        self.waits_of.entry(want.owner).or_default().insert(ticket);
-        self.files.entry(want.file).or_default().queue.insert(want.range, ticket, ());
-        self.waiters.insert(ticket, Waiter { want, keeps_order: true });
-        Verdict::Waits(ticket)
+        self.waits_of.entry(spec.owner).or_default().insert(ticket);
+        self.files.entry(spec.file).or_default().queue.insert(spec.range, ticket, ());
+        self.waiters.insert(ticket, Waiter { spec, keeps_order: true });
+        Verdict::Blocked(ticket)
     }
 
     /// Releases the owner's locks on a range. Fails if splitting a lock would exceed the limit.
     pub fn unlock(&mut self, file: File, owner: Owner, range: Range) -> Result<(), Full> {
-        let want = Want { file, owner, pid: 0, range, mode: Mode::Shared };
-        if self.put(&want, None)? {
+        let spec = LockSpec { file, owner, pid: 0, range, mode: Mode::Shared };
+        if self.put(&spec, None)? {
             self.wake(file, range);
         }
         Ok(())
@@ -191,17 +191,17 @@ impl Table {
         if self.injected_bug == Some(InjectedBug::NoWakeOnCancel) {
             return true;
         }
-        self.wake(waiter.want.file, waiter.want.range);
+        self.wake(waiter.spec.file, waiter.spec.range);
         true
     }
 
     /// Lets a request bypass the queue whenever its lock is free.
-    pub fn hurry(&mut self, ticket: Ticket) {
+    pub fn expedite(&mut self, ticket: Ticket) {
         let Some(waiter) = self.waiters.get_mut(&ticket) else { return };
         waiter.keeps_order = false;
-        let want = waiter.want;
-        if !self.has_conflict(&want) && self.grant_waiter(ticket) {
-            self.wake(want.file, want.range);
+        let spec = waiter.spec;
+        if !self.has_conflict(&spec) && self.grant_waiter(ticket) {
+            self.wake(spec.file, spec.range);
         }
     }
 
@@ -211,11 +211,11 @@ impl Table {
         let (owners, waiting) = (usage.owners.clone(), usage.waiting.clone());
         let mut files = BTreeSet::new();
         for ticket in waiting {
-            files.extend(self.leave_queue(ticket).map(|waiter| waiter.want.file));
+            files.extend(self.leave_queue(ticket).map(|waiter| waiter.spec.file));
         }
         for (file, owner) in owners {
             // This cannot fail, because no lock is split.
-            let all = Want { file, owner, pid: 0, range: Range::ALL, mode: Mode::Shared };
+            let all = LockSpec { file, owner, pid: 0, range: Range::ALL, mode: Mode::Shared };
             let _ = self.put(&all, None);
             files.insert(file);
         }
@@ -226,16 +226,16 @@ impl Table {
     }
 
     /// The conflicting lock with the lowest offset.
-    pub fn find(&self, want: &Want) -> Option<Found> {
-        let locks = self.files.get(&want.file)?;
+    pub fn find(&self, spec: &LockSpec) -> Option<ConflictingLock> {
+        let locks = self.files.get(&spec.file)?;
         let (range, owner, mode) =
-            conflicts(locks, want).min_by_key(|(range, owner, _)| (range.first, *owner))?;
-        Some(Found { owner, pid: locks.owners.get(&owner).map_or(0, |held| held.pid), range, mode })
+            conflicts(locks, spec).min_by_key(|(range, owner, _)| (range.first, *owner))?;
+        Some(ConflictingLock { owner, pid: locks.owners.get(&owner).map_or(0, |held| held.pid), range, mode })
     }
 
     /// The results of the requests that were unblocked since the last call.
-    pub fn settled(&mut self) -> Vec<(Ticket, Verdict)> {
-        std::mem::take(&mut self.settled)
+    pub fn take_unblocked(&mut self) -> Vec<(Ticket, Verdict)> {
+        std::mem::take(&mut self.unblocked)
     }
 
     /// How many locks the client has.
@@ -254,37 +254,37 @@ impl Table {
         Some(&self.files.get(&file)?.owners.get(&owner)?.ranges)
     }
 
-    fn mode_at(&self, want: &Want) -> Option<Mode> {
-        self.held(want.file, want.owner)?.iter().next().map(|(_, mode)| mode)
+    fn mode_at(&self, spec: &LockSpec) -> Option<Mode> {
+        self.held(spec.file, spec.owner)?.iter().next().map(|(_, mode)| mode)
     }
 
     /// Whether another owner holds a conflicting lock.
-    fn has_conflict(&self, want: &Want) -> bool {
-        self.files.get(&want.file).is_some_and(|locks| conflicts(locks, want).next().is_some())
+    fn has_conflict(&self, spec: &LockSpec) -> bool {
+        self.files.get(&spec.file).is_some_and(|locks| conflicts(locks, spec).next().is_some())
     }
 
     /// Whether an earlier blocked request conflicts with this one.
-    fn is_queued_behind(&self, want: &Want, mine: Option<Ticket>) -> bool {
+    fn is_queued_behind(&self, spec: &LockSpec, mine: Option<Ticket>) -> bool {
         #[cfg(test)]
         if self.injected_bug == Some(InjectedBug::IgnoresQueue) {
             return false;
         }
-        let Some(locks) = self.files.get(&want.file) else { return false };
-        let own = locks.owners.get(&want.owner);
-        locks.queue.overlapping(want.range).any(|(_, ticket, ())| {
-            let Some(Waiter { want: other, .. }) = self.waiters.get(&ticket) else { return false };
+        let Some(locks) = self.files.get(&spec.file) else { return false };
+        let own = locks.owners.get(&spec.owner);
+        locks.queue.overlapping(spec.range).any(|(_, ticket, ())| {
+            let Some(Waiter { spec: other, .. }) = self.waiters.get(&ticket) else { return false };
             mine.is_none_or(|mine| ticket < mine)
-                && other.owner != want.owner
-                && other.mode.conflicts(want.mode)
+                && other.owner != spec.owner
+                && other.mode.conflicts(spec.mode)
                 // Queueing behind a request that waits for this owner would deadlock.
                 && !own.is_some_and(|own| own.ranges.any_conflict(other.range, other.mode))
         })
     }
 
     /// Whether blocking would create a cycle of waiting owners.
-    fn would_deadlock(&self, want: &Want) -> bool {
+    fn would_deadlock(&self, spec: &LockSpec) -> bool {
         let mut seen = HashSet::new();
-        let mut to_follow = vec![*want];
+        let mut to_follow = vec![*spec];
         while let Some(next) = to_follow.pop() {
             #[cfg(test)]
             if self.injected_bug == Some(InjectedBug::MissesLongCycles) && seen.len() > 1 {
@@ -292,13 +292,13 @@ impl Table {
             }
             let Some(locks) = self.files.get(&next.file) else { continue };
             for (_, holder, _) in conflicts(locks, &next) {
-                if holder == want.owner {
+                if holder == spec.owner {
                     return true;
                 }
                 if seen.insert(holder) {
                     let waits = self.waits_of.get(&holder).into_iter().flatten();
-                    let wants = waits.filter_map(|ticket| self.waiters.get(ticket)).map(|waiter| waiter.want);
-                    to_follow.extend(wants.filter(|want| want.file.family == Family::Records));
+                    let specs = waits.filter_map(|ticket| self.waiters.get(ticket)).map(|waiter| waiter.spec);
+                    to_follow.extend(specs.filter(|spec| spec.file.family == Family::Posix));
                 }
             }
         }
@@ -306,15 +306,15 @@ impl Table {
     }
 
     /// Applies a lock or unlock. Returns whether that may unblock other requests.
-    fn put(&mut self, want: &Want, mode: Option<Mode>) -> Result<bool, Full> {
-        let Want { file, owner, pid, range, .. } = *want;
+    fn put(&mut self, spec: &LockSpec, mode: Option<Mode>) -> Result<bool, Full> {
+        let LockSpec { file, owner, pid, range, .. } = *spec;
         let locks = self.files.entry(file).or_default();
         let held = locks.owners.entry(owner).or_default();
         let change = held.ranges.change(range, mode);
         let usage = self.clients.entry(owner.client).or_default();
         let (added, removed) = (change.added.len(), change.removed.len());
         let count = locks.count.max(usage.count);
-        let fits = added <= removed || count + added - removed <= MOST_LOCKS;
+        let fits = added <= removed || count + added - removed <= MAX_LOCKS;
         let frees = change.removed.iter().any(|(_, had)| mode.is_none_or(|mode| mode < *had));
         if fits {
             held.ranges.apply(&change);
@@ -351,7 +351,7 @@ impl Table {
 
     fn leave_queue(&mut self, ticket: Ticket) -> Option<Waiter> {
         let waiter = self.waiters.remove(&ticket)?;
-        let Want { file, owner, range, .. } = waiter.want;
+        let LockSpec { file, owner, range, .. } = waiter.spec;
         if let Some(locks) = self.files.get_mut(&file) {
             locks.queue.remove(range, ticket);
         }
@@ -371,12 +371,12 @@ impl Table {
     /// Dequeues a request and grants its lock, which is free. Returns whether that may unblock
     /// others, as after a downgrade.
     fn grant_waiter(&mut self, ticket: Ticket) -> bool {
-        let Some(Waiter { want, .. }) = self.leave_queue(ticket) else { return false };
-        let (verdict, frees) = match self.put(&want, Some(want.mode)) {
+        let Some(Waiter { spec, .. }) = self.leave_queue(ticket) else { return false };
+        let (verdict, frees) = match self.put(&spec, Some(spec.mode)) {
             Ok(frees) => (Verdict::Granted, frees),
             Err(Full) => (Verdict::Full, true),
         };
-        self.settled.push((ticket, verdict));
+        self.unblocked.push((ticket, verdict));
         frees
     }
 
@@ -392,20 +392,20 @@ impl Table {
             // Once an owner holds the whole range exclusively, other owners need no check.
             let mut exclusive_owner = None;
             for ticket in tickets {
-                let Some(Waiter { want, keeps_order }) = self.waiters.get(&ticket).copied() else { continue };
-                if exclusive_owner.is_some_and(|owner| owner != want.owner)
-                    || self.has_conflict(&want)
-                    || (keeps_order && self.is_queued_behind(&want, Some(ticket)))
+                let Some(Waiter { spec, keeps_order }) = self.waiters.get(&ticket).copied() else { continue };
+                if exclusive_owner.is_some_and(|owner| owner != spec.owner)
+                    || self.has_conflict(&spec)
+                    || (keeps_order && self.is_queued_behind(&spec, Some(ticket)))
                 {
                     continue;
                 }
                 if self.grant_waiter(ticket) {
                     // An earlier request may be unblocked now, so restart with that range.
-                    freed.extend([range, want.range]);
+                    freed.extend([range, spec.range]);
                     break;
                 }
-                if want.mode == Mode::Exclusive && want.range.covers(range) {
-                    exclusive_owner = Some(want.owner);
+                if spec.mode == Mode::Exclusive && spec.range.covers(range) {
+                    exclusive_owner = Some(spec.owner);
                 }
             }
         }
@@ -413,7 +413,7 @@ impl Table {
 }
 
 /// Locks of others that keep this one from being granted.
-fn conflicts<'a>(locks: &'a Locks, want: &Want) -> impl Iterator<Item = (Range, Owner, Mode)> + use<'a> {
-    let (owner, mode) = (want.owner, want.mode);
-    locks.held.overlapping(want.range).filter(move |(_, other, held)| *other != owner && held.conflicts(mode))
+fn conflicts<'a>(locks: &'a Locks, spec: &LockSpec) -> impl Iterator<Item = (Range, Owner, Mode)> + use<'a> {
+    let (owner, mode) = (spec.owner, spec.mode);
+    locks.held.overlapping(spec.range).filter(move |(_, other, held)| *other != owner && held.conflicts(mode))
 }

@@ -13,22 +13,22 @@ fn owner(client: u64, number: u64) -> Owner {
 }
 
 fn records(inode: u64) -> File {
-    File { inode: InodeId(inode), family: Family::Records }
+    File { inode: InodeId(inode), family: Family::Posix }
 }
 
 fn whole(inode: u64) -> File {
-    File { inode: InodeId(inode), family: Family::Whole }
+    File { inode: InodeId(inode), family: Family::Flock }
 }
 
-fn want(file: File, owner: Owner, first: u64, last: u64, mode: Mode) -> Want {
-    Want { file, owner, pid: owner.number as u32 + 100, range: Range::new(first, last).unwrap(), mode }
+fn spec(file: File, owner: Owner, first: u64, last: u64, mode: Mode) -> LockSpec {
+    LockSpec { file, owner, pid: owner.number as u32 + 100, range: Range::new(first, last).unwrap(), mode }
 }
 
 /// The holders of every byte, and the wait queue as a list.
 #[derive(Default)]
 struct Model {
     held: BTreeMap<(File, u64, Owner), Mode>,
-    queue: Vec<(usize, Want, bool)>,
+    queue: Vec<(usize, LockSpec, bool)>,
     asked: usize,
     granted: Vec<usize>,
 }
@@ -38,46 +38,46 @@ fn bytes(range: Range) -> impl Iterator<Item = u64> {
 }
 
 impl Model {
-    fn blockers(&self, want: &Want) -> BTreeSet<Owner> {
+    fn blockers(&self, spec: &LockSpec) -> BTreeSet<Owner> {
         let conflicts = |((file, byte, owner), mode): (&(File, u64, Owner), &Mode)| {
-            let hits = *file == want.file && bytes(want.range).any(|b| b == *byte);
-            (hits && *owner != want.owner && mode.conflicts(want.mode)).then_some(*owner)
+            let hits = *file == spec.file && bytes(spec.range).any(|b| b == *byte);
+            (hits && *owner != spec.owner && mode.conflicts(spec.mode)).then_some(*owner)
         };
         self.held.iter().filter_map(conflicts).collect()
     }
 
-    fn is_behind(&self, want: &Want, mine: usize) -> bool {
+    fn is_behind(&self, spec: &LockSpec, mine: usize) -> bool {
         self.queue.iter().any(|(number, other, _)| {
             *number < mine
-                && other.file == want.file
-                && other.owner != want.owner
-                && other.mode.conflicts(want.mode)
-                && bytes(other.range).any(|byte| bytes(want.range).any(|mine| mine == byte))
-                && !self.blockers(other).contains(&want.owner)
+                && other.file == spec.file
+                && other.owner != spec.owner
+                && other.mode.conflicts(spec.mode)
+                && bytes(other.range).any(|byte| bytes(spec.range).any(|mine| mine == byte))
+                && !self.blockers(other).contains(&spec.owner)
         })
     }
 
-    fn would_deadlock(&self, want: &Want) -> bool {
-        let mut reached = self.blockers(want);
+    fn would_deadlock(&self, spec: &LockSpec) -> bool {
+        let mut reached = self.blockers(spec);
         loop {
-            let waiting = self.queue.iter().filter(|(_, w, _)| w.file.family == Family::Records);
+            let waiting = self.queue.iter().filter(|(_, w, _)| w.file.family == Family::Posix);
             let next: BTreeSet<Owner> = waiting
                 .filter(|(_, w, _)| reached.contains(&w.owner))
                 .flat_map(|(_, w, _)| self.blockers(w))
                 .chain(reached.iter().copied())
                 .collect();
             if next == reached {
-                return reached.contains(&want.owner);
+                return reached.contains(&spec.owner);
             }
             reached = next;
         }
     }
 
-    fn set(&mut self, want: &Want, mode: Option<Mode>) {
-        for byte in bytes(want.range) {
+    fn set(&mut self, spec: &LockSpec, mode: Option<Mode>) {
+        for byte in bytes(spec.range) {
             match mode {
-                Some(mode) => self.held.insert((want.file, byte, want.owner), mode),
-                None => self.held.remove(&(want.file, byte, want.owner)),
+                Some(mode) => self.held.insert((spec.file, byte, spec.owner), mode),
+                None => self.held.remove(&(spec.file, byte, spec.owner)),
             };
         }
     }
@@ -85,10 +85,10 @@ impl Model {
     fn serve(&mut self) {
         let mut at = 0;
         while at < self.queue.len() {
-            let (number, want, keeps_order) = self.queue[at];
-            if self.blockers(&want).is_empty() && !(keeps_order && self.is_behind(&want, number)) {
+            let (number, spec, keeps_order) = self.queue[at];
+            if self.blockers(&spec).is_empty() && !(keeps_order && self.is_behind(&spec, number)) {
                 self.queue.remove(at);
-                self.set(&want, Some(want.mode));
+                self.set(&spec, Some(spec.mode));
                 self.granted.push(number);
                 at = 0;
             } else {
@@ -97,27 +97,27 @@ impl Model {
         }
     }
 
-    fn lock(&mut self, want: Want, waits: bool) -> Answer {
+    fn lock(&mut self, spec: LockSpec, waits: bool) -> Outcome {
         self.asked += 1;
-        let had = self.held.get(&(want.file, 0, want.owner)).copied();
-        let converts = want.file.family == Family::Whole && had.is_some_and(|had| had != want.mode);
-        if self.blockers(&want).is_empty() && (!waits || converts || !self.is_behind(&want, usize::MAX)) {
-            self.set(&want, Some(want.mode));
+        let had = self.held.get(&(spec.file, 0, spec.owner)).copied();
+        let converts = spec.file.family == Family::Flock && had.is_some_and(|had| had != spec.mode);
+        if self.blockers(&spec).is_empty() && (!waits || converts || !self.is_behind(&spec, usize::MAX)) {
+            self.set(&spec, Some(spec.mode));
             self.serve();
-            return Answer::Granted;
+            return Outcome::Granted;
         }
         if converts {
-            self.set(&want, None);
+            self.set(&spec, None);
             self.serve();
         }
         if !waits {
-            return Answer::Conflict;
+            return Outcome::Conflict;
         }
-        if want.file.family == Family::Records && self.would_deadlock(&want) {
-            return Answer::Deadlock;
+        if spec.file.family == Family::Posix && self.would_deadlock(&spec) {
+            return Outcome::Deadlock;
         }
-        self.queue.push((self.asked, want, true));
-        Answer::Waits
+        self.queue.push((self.asked, spec, true));
+        Outcome::Blocked
     }
 }
 
@@ -135,8 +135,8 @@ fn first_difference(seed: u64, injected_bug: Option<InjectedBug>) -> Option<Stri
         let who = owners[rng.random_range(0..owners.len())];
         let (a, b) = (rng.random_range(0..BYTES), rng.random_range(0..BYTES));
         let mode = if rng.random_bool(0.5) { Mode::Shared } else { Mode::Exclusive };
-        let mut wanted = want(file, who, a.min(b), a.max(b), mode);
-        if file.family == Family::Whole || rng.random_bool(0.1) {
+        let mut wanted = spec(file, who, a.min(b), a.max(b), mode);
+        if file.family == Family::Flock || rng.random_bool(0.1) {
             wanted.range = Range::ALL;
         }
         let waiting: Vec<(Ticket, usize)> =
@@ -152,12 +152,12 @@ fn first_difference(seed: u64, injected_bug: Option<InjectedBug>) -> Option<Stri
                 }
                 let waits = rng.random_bool(0.7);
                 let (mine, theirs) = (table.lock(wanted, waits), model.lock(wanted, waits));
-                if Answer::from(mine) != theirs {
+                if Outcome::from(mine) != theirs {
                     return Some(format!(
                         "step {step}: {wanted:?} {waits}: {mine:?}, the model says {theirs:?}"
                     ));
                 }
-                if let Verdict::Waits(ticket) = mine {
+                if let Verdict::Blocked(ticket) = mine {
                     tickets.insert(ticket, model.asked);
                 }
             }
@@ -176,7 +176,7 @@ fn first_difference(seed: u64, injected_bug: Option<InjectedBug>) -> Option<Stri
             }
             92..97 => {
                 if let Some((ticket, number)) = some_waiter {
-                    table.hurry(ticket);
+                    table.expedite(ticket);
                     model.queue.iter_mut().filter(|w| w.0 == number).for_each(|w| w.2 = false);
                     model.serve();
                 }
@@ -195,7 +195,7 @@ fn first_difference(seed: u64, injected_bug: Option<InjectedBug>) -> Option<Stri
             }
         }
         let mut mine: Vec<usize> =
-            table.settled().iter().filter_map(|(ticket, _)| tickets.remove(ticket)).collect();
+            table.take_unblocked().iter().filter_map(|(ticket, _)| tickets.remove(ticket)).collect();
         let mut theirs = std::mem::take(&mut model.granted);
         mine.sort_unstable();
         theirs.sort_unstable();
@@ -220,7 +220,7 @@ fn first_difference(seed: u64, injected_bug: Option<InjectedBug>) -> Option<Stri
                         ));
                     }
                 }
-                let probe = want(file, *who, a.min(b), a.max(b), mode);
+                let probe = spec(file, *who, a.min(b), a.max(b), mode);
                 if table.find(&probe).is_some() == model.blockers(&probe).is_empty() {
                     return Some(format!("step {step}: F_GETLK for {probe:?}"));
                 }
@@ -258,16 +258,17 @@ fn the_model_finds_injected_bugs() {
 fn readers_before_writer(injected_bug: Option<InjectedBug>) -> Option<u64> {
     let mut table = Table::default();
     table.injected_bug = injected_bug;
-    let reader = |n| want(whole(1), owner(1, n), 0, LAST_BYTE, Mode::Shared);
+    let reader = |n| spec(whole(1), owner(1, n), 0, LAST_BYTE, Mode::Shared);
     assert_eq!(table.lock(reader(1), true), Verdict::Granted);
-    let Verdict::Waits(writer) = table.lock(want(whole(1), owner(2, 1), 0, LAST_BYTE, Mode::Exclusive), true)
+    let Verdict::Blocked(writer) =
+        table.lock(spec(whole(1), owner(2, 1), 0, LAST_BYTE, Mode::Exclusive), true)
     else {
         panic!("the writer must wait");
     };
     for n in 2..1000 {
         table.lock(reader(n), true);
         table.release(whole(1), owner(1, n - 1));
-        if table.settled().contains(&(writer, Verdict::Granted)) {
+        if table.take_unblocked().contains(&(writer, Verdict::Granted)) {
             return Some(n - 1);
         }
     }
@@ -287,47 +288,47 @@ fn overlapping_readers_do_not_starve_a_writer() {
 #[test]
 fn an_expedited_request_takes_a_free_shared_lock() {
     let mut table = Table::default();
-    let reader = |n| want(whole(1), owner(1, n), 0, LAST_BYTE, Mode::Shared);
+    let reader = |n| spec(whole(1), owner(1, n), 0, LAST_BYTE, Mode::Shared);
     table.lock(reader(1), true);
-    table.lock(want(whole(1), owner(2, 1), 0, LAST_BYTE, Mode::Exclusive), true);
+    table.lock(spec(whole(1), owner(2, 1), 0, LAST_BYTE, Mode::Exclusive), true);
     // A child whose parent holds the lock and waits for the child.
-    let Verdict::Waits(child) = table.lock(reader(2), true) else { panic!("behind the writer") };
-    assert_eq!(table.settled(), []);
-    table.hurry(child);
-    assert_eq!(table.settled(), [(child, Verdict::Granted)]);
+    let Verdict::Blocked(child) = table.lock(reader(2), true) else { panic!("behind the writer") };
+    assert_eq!(table.take_unblocked(), []);
+    table.expedite(child);
+    assert_eq!(table.take_unblocked(), [(child, Verdict::Granted)]);
 }
 
 #[test]
 fn two_flock_upgrades_do_not_deadlock() {
     let mut table = Table::default();
-    let one = |n, mode| want(whole(1), owner(n, 1), 0, LAST_BYTE, mode);
+    let one = |n, mode| spec(whole(1), owner(n, 1), 0, LAST_BYTE, mode);
     table.lock(one(1, Mode::Shared), true);
     table.lock(one(2, Mode::Shared), true);
-    let Verdict::Waits(first) = table.lock(one(1, Mode::Exclusive), true) else { panic!("must wait") };
+    let Verdict::Blocked(first) = table.lock(one(1, Mode::Exclusive), true) else { panic!("must wait") };
     // The first has released its shared lock, so the second gets the exclusive one.
     assert_eq!(table.lock(one(2, Mode::Exclusive), true), Verdict::Granted);
     table.release(whole(1), owner(2, 1));
-    assert_eq!(table.settled(), [(first, Verdict::Granted)]);
+    assert_eq!(table.take_unblocked(), [(first, Verdict::Granted)]);
 }
 
 #[test]
 fn locks_are_limited_per_client_and_per_file() {
     let mut table = Table::default();
-    let single = |client, n: u64| want(records(client), owner(client, 1), 2 * n, 2 * n, Mode::Exclusive);
-    for n in 0..MOST_LOCKS as u64 {
+    let single = |client, n: u64| spec(records(client), owner(client, 1), 2 * n, 2 * n, Mode::Exclusive);
+    for n in 0..MAX_LOCKS as u64 {
         assert_eq!(table.lock(single(1, n), false), Verdict::Granted);
     }
-    let last = MOST_LOCKS as u64;
+    let last = MAX_LOCKS as u64;
     assert_eq!(table.lock(single(1, last), false), Verdict::Full);
-    assert_eq!(table.lock(want(records(9), owner(1, 7), 0, 0, Mode::Shared), false), Verdict::Full);
+    assert_eq!(table.lock(spec(records(9), owner(1, 7), 0, 0, Mode::Shared), false), Verdict::Full);
     // Other clients have their own limit, but this file's is reached.
     assert_eq!(table.lock(single(2, last), false), Verdict::Granted);
-    let guest = want(records(1), owner(2, 1), 2 * last, 2 * last, Mode::Exclusive);
+    let guest = spec(records(1), owner(2, 1), 2 * last, 2 * last, Mode::Exclusive);
     assert_eq!(table.lock(guest, false), Verdict::Full);
     // A lock that merges ranges lowers the count.
-    assert_eq!(table.lock(want(records(1), owner(1, 1), 0, 100, Mode::Exclusive), false), Verdict::Granted);
+    assert_eq!(table.lock(spec(records(1), owner(1, 1), 0, 100, Mode::Exclusive), false), Verdict::Granted);
     assert_eq!(table.lock(guest, false), Verdict::Granted);
-    assert_eq!(table.locks_of(ClientId(1)), MOST_LOCKS - 50);
+    assert_eq!(table.locks_of(ClientId(1)), MAX_LOCKS - 50);
 }
 
 /// The time of the fastest batch of 100 requests, to exclude other load on the machine.
@@ -336,7 +337,7 @@ fn fastest_batch(table: &mut Table, from: u64) -> std::time::Duration {
         let start = std::time::Instant::now();
         for n in first..first + 100 {
             // Every owner has one shared lock; each overlaps a few others.
-            table.lock(want(records(1), owner(n / 1000, n), 10 * n, 10 * n + 25, Mode::Shared), true);
+            table.lock(spec(records(1), owner(n / 1000, n), 10 * n, 10 * n + 25, Mode::Shared), true);
         }
         start.elapsed()
     };
@@ -355,70 +356,70 @@ fn request_cost_is_independent_of_the_table_size() {
     assert!(many < few * 10, "{few:?} with few locks, {many:?} with many");
 }
 
-fn request_id(sequence: u64) -> Lane {
-    Lane { channel: 1, sequence }
+fn request_id(sequence: u64) -> RequestId {
+    RequestId { channel: 1, sequence }
 }
 
-fn survivor() -> Survives {
-    Survives { since: 1, revoked: 0 }
+fn survivor() -> ReclaimBounds {
+    ReclaimBounds { since: 1, revoked: 0 }
 }
 
 #[test]
 fn duplicate_requests_take_effect_once() {
-    let mut server = Desk::new(100, false);
-    let a = server.join(ClientId(1), 1, 0, 101, survivor()).unwrap().tenure;
-    let b = server.join(ClientId(2), 1, 0, 102, survivor()).unwrap().tenure;
-    let exclusive = |client| want(records(1), owner(client, 1), 0, 9, Mode::Exclusive);
-    let lock = |client| Ask::Lock { want: exclusive(client), waits: true };
-    let unlock = |client| Ask::Unlock { file: records(1), owner: owner(client, 1), range: Range::ALL };
-    assert_eq!(server.ask(ClientId(1), a, request_id(1), lock(1)), Ok(Answer::Granted));
-    assert_eq!(server.ask(ClientId(2), b, request_id(1), lock(2)), Ok(Answer::Waits));
-    assert_eq!(server.ask(ClientId(2), b, request_id(1), lock(2)), Ok(Answer::Waits));
-    assert_eq!(server.ask(ClientId(1), a, request_id(2), unlock(1)), Ok(Answer::Granted));
+    let mut server = LockServer::new(100, false);
+    let a = server.join(ClientId(1), 1, 0, 101, survivor()).unwrap().session;
+    let b = server.join(ClientId(2), 1, 0, 102, survivor()).unwrap().session;
+    let exclusive = |client| spec(records(1), owner(client, 1), 0, 9, Mode::Exclusive);
+    let lock = |client| Operation::Lock { spec: exclusive(client), waits: true };
+    let unlock = |client| Operation::Unlock { file: records(1), owner: owner(client, 1), range: Range::ALL };
+    assert_eq!(server.execute(ClientId(1), a, request_id(1), lock(1)), Ok(Outcome::Granted));
+    assert_eq!(server.execute(ClientId(2), b, request_id(1), lock(2)), Ok(Outcome::Blocked));
+    assert_eq!(server.execute(ClientId(2), b, request_id(1), lock(2)), Ok(Outcome::Blocked));
+    assert_eq!(server.execute(ClientId(1), a, request_id(2), unlock(1)), Ok(Outcome::Granted));
     // A late duplicate has no effect.
-    assert_eq!(server.ask(ClientId(1), a, request_id(1), lock(1)), Err(Refused::Late));
-    assert_eq!(server.news(), [(ClientId(2), 1)]);
-    assert_eq!(server.ask(ClientId(2), b, request_id(1), lock(2)), Ok(Answer::Granted));
+    assert_eq!(server.execute(ClientId(1), a, request_id(1), lock(1)), Err(Rejection::Stale));
+    assert_eq!(server.take_unblocked(), [(ClientId(2), 1)]);
+    assert_eq!(server.execute(ClientId(2), b, request_id(1), lock(2)), Ok(Outcome::Granted));
     assert_eq!(server.locks_of(ClientId(2)), 1);
     // A request that is cancelled before it arrives is not executed.
-    assert_eq!(server.cancel(ClientId(1), a, request_id(3)), Ok(Answer::Cancelled));
-    assert_eq!(server.ask(ClientId(1), a, request_id(3), lock(1)), Ok(Answer::Cancelled));
+    assert_eq!(server.cancel(ClientId(1), a, request_id(3)), Ok(Outcome::Cancelled));
+    assert_eq!(server.execute(ClientId(1), a, request_id(3), lock(1)), Ok(Outcome::Cancelled));
     // A cancellation after the grant reports that the lock is held.
-    assert_eq!(server.cancel(ClientId(2), b, request_id(1)), Ok(Answer::Granted));
-    server.gone(ClientId(2));
-    assert_eq!(server.ask(ClientId(1), a, request_id(4), lock(1)), Ok(Answer::Granted));
-    assert_eq!(server.ask(ClientId(2), b, request_id(2), lock(2)), Err(Refused::Stranger));
+    assert_eq!(server.cancel(ClientId(2), b, request_id(1)), Ok(Outcome::Granted));
+    server.end_session(ClientId(2));
+    assert_eq!(server.execute(ClientId(1), a, request_id(4), lock(1)), Ok(Outcome::Granted));
+    assert_eq!(server.execute(ClientId(2), b, request_id(2), lock(2)), Err(Rejection::UnknownSession));
 }
 
 #[test]
 fn only_unexpired_sessions_reclaim_locks_after_a_restart() {
-    let exclusive = |client| want(records(1), owner(client, 1), 0, 9, Mode::Exclusive);
-    let mut server = Desk::new(200, true);
-    let keeps = |server: &mut Desk, client, before, survives| {
-        server.join(ClientId(client), 1, before, 200 + client, survives).unwrap().keeps
+    let exclusive = |client| spec(records(1), owner(client, 1), 0, 9, Mode::Exclusive);
+    let mut server = LockServer::new(200, true);
+    let may_reclaim = |server: &mut LockServer, client, before, bounds| {
+        server.join(ClientId(client), 1, before, 200 + client, bounds).unwrap().may_reclaim
     };
-    assert!(keeps(&mut server, 1, 150, Survives { since: 100, revoked: 0 }));
+    assert!(may_reclaim(&mut server, 1, 150, ReclaimBounds { since: 100, revoked: 0 }));
     // Revoked by the previous server; known only to an older one; without locks.
-    assert!(!keeps(&mut server, 2, 150, Survives { since: 100, revoked: 150 }));
-    assert!(!keeps(&mut server, 3, 50, Survives { since: 100, revoked: 0 }));
-    assert!(!keeps(&mut server, 4, 0, Survives { since: 0, revoked: 0 }));
-    assert_eq!(server.claim(ClientId(2), 202, &[exclusive(2)]), Err(Refused::Late));
-    let ask = |client| Ask::Lock { want: exclusive(client), waits: false };
-    assert_eq!(server.ask(ClientId(3), 203, request_id(1), ask(3)), Err(Refused::Recovering));
-    assert_eq!(server.claim(ClientId(1), 201, &[exclusive(1)]), Ok(true));
+    assert!(!may_reclaim(&mut server, 2, 150, ReclaimBounds { since: 100, revoked: 150 }));
+    assert!(!may_reclaim(&mut server, 3, 50, ReclaimBounds { since: 100, revoked: 0 }));
+    assert!(!may_reclaim(&mut server, 4, 0, ReclaimBounds { since: 0, revoked: 0 }));
+    assert_eq!(server.reclaim(ClientId(2), 202, &[exclusive(2)]), Err(Rejection::Stale));
+    let operation = |client| Operation::Lock { spec: exclusive(client), waits: false };
+    assert_eq!(server.execute(ClientId(3), 203, request_id(1), operation(3)), Err(Rejection::Recovering));
+    assert_eq!(server.reclaim(ClientId(1), 201, &[exclusive(1)]), Ok(true));
     // A repeated reclaim does not undo an unlock.
-    let unlock = Ask::Unlock { file: records(1), owner: owner(1, 1), range: Range::new(0, 4).unwrap() };
-    assert_eq!(server.ask(ClientId(1), 201, request_id(1), unlock), Ok(Answer::Granted));
-    assert_eq!(server.claim(ClientId(1), 201, &[exclusive(1)]), Err(Refused::Late));
-    assert!(keeps(&mut server, 5, 151, Survives { since: 100, revoked: 0 }));
-    server.recovered();
-    assert_eq!(server.ask(ClientId(3), 203, request_id(1), ask(3)), Ok(Answer::Conflict));
+    let unlock = Operation::Unlock { file: records(1), owner: owner(1, 1), range: Range::new(0, 4).unwrap() };
+    assert_eq!(server.execute(ClientId(1), 201, request_id(1), unlock), Ok(Outcome::Granted));
+    assert_eq!(server.reclaim(ClientId(1), 201, &[exclusive(1)]), Err(Rejection::Stale));
+    assert!(may_reclaim(&mut server, 5, 151, ReclaimBounds { since: 100, revoked: 0 }));
+    server.end_grace_period();
+    assert_eq!(server.execute(ClientId(3), 203, request_id(1), operation(3)), Ok(Outcome::Conflict));
     // After the grace period, another client may have held the lock.
     assert_eq!(
-        server.claim(ClientId(5), 205, &[want(records(2), owner(5, 1), 0, 0, Mode::Shared)]),
+        server.reclaim(ClientId(5), 205, &[spec(records(2), owner(5, 1), 0, 0, Mode::Shared)]),
         Ok(false)
     );
-    assert_eq!(server.ask(ClientId(5), 205, request_id(1), ask(5)), Err(Refused::Stranger));
+    assert_eq!(server.execute(ClientId(5), 205, request_id(1), operation(5)), Err(Rejection::UnknownSession));
 }
 
 #[test]

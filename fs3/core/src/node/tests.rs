@@ -33,19 +33,19 @@ fn drive_on(
     let mut done = Vec::new();
     while let Some(action) = todo.pop_front() {
         let (word, answer) = match action {
-            Action::Open { target, empties, .. } => {
-                let word = if empties.is_some() { "empty+open" } else { "open" };
-                (word, Some(Event::Opened(target, open(empties.is_some()))))
+            Action::Open { target, wipe_reason, .. } => {
+                let word = if wipe_reason.is_some() { "empty+open" } else { "open" };
+                (word, Some(Event::Opened(target, open(wipe_reason.is_some()))))
             }
             Action::Close(target) => ("close", Some(Event::Closed(target, close(target)))),
-            Action::Bury(_) => ("delete", None),
-            Action::Tell(_, target::Event::Chain(_)) => ("chain", None),
-            Action::Tell(_, target::Event::Lease(_)) => ("lease", None),
-            Action::Tell(_, target::Event::Sessions(_)) => ("sessions", None),
-            Action::Tell(..) => ("event", None),
+            Action::Delete(_) => ("delete", None),
+            Action::Send(_, target::Event::Chain(_)) => ("chain", None),
+            Action::Send(_, target::Event::Lease(_)) => ("lease", None),
+            Action::Send(_, target::Event::Sessions(_)) => ("sessions", None),
+            Action::Send(..) => ("event", None),
             Action::Confirm => ("confirm", Some(Event::Confirmed)),
             Action::Report => ("report", None),
-            Action::Idle(..) => ("idle", None),
+            Action::Unavailable(..) => ("idle", None),
         };
         done.push(word);
         todo.extend(answer.into_iter().flat_map(|answer| node.step(answer, Nanos(now))));
@@ -55,11 +55,11 @@ fn drive_on(
 
 fn heartbeat_reply(published: u64) -> Event {
     let (lease, published) = (Duration::from_nanos(100), RoutingVersion(published));
-    Event::Heard { sent: Nanos(5), lease, published, full: Vec::new(), aside: vec![ONE] }
+    Event::HeartbeatReply { sent: Nanos(5), lease, published, full: Vec::new(), isolated: vec![ONE] }
 }
 
-fn failed(is_full: bool, is_worthless: bool) -> Result<(), OpenError> {
-    Err(OpenError { reason: "no".into(), is_full, is_worthless })
+fn failed(is_full: bool, is_unusable: bool) -> Result<(), OpenError> {
+    Err(OpenError { reason: "no".into(), is_full, is_unusable })
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn an_opening_target_is_not_reported_and_blocks_new_tables() {
     assert!(node.reports().is_empty() && node.version() == RoutingVersion(0));
     assert!(node.step(Event::Table(table(4, Serving)), Nanos(1)).is_empty());
     let sent = node.step(Event::Opened(ONE, Ok(())), Nanos(1));
-    assert!(matches!(sent[..], [Action::Tell(..), Action::Tell(..), Action::Tell(..), Action::Confirm]));
+    assert!(matches!(sent[..], [Action::Send(..), Action::Send(..), Action::Send(..), Action::Confirm]));
     assert_eq!(node.version(), RoutingVersion(0), "the target has not applied the table yet");
     node.step(Event::Confirmed, Nanos(1));
     assert_eq!(node.version(), RoutingVersion(3));
@@ -98,7 +98,7 @@ fn an_opening_target_is_not_reported_and_blocks_new_tables() {
 fn unusable_data_are_wiped_only_if_the_chain_has_continued() {
     let damaged = |_| Closed::Damaged("torn".into());
     let lost = |_| Closed::DiskFailed("gone".into());
-    let worthless = |emptied: bool| if emptied { Ok(()) } else { failed(false, true) };
+    let unusable = |emptied: bool| if emptied { Ok(()) } else { failed(false, true) };
     let begun = || {
         let mut node = Node::new(PAUSE);
         drive(&mut node, Event::Table(table(3, Serving)), 1);
@@ -110,9 +110,9 @@ fn unusable_data_are_wiped_only_if_the_chain_has_continued() {
     assert_eq!(drive_on(&mut begun(), out(), 1, damaged, |_| Ok(())), emptied);
     assert_eq!(drive_on(&mut begun(), out(), 1, lost, |_| Ok(())), "close idle confirm report");
     let again = "close open empty+open sessions lease confirm report";
-    assert_eq!(drive_on(&mut begun(), out(), 1, |_| Closed::Intact, worthless), again);
+    assert_eq!(drive_on(&mut begun(), out(), 1, |_| Closed::Intact, unusable), again);
     let first = Event::Table(table(3, LastSrv));
-    assert_eq!(drive_on(&mut Node::new(PAUSE), first, 1, lost, worthless), "open idle confirm report");
+    assert_eq!(drive_on(&mut Node::new(PAUSE), first, 1, lost, unusable), "open idle confirm report");
 }
 
 #[test]
@@ -120,9 +120,9 @@ fn a_full_target_is_reopened_with_exponential_backoff() {
     let mut node = Node::new(PAUSE);
     drive(&mut node, Event::Table(table(3, Serving)), 1);
     let second = |n: f64| (n * 1e9) as u64;
-    let offline = |opening, gave_way| {
+    let offline = |opening, is_temporary| {
         let reason = "full".to_owned();
-        Event::Offline { target: ONE, opening, reason, gave_way }
+        Event::Offline { target: ONE, opening, reason, is_temporary }
     };
     assert_eq!(drive(&mut node, offline(9, true), 1), "", "another opening's machine");
     assert_eq!(drive(&mut node, offline(1, true), 1), "report");
@@ -157,9 +157,9 @@ fn a_replaced_target_stops_and_can_be_reinstated() {
         drive(&mut node, Event::Table(table(6, LastSrv)), 1),
         "open sessions lease chain confirm report"
     );
-    let gone = Table { version: RoutingVersion(7), graves: vec![ONE], ..Table::default() };
+    let gone = Table { version: RoutingVersion(7), removed: vec![ONE], ..Table::default() };
     assert_eq!(drive(&mut node, Event::Table(gone), 1), "close delete confirm report");
-    assert!(node.why_shut(ONE).is_none());
+    assert!(node.unavailable_reason(ONE).is_none());
 }
 
 #[test]

@@ -31,7 +31,7 @@ const CLONE: libc::Ioctl = 0x8004_e500_u32 as libc::Ioctl;
 
 /// A simulated kernel's handler for the bytes that a mount writes. The simulation has one thread,
 /// so it returns [`io::ErrorKind::WouldBlock`] where a real kernel would block.
-pub type Taker = Arc<dyn Fn(&[u8]) -> io::Result<()> + Send + Sync>;
+pub type SimulatedKernel = Arc<dyn Fn(&[u8]) -> io::Result<()> + Send + Sync>;
 
 /// Metric slots of ring I/O, at opcodes that the kernel does not use.
 pub(crate) const RING_READ: usize = 0;
@@ -101,7 +101,7 @@ enum Route {
     /// Through one CPU's io_uring queue. Notifications still use the device.
     Queue(Arc<Replies>),
     /// To a simulated kernel.
-    Simulated(Taker),
+    Simulated(SimulatedKernel),
 }
 
 /// One descriptor of /dev/fuse, or one io_uring queue. The kernel accepts a reply only on the
@@ -134,7 +134,7 @@ impl Channel {
     }
 
     /// A channel to a simulated kernel, which delivers its requests directly.
-    pub(crate) fn simulated(kernel: Taker) -> io::Result<Self> {
+    pub(crate) fn simulated(kernel: SimulatedKernel) -> io::Result<Self> {
         let device = File::open("/dev/null")?;
         Ok(Self::of(device, Route::Simulated(kernel)))
     }

@@ -27,7 +27,7 @@ mod uring;
 #[cfg(test)]
 mod tests;
 
-pub use channel::Taker;
+pub use channel::SimulatedKernel;
 pub(crate) use channel::{RING_READ, RING_WRITE, Request};
 pub(crate) use decode::CopyRange;
 pub(crate) use filesystem::Filesystem;

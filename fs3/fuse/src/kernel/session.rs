@@ -4,7 +4,7 @@ mod handover;
 
 pub(crate) use handover::{Paused, SessionState};
 
-use super::channel::{Channel, Connection, Request, TICK, Taker};
+use super::channel::{Channel, Connection, Request, SimulatedKernel, TICK};
 use super::decode::{self, Operation};
 use super::dispatch::dispatch;
 use super::filesystem::Filesystem;
@@ -131,7 +131,7 @@ impl Simulated {
     /// As [`Session::mount`], with the kernel's first request.
     pub(crate) fn begin(
         mut fs: impl Filesystem,
-        kernel: Taker,
+        kernel: SimulatedKernel,
         request: &[u8],
         ready: impl FnOnce(Notifier),
     ) -> io::Result<Self> {

@@ -2,7 +2,7 @@
 
 use super::{Mount, World, run, skipped};
 use fs3ring::layout::{
-    Address, Admission, Hello, Layout, MAX_IO_BYTES, READ, Submission, WRITE, Welcome, question,
+    Address, Admission, Hello, Layout, MAX_IO_BYTES, READ, Submission, WRITE, Welcome, ioctls,
 };
 use fs3ring::memory::Shared;
 use fs3ring::{Completion, FileId, Ring};
@@ -232,7 +232,7 @@ async fn a_ring_reads_open_files_of_its_mount_and_no_others() {
         assert_eq!(Ring::open(&local, 1, 1).unwrap_err().kind(), ErrorKind::Unsupported);
         let file = File::open(&path).unwrap();
         let mut ring = Ring::open(&file, 3, 1).unwrap();
-        assert_eq!((ring.room(), ring.size()), (4, 4096));
+        assert_eq!((ring.free_entries(), ring.size()), (4, 4096));
         let errno = |result: std::io::Result<FileId>| Errno::from_io_error(&result.unwrap_err()).unwrap();
         assert_eq!(errno(ring.add(File::open(mount.path()).unwrap())), Errno::ISDIR);
         assert_eq!(errno(ring.add(File::open(other.path().join("f")).unwrap())), Errno::NXIO);
@@ -270,8 +270,7 @@ impl RawRing {
     fn open(file: &File, hello: Hello) -> RawRing {
         // SAFETY: the buffer has the size that the ioctl number encodes.
         let address = unsafe {
-            rustix::ioctl::ioctl(file, rustix::ioctl::Getter::<{ question::ADDRESS }, [u8; 64]>::new())
-                .unwrap()
+            rustix::ioctl::ioctl(file, rustix::ioctl::Getter::<{ ioctls::ADDRESS }, [u8; 64]>::new()).unwrap()
         };
         let name = Address::decode(&address).unwrap();
         let mut socket =
@@ -295,7 +294,7 @@ impl RawRing {
         let mut admission = Admission { ring, file: 0 }.encode();
         // SAFETY: as above.
         unsafe {
-            rustix::ioctl::ioctl(file, rustix::ioctl::Updater::<{ question::ADMIT }, _>::new(&mut admission))
+            rustix::ioctl::ioctl(file, rustix::ioctl::Updater::<{ ioctls::ADMIT }, _>::new(&mut admission))
                 .unwrap();
         }
         let shared = Shared::open(&memory, Layout::new(hello).unwrap()).unwrap();

@@ -82,7 +82,7 @@ impl Open {
             let (first, mut place) = (next, 0);
             let mut places = Vec::with_capacity(parts.len() - next);
             while let Some(part) = parts.get(next)
-                && self.ring.room() > 0
+                && self.ring.free_entries() > 0
                 && place + part.to.len() <= self.ring.size()
             {
                 let file = self.file(part)?;

@@ -13,7 +13,7 @@ use firefly_net::{BufPool, Call, CallError, Identity, Response};
 use firefly_proto::meta::{GetAttrRequest, WatchReply};
 use firefly_proto::methods::{meta as method, storage};
 use firefly_types::{ClusterId, ClusterSecret, ErrorKind, WireError};
-use fs3_client::world::World;
+use fs3_client::transport::Transport;
 use fs3_client::{ClientOptions, Credentials, Durability, File, Fs3, FsError, OpenMode, ROOT};
 use futures::future::BoxFuture;
 use prost::Message;
@@ -51,7 +51,7 @@ struct Connection {
     switches: Arc<Switches>,
 }
 
-impl World for Connection {
+impl Transport for Connection {
     fn call<'a>(&'a self, peer: &'a str, mut call: Call) -> BoxFuture<'a, Result<Response, CallError>> {
         Box::pin(async move {
             let (number, without) = (call.method, self.switches.without);

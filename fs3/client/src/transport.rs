@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use std::sync::{Arc, OnceLock};
 
 /// One client's connection to the servers and the manager.
-pub trait World: Send + Sync + 'static {
+pub trait Transport: Send + Sync + 'static {
     /// Calls the server at address `peer`.
     fn call<'a>(&'a self, peer: &'a str, call: Call) -> BoxFuture<'a, Result<Response, CallError>>;
 
@@ -26,7 +26,7 @@ struct Network {
 }
 
 /// The network transport. It connects lazily, so the manager may start later.
-pub(crate) fn connect(options: &ClientOptions) -> Result<Arc<dyn World>, FsError> {
+pub(crate) fn connect(options: &ClientOptions) -> Result<Arc<dyn Transport>, FsError> {
     let ClientOptions { manager: address, identity, .. } = options;
     let manager = Link::open(address, &identity.secret).map_err(|error| {
         FsError::invalid(ErrorKind::InvalidArgument, format!("invalid manager address: {error}"))
@@ -37,7 +37,7 @@ pub(crate) fn connect(options: &ClientOptions) -> Result<Arc<dyn World>, FsError
     }))
 }
 
-impl World for Network {
+impl Transport for Network {
     fn call<'a>(&'a self, peer: &'a str, call: Call) -> BoxFuture<'a, Result<Response, CallError>> {
         Box::pin(self.servers.call(peer, call))
     }
