@@ -396,7 +396,7 @@ impl Shared {
     async fn handle_recall(self: &Arc<Self>, recall: &Recall) {
         let _awake = self.meta.gate.read().await;
         if let Some(quotas) = &recall.quotas {
-            return self.answer_quota_recall(quotas).await;
+            return self.handle_quota_recall(quotas).await;
         }
         if recall.look {
             self.meta.delegations.flush_directory(recall.inode_id).await;

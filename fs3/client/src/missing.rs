@@ -81,7 +81,7 @@ impl State {
     /// A write that ends at `end` is durable, so its chunk reaches at least that far.
     pub(crate) fn note_filled(&mut self, chunk_start: u64, end: u64) {
         let required = self.required(chunk_start..end);
-        // Bytes behind a failed write are cut off later.
+        // Bytes after a failed write are truncated later.
         if required == end || self.failed_from.is_some_and(|lost| end > lost) {
             return;
         }

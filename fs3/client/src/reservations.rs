@@ -1,8 +1,9 @@
 //! Quota reservations of this client.
 //!
-//! A buffered write or a deferred create succeeds before the metadata server hears of it. So it takes its quota from a
-//! reservation first, and EDQUOT comes from `write` or `open`. One reservation serves all files with the same directory quota
-//! and owner. The server recalls reservations before it refuses anybody.
+//! A buffered write or a deferred create succeeds before it reaches the metadata server. So it
+//! takes its quota from a reservation first, and EDQUOT comes from `write` or `open`. One
+//! reservation serves all files with the same directory quota and owner. The server recalls
+//! reservations before it refuses a request.
 
 use crate::delegation::PendingCreate;
 use crate::inode::OpenInode;
@@ -54,11 +55,12 @@ impl Scope {
 #[derive(Default)]
 struct Pool {
     granted: u64,
-    /// Given to files, or given up.
+    /// Assigned to files, or abandoned.
     taken: u64,
     returned: u64,
     is_unlimited: bool,
-    /// Counts recalls: a reply that one has overtaken may describe limits that no longer hold.
+    /// Counts recalls. A reply to a request from before a recall may describe limits that no longer
+    /// hold.
     recalls: u64,
     /// A background request for more is in flight.
     is_refilling: bool,
@@ -86,7 +88,7 @@ impl Pool {
         }
     }
 
-    /// Gives up what no file has taken.
+    /// Abandons the quota that no file has taken.
     fn revoke(&mut self) {
         (self.taken, self.is_unlimited) = (self.granted, false);
         self.recalls += 1;
@@ -197,7 +199,8 @@ impl Shared {
 
     /// Reports a reservation, and asks for it to cover `amount` more. `required`: a program waits for it.
     async fn request_quota(&self, scope: Scope, amount: u64, required: bool) -> Result<(), FsError> {
-        // The remainder is given up: the request must not rely on quota that a recall may take before it is granted.
+        // Abandon the remainder: the request must not rely on quota that a recall may take before
+        // it is granted.
         let (wanted, recalls) = self.reservations.with(scope, |pool| {
             pool.taken = pool.granted;
             (pool.granted.saturating_add(amount), pool.recalls)
@@ -214,7 +217,7 @@ impl Shared {
     }
 
     /// Commits all that changes the usage of the recalled quotas, and returns the reservations on them.
-    pub(crate) async fn answer_quota_recall(&self, recall: &QuotaRecall) {
+    pub(crate) async fn handle_quota_recall(&self, recall: &QuotaRecall) {
         let scopes = self.reservations.revoke(recall);
         self.meta.delegations.flush().await;
         self.meta.deferred_closes.flush().await;

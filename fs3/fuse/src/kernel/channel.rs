@@ -233,7 +233,7 @@ impl Channel {
     }
 
     /// Sends a reply. False: the request is no longer pending.
-    pub(crate) fn answer(&self, unique: u64, message: Message, data: &[u8]) -> bool {
+    pub(crate) fn reply(&self, unique: u64, message: Message, data: &[u8]) -> bool {
         let Some(call) = self.pending().end(unique) else { return false };
         let is_delivered = self.delivered(self.send(unique, 0, message, data));
         self.calls.ended(call.opcode as usize, call.ended(false, data.len()));

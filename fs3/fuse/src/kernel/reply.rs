@@ -24,7 +24,7 @@ impl Responder {
 
     /// False: the request is no longer pending.
     fn send(&mut self, message: Message, data: &[u8]) -> bool {
-        self.channel.take().is_some_and(|channel| channel.answer(self.unique, message, data))
+        self.channel.take().is_some_and(|channel| channel.reply(self.unique, message, data))
     }
 
     fn error(&mut self, errno: Errno) {

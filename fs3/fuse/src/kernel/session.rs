@@ -180,7 +180,7 @@ fn handshake(
             Err(error) => tracing::info!(%error, "cannot set up FUSE over io_uring; using /dev/fuse"),
         }
     }
-    channel.answer(header.unique, config.answer(page_bytes()), &[]);
+    channel.reply(header.unique, config.answer(page_bytes()), &[]);
     Ok((config, queues))
 }
 

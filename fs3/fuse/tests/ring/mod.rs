@@ -197,7 +197,7 @@ async fn a_ring_honours_the_open_flags() {
             rustix::mm::mmap(std::ptr::null_mut(), 4096, ProtFlags::READ, MapFlags::SHARED, &reader, 0)
         };
         let mapped = mapped.unwrap().cast::<u8>();
-        // SAFETY: it lies in the mapping.
+        // SAFETY: it is within the mapping.
         let mapped = |at| unsafe { std::ptr::read_volatile(mapped.add(at)) };
         let (reads, writes) = (File::open(&path).unwrap(), File::options().write(true).open(&path).unwrap());
         let appends = File::options().append(true).open(&path).unwrap();
@@ -305,7 +305,7 @@ impl RawRing {
     fn scribble(&self, random: &mut ChaCha8Rng, from: usize) {
         let data = self.shared.layout().data().start;
         let noise = random_bytes(random, data - from);
-        // SAFETY: it lies in the mapping, and nobody has references into it.
+        // SAFETY: it is within the mapping, and no reference into it exists.
         unsafe {
             let start = self.shared.data(0, 0).as_ptr().sub(data);
             std::ptr::copy_nonoverlapping(noise.as_ptr(), start.add(from), noise.len());
