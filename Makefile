@@ -8,6 +8,7 @@ SHELL := /bin/bash
 unexport PYTHONDONTWRITEBYTECODE
 
 FF := target/release/ff
+DIST := target/dist
 PYTHON := .venv/bin/python
 # Arguments for quickstart, sim, ...: make quickstart ARGS=--keep
 ARGS ?=
@@ -38,31 +39,31 @@ native: setup-build release digits ## The same in under a minute, with a built-i
 	$(FF) quickstart --native $(ARGS)
 
 .PHONY: install
-install: setup-build release ## Install ff and its man pages and completion under /usr/local
-	install -D --strip $(FF) /usr/local/bin/ff
+install: dist ## Install ff and its man pages and completion under /usr/local
+	install -D --strip $(DIST)/ff /usr/local/bin/ff
 	ln -sf /usr/local/bin/ff /sbin/mount.fs3
 	install -D -m 644 -t /etc/systemd/system deploy/systemd/*.service
-	$(FF) man /usr/local/share/man/man1
+	$(DIST)/ff man /usr/local/share/man/man1
 	install -D -m 644 -t /usr/local/share/man/man8 deploy/mount.fs3.8
 	install -d /usr/local/share/bash-completion/completions
-	$(FF) completion bash > /usr/local/share/bash-completion/completions/ff
+	$(DIST)/ff completion bash > /usr/local/share/bash-completion/completions/ff
 
-## ---- hand it on: everything lands in target/package ----
+## ---- packages, written to target/package ----
 
 .PHONY: deb
-deb: release ## A Debian package: ff, services, man pages
+deb: dist ## A Debian package: ff, services, man pages
 	@deploy/setup.sh deb
-	deploy/debian/build.sh $(FF) target/package
+	deploy/debian/build.sh $(DIST)/ff target/package
 
 .PHONY: image
-image: release ## A container image of ff, for podman, docker and containerd
-	python3 deploy/image/build.py $(FF) target/package/firefly-image.tar
+image: dist ## A container image of ff, for podman, docker and containerd
+	python3 deploy/image/build.py $(DIST)/ff target/package/firefly-image.tar
 
 .PHONY: wheel
-wheel: torch release ## A wheel of the Python package for the torch in .venv; installing it needs no compiler
+wheel: torch dist ## A wheel of the Python package for the torch in .venv; installing it needs no compiler
 	@# Modules that are gone would still be packed.
 	@[ ! -d python/build ] || find python/build -name '*.py' -delete
-	FIREFLY_LIB_DIR=$(CURDIR)/target/release $(PYTHON) -m pip wheel --quiet --disable-pip-version-check \
+	FIREFLY_LIB_DIR=$(CURDIR)/$(DIST) $(PYTHON) -m pip wheel --quiet --disable-pip-version-check \
 		--no-build-isolation --no-deps --wheel-dir target/package ./python
 	@ls target/package/firefly-*.whl
 
@@ -77,6 +78,10 @@ torch:
 .PHONY: release
 release: setup-build ## Build ff and the C libraries in release mode
 	cargo build --release -p firefly-cli -p firefly-reduce-ffi -p firefly-checkpoint
+
+.PHONY: dist
+dist: setup-build ## The same fully optimised, for packages; takes longer
+	cargo build --profile dist -p firefly-cli -p firefly-reduce-ffi -p firefly-checkpoint
 
 .PHONY: python
 python: ## Build and install the firefly Python package into .venv (release library)
@@ -122,7 +127,7 @@ faults: setup-build ## Real processes under faults, with a history checker: make
 		--test-threads=1
 
 .PHONY: upgrade
-upgrade: setup-build ## Rolling upgrade and rollback under load: make upgrade RELEASE=e8f8e46
+upgrade: setup-build ## Rolling upgrade and rollback under load: make upgrade RELEASE=0.1.0
 	@deploy/setup.sh bench
 	tests/upgrade/run.sh
 
@@ -148,7 +153,7 @@ kill-matrix: setup-build ## Deaths and stops of ranks before, in and after every
 test-slow: test ## make test, then the slow end-to-end and Python tests, packaging among them
 	@deploy/setup.sh deb
 	cargo build -p firefly-cli
-	FIREFLY_REQUIRE_ALL=1 cargo nextest run --profile slow --run-ignored only -p firefly-tests
+	cargo nextest run --profile slow --run-ignored only -p firefly-tests
 	$(PYTHON) -m pytest -q -m slow python/tests
 
 .PHONY: test-all

@@ -46,7 +46,7 @@ impl Caller {
     }
 }
 
-/// A connection to the leader, and the servers that it knows. A server of release e8f8e46 lists none.
+/// A connection to the leader, and the servers that it knows. A server of release 0.1.0 lists none.
 pub(crate) type Leader = (Wire, Vec<Server>);
 
 /// Tries each of `addresses` at least once, until one is the leader or `timeout` has passed.

@@ -31,7 +31,7 @@ struct Disk {
 impl Space {
     /// Computes the space of the chains in `table`.
     pub fn of(table: &RoutingTable) -> Self {
-        // Servers of release e8f8e46 report no disk. Assume one per server, limited by its fullest target.
+        // Servers of release 0.1.0 report no disk. Assume one per server, limited by its fullest target.
         let disk_of = |t: &TargetInfo| match t.disk_id {
             0 => (u64::from(t.node_id), true),
             id => (id, false),
@@ -139,7 +139,7 @@ mod tests {
         let uneven =
             [(1, 3, 6, 0, 0, 100), (1, 4, 7, 0, 0, 1000), (2, 4, 7, 0, 0, 1000), (2, 5, 8, 0, 0, 1000)];
         assert_eq!(space(&uneven), (0, 1000));
-        // Servers of release e8f8e46.
+        // Servers of release 0.1.0.
         assert_eq!(space(&[(1, 3, 0, 10, 0, 600), (1, 4, 0, 10, 0, 600)]), (10, 600));
         assert_eq!(space(&[]), (0, 0));
         // A configured capacity limit takes precedence over the disk's size.

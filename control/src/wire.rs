@@ -2,7 +2,7 @@
 //!
 //! Servers accept TLS and plain TCP on one port, so that plain gRPC clients keep working. Members connect
 //! with TLS, and authenticate the server by a key that both derive from the cluster secret ([`firefly_tls`]).
-//! They fall back to plain TCP only for a server of release e8f8e46, which has no TLS, and never after
+//! They fall back to plain TCP only for a server of release 0.1.0, which has no TLS, and never after
 //! [`encrypt_always`].
 
 use crate::auth::server_key;
@@ -120,7 +120,7 @@ impl Dial {
     }
 }
 
-/// Whether the server misread the TLS handshake. Servers of release e8f8e46 reply with an HTTP/2 error or
+/// Whether the server misread the TLS handshake. Servers of release 0.1.0 reply with an HTTP/2 error or
 /// close the connection.
 fn lacks_tls(error: &io::Error) -> bool {
     match error.get_ref().and_then(|error| error.downcast_ref()) {
@@ -260,7 +260,7 @@ mod tests {
         ClusterSecret::from_bytes([of; 32])
     }
 
-    /// Starts a server with TLS, or without it like release e8f8e46.
+    /// Starts a server with TLS, or without it like release 0.1.0.
     async fn server(has_tls: bool) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = listener.local_addr().unwrap();

@@ -10,7 +10,7 @@ works without torch.
 
 import importlib.util
 
-__version__ = "0.1.0"
+__version__ = "0.3.0"
 __all__ = ["clear_failure", "install_as", "register", "stats"]
 
 if importlib.util.find_spec("torch") is not None:

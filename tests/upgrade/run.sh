@@ -1,9 +1,13 @@
 #!/usr/bin/env bash
 # Builds `ff` of an earlier release from git, and that of this directory. tests/upgrade/drill.py then upgrades a cluster
-# and rolls it back. RELEASE names the earlier release; the default is the latest.
+# and rolls it back. RELEASE is the earlier release's version or commit; the default is the latest release.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-release=${RELEASE:-6c8025c}
+release=${RELEASE:-0.2.0}
+case $release in
+    0.1.0) release=e8f8e46 ;;
+    0.2.0) release=6c8025c ;;
+esac
 
 before=$PWD/.cache/releases/$release
 if [ ! -x "$before/ff" ]; then

@@ -1,4 +1,4 @@
-//! Compatibility of the command line with release 6c8025c.
+//! Compatibility of the command line with release 0.2.0.
 
 use clap::{Arg, ArgAction, Command};
 

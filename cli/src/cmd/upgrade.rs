@@ -25,7 +25,7 @@ pub(crate) fn may_go_back(table: &RoutingTable) -> bool {
 
 /// The names of the servers that run the previous release.
 fn old_servers(table: &RoutingTable) -> Vec<String> {
-    // A manager of release e8f8e46 reports no format versions.
+    // A manager of release 0.1.0 reports no format versions.
     let manager = (table.format_version == 0).then(|| "the manager".to_owned());
     let is_old = |version| version > 0 && version < format::NEWEST;
     let nodes = table.nodes.iter().filter(|node| node.alive && is_old(node.format_version));

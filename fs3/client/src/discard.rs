@@ -81,7 +81,7 @@ impl ChunkIo {
                         u16::try_from(reply.error_kind).map_or(ErrorKind::Internal, ErrorKind::from_code);
                     FsError::Remote { what: what.clone(), error: WireError::new(kind, reply.error) }
                 }
-                // Servers of e8f8e46 have no batched deletion.
+                // Servers of 0.1.0 have no batched deletion.
                 Err(error) if error.kind() == ErrorKind::Unsupported => {
                     return self.remove_one_by_one(chain, files, &left, chunks).await;
                 }

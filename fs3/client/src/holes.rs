@@ -153,7 +153,7 @@ impl OpenInode {
             }
             let (first, _) = self.state().layout().locate(at)?;
             let (end, extents) = match self.data_extents(first, stripes).await {
-                // Servers of e8f8e46 do not report holes.
+                // Servers of 0.1.0 do not report holes.
                 Err(error) if error.kind() == ErrorKind::Unsupported => {
                     return Ok(Some(if content { at } else { length }));
                 }

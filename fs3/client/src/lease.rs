@@ -114,7 +114,7 @@ pub(crate) struct Leases {
     recalled: RwLock<RecallLog>,
     held: Mutex<LeasedInodes>,
     cache: OnceLock<Arc<dyn Cache>>,
-    /// Set if the server is, or may be replaced by, one of e8f8e46. That release has no leases, so
+    /// Set if the server is, or may be replaced by, one of 0.1.0. That release has no leases, so
     /// cached state never expires.
     is_disabled: OnceLock<()>,
 }

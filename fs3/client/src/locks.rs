@@ -383,7 +383,7 @@ impl Fs3 {
         }
     }
 
-    /// Whether the metadata server supports file locks. Servers of e8f8e46 do not.
+    /// Whether the metadata server supports file locks. Servers of 0.1.0 do not.
     pub async fn offers_locks(&self) -> bool {
         let renew = |caller| wire::LockRenewRequest { caller: Some(caller), tenure: 0 };
         let what = "checking for file lock support";

@@ -315,7 +315,7 @@ impl OpenInode {
         Err(FsError::invalid(ErrorKind::Unavailable, message))
     }
 
-    /// Asks a server of 6c8025c, which grants no reservations, how long the file may become.
+    /// Asks a server of 0.2.0, which grants no reservations, how long the file may become.
     async fn request_length_limit(&self, end: u64) -> Result<(), FsError> {
         self.be_born().await?;
         let request = |caller| RoomRequest { caller: Some(caller), inode_id: self.id, length: end };

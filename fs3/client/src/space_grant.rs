@@ -84,7 +84,7 @@ impl SpaceGrant {
 impl OpenInode {
     /// Takes disk space for a buffered write. False: the write must reach storage before it returns.
     pub(crate) fn take_space(&self, len: usize) -> bool {
-        // Inline data go to the metadata store. A server of e8f8e46 renews no grant.
+        // Inline data go to the metadata store. A server of 0.1.0 renews no grant.
         !self.state().is_on_chains()
             || self.shared.leases.is_disabled()
             || self.shared.space_grant.take(len as u64)

@@ -3,10 +3,10 @@
 //! Servers of different releases can form one cluster. Until `ff upgrade finish` raises the format in the manager's
 //! state, a server stores and sends only what that format's release understands, so that rollback stays possible.
 
-/// The format of e8f8e46, the first release. Its storage servers report 2, with the same meaning.
+/// The format of 0.1.0, the first release. Its storage servers report 2, with the same meaning.
 pub const FIRST: u32 = 1;
 
-/// The format of 6c8025c. It adds cluster-wide file locks and leases, inline data, clones, erasure coding, quotas, the
+/// The format of 0.2.0. It adds cluster-wide file locks and leases, inline data, clones, erasure coding, quotas, the
 /// trash and a replicated control plane.
 pub const SECOND: u32 = 3;
 

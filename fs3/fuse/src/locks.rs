@@ -62,7 +62,7 @@ pub(crate) struct FileLocks {
     suspended_requests: AtomicUsize,
 }
 
-/// Whether the cluster supports locks. With servers of e8f8e46, each node's kernel handles them
+/// Whether the cluster supports locks. With servers of 0.1.0, each node's kernel handles them
 /// locally.
 pub(crate) fn are_supported(fs: &Arc<Fs3>, runtime: &tokio::runtime::Handle) -> bool {
     let (fs, (sender, receiver)) = (fs.clone(), std::sync::mpsc::channel());

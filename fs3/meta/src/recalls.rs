@@ -38,7 +38,7 @@ struct State {
     /// Clients that may hold leases from an earlier server and have not reported them yet.
     awaited: HashSet<ClientId>,
     recalls: u64,
-    /// Clients of release e8f8e46, which cannot receive recalls, with the time of their last request.
+    /// Clients of release 0.1.0, which cannot receive recalls, with the time of their last request.
     legacy: HashMap<ClientId, Nanos>,
     /// For each unresponsive client, the files on which its buffered writes were fenced. Cleared when it
     /// returns.
@@ -64,7 +64,7 @@ pub(crate) struct Recaller {
 pub(crate) enum Liveness {
     /// It responds to recalls.
     Alive,
-    /// It is alive, but of release e8f8e46, so it cannot receive recalls.
+    /// It is alive, but of release 0.1.0, so it cannot receive recalls.
     Legacy,
     /// It is unresponsive. Its uncommitted writes are lost.
     Dead,
@@ -126,7 +126,7 @@ impl Recaller {
         now < self.all_polled_by || self.lock().leases.has_others(client, now)
     }
 
-    /// Records a request from a client of release e8f8e46.
+    /// Records a request from a client of release 0.1.0.
     pub(crate) fn note_legacy(&self, client: ClientId) {
         let now = self.clock.monotonic();
         self.lock().legacy.insert(client, now);
@@ -333,7 +333,7 @@ impl Recaller {
 
     /// Makes all clients return their unused reservations. False: some are still flushing, so ask again.
     ///
-    /// Clients without a reservation are asked too: their deferred unlinks and closes may free quota. Clients of 6c8025c
+    /// Clients without a reservation are asked too: their deferred unlinks and closes may free quota. Clients of 0.2.0
     /// see a recall of inode 0, and answer at once.
     pub(crate) async fn recall_quotas(&self, quotas: wire::QuotaRecall) -> bool {
         let to_recall = self.clients().into_iter().map(|client| PendingRecall {

@@ -111,7 +111,7 @@ impl Meta {
         self.quotas.drop_reservations(|client| self.recaller.liveness(client) == Liveness::Dead);
     }
 
-    /// Makes the usage exact before a client of 6c8025c is told that its file may not reach `length`.
+    /// Makes the usage exact before a client of 0.2.0 is told that its file may not reach `length`.
     ///
     /// A length that is being published counts as usage already, while the stored inode still has the old one. The client's
     /// own publication must finish first, or its bytes would count twice.
@@ -132,7 +132,7 @@ impl Meta {
 
     /// Stops counting unlinked files that are kept only because somebody opened them a moment ago ([`crate::readers`]).
     ///
-    /// This changes memory only. The stored usage includes them until they are removed, as servers of 6c8025c expect.
+    /// This changes memory only. The stored usage includes them until they are removed, as servers of 0.2.0 expect.
     pub(crate) async fn discount_unlinked(&self) -> Result<(), MetaError> {
         if self.quotas.is_empty() {
             return Ok(());

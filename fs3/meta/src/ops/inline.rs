@@ -72,7 +72,7 @@ pub(crate) fn get(op: &mut Op<'_>, inode: &InodeRecord) -> Result<Option<SmallRe
 }
 
 /// The inline data for the reply to an open, after checking that the client can read the file. Clients that
-/// do not respond to recalls are of release e8f8e46 or behave like it: they read only chunks.
+/// do not respond to recalls are of release 0.1.0 or behave like it: they read only chunks.
 pub(crate) fn to_open(
     op: &mut Op<'_>,
     inode: &InodeRecord,

@@ -201,7 +201,7 @@ pub(crate) fn list(op: &mut Op<'_>) -> Result<wire::ListQuotasReply, MetaError> 
     Ok(wire::ListQuotasReply { quotas })
 }
 
-/// The length to which a file may grow. For clients of 6c8025c, which make no reservations.
+/// The length to which a file may grow. For clients of 0.2.0, which make no reservations.
 pub(crate) fn max_length(op: &mut Op<'_>, id: InodeId, wanted: u64) -> Result<u64, MetaError> {
     let inode = op.stored(id)?;
     let mut length = u64::MAX;

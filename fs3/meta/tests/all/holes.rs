@@ -52,7 +52,7 @@ async fn only_current_reports_fill_holes() {
 #[tokio::test]
 async fn an_older_client_leaves_every_byte_a_possible_hole_unless_it_reports_none() {
     let (_, meta) = in_memory().await;
-    // Clients of 6c8025c have leases and flag sparse files; those of e8f8e46 do neither.
+    // Clients of 0.2.0 have leases and flag sparse files; those of 0.1.0 do neither.
     for (nth, (is_second, made_holes, holes)) in
         [(true, false, vec![]), (true, true, vec![0, 100]), (false, false, vec![0, 100])]
             .into_iter()

@@ -1,0 +1,28 @@
+"""The build settings and version numbers of a release agree with each other."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+import firefly
+
+tomllib = pytest.importorskip("tomllib")
+
+ROOT = Path(__file__).resolve().parents[2]
+WORKSPACE = tomllib.loads((ROOT / "Cargo.toml").read_text())
+
+
+def test_packages_inherit_no_lower_optimisation_level():
+    release, dist = (WORKSPACE["profile"][name]["package"] for name in ("release", "dist"))
+    lowered = [crate for crate, settings in release.items() if "opt-level" in settings]
+    assert lowered and [crate for crate in lowered if dist.get(crate, {}).get("opt-level") != 3] == []
+
+
+def test_every_part_has_the_same_version():
+    version = WORKSPACE["workspace"]["package"]["version"]
+    assert tomllib.loads((ROOT / "python/pyproject.toml").read_text())["project"]["version"] == version
+    assert firefly.__version__ == version
+    manifests = "".join(file.read_text() for file in (ROOT / "deploy/kubernetes").glob("*.yaml"))
+    assert set(re.findall(r"image: firefly:(\S+)", manifests)) == {version}
+    assert f"| {version} |" in (ROOT / "docs/upgrades.md").read_text()
