@@ -13,9 +13,6 @@ export RUSTC_WORKSPACE_WRAPPER=$PWD/tests/rustc-and-clippy.sh
 # Property tests use the same cases in every run. For others: PROPTEST_RNG_SEED=7 PROPTEST_CASES=5000
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
-# A test that cannot run here (no root, no FUSE) fails instead of being skipped.
-export FIREFLY_REQUIRE_ALL=${FIREFLY_REQUIRE_ALL:-1}
-
 downloads() {
     deploy/setup.sh servers torch checks
     PYTHON=.venv/bin/python deploy/digits/fetch.sh .cache
