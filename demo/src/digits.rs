@@ -124,10 +124,10 @@ pub fn write(samples: &[Sample], dir: &Path, progress: impl Fn(usize) + Sync) ->
 pub fn read_held_out(dir: &Path) -> Result<Vec<Sample>> {
     let path = dir.join("packed.bin");
     let bytes = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
-    let Some((header, body)) = bytes.split_at_checked(16) else { bail!("{} is cut off", path.display()) };
+    let Some((header, body)) = bytes.split_at_checked(16) else { bail!("{} is truncated", path.display()) };
     ensure!(&header[..8] == MAGIC, "{} is not a packed digits file", path.display());
     let count = u64::from_le_bytes(header[8..].try_into().expect("eight bytes"));
-    ensure!(body.len() as u64 == count * SAMPLE_BYTES as u64, "{} is cut off", path.display());
+    ensure!(body.len() as u64 == count * SAMPLE_BYTES as u64, "{} is truncated", path.display());
     body.chunks_exact(SAMPLE_BYTES).step_by(HOLD_OUT).map(Sample::from_bytes).collect()
 }
 
@@ -146,7 +146,7 @@ pub fn train_files(dir: &Path) -> Result<Vec<PathBuf>> {
 /// Reads one sample's file.
 pub fn read_file(path: &Path) -> Result<Sample> {
     let bytes = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
-    Sample::from_bytes(&bytes).with_context(|| format!("{} is damaged", path.display()))
+    Sample::from_bytes(&bytes).with_context(|| format!("{} is corrupt", path.display()))
 }
 
 #[cfg(test)]

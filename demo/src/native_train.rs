@@ -24,10 +24,10 @@ const MAGIC: &[u8; 8] = b"FFNATIV1";
 /// What a rank of the native training job is told.
 #[derive(clap::Args, Clone, Debug)]
 pub struct NativeTrainArgs {
-    /// Folder with the digits, written by the quickstart
+    /// Directory with the digits data set, written by the quickstart
     #[arg(long)]
     pub data: PathBuf,
-    /// Folder for checkpoints
+    /// Directory for checkpoints
     #[arg(long)]
     pub checkpoint: PathBuf,
     /// Passes over the training samples
@@ -120,7 +120,7 @@ impl Model {
         };
         ensure!(bytes.len() == 12 + 8 * PARAMETERS + 4, "{} has the wrong length", path.display());
         let (body, crc) = bytes.split_at(bytes.len() - 4);
-        ensure!(crc32c::crc32c(body).to_le_bytes() == crc, "{} is damaged", path.display());
+        ensure!(crc32c::crc32c(body).to_le_bytes() == crc, "{} is corrupt", path.display());
         ensure!(&body[..8] == MAGIC, "{} is not a checkpoint of this model", path.display());
         let epoch = u32::from_le_bytes(body[8..12].try_into().expect("four bytes"));
         let values: Vec<f32> = body[12..]
@@ -163,14 +163,17 @@ pub fn run(args: &NativeTrainArgs) -> Result<()> {
     let (rank, world) = (comm.rank(), comm.size());
     let result = train(args, &mut comm);
     if let Err(error) = &result {
-        eprintln!("rank {rank} of {world} gives up: {error:#}");
+        eprintln!("rank {rank} of {world} failed: {error:#}");
     }
     result
 }
 
 fn train(args: &NativeTrainArgs, comm: &mut Communicator) -> Result<()> {
     let (rank, world) = (comm.rank() as usize, comm.size() as usize);
-    ensure!(GLOBAL_BATCH.is_multiple_of(world), "{world} ranks do not divide the batch of {GLOBAL_BATCH}");
+    ensure!(
+        GLOBAL_BATCH.is_multiple_of(world),
+        "the batch size {GLOBAL_BATCH} is not divisible by {world} ranks"
+    );
     let files = digits::train_files(&args.data)?;
     let held_out = digits::read_held_out(&args.data)?;
     let mut model = Model::load(&args.checkpoint)?.unwrap_or_else(Model::new);
@@ -311,6 +314,6 @@ mod tests {
         let mut bytes = fs::read(&path).unwrap();
         bytes[100] ^= 1;
         fs::write(&path, bytes).unwrap();
-        assert!(Model::load(dir.path()).unwrap_err().to_string().contains("damaged"));
+        assert!(Model::load(dir.path()).unwrap_err().to_string().contains("is corrupt"));
     }
 }

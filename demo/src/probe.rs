@@ -113,7 +113,7 @@ impl Probe {
                     seen.longest_read = seen.longest_read.max(took);
                     seen.note(match outcome {
                         Ok(()) if is_right => Ok(()),
-                        Ok(()) => Err("a read gave other bytes than were written".to_owned()),
+                        Ok(()) => Err("a read returned different bytes than were written".to_owned()),
                         Err(error) => Err(format!("a read failed: {error}")),
                     });
                 }
@@ -181,6 +181,6 @@ mod tests {
         while probe.seen().failures == 0 {
             scribbler.write_all_at(b"not what was written", 1 << 20).unwrap();
         }
-        assert!(probe.stop().last_failure.contains("other bytes"));
+        assert!(probe.stop().last_failure.contains("different bytes"));
     }
 }

@@ -37,27 +37,28 @@ const VICTIM_SERVER: u32 = 4;
 /// Accuracy below which the run has failed its purpose.
 const ACCURACY_WANTED: f64 = 0.95;
 
-/// See the whole stack work, and survive faults, on this machine
+/// Run a demo of the whole stack on this machine, with injected failures
 ///
-/// Starts a cluster (1 manager, 1 metadata server, 3 storage servers with 2 copies of everything,
-/// 1 scheduler, 2 agents), mounts its file system, puts the handwritten digits on it, and submits
-/// a training job of two ranks that reads its samples through the mount and sums its gradients
-/// over our collectives. A second job finds no room, and is told why. In mid-run it ends one rank
-/// and one storage server with SIGKILL and shows what happens. With PyTorch, another run stops on
-/// two ranks, goes on with one, and ends in the same bits as without a stop. Ends with a table.
-/// Ctrl-C cleans up at any time.
+/// Starts a cluster (3 managers, 3 metadata servers, 3 schedulers, 3 storage servers with 2 replicas, 2 agents), mounts
+/// its file system and copies a data set of handwritten digits to it. Then it submits a two-rank training job that
+/// reads through the mount and sums its gradients with Firefly's collectives. A second job has to wait, and the
+/// scheduler explains why.
+///
+/// During training, one rank, one storage server and the metadata leader are killed with SIGKILL. With PyTorch, another
+/// run stops on two ranks, resumes on one, and gives a result that is bitwise identical to an uninterrupted run. The
+/// demo ends with a summary table. Ctrl-C cleans up at any time.
 #[derive(clap::Args, Clone, Debug)]
 pub struct QuickstartArgs {
     /// Train a small built-in model instead of PyTorch's: needs no Python
     #[arg(long)]
     pub native: bool,
-    /// Leave the cluster and the mount running at the end, to look around
+    /// Leave the cluster and the mount running at the end
     #[arg(long)]
     pub keep: bool,
-    /// Do not end anything in mid-run
+    /// Do not inject failures
     #[arg(long)]
     pub no_faults: bool,
-    /// First of the ports used on 127.0.0.1; 0 takes any that are free
+    /// First port to use on 127.0.0.1; 0 picks free ports
     #[arg(long, default_value_t = DEFAULT_PORT_BASE, value_name = "PORT")]
     pub port_base: u16,
     /// Python with torch and firefly [default: the project's .venv, then python3]
@@ -90,7 +91,7 @@ pub async fn run(args: &QuickstartArgs, global: &Global) -> Result<()> {
     let outcome = tokio::select! {
         outcome = play(args, &plan, &mut stage, &mut show) => outcome,
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
-        _ = terminated.recv() => Err(anyhow::anyhow!("ended by SIGTERM")),
+        _ = terminated.recv() => Err(anyhow::anyhow!("terminated by SIGTERM")),
     };
     match (outcome, args.keep) {
         (Ok(()), true) => {
@@ -102,9 +103,9 @@ pub async fn run(args: &QuickstartArgs, global: &Global) -> Result<()> {
             ));
             if let Some(address) = web_ui::address(&stage.cluster.context()?).await {
                 let state = state.display();
-                show.line(&format!("  page: {address}   (ff --state {state} page logs you in)"));
+                show.line(&format!("  web UI: {address}   (log in with: ff --state {state} page)"));
             }
-            show.line(&format!("  end:  ff --state {} down", state.display()));
+            show.line(&format!("  stop: ff --state {} down", state.display()));
             if let Some(mount) = stage.mount.take() {
                 mount.leave_running();
             }
@@ -113,7 +114,8 @@ pub async fn run(args: &QuickstartArgs, global: &Global) -> Result<()> {
         (outcome, _) => {
             show.step("cleaning up");
             // Ranks outlive their agents: they are ended first, while somebody can still ask them to.
-            let stopped = firefly_local::close_jobs(&stage.cluster, "the quickstart ends").await.map(|_| ());
+            let stopped =
+                firefly_local::close_jobs(&stage.cluster, "the quickstart is stopping").await.map(|_| ());
             let cleaned = stage.clean_up().and(stopped);
             if outcome.is_ok() {
                 show.line(&format!(
@@ -147,10 +149,11 @@ impl Plan {
         }
         if let Err(error) = std::fs::File::options().read(true).write(true).open("/dev/fuse") {
             bail!(
-                "/dev/fuse cannot be used ({error}): load the module (modprobe fuse), or give the container the device (--device /dev/fuse)"
+                "cannot open /dev/fuse ({error}): load the module (modprobe fuse), or give the container the \
+                 device (--device /dev/fuse)"
             );
         }
-        let ff = std::env::current_exe().context("cannot find this program's own file")?;
+        let ff = std::env::current_exe().context("cannot locate the ff executable")?;
         let (python, digits) = if args.native {
             (None, Some(find_digits(args.digits.as_deref(), &ff)?))
         } else {
@@ -165,7 +168,7 @@ impl Plan {
                 .with_context(|| format!("cannot remove the earlier quickstart in {}", state.display()))?;
         } else if state.exists() && std::fs::read_dir(state)?.next().is_some() {
             bail!(
-                "{} is in use and not by a quickstart: choose another folder with --state",
+                "{} is not empty and does not belong to a quickstart: choose another directory with --state",
                 state.display()
             );
         }
@@ -266,7 +269,7 @@ struct Figures {
 }
 
 async fn play(args: &QuickstartArgs, plan: &Plan, stage: &mut Stage, show: &mut Show) -> Result<()> {
-    show.step("starting the cluster, every role its own process");
+    show.step("starting the cluster, one process per role");
     // Of what keeps the cluster's state there are three each, so that one may be lost.
     stage.cluster.create(&Shape { port_base: args.port_base, control: 3, ..Shape::default() })?;
     std::fs::write(
@@ -279,12 +282,12 @@ async fn play(args: &QuickstartArgs, plan: &Plan, stage: &mut Stage, show: &mut 
     let context = stage.cluster.context()?;
     complete(&context).await?;
     if let Ok((link, _)) = web_ui::link(&context.scheduler_link().await?).await {
-        show.line(&format!("  watch it in a browser (this link logs you in, once): {link}"));
+        show.line(&format!("  web UI (single-use login link): {link}"));
     }
     let mut manager = context.manager().await?;
     let routing = wait_whole(&mut manager, Duration::from_secs(60)).await?;
     show.line(&format!(
-        "  {} chains of {} copies over 3 storage servers, all serving",
+        "  {} chains with {} replicas each on 3 storage servers, all serving",
         routing.chains.len(),
         routing.replication
     ));
@@ -293,7 +296,7 @@ async fn play(args: &QuickstartArgs, plan: &Plan, stage: &mut Stage, show: &mut 
     show.step(&format!("mounting fs3 on {}", mountpoint.display()));
     stage.mount = Some(MountProcess::start(&plan.ff, stage.cluster.state(), &mountpoint)?);
 
-    show.step("putting the data set on it: 1,797 handwritten digits, a file each and one packed array");
+    show.step("copying the data set: 1,797 handwritten digits, as one file each and as one packed array");
     let data = mountpoint.join("digits");
     let checkpoints = mountpoint.join("checkpoints");
     std::fs::create_dir_all(&checkpoints)?;
@@ -353,7 +356,9 @@ async fn submit(
     data: &Path,
     checkpoints: &Path,
 ) -> Result<u64> {
-    let text = |p: &Path| p.to_str().map(str::to_owned).context("the state folder's name is not UTF-8");
+    let text = |p: &Path| {
+        p.to_str().map(str::to_owned).context("the path of the state directory is not valid UTF-8")
+    };
     let mut command = match &plan.python {
         Some(python) => vec![text(python)?, "-m".into(), "firefly.examples.digits_ddp".into()],
         None => vec![text(&plan.ff)?, "native-train".into()],
@@ -394,12 +399,12 @@ async fn show_why(show: &mut Show, context: &Context) -> Result<()> {
     let waits = scheduler_client::submit(context, spec).await?;
     let mut scheduler = context.scheduler().await?;
     let why = scheduler_client::why(&mut scheduler, &waits.to_string()).await?;
-    show.step(&format!("a second job wants both nodes, too;  ff job why {waits}  says:"));
+    show.step(&format!("a second job also needs both nodes;  ff job why {waits}  says:"));
     for line in &why.lines {
         show.line(&format!("  {line}"));
     }
     // It would start in the moment in which the first one restarts.
-    let reason = "it has shown what it waits for".to_owned();
+    let reason = "the quickstart no longer needs it".to_owned();
     let request = StopJobRequest { job: waits.to_string(), reason };
     scheduler.stop_job(request).await.map_err(|s| sentence(&s))?;
     Ok(())
@@ -449,7 +454,7 @@ async fn follow(
                 let job = get_job(&mut scheduler, job_id).await?;
                 let pid = kill_rank(&job, VICTIM_RANK)?;
                 show.fault(&format!(
-                    "SIGKILL to rank {VICTIM_RANK} (pid {pid}): the job must come back by itself"
+                    "SIGKILL to rank {VICTIM_RANK} (pid {pid}): the job must restart automatically"
                 ));
                 act = Act::AwaitComeback;
             }
@@ -458,14 +463,14 @@ async fn follow(
                 figures.restart_reason =
                     job.attempts.first().map(|a| a.end_reason.clone()).unwrap_or_default();
                 show.step(&format!(
-                    "the job is back as attempt {}; reason: {}",
+                    "the job restarted as attempt {}; reason: {}",
                     chunk.epoch, figures.restart_reason
                 ));
                 probe.reset();
                 server_killed_at = Some(Instant::now());
                 stage.cluster.kill_role(&format!("storage-{VICTIM_SERVER}"))?;
                 show.fault(&format!(
-                    "SIGKILL to storage server n{VICTIM_SERVER}: reads and writes must go on"
+                    "SIGKILL to storage server n{VICTIM_SERVER}: reads and writes must continue"
                 ));
                 act = Act::AwaitCheckpointWithoutServer;
             }
@@ -481,17 +486,16 @@ async fn follow(
                 figures.longest_write = seen.longest_write;
                 let health = ChainHealth::of(&table);
                 show.step(&format!(
-                    "n{VICTIM_SERVER} is out: {} chains go on with one copy, {} are whole; longest pause: read {:.2} s, write {:.2} s",
+                    "n{VICTIM_SERVER} is offline: {} chains continue with one replica, {} are healthy; \
+                     longest pause: read {:.2} s, write {:.2} s",
                     health.degraded,
                     health.whole,
                     seen.longest_read.as_secs_f64(),
                     seen.longest_write.as_secs_f64()
                 ));
-                show.line("  degraded mode: those chains have a single copy until they have healed; losing that one too");
-                show.line("  in this time would lose data (with min_write_replicas = 2 they would refuse writes instead)");
-                show.fault(&format!(
-                    "starting n{VICTIM_SERVER} again: it comes back empty and is filled from the other copies"
-                ));
+                show.line("  degraded mode: those chains have one replica until they are resynced; losing that replica");
+                show.line("  would lose data (with min_write_replicas = 2 they would refuse writes instead)");
+                show.fault(&format!("restarting n{VICTIM_SERVER}: it is resynced from the other replicas"));
                 stage.cluster.start_role(&plan.ff, &format!("storage-{VICTIM_SERVER}"))?;
                 let mut manager = context.manager().await?;
                 healing = Some(tokio::spawn(async move {
@@ -509,7 +513,7 @@ async fn follow(
         let took = healing.await??;
         figures.healed_in = Some(took);
         show.step(&format!(
-            "all chains are whole again, {:.1} s after the server's return",
+            "all chains are healthy again, {:.1} s after the server restarted",
             took.as_secs_f64()
         ));
     }
@@ -523,7 +527,7 @@ async fn follow(
         bail!("the job ended as {}: {}", job.state().as_str_name(), job.reason);
     }
     if act != Act::Done {
-        bail!("the job ended before every fault was shown (at {act:?}): give it more --epochs");
+        bail!("the job finished before all failures were injected (at {act:?}): increase --epochs");
     }
     if let Some(first) = job.attempts.first().filter(|a| a.running_unix_ms >= job.submitted_unix_ms) {
         figures.submit_to_running =
@@ -548,7 +552,7 @@ fn kill_rank(job: &Job, rank: u32) -> Result<u32> {
     // SAFETY: kill takes no pointers; the pid is one that our own agent reported a moment ago.
     if unsafe { libc::kill(status.pid as i32, libc::SIGKILL) } != 0 {
         return Err(std::io::Error::last_os_error())
-            .with_context(|| format!("cannot end rank {rank} (pid {})", status.pid));
+            .with_context(|| format!("cannot kill rank {rank} (pid {})", status.pid));
     }
     Ok(status.pid)
 }
@@ -616,14 +620,17 @@ async fn closing_table(
         ]);
     }
     if let Some(healed) = figures.healed_in {
-        rows.add_row(["healed after its return", &format!("{:.1} s", healed.as_secs_f64())]);
+        rows.add_row(["resync after its restart", &format!("{:.1} s", healed.as_secs_f64())]);
     }
     if let Some(took) = figures.takeover {
         let took = format!("{:.1} s", took.as_secs_f64());
-        rows.add_row(["a new file after the loss of the meta server that led", &took]);
+        rows.add_row(["file creation during metadata failover", &took]);
     }
     if let Some(bits) = &figures.bits {
-        rows.add_row(["stopped on 2 ranks, ended on 1", &format!("the same bits as without a stop: {bits}")]);
+        rows.add_row([
+            "stopped on 2 ranks, resumed on 1",
+            &format!("bitwise identical to an uninterrupted run: {bits}"),
+        ]);
     }
     let size = |n| firefly_types::ByteSize(n).to_string();
     rows.add_row([
@@ -647,7 +654,7 @@ async fn closing_table(
     if let Some(time) = figures.submit_to_running {
         rows.add_row(["submit to running", &format!("{:.0} ms", time.as_secs_f64() * 1e3)]);
     }
-    rows.add_row(["whole run", &format!("{:.1} s", show.started.elapsed().as_secs_f64())]);
+    rows.add_row(["total time", &format!("{:.1} s", show.started.elapsed().as_secs_f64())]);
     rows.add_row(["logs", &stage.cluster.logs().display().to_string()]);
     show.step("done");
     show.line(&rows.to_string());
@@ -708,6 +715,7 @@ fn find_digits(given: Option<&Path>, ff: &Path) -> Result<PathBuf> {
     }
     let near = ff.ancestors().skip(1).take(4).map(|dir| dir.join(".cache/digits.csv.gz"));
     near.chain([std::path::absolute(".cache/digits.csv.gz")?]).find(|p| p.is_file()).context(
-        "the digits are not here: `make digits` fetches them with pip, or name scikit-learn's digits.csv.gz with --digits",
+        "cannot find the digits data set: run `make digits` to fetch it with pip, or pass scikit-learn's \
+         digits.csv.gz with --digits",
     )
 }

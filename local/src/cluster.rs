@@ -91,7 +91,7 @@ impl LocalCluster {
     pub fn create(&self, shape: &Shape) -> Result<()> {
         if shape.storage_servers == 0 || shape.replication == 0 || shape.replication > shape.storage_servers {
             bail!(
-                "replication {} needs at least as many storage servers, and {} were asked for",
+                "replication {} needs at least as many storage servers, but {} were requested",
                 shape.replication,
                 shape.storage_servers
             );
@@ -101,7 +101,8 @@ impl LocalCluster {
             && is_used().with_context(|| format!("cannot read {}", self.state().display()))?
         {
             bail!(
-                "{} is not empty and holds no cluster: choose another folder with --state",
+                "cannot create a cluster in {}: it is not empty and holds no cluster; choose another \
+                 directory with --state",
                 self.state().display()
             );
         }
@@ -109,11 +110,11 @@ impl LocalCluster {
         let control = if shape.control > 1 { 6 * shape.control as u16 } else { 3 };
         let mut ports = Ports::reserve(shape.port_base, control + shape.storage_servers as u16)?;
         fs::create_dir_all(self.state())
-            .with_context(|| format!("cannot make {}", self.state().display()))?;
+            .with_context(|| format!("cannot create {}", self.state().display()))?;
         fs::set_permissions(self.state(), fs::Permissions::from_mode(0o700))?;
         for dir in ["conf", "logs", "run"] {
             let dir = self.state().join(dir);
-            fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+            fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         }
         let secret = ClusterSecret::generate();
         write_private(&self.state().join("secret"), &format!("{}\n", secret.to_hex()))?;
@@ -172,7 +173,7 @@ impl LocalCluster {
                 let dir = self.state().join(store);
                 fs::create_dir_all(&dir)
                     .and_then(|()| fs::write(dir.join(firefly_group::BOOTSTRAP_FILE), ""))
-                    .with_context(|| format!("cannot make {}", dir.display()))?;
+                    .with_context(|| format!("cannot create {}", dir.display()))?;
             }
         }
         for (name, config) in &configs {
@@ -197,7 +198,10 @@ impl LocalCluster {
     pub fn add_storage(&self, node: u32) -> Result<String> {
         let name = format!("storage-{node}");
         if self.config_path(&name).exists() {
-            bail!("{} exists: choose another number", self.config_path(&name).display());
+            bail!(
+                "cannot add the storage server: {} already exists; choose another node ID",
+                self.config_path(&name).display()
+            );
         }
         let context = self.context()?;
         let listen = self.next_port()?;
@@ -302,17 +306,13 @@ impl LocalCluster {
             };
             if let Some(status) = status {
                 bail!(
-                    "{name} ended at its start ({status}); the end of {}:\n{}",
+                    "{name} exited during startup ({status}); last lines of {}:\n{}",
                     log_path.display(),
                     last_lines(&log_path, 5)
                 );
             }
             if started.elapsed() > READY_WITHIN {
-                bail!(
-                    "{name} does not answer after {} s; see {}",
-                    READY_WITHIN.as_secs(),
-                    log_path.display()
-                );
+                bail!("{name} is not ready after {} s; see {}", READY_WITHIN.as_secs(), log_path.display());
             }
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -334,7 +334,7 @@ impl LocalCluster {
         for name in self.roles()?.into_iter().filter(|name| wanted(name)) {
             match self.start_role(ff, &name) {
                 Ok(record) => progress(&record),
-                Err(error) => down.push(format!("{name} does not run: {error:#}")),
+                Err(error) => down.push(format!("{name} is not running: {error:#}")),
             }
         }
         if !down.is_empty() {

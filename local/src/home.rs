@@ -14,7 +14,7 @@ impl LocalCluster {
     /// Notes that the folder is at home where it lies, and makes its configurations name files relative to it.
     pub fn settle(&self) -> Result<()> {
         if let Some(old) = self.path_in_configurations()? {
-            let old = old.to_str().context("the state folder's path is not UTF-8")?.to_owned();
+            let old = old.to_str().context("the path of the state directory is not valid UTF-8")?.to_owned();
             self.edit_configurations(|text| text.replace(&format!("\"{old}/"), "\""))?;
         }
         let path = self.home_path();
@@ -31,8 +31,9 @@ impl LocalCluster {
         for name in self.roles()? {
             if self.configuration(&name)?.members().next().is_some() {
                 bail!(
-                    "the control plane of this cluster has several members, and those of a copy would join the \
-                     original's: this release does not start such a copy beside its original"
+                    "cannot start a copy of this cluster while the original exists: its control plane is \
+                     replicated, and the copy's members would join the original's; start the copy on another \
+                     machine"
                 );
             }
         }

@@ -37,11 +37,11 @@ fn in_a_row(base: u16, count: u16) -> Result<Vec<TcpListener>> {
     let listen = |i| {
         let port = base
             .checked_add(i)
-            .with_context(|| format!("--port-base {base} leaves no room for {count} ports"))?;
+            .with_context(|| format!("--port-base {base} is too high for {count} ports"))?;
         TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(|error| {
             anyhow::anyhow!(
-                "port {port} on 127.0.0.1 cannot be used ({error}): another cluster may be running \
-                 (`ff status`); choose other ports with --port-base"
+                "cannot listen on 127.0.0.1 port {port} ({error}): another cluster may be running (`ff \
+                 status`); choose other ports with --port-base"
             )
         })
     };

@@ -102,7 +102,7 @@ impl LocalCluster {
 /// Runs `ff supervise` until SIGTERM.
 pub async fn run(cluster: &LocalCluster) -> Result<()> {
     // Found now: a later release may lie there when a role is started.
-    let ff = std::env::current_exe().context("cannot find this program's own file")?;
+    let ff = std::env::current_exe().context("cannot locate the ff executable")?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut children: HashMap<String, Child> = HashMap::new();
     let mut patience: HashMap<String, Patience> = HashMap::new();
@@ -127,7 +127,7 @@ pub async fn run(cluster: &LocalCluster) -> Result<()> {
                 continue;
             }
             let reason = why(cluster, &name, status);
-            tracing::warn!(role = name, reason, "it has ended and is started again");
+            tracing::warn!(role = name, reason, "the role exited; restarting it");
             match cluster.spawn_role(&ff, &name) {
                 Ok((_, child)) => {
                     children.extend(child.map(|child| (name.clone(), child)));
@@ -138,7 +138,7 @@ pub async fn run(cluster: &LocalCluster) -> Result<()> {
                     let _ = std::fs::write(cluster.restarts_path(&name), serde_json::to_vec(&restarts)?);
                 }
                 Err(error) => {
-                    tracing::warn!(role = name, error = format!("{error:#}"), "it cannot be started")
+                    tracing::warn!(role = name, error = format!("{error:#}"), "cannot restart the role")
                 }
             }
         }
@@ -151,7 +151,7 @@ fn why(cluster: &LocalCluster, name: &str, status: Option<ExitStatus>) -> String
     match (last.strip_prefix("ff: "), status) {
         (Some(said), _) => said.to_owned(),
         (None, Some(status)) => status.to_string(),
-        (None, None) => "its process was ended, or crashed".to_owned(),
+        (None, None) => "its process was killed or crashed".to_owned(),
     }
 }
 

@@ -19,7 +19,8 @@ pub(crate) fn check(folder: &Path, ours: ClusterId) -> Result<()> {
     // What a full disk has left of it says nothing.
     match owner.trim().parse::<ClusterId>() {
         Ok(owner) if owner != ours => bail!(
-            "{} holds data of cluster {owner}, and this process belongs to {ours}: give each its own folder back",
+            "cannot open {}: it holds data of cluster {owner}, but this node belongs to cluster {ours}; \
+             correct `data_dir` or `cluster_id` in the configuration",
             folder.display()
         ),
         _ => Ok(()),
@@ -34,7 +35,7 @@ pub(crate) fn claim(folder: &Path, ours: ClusterId) {
     }
     // A full disk is no reason to keep the role from starting.
     if let Err(error) = std::fs::write(&path, text) {
-        tracing::warn!(%error, "{} does not say whose data it holds", folder.display());
+        tracing::warn!(%error, "cannot record the cluster ID in {}", folder.display());
     }
 }
 

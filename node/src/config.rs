@@ -19,36 +19,38 @@ use std::path::{Path, PathBuf};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
-    /// Identity of the cluster, 32 hexadecimal digits; the same on every node.
+    /// Cluster ID: 32 hexadecimal digits, the same on every node.
     pub cluster_id: String,
-    /// File with the cluster secret, 64 hexadecimal digits, mode 0600.
+    /// File that contains the cluster secret (64 hexadecimal digits). Its mode should be 0600.
     pub secret_file: PathBuf,
-    /// How the node reaches its peers. Default: RDMA where both sides have it, else TCP.
+    /// Network settings of the node. Default: RDMA if both peers support it, otherwise TCP.
     #[serde(default, skip_serializing_if = "is_default")]
     pub net: NetOptions,
-    /// Where a copy is kept of what the manager, the meta server and the scheduler here know, about a second old at most: a
-    /// folder, best of another machine, or `s3://BUCKET/PREFIX`. `ff store restore` reads it. Default: none.
+    /// Location of the continuous backup of this node's manager, metadata server and scheduler: a directory, preferably
+    /// on another machine, or `s3://BUCKET/PREFIX`. The backup lags by about a second at most. `ff store restore` reads
+    /// it. Default: no backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupPlace>,
-    /// File with keys for that bucket, and `region` or `endpoint_url`, written as `~/.aws/credentials` is. Default: what the
-    /// environment and `~/.aws` of the servers' user say.
+    /// Credentials file for an S3 `backup`, in the format of `~/.aws/credentials`. It may also set `region` or
+    /// `endpoint_url`. Default: the environment and `~/.aws` of the user that runs the servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup_keys: Option<PathBuf>,
-    /// Where the process says how it is.
+    /// Settings of the endpoint for metrics and health checks.
     #[serde(default, skip_serializing_if = "is_default")]
     pub metrics: MetricsSettings,
-    /// A site's etcd, in which manager, meta server and scheduler show that they run. Default: none; nothing needs it.
+    /// Settings of an optional etcd cluster, in which the manager, metadata server and scheduler register. Default:
+    /// etcd is not used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub etcd: Option<EtcdSettings>,
-    /// Runs the fs3 manager here.
+    /// Runs the fs3 manager on this node.
     pub manager: Option<ManagerSection>,
-    /// Runs a metadata server here.
+    /// Runs a metadata server on this node.
     pub meta: Option<MetaSection>,
-    /// Runs a storage server here.
+    /// Runs a storage server on this node.
     pub storage: Option<StorageSection>,
-    /// Runs the scheduler here.
+    /// Runs the scheduler on this node.
     pub scheduler: Option<SchedulerSection>,
-    /// Runs an agent here.
+    /// Runs an agent on this node, which makes it a compute node.
     pub agent: Option<AgentSection>,
 }
 
@@ -56,16 +58,16 @@ pub struct NodeConfig {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ManagerSection {
-    /// Folder for the chain tables.
+    /// Directory in which the manager stores the chain tables.
     pub data_dir: PathBuf,
-    /// gRPC address.
+    /// Address on which the server accepts gRPC connections.
     pub listen: SocketAddr,
-    /// Address that others dial, `host:port`, where it is not `listen`: that of a container, for instance.
+    /// Address (`host:port`) that other nodes connect to, if it differs from `listen`, for example in a container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// What the cluster looks like and how quickly it reacts.
+    /// Replication, data layout and failover timing of the file system.
     pub settings: MgmtdSettings,
-    /// Which of several it is that keep the same state, and of which one answers. Default: there is one.
+    /// This server's membership in a replicated group, for high availability. Default: the role is not replicated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member: Option<MemberSettings>,
 }
@@ -74,20 +76,20 @@ pub struct ManagerSection {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MetaSection {
-    /// Folder for the namespace.
+    /// Directory in which the server stores the file system's metadata.
     pub data_dir: PathBuf,
-    /// The node's number, unique in the fs3 cluster.
+    /// Node ID of the server, unique among all metadata and storage servers.
     pub node_id: u32,
-    /// Address of its net service.
+    /// Address on which the server accepts requests from clients and other servers.
     pub listen: SocketAddr,
-    /// gRPC addresses of the managers, `host:port`, with commas between. One is enough: it names the others. Default: those
-    /// that `[etcd]` knows.
+    /// Comma-separated gRPC addresses (`host:port`) of the managers. One is enough, because it reports the others.
+    /// Default: discover them through `[etcd]`.
     #[serde(default = "etcd::any_manager")]
     pub manager: String,
-    /// What may be tuned.
+    /// Tuning options of the metadata server.
     #[serde(default, skip_serializing_if = "is_default")]
     pub settings: MetaSettings,
-    /// Which of several it is that keep the same state, and of which one answers. Default: there is one.
+    /// This server's membership in a replicated group, for high availability. Default: the role is not replicated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member: Option<MemberSettings>,
 }
@@ -96,20 +98,20 @@ pub struct MetaSection {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StorageSection {
-    /// Folder that holds the node's targets, one folder each.
+    /// Directory in which the server stores file data, with one subdirectory per target.
     pub data_dir: PathBuf,
-    /// The node's number, unique in the fs3 cluster.
+    /// Node ID of the server, unique among all metadata and storage servers.
     pub node_id: u32,
-    /// Address of its net service.
+    /// Address on which the server accepts requests from clients and other servers.
     pub listen: SocketAddr,
-    /// Address that others dial, `host:port`, where it is not `listen`: that of a container, for instance.
+    /// Address (`host:port`) that other nodes connect to, if it differs from `listen`, for example in a container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// gRPC addresses of the managers, `host:port`, with commas between. One is enough: it names the others. Default: those
-    /// that `[etcd]` knows.
+    /// Comma-separated gRPC addresses (`host:port`) of the managers. One is enough, because it reports the others.
+    /// Default: discover them through `[etcd]`.
     #[serde(default = "etcd::any_manager")]
     pub manager: String,
-    /// Most bytes that each target may hold. Default: what the disk takes.
+    /// Maximum size of each target. Default: limited only by the disk.
     pub capacity: Option<ByteSize>,
 }
 
@@ -126,39 +128,42 @@ fn changes<S: Serializer>(policy: &Policy, serializer: S) -> Result<S::Ok, S::Er
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SchedulerSection {
-    /// Folder for jobs and logs.
+    /// Directory in which the scheduler stores jobs and their logs.
     pub data_dir: PathBuf,
-    /// gRPC address.
+    /// Address on which the server accepts gRPC connections.
     pub listen: SocketAddr,
-    /// Address that others dial, `host:port`, where it is not `listen`: that of a container, for instance.
+    /// Address (`host:port`) that other nodes connect to, if it differs from `listen`, for example in a container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// Address of the web page. Default: this machine's loopback address only, with a port 100 above that of `listen`.
+    /// Address on which the web UI listens. Default: loopback only, on the port of `listen` plus 100.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub page: Option<SocketAddr>,
-    /// File with the web page's certificate and those of who signed it, in PEM. It may be renewed at any time. Default: the
-    /// page makes one for itself, of which browsers warn.
+    /// PEM file with the web UI's TLS certificate chain. It can be replaced without a restart. Default: a self-signed
+    /// certificate, which browsers warn about.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub page_certificate: Option<PathBuf>,
-    /// File with the certificate's private key, in PEM. Default: it stands in the same file.
+    /// PEM file with the private key of the web UI's certificate. Default: the key is in `web_cert_file`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub page_key: Option<PathBuf>,
-    /// `host:port` of the fs3 manager, several with commas between: the web page shows its file system. Default: none.
+    /// Comma-separated addresses (`host:port`) of the fs3 managers whose file system the web UI shows. Default: it
+    /// shows no file system.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manager: Option<String>,
-    /// Times, limits, quotas, teams and groups; `ff job policy --reload` reads them again.
+    /// Scheduling policy: timeouts, limits, quotas, teams and node groups. `ff job policy --reload` applies changes
+    /// without a restart.
     #[serde(default, skip_serializing_if = "is_default", serialize_with = "changes")]
     pub policy: Policy,
-    /// Most bytes of the event log, for replays; 0: none. Default 1 GiB.
+    /// Maximum size of the event log, which is used for replays. 0 disables it. Default: 1 GiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub event_log: Option<ByteSize>,
-    /// Output that is kept of each job, the newest of it. Default 64 MiB.
+    /// Maximum size of one job's stored output. The oldest output is deleted first. Default: 64 MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_per_job: Option<ByteSize>,
-    /// Output that is kept of each user's ended jobs, the newest of them. Default 10 GiB.
+    /// Maximum size of the stored output of one user's finished jobs. The oldest jobs' output is deleted first.
+    /// Default: 10 GiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_per_user: Option<ByteSize>,
-    /// Which of several it is that keep the same state, and of which one answers. Default: there is one.
+    /// This server's membership in a replicated group, for high availability. Default: the role is not replicated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member: Option<MemberSettings>,
 }
@@ -167,34 +172,35 @@ pub struct SchedulerSection {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AgentSection {
-    /// Folder for the ranks' records and logs.
+    /// Directory in which the agent stores the state and logs of ranks.
     pub data_dir: PathBuf,
-    /// The node's number, unique in the scheduler.
+    /// Node ID of the agent, unique among all compute nodes.
     pub node_id: u32,
-    /// gRPC addresses of the schedulers, `host:port`, with commas between. One is enough: it names the others. Default:
-    /// those that `[etcd]` knows.
+    /// Comma-separated gRPC addresses (`host:port`) of the schedulers. One is enough, because it reports the others.
+    /// Default: discover them through `[etcd]`.
     #[serde(default = "etcd::any_scheduler")]
     pub scheduler: String,
-    /// Address at which the node's ranks are reached by other nodes' ranks.
+    /// Address (without a port) at which ranks on other nodes reach this node's ranks.
     pub address: String,
-    /// Ranks that the node takes. Default: one per core.
+    /// Maximum number of ranks on the node. Default: one per core.
     pub slots: Option<u32>,
-    /// Pool of nodes of one kind, which jobs ask for by `--group`. Default: the one without a name.
+    /// Node group (like a Slurm partition), which jobs select with `--group`. Default: the unnamed group.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub group: String,
-    /// The node's place in the network's tree, by which gangs are packed. Unknown levels are empty.
+    /// Network zone of the node, the top level of the topology. The scheduler places a job's nodes close together by
+    /// zone, spine and leaf. Default: unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,
-    /// Group of leaves.
+    /// Spine of the node: the group of leaf switches that its switch belongs to. Default: unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub spine: String,
-    /// Switch that the node is on.
+    /// Leaf switch that the node is connected to. Default: unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub leaf: String,
-    /// How jobs are held to their part of the node.
+    /// Resource limits for jobs on the node.
     #[serde(default, skip_serializing_if = "is_default")]
     pub limits: JobLimits,
-    /// How the agent looks after the node.
+    /// Health checks of the node.
     #[serde(default, skip_serializing_if = "is_default")]
     pub checks: CheckSettings,
 }

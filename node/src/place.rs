@@ -85,11 +85,11 @@ impl Place {
         tells.keep_forever();
         let is_one_of_several = self.member.is_some();
         let stands = firefly_metrics::register_readiness(role, move || match stands.upgrade() {
-            None => Readiness::Waits("it has ended".into()),
+            None => Readiness::Waits("it has stopped".into()),
             Some(store) if store.leads() && is_one_of_several => Readiness::Leads,
             Some(store) if store.leads() => Readiness::Serves,
             Some(store) if store.has_leader() => Readiness::StandsBy,
-            Some(_) => Readiness::Waits("no member leads; more than half of them are needed for that".into()),
+            Some(_) => Readiness::Waits("no leader; a majority of the members must be running".into()),
         });
         stands.keep_forever();
     }

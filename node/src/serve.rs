@@ -15,17 +15,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Run the roles that a configuration names, on one node
+/// Run the roles of one node, as a configuration file describes them
 ///
-/// One file may name several roles: sections [manager], [meta], [storage], [scheduler] and
-/// [agent]; [net] says how the node reaches its peers. `deploy/examples` holds files to start from, docs/configuration.md explains the keys.
-/// Ends cleanly at SIGTERM and SIGINT. FIREFLY_LOG sets what is logged (info by default).
+/// The file has one section per role: [manager], [meta], [storage], [scheduler] and [agent]. [net] holds the network
+/// settings. `deploy/examples` has sample files, and docs/configuration.md describes every key.
+///
+/// SIGTERM and SIGINT shut the node down cleanly. FIREFLY_LOG sets the log level (default: info).
 #[derive(clap::Args, Clone, Debug)]
 pub struct ServeArgs {
     /// The node's configuration (TOML)
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// Write this file once every role serves; beside it, metrics/NAME.json tells Prometheus where to ask
+    /// Create this file when all roles are ready. Also writes metrics/NAME.json next to it, for Prometheus service
+    /// discovery
     #[arg(long, value_name = "FILE")]
     pub ready_file: Option<PathBuf>,
 }
@@ -51,7 +53,7 @@ pub async fn run(args: &ServeArgs) -> Result<()> {
             (outcome, _, rest) = &mut all => {
                 outcome?;
                 if !was_asked {
-                    bail!("a role ended by itself; see the log above");
+                    bail!("a role exited unexpectedly; see the log above");
                 }
                 if rest.is_empty() {
                     break;
@@ -79,7 +81,7 @@ pub async fn run(args: &ServeArgs) -> Result<()> {
 async fn is_of(cluster: ClusterId, manager: &str, secret: &ClusterSecret) -> Result<bool> {
     let ask = async {
         let manager = Link::connect(manager, secret, false).await.ok()?.ok()?;
-        let description = "a server that checks its cluster's identity".to_owned();
+        let description = "cluster ID check at server startup".to_owned();
         let request = OpenSessionRequest { description, ..Default::default() };
         let session = manager.open_session(request).await.ok()?;
         let (client_id, session_epoch) = (session.client_id, session.session_epoch);
@@ -89,7 +91,8 @@ async fn is_of(cluster: ClusterId, manager: &str, secret: &ClusterSecret) -> Res
     };
     match tokio::time::timeout(Duration::from_secs(3), ask).await.ok().flatten() {
         Some(theirs) if theirs != cluster.to_string() => bail!(
-            "`cluster_id` is {cluster}, and the cluster of the manager at {manager} is {theirs}: correct the configuration"
+            "`cluster_id` is {cluster}, but the manager at {manager} belongs to cluster {theirs}: correct \
+             `cluster_id` or `manager` in the configuration"
         ),
         answer => Ok(answer.is_some()),
     }

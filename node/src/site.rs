@@ -23,7 +23,7 @@ fn with_taken<T: Clone>(settings: &T, data_dir: &Path, lay: fn(&T, &str) -> Resu
     let path = data_dir.join(TAKEN);
     let Ok(text) = std::fs::read_to_string(&path) else { return settings.clone() };
     lay(settings, &text).unwrap_or_else(|why| {
-        tracing::error!("{} does not count: {why}", path.display());
+        tracing::error!("ignoring the invalid settings in {}: {why}", path.display());
         settings.clone()
     })
 }
@@ -34,7 +34,10 @@ fn settings_over(settings: &MgmtdSettings, text: &str) -> Result<MgmtdSettings, 
     laid.check().map_err(|error| error.to_string())?;
     match founded(&laid) == founded(settings) {
         true => Ok(laid),
-        false => Err("storage_nodes, replication and chains_per_node are fixed at the first start".into()),
+        false => {
+            Err("storage_nodes, replication and chains_per_node cannot be changed after the first start"
+                .into())
+        }
     }
 }
 
@@ -117,7 +120,7 @@ async fn take(
                     Err(why) => {
                         // Readers of etcd's keys want one line.
                         let why = why.split_whitespace().collect::<Vec<_>>().join(" ");
-                        tracing::error!("settings/{name} in etcd changes nothing: {why}");
+                        tracing::error!("ignoring settings/{name} in etcd: {why}");
                         verdict = format!("refused, nothing changes: {why}");
                     }
                 }
@@ -137,7 +140,7 @@ const IN_FORCE: &str = "in force";
 fn keep(path: &Path, text: &str) -> Result<(), String> {
     let new = path.with_extension("new");
     let kept = std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, path));
-    kept.map_err(|error| format!("{} cannot be written: {error}", path.display()))
+    kept.map_err(|error| format!("cannot write {}: {error}", path.display()))
 }
 
 /// Has the scheduler at `address` read its policy again.

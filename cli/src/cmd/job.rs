@@ -18,154 +18,154 @@ pub use show::duration;
 use std::path::{Path, PathBuf};
 use steer::Wish;
 
-/// Work with jobs. JOB is an id (`j3` or `3`) or a name, which means the newest job of that name. An array has
-/// the id of its first job: `j12` is all of it, `j12[3]` or `j12[0-7]` are jobs in it.
+/// Manage jobs. JOB is an ID (`j3` or `3`) or a name, which selects the newest job with that name. An array has the ID
+/// of its first job: `j12` is the whole array, and `j12[3]` or `j12[0-7]` are jobs in it.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum JobCommand {
-    /// Submit a job and return; print its id
+    /// Submit a job, print its ID and return
     Submit {
-        /// What the job asks for
+        /// The job's specification
         #[command(flatten)]
         spec: Box<SpecArgs>,
-        /// Submit what `ff job describe` printed into this file; the other options do not apply
+        /// Submit a job file written by `ff job describe`; cannot be combined with other job options
         #[arg(short = 'f', long, value_name = "FILE", conflicts_with_all = ["SpecArgs", "command"])]
         file: Option<PathBuf>,
-        /// What to run; no shell is involved. All that follows is its own
+        /// Command to run, without a shell. All following arguments belong to it
         #[arg(trailing_var_arg = true, value_name = "COMMAND")]
         command: Vec<String>,
     },
-    /// List jobs that have not ended, or ended within the last hour
+    /// List active jobs, and jobs that finished within the last hour
     Ls {
-        /// All jobs that are kept
+        /// Include all retained finished jobs
         #[arg(short = 'a', long)]
         all: bool,
         /// Only jobs of this user
         #[arg(short = 'u', long, default_value = "", hide_default_value = true)]
         user: String,
     },
-    /// Show where a job stands: attempts, ranks, reasons
+    /// Show a job's state, attempts and ranks
     Status {
-        /// Which job
+        /// Job ID or name
         job: String,
     },
-    /// Print what a job's ranks wrote, over all its attempts
+    /// Print a job's output from all attempts
     Logs {
-        /// Which job
+        /// Job ID or name
         job: String,
-        /// Go on until the job ends
+        /// Keep printing output until the job finishes
         #[arg(short = 'f', long)]
         follow: bool,
         /// Only lines of this rank
         #[arg(long, value_name = "RANK")]
         rank: Option<u32>,
-        /// Only the last LINES; of an array, the last ones of each job
+        /// Print only the last LINES lines; for an array, of each job
         #[arg(short = 't', long, value_name = "LINES", default_value_t = 0, hide_default_value = true)]
         tail: u32,
     },
-    /// Write a time line of a job for https://ui.perfetto.dev: decisions, steps, collectives, reads, checkpoints
+    /// Export a job's timeline for https://ui.perfetto.dev: scheduling, steps, collectives, reads, checkpoints
     ///
-    /// Of each rank it has the last 8192 events of each kind; nodes remember them for a while after the job has ended.
+    /// The trace has each rank's last 8192 events of each kind. Nodes retain them for a while after the job finishes.
     Trace {
         /// What to write
         #[command(flatten)]
         args: trace::TraceArgs,
     },
-    /// Explain why a job waits and what would let it run, or what ended it
+    /// Explain why a job is pending and what would let it start, or why it finished
     Why {
-        /// Which job
+        /// Job ID or name
         job: String,
     },
-    /// End jobs: SIGTERM to every rank, SIGKILL after the job's grace
+    /// Stop jobs: send SIGTERM to every rank, and SIGKILL after the job's grace period
     Stop {
-        /// Which jobs
+        /// Job IDs or names
         #[arg(required = true, value_name = "JOB")]
         jobs: Vec<String>,
-        /// Why, for the record
+        /// Reason to record with the job
         #[arg(long, default_value = "", hide_default_value = true)]
         reason: String,
-        /// Return only when they have ended
+        /// Wait until the jobs have stopped
         #[arg(short = 'w', long)]
         wait: bool,
     },
-    /// Ask a running job to save, give its nodes back and wait for `ff job resume`
+    /// Ask running jobs to save a checkpoint, release their nodes and wait for `ff job resume`
     ///
-    /// The job must have been submitted with --suspendable. It has the time that it asked for; then it
-    /// is ended, and goes on from its last checkpoint when it is resumed.
+    /// A job must have been submitted with --suspendable. It is stopped when its time to save runs out. When resumed,
+    /// it continues from its last checkpoint.
     Suspend {
-        /// Which jobs
+        /// Job IDs or names
         #[arg(required = true, value_name = "JOB")]
         jobs: Vec<String>,
-        /// Why, for the record
+        /// Reason to record with the job
         #[arg(long, default_value = "", hide_default_value = true)]
         reason: String,
-        /// Return only when their nodes are free
+        /// Wait until the jobs have released their nodes
         #[arg(short = 'w', long)]
         wait: bool,
     },
-    /// Keep jobs from starting, or from starting again; what runs goes on
+    /// Prevent jobs from starting or restarting; running attempts continue
     Hold {
-        /// Which jobs
+        /// Job IDs or names
         #[arg(required = true, value_name = "JOB")]
         jobs: Vec<String>,
-        /// Why, for the record
+        /// Reason to record with the job
         #[arg(long, default_value = "", hide_default_value = true)]
         reason: String,
     },
-    /// Let held and suspended jobs go on when their turn comes
+    /// Return held and suspended jobs to the queue
     Resume {
-        /// Which jobs
+        /// Job IDs or names
         #[arg(required = true, value_name = "JOB")]
         jobs: Vec<String>,
     },
-    /// Change a job's priority, or its place among its owner's jobs
+    /// Change a job's priority, or its order among its owner's jobs
     Priority {
-        /// Which job
+        /// Job ID or name
         job: String,
         /// New priority, a name or a number; see `ff run --help`
         #[arg(allow_negative_numbers = true, value_parser = scheduler_client::priority, required_unless_present = "rank")]
         priority: Option<i32>,
-        /// New place among the owner's jobs of one priority: lower goes first
+        /// New position among the owner's jobs of the same priority; lower starts first
         #[arg(long, allow_negative_numbers = true, value_name = "N")]
         rank: Option<i32>,
     },
-    /// Watch what the ranks of a running job use, and how fast it goes
+    /// Show the resource usage and training speed of running jobs
     ///
-    /// Processors, memory and GPUs of each rank, as their nodes tell every 10 seconds, and steps per second of jobs that
-    /// report steps. Until Ctrl-C; once if nobody watches.
+    /// Shows CPU, memory and GPU usage per rank, which nodes report every 10 seconds, and steps per second for jobs
+    /// that report steps. Refreshes until Ctrl-C, or prints once if the output is not a terminal.
     Top {
-        /// Which job; else all that run, a line for each
+        /// Job ID or name [default: all running jobs, one line each]
         job: Option<String>,
     },
-    /// Add up what jobs held: who used how much, and when
+    /// Report resource usage by user, group, job or day (accounting)
     ///
-    /// Whole days in UTC. Jobs that run count as far as they are; those that are no longer kept count
+    /// Usage is counted in whole UTC days. Running jobs count up to now. Jobs that are no longer retained still count
     /// for their user, group and day.
     Acct {
         /// What to add up
         #[command(flatten)]
         args: acct::AcctArgs,
     },
-    /// Submit a job once more, as a new job with the same wishes; print its id
+    /// Resubmit a job as a new job with the same specification, and print its ID
     Rerun {
-        /// Which job
+        /// Job ID or name
         job: String,
     },
-    /// Show the site's policy; check a new one before it is used, or take it into use
+    /// Show, check or reload the scheduling policy
     ///
-    /// The policy is the table [scheduler.policy] of the scheduler's configuration: priorities and
-    /// their order, quotas, teams, groups of nodes, times. A policy that is refused changes nothing.
+    /// The policy is the [scheduler.policy] table of the scheduler's configuration: queue order, preemption, quotas,
+    /// teams, node groups and timeouts. An invalid policy is rejected, and the current one stays in effect.
     Policy {
-        /// Read the configuration again; jobs go on
+        /// Reload the policy from the configuration file; running jobs continue
         #[arg(long)]
         reload: bool,
-        /// Say what is wrong with this configuration file, with its place; needs no cluster
+        /// Validate the policy in this configuration file and show the location of any error; needs no cluster
         #[arg(long, value_name = "FILE", conflicts_with = "reload")]
         check: Option<PathBuf>,
     },
     /// Print a job so that it can be submitted again: `ff job describe j3 > job.toml`, then
     /// `ff job submit -f job.toml`
     Describe {
-        /// Which job
+        /// Job ID or name
         job: String,
     },
 }
@@ -182,7 +182,7 @@ pub async fn run(command: JobCommand, global: &Global) -> Result<()> {
     let mut scheduler = context.scheduler().await?;
     match command {
         JobCommand::Submit { spec, .. } => {
-            let wanted = submitted.context("a submit has a description")?;
+            let wanted = submitted.context("the job to submit has no specification")?;
             let spec = wanted.into_spec(&spec, &context).await?;
             let id = submit(&context, spec).await?;
             run::announce(&context, id, global.json)
@@ -229,7 +229,8 @@ pub async fn run(command: JobCommand, global: &Global) -> Result<()> {
         JobCommand::Acct { args } => acct::print(&mut scheduler, args, global.json).await,
         JobCommand::Rerun { job } => {
             let spec = scheduler_server::once_more(get(&mut scheduler, &job).await?);
-            let id = submit(&context, spec.context("the scheduler sent no description")?).await?;
+            let id = submit(&context, spec.context("the scheduler did not return the job's specification")?)
+                .await?;
             run::announce(&context, id, global.json)
         }
         JobCommand::Policy { reload, .. } => policy(&mut scheduler, reload, global.json).await,
@@ -269,23 +270,23 @@ fn check_policy(path: &Path, json: bool) -> Result<()> {
     if json {
         println!("{}", serde_json::to_string_pretty(&policy)?);
     } else {
-        println!("{}: the policy is good", path.display());
+        println!("{}: the policy is valid", path.display());
     }
     Ok(())
 }
 
 async fn policy(scheduler: &mut SchedulerClient<Authenticated>, reload: bool, json: bool) -> Result<()> {
     let reply = scheduler.policy(PolicyRequest { reload }).await.map_err(|s| sentence(&s))?.into_inner();
-    let policy: scheduler_server::Policy =
-        serde_json::from_str(&reply.policy).context("the scheduler is of another release")?;
+    let policy: scheduler_server::Policy = serde_json::from_str(&reply.policy)
+        .context("cannot parse the scheduler's policy: use the same release of ff as the scheduler")?;
     if json {
         println!("{}", serde_json::to_string_pretty(&policy)?);
         return Ok(());
     }
     match (reload, reply.file.as_str()) {
-        (true, file) => println!("# read again from {file}"),
-        (false, "") => println!("# in force"),
-        (false, file) => println!("# in force; {file} is read again by `ff job policy --reload`"),
+        (true, file) => println!("# reloaded from {file}"),
+        (false, "") => println!("# current policy"),
+        (false, file) => println!("# current policy; `ff job policy --reload` reloads it from {file}"),
     }
     print!("{}", toml::to_string(&policy)?);
     Ok(())
@@ -309,7 +310,7 @@ async fn logs(
     let spec = job.spec.unwrap_or_default();
     let ranks = Nodes::of(&spec).most().saturating_mul(spec.ranks_per_node);
     if request.rank.is_some_and(|r| r >= ranks) {
-        bail!("{id} has ranks 0 to {}", ranks.saturating_sub(1));
+        bail!("invalid --rank: {id} has ranks 0 to {}", ranks.saturating_sub(1));
     }
     let mut printer = Printer::new(json, ranks > 1 && !spec.batch && request.rank.is_none());
     tokio::select! {

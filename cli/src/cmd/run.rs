@@ -12,43 +12,43 @@ use scheduler_compat::slurm::BatchScript;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
-/// Submit a job and follow it
+/// Submit a job and follow its output
 ///
-/// Runs COMMAND as one process per rank, with the environment that torchrun sets (RANK, WORLD_SIZE,
-/// LOCAL_RANK, MASTER_ADDR, MASTER_PORT, …). No rank starts before all are ready. If one fails, all
-/// are ended, and the job starts again as often as --max-restarts allows.
+/// Runs COMMAND as one process per rank, with the environment that torchrun sets (RANK, WORLD_SIZE, LOCAL_RANK,
+/// MASTER_ADDR, MASTER_PORT, …). All ranks start together. If one fails, all are stopped, and the job restarts up to
+/// --max-restarts times.
 ///
-/// A script with #SBATCH lines (`ff run ./job.sh`) runs once, with the options in it, and its `srun` starts commands in the
-/// processes. With `--` before it, it runs like any other command. So does a job file of HAI (`ff run job.yml`), which runs
-/// once on each of its nodes.
+/// A script with #SBATCH lines (`ff run ./job.sh`) runs once, as a Slurm batch script: its options apply, and `srun` in
+/// it starts commands on the job's ranks. A HAI job file (`ff run job.yml`) runs once on each node. Put `--` before
+/// either file to run it as an ordinary command.
 ///
-/// Lines of the job are shown as they come, with the rank before each. What is piped into `ff run` is rank 0's standard
-/// input (`< /dev/null` keeps it, in a loop that reads a list). Ctrl-C stops following, not
-/// the job: it says how to follow again and how to stop.
+/// Output is shown as it arrives, prefixed with the rank. Input piped into `ff run` goes to rank 0's standard input; in
+/// a loop that reads a list, add `< /dev/null`. Ctrl-C detaches from the job without stopping it, and prints the
+/// commands to follow or stop it.
 ///
-/// A job that does not start within two seconds says what it waits for, like `ff job why`.
+/// If the job has not started after two seconds, the reason is shown, as by `ff job why`.
 ///
-/// Exit code: 0 if the job succeeded, else that of the program (128 and the signal if one ended it); 1 if the job
-/// failed in another way or was stopped, 2 for wrong usage, 130 after Ctrl-C.
+/// Exit code: 0 if the job succeeded, otherwise the program's exit code (128 plus the signal number if a signal killed
+/// it). 1 if the job failed in another way or was stopped, 2 for wrong usage, 130 after Ctrl-C.
 #[derive(clap::Args, Clone, Debug)]
 #[command(
-    after_help = "Examples:\n  ff run python train.py\n  ff run -n 2 -r 4 --max-restarts 3 python train.py --epochs 10\n  ff run --pty --gpus 1 bash\n  ff run -d --name eval -- ./eval.sh   (then: ff job logs -f eval)\n  ff run -n 2:8 --suspendable -- python train.py   (as many nodes as can be had)\n  ff run -n 16 --group a100 --suspendable=120 --time-limit 2d -- python pretrain.py\n  ff run -d --gpus 1 --cores 8 --array 100%10 -- ./sweep.sh   (index in $FIREFLY_ARRAY_INDEX)"
+    after_help = "Examples:\n  ff run python train.py\n  ff run -n 2 -r 4 --max-restarts 3 python train.py --epochs 10\n  ff run --pty --gpus 1 bash\n  ff run -d --name eval -- ./eval.sh   (then: ff job logs -f eval)\n  ff run -n 2:8 --suspendable -- python train.py   (elastic: 2 to 8 nodes)\n  ff run -n 16 --group a100 --suspendable=120 --time-limit 2d -- python pretrain.py\n  ff run -d --gpus 1 --cores 8 --array 100%10 -- ./sweep.sh   (index in $FIREFLY_ARRAY_INDEX)"
 )]
 pub struct RunArgs {
     #[command(flatten)]
     spec: SpecArgs,
 
-    /// Submit only; print the job's id and return
+    /// Submit the job, print its ID and return
     #[arg(short = 'd', long)]
     detach: bool,
 
-    /// Give rank 0 a terminal, which is this one: `ff run --pty bash`
+    /// Connect rank 0 to this terminal: `ff run --pty bash`
     ///
-    /// Every key goes to the job, also Ctrl-C.
+    /// All keys go to the job, including Ctrl-C.
     #[arg(long, conflicts_with_all = ["detach", "array"])]
     pty: bool,
 
-    /// What to run; no shell is involved. All that follows is its own
+    /// Command to run, without a shell. All following arguments belong to it
     #[arg(trailing_var_arg = true, required = true, value_name = "COMMAND")]
     command: Vec<String>,
 }

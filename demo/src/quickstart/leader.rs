@@ -12,16 +12,16 @@ pub(super) async fn lose(plan: &Plan, stage: &Stage, show: &mut Show, context: &
     let name = leading(context, Role::Meta).await?;
     let file = stage.mountpoint().join(".another-leads");
     stage.cluster.kill_role(&name)?;
-    show.fault(&format!("SIGKILL to {name}, which keeps the names of all files: another one must take over"));
+    show.fault(&format!("SIGKILL to {name}, the metadata leader: a follower must take over"));
     let make = move || -> std::io::Result<Duration> {
         let begun = Instant::now();
-        std::fs::write(&file, "made while one of three was gone\n")?;
+        std::fs::write(&file, "created during a metadata failover\n")?;
         let took = begun.elapsed();
         std::fs::remove_file(file)?;
         Ok(took)
     };
     let took = tokio::task::spawn_blocking(make).await??;
-    show.step(&format!("another one leads: a new file took {:.1} s", took.as_secs_f64()));
+    show.step(&format!("a new leader took over: creating a file took {:.1} s", took.as_secs_f64()));
     stage.cluster.start_role(&plan.ff, &name)?;
     Ok(took)
 }

@@ -19,17 +19,20 @@ pub(super) async fn show_resize(
     context: &Context,
 ) -> Result<String> {
     let mut scheduler = context.scheduler().await?;
-    show.step("one run on any number of ranks: it stops on two after an epoch, and goes on with one");
+    show.step("elastic training: a run stops on two ranks after one epoch, and resumes on one");
     let first = submit(context, python, 2, 1, Some(checkpoints)).await?;
     bits(&mut scheduler, first).await?;
     let resized = submit(context, python, 1, 2, Some(checkpoints)).await?;
     let whole = submit(context, python, 1, 2, None).await?;
     let (resized, whole) = (bits(&mut scheduler, resized).await?, bits(&mut scheduler, whole).await?);
     if resized != whole {
-        bail!("the run that changed its ranks ended in the bits {resized}, the other in {whole}");
+        bail!(
+            "the results differ: the resized run has checksum {resized}, the uninterrupted run has {whole}"
+        );
     }
     show.line(&format!(
-        "  its weights and optimizer end in the bits {whole}: the same as without a stop, on one rank"
+        "  weights and optimizer state have checksum {whole}: bitwise identical to an uninterrupted run on \
+         one rank"
     ));
     Ok(whole)
 }
@@ -41,7 +44,9 @@ async fn submit(
     epochs: u32,
     checkpoints: Option<&Path>,
 ) -> Result<JobId> {
-    let text = |path: &Path| path.to_str().map(str::to_owned).context("the state folder's name is not UTF-8");
+    let text = |path: &Path| {
+        path.to_str().map(str::to_owned).context("the path of the state directory is not valid UTF-8")
+    };
     let mut command = vec![text(python)?];
     command
         .extend(["-m", "firefly.examples.digits", "--plan", "reproducible microbatch=16"].map(str::to_owned));

@@ -18,7 +18,7 @@ const HASHED: usize = 32;
 
 pub(super) fn required<'a>(value: &'a str, what: &str) -> Result<&'a str, Status> {
     if value.is_empty() {
-        return Err(Status::invalid_argument(format!("the call names no {what}")));
+        return Err(Status::invalid_argument(format!("the request has no {what}")));
     }
     Ok(value)
 }
@@ -26,7 +26,7 @@ pub(super) fn required<'a>(value: &'a str, what: &str) -> Result<&'a str, Status
 /// The folder in which new volumes are made, as the command line names it.
 pub fn volumes_folder(path: &str) -> Result<String, String> {
     match below_root(path) {
-        Some("") | None => Err("not the absolute path of a folder below the root".to_owned()),
+        Some("") | None => Err("expected the absolute path of a directory other than the root".to_owned()),
         Some(_) if path.len() + 1 + HASHED > LONGEST => {
             Err(format!("longer than {} bytes", LONGEST - HASHED - 1))
         }
@@ -45,10 +45,10 @@ pub(super) fn below_root(id: &str) -> Option<&str> {
 pub(super) fn identity(folder: &str, name: &str) -> Result<String, Status> {
     let name = required(name, "name")?;
     if name.len() > LONGEST {
-        return Err(Status::invalid_argument(format!("a volume's name has at most {LONGEST} bytes")));
+        return Err(Status::invalid_argument(format!("the volume name is longer than {LONGEST} bytes")));
     }
     if name.chars().any(|c| c.is_control() && !matches!(c, '\t' | '\n' | '\r')) {
-        return Err(Status::invalid_argument("a volume's name has no control characters"));
+        return Err(Status::invalid_argument("the volume name contains control characters"));
     }
     let is_usual = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     if folder.len() + 1 + name.len() <= LONGEST && !name.starts_with('.') && name.bytes().all(is_usual) {
@@ -62,9 +62,9 @@ pub(super) fn identity(folder: &str, name: &str) -> Result<String, Status> {
 fn refused(wanted: &Use) -> Option<&'static str> {
     let mode = wanted.mode.unwrap_or_default().mode();
     match (&wanted.block_device, &wanted.mount) {
-        (Some(_), _) => Some("a volume is a folder, and no block device"),
-        (None, None) => Some("the call does not say whether the volume is to be mounted"),
-        _ if mode == Mode::Unknown => Some("the call names no access mode"),
+        (Some(_), _) => Some("block volumes are not supported; use volumeMode: Filesystem"),
+        (None, None) => Some("the volume capability has no access type"),
+        _ if mode == Mode::Unknown => Some("the volume capability has no access mode"),
         _ => None,
     }
 }
@@ -72,7 +72,7 @@ fn refused(wanted: &Use) -> Option<&'static str> {
 /// Why a volume cannot be used in all these ways, if it cannot.
 pub(super) fn refusal(uses: &[Use]) -> Result<Option<&'static str>, Status> {
     if uses.is_empty() {
-        return Err(Status::invalid_argument("the call does not say how the volume is to be used"));
+        return Err(Status::invalid_argument("the request has no volume capabilities"));
     }
     Ok(uses.iter().find_map(refused))
 }
@@ -80,7 +80,9 @@ pub(super) fn refusal(uses: &[Use]) -> Result<Option<&'static str>, Status> {
 /// A storage class that wants what volumes do not have shall not seem to get it.
 pub(super) fn no_parameters(parameters: &HashMap<String, String>) -> Result<(), Status> {
     match parameters.keys().find(|key| !key.starts_with("csi.storage.k8s.io/")) {
-        Some(key) => Err(Status::invalid_argument(format!("volumes have no parameter {key:?}"))),
+        Some(key) => Err(Status::invalid_argument(format!(
+            "unsupported parameter {key:?}: remove it from the storage class"
+        ))),
         None => Ok(()),
     }
 }
@@ -95,7 +97,7 @@ pub(super) fn bytes(size: Size) -> Result<i64, Status> {
     let bytes = if size.least == 0 { size.most } else { size.least };
     if size.least < 0 || size.most < 0 || !fits(bytes, size) {
         return Err(Status::out_of_range(format!(
-            "no volume has at least {} and at most {} bytes",
+            "invalid capacity range: at least {} and at most {} bytes",
             size.least, size.most
         )));
     }
@@ -125,7 +127,7 @@ impl Limits {
                 "rw" | "exec" | "nosuid" | "nodev" | "noatime" => {}
                 other => {
                     return Err(Status::invalid_argument(format!(
-                        "volumes have no mount option {other:?}: ro and noexec are there"
+                        "unsupported mount option {other:?}; supported options are ro and noexec"
                     )));
                 }
             }

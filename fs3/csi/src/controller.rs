@@ -80,7 +80,7 @@ impl Volumes {
         no_parameters(&wanted.parameters)?;
         if wanted.content.is_some() {
             return Err(Status::invalid_argument(
-                "a new volume is empty: copies and snapshots are not there",
+                "cannot create a volume from a content source: volume cloning and snapshots are not supported",
             ));
         }
         let size = wanted.size.unwrap_or_default();
@@ -91,9 +91,11 @@ impl Volumes {
         let folder = fs.mkdir_all(ROOT, &id, 0o755).await.map_err(|error| status(&error))?;
         let taken = |why: &str| Err(Status::already_exists(format!("{id}: {why}")));
         match self.mark(&folder).await? {
-            Some(mark) if mark.name != new.name => taken("there is a volume of another name"),
+            Some(mark) if mark.name != new.name => {
+                taken("the directory belongs to a volume with a different name")
+            }
             Some(mark) if !fits(mark.bytes, size) => {
-                taken(&format!("the volume has another size, {} bytes", mark.bytes))
+                taken(&format!("the volume exists with a different size ({} bytes)", mark.bytes))
             }
             Some(mark) => Ok(Volume { bytes: mark.bytes, id }),
             None => {
@@ -101,12 +103,12 @@ impl Volumes {
                 let page =
                     fs.readdir(ROOT, folder.inode_id, b"", 1, false).await.map_err(|error| status(&error))?;
                 if !page.entries.is_empty() {
-                    return taken("there is a folder with files, which is no volume");
+                    return taken("the directory is not empty and is not a volume");
                 }
                 let value = serde_json::to_vec(&new).map_err(|error| Status::internal(error.to_string()))?;
                 let marked = fs.setxattr(ROOT, folder.inode_id, MARK, &value, 0).await;
                 marked.map_err(|error| status(&error))?;
-                tracing::info!(id, name = new.name, "made");
+                tracing::info!(id, name = new.name, "volume created");
                 Ok(Volume { bytes: new.bytes, id })
             }
         }
@@ -117,13 +119,14 @@ impl Volumes {
         let Some(folder) = self.find(id).await? else { return Ok(()) };
         if self.mark(&folder).await?.is_none() {
             return Err(Status::failed_precondition(format!(
-                "{id} was not made as a volume: if it is to go with all that is in it, `ff fs rm -r {id}`"
+                "cannot delete {id}: this driver did not create it; to delete it with all its contents, run \
+                 `ff fs rm -r {id}`"
             )));
         }
         match self.fs().await?.remove_path(ROOT, id, true).await {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(status(&error)),
             _ => {
-                tracing::info!(id, "removed");
+                tracing::info!(id, "volume deleted");
                 Ok(())
             }
         }
@@ -141,13 +144,13 @@ impl Controller for Volumes {
         request: Request<CreateVolumeRequest>,
     ) -> Result<Response<CreateVolumeReply>, Status> {
         let wanted = request.into_inner();
-        let volume = logged("made", &wanted.name, self.create(&wanted).await)?;
+        let volume = logged("create", &wanted.name, self.create(&wanted).await)?;
         Ok(Response::new(CreateVolumeReply { volume: Some(volume) }))
     }
 
     async fn delete_volume(&self, request: Request<DeleteVolumeRequest>) -> Result<Response<Empty>, Status> {
         let id = request.into_inner().id;
-        logged("removed", &id, self.delete(&id).await)?;
+        logged("delete", &id, self.delete(&id).await)?;
         Ok(Response::new(Empty {}))
     }
 
@@ -158,7 +161,7 @@ impl Controller for Volumes {
         let ValidateRequest { id, context, uses, parameters } = request.into_inner();
         let refusal = refusal(&uses)?;
         if self.find(required(&id, "volume")?).await?.is_none() {
-            return Err(Status::not_found(format!("there is no volume {id}")));
+            return Err(Status::not_found(format!("volume {id} does not exist")));
         }
         Ok(Response::new(match refusal {
             Some(why) => ValidateReply { confirmed: None, reason: why.to_owned() },

@@ -53,7 +53,7 @@ impl Driver {
     pub async fn serve(self, listener: UnixListener) -> Result<()> {
         use contract::{controller_server::ControllerServer, node_server::NodeServer};
         let Self { mount, node, folder, global } = self;
-        tracing::info!(node, ?mount, folder, "answers Kubernetes");
+        tracing::info!(node, ?mount, folder, "CSI driver started");
         let node = Arc::new(node::Node::new(node, mount.clone()));
         let mender = node.clone();
         tokio::spawn(async move { mender.mend().await });
@@ -73,8 +73,8 @@ fn abilities(numbers: &[i32]) -> Result<Response<Abilities>, Status> {
 }
 
 /// Logs why something was not done.
-fn logged<T>(done: &str, volume: &str, result: Result<T, Status>) -> Result<T, Status> {
-    result.inspect_err(|status| tracing::warn!(volume, "not {done}: {}", status.message()))
+fn logged<T>(operation: &str, volume: &str, result: Result<T, Status>) -> Result<T, Status> {
+    result.inspect_err(|status| tracing::warn!(volume, "cannot {operation} the volume: {}", status.message()))
 }
 
 struct Who {

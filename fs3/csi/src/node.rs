@@ -59,16 +59,18 @@ impl Node {
     ) -> Result<T, Status> {
         let place = PathBuf::from(required(path, "path")?);
         if !place.is_absolute() {
-            return Err(Status::invalid_argument(format!("{path:?} is no absolute path")));
+            return Err(Status::invalid_argument(format!("{path:?} is not an absolute path")));
         }
         if !lock(&self.busy).insert(place.clone()) {
-            return Err(Status::aborted(format!("another call works on {path}")));
+            return Err(Status::aborted(format!("another operation is in progress on {path}")));
         }
         let alone = Alone { place, busy: self.busy.clone() };
         let done = tokio::task::spawn_blocking(move || work(&alone.place));
         match tokio::time::timeout(PATIENCE, done).await {
             Ok(done) => done.unwrap_or_else(|error| Err(Status::internal(error.to_string()))),
-            Err(_) => Err(Status::deadline_exceeded("the file system does not answer")),
+            Err(_) => {
+                Err(Status::deadline_exceeded("timed out waiting for the file system; check `ff status`"))
+            }
         }
     }
 
@@ -85,7 +87,7 @@ impl Node {
                 if entry.device != served.device && before.contains(&entry.device) {
                     let mended = self.mend_one(mount, entry).await;
                     mended.unwrap_or_else(|status| {
-                        tracing::debug!(at = ?entry.mountpoint, "not mounted anew: {}", status.message());
+                        tracing::debug!(at = ?entry.mountpoint, "cannot remount the volume: {}", status.message());
                     });
                 }
             }
@@ -110,14 +112,13 @@ impl Node {
 
     async fn publish(&self, wanted: PublishRequest) -> Result<(), Status> {
         let id = required(&wanted.id, "volume")?.to_owned();
-        let wanted_use = wanted
-            .r#use
-            .ok_or_else(|| Status::invalid_argument("the call does not say how the volume is to be used"))?;
+        let wanted_use =
+            wanted.r#use.ok_or_else(|| Status::invalid_argument("the request has no volume capability"))?;
         let limits = Limits::asked(&wanted_use, wanted.read_only)?;
         let mount = self.mount.clone();
         self.work(&wanted.target, move |target| {
             let mount = mount.ok_or_else(|| {
-                Status::failed_precondition("this driver mounts no volumes: it was started without --mount")
+                Status::failed_precondition("cannot mount volumes: the driver was started without --mount")
             })?;
             publish(&mount, &id, target, limits)
         })
@@ -144,7 +145,7 @@ pub(super) fn served_at(mount: &Path) -> Result<MountEntry, Status> {
 
 /// The folder of a volume. Links are not followed: they would lead a pod into the node's own files.
 fn open_folder(mount: &Path, id: &str) -> Result<OwnedFd, Status> {
-    let none = || Status::not_found(format!("there is no volume {id}"));
+    let none = || Status::not_found(format!("volume {id} does not exist"));
     let path = match below_root(id).ok_or_else(none)? {
         "" => ".",
         path => path,
@@ -158,7 +159,7 @@ fn open_folder(mount: &Path, id: &str) -> Result<OwnedFd, Status> {
     opened.map_err(|error| match error {
         Errno::NOENT | Errno::NOTDIR | Errno::LOOP => none(),
         Errno::NOTCONN | Errno::CONNABORTED => {
-            Status::unavailable(format!("the process that served {} has ended", mount.display()))
+            Status::unavailable(format!("the mount process of {} has exited", mount.display()))
         }
         error => failed("open", &mount.join(path), error),
     })
@@ -175,13 +176,16 @@ fn publish(mount: &Path, id: &str, target: &Path, limits: Limits) -> Result<(), 
             return if is_wanted {
                 Ok(())
             } else {
-                Err(Status::already_exists(format!("{} is in use in another way", target.display())))
+                Err(Status::already_exists(format!(
+                    "{} is already mounted with a different volume or options",
+                    target.display()
+                )))
             };
         }
         // Of a process that has ended, and of no use any more.
         unmount(&at).map_err(|error| failed("unmount", &at, error))?;
     }
-    std::fs::create_dir_all(&at).map_err(|error| failed("make", &at, error))?;
+    std::fs::create_dir_all(&at).map_err(|error| failed("create", &at, error))?;
     let folder = format!("/proc/self/fd/{}", folder.as_raw_fd());
     mount_bind(folder, &at).map_err(|error| failed("mount the volume on", &at, error))?;
     if limits != Limits::default() {
@@ -190,7 +194,7 @@ fn publish(mount: &Path, id: &str, target: &Path, limits: Limits) -> Result<(), 
         flags.set(MountFlags::NOEXEC, limits.no_programs);
         if let Err(error) = mount_remount(&at, flags, c"") {
             let _ = unmount(&at);
-            return Err(failed("limit the mount on", &at, error));
+            return Err(failed("set the mount options of", &at, error));
         }
     }
     tracing::info!(id, at = %at.display(), ?limits, "mounted");
@@ -215,7 +219,7 @@ fn usage(path: &Path) -> Result<UsageReply, Status> {
     if mounted_at(&at)?.is_none() {
         return Err(Status::not_found(format!("no volume is mounted on {}", path.display())));
     }
-    let found = statvfs(&at).map_err(|error| failed("look at", &at, error))?;
+    let found = statvfs(&at).map_err(|error| failed("read the usage of", &at, error))?;
     let usage = |unit: Unit, each: u64, total: u64, free: u64| {
         let whole = |count: u64| i64::try_from(count.saturating_mul(each)).unwrap_or(i64::MAX);
         Usage {
@@ -234,7 +238,7 @@ impl node_server::Node for Node {
     async fn node_publish_volume(&self, request: Request<PublishRequest>) -> Result<Response<Empty>, Status> {
         let wanted = request.into_inner();
         let id = wanted.id.clone();
-        logged("mounted", &id, self.publish(wanted).await)?;
+        logged("mount", &id, self.publish(wanted).await)?;
         Ok(Response::new(Empty {}))
     }
 
@@ -244,7 +248,7 @@ impl node_server::Node for Node {
     ) -> Result<Response<Empty>, Status> {
         let PublishedVolume { id, path } = request.into_inner();
         required(&id, "volume")?;
-        logged("unmounted", &id, self.work(&path, unpublish).await)?;
+        logged("unmount", &id, self.work(&path, unpublish).await)?;
         Ok(Response::new(Empty {}))
     }
 

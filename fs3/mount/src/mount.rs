@@ -18,22 +18,22 @@ use std::time::{Duration, Instant};
 /// What programs may do on a mount, and what it keeps.
 #[derive(clap::Args, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct How {
-    /// Refuse changes
+    /// Mount read-only
     #[arg(long)]
     pub read_only: bool,
-    /// Run no programs from it
+    /// Do not allow executing programs from the mount
     #[arg(long)]
     pub no_exec: bool,
-    /// Keep access times: a file's first read after a change counts, and one a day
+    /// Update a file's access time on the first read after a change, and otherwise once a day
     #[arg(long)]
     pub relatime: bool,
-    /// Take requests from /dev/fuse also where the kernel offers io_uring
+    /// Receive FUSE requests through /dev/fuse even if the kernel supports io_uring
     #[arg(long)]
     pub no_io_uring: bool,
-    /// Take the place of the mount that is there, as `ff fs remount` does it
+    /// Replace the existing mount, as `ff fs remount` does
     #[arg(long, hide = true, requires = "foreground")]
     pub replace: bool,
-    /// Have the process of that mount hand it over, if it can
+    /// Ask the existing mount's process for a live handover, if it supports one
     #[arg(long, hide = true, requires = "replace")]
     pub take_over: bool,
 }
@@ -54,7 +54,7 @@ impl How {
     /// What a process that serves a mount was started with.
     pub(crate) fn of(process: &ProcessRecord) -> Result<Self> {
         let line = fs::read(format!("/proc/{}/cmdline", process.pid))
-            .with_context(|| format!("the mount on {} has just ended", process.address))?;
+            .with_context(|| format!("the process of the mount on {} has exited", process.address))?;
         let mut how = Self::default();
         for (flag, is_set) in how.flags() {
             *is_set = line.split(|byte| *byte == 0).any(|word| word == flag.as_bytes());
@@ -71,7 +71,7 @@ pub(crate) fn mount_command(
     mut how: How,
 ) -> Result<(Command, PathBuf)> {
     let logs = StateDir::at(state).logs();
-    fs::create_dir_all(&logs).with_context(|| format!("cannot make {}", logs.display()))?;
+    fs::create_dir_all(&logs).with_context(|| format!("cannot create {}", logs.display()))?;
     let log = logs.join("mount.log");
     let mut command = detached(ff, &log)?;
     // The folder and the files of whoever typed the command may be on the very mount, which would then be in use for ever.
@@ -119,12 +119,12 @@ impl MountProcess {
             }
             if let Some(status) = child.try_wait()? {
                 let text = fs::read_to_string(&log_path).unwrap_or_default();
-                let last = text.lines().last().unwrap_or("it said nothing");
+                let last = text.lines().last().unwrap_or("it logged no error");
                 bail!("mounting {} failed ({status}): {last}", mountpoint.display());
             }
             if started.elapsed() > Duration::from_secs(30) {
                 let _ = child.kill();
-                bail!("mounting {} takes too long; see {}", mountpoint.display(), log_path.display());
+                bail!("mounting {} timed out; see {}", mountpoint.display(), log_path.display());
             }
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -137,7 +137,7 @@ impl MountProcess {
 
     /// Sends a signal to the process that serves it.
     pub fn signal(&self, signal: i32) -> Result<()> {
-        let child = self.child.as_ref().context("the mount was left to itself")?;
+        let child = self.child.as_ref().context("the mount process was detached")?;
         // SAFETY: kill takes no pointers; the child is not reaped as long as this value holds it.
         match unsafe { libc::kill(child.id() as i32, signal) } {
             0 => Ok(()),
@@ -205,7 +205,7 @@ pub struct MountEntry {
 /// Makes the folder for a mount where nothing is. What a killed process has left there cannot be made again.
 pub(crate) fn make_folder(mountpoint: &Path) -> Result<()> {
     if fs::symlink_metadata(mountpoint).is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
-        fs::create_dir_all(mountpoint).with_context(|| format!("cannot make {}", mountpoint.display()))?;
+        fs::create_dir_all(mountpoint).with_context(|| format!("cannot create {}", mountpoint.display()))?;
     }
     Ok(())
 }
@@ -215,14 +215,14 @@ pub fn place(dir: &Path) -> Result<PathBuf> {
     match real_path(dir) {
         Ok(dir) => Ok(dir),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(std::path::absolute(dir)?),
-        Err(error) => Err(error).with_context(|| format!("cannot look at {}", dir.display())),
+        Err(error) => Err(error).with_context(|| format!("cannot access {}", dir.display())),
     }
 }
 
 /// The fs3 mounts that this process can see.
 pub fn mounts() -> Result<Vec<MountEntry>> {
     Ok(parse_mountinfo(
-        &fs::read_to_string("/proc/self/mountinfo").context("cannot read the table of mounts")?,
+        &fs::read_to_string("/proc/self/mountinfo").context("cannot read /proc/self/mountinfo")?,
     ))
 }
 
@@ -270,7 +270,8 @@ pub(crate) fn unescape(text: &str) -> String {
 /// Unmounts `mountpoint`. If it is in use, takes it out of the tree at once and lets the kernel finish
 /// when its last file is closed; returns who uses it.
 pub fn unmount(mountpoint: &Path) -> Result<Vec<User>> {
-    let path = CString::new(mountpoint.as_os_str().as_bytes()).context("a path cannot hold a NUL")?;
+    let path = CString::new(mountpoint.as_os_str().as_bytes())
+        .context("cannot unmount a path that contains a NUL byte")?;
     let mut in_use = Vec::new();
     for flags in [0, libc::MNT_DETACH] {
         // SAFETY: `path` is a NUL-terminated string that outlives the call.
@@ -329,9 +330,9 @@ const STATS_XATTR: &str = "user.firefly.stats";
 pub fn stats(mountpoint: &Path) -> Result<MountStats> {
     let mut value = vec![0u8; 64 << 10];
     let length = rustix::fs::getxattr(mountpoint, STATS_XATTR, &mut value).with_context(|| {
-        format!("{} does not tell its counters: is it an fs3 mount?", mountpoint.display())
+        format!("cannot read the statistics of {}: is it an fs3 mount?", mountpoint.display())
     })?;
-    serde_json::from_slice(&value[..length]).context("the mount's counters are malformed")
+    serde_json::from_slice(&value[..length]).context("the mount returned malformed statistics")
 }
 
 /// How long a mount may take to publish what it holds, once its cluster is to be stopped.
@@ -360,7 +361,7 @@ impl Recorded {
             address: mountpoint.display().to_string(),
         };
         let dir = StateDir::at(state).records();
-        fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let path = dir.join(format!("{}.json", record.name));
         // Whole or not at all: another process waits for it.
         let new = path.with_extension("new");

@@ -64,7 +64,8 @@ impl Request {
                             (own, _) if own.starts_with("x-") || own.starts_with("comment") => {}
                             (other, _) => {
                                 return Err(Usage(format!(
-                                    "fs3 has no mount option {other:?}: ro, noexec, relatime, no_io_uring and retry=MINUTES are there"
+                                    "unknown fs3 mount option {other:?}; supported options are ro, noexec, \
+                                     relatime, no_io_uring and retry=MINUTES"
                                 )));
                             }
                         }
@@ -79,7 +80,7 @@ impl Request {
             }
         }
         let [state, dir] = <[PathBuf; 2]>::try_from(places)
-            .map_err(|_| Usage("mount.fs3 needs the folder with cluster.toml, and where to mount".into()))?;
+            .map_err(|_| Usage("mount.fs3 needs two arguments: the directory that contains cluster.toml, and the mount point".into()))?;
         Ok(Self { state, dir, how, patience, fake })
     }
 
@@ -110,7 +111,7 @@ impl Request {
             }
             let reason = format!("{error:#}");
             if reason != said {
-                eprintln!("mount.fs3: {reason}; trying again");
+                eprintln!("mount.fs3: {reason}; retrying");
                 said = reason;
             }
             tokio::time::sleep(Duration::from_secs(2)).await;
@@ -123,7 +124,7 @@ async fn answers(context: &Context) -> Result<()> {
     let table = routing(&mut context.manager().await?).await?;
     ensure!(
         table.nodes.iter().any(|node| node.role() == NodeRole::Meta && node.alive),
-        "no meta server runs"
+        "no metadata server is running"
     );
     Ok(())
 }

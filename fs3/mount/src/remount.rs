@@ -40,13 +40,13 @@ pub fn replace(ff: &Path, state: &Path, before: &ProcessRecord, anew: bool) -> R
         command.stdout(Stdio::piped()).spawn().with_context(|| format!("cannot start {}", ff.display()));
     let heard = started.and_then(|mut child| {
         if let Err(error) = join_unit(before.pid, child.id()) {
-            tracing::warn!(%error, "the new process does not belong to systemd's unit of the mount");
+            tracing::warn!(%error, "cannot move the new mount process into the mount's systemd unit");
         }
         hear(&mut child, &log)
     });
     heard.map_err(|error| match runs() {
-        true => anyhow!("{} goes on as before: {error:#}", before.address),
-        false => anyhow!("{} has lost its process: {error:#}", before.address),
+        true => anyhow!("cannot remount {}; the previous process still serves it: {error:#}", before.address),
+        false => anyhow!("cannot remount {}, and its previous process has exited: {error:#}", before.address),
     })
 }
 
@@ -59,7 +59,7 @@ fn hear(child: &mut Child, log: &Path) -> Result<Way> {
     });
     let Ok(line) = told.recv_timeout(PATIENCE) else {
         child.kill()?;
-        bail!("the new process takes too long; see {}", log.display());
+        bail!("the new mount process timed out; see {}", log.display());
     };
     match serde_json::from_str::<Result<Way, String>>(&line?) {
         Ok(Ok(way)) => Ok(way),
@@ -69,7 +69,7 @@ fn hear(child: &mut Child, log: &Path) -> Result<Way> {
         }
         Err(_) => {
             child.kill()?;
-            bail!("the new process has ended ({}); see {}", child.wait()?, log.display())
+            bail!("the new mount process exited ({}); see {}", child.wait()?, log.display())
         }
     }
 }

@@ -19,8 +19,8 @@ use tonic::transport::server::TcpIncoming;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MetricsSettings {
-    /// Address of `/metrics`, `/livez` and `/readyz`, which answer everybody who reaches them. Default: this machine's
-    /// loopback address only, with the first free port from 7600 on.
+    /// Address of `/metrics`, `/livez` and `/readyz`. They require no authentication. Default: loopback only, on the
+    /// first free port from 7600.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen: Option<SocketAddr>,
 }
@@ -49,7 +49,7 @@ impl Endpoint {
         let listener = match bind(settings.listen).await {
             Ok(listener) => listener,
             Err(error) => {
-                tracing::error!(%error, at = ?settings.listen, "nobody can ask for metrics: the address cannot be used");
+                tracing::error!(%error, at = ?settings.listen, "cannot listen for metrics requests; continuing without metrics (check `listen` in [metrics])");
                 return Ok(endpoint);
             }
         };
@@ -64,16 +64,16 @@ impl Endpoint {
         tokio::spawn(async move {
             server
                 .await
-                .unwrap_or_else(|error| tracing::error!(%error, "nobody can ask for metrics any more"));
+                .unwrap_or_else(|error| tracing::error!(%error, "the metrics endpoint failed; restart the process to restore it"));
         });
-        tracing::info!(%at, "metrics are there");
+        tracing::info!(%at, "serving metrics");
         if let Some(file) = file {
             if at.ip().is_unspecified() {
                 at.set_ip(Ipv4Addr::LOCALHOST.into());
             }
             // On a full disk the process matters more.
             if let Err(error) = tell(&file, at) {
-                tracing::warn!(%error, "Prometheus does not learn of it: cannot write {}", file.display());
+                tracing::warn!(%error, "cannot write {}; Prometheus will not discover this process", file.display());
             }
             endpoint.file = Some(file);
         }
@@ -149,7 +149,7 @@ fn readiness(has_begun: bool) -> Response {
     let is_ready = has_begun && standings.iter().all(|(_, standing)| standing.is_ready());
     let mut said: String = standings.iter().map(|(role, standing)| format!("{role}: {standing}\n")).collect();
     if !has_begun {
-        said += "not all has been started yet\n";
+        said += "startup is not complete\n";
     }
     let status = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (status, said).into_response()

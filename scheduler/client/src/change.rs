@@ -20,7 +20,9 @@ pub async fn next_change(
         let opened = Instant::now();
         let why = match changes.message().await {
             Ok(Some(job)) => return Ok(job),
-            Ok(None) => anyhow::anyhow!("the scheduler went away; {job} goes on as it was asked to"),
+            Ok(None) => anyhow::anyhow!(
+                "lost the connection to the scheduler while waiting for {job}; the request stays in effect"
+            ),
             Err(status) => sentence(&status),
         };
         // The scheduler was stopped or lost: another one leads, or this one is back soon.

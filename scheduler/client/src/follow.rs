@@ -25,7 +25,7 @@ pub async fn follow(context: &Context, request: LogsRequest, printer: &mut Print
         // scheduler outage may last.
         let begun = *outage.get_or_insert_with(|| {
             eprintln!(
-                "ff: the scheduler does not answer; {} goes on, waiting to follow it again",
+                "ff: the scheduler is not responding; {} continues, reconnecting to its output",
                 request.job
             );
             Instant::now()
@@ -82,7 +82,7 @@ async fn follow_once(
                 if is_final(&job) {
                     return Ok(());
                 }
-                return Err((anyhow::anyhow!("the log broke off"), true));
+                return Err((anyhow::anyhow!("the log stream ended before the job finished"), true));
             }
             Ok(None) => return Ok(()),
             Err(status) => return Err((sentence(&status), retryable(&status))),

@@ -49,15 +49,17 @@ impl FromStr for Nodes {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is no number of nodes: write 4, or 2:8 for any number from 2 to 8");
+        let wrong = || {
+            format!("invalid node count {text:?}: use a number such as 4, or 2:8 for any number from 2 to 8")
+        };
         let number = |text: &str| text.trim().parse::<u32>().map_err(|_| wrong());
         let (least, most) = match text.split_once(':') {
             None => (number(text)?, None),
             Some((least, most)) => (number(least)?, Some(number(most)?)),
         };
         match most {
-            _ if least == 0 => Err("a job has at least 1 node".into()),
-            Some(most) if most < least => Err(format!("the smaller number goes first: {most}:{least}")),
+            _ if least == 0 => Err("a job needs at least 1 node".into()),
+            Some(most) if most < least => Err(format!("the minimum must come first: {most}:{least}")),
             Some(most) if most > least => Ok(Self { least, most }),
             _ => Ok(Self { least, most: 0 }),
         }

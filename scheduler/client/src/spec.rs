@@ -63,12 +63,12 @@ const PRIORITIES: [(&str, i32); 7] = [
 /// What a job asks for; shared by `ff run` and `ff job submit`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct SpecArgs {
-    /// Nodes that the job runs on, all or none [default: 1]
+    /// Number of nodes, allocated all at once [default: 1]
     ///
-    /// Jobs of several nodes get whole nodes. A job of one node shares it unless --exclusive.
+    /// A multi-node job gets whole nodes. A single-node job shares its node unless --exclusive is given.
     ///
-    /// With a range like 2:8 the job waits for 2 nodes, starts on up to 8, and goes on with more or fewer after a fault
-    /// or a suspension. It gets more while it runs only if it can be suspended (--suspendable).
+    /// A range such as 2:8 makes the job elastic: it waits for 2 nodes and starts on up to 8. It may resume on more or
+    /// fewer after a failure or suspension. It grows while running only if it is --suspendable.
     #[arg(short = 'n', long, value_name = "NODES")]
     pub nodes: Option<Nodes>,
 
@@ -76,19 +76,18 @@ pub struct SpecArgs {
     #[arg(short = 'r', long, value_name = "RANKS", value_parser = clap::value_parser!(u32).range(1..))]
     pub ranks_per_node: Option<u32>,
 
-    /// Jobs of higher priority go first: a name or a number [default: normal]
+    /// Priority, as a name or a number; higher starts first [default: normal]
     ///
-    /// Names: extreme (50), very-high (40), high (30), above-normal (20), normal (10),
-    /// below-normal (5), low (0). Jobs that can be suspended may have to give way to higher ones;
-    /// `ff job policy` shows the site's rules.
+    /// Names: extreme (50), very-high (40), high (30), above-normal (20), normal (10), below-normal (5), low (0).
+    /// Suspendable jobs may be preempted by jobs of higher priority. `ff job policy` shows the site's rules.
     #[arg(short = 'p', long, allow_negative_numbers = true, value_parser = priority)]
     pub priority: Option<i32>,
 
-    /// Name of the job; several may share one, and commands take the newest [default: the program's]
+    /// Job name; if several jobs share it, commands select the newest [default: the program's name]
     #[arg(long)]
     pub name: Option<String>,
 
-    /// Pool of nodes to run on, as `ff node ls` names them [default: nodes without a group]
+    /// Node group to run on, as listed by `ff node ls` [default: nodes without a group]
     #[arg(short = 'g', long, value_name = "GROUP", help_heading = "Resources")]
     pub group: Option<String>,
 
@@ -102,7 +101,7 @@ pub struct SpecArgs {
     )]
     pub gpus: u32,
 
-    /// Processor cores on each node
+    /// CPU cores on each node
     #[arg(
         long,
         default_value_t = 0,
@@ -112,7 +111,7 @@ pub struct SpecArgs {
     )]
     pub cores: u32,
 
-    /// Memory on each node, for example 64GiB. On a node that it shares, the job gets no more
+    /// Memory on each node, for example 64GiB. On a shared node, this is the job's limit
     #[arg(
         long,
         default_value = "0",
@@ -122,10 +121,10 @@ pub struct SpecArgs {
     )]
     pub memory: ByteSize,
 
-    /// A /tmp on each node that only this job has, of this size, for example 200GiB; gone with the job
+    /// Size of a private /tmp on each node, for example 200GiB; deleted with the job
     ///
-    /// It is on the node's disk, and its room is the job's from the start. Each attempt begins with an empty one. Without it
-    /// jobs share the node's /tmp, unless the site gives each one of its own.
+    /// The space is reserved on the node's disk when the job starts. Each attempt begins with an empty /tmp. Without
+    /// this option, jobs share the node's /tmp, unless the site gives every job a private one.
     #[arg(
         long,
         default_value = "0",
@@ -135,34 +134,34 @@ pub struct SpecArgs {
     )]
     pub tmp: ByteSize,
 
-    /// A whole node, also for a job of one node
+    /// Allocate a whole node, even for a single-node job
     #[arg(long, help_heading = "Resources")]
     pub exclusive: bool,
 
-    /// Only on these nodes: ids or host names, as `ff node ls` shows them
+    /// Run only on these nodes: IDs or host names, as listed by `ff node ls`
     #[arg(long, value_name = "NODE", value_delimiter = ',', help_heading = "Resources")]
     pub on: Vec<String>,
 
-    /// Never on these nodes
+    /// Exclude these nodes
     #[arg(long, value_name = "NODE", value_delimiter = ',', help_heading = "Resources")]
     pub not_on: Vec<String>,
 
-    /// Never on nodes of several zones, even if the site allows it
+    /// Keep all nodes in one network zone, even if the site allows spanning zones
     #[arg(long, help_heading = "Resources")]
     pub one_zone: bool,
 
-    /// The job saves and exits when it is asked to, and goes on from there later
+    /// Allow preemption: on request, the job saves a checkpoint and exits, and it resumes later
     ///
-    /// Such a job may also use idle nodes beyond its owner's quota, or nodes that others wait for,
-    /// and gives way when they are needed. With a time (`--suspendable=120`, `--suspendable=5m`) it
-    /// has so long to save; without, what the site grants. How a job is asked: `firefly.job` in
-    /// Python, or the files in $FIREFLY_CONTROL; see docs/jobs.md, "Preemption".
+    /// A suspendable job may also use idle nodes beyond its owner's quota, or nodes reserved for other jobs. It is
+    /// preempted when they are needed. TIME (`--suspendable=120`, `--suspendable=5m`) is how long it may take to save;
+    /// the site sets the default. The job receives the request through `firefly.job` in Python, or through the files in
+    /// $FIREFLY_CONTROL. See docs/jobs.md, "Preemption".
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "0", help_heading = "Scheduling")]
     pub suspendable: Option<Span>,
 
-    /// End the job when it has run so long, over all attempts: 90s, 30m, 12h, 7d, 1-12:00:00
+    /// Maximum run time over all attempts: 90s, 30m, 12h, 7d, 1-12:00:00
     ///
-    /// A number without a unit is seconds; under Slurm's names (`sbatch`, `srun`) it is minutes.
+    /// A number without a unit is seconds. In `sbatch` and `srun`, it is minutes.
     #[arg(
         short = 't',
         long,
@@ -172,29 +171,29 @@ pub struct SpecArgs {
     )]
     pub time_limit: Option<Limit>,
 
-    /// Start the job again when it tells of no new step for so long: it counts as hung
+    /// Treat the job as hung and restart it if it reports no new step for this long
     #[arg(long, value_name = "TIME", help_heading = "Scheduling")]
     pub progress_timeout: Option<Span>,
 
-    /// How long the job is expected to run; only sites that put short jobs first look at it
+    /// Expected run time; used only by sites that schedule short jobs first
     #[arg(long, value_name = "TIME", help_heading = "Scheduling")]
     pub expect: Option<Span>,
 
-    /// Start after this job has succeeded; with `:end` after it has ended, with `:fail` only if it fails. May be repeated
+    /// Start after JOB succeeds; with `:end`, after it finishes; with `:fail`, only if it fails. May be repeated
     ///
-    /// JOB is an id or a name; that of an array means all of it, `j12[3]` one job in it. If a job that must
-    /// succeed does not, this one fails without having run.
+    /// JOB is an ID or a name. An array's ID means the whole array, and `j12[3]` one job in it. If a job that must
+    /// succeed does not, this job fails without running.
     #[arg(long, value_name = "JOB[:end|:fail]", help_heading = "Scheduling")]
     pub after: Vec<Predecessor>,
 
-    /// Submit many equal jobs as one: so many, or one for each number in a list like 0-99:4 or 1,3,7
+    /// Submit a job array: a number of jobs, or a list of indices such as 0-99:4 or 1,3,7
     ///
-    /// Each finds its number in FIREFLY_ARRAY_INDEX; `100` counts from 0 to 99. With `%M` behind it, at most M
-    /// run at a time. All have one id, and commands take it for all of them, `j12[3]` for one.
+    /// Each job finds its index in FIREFLY_ARRAY_INDEX; `100` means 0 to 99. With `%M`, at most M jobs run at a time.
+    /// The array has one ID, such as `j12`, and `j12[3]` selects one job in it.
     #[arg(long, value_name = "NUMBERS[%M]", help_heading = "Scheduling")]
     pub array: Option<Array>,
 
-    /// Place among your own jobs of this priority: lower goes first
+    /// Position among your own jobs of the same priority; lower starts first
     #[arg(
         long,
         default_value_t = 0,
@@ -209,34 +208,34 @@ pub struct SpecArgs {
     #[arg(long, help_heading = "Scheduling")]
     pub hold: bool,
 
-    /// File that also gets what the job writes, made with your rights on the job's nodes
+    /// Also write the job's output to this file, created with your permissions on the job's nodes
     ///
-    /// Names are as in Slurm: %j is the job, %A the array and %a the number in it, %x the job's name, %u the user,
-    /// %t the rank, %n the node of the job and %N its host; `%4j` fills up with zeros. A relative name is one in the
-    /// job's folder. The file begins anew with the job; restarts go on at its end.
+    /// Patterns are as in Slurm: %j job ID, %A array ID, %a array index, %x job name, %u user, %t rank, %n node index
+    /// in the job, %N host name. `%4j` pads with zeros. A relative path starts at the job's working directory. The file
+    /// is truncated when the job first starts, and restarts append to it.
     #[arg(short = 'o', long, value_name = "FILE")]
     pub output: Option<String>,
 
-    /// The same for standard error alone [default: it goes with the rest]
+    /// Write standard error to this file, with the patterns of --output [default: the --output file]
     #[arg(long, value_name = "FILE")]
     pub error: Option<String>,
 
-    /// Variable for the job: `NAME=VALUE`, or `NAME` to pass on the caller's. May be repeated
+    /// Environment variable for the job: `NAME=VALUE`, or `NAME` to pass on your value. May be repeated
     ///
-    /// Without it, the job gets the caller's PATH, LD_LIBRARY_PATH, PYTHONPATH, VIRTUAL_ENV, CONDA_*,
-    /// LANG, LC_ALL, TZ, TERM and what begins with FIREFLY_, TORCH_, NCCL_, OMP_ or CUDA_.
+    /// By default, the job gets your PATH, LD_LIBRARY_PATH, PYTHONPATH, VIRTUAL_ENV, CONDA_*, LANG, LC_ALL, TZ and
+    /// TERM, and variables that begin with FIREFLY_, TORCH_, NCCL_, OMP_ or CUDA_.
     #[arg(short = 'e', long = "env", value_name = "NAME[=VALUE]")]
     pub env: Vec<String>,
 
-    /// Restarts after failures of the job itself; faults of nodes do not count
+    /// Maximum number of restarts after the job itself fails; node failures do not count
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub max_restarts: u32,
 
-    /// Seconds between SIGTERM and SIGKILL when the job is ended
+    /// Seconds between SIGTERM and SIGKILL when the job is stopped
     #[arg(long, default_value_t = 10.0, value_name = "SECONDS")]
     pub grace: f64,
 
-    /// Folder to run in, the same on every node [default: the current one]
+    /// Working directory, the same on every node [default: the current directory]
     #[arg(short = 'w', long, value_name = "DIR")]
     pub workdir: Option<std::path::PathBuf>,
 }
@@ -247,7 +246,7 @@ pub fn priority(text: &str) -> Result<i32, String> {
     let names: Vec<&str> = PRIORITIES.iter().map(|(name, _)| *name).collect();
     named
         .or_else(|| text.parse().ok())
-        .ok_or_else(|| format!("give a number, or one of {}", names.join(", ")))
+        .ok_or_else(|| format!("expected a number, or one of {}", names.join(", ")))
 }
 
 /// The priority as people say it.
@@ -264,7 +263,8 @@ impl FromStr for Span {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is no time: write 90s, 30m, 12h, 7d or 1-12:00:00");
+        let wrong =
+            || format!("invalid duration {text:?}: use a form such as 90s, 30m, 12h, 7d or 1-12:00:00");
         if let Some(seconds) = clock(text) {
             return Ok(Self(Duration::from_secs(seconds)));
         }
@@ -331,12 +331,12 @@ impl FromStr for Predecessor {
             Some((job, "end")) => (job, true, false),
             Some((job, "fail")) => (job, true, true),
             Some((job, other)) if job.parse::<JobId>().is_ok() => {
-                return Err(format!("{other:?} after the colon: only `end` and `fail` are known"));
+                return Err(format!("invalid condition {other:?}: only `end` and `fail` are supported"));
             }
             _ => (text, false, false),
         };
         if job.is_empty() {
-            return Err("which job? Write its name or id: j3 or j3:end".into());
+            return Err("missing job name or ID: use a form such as j3 or j3:end".into());
         }
         // The number is for schedulers of the release before, which know no names here.
         let job_id = job.parse::<JobId>().unwrap_or_default().0;
@@ -366,7 +366,8 @@ impl FromStr for Array {
         let number = |text: &str| text.parse().ok().filter(|n| *n > 0);
         let wrong = || {
             format!(
-                "{text:?} is no array: write 100, a list like 0-99:4 or 1,3,7, or 100%10 for at most 10 at a time"
+                "invalid array {text:?}: use a count such as 100, a list such as 0-99:4 or 1,3,7, or 100%10 \
+                 to run at most 10 at a time"
             )
         };
         let parallel = parallel.map_or(Some(0), number).ok_or_else(wrong)?;
@@ -389,10 +390,10 @@ impl SpecArgs {
     /// The wire's form; checks what only the caller's side can know.
     pub fn to_spec(&self, command: Vec<String>) -> Result<JobSpec> {
         if command.first().is_none_or(String::is_empty) {
-            return Err(Usage("which command?".into()).into());
+            return Err(Usage("missing command to run".into()).into());
         }
         if !(0.0..=3600.0).contains(&self.grace) {
-            return Err(Usage("--grace is from 0 to 3600 seconds".into()).into());
+            return Err(Usage("--grace must be between 0 and 3600 seconds".into()).into());
         }
         if let Some(Limit { span, bare: true }) = self.time_limit {
             eprintln!(
@@ -407,7 +408,7 @@ impl SpecArgs {
         };
         let working_directory = match &self.workdir {
             Some(dir) => std::path::absolute(dir)?,
-            None => std::env::current_dir().context("the current folder is gone: say --workdir")?,
+            None => std::env::current_dir().context("cannot read the current directory: pass --workdir")?,
         };
         let mut env: HashMap<String, String> = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
@@ -418,7 +419,9 @@ impl SpecArgs {
                 Some((name, value)) => (name, value.to_owned()),
                 None => {
                     let value = std::env::var(item).map_err(|_| {
-                        Usage(format!("--env {item}: the variable is not set here (or write {item}=VALUE)"))
+                        Usage(format!(
+                            "--env {item}: the variable is not set; set it, or use --env {item}=VALUE"
+                        ))
                     })?;
                     (item.as_str(), value)
                 }
@@ -429,7 +432,7 @@ impl SpecArgs {
         let working_directory = working_directory
             .into_os_string()
             .into_string()
-            .map_err(|_| Usage("the working folder's name is not UTF-8".into()))?;
+            .map_err(|_| Usage("the path of the working directory is not valid UTF-8".into()))?;
         // The folder's own signs are no pattern.
         let place = working_directory.replace('%', "%%");
         let file = |name: &Option<String>| match name.as_deref() {

@@ -54,7 +54,7 @@ pub async fn attend(context: &Context, mut spec: JobSpec, manner: Manner) -> Res
         () = tell_wait(context, id, pty), if !json => {}
         () = passed => {}
         _ = tokio::signal::ctrl_c() => {
-            eprintln!("\nff: not following {id} any more; it goes on. Follow: ff job logs -f {id}   Stop: ff job stop {id}");
+            eprintln!("\nff: detached from {id}, which continues. Follow: ff job logs -f {id}   Stop: ff job stop {id}");
             return Ok(ExitCode::from(EXIT_DETACHED));
         }
     }
@@ -90,7 +90,7 @@ async fn tell_wait(context: &Context, id: JobId, pty: bool) {
     {
         // A terminal that passes on every key begins no new line by itself.
         let end = if pty { "\r" } else { "" };
-        eprintln!("ff: {id} waits:{end}");
+        eprintln!("ff: {id} is waiting:{end}");
         for line in why.lines {
             eprintln!("ff:   {line}{end}");
         }

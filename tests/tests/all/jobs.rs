@@ -59,7 +59,7 @@ fn jobs_are_held_reordered_explained_suspended_and_run_again() {
         json(&cluster, &["job", "acct", "--until", "2020-01-01", "--since", "2019-12-01"]),
         Value::Array(vec![])
     );
-    cluster.ff(&["job", "acct", "--since", "1d", "--until", "2d"]).fails(1, "no day is in between");
+    cluster.ff(&["job", "acct", "--since", "1d", "--until", "2d"]).fails(1, "is after --until");
 
     // Invalid requests are rejected with a reason.
     cluster.ff(&["job", "suspend", "j3"]).fails(1, "is not running");
@@ -331,7 +331,7 @@ fn run_reports_why_it_waits_and_returns_the_programs_exit_code() {
     waits.env("FIREFLY_STATE", cluster.local.state()).args(["run", "-n", "2", "--", "true"]);
     let mut waits = waits.stderr(std::fs::File::create(&errors).unwrap()).spawn().unwrap();
     let printed = || std::fs::read_to_string(&errors).unwrap();
-    eventually("`ff run` reports that the job is waiting", || printed().contains("waits:"));
+    eventually("`ff run` reports that the job is waiting", || printed().contains("is waiting:"));
     std::fs::write(script.with_extension("go"), "").unwrap();
     assert!(waits.wait().unwrap().success());
     assert!(printed().contains("must finish first"), "{}", printed());

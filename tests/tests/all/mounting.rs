@@ -242,7 +242,7 @@ fn an_fstab_mount_waits_for_a_metadata_server_that_starts_after_the_manager() {
     mount.arg(cluster.local.state()).arg(&at).stdout(Stdio::null()).stderr(File::create(&log).unwrap());
     let mut mount = mount.spawn().unwrap();
     eventually("the mount helper prints a line", || fs::read_to_string(&log).unwrap().contains('\n'));
-    assert_eq!(fs::read_to_string(&log).unwrap(), "mount.fs3: no meta server runs; trying again\n");
+    assert_eq!(fs::read_to_string(&log).unwrap(), "mount.fs3: no metadata server is running; retrying\n");
     cluster.up();
     assert!(mount.wait().unwrap().success() && is_mounted(&at));
     cluster.ff(&["fs", "umount", at.to_str().unwrap()]).ok();

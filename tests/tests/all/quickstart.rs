@@ -25,8 +25,8 @@ fn assert_shows_everything(run: Ran) -> String {
         "SIGKILL to storage server n4",
         "resuming",
         "longest pause",
-        "another one leads",
-        "whole again",
+        "a new leader took over",
+        "healthy again",
         "through fs3",
         "allreduce",
     ] {
@@ -79,7 +79,7 @@ fn torch_shows_everything() {
     let dir = tempfile::tempdir().unwrap();
     let state = dir.path().join("qs");
     let out = assert_shows_everything(ran(quickstart(&state, &["--python", python.to_str().unwrap()])));
-    assert!(out.contains("the same bits as without a stop"), "{out}");
+    assert!(out.contains("bitwise identical to an uninterrupted run"), "{out}");
     assert_nothing_left(&state);
 }
 
@@ -107,7 +107,8 @@ fn a_folder_in_use_is_refused_before_anything_starts() {
     let Some(digits) = digits() else { return };
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("thesis.tex"), "years of work").unwrap();
-    ran(quickstart(dir.path(), &["--native", "--digits", digits.to_str().unwrap()])).fails(1, "in use");
+    ran(quickstart(dir.path(), &["--native", "--digits", digits.to_str().unwrap()]))
+        .fails(1, "does not belong to a quickstart");
     assert_eq!(std::fs::read(dir.path().join("thesis.tex")).unwrap(), b"years of work");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
 }

@@ -120,7 +120,7 @@ fn chained_jobs_honour_begin_times_and_singleton_and_share_an_output_file() {
     assert_eq!(std::fs::read_to_string(work_dir.join("piped")).unwrap(), "read\n");
 
     std::fs::write(work_dir.join("bad.sh"), "#!/bin/sh\n#SBATCH -J my job\ntrue\n").unwrap();
-    tool(&cluster, &work_dir, &["sbatch", "bad.sh"]).fails(2, "\"job\" is no option");
+    tool(&cluster, &work_dir, &["sbatch", "bad.sh"]).fails(2, "\"job\" is not an option");
 }
 
 #[test]
@@ -294,7 +294,7 @@ fn scancel_signals_the_steps_the_script_or_both_without_ending_the_job() {
     assert!(cluster.ff(&["audit", "j1"]).ok().contains("signal"));
 
     run(&["scancel", "-s", "USR1", "2"]).fails(1, "is not running");
-    run(&["scancel", "-s", "USR3", "1"]).fails(2, "no signal");
+    run(&["scancel", "-s", "USR3", "1"]).fails(2, "invalid signal");
     assert!(cluster.local.kill_role("agent-2").unwrap());
     eventually("the node is marked as lost", || cluster.ff(&["node", "ls"]).ok().contains("lost"));
     run(&["scancel", "-s", "USR1", "1"]).fails(1, "n2 of j1 is not connected");
@@ -320,5 +320,5 @@ fn a_job_is_warned_before_its_time_limit() {
         run(&["scancel", job.trim()]).ok();
     }
     let printed = run(&["sbatch", "--signal=USR1", "--wrap", "true"]);
-    assert!(printed.code == 0 && printed.err.contains("unless the job has a time limit"), "{printed:?}");
+    assert!(printed.code == 0 && printed.err.contains("because the job has no time limit"), "{printed:?}");
 }

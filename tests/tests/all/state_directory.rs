@@ -95,7 +95,7 @@ fn a_role_that_cannot_start_does_not_block_the_others() {
     // Data of another cluster, for instance from a backup of its directory.
     cluster.local.stop(Duration::from_secs(10), |_| ()).unwrap();
     std::fs::write(cluster.local.state().join("meta/cluster"), format!("{:032x}", 7)).unwrap();
-    cluster.ff(&["up"]).fails(1, "meta holds data of cluster");
+    cluster.ff(&["up"]).fails(1, "meta: it holds data of cluster");
 }
 
 #[test]

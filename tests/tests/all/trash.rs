@@ -48,7 +48,7 @@ fn deleted_files_can_be_restored_until_the_trash_is_emptied() {
     fs::remove_file(here.join("early")).unwrap();
     assert!(trash(0, &["ls"]).ok().contains("`ff fs trash on`"));
     trash(0, &["restore", "/early"]).fails(1, "not in the trash");
-    trash(0, &["on", "--keep", "7 weeks"]).fails(2, "is no time");
+    trash(0, &["on", "--keep", "7 weeks"]).fails(2, "invalid duration");
     trash(0, &["on", "--keep", "99999d"]).fails(1, "3650 days");
     for name in ["ann", "bob"] {
         fs::create_dir(here.join(name)).unwrap();

@@ -16,19 +16,19 @@ const DAY_S: u64 = 86_400;
 /// What to add up.
 #[derive(clap::Args, Clone, Debug)]
 pub struct AcctArgs {
-    /// What gets lines of its own, as a list
+    /// Comma-separated fields to group by
     #[arg(long, value_enum, value_delimiter = ',', default_value = "user", value_name = "WHAT")]
     by: Vec<By>,
-    /// First day: a date, or how long ago. Days are those of UTC
+    /// First day (UTC): a date, or a duration before now
     #[arg(long, default_value = "30d", value_name = "DATE|TIME")]
     since: When,
-    /// Last day: a date, or how long ago
+    /// Last day (UTC): a date, or a duration before now
     #[arg(long, default_value = "0d", value_name = "DATE|TIME", hide_default_value = true)]
     until: When,
-    /// Only what this user's jobs used
+    /// Only this user's jobs
     #[arg(short = 'u', long, default_value = "", hide_default_value = true)]
     user: String,
-    /// Only what this job used, or this array: `j12`, or `j12[3]` for one job in it
+    /// Only this job or array: `j12`, or `j12[3]` for one job of an array
     #[arg(short = 'j', long, default_value = "", hide_default_value = true)]
     job: String,
 }
@@ -80,7 +80,7 @@ pub(super) async fn print(
     let (from_day, until_day) = (args.since.day(now_s), args.until.day(now_s));
     let (from, until) = (Date(from_day.into()), Date(until_day.into()));
     if from_day > until_day {
-        bail!("--since ({from}) is after --until ({until}): no day is in between");
+        bail!("--since ({from}) is after --until ({until})");
     }
     let by = |what| args.by.contains(&what);
     let request = AccountsRequest {
@@ -102,7 +102,7 @@ pub(super) async fn print(
         return Ok(());
     }
     if accounts.is_empty() {
-        println!("no job held anything from {from} to {until}");
+        println!("no usage from {from} to {until}");
         return Ok(());
     }
     let columns = args.by.iter().map(|by| match by {
@@ -125,7 +125,7 @@ pub(super) async fn print(
         shown.add_row(names.chain(sum.map(hours)).collect::<Vec<_>>());
     }
     println!("{shown}");
-    println!("from {from} to {until} (UTC); node hours are those of whole nodes");
+    println!("from {from} to {until} (UTC); node hours count only exclusively allocated nodes");
     Ok(())
 }
 

@@ -115,7 +115,9 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 pub(super) fn to_submit(spec: &SpecArgs, file: Option<&PathBuf>, command: &[String]) -> Result<Wanted> {
     let Some(path) = file else {
         if command.is_empty() {
-            return Err(Usage("give a command after `--`, or a file with -f".into()).into());
+            return Err(
+                Usage("nothing to submit: give a command after `--`, or a job file with -f".into()).into()
+            );
         }
         return Wanted::read(spec, command.to_vec());
     };

@@ -121,11 +121,11 @@ pub(super) fn print_status(job: &Job) {
         println!("  saved     step {} {}", job.saved_step, visible(&job.saved_path));
     }
     println!("  user      {} in {}", spec.user, visible(&spec.working_directory));
-    println!("  restarts  {} so far, {} allowed for failures of its own", job.restarts, spec.max_restarts);
+    println!("  restarts  {} so far, limit {} (node failures do not count)", job.restarts, spec.max_restarts);
     println!("  ran       {}", duration(ran(job)));
     println!("  submitted {} ago", duration(ms(now_ms().saturating_sub(job.submitted_unix_ms))));
     if !job.parts.is_empty() {
-        let mut parts = table(&["state", "jobs", "which"]);
+        let mut parts = table(&["state", "jobs", "indices"]);
         for part in &job.parts {
             parts.add_row([word(part.state()).to_owned(), part.jobs.to_string(), part.numbers.clone()]);
         }
@@ -135,7 +135,7 @@ pub(super) fn print_status(job: &Job) {
     }
     if job.attempts.is_empty() {
         if !is_final(job) {
-            println!("it has not been placed yet: `ff job why {id}` says why");
+            println!("the job has not been scheduled yet; `ff job why {id}` shows the reason");
         }
         return;
     }
@@ -151,8 +151,7 @@ pub(super) fn print_status(job: &Job) {
     }
     println!("{attempts}");
     if let Some(newest) = job.attempts.last() {
-        let mut ranks =
-            table(&["rank", "node", "state", "pid", "exit", "processor time", "memory", "at most"]);
+        let mut ranks = table(&["rank", "node", "state", "pid", "exit", "CPU time", "memory", "peak memory"]);
         for r in &newest.ranks {
             let exit = match (r.signal, r.exit_code) {
                 (Some(signal), _) => format!("signal {signal}"),
@@ -173,9 +172,9 @@ pub(super) fn print_status(job: &Job) {
 fn end_of(attempt: &Attempt) -> String {
     match &attempt.suspend {
         Some(s) if attempt.end_reason.is_empty() => match (s.saved_step, s.received) {
-            (Some(step), _) => format!("gives way, has saved step {step}: {}", s.reason),
-            (None, true) => format!("gives way, has seen the request: {}", s.reason),
-            (None, false) => format!("is asked to give way: {}", s.reason),
+            (Some(step), _) => format!("being suspended, saved step {step}: {}", s.reason),
+            (None, true) => format!("being suspended, request received: {}", s.reason),
+            (None, false) => format!("suspension requested: {}", s.reason),
         },
         _ => attempt.end_reason.clone(),
     }

@@ -117,7 +117,7 @@ impl Watched {
     }
 
     fn picture(&self) -> String {
-        let mut out = table(&["RANK", "NODE", "PROCESSORS", "", "MEMORY", "GPU", "", "GPU MEMORY"]);
+        let mut out = table(&["RANK", "NODE", "CPUS", "", "MEMORY", "GPU", "", "GPU MEMORY"]);
         let attempt = self.attempt();
         for rank in &attempt.ranks {
             let Some(course) = self.ranks.get(&rank.rank) else {
@@ -137,7 +137,7 @@ impl Watched {
             ]);
         }
         let wait = if self.ranks.is_empty() && !is_final(&self.job) {
-            "\nnodes tell every 10 seconds what ranks use\n"
+            "\nnodes report usage every 10 seconds\n"
         } else {
             ""
         };
@@ -165,10 +165,9 @@ impl Watched {
 /// The jobs that run, a line for each.
 fn overview(watched: &[&Watched]) -> String {
     if watched.is_empty() {
-        return "no job runs; `ff job ls` shows those that wait\n".into();
+        return "no job is running; `ff job ls` lists pending jobs\n".into();
     }
-    let mut out =
-        table(&["JOB", "NAME", "USER", "RANKS", "PROCESSORS", "MEMORY", "GPU", "STEP", "STEPS/S", ""]);
+    let mut out = table(&["JOB", "NAME", "USER", "RANKS", "CPUS", "MEMORY", "GPU", "STEP", "STEPS/S", ""]);
     for watched in watched {
         let spec = watched.job.spec.clone().unwrap_or_default();
         let (cpu, memory, gpu) = watched.sums();

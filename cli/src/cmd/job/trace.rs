@@ -20,12 +20,12 @@ const PAUSE: u64 = 300_000_000;
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct TraceArgs {
-    /// Which job
+    /// Job ID or name
     job: String,
     /// Only these ranks [default: the first 16]
     #[arg(long, value_name = "RANK", value_delimiter = ',')]
     rank: Vec<u32>,
-    /// Where to [default: JOB.trace.json in this folder]; `-` is the standard output
+    /// Output file, or `-` for standard output [default: JOB.trace.json]
     #[arg(short = 'o', long, value_name = "FILE")]
     output: Option<PathBuf>,
 }
@@ -53,7 +53,7 @@ pub(super) async fn run(
     }
     ranks.sort_by_key(|rank| (rank.epoch, rank.rank));
     for rank in ranks.iter().filter(|rank| !rank.missing.is_empty()) {
-        eprintln!("ff: nothing of rank {} in attempt {}: {}", rank.rank, rank.epoch, rank.missing);
+        eprintln!("ff: no trace of rank {} in attempt {}: {}", rank.rank, rank.epoch, rank.missing);
     }
     let text = serde_json::to_vec(&timeline(&job, &notes, &ranks))?;
     let path = args.output.unwrap_or_else(|| PathBuf::from(format!("{id}.trace.json")));
@@ -66,7 +66,8 @@ pub(super) async fn run(
     let error = ranks.iter().map(|rank| rank.clock_error_ns).max().unwrap_or(0);
     println!("{}", path.display());
     eprintln!(
-        "{} events, on one clock to within {:.1} ms. Open it at https://ui.perfetto.dev, which keeps it in your browser",
+        "{} events, with clocks aligned to within {:.1} ms. Open the file at https://ui.perfetto.dev, which \
+         does not upload it",
         events,
         error as f64 / 1e6,
     );

@@ -105,62 +105,65 @@ pub(super) fn parse(text: &str) -> Result<Wanted, String> {
     let version = file.version.as_deref().map(str::trim);
     if version != Some("2") {
         return Err(match version {
-            None | Some("") => "this is no job file of HAI: those say `version: 2`".into(),
-            Some(other) => format!("version {other:?} of HAI's job files is not known, only 2"),
+            None | Some("") => "not a HAI job file: `version: 2` is missing".into(),
+            Some(other) => format!("HAI job file version {other:?} is not supported; only version 2 is"),
         });
     }
     let mut left = Vec::new();
     unknown("", &file.others, &FIELDS, &mut left)?;
     if let Some(kind) = given(file.task_type).filter(|kind| kind != "training") {
-        return Err(format!("task_type {kind:?}: only jobs of type \"training\" can be taken over"));
+        return Err(format!("task_type {kind:?} is not supported; only \"training\" is"));
     }
-    let spec = file.spec.ok_or("spec is missing: what shall run?")?;
+    let spec = file.spec.ok_or("spec is missing: add it with an entrypoint")?;
     let resource = file.resource.unwrap_or_default();
     let options = file.options.unwrap_or_default();
     unknown("spec.", &spec.others, &SPEC_FIELDS, &mut left)?;
     unknown("resource.", &resource.others, &RESOURCE_FIELDS, &mut left)?;
     left.extend(
         given(spec.git_target_revision)
-            .map(|_| "spec.git_target_revision (check it out in the workspace before)".to_owned()),
+            .map(|_| "spec.git_target_revision (check it out in the workspace first)".to_owned()),
     );
     if let Some(repository) = given(spec.git_remote_repo) {
         return Err(format!(
-            "spec.git_remote_repo: clone {repository} to a folder that the nodes have, and name that in spec.workspace"
+            "spec.git_remote_repo is not supported: clone {repository} to a directory that all nodes can \
+             access, and set spec.workspace to it"
         ));
     }
     let workspace = given(spec.workspace).unwrap_or_default();
     if workspace.contains("://") {
         return Err(format!(
-            "spec.workspace: {workspace} is in HAI's own storage; copy it to a folder that the nodes have"
+            "spec.workspace: {workspace} is in HAI's own storage; copy it to a directory that all nodes can \
+             access"
         ));
     }
     let image = given(resource.image).filter(|image| !image.eq_ignore_ascii_case("default"));
-    left.extend(image.map(|_| "resource.image (the job runs in the system of its nodes)".to_owned()));
+    left.extend(image.map(|_| "resource.image (the job runs without a container)".to_owned()));
     let group = given(resource.group).filter(|group| !group.eq_ignore_ascii_case("default"));
     let group = group.unwrap_or_default();
     let (group, zone) = group.split_once('#').unwrap_or((&group, ""));
     if !zone.is_empty() {
-        left.push(format!("#{zone} in resource.group (`--on` names nodes)"));
+        left.push(format!("#{zone} in resource.group (select nodes with `--on`)"));
     }
     if number("resource.memory", resource.memory.as_deref())?.is_some_and(|memory| memory > 0) {
-        left.push("resource.memory (say it with its unit: --memory 64GiB)".into());
+        left.push("resource.memory (pass it with a unit: --memory 64GiB)".into());
     }
     if resource.is_spot.is_some() {
-        left.push("resource.is_spot (every job of HAI gives way when asked)".into());
+        left.push("resource.is_spot (every HAI job can be preempted)".into());
     }
     if file.services.is_some_and(|services| !services.is_empty()) {
         left.push("services (start them in the job itself)".into());
     }
     left.extend(options.others.keys().map(|name| match name.as_str() {
-        "py_venv" => "options.py_venv (the job has the Python environment that is active here)".to_owned(),
-        "override_node_resource" => "options.override_node_resource (it has whole nodes)".to_owned(),
-        name => format!("options.{name} (there is no such thing here)"),
+        "py_venv" => "options.py_venv (the job uses your active Python environment)".to_owned(),
+        "override_node_resource" => "options.override_node_resource (the job gets whole nodes)".to_owned(),
+        name => format!("options.{name} (not supported)"),
     }));
     let nodes = number("resource.node_count", resource.node_count.as_deref())?.unwrap_or(1);
     if nodes == 0 {
-        return Err("resource.node_count: a job has at least 1 node".into());
+        return Err("resource.node_count: a job needs at least 1 node".into());
     }
-    let entrypoint = given(spec.entrypoint).ok_or("spec.entrypoint is missing: what shall run?")?;
+    let entrypoint =
+        given(spec.entrypoint).ok_or("spec.entrypoint is missing: set it to the program to run")?;
     let program = entrypoint.rsplit('/').next().unwrap_or(&entrypoint).to_owned();
     Ok(Wanted {
         name: given(file.name).unwrap_or(program),
@@ -196,9 +199,9 @@ fn unknown(place: &str, others: &Others, known: &[&str], left: &mut Vec<String>)
     for name in others.keys() {
         let near = |known: &&&str| strsim::normalized_damerau_levenshtein(&name.to_lowercase(), known) >= 0.7;
         if let Some(meant) = known.iter().find(near) {
-            return Err(format!("{place}{name} is no field of HAI's: is {place}{meant} meant?"));
+            return Err(format!("unknown field {place}{name}: did you mean {place}{meant}?"));
         }
-        left.push(format!("{place}{name} (no field of HAI's)"));
+        left.push(format!("{place}{name} (unknown field)"));
     }
     Ok(())
 }
@@ -206,7 +209,7 @@ fn unknown(place: &str, others: &Others, known: &[&str], left: &mut Vec<String>)
 fn number(field: &str, text: Option<&str>) -> Result<Option<u32>, String> {
     let Some(text) = text.map(str::trim).filter(|text| !text.is_empty()) else { return Ok(None) };
     let whole = text.strip_suffix(".0").unwrap_or(text);
-    whole.parse().map(Some).map_err(|_| format!("{field}: {text:?} is no whole number"))
+    whole.parse().map(Some).map_err(|_| format!("{field}: {text:?} is not a non-negative integer"))
 }
 
 fn variables(given: BTreeMap<String, Option<String>>) -> Result<Vec<(String, String)>, String> {
@@ -217,7 +220,7 @@ fn variables(given: BTreeMap<String, Option<String>>) -> Result<Vec<(String, Str
     let mut all = Vec::new();
     for (name, value) in given {
         if !is_name(&name) {
-            return Err(format!("spec.environments: {name:?} is no name of a variable"));
+            return Err(format!("spec.environments: {name:?} is not a valid variable name"));
         }
         all.push((name, value.unwrap_or_default()));
     }
@@ -230,7 +233,7 @@ fn wrong(text: &str, error: &serde_saphyr::Error) -> String {
     let begins_with_tab =
         |line: &str| line.trim_start_matches(' ').starts_with('\t') && !line.trim().is_empty();
     match text.lines().position(begins_with_tab) {
-        Some(line) => format!("line {}: YAML is indented with spaces, and this line with a tab", line + 1),
+        Some(line) => format!("line {}: YAML is indented with spaces, but this line uses a tab", line + 1),
         None => error.to_string().trim_end().replace('\n', " "),
     }
 }
@@ -303,7 +306,7 @@ options:
             ("version: 2\n", "", "version: 2"),
             ("node_count: 4", "node_count: four", "\"four\""),
             ("node_count: 4", "node_count: 0", "at least 1"),
-            ("node_count: 4", "node_counts: 4", "resource.node_count meant"),
+            ("node_count: 4", "node_counts: 4", "did you mean resource.node_count?"),
             ("priority: 30", "priority: urgent", "very-high"),
             ("  entrypoint", "\tentrypoint", "line 6: YAML is indented with spaces"),
             ("/data/llm ", "oss://bucket/llm ", "HAI's own storage"),
@@ -317,7 +320,7 @@ options:
             assert!(error.contains(told) && !error.contains('\n'), "{to}: {error}");
         }
         let more = parse(&TEXT.replace("name: llm", "name: llm\ncolour: red")).unwrap();
-        assert!(more.left.contains(&"colour (no field of HAI's)".to_owned()), "{:?}", more.left);
+        assert!(more.left.contains(&"colour (unknown field)".to_owned()), "{:?}", more.left);
     }
 
     proptest! {

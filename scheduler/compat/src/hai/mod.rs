@@ -24,7 +24,7 @@ export MARSV2_TASK_TYPE=training MARSV2_TASK_ID="$FIREFLY_JOB_ID" MARSV2_NB_NAME
 struct After {
     #[command(flatten)]
     spec: SpecArgs,
-    /// `ff run` follows without being told
+    /// Ignored: `ff run` follows the output by default
     #[arg(short = 'f', long, hide = true)]
     follow: bool,
 }
@@ -86,8 +86,7 @@ impl HaiJob {
             if nodes.iter().any(|node| node.group == wanted.group) {
                 spec.group.clone_from(&wanted.group);
             } else {
-                let left =
-                    format!("resource.group (no node is in a group {}; see `ff node ls`)", wanted.group);
+                let left = format!("resource.group (no node is in group {}; see `ff node ls`)", wanted.group);
                 self.wanted.left.push(left);
             }
         }
@@ -110,12 +109,14 @@ impl HaiJob {
         }
         if beside.join(&self.wanted.entrypoint).is_file() {
             if !self.wanted.workspace.is_empty() {
-                self.wanted.left.push(format!("spec.workspace ({} is not here)", named.display()));
+                self.wanted.left.push(format!("spec.workspace ({} does not exist)", named.display()));
             }
             return Ok(beside);
         }
         let (path, named) = (self.path.display(), named.display());
-        let what = format!("{path}: its workspace {named:?} is not here: say with -w where the program is");
+        let what = format!(
+            "{path}: the workspace {named:?} does not exist on this machine: pass the program's directory with -w"
+        );
         Err(Usage(what).into())
     }
 
@@ -123,16 +124,14 @@ impl HaiJob {
     fn tell(&self, spec: &JobSpec) {
         let nodes = match (spec.nodes, spec.exclusive) {
             (1, true) => "one whole node".to_owned(),
-            (1, false) => "a part of one node".to_owned(),
+            (1, false) => "part of one node".to_owned(),
             (nodes, _) => format!("{nodes} whole nodes, one process on each"),
         };
         let path = self.path.display();
         let (program, folder) = (&self.wanted.entrypoint, &spec.working_directory);
-        eprintln!(
-            "ff: {path} is a job of HAI: {program} in {folder}, on {nodes}; it can be asked to give way"
-        );
+        eprintln!("ff: {path} is a HAI job: running {program} in {folder} on {nodes}; it can be preempted");
         if !self.wanted.left.is_empty() {
-            eprintln!("ff: not taken over: {}", self.wanted.left.join(", "));
+            eprintln!("ff: ignored: {}", self.wanted.left.join(", "));
         }
     }
 }

@@ -132,7 +132,7 @@ fn width(digits: &str) -> Width {
 }
 
 fn unknown<T: ?Sized>(wanted: &str, known: &[Field<T>]) -> Usage {
-    Usage(format!("{wanted:?} is no column here; these are: {}", legend(known)))
+    Usage(format!("unknown column {wanted:?}; available columns: {}", legend(known)))
 }
 
 /// All columns, for people.

@@ -21,7 +21,9 @@ impl FromStr for Hosts {
         let mut all = Vec::new();
         for item in items(list) {
             let names = expand(item, MOST - all.len());
-            all.extend(names.ok_or(format!("write hosts as gpu[01-04,07],login: {MOST} at most"))?);
+            all.extend(names.ok_or(format!(
+                "invalid host list: use a form such as gpu[01-04,07],login, with at most {MOST} hosts"
+            ))?);
         }
         Ok(Self(all))
     }

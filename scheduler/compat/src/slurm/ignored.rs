@@ -95,7 +95,7 @@ pub(super) struct Ignored(pub(super) Vec<&'static str>);
 impl Ignored {
     pub(super) fn tell(&self, tool: &str) {
         if !self.0.is_empty() {
-            eprintln!("{tool}: without effect here: --{}", self.0.join(", --"));
+            eprintln!("{tool}: ignoring unsupported options: --{}", self.0.join(", --"));
         }
     }
 }

@@ -40,7 +40,7 @@ impl FromStr for State {
         let is = |name: &str| text.eq_ignore_ascii_case(name);
         match STATES.iter().find(|(short, long)| is(short) || is(long)) {
             None if !is("all") => {
-                Err(format!("states are {} and all", STATES.map(|(_, long)| long).join(", ")))
+                Err(format!("valid states are {} and all", STATES.map(|(_, long)| long).join(", ")))
             }
             found => Ok(Self(found.map(|(short, _)| *short))),
         }
@@ -59,7 +59,7 @@ impl FromStr for Ids {
             // `12.batch` is a step of it, and those are not told apart.
             let item = item.split('.').next().unwrap_or(item);
             let (id, numbers) = item.split_at(item.find(['_', '[']).unwrap_or(item.len()));
-            let id = id.parse::<JobId>().map_err(|_| "write ids as 12, 12_3 or 12_[0-7]")?;
+            let id = id.parse::<JobId>().map_err(|_| "expected a job ID such as 12, 12_3 or 12_[0-7]")?;
             let numbers =
                 numbers.trim_matches(['_', '[', ']']).split('%').next().filter(|_| !numbers.is_empty());
             Ok((id.0, numbers.map(str::parse).transpose()?))

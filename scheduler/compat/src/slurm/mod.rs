@@ -119,13 +119,13 @@ pub fn commands() -> impl Iterator<Item = clap::Command> {
     })
 }
 
-/// Name the hosts of a list, one in each line: `scontrol show hostnames`
+/// Expand a host list, one host per line: `scontrol show hostnames`
 ///
-/// For the rest see `ff job` and `ff node`: `hold`, `resume`, `rerun`, `priority`, `status`, `drain`.
+/// For other operations, see `ff job` and `ff node`: `hold`, `resume`, `rerun`, `priority`, `status`, `drain`.
 #[derive(Parser, Debug)]
 #[command(name = "scontrol")]
 struct Scontrol {
-    /// `show hostnames`, and a list like gpu[01-04],login; without one, the job's
+    /// `show hostnames`, optionally followed by a list such as gpu[01-04],login [default: the job's nodes]
     #[arg(required = true)]
     words: Vec<String>,
 }
@@ -141,7 +141,7 @@ fn scontrol(args: &Scontrol) -> Result<ExitCode> {
             ["show", "node" | "nodes", ..] => "ff node ls",
             _ => "ff job …` or `ff node …",
         };
-        return Err(Usage(format!("`scontrol {}` is `{ours}` here", words.join(" "))).into());
+        return Err(Usage(format!("`scontrol {}` is not supported; use `{ours}`", words.join(" "))).into());
     };
     let own = std::env::var("SLURM_JOB_NODELIST").unwrap_or_default();
     let list = rest.first().copied().unwrap_or(&own);

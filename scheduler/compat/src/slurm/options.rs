@@ -16,94 +16,94 @@ pub(super) struct Wishes {
     /// Name of the job
     #[arg(short = 'J', long)]
     pub(super) job_name: Option<String>,
-    /// Nodes
+    /// Number of nodes, or a range such as 2-8
     #[arg(short = 'N', long)]
     pub(super) nodes: Option<String>,
-    /// Processes in all
+    /// Total number of tasks
     #[arg(short = 'n', long)]
     pub(super) ntasks: Option<u32>,
-    /// Processes on each node
+    /// Tasks per node
     #[arg(long, visible_alias = "tasks-per-node")]
     pub(super) ntasks_per_node: Option<u32>,
-    /// Processes for each GPU
+    /// Tasks per GPU
     #[arg(long)]
     ntasks_per_gpu: Option<u32>,
-    /// Cores for each process
+    /// CPU cores per task
     #[arg(short = 'c', long)]
     cpus_per_task: Option<u32>,
-    /// Cores for each GPU
+    /// CPU cores per GPU
     #[arg(long)]
     cpus_per_gpu: Option<u32>,
-    /// Cores on each node, at least
+    /// Minimum CPU cores per node
     #[arg(long)]
     mincpus: Option<u32>,
-    /// Memory on each node, in MiB or with K, M, G, T
+    /// Memory per node, in MiB or with a suffix K, M, G or T
     #[arg(long)]
     mem: Option<String>,
-    /// Memory for each core
+    /// Memory per CPU core
     #[arg(long)]
     mem_per_cpu: Option<String>,
-    /// Memory for each GPU
+    /// Memory per GPU
     #[arg(long)]
     mem_per_gpu: Option<String>,
-    /// Size of a /tmp on each node that only the job has, in MiB or with K, M, G, T
+    /// Size of the job's private /tmp on each node, in MiB or with a suffix K, M, G or T
     #[arg(long)]
     tmp: Option<String>,
-    /// Longest time: minutes, MM:SS, HH:MM:SS, D-HH, D-HH:MM:SS
+    /// Time limit: minutes, MM:SS, HH:MM:SS, D-HH or D-HH:MM:SS
     #[arg(short = 't', long)]
     time: Option<String>,
-    /// Signal for what `srun` runs, or with B: for the script, so many seconds (60) before the end of --time
+    /// Send SIGNAL to the job steps (with B:, to the batch script) SECONDS before the time limit [default: 60 seconds]
     #[arg(long, value_name = "[B:]SIGNAL[@SECONDS]")]
     pub(super) signal: Option<Warning>,
-    /// Not before this time: 18:00, 2026-12-31T18:00, tomorrow, now+2hours
+    /// Earliest start time: 18:00, 2026-12-31T18:00, tomorrow, now+2hours
     #[arg(short = 'b', long, value_name = "TIME", value_parser = times::next)]
     begin: Option<u64>,
-    /// Group of nodes; of several with commas, the first that has nodes
+    /// Partition (node group); from a comma-separated list, the first that has nodes is used
     #[arg(short = 'p', long)]
     partition: Option<String>,
-    /// GPUs in all
+    /// Total number of GPUs
     #[arg(short = 'G', long)]
     gpus: Option<String>,
-    /// GPUs on each node
+    /// GPUs per node
     #[arg(long)]
     gpus_per_node: Option<String>,
-    /// GPUs for each process
+    /// GPUs per task
     #[arg(long)]
     gpus_per_task: Option<String>,
-    /// gpu:N or gpu:TYPE:N, on each node
+    /// GPUs per node, as gpu:N or gpu:TYPE:N
     #[arg(long)]
     gres: Option<String>,
-    /// File for the output
+    /// File for standard output
     #[arg(short = 'o', long)]
     pub(super) output: Option<String>,
     /// File for standard error
     #[arg(short = 'e', long)]
     pub(super) error: Option<String>,
-    /// Whether what is in these files stays
+    /// Whether to append to the output and error files or truncate them
     #[arg(long, value_parser = ["append", "truncate"])]
     open_mode: Option<String>,
-    /// afterok:ID[:ID…], afterany:ID[:ID…], afternotok:ID[:ID…] or singleton, several with commas
+    /// Comma-separated dependencies: afterok:ID[:ID…], afterany:ID[:ID…], afternotok:ID[:ID…] or singleton
     #[arg(short = 'd', long)]
     dependency: Option<String>,
-    /// Only on these nodes: gpu[01-04],gpu07
+    /// Run only on these nodes: gpu[01-04],gpu07
     #[arg(short = 'w', long, default_value = "", hide_default_value = true)]
     pub(super) nodelist: Hosts,
-    /// Never on these nodes
+    /// Exclude these nodes
     #[arg(short = 'x', long, default_value = "", hide_default_value = true)]
     pub(super) exclude: Hosts,
-    /// Whole nodes
+    /// Allocate whole nodes
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "")]
     exclusive: Option<String>,
-    /// Folder to run in
+    /// Working directory
     #[arg(short = 'D', long, alias = "workdir")]
     pub(super) chdir: Option<String>,
-    /// Variables for the job: ALL, NONE, or names and NAME=VALUE
+    /// Environment variables to pass: ALL, NONE, or a list of NAME and NAME=VALUE
     #[arg(long, default_value = "ALL")]
     pub(super) export: String,
-    /// Wait for `scontrol release`, here `ff job resume`
+    /// Submit the job in the held state; release it with `ff job resume`
     #[arg(short = 'H', long)]
     hold: bool,
-    /// After a fault of a node jobs start again anyway
+    /// No effect: jobs always restart after a node failure
     #[arg(long)]
     requeue: bool,
     #[command(flatten)]
@@ -153,7 +153,7 @@ impl Wishes {
             (spec.warn_signal, spec.warn_before_ms, spec.warn_script) =
                 (signal, u64::from(before_s) * 1_000, script);
             if spec.time_limit_ms == 0 {
-                eprintln!("ff: without effect unless the job has a time limit: --signal");
+                eprintln!("ff: ignoring --signal because the job has no time limit");
             }
         }
         spec.begin_unix_ms = self.begin.unwrap_or(0);
@@ -178,7 +178,9 @@ impl Wishes {
 
     /// How many nodes are asked for: `2`, or `2-4` for any number from 2 to 4.
     fn range(&self) -> Result<Option<Nodes>> {
-        let wrong = |text: &str| wrong(format!("--nodes={text}: write 4, or 2-8 for any number from 2 to 8"));
+        let wrong = |text: &str| {
+            wrong(format!("invalid --nodes={text}: use a number such as 4, or a range such as 2-8"))
+        };
         let read = |text: &String| text.replacen('-', ":", 1).parse().map_err(|_| wrong(text));
         self.nodes.as_ref().map(read).transpose()
     }
@@ -208,9 +210,10 @@ impl Wishes {
                     (1..=tasks).find(|nodes| tasks % nodes == 0 && tasks / nodes <= slots).unwrap_or(tasks);
                 Ok((nodes, tasks / nodes))
             }
-            (_, Some(tasks), _) => {
-                Err(wrong(format!("{tasks} processes cannot be spread evenly: every node gets as many")))
-            }
+            (_, Some(tasks), _) => Err(wrong(format!(
+                "cannot distribute {tasks} tasks evenly: every node must run the same number; adjust \
+                 --ntasks, --nodes or --ntasks-per-node"
+            ))),
         }
     }
 }
@@ -231,9 +234,10 @@ fn mebibytes(text: &str) -> Result<u64> {
         "K" => 1.0 / 1024.0,
         "G" => 1024.0,
         "T" => 1024.0 * 1024.0,
-        _ => return Err(wrong(format!("{text:?} is no size: write 4000M or 64G"))),
+        _ => return Err(wrong(format!("invalid size {text:?}: use a form such as 4000M or 64G"))),
     };
-    let number = number.ok_or_else(|| wrong(format!("{text:?} is no size: write 4000M or 64G")))?;
+    let number =
+        number.ok_or_else(|| wrong(format!("invalid size {text:?}: use a form such as 4000M or 64G")))?;
     Ok((number as f64 * factor).ceil() as u64)
 }
 
@@ -241,7 +245,7 @@ fn mebibytes(text: &str) -> Result<u64> {
 fn gpus(text: &str) -> Result<u32> {
     let last = text.rsplit([':', '=']).next().unwrap_or(text);
     let one = text == "gpu" || text.starts_with("gpu:");
-    last.parse().ok().or(one.then_some(1)).ok_or_else(|| wrong(format!("{text:?} names no number of GPUs")))
+    last.parse().ok().or(one.then_some(1)).ok_or_else(|| wrong(format!("invalid number of GPUs: {text:?}")))
 }
 
 /// The GPUs in a list of resources like `gpu:4,tmpfs:10G`.
@@ -250,10 +254,10 @@ fn gpus_among(resources: &str) -> Result<u32> {
     for resource in resources.split(',').filter(|resource| *resource != "none") {
         match resource.trim_start_matches("gres:").trim_start_matches("gres/") {
             gpu if gpu.split([':', '=']).next() == Some("gpu") => count = count.saturating_add(gpus(gpu)?),
-            _ if resources.contains("gpu") => eprintln!("ff: without effect here: --gres={resource}"),
+            _ if resources.contains("gpu") => eprintln!("ff: ignoring unsupported --gres={resource}"),
             _ => {
                 return Err(wrong(format!(
-                    "--gres={resource}: nodes have only GPUs here; for a disk there is --tmp"
+                    "--gres={resource} is not supported: only GPUs are; use --tmp for local disk space"
                 )));
             }
         }
@@ -268,7 +272,9 @@ fn minutes(text: &str) -> Result<u64> {
     }
     let seconds =
         text.parse::<u64>().ok().and_then(|minutes| minutes.checked_mul(60)).or_else(|| clock(text));
-    seconds.ok_or_else(|| wrong(format!("{text:?} is no time: write minutes, 01:30:00 or 1-12:00:00")))
+    seconds.ok_or_else(|| {
+        wrong(format!("invalid time limit {text:?}: use minutes, or a form such as 01:30:00 or 1-12:00:00"))
+    })
 }
 
 fn dependencies(text: &str) -> Result<Vec<firefly_proto::scheduler::Dependency>> {
@@ -281,7 +287,7 @@ fn dependencies(text: &str) -> Result<Vec<firefly_proto::scheduler::Dependency>>
             "afterany" if jobs.starts_with(|c: char| c.is_ascii_digit()) || part != jobs => ":end",
             _ => {
                 return Err(wrong(format!(
-                    "--dependency={part}: only afterok:ID, afterany:ID, afternotok:ID and singleton are known"
+                    "--dependency={part}: only afterok:ID, afterany:ID, afternotok:ID and singleton are supported"
                 )));
             }
         };

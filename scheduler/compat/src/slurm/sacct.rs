@@ -15,17 +15,17 @@ const BRIEF: &str = "JobID,State,ExitCode";
 const LONG: &str =
     "JobID,JobName,Partition,MaxRSS,TotalCPU,NTasks,AllocCPUS,Elapsed,State,ExitCode,ReqMem,AllocTRES%40";
 
-/// Show jobs of the past, as long as they are kept
+/// Show accounting data for active and retained finished jobs
 #[derive(Parser, Debug)]
 #[command(name = "sacct", after_help = format!("Columns: {}", all_names()))]
 pub(super) struct Sacct {
     /// Only these jobs: 12, 12_3, 12_[0-7]
     #[arg(short = 'j', long)]
     jobs: Vec<Ids>,
-    /// Jobs of these users [default: yours; root gets everybody's]
+    /// Jobs of these users [default: your own; for root, all users]
     #[arg(short = 'u', long, value_delimiter = ',')]
     user: Vec<String>,
-    /// Everybody's jobs
+    /// Jobs of all users
     #[arg(short = 'a', long)]
     allusers: bool,
     /// Only jobs in these states
@@ -34,40 +34,41 @@ pub(super) struct Sacct {
     /// Only jobs of these names
     #[arg(long, value_delimiter = ',')]
     name: Vec<String>,
-    /// Only these groups of nodes
+    /// Only these partitions (node groups)
     #[arg(short = 'r', long, value_delimiter = ',')]
     partition: Vec<String>,
     /// Only jobs on these nodes
     #[arg(short = 'N', long)]
     nodelist: Option<Hosts>,
-    /// Only jobs that had not ended by then: 2026-12-01, 08:00, now-7days [default: today, unless jobs or states are named]
+    /// Only jobs that had not finished by this time: 2026-12-01, 08:00, now-7days [default: today, unless jobs or
+    /// states are given]
     #[arg(short = 'S', long, value_name = "TIME", value_parser = times::past)]
     starttime: Option<u64>,
-    /// Only jobs that were submitted by then
+    /// Only jobs submitted by this time
     #[arg(short = 'E', long, value_name = "TIME", value_parser = times::past)]
     endtime: Option<u64>,
-    /// Jobs as a whole, which is all that there is here
+    /// No effect: job steps are never listed
     #[arg(short = 'X', long)]
     allocations: bool,
-    /// No lines of titles
+    /// Do not print the header
     #[arg(short = 'n', long)]
     noheader: bool,
-    /// Columns with | between them
+    /// Separate columns with |
     #[arg(short = 'P', long)]
     parsable2: bool,
-    /// Columns with | behind each
+    /// End every column with |
     #[arg(short = 'p', long)]
     parsable: bool,
-    /// Another text than |
+    /// Delimiter to use instead of |
     #[arg(long, default_value = "|", hide_default_value = true)]
     delimiter: String,
     /// Unit of MaxRSS
     #[arg(long, default_value = "K", value_parser = ["K", "M", "G", "T"])]
     units: String,
-    /// Few columns
+    /// Show only job ID, state and exit code
     #[arg(short = 'b', long)]
     brief: bool,
-    /// With memory and times
+    /// Also show memory usage and times
     #[arg(short = 'l', long)]
     long: bool,
     /// Columns, with widths: JobID,JobName%30,Elapsed
@@ -162,9 +163,9 @@ fn columns(format: &str) -> Result<Vec<Field>, Usage> {
         let exact = FIELDS.iter().find(|field| field.0.eq_ignore_ascii_case(name));
         // As in Slurm, the beginning of a name is enough.
         let begun = || FIELDS.iter().find(|field| field.0.to_lowercase().starts_with(&name.to_lowercase()));
-        let field = exact
-            .or_else(begun)
-            .ok_or_else(|| Usage(format!("--format: {name:?} is none of {}", all_names())))?;
+        let field = exact.or_else(begun).ok_or_else(|| {
+            Usage(format!("--format: unknown column {name:?}; available columns: {}", all_names()))
+        })?;
         Ok((field.0, width.parse().unwrap_or(field.1).clamp(-1_000, 1_000), field.2))
     };
     format.split(',').filter(|wanted| !wanted.is_empty()).map(column).collect()

@@ -16,7 +16,7 @@ use std::process::ExitCode;
 /// Numbers of an array in one request: their list must stay within what `Numbers` reads.
 const AT_ONCE: usize = 90;
 
-/// End or signal the jobs to which all that is said applies; without ids and --user, only yours
+/// Cancel or signal the jobs that match all filters; without job IDs or --user, only your own
 #[derive(Parser, Debug)]
 #[command(name = "scancel")]
 pub(super) struct Scancel {
@@ -34,19 +34,19 @@ pub(super) struct Scancel {
     /// Jobs in this state: PENDING or RUNNING
     #[arg(short = 't', long, value_delimiter = ',')]
     state: Vec<State>,
-    /// Jobs in this group of nodes
+    /// Jobs in this partition (node group)
     #[arg(short = 'p', long)]
     partition: Option<String>,
     /// Jobs on these nodes
     #[arg(short = 'w', long)]
     nodelist: Option<Hosts>,
-    /// Do not end them: send this signal to what `srun` runs in them. KILL ends them
+    /// Send this signal to the job steps instead of cancelling the jobs; KILL cancels them
     #[arg(short = 's', long, value_parser = signals::number)]
     signal: Option<u32>,
-    /// Send it to the batch script alone
+    /// Signal only the batch script
     #[arg(short = 'b', long)]
     batch: bool,
-    /// Send it to the batch script and all that it has started
+    /// Signal the batch script and all its child processes
     #[arg(short = 'f', long)]
     full: bool,
 }
@@ -65,7 +65,7 @@ pub(super) async fn scancel(args: Scancel, global: &Global) -> Result<ExitCode> 
         || args.nodelist.is_some()
         || !args.state.is_empty();
     if args.jobs.is_empty() && !narrowed {
-        return Err(Usage("say which jobs: their ids, --me, --user, --name or --state".into()).into());
+        return Err(Usage("no jobs selected: give job IDs, --me, --user, --name or --state".into()).into());
     }
     let mut scheduler = global.open()?.scheduler().await?;
     let mut wanted = Vec::new();

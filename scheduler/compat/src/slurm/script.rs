@@ -31,20 +31,21 @@ impl Script {
     /// Takes scripts as editors and other systems save them: with a byte-order mark, in UTF-16, with DOS line ends.
     pub(super) fn parse(bytes: &[u8], name: &str, arguments: &[String]) -> Result<Self, String> {
         if bytes.starts_with(b"\x7fELF") {
-            return Err("it is a program, not a script: `srun` or `ff run` starts it".into());
+            return Err("this is a program, not a script: start it with `srun` or `ff run`".into());
         }
         let text = decode(bytes).map_err(|e| e.to_string())?;
         let text = text.trim_start_matches(['\n', ' ', '\t']);
         let first = text.lines().next().unwrap_or_default();
-        let interpreter =
-            first.strip_prefix("#!").ok_or("a batch script begins with what runs it: #!/bin/bash")?;
+        let interpreter = first
+            .strip_prefix("#!")
+            .ok_or("a batch script must begin with an interpreter line, such as #!/bin/bash")?;
         let mut command: Vec<String> = interpreter.split_whitespace().map(str::to_owned).collect();
         let base = |word: &String| word.rsplit('/').next().unwrap_or(word).to_owned();
         let program = command.iter().map(base).find(|word| word != "env" && !word.starts_with('-'));
         let program = program.unwrap_or_default();
         let shell = ["sh", "bash", "zsh", "ksh", "dash"].contains(&program.as_str());
         if !shell && !program.starts_with("python") {
-            return Err(format!("scripts run with a shell or with Python, not with {program:?}"));
+            return Err(format!("unsupported interpreter {program:?}: use a shell or Python"));
         }
         command.extend(["-c".to_owned(), text.to_owned()]);
         // A shell's next argument is the script's own name.
@@ -75,7 +76,7 @@ fn directives(text: &str) -> Result<Vec<String>, String> {
         let Some(rest) = line.strip_prefix("#SBATCH").filter(|rest| rest.starts_with([' ', '\t'])) else {
             continue;
         };
-        options.extend(words(rest).ok_or_else(|| format!("line {}: a quote is not closed", number + 1))?);
+        options.extend(words(rest).ok_or_else(|| format!("line {}: unterminated quote", number + 1))?);
     }
     Ok(options)
 }

@@ -27,7 +27,9 @@ pub(super) fn number(text: &str) -> Result<u32, String> {
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
     let named = NAMES.iter().find(|(known, _)| *known == name).map(|(_, number)| number.cast_unsigned());
     let number = named.or_else(|| text.parse().ok()).filter(|number| (1..=LAST_SIGNAL).contains(number));
-    number.ok_or_else(|| format!("{text:?} is no signal: write USR1, or a number from 1 to {LAST_SIGNAL}"))
+    number.ok_or_else(|| {
+        format!("invalid signal {text:?}: use a name such as USR1, or a number from 1 to {LAST_SIGNAL}")
+    })
 }
 
 /// `[B:]SIGNAL[@SECONDS]`.
@@ -42,7 +44,7 @@ impl FromStr for Warning {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || "write USR1@90 or B:USR1@90, with at most 65535 seconds".to_owned();
+        let wrong = || "expected a form such as USR1@90 or B:USR1@90, with at most 65535 seconds".to_owned();
         let (letters, rest) = text.split_once(':').unwrap_or(("", text));
         // `R` is about reservations, which there are not.
         if !letters.chars().all(|letter| "BbRr".contains(letter)) {

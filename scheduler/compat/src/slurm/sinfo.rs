@@ -11,7 +11,7 @@ use firefly_proto::scheduler::Node;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-/// Show groups of nodes and their state
+/// Show partitions (node groups) and node states
 #[derive(Parser, Debug)]
 #[command(name = "sinfo", disable_help_flag = true, after_help = format!("Columns: {}", legend(FIELDS)))]
 pub(super) struct Sinfo {
@@ -21,13 +21,13 @@ pub(super) struct Sinfo {
     /// More columns
     #[arg(short = 'l', long)]
     long: bool,
-    /// One line for each group: nodes allocated, idle, other, and all
+    /// One line per partition, with allocated, idle, other and total node counts
     #[arg(short = 's', long)]
     summarize: bool,
-    /// Only nodes that get no jobs, and why
+    /// List drained and down nodes with the reason
     #[arg(short = 'R', long)]
     list_reasons: bool,
-    /// Only these groups
+    /// Only these partitions (node groups)
     #[arg(short = 'p', long, value_delimiter = ',')]
     partition: Vec<String>,
     /// Only these nodes
@@ -37,19 +37,19 @@ pub(super) struct Sinfo {
     #[arg(short = 't', long, value_delimiter = ',', ignore_case = true)]
     #[arg(value_parser = ["idle", "mix", "mixed", "alloc", "allocated", "drain", "drained", "drng", "draining", "down"])]
     states: Vec<String>,
-    /// No line of titles
+    /// Do not print the header
     #[arg(short = 'h', long)]
     noheader: bool,
-    /// Columns by their signs, with widths: "%20N %.4c %G"
+    /// Output format, as % codes with widths: "%20N %.4c %G"
     #[arg(short = 'o', long, env = "SINFO_FORMAT")]
     format: Option<String>,
-    /// Columns by their names: NodeList:20,Gres,GresUsed
+    /// Output format, as column names: NodeList:20,Gres,GresUsed
     #[arg(short = 'O', long = "Format", value_name = "NAMES")]
     by_names: Option<String>,
-    /// No group is hidden here
+    /// No effect: there are no hidden partitions
     #[arg(short = 'a', long, hide = true)]
     all: bool,
-    /// Nodes that differ never share a line here
+    /// No effect: nodes that differ are never grouped
     #[arg(short = 'e', long, hide = true)]
     exact: bool,
     /// Print help

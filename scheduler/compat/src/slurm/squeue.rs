@@ -17,7 +17,7 @@ const USUAL: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
 const LONG: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R";
 const START: &str = "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R";
 
-/// List jobs that have not ended
+/// List pending and running jobs
 #[derive(Parser, Debug)]
 #[command(name = "squeue", disable_help_flag = true, after_help = format!("Columns: {}", legend(FIELDS)))]
 pub(super) struct Squeue {
@@ -33,40 +33,40 @@ pub(super) struct Squeue {
     /// Only jobs of these names
     #[arg(short = 'n', long, value_delimiter = ',')]
     name: Vec<String>,
-    /// Only jobs in these states, also of those that have ended
+    /// Only jobs in these states, including finished jobs
     #[arg(short = 't', long, value_delimiter = ',')]
     states: Vec<State>,
-    /// Only these groups of nodes
+    /// Only these partitions (node groups)
     #[arg(short = 'p', long, value_delimiter = ',')]
     partition: Vec<String>,
     /// Only jobs on these nodes
     #[arg(short = 'w', long)]
     nodelist: Option<Hosts>,
-    /// One line for each job of an array, also for those that wait
+    /// One line per array job, including pending ones
     #[arg(short = 'r', long)]
     array: bool,
-    /// With time limits
+    /// Also show time limits
     #[arg(short = 'l', long)]
     long: bool,
-    /// Only jobs that wait. No times are foretold; `ff job why` says what a job waits for
+    /// Only pending jobs. Start times are not estimated; `ff job why` shows what a job is waiting for
     #[arg(long)]
     start: bool,
-    /// No line of titles
+    /// Do not print the header
     #[arg(short = 'h', long)]
     noheader: bool,
-    /// Columns by their signs, with widths: "%.10i %30j %T"
+    /// Output format, as % codes with widths: "%.10i %30j %T"
     #[arg(short = 'o', long, env = "SQUEUE_FORMAT")]
     format: Option<String>,
-    /// Columns by their names: JobID:.10,Name:30,State
+    /// Output format, as column names: JobID:.10,Name:30,State
     #[arg(short = 'O', long = "Format", value_name = "NAMES")]
     by_names: Option<String>,
-    /// Signs of the columns to sort by, with - for the largest first: u,-M
+    /// Format codes of the columns to sort by, with - for descending order: u,-M
     #[arg(short = 'S', long, value_delimiter = ',', allow_hyphen_values = true)]
     sort: Vec<String>,
-    /// Show it again every so many seconds
+    /// Repeat the listing at this interval
     #[arg(short = 'i', long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
     iterate: Option<u64>,
-    /// No group is hidden here
+    /// No effect: there are no hidden partitions
     #[arg(short = 'a', long, hide = true)]
     all: bool,
     /// Print help
@@ -225,8 +225,9 @@ fn sort(jobs: &mut [Shown], keys: &[String]) -> Result<(), Usage> {
     for key in keys.iter().rev() {
         let sign = key.trim_start_matches(['+', '-']);
         let field = FIELDS.iter().find(|field| sign.chars().eq([field.sign]));
-        let field =
-            field.ok_or_else(|| Usage(format!("--sort={key}: write the sign of a column, like i or -M")))?;
+        let field = field.ok_or_else(|| {
+            Usage(format!("invalid --sort={key}: use a column's format code, such as i or -M"))
+        })?;
         let value = |shown: &Shown| {
             let number = match field.sign {
                 'i' => i64::try_from(shown.job.job_id).ok(),

@@ -16,22 +16,22 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Submit a batch script; its `#SBATCH` lines are options, and those of the command line go before them
+/// Submit a batch script
 ///
-/// The script runs once, on the first node of the job. `srun` in it runs a command in all processes of the job, or in as
-/// many as it says.
+/// Options on the command line override the script's `#SBATCH` lines. The script runs once, on the job's first node.
+/// `srun` in the script runs a command on all of the job's tasks, or on as many as it requests.
 #[derive(Parser, Debug)]
 #[command(name = "sbatch")]
 pub(super) struct Sbatch {
     #[command(flatten)]
     wishes: Wishes,
-    /// One job for each number: 0-99, 0-99:4, 1,3,7; with %M, at most M at a time
+    /// Submit a job array with these indices: 0-99, 0-99:4, 1,3,7; with %M, at most M run at a time
     #[arg(short = 'a', long)]
     array: Option<String>,
-    /// Return when the job has ended, with its exit code
+    /// Wait for the job to finish, and exit with its exit code
     #[arg(short = 'W', long)]
     wait: bool,
-    /// Print the id alone
+    /// Print only the job ID
     #[arg(long)]
     parsable: bool,
     /// Run this shell command instead of a script
@@ -42,22 +42,22 @@ pub(super) struct Sbatch {
     script: Vec<String>,
 }
 
-/// Run a command and follow it; in a batch script, run it in the job's processes
+/// Run a command as a job and follow its output; in a batch script, run it as a job step
 ///
-/// In a script it goes on when all processes of the command have ended, with the highest of their exit codes. Several at a
-/// time (`&` and `wait`) get processes of their own, and wait while there are none.
+/// In a script, `srun` returns when all tasks of the step have exited, with the highest exit code. Concurrent steps
+/// (`&` and `wait`) get separate tasks, and wait until enough are free.
 #[derive(Parser, Debug)]
 #[command(name = "srun")]
 pub(super) struct Srun {
     #[command(flatten)]
     wishes: Wishes,
-    /// Give the first process this terminal
+    /// Connect task 0 to this terminal
     #[arg(long)]
     pty: bool,
-    /// Put the number of the process before each line
+    /// Prefix each output line with the task number
     #[arg(short = 'l', long)]
     label: bool,
-    /// In a script: end all processes when one ends with another code than 0, not only when a signal ends one
+    /// In a script: kill all tasks when one exits with a non-zero code, not only when a signal kills one
     #[arg(short = 'K', long, num_args = 0..=1, require_equals = true, default_missing_value = "1", default_value_t = 0)]
     kill_on_bad_exit: u8,
     /// `-K1` and `-K0`: clap reads the digit as an option of its own
@@ -65,13 +65,13 @@ pub(super) struct Srun {
     one: bool,
     #[arg(short = '0', hide = true, requires = "kill_on_bad_exit")]
     zero: bool,
-    /// In a script: also take processes that other commands use
+    /// In a script: allow sharing tasks with other steps
     #[arg(long)]
     overlap: bool,
-    /// In a script: its own job, as without it
+    /// In a script: the ID of the script's own job, which is the default
     #[arg(long, hide = true)]
     jobid: Option<String>,
-    /// Without effect
+    /// Ignored
     #[arg(short = 'W', long, hide = true)]
     wait: Option<String>,
     /// The command
@@ -87,7 +87,12 @@ pub(super) async fn sbatch(arguments: Vec<OsString>, global: &Global) -> Result<
             BatchScript { name: "wrap".into(), command, args: Box::new(args) }
         }
         (None, Some((path, rest))) => BatchScript::read(path, rest, &arguments[1..])?,
-        (None, None) if std::io::stdin().is_terminal() => return Err(Usage("which script?".into()).into()),
+        (None, None) if std::io::stdin().is_terminal() => {
+            return Err(Usage(
+                "missing batch script: name a file, use --wrap, or pipe the script to standard input".into(),
+            )
+            .into());
+        }
         (None, None) => {
             let line = [&arguments[1..], &["/dev/stdin".into()]].concat();
             BatchScript { name: "sbatch".into(), ..BatchScript::read("/dev/stdin", &[], &line)? }
@@ -135,7 +140,7 @@ impl BatchScript {
             parse(own.chain(line.iter().cloned())).map_err(|e| wrong(&e.render().to_string()))?;
         // All behind such a word would be taken for arguments of a script.
         if let Some(word) = args.script.first().filter(|_| args.script.len() > arguments.len() + 1) {
-            return Err(wrong(&format!("{word:?} is no option; a value with spaces needs quotes")).into());
+            return Err(wrong(&format!("{word:?} is not an option; a value with spaces needs quotes")).into());
         }
         Ok(Self { name: path.rsplit('/').next().unwrap_or(path).to_owned(), command, args: Box::new(args) })
     }
@@ -174,7 +179,7 @@ fn array(text: &str) -> Result<Array, String> {
 
 pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
     if args.jobid.is_some() && args.jobid != std::env::var("SLURM_JOB_ID").ok() {
-        return Err(Usage("--jobid: commands are started in a job only by its own script".into()).into());
+        return Err(Usage("--jobid: only a job's own batch script can start steps in it".into()).into());
     }
     args.wishes.ignored.0.extend(args.wait.as_ref().map(|_| "wait"));
     let is_in_script = std::env::var_os(STEPS).is_some();
@@ -210,7 +215,7 @@ fn in_script(args: &Srun) -> Result<Step> {
             let before = all.len();
             all.extend(known);
             if all.len() == before {
-                return Err(Usage(format!("{name} is no node of this job: it has {hosts}")));
+                return Err(Usage(format!("node {name} is not allocated to this job, which has {hosts}")));
             }
         }
         Ok(all)
@@ -230,7 +235,7 @@ fn in_script(args: &Srun) -> Result<Step> {
     if let Ok(path) = std::env::var("PATH") {
         env.entry("PATH".to_owned()).or_insert(path);
     }
-    let here = std::env::current_dir().context("the current folder is gone")?;
+    let here = std::env::current_dir().context("cannot read the current directory")?;
     let directory = wishes.chdir.as_ref().map_or(here.clone(), |dir| here.join(dir));
     Ok(Step {
         command: args.command.clone(),
@@ -249,12 +254,12 @@ fn in_script(args: &Srun) -> Result<Step> {
 fn step(args: &Srun, rank: u32, ranks: u32) -> Result<ExitCode> {
     let wanted = args.wishes.ntasks.unwrap_or(ranks);
     if wanted > ranks {
-        return Err(Usage(format!("the job has {ranks} processes, not {wanted}")).into());
+        return Err(Usage(format!("cannot run {wanted} tasks: the job has only {ranks}")).into());
     }
     if rank >= wanted {
         return Ok(ExitCode::SUCCESS);
     }
-    let (program, arguments) = args.command.split_first().context("which command?")?;
+    let (program, arguments) = args.command.split_first().context("missing command to run")?;
     let mut command = std::process::Command::new(program);
     if let Some(folder) = &args.wishes.chdir {
         command.current_dir(folder);
@@ -317,8 +322,8 @@ fn environment(export: &str) -> Result<HashMap<String, String>> {
             }
             None if item == "NONE" || item == "NIL" => {}
             None => {
-                let value =
-                    std::env::var(item).map_err(|_| Usage(format!("--export: {item} is not set here")))?;
+                let value = std::env::var(item)
+                    .map_err(|_| Usage(format!("--export: the variable {item} is not set")))?;
                 env.insert(item.to_owned(), value);
             }
         }

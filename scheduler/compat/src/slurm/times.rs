@@ -23,7 +23,7 @@ fn moment(text: &str, now: &ZonedDateTime, ahead: bool) -> Result<u64, String> {
         None => on_the_wall(&word, now, ahead).and_then(|at| now.time_zone().to_timestamp(at).ok()),
     };
     let found =
-        found.ok_or("write 2026-12-31, 2026-12-31T18:00, 18:00, today, tomorrow, now+2hours or now-7days")?;
+        found.ok_or("expected a time such as 2026-12-31, 2026-12-31T18:00, 18:00, today, tomorrow, now+2hours or now-7days")?;
     Ok(u64::try_from(found.as_millisecond()).unwrap_or(0))
 }
 

@@ -498,7 +498,10 @@ fn the_old_process_keeps_serving_when_the_new_one_fails() {
         let new = process_of(&cluster, &at).into_iter().find(|process| *process != before[0]).unwrap();
         // SAFETY: kill takes no pointers; the process was just found.
         assert_eq!(unsafe { libc::kill(pid(&new), libc::SIGKILL) }, 0);
-        command.join().unwrap().fails(1, "goes on as before: the new process has ended (signal: 9");
+        command
+            .join()
+            .unwrap()
+            .fails(1, "the previous process still serves it: the new mount process exited (signal: 9");
     });
     drop(silent);
     assert_serving("one that is killed");
@@ -508,7 +511,7 @@ fn the_old_process_keeps_serving_when_the_new_one_fails() {
     let mut command = Command::new("bash");
     command.args(["-c", r#"exec 9<"$0"; rm "$0"; exec /proc/self/fd/9 --state "$1" fs remount "$2""#]);
     command.arg(copy).arg(cluster.local.state()).arg(place);
-    ran(command).fails(1, "goes on as before: cannot start");
+    ran(command).fails(1, "the previous process still serves it: cannot start");
     assert_serving("a program that cannot be started");
 
     let foreign = super::cluster();
@@ -518,7 +521,7 @@ fn the_old_process_keeps_serving_when_the_new_one_fails() {
     assert_serving("one of another cluster");
 
     assert!(cluster.local.kill_role("manager").unwrap());
-    remount(&cluster, &at).fails(1, "goes on as before");
+    remount(&cluster, &at).fails(1, "the previous process still serves it");
     cluster.up();
     assert_serving("one that does not reach the cluster");
 
