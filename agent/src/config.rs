@@ -31,15 +31,17 @@ pub struct JobLimits {
     pub tmp: Option<ByteSize>,
     /// Total disk space on the node for private `/tmp` directories requested with `--tmp`. 0
     /// disables them. Default: half of the disk.
-    pub tmp_room: Option<ByteSize>,
+    #[serde(rename = "tmp_room", alias = "tmp_capacity")]
+    pub tmp_capacity: Option<ByteSize>,
     /// Directory that stores the private `/tmp` directories requested with `--tmp`. Default: in
     /// `data_dir`.
-    pub tmp_folder: Option<PathBuf>,
+    #[serde(rename = "tmp_folder", alias = "tmp_dir")]
+    pub tmp_dir: Option<PathBuf>,
 }
 
 impl Default for JobLimits {
     fn default() -> Self {
-        Self { cgroups: true, processes: None, tmp: None, tmp_room: None, tmp_folder: None }
+        Self { cgroups: true, processes: None, tmp: None, tmp_capacity: None, tmp_dir: None }
     }
 }
 
@@ -48,9 +50,11 @@ impl Default for JobLimits {
 #[serde(default, deny_unknown_fields)]
 pub struct CheckSettings {
     /// Health checks to disable, by the names that `ff node ls` shows. Default: none.
-    pub off: Vec<String>,
+    #[serde(rename = "off", alias = "disabled")]
+    pub disabled: Vec<String>,
     /// Interval between health checks. Default: 1 minute.
-    pub every_ms: u64,
+    #[serde(rename = "every_ms", alias = "interval_ms")]
+    pub interval_ms: u64,
     /// Directory of custom health checks in the style of Nagios plugins. Exit code 0 means healthy,
     /// 1 is a warning, and 2 cordons the node. The first line of output is the reason. Default:
     /// none.
@@ -66,9 +70,11 @@ pub struct CheckSettings {
     pub mount_timeout_ms: u64,
     /// Minimum free disk space in `data_dir`. Below it the node is cordoned, and below 16 times
     /// this value there is a warning. Default: 16 MiB.
-    pub least_room: ByteSize,
+    #[serde(rename = "least_room", alias = "min_free_space")]
+    pub min_free_space: ByteSize,
     /// Clock offset from the scheduler that causes a warning. Default: 1 s.
-    pub clock_off_ms: u64,
+    #[serde(rename = "clock_off_ms", alias = "max_clock_skew_ms")]
+    pub max_clock_skew_ms: u64,
     /// Number of corrected memory errors since boot that causes a warning. Default: 10,000.
     pub corrected_errors: u64,
 }
@@ -76,15 +82,15 @@ pub struct CheckSettings {
 impl Default for CheckSettings {
     fn default() -> Self {
         Self {
-            off: Vec::new(),
-            every_ms: 60_000,
+            disabled: Vec::new(),
+            interval_ms: 60_000,
             plugins: None,
             plugin_timeout_ms: 30_000,
             plugins_as_root: false,
             mounts: Vec::new(),
             mount_timeout_ms: 60_000,
-            least_room: ByteSize(16 << 20),
-            clock_off_ms: 1_000,
+            min_free_space: ByteSize(16 << 20),
+            max_clock_skew_ms: 1_000,
             corrected_errors: 10_000,
         }
     }

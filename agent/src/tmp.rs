@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! data_dir/tmp/j3.a1             the mount that the ranks bind to `/tmp`
-//! tmp_folder/firefly-…/j3.a1     its image, if it is on disk
+//! tmp_dir/firefly-…/j3.a1        its image, if it is on disk
 //! ```
 
 use crate::cgroup;
@@ -52,8 +52,8 @@ impl Tmp {
     pub(crate) fn open(state_dir: &Path, limits: &JobLimits) -> (Self, Option<String>) {
         let mounts_dir = state_dir.join("tmp");
         let (wants_disk, wants_any) = (
-            limits.tmp_room.is_some_and(|capacity| capacity.0 > 0),
-            limits.tmp.is_some() || limits.tmp_folder.is_some(),
+            limits.tmp_capacity.is_some_and(|capacity| capacity.0 > 0),
+            limits.tmp.is_some() || limits.tmp_dir.is_some(),
         );
         if let Some(why) = unsupported_reason(state_dir) {
             let warning = (wants_disk || wants_any).then(|| format!("jobs share the node's /tmp: {why}"));
@@ -63,7 +63,7 @@ impl Tmp {
             Ok(disk) => (Some(disk), None),
             Err(why) => {
                 let warning = format!("private /tmp directories (--tmp) are unavailable: {why}");
-                (None, (wants_disk || limits.tmp_folder.is_some()).then_some(warning))
+                (None, (wants_disk || limits.tmp_dir.is_some()).then_some(warning))
             }
         };
         (Self { mounts_dir, default_size: limits.tmp, disk }, warning)
@@ -158,7 +158,7 @@ impl Disk {
         if !Path::new("/dev/loop-control").exists() {
             return Err("loop devices are not available".into());
         }
-        let dir = match &limits.tmp_folder {
+        let dir = match &limits.tmp_dir {
             // Other agents may use the same directory.
             Some(dir) => cgroup::name(state_dir).map(|name| dir.join(name)),
             None => Ok(state_dir.join("tmp-files")),
@@ -170,7 +170,7 @@ impl Disk {
         });
         let (dir, bytes) = made.map_err(|e| e.to_string())?;
         let capacity =
-            limits.tmp_room.map_or(bytes / 2 / CAPACITY_UNIT * CAPACITY_UNIT, |capacity| capacity.0);
+            limits.tmp_capacity.map_or(bytes / 2 / CAPACITY_UNIT * CAPACITY_UNIT, |capacity| capacity.0);
         Ok(Self { dir, capacity, mkfs })
     }
 

@@ -1,6 +1,7 @@
 //! docs/configuration.md, made of the comments on the structs that the configurations are read into, so that it says
 //! what this release does. `FIREFLY_WRITE_DOCS=1 cargo test -p firefly-cli reference` writes it.
 
+use firefly_types::config::RENAMED_KEYS;
 use std::fmt::Write;
 use std::fs;
 use std::path::Path;
@@ -11,7 +12,7 @@ const POLICY: &str = "scheduler/core/src/policy.rs";
 
 /// Where each table of the page comes from.
 const TABLES: &[(&str, &str, &str)] = &[
-    ("A node's file: above all sections", SERVE, "NodeConfig"),
+    ("Top-level keys of a node's file", SERVE, "NodeConfig"),
     ("[manager]", SERVE, "ManagerSection"),
     ("[manager.settings]", "fs3/mgmtd/src/config.rs", "MgmtdSettings"),
     ("[manager.settings.timing]", "fs3/mgmtd/src/config.rs", "Timing"),
@@ -45,6 +46,9 @@ fn fields(source: &str, name: &str) -> Vec<(String, String)> {
         if let Some(more) = line.strip_prefix("///") {
             text += more;
         } else if let Some((field, _)) = line.strip_prefix("pub ").and_then(|rest| rest.split_once(':')) {
+            if let Some((former, _)) = RENAMED_KEYS.iter().find(|(_, current)| *current == field) {
+                text += &format!(" Former name: `{former}`.");
+            }
             found.push((field.to_owned(), plain(text.trim())));
             text.clear();
         }
@@ -72,8 +76,11 @@ fn plain(text: &str) -> String {
 fn the_page_of_settings_is_what_the_structs_say() {
     let project = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut page = String::from(
-        "# Configuration\n\n`ff init` writes these files, `ff serve --config FILE` reads a node's. An unknown key is \
-         refused. Paths are relative to the folder that the process runs in.\n",
+        "# Configuration\n\n\
+         `ff init` writes these files, and `ff serve --config FILE` reads a node's file. An unknown key is an\n\
+         error. Relative paths start at the working directory of the process.\n\n\
+         Some keys have a former name, which is still accepted. Setting both names is an error. Release\n\
+         `6c8025c` knows only the former names, so keep them as long as you may roll back.\n",
     );
     for (title, file, name) in TABLES {
         write!(page, "\n## {title}\n\n| key | meaning |\n| --- | --- |\n").unwrap();

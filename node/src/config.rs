@@ -1,5 +1,8 @@
 //! A node's configuration, and how `ff init` and `ff up` put one together.
 
+#[cfg(test)]
+mod compatibility_tests;
+
 use firefly_agent::{CheckSettings, JobLimits};
 use firefly_context::{etcd, is_default};
 use firefly_endpoint::MetricsSettings;
@@ -34,7 +37,8 @@ pub struct NodeConfig {
     /// Credentials file for an S3 `backup`, in the format of `~/.aws/credentials`. It may also set `region` or
     /// `endpoint_url`. Default: the environment and `~/.aws` of the user that runs the servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub backup_keys: Option<PathBuf>,
+    #[serde(rename = "backup_keys", alias = "backup_credentials_file")]
+    pub backup_credentials_file: Option<PathBuf>,
     /// Settings of the endpoint for metrics and health checks.
     #[serde(default, skip_serializing_if = "is_default")]
     pub metrics: MetricsSettings,
@@ -137,14 +141,17 @@ pub struct SchedulerSection {
     pub advertise: Option<String>,
     /// Address on which the web UI listens. Default: loopback only, on the port of `listen` plus 100.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub page: Option<SocketAddr>,
+    #[serde(rename = "page", alias = "web_listen")]
+    pub web_listen: Option<SocketAddr>,
     /// PEM file with the web UI's TLS certificate chain. It can be replaced without a restart. Default: a self-signed
     /// certificate, which browsers warn about.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub page_certificate: Option<PathBuf>,
+    #[serde(rename = "page_certificate", alias = "web_cert_file")]
+    pub web_cert_file: Option<PathBuf>,
     /// PEM file with the private key of the web UI's certificate. Default: the key is in `web_cert_file`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub page_key: Option<PathBuf>,
+    #[serde(rename = "page_key", alias = "web_key_file")]
+    pub web_key_file: Option<PathBuf>,
     /// Comma-separated addresses (`host:port`) of the fs3 managers whose file system the web UI shows. Default: it
     /// shows no file system.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -213,7 +220,7 @@ impl NodeConfig {
             secret_file: secret_file.to_owned(),
             net: NetOptions::default(),
             backup: None,
-            backup_keys: None,
+            backup_credentials_file: None,
             metrics: MetricsSettings::default(),
             etcd: None,
             manager: None,
@@ -227,7 +234,7 @@ impl NodeConfig {
     /// Where the backups are. Clusters may share that.
     pub fn all_backups(&self) -> Option<BackupPlace> {
         let place = self.backup.clone()?;
-        Some(self.backup_keys.iter().fold(place, |place, keys| place.with_keys(keys)))
+        Some(self.backup_credentials_file.iter().fold(place, |place, keys| place.with_keys(keys)))
     }
 
     /// Where a role's backup is among them.
@@ -287,9 +294,9 @@ impl NodeConfig {
             data_dir: dir.to_owned(),
             listen,
             advertise: None,
-            page: None,
-            page_certificate: None,
-            page_key: None,
+            web_listen: None,
+            web_cert_file: None,
+            web_key_file: None,
             manager: Some(manager.to_owned()),
             policy: Policy { groups: [(String::new(), all)].into(), ..Policy::default() },
             event_log: None,
@@ -365,7 +372,7 @@ impl NodeConfig {
             self.storage.as_ref().map(|s| s.listen),
             self.scheduler.as_ref().map(|s| s.listen),
         ];
-        let page = self.scheduler.as_ref().and_then(|s| s.page);
+        let page = self.scheduler.as_ref().and_then(|s| s.web_listen);
         listens.into_iter().flatten().chain(self.members().map(|member| member.listen)).chain(page).collect()
     }
 

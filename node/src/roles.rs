@@ -147,15 +147,15 @@ impl Node {
         let place = Place::new("scheduler", listen, advertise, section.member, (self.cluster, &self.secret));
         let mut wanted =
             scheduler_server::SchedulerConfig::new(listen, section.data_dir, self.secret.clone());
-        let certificate = match section.page_certificate {
+        let certificate = match section.web_cert_file {
             Some(chain) => scheduler_server::Certificate::Of {
-                key: section.page_key.unwrap_or_else(|| chain.clone()),
+                key: section.web_key_file.unwrap_or_else(|| chain.clone()),
                 chain,
             },
             None => scheduler_server::Certificate::Own(wanted.data_dir.join("page.pem")),
         };
         wanted.page =
-            scheduler_server::Page::open(section.page, listen, certificate, self.stop.clone()).await;
+            scheduler_server::Page::open(section.web_listen, listen, certificate, self.stop.clone()).await;
         wanted.files = section.manager;
         wanted.policy = section.policy;
         wanted.policy_file = Some(file.to_owned());

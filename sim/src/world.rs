@@ -227,7 +227,7 @@ fn settings(rng: &mut ChaCha8Rng) -> MgmtdSettings {
         takeover_ms: 25,
         bootstrap_ms: 400,
         session_ms: 600_000,
-        reunite_ms: 60,
+        replica_wait_ms: 60,
         rotate_ms: 40,
         rebuild_after_ms: 700,
     };

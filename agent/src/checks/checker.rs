@@ -69,7 +69,7 @@ impl HealthChecker {
 
     /// Runs the checks periodically until `stop`.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let pause = Duration::from_millis(self.settings.every_ms.max(100));
+        let pause = Duration::from_millis(self.settings.interval_ms.max(100));
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -115,7 +115,7 @@ impl HealthChecker {
     }
 
     fn report_since(&self, check: &str, result: CheckResult, unix_ms: u64) {
-        if !self.settings.off.iter().any(|off| off == check) {
+        if !self.settings.disabled.iter().any(|off| off == check) {
             self.agent.checks.set(check, result, unix_ms);
         }
     }

@@ -38,7 +38,8 @@ impl Plugins {
             (self.running.extract_if(|name, _| !programs.contains_key(name)), settings.plugin_timeout_ms);
         gone.for_each(|(name, _)| agent.checks.remove(&name));
         for (name, program) in programs {
-            if settings.off.contains(&name) || self.running.get(&name).is_some_and(|task| !task.is_finished())
+            if settings.disabled.contains(&name)
+                || self.running.get(&name).is_some_and(|task| !task.is_finished())
             {
                 continue;
             }

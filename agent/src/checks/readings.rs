@@ -20,7 +20,7 @@ pub(crate) fn memory(corrected: u64, uncorrected: u64, settings: &CheckSettings)
 
 /// Checks the free space on the disk that holds job output. `None` means that it is read-only.
 pub(crate) fn disk(free: Option<u64>, settings: &CheckSettings) -> CheckResult {
-    let min = settings.least_room.0;
+    let min = settings.min_free_space.0;
     match free {
         None => CheckResult::critical("the disk of the agent's state directory is read-only"),
         Some(free) if free < min => CheckResult::critical(format!(
@@ -38,7 +38,7 @@ pub(crate) fn disk(free: Option<u64>, settings: &CheckSettings) -> CheckResult {
 /// Checks the clock offset from the scheduler, allowing for the measurement error.
 pub(crate) fn clock(difference: Duration, error: Duration, settings: &CheckSettings) -> CheckResult {
     let min_offset = difference.saturating_sub(error);
-    if min_offset < Duration::from_millis(settings.clock_off_ms) {
+    if min_offset < Duration::from_millis(settings.max_clock_skew_ms) {
         return CheckResult::ok();
     }
     CheckResult::warning(format!(
@@ -142,7 +142,7 @@ mod tests {
         assert_eq!(memory(10, 0, &settings()).state, State::Ok);
         assert_eq!(memory(1_000_000, 0, &settings()).state, State::Warning);
         assert_eq!(memory(0, 1, &settings()).state, State::Critical);
-        let min = settings().least_room.0;
+        let min = settings().min_free_space.0;
         let states =
             [Some(min * 16), Some(min), Some(min - 1), None].map(|free| disk(free, &settings()).state);
         assert_eq!(states, [State::Ok, State::Warning, State::Critical, State::Critical]);

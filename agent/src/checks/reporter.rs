@@ -38,7 +38,7 @@ impl HealthReporter {
         // A disabled check is reported as healthy, so that an earlier failure no longer cordons the
         // node.
         let healthy = || TimedResult { result: CheckResult::ok(), since_unix_ms: 0 };
-        all.extend(self.settings.off.iter().map(|check| (check.clone(), healthy())));
+        all.extend(self.settings.disabled.iter().map(|check| (check.clone(), healthy())));
         if self.sent.as_ref().is_some_and(|(at, sent)| at.elapsed() < RESEND_INTERVAL && *sent == all) {
             return None;
         }

@@ -19,7 +19,7 @@ async fn a_failing_plugin_cordons_the_node_until_it_passes() {
         )
         .unwrap();
         fs::set_permissions(&fan, fs::Permissions::from_mode(0o755)).unwrap();
-        format!(r#"{{"checks": {{"every_ms": 100, "plugins": {plugins:?}}}}}"#)
+        format!(r#"{{"checks": {{"interval_ms": 100, "plugins": {plugins:?}}}}}"#)
     })
     .await;
     let broken = cluster.dir.path().join("broken");

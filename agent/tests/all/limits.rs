@@ -82,7 +82,7 @@ async fn a_detached_daemon_ends_with_its_job_even_if_the_shim_was_killed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_requested_tmp_is_private_limited_and_removed() {
-    let cluster = Cluster::with_settings(4, |_| r#"{"limits": {"tmp_room": "100MiB"}}"#.into()).await;
+    let cluster = Cluster::with_settings(4, |_| r#"{"limits": {"tmp_capacity": "100MiB"}}"#.into()).await;
     if cluster.node().await.unwrap().tmp_bytes == 0 {
         return firefly_types::testing::skip("needs root, loop devices and mkfs.ext4");
     }

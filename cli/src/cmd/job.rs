@@ -288,8 +288,21 @@ async fn policy(scheduler: &mut SchedulerClient<Authenticated>, reload: bool, js
         (false, "") => println!("# current policy"),
         (false, file) => println!("# current policy; `ff job policy --reload` reloads it from {file}"),
     }
-    print!("{}", toml::to_string(&policy)?);
+    // Only top-level keys were renamed. The tables that follow have user names as keys.
+    let mut is_top_level = true;
+    for line in toml::to_string(&policy)?.lines() {
+        is_top_level &= !line.starts_with('[');
+        println!("{}", if is_top_level { with_current_key(line) } else { line.to_owned() });
+    }
     Ok(())
+}
+
+/// Replaces a former key name in a line of TOML with the documented name.
+fn with_current_key(line: &str) -> String {
+    let renamed = firefly_types::config::RENAMED_KEYS.iter().find_map(|(former, current)| {
+        Some(format!("{current} = {}", line.strip_prefix(former)?.strip_prefix(" = ")?))
+    });
+    renamed.unwrap_or_else(|| line.to_owned())
 }
 
 async fn get(scheduler: &mut SchedulerClient<Authenticated>, job: &str) -> Result<Job> {

@@ -33,7 +33,7 @@ fn configured_stores(
 ) -> Result<Vec<RoleStore>> {
     let cluster: ClusterId = config.cluster_id.parse().context("cluster_id is not 32 hexadecimal digits")?;
     config.backup = from.or(config.backup.as_ref()).cloned();
-    config.backup_keys = config.backup_keys.map(|keys| base.join(keys));
+    config.backup_credentials_file = config.backup_credentials_file.map(|keys| base.join(keys));
     let all = config.all_backups();
     let store = |(role, dir, member): (Role, PathBuf, Option<u64>)| {
         let backup = all.clone().map(|all| (all.clone(), NodeConfig::backup_in(&all, cluster, role.name())));

@@ -65,7 +65,8 @@ pub struct MetaSettings {
     pub backup_retention_s: u64,
     /// Seconds after its last change before a file is erasure-coded (`ff fs erasure-coding`). Default 600, so that
     /// files that are still being written are not encoded repeatedly.
-    pub coding_delay_s: u64,
+    #[serde(rename = "coding_delay_s", alias = "erasure_coding_delay_s")]
+    pub erasure_coding_delay_s: u64,
     /// Seconds after which the open files of an unresponsive client are closed, if it has no session with the
     /// manager either. Default 300: longer than a short outage, because a client that returns later loses the
     /// deleted files that it had open. Until then, such files of a dead client keep using disk space.
@@ -76,7 +77,8 @@ pub struct MetaSettings {
     /// written and closed in one durable step. They have as many replicas as there are metadata servers. At
     /// most 16KiB; 0 disables inline data. Default: 16KiB with several metadata servers, with a backup, or on
     /// a single-machine cluster; otherwise 0.
-    pub small_files: Option<ByteSize>,
+    #[serde(rename = "small_files", alias = "inline_data_limit")]
+    pub inline_data_limit: Option<ByteSize>,
 }
 
 impl Default for MetaSettings {
@@ -89,10 +91,10 @@ impl Default for MetaSettings {
             garbage_delay_s: 10,
             garbage_interval_s: 2,
             backup_retention_s: retention::DEFAULT_LIMIT.as_secs(),
-            coding_delay_s: 600,
+            erasure_coding_delay_s: 600,
             client_timeout_s: 300,
             cache_mib: 64,
-            small_files: None,
+            inline_data_limit: None,
         }
     }
 }
@@ -105,7 +107,7 @@ impl MetaSettings {
 
     /// `is_safe`: a lost disk takes no more with it than where data lie on their chains.
     fn inline_limit(&self, is_safe: bool) -> usize {
-        match self.small_files {
+        match self.inline_data_limit {
             Some(most) => usize::try_from(most.0).unwrap_or(usize::MAX),
             None if is_safe => MAX_SMALL,
             None => 0,
@@ -285,7 +287,7 @@ async fn start(
     let seconds = Duration::from_secs;
     tasks.spawn(trees::run(meta.clone(), report.clone(), stop.clone()));
     tasks.spawn(crate::inheritance::run(meta.clone(), report.clone(), stop.clone()));
-    let idle = seconds(settings.coding_delay_s);
+    let idle = seconds(settings.erasure_coding_delay_s);
     tasks.spawn(coding::run(meta.clone(), chunks.clone(), idle, report.clone(), stop.clone()));
     tasks.spawn(coding::refill(meta.clone(), chunks.clone(), report.clone(), stop.clone()));
     tasks.spawn(garbage::run(
@@ -336,7 +338,7 @@ mod tests {
     fn data_lie_with_names_where_those_are_safe_or_the_site_says_so() {
         let usual = MetaSettings::default();
         assert_eq!([false, true].map(|is_safe| usual.inline_limit(is_safe)), [0, MAX_SMALL]);
-        let wanted = MetaSettings { small_files: Some(ByteSize(4096)), ..usual };
+        let wanted = MetaSettings { inline_data_limit: Some(ByteSize(4096)), ..usual };
         assert_eq!([false, true].map(|is_safe| wanted.inline_limit(is_safe)), [4096; 2]);
     }
 }

@@ -58,7 +58,7 @@ impl ManagerState {
             return false;
         }
         let since = *self.reunions.entry(id).or_insert(self.now);
-        let waits = self.now.since(since) < crate::config::ms(self.timing.reunite_ms);
+        let waits = self.now.since(since) < crate::config::ms(self.timing.replica_wait_ms);
         if !waits {
             self.reunions.remove(&id);
         }

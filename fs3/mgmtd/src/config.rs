@@ -161,7 +161,8 @@ pub struct Timing {
     /// After all serving replicas of a chain went offline, how long the chain waits for the others once the
     /// first has returned. Replicas that return later are resynced. Default 1500, so that servers that
     /// restart together after an outage need no resync.
-    pub reunite_ms: u32,
+    #[serde(rename = "reunite_ms", alias = "replica_wait_ms")]
+    pub replica_wait_ms: u32,
     /// Interval between rotations of chains back to their preferred order. Default 1000, because each
     /// rotation makes the chain's clients retry.
     pub rotate_ms: u32,
@@ -179,7 +180,7 @@ impl Default for Timing {
             takeover_ms: 1000,
             bootstrap_ms: 15_000,
             session_ms: 30_000,
-            reunite_ms: 1500,
+            replica_wait_ms: 1500,
             rotate_ms: 1000,
             rebuild_after_ms: 600_000,
         }
@@ -218,7 +219,7 @@ impl Timing {
 
     /// The longest from a restart of everything to chains that serve.
     pub fn restart(&self) -> Duration {
-        self.settle() + ms(self.reunite_ms) + self.tick()
+        self.settle() + ms(self.replica_wait_ms) + self.tick()
     }
 
     /// The inequalities that the fences rest on.
@@ -254,7 +255,7 @@ impl Timing {
         if 2 * longest > Backoff::CLUSTER.total {
             return wrong(format!(
                 "a failover may take {longest:?} (lease_ms + margin_ms, or takeover_ms + lease_ms + \
-                 reunite_ms after a restart), which must be less than half of the client timeout of {:?}",
+                 replica_wait_ms after a restart), which must be less than half of the client timeout of {:?}",
                 Backoff::CLUSTER.total
             ));
         }
@@ -305,7 +306,7 @@ mod tests {
         refused(|s| s.timing.heartbeat_ms = 1, "heartbeat_ms");
         refused(|s| s.timing.takeover_ms = 50, "takeover_ms");
         refused(|s| s.timing.session_ms = 4000, "session_ms");
-        refused(|s| s.timing.reunite_ms = 20_000, "reunite_ms");
+        refused(|s| s.timing.replica_wait_ms = 20_000, "replica_wait_ms");
         refused(|s| s.timing.rebuild_after_ms = 4000, "rebuild_after_ms");
         refused(|s| s.moves_per_node = 0, "moves_per_node");
         refused(|s| s.min_write_replicas = Some(3), "min_write_replicas");

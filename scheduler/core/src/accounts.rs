@@ -140,7 +140,7 @@ mod tests {
     /// Whoever is no longer kept is still counted, and once.
     #[test]
     fn accounts_outlive_their_jobs() {
-        let policy = Policy { finished_jobs_kept: 1, ..Policy::default() };
+        let policy = Policy { max_finished_jobs: 1, ..Policy::default() };
         let mut b = Bench::with(policy, &[2]);
         let sum = |b: &Bench| b.core.charges(b.now).map(|c| c.used.slot_ms).sum::<u64>();
         for (i, user) in ["a", "b", "a", "b"].into_iter().enumerate() {

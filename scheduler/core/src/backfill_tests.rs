@@ -132,7 +132,7 @@ fn easy_agrees(nodes: u32, in_time: bool, ops: &[Op]) -> Result<(), String> {
     let policy = Policy {
         order: vec![OrderBy::Age],
         backfill: if in_time { Backfill::Easy } else { Backfill::Unreserved },
-        displace: Vec::new(),
+        preemption: Vec::new(),
         packing: Packing::FirstFit,
         overdue_after_ms: 0,
         ..Policy::default()
@@ -202,7 +202,7 @@ fn displacement_is_right(nodes: u32, jobs: &[Option<Gang>]) -> Result<usize, Str
     let policy = Policy {
         order: vec![OrderBy::Priority, OrderBy::Age],
         backfill: Backfill::None,
-        displace: vec![Displace::LowerPriority],
+        preemption: vec![Displace::LowerPriority],
         overdue_after_ms: 0,
         quantum_ms: 0,
         quantum_costs: 0,

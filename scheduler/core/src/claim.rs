@@ -43,7 +43,7 @@ impl Core {
     /// Whether a job behind the head of a group may ask others to give way now.
     pub(crate) fn may_claim(&self, group: &str) -> bool {
         self.policy.backfill == Backfill::Opportunistic
-            && !self.policy.displace.is_empty()
+            && !self.policy.preemption.is_empty()
             && self.reservations.get(group).is_some_and(|r| !r.waits.is_empty())
             && !self.claims.values().any(|c| c.group == group)
     }

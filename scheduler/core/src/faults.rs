@@ -123,7 +123,7 @@ impl Core {
         if let Some(owner) = self.jobs.get_mut(&job) {
             owner.avoid.retain(|_, until| *until > now.unix_ms);
             owner.avoid.insert(id, until);
-            while owner.avoid.len() > self.policy.most_avoided {
+            while owner.avoid.len() > self.policy.max_avoided_nodes {
                 let Some(oldest) = owner.avoid.iter().min_by_key(|(_, u)| **u).map(|(n, _)| *n) else {
                     break;
                 };

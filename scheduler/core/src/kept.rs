@@ -98,7 +98,7 @@ impl Core {
 
     /// Removes what need not be kept any more.
     pub(crate) fn sweep(&mut self, now: Now, out: &mut Out) {
-        let most = self.policy.finished_jobs_kept.max(1);
+        let most = self.policy.max_finished_jobs.max(1);
         for user in std::mem::take(&mut self.finished.crowded) {
             // The newest stays, however large.
             while let Some(theirs) = self.finished.users.get(&user)
@@ -109,7 +109,7 @@ impl Core {
                 self.remove_finished(oldest, out);
             }
         }
-        let before = now.unix_ms.saturating_sub(self.policy.finished_kept_ms);
+        let before = now.unix_ms.saturating_sub(self.policy.finished_retention_ms);
         while let Some(oldest) =
             self.finished.by_end.range(..(before, JobId(0))).find(|(_, id)| !self.is_held(*id))
         {
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn one_users_sweep_takes_nothing_from_another() {
-        let policy = Policy { finished_jobs_kept: 3, finished_kept_ms: 60_000, ..Policy::default() };
+        let policy = Policy { max_finished_jobs: 3, finished_retention_ms: 60_000, ..Policy::default() };
         let mut b = Bench::with(policy, &[8]);
         done(&mut b, "ann", 0);
         b.pass(Duration::from_secs(1), &[1]);

@@ -174,7 +174,7 @@ impl Core {
 
     /// Nodes up to which a job may take those that the head waits for; 0: none does.
     fn largest_passing(&self, group: &str) -> u32 {
-        let nodes = self.census.nodes(group) * self.policy.passing_permille as usize / 1_000;
+        let nodes = self.census.nodes(group) * self.policy.overtake_permille as usize / 1_000;
         let head = self.heads.get(group).and_then(|head| self.jobs.get(head)).map_or(0, |j| j.spec.nodes);
         u32::try_from(nodes).ok().filter(|n| n.saturating_mul(PASSED) <= head).unwrap_or(0)
     }
@@ -378,7 +378,7 @@ impl Core {
             // It has a better one now.
             self.drop_claim(id);
             // Where nothing passes a head, and it displaces nobody, it needs no claim.
-            if self.policy.backfill != Backfill::None || !self.policy.displace.is_empty() {
+            if self.policy.backfill != Backfill::None || !self.policy.preemption.is_empty() {
                 self.reserve(id, now, out);
             }
         }

@@ -28,21 +28,26 @@ pub struct Policy {
     pub start_timeout_ms: u64,
     /// Delay before the first restart. It doubles with each attempt that ends before
     /// `stable_after_ms`. Default: 1 s.
-    pub restart_first_ms: u64,
+    #[serde(rename = "restart_first_ms", alias = "restart_initial_ms")]
+    pub restart_initial_ms: u64,
     /// Maximum delay before a restart. Default: 5 min.
-    pub restart_most_ms: u64,
+    #[serde(rename = "restart_most_ms", alias = "restart_max_ms")]
+    pub restart_max_ms: u64,
     /// Run time after which an attempt counts as stable, which resets the restart delay. Default:
     /// 10 min.
     pub stable_after_ms: u64,
     /// Maximum number of consecutive unstable attempts that end by node failures before the job
     /// fails. These failures do not count towards `max_restarts`. Default: 20.
-    pub most_unstable: u32,
+    #[serde(rename = "most_unstable", alias = "max_unstable_attempts")]
+    pub max_unstable_attempts: u32,
     /// Retention time of finished jobs and their logs. Default: 30 days.
-    pub finished_kept_ms: u64,
+    #[serde(rename = "finished_kept_ms", alias = "finished_retention_ms")]
+    pub finished_retention_ms: u64,
     /// Maximum number of finished jobs kept per user. The oldest are removed first, and an array is
     /// removed as a whole. Each job uses a few kilobytes of the scheduler's memory. Default:
     /// 10,000, the size of the largest array.
-    pub finished_jobs_kept: usize,
+    #[serde(rename = "finished_jobs_kept", alias = "max_finished_jobs")]
+    pub max_finished_jobs: usize,
 
     /// Rules that order the queue. The first rule that distinguishes two jobs decides. Default:
     /// overdue, priority, recovering, due, time-slice, fair-share, user-rank, age.
@@ -53,10 +58,12 @@ pub struct Policy {
     /// Size limit, in thousandths of a group's nodes, for jobs that may use nodes reserved for the
     /// job at the head of the queue while that job must wait for other nodes anyway. Default: 1,
     /// which has no effect in groups of fewer than 1,000 nodes. 0 disables it.
-    pub passing_permille: u32,
+    #[serde(rename = "passing_permille", alias = "overtake_permille")]
+    pub overtake_permille: u32,
     /// Preemption rules. A pending job may preempt a running job if any rule allows it. Default:
     /// opportunistic, lower-priority, overdue, due, time-slice.
-    pub displace: Vec<Displace>,
+    #[serde(rename = "displace", alias = "preemption")]
+    pub preemption: Vec<Displace>,
     /// Node selection strategy. Default: topology.
     pub packing: Packing,
     /// Resource limits per user, group and priority. Default: none.
@@ -113,7 +120,8 @@ pub struct Policy {
     /// Time for which a job avoids a node whose failure ended its attempt. Default: 24 h.
     pub avoid_ms: u64,
     /// Maximum number of nodes that one job avoids. Default: 16.
-    pub most_avoided: usize,
+    #[serde(rename = "most_avoided", alias = "max_avoided_nodes")]
+    pub max_avoided_nodes: usize,
     /// Number of different jobs that must fail on a node within `strike_window_ms` to cordon it.
     /// Default: 3.
     pub strikes: usize,
@@ -206,12 +214,12 @@ impl Default for Policy {
             orphan_lease_ms: 600_000,
             orphan_margin_ms: 30_000,
             start_timeout_ms: 120_000,
-            restart_first_ms: 1_000,
-            restart_most_ms: 300_000,
+            restart_initial_ms: 1_000,
+            restart_max_ms: 300_000,
             stable_after_ms: 600_000,
-            most_unstable: 20,
-            finished_kept_ms: 30 * 86_400_000,
-            finished_jobs_kept: 10_000,
+            max_unstable_attempts: 20,
+            finished_retention_ms: 30 * 86_400_000,
+            max_finished_jobs: 10_000,
             order: vec![
                 OrderBy::Overdue,
                 OrderBy::Priority,
@@ -223,8 +231,8 @@ impl Default for Policy {
                 OrderBy::Age,
             ],
             backfill: Backfill::Opportunistic,
-            passing_permille: 1,
-            displace: vec![
+            overtake_permille: 1,
+            preemption: vec![
                 Displace::Opportunistic,
                 Displace::LowerPriority,
                 Displace::Overdue,
@@ -251,7 +259,7 @@ impl Default for Policy {
             crash_loop: 3,
             no_progress: 3,
             avoid_ms: 24 * HOUR,
-            most_avoided: 16,
+            max_avoided_nodes: 16,
             strikes: 3,
             strike_window_ms: 24 * HOUR,
             auto_cordon_percent: 5,
@@ -302,8 +310,8 @@ impl Policy {
     /// Delay before the restart that follows `unstable` unstable attempts in a row.
     pub(crate) fn restart_delay(&self, unstable: u32) -> Duration {
         let backoff = Backoff {
-            first: Duration::from_millis(self.restart_first_ms),
-            most: Duration::from_millis(self.restart_most_ms),
+            first: Duration::from_millis(self.restart_initial_ms),
+            most: Duration::from_millis(self.restart_max_ms),
             total: Duration::MAX,
         };
         backoff.delay(unstable.max(1), Duration::ZERO, 1.0).unwrap_or(backoff.most)

@@ -180,7 +180,7 @@ impl Core {
             Urgency::of(size, used, || running.patience.steps_late(bounds, policy.quantum_ms))
         });
         let sides = Sides { waiting, running, slices: (asks.used, used), urgency: (asks.urgency, urgency) };
-        let mut rules = policy.displace.iter().filter(|r| **r != Displace::Opportunistic || !asks.behind);
+        let mut rules = policy.preemption.iter().filter(|r| **r != Displace::Opportunistic || !asks.behind);
         if !rules.any(|rule| rule.allows(&sides)) {
             return Grip::Firm;
         }

@@ -134,7 +134,7 @@ fn compare(slots: &[u32], ops: &[Op]) -> Result<(), String> {
     let policy = Policy {
         order,
         backfill: Backfill::None,
-        displace: Vec::new(),
+        preemption: Vec::new(),
         packing: Packing::FirstFit,
         overdue_after_ms: 0,
         quotas: vec![Quota { user: LIMITED.into(), nodes: Some(1), ..Quota::default() }],

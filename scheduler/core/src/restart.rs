@@ -122,7 +122,7 @@ impl Core {
                 job.failures += 1;
                 delay = self.policy.restart_delay(job.unstable);
             }
-            Verdict::Foreign if job.unstable >= self.policy.most_unstable => {
+            Verdict::Foreign if job.unstable >= self.policy.max_unstable_attempts => {
                 let reason = format!("{evidence} ({} consecutive attempts ended early)", job.unstable);
                 return self.finish(id, JobState::Failed, reason, now, out);
             }

@@ -32,8 +32,8 @@ impl Selection {
                 Ok(id) if core.is_past(id) => format!(
                     "{id} is no longer kept: finished jobs and their logs are kept for {} \
                      days, up to {} jobs per user (see `ff job policy`)",
-                    core.policy().finished_kept_ms / 86_400_000,
-                    core.policy().finished_jobs_kept
+                    core.policy().finished_retention_ms / 86_400_000,
+                    core.policy().max_finished_jobs
                 ),
                 _ => format!("no job {wanted:?}: `ff job ls --all` lists them"),
             };

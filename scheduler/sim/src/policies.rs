@@ -43,7 +43,7 @@ impl Named {
         let rigid = |backfill, site: &Policy| Policy {
             order: vec![OrderBy::Age],
             backfill,
-            displace: Vec::new(),
+            preemption: Vec::new(),
             borrow: false,
             // Nodes that stand by would only be idle where nothing fills them.
             groups: site
@@ -55,7 +55,7 @@ impl Named {
         };
         let first = |rule, site: &Policy| Policy {
             order: vec![OrderBy::Overdue, rule, OrderBy::Age],
-            displace: vec![Displace::Opportunistic, Displace::Overdue],
+            preemption: vec![Displace::Opportunistic, Displace::Overdue],
             ..site.clone()
         };
         match self {
@@ -96,5 +96,5 @@ pub(crate) fn site(mut policy: Policy, cluster: &Cluster) -> Policy {
         let group = policy.groups.entry(name.to_owned()).or_default();
         group.nodes = group.nodes.max(nodes);
     }
-    Policy { silent_after_ms: CENTURY_MS, agent_lease_ms: CENTURY_MS, finished_jobs_kept: 1, ..policy }
+    Policy { silent_after_ms: CENTURY_MS, agent_lease_ms: CENTURY_MS, max_finished_jobs: 1, ..policy }
 }

@@ -111,7 +111,7 @@ impl Access {
             None => format!(
                 "no S3 credentials found: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or add them to \
                  section [{profile}] of ~/.aws/credentials of the user that the servers run as, or name a \
-                 credentials file with `backup_keys`"
+                 credentials file with `backup_credentials_file`"
             ),
         })?;
         let of_services = || {

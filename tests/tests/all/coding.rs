@@ -52,7 +52,7 @@ fn files_survive_the_loss_of_any_two_servers_and_use_two_thirds_of_the_space() {
     });
     cluster.configure("meta", |config| {
         let settings = &mut config.meta.as_mut().unwrap().settings;
-        (settings.coding_delay_s, settings.garbage_delay_s) = (0, 0);
+        (settings.erasure_coding_delay_s, settings.garbage_delay_s) = (0, 0);
     });
     cluster.up();
     eventually("every chain serves", || cluster.is_whole());

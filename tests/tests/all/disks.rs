@@ -33,7 +33,7 @@ impl Lab {
         });
         cluster.configure("meta", |config| {
             let settings = &mut config.meta.as_mut().unwrap().settings;
-            (settings.coding_delay_s, settings.garbage_delay_s) = (0, 0);
+            (settings.erasure_coding_delay_s, settings.garbage_delay_s) = (0, 0);
         });
         Self(cluster)
     }

@@ -30,7 +30,7 @@ fn start(runtime: &Runtime) -> (Cluster, Arc<Fs3>) {
         Cluster::laid_out(&Shape { port_base: 0, storage_servers: 3, agents: 0, ..Shape::default() });
     cluster.configure("meta", |config| {
         let settings = &mut config.meta.as_mut().unwrap().settings;
-        (settings.coding_delay_s, settings.garbage_delay_s) = (0, 0);
+        (settings.erasure_coding_delay_s, settings.garbage_delay_s) = (0, 0);
     });
     cluster.up();
     eventually("every chain serves", || cluster.is_whole());

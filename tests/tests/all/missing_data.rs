@@ -51,7 +51,7 @@ const EIO: Result<u8, Option<i32>> = Err(Some(libc::EIO));
 #[test]
 fn lost_data_are_an_error_and_holes_are_zeros() {
     let mut cluster = Cluster::laid_out(&Shape { port_base: 0, agents: 0, ..Shape::default() });
-    cluster.configure("meta", |config| config.meta.as_mut().unwrap().settings.coding_delay_s = 0);
+    cluster.configure("meta", |config| config.meta.as_mut().unwrap().settings.erasure_coding_delay_s = 0);
     cluster.up();
     eventually("every chain serves", || cluster.is_whole());
     let (writer, reader) = (cluster.mount(), cluster.mount());

@@ -24,7 +24,7 @@ fn nodes_are_validated_and_one_whose_own_check_fails_gets_no_jobs() {
     fs::set_permissions(plugins.join("fan"), fs::Permissions::from_mode(0o755)).unwrap();
     cluster.configure("agent-1", |config| {
         let checks = &mut config.agent.as_mut().unwrap().checks;
-        (checks.plugins, checks.every_ms) = (Some(plugins), 100);
+        (checks.plugins, checks.interval_ms) = (Some(plugins), 100);
     });
     cluster.up();
     let nodes = || json(&cluster.ff(&["--json", "node", "ls"]).ok());

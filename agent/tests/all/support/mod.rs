@@ -30,7 +30,7 @@ pub(crate) struct Cluster {
 }
 
 pub(crate) fn quick() -> Policy {
-    Policy { restart_first_ms: 50, ..Policy::default() }
+    Policy { restart_initial_ms: 50, ..Policy::default() }
 }
 
 impl Cluster {

@@ -25,11 +25,11 @@ fn policy(variant: u64) -> Policy {
         orphan_lease_ms: 30_000,
         orphan_margin_ms: 3_000,
         start_timeout_ms: 20_000,
-        restart_first_ms: 500,
-        restart_most_ms: 8_000,
+        restart_initial_ms: 500,
+        restart_max_ms: 8_000,
         stable_after_ms: 60_000,
-        most_unstable: 12,
-        finished_jobs_kept: 30,
+        max_unstable_attempts: 12,
+        max_finished_jobs: 30,
         half_life_ms: 20_000,
         overdue_after_ms: 30_000,
         quantum_ms: 3_000,
@@ -49,7 +49,7 @@ fn policy(variant: u64) -> Policy {
     }
     if variant & 2 == 2 {
         policy.no_progress = 1;
-        policy.passing_permille = 250;
+        policy.overtake_permille = 250;
         policy.groups = [(String::new(), GroupPolicy { nodes: 0, standbys: 1 })].into();
     }
     if variant & 4 == 4 {
@@ -62,7 +62,7 @@ fn policy(variant: u64) -> Policy {
     }
     match variant / 8 % 5 {
         0 => policy.backfill = Backfill::Unreserved,
-        1 => (policy.backfill, policy.displace) = (Backfill::Easy, Vec::new()),
+        1 => (policy.backfill, policy.preemption) = (Backfill::Easy, Vec::new()),
         2 => {
             policy.backfill = Backfill::None;
             policy.order = vec![OrderBy::Overdue, OrderBy::Age];

@@ -50,7 +50,7 @@ impl Site {
             config.backup = backup("meta");
             let settings = &mut config.meta.as_mut().unwrap().settings;
             // Shorter than the lag of a backup.
-            (settings.coding_delay_s, settings.garbage_delay_s) = (1, 3);
+            (settings.erasure_coding_delay_s, settings.garbage_delay_s) = (1, 3);
         });
         cluster.local.start(&ff(), |_| ()).expect("every role starts");
         eventually("every chain serves", || cluster.is_whole());
