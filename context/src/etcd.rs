@@ -4,18 +4,18 @@ use anyhow::{Context as _, Result, bail};
 use firefly_control::{MANAGER, SCHEDULER};
 use firefly_etcd::{EtcdSettings, Site};
 
-/// What a configuration without the managers' addresses has in their place.
+/// The placeholder for manager addresses that are discovered through etcd.
 pub fn any_manager() -> String {
     MANAGER.into()
 }
 
-/// What a configuration without the schedulers' addresses has in their place.
+/// The placeholder for scheduler addresses that are discovered through etcd.
 pub fn any_scheduler() -> String {
     SCHEDULER.into()
 }
 
-/// The site's etcd of a configuration, which this process asks for servers that are not named. `addresses`: those of the
-/// configuration.
+/// Enables discovery through the configured etcd for this process. Without one, fails if any of the configured
+/// `addresses` is a placeholder.
 pub fn open<'a>(
     etcd: Option<&EtcdSettings>,
     cluster: &str,
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn servers_are_named_or_there_is_an_etcd_that_knows_them() {
+    fn server_addresses_are_required_without_etcd() {
         let cluster = "0".repeat(32);
         let named = "10.0.0.1:7400".to_owned();
         assert!(open(None, &cluster, [&named]).unwrap().is_none());

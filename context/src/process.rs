@@ -10,10 +10,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// The supervisor's name among the records.
+/// The name of the supervisor's process record.
 pub const SUPERVISOR: &str = "supervisor";
 
-/// A role's process as the state folder remembers it.
+/// A process, as recorded in the state directory.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ProcessRecord {
     /// `manager`, `meta`, `storage-3`, `scheduler`, `agent-1`.
@@ -26,8 +26,7 @@ pub struct ProcessRecord {
     pub address: String,
 }
 
-/// A command that outlives the terminal: a session of its own, no input, and what it says appended
-/// to the file `log`.
+/// A command that outlives the terminal. It has its own session and no input, and its output is appended to `log`.
 pub fn detached(program: &Path, log: &Path) -> Result<Command> {
     let open = fs::OpenOptions::new().create(true).append(true).open(log);
     let log = open.with_context(|| format!("cannot write {}", log.display()))?;
@@ -40,6 +39,7 @@ pub fn detached(program: &Path, log: &Path) -> Result<Command> {
     Ok(command)
 }
 
+/// Sends a signal, unless the process has exited or its pid has been reused.
 pub fn signal(record: &ProcessRecord, signal: i32) -> Result<()> {
     if start_ticks(record.pid) != Some(record.start_ticks) {
         return Ok(());
@@ -54,6 +54,7 @@ pub fn signal(record: &ProcessRecord, signal: i32) -> Result<()> {
     Ok(())
 }
 
+/// Waits for the process to exit. Returns false on timeout.
 pub fn wait_gone(record: &ProcessRecord, within: Duration) -> bool {
     let started = Instant::now();
     while start_ticks(record.pid) == Some(record.start_ticks) {
@@ -65,7 +66,8 @@ pub fn wait_gone(record: &ProcessRecord, within: Duration) -> bool {
     true
 }
 
-/// A shell's soft limit is 1,024. Each mount takes three of a storage server's descriptors, and each ring two of a mount's.
+/// Raises the soft limit on open files, which is 1,024 in a shell. Each mount uses three descriptors in a storage
+/// server, and each ring two in a mount.
 pub fn raise_descriptor_limit() {
     let descriptors = getrlimit(Resource::Nofile);
     let _ = setrlimit(Resource::Nofile, Rlimit { current: descriptors.maximum, ..descriptors });

@@ -17,29 +17,29 @@ pub struct StateDir {
     state: PathBuf,
 }
 
-/// How a state folder came to lie where it is.
+/// Whether a state directory was moved or copied to its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// It was made or started here before.
+    /// The cluster was created or last started here.
     Here,
-    /// Nothing is left of the cluster where it was.
+    /// The cluster no longer exists at its former location.
     Moved(PathBuf),
-    /// The folder that it was copied from is still there.
+    /// The original still exists at this location.
     Copied(PathBuf),
 }
 
 impl StateDir {
-    /// The cluster in the state folder `state`.
+    /// The state directory at `state`, which need not exist.
     pub fn at(state: &Path) -> Self {
         Self { state: state.to_owned() }
     }
 
-    /// The state folder.
+    /// The directory's path.
     pub fn state(&self) -> &Path {
         &self.state
     }
 
-    /// Where the roles write their logs.
+    /// The directory of the roles' logs.
     pub fn logs(&self) -> PathBuf {
         if self.state == Path::new(MACHINE_STATE) {
             "/var/log/firefly".into()
@@ -48,22 +48,22 @@ impl StateDir {
         }
     }
 
-    /// Where the records of processes are.
+    /// The directory of the process records.
     pub fn records(&self) -> PathBuf {
         if self.state == Path::new(MACHINE_STATE) { "/run/firefly".into() } else { self.state.join("run") }
     }
 
-    /// Where processes say at which address Prometheus can ask them.
+    /// The directory of the Prometheus discovery files.
     pub fn metrics(&self) -> PathBuf {
         self.records().join("metrics")
     }
 
-    /// The file by which one process says so.
+    /// The Prometheus discovery file of one process.
     pub fn metrics_of(&self, name: &str) -> PathBuf {
         metrics_beside(&self.ready_path(name))
     }
 
-    /// Whether a cluster has been laid out here.
+    /// Whether the directory holds a cluster.
     pub fn exists(&self) -> bool {
         self.state.join("cluster.toml").exists()
     }
@@ -76,14 +76,14 @@ impl StateDir {
         self.records().join(format!("{name}.json"))
     }
 
-    /// The roles laid out here, in the order in which they must start.
+    /// The roles configured here, in start order.
     pub fn roles(&self) -> Result<Vec<String>> {
         let rank = |name: &str| {
             ["manager", "meta", "storage", "scheduler", "agent"].iter().position(|p| name.starts_with(p))
         };
         let dir = self.state.join("conf");
         if self.exists() && !dir.exists() {
-            // Its servers run elsewhere.
+            // The cluster's servers run on other machines.
             return Ok(Vec::new());
         }
         let mut names: Vec<String> = fs::read_dir(&dir)
@@ -105,7 +105,7 @@ impl StateDir {
     /// The record of a role's process, if it was started and still runs.
     pub fn running(&self, name: &str) -> Option<ProcessRecord> {
         if matches!(self.origin(), Ok(Origin::Copied(_))) {
-            // The records are of the original's processes.
+            // The records describe the original's processes.
             return None;
         }
         let text = fs::read(self.record_path(name)).ok()?;
@@ -123,8 +123,8 @@ impl StateDir {
         self.records().join(format!("{name}.ready"))
     }
 
-    /// Whether a role that does not run should: it was started, and not asked to stop.
-    pub fn is_wanted(&self, name: &str) -> bool {
+    /// Whether a role should be running: it was started, and was not asked to stop.
+    pub fn should_run(&self, name: &str) -> bool {
         self.record_path(name).exists() && !self.ready_path(name).with_extension("ended").exists()
     }
 
@@ -132,7 +132,7 @@ impl StateDir {
         self.logs().join(format!("{name}.log"))
     }
 
-    /// How a command reaches this cluster.
+    /// Opens the cluster for a command.
     pub fn context(&self) -> Result<Context> {
         Context::open(&self.state, false)
     }
@@ -141,11 +141,11 @@ impl StateDir {
         self.state().join("home")
     }
 
-    /// How the folder came here.
+    /// Detects whether the directory was moved or copied.
     pub fn origin(&self) -> Result<Origin> {
         let home = match fs::read(self.home_path()) {
             Ok(path) => PathBuf::from(OsStr::from_bytes(&path)),
-            // Releases before wrote absolute paths instead.
+            // Release e8f8e46 has no such file, and writes absolute paths into the configurations.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 match self.path_in_configurations()? {
                     Some(home) => home,
@@ -156,19 +156,19 @@ impl StateDir {
                 return Err(error).with_context(|| format!("cannot read {}", self.home_path().display()));
             }
         };
-        let folder = |path: &Path| fs::metadata(path).map(|m| (m.dev(), m.ino())).ok();
-        if folder(&home) == folder(self.state()) {
+        let file_id = |path: &Path| fs::metadata(path).map(|m| (m.dev(), m.ino())).ok();
+        if file_id(&home) == file_id(self.state()) {
             return Ok(Origin::Here);
         }
-        // One that cannot be looked into may well be the original.
-        let is_there = home.join("cluster.toml").try_exists().unwrap_or(true);
-        let is_another = StateDir::at(&home).context().is_ok_and(|there| {
+        // An unreadable directory may well be the original.
+        let original_exists = home.join("cluster.toml").try_exists().unwrap_or(true);
+        let is_other_cluster = StateDir::at(&home).context().is_ok_and(|there| {
             self.context().is_ok_and(|here| here.cluster.cluster_id != there.cluster.cluster_id)
         });
-        Ok(if is_there && !is_another { Origin::Copied(home) } else { Origin::Moved(home) })
+        Ok(if original_exists && !is_other_cluster { Origin::Copied(home) } else { Origin::Moved(home) })
     }
 
-    /// The state folder that the manager's configuration names, if that has an absolute path.
+    /// The state directory in the manager's configuration, if that uses absolute paths.
     pub fn path_in_configurations(&self) -> Result<Option<PathBuf>> {
         let path = self.config_path("manager");
         if !path.exists() {
@@ -183,7 +183,7 @@ impl StateDir {
     }
 }
 
-/// The file by which a process whose ready file is this one tells Prometheus where to ask.
+/// The Prometheus discovery file of the process whose ready file is `ready`.
 pub fn metrics_beside(ready: &Path) -> PathBuf {
     ready.with_file_name("metrics").join(ready.file_name().unwrap_or_default()).with_extension("json")
 }

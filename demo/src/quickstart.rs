@@ -103,7 +103,7 @@ pub async fn run(args: &QuickstartArgs, global: &Global) -> Result<()> {
             ));
             if let Some(address) = web_ui::address(&stage.cluster.context()?).await {
                 let state = state.display();
-                show.line(&format!("  web UI: {address}   (log in with: ff --state {state} page)"));
+                show.line(&format!("  web UI: {address}   (log in with: ff --state {state} dashboard)"));
             }
             show.line(&format!("  stop: ff --state {} down", state.display()));
             if let Some(mount) = stage.mount.take() {
@@ -503,7 +503,7 @@ async fn follow(
                     wait_whole(&mut manager, Duration::from_secs(120)).await?;
                     Ok(started.elapsed())
                 }));
-                figures.takeover = Some(leader::lose(plan, stage, show, context).await?);
+                figures.takeover = Some(leader::kill(plan, stage, show, context).await?);
                 act = Act::Done;
             }
             _ => {}

@@ -188,7 +188,7 @@ impl LocalCluster {
             metrics: MetricsSettings::default(),
             copy: String::new(),
         };
-        self.settle()?;
+        self.record_location()?;
         // Last: its presence says that the layout is complete.
         fs::write(self.state().join("cluster.toml"), toml::to_string_pretty(&description)?)?;
         Ok(())

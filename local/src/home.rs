@@ -1,6 +1,8 @@
-//! A state folder that was moved, or copied. Its configurations name their files relative to it, so that it can lie
-//! anywhere; the file `home` remembers where it was last. A copy beside its original could do harm to that (same
-//! addresses, same secret, same jobs), so it is made a cluster of its own before anything of it starts.
+//! Relocation of a state directory that was moved or copied.
+//!
+//! The configurations use relative paths, and the file `home` records the last location. A copy shares addresses,
+//! secret and jobs with its original and could damage it. So a copy becomes a separate cluster before any of its roles
+//! starts.
 
 use crate::cluster::{LocalCluster, write_private};
 use crate::ports::Ports;
@@ -11,8 +13,8 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 
 impl LocalCluster {
-    /// Notes that the folder is at home where it lies, and makes its configurations name files relative to it.
-    pub fn settle(&self) -> Result<()> {
+    /// Records the directory's current location, and makes the paths in its configurations relative.
+    pub fn record_location(&self) -> Result<()> {
         if let Some(old) = self.path_in_configurations()? {
             let old = old.to_str().context("the path of the state directory is not valid UTF-8")?.to_owned();
             self.edit_configurations(|text| text.replace(&format!("\"{old}/"), "\""))?;
@@ -25,9 +27,9 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Makes a copy a cluster of its own: other ports, another secret, and none of the processes and ranks that the
-    /// original has. It keeps the identity that its data was written under.
-    pub fn part_from_original(&self, port_base: u16) -> Result<()> {
+    /// Turns a copy into a separate cluster, with new ports, a new secret, and none of the original's processes and
+    /// ranks. It keeps the cluster ID, under which its data was written.
+    pub fn separate_from_original(&self, port_base: u16) -> Result<()> {
         for name in self.roles()? {
             if self.configuration(&name)?.members().next().is_some() {
                 bail!(
@@ -60,8 +62,8 @@ impl LocalCluster {
         fs::remove_file(&secret).with_context(|| format!("cannot replace {}", secret.display()))?;
         write_private(&secret, &format!("{}\n", ClusterSecret::generate().to_hex()))?;
         self.edit_configurations(|text| {
-            // A line names one address, and a new one may be another's old one.
-            // The backup and the place in a site's etcd stay the original's.
+            // Replace one address per line, because a new address may equal another role's old one. Drop the backup and
+            // etcd settings, which belong to the original.
             let mut is_etcd = false;
             let is_own = |line: &&str| {
                 is_etcd = if line.starts_with('[') { line.starts_with("[etcd]") } else { is_etcd };
@@ -79,18 +81,18 @@ impl LocalCluster {
         description.etcd = None;
         description.copy = format!("{:08x}", rand::random::<u32>());
         fs::write(self.state().join("cluster.toml"), toml::to_string_pretty(&description)?)?;
-        self.settle()
+        self.record_location()
     }
 
-    /// Has the roles that keep the cluster's state copy it to `place`, from their next start on.
-    pub fn back_up_to(&self, place: &BackupPlace) -> Result<()> {
-        let line = format!("backup = {}\n", toml::Value::try_from(place)?);
+    /// Sets the backup location of the control plane roles. It takes effect at their next start.
+    pub fn set_backup_location(&self, location: &BackupPlace) -> Result<()> {
+        let line = format!("backup = {}\n", toml::Value::try_from(location)?);
         self.edit_configurations(|text| {
             if !["[manager]", "[meta]", "[scheduler]"].iter().any(|section| text.contains(section)) {
                 return text.to_owned();
             }
             let lines = text.split_inclusive('\n').filter(|line| !line.starts_with("backup = "));
-            // Above all sections.
+            // A top-level key must precede all sections.
             std::iter::once(line.as_str()).chain(lines).collect()
         })
     }

@@ -17,5 +17,5 @@ pub use cluster::{
     DEFAULT_PORT_BASE, LocalCluster, META_NODES_APART, STOP_GRACE, Shape, either, write_private,
 };
 pub use ports::Ports;
-pub use readiness::{await_agents, leading};
+pub use readiness::{await_agents, leader_process};
 pub use shutdown::{Closed, close_jobs, end_closed_scheduler};

@@ -11,8 +11,8 @@ use std::time::Duration;
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// An agent runs a moment before the scheduler knows of it, and until then a job that names its node is refused. Returns
-/// the agents that run and have not come in time.
+/// Waits for the agents to register. Until an agent has, the scheduler rejects jobs that name its node. Returns the
+/// running agents that did not register in time.
 pub async fn await_agents(cluster: &LocalCluster) -> Vec<String> {
     let roles = cluster.roles().unwrap_or_default().into_iter();
     let mut absent: Vec<(u32, String)> =
@@ -21,22 +21,22 @@ pub async fn await_agents(cluster: &LocalCluster) -> Vec<String> {
         let mut scheduler = cluster.context()?.scheduler().await?;
         anyhow::Ok(scheduler.list_nodes(ListNodesRequest {}).await?.into_inner().nodes)
     };
-    let all_come = async {
+    let all_registered = async {
         while !absent.is_empty() {
             let known = nodes().await.unwrap_or_default();
-            let has_come = |id: u32| known.iter().any(|node| node.node_id == id && node.state != "lost");
-            absent.retain(|(id, name)| !has_come(*id) && cluster.running(name).is_some());
+            let is_registered = |id: u32| known.iter().any(|node| node.node_id == id && node.state != "lost");
+            absent.retain(|(id, name)| !is_registered(*id) && cluster.running(name).is_some());
             if !absent.is_empty() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     };
-    let _ = tokio::time::timeout(REGISTRATION_TIMEOUT, all_come).await;
+    let _ = tokio::time::timeout(REGISTRATION_TIMEOUT, all_registered).await;
     absent.into_iter().map(|(_, name)| name).collect()
 }
 
-/// The process that leads, in a cluster on this machine.
-pub async fn leading(context: &Context, role: Role) -> Result<String> {
+/// The name of the process that is the role's leader.
+pub async fn leader_process(context: &Context, role: Role) -> Result<String> {
     let (_, known) = Members::new(context, role, None)?.leader().await?;
     Ok(member_name(role.name(), known.own_id as usize - 1))
 }

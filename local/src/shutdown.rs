@@ -11,32 +11,32 @@ use firefly_proto::scheduler::{
 use scheduler_client::{is_final, label};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// What the end of a cluster means for its jobs.
+/// The effect of a cluster's shutdown on its jobs.
 #[derive(Default)]
 pub struct Closed {
-    /// Jobs that ran and could not save.
+    /// Running jobs that were stopped because they are not suspendable.
     pub ended: Vec<Job>,
-    /// Jobs that ran, have saved and go on later.
+    /// Running jobs that were suspended, and resume later.
     pub saved: Vec<Job>,
-    /// Jobs that wait in the queue, and still do afterwards.
+    /// The number of pending jobs, which stay in the queue.
     pub waiting: u32,
 }
 
-/// Lets no job start any more and waits until no rank is left, as long as they may take and no longer. Without a
-/// scheduler nothing is done.
+/// Prevents new job starts, and waits until all ranks have exited or their grace periods have passed. Does nothing if
+/// the scheduler is not running.
 pub async fn close_jobs(cluster: &LocalCluster, reason: &str) -> Result<Closed> {
     if !cluster.exists() || cluster.running("scheduler").is_none() {
         return Ok(Closed::default());
     }
     let mut scheduler = cluster.context()?.scheduler().await?;
-    // On a full disk, too, the cluster has to stop.
-    let _ = std::fs::write(closing(cluster), "");
+    // The cluster must stop even if the disk is full.
+    let _ = std::fs::write(closed_marker(cluster), "");
     let request = CloseRequest { reason: reason.to_owned() };
     let reply = match scheduler.close(request).await {
         Ok(reply) => reply.into_inner(),
-        // The binary was replaced and the scheduler is still the one before.
+        // The scheduler still runs an older release, which has no `Close` call.
         Err(status) if status.code() == tonic::Code::Unimplemented => {
-            close_old(&mut scheduler, reason).await?
+            close_legacy(&mut scheduler, reason).await?
         }
         Err(status) => return Err(sentence(&status)),
     };
@@ -44,14 +44,14 @@ pub async fn close_jobs(cluster: &LocalCluster, reason: &str) -> Result<Closed> 
     loop {
         let request = ListJobsRequest { brief: true, ..Default::default() };
         let jobs = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
-        let left: Vec<_> = jobs.into_iter().filter(holds_nodes).collect();
-        let patience = left.iter().filter_map(|job| job.spec.as_ref()).map(patience).max();
-        match patience {
-            Some(patience) if started.elapsed() <= patience => {
+        let remaining: Vec<_> = jobs.into_iter().filter(holds_nodes).collect();
+        let stop_timeout = remaining.iter().filter_map(|job| job.spec.as_ref()).map(stop_timeout).max();
+        match stop_timeout {
+            Some(stop_timeout) if started.elapsed() <= stop_timeout => {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             Some(_) => {
-                let names: Vec<String> = left.iter().map(label).collect();
+                let names: Vec<String> = remaining.iter().map(label).collect();
                 eprintln!("ff: {} may still be running: the agents are not responding", names.join(", "));
                 break;
             }
@@ -62,25 +62,25 @@ pub async fn close_jobs(cluster: &LocalCluster, reason: &str) -> Result<Closed> 
     Ok(Closed { ended, saved, waiting })
 }
 
-/// A scheduler that `ff down` has closed, and has not stopped since it was interrupted, would start no job ever again. This
-/// stops it, for `ff up` to start it anew.
+/// Stops a scheduler that an interrupted `ff down` left closed, so that `ff up` restarts it. It would never start a job
+/// again.
 pub fn end_closed_scheduler(cluster: &LocalCluster) -> Result<()> {
-    if closing(cluster).exists() {
+    if closed_marker(cluster).exists() {
         for name in cluster.roles()?.iter().filter(|name| name.starts_with("scheduler")) {
             cluster.end_role(name, STOP_GRACE)?;
         }
-        std::fs::remove_file(closing(cluster))?;
+        std::fs::remove_file(closed_marker(cluster))?;
     }
     Ok(())
 }
 
-/// The file that says that the scheduler was closed since the last `ff up`.
-fn closing(cluster: &LocalCluster) -> std::path::PathBuf {
+/// The marker file of a scheduler that was closed since the last `ff up`.
+fn closed_marker(cluster: &LocalCluster) -> std::path::PathBuf {
     cluster.records().join("closing")
 }
 
-/// How long a job may take to be gone.
-fn patience(spec: &JobSpec) -> Duration {
+/// How long a job may take to stop.
+fn stop_timeout(spec: &JobSpec) -> Duration {
     let save = if spec.suspendable { u64::from(spec.suspend_grace_ms).max(60_000) } else { 0 };
     Duration::from_millis(save + u64::from(spec.grace_ms)) + STOP_GRACE
 }
@@ -90,8 +90,8 @@ fn holds_nodes(job: &Job) -> bool {
     matches!(job.state(), Starting | Running | Stopping | Suspending)
 }
 
-/// The same with a scheduler that cannot be closed: its nodes are under maintenance until all is over.
-async fn close_old(scheduler: &mut SchedulerClient<Authenticated>, reason: &str) -> Result<CloseReply> {
+/// Emulates `Close` for an older scheduler, by putting its nodes under maintenance during the shutdown.
+async fn close_legacy(scheduler: &mut SchedulerClient<Authenticated>, reason: &str) -> Result<CloseReply> {
     let nodes = scheduler.list_nodes(ListNodesRequest {}).await.map_err(|s| sentence(&s))?.into_inner().nodes;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);

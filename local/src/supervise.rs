@@ -1,7 +1,7 @@
-//! What systemd does on a node, for the cluster of `ff up`: a role that ended by a fault is started again.
+//! The supervisor of a local cluster, which restarts failed roles as systemd does on a real node.
 //!
-//! `ff up` starts one such process, `ff down` ends it first. It looks at the records in the state folder, so
-//! it also minds the roles that others started. A role that was asked to stop (SIGTERM) stays down.
+//! `ff up` starts it, and `ff down` stops it first. It reads the process records in the state directory, so it also
+//! covers roles that other commands started. A role that was stopped with SIGTERM stays down.
 
 use crate::cluster::{LocalCluster, last_lines};
 use anyhow::{Context as _, Result};
@@ -13,49 +13,48 @@ use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_millis(500);
-/// Before the first new start; each further one waits twice as long, up to `MOST`.
-const FIRST: Duration = Duration::from_secs(1);
-/// A disk that has room again is noticed within this.
-const MOST: Duration = Duration::from_secs(30);
-/// Who ran for so long has got over its fault.
-const CALM: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The delay before the first restart. It doubles with each further restart.
+const INITIAL_DELAY: Duration = Duration::from_secs(1);
+/// Bounds how long a role stays down after the cause, such as a full disk, is fixed.
+const MAX_DELAY: Duration = Duration::from_secs(30);
+/// The backoff is reset when a role has run for this long.
+const STABLE_AFTER: Duration = Duration::from_secs(60);
 
-/// How often a role was started again since `ff up`, and why the last time.
+/// A role's restarts since `ff up`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restarts {
-    /// New starts.
+    /// The number of restarts.
     pub count: u32,
-    /// What ended the role the last time.
+    /// The cause of the last exit.
     pub reason: String,
-    /// When it was started again, seconds since 1970.
+    /// The time of the last restart, in seconds since 1970.
     pub unix_seconds: u64,
 }
 
-/// When a role is to be started again.
+/// The restart backoff of one role.
 #[derive(Debug, Default)]
-struct Patience {
-    runs_since: Option<Instant>,
-    pause: Option<Duration>,
+struct Backoff {
+    running_since: Option<Instant>,
+    delay: Option<Duration>,
     due: Option<Instant>,
 }
 
-impl Patience {
-    fn runs(&mut self, now: Instant) {
+impl Backoff {
+    fn note_running(&mut self, now: Instant) {
         self.due = None;
-        if now - *self.runs_since.get_or_insert(now) >= CALM {
-            self.pause = None;
+        if now - *self.running_since.get_or_insert(now) >= STABLE_AFTER {
+            self.delay = None;
         }
     }
 
-    /// Whether the role, which does not run, is to be started now.
+    /// Whether the stopped role is due for a restart.
     fn is_due(&mut self, now: Instant) -> bool {
-        self.runs_since = None;
+        self.running_since = None;
         let due = *self.due.get_or_insert_with(|| {
-            let pause = self.pause.map_or(FIRST, |pause| (pause * 2).min(MOST));
-            self.pause = Some(pause);
-            now + pause
+            let delay = self.delay.map_or(INITIAL_DELAY, |delay| (delay * 2).min(MAX_DELAY));
+            self.delay = Some(delay);
+            now + delay
         });
         if now < due {
             return false;
@@ -70,18 +69,18 @@ impl LocalCluster {
         self.records().join(format!("{name}.restarts"))
     }
 
-    /// How often a role was started again since `ff up`.
+    /// A role's restarts since `ff up`.
     pub fn restarts(&self, name: &str) -> Restarts {
         let text = std::fs::read(self.restarts_path(name)).unwrap_or_default();
         serde_json::from_slice(&text).unwrap_or_default()
     }
 
-    /// Forgets that.
+    /// Resets the role's restart count.
     pub(crate) fn forget_restarts(&self, name: &str) {
         let _ = std::fs::remove_file(self.restarts_path(name));
     }
 
-    /// Starts the process that watches over the roles, unless there is one.
+    /// Starts the supervisor, unless it is running.
     pub fn start_supervisor(&self, ff: &Path) -> Result<()> {
         if self.running(SUPERVISOR).is_some() {
             return Ok(());
@@ -101,32 +100,32 @@ impl LocalCluster {
 
 /// Runs `ff supervise` until SIGTERM.
 pub async fn run(cluster: &LocalCluster) -> Result<()> {
-    // Found now: a later release may lie there when a role is started.
+    // Resolve the path now, because an upgrade may replace the file before a role is restarted.
     let ff = std::env::current_exe().context("cannot locate the ff executable")?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut children: HashMap<String, Child> = HashMap::new();
-    let mut patience: HashMap<String, Patience> = HashMap::new();
+    let mut backoff: HashMap<String, Backoff> = HashMap::new();
     loop {
         tokio::select! {
             _ = terminate.recv() => return Ok(()),
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
         for name in cluster.roles()? {
             let now = Instant::now();
-            // Also takes in what is left of a child that has ended.
+            // This also reaps a child that has exited.
             let status = children.get_mut(&name).and_then(|child| child.try_wait().ok().flatten());
-            let patience = patience.entry(name.clone()).or_default();
+            let backoff = backoff.entry(name.clone()).or_default();
             if cluster.running(&name).is_some() {
-                patience.runs(now);
+                backoff.note_running(now);
                 continue;
             }
-            if !cluster.is_wanted(&name) || status.is_some_and(|status| status.success()) {
+            if !cluster.should_run(&name) || status.is_some_and(|status| status.success()) {
                 continue;
             }
-            if !patience.is_due(now) {
+            if !backoff.is_due(now) {
                 continue;
             }
-            let reason = why(cluster, &name, status);
+            let reason = exit_reason(cluster, &name, status);
             tracing::warn!(role = name, reason, "the role exited; restarting it");
             match cluster.spawn_role(&ff, &name) {
                 Ok((_, child)) => {
@@ -134,7 +133,7 @@ pub async fn run(cluster: &LocalCluster) -> Result<()> {
                     let count = cluster.restarts(&name).count + 1;
                     let time = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
                     let restarts = Restarts { count, reason, unix_seconds: time };
-                    // On a full disk nobody hears of it; the role matters more.
+                    // On a full disk the restart goes unrecorded, which must not stop the supervisor.
                     let _ = std::fs::write(cluster.restarts_path(&name), serde_json::to_vec(&restarts)?);
                 }
                 Err(error) => {
@@ -145,11 +144,11 @@ pub async fn run(cluster: &LocalCluster) -> Result<()> {
     }
 }
 
-/// What the role said at its end, or how it ended.
-fn why(cluster: &LocalCluster, name: &str, status: Option<ExitStatus>) -> String {
+/// The role's last error message, or else its exit status.
+fn exit_reason(cluster: &LocalCluster, name: &str, status: Option<ExitStatus>) -> String {
     let last = last_lines(&cluster.logs().join(format!("{name}.log")), 1);
     match (last.strip_prefix("ff: "), status) {
-        (Some(said), _) => said.to_owned(),
+        (Some(message), _) => message.to_owned(),
         (None, Some(status)) => status.to_string(),
         (None, None) => "its process was killed or crashed".to_owned(),
     }
@@ -160,23 +159,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_and_are_short_again_after_a_calm_time() {
+    fn restart_delays_grow_and_reset_after_a_stable_run() {
         let start = Instant::now();
         let at = |seconds: u64| start + Duration::from_secs(seconds);
-        let mut patience = Patience::default();
+        let mut backoff = Backoff::default();
         let mut now = 0;
-        let mut pauses = Vec::new();
+        let mut delays = Vec::new();
         for _ in 0..7 {
             let ended = now;
-            while !patience.is_due(at(now)) {
+            while !backoff.is_due(at(now)) {
                 now += 1;
             }
-            pauses.push(now - ended);
+            delays.push(now - ended);
             // It runs for a moment.
-            patience.runs(at(now));
+            backoff.note_running(at(now));
         }
-        assert_eq!(pauses, [1, 2, 4, 8, 16, 30, 30]);
-        patience.runs(at(now + 60));
-        assert!(!patience.is_due(at(now + 70)) && patience.is_due(at(now + 71)));
+        assert_eq!(delays, [1, 2, 4, 8, 16, 30, 30]);
+        backoff.note_running(at(now + 60));
+        assert!(!backoff.is_due(at(now + 70)) && backoff.is_due(at(now + 71)));
     }
 }

@@ -1,4 +1,4 @@
-//! The folder of a role's store says whose it is: with the data of another cluster, files would lead to chunks of others.
+//! Cluster ownership of a role's store directory. Another cluster's metadata would point at unrelated chunks.
 
 use anyhow::{Context as _, Result, bail};
 use firefly_types::ClusterId;
@@ -7,35 +7,35 @@ use std::path::Path;
 
 const FILE: &str = "cluster";
 
-/// Refuses the folder of another cluster than `ours`.
-pub(crate) fn check(folder: &Path, ours: ClusterId) -> Result<()> {
-    let path = folder.join(FILE);
+/// Fails if the directory belongs to a cluster other than `ours`.
+pub(crate) fn check(dir: &Path, ours: ClusterId) -> Result<()> {
+    let path = dir.join(FILE);
     let owner = match std::fs::read_to_string(&path) {
         Ok(owner) => owner,
-        // It is new, or of a release that did not say so.
+        // The directory is new, or was created by a release that did not record the owner.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
     };
-    // What a full disk has left of it says nothing.
+    // A full disk can leave an unparsable file, which identifies no owner.
     match owner.trim().parse::<ClusterId>() {
         Ok(owner) if owner != ours => bail!(
             "cannot open {}: it holds data of cluster {owner}, but this node belongs to cluster {ours}; \
              correct `data_dir` or `cluster_id` in the configuration",
-            folder.display()
+            dir.display()
         ),
         _ => Ok(()),
     }
 }
 
-/// From now on the folder is that of `ours`.
-pub(crate) fn claim(folder: &Path, ours: ClusterId) {
-    let (path, text) = (folder.join(FILE), format!("{ours}\n"));
-    if std::fs::read_to_string(&path).is_ok_and(|said| said == text) {
+/// Records `ours` as the directory's owner.
+pub(crate) fn claim(dir: &Path, ours: ClusterId) {
+    let (path, text) = (dir.join(FILE), format!("{ours}\n"));
+    if std::fs::read_to_string(&path).is_ok_and(|recorded| recorded == text) {
         return;
     }
     // A full disk is no reason to keep the role from starting.
     if let Err(error) = std::fs::write(&path, text) {
-        tracing::warn!(%error, "cannot record the cluster ID in {}", folder.display());
+        tracing::warn!(%error, "cannot record the cluster ID in {}", dir.display());
     }
 }
 
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_belongs_to_the_first_cluster_that_uses_it() {
+    fn a_directory_belongs_to_the_first_cluster_that_uses_it() {
         let dir = tempfile::tempdir().unwrap();
         let (ours, theirs) = (ClusterId(1), ClusterId(2));
         check(dir.path(), ours).unwrap();

@@ -1,4 +1,4 @@
-//! A node's configuration, and how `ff init` and `ff up` put one together.
+//! A node's configuration, and the builder that `ff init` and `ff up` use.
 
 #[cfg(test)]
 mod compatibility_tests;
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// One node's configuration: identity, and a section for each role that the node plays.
+/// One node's configuration: the cluster's identity, and a section for each of its roles.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
@@ -119,12 +119,12 @@ pub struct StorageSection {
     pub capacity: Option<ByteSize>,
 }
 
-/// Writes only what is not as usual: a later release may have better defaults.
-fn changes<S: Serializer>(policy: &Policy, serializer: S) -> Result<S::Ok, S::Error> {
+/// Writes only values that differ from the defaults, so that a later release can improve them.
+fn serialize_changed_values<S: Serializer>(policy: &Policy, serializer: S) -> Result<S::Ok, S::Error> {
     let table = |policy: &Policy| toml::Table::try_from(policy).map_err(serde::ser::Error::custom);
-    let usual = table(&Policy::default())?;
+    let defaults = table(&Policy::default())?;
     let changed: toml::Table =
-        table(policy)?.into_iter().filter(|(key, value)| usual.get(key) != Some(value)).collect();
+        table(policy)?.into_iter().filter(|(key, value)| defaults.get(key) != Some(value)).collect();
     changed.serialize(serializer)
 }
 
@@ -158,7 +158,7 @@ pub struct SchedulerSection {
     pub manager: Option<String>,
     /// Scheduling policy: timeouts, limits, quotas, teams and node groups. `ff job policy --reload` applies changes
     /// without a restart.
-    #[serde(default, skip_serializing_if = "is_default", serialize_with = "changes")]
+    #[serde(default, skip_serializing_if = "is_default", serialize_with = "serialize_changed_values")]
     pub policy: Policy,
     /// Maximum size of the event log, which is used for replays. 0 disables it. Default: 1 GiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -231,13 +231,13 @@ impl NodeConfig {
         }
     }
 
-    /// Where the backups are. Clusters may share that.
+    /// The root of all backups. Several clusters may share it.
     pub fn all_backups(&self) -> Option<BackupPlace> {
         let place = self.backup.clone()?;
         Some(self.backup_credentials_file.iter().fold(place, |place, keys| place.with_keys(keys)))
     }
 
-    /// Where a role's backup is among them.
+    /// The location of one role's backup under that root.
     pub fn backup_in(all: &BackupPlace, cluster: ClusterId, role: &str) -> BackupPlace {
         all.join(&cluster.to_string()).join(role)
     }
@@ -286,9 +286,9 @@ impl NodeConfig {
         self
     }
 
-    /// Adds a scheduler for so many nodes.
+    /// Adds a scheduler for a cluster of `nodes` compute nodes.
     pub fn with_scheduler(mut self, dir: &Path, listen: SocketAddr, nodes: u32, manager: &str) -> Self {
-        // So that what no node can ever give is refused from the beginning, and not waited for.
+        // With a known size, the scheduler rejects jobs that can never fit instead of queueing them.
         let all = GroupPolicy { nodes, standbys: 0 };
         self.scheduler = Some(SchedulerSection {
             data_dir: dir.to_owned(),
@@ -307,7 +307,7 @@ impl NodeConfig {
         self
     }
 
-    /// Adds an agent, whose ranks others reach at `address`. `slots`: see [`AgentSection`].
+    /// Adds an agent whose ranks are reachable at `address`. For `slots`, see the key of that name.
     pub fn with_agent(
         mut self,
         dir: &Path,
@@ -332,7 +332,7 @@ impl NodeConfig {
         self
     }
 
-    /// Makes each role that there can be several of one of several.
+    /// Makes each control plane role of the node a member of a replicated group.
     pub fn make_member(&mut self, mut member: impl FnMut() -> MemberSettings) {
         if let Some(manager) = &mut self.manager {
             manager.member = Some(member());
@@ -345,14 +345,14 @@ impl NodeConfig {
         }
     }
 
-    /// The roles here that are one of several.
+    /// The membership settings of the node's replicated roles.
     pub fn members(&self) -> impl Iterator<Item = &MemberSettings> {
         let manager = self.manager.as_ref().and_then(|s| s.member.as_ref());
         let meta = self.meta.as_ref().and_then(|s| s.member.as_ref());
         manager.into_iter().chain(meta).chain(self.scheduler.as_ref().and_then(|s| s.member.as_ref()))
     }
 
-    /// The folders of the roles.
+    /// The data directories of the roles.
     pub(crate) fn data_dirs(&self) -> impl Iterator<Item = &Path> {
         let dirs = [
             self.manager.as_ref().map(|s| &s.data_dir),
@@ -376,8 +376,8 @@ impl NodeConfig {
         listens.into_iter().flatten().chain(self.members().map(|member| member.listen)).chain(page).collect()
     }
 
-    /// Those of managers and schedulers that the roles here dial.
-    pub(crate) fn dials(&self) -> impl Iterator<Item = &String> {
+    /// The manager and scheduler addresses that the node's roles connect to.
+    pub(crate) fn upstream_addresses(&self) -> impl Iterator<Item = &String> {
         let managers = [
             self.meta.as_ref().map(|s| &s.manager),
             self.storage.as_ref().map(|s| &s.manager),
@@ -386,7 +386,7 @@ impl NodeConfig {
         managers.into_iter().chain([self.agent.as_ref().map(|s| &s.scheduler)]).flatten()
     }
 
-    /// The first of them, for tables; empty if the node only connects.
+    /// The first listen address, for display. Empty if the node has none.
     pub fn address(&self) -> String {
         self.listens().first().map(SocketAddr::to_string).unwrap_or_default()
     }
@@ -397,7 +397,7 @@ mod tests {
     use firefly_net::Transport;
 
     #[test]
-    fn the_settings_for_kubernetes_are_what_serve_reads() {
+    fn the_kubernetes_configurations_parse() {
         let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/kubernetes/cluster.yaml");
         let manifest = std::fs::read_to_string(manifest).unwrap();
         let dir = tempfile::tempdir().unwrap();
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn the_examples_are_what_serve_reads() {
+    fn the_example_configurations_parse() {
         let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/examples");
         let load = |path: &Path| firefly_types::config::load::<NodeConfig>(path);
         let mut seen = [0; 5];
@@ -435,7 +435,7 @@ mod tests {
                 config.agent.is_some(),
             ];
             seen[roles.iter().position(|plays| *plays).unwrap()] += 1;
-            // What an example shows commented out is right too.
+            // The commented-out settings must be valid too.
             let text = std::fs::read_to_string(&path).unwrap();
             let all: Vec<&str> = text
                 .lines()
@@ -462,7 +462,7 @@ mod tests {
         let base = "cluster_id = \"x\"\nsecret_file = \"s\"\n";
         let config: NodeConfig = toml::from_str(base).unwrap();
         assert_eq!(config.net, NetOptions::default());
-        assert!(!toml::to_string(&config).unwrap().contains("net"), "files stay as small as they were");
+        assert!(!toml::to_string(&config).unwrap().contains("net"), "default settings are not written");
         let config: NodeConfig = toml::from_str(&format!("{base}[net]\ntransport = \"rdma\"\n")).unwrap();
         assert_eq!(config.net.transport, Transport::Rdma);
         let again: NodeConfig = toml::from_str(&toml::to_string(&config).unwrap()).unwrap();

@@ -2,9 +2,9 @@
 
 mod claim;
 mod config;
+mod control_role;
 mod empty_start;
 pub mod members;
-mod place;
 mod roles;
 pub mod serve;
 mod site;

@@ -10,13 +10,13 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-/// Longest wait for a member that may not run.
-const ANSWER: Duration = Duration::from_secs(2);
+/// The timeout of a request to a member, which may be down.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Longest search for the member that leads.
-pub const LEADS: Duration = Duration::from_secs(30);
+/// How long to search for the leader.
+pub const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The three roles that keep the cluster's state.
+/// The control plane roles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Role {
     /// The manager, which stores the chain tables
@@ -39,7 +39,7 @@ impl Role {
     }
 }
 
-/// The members of one role as operators reach them.
+/// A client for the members of one role.
 pub struct Members<'a> {
     context: &'a Context,
     role: Role,
@@ -50,10 +50,10 @@ impl<'a> Members<'a> {
     pub fn new(context: &'a Context, role: Role, at: Option<&str>) -> Result<Self> {
         let addresses: Vec<String> = match at {
             Some(at) => at.split(',').map(|address| address.trim().to_owned()).collect(),
-            None => listed(&context.state, role)?.into_iter().map(|(_, address)| address).collect(),
+            None => configured(&context.state, role)?.into_iter().map(|(_, address)| address).collect(),
         };
         let has_several = context.cluster.manager.contains(',');
-        if addresses.is_empty() && has_several && listed(&context.state, Role::Manager)?.is_empty() {
+        if addresses.is_empty() && has_several && configured(&context.state, Role::Manager)?.is_empty() {
             bail!(
                 "no member is configured in {}: run this command on a member's machine, or pass --members \
                  HOST:PORT",
@@ -63,16 +63,16 @@ impl<'a> Members<'a> {
         Ok(Self { context, role, addresses })
     }
 
-    /// What the member there knows.
-    async fn ask(&self, address: &str) -> Result<(Member, ListMembersReply)> {
+    /// Connects to the member at `address`, and returns its view of the group.
+    async fn query(&self, address: &str) -> Result<(Member, ListMembersReply)> {
         let mut member = firefly_group::client(address, &self.context.secret)?;
         let mut request = tonic::Request::new(ListMembersRequest {});
-        request.set_timeout(ANSWER);
+        request.set_timeout(REQUEST_TIMEOUT);
         let reply = member.list_members(request).await.map_err(|s| sentence(&s))?.into_inner();
         Ok((member, reply))
     }
 
-    /// The one that leads, as soon as one does.
+    /// Waits for a leader. Returns a client for it and its view of the group.
     pub async fn leader(&self) -> Result<(Member, ListMembersReply)> {
         let name = self.role.name();
         if self.addresses.is_empty() {
@@ -81,11 +81,11 @@ impl<'a> Members<'a> {
             );
         }
         let search = async {
-            // A machine's own configuration names one member, and that one the others.
+            // A machine's configuration names only its own member, which reports the others.
             let mut known: BTreeSet<String> = self.addresses.iter().cloned().collect();
             loop {
                 for address in known.clone() {
-                    let Ok((member, reply)) = self.ask(&address).await else { continue };
+                    let Ok((member, reply)) = self.query(&address).await else { continue };
                     if reply.members.iter().any(|m| m.leads && m.id == reply.own_id) {
                         return (member, reply);
                     }
@@ -94,16 +94,16 @@ impl<'a> Members<'a> {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
-        let found = tokio::time::timeout(LEADS, search).await.ok();
+        let found = tokio::time::timeout(LEADER_TIMEOUT, search).await.ok();
         found.with_context(|| format!("the {name} has no leader: a majority of its members must be running"))
     }
 }
 
-/// The members of a role in the configurations of a state folder, which `ff up` or `ff init` has made, by number.
-fn listed(state: &Path, role: Role) -> Result<Vec<(u64, String)>> {
-    let folder = Some(state.join("conf")).filter(|conf| conf.exists()).unwrap_or_else(|| state.to_owned());
+/// The IDs and addresses of a role's members in a state directory's configurations, ordered by ID.
+fn configured(state: &Path, role: Role) -> Result<Vec<(u64, String)>> {
+    let dir = Some(state.join("conf")).filter(|conf| conf.exists()).unwrap_or_else(|| state.to_owned());
     let mut members = Vec::new();
-    for entry in std::fs::read_dir(&folder).with_context(|| format!("cannot read {}", folder.display()))? {
+    for entry in std::fs::read_dir(&dir).with_context(|| format!("cannot read {}", dir.display()))? {
         let path = entry?.path();
         let is_node = path.extension().is_some_and(|end| end == "toml") && !path.ends_with("cluster.toml");
         if !is_node {
@@ -121,18 +121,18 @@ fn listed(state: &Path, role: Role) -> Result<Vec<(u64, String)>> {
     Ok(members)
 }
 
-/// Adds the members that are laid out in a state folder and that the others do not know yet.
+/// Adds the members that are configured in the state directory and are not yet in their group.
 pub async fn complete(context: &Context) -> Result<()> {
     for role in Role::ALL {
-        let listed = listed(&context.state, role)?;
-        if listed.is_empty() {
+        let configured = configured(&context.state, role)?;
+        if configured.is_empty() {
             continue;
         }
         let (mut leader, known) = Members::new(context, role, None)?.leader().await?;
-        if known.members.len() == 1 && listed.len() > 1 {
+        if known.members.len() == 1 && configured.len() > 1 {
             need_finished(context, "a replicated control plane").await?;
         }
-        for (id, address) in listed {
+        for (id, address) in configured {
             if known.members.iter().any(|member| member.id == id && member.votes) {
                 continue;
             }
@@ -143,7 +143,7 @@ pub async fn complete(context: &Context) -> Result<()> {
     Ok(())
 }
 
-/// Refuses a feature that the first release lacks while that release may still take over.
+/// Fails for a feature that release e8f8e46 lacks, while a rollback to it is possible.
 pub async fn need_finished(context: &Context, what: &str) -> Result<()> {
     if routing(&mut context.manager().await?).await?.format_version < format::SECOND {
         bail!(

@@ -1,10 +1,10 @@
-//! How each role is started.
+//! Startup of each role.
 
 use crate::config::{
     AgentSection, ManagerSection, MetaSection, NodeConfig, SchedulerSection, StorageSection,
 };
+use crate::control_role::{ControlRole, RoleTask, serve_while_leader};
 use crate::empty_start::store_options;
-use crate::place::{Ending, Place, when_it_leads};
 use crate::site;
 use anyhow::Result;
 use firefly_context::SOURCE_PREFIX;
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// What the roles of a node have in common.
+/// State shared by the roles of a node.
 pub(crate) struct Node {
     pub(crate) cluster: ClusterId,
     pub(crate) secret: ClusterSecret,
@@ -37,53 +37,54 @@ impl Node {
         self.backups.as_ref().map(|all| NodeConfig::backup_in(all, self.cluster, role))
     }
 
-    pub(crate) async fn manager(&self, section: ManagerSection) -> Result<Ending> {
+    pub(crate) async fn manager(&self, section: ManagerSection) -> Result<RoleTask> {
         let (listen, advertise) = (section.listen, section.advertise.as_deref());
-        let place = Place::new("manager", listen, advertise, section.member, (self.cluster, &self.secret));
-        let wanted = MgmtdConfig {
+        let role =
+            ControlRole::new("manager", listen, advertise, section.member, (self.cluster, &self.secret));
+        let config = MgmtdConfig {
             listen,
             data_dir: section.data_dir,
             identity: self.identity("manager".into()),
             settings: section.settings,
         };
-        let dir = wanted.data_dir.clone();
+        let dir = config.data_dir.clone();
         let options = store_options(
-            &wanted.data_dir,
+            &config.data_dir,
             &dir,
-            place.member.as_ref(),
+            role.member.as_ref(),
             self.backup("manager"),
             StoreOptions::default(),
         )
         .await?;
-        let store = place.open(&dir, None, options, &self.stop).await?;
-        let mut settings = watch::channel(wanted.settings.clone()).1;
+        let store = role.open(&dir, None, options, &self.stop).await?;
+        let mut settings = watch::channel(config.settings.clone()).1;
         if let Some(site) = &self.site {
-            let (newest, said) = site::take_settings(site, &dir, wanted.settings.clone());
-            settings = newest;
-            place.show(site, &store, said, &self.stop);
+            let (current, status) = site::watch_manager_settings(site, &dir, config.settings.clone());
+            settings = current;
+            role.register_in_etcd(site, &store, status, &self.stop);
         }
-        let directories = place.clone();
-        let begin = move |store, stop| {
-            let directory = directories.directory(&store);
-            manage(store, wanted.clone(), directory, settings.clone(), stop)
+        let discovery = role.clone();
+        let start = move |store, stop| {
+            let directory = discovery.directory(&store);
+            manage(store, config.clone(), directory, settings.clone(), stop)
         };
-        Ok(match place.member {
-            None => begin(store, self.stop.clone()).await?,
+        Ok(match role.member {
+            None => start(store, self.stop.clone()).await?,
             Some(_) => {
                 let serve = move |store, stop| {
-                    let managing = begin(store, stop);
+                    let managing = start(store, stop);
                     async move { managing.await?.await }
                 };
-                when_it_leads(store, None, &place, &self.stop, serve)
+                serve_while_leader(store, None, &role, &self.stop, serve)
             }
         })
     }
 
-    pub(crate) async fn meta(&self, section: MetaSection) -> Result<Ending> {
+    pub(crate) async fn meta(&self, section: MetaSection) -> Result<RoleTask> {
         let advertise = section.settings.advertise.as_deref();
-        let place =
-            Place::new("meta", section.listen, advertise, section.member, (self.cluster, &self.secret));
-        let wanted = fs3_meta::MetaConfig {
+        let role =
+            ControlRole::new("meta", section.listen, advertise, section.member, (self.cluster, &self.secret));
+        let config = fs3_meta::MetaConfig {
             node_id: NodeId(section.node_id),
             listen: section.listen,
             manager: section.manager,
@@ -91,37 +92,37 @@ impl Node {
             identity: self.identity(format!("meta n{}", section.node_id)),
             settings: section.settings,
         };
-        let dir = wanted.data_dir.clone();
+        let dir = config.data_dir.clone();
         let options = store_options(
-            &wanted.data_dir,
+            &config.data_dir,
             &dir,
-            place.member.as_ref(),
+            role.member.as_ref(),
             self.backup("meta"),
-            wanted.settings.store(),
+            config.settings.store(),
         )
         .await?;
-        let store = place.open(&dir, None, options, &self.stop).await?;
+        let store = role.open(&dir, None, options, &self.stop).await?;
         if let Some(site) = &self.site {
-            place.show(site, &store, watch::channel(String::new()).1, &self.stop);
+            role.register_in_etcd(site, &store, watch::channel(String::new()).1, &self.stop);
         }
-        Ok(match place.member {
+        Ok(match role.member {
             None => {
-                let chunks = fs3_meta::cluster_chunks(&wanted);
-                let running = fs3_meta::serve_on(store, wanted, chunks, self.stop.clone()).await?;
+                let chunks = fs3_meta::cluster_chunks(&config);
+                let running = fs3_meta::serve_on(store, config, chunks, self.stop.clone()).await?;
                 Box::pin(async move { Ok(running.stopped().await?) })
             }
             Some(_) => {
                 let serve = move |store, stop| {
-                    let chunks = fs3_meta::cluster_chunks(&wanted);
-                    let running = fs3_meta::serve_on(store, wanted.clone(), chunks, stop);
+                    let chunks = fs3_meta::cluster_chunks(&config);
+                    let running = fs3_meta::serve_on(store, config.clone(), chunks, stop);
                     async move { Ok(running.await?.stopped().await?) }
                 };
-                when_it_leads(store, None, &place, &self.stop, serve)
+                serve_while_leader(store, None, &role, &self.stop, serve)
             }
         })
     }
 
-    pub(crate) async fn storage(&self, section: StorageSection) -> Result<Ending> {
+    pub(crate) async fn storage(&self, section: StorageSection) -> Result<RoleTask> {
         let running = fs3_storage::serve(
             fs3_storage::StorageConfig {
                 node_id: NodeId(section.node_id),
@@ -141,53 +142,59 @@ impl Node {
         }))
     }
 
-    /// `file`: the configuration, which is read again when the policy has changed.
-    pub(crate) async fn scheduler(&self, section: SchedulerSection, file: &Path) -> Result<Ending> {
+    /// `file` is the configuration file, from which the scheduler reloads its policy.
+    pub(crate) async fn scheduler(&self, section: SchedulerSection, file: &Path) -> Result<RoleTask> {
         let (listen, advertise) = (section.listen, section.advertise.as_deref());
-        let place = Place::new("scheduler", listen, advertise, section.member, (self.cluster, &self.secret));
-        let mut wanted =
+        let role =
+            ControlRole::new("scheduler", listen, advertise, section.member, (self.cluster, &self.secret));
+        let mut config =
             scheduler_server::SchedulerConfig::new(listen, section.data_dir, self.secret.clone());
         let certificate = match section.web_cert_file {
             Some(chain) => scheduler_server::Certificate::Of {
                 key: section.web_key_file.unwrap_or_else(|| chain.clone()),
                 chain,
             },
-            None => scheduler_server::Certificate::Own(wanted.data_dir.join("page.pem")),
+            None => scheduler_server::Certificate::Own(config.data_dir.join("page.pem")),
         };
-        wanted.page =
+        config.page =
             scheduler_server::Page::open(section.web_listen, listen, certificate, self.stop.clone()).await;
-        wanted.files = section.manager;
-        wanted.policy = section.policy;
-        wanted.policy_file = Some(file.to_owned());
-        wanted.event_log_bytes = section.event_log.map_or(wanted.event_log_bytes, |size| size.0);
-        wanted.log_bytes_per_job = section.log_per_job.map_or(wanted.log_bytes_per_job, |size| size.0);
-        wanted.log_bytes_per_user = section.log_per_user.map_or(wanted.log_bytes_per_user, |size| size.0);
-        let dir = wanted.data_dir.join("store");
+        config.files = section.manager;
+        config.policy = section.policy;
+        config.policy_file = Some(file.to_owned());
+        config.event_log_bytes = section.event_log.map_or(config.event_log_bytes, |size| size.0);
+        config.log_bytes_per_job = section.log_per_job.map_or(config.log_bytes_per_job, |size| size.0);
+        config.log_bytes_per_user = section.log_per_user.map_or(config.log_bytes_per_user, |size| size.0);
+        let dir = config.data_dir.join("store");
         let options = store_options(
-            &wanted.data_dir,
+            &config.data_dir,
             &dir,
-            place.member.as_ref(),
+            role.member.as_ref(),
             self.backup("scheduler"),
             StoreOptions::default(),
         )
         .await?;
-        let logs = wanted.data_dir.join("logs");
-        let store = place.open(&dir, Some(&logs), options, &self.stop).await?;
+        let logs = config.data_dir.join("logs");
+        let store = role.open(&dir, Some(&logs), options, &self.stop).await?;
         if let Some(site) = &self.site {
-            wanted.policy_over = Some(wanted.data_dir.join(site::TAKEN));
-            place.show(site, &store, site::take_policy(site, &wanted, store.leading()), &self.stop);
+            config.policy_over = Some(config.data_dir.join(site::CACHE_FILE));
+            role.register_in_etcd(
+                site,
+                &store,
+                site::watch_policy(site, &config, store.leading()),
+                &self.stop,
+            );
         }
-        if let Some(page) = wanted.page.as_ref().filter(|_| place.member.is_some()) {
+        if let Some(page) = config.page.as_ref().filter(|_| role.member.is_some()) {
             page.follow(&store, self.secret.clone(), self.stop.clone());
         }
-        let directories = place.clone();
-        let begin = move |store, stop| {
-            let directory = directories.directory(&store);
-            scheduler_server::serve_on(store, site::with_policy(&wanted), directory, stop)
+        let discovery = role.clone();
+        let start = move |store, stop| {
+            let directory = discovery.directory(&store);
+            scheduler_server::serve_on(store, site::with_policy(&config), directory, stop)
         };
-        Ok(match place.member {
+        Ok(match role.member {
             None => {
-                let running = begin(store, self.stop.clone()).await?;
+                let running = start(store, self.stop.clone()).await?;
                 Box::pin(async move {
                     running.wait().await;
                     Ok(())
@@ -195,33 +202,33 @@ impl Node {
             }
             Some(_) => {
                 let serve = move |store, stop| {
-                    let running = begin(store, stop);
+                    let running = start(store, stop);
                     async move {
                         running.await?.wait().await;
                         Ok(())
                     }
                 };
-                when_it_leads(store, Some(logs), &place, &self.stop, serve)
+                serve_while_leader(store, Some(logs), &role, &self.stop, serve)
             }
         })
     }
 
-    pub(crate) async fn agent(&self, section: AgentSection) -> Result<Ending> {
-        let mut wanted = firefly_agent::AgentConfig::new(
+    pub(crate) async fn agent(&self, section: AgentSection) -> Result<RoleTask> {
+        let mut config = firefly_agent::AgentConfig::new(
             NodeId(section.node_id),
             section.scheduler,
-            // Ranks, which run in other folders, hear of files in it.
+            // Absolute, because ranks get paths in it and have other working directories.
             std::path::absolute(section.data_dir)?,
             self.secret.clone(),
         );
-        wanted.address = section.address;
-        wanted.slots = section.slots;
-        wanted.group = section.group;
-        (wanted.limits, wanted.checks) = (section.limits, section.checks);
-        wanted.mount_source = format!("{SOURCE_PREFIX}{}", self.cluster);
-        wanted.boot_mounts = fs3_mount::mounts_at_boot(&wanted.mount_source);
-        wanted.place = firefly_agent::Place { zone: section.zone, spine: section.spine, leaf: section.leaf };
-        let running = firefly_agent::serve(wanted, self.stop.clone()).await?;
+        config.address = section.address;
+        config.slots = section.slots;
+        config.group = section.group;
+        (config.limits, config.checks) = (section.limits, section.checks);
+        config.mount_source = format!("{SOURCE_PREFIX}{}", self.cluster);
+        config.boot_mounts = fs3_mount::mounts_at_boot(&config.mount_source);
+        config.place = firefly_agent::Place { zone: section.zone, spine: section.spine, leaf: section.leaf };
+        let running = firefly_agent::serve(config, self.stop.clone()).await?;
         Ok(Box::pin(async move {
             running.wait().await;
             Ok(())
@@ -229,38 +236,38 @@ impl Node {
     }
 }
 
-/// Starts a manager, which begins anew, as after a restart, when its settings change.
+/// Starts a manager, and restarts it in place whenever its settings change.
 async fn manage(
     store: Arc<Store>,
-    wanted: MgmtdConfig,
+    config: MgmtdConfig,
     directory: Arc<dyn Directory>,
     mut settings: watch::Receiver<MgmtdSettings>,
     stop: CancellationToken,
-) -> Result<Ending> {
+) -> Result<RoleTask> {
     let serve = move |settings: MgmtdSettings, stop: &CancellationToken| {
-        let wanted = MgmtdConfig { settings, ..wanted.clone() };
-        fs3_mgmtd::serve_on(store.clone(), wanted, directory.clone(), stop.clone())
+        let config = MgmtdConfig { settings, ..config.clone() };
+        fs3_mgmtd::serve_on(store.clone(), config, directory.clone(), stop.clone())
     };
-    let mut until = stop.child_token();
+    let mut instance_stop = stop.child_token();
     let first = settings.borrow_and_update().clone();
-    let mut running = serve(first, &until).await?;
+    let mut running = serve(first, &instance_stop).await?;
     Ok(Box::pin(async move {
         let ended = loop {
             let finished = running.finished();
             tokio::pin!(finished);
             tokio::select! {
                 ended = &mut finished => break ended,
-                Ok(()) = settings.changed() => until.cancel(),
+                Ok(()) = settings.changed() => instance_stop.cancel(),
             }
             let ended = finished.await;
             if ended.is_err() || stop.is_cancelled() {
                 break ended;
             }
-            until = stop.child_token();
+            instance_stop = stop.child_token();
             let next = settings.borrow_and_update().clone();
-            running = serve(next, &until).await?;
+            running = serve(next, &instance_stop).await?;
         };
-        // The store closes with it, which writes a checkpoint and blocks.
+        // Dropping `serve` closes the store, which writes a checkpoint and blocks.
         tokio::task::spawn_blocking(move || drop(serve)).await?;
         Ok(ended?)
     }))

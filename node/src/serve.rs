@@ -1,7 +1,7 @@
 //! `ff serve`: runs the roles that a configuration names, on one node of a cluster of any size.
 
 use crate::config::NodeConfig;
-use crate::place::Ending;
+use crate::control_role::RoleTask;
 use crate::roles::Node;
 use anyhow::{Context as _, Result, bail};
 use firefly_context::etcd;
@@ -41,7 +41,7 @@ pub async fn run(args: &ServeArgs) -> Result<()> {
     let metrics = args.ready_file.as_deref().map(firefly_context::metrics_beside);
     let endpoint = Endpoint::open(&config.metrics, metrics).await?;
     let endings = start(config, &std::path::absolute(&args.config)?, &stop).await?;
-    endpoint.has_begun();
+    endpoint.mark_started();
     if let Some(path) = &args.ready_file {
         std::fs::write(path, "").with_context(|| format!("cannot write {}", path.display()))?;
     }
@@ -71,7 +71,7 @@ pub async fn run(args: &ServeArgs) -> Result<()> {
         }
         stop.cancel();
     }
-    endpoint.ends();
+    endpoint.close();
     tracing::info!("stopped");
     Ok(())
 }
@@ -99,7 +99,7 @@ async fn is_of(cluster: ClusterId, manager: &str, secret: &ClusterSecret) -> Res
 }
 
 /// Starts every role of `config`, which is the content of `file`; returns once each serves.
-async fn start(config: NodeConfig, file: &Path, stop: &CancellationToken) -> Result<Vec<Ending>> {
+async fn start(config: NodeConfig, file: &Path, stop: &CancellationToken) -> Result<Vec<RoleTask>> {
     let cluster: ClusterId = config.cluster_id.parse().context("cluster_id is not 32 hexadecimal digits")?;
     let secret = ClusterSecret::load(&config.secret_file)?;
     if let Some(warning) = firefly_context::open_to_all(&config.secret_file) {
@@ -111,11 +111,11 @@ async fn start(config: NodeConfig, file: &Path, stop: &CancellationToken) -> Res
     if config.net.tls {
         firefly_control::encrypt_always();
     }
-    let site = etcd::open(config.etcd.as_ref(), &config.cluster_id, config.dials())?;
+    let site = etcd::open(config.etcd.as_ref(), &config.cluster_id, config.upstream_addresses())?;
     let backups = config.all_backups();
     Fabric::install(config.net).map_err(anyhow::Error::msg)?;
     let node = Node { cluster, secret, site, backups, stop: stop.clone() };
-    let mut endings: Vec<Ending> = Vec::new();
+    let mut endings: Vec<RoleTask> = Vec::new();
     if let Some(section) = config.manager {
         endings.push(node.manager(section).await?);
     }

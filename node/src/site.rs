@@ -1,5 +1,5 @@
-//! What the roles of a node have to do with a site's etcd: they show there that they run, and take settings from it. What
-//! was taken last is kept beside the role's data, so that it counts while etcd is away, too.
+//! Settings overrides from a site's etcd. The last accepted overrides are cached in the role's data directory, so they
+//! also apply while etcd is unavailable.
 
 use firefly_control::Link;
 use firefly_etcd::{Site, follow};
@@ -12,28 +12,32 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The file in a role's folder with what was taken from etcd.
-pub(crate) const TAKEN: &str = "from-etcd.toml";
+/// The file in a role's data directory that caches the overrides.
+pub(crate) const CACHE_FILE: &str = "from-etcd.toml";
 
-/// Until something good is offered to a role again that does not answer now.
-const AGAIN: Duration = Duration::from_secs(1);
+/// The delay before valid overrides are applied again to a role that did not respond.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A role's settings, and over them what it took from etcd last. `lay` puts a text over settings, and checks them.
-fn with_taken<T: Clone>(settings: &T, data_dir: &Path, lay: fn(&T, &str) -> Result<T, String>) -> T {
-    let path = data_dir.join(TAKEN);
+/// A role's settings with the cached overrides applied. `merge` applies and validates them.
+fn with_cached_overrides<T: Clone>(
+    settings: &T,
+    data_dir: &Path,
+    merge: fn(&T, &str) -> Result<T, String>,
+) -> T {
+    let path = data_dir.join(CACHE_FILE);
     let Ok(text) = std::fs::read_to_string(&path) else { return settings.clone() };
-    lay(settings, &text).unwrap_or_else(|why| {
+    merge(settings, &text).unwrap_or_else(|why| {
         tracing::error!("ignoring the invalid settings in {}: {why}", path.display());
         settings.clone()
     })
 }
 
 fn settings_over(settings: &MgmtdSettings, text: &str) -> Result<MgmtdSettings, String> {
-    let founded = |it: &MgmtdSettings| (it.storage_nodes.clone(), it.replication, it.chains_per_node);
-    let laid = config::laid_over(settings, text).map_err(|error| error.to_string())?;
-    laid.check().map_err(|error| error.to_string())?;
-    match founded(&laid) == founded(settings) {
-        true => Ok(laid),
+    let immutable = |it: &MgmtdSettings| (it.storage_nodes.clone(), it.replication, it.chains_per_node);
+    let merged = config::laid_over(settings, text).map_err(|error| error.to_string())?;
+    merged.check().map_err(|error| error.to_string())?;
+    match immutable(&merged) == immutable(settings) {
+        true => Ok(merged),
         false => {
             Err("storage_nodes, replication and chains_per_node cannot be changed after the first start"
                 .into())
@@ -41,109 +45,116 @@ fn settings_over(settings: &MgmtdSettings, text: &str) -> Result<MgmtdSettings, 
     }
 }
 
-/// The manager's settings as its file and etcd say, and what became of those in etcd.
-pub(crate) fn take_settings(
+/// Watches the manager's overrides. Returns the effective settings and the status of the overrides.
+pub(crate) fn watch_manager_settings(
     site: &Site,
     data_dir: &Path,
     configured: MgmtdSettings,
 ) -> (watch::Receiver<MgmtdSettings>, watch::Receiver<String>) {
-    let (set, settings) = watch::channel(with_taken(&configured, data_dir, settings_over));
-    let (said, heard) = watch::channel(String::new());
+    let (set, settings) = watch::channel(with_cached_overrides(&configured, data_dir, settings_over));
+    let (status, status_updates) = watch::channel(String::new());
     let (base, dir) = (configured.clone(), data_dir.to_owned());
     let check = Box::new(move |text: &str| settings_over(&configured, text).map(drop));
     let apply = move || -> Applied {
-        let next = with_taken(&base, &dir, settings_over);
+        let next = with_cached_overrides(&base, &dir, settings_over);
         set.send_if_modified(|before| std::mem::replace(before, next.clone()) != next);
         Box::pin(std::future::ready(Ok(())))
     };
-    tokio::spawn(take(site.clone(), "manager", data_dir.join(TAKEN), check, Box::new(apply), said));
-    (settings, heard)
+    tokio::spawn(watch_overrides(
+        site.clone(),
+        "manager",
+        data_dir.join(CACHE_FILE),
+        check,
+        Box::new(apply),
+        status,
+    ));
+    (settings, status_updates)
 }
 
-/// A scheduler's configuration with the policy that was taken from etcd last.
-pub(crate) fn with_policy(wanted: &SchedulerConfig) -> SchedulerConfig {
-    let mut wanted = wanted.clone();
-    if wanted.policy_over.is_some() {
-        wanted.policy = with_taken(&wanted.policy, &wanted.data_dir, policy_over);
+/// The scheduler's configuration with the cached policy overrides applied.
+pub(crate) fn with_policy(config: &SchedulerConfig) -> SchedulerConfig {
+    let mut config = config.clone();
+    if config.policy_over.is_some() {
+        config.policy = with_cached_overrides(&config.policy, &config.data_dir, policy_over);
     }
-    wanted
+    config
 }
 
-/// Has a scheduler take its policy from etcd, too; returns what becomes of that.
-pub(crate) fn take_policy(
+/// Watches the scheduler's policy overrides. Returns their status.
+pub(crate) fn watch_policy(
     site: &Site,
-    wanted: &SchedulerConfig,
-    leads: watch::Receiver<bool>,
+    config: &SchedulerConfig,
+    is_leader: watch::Receiver<bool>,
 ) -> watch::Receiver<String> {
-    let (said, heard) = watch::channel(String::new());
-    let (policy, address, secret) = (wanted.policy.clone(), wanted.listen.to_string(), wanted.secret.clone());
+    let (status, status_updates) = watch::channel(String::new());
+    let (policy, address, secret) = (config.policy.clone(), config.listen.to_string(), config.secret.clone());
     let check = Box::new(move |text: &str| policy_over(&policy, text).map(drop));
     let apply = move || -> Applied {
-        // One that begins to lead reads it then.
-        if !*leads.borrow() {
+        // A follower reads the cache when it becomes the leader.
+        if !*is_leader.borrow() {
             return Box::pin(std::future::ready(Ok(())));
         }
         Box::pin(reload(address.clone(), secret.clone()))
     };
-    let kept = wanted.data_dir.join(TAKEN);
-    tokio::spawn(take(site.clone(), "policy", kept, check, Box::new(apply), said));
-    heard
+    let cache = config.data_dir.join(CACHE_FILE);
+    tokio::spawn(watch_overrides(site.clone(), "policy", cache, check, Box::new(apply), status));
+    status_updates
 }
 
-/// Why a text cannot count.
+/// Validates the text of the overrides.
 type Check = Box<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
-/// What comes of putting in force what was taken.
+/// The result of applying the overrides.
 type Applied = BoxFuture<'static, Result<(), String>>;
 
-/// Takes the setting `name` from etcd whenever it changes: what `check` lets pass is kept in the file `kept`, and `apply`
-/// puts it in force. `said` hears what became of it.
-async fn take(
+/// Watches the overrides under `name` in etcd. Text that passes `check` is written to `cache` and activated by `apply`.
+/// The outcome is sent to `status`.
+async fn watch_overrides(
     site: Site,
     name: &'static str,
-    kept: PathBuf,
+    cache: PathBuf,
     check: Check,
     apply: Box<dyn Fn() -> Applied + Send + Sync>,
-    said: watch::Sender<String>,
+    status: watch::Sender<String>,
 ) {
-    // Whatever etcd has now, this counts.
-    let mut verdict = if kept.exists() { IN_FORCE.to_owned() } else { String::new() };
-    let (mut is_due, mut missing) = (false, None);
-    let mut news = follow(&site, name);
+    // The cached overrides are in effect until etcd delivers new ones.
+    let mut outcome = if cache.exists() { IN_FORCE.to_owned() } else { String::new() };
+    let (mut needs_apply, mut apply_error) = (false, None);
+    let mut updates = follow(&site, name);
     loop {
-        let missed = |why: &String| format!("not in force yet: {why}");
-        said.send_replace(missing.as_ref().map_or_else(|| verdict.clone(), missed));
+        let pending = |why: &String| format!("not in force yet: {why}");
+        status.send_replace(apply_error.as_ref().map_or_else(|| outcome.clone(), pending));
         tokio::select! {
-            text = news.recv() => {
+            text = updates.recv() => {
                 let Some(text) = text else { return };
-                match check(&text).and_then(|()| keep(&kept, &text)) {
-                    Ok(()) => (verdict, is_due) = (IN_FORCE.to_owned(), true),
+                match check(&text).and_then(|()| write_cache(&cache, &text)) {
+                    Ok(()) => (outcome, needs_apply) = (IN_FORCE.to_owned(), true),
                     Err(why) => {
                         // Readers of etcd's keys want one line.
                         let why = why.split_whitespace().collect::<Vec<_>>().join(" ");
                         tracing::error!("ignoring settings/{name} in etcd: {why}");
-                        verdict = format!("refused, nothing changes: {why}");
+                        outcome = format!("refused, nothing changes: {why}");
                     }
                 }
             }
-            () = tokio::time::sleep(AGAIN), if is_due => {}
+            () = tokio::time::sleep(RETRY_INTERVAL), if needs_apply => {}
         }
-        if is_due {
-            missing = apply().await.err();
-            is_due = missing.is_some();
+        if needs_apply {
+            apply_error = apply().await.err();
+            needs_apply = apply_error.is_some();
         }
     }
 }
 
-/// What a server says of settings that it took.
+/// The status of overrides that were applied.
 const IN_FORCE: &str = "in force";
 
-fn keep(path: &Path, text: &str) -> Result<(), String> {
+fn write_cache(path: &Path, text: &str) -> Result<(), String> {
     let new = path.with_extension("new");
-    let kept = std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, path));
-    kept.map_err(|error| format!("cannot write {}: {error}", path.display()))
+    let written = std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, path));
+    written.map_err(|error| format!("cannot write {}: {error}", path.display()))
 }
 
-/// Has the scheduler at `address` read its policy again.
+/// Makes the scheduler at `address` reload its policy.
 async fn reload(address: String, secret: ClusterSecret) -> Result<(), String> {
     let link = Link::connect(&address, &secret, false).await.map_err(|error| error.to_string())?;
     let link = link.map_err(|error| error.to_string())?;
@@ -156,17 +167,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_taken_counts_unless_it_is_wrong() {
+    fn cached_overrides_apply_unless_they_are_invalid() {
         let dir = tempfile::tempdir().unwrap();
         let settings = MgmtdSettings::new(vec![firefly_types::NodeId(3)]);
-        let taken = |text: &str| {
-            keep(&dir.path().join(TAKEN), text).unwrap();
-            with_taken(&settings, dir.path(), settings_over).moves_per_node
+        let cached = |text: &str| {
+            write_cache(&dir.path().join(CACHE_FILE), text).unwrap();
+            with_cached_overrides(&settings, dir.path(), settings_over).moves_per_node
         };
-        assert_eq!((taken("moves_per_node = 4"), taken("")), (4, 1));
-        for wrong in ["moves_per_node = 0", "moves_per_node = 4\nreplication = 7", "moves = 4"] {
-            assert!(settings_over(&settings, wrong).is_err(), "{wrong}");
-            assert_eq!(taken(wrong), 1, "{wrong}");
+        assert_eq!((cached("moves_per_node = 4"), cached("")), (4, 1));
+        for invalid in ["moves_per_node = 0", "moves_per_node = 4\nreplication = 7", "moves = 4"] {
+            assert!(settings_over(&settings, invalid).is_err(), "{invalid}");
+            assert_eq!(cached(invalid), 1, "{invalid}");
         }
     }
 }

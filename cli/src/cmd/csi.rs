@@ -24,7 +24,7 @@ pub struct CsiArgs {
     #[arg(long, value_name = "NAME")]
     pub node: Option<String>,
     /// Directory of the file system in which to create volumes
-    #[arg(long, alias = "folder", value_name = "PATH", default_value = "/volumes", value_parser = fs3_csi::volumes_folder)]
+    #[arg(long, alias = "folder", value_name = "PATH", default_value = "/volumes", value_parser = fs3_csi::parse_volumes_dir)]
     pub volumes_dir: String,
 }
 
@@ -40,7 +40,7 @@ pub async fn run(args: CsiArgs, global: &Global) -> Result<()> {
             .to_owned(),
     };
     let listener = listen(&args.socket)?;
-    let driver = fs3_csi::Driver { mount, node, folder: args.volumes_dir, global: global.clone() };
+    let driver = fs3_csi::Driver { mount, node, dir: args.volumes_dir, global: global.clone() };
     let result = tokio::select! {
         served = driver.serve(listener) => served,
         _ = terminate.recv() => Ok(()),

@@ -321,7 +321,7 @@ async fn logs(
     // By id from here on: a newer job of the name must not take its place.
     request.job.clone_from(&id);
     let spec = job.spec.unwrap_or_default();
-    let ranks = Nodes::of(&spec).most().saturating_mul(spec.ranks_per_node);
+    let ranks = Nodes::of(&spec).max().saturating_mul(spec.ranks_per_node);
     if request.rank.is_some_and(|r| r >= ranks) {
         bail!("invalid --rank: {id} has ranks 0 to {}", ranks.saturating_sub(1));
     }

@@ -6,7 +6,7 @@ use anyhow::Result;
 use firefly_context::{Context, Global};
 use firefly_proto::scheduler::JobSpec;
 use firefly_types::JobId;
-use scheduler_client::{Manner, Nodes, SpecArgs, attend, submit};
+use scheduler_client::{FollowOptions, Nodes, SpecArgs, submit, submit_and_follow};
 use scheduler_compat::hai::HaiJob;
 use scheduler_compat::slurm::BatchScript;
 use std::io::IsTerminal;
@@ -63,8 +63,13 @@ pub async fn run(args: RunArgs, global: &Global) -> Result<ExitCode> {
         announce(&context, id, global.json)?;
         return Ok(ExitCode::SUCCESS);
     }
-    let prefix = !spec.batch && Nodes::of(&spec).most().saturating_mul(spec.ranks_per_node) > 1;
-    attend(&context, spec, Manner { json: global.json, quiet: args.pty, prefix, pty: args.pty }).await
+    let prefix = !spec.batch && Nodes::of(&spec).max().saturating_mul(spec.ranks_per_node) > 1;
+    submit_and_follow(
+        &context,
+        spec,
+        FollowOptions { json: global.json, quiet: args.pty, prefix, pty: args.pty },
+    )
+    .await
 }
 
 /// What a command line asks for, before a cluster is looked for.

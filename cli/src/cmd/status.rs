@@ -115,7 +115,7 @@ pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
     let backups = backups::query_all(&context, known).await;
 
     let outdated = cluster.outdated();
-    let metrics = |name: &String| firefly_endpoint::told_by(&cluster.metrics_of(name));
+    let metrics = |name: &String| firefly_endpoint::discovered_address(&cluster.metrics_of(name));
     if global.json {
         let value = serde_json::json!({
             "cluster_id": context.cluster.cluster_id,

@@ -4,7 +4,7 @@ use super::backups::{self, RoleBackup};
 use anyhow::{Result, bail};
 use firefly_console::table::table;
 use firefly_context::{Context, Global, routing, sentence};
-use firefly_node::members::{LEADS, Members, Role, complete, need_finished};
+use firefly_node::members::{LEADER_TIMEOUT, Members, Role, complete, need_finished};
 use firefly_proto::store::{AddMemberRequest, GiveWayRequest, RemoveMemberRequest};
 use firefly_store::BackupPlace;
 use serde_json::json;
@@ -145,11 +145,11 @@ pub async fn run(command: StoreCommand, global: &Global) -> Result<()> {
                 }
                 anyhow::Ok(())
             };
-            match tokio::time::timeout(LEADS, transfer).await {
+            match tokio::time::timeout(LEADER_TIMEOUT, transfer).await {
                 Ok(result) => result,
                 Err(_) => bail!(
                     "member {id} did not become the leader within {} s: check its lag with `ff store status`",
-                    LEADS.as_secs()
+                    LEADER_TIMEOUT.as_secs()
                 ),
             }
         }

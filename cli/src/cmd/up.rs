@@ -86,7 +86,7 @@ pub async fn up(args: &UpArgs, global: &Global) -> Result<()> {
             BackupPlace::Folder(folder) => BackupPlace::Folder(std::path::absolute(folder)?),
             bucket => bucket.clone(),
         };
-        cluster.back_up_to(&place)?;
+        cluster.set_backup_location(&place)?;
         // Whoever brings roles back gives them the keys of its own environment: this one is newer.
         cluster.end_role(SUPERVISOR, STOP_GRACE)?;
     }
@@ -138,16 +138,16 @@ async fn take_home(cluster: &LocalCluster, args: &UpArgs, json: bool) -> Result<
         );
     }
     match origin {
-        Origin::Here => cluster.settle(),
+        Origin::Here => cluster.record_location(),
         Origin::Moved(from) => {
             if !json {
                 println!("  moved here from {}", from.display());
             }
-            cluster.settle()
+            cluster.record_location()
         }
         Origin::Copied(from) if args.as_copy => {
             // The usual ports are the original's.
-            cluster.part_from_original(args.port_base.unwrap_or(0))?;
+            cluster.separate_from_original(args.port_base.unwrap_or(0))?;
             let ff = std::env::current_exe().context("cannot locate the ff executable")?;
             cluster.start_those(&ff, |name| name == "scheduler", |_| ())?;
             // Before there are nodes that could run them.

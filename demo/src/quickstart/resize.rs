@@ -1,4 +1,4 @@
-//! A training run that changes its number of ranks, and ends in the same bits.
+//! The demo's elastic run, which changes its number of ranks and stays bitwise reproducible.
 
 use super::{Show, get_job};
 use anyhow::{Context as _, Result, bail};
@@ -8,10 +8,11 @@ use firefly_proto::scheduler::{JobSpec, JobState, LogsRequest};
 use firefly_types::JobId;
 use std::path::Path;
 
-/// How the trainer begins what it says of the bits.
-const BITS: &str = "weights and optimizer: ";
+/// The prefix of the checksum in the trainer's output.
+const CHECKSUM_PREFIX: &str = "weights and optimizer: ";
 
-/// Trains an epoch on two ranks and the next on one, and both on one rank. Returns the bits of both runs.
+/// Trains one epoch on two ranks and the next on one, and compares that with both epochs on one rank. Returns the
+/// common checksum.
 pub(super) async fn show_resize(
     python: &Path,
     checkpoints: &Path,
@@ -21,20 +22,21 @@ pub(super) async fn show_resize(
     let mut scheduler = context.scheduler().await?;
     show.step("elastic training: a run stops on two ranks after one epoch, and resumes on one");
     let first = submit(context, python, 2, 1, Some(checkpoints)).await?;
-    bits(&mut scheduler, first).await?;
+    checksum(&mut scheduler, first).await?;
     let resized = submit(context, python, 1, 2, Some(checkpoints)).await?;
-    let whole = submit(context, python, 1, 2, None).await?;
-    let (resized, whole) = (bits(&mut scheduler, resized).await?, bits(&mut scheduler, whole).await?);
-    if resized != whole {
+    let uninterrupted = submit(context, python, 1, 2, None).await?;
+    let (resized, uninterrupted) =
+        (checksum(&mut scheduler, resized).await?, checksum(&mut scheduler, uninterrupted).await?);
+    if resized != uninterrupted {
         bail!(
-            "the results differ: the resized run has checksum {resized}, the uninterrupted run has {whole}"
+            "the results differ: the resized run has checksum {resized}, the uninterrupted run has {uninterrupted}"
         );
     }
     show.line(&format!(
-        "  weights and optimizer state have checksum {whole}: bitwise identical to an uninterrupted run on \
+        "  weights and optimizer state have checksum {uninterrupted}: bitwise identical to an uninterrupted run on \
          one rank"
     ));
-    Ok(whole)
+    Ok(uninterrupted)
 }
 
 async fn submit(
@@ -51,8 +53,8 @@ async fn submit(
     command
         .extend(["-m", "firefly.examples.digits", "--plan", "reproducible microbatch=16"].map(str::to_owned));
     command.extend(["--epochs".to_owned(), epochs.to_string()]);
-    if let Some(folder) = checkpoints {
-        command.extend(["--checkpoints".to_owned(), text(folder)?]);
+    if let Some(dir) = checkpoints {
+        command.extend(["--checkpoints".to_owned(), text(dir)?]);
     }
     let spec = JobSpec {
         name: format!("digits-on-{nodes}"),
@@ -67,18 +69,18 @@ async fn submit(
     scheduler_client::submit(context, spec).await
 }
 
-/// Waits for a job's end. Returns the bits of which it speaks.
-async fn bits(scheduler: &mut SchedulerClient<Authenticated>, job: JobId) -> Result<String> {
+/// Waits for the job to finish, and returns the checksum that it printed.
+async fn checksum(scheduler: &mut SchedulerClient<Authenticated>, job: JobId) -> Result<String> {
     let request = LogsRequest { job: job.to_string(), follow: true, rank: None, tail: 0 };
     let mut logs = scheduler.logs(request).await.map_err(|s| sentence(&s))?.into_inner();
     let (mut found, mut last) = (None, String::new());
     while let Some(chunk) = logs.message().await.map_err(|s| sentence(&s))? {
         last = String::from_utf8_lossy(&chunk.line).trim_end().to_owned();
-        found = last.split_once(BITS).map(|(_, bits)| bits.to_owned()).or(found);
+        found = last.split_once(CHECKSUM_PREFIX).map(|(_, checksum)| checksum.to_owned()).or(found);
     }
     let state = get_job(scheduler, job.0).await?.state();
     match found {
-        Some(bits) if state == JobState::Succeeded => Ok(bits),
+        Some(checksum) if state == JobState::Succeeded => Ok(checksum),
         _ => bail!("the job {} ended as {}: {last}", job, state.as_str_name()),
     }
 }

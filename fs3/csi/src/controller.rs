@@ -1,6 +1,5 @@
-//! Makes and removes volumes.
+//! The CSI controller service: creation and deletion of volumes.
 
-use super::asked::{below_root, bytes, fits, identity, no_parameters, refusal, required};
 use super::contract::controller_server::Controller;
 use super::contract::create_volume_reply::Volume;
 use super::contract::validate_reply::Confirmed;
@@ -8,7 +7,10 @@ use super::contract::{
     Abilities, CreateVolumeReply, CreateVolumeRequest, DeleteVolumeRequest, Empty, ValidateReply,
     ValidateRequest,
 };
-use super::{CONTROLS_VOLUMES, abilities, logged};
+use super::validation::{
+    bytes, fits, reject_parameters, relative_path, required, unsupported_reason, volume_id,
+};
+use super::{CONTROLLER_CAPABILITY, capabilities, logged};
 use firefly_console::out::with_causes;
 use firefly_context::Global;
 use firefly_proto::status::to_status;
@@ -20,10 +22,10 @@ use std::sync::Arc;
 use tokio::sync::{Mutex, OnceCell};
 use tonic::{Request, Response, Status};
 
-/// Extended attribute by which a folder is known as a volume that was made here.
+/// The extended attribute that marks a directory as a volume created by this driver.
 const MARK: &[u8] = b"user.firefly.volume";
 
-/// Its value, as JSON.
+/// The marker's value, stored as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 struct Mark {
     name: String,
@@ -33,17 +35,17 @@ struct Mark {
 const ROOT: &Credentials = &Credentials::ROOT;
 
 pub(super) struct Volumes {
-    folder: String,
+    dir: String,
     global: Global,
-    /// Connected at the first call that needs it: those who only mount volumes hold no secret.
+    /// Connected on first use, because drivers that only mount volumes have no cluster secret.
     fs: OnceCell<Arc<Fs3>>,
-    /// Two calls for one name must not both find a folder without a mark.
-    making: Mutex<()>,
+    /// Serialises creation, so that two calls for one name cannot both find an unmarked directory.
+    create_lock: Mutex<()>,
 }
 
 impl Volumes {
-    pub(super) fn new(folder: String, global: Global) -> Self {
-        Self { folder, global, fs: OnceCell::new(), making: Mutex::new(()) }
+    pub(super) fn new(dir: String, global: Global) -> Self {
+        Self { dir, global, fs: OnceCell::new(), create_lock: Mutex::new(()) }
     }
 
     async fn fs(&self) -> Result<&Fs3, Status> {
@@ -52,9 +54,9 @@ impl Volumes {
         connected.await.map(Arc::as_ref).map_err(|error| Status::unavailable(with_causes(&error)))
     }
 
-    /// The folder of a volume, if it is there.
+    /// The volume's directory, if it exists.
     async fn find(&self, id: &str) -> Result<Option<Inode>, Status> {
-        if below_root(id).is_none() {
+        if relative_path(id).is_none() {
             return Ok(None);
         }
         match self.fs().await?.stat_path(ROOT, id, false).await {
@@ -64,49 +66,49 @@ impl Volumes {
         }
     }
 
-    async fn mark(&self, folder: &Inode) -> Result<Option<Mark>, Status> {
-        match self.fs().await?.getxattr(ROOT, folder.inode_id, MARK).await {
+    async fn mark(&self, dir: &Inode) -> Result<Option<Mark>, Status> {
+        match self.fs().await?.getxattr(ROOT, dir.inode_id, MARK).await {
             Ok(value) => Ok(serde_json::from_slice(&value).ok()),
             Err(error) if error.kind() == ErrorKind::NoAttribute => Ok(None),
             Err(error) => Err(status(&error)),
         }
     }
 
-    async fn create(&self, wanted: &CreateVolumeRequest) -> Result<Volume, Status> {
-        let id = identity(&self.folder, &wanted.name)?;
-        if let Some(why) = refusal(&wanted.uses)? {
+    async fn create(&self, request: &CreateVolumeRequest) -> Result<Volume, Status> {
+        let id = volume_id(&self.dir, &request.name)?;
+        if let Some(why) = unsupported_reason(&request.uses)? {
             return Err(Status::invalid_argument(why));
         }
-        no_parameters(&wanted.parameters)?;
-        if wanted.content.is_some() {
+        reject_parameters(&request.parameters)?;
+        if request.content.is_some() {
             return Err(Status::invalid_argument(
                 "cannot create a volume from a content source: volume cloning and snapshots are not supported",
             ));
         }
-        let size = wanted.size.unwrap_or_default();
-        let new = Mark { name: wanted.name.clone(), bytes: bytes(size)? };
+        let size = request.size.unwrap_or_default();
+        let new = Mark { name: request.name.clone(), bytes: bytes(size)? };
 
-        let _alone = self.making.lock().await;
+        let _guard = self.create_lock.lock().await;
         let fs = self.fs().await?;
-        let folder = fs.mkdir_all(ROOT, &id, 0o755).await.map_err(|error| status(&error))?;
-        let taken = |why: &str| Err(Status::already_exists(format!("{id}: {why}")));
-        match self.mark(&folder).await? {
+        let dir = fs.mkdir_all(ROOT, &id, 0o755).await.map_err(|error| status(&error))?;
+        let conflict = |why: &str| Err(Status::already_exists(format!("{id}: {why}")));
+        match self.mark(&dir).await? {
             Some(mark) if mark.name != new.name => {
-                taken("the directory belongs to a volume with a different name")
+                conflict("the directory belongs to a volume with a different name")
             }
             Some(mark) if !fits(mark.bytes, size) => {
-                taken(&format!("the volume exists with a different size ({} bytes)", mark.bytes))
+                conflict(&format!("the volume exists with a different size ({} bytes)", mark.bytes))
             }
             Some(mark) => Ok(Volume { bytes: mark.bytes, id }),
             None => {
-                // An empty one may be from a call that was cut short.
+                // An empty directory may be left from an interrupted call.
                 let page =
-                    fs.readdir(ROOT, folder.inode_id, b"", 1, false).await.map_err(|error| status(&error))?;
+                    fs.readdir(ROOT, dir.inode_id, b"", 1, false).await.map_err(|error| status(&error))?;
                 if !page.entries.is_empty() {
-                    return taken("the directory is not empty and is not a volume");
+                    return conflict("the directory is not empty and is not a volume");
                 }
                 let value = serde_json::to_vec(&new).map_err(|error| Status::internal(error.to_string()))?;
-                let marked = fs.setxattr(ROOT, folder.inode_id, MARK, &value, 0).await;
+                let marked = fs.setxattr(ROOT, dir.inode_id, MARK, &value, 0).await;
                 marked.map_err(|error| status(&error))?;
                 tracing::info!(id, name = new.name, "volume created");
                 Ok(Volume { bytes: new.bytes, id })
@@ -116,8 +118,8 @@ impl Volumes {
 
     async fn delete(&self, id: &str) -> Result<(), Status> {
         let id = required(id, "volume")?;
-        let Some(folder) = self.find(id).await? else { return Ok(()) };
-        if self.mark(&folder).await?.is_none() {
+        let Some(dir) = self.find(id).await? else { return Ok(()) };
+        if self.mark(&dir).await?.is_none() {
             return Err(Status::failed_precondition(format!(
                 "cannot delete {id}: this driver did not create it; to delete it with all its contents, run \
                  `ff fs rm -r {id}`"
@@ -143,8 +145,8 @@ impl Controller for Volumes {
         &self,
         request: Request<CreateVolumeRequest>,
     ) -> Result<Response<CreateVolumeReply>, Status> {
-        let wanted = request.into_inner();
-        let volume = logged("create", &wanted.name, self.create(&wanted).await)?;
+        let request = request.into_inner();
+        let volume = logged("create", &request.name, self.create(&request).await)?;
         Ok(Response::new(CreateVolumeReply { volume: Some(volume) }))
     }
 
@@ -159,11 +161,11 @@ impl Controller for Volumes {
         request: Request<ValidateRequest>,
     ) -> Result<Response<ValidateReply>, Status> {
         let ValidateRequest { id, context, uses, parameters } = request.into_inner();
-        let refusal = refusal(&uses)?;
+        let unsupported_reason = unsupported_reason(&uses)?;
         if self.find(required(&id, "volume")?).await?.is_none() {
             return Err(Status::not_found(format!("volume {id} does not exist")));
         }
-        Ok(Response::new(match refusal {
+        Ok(Response::new(match unsupported_reason {
             Some(why) => ValidateReply { confirmed: None, reason: why.to_owned() },
             None => ValidateReply {
                 confirmed: Some(Confirmed { context, uses, parameters }),
@@ -173,6 +175,6 @@ impl Controller for Volumes {
     }
 
     async fn controller_get_capabilities(&self, _: Request<Empty>) -> Result<Response<Abilities>, Status> {
-        abilities(&[CONTROLS_VOLUMES])
+        capabilities(&[CONTROLLER_CAPABILITY])
     }
 }

@@ -1,10 +1,10 @@
-//! Mounts volumes in pods, as parts of the node's mount.
+//! The CSI node service: bind mounts of volumes from the node's fs3 mount into pods.
 
-use super::asked::{Limits, below_root, required};
 use super::contract::node_server;
 use super::contract::usage_reply::{Unit, Usage};
 use super::contract::{Abilities, Empty, NodeInfo, PublishRequest, PublishedVolume, UsageReply};
-use super::{abilities, logged};
+use super::validation::{Restrictions, relative_path, required};
+use super::{capabilities, logged};
 use firefly_types::lock;
 use fs3_mount::{MountEntry, mounts, place, unmount};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, fstatvfs, openat, openat2, statvfs};
@@ -17,31 +17,31 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tonic::{Request, Response, Status};
 
-/// The node tells how full its volumes are.
-const TELLS_USAGE: i32 = 2;
+/// The number of the GET_VOLUME_STATS capability.
+const STATS_CAPABILITY: i32 = 2;
 
-/// How often it is seen whether the node's mount is another one.
-const LOOKS: Duration = Duration::from_secs(2);
+/// How often to check whether the node's mount has been replaced.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long a call waits for the file system, whose servers may be away. Kubernetes waits for two minutes.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long a call waits for the file system, whose servers may be down. Kubernetes waits for two minutes.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct Node {
     name: String,
     mount: Option<PathBuf>,
-    /// Places in pods that a call works on.
+    /// Target paths with an operation in progress.
     busy: Arc<Mutex<HashSet<PathBuf>>>,
 }
 
-/// Keeps other calls from a place.
-struct Alone {
-    place: PathBuf,
+/// Excludes other calls from a target path.
+struct TargetGuard {
+    target_path: PathBuf,
     busy: Arc<Mutex<HashSet<PathBuf>>>,
 }
 
-impl Drop for Alone {
+impl Drop for TargetGuard {
     fn drop(&mut self) {
-        lock(&self.busy).remove(&self.place);
+        lock(&self.busy).remove(&self.target_path);
     }
 }
 
@@ -50,23 +50,23 @@ impl Node {
         Self { name, mount, busy: Arc::default() }
     }
 
-    /// Does `work` on a place in a pod, on a thread that may have to wait for the file system. A call that gives up leaves it
-    /// to itself, and the place stays busy until it has ended.
+    /// Runs `work` for a target path on a blocking thread. After a timeout the work continues, and the path stays busy
+    /// until it finishes.
     async fn work<T: Send + 'static>(
         &self,
         path: &str,
         work: impl FnOnce(&Path) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        let place = PathBuf::from(required(path, "path")?);
-        if !place.is_absolute() {
+        let target_path = PathBuf::from(required(path, "path")?);
+        if !target_path.is_absolute() {
             return Err(Status::invalid_argument(format!("{path:?} is not an absolute path")));
         }
-        if !lock(&self.busy).insert(place.clone()) {
+        if !lock(&self.busy).insert(target_path.clone()) {
             return Err(Status::aborted(format!("another operation is in progress on {path}")));
         }
-        let alone = Alone { place, busy: self.busy.clone() };
-        let done = tokio::task::spawn_blocking(move || work(&alone.place));
-        match tokio::time::timeout(PATIENCE, done).await {
+        let guard = TargetGuard { target_path, busy: self.busy.clone() };
+        let done = tokio::task::spawn_blocking(move || work(&guard.target_path));
+        match tokio::time::timeout(OPERATION_TIMEOUT, done).await {
             Ok(done) => done.unwrap_or_else(|error| Err(Status::internal(error.to_string()))),
             Err(_) => {
                 Err(Status::deadline_exceeded("timed out waiting for the file system; check `ff status`"))
@@ -74,53 +74,53 @@ impl Node {
         }
     }
 
-    /// Once the node has another mount, because the process of the one before has ended, mounts the volumes anew that were parts
-    /// of that. Programs whose mounts follow the node's find their files again.
-    pub(super) async fn mend(&self) {
+    /// Watches for a replacement of the node's mount, and then bind-mounts the volumes of the dead mount again.
+    /// Containers with mount propagation regain their files.
+    pub(super) async fn restore_lost_mounts(&self) {
         let Some(mount) = &self.mount else { return };
-        let mut before = HashSet::new();
-        let mut looks = tokio::time::interval(LOOKS);
+        let mut known_devices = HashSet::new();
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
         loop {
-            looks.tick().await;
+            ticks.tick().await;
             let (Ok(served), Ok(mounts)) = (served_at(mount), mounts()) else { continue };
             for entry in &mounts {
-                if entry.device != served.device && before.contains(&entry.device) {
-                    let mended = self.mend_one(mount, entry).await;
-                    mended.unwrap_or_else(|status| {
+                if entry.device != served.device && known_devices.contains(&entry.device) {
+                    let restored = self.restore_mount(mount, entry).await;
+                    restored.unwrap_or_else(|status| {
                         tracing::debug!(at = ?entry.mountpoint, "cannot remount the volume: {}", status.message());
                     });
                 }
             }
-            // A number whose last mount is gone may be given to another.
-            before.retain(|device| mounts.iter().any(|entry| entry.device == *device));
-            before.insert(served.device);
+            // The kernel may reuse a device number after its last mount is gone.
+            known_devices.retain(|device| mounts.iter().any(|entry| entry.device == *device));
+            known_devices.insert(served.device);
         }
     }
 
-    async fn mend_one(&self, mount: &Path, lost: &MountEntry) -> Result<(), Status> {
+    async fn restore_mount(&self, mount: &Path, lost: &MountEntry) -> Result<(), Status> {
         let (mount, lost) = (mount.to_owned(), lost.clone());
-        let place = lost.mountpoint.to_string_lossy().into_owned();
-        self.work(&place, move |target| match mounted_at(target)? {
+        let target_path = lost.mountpoint.to_string_lossy().into_owned();
+        self.work(&target_path, move |target| match mounted_at(target)? {
             Some(found) if found == lost => {
-                publish(&mount, &lost.root.to_string_lossy(), target, Limits::of(&lost.options))
+                publish(&mount, &lost.root.to_string_lossy(), target, Restrictions::of(&lost.options))
             }
-            // Kubernetes was faster.
+            // Kubernetes has changed the mount in the meantime.
             _ => Ok(()),
         })
         .await
     }
 
-    async fn publish(&self, wanted: PublishRequest) -> Result<(), Status> {
-        let id = required(&wanted.id, "volume")?.to_owned();
-        let wanted_use =
-            wanted.r#use.ok_or_else(|| Status::invalid_argument("the request has no volume capability"))?;
-        let limits = Limits::asked(&wanted_use, wanted.read_only)?;
+    async fn publish(&self, request: PublishRequest) -> Result<(), Status> {
+        let id = required(&request.id, "volume")?.to_owned();
+        let capability =
+            request.r#use.ok_or_else(|| Status::invalid_argument("the request has no volume capability"))?;
+        let restrictions = Restrictions::requested(&capability, request.read_only)?;
         let mount = self.mount.clone();
-        self.work(&wanted.target, move |target| {
+        self.work(&request.target, move |target| {
             let mount = mount.ok_or_else(|| {
                 Status::failed_precondition("cannot mount volumes: the driver was started without --mount")
             })?;
-            publish(&mount, &id, target, limits)
+            publish(&mount, &id, target, restrictions)
         })
         .await
     }
@@ -130,7 +130,7 @@ fn failed(what: &str, path: &Path, error: impl std::fmt::Display) -> Status {
     Status::internal(format!("cannot {what} {}: {error}", path.display()))
 }
 
-/// What is mounted there, last of all.
+/// The topmost fs3 mount at `path`.
 fn mounted_at(path: &Path) -> Result<Option<MountEntry>, Status> {
     let mounts = mounts().map_err(|error| Status::internal(format!("{error:#}")))?;
     Ok(mounts.into_iter().rfind(|entry| entry.mountpoint == path))
@@ -143,17 +143,19 @@ pub(super) fn served_at(mount: &Path) -> Result<MountEntry, Status> {
         .ok_or_else(|| Status::unavailable(format!("the file system is not mounted on {}", mount.display())))
 }
 
-/// The folder of a volume. Links are not followed: they would lead a pod into the node's own files.
-fn open_folder(mount: &Path, id: &str) -> Result<OwnedFd, Status> {
+/// Opens a volume's directory. Symbolic links are not followed, because they could expose the node's own files to a
+/// pod.
+fn open_volume(mount: &Path, id: &str) -> Result<OwnedFd, Status> {
     let none = || Status::not_found(format!("volume {id} does not exist"));
-    let path = match below_root(id).ok_or_else(none)? {
+    let path = match relative_path(id).ok_or_else(none)? {
         "" => ".",
         path => path,
     };
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let inside = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
     let opened = openat(CWD, mount, flags, Mode::empty())
-        // The kernel believes names for a second, also those of a dead mount. For this it always asks.
+        // The kernel caches directory entries for a second, even on a dead mount, but statvfs always reaches the mount
+        // process.
         .and_then(|root| fstatvfs(&root).map(|_| root))
         .and_then(|root| openat2(root, path, flags, Mode::empty(), inside));
     opened.map_err(|error| match error {
@@ -165,15 +167,19 @@ fn open_folder(mount: &Path, id: &str) -> Result<OwnedFd, Status> {
     })
 }
 
-fn publish(mount: &Path, id: &str, target: &Path, limits: Limits) -> Result<(), Status> {
+fn publish(mount: &Path, id: &str, target: &Path, restrictions: Restrictions) -> Result<(), Status> {
     let served = served_at(mount)?;
-    let folder = open_folder(mount, id)?;
-    let limits = Limits { read_only: limits.read_only || Limits::of(&served.options).read_only, ..limits };
+    let dir = open_volume(mount, id)?;
+    let restrictions = Restrictions {
+        read_only: restrictions.read_only || Restrictions::of(&served.options).read_only,
+        ..restrictions
+    };
     let at = place(target).map_err(|error| Status::internal(format!("{error:#}")))?;
     if let Some(found) = mounted_at(&at)? {
         if found.device == served.device {
-            let is_wanted = found.root == Path::new(id) && Limits::of(&found.options) == limits;
-            return if is_wanted {
+            let is_identical =
+                found.root == Path::new(id) && Restrictions::of(&found.options) == restrictions;
+            return if is_identical {
                 Ok(())
             } else {
                 Err(Status::already_exists(format!(
@@ -182,22 +188,22 @@ fn publish(mount: &Path, id: &str, target: &Path, limits: Limits) -> Result<(), 
                 )))
             };
         }
-        // Of a process that has ended, and of no use any more.
+        // This bind mount belongs to a dead mount.
         unmount(&at).map_err(|error| failed("unmount", &at, error))?;
     }
     std::fs::create_dir_all(&at).map_err(|error| failed("create", &at, error))?;
-    let folder = format!("/proc/self/fd/{}", folder.as_raw_fd());
-    mount_bind(folder, &at).map_err(|error| failed("mount the volume on", &at, error))?;
-    if limits != Limits::default() {
+    let dir = format!("/proc/self/fd/{}", dir.as_raw_fd());
+    mount_bind(dir, &at).map_err(|error| failed("mount the volume on", &at, error))?;
+    if restrictions != Restrictions::default() {
         let mut flags = MountFlags::BIND | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOATIME;
-        flags.set(MountFlags::RDONLY, limits.read_only);
-        flags.set(MountFlags::NOEXEC, limits.no_programs);
+        flags.set(MountFlags::RDONLY, restrictions.read_only);
+        flags.set(MountFlags::NOEXEC, restrictions.no_exec);
         if let Err(error) = mount_remount(&at, flags, c"") {
             let _ = unmount(&at);
             return Err(failed("set the mount options of", &at, error));
         }
     }
-    tracing::info!(id, at = %at.display(), ?limits, "mounted");
+    tracing::info!(id, at = %at.display(), ?restrictions, "mounted");
     Ok(())
 }
 
@@ -207,7 +213,7 @@ fn unpublish(target: &Path) -> Result<(), Status> {
         unmount(&at).map_err(|error| failed("unmount", &at, error))?;
         tracing::info!(at = %at.display(), "unmounted");
     }
-    // Only an empty one goes: whatever else is there is not the volume's.
+    // Remove the directory only if it is empty: any contents do not belong to the volume.
     match std::fs::remove_dir(&at) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(failed("remove", &at, error)),
         _ => Ok(()),
@@ -221,11 +227,11 @@ fn usage(path: &Path) -> Result<UsageReply, Status> {
     }
     let found = statvfs(&at).map_err(|error| failed("read the usage of", &at, error))?;
     let usage = |unit: Unit, each: u64, total: u64, free: u64| {
-        let whole = |count: u64| i64::try_from(count.saturating_mul(each)).unwrap_or(i64::MAX);
+        let scaled = |count: u64| i64::try_from(count.saturating_mul(each)).unwrap_or(i64::MAX);
         Usage {
-            available: whole(free),
-            total: whole(total),
-            used: whole(total.saturating_sub(free)),
+            available: scaled(free),
+            total: scaled(total),
+            used: scaled(total.saturating_sub(free)),
             unit: unit.into(),
         }
     };
@@ -236,9 +242,9 @@ fn usage(path: &Path) -> Result<UsageReply, Status> {
 #[tonic::async_trait]
 impl node_server::Node for Node {
     async fn node_publish_volume(&self, request: Request<PublishRequest>) -> Result<Response<Empty>, Status> {
-        let wanted = request.into_inner();
-        let id = wanted.id.clone();
-        logged("mount", &id, self.publish(wanted).await)?;
+        let request = request.into_inner();
+        let id = request.id.clone();
+        logged("mount", &id, self.publish(request).await)?;
         Ok(Response::new(Empty {}))
     }
 
@@ -262,7 +268,7 @@ impl node_server::Node for Node {
     }
 
     async fn node_get_capabilities(&self, _: Request<Empty>) -> Result<Response<Abilities>, Status> {
-        abilities(&[TELLS_USAGE])
+        capabilities(&[STATS_CAPABILITY])
     }
 
     async fn node_get_info(&self, _: Request<Empty>) -> Result<Response<NodeInfo>, Status> {

@@ -1,6 +1,6 @@
-//! `mount.fs3`: this binary under the name by which mount(8) and /etc/fstab find it.
+//! `mount.fs3`, the name under which mount(8) runs this binary.
 //!
-//! The source of the mount is the folder with `cluster.toml` and `secret`.
+//! The mount's source is the directory that contains `cluster.toml` and `secret`.
 
 use crate::mount::{How, is_mounted};
 use crate::remount::mount_unit;
@@ -12,33 +12,33 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// What mount(8) asks for.
+/// The arguments from mount(8).
 #[derive(Debug, PartialEq, Eq)]
 pub struct Request {
     state: PathBuf,
     dir: PathBuf,
     how: How,
-    /// How long to wait for a cluster that does not answer yet, if the options say so.
-    patience: Option<Duration>,
-    /// Only look at the arguments.
+    /// How long to wait for an unavailable cluster (`retry=`).
+    retry_timeout: Option<Duration>,
+    /// Only validate the arguments (`-f`).
     fake: bool,
 }
 
-/// A person waits as long as for NFS. systemd has a limit of its own, and would not try a mount again that has failed.
-fn usual_patience(cgroups: &str) -> Duration {
+/// An interactive mount waits as long as NFS does. systemd has its own timeout, and would not retry a failed mount.
+fn default_retry_timeout(cgroups: &str) -> Duration {
     if mount_unit(cgroups).is_some() { Duration::MAX } else { Duration::from_secs(120) }
 }
 
 impl Request {
-    /// What the arguments ask for, if the program was called by the helper's name.
+    /// Parses the arguments, if the program was invoked as `mount.fs3`.
     pub fn called(mut arguments: impl Iterator<Item = OsString>) -> Option<Result<Self, Usage>> {
         let name = arguments.next()?;
         (Path::new(&name).file_name()? == "mount.fs3").then(|| Self::parse(arguments))
     }
 
     fn parse(mut arguments: impl Iterator<Item = OsString>) -> Result<Self, Usage> {
-        let mut places = Vec::new();
-        let (mut how, mut fake, mut patience) = (How::default(), false, None);
+        let mut paths = Vec::new();
+        let (mut how, mut fake, mut retry_timeout) = (How::default(), false, None);
         while let Some(argument) = arguments.next() {
             match argument.to_str() {
                 Some("-o") => {
@@ -56,9 +56,9 @@ impl Request {
                                 let minutes: u64 = minutes.parse().map_err(|_| {
                                     Usage(format!("retry={minutes}: not a number of minutes"))
                                 })?;
-                                patience = Some(Duration::from_secs(minutes.saturating_mul(60)));
+                                retry_timeout = Some(Duration::from_secs(minutes.saturating_mul(60)));
                             }
-                            // How every mount of fs3 is, and what concerns only mount(8) and systemd.
+                            // Options that always apply to fs3, or that concern only mount(8) and systemd.
                             ("" | "defaults" | "nosuid" | "nodev" | "async" | "auto" | "noauto", _)
                             | ("nodiratime" | "nofail" | "_netdev" | "nouser" | "allow_other", _) => {}
                             (own, _) if own.starts_with("x-") || own.starts_with("comment") => {}
@@ -76,12 +76,12 @@ impl Request {
                     fake |= flags.contains('f');
                     how.read_only |= flags.contains('r');
                 }
-                _ => places.push(PathBuf::from(argument)),
+                _ => paths.push(PathBuf::from(argument)),
             }
         }
-        let [state, dir] = <[PathBuf; 2]>::try_from(places)
+        let [state, dir] = <[PathBuf; 2]>::try_from(paths)
             .map_err(|_| Usage("mount.fs3 needs two arguments: the directory that contains cluster.toml, and the mount point".into()))?;
-        Ok(Self { state, dir, how, patience, fake })
+        Ok(Self { state, dir, how, retry_timeout, fake })
     }
 
     pub async fn run(self) -> Result<()> {
@@ -90,37 +90,37 @@ impl Request {
         }
         let global = Global { state: Some(self.state), json: false };
         let context = global.open()?;
-        // `mount -a` looks for its source in the table of mounts, where the cluster's identity stands instead.
+        // `mount -a` does not recognise an existing mount, because the mount table shows the cluster ID as its source.
         if is_mounted(&StateDir::at(&context.state), &self.dir)? {
             return Ok(());
         }
         let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        let patience = self.patience.unwrap_or_else(|| usual_patience(&groups));
-        let (started, mut said) = (Instant::now(), String::new());
+        let retry_timeout = self.retry_timeout.unwrap_or_else(|| default_retry_timeout(&groups));
+        let (started, mut last_reason) = (Instant::now(), String::new());
         loop {
-            let error = match answers(&context).await {
+            let error = match check_available(&context).await {
                 Err(error) => error,
                 Ok(()) => match start_mount(&self.dir, self.how, &global) {
-                    // A manager that has just started believes its servers to be alive.
-                    Err(error) if answers(&context).await.is_err() => error,
+                    // A manager that has just started assumes that its servers are alive.
+                    Err(error) if check_available(&context).await.is_err() => error,
                     done => return done,
                 },
             };
-            if started.elapsed() >= patience {
+            if started.elapsed() >= retry_timeout {
                 return Err(error);
             }
             let reason = format!("{error:#}");
-            if reason != said {
+            if reason != last_reason {
                 eprintln!("mount.fs3: {reason}; retrying");
-                said = reason;
+                last_reason = reason;
             }
             tokio::time::sleep(Duration::from_secs(2)).await;
         }
     }
 }
 
-/// Whether the servers are there that a mount needs to begin.
-async fn answers(context: &Context) -> Result<()> {
+/// Checks that the servers needed for mounting are available.
+async fn check_available(context: &Context) -> Result<()> {
     let table = routing(&mut context.manager().await?).await?;
     ensure!(
         table.nodes.iter().any(|node| node.role() == NodeRole::Meta && node.alive),
@@ -139,32 +139,32 @@ mod tests {
     }
 
     #[test]
-    fn the_arguments_of_mount_are_understood() {
+    fn arguments_from_mount_are_parsed() {
         let request =
             called("/sbin/mount.fs3 /etc/firefly /data -o rw,_netdev,x-systemd.automount").unwrap().unwrap();
         let expected = Request {
             state: "/etc/firefly".into(),
             dir: "/data".into(),
             how: How::default(),
-            patience: None,
+            retry_timeout: None,
             fake: false,
         };
         assert_eq!(request, expected);
         let request = called("mount.fs3 -v /etc/firefly /data -n -o ro,retry=0").unwrap().unwrap();
-        assert!(request.how.read_only && request.patience == Some(Duration::ZERO));
+        assert!(request.how.read_only && request.retry_timeout == Some(Duration::ZERO));
         let request =
             called("mount.fs3 /etc/firefly /data -o relatime,noexec,no_io_uring,allow_other,nosuid");
         let expected = How { no_exec: true, relatime: true, no_io_uring: true, ..How::default() };
         assert_eq!(request.unwrap().unwrap().how, expected);
-        for wrong in ["mount.fs3 /data", "mount.fs3 a b -o quota", "mount.fs3 a b -o retry=x"] {
-            assert!(called(wrong).unwrap().is_err(), "{wrong}");
+        for invalid in ["mount.fs3 /data", "mount.fs3 a b -o quota", "mount.fs3 a b -o retry=x"] {
+            assert!(called(invalid).unwrap().is_err(), "{invalid}");
         }
         assert!(called("ff fs mount /data").is_none());
     }
 
     #[test]
-    fn a_mount_at_boot_waits_for_a_cluster_that_comes_much_later() {
-        assert_eq!(usual_patience("0::/system.slice/data.mount\n"), Duration::MAX);
-        assert_eq!(usual_patience("0::/user.slice/session-3.scope\n"), Duration::from_secs(120));
+    fn a_systemd_mount_retries_indefinitely() {
+        assert_eq!(default_retry_timeout("0::/system.slice/data.mount\n"), Duration::MAX);
+        assert_eq!(default_retry_timeout("0::/user.slice/session-3.scope\n"), Duration::from_secs(120));
     }
 }

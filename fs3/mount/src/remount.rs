@@ -1,4 +1,4 @@
-//! Starting the process that takes the place of a mount's, and hearing from it how that went.
+//! Replacement of a mount's process: starting the new process, and reading its result.
 
 use crate::mount::{How, mount_command};
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -10,62 +10,68 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-/// Longer than the new process waits for the cluster and for the old one.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Longer than the new process waits for the cluster and for the old process.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Where systemd's groups of processes are: beside those of version 1, or alone.
-const GROUPS: [&str; 2] = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"];
+/// Mount points of the cgroup v2 hierarchy, in hybrid and in unified mode.
+const CGROUP_ROOTS: [&str; 2] = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"];
 
-/// How the new process has come to serve.
+/// How the new process took over.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Way {
-    /// It is the same mount.
+pub enum Takeover {
+    /// The live mount was handed over.
     HandedOver,
-    /// A new mount stands in its place, for this reason.
-    Anew(String),
+    /// A new mount replaced the old one, for this reason.
+    // The two processes may run different releases.
+    #[serde(rename = "Anew")]
+    NewMount(String),
 }
 
-/// The line that the new process prints: the log is shared with other mounts.
-pub(crate) fn tell(outcome: Result<&Way, &anyhow::Error>) {
+/// Reports the result on standard output, because the log is shared with other mounts.
+pub(crate) fn report(outcome: Result<&Takeover, &anyhow::Error>) {
     let outcome = outcome.map_err(|error| format!("{error:#}"));
     println!("{}", serde_json::json!(outcome));
 }
 
-/// Has `ff` serve the mount that `before` serves now. `anew`: without trying a handover.
-pub fn replace(ff: &Path, state: &Path, before: &ProcessRecord, anew: bool) -> Result<Way> {
-    let how = How { replace: true, take_over: !anew, ..How::of(before)? };
-    let (mut command, log) = mount_command(ff, state, Path::new(&before.address), how)?;
-    let runs = || start_ticks(before.pid) == Some(before.start_ticks);
+/// Starts `ff` to take over the mount that `previous` serves. `skip_handover` forces a new mount.
+pub fn replace(ff: &Path, state: &Path, previous: &ProcessRecord, skip_handover: bool) -> Result<Takeover> {
+    let how = How { replace: true, take_over: !skip_handover, ..How::of(previous)? };
+    let (mut command, log) = mount_command(ff, state, Path::new(&previous.address), how)?;
+    let is_running = || start_ticks(previous.pid) == Some(previous.start_ticks);
     let started =
         command.stdout(Stdio::piped()).spawn().with_context(|| format!("cannot start {}", ff.display()));
-    let heard = started.and_then(|mut child| {
-        if let Err(error) = join_unit(before.pid, child.id()) {
+    let result = started.and_then(|mut child| {
+        if let Err(error) = join_unit(previous.pid, child.id()) {
             tracing::warn!(%error, "cannot move the new mount process into the mount's systemd unit");
         }
-        hear(&mut child, &log)
+        read_result(&mut child, &log)
     });
-    heard.map_err(|error| match runs() {
-        true => anyhow!("cannot remount {}; the previous process still serves it: {error:#}", before.address),
-        false => anyhow!("cannot remount {}, and its previous process has exited: {error:#}", before.address),
+    result.map_err(|error| match is_running() {
+        true => {
+            anyhow!("cannot remount {}; the previous process still serves it: {error:#}", previous.address)
+        }
+        false => {
+            anyhow!("cannot remount {}, and its previous process has exited: {error:#}", previous.address)
+        }
     })
 }
 
-fn hear(child: &mut Child, log: &Path) -> Result<Way> {
-    let (mut out, (tell, told)) =
+fn read_result(child: &mut Child, log: &Path) -> Result<Takeover> {
+    let (mut out, (sender, receiver)) =
         (BufReader::new(child.stdout.take().context("no pipe")?), std::sync::mpsc::channel());
     std::thread::spawn(move || {
         let mut line = String::new();
-        tell.send(out.read_line(&mut line).map(|_| line))
+        sender.send(out.read_line(&mut line).map(|_| line))
     });
-    let Ok(line) = told.recv_timeout(PATIENCE) else {
+    let Ok(line) = receiver.recv_timeout(STARTUP_TIMEOUT) else {
         child.kill()?;
         bail!("the new mount process timed out; see {}", log.display());
     };
-    match serde_json::from_str::<Result<Way, String>>(&line?) {
-        Ok(Ok(way)) => Ok(way),
-        Ok(Err(why)) => {
+    match serde_json::from_str::<Result<Takeover, String>>(&line?) {
+        Ok(Ok(takeover)) => Ok(takeover),
+        Ok(Err(reason)) => {
             child.wait()?;
-            bail!(why)
+            bail!(reason)
         }
         Err(_) => {
             child.kill()?;
@@ -74,16 +80,17 @@ fn hear(child: &mut Child, log: &Path) -> Result<Way> {
     }
 }
 
-/// A mount of /etc/fstab belongs to a unit of systemd. In the group of whoever typed the command, its new process would be killed
-/// when that person logs out.
-fn join_unit(before: i32, new: u32) -> std::io::Result<()> {
-    let groups = fs::read_to_string(format!("/proc/{before}/cgroup"))?;
+/// Moves the new process into the systemd unit of a mount from /etc/fstab. In the user's own cgroup, it would be killed
+/// at logout.
+fn join_unit(previous: i32, new: u32) -> std::io::Result<()> {
+    let groups = fs::read_to_string(format!("/proc/{previous}/cgroup"))?;
     let Some(unit) = mount_unit(&groups) else { return Ok(()) };
-    let lists = GROUPS.map(|root| PathBuf::from(format!("{root}{unit}/cgroup.procs")));
+    let lists = CGROUP_ROOTS.map(|root| PathBuf::from(format!("{root}{unit}/cgroup.procs")));
     lists.iter().find(|list| list.exists()).map_or(Ok(()), |list| fs::write(list, new.to_string()))
 }
 
-/// Not a service: when its main process ends, systemd kills all others of its group.
+/// The cgroup of a mount unit. Services are excluded, because systemd kills a service's cgroup when its main process
+/// exits.
 pub(crate) fn mount_unit(groups: &str) -> Option<&str> {
     groups.lines().find_map(|line| line.strip_prefix("0::")).filter(|group| group.ends_with(".mount"))
 }

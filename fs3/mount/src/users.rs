@@ -1,11 +1,11 @@
-//! Which programs use a mount. Nothing here asks the file system itself, which may not answer.
+//! The processes that use a mount. The search reads only /proc, because the file system may be unresponsive.
 
 use serde::Serialize;
 use std::fs;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-/// A program that has something of a mount open, or works in it.
+/// A process with an open file, a mapping or its working directory on a mount.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct User {
     /// Process id.
@@ -14,7 +14,7 @@ pub struct User {
     pub name: String,
 }
 
-/// Who uses what is mounted on `mountpoint`, as far as this process may see.
+/// The users of the mount at `mountpoint`, among the processes that the caller may inspect.
 pub fn users(mountpoint: &Path) -> Vec<User> {
     let Ok(processes) = fs::read_dir("/proc") else { return Vec::new() };
     let pids = processes.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
@@ -50,11 +50,11 @@ pub fn named(users: &[User]) -> String {
     names.join(", ")
 }
 
-/// The path of a folder as the table of mounts has it, without links.
+/// A directory's path as the mount table lists it, with symbolic links resolved.
 pub(crate) fn real_path(dir: &Path) -> std::io::Result<PathBuf> {
     use rustix::fs::{Mode, OFlags, open};
-    let folder = open(dir, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-    fs::read_link(format!("/proc/self/fd/{}", folder.as_raw_fd()))
+    let handle = open(dir, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    fs::read_link(format!("/proc/self/fd/{}", handle.as_raw_fd()))
 }
 
 #[cfg(test)]
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_is_found_by_its_folder_and_its_files() {
+    fn a_process_is_found_by_its_working_directory_and_open_files() {
         let dir = tempfile::tempdir().unwrap();
         let path = real_path(dir.path()).unwrap();
         assert_eq!(users(&path), []);

@@ -1,4 +1,4 @@
-//! Where Prometheus and those who watch processes ask: `/metrics`, `/livez` and `/readyz`, in each process that serves.
+//! The HTTP endpoint of every server process: `/metrics`, `/livez` and `/readyz`.
 
 use anyhow::Result;
 use axum::Router;
@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::net::TcpListener;
 use tonic::transport::server::TcpIncoming;
 
-/// Where a process says how it is.
+/// Settings of the endpoint for metrics and health checks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MetricsSettings {
@@ -25,27 +25,29 @@ pub struct MetricsSettings {
     pub listen: Option<SocketAddr>,
 }
 
-/// Ports that are tried. The kernel gives them to nobody by itself, so that none is taken from a server that starts later.
+/// The default ports. They are below the ephemeral range, so the endpoint takes no port that the kernel chose for
+/// another server.
 const PORTS: std::ops::Range<u16> = 7600..8000;
-/// A part that does not answer within this is left out.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// A collector that takes longer is left out of the response.
+const COLLECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The listener of this process.
+/// The running endpoint of this process.
 #[derive(Debug)]
 pub struct Endpoint {
-    has_begun: Arc<AtomicBool>,
+    is_started: Arc<AtomicBool>,
     file: Option<PathBuf>,
     _offer: Registration,
 }
 
 impl Endpoint {
-    /// Opens it. Where it cannot listen the process serves without it. `file`: says where it is, as `file_sd_configs` of
-    /// Prometheus reads it.
+    /// Starts the endpoint. If it cannot listen, the process continues without it. Its address is written to `file` in
+    /// the format of Prometheus's `file_sd_configs`.
     pub async fn open(settings: &MetricsSettings, file: Option<PathBuf>) -> Result<Self> {
-        let has_begun = Arc::new(AtomicBool::new(false));
-        let began = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-        let offer = firefly_metrics::register_collector(move || std::future::ready(of_process(began)));
-        let mut endpoint = Self { has_begun: has_begun.clone(), file: None, _offer: offer };
+        let is_started = Arc::new(AtomicBool::new(false));
+        let start_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+        let offer =
+            firefly_metrics::register_collector(move || std::future::ready(process_metrics(start_time)));
+        let mut endpoint = Self { is_started: is_started.clone(), file: None, _offer: offer };
         let listener = match bind(settings.listen).await {
             Ok(listener) => listener,
             Err(error) => {
@@ -57,7 +59,7 @@ impl Endpoint {
         let router = Router::new()
             .route("/metrics", get(metrics))
             .route("/livez", get(|| async { "ok\n" }))
-            .route("/readyz", get(move || std::future::ready(readiness(has_begun.load(Relaxed)))));
+            .route("/readyz", get(move || std::future::ready(readiness(is_started.load(Relaxed)))));
         let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
         let mut server = tonic::transport::Server::builder().accept_http1(true);
         let server = server.add_routes(router.into()).serve_with_incoming(incoming);
@@ -71,8 +73,8 @@ impl Endpoint {
             if at.ip().is_unspecified() {
                 at.set_ip(Ipv4Addr::LOCALHOST.into());
             }
-            // On a full disk the process matters more.
-            if let Err(error) = tell(&file, at) {
+            // A full disk must not stop the process.
+            if let Err(error) = write_discovery_file(&file, at) {
                 tracing::warn!(%error, "cannot write {}; Prometheus will not discover this process", file.display());
             }
             endpoint.file = Some(file);
@@ -80,16 +82,17 @@ impl Endpoint {
         Ok(endpoint)
     }
 
-    /// The process ends in good order. Of one that does not, Prometheus shall see that it does not answer.
-    pub fn ends(self) {
+    /// Removes the discovery file at a clean shutdown. After a crash it remains, so Prometheus reports the target as
+    /// down.
+    pub fn close(self) {
         if let Some(file) = &self.file {
             let _ = std::fs::remove_file(file);
         }
     }
 
-    /// All that this process is for has been started.
-    pub fn has_begun(&self) {
-        self.has_begun.store(true, Relaxed);
+    /// Marks startup as complete, for `/readyz`.
+    pub fn mark_started(&self) {
+        self.is_started.store(true, Relaxed);
     }
 }
 
@@ -105,27 +108,27 @@ async fn bind(listen: Option<SocketAddr>) -> std::io::Result<TcpListener> {
     TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await
 }
 
-/// Entries of a file that Prometheus reads.
+/// An entry of a Prometheus discovery file.
 #[derive(Serialize, Deserialize)]
 struct Target {
     targets: Vec<String>,
     labels: std::collections::BTreeMap<String, String>,
 }
 
-fn tell(file: &Path, at: SocketAddr) -> Result<()> {
+fn write_discovery_file(file: &Path, at: SocketAddr) -> Result<()> {
     let process = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     let target = Target { targets: vec![at.to_string()], labels: [("process".to_owned(), process)].into() };
-    if let Some(folder) = file.parent() {
-        std::fs::create_dir_all(folder)?;
+    if let Some(dir) = file.parent() {
+        std::fs::create_dir_all(dir)?;
     }
-    // Whole or not at all: Prometheus watches the folder.
+    // Replace the file atomically, because Prometheus watches the directory.
     let new = file.with_extension("new");
     std::fs::write(&new, serde_json::to_vec(&[target])?)?;
     Ok(std::fs::rename(&new, file)?)
 }
 
-/// The address that such a file names.
-pub fn told_by(file: &Path) -> Option<String> {
+/// The address in a discovery file.
+pub fn discovered_address(file: &Path) -> Option<String> {
     let targets: Vec<Target> = serde_json::from_slice(&std::fs::read(file).ok()?).ok()?;
     targets.into_iter().next()?.targets.into_iter().next()
 }
@@ -133,9 +136,10 @@ pub fn told_by(file: &Path) -> Option<String> {
 async fn metrics(headers: HeaderMap) -> Response {
     let accepted = headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
     let format = Format::accepted(accepted);
-    let looks = firefly_metrics::collect().into_iter().map(|look| tokio::time::timeout(PATIENCE, look));
-    let told = futures::future::join_all(looks).await;
-    let mut samples: Vec<Sample> = told.into_iter().flatten().flatten().collect();
+    let collectors =
+        firefly_metrics::collect().into_iter().map(|collect| tokio::time::timeout(COLLECT_TIMEOUT, collect));
+    let collected = futures::future::join_all(collectors).await;
+    let mut samples: Vec<Sample> = collected.into_iter().flatten().flatten().collect();
     let standings = firefly_metrics::readiness();
     samples.extend(
         standings.iter().map(|(role, standing)| names::READY.counts(&[role], standing.is_ready().into())),
@@ -144,19 +148,19 @@ async fn metrics(headers: HeaderMap) -> Response {
         .into_response()
 }
 
-fn readiness(has_begun: bool) -> Response {
+fn readiness(is_started: bool) -> Response {
     let standings = firefly_metrics::readiness();
-    let is_ready = has_begun && standings.iter().all(|(_, standing)| standing.is_ready());
-    let mut said: String = standings.iter().map(|(role, standing)| format!("{role}: {standing}\n")).collect();
-    if !has_begun {
-        said += "startup is not complete\n";
+    let is_ready = is_started && standings.iter().all(|(_, standing)| standing.is_ready());
+    let mut body: String = standings.iter().map(|(role, standing)| format!("{role}: {standing}\n")).collect();
+    if !is_started {
+        body += "startup is not complete\n";
     }
     let status = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    (status, said).into_response()
+    (status, body).into_response()
 }
 
-/// What every process tells.
-fn of_process(began: f64) -> Vec<Sample> {
+/// The metrics that every process has.
+fn process_metrics(start_time: f64) -> Vec<Sample> {
     let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let memory =
@@ -164,7 +168,7 @@ fn of_process(began: f64) -> Vec<Sample> {
     let files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
     vec![
         names::BUILD.is(&[env!("CARGO_PKG_VERSION")], 1.0),
-        names::STARTED.is(&[], began),
+        names::STARTED.is(&[], start_time),
         names::CPU.is(&[], cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9),
         names::MEMORY.counts(&[], memory.unwrap_or(0_u64) * 1024),
         names::FILES.counts(&[], files as u64),

@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-/// Prints a job's log. When following, an outage of the scheduler is bridged.
+/// Prints a job's log. When following, reconnects after a scheduler outage.
 pub async fn follow(context: &Context, request: LogsRequest, printer: &mut Printer) -> Result<()> {
     let mut seen = Seen::new();
     let mut outage: Option<Instant> = None;
@@ -21,9 +21,8 @@ pub async fn follow(context: &Context, request: LogsRequest, printer: &mut Print
         if !(request.follow && is_outage) {
             return Err(error);
         }
-        // The cluster may be down for good, but the job is not: keep trying as long as a
-        // scheduler outage may last.
-        let begun = *outage.get_or_insert_with(|| {
+        // The job outlives a scheduler outage, so keep retrying for as long as its ranks do.
+        let outage_start = *outage.get_or_insert_with(|| {
             eprintln!(
                 "ff: the scheduler is not responding; {} continues, reconnecting to its output",
                 request.job
@@ -35,19 +34,19 @@ pub async fn follow(context: &Context, request: LogsRequest, printer: &mut Print
             outage = Some(Instant::now());
         }
         tries += 1;
-        let patience =
+        let backoff =
             Backoff { most: Duration::from_secs(2), total: Duration::from_secs(600), ..Backoff::CLUSTER };
-        match patience.delay(tries, begun.elapsed(), rand::random()) {
+        match backoff.delay(tries, outage_start.elapsed(), rand::random()) {
             Some(delay) => tokio::time::sleep(delay).await,
             None => return Err(error),
         }
     }
 }
 
-/// Lines that were printed; in an array, of each job.
+/// The number of lines printed so far, by array index.
 type Seen = HashMap<Option<u32>, u64>;
 
-/// One stream. The error says whether another try makes sense.
+/// Reads one log stream. The error's flag says whether to retry.
 async fn follow_once(
     context: &Context,
     request: &LogsRequest,
@@ -56,7 +55,7 @@ async fn follow_once(
 ) -> std::result::Result<(), (anyhow::Error, bool)> {
     let retryable = |status: &tonic::Status| {
         let kind = firefly_proto::status::from_status(status).kind;
-        // A stream that the scheduler's end cut off reads as an internal or cancelled one.
+        // A stream that breaks when the scheduler exits fails as internal or cancelled.
         kind.is_retryable() || matches!(kind, ErrorKind::Cancelled | ErrorKind::Internal)
     };
     let mut scheduler = context.scheduler().await.map_err(|e| (e, true))?;
@@ -66,7 +65,7 @@ async fn follow_once(
     loop {
         match stream.message().await {
             Ok(Some(chunk)) => {
-                // A new stream begins at the beginning.
+                // A new stream repeats the log from its start.
                 if let Some(skip) = skip.get_mut(&chunk.array_index).filter(|skip| **skip > 0) {
                     *skip -= 1;
                     continue;
@@ -75,7 +74,7 @@ async fn follow_once(
                 printer.print(&chunk);
             }
             Ok(None) if request.follow => {
-                // The end of the job, or of the scheduler?
+                // The stream also ends when the scheduler stops.
                 let job = GetJobRequest { job: request.job.clone() };
                 let job =
                     scheduler.get_job(job).await.map_err(|s| (sentence(&s), retryable(&s)))?.into_inner();
@@ -95,26 +94,26 @@ pub struct Printer {
     json: bool,
     prefix: bool,
     colour: bool,
-    moved: bool,
-    /// Nothing of the system's is shown.
+    has_printed: bool,
+    /// Suppresses the scheduler's messages.
     pub(crate) quiet: bool,
 }
 
 impl Printer {
-    /// `prefix`: say which rank each line is from.
+    /// With `prefix`, each line starts with its rank.
     pub fn new(json: bool, prefix: bool) -> Self {
         let colour = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-        Self { json, prefix, colour, moved: false, quiet: false }
+        Self { json, prefix, colour, has_printed: false, quiet: false }
     }
 
     /// Whether anything was printed since the last call.
     fn progress(&mut self) -> bool {
-        std::mem::take(&mut self.moved)
+        std::mem::take(&mut self.has_printed)
     }
 
-    /// Prints one line: the job's output to stdout, its errors and what the system says to stderr.
+    /// Prints one line. The job's stdout goes to stdout; its stderr and the scheduler's messages go to stderr.
     pub fn print(&mut self, chunk: &LogChunk) {
-        self.moved = true;
+        self.has_printed = true;
         if self.json {
             let line = serde_json::json!({
                 "number": chunk.array_index,
@@ -130,7 +129,7 @@ impl Printer {
         if chunk.is_system && self.quiet {
             return;
         }
-        // `Out` sees to it that nobody may read; who has closed standard error wants none of it.
+        // `Out` handles a closed stdout, and output to a closed stderr is discarded.
         let _ = if chunk.is_raw {
             Out.write_all(&chunk.line).and_then(|()| Out.flush())
         } else if chunk.is_stderr || chunk.is_system {
@@ -141,10 +140,10 @@ impl Printer {
     }
 
     fn render(&self, chunk: &LogChunk) -> Vec<u8> {
-        // Six colours that are readable on dark and light ground.
+        // Colours that are readable on dark and light backgrounds.
         const COLOURS: [u8; 6] = [36, 32, 33, 35, 34, 31];
         let mut text = Vec::with_capacity(chunk.line.len() + 24);
-        // Of an array: which job's line it is.
+        // The job's index in its array.
         if let Some(number) = chunk.array_index {
             text.extend_from_slice(format!("[{number}] ").as_bytes());
         }
@@ -176,8 +175,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_say_whose_they_are() {
-        let printer = Printer { json: false, prefix: true, colour: false, moved: false, quiet: false };
+    fn lines_are_prefixed_with_rank_and_array_index() {
+        let printer = Printer { json: false, prefix: true, colour: false, has_printed: false, quiet: false };
         let chunk = LogChunk { rank: 3, line: b"loss 0.1".to_vec(), ..LogChunk::default() };
         assert_eq!(printer.render(&chunk), b"r3 | loss 0.1\n");
         let alone = Printer { prefix: false, ..printer };

@@ -1,4 +1,4 @@
-//! Standard input of `ff run`: passed on to rank 0 of the job.
+//! Forwarding of `ff run`'s standard input to rank 0 of the job.
 
 use anyhow::Result;
 use firefly_context::{Context, sentence};
@@ -11,24 +11,25 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// Input on its way: more is read only when the job has taken some.
-const MOST_KEPT: usize = 256 << 10;
+/// The limit on input in flight. More is read only after the job has consumed some.
+const MAX_IN_FLIGHT_BYTES: usize = 256 << 10;
 
-/// Whether there is anything to pass on: a pipe or a file. A terminal is, if the job has one of its own; a command in
-/// the background would be stopped otherwise.
-pub fn is_given(pty: bool) -> bool {
+/// Whether standard input should be forwarded: it is a pipe or a file, or the job has a terminal. Otherwise a terminal
+/// is not read, because that would stop a command in the background.
+pub fn has_input_to_forward(pty: bool) -> bool {
     if pty {
         return true;
     }
-    let nothing = std::fs::metadata("/dev/null").map(|m| m.rdev());
-    let is_nothing =
-        |m: std::fs::Metadata| m.file_type().is_char_device() && nothing.is_ok_and(|null| m.rdev() == null);
-    !std::io::stdin().is_terminal() && std::fs::metadata("/proc/self/fd/0").is_ok_and(|m| !is_nothing(m))
+    let null_device = std::fs::metadata("/dev/null").map(|m| m.rdev());
+    let is_null = |m: std::fs::Metadata| {
+        m.file_type().is_char_device() && null_device.is_ok_and(|null| m.rdev() == null)
+    };
+    !std::io::stdin().is_terminal() && std::fs::metadata("/proc/self/fd/0").is_ok_and(|m| !is_null(m))
 }
 
-/// Size of the terminal that we are in.
+/// The size of the current terminal.
 pub fn terminal() -> Terminal {
-    // SAFETY: the call fills in a value of ours.
+    // SAFETY: the call fills in a local value.
     let size = unsafe {
         let mut size = std::mem::zeroed::<libc::winsize>();
         (libc::ioctl(libc::STDOUT_FILENO, libc::TIOCGWINSZ, &raw mut size) == 0).then_some(size)
@@ -37,47 +38,47 @@ pub fn terminal() -> Terminal {
     Terminal { rows, columns }
 }
 
-/// While it lives, every key goes to the job as it is.
+/// Keeps the terminal in raw mode until dropped, so that every key goes to the job.
 pub(crate) struct Raw(Option<libc::termios>);
 
 impl Raw {
     pub(crate) fn new() -> Self {
-        // SAFETY: both calls read or write a value of ours.
-        let before = unsafe {
-            let mut before = std::mem::zeroed::<libc::termios>();
-            (libc::tcgetattr(libc::STDIN_FILENO, &raw mut before) == 0).then(|| {
-                let mut raw = before;
+        // SAFETY: both calls read or write a local value.
+        let saved = unsafe {
+            let mut saved = std::mem::zeroed::<libc::termios>();
+            (libc::tcgetattr(libc::STDIN_FILENO, &raw mut saved) == 0).then(|| {
+                let mut raw = saved;
                 libc::cfmakeraw(&raw mut raw);
                 libc::tcsetattr(libc::STDIN_FILENO, libc::TCSANOW, &raw const raw);
-                before
+                saved
             })
         };
-        Self(before)
+        Self(saved)
     }
 }
 
 impl Drop for Raw {
     fn drop(&mut self) {
-        if let Some(before) = &self.0 {
-            // SAFETY: the call reads a value of ours.
-            unsafe { libc::tcsetattr(libc::STDIN_FILENO, libc::TCSANOW, before) };
+        if let Some(saved) = &self.0 {
+            // SAFETY: the call reads a local value.
+            unsafe { libc::tcsetattr(libc::STDIN_FILENO, libc::TCSANOW, saved) };
         }
     }
 }
 
-/// What was read and is not known to have arrived.
-struct Kept {
+/// Input that the job has not acknowledged yet.
+struct Unacknowledged {
     source: mpsc::Receiver<Vec<u8>>,
     bytes: Vec<u8>,
-    /// Position of the first of them.
+    /// The stream offset of `bytes`.
     at: u64,
     ended: bool,
 }
 
-/// Passes standard input on. Returns when all of it has arrived, or the job has ended.
+/// Forwards standard input. Returns when all of it is acknowledged, or the job has finished.
 pub(crate) async fn forward(context: &Context, job: JobId, pty: bool) {
     let (pieces, source) = mpsc::channel(4);
-    // Reading cannot be given up, so it has a thread that may stay behind.
+    // A blocking read cannot be cancelled, so it runs on a detached thread.
     std::thread::spawn(move || {
         let mut buffer = [0; 32 << 10];
         loop {
@@ -89,45 +90,45 @@ pub(crate) async fn forward(context: &Context, job: JobId, pty: bool) {
             }
         }
     });
-    let mut kept = Kept { source, bytes: Vec::new(), at: 0, ended: false };
-    // An outage of the scheduler is bridged, as it is for the output.
-    while connect(context, job, pty, &mut kept).await.is_err() {
+    let mut pending = Unacknowledged { source, bytes: Vec::new(), at: 0, ended: false };
+    // Reconnect after a scheduler outage, as the output stream does.
+    while connect(context, job, pty, &mut pending).await.is_err() {
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 
-async fn connect(context: &Context, job: JobId, pty: bool, kept: &mut Kept) -> Result<()> {
+async fn connect(context: &Context, job: JobId, pty: bool, pending: &mut Unacknowledged) -> Result<()> {
     let (chunks, stream) = mpsc::channel(16);
     let mut resized = signal(SignalKind::window_change())?;
-    let again = InputChunk {
+    let resend = InputChunk {
         job: job.to_string(),
-        offset: kept.at,
-        data: kept.bytes.clone(),
-        end: kept.ended,
+        offset: pending.at,
+        data: pending.bytes.clone(),
+        end: pending.ended,
         terminal: pty.then(terminal),
     };
-    chunks.send(again).await?;
+    chunks.send(resend).await?;
     let replies = context.scheduler().await?.input(ReceiverStream::new(stream)).await;
     let mut replies = replies.map_err(|s| sentence(&s))?.into_inner();
     loop {
         tokio::select! {
             reply = replies.message() => match reply.map_err(|s| sentence(&s))? {
                 Some(reply) => {
-                    let taken = usize::try_from(reply.taken.saturating_sub(kept.at)).unwrap_or(usize::MAX);
-                    kept.bytes.drain(..taken.min(kept.bytes.len()));
-                    kept.at = kept.at.max(reply.taken);
+                    let taken = usize::try_from(reply.taken.saturating_sub(pending.at)).unwrap_or(usize::MAX);
+                    pending.bytes.drain(..taken.min(pending.bytes.len()));
+                    pending.at = pending.at.max(reply.taken);
                 }
                 None => return Ok(()),
             },
-            piece = kept.source.recv(), if !kept.ended && kept.bytes.len() < MOST_KEPT => {
-                let offset = kept.at + kept.bytes.len() as u64;
-                kept.ended = piece.is_none();
+            piece = pending.source.recv(), if !pending.ended && pending.bytes.len() < MAX_IN_FLIGHT_BYTES => {
+                let offset = pending.at + pending.bytes.len() as u64;
+                pending.ended = piece.is_none();
                 let data = piece.unwrap_or_default();
-                kept.bytes.extend_from_slice(&data);
-                chunks.send(InputChunk { offset, data, end: kept.ended, ..Default::default() }).await?;
+                pending.bytes.extend_from_slice(&data);
+                chunks.send(InputChunk { offset, data, end: pending.ended, ..Default::default() }).await?;
             }
-            _ = resized.recv(), if pty && !kept.ended => {
-                let offset = kept.at + kept.bytes.len() as u64;
+            _ = resized.recv(), if pty && !pending.ended => {
+                let offset = pending.at + pending.bytes.len() as u64;
                 chunks.send(InputChunk { offset, terminal: Some(terminal()), ..Default::default() }).await?;
             }
         }

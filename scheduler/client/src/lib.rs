@@ -17,8 +17,8 @@ pub mod web_ui;
 
 pub use change::next_change;
 pub use follow::{Printer, follow};
-pub use input::{is_given, terminal};
+pub use input::{has_input_to_forward, terminal};
 pub use nodes::Nodes;
 pub use spec::{Array, Predecessor, Span, SpecArgs, clock, is_own, plain, priority, priority_name};
-pub use status::{is_final, label, now_ms, ran, state_word, to_json, why, word};
-pub use submit::{Manner, attend, exit_code, submit};
+pub use status::{is_final, label, now_ms, ran, state_name, state_word, to_json, why};
+pub use submit::{FollowOptions, exit_code, submit, submit_and_follow};

@@ -8,23 +8,23 @@ use firefly_proto::scheduler::{ArrayPart, Attempt, GetJobRequest, Job, JobState,
 use firefly_types::JobId;
 use std::time::Duration;
 
-/// Whether nothing can follow.
+/// Whether the job has finished for good.
 pub fn is_final(job: &Job) -> bool {
     matches!(job.state(), JobState::Succeeded | JobState::Failed | JobState::Stopped)
 }
 
-/// By which people know it, and commands take it.
+/// The job's ID as shown to users and accepted by commands.
 pub fn label(job: &Job) -> String {
-    // Schedulers of the release before do not say it.
+    // Schedulers of release e8f8e46 send no label.
     if job.label.is_empty() { JobId(job.job_id).to_string() } else { job.label.clone() }
 }
 
-/// The state as people say it.
+/// The name of the job's state.
 pub fn state_word(job: &Job) -> &'static str {
-    word(job.state())
+    state_name(job.state())
 }
 
-pub fn word(state: JobState) -> &'static str {
+pub fn state_name(state: JobState) -> &'static str {
     match state {
         JobState::Unspecified => "unknown",
         JobState::Pending => "pending",
@@ -39,8 +39,7 @@ pub fn word(state: JobState) -> &'static str {
     }
 }
 
-/// A job for programs. Variables of its environment are left out: they may hold secrets, and
-/// `describe` shows them to whoever wants them.
+/// The job as JSON. Its environment is left out, because it may contain secrets; `ff job describe` shows it.
 pub fn to_json(job: &Job) -> serde_json::Value {
     let spec = job.spec.clone().unwrap_or_default();
     let attempt = |a: &Attempt| {
@@ -82,7 +81,7 @@ pub fn to_json(job: &Job) -> serde_json::Value {
         "command": spec.command,
         "working_directory": spec.working_directory,
         "nodes": spec.nodes,
-        "most_nodes": Nodes::of(&spec).most(),
+        "most_nodes": Nodes::of(&spec).max(),
         "ranks_per_node": spec.ranks_per_node,
         "waits_for": job.waits_for,
         "priority": job.priority,
@@ -108,10 +107,9 @@ pub fn to_json(job: &Job) -> serde_json::Value {
     })
 }
 
-/// Of a job in an array, which one it is; of an array, where its jobs stand; of others nothing.
+/// An array job's index, or a whole array's states. Null for other jobs.
 fn array_json(job: &Job) -> serde_json::Value {
-    let part =
-        |p: &ArrayPart| serde_json::json!({ "state": word(p.state()), "jobs": p.jobs, "numbers": p.numbers });
+    let part = |p: &ArrayPart| serde_json::json!({ "state": state_name(p.state()), "jobs": p.jobs, "numbers": p.numbers });
     match (job.array_job_id, &job.parts[..]) {
         (Some(array), _) => serde_json::json!({
             "job": JobId(array).to_string(), "number": job.array_index, "label": job.label,
@@ -123,7 +121,7 @@ fn array_json(job: &Job) -> serde_json::Value {
     }
 }
 
-/// How long its program has run, over all attempts; an array, since the first of its jobs did.
+/// The job's run time over all attempts. For an array, the time since its first job started.
 pub fn ran(job: &Job) -> Duration {
     let now = now_ms();
     let until = |end: u64| if end == 0 { now } else { end };
@@ -143,7 +141,7 @@ pub fn now_ms() -> u64 {
     firefly_types::clock::unix_ns() / 1_000_000
 }
 
-/// Why a job waits, or what ended it.
+/// Why a job is pending, or why it finished.
 pub async fn why(scheduler: &mut SchedulerClient<Authenticated>, job: &str) -> Result<WhyReply> {
     let reply = scheduler.why_job(GetJobRequest { job: job.to_owned() }).await;
     Ok(reply.map_err(|s| sentence(&s))?.into_inner())

@@ -10,29 +10,33 @@ use firefly_types::{Backoff, ErrorKind, JobId};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// Exit code after Ctrl-C, as shells use it: the job goes on.
+/// The exit code after Ctrl-C, as in shells. The job continues.
 const EXIT_DETACHED: u8 = 130;
 
-/// Whoever has to wait for longer is told why.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// A job that is pending for longer gets an explanation.
+const EXPLAIN_DELAY: Duration = Duration::from_secs(2);
 
-/// How a job is followed.
+/// Options for following a job.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Manner {
-    /// For programs.
+pub struct FollowOptions {
+    /// Prints JSON.
     pub json: bool,
-    /// Nothing of the system's is shown.
+    /// Suppresses the scheduler's messages.
     pub quiet: bool,
-    /// Say which rank each line is from.
+    /// Prefixes each line with its rank.
     pub prefix: bool,
-    /// Rank 0 has this terminal.
+    /// Connects rank 0 to this terminal.
     pub pty: bool,
 }
 
 /// Submits a job and follows it to its end.
-pub async fn attend(context: &Context, mut spec: JobSpec, manner: Manner) -> Result<ExitCode> {
-    let Manner { json, quiet, prefix, pty } = manner;
-    spec.input = spec.array == 0 && input::is_given(pty);
+pub async fn submit_and_follow(
+    context: &Context,
+    mut spec: JobSpec,
+    options: FollowOptions,
+) -> Result<ExitCode> {
+    let FollowOptions { json, quiet, prefix, pty } = options;
+    spec.input = spec.array == 0 && input::has_input_to_forward(pty);
     spec.terminal = pty.then(input::terminal);
     let has_input = spec.input;
     let id = submit(context, spec).await?;
@@ -42,7 +46,7 @@ pub async fn attend(context: &Context, mut spec: JobSpec, manner: Manner) -> Res
     let mut printer = Printer::new(json, prefix);
     printer.quiet = quiet;
     let raw = pty.then(input::Raw::new);
-    let passed = async {
+    let forwarding = async {
         if has_input {
             input::forward(context, id, pty).await;
         }
@@ -51,8 +55,8 @@ pub async fn attend(context: &Context, mut spec: JobSpec, manner: Manner) -> Res
     let request = LogsRequest { job: id.to_string(), follow: true, ..Default::default() };
     tokio::select! {
         result = follow(context, request, &mut printer) => result?,
-        () = tell_wait(context, id, pty), if !json => {}
-        () = passed => {}
+        () = explain_wait(context, id, pty), if !json => {}
+        () = forwarding => {}
         _ = tokio::signal::ctrl_c() => {
             eprintln!("\nff: detached from {id}, which continues. Follow: ff job logs -f {id}   Stop: ff job stop {id}");
             return Ok(ExitCode::from(EXIT_DETACHED));
@@ -64,13 +68,13 @@ pub async fn attend(context: &Context, mut spec: JobSpec, manner: Manner) -> Res
     if json {
         println!("{}", to_json(&job));
     } else if job.state() != JobState::Succeeded && (quiet || !job.parts.is_empty()) {
-        // Of a single job the log has said it.
+        // For a single job, the log has already shown the reason.
         eprintln!("ff: {id} {}: {}", state_word(&job), job.reason);
     }
     Ok(exit_code(&job))
 }
 
-/// How a command ends that waited for the job: as its program did.
+/// The exit code of a command that waited for the job: that of the job's program.
 pub fn exit_code(job: &Job) -> ExitCode {
     let code = job.exit_code.and_then(|code| u8::try_from(code).ok()).filter(|code| *code > 0);
     match job.state() {
@@ -79,16 +83,16 @@ pub fn exit_code(job: &Job) -> ExitCode {
     }
 }
 
-/// Says why a job does not start, if it does not start at once. Never returns.
-async fn tell_wait(context: &Context, id: JobId, pty: bool) {
-    tokio::time::sleep(PATIENCE).await;
-    // What cannot be found out now is not worth an error: the log is being followed.
+/// Explains why the job is pending, if it does not start promptly. Never returns.
+async fn explain_wait(context: &Context, id: JobId, pty: bool) {
+    tokio::time::sleep(EXPLAIN_DELAY).await;
+    // Errors are ignored, because following the log reports them.
     if let Ok(mut scheduler) = context.scheduler().await
         && let Ok(job) = scheduler.get_job(GetJobRequest { job: id.to_string() }).await
         && matches!(job.get_ref().state(), JobState::Pending | JobState::Held)
         && let Ok(why) = why(&mut scheduler, &id.to_string()).await
     {
-        // A terminal that passes on every key begins no new line by itself.
+        // A terminal in raw mode needs an explicit carriage return.
         let end = if pty { "\r" } else { "" };
         eprintln!("ff: {id} is waiting:{end}");
         for line in why.lines {
@@ -98,17 +102,17 @@ async fn tell_wait(context: &Context, id: JobId, pty: bool) {
     std::future::pending().await
 }
 
-/// Submits; tries again while the scheduler is away, always under one key, so that there is one job.
+/// Submits a job. Retries during a scheduler outage use one idempotency key, so only one job is created.
 pub async fn submit(context: &Context, mut spec: JobSpec) -> Result<JobId> {
     let mut scheduler = context.scheduler().await?;
-    // What the job submits goes to the same cluster.
+    // Jobs that this job submits go to the same cluster.
     let state = context.state.display().to_string();
     if !context.is_person {
         spec.env.entry(STATE_VARIABLE.to_owned()).or_insert(state);
     }
     let request =
         SubmitRequest { spec: Some(spec), idempotency_key: format!("{:032x}", rand::random::<u128>()) };
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut tries = 0;
     loop {
         match scheduler.submit(request.clone()).await {
@@ -116,10 +120,10 @@ pub async fn submit(context: &Context, mut spec: JobSpec) -> Result<JobId> {
             Err(status) => {
                 let kind = firefly_proto::status::from_status(&status).kind;
                 tries += 1;
-                let delay = Backoff::CLUSTER.delay(tries, begun.elapsed(), rand::random());
+                let delay = Backoff::CLUSTER.delay(tries, started.elapsed(), rand::random());
                 match delay.filter(|_| kind.is_retryable()) {
                     Some(delay) => tokio::time::sleep(delay).await,
-                    // What no cluster would take is wrong usage.
+                    // An invalid specification is a usage error.
                     None if kind == ErrorKind::InvalidArgument => {
                         return Err(Usage(status.message().to_owned()).into());
                     }

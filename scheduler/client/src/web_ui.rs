@@ -5,7 +5,7 @@ use firefly_context::{Context, sentence};
 use firefly_control::Link;
 use firefly_proto::scheduler::OpenPageRequest;
 
-/// A link that logs whoever opens it in, once, and what is to be known of it.
+/// A single-use login link, and the fingerprint of the certificate if it is self-signed.
 pub async fn link(scheduler: &Link) -> Result<(String, String)> {
     let reply = scheduler.scheduler().open_page(OpenPageRequest { enter: true }).await;
     let reply = reply.map_err(|s| sentence(&s))?.into_inner();
@@ -15,7 +15,7 @@ pub async fn link(scheduler: &Link) -> Result<(String, String)> {
     Ok((reply.address + &reply.entry, reply.fingerprint))
 }
 
-/// Where the page is, if there is one.
+/// The web UI's address, if it is running.
 pub async fn address(context: &Context) -> Option<String> {
     let reply = context.scheduler().await.ok()?.open_page(OpenPageRequest { enter: false }).await.ok()?;
     Some(reply.into_inner().address).filter(|address| !address.is_empty())

@@ -1,7 +1,7 @@
 //! The Prometheus metrics of every process, checked by `promtool`, and the commands that show the same
 //! figures.
 
-use firefly_endpoint::told_by;
+use firefly_endpoint::discovered_address;
 use firefly_local::Shape;
 use firefly_metrics::names::{ALL, BACKUP_AGE};
 use firefly_tests::{Cluster, eventually, project};
@@ -55,7 +55,9 @@ fn endpoints(cluster: &Cluster) -> BTreeMap<String, String> {
     let files = directory
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|e| e == "json"));
-    files.filter_map(|file| Some((file.file_stem()?.to_str()?.to_owned(), told_by(&file)?))).collect()
+    files
+        .filter_map(|file| Some((file.file_stem()?.to_str()?.to_owned(), discovered_address(&file)?)))
+        .collect()
 }
 
 /// Lines without their values.

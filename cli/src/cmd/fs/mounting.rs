@@ -5,7 +5,7 @@ use anyhow::{Result, bail};
 use firefly_console::table::table;
 use firefly_context::{Global, StateDir};
 use firefly_types::ByteSize;
-use fs3_mount::remount::{self, Way};
+use fs3_mount::remount::{self, Takeover};
 use fs3_mount::{MountEntry, place, state_and_program, users};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -24,8 +24,8 @@ pub(super) fn remount(only: Option<&Path>, anew: bool, global: &Global) -> Resul
         };
         let in_use = users::users(&dir);
         let (said, why, staying) = match remount::replace(&ff, &state, &before, anew)? {
-            Way::HandedOver => ("was handed over to a new process".to_owned(), None, Vec::new()),
-            Way::Anew(why) => (format!("was replaced by a new mount ({why})"), Some(why), in_use),
+            Takeover::HandedOver => ("was handed over to a new process".to_owned(), None, Vec::new()),
+            Takeover::NewMount(why) => (format!("was replaced by a new mount ({why})"), Some(why), in_use),
         };
         if !global.json && staying.is_empty() {
             println!("{shown} {said}");

@@ -8,7 +8,7 @@ use firefly_proto::scheduler::{Attempt, Job, JobSpec, ListJobsRequest};
 use firefly_types::text::visible;
 use firefly_types::{ByteSize, JobId};
 use scheduler_client::{
-    Nodes, is_final, label, nodes, now_ms, priority_name, ran, state_word, to_json, word,
+    Nodes, is_final, label, nodes, now_ms, priority_name, ran, state_name, state_word, to_json,
 };
 use std::time::Duration;
 
@@ -90,10 +90,10 @@ fn command_line(spec: &JobSpec) -> String {
 pub(super) fn states(job: &Job) -> String {
     match &job.parts[..] {
         [] => state_word(job).to_owned(),
-        [all] => format!("{} {}", all.jobs, word(all.state())),
+        [all] => format!("{} {}", all.jobs, state_name(all.state())),
         parts => {
             let counts: Vec<String> =
-                parts.iter().map(|p| format!("{} {}", p.jobs, word(p.state()))).collect();
+                parts.iter().map(|p| format!("{} {}", p.jobs, state_name(p.state()))).collect();
             counts.join(", ")
         }
     }
@@ -113,7 +113,7 @@ pub(super) fn print_status(job: &Job) {
     println!("  command   {}", visible(&command_line(&spec)));
     println!(
         "  size      {} nodes with {} ranks each, priority {}",
-        nodes::said(job, &spec),
+        nodes::describe(job, &spec),
         spec.ranks_per_node,
         priority_name(job.priority)
     );
@@ -127,7 +127,7 @@ pub(super) fn print_status(job: &Job) {
     if !job.parts.is_empty() {
         let mut parts = table(&["state", "jobs", "indices"]);
         for part in &job.parts {
-            parts.add_row([word(part.state()).to_owned(), part.jobs.to_string(), part.numbers.clone()]);
+            parts.add_row([state_name(part.state()).to_owned(), part.jobs.to_string(), part.numbers.clone()]);
         }
         println!("{parts}");
         println!("`ff job status {}[NUMBER]` shows one of them", JobId(job.job_id));

@@ -1,4 +1,4 @@
-//! `ff job top`: what the ranks of running jobs use, and how fast they go.
+//! `ff job top`: resource usage and training speed of running jobs.
 
 use super::show::{duration, states};
 use crate::watch::{Screen, curve, push};
@@ -13,31 +13,30 @@ use serde_json::json;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_secs(2);
-/// Steps per second are of so long.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The window over which steps per second are averaged.
 const WINDOW: Duration = Duration::from_secs(30);
-/// Without a job named, so many are looked at.
-const JOBS: usize = 20;
+/// The number of jobs shown when none is named.
+const MAX_JOBS: usize = 20;
 
-/// What one rank used, as its node told it.
+/// One rank's usage samples, as reported by its node.
 #[derive(Default)]
-struct Course {
+struct RankHistory {
     last: Used,
-    /// Processors that were busy.
+    /// Busy CPU cores.
     cpu: Vec<f64>,
     memory: Vec<f64>,
     /// Percent.
     gpu: Vec<f64>,
 }
 
-impl Course {
-    /// The first word is of all the time since `began`, later ones of the time in between.
-    fn take(&mut self, used: &Used, began: u64) {
+impl RankHistory {
+    /// Adds a report. The first covers the time since `started`, and later ones the time since the previous report.
+    fn update(&mut self, used: &Used, started: u64) {
         if *used == self.last || used.seen_unix_ms <= self.last.seen_unix_ms {
             return;
         }
-        let since = if self.cpu.is_empty() { began } else { self.last.seen_unix_ms };
+        let since = if self.cpu.is_empty() { started } else { self.last.seen_unix_ms };
         let time = used.seen_unix_ms.saturating_sub(since).max(1);
         push(&mut self.cpu, used.cpu_ms.saturating_sub(self.last.cpu_ms) as f64 / time as f64);
         push(&mut self.memory, used.memory_bytes as f64);
@@ -48,25 +47,25 @@ impl Course {
     }
 }
 
-/// One job that is watched.
+/// The history of one job.
 #[derive(Default)]
 struct Watched {
     job: Job,
     epoch: u32,
-    ranks: BTreeMap<u32, Course>,
+    ranks: BTreeMap<u32, RankHistory>,
     steps: VecDeque<(Instant, u64)>,
     speeds: Vec<f64>,
 }
 
 impl Watched {
-    fn take(&mut self, job: Job, now: Instant) {
+    fn update(&mut self, job: Job, now: Instant) {
         let attempt = job.attempts.last().cloned().unwrap_or_default();
         if attempt.epoch != self.epoch {
             *self = Self { epoch: attempt.epoch, ..Self::default() };
         }
         for rank in &attempt.ranks {
             if let Some(used) = &rank.used {
-                self.ranks.entry(rank.rank).or_default().take(used, attempt.running_unix_ms);
+                self.ranks.entry(rank.rank).or_default().update(used, attempt.running_unix_ms);
             }
         }
         self.steps.push_back((now, attempt.step));
@@ -83,14 +82,14 @@ impl Watched {
         self.job.attempts.last().cloned().unwrap_or_default()
     }
 
-    /// Steps per second; `None`: it tells of none, or was looked at once.
+    /// Steps per second. `None` if the job reports no steps, or was polled only once.
     fn speed(&self) -> Option<f64> {
         let ((from, first), (to, last)) = (self.steps.front()?, self.steps.back()?);
         let seconds = (*to - *from).as_secs_f64();
         (*last > 0 && seconds > 0.0).then(|| last.saturating_sub(*first) as f64 / seconds)
     }
 
-    /// Processors, memory and GPUs (on average) of all ranks.
+    /// Total CPU cores, total memory and mean GPU utilisation of all ranks.
     fn sums(&self) -> (f64, u64, Option<f64>) {
         let newest = |points: &Vec<f64>| points.last().copied();
         let cpu = self.ranks.values().filter_map(|rank| newest(&rank.cpu)).sum();
@@ -116,24 +115,24 @@ impl Watched {
         line
     }
 
-    fn picture(&self) -> String {
+    fn render(&self) -> String {
         let mut out = table(&["RANK", "NODE", "CPUS", "", "MEMORY", "GPU", "", "GPU MEMORY"]);
         let attempt = self.attempt();
         for rank in &attempt.ranks {
-            let Some(course) = self.ranks.get(&rank.rank) else {
+            let Some(history) = self.ranks.get(&rank.rank) else {
                 out.add_row([rank.rank.to_string(), format!("n{}", rank.node_id), rank.state.clone()]);
                 continue;
             };
-            let gpu = course.last.gpu_percent;
+            let gpu = history.last.gpu_percent;
             out.add_row([
                 rank.rank.to_string(),
                 format!("n{}", rank.node_id),
-                format!("{:.1}", course.cpu.last().copied().unwrap_or_default()),
-                curve(&course.cpu, None),
-                ByteSize(course.last.memory_bytes).to_string(),
+                format!("{:.1}", history.cpu.last().copied().unwrap_or_default()),
+                curve(&history.cpu, None),
+                ByteSize(history.last.memory_bytes).to_string(),
                 gpu.map_or(String::new(), |percent| format!("{percent}%")),
-                curve(&course.gpu, Some(100.0)),
-                gpu.map_or(String::new(), |_| ByteSize(course.last.gpu_memory_bytes).to_string()),
+                curve(&history.gpu, Some(100.0)),
+                gpu.map_or(String::new(), |_| ByteSize(history.last.gpu_memory_bytes).to_string()),
             ]);
         }
         let wait = if self.ranks.is_empty() && !is_final(&self.job) {
@@ -146,11 +145,11 @@ impl Watched {
 
     fn json(&self) -> serde_json::Value {
         let ranks = self.attempt().ranks.into_iter().map(|rank| {
-            let course = self.ranks.get(&rank.rank);
-            let used = course.map(|course| course.last).unwrap_or_default();
+            let history = self.ranks.get(&rank.rank);
+            let used = history.map(|history| history.last).unwrap_or_default();
             json!({
                 "rank": rank.rank, "node": rank.node_id, "state": rank.state,
-                "processors": course.and_then(|course| course.cpu.last()),
+                "processors": history.and_then(|history| history.cpu.last()),
                 "memory_bytes": used.memory_bytes, "gpu_percent": used.gpu_percent,
                 "gpu_memory_bytes": used.gpu_memory_bytes,
             })
@@ -162,7 +161,7 @@ impl Watched {
     }
 }
 
-/// The jobs that run, a line for each.
+/// The running jobs, one line each.
 fn overview(watched: &[&Watched]) -> String {
     if watched.is_empty() {
         return "no job is running; `ff job ls` lists pending jobs\n".into();
@@ -188,15 +187,18 @@ fn overview(watched: &[&Watched]) -> String {
     format!("{out}\n")
 }
 
-async fn wanted(scheduler: &mut SchedulerClient<Authenticated>, job: Option<&str>) -> Result<Vec<Job>> {
+async fn selected_jobs(
+    scheduler: &mut SchedulerClient<Authenticated>,
+    job: Option<&str>,
+) -> Result<Vec<Job>> {
     if let Some(job) = job {
         return Ok(vec![super::get(scheduler, job).await?]);
     }
     let request = ListJobsRequest { brief: true, ..Default::default() };
     let listed = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
     let mut jobs = Vec::new();
-    for job in listed.iter().filter(|job| job.state() == JobState::Running).rev().take(JOBS) {
-        // A list does not say what ranks use.
+    for job in listed.iter().filter(|job| job.state() == JobState::Running).rev().take(MAX_JOBS) {
+        // A job listing has no usage data.
         jobs.push(super::get(scheduler, &label(job)).await?);
     }
     Ok(jobs)
@@ -210,10 +212,10 @@ pub(super) async fn top(
 ) -> Result<()> {
     let mut screen = Screen::open(json);
     let mut all: BTreeMap<u64, Watched> = BTreeMap::new();
-    // By id from here on: a newer job of the name must not take its place.
+    // Use the ID from now on, so that a newer job with the same name is not shown instead.
     let mut named = job;
-    for look in 0.. {
-        let jobs = wanted(scheduler, named.as_deref()).await?;
+    for round in 0.. {
+        let jobs = selected_jobs(scheduler, named.as_deref()).await?;
         if named.is_some() {
             named = jobs.first().map(label);
         }
@@ -221,28 +223,28 @@ pub(super) async fn top(
         all.retain(|id, _| ids.contains(id));
         let is_over = named.is_some() && jobs.iter().all(is_final);
         for job in jobs {
-            all.entry(job.job_id).or_default().take(job, Instant::now());
+            all.entry(job.job_id).or_default().update(job, Instant::now());
         }
         let watched: Vec<&Watched> = ids.iter().filter_map(|id| all.get(id)).collect();
-        let picture = || match (&named, &watched[..]) {
-            (Some(_), [one]) => one.picture(),
+        let render = || match (&named, &watched[..]) {
+            (Some(_), [one]) => one.render(),
             _ => overview(&watched),
         };
         match &mut screen {
             Some(screen) => {
-                screen.show(&picture());
-                if is_over || !screen.waits(LOOK).await {
+                screen.show(&render());
+                if is_over || !screen.waits(POLL_INTERVAL).await {
                     return Ok(());
                 }
             }
-            // Speeds need a second look.
-            None if look == 0 && !is_over && !watched.is_empty() => tokio::time::sleep(LOOK).await,
+            // A rate needs two samples.
+            None if round == 0 && !is_over && !watched.is_empty() => tokio::time::sleep(POLL_INTERVAL).await,
             None => {
                 if json {
                     let jobs: Vec<_> = watched.iter().map(|watched| watched.json()).collect();
                     println!("{}", serde_json::to_string_pretty(&jobs)?);
                 } else {
-                    print!("{}", picture());
+                    print!("{}", render());
                 }
                 return Ok(());
             }
@@ -257,7 +259,7 @@ mod tests {
     use firefly_proto::scheduler::RankStatus;
 
     #[test]
-    fn rates_are_of_the_time_between_two_words_of_the_node() {
+    fn rates_cover_the_time_between_two_reports() {
         let used = |cpu_ms, seen_unix_ms| Used {
             cpu_ms,
             seen_unix_ms,
@@ -276,12 +278,12 @@ mod tests {
             ..Job::default()
         };
         let (mut watched, now) = (Watched::default(), Instant::now());
-        watched.take(job(10, used(5_000, 11_000)), now);
+        watched.update(job(10, used(5_000, 11_000)), now);
         assert_eq!((watched.sums(), watched.speed()), ((0.5, 1 << 20, Some(90.0)), None));
-        // The same word again, and one more step.
-        watched.take(job(14, used(5_000, 11_000)), now + Duration::from_secs(2));
+        // The same usage report, but a later step.
+        watched.update(job(14, used(5_000, 11_000)), now + Duration::from_secs(2));
         assert_eq!((watched.ranks[&0].cpu.len(), watched.speed()), (1, Some(2.0)));
-        watched.take(job(14, used(25_000, 21_000)), now + Duration::from_secs(4));
+        watched.update(job(14, used(25_000, 21_000)), now + Duration::from_secs(4));
         assert_eq!((watched.ranks[&0].cpu.as_slice(), watched.speed()), (&[0.5, 2.0][..], Some(1.0)));
     }
 }

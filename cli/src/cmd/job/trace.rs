@@ -1,5 +1,5 @@
-//! `ff job trace`: one time line of what the scheduler decided for a job and what its ranks did, in the JSON format that
-//! Perfetto and Chrome open.
+//! `ff job trace`: a timeline of scheduler decisions and rank activity, in the JSON trace format of Perfetto and
+//! Chrome.
 
 use anyhow::{Context as _, Result};
 use firefly_context::{Authenticated, sentence};
@@ -13,10 +13,10 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-/// Nanoseconds by which one thing may seem to begin before the one before has ended: the clock is read twice.
-const BLUR: u64 = 2_000;
-/// Between two looks at how much is read and written, in nanoseconds, at most.
-const PAUSE: u64 = 300_000_000;
+/// Consecutive events may seem to overlap by this much, because the clock is read twice.
+const MAX_OVERLAP_NS: u64 = 2_000;
+/// The maximum gap between two I/O samples of one continuous curve.
+const MAX_SAMPLE_GAP_NS: u64 = 300_000_000;
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct TraceArgs {
@@ -36,7 +36,7 @@ pub(super) async fn run(
     json: bool,
 ) -> Result<()> {
     let job = super::get(scheduler, &args.job).await?;
-    // By id from here on: a newer job of the name must not take its place.
+    // Use the ID from now on, so that a newer job with the same name is not traced instead.
     let id = label(&job);
     let request = TraceRequest { job: id.clone(), ranks: args.rank };
     let mut stream = scheduler.trace(request).await.map_err(|s| sentence(&s))?.into_inner();
@@ -44,7 +44,7 @@ pub(super) async fn run(
     while let Some(rank) = stream.message().await.map_err(|s| sentence(&s))? {
         ranks.push(rank);
     }
-    // No rank has this number: what is left is what the system says.
+    // No rank has this number, so only the scheduler's messages are returned.
     let request = LogsRequest { job: id.clone(), rank: Some(u32::MAX), ..LogsRequest::default() };
     let mut stream = scheduler.logs(request).await.map_err(|s| sentence(&s))?.into_inner();
     let mut notes = Vec::new();
@@ -62,7 +62,7 @@ pub(super) async fn run(
         return Ok(());
     }
     std::fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
-    let events: usize = ranks.iter().flat_map(|rank| &rank.lanes).map(|lane| lane.events.len()).sum();
+    let events: usize = ranks.iter().flat_map(|rank| &rank.lanes).map(|track| track.events.len()).sum();
     let error = ranks.iter().map(|rank| rank.clock_error_ns).max().unwrap_or(0);
     println!("{}", path.display());
     eprintln!(
@@ -74,16 +74,17 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Events of the format, in the order of their time.
+/// Trace events with their timestamps.
 struct Timeline {
-    /// Nanoseconds since 1970 at which it begins: a browser counts microseconds in floating point.
+    /// The start in nanoseconds since 1970. Timestamps are relative, because browsers store them as floating-point
+    /// microseconds.
     origin: u64,
     names: Vec<Value>,
     events: Vec<(u64, Value)>,
 }
 
 impl Timeline {
-    /// Names a group of lanes (`tid` 0) or one of them.
+    /// Names a group of tracks (`tid` 0), or one track.
     fn name(&mut self, pid: usize, tid: usize, name: &str) {
         let (what, order) = match tid {
             0 => ("process_name", json!({ "sort_index": pid })),
@@ -106,21 +107,24 @@ impl Timeline {
         self.events.push((begin, event));
     }
 
-    /// Puts what overlaps into lanes of its own. Returns how many there are.
-    fn lanes(&mut self, pid: usize, first: usize, name: &str, events: &[TraceEvent]) -> usize {
+    /// Adds events, with overlapping ones on separate tracks. Returns the number of tracks.
+    fn tracks(&mut self, pid: usize, first: usize, name: &str, events: &[TraceEvent]) -> usize {
         let mut ends: Vec<u64> = Vec::new();
         let mut events: Vec<&TraceEvent> = events.iter().collect();
         events.sort_by_key(|event| event.begin_unix_ns);
         for event in events {
-            let lane = ends.iter().position(|end| *end <= event.begin_unix_ns + BLUR).unwrap_or(ends.len());
-            if lane == ends.len() {
+            let track = ends
+                .iter()
+                .position(|end| *end <= event.begin_unix_ns + MAX_OVERLAP_NS)
+                .unwrap_or(ends.len());
+            if track == ends.len() {
                 ends.push(0);
-                self.name(pid, first + lane, name);
+                self.name(pid, first + track, name);
             }
-            let begin = event.begin_unix_ns.max(ends[lane]);
-            ends[lane] = event.begin_unix_ns.saturating_add(event.duration_ns).max(begin);
+            let begin = event.begin_unix_ns.max(ends[track]);
+            ends[track] = event.begin_unix_ns.saturating_add(event.duration_ns).max(begin);
             let more = if event.bytes > 0 { json!({ "bytes": event.bytes }) } else { json!({}) };
-            self.slice((pid, first + lane), &event.name, begin, ends[lane] - begin, &more);
+            self.slice((pid, first + track), &event.name, begin, ends[track] - begin, &more);
         }
         ends.len()
     }
@@ -134,8 +138,9 @@ impl Timeline {
                 event.bytes as f64 * 1_000.0 / event.duration_ns as f64,
             );
             let end = event.begin_unix_ns + event.duration_ns;
-            let goes_on = |next: &TraceEvent| next.name == event.name && next.begin_unix_ns <= end + PAUSE;
-            if !events[i + 1..].iter().take(2).any(goes_on) {
+            let continues =
+                |next: &TraceEvent| next.name == event.name && next.begin_unix_ns <= end + MAX_SAMPLE_GAP_NS;
+            if !events[i + 1..].iter().take(2).any(continues) {
                 points.insert((&event.name, end), 0.0);
             }
         }
@@ -147,9 +152,9 @@ impl Timeline {
         }
     }
 
-    /// What the program has reported.
+    /// Adds values that the program reported.
     fn values(&mut self, pid: usize, name: &str, events: &[TraceEvent]) {
-        // JSON has no other numbers.
+        // JSON can represent only finite numbers.
         let points = events.iter().map(|event| (event.begin_unix_ns, f64::from_bits(event.bytes)));
         for (at, value) in points.filter(|(_, value)| value.is_finite()) {
             let event = json!({
@@ -159,7 +164,7 @@ impl Timeline {
         }
     }
 
-    /// What became of the job.
+    /// Adds the job's attempts and the scheduler's messages.
     fn decisions(&mut self, job: &Job, notes: &[LogChunk]) {
         let ns = |ms: u64| ms.saturating_mul(1_000_000);
         let now = now_ms();
@@ -168,7 +173,7 @@ impl Timeline {
         self.name(1, 1, "attempts");
         self.name(1, 2, "decisions");
         let mut waits = job.submitted_unix_ms;
-        let mut stretch = |name: &str, from: u64, until: u64, why: &str| {
+        let mut add_phase = |name: &str, from: u64, until: u64, why: &str| {
             if until > from {
                 self.slice((1, 1), name, ns(from), ns(until - from), &json!({ "why": why }));
             }
@@ -176,20 +181,20 @@ impl Timeline {
         for attempt in &job.attempts {
             let Attempt { epoch, started_unix_ms: placed, running_unix_ms: runs, .. } = attempt;
             let ended = or_now(attempt.ended_unix_ms);
-            stretch("waits", waits, *placed, "");
+            add_phase("waits", waits, *placed, "");
             let begins = if *runs > 0 { *runs } else { ended };
-            stretch(&format!("attempt {epoch} gets ready"), *placed, begins, "");
-            stretch(&format!("attempt {epoch}"), begins, ended, &attempt.end_reason);
+            add_phase(&format!("attempt {epoch} gets ready"), *placed, begins, "");
+            add_phase(&format!("attempt {epoch}"), begins, ended, &attempt.end_reason);
             waits = ended;
         }
-        stretch("waits", waits, or_now(job.ended_unix_ms), &job.waits_for);
+        add_phase("waits", waits, or_now(job.ended_unix_ms), &job.waits_for);
         for note in notes.iter().filter(|note| note.is_system) {
             self.slice((1, 2), &String::from_utf8_lossy(&note.line), ns(note.unix_ms), 0, &json!({}));
         }
     }
 }
 
-/// All of it as one JSON object.
+/// The complete trace as a JSON object.
 fn timeline(job: &Job, notes: &[LogChunk], ranks: &[RankTrace]) -> Value {
     let origin = job.submitted_unix_ms.saturating_mul(1_000_000);
     let mut all = Timeline { origin, names: Vec::new(), events: Vec::new() };
@@ -198,14 +203,14 @@ fn timeline(job: &Job, notes: &[LogChunk], ranks: &[RankTrace]) -> Value {
         let node = NodeId(rank.node_id);
         all.name(pid, 0, &format!("rank {} on {node}, attempt {}", rank.rank, rank.epoch));
         let mut next = 1;
-        for lane in &rank.lanes {
+        for track in &rank.lanes {
             // Drawn as curves.
-            if lane.name == RATES {
-                all.rates(pid, &lane.events);
-            } else if let Some(name) = lane.name.strip_prefix(VALUE) {
-                all.values(pid, name, &lane.events);
+            if track.name == RATES {
+                all.rates(pid, &track.events);
+            } else if let Some(name) = track.name.strip_prefix(VALUE) {
+                all.values(pid, name, &track.events);
             } else {
-                next += all.lanes(pid, next, &lane.name, &lane.events);
+                next += all.tracks(pid, next, &track.name, &track.events);
             }
         }
     }
@@ -226,7 +231,7 @@ mod tests {
     const BEGIN: u64 = 1_700_000_000_000;
 
     #[test]
-    fn every_lane_has_a_name_and_nothing_in_it_overlaps() {
+    fn every_track_is_named_and_has_no_overlapping_events() {
         let event = |name: &str, begin_ms: u64, ms: u64| TraceEvent {
             name: name.into(),
             begin_unix_ns: (BEGIN + begin_ms) * 1_000_000 + 1,
@@ -234,22 +239,22 @@ mod tests {
             bytes: 5_000_000,
         };
         let value = |value: f64| TraceEvent { bytes: value.to_bits(), ..event("", 5, 0) };
-        let lane = |name: &str, events| TraceLane { name: name.into(), pid: 9, events };
+        let track = |name: &str, events| TraceLane { name: name.into(), pid: 9, events };
         let mut touching = event("c", 40, 5);
         touching.begin_unix_ns -= 50;
         let rank = RankTrace {
             epoch: 1,
             node_id: 2,
             lanes: vec![
-                lane(
+                track(
                     "collectives",
                     vec![event("b", 30, 20), event("a", 10, 30), touching, event("d", 45, 5)],
                 ),
-                lane(
+                track(
                     RATES,
                     vec![event("read", 0, 1_000), event("written", 0, 1_000), event("read", 1_001, 500)],
                 ),
-                lane("value: loss", vec![value(2.5), value(f64::NAN)]),
+                track("value: loss", vec![value(2.5), value(f64::NAN)]),
             ],
             ..RankTrace::default()
         };
@@ -274,19 +279,19 @@ mod tests {
         let read: Value = serde_json::from_slice(&serde_json::to_vec(&made).unwrap()).unwrap();
         let events = read["traceEvents"].as_array().unwrap();
         let number = |event: &Value, key: &str| event[key].as_f64().unwrap();
-        let lane = |event: &Value| (event["pid"].as_u64().unwrap(), event["tid"].as_u64().unwrap());
-        let named: Vec<_> = events.iter().filter(|e| e["name"] == "thread_name").map(lane).collect();
+        let track = |event: &Value| (event["pid"].as_u64().unwrap(), event["tid"].as_u64().unwrap());
+        let named: Vec<_> = events.iter().filter(|e| e["name"] == "thread_name").map(track).collect();
         let (mut before, mut ends) = (0.0, BTreeMap::new());
         for event in events.iter().filter(|e| e["ph"] != "M") {
             assert!(number(event, "ts") >= before, "{event}");
             before = number(event, "ts");
             if event["ph"] == "X" {
-                assert!(named.contains(&lane(event)) && number(event, "dur") >= 0.0, "{event}");
-                let end = ends.insert(lane(event), before + number(event, "dur")).unwrap_or(0.0);
+                assert!(named.contains(&track(event)) && number(event, "dur") >= 0.0, "{event}");
+                let end = ends.insert(track(event), before + number(event, "dur")).unwrap_or(0.0);
                 assert!(end <= before + 1e-3, "{event} begins before {end}");
             }
         }
-        let names = |of| events.iter().filter(move |e| lane(e) == of && e["ph"] == "X").map(|e| &e["name"]);
+        let names = |of| events.iter().filter(move |e| track(e) == of && e["ph"] == "X").map(|e| &e["name"]);
         assert_eq!(
             names((1, 1)).collect::<Vec<_>>(),
             ["waits", "attempt 1 gets ready", "attempt 1", "waits", "attempt 2 gets ready", "attempt 2"]

@@ -1,4 +1,4 @@
-//! `ff run job.sh`: a file of the working folder, named as people name it to `sbatch`.
+//! Support for `ff run job.sh`: a script in the working directory, named as for `sbatch`.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -6,13 +6,14 @@ use std::io::{BufRead, BufReader, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-/// Of a `#!` line the kernel reads no more.
-const FIRST_LINE: u64 = 256;
+/// The kernel's limit on a `#!` line.
+const MAX_SHEBANG_BYTES: u64 = 256;
 
-/// The command so that a node can start it. Programs of the search `path` go before files of `folder`, as in a shell.
-pub(super) fn as_command(mut command: Vec<String>, folder: &Path, path: &OsStr) -> Vec<String> {
+/// Rewrites the command so that a node can execute it. As in a shell, programs in `path` take precedence over files in
+/// `dir`.
+pub(super) fn as_command(mut command: Vec<String>, dir: &Path, path: &OsStr) -> Vec<String> {
     let Some(name) = command.first_mut() else { return command };
-    let file = folder.join(&*name);
+    let file = dir.join(&*name);
     let is_bare = !name.contains('/');
     if !file.is_file() || (is_bare && std::env::split_paths(path).any(|dir| is_program(&dir.join(&*name)))) {
         return command;
@@ -25,11 +26,11 @@ pub(super) fn as_command(mut command: Vec<String>, folder: &Path, path: &OsStr) 
 }
 
 fn is_program(file: &Path) -> bool {
-    file.metadata().is_ok_and(|about| about.is_file() && about.permissions().mode() & 0o111 != 0)
+    file.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0)
 }
 
 fn interpreter(file: &Path) -> Option<Vec<String>> {
-    let line = BufReader::new(File::open(file).ok()?.take(FIRST_LINE)).lines().next()?.ok()?;
+    let line = BufReader::new(File::open(file).ok()?.take(MAX_SHEBANG_BYTES)).lines().next()?.ok()?;
     Some(line.strip_prefix("#!")?.split_whitespace().map(str::to_owned).collect())
 }
 
@@ -38,17 +39,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_script_needs_neither_a_dot_nor_the_right_to_be_run() {
-        let folder = tempfile::tempdir().unwrap();
+    fn a_script_needs_no_path_prefix_or_execute_permission() {
+        let dir = tempfile::tempdir().unwrap();
         for (name, text, mode) in
             [("a.sh", "#!/bin/sh", 0o755), ("b.py", "#!/usr/bin/env python3\n", 0o644), ("sh", "", 0o755)]
         {
-            std::fs::write(folder.path().join(name), text).unwrap();
-            std::fs::set_permissions(folder.path().join(name), std::fs::Permissions::from_mode(mode))
-                .unwrap();
+            std::fs::write(dir.path().join(name), text).unwrap();
+            std::fs::set_permissions(dir.path().join(name), std::fs::Permissions::from_mode(mode)).unwrap();
         }
         let run = |line: &str| {
-            as_command(line.split(' ').map(Into::into).collect(), folder.path(), "/bin".as_ref()).join(" ")
+            as_command(line.split(' ').map(Into::into).collect(), dir.path(), "/bin".as_ref()).join(" ")
         };
         assert_eq!(run("a.sh x"), "./a.sh x");
         assert_eq!([run("b.py x"), run("./b.py x")], ["/usr/bin/env python3 ./b.py x"; 2]);

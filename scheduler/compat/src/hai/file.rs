@@ -1,13 +1,13 @@
-//! HAI's job file, version 2: what it asks for, and what has no counterpart here.
+//! Parser for HAI job files of version 2. It also lists the fields that Firefly ignores.
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 
-/// Fields by name whose values do not matter.
+/// Remaining fields, whose values are not needed.
 type Others = BTreeMap<String, IgnoredAny>;
 
-// Every value is taken as the text that stands there: `"2"` is a number of nodes, and `1.10` a version in a variable.
+// Every value is read as text, so that `"2"` is a valid node count and `1.10` stays intact in a variable.
 #[derive(Deserialize)]
 struct File {
     version: Option<String>,
@@ -51,7 +51,7 @@ struct Resource {
 #[derive(Default, Deserialize)]
 struct Options {
     whole_life_state: Option<String>,
-    // Which file systems a node has is the site's matter; labels have no effect on a job.
+    // The site decides which file systems a node has, and tags do not affect a job.
     #[serde(rename = "mount_code")]
     _mount_code: Option<IgnoredAny>,
     #[serde(rename = "tags")]
@@ -73,35 +73,35 @@ const SPEC_FIELDS: [&str; 7] = [
 ];
 const RESOURCE_FIELDS: [&str; 7] = ["image", "group", "node_count", "is_spot", "gpu", "cpu", "memory"];
 
-/// What a file asks for.
+/// The job that a file describes.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Wanted {
+pub(super) struct Request {
     pub(super) name: String,
-    /// `None`: HAI was to choose.
+    /// `None` if the file leaves the choice to HAI.
     pub(super) priority: Option<i32>,
     pub(super) workspace: String,
     pub(super) entrypoint: String,
-    /// Text for the shell, as HAI takes it.
+    /// Unquoted shell text, as in HAI.
     pub(super) parameters: String,
-    /// Values are text for the shell, too.
+    /// The values are shell text too.
     pub(super) environments: Vec<(String, String)>,
     pub(super) is_program: bool,
     pub(super) nodes: u32,
     /// Empty: HAI's default.
     pub(super) group: String,
-    /// With any of these the job shares its node.
+    /// A job that requests GPUs or cores shares its node.
     pub(super) gpus: u32,
     pub(super) cores: u32,
     pub(super) life_state: u64,
-    /// What is not taken over, and why.
-    pub(super) left: Vec<String>,
+    /// The ignored fields, each with its reason.
+    pub(super) ignored: Vec<String>,
 }
 
 /// Reads a file. An error names the field or the line.
-pub(super) fn parse(text: &str) -> Result<Wanted, String> {
-    // Copied from a web page or a document: to YAML that is a letter.
+pub(super) fn parse(text: &str) -> Result<Request, String> {
+    // Text copied from a web page may contain non-breaking spaces, which are not whitespace in YAML.
     let text = &text.replace('\u{a0}', " ");
-    let file: File = serde_saphyr::from_str(text).map_err(|e| wrong(text, &e))?;
+    let file: File = serde_saphyr::from_str(text).map_err(|e| describe_error(text, &e))?;
     let version = file.version.as_deref().map(str::trim);
     if version != Some("2") {
         return Err(match version {
@@ -109,51 +109,51 @@ pub(super) fn parse(text: &str) -> Result<Wanted, String> {
             Some(other) => format!("HAI job file version {other:?} is not supported; only version 2 is"),
         });
     }
-    let mut left = Vec::new();
-    unknown("", &file.others, &FIELDS, &mut left)?;
-    if let Some(kind) = given(file.task_type).filter(|kind| kind != "training") {
+    let mut ignored = Vec::new();
+    unknown("", &file.others, &FIELDS, &mut ignored)?;
+    if let Some(kind) = non_empty(file.task_type).filter(|kind| kind != "training") {
         return Err(format!("task_type {kind:?} is not supported; only \"training\" is"));
     }
     let spec = file.spec.ok_or("spec is missing: add it with an entrypoint")?;
     let resource = file.resource.unwrap_or_default();
     let options = file.options.unwrap_or_default();
-    unknown("spec.", &spec.others, &SPEC_FIELDS, &mut left)?;
-    unknown("resource.", &resource.others, &RESOURCE_FIELDS, &mut left)?;
-    left.extend(
-        given(spec.git_target_revision)
+    unknown("spec.", &spec.others, &SPEC_FIELDS, &mut ignored)?;
+    unknown("resource.", &resource.others, &RESOURCE_FIELDS, &mut ignored)?;
+    ignored.extend(
+        non_empty(spec.git_target_revision)
             .map(|_| "spec.git_target_revision (check it out in the workspace first)".to_owned()),
     );
-    if let Some(repository) = given(spec.git_remote_repo) {
+    if let Some(repository) = non_empty(spec.git_remote_repo) {
         return Err(format!(
             "spec.git_remote_repo is not supported: clone {repository} to a directory that all nodes can \
              access, and set spec.workspace to it"
         ));
     }
-    let workspace = given(spec.workspace).unwrap_or_default();
+    let workspace = non_empty(spec.workspace).unwrap_or_default();
     if workspace.contains("://") {
         return Err(format!(
             "spec.workspace: {workspace} is in HAI's own storage; copy it to a directory that all nodes can \
              access"
         ));
     }
-    let image = given(resource.image).filter(|image| !image.eq_ignore_ascii_case("default"));
-    left.extend(image.map(|_| "resource.image (the job runs without a container)".to_owned()));
-    let group = given(resource.group).filter(|group| !group.eq_ignore_ascii_case("default"));
+    let image = non_empty(resource.image).filter(|image| !image.eq_ignore_ascii_case("default"));
+    ignored.extend(image.map(|_| "resource.image (the job runs without a container)".to_owned()));
+    let group = non_empty(resource.group).filter(|group| !group.eq_ignore_ascii_case("default"));
     let group = group.unwrap_or_default();
     let (group, zone) = group.split_once('#').unwrap_or((&group, ""));
     if !zone.is_empty() {
-        left.push(format!("#{zone} in resource.group (select nodes with `--on`)"));
+        ignored.push(format!("#{zone} in resource.group (select nodes with `--on`)"));
     }
     if number("resource.memory", resource.memory.as_deref())?.is_some_and(|memory| memory > 0) {
-        left.push("resource.memory (pass it with a unit: --memory 64GiB)".into());
+        ignored.push("resource.memory (pass it with a unit: --memory 64GiB)".into());
     }
     if resource.is_spot.is_some() {
-        left.push("resource.is_spot (every HAI job can be preempted)".into());
+        ignored.push("resource.is_spot (every HAI job can be preempted)".into());
     }
     if file.services.is_some_and(|services| !services.is_empty()) {
-        left.push("services (start them in the job itself)".into());
+        ignored.push("services (start them in the job itself)".into());
     }
-    left.extend(options.others.keys().map(|name| match name.as_str() {
+    ignored.extend(options.others.keys().map(|name| match name.as_str() {
         "py_venv" => "options.py_venv (the job uses your active Python environment)".to_owned(),
         "override_node_resource" => "options.override_node_resource (the job gets whole nodes)".to_owned(),
         name => format!("options.{name} (not supported)"),
@@ -163,11 +163,11 @@ pub(super) fn parse(text: &str) -> Result<Wanted, String> {
         return Err("resource.node_count: a job needs at least 1 node".into());
     }
     let entrypoint =
-        given(spec.entrypoint).ok_or("spec.entrypoint is missing: set it to the program to run")?;
+        non_empty(spec.entrypoint).ok_or("spec.entrypoint is missing: set it to the program to run")?;
     let program = entrypoint.rsplit('/').next().unwrap_or(&entrypoint).to_owned();
-    Ok(Wanted {
-        name: given(file.name).unwrap_or(program),
-        priority: match given(file.priority).as_deref() {
+    Ok(Request {
+        name: non_empty(file.name).unwrap_or(program),
+        priority: match non_empty(file.priority).as_deref() {
             None | Some("-1") => None,
             Some(text) => {
                 Some(scheduler_client::priority(text).map_err(|e| format!("priority: {text:?}: {e}"))?)
@@ -175,7 +175,7 @@ pub(super) fn parse(text: &str) -> Result<Wanted, String> {
         },
         workspace,
         entrypoint,
-        parameters: given(spec.parameters).unwrap_or_default(),
+        parameters: non_empty(spec.parameters).unwrap_or_default(),
         environments: variables(spec.environments.unwrap_or_default())?,
         is_program: spec.entrypoint_executable.unwrap_or_default(),
         nodes,
@@ -185,23 +185,23 @@ pub(super) fn parse(text: &str) -> Result<Wanted, String> {
         life_state: number("options.whole_life_state", options.whole_life_state.as_deref())?
             .unwrap_or(0)
             .into(),
-        left,
+        ignored,
     })
 }
 
-/// A text that says something.
-fn given(text: Option<String>) -> Option<String> {
+/// The trimmed text, unless it is empty.
+fn non_empty(text: Option<String>) -> Option<String> {
     text.map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
 }
 
-/// Fields that HAI does not know: it passes over them, but one that is nearly a known one is a slip of the hand.
-fn unknown(place: &str, others: &Others, known: &[&str], left: &mut Vec<String>) -> Result<(), String> {
+/// Ignores unknown fields as HAI does, but rejects probable misspellings of known ones.
+fn unknown(prefix: &str, others: &Others, known: &[&str], ignored: &mut Vec<String>) -> Result<(), String> {
     for name in others.keys() {
         let near = |known: &&&str| strsim::normalized_damerau_levenshtein(&name.to_lowercase(), known) >= 0.7;
         if let Some(meant) = known.iter().find(near) {
-            return Err(format!("unknown field {place}{name}: did you mean {place}{meant}?"));
+            return Err(format!("unknown field {prefix}{name}: did you mean {prefix}{meant}?"));
         }
-        left.push(format!("{place}{name} (unknown field)"));
+        ignored.push(format!("{prefix}{name} (unknown field)"));
     }
     Ok(())
 }
@@ -212,13 +212,13 @@ fn number(field: &str, text: Option<&str>) -> Result<Option<u32>, String> {
     whole.parse().map(Some).map_err(|_| format!("{field}: {text:?} is not a non-negative integer"))
 }
 
-fn variables(given: BTreeMap<String, Option<String>>) -> Result<Vec<(String, String)>, String> {
+fn variables(entries: BTreeMap<String, Option<String>>) -> Result<Vec<(String, String)>, String> {
     let is_name = |name: &str| {
         let plain = name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
         plain && !name.is_empty() && !name.as_bytes()[0].is_ascii_digit()
     };
     let mut all = Vec::new();
-    for (name, value) in given {
+    for (name, value) in entries {
         if !is_name(&name) {
             return Err(format!("spec.environments: {name:?} is not a valid variable name"));
         }
@@ -227,8 +227,8 @@ fn variables(given: BTreeMap<String, Option<String>>) -> Result<Vec<(String, Str
     Ok(all)
 }
 
-/// What the reader found, in one line; a tab is the usual reason, which it does not name.
-fn wrong(text: &str, error: &serde_saphyr::Error) -> String {
+/// The parser's error in one line. The usual cause is a tab, which the parser does not mention.
+fn describe_error(text: &str, error: &serde_saphyr::Error) -> String {
     let error = error.without_snippet();
     let begins_with_tab =
         |line: &str| line.trim_start_matches(' ').starts_with('\t') && !line.trim().is_empty();
@@ -267,10 +267,10 @@ options:
 ";
 
     #[test]
-    fn a_file_is_understood_and_what_is_left_out_is_named() {
+    fn a_file_is_parsed_and_ignored_fields_are_listed() {
         let got = parse(TEXT).unwrap();
-        let left = got.left.join("\n");
-        let wanted = Wanted {
+        let ignored = got.ignored.join("\n");
+        let request = Request {
             name: "llm".into(),
             priority: Some(30),
             workspace: "/data/llm".into(),
@@ -280,28 +280,28 @@ options:
             nodes: 4,
             group: "jd_a100".into(),
             life_state: 7,
-            left: got.left.clone(),
-            ..Wanted::default()
+            ignored: got.ignored.clone(),
+            ..Request::default()
         };
-        assert_eq!(got, wanted);
-        for told in ["resource.image", "#A", "services", "options.py_venv"] {
-            assert!(left.contains(told), "{told} is not in: {left}");
+        assert_eq!(got, request);
+        for expected in ["resource.image", "#A", "services", "options.py_venv"] {
+            assert!(ignored.contains(expected), "{expected} is not in: {ignored}");
         }
-        assert_eq!(got.left.len(), 4, "{left}");
+        assert_eq!(got.ignored.len(), 4, "{ignored}");
         // Numbers as text, and what is empty.
         let same = TEXT.replace("node_count: 4", "node_count: \"4\"").replace("version: 2", "version: '2'");
-        assert_eq!(parse(&same), Ok(wanted));
+        assert_eq!(parse(&same), Ok(request));
         let short = "{version:\u{a0}2, priority: -1, spec: {entrypoint: b/a.sh, parameters: }, resource: {node_count: 1}}";
         let short = parse(short).unwrap();
         assert_eq!(
-            (short.priority, short.nodes, short.left.len(), short.name.as_str()),
+            (short.priority, short.nodes, short.ignored.len(), short.name.as_str()),
             (None, 1, 0, "a.sh")
         );
     }
 
     #[test]
-    fn what_cannot_be_meant_is_refused_with_its_place() {
-        for (from, to, told) in [
+    fn invalid_files_are_rejected_with_the_field_or_line() {
+        for (from, to, expected) in [
             ("version: 2", "version: 1", "version \"1\""),
             ("version: 2\n", "", "version: 2"),
             ("node_count: 4", "node_count: four", "\"four\""),
@@ -317,15 +317,15 @@ options:
         ] {
             assert!(TEXT.contains(from));
             let error = parse(&TEXT.replacen(from, to, 1)).unwrap_err();
-            assert!(error.contains(told) && !error.contains('\n'), "{to}: {error}");
+            assert!(error.contains(expected) && !error.contains('\n'), "{to}: {error}");
         }
         let more = parse(&TEXT.replace("name: llm", "name: llm\ncolour: red")).unwrap();
-        assert!(more.left.contains(&"colour (unknown field)".to_owned()), "{:?}", more.left);
+        assert!(more.ignored.contains(&"colour (unknown field)".to_owned()), "{:?}", more.ignored);
     }
 
     proptest! {
         #[test]
-        fn no_text_brings_the_reader_down(cut in 0..TEXT.len(), with in "[\\PC\n\t]{0,12}", until in 0..40usize) {
+        fn the_parser_never_panics(cut in 0..TEXT.len(), with in "[\\PC\n\t]{0,12}", until in 0..40usize) {
             let end = (cut + until).min(TEXT.len());
             if let Ok(got) = parse(&format!("{}{with}{}", &TEXT[..cut], &TEXT[end..])) {
                 prop_assert!(got.nodes > 0 && !got.name.is_empty() && !got.entrypoint.is_empty());

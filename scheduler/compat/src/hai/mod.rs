@@ -1,4 +1,4 @@
-//! Jobs of HAI, High-Flyer's platform, by its job files: `ff run job.yml`, with the options that `hai-cli run` takes after it.
+//! Job files of HAI, High-Flyer's platform: `ff run job.yml`, optionally followed by options as for `hai-cli run`.
 
 mod file;
 
@@ -9,11 +9,11 @@ use firefly_proto::scheduler::{JobSpec, ListNodesRequest};
 use scheduler_client::{SpecArgs, plain};
 use std::path::{Path, PathBuf};
 
-/// Larger files are no job files.
-const MOST_BYTES: u64 = 1 << 20;
+/// The size limit of a job file.
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// What HAI's programs find in their environment, besides what they share with torchrun's: a job has one process on each
-/// node, so RANK and WORLD_SIZE count nodes here, too.
+/// HAI's environment variables, apart from those shared with torchrun. A job has one process per node, so RANK and
+/// WORLD_SIZE count nodes, as in HAI.
 const VARIABLES: &str = r#"export MASTER_IP="$MASTER_ADDR" MARSV2_RANK="$RANK" MARSV2_NODE_NAME="$HOSTNAME" MARSV2_USER="$USER"
 export MARSV2_TASK_TYPE=training MARSV2_TASK_ID="$FIREFLY_JOB_ID" MARSV2_NB_NAME="$FIREFLY_JOB_NAME"
 "#;
@@ -21,7 +21,7 @@ export MARSV2_TASK_TYPE=training MARSV2_TASK_ID="$FIREFLY_JOB_ID" MARSV2_NB_NAME
 /// Options after the file.
 #[derive(Parser, Debug)]
 #[command(name = "ff run FILE", disable_version_flag = true)]
-struct After {
+struct TrailingOptions {
     #[command(flatten)]
     spec: SpecArgs,
     /// Ignored: `ff run` follows the output by default
@@ -31,87 +31,89 @@ struct After {
 
 /// The parser of the options after a job file, for the compatibility test.
 pub fn command() -> clap::Command {
-    <After as clap::CommandFactory>::command()
+    <TrailingOptions as clap::CommandFactory>::command()
 }
 
-/// A job file of HAI.
+/// A parsed HAI job file.
 pub struct HaiJob {
     path: PathBuf,
-    wanted: file::Wanted,
+    request: file::Request,
     after: Option<Box<SpecArgs>>,
 }
 
 impl HaiJob {
-    /// The job file that a command line begins with, if it does: nothing else that could be run has such a name.
+    /// Parses the command's first word as a job file if it has a YAML extension, which executables do not.
     pub fn find(command: &[String]) -> Result<Option<Self>> {
         let Some((path, more)) = command.split_first() else { return Ok(None) };
         let path = PathBuf::from(path);
         let Some(text) = read(&path)? else { return Ok(None) };
         let wrong = |e: String| Usage(format!("{}: {e}", path.display()));
-        let wanted = file::parse(&text).map_err(wrong)?;
+        let request = file::parse(&text).map_err(wrong)?;
         let after = (!more.is_empty()).then(|| {
             let options = ["ff run".to_owned()].into_iter().chain(more.iter().cloned());
-            After::try_parse_from(options).map(|after| Box::new(after.spec)).map_err(|e| {
+            TrailingOptions::try_parse_from(options).map(|after| Box::new(after.spec)).map_err(|e| {
                 Usage(format!("after {}: {}", path.display(), e.render().to_string().trim_end()))
             })
         });
-        Ok(Some(Self { wanted, after: after.transpose()?, path }))
+        Ok(Some(Self { request, after: after.transpose()?, path }))
     }
 
-    /// The job that it asks for; options go before the file.
+    /// Builds the job specification. Command-line options override the file.
     pub async fn into_spec(mut self, before: &SpecArgs, context: &Context) -> Result<JobSpec> {
         let mut all = vec![before.clone()];
         if let Some(after) = self.after.take() {
-            // The options that come last set all variables of the job.
+            // The last set of options replaces the job's environment, so it must contain all variables.
             let env = [&before.env[..], &after.env].concat();
             all.push(SpecArgs { env, ..*after });
         }
-        let said: Vec<&str> =
+        let overridden: Vec<&str> =
             all.iter().flat_map(|args| &args.env).filter_map(|item| item.split('=').next()).collect();
-        let folder = match all.iter().rev().find_map(|args| args.workdir.clone()) {
-            Some(folder) => folder,
-            None => self.folder()?,
+        let workdir = match all.iter().rev().find_map(|args| args.workdir.clone()) {
+            Some(workdir) => workdir,
+            None => self.workdir()?,
         };
-        let wanted = &self.wanted;
-        let mut spec = plain(vec!["/bin/bash".into(), "-c".into(), script(wanted, &said)], Some(folder))?;
-        spec.name.clone_from(&wanted.name);
-        spec.nodes = wanted.nodes;
-        spec.priority = wanted.priority.unwrap_or(spec.priority);
-        (spec.gpus_per_node, spec.cores_per_node) = (wanted.gpus, wanted.cores);
-        spec.exclusive = wanted.gpus == 0 && wanted.cores == 0;
+        let request = &self.request;
+        let mut spec =
+            plain(vec!["/bin/bash".into(), "-c".into(), script(request, &overridden)], Some(workdir))?;
+        spec.name.clone_from(&request.name);
+        spec.nodes = request.nodes;
+        spec.priority = request.priority.unwrap_or(spec.priority);
+        (spec.gpus_per_node, spec.cores_per_node) = (request.gpus, request.cores);
+        spec.exclusive = request.gpus == 0 && request.cores == 0;
         spec.suspendable = true;
-        if !wanted.group.is_empty() && all.iter().all(|args| args.group.is_none()) {
+        if !request.group.is_empty() && all.iter().all(|args| args.group.is_none()) {
             let nodes = context.scheduler().await?.list_nodes(ListNodesRequest {}).await;
             let nodes = nodes.map_err(|s| sentence(&s))?.into_inner().nodes;
-            if nodes.iter().any(|node| node.group == wanted.group) {
-                spec.group.clone_from(&wanted.group);
+            if nodes.iter().any(|node| node.group == request.group) {
+                spec.group.clone_from(&request.group);
             } else {
-                let left = format!("resource.group (no node is in group {}; see `ff node ls`)", wanted.group);
-                self.wanted.left.push(left);
+                let ignored =
+                    format!("resource.group (no node is in group {}; see `ff node ls`)", request.group);
+                self.request.ignored.push(ignored);
             }
         }
         for args in all {
             spec = args.over_script(spec)?;
         }
-        self.tell(&spec);
+        self.print_summary(&spec);
         Ok(spec)
     }
 
-    /// The file's workspace; where that is not, the folder that the file came in with the program.
-    fn folder(&mut self) -> Result<PathBuf> {
-        let named = match (self.wanted.workspace.strip_prefix('~'), std::env::home_dir()) {
+    /// The file's workspace or, if that does not exist, the job file's directory if it contains the program.
+    fn workdir(&mut self) -> Result<PathBuf> {
+        let named = match (self.request.workspace.strip_prefix('~'), std::env::home_dir()) {
             (Some(rest), Some(home)) => home.join(rest.trim_start_matches('/')),
-            _ => PathBuf::from(&self.wanted.workspace),
+            _ => PathBuf::from(&self.request.workspace),
         };
-        let beside = std::path::absolute(&self.path)?.parent().map(Path::to_path_buf).unwrap_or_default();
-        if !self.wanted.workspace.is_empty() && named.is_dir() {
+        let file_dir = std::path::absolute(&self.path)?.parent().map(Path::to_path_buf).unwrap_or_default();
+        if !self.request.workspace.is_empty() && named.is_dir() {
             return Ok(std::path::absolute(named)?);
         }
-        if beside.join(&self.wanted.entrypoint).is_file() {
-            if !self.wanted.workspace.is_empty() {
-                self.wanted.left.push(format!("spec.workspace ({} does not exist)", named.display()));
+        if file_dir.join(&self.request.entrypoint).is_file() {
+            if !self.request.workspace.is_empty() {
+                self.request.ignored.push(format!("spec.workspace ({} does not exist)", named.display()));
             }
-            return Ok(beside);
+            return Ok(file_dir);
         }
         let (path, named) = (self.path.display(), named.display());
         let what = format!(
@@ -120,30 +122,30 @@ impl HaiJob {
         Err(Usage(what).into())
     }
 
-    /// Says what becomes of the file.
-    fn tell(&self, spec: &JobSpec) {
+    /// Prints how the file was interpreted, and what was ignored.
+    fn print_summary(&self, spec: &JobSpec) {
         let nodes = match (spec.nodes, spec.exclusive) {
             (1, true) => "one whole node".to_owned(),
             (1, false) => "part of one node".to_owned(),
             (nodes, _) => format!("{nodes} whole nodes, one process on each"),
         };
         let path = self.path.display();
-        let (program, folder) = (&self.wanted.entrypoint, &spec.working_directory);
-        eprintln!("ff: {path} is a HAI job: running {program} in {folder} on {nodes}; it can be preempted");
-        if !self.wanted.left.is_empty() {
-            eprintln!("ff: ignored: {}", self.wanted.left.join(", "));
+        let (program, workdir) = (&self.request.entrypoint, &spec.working_directory);
+        eprintln!("ff: {path} is a HAI job: running {program} in {workdir} on {nodes}; it can be preempted");
+        if !self.request.ignored.is_empty() {
+            eprintln!("ff: ignored: {}", self.request.ignored.join(", "));
         }
     }
 }
 
-/// The text of a file whose name is one of YAML; `None` for others, and for scripts.
+/// The text of a file with a YAML extension. `None` for other files and for scripts.
 fn read(path: &Path) -> Result<Option<String>> {
     let extension = path.extension().map(|e| e.to_string_lossy().to_lowercase());
     if !matches!(extension.as_deref(), Some("yml" | "yaml")) {
         return Ok(None);
     }
     let cannot = || format!("cannot read {}", path.display());
-    if std::fs::metadata(path).with_context(cannot)?.len() > MOST_BYTES {
+    if std::fs::metadata(path).with_context(cannot)?.len() > MAX_FILE_BYTES {
         return Err(Usage(format!("{} is too large for a job file", path.display())).into());
     }
     let bytes = std::fs::read(path).with_context(cannot)?;
@@ -154,27 +156,29 @@ fn read(path: &Path) -> Result<Option<String>> {
     Ok(Some(text.map_err(|e| Usage(format!("{}: {e}", path.display())))?))
 }
 
-/// What bash runs. `said`: variables that the command line sets.
-fn script(wanted: &file::Wanted, said: &[&str]) -> String {
+/// The job's bash script. `overridden` names the variables that the command line sets.
+fn script(request: &file::Request, overridden: &[&str]) -> String {
     let mut text = VARIABLES.to_owned();
-    text += &format!("export MARSV2_WHOLE_LIFE_STATE=\"${{FIREFLY_RESUME_STEP:-{}}}\"\n", wanted.life_state);
-    for (name, value) in wanted.environments.iter().filter(|(name, _)| !said.contains(&name.as_str())) {
+    text += &format!("export MARSV2_WHOLE_LIFE_STATE=\"${{FIREFLY_RESUME_STEP:-{}}}\"\n", request.life_state);
+    for (name, value) in request.environments.iter().filter(|(name, _)| !overridden.contains(&name.as_str()))
+    {
         text += &format!("export {name}={}\n", word(value));
     }
-    let program = &wanted.entrypoint;
+    let program = &request.entrypoint;
     let extension = Path::new(program).extension().and_then(|e| e.to_str());
     let with = match extension {
-        _ if wanted.is_program => "",
+        _ if request.is_program => "",
         Some("sh") => "bash ",
-        _ if is_here("python") => "python ",
+        _ if is_in_path("python") => "python ",
         _ => "python3 ",
     };
-    // A program without a folder is one of the workspace.
+    // A program without a directory is in the workspace.
     let at = if with.is_empty() && !program.contains('/') { "./" } else { "" };
-    text + format!("{with}{at}{program} {}", wanted.parameters).trim_end()
+    text + format!("{with}{at}{program} {}", request.parameters).trim_end()
 }
 
-/// A value as one word for the shell. HAI gives values to a shell as they are, so some have quotes or variables in them.
+/// Quotes a value as one shell word. HAI passes values to a shell unquoted, so some already contain quotes or
+/// variables.
 fn word(value: &str) -> String {
     let is_for_shell = value.contains(['\'', '"', '$', '\\']);
     if is_for_shell && shlex::split(value).is_some_and(|words| words.len() == 1) {
@@ -183,9 +187,9 @@ fn word(value: &str) -> String {
     shlex::try_quote(value).map_or_else(|_| String::new(), std::borrow::Cow::into_owned)
 }
 
-fn is_here(program: &str) -> bool {
+fn is_in_path(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
+    std::env::split_paths(&path).any(|dir| dir.join(program).is_file())
 }
 
 #[cfg(test)]
@@ -193,22 +197,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_script_sets_what_the_file_says_and_the_command_line_does_not() {
+    fn the_script_sets_the_file_variables_that_are_not_overridden() {
         let variables =
             [("A", "x y"), ("B", "'x y'"), ("C", "$HOME/x"), ("D", "it's"), ("E", "a&b"), ("F", "")];
-        let wanted = file::Wanted {
+        let request = file::Request {
             entrypoint: "job.sh".into(),
             parameters: "\"$A\" $MASTER_IP".into(),
             environments: variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
             life_state: 7,
-            ..file::Wanted::default()
+            ..file::Request::default()
         };
         let dir = tempfile::tempdir().unwrap();
         let program = "echo \"$1|$2|$B|$C|$D|$E|$F|$MARSV2_WHOLE_LIFE_STATE\"";
         std::fs::write(dir.path().join("job.sh"), program).unwrap();
-        let run = |said: &[&str], resume: &str| {
+        let run = |overridden: &[&str], resume: &str| {
             let mut bash = std::process::Command::new("/bin/bash");
-            bash.args(["-c", &script(&wanted, said)]).current_dir(dir.path()).env_clear();
+            bash.args(["-c", &script(&request, overridden)]).current_dir(dir.path()).env_clear();
             let path = std::env::var_os("PATH").unwrap_or_default();
             bash.env("PATH", path).env("HOME", "/h").env("MASTER_ADDR", "n1").env("E", "mine");
             let output = bash.env("FIREFLY_RESUME_STEP", resume).output().unwrap();
@@ -216,12 +220,12 @@ mod tests {
         };
         assert_eq!(run(&[], ""), "x y|n1|x y|/h/x|it's|a&b||7\n");
         assert_eq!(run(&["E"], "9"), "x y|n1|x y|/h/x|it's|mine||9\n");
-        let program = file::Wanted { is_program: true, entrypoint: "train".into(), ..wanted };
+        let program = file::Request { is_program: true, entrypoint: "train".into(), ..request };
         assert!(script(&program, &[]).ends_with("\n./train \"$A\" $MASTER_IP"));
     }
 
     #[test]
-    fn only_files_of_yaml_are_taken_for_job_files() {
+    fn only_yaml_files_are_job_files() {
         let dir = tempfile::tempdir().unwrap();
         let find = |name: &str, text: &str, more: &[&str]| {
             let path = dir.path().join(name);

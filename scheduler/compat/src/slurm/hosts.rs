@@ -1,16 +1,16 @@
-//! Lists of hosts as Slurm writes them: `gpu[01-04,07],login`.
+//! Slurm's host lists: `gpu[01-04,07],login`.
 
 use firefly_proto::scheduler::Node;
 use firefly_types::NodeId;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-/// As many as a job can have nodes.
-const MOST: usize = 16_384;
-/// Bytes of a name in the DNS.
-const LONGEST: usize = 253;
+/// The maximum number of nodes of a job.
+const MAX_HOSTS: usize = 16_384;
+/// The maximum length of a DNS name.
+const MAX_NAME_BYTES: usize = 253;
 
-/// The names that a list stands for.
+/// An expanded host list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Hosts(pub(super) Vec<String>);
 
@@ -20,16 +20,16 @@ impl FromStr for Hosts {
     fn from_str(list: &str) -> Result<Self, String> {
         let mut all = Vec::new();
         for item in items(list) {
-            let names = expand(item, MOST - all.len());
+            let names = expand(item, MAX_HOSTS - all.len());
             all.extend(names.ok_or(format!(
-                "invalid host list: use a form such as gpu[01-04,07],login, with at most {MOST} hosts"
+                "invalid host list: use a form such as gpu[01-04,07],login, with at most {MAX_HOSTS} hosts"
             ))?);
         }
         Ok(Self(all))
     }
 }
 
-/// The parts between those commas that are not in brackets.
+/// Splits a list at the commas outside brackets.
 pub(super) fn items(list: &str) -> impl Iterator<Item = &str> {
     let mut inside = false;
     let ends = move |c: char| {
@@ -39,32 +39,32 @@ pub(super) fn items(list: &str) -> impl Iterator<Item = &str> {
     list.split(ends).filter(|item| !item.is_empty())
 }
 
-/// `None` for a mistake, and for more than `most` names.
-fn expand(item: &str, most: usize) -> Option<Vec<String>> {
+/// Expands one item. `None` if it is malformed or has more than `limit` names.
+fn expand(item: &str, limit: usize) -> Option<Vec<String>> {
     let (mut names, mut rest) = (vec![String::new()], item);
-    while let Some((before, behind)) = rest.split_once('[') {
-        let (ranges, behind) = behind.split_once(']')?;
+    while let Some((prefix, suffix)) = rest.split_once('[') {
+        let (ranges, suffix) = suffix.split_once(']')?;
         let mut numbers = Vec::new();
         for range in ranges.split(',') {
             let (first, last) = range.split_once('-').unwrap_or((range, range));
             let (width, first, last) = (first.len(), first.parse::<u32>().ok()?, last.parse::<u32>().ok()?);
             let count = numbers.len() + last.checked_sub(first)? as usize + 1;
-            if count * names.len() > most || names[0].len() + before.len() + width > LONGEST {
+            if count * names.len() > limit || names[0].len() + prefix.len() + width > MAX_NAME_BYTES {
                 return None;
             }
             numbers.extend((first..=last).map(|number| format!("{number:0width$}")));
         }
         names =
-            names.iter().flat_map(|name| numbers.iter().map(move |n| format!("{name}{before}{n}"))).collect();
-        rest = behind;
+            names.iter().flat_map(|name| numbers.iter().map(move |n| format!("{name}{prefix}{n}"))).collect();
+        rest = suffix;
     }
-    (names.len() <= most && rest.len() <= LONGEST && !rest.contains(']'))
+    (names.len() <= limit && rest.len() <= MAX_NAME_BYTES && !rest.contains(']'))
         .then(|| names.into_iter().map(|name| name + rest).collect())
 }
 
-/// A list of these names, in their order.
+/// Compresses names into a host list, keeping their order.
 pub(super) fn list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
-    // Neighbours with the same stem, and the first and last number of each row among them.
+    // Adjacent names with the same stem, with the first and last number of each consecutive range.
     let mut stems: Vec<(&str, Vec<(&str, &str)>)> = Vec::new();
     let follows = |last: &str, digits: &str| {
         last.parse::<u64>().is_ok_and(|n| format!("{:01$}", n + 1, last.len()) == digits)
@@ -72,27 +72,27 @@ pub(super) fn list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     for name in names {
         let (stem, digits) = name.split_at(name.trim_end_matches(|c: char| c.is_ascii_digit()).len());
         let is_numbered = digits.parse::<u32>().is_ok();
-        match stems.last_mut().filter(|(known, rows)| is_numbered && *known == stem && !rows.is_empty()) {
-            Some((_, rows)) => match rows.last_mut().filter(|(_, last)| follows(last, digits)) {
-                Some(row) => row.1 = digits,
-                None => rows.push((digits, digits)),
+        match stems.last_mut().filter(|(known, ranges)| is_numbered && *known == stem && !ranges.is_empty()) {
+            Some((_, ranges)) => match ranges.last_mut().filter(|(_, last)| follows(last, digits)) {
+                Some(range) => range.1 = digits,
+                None => ranges.push((digits, digits)),
             },
             None if is_numbered => stems.push((stem, vec![(digits, digits)])),
             None => stems.push((name, Vec::new())),
         }
     }
-    let row = |(first, last): &(&str, &str)| {
+    let range = |(first, last): &(&str, &str)| {
         if first == last { (*first).to_owned() } else { format!("{first}-{last}") }
     };
-    let item = |(stem, rows): (&str, Vec<(&str, &str)>)| match rows[..] {
+    let item = |(stem, ranges): (&str, Vec<(&str, &str)>)| match ranges[..] {
         [] => stem.to_owned(),
         [(first, last)] if first == last => format!("{stem}{first}"),
-        _ => format!("{stem}[{}]", rows.iter().map(row).collect::<Vec<_>>().join(",")),
+        _ => format!("{stem}[{}]", ranges.iter().map(range).collect::<Vec<_>>().join(",")),
     };
     stems.into_iter().map(item).collect::<Vec<_>>().join(",")
 }
 
-/// What Slurm's commands call the nodes: host names, or ids where several nodes are on one host.
+/// Node names in Slurm's commands: host names, or node IDs if several nodes share a host.
 #[derive(Debug, Default)]
 pub(super) struct Names(BTreeMap<u32, String>);
 
@@ -100,8 +100,8 @@ impl Names {
     pub(super) fn new(nodes: &[Node]) -> Self {
         let mut hosts: BTreeMap<&str, usize> = BTreeMap::new();
         nodes.iter().for_each(|node| *hosts.entry(&node.host).or_default() += 1);
-        let alone = nodes.iter().filter(|node| !node.host.is_empty() && hosts[node.host.as_str()] == 1);
-        Self(alone.map(|node| (node.node_id, node.host.clone())).collect())
+        let unique = nodes.iter().filter(|node| !node.host.is_empty() && hosts[node.host.as_str()] == 1);
+        Self(unique.map(|node| (node.node_id, node.host.clone())).collect())
     }
 
     pub(super) fn of(&self, node: u32) -> String {
@@ -130,20 +130,21 @@ mod tests {
             list("gpu08 gpu09 gpu10 gpu12 login n9 n10 a1".split(' ')),
             "gpu[08-10,12],login,n[9-10],a1"
         );
-        for wrong in ["n[1-", "n[3-1]", "n[]", "n]", "n[0-4000000000]", "a[0-999]b[0-999]", "a[1-16384],b"] {
-            assert!(names(wrong).is_err(), "{wrong}");
+        for invalid in ["n[1-", "n[3-1]", "n[]", "n]", "n[0-4000000000]", "a[0-999]b[0-999]", "a[1-16384],b"]
+        {
+            assert!(names(invalid).is_err(), "{invalid}");
         }
     }
 
     proptest! {
         #[test]
-        fn a_list_gives_its_names_back(names in prop::collection::vec("[ab]{1,2}(0?[019]{1,2})?", 0..30)) {
+        fn host_lists_round_trip(names in prop::collection::vec("[ab]{1,2}(0?[019]{1,2})?", 0..30)) {
             prop_assert_eq!(list(names.iter().map(String::as_str)).parse(), Ok(Hosts(names)));
         }
 
         #[test]
         fn no_text_gives_more_names_than_allowed(text in "[n\\[\\],0-9é-]{0,40}") {
-            prop_assert!(text.parse::<Hosts>().unwrap_or_default().0.len() <= MOST);
+            prop_assert!(text.parse::<Hosts>().unwrap_or_default().0.len() <= MAX_HOSTS);
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Options of `sbatch` and `srun` that are taken and do nothing here.
+//! Options of `sbatch` and `srun` that are accepted and ignored.
 //!
-//! Those are not among them without which a job would do other work than was meant, like `--container` and `--input`.
+//! Options such as `--container` and `--input` are not listed, because ignoring them would change what the job does.
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
@@ -50,7 +50,7 @@ const WITH_VALUE: &[&str] = &[
     "wckey",
 ];
 
-/// Some of them may have a value behind `=`.
+/// Some flags accept an optional value after `=`.
 const FLAGS: &[&str] = &[
     "contiguous",
     "exact",
@@ -88,12 +88,12 @@ const SHORT: [(char, &str); 14] = [
     ('v', "verbose"),
 ];
 
-/// Which of them were given.
+/// The ignored options that were given.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ignored(pub(super) Vec<&'static str>);
 
 impl Ignored {
-    pub(super) fn tell(&self, tool: &str) {
+    pub(super) fn warn(&self, tool: &str) {
         if !self.0.is_empty() {
             eprintln!("{tool}: ignoring unsupported options: --{}", self.0.join(", --"));
         }

@@ -1,4 +1,4 @@
-//! Jobs as Slurm's commands name, show and choose them.
+//! Job IDs, states and filters of Slurm's commands.
 
 use super::all_nodes;
 use super::hosts::{self, Hosts, Names};
@@ -12,7 +12,7 @@ use scheduler_core::Numbers;
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
-/// Slurm's states, short and long. No job is in the last ones here, but scripts ask for them.
+/// Short and long names of Slurm's states. Firefly never reports the last ones, but scripts filter by them.
 const STATES: [(&str, &str); 13] = [
     ("PD", "PENDING"),
     ("CF", "CONFIGURING"),
@@ -29,7 +29,7 @@ const STATES: [(&str, &str); 13] = [
     ("RQ", "REQUEUED"),
 ];
 
-/// A state that somebody asks for, by its short name; `None` for all.
+/// A state filter, by short name. `None` matches all states.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct State(pub(super) Option<&'static str>);
 
@@ -47,7 +47,7 @@ impl FromStr for State {
     }
 }
 
-/// Jobs by their ids, with commas between: `12`, `12_3`, `12_[0-7]`.
+/// Comma-separated job IDs: `12`, `12_3`, `12_[0-7]`.
 #[derive(Clone, Debug)]
 pub(super) struct Ids(pub(super) Vec<(u64, Option<Numbers>)>);
 
@@ -56,7 +56,7 @@ impl FromStr for Ids {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let one = |item: &str| {
-            // `12.batch` is a step of it, and those are not told apart.
+            // `12.batch` is a job step, which selects the whole job.
             let item = item.split('.').next().unwrap_or(item);
             let (id, numbers) = item.split_at(item.find(['_', '[']).unwrap_or(item.len()));
             let id = id.parse::<JobId>().map_err(|_| "expected a job ID such as 12, 12_3 or 12_[0-7]")?;
@@ -70,19 +70,19 @@ impl FromStr for Ids {
 
 /// One job, or the jobs of an array that share a line.
 #[derive(Debug)]
-pub(super) struct Shown {
-    /// Without its `spec`.
+pub(super) struct JobRow {
+    /// The job, with its specification moved to `spec`.
     pub(super) job: Job,
     pub(super) spec: JobSpec,
-    /// In its array.
+    /// The array indices.
     pub(super) numbers: Vec<u32>,
-    /// Where it runs, or ran last.
+    /// The hosts of the current or final attempt.
     hosts: Vec<String>,
 }
 
-impl Shown {
+impl JobRow {
     pub(super) fn new(mut job: Job, names: &Names) -> Self {
-        let hosts = places(&job).into_iter().map(|node| names.of(node)).collect();
+        let hosts = node_ids(&job).into_iter().map(|node| names.of(node)).collect();
         Self {
             spec: job.spec.take().unwrap_or_default(),
             numbers: job.array_index.into_iter().collect(),
@@ -103,7 +103,7 @@ impl Shown {
     pub(super) fn array_numbers(&self) -> String {
         let numbers: Numbers = self.numbers.iter().copied().collect();
         match self.spec.array_parallel {
-            most if most > 0 && self.numbers.len() > 1 => format!("{numbers}%{most}"),
+            limit if limit > 0 && self.numbers.len() > 1 => format!("{numbers}%{limit}"),
             _ => numbers.to_string(),
         }
     }
@@ -131,7 +131,7 @@ impl Shown {
     }
 
     pub(super) fn nodes(&self) -> u32 {
-        nodes::now(&self.job, &self.spec)
+        nodes::current(&self.job, &self.spec)
     }
 
     pub(super) fn cores_per_node(&self) -> u32 {
@@ -154,7 +154,7 @@ impl Shown {
         ran(&self.job).as_secs()
     }
 
-    /// Of the time limit, in seconds.
+    /// The time limit in seconds.
     pub(super) fn limit(&self) -> Option<u64> {
         (self.spec.time_limit_ms > 0).then_some(self.spec.time_limit_ms / 1_000)
     }
@@ -165,7 +165,7 @@ impl Shown {
     }
 }
 
-/// What Slurm's commands call a group of nodes.
+/// The partition name of a node group.
 pub(super) fn partition(group: &str) -> &str {
     if group.is_empty() { "default" } else { group }
 }
@@ -179,28 +179,28 @@ pub(super) fn size(bytes: u64) -> String {
     }
 }
 
-fn places(job: &Job) -> BTreeSet<u32> {
+fn node_ids(job: &Job) -> BTreeSet<u32> {
     let newest = job.attempts.last().filter(|attempt| attempt.ended_unix_ms == 0 || is_final(job));
     newest.into_iter().flat_map(|attempt| &attempt.ranks).map(|rank| rank.node_id).collect()
 }
 
-/// Which jobs a command means: those that pass all of these. What is empty lets all pass.
+/// A job filter. A job must match every field, and an empty field matches all jobs.
 #[derive(Debug, Default)]
 pub(super) struct Filter {
     pub(super) ids: Vec<Ids>,
     pub(super) users: Vec<String>,
-    /// Only those of who asks, who with a token need not be the user of this machine.
+    /// Only the caller's jobs. With a token, the caller may differ from the local user.
     pub(super) own: bool,
     pub(super) names: Vec<String>,
     pub(super) partitions: Vec<String>,
     pub(super) states: Vec<State>,
     pub(super) hosts: Option<Hosts>,
-    /// Also those that have ended.
+    /// Includes finished jobs.
     pub(super) ended: bool,
 }
 
 impl Filter {
-    pub(super) async fn list(&self, scheduler: &mut SchedulerClient<Authenticated>) -> Result<Vec<Shown>> {
+    pub(super) async fn list(&self, scheduler: &mut SchedulerClient<Authenticated>) -> Result<Vec<JobRow>> {
         let names = Names::new(&all_nodes(scheduler).await?);
         let user = match &self.users[..] {
             _ if self.own => caller(),
@@ -211,31 +211,31 @@ impl Filter {
         let jobs = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
         Ok(jobs
             .into_iter()
-            .map(|job| Shown::new(job, &names))
-            .filter(|job| self.passes(job, &names))
+            .map(|job| JobRow::new(job, &names))
+            .filter(|job| self.matches(job, &names))
             .collect())
     }
 
-    fn passes(&self, shown: &Shown, names: &Names) -> bool {
-        let job = &shown.job;
+    fn matches(&self, row: &JobRow, names: &Names) -> bool {
+        let job = &row.job;
         let among = |wanted: &[String], own: &str| wanted.is_empty() || wanted.iter().any(|one| one == own);
-        let is_meant = |(id, numbers): &(u64, Option<Numbers>)| match numbers {
+        let matches_id = |(id, numbers): &(u64, Option<Numbers>)| match numbers {
             None => *id == job.job_id || Some(*id) == job.array_job_id,
             Some(numbers) => {
                 Some(*id) == job.array_job_id && job.array_index.is_some_and(|n| numbers.contains(n))
             }
         };
         (self.ended || !is_final(job))
-            && (self.ids.is_empty() || self.ids.iter().flat_map(|ids| &ids.0).any(is_meant))
-            && among(&self.users, &shown.spec.user)
-            && among(&self.names, &shown.spec.name)
-            && among(&self.partitions, partition(&shown.spec.group))
+            && (self.ids.is_empty() || self.ids.iter().flat_map(|ids| &ids.0).any(matches_id))
+            && among(&self.users, &row.spec.user)
+            && among(&self.names, &row.spec.name)
+            && among(&self.partitions, partition(&row.spec.group))
             && (self.states.is_empty()
-                || self.states.iter().any(|state| state.0.is_none_or(|s| s == shown.state())))
+                || self.states.iter().any(|state| state.0.is_none_or(|s| s == row.state())))
             && self
                 .hosts
                 .as_ref()
-                .is_none_or(|hosts| places(job).iter().any(|node| names.is_in(*node, hosts)))
+                .is_none_or(|hosts| node_ids(job).iter().any(|node| names.is_in(*node, hosts)))
     }
 }
 
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_has_to_pass_every_filter() {
+    fn a_job_must_match_every_filter() {
         let spec = JobSpec { name: "sweep".into(), user: "ann".into(), ..JobSpec::default() };
         let job = Job {
             job_id: 14,
@@ -253,8 +253,8 @@ mod tests {
             spec: Some(spec),
             ..Job::default()
         };
-        let shown = Shown::new(job, &Names::default());
-        let passes = |ids: &str, state: &str, user: &str| {
+        let row = JobRow::new(job, &Names::default());
+        let matches = |ids: &str, state: &str, user: &str| {
             let (ids, states) = (vec![ids.parse().unwrap()], vec![state.parse().unwrap()]);
             let filter = Filter {
                 ids,
@@ -263,14 +263,14 @@ mod tests {
                 partitions: vec!["default".into()],
                 ..Filter::default()
             };
-            filter.passes(&shown, &Names::default())
+            filter.matches(&row, &Names::default())
         };
         for ids in ["12", "14", "j12", "3,12_2", "12_[0,2-4%2]", "j12[2]", "12.batch"] {
-            assert!(passes(ids, "pd", "ann") && passes(ids, "ALL", "ann"), "{ids}");
-            assert!(!passes(ids, "running", "ann") && !passes(ids, "pd", "bob"), "{ids}");
+            assert!(matches(ids, "pd", "ann") && matches(ids, "ALL", "ann"), "{ids}");
+            assert!(!matches(ids, "running", "ann") && !matches(ids, "pd", "bob"), "{ids}");
         }
-        assert!(["13", "12_3", "14_2"].iter().all(|ids| !passes(ids, "all", "ann")));
-        assert!(["sweep", "12_", "12_[x]"].iter().all(|wrong| wrong.parse::<Ids>().is_err()));
+        assert!(["13", "12_3", "14_2"].iter().all(|ids| !matches(ids, "all", "ann")));
+        assert!(["sweep", "12_", "12_[x]"].iter().all(|invalid| invalid.parse::<Ids>().is_err()));
         assert!("PENDNG".parse::<State>().is_err());
     }
 }

@@ -1,5 +1,5 @@
-//! Slurm's commands, as far as people use them most: `sbatch`, `srun`, `squeue`, `scancel`, `sinfo`, `sacct`, `scontrol`. This
-//! program answers to these names, and `ff sbatch …` is the same.
+//! The most used parts of Slurm's commands: `sbatch`, `srun`, `squeue`, `scancel`, `sinfo`, `sacct` and `scontrol`.
+//! `ff` runs them when it is invoked under these names, or as `ff sbatch …`.
 
 mod columns;
 mod hosts;
@@ -33,13 +33,13 @@ pub enum Tool {
     Srun,
     /// Lists jobs.
     Squeue,
-    /// Ends jobs.
+    /// Cancels jobs.
     Scancel,
-    /// Lists groups of nodes.
+    /// Lists partitions.
     Sinfo,
-    /// Lists jobs of the past.
+    /// Shows accounting data.
     Sacct,
-    /// Names the hosts of a job.
+    /// Expands host lists.
     Scontrol,
 }
 
@@ -47,7 +47,7 @@ impl Tool {
     const ALL: [Self; 7] =
         [Self::Sbatch, Self::Srun, Self::Squeue, Self::Scancel, Self::Sinfo, Self::Sacct, Self::Scontrol];
 
-    /// What people type.
+    /// The command's name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Sbatch => "sbatch",
@@ -64,8 +64,7 @@ impl Tool {
         Self::ALL.into_iter().find(|tool| tool.name() == name)
     }
 
-    /// The tool by whose name this program was called, or that is its first argument; with its arguments, the first
-    /// of which is the name.
+    /// The tool named by the program's name or first argument, and its arguments, starting with that name.
     pub fn called(mut arguments: Vec<OsString>) -> Option<(Self, Vec<OsString>)> {
         let name = |argument: &OsString| {
             Self::named(std::path::Path::new(argument).file_name().and_then(|name| name.to_str())?)
@@ -81,7 +80,7 @@ impl Tool {
 
 /// Runs one of the commands.
 pub async fn run(tool: Tool, arguments: Vec<OsString>) -> Result<ExitCode> {
-    // The cluster is that of $FIREFLY_STATE: the options are Slurm's.
+    // Slurm has no --state option, so $FIREFLY_STATE selects the cluster.
     let global = Global { state: None, json: false }.or_from_environment();
     if matches!(tool, Tool::Squeue | Tool::Sinfo | Tool::Sacct) {
         firefly_console::out::only_shows();
@@ -97,7 +96,7 @@ pub async fn run(tool: Tool, arguments: Vec<OsString>) -> Result<ExitCode> {
     }
 }
 
-/// Reads options as Slurm does: the beginning of a name is enough, and of one that is given twice the last counts.
+/// Parses options as Slurm does: a prefix of the name is enough, and the last of repeated options wins.
 fn parse<T: Parser>(arguments: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<T, clap::Error> {
     T::from_arg_matches(&command::<T>().try_get_matches_from(arguments)?)
 }

@@ -1,4 +1,4 @@
-//! Options of `sbatch` and `srun`, and the job that they mean.
+//! Options of `sbatch` and `srun`, and their translation into a job specification.
 
 use super::hosts::Hosts;
 use super::ignored::Ignored;
@@ -10,9 +10,9 @@ use firefly_context::Usage;
 use firefly_proto::scheduler::{JobSpec, Node};
 use scheduler_client::{Nodes, Predecessor, clock};
 
-/// What both take, on the command line and in `#SBATCH` lines.
+/// Options common to `sbatch` and `srun`, on the command line and in `#SBATCH` lines.
 #[derive(clap::Args, Clone, Debug, Default)]
-pub(super) struct Wishes {
+pub(super) struct JobOptions {
     /// Name of the job
     #[arg(short = 'J', long)]
     pub(super) job_name: Option<String>,
@@ -110,12 +110,12 @@ pub(super) struct Wishes {
     pub(super) ignored: Ignored,
 }
 
-fn wrong(what: String) -> anyhow::Error {
+fn usage_error(what: String) -> anyhow::Error {
     Usage(what).into()
 }
 
-impl Wishes {
-    /// Puts the wishes into a job. `known`: the nodes that there are.
+impl JobOptions {
+    /// Applies the options to `spec`. `known` lists the cluster's nodes.
     pub(super) fn apply(&self, spec: &mut JobSpec, known: &[Node]) -> Result<()> {
         spec.slurm = true;
         spec.group = group(self.partition.as_deref().unwrap_or_default(), known);
@@ -147,7 +147,7 @@ impl Wishes {
             .max(bytes(&self.mem_per_gpu, gpus)?);
         spec.tmp_per_node_bytes = bytes(&self.tmp, 1)?;
         if let Some(time) = &self.time {
-            spec.time_limit_ms = minutes(time)?.saturating_mul(1_000);
+            spec.time_limit_ms = time_limit_seconds(time)?.saturating_mul(1_000);
         }
         if let Some(Warning { signal, before_s, script }) = self.signal {
             (spec.warn_signal, spec.warn_before_ms, spec.warn_script) =
@@ -163,34 +163,35 @@ impl Wishes {
         spec.append = self.open_mode.as_deref() == Some("append");
         spec.exclusive = self.exclusive.is_some();
         spec.hold = self.hold;
-        let place = spec.working_directory.replace('%', "%%");
-        let file =
-            |name: &str| if name.starts_with('/') { name.to_owned() } else { format!("{place}/{name}") };
+        let escaped_dir = spec.working_directory.replace('%', "%%");
+        let file = |name: &str| {
+            if name.starts_with('/') { name.to_owned() } else { format!("{escaped_dir}/{name}") }
+        };
         spec.output = self.output.as_deref().map(file).unwrap_or_default();
         spec.error = self.error.as_deref().map(file).unwrap_or_default();
         Ok(())
     }
 
-    /// Whether the job is to wait for all of its name and user that were submitted before.
+    /// Whether the job waits for all earlier jobs with the same name and user.
     pub(super) fn is_singleton(&self) -> bool {
         self.dependency.as_deref().is_some_and(|text| text.split(',').any(|part| part == "singleton"))
     }
 
-    /// How many nodes are asked for: `2`, or `2-4` for any number from 2 to 4.
+    /// The requested node count: `2`, or `2-4` for any number from 2 to 4.
     fn range(&self) -> Result<Option<Nodes>> {
-        let wrong = |text: &str| {
-            wrong(format!("invalid --nodes={text}: use a number such as 4, or a range such as 2-8"))
+        let usage_error = |text: &str| {
+            usage_error(format!("invalid --nodes={text}: use a number such as 4, or a range such as 2-8"))
         };
-        let read = |text: &String| text.replacen('-', ":", 1).parse().map_err(|_| wrong(text));
+        let read = |text: &String| text.replacen('-', ":", 1).parse().map_err(|_| usage_error(text));
         self.nodes.as_ref().map(read).transpose()
     }
 
-    /// The same where a number is needed: of `2-4`, two are enough.
+    /// The minimum of the requested node count.
     pub(super) fn nodes(&self) -> Result<Option<u32>> {
-        Ok(self.range()?.map(Nodes::least))
+        Ok(self.range()?.map(Nodes::min))
     }
 
-    /// Nodes, and processes on each.
+    /// The number of nodes, and of tasks per node.
     fn shape(&self, known: &[Node], group: &str) -> Result<(u32, u32)> {
         let nodes = self.nodes()?;
         match (nodes, self.ntasks, self.ntasks_per_node) {
@@ -202,7 +203,7 @@ impl Wishes {
             (None, Some(tasks), Some(each)) if each > 0 && tasks > 0 && tasks % each == 0 => {
                 Ok((tasks / each, each))
             }
-            // As few nodes as have the slots.
+            // Use the fewest nodes that have enough slots.
             (None, Some(tasks), None) if tasks > 0 => {
                 let slots =
                     known.iter().filter(|n| n.group == group).map(|n| n.slots).max().unwrap_or(tasks).max(1);
@@ -210,7 +211,7 @@ impl Wishes {
                     (1..=tasks).find(|nodes| tasks % nodes == 0 && tasks / nodes <= slots).unwrap_or(tasks);
                 Ok((nodes, tasks / nodes))
             }
-            (_, Some(tasks), _) => Err(wrong(format!(
+            (_, Some(tasks), _) => Err(usage_error(format!(
                 "cannot distribute {tasks} tasks evenly: every node must run the same number; adjust \
                  --ntasks, --nodes or --ntasks-per-node"
             ))),
@@ -218,7 +219,7 @@ impl Wishes {
     }
 }
 
-/// The first of a list of partitions that has nodes; where none has, the scheduler says what there is.
+/// The first listed partition that has nodes. If none has, the scheduler rejects the job and lists the valid ones.
 fn group(partitions: &str, known: &[Node]) -> String {
     let is_there =
         |name: &str| known.iter().find(|node| partition(&node.group) == name).map(|node| node.group.clone());
@@ -234,10 +235,10 @@ fn mebibytes(text: &str) -> Result<u64> {
         "K" => 1.0 / 1024.0,
         "G" => 1024.0,
         "T" => 1024.0 * 1024.0,
-        _ => return Err(wrong(format!("invalid size {text:?}: use a form such as 4000M or 64G"))),
+        _ => return Err(usage_error(format!("invalid size {text:?}: use a form such as 4000M or 64G"))),
     };
-    let number =
-        number.ok_or_else(|| wrong(format!("invalid size {text:?}: use a form such as 4000M or 64G")))?;
+    let number = number
+        .ok_or_else(|| usage_error(format!("invalid size {text:?}: use a form such as 4000M or 64G")))?;
     Ok((number as f64 * factor).ceil() as u64)
 }
 
@@ -245,7 +246,10 @@ fn mebibytes(text: &str) -> Result<u64> {
 fn gpus(text: &str) -> Result<u32> {
     let last = text.rsplit([':', '=']).next().unwrap_or(text);
     let one = text == "gpu" || text.starts_with("gpu:");
-    last.parse().ok().or(one.then_some(1)).ok_or_else(|| wrong(format!("invalid number of GPUs: {text:?}")))
+    last.parse()
+        .ok()
+        .or(one.then_some(1))
+        .ok_or_else(|| usage_error(format!("invalid number of GPUs: {text:?}")))
 }
 
 /// The GPUs in a list of resources like `gpu:4,tmpfs:10G`.
@@ -256,7 +260,7 @@ fn gpus_among(resources: &str) -> Result<u32> {
             gpu if gpu.split([':', '=']).next() == Some("gpu") => count = count.saturating_add(gpus(gpu)?),
             _ if resources.contains("gpu") => eprintln!("ff: ignoring unsupported --gres={resource}"),
             _ => {
-                return Err(wrong(format!(
+                return Err(usage_error(format!(
                     "--gres={resource} is not supported: only GPUs are; use --tmp for local disk space"
                 )));
             }
@@ -265,15 +269,17 @@ fn gpus_among(resources: &str) -> Result<u32> {
     Ok(count)
 }
 
-/// Seconds of Slurm's times, 0 for no limit: a bare number is minutes.
-fn minutes(text: &str) -> Result<u64> {
+/// Parses a time limit into seconds, with 0 for no limit. A bare number is minutes.
+fn time_limit_seconds(text: &str) -> Result<u64> {
     if ["unlimited", "infinite"].contains(&text.to_ascii_lowercase().as_str()) {
         return Ok(0);
     }
     let seconds =
         text.parse::<u64>().ok().and_then(|minutes| minutes.checked_mul(60)).or_else(|| clock(text));
     seconds.ok_or_else(|| {
-        wrong(format!("invalid time limit {text:?}: use minutes, or a form such as 01:30:00 or 1-12:00:00"))
+        usage_error(format!(
+            "invalid time limit {text:?}: use minutes, or a form such as 01:30:00 or 1-12:00:00"
+        ))
     })
 }
 
@@ -286,13 +292,13 @@ fn dependencies(text: &str) -> Result<Vec<firefly_proto::scheduler::Dependency>>
             "afternotok" => ":fail",
             "afterany" if jobs.starts_with(|c: char| c.is_ascii_digit()) || part != jobs => ":end",
             _ => {
-                return Err(wrong(format!(
+                return Err(usage_error(format!(
                     "--dependency={part}: only afterok:ID, afterany:ID, afternotok:ID and singleton are supported"
                 )));
             }
         };
         for job in jobs.split(':') {
-            all.push(format!("{job}{end}").parse::<Predecessor>().map_err(wrong)?.0);
+            all.push(format!("{job}{end}").parse::<Predecessor>().map_err(usage_error)?.0);
         }
     }
     Ok(all)
@@ -305,19 +311,19 @@ mod tests {
     #[derive(clap::Parser)]
     struct Line {
         #[command(flatten)]
-        wishes: Wishes,
+        options: JobOptions,
     }
 
     fn spec(line: &str) -> Result<JobSpec, String> {
         let line = crate::slurm::parse::<Line>(format!("x {line}").split(' ')).map_err(|e| e.to_string())?;
         let mut spec = JobSpec { working_directory: "/w".into(), ..JobSpec::default() };
         let node = Node { slots: 8, ..Node::default() };
-        line.wishes.apply(&mut spec, &[node]).map_err(|e| e.to_string())?;
+        line.options.apply(&mut spec, &[node]).map_err(|e| e.to_string())?;
         Ok(spec)
     }
 
     #[test]
-    fn wishes_mean_what_they_do_in_slurm() {
+    fn options_have_their_slurm_meaning() {
         let got = spec(
             "-N 2 -n 8 -c 3 --mem=4G --tmp=20G -t 90 --gres=gpu:a100:4 -o a-%j -d afterok:3:4,afterany:5_1,afternotok:6 -x n3 -J x",
         );
@@ -339,7 +345,7 @@ mod tests {
         assert_eq!(spec("-N 2 -G 8 -t 1-0").map(|s| (s.gpus_per_node, s.time_limit_ms)), Ok((4, 86_400_000)));
         let range = |line: &str| spec(line).map(|s| (s.nodes, s.most_nodes, s.ranks_per_node));
         assert_eq!((range("-N 2-8"), range("--nodes=3-3")), (Ok((2, 8, 1)), Ok((3, 0, 1))));
-        assert_eq!(range("-N 2-4 -n 8"), Ok((2, 0, 4)), "so many processes are on so many nodes");
+        assert_eq!(range("-N 2-4 -n 8"), Ok((2, 0, 4)), "a fixed task count fixes the node count");
         let got = spec("--gres=gpu:4 --ntasks-per-gpu=1 --cpus-per-gpu=6 --mem-per-gpu=2G -w n[1-2] -p default -d 7,singleton").unwrap();
         assert_eq!(
             (got.nodes, got.ranks_per_node, got.cores_per_node, got.memory_per_node_bytes),
@@ -352,7 +358,7 @@ mod tests {
         let gpus = |line: &str| spec(line).map(|s| (s.gpus_per_node, s.group));
         assert_eq!(gpus("--gres=gpu:4,tmpfs:10 -p a100,default"), Ok((4, String::new())));
         assert_eq!(gpus("--gres=none -p a100"), Ok((0, "a100".into())));
-        for (line, told) in [
+        for (line, expected) in [
             ("-N 2 -n 3", "evenly"),
             ("-N 8-2", "2-8"),
             ("-N 2-", "2-8"),
@@ -368,7 +374,7 @@ mod tests {
             ("--gres=fpga", "GPUs"),
         ] {
             let error = spec(line).unwrap_err();
-            assert!(error.contains(told), "{line}: {error}");
+            assert!(error.contains(expected), "{line}: {error}");
         }
     }
 }

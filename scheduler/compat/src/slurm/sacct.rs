@@ -1,7 +1,7 @@
-//! `sacct`: jobs of the past in Slurm's columns.
+//! `sacct`: job accounting in Slurm's format.
 
 use super::hosts::Hosts;
-use super::jobs::{Filter, Ids, Shown, State, size};
+use super::jobs::{Filter, Ids, JobRow, State, size};
 use super::times::{self, date, full_span};
 use anyhow::Result;
 use clap::Parser;
@@ -10,7 +10,7 @@ use firefly_proto::scheduler::Used;
 use firefly_types::text::visible;
 use std::process::ExitCode;
 
-const USUAL: &str = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode";
+const DEFAULT: &str = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode";
 const BRIEF: &str = "JobID,State,ExitCode";
 const LONG: &str =
     "JobID,JobName,Partition,MaxRSS,TotalCPU,NTasks,AllocCPUS,Elapsed,State,ExitCode,ReqMem,AllocTRES%40";
@@ -76,8 +76,8 @@ pub(super) struct Sacct {
     format: Option<String>,
 }
 
-/// Title, usual width (below 0: aligned to the left) and text of a column.
-type Field = (&'static str, i16, fn(&Shown, &Sacct) -> String);
+/// A column's title, default width (negative: left-aligned) and text.
+type Field = (&'static str, i16, fn(&JobRow, &Sacct) -> String);
 
 const FIELDS: &[Field] = &[
     ("JobID", -12, |s, _| s.id()),
@@ -91,9 +91,9 @@ const FIELDS: &[Field] = &[
         code => format!("{code}:0"),
     }),
     ("Reason", 22, |s, _| s.job.reason.clone()),
-    ("Submit", 19, |s, _| moment(s.job.submitted_unix_ms)),
-    ("Start", 19, |s, _| moment(s.started_unix_ms())),
-    ("End", 19, |s, _| moment(s.job.ended_unix_ms)),
+    ("Submit", 19, |s, _| timestamp(s.job.submitted_unix_ms)),
+    ("Start", 19, |s, _| timestamp(s.started_unix_ms())),
+    ("End", 19, |s, _| timestamp(s.job.ended_unix_ms)),
     ("Elapsed", 10, |s, _| full_span(s.seconds())),
     ("ElapsedRaw", 10, |s, _| s.seconds().to_string()),
     ("Timelimit", 10, |s, _| s.limit().map_or_else(|| "UNLIMITED".to_owned(), full_span)),
@@ -114,7 +114,7 @@ const FIELDS: &[Field] = &[
     }),
     ("Priority", 10, |s, _| s.job.priority.to_string()),
     ("WorkDir", 20, |s, _| s.spec.working_directory.clone()),
-    // People have these in their aliases; nothing is known of them here.
+    // Common in users' aliases, but always empty in Firefly.
     ("Account", 10, |_, _| String::new()),
     ("QOS", 10, |_, _| String::new()),
     ("MaxVMSize", 10, |_, _| String::new()),
@@ -124,13 +124,12 @@ fn all_names() -> String {
     FIELDS.iter().map(|field| field.0).collect::<Vec<_>>().join(", ")
 }
 
-fn moment(unix_ms: u64) -> String {
+fn timestamp(unix_ms: u64) -> String {
     date(unix_ms).unwrap_or_else(|| "Unknown".to_owned())
 }
 
-fn used(shown: &Shown) -> impl Iterator<Item = &Used> {
-    shown
-        .job
+fn used(row: &JobRow) -> impl Iterator<Item = &Used> {
+    row.job
         .attempts
         .last()
         .into_iter()
@@ -138,15 +137,15 @@ fn used(shown: &Shown) -> impl Iterator<Item = &Used> {
         .filter_map(|rank| rank.used.as_ref())
 }
 
-fn memory(shown: &Shown) -> u64 {
-    shown.spec.memory_per_node_bytes.saturating_mul(shown.nodes().into())
+fn memory(row: &JobRow) -> u64 {
+    row.spec.memory_per_node_bytes.saturating_mul(row.nodes().into())
 }
 
-fn resources(shown: &Shown) -> String {
-    let (gpus, memory) = (shown.spec.gpus_per_node * shown.nodes(), memory(shown));
+fn resources(row: &JobRow) -> String {
+    let (gpus, memory) = (row.spec.gpus_per_node * row.nodes(), memory(row));
     let gpus = if gpus > 0 { format!(",gres/gpu={gpus}") } else { String::new() };
     let memory = if memory > 0 { format!(",mem={}", size(memory)) } else { String::new() };
-    format!("cpu={}{gpus}{memory},node={}", shown.cores(), shown.nodes())
+    format!("cpu={}{gpus}{memory},node={}", row.cores(), row.nodes())
 }
 
 fn in_units(bytes: u64, unit: &str) -> String {
@@ -158,20 +157,21 @@ fn in_units(bytes: u64, unit: &str) -> String {
 
 /// The fields that `format` names, with the widths that it gives them.
 fn columns(format: &str) -> Result<Vec<Field>, Usage> {
-    let column = |wanted: &str| {
-        let (name, width) = wanted.split_once('%').unwrap_or((wanted, ""));
+    let column = |item: &str| {
+        let (name, width) = item.split_once('%').unwrap_or((item, ""));
         let exact = FIELDS.iter().find(|field| field.0.eq_ignore_ascii_case(name));
-        // As in Slurm, the beginning of a name is enough.
-        let begun = || FIELDS.iter().find(|field| field.0.to_lowercase().starts_with(&name.to_lowercase()));
-        let field = exact.or_else(begun).ok_or_else(|| {
+        // As in Slurm, a prefix of the name is enough.
+        let by_prefix =
+            || FIELDS.iter().find(|field| field.0.to_lowercase().starts_with(&name.to_lowercase()));
+        let field = exact.or_else(by_prefix).ok_or_else(|| {
             Usage(format!("--format: unknown column {name:?}; available columns: {}", all_names()))
         })?;
         Ok((field.0, width.parse().unwrap_or(field.1).clamp(-1_000, 1_000), field.2))
     };
-    format.split(',').filter(|wanted| !wanted.is_empty()).map(column).collect()
+    format.split(',').filter(|item| !item.is_empty()).map(column).collect()
 }
 
-/// Text in a column: what is too long ends with `+`, as in Slurm.
+/// Pads or truncates text. As in Slurm, truncated text ends with `+`.
 fn fitted(text: &str, width: i16) -> String {
     let (left, width) = (width < 0, usize::from(width.unsigned_abs()));
     match text.chars().count() {
@@ -182,14 +182,14 @@ fn fitted(text: &str, width: i16) -> String {
 }
 
 pub(super) async fn sacct(args: Sacct, global: &Global) -> Result<ExitCode> {
-    let usual = if args.brief {
+    let default_format = if args.brief {
         BRIEF
     } else if args.long {
         LONG
     } else {
-        USUAL
+        DEFAULT
     };
-    let columns = columns(args.format.as_deref().unwrap_or(usual))?;
+    let columns = columns(args.format.as_deref().unwrap_or(default_format))?;
     let others = args.allusers
         || !args.user.is_empty()
         || !args.jobs.is_empty()
@@ -211,10 +211,10 @@ pub(super) async fn sacct(args: Sacct, global: &Global) -> Result<ExitCode> {
         s.job.submitted_unix_ms <= until && (s.job.ended_unix_ms == 0 || s.job.ended_unix_ms >= from)
     });
 
-    let for_programs = args.parsable || args.parsable2;
+    let is_parsable = args.parsable || args.parsable2;
     let print = |text: &dyn Fn(&Field) -> String| {
         let cells = columns.iter().map(|field| (visible(&text(field)).into_owned(), field.1));
-        if for_programs {
+        if is_parsable {
             let last = args.parsable.then(String::new);
             println!("{}", cells.map(|(text, _)| text).chain(last).collect::<Vec<_>>().join(&args.delimiter));
         } else {
@@ -224,10 +224,10 @@ pub(super) async fn sacct(args: Sacct, global: &Global) -> Result<ExitCode> {
     if !args.noheader {
         print(&|field| field.0.to_owned());
     }
-    if !args.noheader && !for_programs {
+    if !args.noheader && !is_parsable {
         print(&|field| "-".repeat(field.1.unsigned_abs().into()));
     }
-    jobs.iter().for_each(|shown| print(&|field| field.2(shown, &args)));
+    jobs.iter().for_each(|row| print(&|field| field.2(row, &args)));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -236,12 +236,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_are_found_by_their_beginning_and_say_when_they_are_cut() {
+    fn columns_match_by_prefix_and_mark_truncation() {
         let found: Vec<_> =
             columns("jobid,JobN%30,exit%-4").unwrap().iter().map(|field| (field.0, field.1)).collect();
         assert_eq!(found, [("JobID", -12), ("JobName", 30), ("ExitCode", -4)]);
         assert!(
-            [USUAL, BRIEF, LONG].iter().all(|format| columns(format).is_ok()) && columns("Colour").is_err()
+            [DEFAULT, BRIEF, LONG].iter().all(|format| columns(format).is_ok()) && columns("Colour").is_err()
         );
         assert_eq!(
             [8, -8, 4, 0].map(|width| fitted("a näme", width)),

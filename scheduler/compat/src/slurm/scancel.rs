@@ -13,8 +13,8 @@ use scheduler_core::Numbers;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-/// Numbers of an array in one request: their list must stay within what `Numbers` reads.
-const AT_ONCE: usize = 90;
+/// The maximum number of array indices per request, so that the list stays within the limit of `Numbers`.
+const MAX_INDICES_PER_REQUEST: usize = 90;
 
 /// Cancel or signal the jobs that match all filters; without job IDs or --user, only your own
 #[derive(Parser, Debug)]
@@ -58,20 +58,20 @@ pub(super) async fn scancel(args: Scancel, global: &Global) -> Result<ExitCode> 
         (false, true) => Receivers::Script,
         (false, false) => Receivers::Commands,
     };
-    let narrowed = args.me
+    let has_filter = args.me
         || args.user.is_some()
         || args.name.is_some()
         || args.partition.is_some()
         || args.nodelist.is_some()
         || !args.state.is_empty();
-    if args.jobs.is_empty() && !narrowed {
+    if args.jobs.is_empty() && !has_filter {
         return Err(Usage("no jobs selected: give job IDs, --me, --user, --name or --state".into()).into());
     }
     let mut scheduler = global.open()?.scheduler().await?;
-    let mut wanted = Vec::new();
-    if narrowed {
+    let mut selected = Vec::new();
+    if has_filter {
         let filter = Filter {
-            // Members may end anybody's jobs, and a slip must not.
+            // Administrators can cancel any job, so a mistake must not select other users' jobs.
             own: args.me || (args.jobs.is_empty() && args.user.is_none()),
             ids: args.jobs,
             users: args.user.into_iter().collect(),
@@ -82,29 +82,29 @@ pub(super) async fn scancel(args: Scancel, global: &Global) -> Result<ExitCode> 
             ended: false,
         };
         let mut arrays: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
-        // The last first, so that none starts in the place of one that has just been ended.
+        // Cancel the newest first, so that no selected job starts on the nodes that a cancelled one has freed.
         let listed = filter.list(&mut scheduler).await?.into_iter().rev();
-        for shown in listed.filter(|shown| signal.is_none() || shown.state() != "PD") {
-            match shown.job.array_job_id {
-                Some(array) => arrays.entry(array).or_default().extend(shown.numbers),
-                None => wanted.push((shown.job.job_id, label(&shown.job))),
+        for row in listed.filter(|row| signal.is_none() || row.state() != "PD") {
+            match row.job.array_job_id {
+                Some(array) => arrays.entry(array).or_default().extend(row.numbers),
+                None => selected.push((row.job.job_id, label(&row.job))),
             }
         }
         for (array, numbers) in arrays {
-            wanted.extend(
+            selected.extend(
                 numbers
-                    .chunks(AT_ONCE)
+                    .chunks(MAX_INDICES_PER_REQUEST)
                     .map(|some| (array, named(array, Some(&some.iter().copied().collect())))),
             );
         }
-        wanted.sort_by_key(|(id, _)| std::cmp::Reverse(*id));
+        selected.sort_by_key(|(id, _)| std::cmp::Reverse(*id));
     } else {
-        wanted.extend(
+        selected.extend(
             args.jobs.iter().flat_map(|ids| &ids.0).map(|(id, numbers)| (*id, named(*id, numbers.as_ref()))),
         );
     }
     let mut code = ExitCode::SUCCESS;
-    for (_, job) in wanted {
+    for (_, job) in selected {
         let done = match signal {
             Some(signal) => {
                 let (receivers, key) = (receivers.into(), rand::random());
@@ -120,7 +120,7 @@ pub(super) async fn scancel(args: Scancel, global: &Global) -> Result<ExitCode> 
     Ok(code)
 }
 
-/// As requests name a job, an array, or some jobs of it.
+/// The name of a job, an array or a part of an array in a request.
 fn named(id: u64, numbers: Option<&Numbers>) -> String {
     format!("{}{}", JobId(id), numbers.map(|numbers| format!("[{numbers}]")).unwrap_or_default())
 }

@@ -7,28 +7,29 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-/// Larger files are no scripts: a job's command is below it by far.
-const MOST_BYTES: u64 = 1 << 20;
+/// The size limit of a script, far above the limit on a job's command.
+const MAX_SCRIPT_BYTES: u64 = 1 << 20;
 
-/// A script as it was when it was submitted: later changes do not matter.
+/// A script's contents at submission. Later changes to the file have no effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Script {
     /// Options of its `#SBATCH` lines.
     pub(super) options: Vec<String>,
-    /// What runs it: program, its options, the text.
+    /// The interpreter, its options and the script's text.
     pub(super) command: Vec<String>,
 }
 
 impl Script {
     pub(super) fn read(path: &Path, arguments: &[String]) -> Result<Self> {
         let mut bytes = Vec::new();
-        let read = File::open(path).and_then(|file| file.take(MOST_BYTES).read_to_end(&mut bytes));
+        let read = File::open(path).and_then(|file| file.take(MAX_SCRIPT_BYTES).read_to_end(&mut bytes));
         read.with_context(|| format!("cannot read {}", path.display()))?;
-        let shown = std::path::absolute(path)?.display().to_string();
-        Self::parse(&bytes, &shown, arguments).map_err(|e| Usage(format!("{}: {e}", path.display())).into())
+        let absolute = std::path::absolute(path)?.display().to_string();
+        Self::parse(&bytes, &absolute, arguments)
+            .map_err(|e| Usage(format!("{}: {e}", path.display())).into())
     }
 
-    /// Takes scripts as editors and other systems save them: with a byte-order mark, in UTF-16, with DOS line ends.
+    /// Parses a script. Accepts a byte-order mark, UTF-16 and DOS line endings.
     pub(super) fn parse(bytes: &[u8], name: &str, arguments: &[String]) -> Result<Self, String> {
         if bytes.starts_with(b"\x7fELF") {
             return Err("this is a program, not a script: start it with `srun` or `ff run`".into());
@@ -57,7 +58,7 @@ impl Script {
 
 /// Whether a file is a script with `#SBATCH` lines.
 pub(super) fn is_for_slurm(path: &Path) -> bool {
-    let is_file = std::fs::metadata(path).is_ok_and(|m| m.is_file() && m.len() < MOST_BYTES);
+    let is_file = std::fs::metadata(path).is_ok_and(|m| m.is_file() && m.len() < MAX_SCRIPT_BYTES);
     let text = is_file.then(|| std::fs::read(path).ok()).flatten().and_then(|bytes| decode(&bytes).ok());
     text.is_some_and(|text| {
         let text = text.trim_start();
@@ -81,7 +82,7 @@ fn directives(text: &str) -> Result<Vec<String>, String> {
     Ok(options)
 }
 
-/// Words as a shell tells them apart; what follows a `#` is a comment.
+/// Splits a line into words as a shell does. `#` starts a comment.
 fn words(line: &str) -> Option<Vec<String>> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
     for c in line.chars() {
@@ -107,7 +108,7 @@ mod tests {
     const TEXT: &str = "#!/bin/bash -l\n#SBATCH --job-name=\"my job\"  # a name\n#SBATCH\t-N 2\n# a remark\n\n#SBATCHX\nmodule load x\n#SBATCH -n 9\nsrun train\n";
 
     #[test]
-    fn lines_for_sbatch_are_read_however_the_script_was_saved() {
+    fn sbatch_lines_are_parsed_in_any_encoding() {
         let parse = |bytes: &[u8]| Script::parse(bytes, "/d/job.sh", &["a b".into()]).unwrap();
         let plain = parse(TEXT.as_bytes());
         assert_eq!(plain.options, ["--job-name=my job", "-N", "2"]);
@@ -125,8 +126,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_script_is_refused_with_the_reason() {
-        for (text, told) in [
+    fn invalid_scripts_are_rejected_with_the_reason() {
+        for (text, expected) in [
             (&b"echo hi"[..], "#!/bin/bash"),
             (b"", "#!/bin/bash"),
             (b"#!/usr/bin/perl\n", "perl"),
@@ -135,7 +136,7 @@ mod tests {
             (b"#!/bin/sh\n# caf\xe9\n", "UTF-8"),
         ] {
             let error = Script::parse(text, "x", &[]).unwrap_err();
-            assert!(error.contains(told), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Signals as `scancel --signal` and `sbatch --signal` name them.
+//! Signal arguments of `scancel --signal` and `sbatch --signal`.
 
 use scheduler_core::LAST_SIGNAL;
 use std::str::FromStr;
@@ -44,14 +44,15 @@ impl FromStr for Warning {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || "expected a form such as USR1@90 or B:USR1@90, with at most 65535 seconds".to_owned();
+        let invalid =
+            || "expected a form such as USR1@90 or B:USR1@90, with at most 65535 seconds".to_owned();
         let (letters, rest) = text.split_once(':').unwrap_or(("", text));
-        // `R` is about reservations, which there are not.
+        // `R` concerns reservations, which Firefly does not have.
         if !letters.chars().all(|letter| "BbRr".contains(letter)) {
-            return Err(wrong());
+            return Err(invalid());
         }
         let (signal, seconds) = rest.split_once('@').unwrap_or((rest, "60"));
-        let before_s = seconds.parse().map_err(|_| wrong())?;
+        let before_s = seconds.parse().map_err(|_| invalid())?;
         Ok(Self { signal: number(signal)?, before_s, script: letters.contains(['B', 'b']) })
     }
 }
@@ -66,10 +67,10 @@ mod tests {
         assert_eq!(read("SIGUSR1@90"), Ok((10, 90, false)));
         assert_eq!(read("B:term"), Ok((15, 60, true)));
         assert_eq!(read("RB:12@0"), Ok((12, 0, true)));
-        for wrong in
+        for invalid in
             ["", "0", "32", "SIG10", "USR3", "X:USR1", "USR1@", "USR1@65536", "USR1@-1", "B:B:USR1", "é:@"]
         {
-            assert!(read(wrong).is_err(), "{wrong}");
+            assert!(read(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -57,11 +57,11 @@ pub(super) struct Sinfo {
     help: Option<bool>,
 }
 
-/// A node and what it is called. The nodes of a line are alike in all its columns but those that add them up.
+/// A node and its name. Nodes share a line if they are equal in all columns except the aggregates.
 type Named = (Node, String);
 
-/// Signs of the columns that add nodes up.
-const SUMS: &str = "DNFAC";
+/// The format codes of the aggregate columns.
+const AGGREGATES: &str = "DNFAC";
 
 const FIELDS: &[Field<[Named]>] = &[
     Field::new('P', "Partition", "PARTITION", |n| {
@@ -76,8 +76,8 @@ const FIELDS: &[Field<[Named]>] = &[
     Field::new('N', "NodeList", "NODELIST", |n| hosts::list(n.iter().map(|(_, name)| name.as_str()))),
     Field::new('n', "NodeHost", "HOSTNAMES", |n| n[0].1.clone()),
     Field::new('o', "NodeAddr", "NODE_ADDR", |n| n[0].0.address.clone()),
-    Field::new('F', "NodeAIOT", "NODES(A/I/O/T)", |n| shares(n, 4, whole)),
-    Field::new('A', "NodeAI", "NODES(A/I)", |n| shares(n, 2, whole)),
+    Field::new('F', "NodeAIOT", "NODES(A/I/O/T)", |n| shares(n, 4, node_usage)),
+    Field::new('A', "NodeAI", "NODES(A/I)", |n| shares(n, 2, node_usage)),
     Field::new('C', "CPUsState", "CPUS(A/I/O/T)", |n| shares(n, 4, |node| (node.slots_used, node.slots))),
     Field::new('c', "CPUs", "CPUS", |n| n[0].0.cores.to_string()),
     Field::new('m', "Memory", "MEMORY", |n| (n[0].0.memory_bytes >> 20).to_string()),
@@ -94,7 +94,7 @@ fn group(nodes: &[Named]) -> String {
     partition(&nodes[0].0.group).to_owned()
 }
 
-/// Short and long.
+/// The short and long name of the node's state.
 fn state(node: &Node) -> (&'static str, &'static str) {
     match node.state.as_str() {
         "cordoned" if node.jobs.is_empty() => ("drain", "drained"),
@@ -106,7 +106,7 @@ fn state(node: &Node) -> (&'static str, &'static str) {
     }
 }
 
-fn gets_jobs(node: &Node) -> bool {
+fn is_schedulable(node: &Node) -> bool {
     !["cordoned", "lost"].contains(&node.state.as_str())
 }
 
@@ -119,17 +119,17 @@ fn reason(node: &Node) -> String {
     .to_owned()
 }
 
-fn whole(node: &Node) -> (u32, u32) {
+fn node_usage(node: &Node) -> (u32, u32) {
     (node.slots_used.min(1), 1)
 }
 
-/// The first `count` of allocated, idle, other and total, where `part` tells what a node uses and has.
+/// The first `count` of the sums allocated, idle, other and total. `part` returns a node's usage and capacity.
 fn shares(nodes: &[Named], count: usize, part: fn(&Node) -> (u32, u32)) -> String {
     let mut sums = [0_u64; 4];
     for (node, _) in nodes {
         let (used, all) = part(node);
         sums[0] += u64::from(used);
-        sums[if gets_jobs(node) { 1 } else { 2 }] += u64::from(all.saturating_sub(used));
+        sums[if is_schedulable(node) { 1 } else { 2 }] += u64::from(all.saturating_sub(used));
         sums[3] += u64::from(all);
     }
     sums.map(|sum| sum.to_string())[..count].join("/")
@@ -142,7 +142,7 @@ pub(super) async fn sinfo(args: Sinfo, global: &Global) -> Result<ExitCode> {
 }
 
 fn lines(args: &Sinfo, nodes: Vec<Node>) -> Result<Vec<String>> {
-    let usual = match args {
+    let default_format = match args {
         Sinfo { list_reasons: true, .. } => "%#E %6t %N",
         Sinfo { summarize: true, .. } => "%#P %.5a %.10l %.16F %N",
         Sinfo { each: true, long: true, .. } => "%#N %.6D %#P %.11T %.4c %.8m %.8d %#G %E",
@@ -152,10 +152,10 @@ fn lines(args: &Sinfo, nodes: Vec<Node>) -> Result<Vec<String>> {
     };
     let columns = match &args.by_names {
         Some(names) => Columns::by_names(names, FIELDS)?,
-        None => Columns::by_signs(args.format.as_deref().unwrap_or(usual), FIELDS)?,
+        None => Columns::by_codes(args.format.as_deref().unwrap_or(default_format), FIELDS)?,
     };
     let names = Names::new(&nodes);
-    let wanted = |node: &Node| {
+    let is_selected = |node: &Node| {
         let (short, long) = state(node);
         // `drain` is both those that are drained and those that are draining.
         let is_in =
@@ -163,15 +163,15 @@ fn lines(args: &Sinfo, nodes: Vec<Node>) -> Result<Vec<String>> {
         (args.partition.is_empty() || args.partition.iter().any(|one| one == partition(&node.group)))
             && (args.states.is_empty() || args.states.iter().any(is_in))
             && args.nodes.as_ref().is_none_or(|hosts| names.is_in(node.node_id, hosts))
-            && !(args.list_reasons && gets_jobs(node))
+            && !(args.list_reasons && is_schedulable(node))
     };
     let mut lines: BTreeMap<_, Vec<Named>> = BTreeMap::new();
-    for node in nodes.into_iter().filter(wanted) {
+    for node in nodes.into_iter().filter(is_selected) {
         let (apart, name) = (args.each.then_some(node.node_id), names.of(node.node_id));
-        let alone = [(node, name)];
+        let single = [(node, name)];
         let own: Vec<String> =
-            columns.fields().filter(|f| !SUMS.contains(f.sign)).map(|f| (f.text)(&alone)).collect();
-        lines.entry((apart, own)).or_default().extend(alone);
+            columns.fields().filter(|f| !AGGREGATES.contains(f.code)).map(|f| (f.text)(&single)).collect();
+        lines.entry((apart, own)).or_default().extend(single);
     }
     Ok(columns.lines(lines.values().map(Vec::as_slice), !args.noheader))
 }
@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_that_are_alike_share_a_line() {
+    fn equal_nodes_share_a_line() {
         let node = |(node_id, state, slots_used): (u32, &str, u32)| Node {
             node_id,
             host: format!("gpu{node_id:02}"),
@@ -195,20 +195,20 @@ mod tests {
         };
         let nodes =
             [(1, "ready", 0), (2, "ready", 0), (3, "ready", 3), (4, "cordoned", 0), (5, "lost", 0)].map(node);
-        let shown = |line: &str| lines(&Sinfo::parse_from(line.split(' ')), nodes.to_vec()).unwrap();
+        let output = |line: &str| lines(&Sinfo::parse_from(line.split(' ')), nodes.to_vec()).unwrap();
         assert_eq!(
-            shown("sinfo -t idle,MIXED"),
+            output("sinfo -t idle,MIXED"),
             [
                 "PARTITION AVAIL  TIMELIMIT  NODES  STATE NODELIST",
                 "default*     up   infinite      2   idle gpu[01-02]",
                 "default*     up   infinite      1    mix gpu03",
             ]
         );
-        assert_eq!(shown("sinfo -h -p default -o %F|%C|%G"), ["1/2/2/5|3/21/16/40|gpu:8"]);
-        assert_eq!(shown("sinfo -hR"), ["Not responding down*  gpu05", "fan            drain  gpu04"]);
-        assert_eq!(shown("sinfo -hN -n gpu[02-03] -O NodeList:6,GresUsed"), ["gpu02 gpu:0", "gpu03 gpu:3"]);
+        assert_eq!(output("sinfo -h -p default -o %F|%C|%G"), ["1/2/2/5|3/21/16/40|gpu:8"]);
+        assert_eq!(output("sinfo -hR"), ["Not responding down*  gpu05", "fan            drain  gpu04"]);
+        assert_eq!(output("sinfo -hN -n gpu[02-03] -O NodeList:6,GresUsed"), ["gpu02 gpu:0", "gpu03 gpu:3"]);
         assert_eq!(
-            ["sinfo -s", "sinfo -l", "sinfo -N", "sinfo -Nl"].map(|line| shown(line).len()),
+            ["sinfo -s", "sinfo -l", "sinfo -N", "sinfo -Nl"].map(|line| output(line).len()),
             [2, 5, 6, 6]
         );
     }

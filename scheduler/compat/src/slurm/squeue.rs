@@ -2,7 +2,7 @@
 
 use super::columns::{Columns, Field, legend};
 use super::hosts::Hosts;
-use super::jobs::{Filter, Ids, Shown, State, size};
+use super::jobs::{Filter, Ids, JobRow, State, size};
 use super::times::{date, span};
 use anyhow::Result;
 use clap::Parser;
@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-const USUAL: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
+const DEFAULT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
 const LONG: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R";
 const START: &str = "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R";
 
@@ -74,39 +74,41 @@ pub(super) struct Squeue {
     help: Option<bool>,
 }
 
-const FIELDS: &[Field<Shown>] = &[
-    Field::new('i', "JobArrayID", "JOBID", Shown::id),
+const FIELDS: &[Field<JobRow>] = &[
+    Field::new('i', "JobArrayID", "JOBID", JobRow::id),
     Field::new('A', "JobID", "JOBID", |s| s.job.job_id.to_string()),
     Field::new('F', "ArrayJobID", "ARRAY_JOB_ID", |s| s.job.array_job_id.unwrap_or(s.job.job_id).to_string()),
-    Field::new('K', "ArrayTaskID", "ARRAY_TASK_ID", |s| known(s.job.array_index.map(|_| s.array_numbers()))),
-    Field::new('P', "Partition", "PARTITION", Shown::partition),
+    Field::new('K', "ArrayTaskID", "ARRAY_TASK_ID", |s| {
+        or_not_available(s.job.array_index.map(|_| s.array_numbers()))
+    }),
+    Field::new('P', "Partition", "PARTITION", JobRow::partition),
     Field::new('j', "Name", "NAME", |s| s.spec.name.clone()),
     Field::new('u', "UserName", "USER", |s| s.spec.user.clone()),
     Field::new('U', "UserID", "UID", |s| s.spec.uid.to_string()),
     Field::new('t', "StateCompact", "ST", |s| s.state().to_owned()),
-    Field::new('T', "State", "STATE", Shown::long_state),
+    Field::new('T', "State", "STATE", JobRow::long_state),
     Field::new('M', "TimeUsed", "TIME", |s| span(s.seconds())),
     Field::new('l', "TimeLimit", "TIME_LIMIT", |s| limited(s.limit())),
-    Field::new('L', "TimeLeft", "TIME_LEFT", |s| limited(left(s))),
-    Field::new('V', "SubmitTime", "SUBMIT_TIME", |s| known(date(s.job.submitted_unix_ms))),
+    Field::new('L', "TimeLeft", "TIME_LEFT", |s| limited(seconds_left(s))),
+    Field::new('V', "SubmitTime", "SUBMIT_TIME", |s| or_not_available(date(s.job.submitted_unix_ms))),
     Field::new('S', "StartTime", "START_TIME", |s| {
-        known(date(s.started_unix_ms().max(s.spec.begin_unix_ms)))
+        or_not_available(date(s.started_unix_ms().max(s.spec.begin_unix_ms)))
     }),
-    Field::new('e', "EndTime", "END_TIME", |s| known(end(s).and_then(date))),
+    Field::new('e', "EndTime", "END_TIME", |s| or_not_available(end(s).and_then(date))),
     Field::new('D', "NumNodes", "NODES", node_count),
     Field::new('C', "NumCPUs", "CPUS", |s| s.cores().to_string()),
     Field::new('c', "MinCpus", "MIN_CPUS", |s| s.cores_per_node().to_string()),
     Field::new('m', "MinMemory", "MIN_MEMORY", |s| size(s.spec.memory_per_node_bytes)),
     Field::new('b', "tres-per-node", "TRES_PER_NODE", gpus),
-    Field::new('N', "NodeList", "NODELIST", Shown::host_list),
-    Field::new('B', "BatchHost", "EXEC_HOST", |s| known(s.first_host())),
+    Field::new('N', "NodeList", "NODELIST", JobRow::host_list),
+    Field::new('B', "BatchHost", "EXEC_HOST", |s| or_not_available(s.first_host())),
     Field::new('r', "Reason", "REASON", reason),
-    Field::new('R', "ReasonList", "NODELIST(REASON)", place_or_reason),
+    Field::new('R', "ReasonList", "NODELIST(REASON)", hosts_or_reason),
     Field::new('E', "Dependency", "DEPENDENCY", dependencies),
     Field::new('Q', "PriorityLong", "PRIORITY", |s| s.job.priority.to_string()),
     Field::new('p', "Priority", "PRIORITY", |s| s.job.priority.to_string()),
     Field::new('Z', "WorkDir", "WORK_DIR", |s| s.spec.working_directory.clone()),
-    // People have these in their aliases; there is no such thing here.
+    // Common in users' aliases, but always empty in Firefly.
     Field::new('a', "Account", "ACCOUNT", |_| NONE.to_owned()),
     Field::new('q', "QOS", "QOS", |_| NONE.to_owned()),
     Field::new('k', "Comment", "COMMENT", |_| NONE.to_owned()),
@@ -116,7 +118,7 @@ const FIELDS: &[Field<Shown>] = &[
 
 const NONE: &str = "(null)";
 
-fn known(text: Option<String>) -> String {
+fn or_not_available(text: Option<String>) -> String {
     text.unwrap_or_else(|| "N/A".to_owned())
 }
 
@@ -124,32 +126,32 @@ fn limited(seconds: Option<u64>) -> String {
     seconds.map_or_else(|| "UNLIMITED".to_owned(), span)
 }
 
-fn left(shown: &Shown) -> Option<u64> {
-    Some(shown.limit()?.saturating_sub(shown.seconds()))
+fn seconds_left(row: &JobRow) -> Option<u64> {
+    Some(row.limit()?.saturating_sub(row.seconds()))
 }
 
-/// When it ended, or will at the latest.
-fn end(shown: &Shown) -> Option<u64> {
-    if shown.state() != "R" {
-        return Some(shown.job.ended_unix_ms);
+/// The job's end time, or the latest possible one while it runs.
+fn end(row: &JobRow) -> Option<u64> {
+    if row.state() != "R" {
+        return Some(row.job.ended_unix_ms);
     }
-    left(shown)?.checked_mul(1_000)?.checked_add(scheduler_client::now_ms())
+    seconds_left(row)?.checked_mul(1_000)?.checked_add(scheduler_client::now_ms())
 }
 
 /// As in Slurm, a range while the job waits.
-fn node_count(shown: &Shown) -> String {
-    match shown.state() {
-        "PD" => Nodes::of(&shown.spec).to_string().replace(':', "-"),
-        _ => shown.nodes().to_string(),
+fn node_count(row: &JobRow) -> String {
+    match row.state() {
+        "PD" => Nodes::of(&row.spec).to_string().replace(':', "-"),
+        _ => row.nodes().to_string(),
     }
 }
 
-fn gpus(shown: &Shown) -> String {
-    known((shown.spec.gpus_per_node > 0).then(|| format!("gres:gpu:{}", shown.spec.gpus_per_node)))
+fn gpus(row: &JobRow) -> String {
+    or_not_available((row.spec.gpus_per_node > 0).then(|| format!("gres:gpu:{}", row.spec.gpus_per_node)))
 }
 
-fn reason(shown: &Shown) -> String {
-    match (shown.state(), shown.job.waits_for.as_str()) {
+fn reason(row: &JobRow) -> String {
+    match (row.state(), row.job.waits_for.as_str()) {
         ("PD", "") => "its turn",
         ("PD", reason) => reason,
         _ => "None",
@@ -157,31 +159,31 @@ fn reason(shown: &Shown) -> String {
     .to_owned()
 }
 
-fn place_or_reason(shown: &Shown) -> String {
-    if shown.state() == "PD" { format!("({})", reason(shown)) } else { shown.host_list() }
+fn hosts_or_reason(row: &JobRow) -> String {
+    if row.state() == "PD" { format!("({})", reason(row)) } else { row.host_list() }
 }
 
-fn dependencies(shown: &Shown) -> String {
+fn dependencies(row: &JobRow) -> String {
     let kind = |d: &Dependency| match d.any_end {
         true if d.failure => "afternotok",
         true => "afterany",
         false => "afterok",
     };
-    let all: Vec<String> = shown.spec.after.iter().map(|d| format!("{}:{}", kind(d), d.job_id)).collect();
+    let all: Vec<String> = row.spec.after.iter().map(|d| format!("{}:{}", kind(d), d.job_id)).collect();
     if all.is_empty() { NONE.to_owned() } else { all.join(",") }
 }
 
 pub(super) async fn squeue(args: Squeue, global: &Global) -> Result<ExitCode> {
-    let usual = if args.start {
+    let default_format = if args.start {
         START
     } else if args.long {
         LONG
     } else {
-        USUAL
+        DEFAULT
     };
     let columns = match &args.by_names {
         Some(names) => Columns::by_names(names, FIELDS)?,
-        None => Columns::by_signs(args.format.as_deref().unwrap_or(usual), FIELDS)?,
+        None => Columns::by_codes(args.format.as_deref().unwrap_or(default_format), FIELDS)?,
     };
     let filter = Filter {
         ids: args.jobs,
@@ -196,7 +198,7 @@ pub(super) async fn squeue(args: Squeue, global: &Global) -> Result<ExitCode> {
     let mut scheduler = global.open()?.scheduler().await?;
     loop {
         let jobs = filter.list(&mut scheduler).await?;
-        let mut jobs = if args.array { jobs } else { waiting_together(jobs) };
+        let mut jobs = if args.array { jobs } else { group_pending(jobs) };
         sort(&mut jobs, &args.sort)?;
         columns.lines(&jobs, !args.noheader).iter().for_each(|line| println!("{line}"));
         let Some(seconds) = args.iterate else { return Ok(ExitCode::SUCCESS) };
@@ -205,43 +207,43 @@ pub(super) async fn squeue(args: Squeue, global: &Global) -> Result<ExitCode> {
     }
 }
 
-/// The jobs of an array that wait share a line, and so do those that are held.
-fn waiting_together(jobs: Vec<Shown>) -> Vec<Shown> {
-    let (mut lines, mut places) = (Vec::<Shown>::new(), HashMap::new());
-    for shown in jobs {
-        let array = shown.job.array_job_id.filter(|_| shown.state() == "PD");
-        let place =
-            array.map_or(lines.len(), |id| *places.entry((id, shown.job.state)).or_insert(lines.len()));
-        match lines.get_mut(place) {
-            Some(line) => line.numbers.extend(shown.numbers),
-            None => lines.push(shown),
+/// Groups an array's pending jobs on one line, and its held jobs on another.
+fn group_pending(jobs: Vec<JobRow>) -> Vec<JobRow> {
+    let (mut lines, mut positions) = (Vec::<JobRow>::new(), HashMap::new());
+    for row in jobs {
+        let array = row.job.array_job_id.filter(|_| row.state() == "PD");
+        let position =
+            array.map_or(lines.len(), |id| *positions.entry((id, row.job.state)).or_insert(lines.len()));
+        match lines.get_mut(position) {
+            Some(line) => line.numbers.extend(row.numbers),
+            None => lines.push(row),
         }
     }
     lines
 }
 
-fn sort(jobs: &mut [Shown], keys: &[String]) -> Result<(), Usage> {
+fn sort(jobs: &mut [JobRow], keys: &[String]) -> Result<(), Usage> {
     // Sorting is stable, so the last key goes first.
     for key in keys.iter().rev() {
-        let sign = key.trim_start_matches(['+', '-']);
-        let field = FIELDS.iter().find(|field| sign.chars().eq([field.sign]));
+        let code = key.trim_start_matches(['+', '-']);
+        let field = FIELDS.iter().find(|field| code.chars().eq([field.code]));
         let field = field.ok_or_else(|| {
             Usage(format!("invalid --sort={key}: use a column's format code, such as i or -M"))
         })?;
-        let value = |shown: &Shown| {
-            let number = match field.sign {
-                'i' => i64::try_from(shown.job.job_id).ok(),
-                'M' => i64::try_from(shown.seconds()).ok(),
-                'l' => Some(shown.limit().and_then(|s| s.try_into().ok()).unwrap_or(i64::MAX)),
-                'L' => Some(left(shown).and_then(|s| s.try_into().ok()).unwrap_or(i64::MAX)),
-                'm' => i64::try_from(shown.spec.memory_per_node_bytes).ok(),
-                'D' => Some(shown.nodes().into()),
-                _ => (field.text)(shown).parse().ok(),
+        let value = |row: &JobRow| {
+            let number = match field.code {
+                'i' => i64::try_from(row.job.job_id).ok(),
+                'M' => i64::try_from(row.seconds()).ok(),
+                'l' => Some(row.limit().and_then(|s| s.try_into().ok()).unwrap_or(i64::MAX)),
+                'L' => Some(seconds_left(row).and_then(|s| s.try_into().ok()).unwrap_or(i64::MAX)),
+                'm' => i64::try_from(row.spec.memory_per_node_bytes).ok(),
+                'D' => Some(row.nodes().into()),
+                _ => (field.text)(row).parse().ok(),
             };
-            (number, (field.text)(shown))
+            (number, (field.text)(row))
         };
         if key.starts_with('-') {
-            jobs.sort_by_cached_key(|shown| std::cmp::Reverse(value(shown)));
+            jobs.sort_by_cached_key(|row| std::cmp::Reverse(value(row)));
         } else {
             jobs.sort_by_cached_key(value);
         }
@@ -256,7 +258,7 @@ mod tests {
     use firefly_proto::scheduler::{Job, JobSpec, JobState};
 
     #[test]
-    fn what_waits_of_an_array_is_one_line_and_numbers_sort_as_numbers() {
+    fn pending_array_jobs_share_a_line_and_numbers_sort_numerically() {
         let job = |job_id: u64, array_index: Option<u32>, state: JobState, nodes| {
             let spec = JobSpec { nodes, array_parallel: 2, time_limit_ms: 90_061_000, ..JobSpec::default() };
             let array_job_id = array_index.map(|_| 10);
@@ -268,9 +270,9 @@ mod tests {
                 spec: Some(spec),
                 ..Job::default()
             };
-            Shown::new(job, &Names::default())
+            JobRow::new(job, &Names::default())
         };
-        let mut jobs = waiting_together(vec![
+        let mut jobs = group_pending(vec![
             job(9, None, JobState::Pending, 12),
             job(10, Some(0), JobState::Running, 3),
             job(11, Some(1), JobState::Pending, 3),
@@ -278,11 +280,11 @@ mod tests {
             job(13, Some(3), JobState::Held, 3),
         ]);
         sort(&mut jobs, &["D".into(), "-i".into()]).unwrap();
-        let lines = Columns::by_signs("%i %t %D %l", FIELDS).unwrap().lines(&jobs, false);
+        let lines = Columns::by_codes("%i %t %D %l", FIELDS).unwrap().lines(&jobs, false);
         let expected =
             ["10_3 PD 3", "10_[1-2%2] PD 3", "10_0 R 3", "9 PD 12"].map(|line| format!("{line} 1-01:01:01"));
         assert_eq!(lines, expected);
         assert!(sort(&mut jobs, &["size".into()]).is_err());
-        assert!([USUAL, LONG, START].iter().all(|format| Columns::by_signs(format, FIELDS).is_ok()));
+        assert!([DEFAULT, LONG, START].iter().all(|format| Columns::by_codes(format, FIELDS).is_ok()));
     }
 }

@@ -1,6 +1,6 @@
 //! `sbatch` and `srun`.
 
-use super::options::Wishes;
+use super::options::JobOptions;
 use super::script::Script;
 use super::{all_nodes, parse};
 use anyhow::{Context as _, Result};
@@ -8,7 +8,10 @@ use clap::Parser;
 use firefly_agent::{STEPS, Step, Want};
 use firefly_context::{Context, Global, Usage, sentence};
 use firefly_proto::scheduler::{Dependency, JobSpec, ListJobsRequest};
-use scheduler_client::{Array, Manner, attend, is_final, is_given, is_own, next_change, plain, submit};
+use scheduler_client::{
+    Array, FollowOptions, has_input_to_forward, is_final, is_own, next_change, plain, submit,
+    submit_and_follow,
+};
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::io::IsTerminal;
@@ -24,7 +27,7 @@ use std::process::ExitCode;
 #[command(name = "sbatch")]
 pub(super) struct Sbatch {
     #[command(flatten)]
-    wishes: Wishes,
+    options: JobOptions,
     /// Submit a job array with these indices: 0-99, 0-99:4, 1,3,7; with %M, at most M run at a time
     #[arg(short = 'a', long)]
     array: Option<String>,
@@ -50,7 +53,7 @@ pub(super) struct Sbatch {
 #[command(name = "srun")]
 pub(super) struct Srun {
     #[command(flatten)]
-    wishes: Wishes,
+    options: JobOptions,
     /// Connect task 0 to this terminal
     #[arg(long)]
     pty: bool,
@@ -98,7 +101,7 @@ pub(super) async fn sbatch(arguments: Vec<OsString>, global: &Global) -> Result<
             BatchScript { name: "sbatch".into(), ..BatchScript::read("/dev/stdin", &[], &line)? }
         }
     };
-    batch.args.wishes.ignored.tell("sbatch");
+    batch.args.options.ignored.warn("sbatch");
     let context = global.open()?;
     let mut spec = batch.spec(&context).await?;
     let args = batch.args;
@@ -124,28 +127,30 @@ pub(super) async fn sbatch(arguments: Vec<OsString>, global: &Global) -> Result<
 
 /// A batch script with the options in it.
 pub struct BatchScript {
-    /// Of the job, unless an option says another.
+    /// The default job name.
     name: String,
     command: Vec<String>,
     args: Box<Sbatch>,
 }
 
 impl BatchScript {
-    /// `line`: what `sbatch` was given, which ends with the script. Its options come last, and so count.
+    /// `line` is the command line of `sbatch`, which ends with the script. Its options are parsed last, so they win.
     fn read(path: &str, arguments: &[String], line: &[OsString]) -> Result<Self> {
-        let Script { options, command } = Script::read(&PathBuf::from(path), arguments)?;
-        let own = ["sbatch".to_owned()].into_iter().chain(options).map(OsString::from);
-        let wrong = |what: &str| Usage(format!("{path}: in its #SBATCH lines: {}", what.trim_end()));
+        let Script { options: directives, command } = Script::read(&PathBuf::from(path), arguments)?;
+        let own = ["sbatch".to_owned()].into_iter().chain(directives).map(OsString::from);
+        let invalid = |what: &str| Usage(format!("{path}: in its #SBATCH lines: {}", what.trim_end()));
         let args: Sbatch =
-            parse(own.chain(line.iter().cloned())).map_err(|e| wrong(&e.render().to_string()))?;
-        // All behind such a word would be taken for arguments of a script.
+            parse(own.chain(line.iter().cloned())).map_err(|e| invalid(&e.render().to_string()))?;
+        // Everything after such a word would be treated as the script's arguments.
         if let Some(word) = args.script.first().filter(|_| args.script.len() > arguments.len() + 1) {
-            return Err(wrong(&format!("{word:?} is not an option; a value with spaces needs quotes")).into());
+            return Err(
+                invalid(&format!("{word:?} is not an option; a value with spaces needs quotes")).into()
+            );
         }
         Ok(Self { name: path.rsplit('/').next().unwrap_or(path).to_owned(), command, args: Box::new(args) })
     }
 
-    /// The script that a command line begins with, if that is one for Slurm.
+    /// Parses the command's first word as a batch script, if it has `#SBATCH` lines.
     pub fn find(command: &[String]) -> Result<Option<Self>> {
         let Some((path, arguments)) = command.split_first() else { return Ok(None) };
         if !super::script::is_for_slurm(&PathBuf::from(path)) {
@@ -153,13 +158,14 @@ impl BatchScript {
         }
         let line: Vec<OsString> = command.iter().map(OsString::from).collect();
         let found = Self::read(path, arguments, &line)?;
-        found.args.wishes.ignored.tell("ff");
+        found.args.options.ignored.warn("ff");
         Ok(Some(found))
     }
 
-    /// The job that it asks for.
+    /// Builds the job specification.
     pub async fn spec(&self, context: &Context) -> Result<JobSpec> {
-        let mut spec = wanted(context, &self.args.wishes, self.command.clone(), Some(&self.name)).await?;
+        let mut spec =
+            build_spec(context, &self.args.options, self.command.clone(), Some(&self.name)).await?;
         spec.batch = true;
         if let Some(text) = &self.args.array {
             array(text).map_err(Usage)?.apply(&mut spec);
@@ -169,22 +175,22 @@ impl BatchScript {
     }
 }
 
-/// Here a bare number is the number of one job, not how many there are.
+/// In Slurm, a bare number is one index, not a count.
 fn array(text: &str) -> Result<Array, String> {
-    let (numbers, most) =
-        text.split_once('%').map_or((text, String::new()), |(n, most)| (n, format!("%{most}")));
+    let (numbers, limit) =
+        text.split_once('%').map_or((text, String::new()), |(n, limit)| (n, format!("%{limit}")));
     let last = if numbers.parse::<u32>().is_ok() { format!("-{numbers}") } else { String::new() };
-    format!("{numbers}{last}{most}").parse()
+    format!("{numbers}{last}{limit}").parse()
 }
 
 pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
     if args.jobid.is_some() && args.jobid != std::env::var("SLURM_JOB_ID").ok() {
         return Err(Usage("--jobid: only a job's own batch script can start steps in it".into()).into());
     }
-    args.wishes.ignored.0.extend(args.wait.as_ref().map(|_| "wait"));
+    args.options.ignored.0.extend(args.wait.as_ref().map(|_| "wait"));
     let is_in_script = std::env::var_os(STEPS).is_some();
-    args.wishes.ignored.0.extend(args.wishes.signal.filter(|_| is_in_script).map(|_| "signal"));
-    args.wishes.ignored.tell("srun");
+    args.options.ignored.0.extend(args.options.signal.filter(|_| is_in_script).map(|_| "signal"));
+    args.options.ignored.warn("srun");
     if is_in_script {
         let step = in_script(&args)?;
         let code = firefly_agent::run_step(step).await.map_err(|e| match e.kind() {
@@ -199,12 +205,12 @@ pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
         return step(&args, rank, ranks);
     }
     let context = global.open()?;
-    let spec = wanted(&context, &args.wishes, args.command, None).await?;
-    let manner = Manner { json: false, quiet: true, prefix: args.label, pty: args.pty };
-    attend(&context, spec, manner).await
+    let spec = build_spec(&context, &args.options, args.command, None).await?;
+    let follow_options = FollowOptions { json: false, quiet: true, prefix: args.label, pty: args.pty };
+    submit_and_follow(&context, spec, follow_options).await
 }
 
-/// The command for processes of the job whose script calls us.
+/// The job step for an `srun` in a batch script.
 fn in_script(args: &Srun) -> Result<Step> {
     let hosts = std::env::var("SLURM_JOB_NODELIST").unwrap_or_default();
     let numbers = |names: &[String]| {
@@ -220,23 +226,23 @@ fn in_script(args: &Srun) -> Result<Step> {
         }
         Ok(all)
     };
-    let wishes = &args.wishes;
+    let options = &args.options;
     let want = Want {
-        tasks: wishes.ntasks,
-        nodes: wishes.nodes()?,
-        tasks_per_node: wishes.ntasks_per_node,
-        only: numbers(&wishes.nodelist.0)?,
-        without: numbers(&wishes.exclude.0)?,
+        tasks: options.ntasks,
+        nodes: options.nodes()?,
+        tasks_per_node: options.ntasks_per_node,
+        only: numbers(&options.nodelist.0)?,
+        without: numbers(&options.exclude.0)?,
         overlap: args.overlap,
     };
-    // What belongs to the job goes along in any case.
+    // The job's own variables are always passed on.
     let mut env: HashMap<String, String> = std::env::vars().filter(|(name, _)| is_own(name)).collect();
-    env.extend(environment(&wishes.export)?);
+    env.extend(environment(&options.export)?);
     if let Ok(path) = std::env::var("PATH") {
         env.entry("PATH".to_owned()).or_insert(path);
     }
     let here = std::env::current_dir().context("cannot read the current directory")?;
-    let directory = wishes.chdir.as_ref().map_or(here.clone(), |dir| here.join(dir));
+    let directory = options.chdir.as_ref().map_or(here.clone(), |dir| here.join(dir));
     Ok(Step {
         command: args.command.clone(),
         directory: directory.display().to_string(),
@@ -244,25 +250,25 @@ fn in_script(args: &Srun) -> Result<Step> {
         want,
         label: args.label,
         kill_on_bad_exit: args.kill_on_bad_exit > 0 && !args.zero,
-        input: is_given(false),
-        output: wishes.output.clone(),
-        error: wishes.error.clone(),
+        input: has_input_to_forward(false),
+        output: options.output.clone(),
+        error: options.error.clone(),
     })
 }
 
-/// We are one of a job's processes: the command takes our place.
+/// Runs `srun` inside a rank, by replacing this process with the command.
 fn step(args: &Srun, rank: u32, ranks: u32) -> Result<ExitCode> {
-    let wanted = args.wishes.ntasks.unwrap_or(ranks);
-    if wanted > ranks {
-        return Err(Usage(format!("cannot run {wanted} tasks: the job has only {ranks}")).into());
+    let tasks = args.options.ntasks.unwrap_or(ranks);
+    if tasks > ranks {
+        return Err(Usage(format!("cannot run {tasks} tasks: the job has only {ranks}")).into());
     }
-    if rank >= wanted {
+    if rank >= tasks {
         return Ok(ExitCode::SUCCESS);
     }
     let (program, arguments) = args.command.split_first().context("missing command to run")?;
     let mut command = std::process::Command::new(program);
-    if let Some(folder) = &args.wishes.chdir {
-        command.current_dir(folder);
+    if let Some(dir) = &args.options.chdir {
+        command.current_dir(dir);
     }
     let node = std::env::var("SLURM_NODEID").ok().and_then(|n| n.parse().ok()).unwrap_or(0);
     let file = |pattern: &Option<String>| {
@@ -272,28 +278,28 @@ fn step(args: &Srun, rank: u32, ranks: u32) -> Result<ExitCode> {
             std::fs::File::create(&path).with_context(|| format!("cannot write to {}", path.display()))?;
         Ok::<_, anyhow::Error>(Some(file))
     };
-    if let Some(output) = file(&args.wishes.output)? {
+    if let Some(output) = file(&args.options.output)? {
         command.stderr(output.try_clone()?).stdout(output);
     }
-    if let Some(errors) = file(&args.wishes.error)? {
+    if let Some(errors) = file(&args.options.error)? {
         command.stderr(errors);
     }
     Err(command.args(arguments).exec()).with_context(|| format!("cannot run {program}"))
 }
 
-/// `name`: of the job, unless the wishes say another; without one, the program's.
-async fn wanted(
+/// `name` is the default job name. Without it, the default is the program's name.
+async fn build_spec(
     context: &Context,
-    wishes: &Wishes,
+    options: &JobOptions,
     command: Vec<String>,
     name: Option<&str>,
 ) -> Result<JobSpec> {
-    let mut spec = plain(command, wishes.chdir.as_ref().map(PathBuf::from))?;
+    let mut spec = plain(command, options.chdir.as_ref().map(PathBuf::from))?;
     spec.name = name.map_or(spec.name, str::to_owned);
-    spec.env = environment(&wishes.export)?;
+    spec.env = environment(&options.export)?;
     let mut scheduler = context.scheduler().await?;
-    wishes.apply(&mut spec, &all_nodes(&mut scheduler).await?)?;
-    if wishes.is_singleton() {
+    options.apply(&mut spec, &all_nodes(&mut scheduler).await?)?;
+    if options.is_singleton() {
         let request =
             ListJobsRequest { all: false, user: spec.user.clone(), arrays: true, brief: true, own: true };
         let own = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
@@ -309,7 +315,7 @@ async fn wanted(
     Ok(spec)
 }
 
-/// What `--export` sends: everything unless told otherwise, as Slurm does; never what belongs to another job.
+/// The variables that `--export` selects. As in Slurm, the default is all of them, except those of an enclosing job.
 fn environment(export: &str) -> Result<HashMap<String, String>> {
     let mut env = HashMap::new();
     for item in export.split(',').filter(|item| !item.is_empty()) {

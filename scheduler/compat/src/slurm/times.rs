@@ -1,39 +1,39 @@
-//! Times as Slurm reads and writes them: by the clock of this machine.
+//! Slurm's time formats, in this machine's time zone.
 
 use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, ZonedDateTime};
 
-/// Milliseconds since 1970 of the moment at which a job may begin. A time of day that is over is tomorrow's.
+/// Parses a start time into milliseconds since 1970. A time of day that has passed means tomorrow.
 pub(super) fn next(text: &str) -> Result<u64, String> {
-    moment(text, &ZonedDateTime::now(), true)
+    parse_time(text, &ZonedDateTime::now(), true)
 }
 
-/// The same for a look back: a time of day is today's.
+/// Parses a time in a query. A time of day means today.
 pub(super) fn past(text: &str) -> Result<u64, String> {
-    moment(text, &ZonedDateTime::now(), false)
+    parse_time(text, &ZonedDateTime::now(), false)
 }
 
-fn moment(text: &str, now: &ZonedDateTime, ahead: bool) -> Result<u64, String> {
+fn parse_time(text: &str, now: &ZonedDateTime, ahead: bool) -> Result<u64, String> {
     let word = text.to_ascii_lowercase();
     let found = match word.strip_prefix("now") {
-        Some(distance) => {
-            seconds(distance).and_then(|s| now.timestamp().checked_add(SignedDuration::from_secs(s)).ok())
+        Some(offset) => {
+            seconds(offset).and_then(|s| now.timestamp().checked_add(SignedDuration::from_secs(s)).ok())
         }
-        None => on_the_wall(&word, now, ahead).and_then(|at| now.time_zone().to_timestamp(at).ok()),
+        None => local_time(&word, now, ahead).and_then(|at| now.time_zone().to_timestamp(at).ok()),
     };
     let found =
         found.ok_or("expected a time such as 2026-12-31, 2026-12-31T18:00, 18:00, today, tomorrow, now+2hours or now-7days")?;
     Ok(u64::try_from(found.as_millisecond()).unwrap_or(0))
 }
 
-/// Of `+90`, `-2days` and the like.
-fn seconds(distance: &str) -> Option<i64> {
-    if distance.is_empty() {
+/// Parses an offset such as `+90` or `-2days` into seconds.
+fn seconds(offset: &str) -> Option<i64> {
+    if offset.is_empty() {
         return Some(0);
     }
-    let number = distance.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit = match distance[number.len()..].trim_end_matches('s') {
+    let number = offset.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    let unit = match offset[number.len()..].trim_end_matches('s') {
         "" | "second" => 1,
         "minute" => 60,
         "hour" => 3_600,
@@ -44,7 +44,7 @@ fn seconds(distance: &str) -> Option<i64> {
     number.parse::<i64>().ok().filter(|_| number.starts_with(['+', '-']))?.checked_mul(unit)
 }
 
-fn on_the_wall(word: &str, now: &ZonedDateTime, ahead: bool) -> Option<DateTime> {
+fn local_time(word: &str, now: &ZonedDateTime, ahead: bool) -> Option<DateTime> {
     let time = |text: &str| {
         ["%H:%M:%S", "%H:%M", "%I:%M%P", "%I%P"].iter().find_map(|f| Time::strptime(f, text).ok())
     };
@@ -71,10 +71,10 @@ fn on_the_wall(word: &str, now: &ZonedDateTime, ahead: bool) -> Option<DateTime>
     Some(day.to_datetime(time))
 }
 
-/// `2026-12-31T18:00:00`; `None` for 0, which stands for a moment that has not come.
+/// Formats a time as `2026-12-31T18:00:00`. `None` for 0, which means that the event has not happened.
 pub(super) fn date(unix_ms: u64) -> Option<String> {
-    let moment = Timestamp::from_millisecond(i64::try_from(unix_ms).ok().filter(|ms| *ms > 0)?).ok()?;
-    Some(TimeZone::system().to_datetime(moment).strftime("%Y-%m-%dT%H:%M:%S").to_string())
+    let timestamp = Timestamp::from_millisecond(i64::try_from(unix_ms).ok().filter(|ms| *ms > 0)?).ok()?;
+    Some(TimeZone::system().to_datetime(timestamp).strftime("%Y-%m-%dT%H:%M:%S").to_string())
 }
 
 /// `5:03`, `1:00:00`, `2-00:00:00`.
@@ -103,9 +103,9 @@ mod tests {
     }
 
     #[test]
-    fn moments_are_those_of_the_clock_on_the_wall() {
+    fn times_are_parsed_in_the_local_time_zone() {
         let minutes = |text: &str, ahead| {
-            let at = i64::try_from(moment(text, &now(), ahead)?).unwrap();
+            let at = i64::try_from(parse_time(text, &now(), ahead)?).unwrap();
             Ok::<_, String>((at - now().timestamp().as_millisecond()) / 60_000)
         };
         for (text, ahead, back) in [
@@ -124,10 +124,10 @@ mod tests {
         ] {
             assert_eq!((minutes(text, true), minutes(text, false)), (Ok(ahead), Ok(back)), "{text}");
         }
-        for wrong in
+        for invalid in
             ["", "soon", "now5", "now+", "now+1year", "2026-02-30", "25:00", "now+9223372036854775807weeks"]
         {
-            assert!(minutes(wrong, true).is_err(), "{wrong}");
+            assert!(minutes(invalid, true).is_err(), "{invalid}");
         }
         assert_eq!(
             [span(5), span(3_600), span(90_061), full_span(5)],
@@ -137,8 +137,8 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_text_brings_the_reader_down(text in "(now)?[0-9:/+tTpmé-]{0,24}") {
-            let _ = moment(&text, &now(), true);
+        fn the_parser_never_panics(text in "(now)?[0-9:/+tTpmé-]{0,24}") {
+            let _ = parse_time(&text, &now(), true);
         }
     }
 }

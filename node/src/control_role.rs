@@ -1,4 +1,4 @@
-//! A role that can be one of several: its store, when it serves, and how others find it.
+//! A control plane role, replicated or not: its store, leadership and service discovery.
 
 use crate::claim;
 use anyhow::{Context as _, Result};
@@ -15,21 +15,21 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// What waits for a role's end.
-pub(crate) type Ending = futures::future::BoxFuture<'static, Result<()>>;
+/// A future that completes when a role stops.
+pub(crate) type RoleTask = futures::future::BoxFuture<'static, Result<()>>;
 
-/// A role that can be one of several, as the others and its clients see it.
+/// A control plane role's identity, as seen by other members and by clients.
 #[derive(Clone)]
-pub(crate) struct Place {
+pub(crate) struct ControlRole {
     role: &'static str,
     pub(crate) member: Option<MemberSettings>,
-    /// Where the role answers while it leads.
+    /// The address at which the role serves while it is the leader.
     server: String,
     cluster: ClusterId,
     secret: ClusterSecret,
 }
 
-impl Place {
+impl ControlRole {
     pub(crate) fn new(
         role: &'static str,
         listen: SocketAddr,
@@ -37,10 +37,11 @@ impl Place {
         member: Option<MemberSettings>,
         (cluster, secret): (ClusterId, &ClusterSecret),
     ) -> Self {
-        // One that listens on every interface is on the machine that the other members dial.
-        let beside = member.as_ref().map(|m| m.advertise.clone().unwrap_or_else(|| m.listen.to_string()));
-        let beside = || Some(format!("{}:{}", beside.as_ref()?.rsplit_once(':')?.0, listen.port()));
-        let server = own_address(listen, advertise, &[]).or_else(beside).unwrap_or_default();
+        // A wildcard listen address is not routable, so use the host that the other members connect to.
+        let member_host =
+            member.as_ref().map(|m| m.advertise.clone().unwrap_or_else(|| m.listen.to_string()));
+        let member_host = || Some(format!("{}:{}", member_host.as_ref()?.rsplit_once(':')?.0, listen.port()));
+        let server = own_address(listen, advertise, &[]).or_else(member_host).unwrap_or_default();
         Self { role, member, server, cluster, secret: secret.clone() }
     }
 
@@ -48,7 +49,8 @@ impl Place {
         self.member.as_ref().map_or(1, |member| member.id)
     }
 
-    /// Opens the role's store, as a member of its group if it has one. `files`: a folder that goes with the store.
+    /// Opens the role's store, as a member of its group if it is replicated. The `files` directory is replicated with
+    /// the store.
     pub(crate) async fn open(
         &self,
         dir: &Path,
@@ -61,20 +63,20 @@ impl Place {
             let (server, secret) = (&self.server, &self.secret);
             firefly_group::open(dir, files, options, member, server, secret, stop).await?
         } else {
-            let folder = dir.to_owned();
-            let opened = tokio::task::spawn_blocking(move || Store::open(&folder, options)).await?;
+            let path = dir.to_owned();
+            let opened = tokio::task::spawn_blocking(move || Store::open(&path, options)).await?;
             opened.with_context(|| format!("cannot open the store {}", dir.display()))?
         };
         claim::claim(dir, self.cluster);
-        self.tell_of(&store);
+        self.register_metrics(&store);
         Ok(store)
     }
 
-    /// Has metrics and `/readyz` tell of the store, and so of the role.
-    fn tell_of(&self, store: &Arc<Store>) {
-        let (told, stands, role) = (Arc::downgrade(store), Arc::downgrade(store), self.role);
-        let tells = firefly_metrics::register_collector(move || {
-            let store = told.upgrade();
+    /// Registers the store's metrics and the role's `/readyz` status.
+    fn register_metrics(&self, store: &Arc<Store>) {
+        let (sampled, observed, role) = (Arc::downgrade(store), Arc::downgrade(store), self.role);
+        let collector = firefly_metrics::register_collector(move || {
+            let store = sampled.upgrade();
             async move {
                 match store {
                     Some(store) => store.samples(role).await,
@@ -82,20 +84,20 @@ impl Place {
                 }
             }
         });
-        tells.keep_forever();
-        let is_one_of_several = self.member.is_some();
-        let stands = firefly_metrics::register_readiness(role, move || match stands.upgrade() {
+        collector.keep_forever();
+        let is_replicated = self.member.is_some();
+        let readiness = firefly_metrics::register_readiness(role, move || match observed.upgrade() {
             None => Readiness::Waits("it has stopped".into()),
-            Some(store) if store.leads() && is_one_of_several => Readiness::Leads,
+            Some(store) if store.leads() && is_replicated => Readiness::Leads,
             Some(store) if store.leads() => Readiness::Serves,
             Some(store) if store.has_leader() => Readiness::StandsBy,
             Some(_) => Readiness::Waits("no leader; a majority of the members must be running".into()),
         });
-        stands.keep_forever();
+        readiness.keep_forever();
     }
 
-    /// Shows the role in a site's etcd. `settings`: what became of those that stand there.
-    pub(crate) fn show(
+    /// Registers the role in etcd. `settings` reports whether the settings from etcd were applied.
+    pub(crate) fn register_in_etcd(
         &self,
         site: &Site,
         store: &Store,
@@ -112,7 +114,7 @@ impl Place {
         tokio::spawn(announce(site.clone(), server, store.leading(), settings, stop.clone()));
     }
 
-    /// What tells clients where the role can answer.
+    /// The service directory through which clients find the role's servers.
     pub(crate) fn directory(&self, store: &Arc<Store>) -> Arc<dyn Directory> {
         let own = Server { id: self.id(), address: self.server.clone() };
         match self.member {
@@ -122,17 +124,17 @@ impl Place {
     }
 }
 
-/// Has one of several serve whenever its store leads. `files`: a folder that goes with the store.
-pub(crate) fn when_it_leads<F: Future<Output = Result<()>> + Send + 'static>(
+/// Runs `serve` whenever this member is the leader. The `files` directory is replicated with the store.
+pub(crate) fn serve_while_leader<F: Future<Output = Result<()>> + Send + 'static>(
     store: Arc<Store>,
     files: Option<PathBuf>,
-    place: &Place,
+    role: &ControlRole,
     stop: &CancellationToken,
     serve: impl FnMut(Arc<Store>, CancellationToken) -> F + Send + 'static,
-) -> Ending {
-    let (stop, secret) = (stop.clone(), place.secret.clone());
+) -> RoleTask {
+    let (stop, secret) = (stop.clone(), role.secret.clone());
     Box::pin(async move {
-        let files = files.as_deref().map(|folder| (folder, &secret));
+        let files = files.as_deref().map(|path| (path, &secret));
         let ended = firefly_group::serve_while_leader(store.clone(), stop, files, serve).await;
         // Closing writes a checkpoint, which blocks.
         tokio::task::spawn_blocking(move || drop(store)).await?;
