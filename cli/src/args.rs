@@ -105,7 +105,7 @@ pub enum Command {
 
 impl Command {
     /// Whether the command has no effect besides its output.
-    pub fn only_shows(&self) -> bool {
+    pub fn is_read_only(&self) -> bool {
         use fs::{FsCommand, NodeCommand, TargetCommand};
         use job::JobCommand;
         match self {

@@ -73,8 +73,8 @@ fn main() -> ExitCode {
         };
         json = cli.global.json;
         let cli = Cli { global: cli.global.or_from_environment(), ..cli };
-        if cli.command.only_shows() {
-            out::only_shows();
+        if cli.command.is_read_only() {
+            out::set_read_only();
         }
         dispatch(cli)
     };

@@ -8,7 +8,7 @@ use std::time::Duration;
 pub(crate) const POINTS: usize = 24;
 
 /// A sparkline scaled from zero to `max` or its highest point, with the newest point last.
-pub(crate) fn curve(points: &[f64], max: Option<f64>) -> String {
+pub(crate) fn sparkline(points: &[f64], max: Option<f64>) -> String {
     let max = max.unwrap_or(0.0).max(points.iter().copied().fold(0.0, f64::max));
     let level =
         |point: &f64| if max > 0.0 { (point / max * 7.0).round().clamp(0.0, 7.0) as usize } else { 0 };
@@ -41,7 +41,7 @@ impl Screen {
     }
 
     /// Waits until the next frame is due. Returns `false` after Ctrl-C.
-    pub(crate) async fn waits(&self, time: Duration) -> bool {
+    pub(crate) async fn wait(&self, time: Duration) -> bool {
         tokio::select! {
             () = tokio::time::sleep(time) => true,
             _ = tokio::signal::ctrl_c() => false,
@@ -60,11 +60,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_curve_is_drawn_to_scale() {
-        assert_eq!(curve(&[0.0, 50.0, 100.0], None), "▁▅█");
-        assert_eq!(curve(&[0.0, 50.0], Some(100.0)), "▁▅");
-        assert_eq!(curve(&[0.0, 0.0], None), "▁▁");
-        assert_eq!(curve(&[], None), "");
+    fn a_sparkline_is_drawn_to_scale() {
+        assert_eq!(sparkline(&[0.0, 50.0, 100.0], None), "▁▅█");
+        assert_eq!(sparkline(&[0.0, 50.0], Some(100.0)), "▁▅");
+        assert_eq!(sparkline(&[0.0, 0.0], None), "▁▁");
+        assert_eq!(sparkline(&[], None), "");
         let mut points = Vec::new();
         (0..100).for_each(|n| push(&mut points, f64::from(n)));
         assert_eq!((points.len(), points[POINTS - 1]), (POINTS, 99.0));

@@ -9,7 +9,7 @@ static IS_READ_ONLY: AtomicBool = AtomicBool::new(false);
 static HAS_REPORTED_ERROR: AtomicBool = AtomicBool::new(false);
 
 /// Marks the command as read-only, so that it exits when its output is closed.
-pub fn only_shows() {
+pub fn set_read_only() {
     IS_READ_ONLY.store(true, Ordering::Relaxed);
 }
 
@@ -30,14 +30,14 @@ impl Write for Out {
 }
 
 fn on_write_error(error: &io::Error) {
-    let only_shows = IS_READ_ONLY.load(Ordering::Relaxed);
+    let is_read_only = IS_READ_ONLY.load(Ordering::Relaxed);
     if error.kind() == ErrorKind::BrokenPipe {
-        if only_shows {
+        if is_read_only {
             exit_with_sigpipe();
         }
-    } else if only_shows || !HAS_REPORTED_ERROR.swap(true, Ordering::Relaxed) {
+    } else if is_read_only || !HAS_REPORTED_ERROR.swap(true, Ordering::Relaxed) {
         firefly_types::eprintln!("ff: cannot write to standard output: {error}");
-        if only_shows {
+        if is_read_only {
             std::process::exit(1);
         }
     }

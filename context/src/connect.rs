@@ -35,7 +35,7 @@ impl Context {
 
     /// The fs3 manager, for any of its services.
     pub async fn manager_link(&self) -> Result<Link> {
-        self.only_members()?;
+        self.require_secret()?;
         self.link("fs3 manager", &self.cluster.manager).await
     }
 

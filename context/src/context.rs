@@ -71,10 +71,10 @@ pub struct Context {
     pub json: bool,
     /// Addresses.
     pub cluster: ClusterDescription,
-    /// Membership. Of a person who is no member, one that opens nothing.
+    /// The cluster secret. With a token, a random value that grants no access.
     pub secret: ClusterSecret,
-    /// Commands show a person's token in place of the secret.
-    pub is_person: bool,
+    /// Whether commands authenticate with a user token instead of the secret.
+    pub has_token: bool,
 }
 
 /// Names the state folder, for commands and for those that a job runs.
@@ -127,8 +127,8 @@ impl Global {
     }
 }
 
-/// What to do for who may not read a cluster's files.
-pub(crate) const LET_IN: &str =
+/// The next step for a user who cannot read the cluster's files.
+pub(crate) const ACCESS_HINT: &str =
     "ask the cluster's administrator for access or a token (see docs/security.md)";
 
 /// What to say to who can change it, if every user of this machine can read a secret.
@@ -148,8 +148,8 @@ pub fn open_to_all(secret: &Path) -> Option<String> {
 impl Context {
     /// Opens the cluster described in `state`.
     pub fn open(state: &Path, json: bool) -> Result<Context> {
-        if let Some(person) = crate::person::open(state, json)? {
-            return Ok(person);
+        if let Some(context) = crate::token::open(state, json)? {
+            return Ok(context);
         }
         let description = state.join("cluster.toml");
         match description.try_exists() {
@@ -157,7 +157,7 @@ impl Context {
             Ok(false) => {
                 bail!("no cluster in {}: start one with `ff up`, or point --state at one", state.display())
             }
-            Err(error) => bail!("cannot read {}: {error}; {LET_IN}", description.display()),
+            Err(error) => bail!("cannot read {}: {error}; {ACCESS_HINT}", description.display()),
         }
         let cluster: ClusterDescription = firefly_types::config::load(&description)?;
         let site =
@@ -170,7 +170,7 @@ impl Context {
         if let Err(error) = std::fs::File::open(&path)
             && error.kind() == ErrorKind::PermissionDenied
         {
-            bail!("cannot read {}: {error}; {LET_IN}", path.display());
+            bail!("cannot read {}: {error}; {ACCESS_HINT}", path.display());
         }
         let secret = ClusterSecret::load(&path)?;
         static ONCE: Once = Once::new();
@@ -183,15 +183,15 @@ impl Context {
         if cluster.net.tls {
             firefly_control::encrypt_always();
         }
-        Ok(Context { state: state.to_owned(), json, cluster, secret, is_person: false })
+        Ok(Context { state: state.to_owned(), json, cluster, secret, has_token: false })
     }
 
-    /// Refuses what a person's token is not for.
-    pub fn only_members(&self) -> Result<()> {
-        if self.is_person {
+    /// Fails if the user has only a token.
+    pub fn require_secret(&self) -> Result<()> {
+        if self.has_token {
             bail!(
                 "permission denied: this command requires the cluster secret, and a user token only covers \
-                 jobs and nodes; {LET_IN}"
+                 jobs and nodes; {ACCESS_HINT}"
             );
         }
         Ok(())
@@ -206,7 +206,7 @@ impl Context {
 
     /// Who we are on the data path.
     pub fn identity(&self, name: &str) -> Result<firefly_net::Identity> {
-        self.only_members()?;
+        self.require_secret()?;
         let cluster: ClusterId = self.cluster.cluster_id.parse().context("cluster.toml: cluster_id")?;
         Ok(firefly_net::Identity { cluster, secret: self.secret.clone(), name: name.to_owned() })
     }

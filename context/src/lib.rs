@@ -9,14 +9,14 @@ extern crate firefly_console;
 mod connect;
 mod context;
 pub mod etcd;
-mod person;
 pub mod process;
 mod state;
+mod token;
 
 pub use connect::{Authenticated, Operator, routing, sentence};
 pub use context::{
     ClusterDescription, Context, Global, SOURCE_PREFIX, STATE_VARIABLE, Usage, caller, is_default,
     open_to_all,
 };
-pub use person::{SCHEDULER_VARIABLE, TOKEN_VARIABLE};
 pub use state::{Origin, StateDir, metrics_beside};
+pub use token::{SCHEDULER_VARIABLE, TOKEN_VARIABLE};

@@ -78,7 +78,7 @@ async fn await_answers(context: &Context) {
 /// Runs `ff status`.
 pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
     let context = global.open()?;
-    context.only_members()?;
+    context.require_secret()?;
     if args.wait {
         await_whole(&context).await;
         await_answers(&context).await;

@@ -19,7 +19,7 @@ pub enum UpgradeCommand {
 }
 
 /// Whether a rollback to the previous release is possible.
-pub(crate) fn may_go_back(table: &RoutingTable) -> bool {
+pub(crate) fn is_rollback_possible(table: &RoutingTable) -> bool {
     table.format_version < format::NEWEST
 }
 
@@ -38,7 +38,7 @@ pub async fn run(command: UpgradeCommand, global: &Global) -> Result<()> {
     match command {
         UpgradeCommand::Status => {
             let table = routing(&mut context.manager().await?).await?;
-            let (can_roll_back, old) = (may_go_back(&table), old_servers(&table));
+            let (can_roll_back, old) = (is_rollback_possible(&table), old_servers(&table));
             if global.json {
                 println!("{}", json!({ "may_go_back": can_roll_back, "old_servers": old }));
             } else if can_roll_back {

@@ -107,7 +107,7 @@ pub async fn submit(context: &Context, mut spec: JobSpec) -> Result<JobId> {
     let mut scheduler = context.scheduler().await?;
     // Jobs that this job submits go to the same cluster.
     let state = context.state.display().to_string();
-    if !context.is_person {
+    if !context.has_token {
         spec.env.entry(STATE_VARIABLE.to_owned()).or_insert(state);
     }
     let request =

@@ -3,7 +3,7 @@
 use super::cluster::role_name;
 use super::mounting::my_mounts;
 use super::print;
-use crate::watch::{Screen, curve, push};
+use crate::watch::{Screen, push, sparkline};
 use anyhow::{Result, bail};
 use firefly_console::table::table;
 use firefly_context::{Global, sentence};
@@ -107,11 +107,11 @@ fn throughput(bytes: f64) -> String {
 /// Runs `ff fs stats --watch`.
 pub(super) async fn watch(only: Option<&Path>, interval: Duration, global: &Global) -> Result<()> {
     let mut screen = Screen::open(global.json);
-    let mut curves: BTreeMap<String, Vec<f64>> = BTreeMap::new();
+    let mut history: BTreeMap<String, Vec<f64>> = BTreeMap::new();
     let mut before = sample(only, global).await?;
     loop {
         match &screen {
-            Some(screen) if !screen.waits(interval).await => return Ok(()),
+            Some(screen) if !screen.wait(interval).await => return Ok(()),
             Some(_) => {}
             None => tokio::time::sleep(interval).await,
         }
@@ -120,10 +120,10 @@ pub(super) async fn watch(only: Option<&Path>, interval: Duration, global: &Glob
         let mut mounts = table(&["MOUNT", "OPERATIONS", "MEAN", "99%", "READ", "WRITTEN", ""]);
         let mut servers = table(&["SERVER", "REQUESTS", "MEAN", "RECEIVED", "SENT", ""]);
         let (mut mounts_json, mut servers_json) = (Vec::new(), Vec::new());
-        let mut curve_of = |name: &str, point: f64| {
-            let points = curves.entry(name.to_owned()).or_default();
+        let mut sparkline_of = |name: &str, point: f64| {
+            let points = history.entry(name.to_owned()).or_default();
             push(points, point);
-            curve(points, None)
+            sparkline(points, None)
         };
         for (dir, stats) in &now.mounts {
             let earlier = before.mounts.get(dir).cloned().unwrap_or_default();
@@ -136,7 +136,7 @@ pub(super) async fn watch(only: Option<&Path>, interval: Duration, global: &Glob
                 format_seconds(rates.spread.quantile(0.99)),
                 throughput(rates.read),
                 throughput(rates.written),
-                curve_of(&name, rates.read + rates.written),
+                sparkline_of(&name, rates.read + rates.written),
             ]);
             mounts_json.push(json!({
                 "mountpoint": dir, "operations_per_second": rates.operations, "mean_seconds": rates.spread.mean(),
@@ -156,7 +156,7 @@ pub(super) async fn watch(only: Option<&Path>, interval: Duration, global: &Glob
                 format_seconds(mean),
                 throughput(received),
                 throughput(sent),
-                curve_of(name, requests),
+                sparkline_of(name, requests),
             ]);
             servers_json.push(json!({
                 "server": name, "requests_per_second": requests, "mean_seconds": mean,

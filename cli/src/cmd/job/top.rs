@@ -1,7 +1,7 @@
 //! `ff job top`: resource usage and training speed of running jobs.
 
 use super::show::{duration, states};
-use crate::watch::{Screen, curve, push};
+use crate::watch::{Screen, push, sparkline};
 use anyhow::Result;
 use firefly_console::table::table;
 use firefly_context::{Authenticated, sentence};
@@ -110,7 +110,7 @@ impl Watched {
             line += &format!(", step {}", attempt.step);
         }
         if let Some(speed) = self.speed() {
-            line += &format!(", {speed:.2} steps/s {}", curve(&self.speeds, None));
+            line += &format!(", {speed:.2} steps/s {}", sparkline(&self.speeds, None));
         }
         line
     }
@@ -128,10 +128,10 @@ impl Watched {
                 rank.rank.to_string(),
                 format!("n{}", rank.node_id),
                 format!("{:.1}", history.cpu.last().copied().unwrap_or_default()),
-                curve(&history.cpu, None),
+                sparkline(&history.cpu, None),
                 ByteSize(history.last.memory_bytes).to_string(),
                 gpu.map_or(String::new(), |percent| format!("{percent}%")),
-                curve(&history.gpu, Some(100.0)),
+                sparkline(&history.gpu, Some(100.0)),
                 gpu.map_or(String::new(), |_| ByteSize(history.last.gpu_memory_bytes).to_string()),
             ]);
         }
@@ -181,7 +181,7 @@ fn overview(watched: &[&Watched]) -> String {
             gpu.map_or(String::new(), |gpu| format!("{gpu:.0}%")),
             if attempt.step > 0 { attempt.step.to_string() } else { String::new() },
             watched.speed().map_or(String::new(), |speed| format!("{speed:.2}")),
-            curve(&watched.speeds, None),
+            sparkline(&watched.speeds, None),
         ]);
     }
     format!("{out}\n")
@@ -233,7 +233,7 @@ pub(super) async fn top(
         match &mut screen {
             Some(screen) => {
                 screen.show(&render());
-                if is_over || !screen.waits(POLL_INTERVAL).await {
+                if is_over || !screen.wait(POLL_INTERVAL).await {
                     return Ok(());
                 }
             }

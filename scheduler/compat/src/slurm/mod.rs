@@ -83,7 +83,7 @@ pub async fn run(tool: Tool, arguments: Vec<OsString>) -> Result<ExitCode> {
     // Slurm has no --state option, so $FIREFLY_STATE selects the cluster.
     let global = Global { state: None, json: false }.or_from_environment();
     if matches!(tool, Tool::Squeue | Tool::Sinfo | Tool::Sacct) {
-        firefly_console::out::only_shows();
+        firefly_console::out::set_read_only();
     }
     match tool {
         Tool::Sbatch => submit::sbatch(arguments, &global).await,

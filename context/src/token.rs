@@ -4,7 +4,7 @@
 //! The scheduler's address comes from `FIREFLY_SCHEDULER` or the directory's `cluster.toml`. A token is never
 //! an argument, because every user of a machine can see arguments.
 
-use crate::context::{ClusterDescription, Context, LET_IN, open_to_all};
+use crate::context::{ACCESS_HINT, ClusterDescription, Context, open_to_all};
 use anyhow::{Context as _, Result, bail};
 use firefly_endpoint::MetricsSettings;
 use firefly_net::NetOptions;
@@ -56,7 +56,7 @@ pub(crate) fn open(state: &Path, json: bool) -> Result<Option<Context>> {
         None if description.exists() => firefly_types::config::load(&description)?,
         None => bail!(
             "cannot locate the scheduler: set {SCHEDULER_VARIABLE} to its HOST:PORT, or copy the cluster's \
-             cluster.toml to {}; {LET_IN}",
+             cluster.toml to {}; {ACCESS_HINT}",
             state.display()
         ),
     };
@@ -65,6 +65,6 @@ pub(crate) fn open(state: &Path, json: bool) -> Result<Option<Context>> {
         json,
         cluster,
         secret: ClusterSecret::generate(),
-        is_person: true,
+        has_token: true,
     }))
 }
