@@ -80,7 +80,7 @@ fn the_page_of_settings_is_what_the_structs_say() {
          `ff init` writes these files, and `ff serve --config FILE` reads a node's file. An unknown key is an\n\
          error. Relative paths start at the working directory of the process.\n\n\
          Some keys have a former name, which is still accepted. Setting both names is an error. Release\n\
-         `6c8025c` knows only the former names, so keep them as long as you may roll back.\n",
+         0.2.0 knows only the former names, so keep them as long as you may roll back.\n",
     );
     for (title, file, name) in TABLES {
         write!(page, "\n## {title}\n\n| key | meaning |\n| --- | --- |\n").unwrap();

@@ -145,7 +145,7 @@ impl StateDir {
     pub fn origin(&self) -> Result<Origin> {
         let home = match fs::read(self.home_path()) {
             Ok(path) => PathBuf::from(OsStr::from_bytes(&path)),
-            // Release e8f8e46 has no such file, and writes absolute paths into the configurations.
+            // Release 0.1.0 has no such file, and writes absolute paths into the configurations.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 match self.path_in_configurations()? {
                     Some(home) => home,

@@ -143,7 +143,7 @@ pub async fn complete(context: &Context) -> Result<()> {
     Ok(())
 }
 
-/// Fails for a feature that release e8f8e46 lacks, while a rollback to it is possible.
+/// Fails for a feature that release 0.1.0 lacks, while a rollback to it is possible.
 pub async fn need_finished(context: &Context, what: &str) -> Result<()> {
     if routing(&mut context.manager().await?).await?.format_version < format::SECOND {
         bail!(

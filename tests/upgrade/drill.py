@@ -111,7 +111,7 @@ def submit(monitor: Monitor, programs: dict[str, str], state: Path) -> None:
         try:
             output = run(programs[name], state, *words)
         except AssertionError as error:
-            # Release e8f8e46 does not retry while the scheduler restarts.
+            # Release 0.1.0 does not retry while the scheduler restarts.
             if name != "before" or "Connection refused" not in str(error):
                 raise
             time.sleep(1)

@@ -2,7 +2,7 @@
 
 use clap::{Arg, ArgAction, Command};
 
-const RELEASED: &str = include_str!("6c8025c.txt");
+const RELEASED: &str = include_str!("released-0.2.0.txt");
 
 fn find_command<'a>(roots: &'a [Command], path: &str) -> Option<&'a Command> {
     let mut names = path.split(' ');

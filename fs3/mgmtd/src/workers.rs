@@ -118,7 +118,7 @@ impl ManagerState {
                 continue;
             }
             if !self.has_room(node, target) {
-                last_reason = "the nodes left have no room for it";
+                last_reason = "the remaining servers lack the disk space for it";
                 continue;
             }
             let met: usize = members.iter().map(|m| self.meetings(node, *m)).sum();

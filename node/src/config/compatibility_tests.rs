@@ -1,4 +1,4 @@
-//! Compatibility of the configuration keys with release 6c8025c.
+//! Compatibility of the configuration keys with release 0.2.0.
 
 use super::NodeConfig;
 use firefly_context::ClusterDescription;
@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
 fn released(file: &str) -> Value {
-    let mut files: Table = include_str!("keys-6c8025c.toml").parse().unwrap();
+    let mut files: Table = include_str!("keys-0.2.0.toml").parse().unwrap();
     files.remove(file).unwrap()
 }
 

@@ -156,7 +156,7 @@ pub struct SpecArgs {
     /// preempted when they are needed. TIME (`--suspendable=120`, `--suspendable=5m`) is how long it may take to save;
     /// the site sets the default. The job receives the request through `firefly.job` in Python, or through the files in
     /// $FIREFLY_CONTROL. See docs/jobs.md, "Preemption".
-    #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "0", help_heading = "Scheduling")]
+    #[arg(long, visible_alias = "preemptible", value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "0", help_heading = "Scheduling")]
     pub suspendable: Option<Span>,
 
     /// Maximum run time over all attempts: 90s, 30m, 12h, 7d, 1-12:00:00

@@ -259,7 +259,7 @@ impl Cluster {
     /// The running metadata server.
     #[cfg(test)]
     pub(super) fn running_meta(&self) -> Arc<Meta> {
-        lock(&self.server).as_ref().expect("the meta server runs").meta.clone()
+        lock(&self.server).as_ref().expect("the metadata server runs").meta.clone()
     }
 
     /// Kills the metadata server and its pending tasks.

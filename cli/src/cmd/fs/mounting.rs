@@ -18,7 +18,7 @@ pub(super) fn remount(only: Option<&Path>, anew: bool, global: &Global) -> Resul
         // The first release's process would take the new mount away when it ends.
         let Some(before) = fs3_mount::mount_process(&StateDir::at(&state), &dir)? else {
             bail!(
-                "cannot remount {shown}: its process is dead or from release e8f8e46. When no application \
+                "cannot remount {shown}: its process is dead or from release 0.1.0. When no application \
                  uses it, run `ff fs umount {shown}` and `ff fs mount {shown}`"
             );
         };

@@ -69,7 +69,7 @@ impl Memory {
 
     fn put(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         if self.holes.range(offset / BLOCK..(offset + bytes.len() as u64).div_ceil(BLOCK)).next().is_some() {
-            return Err(io::Error::other(format!("{} bytes at {offset} have no room", bytes.len())));
+            return Err(io::Error::other(format!("no space for {} bytes at {offset}", bytes.len())));
         }
         let sector = self.sector();
         let at = usize::try_from(offset).map_err(io::Error::other)?;
