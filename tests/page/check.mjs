@@ -1,11 +1,10 @@
-// The web page in a real browser, at a real cluster (`make page-test`): that people get their work done with it, that it
-// says what goes wrong, that axe-core finds nothing on any page, in light, dark and at the width of a phone, and that
-// lighthouse likes each.
+// Browser tests of the web UI against a real cluster (`make page-test`). They cover common tasks, error reporting,
+// accessibility (axe-core, in light, dark and phone views) and Lighthouse scores.
 //
-//   node tests/page/check.mjs FF STATE PICTURES [LINK]
+//   node tests/page/check.mjs FF STATE SCREENSHOTS [LINK]
 //
-// FF is the program, STATE a new folder for the cluster, PICTURES a folder for what the pages look like. LINK opens the
-// page of a large site: the first view of each page is timed there.
+// FF is the binary, STATE a new directory for the cluster, and SCREENSHOTS the output directory. LINK is the login link
+// of a large cluster, on which the first load of each page is timed.
 
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
@@ -14,14 +13,14 @@ import { createRequire } from "node:module";
 import { delimiter, join } from "node:path";
 import { scores } from "./scores.mjs";
 
-const [, , ff, state, pictures, largeSite] = process.argv;
+const [, , ff, state, screenshots, largeSite] = process.argv;
 const require = createRequire(new URL("../../.cache/page/", import.meta.url));
 const { chromium } = require("playwright-core");
 const axe = readFileSync(require.resolve("axe-core/axe.min.js"), "utf8");
 const browserNames = ["chromium", "chromium-browser", "google-chrome"];
 const places = (process.env.PATH ?? "").split(delimiter).flatMap((dir) => browserNames.map((name) => join(dir, name)));
 const program = process.env.CHROMIUM ?? places.find((file) => existsSync(file));
-assert(program, "there is no chromium: deploy/setup.sh page installs it");
+assert(program, "chromium was not found: deploy/setup.sh page installs it");
 
 const run = (...args) => execFileSync(ff, ["--state", state, ...args], { encoding: "utf8", stdio: ["ignore", "pipe", "inherit"] }).trim();
 const VIEWS = {
@@ -29,12 +28,12 @@ const VIEWS = {
   dark: { colorScheme: "dark", viewport: { width: 1280, height: 860 } },
   phone: { colorScheme: "light", viewport: { width: 390, height: 844 }, hasTouch: true },
 };
-/** The first view of a page: at most so long, and so much. */
-const MOST_MS = 1000;
-const MOST_BYTES = 200_000;
+/** Limits for the first load of a page. */
+const MAX_MS = 1000;
+const MAX_BYTES = 200_000;
 const MARKUP = "<img src=x onerror=document.title='HACKED'>";
 
-mkdirSync(pictures, { recursive: true });
+mkdirSync(screenshots, { recursive: true });
 const options = {
   executablePath: program,
   args: ["--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"],
@@ -42,7 +41,7 @@ const options = {
 const browser = await chromium.launch(options);
 const faults = [];
 
-/** A page that tells of errors in its scripts. */
+/** Opens a page and records its script errors. */
 async function open(context) {
   const page = await context.newPage();
   page.on("pageerror", (error) => faults.push(`script: ${error.message}`));
@@ -50,7 +49,7 @@ async function open(context) {
   return page;
 }
 
-/** A file as `types/src/trace.rs` says, with one event that takes an hour, from now or so many seconds later. */
+/** A trace file (see `types/src/trace.rs`) with a one-hour event that starts `later` seconds from now. */
 function events(lane, name, later = 0) {
   const file = Buffer.alloc(128);
   const begin = BigInt(Math.round((parseFloat(readFileSync("/proc/uptime", "utf8")) + later) * 1e9));
@@ -66,7 +65,7 @@ async function logIn(page) {
   await page.getByRole("button", { name: "Log out" }).waitFor();
 }
 
-/** What axe-core finds. It looks at a page of its own, where the policy lets it in. */
+/** Counts axe-core violations. It needs a context that bypasses the content security policy. */
 async function findings(context, name, path, address) {
   const page = await context.newPage();
   await page.goto(address + path);
@@ -74,7 +73,7 @@ async function findings(context, name, path, address) {
   await page.waitForTimeout(300);
   const wide = await page.evaluate(() => document.documentElement.scrollWidth - innerWidth);
   if (wide > 0) faults.push(`${name} ${path} is ${wide} pixels too wide`);
-  await page.screenshot({ path: join(pictures, `${name}${path.replace(/\W+/g, "-").replace(/-$/, "") || "-overview"}.png`) });
+  await page.screenshot({ path: join(screenshots, `${name}${path.replace(/\W+/g, "-").replace(/-$/, "") || "-overview"}.png`) });
   await page.evaluate(axe);
   const { violations } = await page.evaluate(() => globalThis.axe.run());
   for (const { id, nodes } of violations) faults.push(`axe-core: ${name} ${path}: ${id}: ${nodes[0].html} ${nodes[0].failureSummary}`);
@@ -85,7 +84,7 @@ async function findings(context, name, path, address) {
 async function work() {
   const context = await browser.newContext(VIEWS.light);
   const page = await open(context);
-  // Without a log-in there is only the form, and it comes back to the page that was wanted.
+  // A logged-out user sees only the login form, and returns to the requested page afterwards.
   const address = new URL(run("page")).origin;
   await page.goto(`${address}/jobs`);
   await page.getByLabel("Your token").fill("fft_00");
@@ -95,7 +94,7 @@ async function work() {
   await page.keyboard.press("Enter");
   await page.getByRole("heading", { name: "Jobs" }).waitFor();
 
-  // A job with a name made of markup writes, is searched, waits, and is stopped. What it says that it does is markup, too.
+  // Markup in a job's name, output and trace must be shown as text.
   const lane = join(state, "lane");
   writeFileSync(lane, events("<b>lane</b>", "<img src=x onerror=alert(1)>"));
   run("run", "-d", "--suspendable", "--name", MARKUP, "--", "sh", "-c",
@@ -105,14 +104,14 @@ async function work() {
   await log.getByText("now 5005").waitFor();
   await page.getByText("<b>lane</b>").waitFor();
   assert.equal(await page.getByRole("img", { name: "<b>lane</b>" }).locator("title").innerHTML().then((text) => text.includes("&lt;img src=x")), true);
-  assert.equal(await page.locator("main img, main b").count(), 0, "a text of a user became markup");
+  assert.equal(await page.locator("main img, main b").count(), 0, "user text was rendered as markup");
   await page.getByLabel("Search the output").fill("LINE 17 <B");
   await log.getByText("line 17 <b>").waitFor();
   assert.equal(await log.locator("p").count(), 1);
   await page.getByLabel("Search the output").fill("");
 
-  // The scheduler is started anew under the open page.
-  // First who would bring it back before anybody notices.
+  // Restart the scheduler while the page is open.
+  // Kill the supervisor first, or it would restart the scheduler too quickly.
   for (const name of ["supervisor", "scheduler"]) process.kill(JSON.parse(readFileSync(join(state, "run", `${name}.json`))).pid, "SIGKILL");
   await page.getByText("The scheduler is not responding").waitFor();
   run("up");
@@ -132,7 +131,7 @@ async function work() {
   await page.getByRole("button", { name: "Stop job" }).click();
   await page.locator(".title .stopped").waitFor();
 
-  // The queue: one's own order.
+  // Reorder the user's own jobs in the queue.
   for (const name of ["first", "second", "third"]) run("job", "submit", "-n", "2", "--exclusive", "--name", name, "--", "sleep", "600");
   run("job", "submit", "--hold", "--name", "held", "--", "true");
   await page.getByRole("link", { name: "Queue", exact: true }).click();
@@ -157,12 +156,12 @@ async function work() {
     await look.close();
   }
   console.log(`axe-core: ${found} findings on ${paths.length + 1} pages in ${Object.keys(VIEWS).length} views`);
-  // It keeps a core busy, and lighthouse counts how long the browser takes.
+  // This job keeps a core busy, which would lower the Lighthouse scores.
   run("job", "stop", "busy-disk");
-  faults.push(...await scores(chromium, options, run("page"), ["/jobs?find=log-in", ...paths], pictures));
+  faults.push(...await scores(chromium, options, run("page"), ["/jobs?find=log-in", ...paths], screenshots));
 }
 
-/** What people ask every day, the clicks from the overview to the answer, and what they see there. */
+/** Common questions, the clicks from the overview to the answer, and the expected text. */
 const QUESTIONS = [
   ["Where is the output of my job?", ["Jobs", "train"], ["log", /loss is 2/]],
   ["Does it learn?", ["Jobs", "train"], ["img", /^loss: /]],
@@ -174,13 +173,13 @@ const QUESTIONS = [
   ["Which nodes are not in service, and why?", [], ["row", /n2.*fan/]],
   ["Who did that?", ["Audit log"], ["row", /cordon.*fan/]],
   ["How much have I used?", ["Usage"], ["row", /root/]],
-  ["Is there room for my data?", ["Files"], ["paragraph", /used, .* free/]],
+  ["How much disk space is free?", ["Files"], ["paragraph", /used, .* free/]],
   ["Who keeps the disks busy?", ["Files"], ["row", /busy-disk.*\/s/]],
 ];
-const MOST_CLICKS = 2;
+const MAX_CLICKS = 2;
 
 async function questions(address) {
-  // They hold all nodes.
+  // These jobs occupy all nodes.
   for (const name of ["first", "second", "third"]) run("job", "stop", name);
   const lane = join(state, "curve");
   writeFileSync(lane, events("value: loss", "", 3));
@@ -195,12 +194,12 @@ async function questions(address) {
     for (const name of clicks) await page.getByRole("link", { name, exact: typeof name === "string" }).first().click();
     const answer = role === "img" ? page.getByRole(role, { name: text }) : page.getByRole(role).filter({ hasText: text });
     const seen = await answer.first().waitFor({ timeout: 30_000 }).then(() => true, () => false);
-    if (!seen || clicks.length > MOST_CLICKS) faults.push(`no answer after ${clicks.length} clicks: ${question}`);
+    if (!seen || clicks.length > MAX_CLICKS) faults.push(`no answer after ${clicks.length} clicks: ${question}`);
   }
   console.log(`${QUESTIONS.length} everyday questions take at most ${Math.max(...QUESTIONS.map(([, clicks]) => clicks.length))} clicks each`);
 }
 
-/** How long the first view of each page takes at a large site, and how much comes over the wire. */
+/** Measures the time and the bytes of each page's first load on a large cluster. */
 async function measure(link) {
   const context = await browser.newContext(VIEWS.light);
   const first = await open(context);
@@ -208,7 +207,7 @@ async function measure(link) {
   await first.getByRole("button", { name: "Log out" }).waitFor();
   console.log("first view with 10,000 nodes and 50,000 jobs:");
   for (const path of ["/", "/jobs", "/queue", "/nodes", "/accounts"]) {
-    // Nothing is known of before but who looks.
+    // An empty cache, with only the login cookie.
     const fresh = await browser.newContext({ ...VIEWS.light, storageState: await context.storageState() });
     const page = await open(fresh);
     const meter = await fresh.newCDPSession(page);
@@ -220,9 +219,9 @@ async function measure(link) {
     await page.locator("main table, main .pool").first().waitFor();
     const took = performance.now() - began;
     console.log(`  ${path.padEnd(10)} ${took.toFixed(0).padStart(5)} ms ${(bytes / 1000).toFixed(0).padStart(5)} KB`);
-    if (took > MOST_MS || bytes > MOST_BYTES) faults.push(`the first view of ${path} is too slow or too large`);
+    if (took > MAX_MS || bytes > MAX_BYTES) faults.push(`the first view of ${path} is too slow or too large`);
     await page.waitForTimeout(300);
-    await page.screenshot({ path: join(pictures, `large${path.replace("/", "-")}.png`) });
+    await page.screenshot({ path: join(screenshots, `large${path.replace("/", "-")}.png`) });
     await fresh.close();
   }
 }

@@ -1,27 +1,27 @@
 #!/usr/bin/env bash
-# `make page-test`: the web page in a real browser, at a cluster and at a large site that is played.
-# Pictures of all pages are in target/page afterwards.
+# `make page-test`: the web UI in a real browser, against a real cluster and a simulated large one.
+# Screenshots of all pages are saved in target/page.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-pictures=$PWD/target/page
+screenshots=$PWD/target/page
 scratch=$(mktemp -d)
 site=
 end() {
-    rm -f "$scratch/link" # The large site ends with it.
+    rm -f "$scratch/link" # This stops the simulated cluster.
     [ -z "$site" ] || wait "$site" || true
     rm -rf "$scratch"
 }
 trap end EXIT
-mkdir -p "$pictures"
+mkdir -p "$screenshots"
 
 .cache/page/node_modules/.bin/tsc --allowJs --checkJs --noEmit --strict --target es2022 --module es2022 \
     --moduleResolution bundler --lib es2023,dom,dom.iterable scheduler/server/page/app.js
-# With the tests' package, crates of others are taken as `make test` has built them.
+# Including the tests' package reuses the dependencies that `make test` built.
 cargo build -p firefly-cli -p firefly-tests
-node tests/page/check.mjs "${CARGO_TARGET_DIR:-target}/debug/ff" "$scratch/state" "$pictures"
+node tests/page/check.mjs "${CARGO_TARGET_DIR:-target}/debug/ff" "$scratch/state" "$screenshots"
 
-# As users have it: how long a page takes counts here.
+# A release build, because load times are measured.
 cargo test --release -p scheduler-server --lib --no-run
 FIREFLY_PAGE_LINK=$scratch/link cargo test --release -p scheduler-server --lib a_large_site -- --ignored --nocapture &
 site=$!
@@ -29,4 +29,4 @@ until [ -e "$scratch/link" ]; do
     kill -0 "$site" 2>/dev/null || { echo "the large site did not start" >&2; exit 1; }
     sleep 0.5
 done
-node tests/page/check.mjs - - "$pictures" "$(cat "$scratch/link")"
+node tests/page/check.mjs - - "$screenshots" "$(cat "$scratch/link")"

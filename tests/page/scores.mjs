@@ -1,4 +1,4 @@
-// What lighthouse makes of each page, on a desk and on a phone (`make page-test`).
+// Lighthouse scores of each page, on desktop and mobile (`make page-test`).
 
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
@@ -29,7 +29,7 @@ let power = 1000;
  * Each page by one score for each category. Who is shown them has logged in by `link`, and has not on the first.
  * @returns {Promise<string[]>} what is too low, and why
  */
-export async function scores(chromium, options, link, paths, pictures) {
+export async function scores(chromium, options, link, paths, screenshots) {
   const folder = mkdtempSync(join(tmpdir(), "firefly-scores-"));
   const context = await chromium.launchPersistentContext(folder, { ...options, args: [...options.args, "--remote-debugging-port=0"] });
   const port = Number(readFileSync(join(folder, "DevToolsActivePort"), "utf8").split("\n")[0]);
@@ -38,7 +38,7 @@ export async function scores(chromium, options, link, paths, pictures) {
     const [logIn, ...pages] = paths;
     const look = async (path) => {
       for (const as of VIEWS) {
-        const { low, all } = await best(new URL(path, link).href, port, as, join(pictures, `${as.view}.json`));
+        const { low, all } = await best(new URL(path, link).href, port, as, join(screenshots, `${as.view}.json`));
         console.log(`  ${as.view.padEnd(5)} ${path.padEnd(18)} ${all.join("  ")}`);
         faults.push(...low.map((why) => `lighthouse: ${as.view} ${path}: ${why}`));
       }

@@ -1,7 +1,6 @@
-//! Arrays: many equal jobs that are one thing to whoever submitted them.
-//!
-//! Each is a job of its own with an id of its own; the array goes by the id of its first one. So `j12` is the
-//! whole array, and `j12[3]` the job in it that has the number 3.
+//! Job arrays: many identical jobs that the user manages as one.
+//! Each member is a job with its own id, and the array is identified by the id of its first member.
+//! `j12` is the whole array, and `j12[3]` is the member with index 3.
 
 use crate::event::Refusal;
 use crate::job::{Job, JobState};
@@ -12,20 +11,20 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
-/// Bytes of a list of numbers: each job of the array keeps it.
-const MOST_LIST_BYTES: usize = 1_024;
+/// Maximum length of an index list. Every member stores a copy.
+const MAX_LIST_BYTES: usize = 1_024;
 
-/// The numbers of jobs in an array, as people write them: `0-99`, `0-99:4`, `1,3,7`.
+/// A set of array indices, written as `0-99`, `0-99:4` or `1,3,7`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Numbers(BTreeSet<u32>);
 
 impl Numbers {
-    /// The lowest first.
+    /// The indices in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u32> {
         self.0.iter().copied()
     }
 
-    /// Whether the number is among them.
+    /// Whether the set contains `number`.
     pub fn contains(&self, number: u32) -> bool {
         self.0.contains(&number)
     }
@@ -41,26 +40,27 @@ impl FromStr for Numbers {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("invalid array indices {text:?}: use a form like 0-99, 0-99:4 or 1,3,7");
-        let most = || format!("invalid array indices {text:?}: an array can have at most {MOST_ARRAY} jobs");
-        if text.len() > MOST_LIST_BYTES {
-            return Err(format!("the list of array indices is longer than {MOST_LIST_BYTES} bytes"));
+        let invalid = || format!("invalid array indices {text:?}: use a form like 0-99, 0-99:4 or 1,3,7");
+        let too_many =
+            || format!("invalid array indices {text:?}: an array can have at most {MOST_ARRAY} jobs");
+        if text.len() > MAX_LIST_BYTES {
+            return Err(format!("the list of array indices is longer than {MAX_LIST_BYTES} bytes"));
         }
         let mut numbers = BTreeSet::new();
         for part in text.split(',') {
             let (range, step) = part.split_once(':').unwrap_or((part, "1"));
             let (first, last) = range.split_once('-').unwrap_or((range, range));
-            let number = |text: &str| text.trim().parse::<u32>().map_err(|_| wrong());
+            let number = |text: &str| text.trim().parse::<u32>().map_err(|_| invalid());
             let (first, last, step) = (number(first)?, number(last)?, number(step)?);
             if last < first || step == 0 {
-                return Err(wrong());
+                return Err(invalid());
             }
             if (last - first) / step >= MOST_ARRAY {
-                return Err(most());
+                return Err(too_many());
             }
             numbers.extend((first..=last).step_by(step as usize));
         }
-        if numbers.len() > MOST_ARRAY as usize { Err(most()) } else { Ok(Self(numbers)) }
+        if numbers.len() > MOST_ARRAY as usize { Err(too_many()) } else { Ok(Self(numbers)) }
     }
 }
 
@@ -73,7 +73,7 @@ impl fmt::Display for Numbers {
             let step = numbers.get(at + 1).map_or(1, |next| next - first);
             let run = numbers[at..].windows(2).take_while(|pair| pair[1] - pair[0] == step).count();
             let comma = if at > 0 { "," } else { "" };
-            // Two numbers that are not neighbours are no row.
+            // Two non-adjacent indices are not written as a range.
             let (last, more) = if run > 1 || step == 1 { (numbers[at + run], run) } else { (first, 0) };
             match (more, step) {
                 (0, _) => write!(f, "{comma}{first}")?,
@@ -87,7 +87,7 @@ impl fmt::Display for Numbers {
 }
 
 impl JobSpec {
-    /// The numbers that the jobs of its array get; `None`: it is no array.
+    /// The indices of the array's jobs, or `None` if this is not an array.
     pub fn numbers(&self) -> Result<Option<Numbers>, Refusal> {
         match (self.array, self.array_numbers.as_str()) {
             (0, "") => Ok(None),
@@ -98,7 +98,7 @@ impl JobSpec {
 }
 
 impl Job {
-    /// By which people know it: `j15`, or `j12[3]` in an array.
+    /// The id shown to users: `j15`, or `j12[3]` in an array.
     pub fn label(&self) -> String {
         match self.array {
             Some((first, number)) => format!("{first}[{number}]"),
@@ -108,34 +108,35 @@ impl Job {
 }
 
 impl Core {
-    /// The jobs of the array that begins with this one; of any other job, it alone.
+    /// The members of the array that starts with `first`. For any other job, only that job.
     pub fn members(&self, first: JobId) -> impl DoubleEndedIterator<Item = &Job> {
         self.jobs.array(first)
     }
 
-    /// By which people know a job.
+    /// The id of a job as shown to users.
     pub fn label(&self, id: JobId) -> String {
         self.jobs.get(&id).map_or_else(|| id.to_string(), Job::label)
     }
 
-    /// By which people know what a job waits for.
+    /// The target of a dependency as shown to users.
     pub fn label_of(&self, dependency: &Dependency) -> String {
         if dependency.only { self.label(dependency.job) } else { dependency.job.to_string() }
     }
 
-    /// What has become of what a job waits for: it has happened, it never will, or (`None`) that is open.
+    /// Whether a dependency is satisfied (`true`), can never be satisfied (`false`), or is
+    /// undecided.
     pub(crate) fn outcome(&self, dependency: &Dependency) -> Option<bool> {
         let jobs = || self.members(dependency.job).filter(|j| !dependency.only || j.id == dependency.job);
         let failed = |j: &Job| matches!(j.state, JobState::Failed | JobState::Stopped);
         if dependency.after == After::Success && jobs().any(failed) {
             return Some(false);
         }
-        // From behind: arrays end in order, so a job that has not ended is found at once.
+        // Arrays finish roughly in order, so a reverse scan finds an unfinished job quickly.
         let have_ended = jobs().rev().all(|j| j.state.is_final());
-        // A job that was stopped before it began is no failure: else the second of two spare jobs would run when the
-        // first was not needed.
-        let went_wrong = |j: &Job| failed(j) && (j.state == JobState::Failed || !j.attempts.is_empty());
-        have_ended.then(|| !dependency.failure || jobs().any(went_wrong))
+        // A job stopped before it started has not failed. Otherwise the second job in a chain of
+        // fallbacks would run when the first was not needed.
+        let has_failed = |j: &Job| failed(j) && (j.state == JobState::Failed || !j.attempts.is_empty());
+        have_ended.then(|| !dependency.failure || jobs().any(has_failed))
     }
 }
 
@@ -146,7 +147,7 @@ mod tests {
     use crate::{Answer, Decision, Event, Policy};
 
     #[test]
-    fn numbers_read_as_people_write_them() {
+    fn indices_parse_and_print() {
         for (text, numbers, shown) in [
             ("0-3", vec![0, 1, 2, 3], "0-3"),
             ("0-9:4", vec![0, 4, 8], "0-8:4"),
@@ -160,8 +161,9 @@ mod tests {
             assert_eq!(read.to_string(), shown);
             assert_eq!(shown.parse::<Numbers>().unwrap(), read);
         }
-        for wrong in ["", "a", "3-1", "1-9:0", "1,,2", "-1", "0-10000", "1-5000,6000-11001", "0-4294967295"] {
-            assert!(wrong.parse::<Numbers>().is_err(), "{wrong}");
+        for invalid in ["", "a", "3-1", "1-9:0", "1,,2", "-1", "0-10000", "1-5000,6000-11001", "0-4294967295"]
+        {
+            assert!(invalid.parse::<Numbers>().is_err(), "{invalid}");
         }
     }
 
@@ -170,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_an_array_waits_for_all_of_it() {
+    fn a_dependency_on_an_array_waits_for_all_members() {
         let mut b = Bench::with(Policy::default(), &[8]);
         let prep = b.submit_spec(array("2,5", vec![]));
         let (first, second) = (prep, JobId(prep.0 + 1));
@@ -183,7 +185,7 @@ mod tests {
         assert_eq!((b.state(merge), b.state(one)), (JobState::Pending, JobState::Starting));
         let why = b.core.why(merge, b.now).join("\n");
         assert!(why.contains("j1 succeeds") && why.contains("1 of 2"), "{why}");
-        // The same after a restart of the scheduler.
+        // The dependency survives a scheduler restart.
         b.core = Core::restore(Policy::default(), b.core.records(), b.now);
         assert_eq!(b.state(merge), JobState::Pending);
         b.hello(1, 8, Vec::new());
@@ -191,21 +193,21 @@ mod tests {
     }
 
     #[test]
-    fn one_failure_in_an_array_is_the_end_of_what_needs_its_success() {
+    fn one_failed_member_fails_jobs_that_need_success() {
         let mut b = Bench::with(Policy::default(), &[8]);
         let prep = b.submit_spec(array("0-2", vec![]));
         let after = |after| vec![Dependency { job: prep, after, only: false, failure: false }];
         let merge = b.submit_spec(array("", after(After::Success)));
-        let tell = b.submit_spec(array("", after(After::End)));
+        let notify = b.submit_spec(array("", after(After::End)));
         for id in [2, 1] {
             b.run(JobId(id));
             b.say(JobId(id), 0, exit(i32::from(id == 2)));
         }
-        assert_eq!((b.state(merge), b.state(tell)), (JobState::Failed, JobState::Pending));
+        assert_eq!((b.state(merge), b.state(notify)), (JobState::Failed, JobState::Pending));
         assert!(b.core.job(merge).unwrap().reason.contains("j1[1]"));
         b.run(JobId(3));
         b.say(JobId(3), 0, exit(0));
-        assert_eq!(b.state(tell), JobState::Starting);
+        assert_eq!(b.state(notify), JobState::Starting);
         let late = Event::Submit { spec: array("", after(After::Success)), key: String::new() };
         let refused = b.step(late).pop();
         assert!(
@@ -243,14 +245,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wanted_of_all_happens_at_once_and_passes_over_those_that_it_does_not_concern() {
+    fn a_bulk_request_is_atomic_and_skips_jobs_it_does_not_apply_to() {
         let mut b = Bench::with(Policy::default(), &[1]);
         let first = b.submit_spec(array("0-3", vec![]));
         b.run(first);
         b.say(first, 0, exit(0));
         let stop = |id| Event::Stop { job: JobId(id), reason: String::new() };
         let hold = |id| Event::Hold { job: JobId(id), reason: String::new() };
-        // The first has ended: nothing is left to hold of it.
+        // The first job has ended and cannot be held.
         let held = b.step(Event::Each((1..=4).map(hold).collect())).pop();
         assert_eq!(held, Some(Decision::Answer(Answer::Job(JobId(2)))));
         assert_eq!((b.state(JobId(2)), b.state(JobId(4))), (JobState::Starting, JobState::Held));

@@ -1,21 +1,22 @@
-//! How many nodes an elastic job gets, and when it goes on with more.
+//! Sizing and growth of elastic jobs.
 //!
-//! An elastic job waits for its smallest number of nodes and no more, by the rules that hold for everybody. Once
-//! it can have these, it also takes what else is idle: not what is kept for others, what must stand by, or what
-//! others of at least its priority could start on now; with other elastic jobs it shares. An attempt keeps its nodes. A new one
-//! has as many as there are then, so after a fault or after giving way a job goes on with what is left.
+//! An elastic job queues for its minimum node count, under the same rules as other jobs. Once that is
+//! available, it also takes other idle nodes, except reserved nodes, standbys, and nodes that jobs of at
+//! least its priority could start on now. Elastic jobs share the idle nodes. An attempt never changes
+//! its size. Each new attempt is sized again, so after a failure or preemption the job resumes on the
+//! remaining nodes.
 //!
-//! The nodes of a job that ends come free one by one. While one does, an elastic job waits for [`GATHERS`] at most, and
-//! its group with it, or else it would start on the first of them.
+//! A finishing job releases its nodes one by one. Meanwhile an elastic job and its group wait for up to
+//! [`GATHER_TIMEOUT`], or else the job would start on the first node alone.
 //!
-//! To have more nodes it must stop and start again. That is asked of it
+//! To grow, a job must be suspended and restarted. That happens only when all of these hold:
 //!
-//! * if nobody waits for nodes, and it can be suspended;
-//! * not before its quantum is over ([`Policy::quantum_costs`](crate::Policy::quantum_costs)), and never so often that nobody else could ask
-//!   it to give way any more ([`Policy::suspensions_per_hour`](crate::Policy::suspensions_per_hour));
-//! * once the nodes that it would gain have been idle for as long as pays for the pause: the time that it takes on the
-//!   nodes that the job has. Had it been asked earlier, and somebody else had come for them, that would
-//!   have been loss without gain. A job that ends before that much is won is left alone.
+//! * No job is waiting for nodes, and the job is suspendable.
+//! * Its quantum is over ([`Policy::quantum_costs`](crate::Policy::quantum_costs)), and it keeps a
+//!   suspension for preemption ([`Policy::suspensions_per_hour`](crate::Policy::suspensions_per_hour)).
+//! * The additional nodes have been idle for as much node time as the restart costs. An earlier restart
+//!   would be a pure loss if another job then claimed the nodes.
+//! * The job's time limit leaves enough time to recover that cost.
 
 use crate::capacity::{Kept, Reach};
 use crate::event::Now;
@@ -30,20 +31,20 @@ use firefly_types::{AttemptEpoch, JobId, Nanos, NodeId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Longest time for which a job that could start waits for the rest of the nodes that are just coming free.
-const GATHERS: Duration = Duration::from_secs(2);
+/// Maximum time that a startable job waits for nodes that are being released.
+const GATHER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Core {
-    /// Whether a job that could start with so many nodes waits a moment for more.
+    /// Whether a job that could start on `nodes` nodes should briefly wait for more.
     pub(crate) fn gathers(&mut self, id: JobId, nodes: usize, now: Now) -> bool {
         let Some(job) = self.jobs.get(&id).filter(|job| nodes < job.spec.largest() as usize) else {
             return false;
         };
         let of_group = |id: &JobId| self.jobs.get(id).filter(|other| other.spec.group == job.spec.group);
-        let comes_apart = |a: &Attempt| a.tally.seats > 0 && (a.tally.seats as usize) < a.seats.len();
-        let until = self.gathering.get(&id).copied().unwrap_or(now.mono.after(GATHERS));
+        let is_releasing = |a: &Attempt| a.tally.seats > 0 && (a.tally.seats as usize) < a.seats.len();
+        let until = self.gathering.get(&id).copied().unwrap_or(now.mono.after(GATHER_TIMEOUT));
         let waits = now.mono < until
-            && self.active.iter().filter_map(of_group).filter_map(Job::attempt).any(comes_apart);
+            && self.active.iter().filter_map(of_group).filter_map(Job::attempt).any(is_releasing);
         if waits && self.gathering.insert(id, until).is_none() {
             reached!(self, "elastic jobs that gathered nodes");
             self.timers.set(until, Timer::Gather(id));
@@ -51,8 +52,9 @@ impl Core {
         waits
     }
 
-    /// How many of these idle nodes an elastic job takes that fits on them, and leaves only those that it may take
-    /// beyond its smallest number. `spare`: how many need not stand by.
+    /// The number of idle nodes that an elastic job takes. If that exceeds its minimum, `places` is
+    /// reduced to the nodes that it may use. `spare` is the number of idle nodes beyond the
+    /// standbys.
     pub(crate) fn elastic_size(
         &self,
         job: &Job,
@@ -60,11 +62,11 @@ impl Core {
         spare: usize,
         span: Span,
         filling: bool,
-        most: usize,
+        max_nodes: usize,
     ) -> usize {
-        let least = job.spec.nodes as usize;
-        let unbounded = planted!(self, ElasticUnbounded) && most == job.spec.largest() as usize;
-        // Whoever fills gives all of them back on demand.
+        let min_nodes = job.spec.nodes as usize;
+        let unbounded = planted!(self, ElasticUnbounded) && max_nodes == job.spec.largest() as usize;
+        // A backfilled job may use reserved nodes, because it can be preempted at any time.
         let kept = |n: &NodeId| {
             let node = self.nodes.get(n);
             let whose = node.into_iter().flat_map(|n| [n.held_for, n.claimed_by]).flatten();
@@ -77,22 +79,22 @@ impl Core {
         for (site, nodes) in &open {
             *zones.entry(site.zone.as_str()).or_default() += nodes.len();
         }
-        let room = match span {
+        let available = match span {
             Span::OneZone => zones.values().max().copied().unwrap_or(0),
             Span::Crossing => zones.values().sum(),
         };
-        let more = room.min(spare).saturating_sub(least);
+        let more = available.min(spare).saturating_sub(min_nodes);
         let (wanted, sharers) = if more == 0 { (0, 0) } else { self.wanted_by_others(job, more) };
         let more = more.saturating_sub(wanted).div_ceil(1 + sharers);
-        let more = if unbounded { more } else { more.min(most - least) };
+        let more = if unbounded { more } else { more.min(max_nodes - min_nodes) };
         if more > 0 {
             *places = open;
         }
-        least + more
+        min_nodes + more
     }
 
-    /// Nodes that others could start on now who wait with at least the job's priority, and how many of these are
-    /// elastic themselves. The heads have theirs kept for them.
+    /// The nodes that other queued jobs of at least this priority could start on now, and how many
+    /// of those jobs are elastic. Head jobs are left out, because their nodes are already reserved.
     fn wanted_by_others(&self, job: &Job, idle: usize) -> (usize, usize) {
         let group = job.spec.group.as_str();
         let node = self.capacity.in_service(group).map(|(full, _)| *full).max().unwrap_or_default();
@@ -108,7 +110,7 @@ impl Core {
             let running = other.array.and_then(|(first, _)| self.arrays.get(&first)).copied().unwrap_or(0);
             let jobs = match other.spec.array_parallel {
                 0 => jobs,
-                most => jobs.min(most.saturating_sub(running) as usize),
+                max_nodes => jobs.min(max_nodes.saturating_sub(running) as usize),
             };
             let each = match other.spec.whole() {
                 true => 1_000 * u64::from(other.spec.nodes),
@@ -123,26 +125,27 @@ impl Core {
         (usize::try_from(milli.div_ceil(1_000)).unwrap_or(idle), sharers)
     }
 
-    /// An attempt of an elastic job may go on with more nodes one day.
+    /// Tracks an elastic job's attempt as a candidate for growth.
     pub(crate) fn watch_growth(&mut self, id: JobId) {
         if self.jobs.get(&id).is_some_and(may_grow) {
             self.growing.insert(id, None);
         }
     }
 
-    /// Asks an elastic job of the group to go on with more nodes, if it is time for that.
+    /// Suspends one elastic job of the group to restart it on more nodes, if that is due.
     pub(crate) fn grow(&mut self, group: &str, now: Now, out: &mut Out) {
         let of_group = |id: &JobId| self.jobs.get(id).filter(|job| job.spec.group == group);
         let jobs: Vec<&Job> = self.growing.keys().filter_map(of_group).collect();
         let is_at = |job: &Job, stages: &[Stage]| job.attempt().is_some_and(|a| stages.contains(&a.stage));
-        // What one of them leaves is for itself: the others look when it has started again.
-        let moves = jobs.iter().any(|job| is_at(job, &[Stage::Suspending, Stage::Ending]));
+        // The nodes that a resizing job releases are meant for that job, so the others wait until
+        // it has restarted.
+        let is_resizing = jobs.iter().any(|job| is_at(job, &[Stage::Suspending, Stage::Ending]));
         let waits = self.heads.contains_key(group);
-        let looks = jobs.into_iter().map(|job| {
+        let sizes = jobs.into_iter().map(|job| {
             let idle = !waits && is_at(job, &[Stage::Running]);
-            (job.id, if idle { self.could_have(job, now) } else { 0 })
+            (job.id, if idle { self.attainable_nodes(job, now) } else { 0 })
         });
-        for (id, nodes) in looks.collect::<Vec<_>>() {
+        for (id, nodes) in sizes.collect::<Vec<_>>() {
             let Some(job) = self.jobs.get(&id) else { continue };
             let Some(since) = self.growing.get_mut(&id) else { continue };
             if nodes <= job.nodes() as usize {
@@ -150,7 +153,7 @@ impl Core {
                 continue;
             }
             let since = *since.get_or_insert(now.mono);
-            let Some(at) = self.grows_at(job, nodes, since, now).filter(|_| !moves) else { continue };
+            let Some(at) = self.grows_at(job, nodes, since, now).filter(|_| !is_resizing) else { continue };
             if at > now.mono {
                 self.timers.set(at, Timer::Grow(id, job.epoch()));
                 continue;
@@ -161,16 +164,16 @@ impl Core {
         }
     }
 
-    /// Whether and when a running job goes on with more nodes, for people.
+    /// Explains to the user whether and when a running job grows.
     pub(crate) fn explain_growth(&self, job: &Job, now: Now) -> Option<String> {
         let since = (*self.growing.get(&job.id)?)?;
-        let nodes = Some(self.could_have(job, now)).filter(|nodes| *nodes > job.nodes() as usize)?;
+        let nodes = Some(self.attainable_nodes(job, now)).filter(|nodes| *nodes > job.nodes() as usize)?;
         let at = self.grows_at(job, nodes, since, now)?;
         let left = at.since(now.mono).as_secs();
         Some(format!("more nodes are idle: if they stay idle, it restarts on {nodes} nodes in {left} s"))
     }
 
-    /// A job may have waited for long enough to have more nodes.
+    /// Handles the timer for a job's growth.
     pub(crate) fn may_grow_now(&mut self, id: JobId, epoch: AttemptEpoch) {
         let job = self.jobs.get(&id).filter(|job| job.epoch() == epoch && self.growing.contains_key(&id));
         if let Some(group) = job.map(|job| job.spec.group.clone()) {
@@ -178,8 +181,8 @@ impl Core {
         }
     }
 
-    /// Nodes that an attempt would have if it started now: of its own and of those that nobody has or waits for.
-    fn could_have(&self, job: &Job, now: Now) -> usize {
+    /// The number of nodes that a new attempt would get: the job's own, plus idle unreserved nodes.
+    fn attainable_nodes(&self, job: &Job, now: Now) -> usize {
         let (Some(attempt), Ok((avoid, span))) = (job.attempt(), self.span(job, now)) else { return 0 };
         let (group, each) = (job.spec.group.as_str(), job.spec.request());
         let reach = Reach { kept: Kept::Open, suspending: false };
@@ -193,39 +196,41 @@ impl Core {
             }
         }
         let spare = all.len().saturating_sub(self.policy.standbys(group) as usize);
-        // Beyond its quota it may have any number, as long as it gives way on demand.
+        // A job may exceed its quota by any amount while it can be preempted at any time.
         let lent = self.lends(attempt.opportunistic.is_some()) && self.own_limits(job, false).is_err();
-        let most = if lent { all.len() } else { self.within_quota(job, all.iter()) };
-        let most = most.min(job.spec.largest() as usize);
-        if most <= job.nodes() as usize {
+        let max_nodes = if lent { all.len() } else { self.within_quota(job, all.iter()) };
+        let max_nodes = max_nodes.min(job.spec.largest() as usize);
+        if max_nodes <= job.nodes() as usize {
             return 0;
         }
-        self.elastic_size(job, &mut places, spare, span, false, most)
+        self.elastic_size(job, &mut places, spare, span, false, max_nodes)
     }
 
-    /// When a running attempt is asked to go on with so many nodes, which it could have `since` then; `None`: never.
+    /// When to restart a running attempt on `nodes` nodes, which have been available `since` then.
+    /// `None` means never.
     fn grows_at(&self, job: &Job, nodes: usize, since: Nanos, now: Now) -> Option<Nanos> {
         let attempt = job.attempt().filter(|attempt| self.can_suspend(job, attempt))?;
         let ms = Duration::from_millis;
         let has = attempt.seats.len();
         let pause = self.suspend_cost_ms(job.suspend_cost_ms).saturating_mul(has as u64);
-        let pays = ms(pause.div_ceil(nodes.saturating_sub(has).max(1) as u64));
+        let break_even = ms(pause.div_ceil(nodes.saturating_sub(has).max(1) as u64));
         let quantum = attempt.running_since.after(self.quantum(job.suspend_cost_ms));
-        // One time in an hour is left for those who need its nodes, if there are several.
-        let often = match self.policy.suspensions_per_hour as usize {
+        // If the policy allows several suspensions per hour, leave one for preemption.
+        let max_per_hour = match self.policy.suspensions_per_hour as usize {
             0 => return None,
             1 => 1,
-            most => most - 1,
+            max_nodes => max_nodes - 1,
         };
-        let first = job.suspended_unix_ms.iter().rev().nth(often - 1);
+        let first = job.suspended_unix_ms.iter().rev().nth(max_per_hour - 1);
         let left = first.map_or(0, |at| at.saturating_add(HOUR_MS).saturating_sub(now.unix_ms));
-        let at = quantum.max(since.after(pays)).max(now.mono.after(ms(left)));
+        let at = quantum.max(since.after(break_even)).max(now.mono.after(ms(left)));
         let ends = now.mono.after(ms(job.spec.time_limit_ms.saturating_sub(job.ran(now.mono))));
-        (job.spec.time_limit_ms == 0 || at.after(pays) < ends).then_some(at)
+        (job.spec.time_limit_ms == 0 || at.after(break_even) < ends).then_some(at)
     }
 
-    /// An elastic job that has lost a node may have it again when that is back, but not a third time: whoever is silent
-    /// now and then would cost it the wait for proof each time. Other jobs do without such a node from the start.
+    /// Lets an elastic job reuse a lost node that has returned, unless the job has lost it twice. A
+    /// flapping node would make the job wait for fencing each time. Other jobs avoid the node after
+    /// the first loss.
     pub(crate) fn forgive(&mut self, node: NodeId, id: JobId) {
         let Some(job) = self.jobs.get_mut(&id).filter(|job| job.spec.is_elastic()) else { return };
         let lost =
@@ -235,7 +240,7 @@ impl Core {
         }
     }
 
-    /// How many of these nodes, from the first on, the job may hold by its owner's quota.
+    /// How many of `nodes`, counted from the first, fit in the quota of the job's owner.
     pub(crate) fn within_quota<'a>(&self, job: &Job, nodes: impl Iterator<Item = &'a NodeId>) -> usize {
         let (owner, has) = (Owner::of(job), job.entitled_held());
         let mut held = Held::default();
@@ -247,9 +252,9 @@ impl Core {
     }
 }
 
-/// Whether a job has an attempt that could go on with more nodes.
+/// Whether the job's current attempt could restart on more nodes.
 pub(crate) fn may_grow(job: &Job) -> bool {
-    // Where a rank is done, the others will be soon.
+    // If one node has been released, the attempt is about to end.
     let whole = |a: &Attempt| a.tally.seats > 0 && a.tally.seats as usize == a.seats.len();
     let fewer = |a: &Attempt| whole(a) && a.seats.len() < job.spec.largest() as usize;
     job.spec.suspendable && job.spec.is_elastic() && job.attempt().is_some_and(fewer)

@@ -1,16 +1,16 @@
-//! What jobs do that run on any number of nodes within a range.
+//! Tests of elastic jobs.
 
 use crate::policy_tests::{bench, bench_of, firm, gang, quota, refusal};
 use crate::unit_tests::{Bench, exit};
 use crate::*;
 use firefly_types::JobId;
 
-/// A job for any number of nodes in a range.
-fn elastic(least: u32, most: u32, user: &str) -> JobSpec {
-    JobSpec { most_nodes: most, ..gang(least, user, 0) }
+/// A job that runs on a range of node counts.
+fn elastic(min: u32, max: u32, user: &str) -> JobSpec {
+    JobSpec { most_nodes: max, ..gang(min, user, 0) }
 }
 
-/// A pause costs 20 s, so the quantum is 10 min.
+/// A suspension costs 20 s, so the quantum is 10 min.
 const QUANTUM: u64 = 600;
 
 impl Bench {
@@ -19,8 +19,8 @@ impl Bench {
         if job.state == JobState::Pending { 0 } else { job.nodes() }
     }
 
-    /// It saves and ends, as it was asked to.
-    fn gives_way(&mut self, job: JobId) {
+    /// Completes a requested suspension: the job saves a checkpoint and exits.
+    fn complete_suspension(&mut self, job: JobId) {
         assert_eq!(self.state(job), JobState::Suspending);
         self.say(job, 0, Reported::Saved(7));
         self.end(job, 0);
@@ -28,7 +28,7 @@ impl Bench {
 }
 
 #[test]
-fn a_job_starts_with_what_is_there_and_waits_for_its_smallest_number_alone() {
+fn a_job_takes_idle_nodes_and_waits_only_for_its_minimum() {
     let mut b = bench(6, Policy::default());
     let other = b.submit_spec(firm(2, "a", 0));
     let job = b.submit_spec(elastic(2, 8, "b"));
@@ -40,7 +40,7 @@ fn a_job_starts_with_what_is_there_and_waits_for_its_smallest_number_alone() {
     let small = b.submit_spec(elastic(1, 3, "b"));
     assert_eq!(b.nodes(small), 3, "no more than it can use");
     b.run(small);
-    // One node is left, and two are its least.
+    // One node is free, but the job needs at least two.
     let waits = b.submit_spec(elastic(2, 3, "c"));
     assert_eq!(b.state(waits), JobState::Pending);
     assert!(b.explain(waits).lines.iter().any(|l| l.contains("needs 2:3 whole nodes")));
@@ -68,16 +68,16 @@ fn a_node_that_does_not_come_free_is_not_waited_for() {
 fn wrong_ranges_are_refused_and_a_large_one_is_not() {
     let mut b = bench(4, Policy::default());
     b.wait(120);
-    let said = |b: &mut Bench, least, most| refusal(b, elastic(least, most, "a")).to_string();
-    assert!(said(&mut b, 8, 2).contains("2:8"));
-    assert!(said(&mut b, 0, 4).contains("at least one node"));
-    assert!(said(&mut b, 5, 8).contains("the job requests 5 nodes, but the cluster has only 4"));
+    let error = |b: &mut Bench, min, max| refusal(b, elastic(min, max, "a")).to_string();
+    assert!(error(&mut b, 8, 2).contains("2:8"));
+    assert!(error(&mut b, 0, 4).contains("at least one node"));
+    assert!(error(&mut b, 5, 8).contains("the job requests 5 nodes, but the cluster has only 4"));
     let job = b.submit_spec(elastic(4, 800, "a"));
     assert_eq!(b.nodes(job), 4);
 }
 
 #[test]
-fn what_others_wait_for_is_left_to_them_and_elastic_jobs_share() {
+fn elastic_jobs_leave_nodes_for_queued_jobs_and_share_the_rest() {
     let mut b = bench(8, Policy::default());
     let all = b.submit_spec(firm(8, "a", 0));
     let [one, two] = ["b", "c"].map(|user| b.submit_spec(elastic(1, 8, user)));
@@ -90,7 +90,7 @@ fn what_others_wait_for_is_left_to_them_and_elastic_jobs_share() {
 }
 
 #[test]
-fn quotas_and_zones_limit_what_a_job_gets_beyond_its_smallest_number() {
+fn quotas_and_zones_limit_the_size() {
     let policy = Policy { quotas: vec![quota("a", 3)], borrow: false, ..Policy::default() };
     let mut b = bench(6, policy);
     let job = b.submit_spec(elastic(2, 6, "a"));
@@ -104,18 +104,18 @@ fn quotas_and_zones_limit_what_a_job_gets_beyond_its_smallest_number() {
 }
 
 #[test]
-fn after_a_fault_a_job_goes_on_with_what_is_left() {
-    for most in [4, 0] {
+fn after_a_failure_a_job_resumes_on_the_remaining_nodes() {
+    for max in [4, 0] {
         let mut b = bench(4, Policy::default());
-        let spec = JobSpec { max_restarts: 1, ..elastic(if most > 0 { 1 } else { 4 }, most, "a") };
+        let spec = JobSpec { max_restarts: 1, ..elastic(if max > 0 { 1 } else { 4 }, max, "a") };
         let job = b.submit_spec(spec);
         b.run(job);
         b.step(Event::Cordon { node: firefly_types::NodeId(4), cordon: true, reason: "broken".into() });
         b.say(job, 3, exit(1));
         b.end(job, 143);
         b.wait(2);
-        // A job of four nodes has to wait for another one.
-        assert_eq!(b.nodes(job), if most > 0 { 3 } else { 0 });
+        // A fixed-size job must wait for a fourth node.
+        assert_eq!(b.nodes(job), if max > 0 { 3 } else { 0 });
     }
 }
 
@@ -143,21 +143,21 @@ fn a_lost_node_is_used_again_when_it_is_back_but_not_a_third_time() {
         let grows = b.state(job) == JobState::Suspending;
         assert_eq!(grows, comes_back);
         if grows {
-            b.gives_way(job);
+            b.complete_suspension(job);
         }
     }
 }
 
 #[test]
-fn who_gives_way_comes_back_smaller_at_once() {
+fn a_preempted_job_resumes_at_once_on_fewer_nodes() {
     let mut b = bench(4, Policy::default());
     let job = b.submit_spec(elastic(1, 4, "a"));
     b.run(job);
     b.wait(QUANTUM);
     let urgent = b.submit_spec(firm(1, "b", 5));
-    b.gives_way(job);
+    b.complete_suspension(job);
     assert_eq!((b.nodes(urgent), b.nodes(job)), (1, 3));
-    // Quotas, shares and accounts go by what it has.
+    // Usage is charged by the nodes that each attempt had.
     b.run(job);
     b.wait(10);
     b.end(job, 0);
@@ -166,7 +166,7 @@ fn who_gives_way_comes_back_smaller_at_once() {
 }
 
 #[test]
-fn a_job_goes_on_with_more_nodes_once_they_have_been_idle_for_long_enough() {
+fn a_job_grows_once_nodes_have_been_idle_long_enough() {
     let mut b = bench(4, Policy::default());
     let other = b.submit_spec(firm(1, "a", 0));
     let job = b.submit_spec(elastic(1, 4, "b"));
@@ -175,18 +175,18 @@ fn a_job_goes_on_with_more_nodes_once_they_have_been_idle_for_long_enough() {
     assert_eq!(b.nodes(job), 3);
     b.wait(2 * QUANTUM);
     b.end(other, 0);
-    // One node has to be idle for as long as three pause: 60 s.
+    // The node must be idle for 60 s, the cost of pausing three nodes for 20 s.
     b.wait(59);
     assert_eq!(b.state(job), JobState::Running);
     assert!(b.core.why(job, b.now).iter().any(|l| l.contains("restarts on 4 nodes in 1 s")));
-    // Whoever needs it meanwhile gets it, and the time begins anew.
+    // Another job may take the node meanwhile, which restarts the timer.
     let short = b.submit_spec(firm(1, "c", 0));
     b.run(short);
     b.end(short, 0);
     b.wait(59);
     assert_eq!(b.state(job), JobState::Running);
     b.wait(1);
-    b.gives_way(job);
+    b.complete_suspension(job);
     assert_eq!(b.nodes(job), 4);
     b.run(job);
     b.wait(10 * QUANTUM);
@@ -194,8 +194,8 @@ fn a_job_goes_on_with_more_nodes_once_they_have_been_idle_for_long_enough() {
 }
 
 #[test]
-fn a_job_is_left_alone_that_cannot_pause_or_has_not_run_for_long_or_would_gain_nothing() {
-    // A job on one of two nodes, and when it goes on with two, if ever.
+fn growth_needs_suspension_a_finished_quantum_and_a_gain() {
+    // The time at which a job on one of two nodes grows, if it does.
     let grows = |policy: Policy, spec: JobSpec, waiting: Option<JobSpec>| {
         let mut b = bench(2, policy);
         let other = b.submit_spec(firm(1, "a", 0));

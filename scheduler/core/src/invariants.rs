@@ -181,7 +181,7 @@ impl Core {
         if queued && (job.state == JobState::Held || job.hold.is_some() || !job.waits_for.is_empty()) {
             return Err("it is in the queue and may not start".into());
         }
-        crate::kept::check(self, job)?;
+        crate::retention::check(self, job)?;
         if crate::elastic::may_grow(job) != self.growing.contains_key(&id) {
             return Err("it can use more nodes and is not listed so, or the other way round".into());
         }

@@ -6,8 +6,8 @@
 //! Who asks others to give way looks at all that run in its group, several thousand times a day. What such a look
 //! needs of them is therefore kept side by side as well, see [`Holder`].
 
+use crate::baseline::Lateness;
 use crate::job::{Attempt, Job, Stage, millis};
-use crate::pace::Patience;
 use firefly_types::{JobId, Nanos};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,7 +49,7 @@ pub(crate) struct Holder {
     /// 0: none.
     pub(crate) time_limit_ms: u64,
     /// What its wait is compared with.
-    pub(crate) patience: Patience,
+    pub(crate) lateness: Lateness,
 }
 
 impl Holder {
@@ -71,7 +71,7 @@ impl Holder {
             had_ms: job.had_ms(),
             suspend_cost_ms: job.suspend_cost_ms,
             time_limit_ms: job.spec.time_limit_ms,
-            patience: Patience::of(job),
+            lateness: Lateness::of(job),
         }
     }
 

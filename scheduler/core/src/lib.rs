@@ -33,7 +33,7 @@
 //! | `array` | what is wanted of, and waits for, many jobs as one |
 //! | `order` | who goes first: rules that a site names and orders |
 //! | `fair`, `users` | who has had how much lately |
-//! | `pace` | how long each would wait if all went by age |
+//! | `baseline` | how long each would wait if all went by age |
 //! | `quota` | who may hold how much |
 //! | `capacity`, `pack` | what is free, and which of it to take |
 //! | `pass` | who starts now, entitled or filling |
@@ -44,7 +44,7 @@
 //! | `reserve` | what the first blocked job of a group waits for |
 //! | `claim` | what those behind it may ask for |
 //! | `preempt`, `suspend` | who gives way, and how |
-//! | `kept` | how long finished jobs are remembered |
+//! | `retention` | how long finished jobs are remembered |
 //! | `restart`, `faults` | what follows from an end, whom to blame, when to stop trying |
 //! | `why` | what binds, and the smallest change that helps |
 //! | `overview` | what the site's nodes do, and for whom some are kept |
@@ -133,24 +133,22 @@
 mod accounts;
 mod amount;
 mod array;
+mod baseline;
 mod capacity;
-mod checked;
 mod claim;
 mod elastic;
 mod event;
 mod fair;
 mod faults;
 mod fit;
+mod health;
 mod invariants;
 mod job;
 mod jobs;
-mod kept;
-mod lives;
 mod machine;
 mod node;
 mod order;
 mod overview;
-mod pace;
 mod pack;
 mod pass;
 mod policy;
@@ -163,6 +161,8 @@ mod report;
 mod requests;
 mod reserve;
 mod restart;
+mod retention;
+mod run_times;
 mod seats;
 mod spec;
 mod start;
@@ -202,7 +202,6 @@ pub use job::{
     Attempt, EndCause, Exit, Job, JobState, Opportunistic, RankSlot, RankState, Seat, Stage, Suspend,
     signal_name,
 };
-pub use kept::SKIPPED;
 pub use machine::Core;
 pub use node::{Node, NodeInfo, NodeRecord, NodeState, Place};
 pub use order::OrderBy;
@@ -211,6 +210,7 @@ pub use policy::{Backfill, Demotion, GroupPolicy, Packing, Policy, Team};
 pub use preempt::Displace;
 pub use quota::Quota;
 pub use replay::{Difference, Entry, LOG_VERSION, Outcome, Replay, Start};
+pub use retention::SKIPPED;
 pub use spec::{After, Dependency, JobSpec, LAST_SIGNAL, RESERVED};
 pub use text::counted;
 pub use why::{Binding, Change, Explanation};

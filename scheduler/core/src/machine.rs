@@ -2,21 +2,21 @@
 
 use crate::accounts::AccountKey;
 use crate::amount::Usage;
+use crate::baseline::Baseline;
 use crate::capacity::Capacity;
 use crate::claim::Claim;
 use crate::event::{AccountRecord, Answer, Decision, Event, Now, Order, Record, Refusal};
 use crate::faults::Maintenance;
 use crate::job::{Job, JobState, Stage};
 use crate::jobs::Jobs;
-use crate::kept::Finished;
-use crate::lives::Spans;
 use crate::node::{Census, Node};
-use crate::pace::Pace;
 use crate::pass::Tried;
 use crate::policy::Policy;
 use crate::queue::{Dependents, Queue, ShapeId};
 use crate::quota::{Ledger, Limits};
 use crate::reserve::Reservation;
+use crate::retention::Finished;
+use crate::run_times::GroupRunTimes;
 use crate::timers::{Timer, Timers};
 use crate::users::Users;
 use firefly_types::{AttemptEpoch, JobId, Nanos, NodeId};
@@ -83,11 +83,11 @@ pub struct Core {
     /// Shapes that did not fit, and when that was tried.
     pub(crate) tried: BTreeMap<ShapeId, Tried>,
     /// By group, how it would go by age alone.
-    pub(crate) paces: BTreeMap<String, Pace>,
+    pub(crate) baselines: BTreeMap<String, Baseline>,
     /// [`Capacity::changes`] that they know of.
     pub(crate) resized: u64,
     /// By group, how long jobs run, and when that was estimated.
-    pub(crate) spans: BTreeMap<String, Spans>,
+    pub(crate) spans: BTreeMap<String, GroupRunTimes>,
     pub(crate) estimated: Nanos,
     /// What jobs used that are no longer kept.
     pub(crate) accounts: BTreeMap<AccountKey, Usage>,
@@ -213,7 +213,7 @@ impl Core {
             claims: BTreeMap::new(),
             asked: BTreeMap::new(),
             tried: BTreeMap::new(),
-            paces: BTreeMap::new(),
+            baselines: BTreeMap::new(),
             resized: 0,
             spans: BTreeMap::new(),
             estimated: Nanos(0),
@@ -308,8 +308,8 @@ impl Core {
         self.take(event, now, &mut out);
         self.expire(now, &mut out);
         if !more {
-            self.estimate_spans(now);
-            self.play(now, &mut out);
+            self.estimate_run_times(now);
+            self.advance_baseline(now, &mut out);
             self.pass(now, &mut out);
         }
         self.sweep(now, &mut out);

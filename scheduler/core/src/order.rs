@@ -1,7 +1,7 @@
 //! The order of waiting jobs: small rules, each of which gives a job a number. Lower goes first.
 
+use crate::baseline::{MANY_NODES, size};
 use crate::job::Job;
-use crate::pace::{MANY_NODES, size};
 use crate::policy::Policy;
 use firefly_types::Nanos;
 use serde::{Deserialize, Serialize};

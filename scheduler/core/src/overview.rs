@@ -1,4 +1,4 @@
-//! The site at a glance: what is held and by what, what is broken, and for whom the rest stands idle.
+//! Capacity summary per node group: what is used, reserved, free and unavailable.
 
 use crate::amount::Amount;
 use crate::event::Now;
@@ -8,46 +8,46 @@ use crate::node::{Node, NodeState};
 use firefly_types::JobId;
 use std::collections::BTreeMap;
 
-/// Parts of a group's nodes, by what becomes of them. Each accelerator, slot, core and byte is in exactly one.
+/// A group's resources by use. Each GPU, slot, core and byte is in exactly one category.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Share {
-    /// Held by jobs whose programs run.
-    pub runs: Amount,
-    /// Held by jobs that are being prepared, save, or end.
-    pub turns: Amount,
-    /// Free, and kept for the job that goes next.
-    pub kept: Amount,
-    /// Free for whoever comes.
+    /// Used by running jobs.
+    pub used: Amount,
+    /// Used by jobs that are starting, suspending or stopping.
+    pub in_transition: Amount,
+    /// Free, but reserved for the next job.
+    pub reserved: Amount,
+    /// Free and unreserved.
     pub free: Amount,
-    /// Free, on nodes that a person, faults or maintenance set aside.
-    pub aside: Amount,
-    /// On nodes that are not heard, with whatever was on them.
+    /// Free on cordoned nodes, including those under maintenance.
+    pub cordoned: Amount,
+    /// All resources of lost nodes.
     pub lost: Amount,
 }
 
-/// A pool of nodes of one kind at a glance.
+/// The summary of one node group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pool {
-    /// What becomes of its parts.
+    /// Its resources by use.
     pub share: Share,
-    /// How many nodes it has, and how many of them are in service.
+    /// The number of nodes.
     pub nodes: usize,
-    /// Of these.
+    /// The number of nodes in service.
     pub ready: usize,
-    /// In service with nothing on them.
+    /// The number of idle nodes in service.
     pub idle: usize,
-    /// Of the idle ones, how many are kept for the job that goes next.
-    pub kept: usize,
-    /// Idle nodes that the policy wants to have for jobs that a fault has ended.
+    /// The number of idle nodes reserved for the next job.
+    pub reserved: usize,
+    /// The number of idle nodes that the policy reserves for restarts after failures.
     pub standbys: usize,
-    /// Jobs that could start if there were room.
+    /// The number of jobs that wait only for resources.
     pub waiting: usize,
-    /// The first of them that does not fit, which the others let go first.
+    /// The job at the head of the queue, for which nodes are reserved.
     pub next: Option<JobId>,
 }
 
 impl Core {
-    /// By group of nodes. Looks at every node once.
+    /// The summary of each group. It visits every node once.
     pub fn overview(&self) -> BTreeMap<String, Pool> {
         let mut pools: BTreeMap<String, Pool> = BTreeMap::new();
         for node in self.nodes.values() {
@@ -81,30 +81,30 @@ impl Core {
         }
         let mut rest = all;
         for (job, (_, amount)) in &node.seats {
-            // Of a whole node nothing is left for others.
+            // An exclusive job uses the whole node.
             let held = if node.whole == Some(*job) { rest } else { *amount };
             rest = rest.minus(&held);
             let stage = self.jobs.get(job).and_then(|job| job.attempt()).map(|attempt| attempt.stage);
-            let part = if stage == Some(Stage::Running) { &mut share.runs } else { &mut share.turns };
+            let part = if stage == Some(Stage::Running) { &mut share.used } else { &mut share.in_transition };
             *part = part.plus(&held);
         }
         let is_kept = node.held_for.is_some() || node.claimed_by.is_some();
         if state == NodeState::Ready {
             pool.ready += 1;
             pool.idle += usize::from(node.idle());
-            pool.kept += usize::from(node.idle() && is_kept);
+            pool.reserved += usize::from(node.idle() && is_kept);
         }
         let part = match state {
-            NodeState::Ready if is_kept => &mut share.kept,
+            NodeState::Ready if is_kept => &mut share.reserved,
             NodeState::Ready => &mut share.free,
-            _ => &mut share.aside,
+            _ => &mut share.cordoned,
         };
         *part = part.plus(&rest);
     }
 
-    /// Jobs that wait for room in a group, in the order in which they would be looked at now. Whose turn it is among users
-    /// changes with every start.
-    pub fn line(&self, group: &str, now: Now) -> Vec<JobId> {
+    /// The queued jobs of a group in the current scheduling order. Fair share changes the order
+    /// with every start.
+    pub fn queue_order(&self, group: &str, now: Now) -> Vec<JobId> {
         self.queue.in_order(group, |user| self.users.turn(user, now.mono).rounded())
     }
 }
@@ -118,7 +118,7 @@ mod tests {
     use firefly_types::NodeId;
 
     #[test]
-    fn every_part_of_a_node_is_counted_once_and_where_it_belongs() {
+    fn each_resource_is_in_exactly_one_category() {
         let mut b = Bench::with(Policy::default(), &[]);
         for node in 1..=5 {
             let info = NodeInfo { slots: 8, cores: 16, gpus: 4, ..NodeInfo::default() };
@@ -133,9 +133,14 @@ mod tests {
         let pool = b.core.overview().remove("").unwrap();
         let gpus = |of: &Amount| of.gpus;
         let share = &pool.share;
-        assert_eq!((gpus(&share.runs), gpus(&share.turns), gpus(&share.aside)), (8, 1, 4), "{pool:#?}");
-        assert_eq!(gpus(&share.kept) + gpus(&share.free), 7, "{pool:#?}");
-        let parts = [&share.runs, &share.turns, &share.kept, &share.free, &share.aside, &share.lost];
+        assert_eq!(
+            (gpus(&share.used), gpus(&share.in_transition), gpus(&share.cordoned)),
+            (8, 1, 4),
+            "{pool:#?}"
+        );
+        assert_eq!(gpus(&share.reserved) + gpus(&share.free), 7, "{pool:#?}");
+        let parts =
+            [&share.used, &share.in_transition, &share.reserved, &share.free, &share.cordoned, &share.lost];
         let sum = parts.into_iter().fold(Amount::default(), |sum, part| sum.plus(part));
         assert_eq!((sum.gpus, sum.slots, sum.cores), (20, 40, 80));
         assert_eq!((pool.nodes, pool.ready, pool.idle, pool.waiting), (5, 4, 1, 2));
@@ -147,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn the_line_goes_by_the_sites_rules_and_each_users_own_order() {
+    fn queue_order_follows_the_policy_and_user_ranks() {
         let mut b = Bench::with(Policy::default(), &[1]);
         let mut submit = |user: &str, priority, user_rank| {
             b.submit_spec(JobSpec { user: user.into(), user_rank, ..spec(1, 1, priority, 0) })
@@ -155,7 +160,7 @@ mod tests {
         submit("ann", 0, 0);
         let (low, second, first, high) =
             (submit("ann", 0, 2), submit("ann", 5, 1), submit("ann", 5, 0), submit("bob", 9, 0));
-        assert_eq!(b.core.line("", b.now), [high, first, second, low]);
-        assert_eq!(b.core.line("none", b.now), []);
+        assert_eq!(b.core.queue_order("", b.now), [high, first, second, low]);
+        assert_eq!(b.core.queue_order("none", b.now), []);
     }
 }

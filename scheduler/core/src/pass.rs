@@ -160,7 +160,11 @@ impl Core {
             self.serve(group, Mode::Filling, &mut BTreeSet::new(), now, out);
         }
         let timed = |core: &Self| core.reservations.get(group).is_some_and(|r| r.shadow.is_some());
-        if self.policy.backfill == Backfill::Opportunistic && self.by_pace() && waits(self) && timed(self) {
+        if self.policy.backfill == Backfill::Opportunistic
+            && self.uses_baseline()
+            && waits(self)
+            && timed(self)
+        {
             self.serve(group, Mode::InTime, &mut BTreeSet::new(), now, out);
         }
         if self.may_claim(group) {

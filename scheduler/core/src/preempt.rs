@@ -10,13 +10,13 @@
 //!   others their work for nothing;
 //! * never if the waiting job would not fit afterwards (`reserve.rs` sees to that).
 
+use crate::baseline::{self, Bounds};
 use crate::event::Now;
 use crate::job::{Attempt, Job, Stage, millis};
 use crate::jobs::Holder;
-use crate::lives::Slices;
 use crate::machine::{Core, planted};
 use crate::order::{self, Urgency};
-use crate::pace::{self, Bounds};
+use crate::run_times::Slices;
 use firefly_types::JobId;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -147,8 +147,8 @@ impl Core {
         let slices = self.time_slices(&job.spec.group);
         let used = order::slices(slices.of(job), job.nodes(), job.had_ms());
         let bounds = self.bounds(&job.spec.group);
-        let urgency =
-            bounds.map_or(Urgency::Patient, |_| Urgency::of(pace::size(&job.spec), used, || job.steps_late));
+        let urgency = bounds
+            .map_or(Urgency::Patient, |_| Urgency::of(baseline::size(&job.spec), used, || job.steps_late));
         Asks { job, behind, slices, used, urgency, bounds }
     }
 
@@ -172,12 +172,12 @@ impl Core {
         if guarded || waiting.unstable >= policy.crash_loop {
             return Grip::Firm;
         }
-        let size = running.patience.size.into();
+        let size = running.lateness.size.into();
         let used =
             order::slices(asks.slices.first(size, running.nodes), running.nodes, running.had(now.mono));
         // Who gives way waits for a quantum at least: it must not be the later of the two by then.
         let urgency = asks.bounds.as_ref().map_or(Urgency::Patient, |bounds| {
-            Urgency::of(size, used, || running.patience.steps_late(bounds, policy.quantum_ms))
+            Urgency::of(size, used, || running.lateness.steps_late(bounds, policy.quantum_ms))
         });
         let sides = Sides { waiting, running, slices: (asks.used, used), urgency: (asks.urgency, urgency) };
         let mut rules = policy.preemption.iter().filter(|r| **r != Displace::Opportunistic || !asks.behind);

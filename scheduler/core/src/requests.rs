@@ -4,12 +4,12 @@ use crate::accounts::AccountKey;
 use crate::amount::Amount;
 use crate::event::{AccountRecord, Answer, Now, Record, Refusal};
 use crate::job::{EndCause, Job, JobState, Stage};
-use crate::lives::Slices;
 use crate::machine::{Core, Out, planted};
 use crate::order;
 use crate::policy::{Backfill, Policy};
 use crate::queue::{Applicant, Queue};
 use crate::quota::{Held, Limits, Owner};
+use crate::run_times::Slices;
 use crate::spec::JobSpec;
 use crate::text::counted;
 use crate::timers::Timer;
@@ -371,7 +371,7 @@ impl Core {
             self.validations.insert(id);
         }
         self.watch_wait(id, now);
-        self.keep_pace(id, now);
+        self.add_to_baseline(id, now);
         true
     }
 
@@ -476,8 +476,8 @@ impl Core {
                 self.line_up_all(&ids, now);
             }
         }
-        if old.order.contains(&order::OrderBy::Due) != self.by_pace() {
-            self.pace_anew(now);
+        if old.order.contains(&order::OrderBy::Due) != self.uses_baseline() {
+            self.rebuild_baseline(now);
         }
         let silence =
             |p: &Policy| (p.silent_after_ms, p.agent_lease_ms, p.orphan_lease_ms, p.orphan_margin_ms);
@@ -497,7 +497,7 @@ impl Core {
             self.drop_claim(id);
         }
         self.forget_tries();
-        self.count_finished_again();
+        self.recheck_retention();
         out.answer = Some(Answer::Site);
     }
 
@@ -533,8 +533,8 @@ impl Core {
             core.timers.set(now.mono, Timer::Maintenance(id));
         }
         let over: Vec<JobId> = core.jobs.values().filter(|j| j.state.is_final()).map(|j| j.id).collect();
-        over.into_iter().for_each(|id| core.note_span(id));
-        core.pace_anew(now);
+        over.into_iter().for_each(|id| core.record_run_time(id));
+        core.rebuild_baseline(now);
         core.wake_all();
         core.jobs.settle();
         core

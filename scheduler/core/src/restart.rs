@@ -229,10 +229,10 @@ impl Core {
         job.waits_for.clear();
         job.hold = None;
         job.version += 1;
-        if let Some(pace) = self.paces.get_mut(&job.spec.group) {
+        if let Some(pace) = self.baselines.get_mut(&job.spec.group) {
             pace.ended(id, Duration::from_millis(job.ran_ms), now.mono);
         }
-        self.note_span(id);
+        self.record_run_time(id);
         self.note_finished(id);
         out.dirty_jobs.insert(id);
         self.settle(id);

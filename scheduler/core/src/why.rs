@@ -515,7 +515,7 @@ impl Core {
         nodes.retain(|n| {
             self.nodes.get(n).is_some_and(|n| {
                 let info = &n.record.info;
-                let present = n.set_aside().is_none() && n.connected && n.heard;
+                let present = n.cordon_reason().is_none() && n.connected && n.heard;
                 present && info.group == *group && each.fits(&info.amount())
             })
         });
@@ -541,7 +541,7 @@ impl Core {
         for node in self.nodes.values().filter(|n| n.record.info.group == *group).take(NAMED) {
             let id = node.record.id;
             lines.push(match node.state() {
-                NodeState::Cordoned => match node.set_aside() {
+                NodeState::Cordoned => match node.cordon_reason() {
                     Some(reason) => format!("{id} is cordoned: {reason}"),
                     None => format!("{id} is under maintenance"),
                 },

@@ -1,14 +1,14 @@
-//! How many jobs a scheduler takes from a crowd, and how soon it answers others meanwhile.
+//! Submission throughput with many clients, and query latency under that load.
 //!
 //! ```text
 //! cargo bench --workspace --bench crowd -- [--dir DIR] [--seconds S] [--clients N]
 //! ```
 //!
-//! N people (100) submit one job after the other, each over a connection of their own; a job counts when it is durable. Ten
-//! others ask ten times a second why a job waits, and for the list of their own. All come at the same moment, and what that
-//! costs stands in a line of its own: the rest begins when everybody has been let in. The scheduler is a process of its own, its
-//! 64 nodes are only said to be there, and all of them are taken. The disk's own pace stands beside it: how often a second it
-//! syncs a small file.
+//! N clients (100) submit jobs in a loop, each on its own connection. A job counts once it is durable.
+//! Ten more clients each request a pending reason and their job list ten times a second. All clients
+//! connect at once, which is reported separately; the measurement starts when all are connected. The
+//! scheduler runs in its own process, with 64 fake nodes that are all busy. The disk's sync rate is
+//! printed for comparison.
 
 use firefly_control::Link;
 use firefly_proto::scheduler::agent_report::Report;
@@ -28,8 +28,8 @@ use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
 
 const NODES: u32 = 64;
-const ASKERS: usize = 10;
-const EVERY: Duration = Duration::from_millis(100);
+const QUERY_CLIENTS: usize = 10;
+const QUERY_INTERVAL: Duration = Duration::from_millis(100);
 
 fn secret() -> ClusterSecret {
     ClusterSecret::from_bytes([5; 32])
@@ -43,7 +43,7 @@ async fn scheduler(dir: &Path) {
     running.wait().await;
 }
 
-/// The scheduler's process, which ends with this value.
+/// The scheduler's process, which is killed on drop.
 struct Server(Child);
 
 impl Server {
@@ -68,7 +68,7 @@ fn link(address: &str) -> Link {
     Link::open(address, &secret()).expect("an address")
 }
 
-/// A node that is there and never says more.
+/// A fake node that registers and then only sends pings.
 async fn node(address: String, number: u32) {
     let hello = AgentHello {
         node_id: number,
@@ -105,7 +105,7 @@ async fn submit(link: &Link, user: usize, number: usize) -> String {
 }
 
 #[derive(Default)]
-struct Took {
+struct Latencies {
     first: Vec<f64>,
     submits: Vec<f64>,
     why: Vec<f64>,
@@ -119,23 +119,23 @@ async fn timed<T>(into: &mut Vec<f64>, what: impl Future<Output = T>) -> T {
     done
 }
 
-async fn crowd(address: &str, clients: usize, time: Duration) -> Took {
+async fn crowd(address: &str, clients: usize, time: Duration) -> Latencies {
     for number in 0..NODES {
         tokio::spawn(node(address.to_owned(), number + 1));
     }
     let first = link(address);
-    // Those that take the nodes, and the first that waits.
+    // Fill the nodes, and queue one more job.
     for number in 0..=NODES as usize {
         submit(&first, 0, number).await;
     }
-    let all_are_in = Arc::new(Barrier::new(clients + ASKERS));
+    let all_connected = Arc::new(Barrier::new(clients + QUERY_CLIENTS));
     let mut all = JoinSet::new();
     for user in 1..=clients {
-        let (link, all_are_in) = (link(address), all_are_in.clone());
+        let (link, all_connected) = (link(address), all_connected.clone());
         all.spawn(async move {
-            let mut took = Took::default();
+            let mut took = Latencies::default();
             timed(&mut took.first, submit(&link, user, 0)).await;
-            all_are_in.wait().await;
+            all_connected.wait().await;
             let until = Instant::now() + time;
             for number in 1.. {
                 if Instant::now() > until {
@@ -146,13 +146,13 @@ async fn crowd(address: &str, clients: usize, time: Duration) -> Took {
             took
         });
     }
-    for user in 1..=ASKERS {
-        let (link, all_are_in) = (link(address), all_are_in.clone());
+    for user in 1..=QUERY_CLIENTS {
+        let (link, all_connected) = (link(address), all_connected.clone());
         all.spawn(async move {
-            let mut took = Took::default();
+            let mut took = Latencies::default();
             let job = timed(&mut took.first, submit(&link, user, usize::MAX)).await;
-            all_are_in.wait().await;
-            let (until, mut every) = (Instant::now() + time, tokio::time::interval(EVERY));
+            all_connected.wait().await;
+            let (until, mut every) = (Instant::now() + time, tokio::time::interval(QUERY_INTERVAL));
             while Instant::now() < until {
                 every.tick().await;
                 let mut scheduler = link.scheduler();
@@ -164,7 +164,7 @@ async fn crowd(address: &str, clients: usize, time: Duration) -> Took {
             took
         });
     }
-    let mut together = Took::default();
+    let mut together = Latencies::default();
     while let Some(took) = all.join_next().await {
         let took = took.expect("no panic");
         together.first.extend(took.first);
@@ -175,7 +175,7 @@ async fn crowd(address: &str, clients: usize, time: Duration) -> Took {
     together
 }
 
-/// How often a second the disk makes 200 more bytes of a file durable.
+/// The rate at which the disk appends and syncs 200 bytes.
 fn syncs(dir: &Path) -> f64 {
     let mut file = std::fs::File::create(dir.join("pace")).expect("a file");
     let (began, mut count) = (Instant::now(), 0.0);

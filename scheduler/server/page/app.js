@@ -1,6 +1,6 @@
-// Which page is shown, who looks at it, and what happens when the scheduler does not answer.
+// Routing, login and the polling loop, including retries while the scheduler is unreachable.
 
-import { ask, duration, edition, el, fill, moment, Refused } from "./parts.js";
+import { ask, duration, edition, el, fill, moment, ApiError } from "./parts.js";
 import { overview } from "./overview.js";
 import { jobs } from "./jobs.js";
 import { job } from "./job.js";
@@ -10,7 +10,7 @@ import { files } from "./files.js";
 import { accounts, audit } from "./records.js";
 
 /**
- * @typedef {object} Me who has logged in
+ * @typedef {object} Me the logged-in user
  * @property {string} user
  * @property {string} role
  * @property {number} expires
@@ -18,24 +18,24 @@ import { accounts, audit } from "./records.js";
  * @property {boolean} steers_nodes
  */
 /**
- * @typedef {object} Wanted what the address says
+ * @typedef {object} Route the parsed URL
  * @property {URLSearchParams} query
- * @property {string} name the part of the path that names something
- * @property {AbortSignal} signal ends with the page
+ * @property {string} name the path parameter
+ * @property {AbortSignal} signal aborted when the user leaves the page
  */
 /**
- * @typedef {object} More what a page may do with it
+ * @typedef {object} Controls the user and the navigation functions
  * @property {Me} me
- * @property {() => void} again loads anew, at once
- * @property {(address: string) => void} narrow changes the address without a new entry in the browser's history
+ * @property {() => void} again reloads immediately
+ * @property {(address: string) => void} narrow changes the URL without adding a history entry
  */
-/** @typedef {Wanted & More} Place */
+/** @typedef {Route & Controls} PageContext */
 /**
  * @typedef {object} Page
  * @property {string} title
- * @property {number} every milliseconds between two looks; 0: one is enough
- * @property {(wanted: Wanted) => Promise<any>} load
- * @property {(found: any, place: Place) => import("./parts.js").Child} show
+ * @property {number} every the polling interval in milliseconds; 0 loads only once
+ * @property {(wanted: Route) => Promise<any>} load
+ * @property {(found: any, place: PageContext) => import("./parts.js").Child} show
  */
 
 /** @type {[path: RegExp, page: Page][]} */
@@ -50,8 +50,8 @@ const PAGES = [
   [/^\/audit$/, audit],
 ];
 
-/** Longest pause between two tries while the scheduler does not answer. */
-const MOST_PAUSE = 10_000;
+/** The maximum retry delay while the scheduler is unreachable. */
+const MAX_RETRY_DELAY = 10_000;
 
 const main = /** @type {HTMLElement} */ (document.getElementById("main"));
 const news = /** @type {HTMLElement} */ (document.getElementById("news"));
@@ -63,7 +63,7 @@ let me = null;
 let life = new AbortController();
 
 /**
- * Waits; returns early when there is a reason to look at once.
+ * Waits, but returns early on a reload request or when the tab becomes visible.
  * @param {number} ms
  * @param {AbortSignal} signal
  */
@@ -76,7 +76,7 @@ function pause(ms, signal) {
       wake = () => {};
       resolve(null);
     };
-    // A page that nobody sees asks for nothing.
+    // A hidden tab does not poll.
     const look = () => !document.hidden && end();
     const timer = setTimeout(() => !document.hidden && end(), ms);
     document.addEventListener("visibilitychange", look);
@@ -86,7 +86,7 @@ function pause(ms, signal) {
 }
 let wake = () => {};
 
-/** Shows what the address says, and keeps it up to date until another address comes. */
+/** Shows the page for the current URL, and refreshes it until the next navigation. */
 async function show() {
   life.abort();
   life = new AbortController();
@@ -107,17 +107,17 @@ async function show() {
   const { page, match } = found;
   title(page.title);
   let failures = 0;
-  // Somebody wants another answer than the one that is under way.
+  // Set when the response in flight is already out of date.
   let due = false;
   while (!signal.aborted) {
     due = false;
     try {
       const wanted = { query: new URLSearchParams(location.search), name: decodeURIComponent(match?.[1] ?? ""), signal };
-      // Both at once: on a phone's connection each question takes its time.
+      // Send both requests in parallel, because round trips are slow on mobile networks.
       const loading = page.load(wanted);
       loading.catch(() => {});
       me ??= /** @type {Me} */ (await ask("/api/me", { signal }));
-      greet();
+      showUser();
       const place = {
         ...wanted,
         me,
@@ -131,7 +131,7 @@ async function show() {
       failures = 0;
     } catch (error) {
       if (signal.aborted) return;
-      if (!(error instanceof Refused)) throw error;
+      if (!(error instanceof ApiError)) throw error;
       if (error.status === 401) return logIn(error.message);
       if (error.status > 0 && error.status < 500) {
         fill(main, el("h1", {}, page.title), el("p", { class: "bad" }, error.message));
@@ -143,7 +143,7 @@ async function show() {
         : "The data shown may be out of date. This page reconnects automatically.");
     }
     if (page.every === 0 && failures === 0 && !due) await pause(2 ** 31 - 1, signal);
-    else if (!due) await pause(failures ? Math.min(MOST_PAUSE, 500 * 2 ** failures) : page.every, signal);
+    else if (!due) await pause(failures ? Math.min(MAX_RETRY_DELAY, 500 * 2 ** failures) : page.every, signal);
   }
 }
 
@@ -152,7 +152,7 @@ function title(name) {
   document.title = `${name} · Firefly`;
 }
 
-function greet() {
+function showUser() {
   menu.hidden = me === null;
   if (!me) return fill(who);
   const left = duration(me.expires - Date.now());
@@ -166,12 +166,12 @@ function greet() {
 }
 
 /**
- * Shows the form; afterwards the page that was wanted.
+ * Shows the login form, and then the requested page.
  * @param {string} why
  */
 function logIn(why) {
   me = null;
-  greet();
+  showUser();
   title("Log in");
   fill(news);
   const field = el("input", { type: "password", id: "token", required: true, autocomplete: "current-password", spellcheck: "false" });
@@ -182,7 +182,7 @@ function logIn(why) {
       await ask("/api/session", { send: { token: field.value } });
       await show();
     } catch (error) {
-      fill(said, error instanceof Refused ? error.message : String(error));
+      fill(said, error instanceof ApiError ? error.message : String(error));
       field.focus();
     }
   };
@@ -197,7 +197,7 @@ function logIn(why) {
   field.focus();
 }
 
-/** A link that `ff dashboard` has printed: the way in stands behind the `#`, which browsers keep to themselves. */
+/** Logs in with a link from `ff dashboard`. The token is in the fragment, which browsers never send. */
 async function enterByLink() {
   const entry = location.hash.slice(1);
   if (!entry.startsWith("fft_")) return;
@@ -205,7 +205,7 @@ async function enterByLink() {
   try {
     await ask("/api/session", { send: { token: entry } });
   } catch (error) {
-    const why = error instanceof Refused && error.status !== 401 ? error.message : "This login link has expired or was already used.";
+    const why = error instanceof ApiError && error.status !== 401 ? error.message : "This login link has expired or was already used.";
     fill(news, `${why} \`ff dashboard\` prints a new one.`);
   }
 }
@@ -214,7 +214,7 @@ document.addEventListener("click", (event) => {
   const link = event.target instanceof Element ? event.target.closest("a") : null;
   const other = event.ctrlKey || event.metaKey || event.shiftKey || event.altKey || event.button !== 0;
   if (!link || other || link.origin !== location.origin || link.hash) return;
-  // The scheduler has another edition of the page since this one was opened.
+  // The scheduler has been upgraded, so let the browser load the new version.
   if (edition.now !== edition.first) return;
   event.preventDefault();
   const before = location.pathname;

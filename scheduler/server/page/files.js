@@ -1,12 +1,12 @@
-// The file system: how full it is, whether all of it is safe, and who is busy.
+// The file system page: disk space, replication health and I/O rates.
 
 import { ask, bar, bytes, count, counted, duration, el, jobLink, state, table } from "./parts.js";
 
-/** What was counted before, and when. @type {{ at: number, counts: Map<string, number[]> }} */
+/** The counters of the previous poll. @type {{ at: number, counts: Map<string, number[]> }} */
 let before = { at: 0, counts: new Map() };
 
 /**
- * What each has done a second since the last look.
+ * Each server's rates per second since the previous poll.
  * @param {[name: string, counts: number[]][]} all
  * @returns {(name: string) => number[]}
  */
@@ -17,7 +17,7 @@ function rates(all) {
   before = now;
   return (name) => {
     const counts = now.counts.get(name) ?? [];
-    // Whoever was started anew counts from zero.
+    // A restarted server's counters start from zero.
     return counts.map((value, i) => Math.max(0, value - (then.get(name)?.[i] ?? value)) / seconds);
   };
 }
@@ -37,17 +37,17 @@ export const files = {
   title: "Files",
   every: 2000,
   load: ({ signal }) => ask("/api/files", { signal }),
-  show: ({ volume: told, jobs }) => {
-    if (!told) return [el("h1", {}, "Files"), el("p", {}, "No file system is configured. Set ", el("code", {}, "manager"), " in the scheduler's configuration.")];
-    const all = told.used + told.free;
-    const percent = all ? Math.round((100 * told.used) / all) : 0;
-    const rate = rates(told.servers.map((/** @type {any} */ server) => [server.node, server.counts]));
+  show: ({ volume: summary, jobs }) => {
+    if (!summary) return [el("h1", {}, "Files"), el("p", {}, "No file system is configured. Set ", el("code", {}, "manager"), " in the scheduler's configuration.")];
+    const all = summary.used + summary.free;
+    const percent = all ? Math.round((100 * summary.used) / all) : 0;
+    const rate = rates(summary.servers.map((/** @type {any} */ server) => [server.node, server.counts]));
     return [
       el("h1", {}, "Files"),
-      el("p", {}, el("strong", {}, `${bytes(told.used)} used, ${bytes(told.free)} free`), " ", el("span", { class: "quiet" }, `${percent} % full, ${counted(told.copies, "replica")}`)),
-      bar(`${percent} % full`, [["runs", told.used], ["free", told.free]]),
-      health(told.chains),
-      told.blocked.length > 0 && el("ul", { class: "because" }, told.blocked.map((/** @type {string} */ line) => el("li", {}, line))),
+      el("p", {}, el("strong", {}, `${bytes(summary.used)} used, ${bytes(summary.free)} free`), " ", el("span", { class: "quiet" }, `${percent} % full, ${counted(summary.copies, "replica")}`)),
+      bar(`${percent} % full`, [["runs", summary.used], ["free", summary.free]]),
+      health(summary.chains),
+      summary.blocked.length > 0 && el("ul", { class: "because" }, summary.blocked.map((/** @type {string} */ line) => el("li", {}, line))),
       el("h2", {}, "Top jobs by I/O"),
       jobs.length === 0 ? el("p", { class: "quiet" }, "No running job has done significant I/O.") : table("Top jobs by I/O", [
         ["job", (job) => jobLink(job.job), "short"],
@@ -68,7 +68,7 @@ export const files = {
         ["received", (server) => speed(rate(server.node)[2]), "number wide"],
         ["sent", (server) => speed(rate(server.node)[3]), "number wide"],
         ["reason", (server) => (server.alive ? "" : `no heartbeat for ${duration(server.silent)}`)],
-      ], told.servers),
+      ], summary.servers),
     ];
   },
 };

@@ -1,29 +1,29 @@
-// One job, or an array of them: where it stands, why, what it did, and what it writes.
+// The page of one job or array: status, explanation, timeline and output.
 
-import { ago, ask, asked, bar, bytes, count, counted, duration, el, jobLink, moment, Refused, state, sure, svg, table } from "./parts.js";
-import { standing } from "./jobs.js";
+import { ago, ask, showDialog, bar, bytes, count, counted, duration, el, jobLink, moment, ApiError, state, confirmAction, svg, table } from "./parts.js";
+import { stateBadge } from "./jobs.js";
 import { lanes } from "./lanes.js";
 import { output } from "./output.js";
 
 const ENDED = ["succeeded", "failed", "stopped"];
-/** Ranks whose use is listed. */
-const LISTED = 256;
+/** The maximum number of ranks in the table. */
+const MAX_LISTED_RANKS = 256;
 
 /**
- * What can be done to the job now.
+ * The buttons for the actions that the job's state allows.
  * @param {any} job
- * @param {import("./app.js").Place} place
+ * @param {import("./app.js").PageContext} place
  */
-function wishes(job, place) {
+function actions(job, place) {
   const states = job.parts.length ? job.parts.map((/** @type {[string]} */ [name]) => name) : [job.state];
   const some = (/** @type {string[]} */ ...wanted) => states.some((/** @type {string} */ name) => wanted.includes(name));
-  const wish = (/** @type {string} */ verb, /** @type {object} */ send) => async () => {
+  const act = (/** @type {string} */ verb, /** @type {object} */ send) => async () => {
     const said = /** @type {HTMLElement} */ (document.getElementById("said"));
     try {
       await ask(`/api/jobs/${encodeURIComponent(job.job)}/${verb}`, { send });
       said.textContent = "";
     } catch (error) {
-      said.textContent = error instanceof Refused ? error.message : String(error);
+      said.textContent = error instanceof ApiError ? error.message : String(error);
     }
     place.again();
   };
@@ -31,15 +31,15 @@ function wishes(job, place) {
     const saved = job.saved[0] > 0 ? ` Progress since the checkpoint at step ${job.saved[0]} will be lost.` : "";
     const busy = some("running", "starting", "suspending");
     const what = busy ? `The job's processes will be terminated, and it will not restart.${saved}` : "The job will be removed from the queue.";
-    const reason = await sure(`Stop ${job.name} (${job.job})?`, what, "Stop job");
-    if (reason !== null) await wish("stop", { reason })();
+    const reason = await confirmAction(`Stop ${job.name} (${job.job})?`, what, "Stop job");
+    if (reason !== null) await act("stop", { reason })();
   };
   const rank = async () => {
     const field = el("input", { name: "priority", type: "number", required: true, value: job.priority });
-    const said = await asked(`Priority of ${job.name} (${job.job})`, el("label", {}, "Priority (higher runs first)", field), "Set priority", "main");
-    if (said) await wish("priority", { priority: Number(said.priority) })();
+    const said = await showDialog(`Priority of ${job.name} (${job.job})`, el("label", {}, "Priority (higher runs first)", field), "Set priority", "main");
+    if (said) await act("priority", { priority: Number(said.priority) })();
   };
-  // However often it is clicked, there is one new job.
+  // An idempotency key, so that repeated clicks submit only one job.
   const key = `page ${job.job} ${Math.random()}`;
   const again = async () => {
     const said = /** @type {HTMLElement} */ (document.getElementById("said"));
@@ -47,15 +47,15 @@ function wishes(job, place) {
       const { job: fresh } = await ask(`/api/jobs/${encodeURIComponent(job.job)}/again`, { send: { key } });
       said.replaceChildren("Submitted as ", jobLink(fresh), ".");
     } catch (error) {
-      said.textContent = error instanceof Refused ? error.message : String(error);
+      said.textContent = error instanceof ApiError ? error.message : String(error);
     }
   };
   const over = states.every((/** @type {string} */ name) => ENDED.includes(name));
   return el("div", {},
     el("div", { class: "tools" },
-      some("held") && el("button", { class: "main", onclick: wish("resume", {}) }, "Resume"),
-      job.suspendable && some("running") && el("button", { onclick: wish("suspend", {}), title: "Save a checkpoint, release the nodes and hold the job until it is resumed" }, "Suspend"),
-      some("pending") && el("button", { onclick: wish("hold", {}), title: "Keep the job from starting until it is resumed" }, "Hold"),
+      some("held") && el("button", { class: "main", onclick: act("resume", {}) }, "Resume"),
+      job.suspendable && some("running") && el("button", { onclick: act("suspend", {}), title: "Save a checkpoint, release the nodes and hold the job until it is resumed" }, "Suspend"),
+      some("pending") && el("button", { onclick: act("hold", {}), title: "Keep the job from starting until it is resumed" }, "Hold"),
       some("pending", "held") && el("button", { onclick: rank }, "Priority …"),
       over && el("button", { onclick: again, title: "Submit a new job with the same settings" }, "Run again"),
       !over && !states.every((/** @type {string} */ name) => name === "stopping") && el("button", { class: "ends", onclick: stop }, "Stop …")),
@@ -63,10 +63,10 @@ function wishes(job, place) {
 }
 
 /**
- * From its submission to its end, or to now.
+ * The timeline from submission to the job's end, or to now.
  * @param {any} job
  */
-function timeLine(job) {
+function timeline(job) {
   const end = job.ended || job.now;
   /** @type {[string, number][]} */
   const parts = [];
@@ -108,11 +108,11 @@ function ranks(job) {
   /** @type {Map<string, number>} */
   const counts = new Map();
   for (const [, , name] of shown) counts.set(name, (counts.get(name) ?? 0) + 1);
-  const told = [...counts].map(([name, many]) => `${count(many)} ${name}`).join(", ");
+  const summary = [...counts].map(([name, many]) => `${count(many)} ${name}`).join(", ");
   const kind = (/** @type {any[]} */ [, , name, ended]) =>
     name === "exited" ? (ended === "code 0" ? "stopped" : "failed") : name === "held" || name === "preparing" ? "starting" : name;
   return [
-    el("h2", {}, `Ranks: ${told}${all > shown.length ? ` (first ${count(shown.length)} of ${count(all)})` : ""}`),
+    el("h2", {}, `Ranks: ${summary}${all > shown.length ? ` (first ${count(shown.length)} of ${count(all)})` : ""}`),
     shown.length > 1 && el("div", { class: "grid", "aria-hidden": "true" }, shown.map((/** @type {any[]} */ rank) =>
       el("span", { class: kind(rank), title: `rank ${rank[0]} on ${rank[1]}: ${rank[2]} ${rank[3]}` }))),
     el("details", {},
@@ -123,8 +123,8 @@ function ranks(job) {
         ["state", (rank) => [state(kind(rank), rank[2]), " ", rank[3]]],
         ["CPU time", (rank) => (rank[4] ? duration(rank[4]) : ""), "number wide"],
         ["memory", (rank) => (rank[5] ? bytes(rank[5]) : ""), "number"],
-      ], shown.slice(0, LISTED)),
-      shown.length > LISTED && el("p", { class: "quiet" }, `Showing the first ${LISTED}. `, el("code", {}, `ff job status ${job.job}`), " lists all.")),
+      ], shown.slice(0, MAX_LISTED_RANKS)),
+      shown.length > MAX_LISTED_RANKS && el("p", { class: "quiet" }, `Showing the first ${MAX_LISTED_RANKS}. `, el("code", {}, `ff job status ${job.job}`), " lists all.")),
   ];
 }
 
@@ -132,7 +132,7 @@ function ranks(job) {
 function explained(job) {
   const { lines, change, latest } = job.explained;
   const waits = !ENDED.includes(job.state) && job.waits_for;
-  // How attempts ended stands in the time line, and that a job runs above all this.
+  // Omit what the timeline and the title already show.
   const all = [...job.stalls, ...lines.filter((/** @type {string} */ line) => !/^attempt \d+ ended: /.test(line))];
   if (all.length === 0 || (job.state === "running" && all.length === 1 && !job.stalls.length)) return null;
   const title = waits ? "Pending reason" : job.stalls.length ? "Stalled" : ENDED.includes(job.state) ? "Result" : "Status";
@@ -178,8 +178,8 @@ export const job = {
     document.title = `${job.name} ${job.job} · Firefly`;
     return [
       el("div", { class: "title" },
-        el("div", {}, el("h1", {}, job.name, " ", el("span", { class: "quiet" }, job.job)), el("div", {}, standing(job))),
-        wishes(job, place)),
+        el("div", {}, el("h1", {}, job.name, " ", el("span", { class: "quiet" }, job.job)), el("div", {}, stateBadge(job))),
+        actions(job, place)),
       explained(job),
       facts(job),
       el("code", { class: "command", tabindex: "0", "aria-label": "Command" }, job.command.join(" ")),
@@ -192,7 +192,7 @@ export const job = {
         ], job.members),
         job.parts.reduce((/** @type {number} */ sum, /** @type {[string, number]} */ [, jobs]) => sum + jobs, 0) > job.members.length &&
           el("p", { class: "quiet" }, `Showing the first ${count(job.members.length)}.`)],
-      !job.members && timeLine(job),
+      !job.members && timeline(job),
       !job.members && job.attempts.length > 0 && lanes(job, place.signal),
       ranks(job),
       !job.members && output(job, place.signal),

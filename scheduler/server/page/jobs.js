@@ -1,19 +1,19 @@
 // The list of jobs.
 
-import { ago, ask, choices, count, duration, el, finder, jobLink, pager, query, state, table } from "./parts.js";
+import { ago, ask, choices, count, duration, el, searchField, jobLink, pager, query, state, table } from "./parts.js";
 
 const KINDS = /** @type {const} */ ([["", "active"], ["running", "running"], ["waiting", "waiting"], ["ended", "finished"], ["all", "all"]]);
 
 /**
- * Where a job stands; of an array, how many of its jobs stand where.
+ * A job's state, or an array's job counts by state.
  * @param {any} job
  */
-export const standing = (job) => job.parts.length === 0
+export const stateBadge = (job) => job.parts.length === 0
   ? state(job.state)
   : job.parts.map((/** @type {[string, number]} */ [name, jobs]) => el("div", {}, state(name, `${count(jobs)} ${name}`)));
 
 /**
- * For how long a job has run, or waited.
+ * How long a job has been running or waiting.
  * @param {any} job
  */
 export function lasted(job) {
@@ -35,7 +35,7 @@ export const jobs = {
     return [
       el("h1", {}, me.only_own ? "Your jobs" : "Jobs"),
       el("div", { class: "tools" },
-        finder("Search by name, user, group or state", find, (text) => narrow(`/jobs${query({ find: text, state: new URLSearchParams(location.search).get("state") })}`)),
+        searchField("Search by name, user, group or state", find, (text) => narrow(`/jobs${query({ find: text, state: new URLSearchParams(location.search).get("state") })}`)),
         choices("State", KINDS.map(([name, text]) =>
           [`${text} ${count(many[name])}`, `/jobs${query({ find, state: name })}`, name === kind]))),
       list.jobs.length === 0
@@ -44,7 +44,7 @@ export const jobs = {
           ["job", (job) => jobLink(job.id, job.job), "short wide"],
           ["name", (job) => [jobLink(job.id, job.name), el("span", { class: "quiet narrow" }, job.job)], "name"],
           ["user", (job) => job.user, "wide"],
-          ["state", standing, "short"],
+          ["state", stateBadge, "short"],
           ["nodes", (job) => count(job.nodes), "number"],
           ["GPUs", (job) => (job.gpus ? count(job.gpus) : ""), "number wide"],
           ["time", lasted, "short wide"],

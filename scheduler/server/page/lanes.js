@@ -1,13 +1,13 @@
-// What the ranks of a job did, one lane for each kind of event, all on one axis.
+// A job's trace, with one track per kind of event on a shared time axis.
 
-import { ask, bytes, count, duration, el, fill, query, Refused, svg } from "./parts.js";
+import { ask, bytes, count, duration, el, fill, query, ApiError, svg } from "./parts.js";
 
-/** Lengths of time that can be looked at, in milliseconds; 0: all. */
+/** The selectable time ranges in milliseconds. 0 is the whole job. */
 const LENGTHS = /** @type {const} */ ([["all", 0], ["1 h", 3_600_000], ["10 min", 600_000], ["1 min", 60_000], ["10 s", 10_000]]);
-/** The lane whose bars are as high as what they moved. */
+/** The track whose bar heights show throughput. */
 const RATES = "reads and writes";
-/** While the job runs it is looked again so often: each time its nodes are asked. */
-const EVERY = 5_000;
+/** The polling interval of a running job. Each poll queries its nodes. */
+const POLL_INTERVAL = 5_000;
 
 /** @param {number} us */
 const took = (us) => (us >= 10_000_000 ? duration(us / 1000) : us >= 1000 ? `${(us / 1000).toFixed(1)} ms` : `${us} µs`);
@@ -18,7 +18,7 @@ const took = (us) => (us >= 10_000_000 ? duration(us / 1000) : us >= 1000 ? `${(
  * @param {[from: number, length: number, name: string, events: number, us: number, bytes: number][]} bars
  */
 function lane(name, parts, bars) {
-  // Of what is read and written it matters how much.
+  // I/O bars are scaled by throughput.
   const rate = (/** @type {typeof bars[0]} */ [, , , , us, size]) => size / Math.max(us, 1);
   const most = name === RATES ? Math.max(...bars.map(rate)) : 0;
   const height = (/** @type {typeof bars[0]} */ each) => (most > 0 ? Math.max(1, (rate(each) / most) * 10) : 10);
@@ -34,7 +34,7 @@ function lane(name, parts, bars) {
 const short = (value) => (Math.abs(value) >= 1e6 || (value !== 0 && Math.abs(value) < 1e-3) ? value.toExponential(2) : value.toLocaleString("en", { maximumSignificantDigits: 4 }));
 
 /**
- * What the program reports, as a curve.
+ * A line chart of a value that the program reports.
  * @param {string} name
  * @param {number} parts
  * @param {[part: number, value: number | null][]} points
@@ -61,7 +61,7 @@ function curve(name, parts, points) {
 }
 
 /**
- * The attempts within the time that is shown.
+ * The attempts within the visible time range.
  * @param {any} job
  * @param {number} from
  * @param {number} until
@@ -77,11 +77,11 @@ function attempts(job, from, until, parts) {
   return lane("attempts", parts, bars.filter((/** @type {any} */ [, length]) => length > 0));
 }
 
-/** The job as it was told last. @type {any} */
+/** The latest state of the job. @type {any} */
 let job = null;
 
 /**
- * The lanes of a job. They care for themselves until the page ends.
+ * The tracks of a job. They refresh themselves until the user leaves the page.
  * @param {any} now
  * @param {AbortSignal} signal
  */
@@ -115,9 +115,9 @@ export function lanes(now, signal) {
         el("p", { class: "quiet" }, "For individual events, run ", el("code", {}, `ff job trace ${job.job}`)));
     } catch (error) {
       if (signal.aborted) return;
-      fill(place, el("p", { class: "quiet" }, error instanceof Refused ? error.message : String(error)));
+      fill(place, el("p", { class: "quiet" }, error instanceof ApiError ? error.message : String(error)));
     }
-    if (!job.ended && !signal.aborted) timer = window.setTimeout(look, EVERY);
+    if (!job.ended && !signal.aborted) timer = window.setTimeout(look, POLL_INTERVAL);
   };
   signal.addEventListener("abort", () => clearTimeout(timer));
   void look();

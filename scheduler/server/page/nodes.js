@@ -1,43 +1,43 @@
-// The nodes: what they have, what is on them, why some are not used.
+// The node list: resources, jobs, and reasons for being out of service.
 
-import { ask, asked, bar, bytes, choices, count, counted, duration, el, finder, jobLink, pager, query, Refused, state, table } from "./parts.js";
+import { ask, showDialog, bar, bytes, choices, count, counted, duration, el, searchField, jobLink, pager, query, ApiError, state, table } from "./parts.js";
 
 const KINDS = /** @type {const} */ ([["", "all"], ["busy", "busy"], ["idle", "idle"], ["cordoned", "cordoned"], ["lost", "lost"]]);
 const COLOURS = /** @type {const} */ ([["busy", "runs"], ["idle", "free"], ["cordoned", "aside"], ["lost", "away"]]);
 
 /**
- * Asks for something, and says why it was refused.
- * @param {import("./app.js").Place} place
+ * Sends a request, and shows the error if it fails.
+ * @param {import("./app.js").PageContext} place
  * @param {string} path
  * @param {{ send?: object, method?: string }} options
  */
-async function wish(place, path, options) {
+async function act(place, path, options) {
   const said = /** @type {HTMLElement} */ (document.getElementById("said"));
   try {
     await ask(path, options);
     said.textContent = "";
   } catch (error) {
-    said.textContent = error instanceof Refused ? error.message : String(error);
+    said.textContent = error instanceof ApiError ? error.message : String(error);
   }
   place.again();
 }
 
-/** A time as a field for it has it. @param {number} ms */
+/** Formats a time for a `datetime-local` input. @param {number} ms */
 const local = (ms) => new Date(ms - new Date(ms).getTimezoneOffset() * 60_000).toISOString().slice(0, 16);
 
 /**
  * @param {any} node
- * @param {import("./app.js").Place} place
+ * @param {import("./app.js").PageContext} place
  */
-function wishes(node, place) {
+function actions(node, place) {
   const path = `/api/nodes/${node.node}/`;
   if (node.state === "cordoned") {
-    return el("button", { class: "small", onclick: () => wish(place, `${path}uncordon`, { send: {} }), "aria-label": `Uncordon: ${node.node}` }, "Uncordon");
+    return el("button", { class: "small", onclick: () => act(place, `${path}uncordon`, { send: {} }), "aria-label": `Uncordon: ${node.node}` }, "Uncordon");
   }
   const change = async () => {
     const choice = (/** @type {string} */ value, /** @type {string} */ text, /** @type {boolean} */ first = false) =>
       el("label", { class: "choice" }, el("input", { type: "radio", name: "verb", value, checked: first }), text);
-    const said = await asked(`Take ${node.node} (${node.host}) out of service?`, el("fieldset", {},
+    const said = await showDialog(`Take ${node.node} (${node.host}) out of service?`, el("fieldset", {},
       el("legend", { class: "skip" }, "Action"),
       choice("drain", "Drain: move suspendable jobs to other nodes, and let the others finish", true),
       choice("cordon", "Cordon: start no new jobs, and let running jobs continue"),
@@ -48,15 +48,15 @@ function wishes(node, place) {
         el("label", {}, "duration in hours", el("input", { type: "number", name: "hours", min: "0.1", step: "any", value: "2" })))), "Apply");
     if (!said) return;
     const from = new Date(said.from).getTime() || Date.now();
-    await wish(place, path + said.verb, { send: { reason: said.reason, from, until: from + Math.round(Number(said.hours) * 3_600_000) } });
+    await act(place, path + said.verb, { send: { reason: said.reason, from, until: from + Math.round(Number(said.hours) * 3_600_000) } });
   };
   return el("button", { class: "small", onclick: change, "aria-label": `Cordon or drain … ${node.node}` }, "Cordon or drain …");
 }
 
 /**
- * The maintenance windows that are open or to come.
+ * The current and future maintenance windows.
  * @param {any[]} windows
- * @param {import("./app.js").Place} place
+ * @param {import("./app.js").PageContext} place
  */
 function planned(windows, place) {
   if (windows.length === 0) return null;
@@ -65,11 +65,11 @@ function planned(windows, place) {
     table("Maintenance", [
       ["nodes", (window) => window.nodes.join(" ")],
       ["start", (window) => (window.from > Date.now() ? `in ${duration(window.from - Date.now())}` : "in progress"), "short"],
-      // A drained node stays so until a person takes it back.
+      // A drain is a window without an end.
       ["duration", (window) => (window.until - window.from > 31_536_000_000 ? "until uncordoned" : duration(window.until - window.from)), "short"],
       ["reason", (window) => window.reason],
       ...(place.me.steers_nodes ? [/** @type {import("./parts.js").Column} */ (["", (/** @type {any} */ window) =>
-        el("button", { class: "small", onclick: () => wish(place, `/api/windows/${window.id}`, { method: "DELETE" }), "aria-label": `Cancel the maintenance of ${window.nodes.join(" ")}` }, "Cancel"), "short"])] : []),
+        el("button", { class: "small", onclick: () => act(place, `/api/windows/${window.id}`, { method: "DELETE" }), "aria-label": `Cancel the maintenance of ${window.nodes.join(" ")}` }, "Cancel"), "short"])] : []),
     ], windows)];
 }
 
@@ -89,7 +89,7 @@ export const nodes = {
     return [
       el("h1", {}, "Nodes"),
       el("div", { class: "tools" },
-        finder("Search by name, location, group or reason", find, (text) => narrow(`/nodes${query({ find: text, state: new URLSearchParams(location.search).get("state") })}`)),
+        searchField("Search by name, location, group or reason", find, (text) => narrow(`/nodes${query({ find: text, state: new URLSearchParams(location.search).get("state") })}`)),
         choices("State", KINDS.map(([name, text]) => [`${text} ${count(many[name])}`, `/nodes${query({ find, state: name })}`, name === kind]))),
       list.places.length > 0 && el("details", { open: list.places.length <= 24 },
         el("summary", {}, `Locations: ${count(list.places.length)}`),
@@ -107,7 +107,7 @@ export const nodes = {
         ["location", (node) => [node.group, node.group && node.place && " · ", node.place], "wide"],
         ["jobs", (node) => [node.jobs.map((/** @type {string} */ job) => [jobLink(job), " "]), node.others > 0 && `${node.others} ${node.jobs.length ? "more" : "of other users"}`]],
         ["reason", (node) => node.reason || (node.silent > 0 ? `no heartbeat for ${duration(node.silent)}` : "")],
-        ...(me.steers_nodes ? [/** @type {import("./parts.js").Column} */ (["", (/** @type {any} */ node) => wishes(node, place), "short"])] : []),
+        ...(me.steers_nodes ? [/** @type {import("./parts.js").Column} */ (["", (/** @type {any} */ node) => actions(node, place), "short"])] : []),
       ], list.nodes),
       planned(list.windows, place),
       pager(list, (from) => `/nodes${query({ find, state: kind, from })}`),

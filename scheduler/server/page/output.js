@@ -1,24 +1,24 @@
-// What a job writes: its end first, more on demand, new lines as they come.
+// The log viewer. It shows the tail first, loads earlier lines on demand, and follows new output.
 
-import { ask, counted, duration, el, moment, query, Refused } from "./parts.js";
+import { ask, counted, duration, el, moment, query, ApiError } from "./parts.js";
 
-/** Lines that the browser holds; the oldest go while new ones come. */
-const MOST_LINES = 5000;
-/** Lines that are laid out in one go: a phone that did more would not answer its user meanwhile. */
-const AT_ONCE = 200;
-/** What terminals take as colours and moves. */
-const SIGNS = /\u001b(?:\[[0-9;?]*[ -/]*[@-~]|\][^\u0007]*\u0007|.)/g;
+/** The maximum number of lines in the document. The oldest are dropped. */
+const MAX_LINES = 5000;
+/** Lines rendered per batch. Larger batches would make a phone unresponsive. */
+const RENDER_BATCH = 200;
+/** Terminal escape sequences. */
+const ESCAPES = /\u001b(?:\[[0-9;?]*[ -/]*[@-~]|\][^\u0007]*\u0007|.)/g;
 
 /** @typedef {[at: number, attempt: number, rank: number, stream: number, text: string]} Line */
 
 /**
  * @param {string} text
- * @param {string} find in small letters
+ * @param {string} find in lower case
  */
 function marked(text, find) {
   if (!find) return [text];
   const [small, pieces] = [text.toLowerCase(), /** @type {(string | Node)[]} */ ([])];
-  // Where small letters are longer than capital ones, places would not fit.
+  // The offsets would be wrong if lower-casing changed the length.
   if (small.length !== text.length) return [text];
   let at = 0;
   for (let next = small.indexOf(find); next >= 0; next = small.indexOf(find, at)) {
@@ -29,8 +29,8 @@ function marked(text, find) {
 }
 
 /**
- * Returns when somebody can see the page. Browsers open few connections to one server: those that wait for news in many
- * pages that nobody sees would keep out all others.
+ * Resolves once the tab is visible. Browsers limit connections per server, so long polls in many
+ * hidden tabs would block all other requests.
  * @param {AbortSignal} signal
  */
 const seen = (signal) => new Promise((resolve) => {
@@ -45,7 +45,7 @@ const seen = (signal) => new Promise((resolve) => {
 });
 
 /**
- * The log of a job. It cares for itself until the page ends.
+ * The log of a job. It updates itself until the user leaves the page.
  * @param {any} job
  * @param {AbortSignal} signal
  */
@@ -65,27 +65,27 @@ export function output(job, signal) {
 
   const wanted = () => ({ find: find.value.trim(), rank: rank.value });
   const line = (/** @type {Line} */ [at, attempt, of, stream, text]) => {
-    // Of what a progress bar writes over itself, the last counts.
-    const plain = text.replace(SIGNS, "").replace(/\r+$/, "").split("\r").pop() ?? "";
+    // A progress bar overwrites its line, so keep only the last version.
+    const plain = text.replace(ESCAPES, "").replace(/\r+$/, "").split("\r").pop() ?? "";
     const who = several && stream !== 2 && el("span", { class: "from" }, of);
     return el("p", { class: ["", "error", "system"][stream], title: `${moment(at)}, attempt ${attempt}` },
       who, marked(plain, find.value.trim().toLowerCase()));
   };
   const isAtEnd = () => lines.scrollTop + lines.clientHeight >= lines.scrollHeight - 30;
 
-  /** Puts what stands before the first line there. */
+  /** Prepends earlier lines. */
   async function earlier() {
     const { signal: ends } = life;
     more.disabled = true;
     said.textContent = wanted().find ? "Searching …" : "";
     try {
       const piece = await ask(`${path}${query({ ...wanted(), before: from })}`, { signal: ends });
-      for (let end = piece.lines.length; end > 0; end -= AT_ONCE) {
+      for (let end = piece.lines.length; end > 0; end -= RENDER_BATCH) {
         const height = lines.scrollHeight;
-        lines.prepend(...piece.lines.slice(Math.max(0, end - AT_ONCE), end).map(line));
+        lines.prepend(...piece.lines.slice(Math.max(0, end - RENDER_BATCH), end).map(line));
         lines.scrollTop += lines.scrollHeight - height;
         await new Promise((resolve) => setTimeout(resolve));
-        // Another search has begun: this one must change nothing any more.
+        // Stop if another search has started.
         ends.throwIfAborted();
       }
       from = piece.from;
@@ -99,7 +99,7 @@ export function output(job, signal) {
     }
   }
 
-  /** Shows the end, and what comes after it. */
+  /** Shows the tail of the log and follows it. */
   async function follow() {
     life.abort();
     life = new AbortController();
@@ -121,13 +121,13 @@ export function output(job, signal) {
         failures = 0;
         const stays = isAtEnd();
         lines.append(...piece.lines.map(line));
-        while (stays && lines.childElementCount > MOST_LINES) lines.firstElementChild.remove();
+        while (stays && lines.childElementCount > MAX_LINES) lines.firstElementChild.remove();
         if (stays) lines.scrollTop = lines.scrollHeight;
         if (piece.over) return;
       } catch (error) {
         if (ends.aborted) return;
-        // The page says when the scheduler does not answer, and who must log in.
-        if (!(error instanceof Refused) || (error.status > 0 && error.status < 500)) {
+        // Outages are retried silently, because the page already reports them.
+        if (!(error instanceof ApiError) || (error.status > 0 && error.status < 500)) {
           said.textContent = error instanceof Error ? error.message : String(error);
           return;
         }

@@ -1,8 +1,8 @@
-// The site at a glance.
+// The cluster overview.
 
 import { ago, ask, bar, count, counted, duration, el, jobLink, state, svg, table } from "./parts.js";
 
-/** What becomes of the parts of a pool, in the order in which the scheduler counts them. */
+/** The usage categories of a node group, in the API's order. */
 const PARTS = /** @type {const} */ ([
   ["runs", "used by running jobs"],
   ["turns", "used by jobs that are starting, suspending or stopping"],
@@ -40,7 +40,7 @@ export const overview = {
   show: (site) => {
     const tile = (/** @type {string} */ address, /** @type {number} */ number, /** @type {string} */ what) =>
       el("li", {}, el("a", { href: address }, el("strong", {}, count(number)), what));
-    const troubles = [...site.stalled.map((/** @type {any} */ job) => ({ ...job, kind: "stalled" })),
+    const problems = [...site.stalled.map((/** @type {any} */ job) => ({ ...job, kind: "stalled" })),
       ...site.failed.map((/** @type {any} */ job) => ({ ...job, kind: "failed" }))];
     return [
       el("h1", {}, "Overview"),
@@ -50,7 +50,7 @@ export const overview = {
         tile("/jobs?state=ended", site.jobs.ended, "finished")),
       el("h2", {}, "Utilization"),
       site.pools.length ? site.pools.map(poolOf) : el("p", {}, "No node has joined yet. Start an agent with ", el("code", {}, "ff serve"), "."),
-      troubles.length > 0 && [
+      problems.length > 0 && [
         el("h2", {}, "Failed and stalled jobs"),
         table("Failed and stalled jobs", [
           ["job", (job) => jobLink(job.job), "short"],
@@ -58,7 +58,7 @@ export const overview = {
           ["state", (job) => (job.kind === "failed" ? state("failed") : state("lost", job.kind)), "short"],
           ["reason", (job) => job.why],
           ["time", (job) => ago(job.at), "short wide"],
-        ], troubles)],
+        ], problems)],
       site.broken.length > 0 && [
         el("h2", {}, "Unavailable nodes"),
         table("Unavailable nodes", [

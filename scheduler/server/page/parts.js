@@ -1,4 +1,4 @@
-// What all pages are made of. Texts become text nodes here, and nowhere does a text become markup.
+// Shared DOM, request and formatting helpers. Strings always patch text nodes, never markup.
 
 /** @typedef {Node | string | number | null | undefined | false | Child[]} Child */
 /** @typedef {Record<string, any>} Attributes */
@@ -22,7 +22,7 @@ function nodes(children) {
  * @param {Attributes} attributes
  * @param {Child[]} children
  */
-function dressed(element, attributes, children) {
+function withContent(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (name.startsWith("on")) Reflect.set(element, name, value);
     else if (value !== null && value !== undefined && value !== false) element.setAttribute(name, value === true ? "" : String(value));
@@ -38,21 +38,21 @@ function dressed(element, attributes, children) {
  * @param {Child[]} children
  * @returns {any}
  */
-export const el = (name, attributes = {}, ...children) => dressed(document.createElement(name), attributes, children);
+export const el = (name, attributes = {}, ...children) => withContent(document.createElement(name), attributes, children);
 
 /**
  * @param {string} name
  * @param {Attributes} [attributes]
  * @param {Child[]} children
  */
-export const svg = (name, attributes = {}, ...children) => dressed(document.createElementNS(SVG, name), attributes, children);
+export const svg = (name, attributes = {}, ...children) => withContent(document.createElementNS(SVG, name), attributes, children);
 
 /**
- * Makes `old` what `fresh` is and keeps what is the same, so that focus, selection and places of scrolling stay.
+ * Patches `old` to match `fresh`. Unchanged nodes stay, which preserves focus, selection and scroll positions.
  * @param {ChildNode} old
  * @param {Node} fresh
  */
-function become(old, fresh) {
+function patch(old, fresh) {
   if (old instanceof Text && fresh instanceof Text) {
     if (old.data !== fresh.data) old.data = fresh.data;
     return;
@@ -61,7 +61,7 @@ function become(old, fresh) {
     old.replaceWith(fresh);
     return;
   }
-  // What cares for itself: a log, a field that somebody types in.
+  // These elements update themselves, such as a log or an input field.
   if (old.hasAttribute("data-own")) return;
   for (const { name, value } of fresh.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   for (const { name } of [...old.attributes]) if (!fresh.hasAttribute(name) && name !== "open") old.removeAttribute(name);
@@ -70,7 +70,7 @@ function become(old, fresh) {
 }
 
 /**
- * Makes these the children of an element.
+ * Patches the children of an element.
  * @param {Element} parent
  * @param {Child[]} children
  */
@@ -78,16 +78,16 @@ export function fill(parent, ...children) {
   const fresh = nodes(children);
   fresh.forEach((node, i) => {
     const old = parent.childNodes[i];
-    if (old) become(old, node);
+    if (old) patch(old, node);
     else parent.append(node);
   });
   while (parent.childNodes.length > fresh.length) parent.lastChild?.remove();
 }
 
-/** Why the scheduler did not do what it was asked. */
-export class Refused extends Error {
+/** A failed API request. */
+export class ApiError extends Error {
   /**
-   * @param {number} status 0: it did not answer
+   * @param {number} status 0 if there was no response
    * @param {string} message
    */
   constructor(status, message) {
@@ -96,42 +96,42 @@ export class Refused extends Error {
   }
 }
 
-/** Longer than the scheduler holds any answer back. */
-const PATIENCE = 30_000;
+/** Longer than the scheduler's long-poll timeout. */
+const REQUEST_TIMEOUT = 30_000;
 
-/** The edition of the page that the scheduler has now. */
+/** The version of the web UI at load time, and the one that the scheduler serves now. */
 export const edition = { first: "", now: "" };
 
 /**
- * Asks the scheduler.
+ * Sends an API request.
  * @param {string} path
  * @param {{ method?: string, send?: object, signal?: AbortSignal }} [options]
  * @returns {Promise<any>}
  */
 export async function ask(path, { method, send, signal } = {}) {
   let response;
-  // A server that has been stopped takes connections and says nothing.
-  const patience = AbortSignal.timeout(PATIENCE);
+  // A suspended server accepts connections but never responds.
+  const timeout = AbortSignal.timeout(REQUEST_TIMEOUT);
   try {
     response = await fetch(path, {
       method: method ?? (send ? "POST" : "GET"),
       body: send ? JSON.stringify(send) : null,
-      signal: signal ? AbortSignal.any([signal, patience]) : patience,
+      signal: signal ? AbortSignal.any([signal, timeout]) : timeout,
       cache: "no-store",
     });
   } catch (error) {
     if (signal?.aborted) throw error;
-    throw new Refused(0, "The scheduler is not responding.");
+    throw new ApiError(0, "The scheduler is not responding.");
   }
   edition.now = response.headers.get("firefly-page") ?? edition.now;
   edition.first ||= edition.now;
   const answer = await response.json().catch(() => ({}));
-  if (!response.ok) throw new Refused(response.status, answer.error ?? `The scheduler returned HTTP status ${response.status}.`);
+  if (!response.ok) throw new ApiError(response.status, answer.error ?? `The scheduler returned HTTP status ${response.status}.`);
   return answer;
 }
 
 /**
- * What stands behind the `?` of an address.
+ * Builds a query string, leaving out empty values.
  * @param {Record<string, string | number | null | undefined>} values
  */
 export function query(values) {
@@ -156,7 +156,7 @@ export function duration(ms) {
   return `${Math.floor(seconds / size)} ${unit}${next && rest > 0 ? ` ${rest} ${next[0]}` : ""}`;
 }
 
-/** Made once: that takes longer than writing many times with it. */
+/** Shared, because creating a formatter is slow. */
 const TIMES = new Intl.DateTimeFormat([], { dateStyle: "medium", timeStyle: "medium" });
 
 /**
@@ -165,7 +165,7 @@ const TIMES = new Intl.DateTimeFormat([], { dateStyle: "medium", timeStyle: "med
 export const moment = (ms) => TIMES.format(ms);
 
 /**
- * A point in time, as how long ago it was.
+ * A relative time.
  * @param {number} ms
  */
 export function ago(ms) {
@@ -196,7 +196,7 @@ export const count = (n) => n.toLocaleString("en");
 export const counted = (n, noun) => `${count(n)} ${noun}${n === 1 ? "" : "s"}`;
 
 /**
- * A state, by colour, shape and word.
+ * A state badge with colour, shape and text.
  * @param {string} name
  * @param {string} [text]
  */
@@ -214,7 +214,7 @@ export const jobLink = (label, text) => el("a", { href: `/jobs/${encodeURICompon
 
 /**
  * A table with a row for each of `rows`.
- * @param {string} caption for who does not see the heading above it
+ * @param {string} caption for screen readers
  * @param {Column[]} columns
  * @param {any[]} rows
  */
@@ -226,7 +226,7 @@ export function table(caption, columns, rows) {
 }
 
 /**
- * Links to what a list leaves out.
+ * Pagination links.
  * @param {{ from: number, page: number, found: number }} list
  * @param {(from: number) => string} address
  */
@@ -240,7 +240,7 @@ export function pager({ from, page, found }, address) {
 }
 
 /**
- * Links of which one is chosen.
+ * Filter links, one of which is selected.
  * @param {string} label
  * @param {[text: Child, address: string, chosen: boolean][]} all
  */
@@ -249,12 +249,12 @@ export const choices = (label, all) =>
     all.map(([text, address, chosen]) => el("li", {}, el("a", { href: address, "aria-current": chosen && "true" }, text))));
 
 /**
- * A field that narrows a list while somebody types.
+ * A search field that filters a list as the user types.
  * @param {string} label
  * @param {string} value
  * @param {(text: string) => void} changed
  */
-export function finder(label, value, changed) {
+export function searchField(label, value, changed) {
   let timer = 0;
   const field = el("input", { type: "search", "aria-label": label, placeholder: label, value, "data-own": true, id: "find", spellcheck: "false" });
   field.oninput = () => {
@@ -265,7 +265,7 @@ export function finder(label, value, changed) {
 }
 
 /**
- * A bar of parts.
+ * A stacked bar.
  * @param {string} label
  * @param {[kind: string, size: number][]} parts
  * @param {string} [kind]
@@ -282,19 +282,19 @@ export function bar(label, parts, kind = "") {
 }
 
 /**
- * Asks a person for something, and why. `null`: they changed their mind.
+ * Shows a dialog with a reason field. Resolves to the form's values, or `null` if cancelled.
  * @param {string} title
- * @param {Child} what happens then, or fields with names
+ * @param {Child} what an explanation, or named input fields
  * @param {string} verb
  * @param {string} [kind] of the button
  * @returns {Promise<Record<string, string> | null>}
  */
-export function asked(title, what, verb, kind = "ends") {
+export function showDialog(title, what, verb, kind = "ends") {
   return new Promise((resolve) => {
     const reason = el("input", { name: "reason", maxlength: "200", autocomplete: "off" });
     const cancel = el("button", { value: "", type: "submit", formnovalidate: true }, "Cancel");
     const go = el("button", { value: "yes", type: "submit", class: kind }, verb);
-    // The Enter key presses the first button: it ends nothing.
+    // Enter presses the first button, so that one must not be destructive.
     const form = el("form", { method: "dialog" },
       el("h2", { id: "asked" }, title),
       what,
@@ -313,9 +313,9 @@ export function asked(title, what, verb, kind = "ends") {
 }
 
 /**
- * Asks a person whether they mean it, and why. `null`: they do not.
+ * Asks for confirmation. Resolves to the reason, or `null` if cancelled.
  * @param {string} title
- * @param {string} what happens then
+ * @param {string} what the consequence
  * @param {string} verb
  */
-export const sure = async (title, what, verb) => (await asked(title, el("p", {}, what), verb))?.reason ?? null;
+export const confirmAction = async (title, what, verb) => (await showDialog(title, el("p", {}, what), verb))?.reason ?? null;

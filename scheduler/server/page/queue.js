@@ -1,10 +1,10 @@
-// What waits, in its order; whoever may changes that of their own jobs.
+// The queue, with controls to reorder one user's jobs.
 
-import { ask, count, duration, el, jobLink, pager, query, Refused, state, table } from "./parts.js";
+import { ask, count, duration, el, jobLink, pager, query, ApiError, state, table } from "./parts.js";
 
 /**
  * Moves a job before another one of its owner.
- * @param {import("./app.js").Place} place
+ * @param {import("./app.js").PageContext} place
  * @param {string} job
  * @param {string | null} before
  */
@@ -14,21 +14,21 @@ const move = (place, job, before) => async () => {
     await ask(`/api/jobs/${job}/place`, { send: { before } });
     said.textContent = `${job} was moved.`;
   } catch (error) {
-    said.textContent = error instanceof Refused ? error.message : String(error);
+    said.textContent = error instanceof ApiError ? error.message : String(error);
   }
   place.again();
 };
 
 /**
  * @param {any} group
- * @param {import("./app.js").Place} place
+ * @param {import("./app.js").PageContext} place
  */
 function line(group, place) {
   const jobs = group.jobs.map((/** @type {[number, any]} */ [, job]) => job);
-  // Among jobs of one owner and priority the owner's order counts.
-  const mates = (/** @type {any} */ job) => jobs.filter((/** @type {any} */ other) => other.user === job.user && other.priority === job.priority);
+  // A user's own order applies among jobs of equal priority.
+  const peers = (/** @type {any} */ job) => jobs.filter((/** @type {any} */ other) => other.user === job.user && other.priority === job.priority);
   const arrows = (/** @type {[number, any]} */ [, job]) => {
-    const own = mates(job);
+    const own = peers(job);
     const at = own.indexOf(job);
     if (own.length < 2 || (job.user !== place.me.user && place.me.only_own)) return null;
     const arrow = (/** @type {string} */ sign, /** @type {string} */ where, /** @type {boolean} */ can, /** @type {string | null} */ before) =>

@@ -1,6 +1,6 @@
-// Who used how much, and who did what.
+// The usage report and the audit log.
 
-import { ago, ask, bar, choices, count, el, finder, jobLink, query, table } from "./parts.js";
+import { ago, ask, bar, choices, count, el, searchField, jobLink, query, table } from "./parts.js";
 
 const BY = /** @type {const} */ ([["user", "user"], ["group", "node group"], ["job", "job"], ["day", "day"]]);
 const DAYS = /** @type {const} */ ([[1, "today"], [7, "7 days"], [30, "30 days"], [365, "1 year"]]);
@@ -15,7 +15,7 @@ export const accounts = {
   every: 30_000,
   load: ({ query: asked, signal }) => ask(`/api/accounts${query({ by: asked.get("by"), days: asked.get("days") })}`, { signal }),
   show: ({ by, days, lines, found, all }) => {
-    // Where there are accelerators, they are what counts.
+    // Compare by GPU hours if any were used, and otherwise by slot hours.
     const what = all[0] > 0 ? 2 : 4;
     const key = (/** @type {any[]} */ line) => {
       if (by === "day") return new Date(line[0] * 24 * HOUR).toISOString().slice(0, 10);
@@ -57,7 +57,7 @@ export const audit = {
     return [
       el("h1", {}, "Audit log"),
       el("p", { class: "quiet" }, "Actions on jobs, nodes and tokens, newest first."),
-      el("div", { class: "tools" }, finder("Search by job, node or user: j3, n2, ann", about, (text) => narrow(`/audit${query({ about: text })}`))),
+      el("div", { class: "tools" }, searchField("Search by job, node or user: j3, n2, ann", about, (text) => narrow(`/audit${query({ about: text })}`))),
       acts.length === 0 ? el("p", {}, "No entries match.") : table("Audit entries", [
         ["time", (act) => ago(act.at), "short"],
         ["user", who],

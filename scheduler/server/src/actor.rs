@@ -1,13 +1,13 @@
 //! The one task that owns the core.
 
+use crate::auth::{Audit, AuditEntry, Refused, Token, TokenRequest, Tokens};
 use crate::convert::{self, Said, SaidPhase};
 use crate::events::EventLog;
 use crate::journal::{Checkpoint, Fact, Journal};
 use crate::logs::JobLogs;
-use crate::people::{Act, Audit, People, Refused, Token, Wish};
+use crate::metrics::Counts;
 use crate::stalls::Stalls;
-use crate::told::Counts;
-use crate::uses::Uses;
+use crate::usage::LiveUsage;
 use firefly_proto::scheduler as wire;
 use firefly_types::JobId;
 use firefly_types::{ClusterSecret, NodeId, clock};
@@ -38,7 +38,7 @@ pub(crate) struct View<'a> {
     /// Where jobs last saved.
     pub(crate) checkpoints: &'a HashMap<JobId, Checkpoint>,
     pub(crate) stalls: &'a Stalls,
-    pub(crate) uses: &'a Uses,
+    pub(crate) uses: &'a LiveUsage,
     pub(crate) checks: &'a Checks,
     pub(crate) audit: &'a Audit,
     pub(crate) now: Now,
@@ -51,9 +51,9 @@ pub(crate) type Look = Box<dyn FnOnce(View<'_>) + Send>;
 #[allow(clippy::large_enum_variant, reason = "as events are")]
 pub(crate) enum Command {
     /// A person's event, and what is to be remembered of it if it is not refused.
-    Event(Event, Option<Act>, oneshot::Sender<Answer>),
+    Event(Event, Option<AuditEntry>, oneshot::Sender<Answer>),
     /// A change of the tokens.
-    People(Wish, Act, oneshot::Sender<Result<Arc<Token>, Refused>>),
+    Tokens(TokenRequest, AuditEntry, oneshot::Sender<Result<Arc<Token>, Refused>>),
     /// A node has connected.
     Attach {
         session: Session,
@@ -74,7 +74,7 @@ pub(crate) enum Command {
     /// Something for a node, if it is connected.
     Order(NodeId, wire::AgentOrder),
     /// Something that a person did, and that is no event of the core.
-    Note(Act),
+    Note(AuditEntry),
     /// A sign of life, to be answered.
     Ping(Session, u64),
 }
@@ -103,16 +103,20 @@ impl Handle {
     }
 
     /// `act`: what this is to whoever wants to know who did it.
-    pub(crate) async fn event(&self, event: Event, act: Option<Act>) -> Result<Answer, tonic::Status> {
+    pub(crate) async fn event(&self, event: Event, act: Option<AuditEntry>) -> Result<Answer, tonic::Status> {
         let (reply, answer) = oneshot::channel();
         self.send(Command::Event(event, act, reply)).await?;
         answer.await.map_err(|_| gone())
     }
 
     /// Changes the tokens; returns the one that it was about.
-    pub(crate) async fn people(&self, wish: Wish, act: Act) -> Result<Arc<Token>, tonic::Status> {
+    pub(crate) async fn people(
+        &self,
+        wish: TokenRequest,
+        act: AuditEntry,
+    ) -> Result<Arc<Token>, tonic::Status> {
         let (reply, answer) = oneshot::channel();
-        self.send(Command::People(wish, act, reply)).await?;
+        self.send(Command::Tokens(wish, act, reply)).await?;
         Ok(answer.await.map_err(|_| gone())??)
     }
 
@@ -147,7 +151,7 @@ pub(crate) struct State {
     pub(crate) journal: Journal,
     pub(crate) checkpoints: HashMap<JobId, Checkpoint>,
     pub(crate) stalls: Stalls,
-    pub(crate) uses: Uses,
+    pub(crate) uses: LiveUsage,
     pub(crate) checks: Checks,
     pub(crate) events: EventLog,
     pub(crate) logs: Arc<JobLogs>,
@@ -155,13 +159,13 @@ pub(crate) struct State {
     pub(crate) audit: Audit,
     pub(crate) counts: Arc<Counts>,
     /// The tokens as they are durable.
-    pub(crate) people: watch::Sender<Arc<People>>,
+    pub(crate) people: watch::Sender<Arc<Tokens>>,
 }
 
 struct Actor {
     state: State,
     /// The tokens with what is being made durable.
-    people: Arc<People>,
+    people: Arc<Tokens>,
     sessions: HashMap<NodeId, (Session, Orders)>,
     /// The last event was a report after which others were to follow.
     undecided: bool,
@@ -171,7 +175,7 @@ struct Actor {
 enum Effect {
     Decision(Decision),
     Answer(oneshot::Sender<Answer>, Answer),
-    People(Arc<People>, oneshot::Sender<Result<Arc<Token>, Refused>>, Arc<Token>),
+    Tokens(Arc<Tokens>, oneshot::Sender<Result<Arc<Token>, Refused>>, Arc<Token>),
     Pong(Session, u64),
 }
 
@@ -293,7 +297,7 @@ impl Actor {
                     effects.push(Effect::Answer(reply, answer));
                 }
             }
-            Command::People(wish, act, reply) => {
+            Command::Tokens(wish, act, reply) => {
                 let mut people = (*self.people).clone();
                 match people.step(wish, now().unix_ms) {
                     Ok((token, changes)) => {
@@ -302,9 +306,9 @@ impl Actor {
                         facts.extend(changes.into_iter().map(fact));
                         let to =
                             if act.to.is_empty() { format!("token {}", token.id) } else { act.to.clone() };
-                        self.note(Act { to, ..act }, &Answer::Site, facts);
+                        self.note(AuditEntry { to, ..act }, &Answer::Site, facts);
                         self.people = Arc::new(people);
-                        effects.push(Effect::People(self.people.clone(), reply, token));
+                        effects.push(Effect::Tokens(self.people.clone(), reply, token));
                     }
                     // Whoever asked may have gone.
                     Err(refused) => _ = reply.send(Err(refused)),
@@ -366,7 +370,7 @@ impl Actor {
     }
 
     /// Remembers who did something, in the same commit as what came of it. What was refused did not happen.
-    fn note(&mut self, mut act: Act, answer: &Answer, facts: &mut Vec<Fact>) {
+    fn note(&mut self, mut act: AuditEntry, answer: &Answer, facts: &mut Vec<Fact>) {
         match answer {
             Answer::Refused(_) => return,
             // Before a submit nobody knew the job's number.
@@ -473,7 +477,7 @@ impl Actor {
                 // Whoever asked may have gone.
                 let _ = reply.send(answer);
             }
-            Effect::People(people, reply, token) => {
+            Effect::Tokens(people, reply, token) => {
                 self.state.people.send_replace(people);
                 // As above.
                 let _ = reply.send(Ok(token));

@@ -1,4 +1,4 @@
-//! An array as one job: what is said of all its jobs together.
+//! Summaries that present an array as one job.
 
 use crate::actor::View;
 use crate::convert::{exit_code, listed_to, state_to};
@@ -9,7 +9,7 @@ use firefly_types::JobId;
 use scheduler_core::{Explanation, Job, JobState, Numbers};
 use std::collections::BTreeMap;
 
-/// What runs comes first, what is over last.
+/// States in display order: running first, finished last.
 const STATES: [JobState; 9] = [
     JobState::Running,
     JobState::Starting,
@@ -22,7 +22,7 @@ const STATES: [JobState; 9] = [
     JobState::Succeeded,
 ];
 
-/// The selected jobs as one, with all ranks if `full`; `None` if they are no longer kept.
+/// The selected jobs as one, including ranks if `full`. `None` if they are no longer kept.
 pub(crate) fn selected_to(
     selected: &Selection,
     view: View<'_>,
@@ -36,7 +36,7 @@ pub(crate) fn selected_to(
     }
 }
 
-/// Jobs of an array, all or some, as one.
+/// Summarises some or all jobs of an array as one job.
 pub(crate) fn array_to(
     array: JobId,
     jobs: &[&Job],
@@ -71,7 +71,7 @@ pub(crate) fn array_to(
     })
 }
 
-/// The state that says most: something runs, waits, or what came of all.
+/// The most significant state among the jobs.
 fn state_of(jobs: &[&Job]) -> JobState {
     STATES.into_iter().find(|state| jobs.iter().any(|j| j.state == *state)).unwrap_or(JobState::Pending)
 }
@@ -104,8 +104,7 @@ fn numbers(jobs: &[&Job]) -> Numbers {
     jobs.iter().filter_map(|j| j.array).map(|(_, number)| number).collect()
 }
 
-/// Why the selected jobs are where they are: that of the first that waits says the most, then that of one that
-/// failed.
+/// Explains the selection by its first waiting job, or else by its first failed job.
 pub(crate) fn explain(selected: &Selection, view: View<'_>) -> Option<(JobId, Explanation)> {
     let jobs: Vec<&Job> = selected.jobs().iter().filter_map(|id| view.core.job(*id)).collect();
     let of = |states: &[JobState]| jobs.iter().find(|j| states.contains(&j.state));
@@ -120,7 +119,7 @@ pub(crate) fn explain(selected: &Selection, view: View<'_>) -> Option<(JobId, Ex
     Some((job, explanation))
 }
 
-/// Puts the jobs of each array together, in place of the first of them.
+/// Groups the jobs of each array at the position of the first one.
 pub(crate) fn grouped<'a>(jobs: impl Iterator<Item = &'a Job>) -> Vec<(Option<JobId>, Vec<&'a Job>)> {
     let mut groups: Vec<(Option<JobId>, Vec<&Job>)> = Vec::new();
     let mut at: BTreeMap<JobId, usize> = BTreeMap::new();

@@ -1,7 +1,7 @@
 //! Between the wire's messages and the core's values.
 
 use crate::actor::View;
-use crate::uses::Uses;
+use crate::usage::LiveUsage;
 use crate::waiting::Reasons;
 use firefly_proto::scheduler as wire;
 use firefly_types::{AttemptEpoch, ClusterSecret, ErrorKind, JobId, Rank, WireError};
@@ -162,7 +162,7 @@ pub(crate) fn word(state: wire::JobState) -> &'static str {
     }
 }
 
-fn attempt_to(job: JobId, attempt: &Attempt, all_ranks: bool, uses: &Uses) -> wire::Attempt {
+fn attempt_to(job: JobId, attempt: &Attempt, all_ranks: bool, uses: &LiveUsage) -> wire::Attempt {
     let listed = all_ranks || attempt.ranks.len() <= RANKS_LISTED;
     let ranks = attempt.ranks.iter().filter(|_| listed).map(|slot| {
         let (state, exit) = match &slot.state {
@@ -355,7 +355,7 @@ pub(crate) fn node_to(node: &Node, View { core, now, checks, .. }: View<'_>) -> 
         gpus: info.gpus,
         jobs,
         silent_ms: u64::try_from(node.silent(now.mono).as_millis()).unwrap_or(u64::MAX),
-        reason: node.set_aside().or(window).unwrap_or_default(),
+        reason: node.cordon_reason().or(window).unwrap_or_default(),
         address: info.address.clone(),
         slots: info.slots,
         slots_used: node.used(),

@@ -1,4 +1,4 @@
-//! Sends the logs of jobs to a reader, also while they grow.
+//! Streaming of job logs to a client, including logs that are still growing.
 
 use crate::actor::{Handle, View};
 use crate::convert;
@@ -12,19 +12,19 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tonic::Status;
 
-/// Bytes of log read at a time.
+/// Bytes read from a log at once.
 const LOG_BYTES: u64 = 256 << 10;
-/// How long the end of a log is awaited after its job has ended: the last lines may still be on
-/// their way, or their node may be gone for good.
-const LAST_LINES: Duration = Duration::from_secs(3);
-/// Most lines of `tail`: they are held in memory.
-const MOST_TAIL: usize = 100_000;
+/// How long to wait for the rest of a finished job's log. Its last lines may be in flight, or their
+/// node may be lost.
+const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum lines for `tail`, which are buffered in memory.
+const MAX_TAIL_LINES: usize = 100_000;
 
 fn disk(error: &std::io::Error) -> Status {
     convert::status(ErrorKind::Unavailable, format!("cannot read the job's log: {error}"))
 }
 
-/// One reader of the logs of one job, or of several of an array.
+/// A reader of the logs of one job, or of several jobs of an array.
 pub(crate) struct Follow {
     actor: Handle,
     parts: Vec<Part>,
@@ -32,10 +32,10 @@ pub(crate) struct Follow {
     flow: mpsc::Sender<Result<wire::LogChunk, Status>>,
 }
 
-/// One of the logs.
+/// One job's log and the read position in it.
 struct Part {
     id: JobId,
-    /// In the array, if others are read as well.
+    /// The array index, if several logs are read.
     number: Option<u32>,
     log: Arc<JobLog>,
     changed: watch::Receiver<u64>,
@@ -53,7 +53,7 @@ impl Part {
 }
 
 impl Follow {
-    /// `jobs`: each with its number in the array, if others are read as well.
+    /// `jobs` includes each job's array index if several logs are read.
     pub(crate) fn new(
         actor: Handle,
         logs: &JobLogs,
@@ -71,7 +71,7 @@ impl Follow {
 
     pub(crate) async fn run(&mut self) -> Result<(), Status> {
         let (mut ended, mut first) = (None, true);
-        // The last lines of a job that has just ended are on their way from its nodes.
+        // The last lines of a job that has just ended may still be in flight.
         while !self.is_done(&mut ended).await? && ended.is_some() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -81,10 +81,10 @@ impl Follow {
             }
         }
         loop {
-            // The state first: lines that come after it are read in the next round.
+            // Check the state before reading, so that no line written before the end is missed.
             let done = self.request.follow && self.is_done(&mut ended).await?;
             for at in 0..self.parts.len() {
-                // A job that is gone changes nothing more.
+                // A removed job's log never changes.
                 if !first && !self.parts[at].changed.has_changed().unwrap_or(false) {
                     continue;
                 }
@@ -106,16 +106,16 @@ impl Follow {
             if done || !self.request.follow {
                 return Ok(());
             }
-            // The job's end changes nothing in its log by itself: look now and then.
-            let look = Duration::from_millis(200);
+            // Poll, because a job can end without writing to its log.
+            let poll = Duration::from_millis(200);
             match &mut self.parts[..] {
                 [only] => {
-                    if let Ok(Ok(())) = tokio::time::timeout(look, only.changed.changed()).await {
-                        // It is to be read yet.
+                    if let Ok(Ok(())) = tokio::time::timeout(poll, only.changed.changed()).await {
+                        // Keep the change visible for the next iteration.
                         only.changed.mark_changed();
                     }
                 }
-                _ => tokio::time::sleep(look).await,
+                _ => tokio::time::sleep(poll).await,
             }
         }
     }
@@ -124,15 +124,15 @@ impl Follow {
         chunk.is_system || self.request.rank.is_none_or(|r| r == chunk.rank)
     }
 
-    /// Returns whether anybody still listens.
+    /// Returns false if the client has disconnected.
     async fn send(&self, part: usize, chunk: wire::LogChunk) -> bool {
         let chunk = wire::LogChunk { array_index: self.parts[part].number, ..chunk };
         self.flow.send(Ok(chunk)).await.is_ok()
     }
 
-    /// Sends the last lines of what is there.
+    /// Sends the last lines of the current log.
     async fn tail(&mut self, part: usize) -> Result<(), Status> {
-        let most = (self.request.tail as usize).min(MOST_TAIL);
+        let max_lines = (self.request.tail as usize).min(MAX_TAIL_LINES);
         let mut last: VecDeque<wire::LogChunk> = VecDeque::new();
         loop {
             let (chunks, next) = self.parts[part].read().await?;
@@ -141,7 +141,7 @@ impl Follow {
                 break;
             }
             for chunk in chunks.into_iter().filter(|c| self.wanted(c)) {
-                if last.len() == most {
+                if last.len() == max_lines {
                     last.pop_front();
                 }
                 last.push_back(chunk);
@@ -155,11 +155,11 @@ impl Follow {
         Ok(())
     }
 
-    /// Whether the jobs have ended and everything that their ranks said is here.
+    /// Whether the jobs have ended and all of their output has arrived.
     async fn is_done(&self, ended: &mut Option<tokio::time::Instant>) -> Result<bool, Status> {
         let ids: Vec<JobId> = self.parts.iter().map(|part| part.id).collect();
         let state = |view: View<'_>, id: &JobId| {
-            // A job that is no longer kept has ended long ago.
+            // A job that is no longer kept ended long ago.
             let Some(job) = view.core.job(*id) else { return Some(Vec::new()) };
             let exited = job.attempt().map_or_else(Vec::new, |a| {
                 let over = a.ranks.iter().filter(|r| matches!(r.state, RankState::Exited(_)));
@@ -167,15 +167,15 @@ impl Follow {
             });
             job.state.is_final().then_some(exited)
         };
-        // `None` while any of them has not ended.
-        let look = move |view: View<'_>| ids.iter().map(|id| state(view, id)).collect::<Option<Vec<_>>>();
-        let Some(exited) = self.actor.query(look).await? else { return Ok(false) };
+        // `None` while any job is unfinished.
+        let poll = move |view: View<'_>| ids.iter().map(|id| state(view, id)).collect::<Option<Vec<_>>>();
+        let Some(exited) = self.actor.query(poll).await? else { return Ok(false) };
         let since = ended.get_or_insert_with(tokio::time::Instant::now);
         let complete = self
             .parts
             .iter()
             .zip(exited)
             .all(|(part, exited)| exited.iter().all(|(epoch, rank)| part.log.is_complete(*epoch, *rank)));
-        Ok(complete || since.elapsed() > LAST_LINES)
+        Ok(complete || since.elapsed() > LAST_LINES_TIMEOUT)
     }
 }

@@ -4,7 +4,7 @@ use crate::actor::{Command, Handle, Session};
 use crate::convert;
 use crate::input::Inputs;
 use crate::logs::JobLogs;
-use crate::told::Counts;
+use crate::metrics::Counts;
 use crate::traces::Traces;
 use firefly_proto::scheduler as wire;
 use firefly_proto::scheduler::agent_gateway_server::AgentGateway;

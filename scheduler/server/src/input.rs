@@ -1,11 +1,10 @@
-//! Standard input of a job: what its user's command reads goes to rank 0, piece by piece, each once.
-//!
-//! A piece is sent to the rank's node until that says that it has it: connections may break, and the node may have
-//! no room before the program has read more.
+//! Forwarding of a job's standard input to rank 0, exactly once.
+//! Each chunk is resent until the node acknowledges it, because connections may break and the
+//! node's buffer may be full.
 
 use crate::actor::{Command, Handle, View};
+use crate::auth::Caller;
 use crate::convert;
-use crate::people::Caller;
 use crate::select::Selection;
 use firefly_proto::scheduler as wire;
 use firefly_types::{ErrorKind, JobId, NodeId, lock};
@@ -16,18 +15,18 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tonic::{Status, Streaming};
 
-/// A piece that a node does not confirm is sent again.
-const AGAIN: Duration = Duration::from_secs(1);
+/// An unacknowledged chunk is resent after this time.
+const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// By job and attempt.
 type Listeners = HashMap<(u64, u32), watch::Sender<u64>>;
 
-/// How much of each attempt's input its node has.
+/// The acknowledged input offset of each attempt.
 #[derive(Clone, Default)]
 pub(crate) struct Inputs(Arc<Mutex<Listeners>>);
 
 impl Inputs {
-    /// A node has so much.
+    /// Records an acknowledgement from a node.
     pub(crate) fn taken(&self, taken: &wire::InputTaken) {
         if let Some(listener) = lock(&self.0).get(&(taken.job_id, taken.epoch)) {
             listener.send_replace(taken.taken);
@@ -41,7 +40,7 @@ impl Inputs {
     }
 }
 
-/// One command's input on its way.
+/// The input stream of one client.
 pub(crate) struct Feed {
     pub(crate) actor: Handle,
     pub(crate) inputs: Inputs,
@@ -50,7 +49,7 @@ pub(crate) struct Feed {
 }
 
 impl Feed {
-    /// Passes everything on, until the input or the attempt ends.
+    /// Forwards input until the input or the attempt ends.
     pub(crate) async fn run(&self, mut chunks: Streaming<wire::InputChunk>) -> Result<(), Status> {
         let Some(first) = chunks.message().await? else { return Ok(()) };
         let (wanted, caller) = (first.job.clone(), self.caller.clone());
@@ -59,14 +58,14 @@ impl Feed {
             let what = "cannot send standard input to an array: select one of its jobs";
             return Err(convert::status(ErrorKind::InvalidArgument, what));
         };
-        let Some((epoch, node)) = self.starts(job).await? else { return Ok(()) };
+        let Some((epoch, node)) = self.wait_until_running(job).await? else { return Ok(()) };
         let mut taken = self.inputs.listen(job, epoch);
-        let result = self.pass_on(first, &mut chunks, job, epoch, node, &mut taken).await;
+        let result = self.forward(first, &mut chunks, job, epoch, node, &mut taken).await;
         lock(&self.inputs.0).remove(&(job.0, epoch));
         result
     }
 
-    async fn pass_on(
+    async fn forward(
         &self,
         first: wire::InputChunk,
         chunks: &mut Streaming<wire::InputChunk>,
@@ -82,7 +81,7 @@ impl Feed {
                 Some(chunk) => chunk,
                 None => match chunks.message().await {
                     Ok(Some(chunk)) => chunk,
-                    // Nobody types any more.
+                    // The client has disconnected.
                     Ok(None) | Err(_) => wire::InputChunk { offset: at, end: true, ..Default::default() },
                 },
             };
@@ -100,35 +99,36 @@ impl Feed {
                 taken.mark_unchanged();
                 let order = wire::agent_order::Order::Input(order.clone());
                 self.actor.send(Command::Order(node, wire::AgentOrder { order: Some(order) })).await?;
-                let told = tokio::time::timeout(AGAIN, taken.changed()).await.is_ok();
-                if told && *taken.borrow() >= until {
+                let ack = tokio::time::timeout(RESEND_INTERVAL, taken.changed()).await.is_ok();
+                if ack && *taken.borrow() >= until {
                     break;
                 }
-                if self.starts(job).await? != Some((epoch, node)) {
+                if self.wait_until_running(job).await? != Some((epoch, node)) {
                     return Ok(());
                 }
             }
             at = until;
-            let told = wire::InputTaken { job_id: job.0, epoch, rank: 0, taken: at };
-            // Whoever sent it may have gone; then the end comes next.
-            let _ = self.flow.send(Ok(told)).await;
+            let ack = wire::InputTaken { job_id: job.0, epoch, rank: 0, taken: at };
+            // If the client has disconnected, the next iteration ends the input.
+            let _ = self.flow.send(Ok(ack)).await;
             if end {
                 return Ok(());
             }
         }
     }
 
-    /// Waits until the job runs; says which attempt, and where its rank 0 is. `None`: it has ended.
-    async fn starts(&self, job: JobId) -> Result<Option<(u32, NodeId)>, Status> {
+    /// Waits until the job runs, and returns its attempt and the node of rank 0. `None` if the job
+    /// has ended.
+    async fn wait_until_running(&self, job: JobId) -> Result<Option<(u32, NodeId)>, Status> {
         let mut changed = self.actor.changed.clone();
         loop {
             changed.mark_unchanged();
-            let look = move |view: View<'_>| {
+            let query = move |view: View<'_>| {
                 let job = view.core.job(job).filter(|j| !j.state.is_final())?;
                 let runs = job.attempt().filter(|a| matches!(a.stage, Stage::Running | Stage::Suspending));
                 Some(runs.map(|a| (a.epoch.0, a.master())))
             };
-            match self.actor.query(look).await? {
+            match self.actor.query(query).await? {
                 None => return Ok(None),
                 Some(Some(place)) => return Ok(Some(place)),
                 Some(None) => {}

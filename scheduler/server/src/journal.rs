@@ -15,8 +15,8 @@
 //!
 //! Jobs with thousands of ranks are larger than one value may be, hence the parts.
 
+use crate::auth::{AuditEntry, Token};
 use crate::error::SchedulerError;
-use crate::people::{Act, Token};
 use firefly_store::{Kv, StoreError};
 use firefly_types::JobId;
 use scheduler_core::{Record, SKIPPED};
@@ -56,7 +56,7 @@ pub(crate) enum Fact {
     Saved(Checkpoint),
     Token(Arc<Token>),
     RemoveToken(u32),
-    Act(Arc<Act>),
+    Act(Arc<AuditEntry>),
     RemoveAct(u64),
 }
 
@@ -66,7 +66,7 @@ pub(crate) struct Loaded {
     pub(crate) records: Vec<Record>,
     pub(crate) checkpoints: HashMap<JobId, Checkpoint>,
     pub(crate) tokens: Vec<Token>,
-    pub(crate) acts: Vec<Act>,
+    pub(crate) acts: Vec<AuditEntry>,
 }
 
 /// The records' store.
@@ -281,7 +281,7 @@ mod tests {
         let token = r#"{"id":1,"kind":"person","user":"ann","role":"operator","runs_as":[7,8],"hash":"ab","made_unix_ms":1,"made_by":"root","expires_unix_ms":2,"revoked_unix_ms":0,"opened_by":0}"#;
         let act = r#"{"number":9,"unix_ms":1,"user":"ann","token":1,"from":"::1","did":"stop","to":"j1","owner":"bob","detail":"x"}"#;
         let token: Arc<Token> = Arc::new(serde_json::from_str(token).unwrap());
-        let act: Arc<Act> = Arc::new(serde_json::from_str(act).unwrap());
+        let act: Arc<AuditEntry> = Arc::new(serde_json::from_str(act).unwrap());
         journal.commit(vec![Fact::Token(token.clone()), Fact::Act(act.clone())]).await.unwrap();
         let (_, back) = Journal::load(kv.clone()).unwrap();
         assert_eq!((&back.tokens[0], &back.acts[0]), (&*token, &*act));

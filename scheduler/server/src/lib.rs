@@ -7,7 +7,7 @@
 //!         └─ log lines ─▶ job logs (files)      every event and decision ─▶ event log (files)
 //! ```
 //!
-//! Before both services stands a gate that knows who asks and what they may (`people`). The web page asks the first of them
+//! Before both services stands a gate that knows who asks and what they may (`auth`). The web page asks the first of them
 //! as everybody does (`page`).
 //!
 //! Invariants:
@@ -22,6 +22,7 @@
 
 mod actor;
 mod arrays;
+mod auth;
 mod config;
 mod convert;
 mod error;
@@ -31,16 +32,15 @@ mod gateway;
 mod input;
 mod journal;
 mod logs;
+mod metrics;
 mod page;
-mod people;
 mod select;
 mod server;
 mod service;
 mod signals;
 mod stalls;
-mod told;
 mod traces;
-mod uses;
+mod usage;
 mod waiting;
 
 pub use config::{SchedulerConfig, load_policy, policy_over};

@@ -1,7 +1,7 @@
-//! Which jobs a person means.
+//! Resolution of job ids, names and array selectors.
 
+use crate::auth::Caller;
 use crate::convert::status;
-use crate::people::Caller;
 use firefly_types::{ErrorKind, JobId};
 use scheduler_core::{Core, Dependency, Event, Job, Numbers};
 use tonic::Status;
@@ -14,8 +14,9 @@ pub(crate) enum Selection {
 }
 
 impl Selection {
-    /// By id (`j3` or `3`), or the newest of that name. An array's id and name stand for all of it;
-    /// `j12[3]`, `j12[0-7]` and, as Slurm writes them, `12_3` and `12_[0-7]` for jobs in it. Only what the caller sees.
+    /// Finds a job by id (`j3` or `3`), or the newest job with that name. An array's id or name
+    /// selects all of it. `j12[3]` and `j12[0-7]` select members, as do Slurm's `12_3` and
+    /// `12_[0-7]`. The caller must have access to the job.
     pub(crate) fn find(core: &Core, wanted: &str, caller: &Caller) -> Result<Self, Status> {
         let found = Self::any(core, wanted, caller)?;
         // The jobs of an array have one owner.
@@ -76,7 +77,7 @@ impl Selection {
         Some(if is_array { Self::Of { array: id, jobs } } else { Self::One(id) })
     }
 
-    /// All of them.
+    /// The selected jobs.
     pub(crate) fn jobs(&self) -> &[JobId] {
         match self {
             Self::One(id) => std::slice::from_ref(id),
@@ -84,7 +85,7 @@ impl Selection {
         }
     }
 
-    /// By which people know them together.
+    /// The selection as shown to users.
     pub(crate) fn label(&self, core: &Core) -> String {
         match self {
             Self::One(id) => core.label(*id),
@@ -96,15 +97,15 @@ impl Selection {
         }
     }
 
-    /// The same wish for each of them, carried out as one.
-    pub(crate) fn event(&self, wish: impl Fn(JobId) -> Event) -> Event {
+    /// One event that applies the same request to every selected job.
+    pub(crate) fn event(&self, event: impl Fn(JobId) -> Event) -> Event {
         match self {
-            Self::One(id) => wish(*id),
-            Self::Of { jobs, .. } => Event::Each(jobs.iter().map(|id| wish(*id)).collect()),
+            Self::One(id) => event(*id),
+            Self::Of { jobs, .. } => Event::Each(jobs.iter().map(|id| event(*id)).collect()),
         }
     }
 
-    /// Waits for all of them, as `like` says.
+    /// Dependencies on all selected jobs, with the condition of `like`.
     pub(crate) fn dependencies(&self, core: &Core, like: &Dependency) -> Vec<Dependency> {
         match self {
             Self::Of { array, jobs } if core.members(*array).count() == jobs.len() => {
@@ -115,7 +116,7 @@ impl Selection {
     }
 }
 
-/// The two halves of `j12[0-7%2]`, `12_[0-7]` and `12_3`.
+/// Splits `j12[0-7%2]`, `12_[0-7]` or `12_3` into the array and the indices.
 fn part_of_array(wanted: &str) -> Option<(&str, &str)> {
     if let Some((array, numbers)) = wanted.strip_suffix(']').and_then(|w| w.rsplit_once('[')) {
         let array = array.strip_suffix('_').filter(|a| a.parse::<JobId>().is_ok()).unwrap_or(array);
@@ -127,7 +128,7 @@ fn part_of_array(wanted: &str) -> Option<(&str, &str)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::people::Role;
+    use crate::auth::Role;
     use firefly_types::Nanos;
     use scheduler_core::{After, JobSpec, Now, Policy};
 
@@ -166,7 +167,7 @@ mod tests {
         ] {
             assert_eq!(found(wanted), jobs, "{wanted}");
         }
-        for (wrong, told) in [
+        for (wrong, expected) in [
             ("", "no job"),
             ("j9", "no job"),
             ("j9[1]", "no job"),
@@ -175,7 +176,7 @@ mod tests {
             ("j1[0]", "not an array"),
         ] {
             let error = Selection::find(&core, wrong, &member).unwrap_err();
-            assert!(error.message().contains(told), "{wrong}: {}", error.message());
+            assert!(error.message().contains(expected), "{wrong}: {}", error.message());
         }
         let like = Dependency { job: JobId(0), after: After::End, only: false, failure: false };
         let after = |wanted: &str| {
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_finds_their_own_jobs_and_nobody_elses() {
+    fn a_user_finds_only_their_own_jobs() {
         let mut core = Core::new(Policy::default());
         for user in ["ann", "bob"] {
             let spec = JobSpec {
@@ -206,7 +207,7 @@ mod tests {
             let found = Selection::find(&core, wanted, &Caller::person("ann", role));
             found.map(|s| s.label(&core)).map_err(|e| e.code())
         };
-        // Of a name the newest that she sees: bob's must not stand before her own.
+        // A name resolves to the newest visible job, so Bob's does not hide Ann's.
         assert_eq!(find(Role::User, "train").unwrap(), "j1");
         assert_eq!(find(Role::User, "j1[1]").unwrap(), "j1[1]");
         for others in ["j3", "4", "j3[0]", "3_1"] {

@@ -1,6 +1,7 @@
 //! The daemon's life.
 
 use crate::actor::{self, Handle, View};
+use crate::auth::{Audit, Gate, Guard, Tokens};
 use crate::config::SchedulerConfig;
 use crate::error::SchedulerError;
 use crate::events::EventLog;
@@ -8,13 +9,12 @@ use crate::gateway::{Agents, Gateway, Newest};
 use crate::input::Inputs;
 use crate::journal::Journal;
 use crate::logs::{Ended, JobLogs};
+use crate::metrics::{self, Counts};
 use crate::page::Site;
-use crate::people::{Audit, Gate, Guard, People};
 use crate::service::Service;
 use crate::stalls::Stalls;
-use crate::told::{self, Counts};
 use crate::traces::Traces;
-use crate::uses::Uses;
+use crate::usage::LiveUsage;
 use firefly_control::{Directory, Link, Timed, directory};
 use firefly_metrics::names::LOGS_KEPT;
 use firefly_proto::methods::SCHEDULER;
@@ -89,14 +89,14 @@ pub async fn serve_on(
     let addr = listener.local_addr().map_err(listen)?;
 
     let counts = Arc::new(Counts::new(&core));
-    let (people, known) = watch::channel(Arc::new(People::of(loaded.tokens)));
+    let (people, known) = watch::channel(Arc::new(Tokens::of(loaded.tokens)));
     let gate = Gate::new(&config.secret, known);
     let state = actor::State {
         core,
         journal,
         checkpoints: loaded.checkpoints,
         stalls: Stalls::default(),
-        uses: Uses::default(),
+        uses: LiveUsage::default(),
         checks: crate::actor::Checks::new(),
         events,
         logs: logs.clone(),
@@ -143,7 +143,7 @@ pub async fn serve_on(
             let mut samples = timed.samples("scheduler");
             async move {
                 // A scheduler that stops has nothing more to say.
-                let seen = actor.query(move |view| told::samples(view, &counts)).await;
+                let seen = actor.query(move |view| metrics::samples(view, &counts)).await;
                 samples.extend(seen.unwrap_or_default());
                 samples.push(LOGS_KEPT.counts(&[], logs.sizes().values().sum()));
                 samples

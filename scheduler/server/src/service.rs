@@ -2,12 +2,12 @@
 
 use crate::actor::{Command, Handle, View};
 use crate::arrays::{self, array_to, selected_to};
+use crate::auth::{AuditEntry, Caller, Gate, Kind, New, Role, TokenRequest, fresh};
 use crate::convert::{self, listed_to, nodes_to, window_to};
 use crate::follow::Follow;
 use crate::input::{Feed, Inputs};
 use crate::logs::JobLogs;
 use crate::page::Page;
-use crate::people::{Act, Caller, Gate, Kind, New, Role, Wish, fresh};
 use crate::select::Selection;
 use crate::signals;
 use crate::traces::Traces;
@@ -65,12 +65,12 @@ impl Service {
     }
 
     /// Something that is done to jobs, with their name and owner.
-    async fn act_on(&self, selected: &Selection, act: Act) -> Result<Act, Status> {
+    async fn act_on(&self, selected: &Selection, act: AuditEntry) -> Result<AuditEntry, Status> {
         let selected = selected.clone();
         let look = move |view: View<'_>| {
             let owner = selected.jobs().first().and_then(|id| view.core.job(*id));
             let owner = owner.map(|job| job.spec.user.clone()).unwrap_or_default();
-            Act { to: selected.label(view.core), owner, ..act }
+            AuditEntry { to: selected.label(view.core), owner, ..act }
         };
         self.actor.query(look).await
     }
@@ -80,7 +80,7 @@ impl Service {
         &self,
         wanted: String,
         caller: &Caller,
-        act: Act,
+        act: AuditEntry,
         wish: impl Fn(JobId) -> Event,
     ) -> Result<Response<wire::Job>, Status> {
         let selected = self.select(wanted, caller).await?;
@@ -95,7 +95,7 @@ impl Service {
     }
 
     /// Opens a maintenance window under a number of its own.
-    async fn maintain(&self, mut window: Maintenance, act: Act) -> Result<Maintenance, Status> {
+    async fn maintain(&self, mut window: Maintenance, act: AuditEntry) -> Result<Maintenance, Status> {
         let _one_at_a_time = self.numbering.lock().await;
         let wanted = window.clone();
         // Whoever asks twice, because the answer was lost, means one window.
@@ -127,11 +127,11 @@ impl Service {
         Ok(())
     }
 
-    async fn answered(&self, event: Event, act: Act) -> Result<Answer, Status> {
+    async fn answered(&self, event: Event, act: AuditEntry) -> Result<Answer, Status> {
         self.done(event, Some(act)).await
     }
 
-    async fn done(&self, event: Event, act: Option<Act>) -> Result<Answer, Status> {
+    async fn done(&self, event: Event, act: Option<AuditEntry>) -> Result<Answer, Status> {
         match self.actor.event(event, act).await? {
             Answer::Refused(refusal) => Err(convert::status(refusal.kind(), refusal.to_string())),
             answer => Ok(answer),
@@ -164,7 +164,7 @@ impl Scheduler for Service {
             let find = move |view: View<'_>| dependencies(view.core, after, &caller);
             spec.after = self.actor.query(find).await??;
         }
-        let act = Act { owner: spec.user.clone(), ..caller.act("submit", "", &spec.name) };
+        let act = AuditEntry { owner: spec.user.clone(), ..caller.act("submit", "", &spec.name) };
         let event = Event::Submit { spec, key };
         match self.answered(event, act).await? {
             Answer::Job(id) => Ok(Response::new(wire::SubmitReply { job_id: id.0 })),
@@ -678,7 +678,7 @@ impl Scheduler for Service {
         })?;
         let secret = fresh();
         let act = caller.act("create", "", format!("for {}, {}", request.user, role.name()));
-        let wish = Wish::Create(New {
+        let wish = TokenRequest::Create(New {
             kind: Kind::Person,
             user: request.user,
             role,
@@ -712,7 +712,7 @@ impl Scheduler for Service {
     ) -> Result<Response<wire::Token>, Status> {
         let caller = Caller::of(&request)?;
         let id = request.into_inner().id;
-        let token = self.actor.people(Wish::Revoke(id), caller.act("revoke", "", "")).await?;
+        let token = self.actor.people(TokenRequest::Revoke(id), caller.act("revoke", "", "")).await?;
         Ok(Response::new(token.to_wire()))
     }
 

@@ -1,4 +1,5 @@
-//! Signals that people send to jobs. The scheduler passes them on and keeps none: after an outage they would come too late.
+//! Signals that users send to jobs. They are forwarded but never stored, because after an outage
+//! they would arrive too late.
 
 use crate::convert;
 use crate::select::Selection;
@@ -7,7 +8,8 @@ use firefly_types::{ErrorKind, NodeId};
 use scheduler_core::{Core, JobState, LAST_SIGNAL, RankState};
 use tonic::Status;
 
-/// An order for each rank that runs. Refused if a node cannot be told, so that all ranks get the signal or none.
+/// An order for each running rank. Fails if any node is disconnected, so that either all ranks get
+/// the signal or none does.
 pub(crate) fn orders(
     core: &Core,
     selected: &Selection,

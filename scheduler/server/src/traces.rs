@@ -1,8 +1,8 @@
-//! What the ranks of a job did: asked of their nodes when somebody wants to see it, and kept nowhere here.
+//! Job traces. They are fetched from the nodes on demand and never stored here.
 
 use crate::actor::{Command, Handle, View};
+use crate::auth::Caller;
 use crate::convert;
-use crate::people::Caller;
 use crate::select::Selection;
 use firefly_proto::scheduler as wire;
 use firefly_types::{ErrorKind, JobId, NodeId, lock};
@@ -13,25 +13,25 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-/// Of a job that is larger, the first ranks are shown unless others are named.
-const RANKS: u32 = 16;
-/// Ranks of all attempts, the newest first: each may have some megabytes.
-const MOST: usize = 128;
-/// A node that does not answer for so long is gone, or runs the release before.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// By default, only this many ranks of a job are fetched.
+const DEFAULT_RANKS: u32 = 16;
+/// Maximum number of traces over all attempts, newest first. Each may be several megabytes.
+const MAX_TRACES: usize = 128;
+/// A node that does not reply in this time is down, or too old to support traces.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
-type Askers = HashMap<u64, mpsc::Sender<wire::RankTrace>>;
+type Requesters = HashMap<u64, mpsc::Sender<wire::RankTrace>>;
 
-/// Who waits for which answer.
+/// The trace requests in flight.
 #[derive(Clone, Default)]
 pub(crate) struct Traces {
-    askers: Arc<Mutex<Askers>>,
+    requesters: Arc<Mutex<Requesters>>,
     next: Arc<AtomicU64>,
 }
 
-/// A rank of an attempt, and where it is or was.
+/// A rank of an attempt, and its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Place {
+struct RankLocation {
     job: JobId,
     epoch: u32,
     rank: u32,
@@ -39,15 +39,15 @@ struct Place {
 }
 
 impl Traces {
-    /// A node has answered.
+    /// Delivers a node's reply.
     pub(crate) fn answered(&self, trace: wire::RankTrace) {
-        if let Some(asker) = lock(&self.askers).remove(&trace.request) {
-            // It has room for every answer; who asked may have gone.
-            let _ = asker.try_send(trace);
+        if let Some(requester) = lock(&self.requesters).remove(&trace.request) {
+            // The channel has capacity for every reply, so this fails only if the client is gone.
+            let _ = requester.try_send(trace);
         }
     }
 
-    /// Asks for all ranks at once, and gives each answer to `flow` when it comes.
+    /// Requests all traces at once, and sends each to `flow` as it arrives.
     pub(crate) async fn ask(
         &self,
         actor: &Handle,
@@ -55,31 +55,31 @@ impl Traces {
         caller: Caller,
         flow: mpsc::Sender<Result<wire::RankTrace, Status>>,
     ) -> Result<(), Status> {
-        let places = actor.query(move |view| places(view, &request, &caller)).await??;
-        let (answers, mut answered) = mpsc::channel(places.len().max(1));
+        let locations = actor.query(move |view| locations(view, &request, &caller)).await??;
+        let (answers, mut answered) = mpsc::channel(locations.len().max(1));
         let mut waiting = HashMap::new();
-        // Those that have gone, or were not answered.
-        lock(&self.askers).retain(|_, asker| !asker.is_closed());
-        for place in places {
+        // Drop the requests that were abandoned or timed out.
+        lock(&self.requesters).retain(|_, requester| !requester.is_closed());
+        for location in locations {
             let request = self.next.fetch_add(1, Ordering::Relaxed) + 1;
-            lock(&self.askers).insert(request, answers.clone());
-            waiting.insert(request, place);
-            let Place { job, epoch, rank, node } = place;
+            lock(&self.requesters).insert(request, answers.clone());
+            waiting.insert(request, location);
+            let RankLocation { job, epoch, rank, node } = location;
             let order = wire::TraceRank { job_id: job.0, epoch, rank, request };
             let order = wire::AgentOrder { order: Some(wire::agent_order::Order::Trace(order)) };
             actor.send(Command::Order(node, order)).await?;
         }
         drop(answers);
         while !waiting.is_empty() {
-            let Ok(Some(trace)) = tokio::time::timeout(PATIENCE, answered.recv()).await else { break };
-            if let Some(place) = waiting.remove(&trace.request) {
-                let sent = flow.send(Ok(wire::RankTrace { node_id: place.node.0, ..trace })).await;
+            let Ok(Some(trace)) = tokio::time::timeout(REPLY_TIMEOUT, answered.recv()).await else { break };
+            if let Some(location) = waiting.remove(&trace.request) {
+                let sent = flow.send(Ok(wire::RankTrace { node_id: location.node.0, ..trace })).await;
                 if sent.is_err() {
                     break;
                 }
             }
         }
-        for Place { job, epoch, rank, node } in waiting.into_values() {
+        for RankLocation { job, epoch, rank, node } in waiting.into_values() {
             let missing = format!("{node} did not respond");
             let trace = wire::RankTrace {
                 job_id: job.0,
@@ -89,14 +89,18 @@ impl Traces {
                 missing,
                 ..wire::RankTrace::default()
             };
-            // As above.
+            // The client may have disconnected.
             let _ = flow.send(Ok(trace)).await;
         }
         Ok(())
     }
 }
 
-fn places(view: View<'_>, request: &wire::TraceRequest, caller: &Caller) -> Result<Vec<Place>, Status> {
+fn locations(
+    view: View<'_>,
+    request: &wire::TraceRequest,
+    caller: &Caller,
+) -> Result<Vec<RankLocation>, Status> {
     let wrong = |what: String| convert::status(ErrorKind::InvalidArgument, what);
     let Selection::One(id) = Selection::find(view.core, &request.job, caller)? else {
         return Err(wrong(
@@ -110,12 +114,12 @@ fn places(view: View<'_>, request: &wire::TraceRequest, caller: &Caller) -> Resu
         return Err(wrong(format!("{id} has no rank {rank}: its ranks are 0 to {}", ranks - 1)));
     }
     let is_wanted = |rank: u32| match &request.ranks[..] {
-        [] => rank < RANKS,
+        [] => rank < DEFAULT_RANKS,
         ranks => ranks.contains(&rank),
     };
-    let places = job.attempts.iter().rev().flat_map(|attempt| {
+    let locations = job.attempts.iter().rev().flat_map(|attempt| {
         let ranks = attempt.ranks.iter().filter(|slot| is_wanted(slot.rank.0));
-        ranks.map(|slot| Place { job: id, epoch: attempt.epoch.0, rank: slot.rank.0, node: slot.node })
+        ranks.map(|slot| RankLocation { job: id, epoch: attempt.epoch.0, rank: slot.rank.0, node: slot.node })
     });
-    Ok(places.take(MOST).collect())
+    Ok(locations.take(MAX_TRACES).collect())
 }

@@ -1,10 +1,11 @@
-//! Who waits longer than under EASY backfill: many small sites, one line for each, policy and size of job, and
-//! what it comes to. Of few jobs the slowest one in a hundred is a matter of chance. So each site can be run with several
-//! seeds, and the first policy runs twice, with other faults: what it then differs by from itself is no finding.
-//!
-//! `cargo bench --workspace --bench waits -- [--mixes rsc,acme,philly] [--habits saving,rigid,silent,anonymous,bursts,saving-bursts] [--loads 0.9,1.5] [--nodes 24,100] [--seeds 1] [--days 10] [--policies easy,ours] [--openb DIR]`
-//!
-//! `SITE` may hold a policy as JSON, to compare others' rules.
+//! Wait times compared with EASY backfill on many small clusters. It prints one line per cluster,
+//! policy and job size, and then a summary. The 99th percentile of few jobs is noisy, so each
+//! cluster can run with several seeds. The first policy also runs a second time with different
+//! faults, which shows the noise level.
+//! `cargo bench --workspace --bench waits -- [--mixes rsc,acme,philly] [--habits
+//! saving,rigid,silent,anonymous,bursts,saving-bursts] [--loads 0.9,1.5] [--nodes 24,100] [--seeds
+//! 1] [--days 10] [--policies easy,ours] [--openb DIR]`
+//! `SITE` may hold a policy as JSON, to compare other rules.
 
 use scheduler_core::Policy;
 use scheduler_sim::{
@@ -14,10 +15,10 @@ use scheduler_sim::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
 
-/// Added to a seed for faults that have nothing to do with its own.
+/// Added to a seed to get independent faults.
 const OTHER_FAULTS: u64 = 1_000_000;
 
-/// Below a minute more or less nobody minds.
+/// Differences of under a minute are insignificant.
 const MINUTE_S: f64 = 60.0;
 
 fn list<T>(args: &[String], name: &str, default: &str, read: impl Fn(&str) -> Option<T>) -> Vec<T> {
@@ -26,16 +27,16 @@ fn list<T>(args: &[String], name: &str, default: &str, read: impl Fn(&str) -> Op
     text.split(',').map(|t| read(t).unwrap_or_else(|| panic!("{name}: there is no {t:?}"))).collect()
 }
 
-/// One site and size of job. For each seed a run's 99th percentile and mean of waits as parts of the first policy's, as
-/// logarithms.
+/// One cluster and job size. For each seed, the log ratios of the 99th percentile and the mean wait
+/// to those of the first policy.
 #[derive(Default)]
 struct Case {
     second: Vec<[f64; 2]>,
-    /// The first policy itself, with nodes that break at other times.
+    /// The first policy again, with different node failures.
     again: Vec<[f64; 2]>,
 }
 
-/// By what people do, site and size of job.
+/// By habit, cluster and job size.
 type Cases = BTreeMap<(String, String, Size), Case>;
 
 fn compare(site: &str, habit: &str, plan: &Plan, policies: &[Named], cases: &mut Cases) {
@@ -68,21 +69,21 @@ fn mean(of: impl ExactSizeIterator<Item = f64>) -> f64 {
     of.sum::<f64>() / n
 }
 
-/// The mean over seeds, and how far chance may have moved it: Student's interval of 95 %. One seed alone tells nothing of
-/// that.
-fn middle(of: &[[f64; 2]], which: usize) -> (f64, f64) {
+/// The mean over seeds, and the half-width of its 95 % Student's t interval. A single seed gives no
+/// interval.
+fn estimate(of: &[[f64; 2]], which: usize) -> (f64, f64) {
     const STUDENT: [f64; 10] = [0.0, 12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26];
-    let middle = mean(of.iter().map(|x| x[which]));
-    let squares: f64 = of.iter().map(|x| (x[which] - middle).powi(2)).sum();
+    let estimate = mean(of.iter().map(|x| x[which]));
+    let squares: f64 = of.iter().map(|x| (x[which] - estimate).powi(2)).sum();
     let n = of.len();
     let error = (squares / (n * n.saturating_sub(1).max(1)) as f64).sqrt();
-    (middle, STUDENT[n.clamp(1, STUDENT.len()) - 1] * error)
+    (estimate, STUDENT[n.clamp(1, STUDENT.len()) - 1] * error)
 }
 
-/// Whether the 99th percentile is longer than the first policy's by more than chance.
+/// Whether the 99th percentile is significantly longer than the first policy's.
 fn longer(of: &[[f64; 2]]) -> bool {
-    let (middle, chance) = middle(of, 0);
-    middle - chance > 1.02_f64.ln()
+    let (estimate, margin) = estimate(of, 0);
+    estimate - margin > 1.02_f64.ln()
 }
 
 fn show(site: &str, seed: u64, r: &PolicyReport) {
@@ -156,18 +157,18 @@ fn main() {
             }
         }
     }
-    tell(&cases);
+    summarize(&cases);
 }
 
-fn tell(cases: &Cases) {
+fn summarize(cases: &Cases) {
     for ((_, site, size), case) in cases {
-        let ((p99, chance), (mean, _)) = (middle(&case.second, 0), middle(&case.second, 1));
+        let ((p99, margin), (mean, _)) = (estimate(&case.second, 0), estimate(&case.second, 1));
         println!(
             "{site:26} {:18} 99th percentile {:.2} of the first's ({:.2} to {:.2}), mean {:.2}{}",
             size.label(),
             p99.exp(),
-            (p99 - chance).exp(),
-            (p99 + chance).exp(),
+            (p99 - margin).exp(),
+            (p99 + margin).exp(),
             mean.exp(),
             if longer(&case.second) { ", longer" } else { "" }
         );
@@ -175,7 +176,7 @@ fn tell(cases: &Cases) {
     let habits: BTreeSet<&String> = cases.keys().map(|(habit, ..)| habit).collect();
     for habit in habits {
         let of: Vec<&Case> = cases.iter().filter(|((h, ..), _)| h == habit).map(|(_, case)| case).collect();
-        let all = |which| mean(of.iter().map(|case| middle(&case.second, which).0)).exp();
+        let all = |which| mean(of.iter().map(|case| estimate(&case.second, which).0)).exp();
         let count = |runs: fn(&Case) -> &[[f64; 2]]| of.iter().filter(|case| longer(runs(case))).count();
         println!(
             "{habit:13} 99th percentile {:.2} of the first's, mean {:.2}; longer in {} of {} cases, and the first itself, with other faults, in {}",

@@ -1,35 +1,35 @@
-//! What published traces of real clusters have and the generator's own jobs lack.
+//! User behaviour that appears in published cluster traces but not in generated workloads.
 
 use crate::task::Task;
 use serde::{Deserialize, Serialize};
 
-/// Seconds in which a user collects the jobs of one burst.
+/// The interval between one user's bursts, in seconds.
 const BURST_S: u64 = 12 * 3_600;
 
-/// How people submit, and what they tell of their jobs.
+/// How users submit jobs, and what they declare about them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Habit {
-    /// As generated: everybody saves when asked, and submits all day long.
+    /// As generated: all jobs are suspendable, and submissions are spread over the day.
     Saving,
-    /// No job can save, so none ever gives way.
+    /// No job can save a checkpoint, so none is preempted.
     Rigid,
-    /// The same, and nobody declares how long a job may take.
+    /// Like `Rigid`, without time limits.
     Silent,
-    /// Rigid jobs with limits, and nobody says who submits: all jobs are one user's.
+    /// Like `Rigid`, with all jobs belonging to one user.
     Anonymous,
-    /// Rigid jobs that each user submits twice a day, all at once.
+    /// Like `Rigid`, with each user submitting in two bursts a day.
     Bursts,
-    /// Such bursts of jobs that save.
+    /// Bursts of suspendable jobs.
     SavingBursts,
 }
 
 impl Habit {
-    /// All.
+    /// All habits.
     pub const ALL: [Habit; 6] =
         [Habit::Saving, Habit::Rigid, Habit::Silent, Habit::Anonymous, Habit::Bursts, Habit::SavingBursts];
 
-    /// The same jobs as people with this habit would submit them.
+    /// The same jobs as users with this habit would submit them.
     pub fn of(self, mut tasks: Vec<Task>) -> Vec<Task> {
         for task in &mut tasks {
             if !matches!(self, Habit::Saving | Habit::SavingBursts) {
@@ -42,7 +42,7 @@ impl Habit {
                 task.user = "somebody".into();
             }
             if matches!(self, Habit::Bursts | Habit::SavingBursts) {
-                // Users' hours differ, but each has the same every day.
+                // Each user has a fixed submission time, which differs between users.
                 let name = task.user.bytes().fold(0, |sum, byte| sum * 31 + u64::from(byte));
                 let hour = name.wrapping_mul(7_919) % BURST_S;
                 task.submit_s = (task.submit_s + hour) / BURST_S * BURST_S + BURST_S - hour;

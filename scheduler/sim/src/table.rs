@@ -1,7 +1,7 @@
-//! Tables as people and spreadsheets save them: UTF-8 or UTF-16, with commas, semicolons, tabs or bars between fields, a
-//! title above the header, more columns than asked for, names in another letter case, `120.0` or `1.2e+02` for 120.
-//!
-//! Comments are lines that begin with `#`. Nothing else is passed over but empty rows.
+//! A tolerant reader for tables saved by spreadsheets. It accepts UTF-8 and UTF-16; commas,
+//! semicolons, tabs or bars as separators; title rows; extra columns; column names in any case; and
+//! `120.0` or `1.2e+02` for 120.
+//! Lines that begin with `#` are comments. Only comments and empty rows are skipped.
 
 use crate::trace::TraceError;
 use csv::StringRecord;
@@ -9,23 +9,24 @@ use firefly_types::text::{self, NotText};
 use serde::de::DeserializeOwned;
 use serde::{Deserializer, forward_to_deserialize_any};
 
-/// A header is looked for in so many rows.
-const TITLES: usize = 20;
+/// The header must be within this many rows.
+const MAX_HEADER_ROW: usize = 20;
 
-/// A file's text, and how its fields are told apart.
+/// A file's text and its detected layout.
 struct Table<'a> {
     file: &'a str,
     text: String,
     separator: u8,
-    /// Those that mean something: place in a row, and name.
+    /// The index and name of each known column.
     columns: Vec<(usize, &'static str)>,
     width: usize,
     unused: Vec<String>,
-    /// Rows up to the header, and the header.
+    /// The number of rows up to and including the header.
     above: usize,
 }
 
-/// Reads all rows, each checked by `check`: name of the wrong column and what is wrong with it.
+/// Reads all rows. `check` validates each row, and returns the invalid column's name and the
+/// problem.
 pub(crate) fn rows<T: DeserializeOwned>(
     bytes: &[u8],
     file: &str,
@@ -45,7 +46,7 @@ pub(crate) fn rows<T: DeserializeOwned>(
     if all.is_empty() { Err(table.whole("there is no row below the header".into())) } else { Ok(all) }
 }
 
-/// Columns that a file has and `T` has not.
+/// The file's columns that `T` does not have.
 pub(crate) fn unused<T: DeserializeOwned>(bytes: &[u8]) -> Vec<String> {
     Table::open::<T>(bytes, "").map(|table| table.unused).unwrap_or_default()
 }
@@ -67,12 +68,13 @@ impl<'a> Table<'a> {
             line,
             what: what.into(),
         })?;
-        // The first row in which two names are known, or the only one, by whichever separator finds most of them.
+        // The header is the first row with two known names, or with the only one. Use the separator
+        // that finds the most names.
         let named = |cells: &StringRecord| cells.iter().filter(|cell| field(known, cell).is_some()).count();
         let mut best = (0, 0, b',');
         for separator in [b',', b';', b'\t', b'|'] {
             table.separator = separator;
-            let Ok(records) = table.records(TITLES) else { continue };
+            let Ok(records) = table.records(MAX_HEADER_ROW) else { continue };
             let enough = known.len().min(2);
             let header = records.iter().position(|(_, cells)| named(cells) >= enough);
             if let Some(at) = header.filter(|at| named(&records[*at].1) > best.0) {
@@ -81,7 +83,7 @@ impl<'a> Table<'a> {
         }
         let (found, at, separator) = best;
         table.separator = separator;
-        let records = table.records(TITLES)?;
+        let records = table.records(MAX_HEADER_ROW)?;
         if found == 0 {
             let what = format!("no header found: the expected columns are {}", known.join(", "));
             return Err(TraceError::File {
@@ -106,8 +108,8 @@ impl<'a> Table<'a> {
         Ok(table)
     }
 
-    /// The first rows with anything in them, and their lines.
-    fn records(&self, most: usize) -> Result<Vec<(u64, StringRecord)>, TraceError> {
+    /// The first non-empty rows, with their line numbers.
+    fn records(&self, max_rows: usize) -> Result<Vec<(u64, StringRecord)>, TraceError> {
         let mut reader = csv::ReaderBuilder::new()
             .trim(csv::Trim::All)
             .comment(Some(b'#'))
@@ -117,7 +119,7 @@ impl<'a> Table<'a> {
             .from_reader(self.text.as_bytes());
         let mut all = Vec::new();
         let mut records = reader.records();
-        while all.len() < most {
+        while all.len() < max_rows {
             let Some(record) = records.next() else { break };
             let record = record.map_err(|e| self.whole(e.to_string()))?;
             let line = record.position().map_or(0, |at| self.line(at));
@@ -128,7 +130,7 @@ impl<'a> Table<'a> {
         Ok(all)
     }
 
-    /// What a spreadsheet writes where a formula has no value looks like a comment, and is a row.
+    /// Rejects spreadsheet formula errors, which look like comments but are data rows.
     fn refuse_formula_errors(&self) -> Result<(), TraceError> {
         for (line, text) in (1..).zip(self.text.lines()) {
             let cell = text.split(char::from(self.separator)).next().unwrap_or_default().trim();
@@ -143,8 +145,8 @@ impl<'a> Table<'a> {
         Ok(())
     }
 
-    /// A row of sums can be read as one huge job or node. It begins with a word for that. In a column that is read, the
-    /// word may be somebody's name, so there it counts only in the last row.
+    /// Rejects a row of totals, which would be read as one huge job or node. In a known column the
+    /// label could be a user's name, so there it counts only in the last row.
     fn refuse_totals(&self, line: u64, record: &StringRecord, last: bool) -> Result<(), TraceError> {
         let Some((place, cell)) = record.iter().enumerate().find(|(_, cell)| !cell.is_empty()) else {
             return Ok(());
@@ -157,7 +159,7 @@ impl<'a> Table<'a> {
         Err(TraceError::File { file: self.file.into(), line: Some(line), what })
     }
 
-    /// The line of a record. Its position is where the search for it began, before comments and empty lines.
+    /// The line number of a record. Its reported position precedes any comments and empty lines.
     fn line(&self, at: &csv::Position) -> u64 {
         let rest = self.text.as_bytes().get(at.byte() as usize..).unwrap_or_default();
         let skipped =
@@ -171,7 +173,7 @@ impl<'a> Table<'a> {
             let what = format!("{} columns, the header has {}", record.len(), self.width);
             return Err(TraceError::File { file: self.file.into(), line: Some(line), what });
         }
-        // An empty cell says as much as none.
+        // An empty cell counts as missing.
         let cell = |place: usize| record.get(place).unwrap_or_default();
         let mut columns = self.columns.clone();
         columns.retain(|(place, _)| !cell(*place).is_empty());
@@ -204,11 +206,11 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// Another way to write what could not be read: `120.0` is 120, `Done` is `done`, and where the comma separates no
-    /// fields it may stand before decimals.
+    /// An alternative spelling of a cell that failed to parse: `120.0` becomes `120`, and `Done`
+    /// becomes `done`. A decimal comma is accepted unless commas separate the fields.
     fn other_spelling(&self, cell: &str) -> Option<String> {
         let number = if self.separator == b',' { cell.to_owned() } else { cell.replace(',', ".") };
-        // Up to there every whole number is exact.
+        // Every integer below this bound is exact in an `f64`.
         let exact = |n: &f64| n.fract() == 0.0 && n.abs() < 9e15;
         let power = number.contains(['e', 'E']).then(|| number.parse::<f64>().ok()).flatten().filter(exact);
         let other = match (power, number.split_once('.')) {
@@ -230,8 +232,8 @@ impl<'a> Table<'a> {
     }
 }
 
-/// The cell with a word that is none of its column's. The reader's error names the word but not the column, and another
-/// column may hold the same: it is the one with which the error comes again by itself.
+/// Finds the cell with an unknown enum value. The parser's error names the value but not the
+/// column, and several columns may hold that value, so each cell is parsed alone.
 fn unknown_word<T: DeserializeOwned>(header: &StringRecord, cells: &[String], what: &str) -> Option<usize> {
     header.iter().zip(cells).position(|(name, cell)| {
         let alone = StringRecord::from(vec![cell]).deserialize::<T>(Some(&StringRecord::from(vec![name])));
@@ -239,13 +241,13 @@ fn unknown_word<T: DeserializeOwned>(header: &StringRecord, cells: &[String], wh
     })
 }
 
-/// `512.000` is 512 in one country and 512,000 in the next.
+/// `512.000` means 512 or 512,000, depending on the locale.
 fn may_be_thousands(cell: &str) -> bool {
     let Some((whole, "000")) = cell.split_once(['.', ',']) else { return false };
     whole.parse::<i16>().is_ok_and(|n| (1..1_000).contains(&n.unsigned_abs()))
 }
 
-/// The known name that a column's title means.
+/// The field that a column title refers to.
 fn field(known: &'static [&'static str], title: &str) -> Option<&'static str> {
     let title = title.trim().replace([' ', '-'], "_");
     known.iter().find(|name| name.eq_ignore_ascii_case(&title)).copied()
@@ -262,7 +264,7 @@ fn is_formula_error(cell: &str) -> bool {
         || (rest.len() > 1 && rest.bytes().all(|b| b == b'#'))
 }
 
-/// What spreadsheets and people write before a row of sums.
+/// Whether a cell is a common label for a row of totals.
 fn means_total(cell: &str) -> bool {
     const WORDS: [&str; 12] = [
         "total",
@@ -281,16 +283,16 @@ fn means_total(cell: &str) -> bool {
     WORDS.contains(&cell.trim_end_matches([':', ' ']).to_lowercase().as_str())
 }
 
-/// The text, less what tells Excel the separator.
+/// Decodes the text, and disables Excel's `sep=` line.
 fn text_of(bytes: &[u8]) -> Result<String, NotText> {
     let text = text::decode(bytes)?;
     let first = text.lines().next().unwrap_or_default().trim();
     let told = first.len() == 5 && first.to_ascii_lowercase().starts_with("sep=");
-    // Kept as a comment, so that lines keep their numbers.
+    // It becomes a comment, so that line numbers stay correct.
     Ok(if told { format!("#{}", &text[1..]) } else { text })
 }
 
-/// Names of a struct's fields, as it is read.
+/// The field names that a struct deserialises.
 fn fields<T: DeserializeOwned>() -> &'static [&'static str] {
     struct Names<'a>(&'a mut &'static [&'static str]);
     impl<'de> Deserializer<'de> for Names<'_> {
@@ -316,7 +318,7 @@ fn fields<T: DeserializeOwned>() -> &'static [&'static str] {
         }
     }
     let mut names: &'static [&'static str] = &[];
-    // Fails always: it was asked for the names alone.
+    // This always fails, after recording the names.
     let _ = T::deserialize(Names(&mut names));
     names
 }
@@ -389,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_meant_is_named_and_nothing_is_dropped() {
+    fn invalid_input_is_reported_and_no_row_is_dropped() {
         for (text, told) in [
             ("nodes,user\n1,a\n#REF!,b\n", "f.csv, line 3: #REF!"),
             ("nodes,user\n1,a\n#BEZUG!,b\n", "line 3"),

@@ -1,4 +1,4 @@
-//! What the page shows to browsers that speak TLS: the site's certificate, or one that the page has made for itself.
+//! The web UI's TLS certificate, either configured or self-signed.
 
 use firefly_types::lock;
 use rcgen::{CertificateParams, KeyPair};
@@ -16,34 +16,34 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-/// How long one that the page makes is good: some browsers refuse more than 825 days, whoever signed.
-const LASTS: Duration = Duration::from_secs(800 * 86_400);
-/// It is made anew so long before its end.
-const EARLY: Duration = Duration::from_secs(30 * 86_400);
-/// The site's files are looked at again so often: whoever renews them tells nobody.
-const LOOK: Duration = Duration::from_secs(60);
+/// The lifetime of a self-signed certificate. Some browsers reject more than 825 days.
+const LIFETIME: Duration = Duration::from_secs(800 * 86_400);
+/// It is renewed this long before it expires.
+const RENEWAL_MARGIN: Duration = Duration::from_secs(30 * 86_400);
+/// The interval at which the files are reloaded, to pick up renewed certificates.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Where the page's certificate is from.
+/// The source of the web UI's certificate.
 #[derive(Clone, Debug)]
 pub enum Certificate {
-    /// Files of the site, in PEM: certificates, the page's own first, and its key.
+    /// Configured PEM files.
     Of {
-        /// The certificates.
+        /// The certificate chain, starting with the server's certificate.
         chain: PathBuf,
-        /// The key; it may stand in the same file.
+        /// The private key, which may be in the same file.
         key: PathBuf,
     },
-    /// The page makes one for itself and keeps it in this file.
+    /// A self-signed certificate, created and stored in this file.
     Own(PathBuf),
 }
 
 impl Certificate {
-    fn read(&self, names: &[String]) -> io::Result<Shown> {
+    fn read(&self, names: &[String]) -> io::Result<Loaded> {
         let (chain, key) = match self {
             Self::Of { chain, key } => (chain, key),
             Self::Own(file) => {
                 if is_due(file) {
-                    make(file, names)?;
+                    create_self_signed(file, names)?;
                 }
                 (file, file)
             }
@@ -56,27 +56,27 @@ impl Certificate {
         let certificates: Vec<_> = certificates.map_err(|error| in_file(chain, &error))?;
         let private = PrivateKeyDer::from_pem_file(key).map_err(|error| in_file(key, &error))?;
         let certified = CertifiedKey::from_der(certificates, private, &ring::default_provider());
-        Ok(Shown { certified: Arc::new(certified.map_err(|error| in_file(chain, &error))?), changed })
+        Ok(Loaded { certified: Arc::new(certified.map_err(|error| in_file(chain, &error))?), changed })
     }
 }
 
-/// Whether a certificate that the page makes for itself is not there, or will soon be too old.
+/// Whether the self-signed certificate is missing or about to expire.
 fn is_due(file: &Path) -> bool {
     let made = std::fs::metadata(file).and_then(|data| data.modified());
-    made.map_or(true, |made| SystemTime::now() > made + (LASTS - EARLY))
+    made.map_or(true, |made| SystemTime::now() > made + (LIFETIME - RENEWAL_MARGIN))
 }
 
-fn make(file: &Path, names: &[String]) -> io::Result<()> {
+fn create_self_signed(file: &Path, names: &[String]) -> io::Result<()> {
     let key = KeyPair::generate().map_err(io::Error::other)?;
-    let mut wanted = CertificateParams::new(names.to_vec()).map_err(io::Error::other)?;
+    let mut params = CertificateParams::new(names.to_vec()).map_err(io::Error::other)?;
     let now = SystemTime::now();
-    // Clocks of visitors may be behind.
-    (wanted.not_before, wanted.not_after) =
-        ((now - Duration::from_secs(86_400)).into(), (now + LASTS).into());
-    wanted.distinguished_name.push(rcgen::DnType::CommonName, "Firefly");
-    let made = wanted.self_signed(&key).map_err(io::Error::other)?;
-    if let Some(folder) = file.parent() {
-        std::fs::create_dir_all(folder)?;
+    // Allow for clients whose clocks are behind.
+    (params.not_before, params.not_after) =
+        ((now - Duration::from_secs(86_400)).into(), (now + LIFETIME).into());
+    params.distinguished_name.push(rcgen::DnType::CommonName, "Firefly");
+    let made = params.self_signed(&key).map_err(io::Error::other)?;
+    if let Some(dir) = file.parent() {
+        std::fs::create_dir_all(dir)?;
     }
     let new = file.with_extension("new");
     match std::fs::remove_file(&new) {
@@ -90,40 +90,40 @@ fn make(file: &Path, names: &[String]) -> io::Result<()> {
 }
 
 #[derive(Debug)]
-struct Shown {
+struct Loaded {
     certified: Arc<CertifiedKey>,
-    /// When the files were changed that it is from.
+    /// The modification times of its files.
     changed: [Option<SystemTime>; 2],
 }
 
-/// The certificate as it is now.
+/// The current certificate, reloaded when its files change.
 #[derive(Debug)]
 pub(super) struct Current {
     from: Certificate,
     names: Vec<String>,
-    shown: Mutex<(Shown, Instant)>,
+    loaded: Mutex<(Loaded, Instant)>,
 }
 
 impl Current {
-    /// `at`: where the page listens.
+    /// `at` is the listen address.
     pub(super) fn open(from: Certificate, at: SocketAddr) -> io::Result<Arc<Self>> {
         let mut names = vec!["localhost".to_owned()];
         names.extend(super::host_name());
         if !at.ip().is_unspecified() {
             names.push(at.ip().to_string());
         }
-        let shown = Mutex::new((from.read(&names)?, Instant::now()));
-        Ok(Arc::new(Self { from, names, shown }))
+        let loaded = Mutex::new((from.read(&names)?, Instant::now()));
+        Ok(Arc::new(Self { from, names, loaded }))
     }
 
     fn now(&self) -> Arc<CertifiedKey> {
-        let mut shown = lock(&self.shown);
-        if shown.1.elapsed() > LOOK {
-            shown.1 = Instant::now();
+        let mut loaded = lock(&self.loaded);
+        if loaded.1.elapsed() > RELOAD_INTERVAL {
+            loaded.1 = Instant::now();
             match self.from.read(&self.names) {
-                Ok(read) if read.changed != shown.0.changed => shown.0 = read,
+                Ok(read) if read.changed != loaded.0.changed => loaded.0 = read,
                 Ok(_) => {}
-                // Perhaps only one of both files has been replaced yet.
+                // Perhaps only one of the two files has been replaced so far.
                 Err(error) => {
                     tracing::warn!(
                         %error,
@@ -132,10 +132,11 @@ impl Current {
                 }
             }
         }
-        shown.0.certified.clone()
+        loaded.0.certified.clone()
     }
 
-    /// By which people know one that nobody else has signed, as browsers show it. Empty: the site's.
+    /// The fingerprint of a self-signed certificate, as browsers show it. Empty for a configured
+    /// one.
     pub(super) fn fingerprint(&self) -> String {
         let Certificate::Own(_) = self.from else { return String::new() };
         let certified = self.now();
@@ -150,7 +151,7 @@ impl ResolvesServerCert for Current {
     }
 }
 
-/// How browsers are met.
+/// The TLS configuration for browsers.
 pub(super) fn config(current: &Arc<Current>) -> Arc<ServerConfig> {
     let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let builder = builder.with_protocol_versions(&[&rustls::version::TLS13]).expect("ring speaks TLS 1.3");
@@ -168,27 +169,27 @@ mod tests {
     }
 
     #[test]
-    fn the_page_makes_a_certificate_once_and_again_in_time() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("page.pem");
+    fn a_self_signed_certificate_is_reused_and_renewed() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("page.pem");
         let print = || Current::open(Certificate::Own(file.clone()), at()).unwrap().fingerprint();
         let first = print();
         assert_eq!(first.len(), 32 * 3 - 1);
         assert_eq!(print(), first);
         let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&file).unwrap().permissions());
         assert_eq!(mode & 0o777, 0o600);
-        let long_ago = SystemTime::now() - (LASTS - EARLY) - Duration::from_secs(1);
+        let long_ago = SystemTime::now() - (LIFETIME - RENEWAL_MARGIN) - Duration::from_secs(1);
         std::fs::File::options().append(true).open(&file).unwrap().set_modified(long_ago).unwrap();
         assert_ne!(print(), first);
     }
 
     #[test]
-    fn a_renewed_certificate_of_the_site_is_shown_and_half_of_one_is_not() {
-        let folder = tempfile::tempdir().unwrap();
-        let [chain, key] = ["chain.pem", "key.pem"].map(|name| folder.path().join(name));
+    fn a_renewed_certificate_is_used_only_with_its_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let [chain, key] = ["chain.pem", "key.pem"].map(|name| dir.path().join(name));
         let renew = |name: &str| {
-            let made = folder.path().join(name);
-            make(&made, &["site".to_owned()]).unwrap();
+            let made = dir.path().join(name);
+            create_self_signed(&made, &["site".to_owned()]).unwrap();
             std::fs::read_to_string(made)
                 .unwrap()
                 .split_inclusive("CERTIFICATE-----\n")
@@ -205,15 +206,15 @@ mod tests {
         write(&key, &old[2..].concat(), 0);
         let from = Certificate::Of { chain: chain.clone(), key: key.clone() };
         let current = Current::open(from, at()).unwrap();
-        let look = || {
-            lock(&current.shown).1 = Instant::now() - 2 * LOOK;
+        let reload = || {
+            lock(&current.loaded).1 = Instant::now() - 2 * RELOAD_INTERVAL;
             current.now().cert.clone()
         };
-        let first = look();
+        let first = reload();
         write(&chain, &new[..2].concat(), 1);
-        assert_eq!(look(), first, "the key does not belong to it");
+        assert_eq!(reload(), first, "the key does not belong to it");
         write(&key, &new[2..].concat(), 1);
-        assert_ne!(look(), first);
+        assert_ne!(reload(), first);
         assert!(current.fingerprint().is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! The files of the page. They are part of the program: nothing comes from elsewhere.
+//! The web UI's static files. All are embedded in the binary.
 
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -40,29 +40,29 @@ const FILES: &[File] = &[
     file!("records.js", "text/javascript; charset=utf-8"),
 ];
 
-/// Changes with every file: a page that was left open notices that it is of another release.
-pub(super) static EDITION: LazyLock<String> = LazyLock::new(|| {
+/// A hash of all files, which lets an open tab detect an upgrade.
+pub(super) static ASSET_VERSION: LazyLock<String> = LazyLock::new(|| {
     let mut hasher = DefaultHasher::new();
     FILES.iter().chain([&INDEX]).for_each(|file| file.text.hash(&mut hasher));
     format!("\"{:016x}\"", hasher.finish())
 });
 
-/// The files as browsers take them, a third as long: on a phone's connection each costs time.
-static PACKED: LazyLock<HashMap<&str, Bytes>> = LazyLock::new(|| {
-    let packed = |file: &'static File| {
-        let mut packer = GzEncoder::new(Vec::new(), Compression::best());
-        packer.write_all(file.text.as_bytes()).ok()?;
-        Some((file.name, packer.finish().ok()?.into()))
+/// The gzip-compressed files, a third of the size. This matters on mobile connections.
+static COMPRESSED: LazyLock<HashMap<&str, Bytes>> = LazyLock::new(|| {
+    let compressed = |file: &'static File| {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+        encoder.write_all(file.text.as_bytes()).ok()?;
+        Some((file.name, encoder.finish().ok()?.into()))
     };
-    FILES.iter().chain([&INDEX]).filter_map(packed).collect()
+    FILES.iter().chain([&INDEX]).filter_map(compressed).collect()
 });
 
-/// Only the page's own files, and no text of a user as anything but text.
+/// The content security policy: only our own files, and no user text as markup.
 pub(super) const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
      base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
-/// The file at a path; for all paths that are no file's, the page itself, which knows them.
-pub(super) fn at(path: &str, asked: &HeaderMap) -> Response {
+/// Serves a static file. Any other path gets the index page, which does its own routing.
+pub(super) fn at(path: &str, request_headers: &HeaderMap) -> Response {
     let file = match path.strip_prefix("/page/") {
         None => Some(&INDEX),
         Some(name) => FILES.iter().find(|file| file.name == name),
@@ -70,23 +70,24 @@ pub(super) fn at(path: &str, asked: &HeaderMap) -> Response {
     let Some(file) = file else {
         return with_status(StatusCode::NOT_FOUND, Body::from("no such file"));
     };
-    let is_known = asked.get(header::IF_NONE_MATCH).is_some_and(|known| *known == **EDITION);
-    let unpacks = asked.get(header::ACCEPT_ENCODING).and_then(|all| all.to_str().ok());
-    let unpacks = unpacks.is_some_and(|all| all.split(',').any(|way| way.trim() == "gzip"));
-    let packed = PACKED.get(file.name).filter(|_| unpacks);
-    let mut response = match packed {
+    let is_known = request_headers.get(header::IF_NONE_MATCH).is_some_and(|known| *known == **ASSET_VERSION);
+    let accepts_gzip = request_headers.get(header::ACCEPT_ENCODING).and_then(|all| all.to_str().ok());
+    let accepts_gzip =
+        accepts_gzip.is_some_and(|all| all.split(',').any(|encoding| encoding.trim() == "gzip"));
+    let compressed = COMPRESSED.get(file.name).filter(|_| accepts_gzip);
+    let mut response = match compressed {
         _ if is_known => with_status(StatusCode::NOT_MODIFIED, Body::empty()),
-        Some(packed) => with_status(StatusCode::OK, Body::from(packed.clone())),
+        Some(compressed) => with_status(StatusCode::OK, Body::from(compressed.clone())),
         None => with_status(StatusCode::OK, Body::from(file.text)),
     };
     let headers = response.headers_mut();
     headers.insert(header::VARY, HeaderValue::from_static("accept-encoding"));
-    if packed.is_some() {
+    if compressed.is_some() {
         headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(file.kind));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-    if let Ok(edition) = HeaderValue::from_str(&EDITION) {
+    if let Ok(edition) = HeaderValue::from_str(&ASSET_VERSION) {
         headers.insert(header::ETAG, edition);
     }
     response
@@ -104,10 +105,11 @@ mod tests {
     use std::io::Read;
 
     #[tokio::test]
-    async fn browsers_get_files_packed_and_others_as_they_are() {
+    async fn files_are_compressed_if_the_client_accepts_gzip() {
         for (accepts, is_packed) in [("gzip, deflate, br", true), ("identity", false), ("", false)] {
-            let asked = HeaderMap::from_iter([(header::ACCEPT_ENCODING, HeaderValue::from_static(accepts))]);
-            let response = at("/page/app.js", &asked);
+            let request_headers =
+                HeaderMap::from_iter([(header::ACCEPT_ENCODING, HeaderValue::from_static(accepts))]);
+            let response = at("/page/app.js", &request_headers);
             assert_eq!(response.headers().contains_key(header::CONTENT_ENCODING), is_packed, "{accepts}");
             let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
             let mut text = String::new();
@@ -120,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_loaded_from_elsewhere_and_no_text_becomes_markup() {
+    fn no_external_resources_and_no_text_as_markup() {
         for file in FILES.iter().chain([&INDEX]) {
             for word in [
                 "innerHTML",

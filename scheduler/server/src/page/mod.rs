@@ -1,26 +1,26 @@
-//! The web page: what a browser gets, and what it may ask.
+//! The web UI: its static files and its HTTP API.
 //!
 //! ```text
-//! browser ──▶ listener: for the life of the process ──▶ site: while the scheduler leads
-//!               │ files of the page (`files`)             │ who is it? (a cookie with a token, `visitor`)
+//! browser ──▶ listener: for the life of the process ──▶ site: while this scheduler is the leader
+//!               │ static files (`files`)                  │ session cookie (`session`)
 //!               ▼                                         ▼
-//!             the same for everybody                    the same service that answers gRPC, or a look
-//!                                                       at the state made for the page (`looks`, `line`, `output`)
+//!             public                                    the gRPC service, or a view of the
+//!                                                       state (`views`, `queue`, `output`)
 //! ```
 //!
-//! * Everything but the files needs a log-in, and goes by the same table of rights as gRPC (`people::may`).
-//! * What changes something must come from the page itself: other sites' pages are refused.
-//! * Texts of users are data in JSON; the page puts them into the document as text.
+//! * Everything except the static files needs a login, and uses the same permissions as gRPC (`auth::may`).
+//! * Requests that change state must come from the web UI's own origin.
+//! * User text is sent as JSON data, and the web UI inserts it only as text.
 
 mod certificate;
-mod elsewhere;
 mod files;
-mod lanes;
-mod line;
-mod looks;
+mod leader;
 mod output;
+mod queue;
 mod routes;
-mod visitor;
+mod session;
+mod tracks;
+mod views;
 mod volume;
 
 #[cfg(test)]
@@ -28,10 +28,10 @@ mod tests;
 
 pub use self::certificate::Certificate;
 use self::certificate::Current;
-use self::elsewhere::Elsewhere;
+use self::leader::LeaderNotice;
 use crate::actor::Handle;
+use crate::auth::Gate;
 use crate::logs::JobLogs;
-use crate::people::Gate;
 use crate::service::Service;
 use firefly_control::Link;
 use firefly_types::lock;
@@ -42,34 +42,35 @@ use std::time::Instant;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-/// From a scheduler's port to that of its page, where nobody has said which.
-const APART: u16 = 100;
+/// The default offset from the scheduler's port to the web UI's.
+const PORT_OFFSET: u16 = 100;
 
-/// Where browsers come in. It listens for the life of the process, and has something to say while the scheduler leads.
+/// The web UI's server. It listens for the life of the process, and serves data while this
+/// scheduler is the leader.
 #[derive(Clone)]
 pub struct Page(Arc<Inner>);
 
 struct Inner {
     at: SocketAddr,
-    /// `None`: it cannot speak TLS, and is for this machine only.
+    /// `None` if TLS is unavailable, which is allowed only on loopback.
     certificate: Option<Arc<Current>>,
     site: Mutex<Option<Arc<Site>>>,
-    /// While another scheduler leads: what is known of its page.
-    elsewhere: Mutex<Elsewhere>,
+    /// The leader's web UI, while this scheduler is a follower.
+    leader_notice: Mutex<LeaderNotice>,
 }
 
-/// What a scheduler that leads gives to its page.
+/// The services that the leader provides to its web UI.
 pub(crate) struct Site {
     pub(crate) service: Arc<Service>,
     pub(crate) actor: Handle,
     pub(crate) gate: Gate,
     pub(crate) logs: Arc<JobLogs>,
     pub(crate) stop: CancellationToken,
-    /// The last overview for those who see everything, and when it was made: many look, and each look costs.
+    /// The cached overview for users who can see all jobs, and its creation time.
     pub(crate) overview: Mutex<Option<(Instant, Arc<serde_json::Value>)>>,
-    /// The manager of the file system, if the site has one.
+    /// The file system's manager, if there is one.
     pub(crate) files: Option<Link>,
-    /// What it said last, and when.
+    /// The cached file system status, and its creation time.
     pub(crate) volume: Mutex<Option<(Instant, Arc<serde_json::Value>)>>,
 }
 
@@ -80,8 +81,8 @@ impl fmt::Debug for Page {
 }
 
 impl Page {
-    /// Listens on `listen`, or, where nobody has said where, on this machine's loopback address at a port near that of the
-    /// `scheduler`. `None`: it cannot; the scheduler serves without it.
+    /// Listens on `listen`, or by default on loopback at a port near the `scheduler`'s. Returns
+    /// `None` on failure, and the scheduler then runs without a web UI.
     pub async fn open(
         listen: Option<SocketAddr>,
         scheduler: SocketAddr,
@@ -89,10 +90,11 @@ impl Page {
         stop: CancellationToken,
     ) -> Option<Self> {
         let local = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let near = if scheduler.port() == 0 { 0 } else { scheduler.port().checked_add(APART).unwrap_or(0) };
+        let near =
+            if scheduler.port() == 0 { 0 } else { scheduler.port().checked_add(PORT_OFFSET).unwrap_or(0) };
         let bound = match listen {
             Some(listen) => TcpListener::bind(listen).await,
-            // Somebody else may be there: then the kernel chooses.
+            // If the port is in use, let the kernel choose one.
             None => match TcpListener::bind(local(near)).await {
                 Ok(listener) => Ok(listener),
                 Err(_) => TcpListener::bind(local(0)).await,
@@ -122,8 +124,8 @@ impl Page {
             }
         };
         let tls = certificate.as_ref().map(certificate::config);
-        let (site, elsewhere) = (Mutex::default(), Mutex::default());
-        let page = Self(Arc::new(Inner { at, certificate, site, elsewhere }));
+        let (site, leader_notice) = (Mutex::default(), Mutex::default());
+        let page = Self(Arc::new(Inner { at, certificate, site, leader_notice }));
         let incoming = firefly_control::incoming(listener, tls);
         let mut server = tonic::transport::Server::builder().accept_http1(true);
         let server = server.add_routes(routes::all(page.clone()).into());
@@ -135,26 +137,26 @@ impl Page {
         Some(page)
     }
 
-    /// Where browsers find it.
+    /// The URL of the web UI.
     pub(crate) fn address(&self) -> String {
         let at = self.0.at;
         match host_name() {
-            // Nobody else can listen in.
+            // Loopback traffic needs no encryption.
             _ if at.ip().is_loopback() => format!("http://{at}"),
-            // It listens on every interface, and has no better name for itself.
+            // It listens on all interfaces, so the host name is the best guess.
             Some(name) if at.ip().is_unspecified() => format!("https://{name}:{}", at.port()),
             _ if at.ip().is_unspecified() => format!("https://localhost:{}", at.port()),
             _ => format!("https://{at}"),
         }
     }
 
-    /// By which people know the page's certificate, where they must see to that themselves.
+    /// The certificate's fingerprint, if users must verify it themselves.
     pub(crate) fn fingerprint(&self) -> String {
         let certificate = self.0.certificate.as_ref().filter(|_| !self.0.at.ip().is_loopback());
         certificate.map(|certificate| certificate.fingerprint()).unwrap_or_default()
     }
 
-    /// The scheduler leads, or (`None`) does not any more.
+    /// Sets the leader's services, or clears them when leadership is lost.
     pub(crate) fn show(&self, site: Option<Site>) {
         *lock(&self.0.site) = site.map(Arc::new);
     }

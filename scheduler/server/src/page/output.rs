@@ -1,8 +1,8 @@
-//! A job's log on the page. It may be long: the end comes first, what stands before it when somebody wants that, and a search
-//! goes back piece by piece.
+//! Job logs for the web UI. The tail is sent first, earlier parts on demand, and searches go
+//! backwards in chunks.
 
 use super::routes::Query;
-use super::visitor::{Refusal, Visitor};
+use super::session::{ApiError, WebSession};
 use crate::convert::status;
 use crate::logs::{Cursor, JobLog};
 use crate::select::Selection;
@@ -13,22 +13,22 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 
-/// Bytes of log that one answer has, about.
-const PIECE: u64 = 48 << 10;
-/// Bytes that one answer to a search looks at.
-const SEARCHED: u64 = 8 << 20;
-/// Lines that one answer to a search has.
-const MOST_FOUND: usize = 300;
-/// Characters of a line that are shown.
-const MOST_LINE: usize = 4_000;
-/// So long is an answer held back until there is something new.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Approximate log bytes per response.
+const CHUNK_BYTES: u64 = 48 << 10;
+/// Log bytes scanned per search request.
+const MAX_SEARCH_BYTES: u64 = 8 << 20;
+/// Maximum matching lines per search response.
+const MAX_MATCHES: usize = 300;
+/// Longer lines are truncated.
+const MAX_LINE_CHARS: usize = 4_000;
+/// How long a request waits for new lines.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Which lines are wanted.
+/// A filter for log lines.
 #[derive(Clone)]
 struct Filter {
     rank: Option<u32>,
-    /// In small letters.
+    /// In lower case.
     find: String,
 }
 
@@ -41,10 +41,10 @@ impl Filter {
     }
 }
 
-/// When, of which attempt and rank, on which stream, and the line.
+/// A line as time, attempt, rank, stream and text.
 fn line(chunk: &LogChunk) -> Value {
     let text = String::from_utf8_lossy(&chunk.line);
-    let text = match text.char_indices().nth(MOST_LINE) {
+    let text = match text.char_indices().nth(MAX_LINE_CHARS) {
         Some((end, _)) => format!("{} … and {} more bytes", &text[..end], text.len() - end),
         None => text.into_owned(),
     };
@@ -55,50 +55,50 @@ fn line(chunk: &LogChunk) -> Value {
     json!([chunk.unix_ms, chunk.epoch, chunk.rank, stream, text])
 }
 
-fn disk(error: &std::io::Error) -> Refusal {
-    Refusal(status(ErrorKind::Unavailable, format!("cannot read the job's log: {error}")))
+fn disk(error: &std::io::Error) -> ApiError {
+    ApiError(status(ErrorKind::Unavailable, format!("cannot read the job's log: {error}")))
 }
 
-/// Work that waits for the disk.
+/// Runs blocking disk I/O.
 async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
-) -> Result<T, Refusal> {
+) -> Result<T, ApiError> {
     let done = spawn_blocking(work).await;
-    done.map_err(|error| Refusal(status(ErrorKind::Internal, error.to_string())))?
+    done.map_err(|error| ApiError(status(ErrorKind::Internal, error.to_string())))?
         .map_err(|error| disk(&error))
 }
 
-/// `before=PLACE`: what stands before it; `after=PLACE`: what comes after it, as soon as there is something; neither: the
-/// end. `rank`, `find`: only lines that are so.
-pub(super) async fn answer(visitor: &Visitor, job: String, query: &Query) -> Result<Value, Refusal> {
-    let caller = visitor.caller.clone();
+/// Returns the lines before the cursor `before`, waits for lines after the cursor `after`, or with
+/// neither returns the tail. `rank` and `find` filter the lines.
+pub(super) async fn answer(session: &WebSession, job: String, query: &Query) -> Result<Value, ApiError> {
+    let caller = session.caller.clone();
     let find = move |view: crate::actor::View<'_>| match Selection::find(view.core, &job, &caller)? {
         Selection::One(id) => Ok((id, view.core.job(id).is_none_or(|job| job.state.is_final()))),
         Selection::Of { .. } => {
             Err(status(ErrorKind::InvalidArgument, "an array has no combined log: select one of its jobs"))
         }
     };
-    let (id, is_over) = visitor.site.actor.query(find).await??;
-    let log = visitor.site.logs.job(id).map_err(|error| disk(&error))?;
+    let (id, is_over) = session.site.actor.query(find).await??;
+    let log = session.site.logs.job(id).map_err(|error| disk(&error))?;
     let filter = Filter { rank: query.number("rank"), find: query.text("find").to_lowercase() };
     if let Some(after) = query.number::<Cursor>("after") {
-        return follow(visitor, log, after, filter, is_over).await;
+        return follow(session, log, after, filter, is_over).await;
     }
     let before = query.number::<Cursor>("before");
     on_disk(move || back(&log, before, &filter)).await
 }
 
-/// Lines before a place, or the last ones.
+/// The lines before a cursor, or the last lines.
 fn back(log: &JobLog, before: Option<Cursor>, filter: &Filter) -> std::io::Result<Value> {
     let mut until = before.map(|before| log.settle(before)).transpose()?;
-    let (mut lines, mut looked, mut end) = (Vec::new(), 0, None);
+    let (mut lines, mut scanned, mut end) = (Vec::new(), 0, None);
     let from = loop {
-        let piece = log.read_back(until, PIECE)?;
+        let piece = log.read_back(until, CHUNK_BYTES)?;
         end = end.or(Some(piece.until));
-        looked += PIECE;
+        scanned += CHUNK_BYTES;
         lines.extend(piece.chunks.iter().rev().filter(|chunk| filter.wants(chunk)).map(line));
-        // Of one rank among thousands, or of a rare word, a piece has little or nothing.
-        let is_enough = lines.len() >= MOST_FOUND || looked >= SEARCHED;
+        // With a filter, one chunk may contain few matches or none.
+        let is_enough = lines.len() >= MAX_MATCHES || scanned >= MAX_SEARCH_BYTES;
         if piece.from.is_none() || is_enough || (filter.rank.is_none() && filter.find.is_empty()) {
             break piece.from;
         }
@@ -112,23 +112,23 @@ fn back(log: &JobLog, before: Option<Cursor>, filter: &Filter) -> std::io::Resul
     }))
 }
 
-/// Lines after a place. Waits for them as long as the job can write some.
+/// The lines after a cursor. Waits for new ones while the job is unfinished.
 async fn follow(
-    visitor: &Visitor,
+    session: &WebSession,
     log: Arc<JobLog>,
     after: Cursor,
     filter: Filter,
     is_over: bool,
-) -> Result<Value, Refusal> {
+) -> Result<Value, ApiError> {
     let mut changed = log.subscribe();
-    let waits = tokio::time::sleep(if is_over { Duration::ZERO } else { PATIENCE });
+    let waits = tokio::time::sleep(if is_over { Duration::ZERO } else { LONG_POLL_TIMEOUT });
     tokio::pin!(waits);
     let mut at = None;
     loop {
         changed.mark_unchanged();
         let read = log.clone();
         let (chunks, next) =
-            on_disk(move || read.read(at.map_or_else(|| read.settle(after), Ok)?, PIECE)).await?;
+            on_disk(move || read.read(at.map_or_else(|| read.settle(after), Ok)?, CHUNK_BYTES)).await?;
         let lines: Vec<Value> = chunks.iter().filter(|chunk| filter.wants(chunk)).map(line).collect();
         let is_end = chunks.is_empty();
         at = Some(next);
@@ -142,9 +142,9 @@ async fn follow(
         tokio::select! {
             _ = changed.changed() => {}
             () = &mut waits => return Ok(answer()),
-            ended = visitor.site.gate.ended(&visitor.caller) => return Err(ended.into()),
-            () = visitor.site.stop.cancelled() => {
-                return Err(Refusal(status(ErrorKind::Unavailable, "the scheduler is stopping")));
+            ended = session.site.gate.ended(&session.caller) => return Err(ended.into()),
+            () = session.site.stop.cancelled() => {
+                return Err(ApiError(status(ErrorKind::Unavailable, "the scheduler is stopping")));
             }
         }
     }

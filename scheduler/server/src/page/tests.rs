@@ -1,8 +1,8 @@
-//! People and the page as they are from outside: over gRPC and HTTP, at a scheduler that serves.
+//! Tests of authentication and the web UI over gRPC and HTTP, against a running scheduler.
 
 use crate::actor::{Command, Session};
+use crate::auth::{Role, may, rpcs};
 use crate::convert;
-use crate::people::{Role, may, rpcs};
 use crate::{Certificate, Page, Policy, Running, SchedulerConfig, serve};
 use firefly_control::{AddToken, Sender};
 use firefly_proto::scheduler as wire;
@@ -72,7 +72,7 @@ impl Bench {
         (made.token.unwrap().id, made.secret)
     }
 
-    /// A request as a browser sends it; the answer's status, headers and body.
+    /// Sends a request as a browser would. Returns the status, headers and body.
     async fn http(
         &self,
         method: &str,
@@ -136,7 +136,7 @@ fn by_id(job: u64) -> wire::GetJobRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_call_is_open_to_those_whom_the_table_names() {
+async fn every_rpc_enforces_the_permission_table() {
     let dir = tempfile::tempdir().unwrap();
     let bench = Bench::start(dir.path(), Policy::default()).await;
     for role in Role::ALL {
@@ -146,7 +146,7 @@ async fn every_call_is_open_to_those_whom_the_table_names() {
             let mut client = tonic::client::Grpc::new(service);
             client.ready().await.unwrap();
             let codec = tonic_prost::ProstCodec::<(), ()>::default();
-            // What is asked makes no sense: whoever may ask is told that.
+            // The request is empty, so an authorised caller gets some other error.
             let asked = client.unary(tonic::Request::new(()), path.parse().unwrap(), codec).await;
             let code = asked.map_or_else(|status| status.code(), |_| Code::Ok);
             assert_eq!(
@@ -161,7 +161,7 @@ async fn every_call_is_open_to_those_whom_the_table_names() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_persons_jobs_are_theirs_whatever_they_claim_and_a_token_ends_at_once() {
+async fn jobs_belong_to_the_tokens_user_and_revocation_is_immediate() {
     let dir = tempfile::tempdir().unwrap();
     let bench = Bench::start(dir.path(), Policy::default()).await;
     let (id, token) = bench.token("ann", Role::User).await;
@@ -172,7 +172,7 @@ async fn a_persons_jobs_are_theirs_whatever_they_claim_and_a_token_ends_at_once(
     let found = ann.get_job(wire::GetJobRequest { job: "train".into() }).await.unwrap().into_inner();
     let spec = found.spec.unwrap();
     assert_eq!((found.job_id, spec.user.as_str(), spec.uid, spec.gid), (own, "ann", 1001, 1002));
-    // Others' jobs: neither seen nor touched, by whatever way.
+    // No call can read or change another user's job.
     let stop = |job: u64| wire::StopJobRequest { job: job.to_string(), reason: "no".into() };
     assert_eq!(ann.stop_job(stop(roots)).await.unwrap_err().code(), Code::PermissionDenied);
     assert_eq!(ann.why_job(by_id(roots)).await.unwrap_err().code(), Code::PermissionDenied);
@@ -192,21 +192,21 @@ async fn a_persons_jobs_are_theirs_whatever_they_claim_and_a_token_ends_at_once(
     let request = wire::StopJobRequest { job: unwanted.to_string(), reason: String::new() };
     assert_eq!(ann.stop_job(request).await.unwrap().into_inner().reason, "stopped by ann");
 
-    // The same after a restart; it is in the audit who did what.
+    // The token survives a restart, and the audit log records each action.
     bench.end().await;
     let bench = Bench::start(dir.path(), Policy::default()).await;
     let (mut member, mut ann) = (bench.member(), bench.person(&token));
     ann.resume_job(by_id(own)).await.unwrap();
     let request = wire::AuditRequest { about: format!("j{own}"), ..Default::default() };
     let acts = member.audit(request.clone()).await.unwrap().into_inner().acts;
-    let told: Vec<_> =
+    let entries: Vec<_> =
         acts.iter().map(|act| (act.did.as_str(), act.user.as_str(), act.token, act.from.as_str())).collect();
-    assert_eq!(told, [("resume", "ann", id, "127.0.0.1"), ("submit", "ann", id, "127.0.0.1")]);
+    assert_eq!(entries, [("resume", "ann", id, "127.0.0.1"), ("submit", "ann", id, "127.0.0.1")]);
     assert_eq!(ann.audit(request).await.unwrap().into_inner().acts.len(), 2);
     let all = ann.audit(wire::AuditRequest::default()).await.unwrap().into_inner().acts;
     assert!(all.iter().all(|act| act.owner == "ann" || act.user == "ann"), "{all:?}");
 
-    // What is under way ends with the token.
+    // Revoking a token ends its open streams.
     let watch = wire::WatchJobRequest { job: own.to_string(), known_version: 0 };
     let mut watched = ann.watch_job(watch).await.unwrap().into_inner();
     watched.message().await.unwrap();
@@ -221,13 +221,13 @@ async fn a_persons_jobs_are_theirs_whatever_they_claim_and_a_token_ends_at_once(
     assert_eq!(ended.await.unwrap().code(), Code::Unauthenticated);
     assert_eq!(ann.get_job(by_id(own)).await.unwrap_err().message(), "this token was revoked");
     bench.end().await;
-    // Nowhere on the disk is the token itself.
-    let mut folders = vec![dir.path().to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder).unwrap() {
+    // The token itself is never stored on disk.
+    let mut directories = vec![dir.path().to_owned()];
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                folders.push(path);
+                directories.push(path);
             } else {
                 let bytes = std::fs::read(&path).unwrap();
                 assert!(
@@ -241,10 +241,10 @@ async fn a_persons_jobs_are_theirs_whatever_they_claim_and_a_token_ends_at_once(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_wants_a_log_in_and_takes_orders_from_itself_only() {
+async fn the_web_ui_requires_a_login_and_its_own_origin() {
     let dir = tempfile::tempdir().unwrap();
     let bench = Bench::start(dir.path(), Policy::default()).await;
-    // The files are everybody's; nothing else is.
+    // Only the static files are public.
     let (status, head, _) = bench.http("GET", "/jobs/j1", &[], "").await;
     assert!(
         status == 200 && head.contains("text/html") && head.contains("default-src 'none'; script-src 'self'"),
@@ -274,7 +274,7 @@ async fn the_page_wants_a_log_in_and_takes_orders_from_itself_only() {
     let cookie = bench.log_in(&token).await;
     assert!(!cookie.contains(&token), "the browser keeps a token of its own");
     assert_eq!(bench.get("/api/me", &cookie).await.1["user"], "ann");
-    // A token itself is no cookie: the two end apart.
+    // A user token is not accepted as a cookie, because the two expire separately.
     let (name, _) = cookie.split_once('=').unwrap();
     assert_eq!(bench.get("/api/me", &format!("{name}={token}")).await.0, 401);
 
@@ -303,7 +303,7 @@ async fn the_page_wants_a_log_in_and_takes_orders_from_itself_only() {
     let (status, log) = bench.get(&format!("/api/jobs/j{own}/output"), &cookie).await;
     assert_eq!((status, &log["from"]), (200, &Value::Null), "{log}");
 
-    // A link of `ff dashboard` opens one browser. What a token has opened ends with it.
+    // A link from `ff dashboard` works once. Revoking a token ends the sessions opened with it.
     let entry = ann.open_page(wire::OpenPageRequest { enter: true }).await.unwrap().into_inner().entry;
     let entry = entry.strip_prefix("/#").unwrap();
     let stray = bench.person(entry).get_job(by_id(own)).await.unwrap_err();
@@ -314,7 +314,7 @@ async fn the_page_wants_a_log_in_and_takes_orders_from_itself_only() {
     member.revoke_token(wire::RevokeTokenRequest { id }).await.unwrap();
     assert_eq!((bench.get("/api/me", &second).await.0, bench.get("/api/me", &cookie).await.0), (401, 401));
 
-    // Who holds the secret is an administrator; logging out ends the log-in.
+    // The cluster secret grants the admin role. Logging out ends the session.
     let entry = member.open_page(wire::OpenPageRequest { enter: true }).await.unwrap().into_inner().entry;
     let admin = bench.log_in(&entry[2..]).await;
     assert_eq!(bench.get("/api/me", &admin).await.1["role"], "admin");
@@ -324,7 +324,7 @@ async fn the_page_wants_a_log_in_and_takes_orders_from_itself_only() {
         200
     );
     assert_eq!(bench.get("/api/me", &admin).await.0, 401);
-    // While another scheduler leads, the page says so.
+    // A follower reports that it is not the leader.
     bench.page.show(None);
     let (status, said) = bench.get("/api/me", &admin).await;
     assert!(status == 503 && said["error"].as_str().unwrap().contains("is not the leader"), "{said}");
@@ -332,7 +332,7 @@ async fn the_page_wants_a_log_in_and_takes_orders_from_itself_only() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_question_does_not_wait_for_a_crowd_and_who_watches_asks_nothing_meanwhile() {
+async fn queries_overtake_submissions_and_watchers_do_not_poll() {
     let dir = tempfile::tempdir().unwrap();
     let bench = Bench::start(dir.path(), Policy::default()).await;
     let actor = bench.page.site().unwrap().actor.clone();
@@ -358,8 +358,8 @@ async fn a_question_does_not_wait_for_a_crowd_and_who_watches_asks_nothing_meanw
     bench.end().await;
 }
 
-/// A node that does what it is told, as far as the scheduler can see.
-async fn play(
+/// A fake node that acknowledges every order.
+async fn fake_node(
     actor: crate::actor::Handle,
     session: Session,
     mut orders: mpsc::Receiver<Result<wire::AgentOrder, tonic::Status>>,
@@ -388,7 +388,7 @@ async fn play(
     }
 }
 
-/// So many nodes and jobs of many users, as a large site has them.
+/// Fills the scheduler with nodes, and with jobs of many users.
 async fn fill(bench: &Bench, nodes: u32, jobs: u32) {
     let actor = bench.page.site().unwrap().actor.clone();
     for id in 1..=nodes {
@@ -407,7 +407,7 @@ async fn fill(bench: &Bench, nodes: u32, jobs: u32) {
         };
         let session = Session { node: NodeId(id), number: id.into(), close: CancellationToken::new() };
         let (orders, inbox) = mpsc::channel(4_096);
-        tokio::spawn(play(actor.clone(), session.clone(), inbox));
+        tokio::spawn(fake_node(actor.clone(), session.clone(), inbox));
         let info = convert::info_from(&hello);
         actor
             .send(Command::Attach { session, info, inventory: Vec::new(), last: JobId(0), orders })
@@ -434,7 +434,7 @@ async fn fill(bench: &Bench, nodes: u32, jobs: u32) {
         let actor = actor.clone();
         async move { actor.event(Event::Submit { spec, key: String::new() }, None).await.unwrap() }
     });
-    // Many at once share a commit.
+    // Concurrent submissions share a commit.
     let mut submits: Vec<_> = submits.collect();
     while !submits.is_empty() {
         let next = submits.split_off(submits.len().saturating_sub(2_000));
@@ -442,8 +442,8 @@ async fn fill(bench: &Bench, nodes: u32, jobs: u32) {
     }
 }
 
-/// 10,000 nodes and 50,000 jobs: what the first view of each page costs. Serves them for a browser, too, as long as the file
-/// exists to which `FIREFLY_PAGE_LINK` names it: `make page-test`.
+/// Measures each page's first load with 10,000 nodes and 50,000 jobs. For `make page-test`, it
+/// writes a login link to the file `FIREFLY_PAGE_LINK` and serves until that file is removed.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a minute of work; `make page-test` runs it"]
 async fn a_large_site_is_shown_in_small_pieces() {
@@ -484,7 +484,7 @@ async fn a_large_site_is_shown_in_small_pieces() {
 }
 
 #[tokio::test]
-async fn browsers_on_other_machines_are_sent_to_where_nobody_listens_in() {
+async fn remote_browsers_are_redirected_to_https() {
     let dir = tempfile::tempdir().unwrap();
     let bench = Bench::start(dir.path(), Policy::default()).await;
     let routes = super::routes::all(bench.page.clone());

@@ -1,7 +1,7 @@
-//! The file system, as the page shows it: room, the health of its chains, and what its servers do.
+//! File system status for the web UI: disk space, chain health and server activity.
 
 use super::Site;
-use super::visitor::Refusal;
+use super::session::ApiError;
 use firefly_control::{ChainHealth, Link, REQUEST_COUNTERS, Space};
 use firefly_proto::mgmtd::{
     GetRoutingRequest, ListWorkersReply, ListWorkersRequest, NodeInfo, NodeRole, RoutingTable, WorkerState,
@@ -11,23 +11,23 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// What was told is good for so long: many look.
-const FRESH: Duration = Duration::from_secs(1);
+/// How long the status is cached.
+const CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// `null`: this scheduler knows no file system.
-pub(super) async fn answer(site: &Site) -> Result<Arc<Value>, Refusal> {
+/// Returns `null` if no file system is configured.
+pub(super) async fn answer(site: &Site) -> Result<Arc<Value>, ApiError> {
     let Some(manager) = &site.files else { return Ok(Arc::new(Value::Null)) };
-    if let Some((at, told)) = &*lock(&site.volume)
-        && at.elapsed() < FRESH
+    if let Some((at, status)) = &*lock(&site.volume)
+        && at.elapsed() < CACHE_TTL
     {
-        return Ok(told.clone());
+        return Ok(status.clone());
     }
-    let told = Arc::new(ask(manager).await?);
-    *lock(&site.volume) = Some((Instant::now(), told.clone()));
-    Ok(told)
+    let status = Arc::new(ask(manager).await?);
+    *lock(&site.volume) = Some((Instant::now(), status.clone()));
+    Ok(status)
 }
 
-async fn ask(manager: &Link) -> Result<Value, Refusal> {
+async fn ask(manager: &Link) -> Result<Value, ApiError> {
     let (mut tables, mut operator) = (manager.manager(), manager.operator());
     let (table, workers) = tokio::try_join!(
         tables.get_routing(GetRoutingRequest::default()),
@@ -36,11 +36,11 @@ async fn ask(manager: &Link) -> Result<Value, Refusal> {
     Ok(described(&table.into_inner(), &workers.into_inner()))
 }
 
-fn described(table: &RoutingTable, told: &ListWorkersReply) -> Value {
+fn described(table: &RoutingTable, status: &ListWorkersReply) -> Value {
     let Space { used, free } = Space::of(table);
     let health = ChainHealth::of(table);
-    let servers: Vec<Value> = table.nodes.iter().map(|node| server(node, table, told)).collect();
-    let blocked = told.servers.iter().flat_map(|server| &server.workers).chain(&told.workers);
+    let servers: Vec<Value> = table.nodes.iter().map(|node| server(node, table, status)).collect();
+    let blocked = status.servers.iter().flat_map(|server| &server.workers).chain(&status.workers);
     let blocked = blocked.filter(|worker| worker.state() == WorkerState::Blocked);
     json!({
         "used": used,
@@ -52,8 +52,8 @@ fn described(table: &RoutingTable, told: &ListWorkersReply) -> Value {
     })
 }
 
-fn server(node: &NodeInfo, table: &RoutingTable, told: &ListWorkersReply) -> Value {
-    let report = told.servers.iter().find(|server| server.node_id == node.node_id);
+fn server(node: &NodeInfo, table: &RoutingTable, status: &ListWorkersReply) -> Value {
+    let report = status.servers.iter().find(|server| server.node_id == node.node_id);
     let counted = |name: &str| {
         let counters = report.into_iter().flat_map(|report| &report.counters);
         counters.filter(|counter| counter.name == name).map(|counter| counter.value).sum::<u64>()
@@ -67,7 +67,7 @@ fn server(node: &NodeInfo, table: &RoutingTable, told: &ListWorkersReply) -> Val
         "silent": node.silent_ms,
         "draining": node.draining,
         "holds": own.map(|target| target.used_bytes).sum::<u64>(),
-        // Totals since its start: a browser compares two looks.
+        // Totals since the server started. The browser computes rates from two polls.
         "counts": REQUEST_COUNTERS.map(counted),
     })
 }
@@ -78,7 +78,7 @@ mod tests {
     use firefly_proto::mgmtd::{ChainInfo, Counter, PublicState, ServerReport, TargetInfo, WorkerInfo};
 
     #[test]
-    fn room_health_and_what_is_blocked_are_told() {
+    fn space_health_and_blocked_workers_are_reported() {
         let target = |target_id, node_id| TargetInfo {
             target_id,
             node_id,
@@ -114,12 +114,12 @@ mod tests {
             counters: vec![counter],
             ..ServerReport::default()
         };
-        let told =
+        let status =
             described(&table, &ListWorkersReply { servers: vec![report], ..ListWorkersReply::default() });
-        assert_eq!((&told["used"], &told["free"]), (&json!(10), &json!(90)));
-        assert_eq!(told["chains"], json!({ "whole": 0, "degraded": 1, "down": 0 }));
-        assert_eq!(told["blocked"], json!(["moves: <b>no room</b>"]));
-        let server = &told["servers"][1];
+        assert_eq!((&status["used"], &status["free"]), (&json!(10), &json!(90)));
+        assert_eq!(status["chains"], json!({ "whole": 0, "degraded": 1, "down": 0 }));
+        assert_eq!(status["blocked"], json!(["moves: <b>no room</b>"]));
+        let server = &status["servers"][1];
         assert_eq!(
             (&server["role"], &server["holds"], &server["counts"][0]),
             (&json!("data"), &json!(10), &json!(7))

@@ -1,7 +1,7 @@
-//! The gate before everything that the scheduler answers: who is it, and may they?
+//! Authentication and authorisation of every request to the scheduler.
 
 use super::rights::may;
-use super::{Caller, Kind, People, Refused, Role, Token, hash_of};
+use super::{Caller, Kind, Refused, Role, Token, Tokens, hash_of};
 use crate::convert::status;
 use firefly_control::{
     AddToken, CheckToken, Sender, USER_HEADER, USER_TOKEN_PREFIX, split_token, token_of, with_server_key,
@@ -19,14 +19,14 @@ use tonic::codegen::http::{Extensions, Request, Response};
 use tonic::metadata::MetadataMap;
 use tower::{Layer, Service};
 
-/// Knows the members' secret and the persons' tokens.
+/// Verifies the cluster secret and user tokens.
 #[derive(Clone)]
 pub(crate) struct Gate {
     secret: ClusterSecret,
     members: CheckToken,
-    /// What the services behind the gate want to see.
+    /// The credentials that the inner services expect.
     passed: AddToken,
-    people: watch::Receiver<Arc<People>>,
+    people: watch::Receiver<Arc<Tokens>>,
 }
 
 fn now() -> u64 {
@@ -40,40 +40,40 @@ impl From<Refused> for Status {
 }
 
 impl Gate {
-    pub(crate) fn new(secret: &ClusterSecret, people: watch::Receiver<Arc<People>>) -> Self {
+    pub(crate) fn new(secret: &ClusterSecret, people: watch::Receiver<Arc<Tokens>>) -> Self {
         let (members, passed) = (CheckToken::new(secret), AddToken::member(secret));
         Self { secret: secret.clone(), members, passed, people }
     }
 
-    /// What is kept of a token.
+    /// The stored hash of a token.
     pub(crate) fn hash(&self, token: &str) -> String {
         hash_of(&self.secret, split_token(token).0)
     }
 
-    /// A person's token as it is handed out.
+    /// A user token in the form given to the user.
     pub(crate) fn hand_out(&self, token: &str) -> String {
         with_server_key(token, &self.secret)
     }
 
-    /// The token that somebody shows, if it lets them in now.
-    pub(crate) fn token(&self, shown: &str) -> Result<Arc<Token>, Status> {
-        let hash = self.hash(shown);
+    /// Looks up a presented token, if it is currently valid.
+    pub(crate) fn token(&self, presented: &str) -> Result<Arc<Token>, Status> {
+        let hash = self.hash(presented);
         Ok(self.people.borrow().find(&hash, now())?)
     }
 
-    pub(crate) fn people(&self) -> Arc<People> {
+    pub(crate) fn people(&self) -> Arc<Tokens> {
         self.people.borrow().clone()
     }
 
-    /// Who sends a request with these headers to `path`; refuses those who may not.
+    /// Authenticates a request and checks that its sender may call `path`.
     fn admit(&self, headers: &mut MetadataMap, path: &str, from: String) -> Result<Caller, Status> {
-        let shown = token_of(headers).filter(|token| token.starts_with(USER_TOKEN_PREFIX));
-        let Some(token) = shown.map(|shown| self.token(shown)).transpose()? else {
+        let presented = token_of(headers).filter(|token| token.starts_with(USER_TOKEN_PREFIX));
+        let Some(token) = presented.map(|presented| self.token(presented)).transpose()? else {
             self.members.check(headers)?;
             let user = headers.get(USER_HEADER).and_then(|user| user.to_str().ok()).unwrap_or_default();
             return Ok(Caller { user: user.to_owned(), token: None, from });
         };
-        // What browsers hold and links carry is no more than that.
+        // Session cookies and login links are not valid for gRPC.
         if token.kind != Kind::Person {
             return Err(status(ErrorKind::Unauthenticated, "this token is only valid for the web UI"));
         }
@@ -83,7 +83,8 @@ impl Gate {
         Ok(caller)
     }
 
-    /// Returns when the caller's token lets nobody in any more, with the reason; never for members.
+    /// Completes with the reason when the caller's token expires or is revoked. Never completes for
+    /// cluster members.
     pub(crate) async fn ended(&self, caller: &Caller) -> Status {
         let Some(token) = &caller.token else { return std::future::pending().await };
         let mut people = self.people.clone();
@@ -94,7 +95,7 @@ impl Gate {
                 Ok(token) => token,
                 Err(refused) => return refused.into(),
             };
-            // No longer than a timer can count.
+            // Clamped to the timer's range.
             let left = Duration::from_millis(token.expires_unix_ms.saturating_sub(now()).clamp(1, 1 << 30));
             tokio::select! {
                 changed = people.changed() => {
@@ -108,18 +109,18 @@ impl Gate {
     }
 }
 
-/// Address of the machine that a request comes from.
+/// The IP address of a request's sender.
 pub(crate) fn sender(extensions: &Extensions) -> String {
     let connection = extensions.get::<Sender>().and_then(|sender| sender.address);
     connection.map(|address| address.ip().to_canonical().to_string()).unwrap_or_default()
 }
 
-/// Refuses a role that may not call this.
+/// Rejects a role that may not call `path`.
 pub(crate) fn allowed(role: Option<Role>, path: &str) -> Result<(), Status> {
     may(role, path).map_or(Ok(()), |why| Err(status(ErrorKind::PermissionDenied, why)))
 }
 
-/// Puts a gate before services.
+/// A layer that authenticates requests.
 #[derive(Clone)]
 pub(crate) struct Guard(pub(crate) Gate);
 
@@ -131,7 +132,7 @@ impl<S> Layer<S> for Guard {
     }
 }
 
-/// Services behind a gate.
+/// A service wrapped in authentication.
 #[derive(Clone)]
 pub(crate) struct Guarded<S> {
     gate: Gate,

@@ -1,14 +1,14 @@
-//! Looks at the state, as the page shows it. A list has a part of what there is, and says how much that is: a browser need
-//! not hold a large site.
+//! JSON views of the scheduler's state. Lists are paginated, so that a browser never loads a whole
+//! large cluster.
 
 use super::routes::Query;
-use super::visitor::{Refusal, Visitor};
+use super::session::{ApiError, WebSession};
 use crate::actor::View;
 use crate::arrays::{self, array_to, selected_to};
+use crate::auth::Caller;
 use crate::convert::{self, listed_to, node_state, node_to, state_word, word};
-use crate::people::Caller;
 use crate::select::Selection;
-use crate::uses::Flow;
+use crate::usage::IoStats;
 use crate::waiting::Reasons;
 use firefly_proto::scheduler as wire;
 use firefly_types::{JobId, NodeId, lock};
@@ -20,32 +20,32 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tonic::Status;
 
-/// Lines of a list at a time.
-const PAGE: usize = 50;
-/// Of the nodes and jobs that need somebody's attention, so many are named.
-const NAMED: usize = 8;
-/// Whoever has read and written less is nobody's concern: programs load their libraries.
-const LITTLE: u64 = 64 << 20;
-/// An overview is good for so long.
-const OVERVIEW: Duration = Duration::from_secs(1);
-/// Ranks whose places and states are told; of more only how many there are.
-const RANKS: usize = 1_024;
-/// Jobs of an array that are listed.
-const MEMBERS: usize = 500;
-/// Failures of the last day are news.
+/// Rows per page.
+const PAGE_ROWS: usize = 50;
+/// Maximum number of jobs or nodes listed in a summary.
+const MAX_LISTED: usize = 8;
+/// Jobs with less I/O are not listed, because loading libraries alone reads this much.
+const MIN_IO_BYTES: u64 = 64 << 20;
+/// How long an overview is cached.
+const OVERVIEW_TTL: Duration = Duration::from_secs(1);
+/// Maximum number of ranks listed. The rest are only counted.
+const MAX_RANKS: usize = 1_024;
+/// Maximum number of array members listed.
+const MAX_MEMBERS: usize = 500;
+/// The overview lists the failures of the last day.
 const DAY_MS: u64 = 86_400_000;
 
-/// What of a list is wanted.
-pub(super) struct Wanted {
-    /// Each of these words must be found.
+/// The search terms, state filter and offset of a list request.
+pub(super) struct ListFilter {
+    /// All of these words must match.
     words: Vec<String>,
-    /// One of them may be a job's number.
+    /// Whether a word could be a job id.
     has_number: bool,
     state: String,
     from: usize,
 }
 
-impl Wanted {
+impl ListFilter {
     pub(super) fn of(query: &Query) -> Self {
         let words: Vec<String> = query.text("find").split_whitespace().map(str::to_lowercase).collect();
         let has_number = words.iter().any(|word| word.ends_with(|c: char| c.is_ascii_digit()));
@@ -63,7 +63,8 @@ impl Wanted {
     }
 }
 
-/// Whether a text has a word in it, which is in small letters. Tens of thousands of texts are looked at each time.
+/// Case-insensitive search for a lower-case word. It avoids allocation, because each request
+/// searches tens of thousands of strings.
 fn contains(text: &str, word: &str) -> bool {
     if text.is_ascii() && word.is_ascii() {
         let (text, word) = (text.as_bytes(), word.as_bytes());
@@ -72,7 +73,7 @@ fn contains(text: &str, word: &str) -> bool {
     text.to_lowercase().contains(word)
 }
 
-/// By which lists of jobs are narrowed.
+/// The state category used to filter job lists.
 fn kind_of(state: JobState) -> &'static str {
     match state {
         JobState::Pending | JobState::Held => "waiting",
@@ -81,14 +82,14 @@ fn kind_of(state: JobState) -> &'static str {
     }
 }
 
-/// A job, or an array as one, in a line.
+/// The table row of a job or an array.
 pub(super) fn row(job: &wire::Job) -> Value {
     let spec = job.spec.clone().unwrap_or_default();
     let last = job.attempts.last();
     let nodes = last.filter(|_| job.parts.is_empty()).map_or(0, |a| a.nodes).max(spec.nodes);
     json!({
         "job": job.label,
-        // What has brackets in its name is a part of this.
+        // The id without array indices.
         "id": JobId(job.job_id).to_string(),
         "name": spec.name,
         "user": spec.user,
@@ -106,14 +107,14 @@ pub(super) fn row(job: &wire::Job) -> Value {
     })
 }
 
-/// The jobs that read and write most now, or else have done.
+/// The jobs with the highest current I/O rate, then the highest total.
 pub(super) fn busiest(view: View<'_>, caller: &Caller) -> Vec<Value> {
     let running = caller.jobs(view.core).filter(|job| kind_of(job.state) == "running");
     let mut jobs: Vec<_> = running.map(|job| (view.uses.flow(job.id), job)).collect();
-    jobs.retain(|(flow, _)| flow.read + flow.written >= LITTLE);
+    jobs.retain(|(flow, _)| flow.read + flow.written >= MIN_IO_BYTES);
     jobs.sort_by_key(|(flow, _)| Reverse((flow.reads + flow.writes, flow.read + flow.written)));
-    jobs.truncate(NAMED);
-    let line = |(flow, job): (Flow, &Job)| {
+    jobs.truncate(MAX_LISTED);
+    let line = |(flow, job): (IoStats, &Job)| {
         json!({
             "job": job.id.to_string(), "name": job.spec.name, "user": job.spec.user,
             "read": flow.read, "written": flow.written, "reads": flow.reads, "writes": flow.writes,
@@ -122,8 +123,8 @@ pub(super) fn busiest(view: View<'_>, caller: &Caller) -> Vec<Value> {
     jobs.into_iter().map(line).collect()
 }
 
-/// The jobs that are wanted, the newest first; an array is one line.
-pub(super) fn jobs(view: View<'_>, wanted: &Wanted, caller: &Caller) -> Value {
+/// The matching jobs, newest first. An array is one row.
+pub(super) fn jobs(view: View<'_>, wanted: &ListFilter, caller: &Caller) -> Value {
     let mut counts: BTreeMap<&str, u64> = ["running", "waiting", "ended"].map(|kind| (kind, 0)).into();
     let (mut lines, mut found) = (Vec::new(), 0);
     let mut seen: HashSet<JobId> = HashSet::new();
@@ -132,7 +133,7 @@ pub(super) fn jobs(view: View<'_>, wanted: &Wanted, caller: &Caller) -> Value {
         let array = job.array.map(|(first, _)| first);
         let id = array.unwrap_or(job.id);
         let kind = kind_of(job.state);
-        // Few look for a number, which costs more than the other texts together.
+        // Format the id only if needed, because that costs more than the rest of the search.
         let label = if wanted.has_number { id.to_string() } else { String::new() };
         let spec = &job.spec;
         if !wanted.finds(&[&label, &spec.name, &spec.user, &spec.group, state_word(job.state)]) {
@@ -148,7 +149,7 @@ pub(super) fn jobs(view: View<'_>, wanted: &Wanted, caller: &Caller) -> Value {
             continue;
         }
         found += 1;
-        if found <= wanted.from || lines.len() == PAGE {
+        if found <= wanted.from || lines.len() == PAGE_ROWS {
             continue;
         }
         let line = match array {
@@ -159,10 +160,10 @@ pub(super) fn jobs(view: View<'_>, wanted: &Wanted, caller: &Caller) -> Value {
         };
         lines.extend(line.as_ref().map(row));
     }
-    json!({ "jobs": lines, "counts": counts, "found": found, "from": wanted.from, "page": PAGE })
+    json!({ "jobs": lines, "counts": counts, "found": found, "from": wanted.from, "page": PAGE_ROWS })
 }
 
-/// All about one job, or an array.
+/// The details of one job or array.
 pub(super) fn job(view: View<'_>, wanted: &str, caller: &Caller) -> Result<Value, Status> {
     let selected = Selection::find(view.core, wanted, caller)?;
     let gone = || convert::status(firefly_types::ErrorKind::NotFound, "the job is no longer kept");
@@ -202,7 +203,7 @@ pub(super) fn job(view: View<'_>, wanted: &str, caller: &Caller) -> Result<Value
             "latest": why.latest_ms,
         },
         "follows": followers.iter().rev().filter_map(|id| view.core.job(*id)).filter(|job| caller.sees(&job.spec.user))
-            .take(NAMED).map(Job::label).collect::<Vec<_>>(),
+            .take(MAX_LISTED).map(Job::label).collect::<Vec<_>>(),
     });
     if let (Value::Object(value), Value::Object(more)) = (&mut value, more) {
         value.extend(more);
@@ -224,7 +225,7 @@ fn attempt(attempt: &wire::Attempt) -> Value {
     })
 }
 
-/// The ranks of an attempt: number, node, state, how it ended, processor time, memory.
+/// The ranks of an attempt: number, node, state, exit status, CPU time and memory.
 fn ranks(attempt: &wire::Attempt) -> Value {
     let rank = |r: &wire::RankStatus| {
         let used = r.used.unwrap_or_default();
@@ -236,19 +237,20 @@ fn ranks(attempt: &wire::Attempt) -> Value {
         let memory = if used.memory_bytes > 0 { used.memory_bytes } else { used.most_memory_bytes };
         json!([r.rank, NodeId(r.node_id).to_string(), r.state, ended, used.cpu_ms, memory])
     };
-    json!({ "all": attempt.ranks.len(), "shown": attempt.ranks.iter().take(RANKS).map(rank).collect::<Vec<_>>() })
+    json!({ "all": attempt.ranks.len(), "shown": attempt.ranks.iter().take(MAX_RANKS).map(rank).collect::<Vec<_>>() })
 }
 
 fn members(selected: &Selection, view: View<'_>) -> Value {
     let Selection::Of { jobs, .. } = selected else { return Value::Null };
-    let jobs = jobs.iter().filter_map(|id| view.core.job(*id)).take(MEMBERS);
+    let jobs = jobs.iter().filter_map(|id| view.core.job(*id)).take(MAX_MEMBERS);
     jobs.map(|job| json!([job.label(), state_word(job.state), job.reason])).collect()
 }
 
-/// The smallest change that lets a job start, in words.
+/// Describes the smallest change that would let a job start.
 fn change_text(change: &wire::Change, view: View<'_>) -> String {
-    let jobs: Vec<String> = change.jobs.iter().take(NAMED).map(|id| view.core.label(JobId(*id))).collect();
-    let more = change.jobs.len().saturating_sub(NAMED);
+    let jobs: Vec<String> =
+        change.jobs.iter().take(MAX_LISTED).map(|id| view.core.label(JobId(*id))).collect();
+    let more = change.jobs.len().saturating_sub(MAX_LISTED);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     let jobs = format!("{}{more}", jobs.join(", "));
     match change.kind.as_str() {
@@ -274,7 +276,7 @@ fn place(node: &Node) -> String {
     levels.into_iter().filter(|level| !level.is_empty()).collect::<Vec<_>>().join("/")
 }
 
-/// What a person makes of a node's state.
+/// A node's state as shown to users.
 fn node_kind(node: &Node) -> &'static str {
     match node.state() {
         NodeState::Ready if node.idle() => "idle",
@@ -284,8 +286,8 @@ fn node_kind(node: &Node) -> &'static str {
     }
 }
 
-/// The nodes that are wanted, and how it stands in each place.
-pub(super) fn nodes(view: View<'_>, wanted: &Wanted, caller: &Caller) -> Value {
+/// The matching nodes, and the node counts by location.
+pub(super) fn nodes(view: View<'_>, wanted: &ListFilter, caller: &Caller) -> Value {
     let mut counts: BTreeMap<&str, u64> = ["idle", "busy", "cordoned", "lost"].map(|kind| (kind, 0)).into();
     let mut places: BTreeMap<String, BTreeMap<&str, u64>> = BTreeMap::new();
     let (mut lines, mut found) = (Vec::new(), 0);
@@ -304,11 +306,11 @@ pub(super) fn nodes(view: View<'_>, wanted: &Wanted, caller: &Caller) -> Value {
             continue;
         }
         found += 1;
-        if found > wanted.from && lines.len() < PAGE {
+        if found > wanted.from && lines.len() < PAGE_ROWS {
             lines.push(node_line(node, view, caller));
         }
     }
-    // One place is no map.
+    // The summary by location is omitted if there is only one.
     let places: Vec<Value> =
         places.iter().filter(|_| places.len() > 1).map(|(name, kinds)| json!([name, kinds])).collect();
     let windows = view.core.maintenance().map(|window| {
@@ -317,14 +319,14 @@ pub(super) fn nodes(view: View<'_>, wanted: &Wanted, caller: &Caller) -> Value {
     });
     json!({
         "nodes": lines, "counts": counts, "places": places, "windows": windows.collect::<Vec<_>>(),
-        "found": found, "from": wanted.from, "page": PAGE,
+        "found": found, "from": wanted.from, "page": PAGE_ROWS,
     })
 }
 
 fn node_line(node: &Node, view: View<'_>, caller: &Caller) -> Value {
     let wire = node_to(node, view);
     let seen = |id: &JobId| view.core.job(*id).is_some_and(|job| caller.sees(&job.spec.user));
-    let jobs: Vec<String> = node.jobs().filter(seen).take(NAMED).map(|id| view.core.label(id)).collect();
+    let jobs: Vec<String> = node.jobs().filter(seen).take(MAX_LISTED).map(|id| view.core.label(id)).collect();
     json!({
         "node": node.record.id.to_string(),
         "host": wire.host,
@@ -342,38 +344,39 @@ fn node_line(node: &Node, view: View<'_>, caller: &Caller) -> Value {
     })
 }
 
-/// The site at a glance. Who sees everything sees the same, for a moment.
-pub(super) async fn overview(visitor: &Visitor) -> Result<Arc<Value>, Refusal> {
-    let caller = visitor.caller.clone();
+/// The cluster overview. It is cached briefly for users who can see all jobs.
+pub(super) async fn overview(session: &WebSession) -> Result<Arc<Value>, ApiError> {
+    let caller = session.caller.clone();
     let is_shared = !caller.only_own();
-    let known = lock(&visitor.site.overview).clone().filter(|(at, _)| is_shared && at.elapsed() < OVERVIEW);
+    let known =
+        lock(&session.site.overview).clone().filter(|(at, _)| is_shared && at.elapsed() < OVERVIEW_TTL);
     if let Some((_, known)) = known {
         return Ok(known);
     }
-    let new = Arc::new(visitor.site.actor.query(move |view| glance(view, &caller)).await?);
+    let new = Arc::new(session.site.actor.query(move |view| build_overview(view, &caller)).await?);
     if is_shared {
-        *lock(&visitor.site.overview) = Some((Instant::now(), new.clone()));
+        *lock(&session.site.overview) = Some((Instant::now(), new.clone()));
     }
     Ok(new)
 }
 
-pub(super) fn glance(view: View<'_>, caller: &Caller) -> Value {
+pub(super) fn build_overview(view: View<'_>, caller: &Caller) -> Value {
     let mut reasons = Reasons::few();
     let mut counts: BTreeMap<&str, u64> = ["running", "waiting", "ended"].map(|kind| (kind, 0)).into();
     let (mut failed, mut stalled) = (Vec::new(), Vec::new());
     for job in caller.jobs(view.core).rev() {
         *counts.entry(kind_of(job.state)).or_default() += 1;
-        let is_news = job.state == JobState::Failed && job.ended_unix_ms + DAY_MS > view.now.unix_ms;
-        if is_news && failed.len() < NAMED {
+        let is_recent = job.state == JobState::Failed && job.ended_unix_ms + DAY_MS > view.now.unix_ms;
+        if is_recent && failed.len() < MAX_LISTED {
             failed.push(json!({ "job": job.label(), "name": job.spec.name, "at": job.ended_unix_ms, "why": job.reason }));
         }
-        if job.state == JobState::Running && stalled.len() < NAMED {
+        if job.state == JobState::Running && stalled.len() < MAX_LISTED {
             let line = view.stalls.explain(job, view.now.unix_ms).into_iter().next();
             stalled.extend(line.map(|why| json!({ "job": job.label(), "name": job.spec.name, "why": why })));
         }
     }
     let broken = view.core.nodes().filter(|node| node.state() != NodeState::Ready);
-    let broken: Vec<Value> = broken.take(NAMED).map(|node| node_line(node, view, caller)).collect();
+    let broken: Vec<Value> = broken.take(MAX_LISTED).map(|node| node_line(node, view, caller)).collect();
     let pools = view.core.overview();
     let pools: Vec<Value> =
         pools.iter().map(|(name, pool)| pool_line(name, pool, view, caller, &mut reasons)).collect();
@@ -382,8 +385,9 @@ pub(super) fn glance(view: View<'_>, caller: &Caller) -> Value {
 
 fn pool_line(name: &str, pool: &Pool, view: View<'_>, caller: &Caller, reasons: &mut Reasons) -> Value {
     let share = &pool.share;
-    let parts = [&share.runs, &share.turns, &share.kept, &share.free, &share.aside, &share.lost];
-    // Where there are accelerators, they are what counts.
+    let parts =
+        [&share.used, &share.in_transition, &share.reserved, &share.free, &share.cordoned, &share.lost];
+    // Count GPUs if there are any, and otherwise slots.
     let has_gpus = parts.iter().any(|part| part.gpus > 0);
     let amount = |part: &Amount| if has_gpus { part.gpus } else { part.slots };
     let next = pool.next.and_then(|id| view.core.job(id));
@@ -398,20 +402,20 @@ fn pool_line(name: &str, pool: &Pool, view: View<'_>, caller: &Caller, reasons: 
         "next": next.map(|job| json!({
             "job": job.label(), "nodes": job.spec.nodes, "waits_for": next_waits, "seen": caller.sees(&job.spec.user),
         })),
-        "idle": idle_because(pool, next.map(Job::label)),
+        "idle": idle_reasons(pool, next.map(Job::label)),
     })
 }
 
-/// Why nodes of a pool stand idle.
-fn idle_because(pool: &Pool, next: Option<String>) -> Vec<String> {
+/// The reasons why a group's nodes are idle.
+fn idle_reasons(pool: &Pool, next: Option<String>) -> Vec<String> {
     let nodes = |n: usize| counted(n, "node");
     let mut lines = Vec::new();
-    let mut open = pool.idle - pool.kept.min(pool.idle);
-    if pool.kept > 0 {
+    let mut open = pool.idle - pool.reserved.min(pool.idle);
+    if pool.reserved > 0 {
         let job = next.unwrap_or_else(|| "a job".into());
         lines.push(format!(
             "{} reserved for {job}, which is next and needs more nodes than are free",
-            nodes(pool.kept)
+            nodes(pool.reserved)
         ));
     }
     if pool.standbys > 0 && open > 0 {
@@ -432,7 +436,7 @@ fn idle_because(pool: &Pool, next: Option<String>) -> Vec<String> {
     lines
 }
 
-/// Who used how much, the most first; days in their order.
+/// The usage report, sorted by day or by descending usage.
 pub(super) fn accounts(mut accounts: Vec<wire::Account>, by: &str, days: u32) -> Value {
     match by {
         "day" => accounts.sort_by_key(|a| std::cmp::Reverse(a.day)),
@@ -450,8 +454,8 @@ pub(super) fn accounts(mut accounts: Vec<wire::Account>, by: &str, days: u32) ->
         };
         json!([key, name, a.gpu_ms, a.core_ms, a.slot_ms, a.node_ms])
     };
-    // What is left out counts in the sum.
-    let lines: Vec<Value> = accounts.iter().take(4 * PAGE).map(line).collect();
+    // The totals include the omitted rows.
+    let lines: Vec<Value> = accounts.iter().take(4 * PAGE_ROWS).map(line).collect();
     json!({ "by": by, "days": days, "lines": lines, "found": accounts.len(), "all": all })
 }
 
@@ -461,22 +465,22 @@ mod tests {
 
     #[test]
     fn idle_nodes_have_reasons_that_add_up() {
-        let pool = Pool { idle: 9, kept: 4, standbys: 2, waiting: 3, ..Pool::default() };
-        let lines = idle_because(&pool, Some("j7".into()));
+        let pool = Pool { idle: 9, reserved: 4, standbys: 2, waiting: 3, ..Pool::default() };
+        let lines = idle_reasons(&pool, Some("j7".into()));
         assert!(
             lines[0].starts_with("4 nodes reserved for j7")
                 && lines[1].starts_with("2 nodes reserved for jobs")
         );
         assert!(lines[2].starts_with("3 nodes idle: the pending jobs (3)"), "{lines:?}");
         assert_eq!(
-            idle_because(&Pool { idle: 1, ..Pool::default() }, None),
+            idle_reasons(&Pool { idle: 1, ..Pool::default() }, None),
             ["1 node idle: no jobs are pending"]
         );
-        assert!(idle_because(&Pool::default(), None).is_empty());
+        assert!(idle_reasons(&Pool::default(), None).is_empty());
     }
 
     #[test]
-    fn words_are_found_in_small_and_capital_letters() {
+    fn search_is_case_insensitive() {
         assert!(contains("Train-GPT", "gpt") && contains("", "") && contains("ÄRGER", "ärger"));
         assert!(!contains("gp", "gpt") && !contains("Train", "é"));
     }

@@ -1,4 +1,4 @@
-//! The page of a scheduler that stands by: it says where the one is that leads.
+//! Leader discovery for a follower's web UI, which links to the leader's.
 
 use super::Page;
 use firefly_control::Link;
@@ -11,58 +11,60 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Between two looks at who leads.
-const LOOK: Duration = Duration::from_secs(2);
+/// The interval between leader lookups.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What visitors are told.
+/// The notice that a follower shows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Elsewhere {
-    /// Who leads, and where its page is; empty: not known.
+pub(super) struct LeaderNotice {
+    /// A description of the leader and its web UI. Empty if unknown.
     pub(super) text: String,
-    /// The page's address, if browsers that reach this page reach that one, too.
+    /// The leader's URL, if browsers that reach this web UI can also reach it.
     pub(super) link: Option<String>,
 }
 
-/// `server`: where the scheduler that leads answers; `page`: the address of its page; `here`: that of this one.
-fn described(server: &str, page: &str, here: SocketAddr) -> Elsewhere {
+/// `server` is the leader's gRPC address, `page` its URL, and `here` this web UI's address.
+fn described(server: &str, page: &str, here: SocketAddr) -> LeaderNotice {
     let is_local =
         |address: &str| address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback());
     let own_machine = is_local(page.split_once("://").map_or("", |(_, address)| address));
-    // What listens on the loopback address of another machine is reached from there alone.
-    let is_near = !own_machine || (is_local(server) && here.ip().is_loopback());
-    let only = if is_near { "" } else { ", reachable only from that machine" };
+    // Another machine's loopback address is unreachable from here.
+    let is_reachable = !own_machine || (is_local(server) && here.ip().is_loopback());
+    let only = if is_reachable { "" } else { ", reachable only from that machine" };
     let text = match page {
         "" => format!("The leader is now the scheduler at {server}, which has no web UI."),
         page => format!("The leader is now the scheduler at {server}. Its web UI is at {page}{only}."),
     };
-    Elsewhere { text, link: (is_near && !page.is_empty()).then(|| page.to_owned()) }
+    LeaderNotice { text, link: (is_reachable && !page.is_empty()).then(|| page.to_owned()) }
 }
 
 impl Page {
-    /// Keeps up with who leads, where there are several schedulers, of which `store` is one's.
+    /// Tracks the leader of the replicated scheduler that `store` belongs to.
     pub fn follow(&self, store: &Arc<Store>, secret: ClusterSecret, stop: CancellationToken) {
-        // The store closes when its server lets go of it.
+        // A weak reference, so that the store closes when its server drops it.
         let (page, store) = (self.clone(), Arc::downgrade(store));
         tokio::spawn(async move {
             while !stop.is_cancelled() {
                 let Some(store) = store.upgrade() else { return };
                 let known = match store.leads() {
                     true => None,
-                    false => stop.run_until_cancelled(look(&store, &secret, page.0.at)).await.flatten(),
+                    false => {
+                        stop.run_until_cancelled(find_leader(&store, &secret, page.0.at)).await.flatten()
+                    }
                 };
                 drop(store);
-                *lock(&page.0.elsewhere) = known.unwrap_or_default();
+                *lock(&page.0.leader_notice) = known.unwrap_or_default();
                 tokio::select! {
                     () = stop.cancelled() => {}
-                    () = tokio::time::sleep(LOOK) => {}
+                    () = tokio::time::sleep(POLL_INTERVAL) => {}
                 }
             }
         });
     }
 }
 
-/// Asks the one that leads for its page; `None`: nobody answers.
-async fn look(store: &Store, secret: &ClusterSecret, here: SocketAddr) -> Option<Elsewhere> {
+/// Asks the leader for its URL. `None` if it does not respond.
+async fn find_leader(store: &Store, secret: &ClusterSecret, here: SocketAddr) -> Option<LeaderNotice> {
     let ask = async {
         let leader = store.members().await.ok()?.into_iter().find(|member| member.leads)?;
         let mut member = firefly_group::client(&leader.address, secret).ok()?;
@@ -71,7 +73,7 @@ async fn look(store: &Store, secret: &ClusterSecret, here: SocketAddr) -> Option
         let page = link.scheduler().open_page(OpenPageRequest { enter: false }).await.ok()?.into_inner();
         Some(described(&server, &page.address, here))
     };
-    tokio::time::timeout(LOOK, ask).await.ok()?
+    tokio::time::timeout(POLL_INTERVAL, ask).await.ok()?
 }
 
 #[cfg(test)]
@@ -79,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_is_given_to_who_can_follow_it() {
+    fn the_link_is_given_only_if_reachable() {
         let link = |server: &str, page: &str, here: &str| described(server, page, here.parse().unwrap()).link;
         let local = "http://127.0.0.1:7502";
         assert_eq!(link("127.0.0.1:7402", local, "127.0.0.1:7501").as_deref(), Some(local));

@@ -1,9 +1,9 @@
-//! Who looks at the page.
+//! Web sessions: login, cookies and origin checks.
 
 use super::files::with_status;
 use super::{Page, Site};
+use crate::auth::{Caller, Kind, Token, TokenRequest, allowed, fresh, sender};
 use crate::convert::status;
-use crate::people::{Caller, Kind, Token, Wish, allowed, fresh, sender};
 use axum::body::{Body, to_bytes};
 use axum::extract::{FromRequestParts, Request, State};
 use axum::http::request::Parts;
@@ -15,20 +15,20 @@ use serde_json::json;
 use std::sync::Arc;
 use tonic::{Code, Status};
 
-/// Most bytes that a browser sends with a request.
-const MOST_BODY: usize = 64 << 10;
+/// The maximum size of a request body.
+const MAX_BODY_BYTES: usize = 64 << 10;
 
-/// Why a request is refused, as the page wants to know it.
+/// An API error, which converts to an HTTP response.
 #[derive(Debug)]
-pub(super) struct Refusal(pub(super) Status);
+pub(super) struct ApiError(pub(super) Status);
 
-impl From<Status> for Refusal {
+impl From<Status> for ApiError {
     fn from(status: Status) -> Self {
         Self(status)
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let code = match self.0.code() {
             Code::Unauthenticated => StatusCode::UNAUTHORIZED,
@@ -52,23 +52,23 @@ pub(super) fn as_json(code: StatusCode, value: &serde_json::Value) -> Response {
     response
 }
 
-/// Somebody who has logged in, at a scheduler that leads.
-pub(super) struct Visitor {
+/// A logged-in user's session on the leader.
+pub(super) struct WebSession {
     pub(super) site: Arc<Site>,
     pub(super) caller: Caller,
 }
 
-impl Visitor {
-    /// A request to the service, if the visitor may make it.
-    pub(super) fn ask<T>(&self, rpc: &str, message: T) -> Result<tonic::Request<T>, Refusal> {
+impl WebSession {
+    /// Builds a request to the gRPC service, if the user's role allows it.
+    pub(super) fn ask<T>(&self, rpc: &str, message: T) -> Result<tonic::Request<T>, ApiError> {
         self.may(rpc)?;
         let mut request = tonic::Request::new(message);
         request.extensions_mut().insert(self.caller.clone());
         Ok(request)
     }
 
-    /// Refuses what the visitor's role may not call.
-    pub(super) fn may(&self, rpc: &str) -> Result<(), Refusal> {
+    /// Rejects a call that the user's role does not allow.
+    pub(super) fn may(&self, rpc: &str) -> Result<(), ApiError> {
         Ok(allowed(self.caller.role(), &format!("/firefly.scheduler.v1.Scheduler/{rpc}"))?)
     }
 
@@ -77,13 +77,13 @@ impl Visitor {
     }
 }
 
-/// The address that the browser has dialled.
+/// The host that the browser requested.
 fn host(parts: &Parts) -> String {
     let named = parts.headers.get(header::HOST).and_then(|host| host.to_str().ok());
     named.or(parts.uri.authority().map(|it| it.as_str())).unwrap_or_default().to_owned()
 }
 
-/// Browsers send cookies to all ports of a machine: each page has one of its own.
+/// Browsers send cookies to all ports of a host, so the name includes the port.
 fn cookie_name(host: &str) -> String {
     let port = host.rsplit_once(':').map_or("80", |(_, port)| port);
     format!("firefly-{}", port.chars().filter(char::is_ascii_digit).collect::<String>())
@@ -95,9 +95,8 @@ fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     pairs.into_iter().find(|(key, _)| *key == name).map(|(_, value)| value)
 }
 
-/// Refuses what another site's page has the browser send. Browsers say where a request comes from whenever it may change
-/// something.
-fn is_own(parts: &Parts) -> Result<(), Refusal> {
+/// Rejects cross-site requests. Browsers send `Origin` with every request that can change state.
+fn check_origin(parts: &Parts) -> Result<(), ApiError> {
     if parts.method == Method::GET || parts.method == Method::HEAD {
         return Ok(());
     }
@@ -109,61 +108,62 @@ fn is_own(parts: &Parts) -> Result<(), Refusal> {
     }
     let what = "request rejected: its Origin is not the web UI; a reverse proxy must forward the \
          Host header";
-    Err(Refusal(status(ErrorKind::PermissionDenied, what)))
+    Err(ApiError(status(ErrorKind::PermissionDenied, what)))
 }
 
-fn leading(page: &Page) -> Result<Arc<Site>, Refusal> {
-    let stands_by = || {
-        let known = lock(&page.0.elsewhere).text.clone();
+fn leader_site(page: &Page) -> Result<Arc<Site>, ApiError> {
+    let not_leader = || {
+        let known = lock(&page.0.leader_notice).text.clone();
         let what = "This scheduler is not the leader. Run `ff dashboard` to get the address of the \
              leader's web UI.";
-        Refusal(status(ErrorKind::Unavailable, if known.is_empty() { what.to_owned() } else { known }))
+        ApiError(status(ErrorKind::Unavailable, if known.is_empty() { what.to_owned() } else { known }))
     };
-    page.site().ok_or_else(stands_by)
+    page.site().ok_or_else(not_leader)
 }
 
-impl FromRequestParts<Page> for Visitor {
-    type Rejection = Refusal;
+impl FromRequestParts<Page> for WebSession {
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, page: &Page) -> Result<Self, Refusal> {
-        is_own(parts)?;
-        let site = leading(page)?;
-        let shown = cookie(&parts.headers, &cookie_name(&host(parts)))
-            .ok_or_else(|| Refusal(status(ErrorKind::Unauthenticated, "log in first")))?;
-        let token = site.gate.token(shown)?;
+    async fn from_request_parts(parts: &mut Parts, page: &Page) -> Result<Self, ApiError> {
+        check_origin(parts)?;
+        let site = leader_site(page)?;
+        let presented = cookie(&parts.headers, &cookie_name(&host(parts)))
+            .ok_or_else(|| ApiError(status(ErrorKind::Unauthenticated, "log in first")))?;
+        let token = site.gate.token(presented)?;
         if token.kind != Kind::Login {
-            return Err(Refusal(status(ErrorKind::Unauthenticated, "log in first")));
+            return Err(ApiError(status(ErrorKind::Unauthenticated, "log in first")));
         }
         let caller = Caller { user: token.user.clone(), token: Some(token), from: sender(&parts.extensions) };
         Ok(Self { site, caller })
     }
 }
 
-/// The body of a request, as JSON.
-pub(super) async fn body<T: for<'a> Deserialize<'a>>(body: Body) -> Result<T, Refusal> {
-    let wrong = |why: String| Refusal(status(ErrorKind::InvalidArgument, why));
-    let bytes = to_bytes(body, MOST_BODY).await.map_err(|error| wrong(error.to_string()))?;
+/// Parses a JSON request body.
+pub(super) async fn body<T: for<'a> Deserialize<'a>>(body: Body) -> Result<T, ApiError> {
+    let wrong = |why: String| ApiError(status(ErrorKind::InvalidArgument, why));
+    let bytes = to_bytes(body, MAX_BODY_BYTES).await.map_err(|error| wrong(error.to_string()))?;
     serde_json::from_slice(if bytes.is_empty() { b"{}" } else { &bytes })
         .map_err(|error| wrong(error.to_string()))
 }
 
 #[derive(Deserialize)]
-struct Shown {
+struct LoginBody {
     token: String,
 }
 
-/// Somebody shows a token, and gets a cookie.
-pub(super) async fn log_in(State(page): State<Page>, request: Request) -> Result<Response, Refusal> {
+/// Exchanges a token for a session cookie.
+pub(super) async fn log_in(State(page): State<Page>, request: Request) -> Result<Response, ApiError> {
     let (parts, sent) = request.into_parts();
-    is_own(&parts)?;
-    let site = leading(&page)?;
-    let Shown { token: shown } = body(sent).await?;
-    let shown = shown.trim();
-    let token = site.gate.token(shown)?;
+    check_origin(&parts)?;
+    let site = leader_site(&page)?;
+    let LoginBody { token: presented } = body(sent).await?;
+    let presented = presented.trim();
+    let token = site.gate.token(presented)?;
     let caller = Caller { user: token.user.clone(), token: Some(token), from: sender(&parts.extensions) };
     let login = fresh();
-    let wish = Wish::LogIn { shown: site.gate.hash(shown), hash: site.gate.hash(&login) };
-    let token = site.actor.people(wish, caller.act("log in", "page", "")).await?;
+    let token_request =
+        TokenRequest::LogIn { presented: site.gate.hash(presented), hash: site.gate.hash(&login) };
+    let token = site.actor.people(token_request, caller.act("log in", "page", "")).await?;
     let lasts = token.expires_unix_ms.saturating_sub(token.made_unix_ms) / 1_000;
     let host = host(&parts);
     let is_secure =
@@ -179,10 +179,10 @@ pub(super) async fn log_in(State(page): State<Page>, request: Request) -> Result
     Ok(response)
 }
 
-pub(super) async fn log_out(visitor: Visitor) -> Result<Response, Refusal> {
-    if let Some(token) = visitor.token() {
-        let act = visitor.caller.act("log out", "page", "");
-        visitor.site.actor.people(Wish::Revoke(token.id), act).await?;
+pub(super) async fn log_out(session: WebSession) -> Result<Response, ApiError> {
+    if let Some(token) = session.token() {
+        let act = session.caller.act("log out", "page", "");
+        session.site.actor.people(TokenRequest::Revoke(token.id), act).await?;
     }
     Ok(as_json(StatusCode::OK, &json!({})))
 }
@@ -200,9 +200,9 @@ mod tests {
     }
 
     #[test]
-    fn only_the_page_itself_changes_anything() {
+    fn cross_origin_changes_are_rejected() {
         let own = ("host", "10.0.0.1:7501");
-        let pass = |method, headers: &[(&str, &str)]| is_own(&parts(method, headers)).is_ok();
+        let pass = |method, headers: &[(&str, &str)]| check_origin(&parts(method, headers)).is_ok();
         assert!(pass("GET", &[own]));
         assert!(pass("POST", &[own, ("origin", "http://10.0.0.1:7501")]));
         assert!(pass("DELETE", &[own, ("origin", "https://10.0.0.1:7501")]));
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_on_one_machine_have_cookies_of_their_own() {
+    fn cookies_are_per_port() {
         let one = parts("GET", &[("cookie", "x=1; firefly-7501=a; firefly-7601=b")]);
         assert_eq!(cookie(&one.headers, &cookie_name("127.0.0.1:7501")), Some("a"));
         assert_eq!(cookie(&one.headers, &cookie_name("127.0.0.1:7601")), Some("b"));

@@ -1,13 +1,11 @@
-//! What waits would be if all went by age.
-//!
-//! Beside the cluster the core plays a second one, in numbers only: the same jobs on as many nodes, served
-//! by priority and age, and past a job that waits whatever ends in time by its declared limit or does not
-//! need its nodes (EASY backfill). Nobody ever gives way there. A job runs there for as long as it has run
-//! in truth, from the moment at which its turn came.
-//!
-//! So each job has a wait that it can be compared with, and each size of job a wait that hardly any of its
-//! size exceeds. A job that cannot be suspended is due when it has waited for longer than the former. One that can
-//! is late when its waits add up to a part of the latter ([`OrderBy::Due`]).
+//! The baseline schedule, which estimates each job's wait under EASY backfill.
+//! The core simulates a second cluster with the same jobs and nodes. It schedules by priority and
+//! age, without preemption. A job may pass the head of the queue if its time limit ends in time or
+//! if it does not need the reserved nodes. Each job runs there for its actual run time, starting at
+//! its simulated start.
+//! This gives each job a baseline wait, and each job size a tail wait that few jobs exceed. A job
+//! that cannot be suspended is due once it has waited longer than its baseline. A suspendable job
+//! is late once its total wait reaches a fraction of the tail wait ([`OrderBy::Due`]).
 
 use crate::amount::Amount;
 use crate::event::Now;
@@ -20,113 +18,115 @@ use firefly_types::{JobId, Nanos};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Sizes that are compared with each other: a GPU, a part of a node, a node, below 8 and 64 nodes, more.
+/// The number of size classes: one GPU, part of a node, one node, under 8 nodes, under 64 nodes,
+/// and larger.
 pub(crate) const SIZES: usize = 6;
-/// The first of these that has a node to itself, and the first with 8 nodes or more.
+/// The first class with a whole node, and the first with at least 8 nodes.
 pub(crate) const WHOLE_NODE: usize = 2;
 pub(crate) const MANY_NODES: usize = 4;
-/// Buckets of waits: eight to each doubling of the milliseconds.
+/// The number of histogram buckets, with eight per doubling of the milliseconds.
 pub(crate) const BUCKETS: usize = 8 * 40;
-/// Waits after which those before count half.
-const FORGETS: u32 = 20_000;
+/// The number of waits after which older samples count half.
+const HALF_LIFE_SAMPLES: u32 = 20_000;
 
-/// Thousandths of the jobs that are hardly any.
-const HARDLY_ANY: u32 = 10;
-/// Percent of the wait that hardly any job of its size exceeds by age, after which one that can give way is late.
-/// Far below 100: a late job still waits for young ones and for those that are later.
-const PATIENCE: u64 = 40;
-/// Milliseconds of waiting before which no job is late, however short waits are by age.
-const LEAST_PATIENCE_MS: u64 = 20 * 60_000;
+/// The fraction of jobs that exceed the tail wait, in thousandths.
+const TAIL_PERMILLE: u32 = 10;
+/// The percentage of the tail wait after which a suspendable job is late. It is far below 100,
+/// because a late job still waits for young jobs and for jobs that are later.
+const LATE_PERCENT: u64 = 40;
+/// No job is late before this wait, however short the baseline waits are.
+const MIN_LATE_MS: u64 = 20 * 60_000;
 
-/// Waits are measured by the wall clock, turns by the monotonic one: so far they may differ.
-const CLOCKS_DIFFER_MS: u64 = 1_000;
+/// The tolerance between waits, which use the wall clock, and the baseline, which uses the
+/// monotonic clock.
+const CLOCK_TOLERANCE_MS: u64 = 1_000;
 
-/// Milliseconds by size.
+/// Milliseconds by size class.
 pub(crate) type Bounds = [u64; SIZES];
 
-/// What a job wants of a group.
+/// A job's resource demand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Want {
-    /// Thousandths of an average node, of each of its nodes.
+pub(crate) struct Demand {
+    /// The demand per node, in thousandths of an average node.
     pub(crate) milli: u64,
     pub(crate) nodes: u32,
-    /// It has them to itself.
+    /// Whether the job needs whole nodes.
     pub(crate) whole: bool,
-    /// Its time limit, rounded up so that few differ; 0: none.
+    /// The time limit, rounded up to keep the number of distinct values small. 0 means none.
     pub(crate) limit_ms: u64,
     pub(crate) size: usize,
 }
 
-/// Before others: higher priority, then age.
-type Turn = (i64, JobId);
+/// The queue order: higher priority first, then age.
+type QueueKey = (i64, JobId);
 
 #[derive(Clone, Debug)]
 struct Run {
-    want: Want,
+    demand: Demand,
     nodes: Vec<usize>,
     since: Nanos,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Waits {
-    want: Want,
-    turn: Turn,
+struct Waiting {
+    demand: Demand,
+    turn: QueueKey,
     since: Nanos,
-    /// It has been the first that does not fit.
-    led: bool,
+    /// Whether the job has been at the head of the queue.
+    was_head: bool,
 }
 
-/// How long jobs of one size waited.
+/// A histogram of the waits of one size class.
 #[derive(Clone, Debug)]
-struct Seen {
+struct Histogram {
     buckets: Vec<u32>,
     all: u32,
 }
 
-/// A node there, in thousandths of an average one.
+/// A simulated node. Its capacity is in thousandths of an average node.
 #[derive(Clone, Copy, Debug)]
 struct Host {
     all: u64,
     free: u64,
-    /// When the limits of all that came to it since it was idle are over.
+    /// The latest time limit of the jobs placed on it since it was last idle.
     until: Nanos,
-    /// It is not in service any more.
+    /// Whether it is out of service.
     gone: bool,
 }
 
-/// The first job that does not fit there, and the nodes that it waits for.
+/// The first job that does not fit, and its reserved nodes.
 #[derive(Clone, Debug)]
 struct Head {
-    turn: Turn,
-    /// When it can start, by the limits of those that run; `None` if nobody knows.
+    turn: QueueKey,
+    /// Its start time according to the running jobs' time limits, if known.
     starts: Option<Nanos>,
     nodes: BTreeSet<usize>,
 }
 
-/// One group, as it would be.
+/// The simulation of one group.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Pace {
+pub(crate) struct Baseline {
     hosts: Vec<Host>,
-    /// How many there are by size.
+    /// The number of nodes by capacity.
     sizes: BTreeMap<u64, usize>,
-    /// By size, those with nothing on them.
+    /// The idle nodes by capacity.
     idle: BTreeSet<(u64, usize)>,
-    /// By what is free, the others that have room.
+    /// The partly used nodes by free capacity.
     shared: BTreeSet<(u64, usize)>,
-    waiting: BTreeMap<JobId, Waits>,
-    line: BTreeMap<Want, BTreeSet<Turn>>,
+    waiting: BTreeMap<JobId, Waiting>,
+    queued: BTreeMap<Demand, BTreeSet<QueueKey>>,
     running: BTreeMap<JobId, Run>,
     ends: BTreeSet<(Nanos, JobId)>,
-    /// How long jobs ran that are over in truth and wait here.
+    /// The run times of jobs that have really finished but still wait in the simulation.
     over: BTreeMap<JobId, Duration>,
-    seen: Vec<Seen>,
-    /// The first that did not fit when all were last looked at.
+    histograms: Vec<Histogram>,
+    /// The head of the queue as of the last full pass.
     head: Option<Head>,
-    /// Who has come since.
-    fresh: Vec<JobId>,
-    /// Others may start as well.
+    /// The jobs that have arrived since the last pass.
+    arrivals: Vec<JobId>,
+    /// Whether a full pass is needed.
     open: bool,
-    /// Something may end earlier than was known.
+    /// Whether a job may end earlier than previously known.
     sooner: bool,
 }
 
@@ -138,7 +138,7 @@ pub(crate) fn bucket(ms: u64) -> usize {
     ((log as usize - 2) * 8 + ((ms >> (log - 3)) & 7) as usize).min(BUCKETS - 1)
 }
 
-/// The least wait of a bucket.
+/// The lower bound of a bucket.
 pub(crate) fn floor(bucket: usize) -> u64 {
     match bucket {
         0..8 => bucket as u64,
@@ -146,17 +146,17 @@ pub(crate) fn floor(bucket: usize) -> u64 {
     }
 }
 
-impl Seen {
+impl Histogram {
     fn add(&mut self, ms: u64) {
         self.buckets[bucket(ms)] += 1;
         self.all += 1;
-        if self.all >= 2 * FORGETS {
+        if self.all >= 2 * HALF_LIFE_SAMPLES {
             self.buckets.iter_mut().for_each(|n| *n /= 2);
             self.all = self.buckets.iter().sum();
         }
     }
 
-    /// A wait that so many thousandths exceed, rounded down.
+    /// The wait that `permille` thousandths of the samples exceed, rounded down.
     fn exceeded_by(&self, permille: u32) -> u64 {
         let may = u64::from(self.all) * u64::from(permille) / 1_000;
         let mut more = 0;
@@ -170,8 +170,8 @@ impl Seen {
     }
 }
 
-impl Want {
-    /// Limits are told apart by a quarter of their size.
+impl Demand {
+    /// Rounds the time limit up to a quarter of its power of two.
     pub(crate) fn new(milli: u64, spec: &JobSpec) -> Self {
         let limit_ms = spec.time_limit_ms;
         let limit_ms = match limit_ms {
@@ -185,8 +185,8 @@ impl Want {
     }
 }
 
-impl Pace {
-    /// The group has so many nodes of these sizes in service.
+impl Baseline {
+    /// Sets the number of nodes in service for each capacity.
     pub(crate) fn resize(&mut self, sizes: &BTreeMap<u64, usize>) {
         let have = std::mem::replace(&mut self.sizes, sizes.clone());
         for (all, n) in &have {
@@ -194,7 +194,7 @@ impl Pace {
             if more == 0 {
                 continue;
             }
-            // Those that are least in use go.
+            // Remove the least used nodes.
             let mut in_use: Vec<(u64, usize)> = self
                 .hosts
                 .iter()
@@ -212,9 +212,9 @@ impl Pace {
         }
         for (all, n) in sizes {
             for _ in have.get(all).copied().unwrap_or(0)..*n {
-                let back = self.hosts.iter().position(|h| h.gone && h.all == *all);
-                let i = back.unwrap_or(self.hosts.len());
-                match back {
+                let restore = self.hosts.iter().position(|h| h.gone && h.all == *all);
+                let i = restore.unwrap_or(self.hosts.len());
+                match restore {
                     Some(i) => self.hosts[i].gone = false,
                     None => self.hosts.push(Host { all: *all, free: *all, until: Nanos(0), gone: false }),
                 }
@@ -248,14 +248,14 @@ impl Pace {
         };
     }
 
-    /// Whether it would fit on all nodes in service.
-    fn possible(&self, want: &Want) -> bool {
-        self.sizes.range(want.milli..).map(|(_, n)| *n).sum::<usize>() >= want.nodes as usize
+    /// Whether the job would fit on the idle cluster.
+    fn possible(&self, demand: &Demand) -> bool {
+        self.sizes.range(demand.milli..).map(|(_, n)| *n).sum::<usize>() >= demand.nodes as usize
     }
 
-    /// Nodes for a job, if they are free and the head leaves them.
-    fn room(&self, want: &Want, now: Nanos) -> Option<Vec<usize>> {
-        let Want { milli, nodes, whole, limit_ms, .. } = *want;
+    /// Free nodes for a job that do not delay the head of the queue.
+    fn find_nodes(&self, demand: &Demand, now: Nanos) -> Option<Vec<usize>> {
+        let Demand { milli, nodes, whole, limit_ms, .. } = *demand;
         let in_time = |starts| limit_ms > 0 && now.after(Duration::from_millis(limit_ms)) <= starts;
         let head = self.head.as_ref().filter(|h| !h.starts.is_some_and(in_time));
         let open = |i: &usize| head.is_none_or(|h| !h.nodes.contains(i));
@@ -273,11 +273,11 @@ impl Pace {
         (found.len() == nodes as usize).then_some(found)
     }
 
-    /// The head waits for those nodes that are free first by the limits of the jobs on them.
-    fn reserve(&mut self, turn: Turn, want: &Want) {
-        let able = self.hosts.iter().enumerate().filter(|(_, h)| !h.gone && h.all >= want.milli);
+    /// Reserves for the head the nodes whose time limits end first.
+    fn reserve(&mut self, turn: QueueKey, demand: &Demand) {
+        let able = self.hosts.iter().enumerate().filter(|(_, h)| !h.gone && h.all >= demand.milli);
         let mut able: Vec<(Nanos, usize)> = able.map(|(i, h)| (h.until, i)).collect();
-        let count = (want.nodes as usize).min(able.len());
+        let count = (demand.nodes as usize).min(able.len());
         if count > 0 && count < able.len() {
             able.select_nth_unstable(count - 1);
         }
@@ -286,31 +286,31 @@ impl Pace {
         self.head = Some(Head { turn, starts, nodes: able.into_iter().map(|(_, i)| i).collect() });
     }
 
-    /// A job could start from now on.
-    pub(crate) fn arrive(&mut self, id: JobId, priority: i32, want: Want, now: Nanos) {
+    /// Queues a job that has become eligible to start.
+    pub(crate) fn arrive(&mut self, id: JobId, priority: i32, demand: Demand, now: Nanos) {
         if self.running.contains_key(&id) {
             return;
         }
-        let (since, led) = self.waiting.get(&id).map_or((now, false), |w| (w.since, w.led));
+        let (since, was_head) = self.waiting.get(&id).map_or((now, false), |w| (w.since, w.was_head));
         self.drop_waiting(id);
         let turn = (-i64::from(priority), id);
-        self.waiting.insert(id, Waits { want, turn, since, led });
-        self.line.entry(want).or_default().insert(turn);
-        self.fresh.push(id);
+        self.waiting.insert(id, Waiting { demand, turn, since, was_head });
+        self.queued.entry(demand).or_default().insert(turn);
+        self.arrivals.push(id);
     }
 
-    fn drop_waiting(&mut self, id: JobId) -> Option<Waits> {
+    fn drop_waiting(&mut self, id: JobId) -> Option<Waiting> {
         let waits = self.waiting.remove(&id)?;
-        if let Some(turns) = self.line.get_mut(&waits.want) {
+        if let Some(turns) = self.queued.get_mut(&waits.demand) {
             turns.remove(&waits.turn);
             if turns.is_empty() {
-                self.line.remove(&waits.want);
+                self.queued.remove(&waits.demand);
             }
         }
         Some(waits)
     }
 
-    /// A job is over in truth, after so much running.
+    /// Records that a job has really finished, with its run time.
     pub(crate) fn ended(&mut self, id: JobId, ran: Duration, now: Nanos) {
         if let Some(run) = self.running.get(&id) {
             self.ends.insert((run.since.after(ran).max(now), id));
@@ -323,28 +323,30 @@ impl Pace {
         }
     }
 
-    /// Whether nothing happens until now: asked with every event.
-    fn rests(&self, now: Nanos) -> bool {
-        !self.open && !self.sooner && self.fresh.is_empty() && self.next().is_none_or(|at| at > now)
+    /// Whether nothing happens up to `now`. This is checked on every event.
+    fn is_up_to_date(&self, now: Nanos) -> bool {
+        !self.open && !self.sooner && self.arrivals.is_empty() && self.next().is_none_or(|at| at > now)
     }
 
-    /// When something happens next by itself.
+    /// The time of the next simulated event.
     pub(crate) fn next(&self) -> Option<Nanos> {
         self.ends.first().map(|(at, _)| *at)
     }
 
-    /// Brings it forward. Returns who began, and after how many milliseconds of waiting.
-    pub(crate) fn play(&mut self, now: Nanos, begun: &mut Vec<(JobId, u64)>) {
+    /// Advances the simulation. Adds each job that started or reached the head to `begun`, with its
+    /// wait in milliseconds.
+    pub(crate) fn advance(&mut self, now: Nanos, begun: &mut Vec<(JobId, u64)>) {
         self.sooner = false;
         while let Some((at, id)) = self.ends.first().copied().filter(|(at, _)| *at <= now) {
-            // What came since the last time came now: this end was not known before, or lies in the past.
+            // Jobs queued since the last call count as arriving now, because this end was unknown
+            // then or is in the past.
             self.ends.pop_first();
             if let Some(run) = self.running.remove(&id) {
                 for i in run.nodes {
                     self.unlist(i);
                     let host = &mut self.hosts[i];
                     host.free =
-                        if run.want.whole { host.all } else { host.all.min(host.free + run.want.milli) };
+                        if run.demand.whole { host.all } else { host.all.min(host.free + run.demand.milli) };
                     if host.free == host.all {
                         host.until = Nanos(0);
                     }
@@ -360,43 +362,43 @@ impl Pace {
     }
 
     fn serve(&mut self, now: Nanos, begun: &mut Vec<(JobId, u64)>) {
-        let (open, fresh) = (std::mem::take(&mut self.open), std::mem::take(&mut self.fresh));
-        if !open && fresh.is_empty() {
+        let (open, arrivals) = (std::mem::take(&mut self.open), std::mem::take(&mut self.arrivals));
+        if !open && arrivals.is_empty() {
             return;
         }
         if self.head.is_some() && !open {
-            // Nothing has come free: nobody else can start.
-            for id in fresh {
-                let Some(want) = self.waiting.get(&id).map(|w| w.want) else { continue };
-                if let Some(nodes) = self.room(&want, now) {
+            // No resources were released, so only new jobs can start.
+            for id in arrivals {
+                let Some(demand) = self.waiting.get(&id).map(|w| w.demand) else { continue };
+                if let Some(nodes) = self.find_nodes(&demand, now) {
                     self.begin(id, nodes, now, begun);
                 }
             }
             return;
         }
-        let room = |pace: &Self| !pace.idle.is_empty() || !pace.shared.is_empty();
-        while !self.line.is_empty() && room(self) {
-            let turn = |(want, turns): (&Want, &BTreeSet<Turn>)| Some((*turns.first()?, *want));
-            let possible = self.line.iter().filter(|item| self.possible(item.0));
-            let Some((first, want)) = possible.filter_map(turn).min() else { return };
+        let has_capacity = |baseline: &Self| !baseline.idle.is_empty() || !baseline.shared.is_empty();
+        while !self.queued.is_empty() && has_capacity(self) {
+            let turn = |(demand, turns): (&Demand, &BTreeSet<QueueKey>)| Some((*turns.first()?, *demand));
+            let possible = self.queued.iter().filter(|item| self.possible(item.0));
+            let Some((first, demand)) = possible.filter_map(turn).min() else { return };
             let head = self.head.take().filter(|head| head.turn == first);
-            // The first may have all nodes.
-            if let Some(nodes) = self.room(&want, now) {
+            // The first job may use reserved nodes.
+            if let Some(nodes) = self.find_nodes(&demand, now) {
                 self.begin(first.1, nodes, now, begun);
                 continue;
             }
-            if let Some(waits) = self.waiting.get_mut(&first.1).filter(|w| !w.led) {
-                waits.led = true;
+            if let Some(waits) = self.waiting.get_mut(&first.1).filter(|w| !w.was_head) {
+                waits.was_head = true;
                 begun.push((first.1, millis(now.since(waits.since))));
             }
             match head {
                 Some(head) => self.head = Some(head),
-                None => self.reserve(first, &want),
+                None => self.reserve(first, &demand),
             }
             loop {
-                let fits = self.line.iter().filter(|item| self.room(item.0, now).is_some());
-                let Some(((_, id), want)) = fits.filter_map(turn).min() else { return };
-                let Some(nodes) = self.room(&want, now) else { return };
+                let fits = self.queued.iter().filter(|item| self.find_nodes(item.0, now).is_some());
+                let Some(((_, id), demand)) = fits.filter_map(turn).min() else { return };
+                let Some(nodes) = self.find_nodes(&demand, now) else { return };
                 self.begin(id, nodes, now, begun);
             }
         }
@@ -404,25 +406,25 @@ impl Pace {
 
     fn begin(&mut self, id: JobId, nodes: Vec<usize>, now: Nanos, begun: &mut Vec<(JobId, u64)>) {
         let Some(waits) = self.drop_waiting(id) else { return };
-        let size = waits.want.size;
+        let size = waits.demand.size;
         let waited = millis(now.since(waits.since));
-        if self.seen.is_empty() {
-            self.seen = vec![Seen { buckets: vec![0; BUCKETS], all: 0 }; SIZES];
+        if self.histograms.is_empty() {
+            self.histograms = vec![Histogram { buckets: vec![0; BUCKETS], all: 0 }; SIZES];
         }
-        self.seen[size].add(waited);
-        if !waits.led {
+        self.histograms[size].add(waited);
+        if !waits.was_head {
             begun.push((id, waited));
         }
-        self.run(id, waits.want, nodes, now);
+        self.run(id, waits.demand, nodes, now);
         if let Some(ran) = self.over.remove(&id) {
             self.ends.insert((now.after(ran), id));
         }
     }
 
-    /// A job has its nodes since then.
-    fn run(&mut self, id: JobId, want: Want, nodes: Vec<usize>, since: Nanos) {
-        let limit = match want.limit_ms {
-            // Nobody knows when: after all that have said so.
+    /// Allocates nodes to a job that started at `since`.
+    fn run(&mut self, id: JobId, demand: Demand, nodes: Vec<usize>, since: Nanos) {
+        let limit = match demand.limit_ms {
+            // Without a time limit, the job ends after all jobs that have one.
             0 => Nanos(u64::MAX),
             ms => since.after(Duration::from_millis(ms)),
         };
@@ -430,44 +432,45 @@ impl Pace {
             self.unlist(*i);
             let host = &mut self.hosts[*i];
             host.until = if host.free == host.all { limit } else { host.until.max(limit) };
-            host.free = if want.whole { 0 } else { host.free.saturating_sub(want.milli) };
+            host.free = if demand.whole { 0 } else { host.free.saturating_sub(demand.milli) };
             self.list(*i);
         }
-        self.running.insert(id, Run { want, nodes, since });
+        self.running.insert(id, Run { demand, nodes, since });
     }
 
-    /// After a restart: it has had its turn.
-    fn back(&mut self, id: JobId, want: Want, since: Nanos) {
-        let nodes = self.room(&want, since).unwrap_or_default();
-        self.run(id, want, nodes, since);
+    /// Restores a job that had started before a scheduler restart.
+    fn restore(&mut self, id: JobId, demand: Demand, since: Nanos) {
+        let nodes = self.find_nodes(&demand, since).unwrap_or_default();
+        self.run(id, demand, nodes, since);
     }
 
-    /// A wait that no more than so many thousandths of the jobs of this size have.
-    pub(crate) fn hardly_any(&self, size: usize, permille: u32) -> u64 {
-        self.seen.get(size).map_or(0, |seen| seen.exceeded_by(permille))
+    /// The wait that at most `permille` thousandths of this size class exceed.
+    pub(crate) fn tail_wait(&self, size: usize, permille: u32) -> u64 {
+        self.histograms.get(size).map_or(0, |histograms| histograms.exceeded_by(permille))
     }
 }
 
-/// What the wait of a job is compared with.
+/// The inputs for computing a job's lateness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Patience {
+pub(crate) struct Lateness {
     pub(crate) size: u8,
     waited_ms: u64,
 }
 
-impl Patience {
+impl Lateness {
     pub(crate) fn of(job: &Job) -> Self {
         Self { size: size(&job.spec) as u8, waited_ms: job.waited_ms }
     }
 
-    /// By how many steps the job would be late after another wait of so many milliseconds.
+    /// The job's lateness in steps after waiting another `more_ms`.
     pub(crate) fn steps_late(&self, bounds: &Bounds, more_ms: u64) -> u32 {
         lateness(bounds[usize::from(self.size)], self.waited_ms.saturating_add(more_ms)).0
     }
 }
 
-/// By how many steps a wait is late, and the wait at which the next step begins. The first begins at the bound, each
-/// further one at a quarter more: finer steps would have late jobs displace each other all the time.
+/// The lateness of a wait in steps, and the wait at which the next step begins. The first step
+/// begins at the bound, and each further step 25 % later. With finer steps, late jobs would
+/// constantly preempt each other.
 fn lateness(bound_ms: u64, waited_ms: u64) -> (u32, u64) {
     let (mut steps, mut next) = (0, bound_ms);
     while next <= waited_ms && next < u64::MAX {
@@ -477,9 +480,9 @@ fn lateness(bound_ms: u64, waited_ms: u64) -> (u32, u64) {
     (steps, next)
 }
 
-/// The largest of its parts as thousandths of an average node. Accelerators alone count where there are any: they are
-/// what is short.
-fn milli_of(each: &Amount, all: &Amount, nodes: u64) -> u64 {
+/// The dominant resource of a request, in thousandths of an average node. If it includes GPUs, only
+/// they count, because they are the scarce resource.
+fn dominant_share(each: &Amount, all: &Amount, nodes: u64) -> u64 {
     let part = |one: u64, all: u64| one.saturating_mul(1_000 * nodes).checked_div(all).unwrap_or(0);
     let gpus = part(each.gpus.into(), all.gpus.into());
     if each.gpus > 0 {
@@ -504,11 +507,11 @@ pub(crate) fn size(spec: &JobSpec) -> usize {
 }
 
 impl Core {
-    pub(crate) fn by_pace(&self) -> bool {
+    pub(crate) fn uses_baseline(&self) -> bool {
         self.policy.order.contains(&OrderBy::Due)
     }
 
-    /// What all nodes of the group have, and how many they are.
+    /// The group's total resources and its node count.
     fn all_of(&self, group: &str) -> (Amount, u64) {
         let (mut all, mut nodes) = (Amount::default(), 0);
         for (amount, n) in self.census.kinds(group) {
@@ -525,33 +528,33 @@ impl Core {
         (all, nodes)
     }
 
-    fn want(&self, job: &Job) -> Want {
+    fn demand(&self, job: &Job) -> Demand {
         let (all, nodes) = self.all_of(&job.spec.group);
-        Want::new(milli_of(&job.spec.request(), &all, nodes), &job.spec)
+        Demand::new(dominant_share(&job.spec.request(), &all, nodes), &job.spec)
     }
 
-    /// The nodes in service by their size in thousandths of an average one.
+    /// The number of nodes in service by capacity, in thousandths of an average node.
     fn sizes(&self, group: &str) -> BTreeMap<u64, usize> {
         let (all, nodes) = self.all_of(group);
         let mut sizes = BTreeMap::new();
         for (full, n) in self.capacity.in_service(group) {
-            *sizes.entry(milli_of(full, &all, nodes)).or_default() += n;
+            *sizes.entry(dominant_share(full, &all, nodes)).or_default() += n;
         }
         sizes
     }
 
-    fn pace_of(&mut self, group: String) -> &mut Pace {
-        let sizes = if self.paces.contains_key(&group) { BTreeMap::new() } else { self.sizes(&group) };
-        let pace = self.paces.entry(group).or_default();
+    fn baseline_of(&mut self, group: String) -> &mut Baseline {
+        let sizes = if self.baselines.contains_key(&group) { BTreeMap::new() } else { self.sizes(&group) };
+        let baseline = self.baselines.entry(group).or_default();
         if !sizes.is_empty() {
-            pace.resize(&sizes);
+            baseline.resize(&sizes);
         }
-        pace
+        baseline
     }
 
-    /// A job waits for room: so it does where all goes by age.
-    pub(crate) fn keep_pace(&mut self, id: JobId, now: Now) {
-        if !self.by_pace() {
+    /// Adds a newly queued job to the baseline.
+    pub(crate) fn add_to_baseline(&mut self, id: JobId, now: Now) {
+        if !self.uses_baseline() {
             return;
         }
         self.count_steps(id, now);
@@ -559,15 +562,16 @@ impl Core {
         if job.by_age_ms.is_some() {
             return self.watch_due(id, now);
         }
-        let want = self.want(job);
+        let demand = self.demand(job);
         let (group, priority) = (job.spec.group.clone(), job.priority);
-        self.pace_of(group).arrive(id, priority, want, now.mono);
+        self.baseline_of(group).arrive(id, priority, demand, now.mono);
     }
 
-    /// Begins anew with the jobs that there are: those that have run, or whose turn has come by age, run there.
-    pub(crate) fn pace_anew(&mut self, now: Now) {
-        self.paces.clear();
-        if !self.by_pace() {
+    /// Rebuilds the baseline from the current jobs. Jobs that have run, or that already have a
+    /// baseline wait, count as running.
+    pub(crate) fn rebuild_baseline(&mut self, now: Now) {
+        self.baselines.clear();
+        if !self.uses_baseline() {
             return;
         }
         let open: Vec<JobId> = self.jobs.values().filter(|j| !j.state.is_final()).map(|j| j.id).collect();
@@ -576,40 +580,42 @@ impl Core {
             let ran = job.ran(now.mono);
             if job.attempts.is_empty() && job.by_age_ms.is_none() {
                 if self.queue.contains(id) {
-                    self.keep_pace(id, now);
+                    self.add_to_baseline(id, now);
                 }
                 continue;
             }
             job.by_age_ms.get_or_insert(job.waited_ms);
             if job.spec.suspendable && self.queue.contains(id) {
-                // Its place in the queue goes by its steps, so the timer counts them and moves it.
+                // Its queue position depends on its lateness, so let the timer recompute it.
                 job.next_step = now.mono;
                 self.timers.set(now.mono, Timer::Due(id));
             }
-            let want = self.jobs.get(&id).map(|job| (self.want(job), job.spec.group.clone()));
-            if let Some((want, group)) = want {
+            let demand = self.jobs.get(&id).map(|job| (self.demand(job), job.spec.group.clone()));
+            if let Some((demand, group)) = demand {
                 let since = Nanos(now.mono.0.saturating_sub(ran.saturating_mul(1_000_000)));
-                self.pace_of(group).back(id, want, since);
+                self.baseline_of(group).restore(id, demand, since);
             }
             self.watch_due(id, now);
         }
     }
 
-    /// Brings what goes by age alone up to the present.
-    pub(crate) fn play(&mut self, now: Now, out: &mut Out) {
-        if self.resized == self.capacity.changes && self.paces.values().all(|pace| pace.rests(now.mono)) {
+    /// Advances the baseline to the present.
+    pub(crate) fn advance_baseline(&mut self, now: Now, out: &mut Out) {
+        if self.resized == self.capacity.changes
+            && self.baselines.values().all(|baseline| baseline.is_up_to_date(now.mono))
+        {
             return;
         }
         let mut begun = Vec::new();
-        let groups: Vec<String> = self.paces.keys().cloned().collect();
+        let groups: Vec<String> = self.baselines.keys().cloned().collect();
         for group in groups {
             let sizes = (self.resized != self.capacity.changes).then(|| self.sizes(&group));
-            let Some(pace) = self.paces.get_mut(&group) else { continue };
+            let Some(baseline) = self.baselines.get_mut(&group) else { continue };
             if let Some(sizes) = sizes {
-                pace.resize(&sizes);
+                baseline.resize(&sizes);
             }
-            pace.play(now.mono, &mut begun);
-            if let Some(at) = pace.next().filter(|_| !pace.line.is_empty()) {
+            baseline.advance(now.mono, &mut begun);
+            if let Some(at) = baseline.next().filter(|_| !baseline.queued.is_empty()) {
                 self.timers.set(at, Timer::Pace);
             }
         }
@@ -617,21 +623,23 @@ impl Core {
         for (id, waited) in begun {
             if let Some(job) = self.jobs.get_mut(&id) {
                 job.by_age_ms = Some(waited);
-                // Before anybody else gets what has come free.
+                // Mark it as due before other jobs can take the released nodes.
                 self.due(id, now, out);
             }
         }
     }
 
-    /// By size, after how much waiting in all a job that can give way is late; `None` where nobody is compared.
+    /// The total wait after which a suspendable job is late, by size class. `None` if the policy
+    /// uses no baseline.
     pub(crate) fn bounds(&self, group: &str) -> Option<Bounds> {
-        let pace = self.by_pace().then(|| self.paces.get(group))?;
-        let most = |size| pace.map_or(0, |p| PATIENCE * p.hardly_any(size, HARDLY_ANY) / 100);
-        Some(std::array::from_fn(|size| most(size).max(LEAST_PATIENCE_MS)))
+        let baseline = self.uses_baseline().then(|| self.baselines.get(group))?;
+        let most = |size| baseline.map_or(0, |p| LATE_PERCENT * p.tail_wait(size, TAIL_PERMILLE) / 100);
+        Some(std::array::from_fn(|size| most(size).max(MIN_LATE_MS)))
     }
 
-    /// Notes how late a waiting job is that can give way, and sets the timer for its next step. Returns whether it is
-    /// more or less late than before. A job that has not run is young, however long it waits.
+    /// Updates the lateness of a waiting suspendable job, and sets the timer for its next step.
+    /// Returns whether the lateness changed. A job that has never run is young, however long it
+    /// waits.
     fn count_steps(&mut self, id: JobId, now: Now) -> bool {
         let Some(job) = self.jobs.get(&id).filter(|j| j.spec.suspendable && j.ran_ms > 0) else {
             return false;
@@ -640,21 +648,21 @@ impl Core {
         let waited = job.waited(now);
         let (steps, next) = lateness(bounds[size(&job.spec)], waited);
         let Some(job) = self.jobs.get_mut(&id) else { return false };
-        job.next_step = now.mono.after(Duration::from_millis((next - waited).max(CLOCKS_DIFFER_MS)));
+        job.next_step = now.mono.after(Duration::from_millis((next - waited).max(CLOCK_TOLERANCE_MS)));
         self.timers.set(job.next_step, Timer::Due(id));
         std::mem::replace(&mut job.steps_late, steps) != steps
     }
 
-    /// A job that can give way may be late by another step.
+    /// Handles the timer for a suspendable job's next lateness step.
     fn next_step(&mut self, id: JobId, now: Now, out: &mut Out) {
-        // Timers of its earlier waits go off, too, and must not each set another.
+        // Timers from earlier waits also fire, and must not each set a new one.
         let awaited = self.jobs.get(&id).is_some_and(|job| job.next_step <= now.mono);
         if !awaited || !self.count_steps(id, now) {
             return;
         }
         reached!(self, "late jobs");
         self.enqueue(id, now, out);
-        // As a head it may now displace jobs that it had to wait for.
+        // As the head of the queue, it may now preempt jobs that it had to wait for.
         if let Some((group, reservation)) = self.reservations.iter_mut().find(|(_, r)| r.job == id) {
             reservation.open = true;
             let group = group.clone();
@@ -662,7 +670,8 @@ impl Core {
         }
     }
 
-    /// Sets the timer for a job that never gives way. It has nothing from those who do, so it waits as by age.
+    /// Sets the due timer of a job that cannot be suspended. Such a job gains nothing from
+    /// preemption, so it should wait no longer than its baseline.
     fn watch_due(&mut self, id: JobId, now: Now) {
         let waits = |j: &&Job| !j.spec.suspendable && j.due_since.is_none() && j.waiting_unix_ms > 0;
         let Some(job) = self.jobs.get(&id).filter(waits) else { return };
@@ -671,9 +680,9 @@ impl Core {
         self.timers.set(now.mono.after(Duration::from_millis(left)), Timer::Due(id));
     }
 
-    /// A job may have waited for long enough.
+    /// Handles a job's due timer.
     pub(crate) fn due(&mut self, id: JobId, now: Now, out: &mut Out) {
-        if !self.queue.contains(id) || !self.by_pace() {
+        if !self.queue.contains(id) || !self.uses_baseline() {
             return;
         }
         let Some(job) = self.jobs.get(&id).filter(|j| j.due_since.is_none()) else { return };
@@ -681,7 +690,7 @@ impl Core {
             return self.next_step(id, now, out);
         }
         let Some(by_age) = job.by_age_ms else { return };
-        if job.waited(now) + CLOCKS_DIFFER_MS < by_age {
+        if job.waited(now) + CLOCK_TOLERANCE_MS < by_age {
             return self.watch_due(id, now);
         }
         if let Some(job) = self.jobs.get_mut(&id) {
@@ -702,55 +711,56 @@ mod tests {
         Nanos(s * 1_000_000_000)
     }
 
-    fn pace(nodes: usize) -> Pace {
-        let mut pace = Pace::default();
-        pace.resize(&[(1_000, nodes)].into());
-        pace
+    fn baseline(nodes: usize) -> Baseline {
+        let mut baseline = Baseline::default();
+        baseline.resize(&[(1_000, nodes)].into());
+        baseline
     }
 
-    fn gang(nodes: u32, limit_s: u64) -> Want {
+    fn gang(nodes: u32, limit_s: u64) -> Demand {
         let mut spec = spec(nodes, 1, 0, 0);
         (spec.exclusive, spec.time_limit_ms) = (true, limit_s * 1_000);
-        Want::new(1_000, &spec)
+        Demand::new(1_000, &spec)
     }
 
-    /// Who begins until then, with the seconds that it waited.
-    fn begun(pace: &mut Pace, s: u64) -> Vec<(u64, u64)> {
+    /// The jobs that start by second `s`, with their waits in seconds.
+    fn begun(baseline: &mut Baseline, s: u64) -> Vec<(u64, u64)> {
         let mut begun = Vec::new();
-        pace.play(at(s), &mut begun);
+        baseline.advance(at(s), &mut begun);
         begun.into_iter().map(|(id, ms)| (id.0, ms / 1_000)).collect()
     }
 
     #[test]
-    fn jobs_begin_by_age_and_shorter_ones_in_time() {
-        let mut pace = pace(3);
-        pace.arrive(JobId(1), 0, gang(2, 1_000), at(0));
-        assert_eq!(begun(&mut pace, 0), [(1, 0)]);
-        pace.arrive(JobId(2), 0, gang(3, 0), at(10));
-        pace.arrive(JobId(3), 0, gang(1, 2_000), at(10));
-        pace.arrive(JobId(4), 0, gang(1, 100), at(10));
-        // The second has its turn, and waits; the last is over before the first is.
-        assert_eq!(begun(&mut pace, 10), [(2, 0), (4, 0)]);
-        pace.ended(JobId(4), Duration::from_secs(50), at(60));
-        assert!(begun(&mut pace, 60).is_empty(), "the third would take too long");
-        pace.ended(JobId(1), Duration::from_secs(500), at(500));
-        // Asked late, it still knows when.
-        pace.ended(JobId(2), Duration::from_secs(100), at(550));
-        assert_eq!(begun(&mut pace, 700), [(3, 590)]);
-        assert_eq!(pace.hardly_any(2, 10), floor(bucket(590_000)));
+    fn jobs_start_by_age_and_short_ones_are_backfilled() {
+        let mut baseline = baseline(3);
+        baseline.arrive(JobId(1), 0, gang(2, 1_000), at(0));
+        assert_eq!(begun(&mut baseline, 0), [(1, 0)]);
+        baseline.arrive(JobId(2), 0, gang(3, 0), at(10));
+        baseline.arrive(JobId(3), 0, gang(1, 2_000), at(10));
+        baseline.arrive(JobId(4), 0, gang(1, 100), at(10));
+        // The second job reaches the head and waits. The last is backfilled, because it ends before
+        // the first.
+        assert_eq!(begun(&mut baseline, 10), [(2, 0), (4, 0)]);
+        baseline.ended(JobId(4), Duration::from_secs(50), at(60));
+        assert!(begun(&mut baseline, 60).is_empty(), "the third would take too long");
+        baseline.ended(JobId(1), Duration::from_secs(500), at(500));
+        // A late update still yields the correct start time.
+        baseline.ended(JobId(2), Duration::from_secs(100), at(550));
+        assert_eq!(begun(&mut baseline, 700), [(3, 590)]);
+        assert_eq!(baseline.tail_wait(2, 10), floor(bucket(590_000)));
     }
 
     #[test]
-    fn who_was_served_early_takes_its_time_there_as_well() {
-        let mut pace = pace(1);
-        pace.arrive(JobId(1), 0, gang(1, 0), at(0));
-        pace.arrive(JobId(2), 0, gang(1, 0), at(0));
-        pace.arrive(JobId(3), 0, gang(1, 0), at(0));
-        begun(&mut pace, 0);
-        // The second has run in truth before the first was over.
-        pace.ended(JobId(2), Duration::from_secs(30), at(40));
-        pace.ended(JobId(1), Duration::from_secs(100), at(150));
-        assert_eq!(begun(&mut pace, 200), [(2, 150), (3, 180)]);
+    fn a_job_that_ran_early_still_takes_its_run_time() {
+        let mut baseline = baseline(1);
+        baseline.arrive(JobId(1), 0, gang(1, 0), at(0));
+        baseline.arrive(JobId(2), 0, gang(1, 0), at(0));
+        baseline.arrive(JobId(3), 0, gang(1, 0), at(0));
+        begun(&mut baseline, 0);
+        // The second job really ran before the first had finished.
+        baseline.ended(JobId(2), Duration::from_secs(30), at(40));
+        baseline.ended(JobId(1), Duration::from_secs(100), at(150));
+        assert_eq!(begun(&mut baseline, 200), [(2, 150), (3, 180)]);
     }
 
     #[test]
@@ -762,14 +772,14 @@ mod tests {
     }
 
     #[test]
-    fn whoever_waits_longer_than_by_age_goes_first() {
+    fn a_job_past_its_baseline_wait_goes_first() {
         let mut b = Bench::with(Policy { silent_after_ms: 0, ..Policy::default() }, &[1]);
         let of = |user: &str| JobSpec { user: user.into(), exclusive: true, ..spec(1, 1, 0, 0) };
         let first = b.submit_spec(of("busy"));
         b.run(first);
         let second = b.submit_spec(of("busy"));
         let third = b.submit_spec(of("new"));
-        // Fair share would let the new user go first; by age the second was before.
+        // Fair share would favour the new user, but the second job is older.
         b.wait(60);
         b.end(first, 0);
         assert_eq!(b.state(second), crate::JobState::Starting);

@@ -1,30 +1,30 @@
-//! What the ranks of running jobs use, as their agents saw it last. Of those that have ended the job's record says it.
+//! The latest resource usage of running ranks. The usage of finished ranks is in the job's record.
 
 use firefly_proto::scheduler::{RankReport, Used};
 use firefly_types::JobId;
 use std::collections::HashMap;
 
 #[derive(Default)]
-pub(crate) struct Uses(HashMap<JobId, (u32, HashMap<u32, Use>)>);
+pub(crate) struct LiveUsage(HashMap<JobId, (u32, HashMap<u32, Use>)>);
 
 #[derive(Clone, Copy)]
 struct Use {
     now: Used,
-    flow: Flow,
+    flow: IoStats,
 }
 
-/// Bytes that processes read and write.
+/// I/O totals and rates.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct Flow {
-    /// Of the processes that run now, since their start.
+pub(crate) struct IoStats {
+    /// Total bytes of the currently running processes.
     pub(crate) read: u64,
     pub(crate) written: u64,
-    /// Bytes a second.
+    /// Bytes per second.
     pub(crate) reads: u64,
     pub(crate) writes: u64,
 }
 
-impl Flow {
+impl IoStats {
     fn between(then: Option<&Used>, now: &Used) -> Self {
         let ms = then.map_or(0, |then| now.seen_unix_ms.saturating_sub(then.seen_unix_ms));
         // Totals fall when a process ends.
@@ -46,7 +46,7 @@ impl Flow {
     }
 }
 
-impl Uses {
+impl LiveUsage {
     pub(crate) fn set(&mut self, report: RankReport) {
         let Some(now) = report.used else { return };
         let known = self.0.entry(JobId(report.job_id)).or_default();
@@ -54,7 +54,7 @@ impl Uses {
             *known = (report.epoch, HashMap::new());
         }
         if known.0 == report.epoch {
-            let flow = Flow::between(known.1.get(&report.rank).map(|last| &last.now), &now);
+            let flow = IoStats::between(known.1.get(&report.rank).map(|last| &last.now), &now);
             known.1.insert(report.rank, Use { now, flow });
         }
     }
@@ -63,10 +63,10 @@ impl Uses {
         Some(self.0.get(&job).filter(|(of, _)| *of == epoch)?.1.get(&rank)?.now)
     }
 
-    /// What all ranks of a job read and write.
-    pub(crate) fn flow(&self, job: JobId) -> Flow {
+    /// The I/O of all ranks of a job.
+    pub(crate) fn flow(&self, job: JobId) -> IoStats {
         let ranks = self.0.get(&job).into_iter().flat_map(|(_, ranks)| ranks.values());
-        ranks.fold(Flow::default(), |sum, rank| sum.plus(&rank.flow))
+        ranks.fold(IoStats::default(), |sum, rank| sum.plus(&rank.flow))
     }
 
     pub(crate) fn remove(&mut self, job: JobId) {
@@ -79,16 +79,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_jobs_flow_is_that_of_its_ranks_between_two_looks() {
-        let mut uses = Uses::default();
+    fn io_rates_sum_over_ranks_between_samples() {
+        let mut uses = LiveUsage::default();
         let mut see = |rank, seen_unix_ms, read_bytes, written_bytes| {
             let used = Used { seen_unix_ms, read_bytes, written_bytes, ..Used::default() };
             uses.set(RankReport { job_id: 1, epoch: 1, rank, used: Some(used), ..RankReport::default() });
             uses.flow(JobId(1))
         };
-        assert_eq!(see(0, 1_000, 500, 0), Flow { read: 500, ..Flow::default() });
-        assert_eq!(see(0, 3_000, 2_500, 10), Flow { read: 2_500, written: 10, reads: 1_000, writes: 5 });
-        // Another look within the same millisecond, and a process that has ended.
+        assert_eq!(see(0, 1_000, 500, 0), IoStats { read: 500, ..IoStats::default() });
+        assert_eq!(see(0, 3_000, 2_500, 10), IoStats { read: 2_500, written: 10, reads: 1_000, writes: 5 });
+        // A second sample in the same millisecond, and a process that has exited.
         assert_eq!(see(1, 3_000, 0, 0).reads, 1_000);
         assert_eq!(see(0, 3_000, 2_600, 10).reads, 0);
         assert_eq!(see(0, 4_000, 100, 10).reads, 0);

@@ -1,17 +1,17 @@
-//! What a role may: one table.
+//! The permissions of each role, in one table.
 
 use firefly_proto::scheduler as wire;
 use serde::{Deserialize, Serialize};
 
-/// What a person may do. Each role may do what those before it may.
+/// A user's role. Each role includes the permissions of those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Role {
-    /// Submits, sees and changes their own jobs.
+    /// Submits jobs, and views and changes their own.
     User,
-    /// All jobs and nodes.
+    /// Manages all jobs and nodes.
     Operator,
-    /// Tokens and the site's policy, too.
+    /// Also manages tokens and the scheduling policy.
     Admin,
 }
 
@@ -39,71 +39,72 @@ impl Role {
     }
 }
 
-/// Who may call something.
+/// The permission required for a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Right {
-    /// Persons of this role or one above it, and members.
-    Least(Role),
-    /// Who holds the cluster's secret: its machines.
+    /// Users with at least this role, and cluster members.
+    AtLeast(Role),
+    /// Only holders of the cluster secret.
     Members,
 }
 
-use Right::{Least, Members};
+use Right::{AtLeast, Members};
 use Role::{Admin, Operator, User};
 
-/// Services and what they answer. Where it says `Least(User)`, a user gets at their own jobs only (`Caller::sees`).
+/// The permission required for each method. With `Least(User)`, users can access only their own
+/// jobs (`Caller::sees`).
 const RIGHTS: &[(&str, &[(&str, Right)])] = &[
     (
         "firefly.scheduler.v1.Scheduler",
         &[
-            ("Submit", Least(User)),
-            ("ListJobs", Least(User)),
-            ("GetJob", Least(User)),
-            ("WatchJob", Least(User)),
-            ("StopJob", Least(User)),
-            ("SignalJob", Least(User)),
-            ("SuspendJob", Least(User)),
-            ("HoldJob", Least(User)),
-            ("ResumeJob", Least(User)),
-            ("ReorderJob", Least(User)),
-            ("WhyJob", Least(User)),
-            ("Logs", Least(User)),
-            ("Trace", Least(User)),
-            ("Input", Least(User)),
-            ("Accounts", Least(User)),
-            ("Audit", Least(User)),
-            ("OpenPage", Least(User)),
-            // What there is to ask for. Whose jobs are on a node a user does not see.
-            ("ListNodes", Least(User)),
-            ("ListMaintenance", Least(User)),
-            ("CordonNode", Least(Operator)),
-            ("RemoveNode", Least(Operator)),
-            ("Maintain", Least(Operator)),
-            ("CancelMaintenance", Least(Operator)),
-            ("Close", Least(Admin)),
-            ("Policy", Least(Admin)),
-            ("CreateToken", Least(Admin)),
-            ("ListTokens", Least(Admin)),
-            ("RevokeToken", Least(Admin)),
+            ("Submit", AtLeast(User)),
+            ("ListJobs", AtLeast(User)),
+            ("GetJob", AtLeast(User)),
+            ("WatchJob", AtLeast(User)),
+            ("StopJob", AtLeast(User)),
+            ("SignalJob", AtLeast(User)),
+            ("SuspendJob", AtLeast(User)),
+            ("HoldJob", AtLeast(User)),
+            ("ResumeJob", AtLeast(User)),
+            ("ReorderJob", AtLeast(User)),
+            ("WhyJob", AtLeast(User)),
+            ("Logs", AtLeast(User)),
+            ("Trace", AtLeast(User)),
+            ("Input", AtLeast(User)),
+            ("Accounts", AtLeast(User)),
+            ("Audit", AtLeast(User)),
+            ("OpenPage", AtLeast(User)),
+            // Users need to see the available resources. Other users' jobs on a node are hidden.
+            ("ListNodes", AtLeast(User)),
+            ("ListMaintenance", AtLeast(User)),
+            ("CordonNode", AtLeast(Operator)),
+            ("RemoveNode", AtLeast(Operator)),
+            ("Maintain", AtLeast(Operator)),
+            ("CancelMaintenance", AtLeast(Operator)),
+            ("Close", AtLeast(Admin)),
+            ("Policy", AtLeast(Admin)),
+            ("CreateToken", AtLeast(Admin)),
+            ("ListTokens", AtLeast(Admin)),
+            ("RevokeToken", AtLeast(Admin)),
         ],
     ),
     ("firefly.scheduler.v1.AgentGateway", &[("Attach", Members)]),
     ("firefly.store.v1.Backups", &[("GetBackup", Members)]),
-    // How every client finds the scheduler that leads.
-    ("firefly.store.v1.Directory", &[("ListServers", Least(User))]),
+    // Every client needs this to find the leader.
+    ("firefly.store.v1.Directory", &[("ListServers", AtLeast(User))]),
 ];
 
-/// Why a call is refused; `None`: it may go on. `path`: "/package.Service/Method". `role`: a person's; `None`: it comes from
-/// a member.
+/// The reason for denying a call, or `None` if it is allowed. `path` is "/package.Service/Method".
+/// `role` is `None` for a cluster member.
 pub(crate) fn may(role: Option<Role>, path: &str) -> Option<String> {
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;
     let known = RIGHTS.iter().find(|(name, _)| *name == service);
     let right = known.and_then(|(_, methods)| methods.iter().find(|(name, _)| *name == method));
     let role = role?;
     let needed = match right {
-        Some((_, Least(least))) if role >= *least => return None,
-        Some((_, Least(least))) => format!("the {} role", least.name()),
-        // What the table does not know is nobody's but the members'.
+        Some((_, AtLeast(minimum))) if role >= *minimum => return None,
+        Some((_, AtLeast(minimum))) => format!("the {} role", minimum.name()),
+        // Methods missing from the table require the cluster secret.
         Some((_, Members)) | None => "the cluster secret".to_owned(),
     };
     Some(format!("permission denied: this requires {needed}, but your token has the {} role", role.name()))
@@ -117,10 +118,10 @@ pub(crate) mod tests {
         include_str!("../../../../proto/proto/firefly/scheduler.proto"),
         include_str!("../../../../proto/proto/firefly/store.proto"),
     ];
-    /// What the scheduler does not serve.
+    /// A service that the scheduler does not serve.
     const ELSEWHERE: &str = "firefly.store.v1.Group";
 
-    /// Every rpc that there is, as a path.
+    /// The path of every RPC.
     pub(crate) fn rpcs() -> Vec<String> {
         let mut found = Vec::new();
         for text in CONTRACTS {
@@ -157,7 +158,7 @@ pub(crate) mod tests {
         assert_eq!(table, rpcs, "say in RIGHTS who may call it");
     }
 
-    /// Written out once more, so that nobody gains a right by a slip in the table.
+    /// Repeats the table on purpose, so that a mistake in it cannot grant a permission unnoticed.
     #[test]
     fn users_change_jobs_operators_nodes_and_admins_the_rest() {
         let refused = |role| -> Vec<String> {
@@ -183,7 +184,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_nobody_has_thought_of_is_for_members() {
+    fn unlisted_methods_require_the_cluster_secret() {
         for path in ["/firefly.scheduler.v1.Scheduler/New", "/x.Y/Z", "/firefly.store.v1.Group/Talk"] {
             assert!(may(Some(Role::Admin), path).is_some(), "{path}");
             assert!(may(None, path).is_none(), "{path}");

@@ -1,5 +1,5 @@
-//! Checks of nodes. One that finds that jobs fail keeps work away from its node until the same check has passed, or
-//! somebody trusts the node again. A person's cordon is another matter, and stays.
+//! Node health checks. A critical result cordons the node until the same check passes or an
+//! operator uncordons it. Passing checks never lift a manual cordon.
 
 use crate::event::{Answer, Now, Refusal};
 use crate::job::Opportunistic;
@@ -9,7 +9,7 @@ use firefly_types::NodeId;
 use std::collections::BTreeSet;
 
 impl Node {
-    /// Somebody has looked at it and gives it work again.
+    /// Clears all automatic cordons, because an operator has returned the node to service.
     pub(crate) fn trust(&mut self, now: Now) {
         self.record.failed.clear();
         self.record.auto_cordon_unix_ms = 0;
@@ -17,18 +17,19 @@ impl Node {
         self.strikes.clear();
     }
 
-    /// Whether what a check says changes anything. `failed`: since when jobs fail there, by what it saw.
+    /// Whether a check result changes the node's state. `failed` is the time at which the failure
+    /// began.
     pub fn heeds(&self, check: &str, failed: Option<u64>) -> bool {
         match (failed, self.record.failed.contains_key(check)) {
-            // What was so before somebody trusted the node is known to them.
+            // The operator already knew of failures that began before the uncordon.
             (Some(since_unix_ms), false) => since_unix_ms > self.record.trusted_unix_ms,
             (None, is_known) => is_known,
             (Some(_), true) => false,
         }
     }
 
-    /// Why it is set aside, if it is for longer than a maintenance window.
-    pub fn set_aside(&self) -> Option<String> {
+    /// The reason for the node's cordon, if it has one other than a maintenance window.
+    pub fn cordon_reason(&self) -> Option<String> {
         let (check, evidence) = self.record.failed.first_key_value().unzip();
         let failed =
             check.zip(evidence).map(|(check, evidence)| format!("the check {check} failed: {evidence}"));
@@ -37,7 +38,7 @@ impl Node {
 }
 
 impl Core {
-    /// A check has come to something. `failed`: what it saw, and since when.
+    /// Applies a check result. `failed` holds the evidence and the start time of a failure.
     pub(crate) fn checked(
         &mut self,
         id: NodeId,
@@ -51,9 +52,9 @@ impl Core {
         if !node.heeds(&check, failed.as_ref().map(|(_, since)| *since)) {
             return;
         }
-        // One that is out of service already costs the site nothing more.
-        let is_aside = node.set_aside().is_some();
-        if failed.is_some() && !is_aside {
+        // A node that is already cordoned does not count towards the limit on automatic cordons.
+        let is_cordoned = node.cordon_reason().is_some();
+        if failed.is_some() && !is_cordoned {
             if !self.may_cordon(id, now) {
                 return;
             }
@@ -64,15 +65,15 @@ impl Core {
             Some((evidence, _)) => {
                 reached!(self, "failed checks");
                 node.record.failed.insert(check, evidence);
-                if !is_aside {
+                if !is_cordoned {
                     node.record.auto_cordon_unix_ms = now.unix_ms.max(1);
                 }
             }
             None => {
                 node.record.failed.remove(&check);
-                if node.set_aside().is_none() {
+                if node.cordon_reason().is_none() {
                     node.record.auto_cordon_unix_ms = 0;
-                    // It is no part of a wave of alarms any more.
+                    // The node no longer counts towards the limit.
                     self.auto_cordons.retain(|(_, other)| *other != id);
                 }
             }
@@ -81,8 +82,8 @@ impl Core {
         self.reindex(id);
     }
 
-    /// Jobs that look whether nodes are well start where others are kept away. On nodes that are in service they wait in
-    /// the queue, like everybody.
+    /// Starts validation jobs on cordoned nodes. Validation jobs for nodes in service wait in the
+    /// queue like other jobs.
     pub(crate) fn start_validations(&mut self, now: Now, out: &mut Out) {
         for id in self.validations.clone() {
             let Some(job) = self.jobs.get(&id).filter(|_| self.queue.contains(id)) else {
@@ -101,8 +102,8 @@ impl Core {
         }
     }
 
-    /// A node has done well in everything that is asked of one: only a person's cordon keeps work away from it, and checks that
-    /// fail `still`.
+    /// Records a successful validation. Only a manual cordon and the checks that `still` fail keep
+    /// the node out of service.
     pub(crate) fn validated(&mut self, id: NodeId, still: &BTreeSet<String>, now: Now, out: &mut Out) {
         let Some(node) = self.nodes.get_mut(&id) else { return out.refuse(Refusal::NoNode(id)) };
         if node.record.auto_cordon_unix_ms > 0 {
@@ -112,7 +113,7 @@ impl Core {
         node.trust(now);
         failed.retain(|check, _| still.contains(check));
         node.record.failed = failed;
-        if node.set_aside().is_none() {
+        if node.cordon_reason().is_none() {
             self.auto_cordons.retain(|(_, other)| *other != id);
         }
         out.dirty_nodes.insert(id);
@@ -143,21 +144,21 @@ mod tests {
     }
 
     #[test]
-    fn a_node_comes_back_when_the_same_check_has_passed() {
+    fn a_node_returns_when_the_same_check_passes() {
         let mut b = bench(3, Policy::default());
         let now = b.now.unix_ms;
         assert_eq!(check(&mut b, "disk", Some(now)), NodeState::Cordoned);
-        assert_eq!(b.core.node(NODE).unwrap().set_aside().unwrap(), "the check disk failed: it smokes");
+        assert_eq!(b.core.node(NODE).unwrap().cordon_reason().unwrap(), "the check disk failed: it smokes");
         assert_eq!(check(&mut b, "memory", None), NodeState::Cordoned, "another one");
         assert_eq!(check(&mut b, "disk", None), NodeState::Ready);
-        // One of three may be set aside at a time, and now that is another one.
+        // The limit allows one of three nodes to be cordoned, and the first no longer counts.
         let failed = Some(("it smokes".to_owned(), now));
         b.step(Event::Checked { node: NodeId(2), check: "disk".into(), failed });
         assert_eq!(b.core.node(NodeId(2)).unwrap().state(), NodeState::Cordoned);
     }
 
     #[test]
-    fn a_persons_cordon_and_trust_count_more() {
+    fn manual_cordon_and_uncordon_override_checks() {
         let mut b = bench(3, Policy::default());
         let now = b.now.unix_ms;
         check(&mut b, "disk", Some(now));
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_set_aside_is_looked_at_by_who_names_it_for_that() {
+    fn only_validation_jobs_start_on_a_cordoned_node() {
         let mut b = bench(2, Policy::default());
         let now = b.now.unix_ms;
         check(&mut b, "disk", Some(now));
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_that_fails_everywhere_does_not_empty_the_site() {
+    fn automatic_cordons_are_capped() {
         let mut b = bench(10, Policy { auto_cordon_percent: 20, ..Policy::default() });
         let since = b.now.unix_ms;
         for node in (1..=10).map(NodeId) {

@@ -1,10 +1,10 @@
-//! The queue: what waits, in the order in which it is looked at, and how people change the order of their own jobs.
+//! The queue page, and reordering of a user's own jobs.
 
-use super::looks::row;
-use super::visitor::{Refusal, Visitor};
+use super::session::{ApiError, WebSession};
+use super::views::row;
 use crate::actor::View;
 use crate::arrays::selected_to;
-use crate::people::{Act, Caller};
+use crate::auth::{AuditEntry, Caller};
 use crate::select::Selection;
 use crate::waiting::Reasons;
 use firefly_types::{ErrorKind, JobId};
@@ -13,13 +13,13 @@ use serde_json::{Value, json};
 use std::collections::HashSet;
 use tonic::Status;
 
-/// Lines at a time.
-const PAGE: usize = 50;
+/// Rows per page.
+const PAGE_ROWS: usize = 50;
 
-/// What a person moves: a job, or the jobs of an array that wait.
+/// A movable entry: a job, or the waiting jobs of an array.
 type Entry = (JobId, Vec<JobId>);
 
-/// What is to be seen of a line, an array as one, at the place of its first job.
+/// The visible entries of a queue with their positions. An array has the position of its first job.
 fn entries(core: &Core, line: &[JobId], sees: impl Fn(&Job) -> bool) -> Vec<(usize, Entry)> {
     let mut entries: Vec<(usize, Entry)> = Vec::new();
     let mut at = std::collections::HashMap::new();
@@ -40,7 +40,7 @@ fn entries(core: &Core, line: &[JobId], sees: impl Fn(&Job) -> bool) -> Vec<(usi
     entries
 }
 
-/// All lines, and what waits for something else than room. `from`: how many lines of the page are left out.
+/// All queues, and the jobs that wait for something other than resources. `from` is the row offset.
 pub(super) fn all(view: View<'_>, from: usize, caller: &Caller) -> Value {
     let mut reasons = Reasons::few();
     let mut line = |array: JobId, jobs: Vec<JobId>| {
@@ -53,11 +53,11 @@ pub(super) fn all(view: View<'_>, from: usize, caller: &Caller) -> Value {
     };
     let (mut groups, mut queued) = (Vec::new(), HashSet::new());
     for (name, pool) in view.core.overview() {
-        let all = view.core.line(&name, view.now);
+        let all = view.core.queue_order(&name, view.now);
         queued.extend(all.iter().copied());
         let entries = entries(view.core, &all, |job| caller.sees(&job.spec.user));
         let found = entries.len();
-        let shown = entries.into_iter().skip(from).take(PAGE);
+        let shown = entries.into_iter().skip(from).take(PAGE_ROWS);
         let jobs: Vec<Value> =
             shown.filter_map(|(place, (first, jobs))| Some(json!([place, line(first, jobs)?]))).collect();
         if pool.waiting > 0 || !jobs.is_empty() {
@@ -76,22 +76,28 @@ pub(super) fn all(view: View<'_>, from: usize, caller: &Caller) -> Value {
         .filter(waits)
         .filter(|job| seen.insert(job.array.map_or(job.id, |(first, _)| first)));
     let others: Vec<JobId> = others.map(|job| job.array.map_or(job.id, |(first, _)| first)).collect();
-    let shown = others.iter().skip(from).take(PAGE);
+    let shown = others.iter().skip(from).take(PAGE_ROWS);
     let rows: Vec<Value> =
         shown.filter_map(|first| line(*first, view.core.members(*first).map(|j| j.id).collect())).collect();
-    json!({ "groups": groups, "others": rows, "others_found": others.len(), "from": from, "page": PAGE })
+    json!({ "groups": groups, "others": rows, "others_found": others.len(), "from": from, "page": PAGE_ROWS })
 }
 
-/// Puts a job before another one of the same owner, or behind all of them.
-pub(super) async fn place(visitor: &Visitor, wanted: String, before: Option<String>) -> Result<(), Refusal> {
-    let caller = visitor.caller.clone();
+/// Moves a job before another job of the same owner, or behind all of them.
+pub(super) async fn place(
+    session: &WebSession,
+    wanted: String,
+    before: Option<String>,
+) -> Result<(), ApiError> {
+    let caller = session.caller.clone();
     let (events, act) =
-        visitor.site.actor.query(move |view| moved(view, &wanted, before.as_deref(), &caller)).await??;
+        session.site.actor.query(move |view| moved(view, &wanted, before.as_deref(), &caller)).await??;
     if events.is_empty() {
         return Ok(());
     }
-    match visitor.site.actor.event(Event::Each(events), Some(act)).await? {
-        Answer::Refused(refusal) => Err(Refusal(crate::convert::status(refusal.kind(), refusal.to_string()))),
+    match session.site.actor.event(Event::Each(events), Some(act)).await? {
+        Answer::Refused(refusal) => {
+            Err(ApiError(crate::convert::status(refusal.kind(), refusal.to_string())))
+        }
         _ => Ok(()),
     }
 }
@@ -101,7 +107,7 @@ fn moved(
     wanted: &str,
     before: Option<&str>,
     caller: &Caller,
-) -> Result<(Vec<Event>, Act), Status> {
+) -> Result<(Vec<Event>, AuditEntry), Status> {
     let core = view.core;
     let first = |wanted: &str| -> Result<JobId, Status> {
         Ok(match Selection::find(core, wanted, caller)? {
@@ -112,13 +118,13 @@ fn moved(
     let not_now = |what: &str| crate::convert::status(ErrorKind::Unsupported, what);
     let moves = first(wanted)?;
     let before = before.map(first).transpose()?;
-    // The first of an array may have ended.
+    // The first job of an array may have ended.
     let job = core.members(moves).find(|job| job.state == JobState::Pending);
     let job = job.ok_or_else(|| not_now("cannot move the job: it is no longer pending"))?;
     let (user, priority) = (job.spec.user.clone(), job.priority);
-    let mates = |other: &Job| other.spec.user == user && other.priority == priority;
-    let all = core.line(&job.spec.group, view.now);
-    let line: Vec<Entry> = entries(core, &all, mates).into_iter().map(|(_, entry)| entry).collect();
+    let is_peer = |other: &Job| other.spec.user == user && other.priority == priority;
+    let all = core.queue_order(&job.spec.group, view.now);
+    let line: Vec<Entry> = entries(core, &all, is_peer).into_iter().map(|(_, entry)| entry).collect();
     let rank =
         |(_, jobs): &Entry| jobs.first().and_then(|id| core.job(*id)).map_or(0, |job| job.spec.user_rank);
     let ranks: Vec<(JobId, i32)> = line.iter().map(|entry| (entry.0, rank(entry))).collect();
@@ -131,11 +137,12 @@ fn moved(
         jobs.iter().map(|job| Event::SetUserRank { job: *job, rank: *rank })
     });
     let detail = before.map_or("behind the others".to_owned(), |id| format!("before {id}"));
-    let act = Act { owner: user.clone(), ..caller.act("place among own jobs", moves, detail) };
+    let act = AuditEntry { owner: user.clone(), ..caller.act("place among own jobs", moves, detail) };
     Ok((events.collect(), act))
 }
 
-/// The ranks that must change so that `moves` comes right before `before`, or last. `None`: one of them is not in the line.
+/// The user ranks that must change to put `moves` directly before `before`, or last. `None` if
+/// either is not in the queue.
 fn ranked(line: &[(JobId, i32)], moves: JobId, before: Option<JobId>) -> Option<Vec<(JobId, i32)>> {
     let own = *line.iter().find(|(id, _)| *id == moves)?;
     let mut order: Vec<(JobId, i32)> = line.iter().copied().filter(|(id, _)| *id != moves).collect();
@@ -145,19 +152,19 @@ fn ranked(line: &[(JobId, i32)], moves: JobId, before: Option<JobId>) -> Option<
         None => order.len(),
     };
     order.insert(at, own);
-    // Those before it stay as they are.
-    let mut least = at.checked_sub(1).map_or(i32::MIN, |last| order[last].1.saturating_add(1));
+    // Earlier entries keep their ranks.
+    let mut min_rank = at.checked_sub(1).map_or(i32::MIN, |last| order[last].1.saturating_add(1));
     let mut changed = Vec::new();
     for (i, (id, rank)) in order.into_iter().enumerate().skip(at) {
-        // The one that moves goes right before the next, if there is room.
+        // The moved job takes the rank just below the next one, if that is free.
         let wanted = match line.iter().find(|(id, _)| Some(*id) == before) {
-            Some((_, next)) if i == at => next.saturating_sub(1).max(least),
-            _ => rank.max(least),
+            Some((_, next)) if i == at => next.saturating_sub(1).max(min_rank),
+            _ => rank.max(min_rank),
         };
         if wanted != rank {
             changed.push((id, wanted));
         }
-        least = wanted.saturating_add(1);
+        min_rank = wanted.saturating_add(1);
     }
     Some(changed)
 }
@@ -178,7 +185,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_job_comes_where_it_was_put_and_the_others_keep_their_order(
+        fn a_moved_job_lands_in_place_and_others_keep_their_order(
             ranks in prop::collection::vec(-3..4i32, 1..9), moves in 0..9usize, before in 0..10usize,
         ) {
             let mut line: Vec<(JobId, i32)> = (1..).map(JobId).zip(ranks).collect();

@@ -1,4 +1,5 @@
-//! The tokens of persons, and what becomes of them. Pure: time, randomness and keys come from outside.
+//! User tokens and their life cycle. This module does no I/O: the caller supplies the time and the
+//! keys.
 
 use super::Role;
 use firefly_control::USER_TOKEN_PREFIX;
@@ -9,54 +10,54 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Most tokens that are kept, log-ins included: all of them are looked at for each change.
-const MOST_TOKENS: usize = 20_000;
-/// Log-ins that one person has at a time; the oldest ends for one more.
-const MOST_LOGINS: usize = 20;
-/// Longest life of a token: nobody remembers it for longer.
-const LONGEST: Duration = Duration::from_secs(10 * 366 * 86_400);
-/// A log-in to the page ends after this time.
-const LOGIN: Duration = Duration::from_secs(7 * 86_400);
-/// So long is a link good that logs somebody in.
-pub(super) const ENTRY: Duration = Duration::from_secs(300);
-/// For so long it is told what has become of a person's token.
-const REMEMBERED: Duration = Duration::from_secs(90 * 86_400);
+/// Maximum number of tokens, including web sessions. Every change scans all of them.
+const MAX_TOKENS: usize = 20_000;
+/// Maximum concurrent web sessions per user. A new one ends the oldest.
+const MAX_SESSIONS: usize = 20;
+/// The maximum lifetime of a token.
+const MAX_LIFETIME: Duration = Duration::from_secs(10 * 366 * 86_400);
+/// The lifetime of a web session.
+const SESSION_LIFETIME: Duration = Duration::from_secs(7 * 86_400);
+/// The lifetime of a login link.
+pub(super) const LOGIN_LINK_LIFETIME: Duration = Duration::from_secs(300);
+/// How long an expired or revoked user token stays listed.
+const RETENTION: Duration = Duration::from_secs(90 * 86_400);
 
-/// What a token is for.
+/// The purpose of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Kind {
-    /// A person keeps it and shows it.
+    /// A long-lived user token.
     Person,
-    /// A link to the page, good for one log-in.
+    /// A one-time login link for the web UI.
     Entry,
-    /// A browser has it.
+    /// A web session cookie.
     Login,
 }
 
-/// A token as it is kept.
+/// A stored token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Token {
     pub(crate) id: u32,
     pub(crate) kind: Kind,
-    /// Whose jobs it submits and sees.
+    /// The user that it acts as.
     pub(crate) user: String,
     pub(crate) role: Role,
-    /// User and group id of the user's processes on the nodes; without them it submits no jobs.
+    /// The uid and gid of the user's processes. Without them, the token cannot submit jobs.
     pub(crate) runs_as: Option<(u32, u32)>,
     /// See [`hash_of`].
     pub(crate) hash: String,
     pub(crate) made_unix_ms: u64,
     pub(crate) made_by: String,
     pub(crate) expires_unix_ms: u64,
-    /// 0: it was not.
+    /// 0 if it has not been revoked.
     pub(crate) revoked_unix_ms: u64,
-    /// The person's token that has opened it; 0: the cluster's secret, or nothing.
+    /// The id of the user token that created it. 0 means the cluster secret, or none.
     pub(crate) opened_by: u32,
 }
 
 impl Token {
-    /// When it ended, or will.
+    /// The time of its expiry or revocation.
     fn ends(&self) -> u64 {
         if self.revoked_unix_ms > 0 {
             self.revoked_unix_ms.min(self.expires_unix_ms)
@@ -84,18 +85,18 @@ impl Token {
     }
 }
 
-/// A new token: the text that proves it.
+/// Generates the secret text of a new token.
 pub(crate) fn fresh() -> String {
     format!("{USER_TOKEN_PREFIX}{}", ClusterSecret::generate().to_hex())
 }
 
-/// What is kept of a token. Keyed by the cluster's secret, so that a copy of the cluster, which has another one, does not
-/// let in whom the original does.
+/// The stored hash of a token. It is keyed by the cluster secret, so a copy of the cluster with
+/// another secret rejects the original's tokens.
 pub(crate) fn hash_of(secret: &ClusterSecret, token: &str) -> String {
     ClusterSecret::from_bytes(secret.prove(&[b"firefly person v1", token.as_bytes()])).to_hex()
 }
 
-/// What a new token shall be.
+/// The properties of a new token.
 #[derive(Clone, Debug)]
 pub(crate) struct New {
     pub(crate) kind: Kind,
@@ -108,37 +109,37 @@ pub(crate) struct New {
     pub(crate) opened_by: u32,
 }
 
-/// What somebody wants of the tokens.
+/// A request to change the tokens.
 #[derive(Clone, Debug)]
-pub(crate) enum Wish {
+pub(crate) enum TokenRequest {
     Create(New),
     Revoke(u32),
-    /// A browser shows a person's token or an entry, and gets a log-in with this hash.
+    /// Exchanges a user token or a login link for a web session with this hash.
     LogIn {
-        shown: String,
+        presented: String,
         hash: String,
     },
 }
 
-/// Why not.
+/// The reason why a token or a request was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Refused(pub(crate) ErrorKind, pub(crate) String);
 
-/// A token as it is now, or that it is gone.
+/// A token's new state, or `None` if it was deleted.
 pub(crate) type Change = (u32, Option<Arc<Token>>);
 
 /// All tokens.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct People {
+pub(crate) struct Tokens {
     tokens: BTreeMap<u32, Arc<Token>>,
     by_hash: HashMap<String, u32>,
 }
 
-impl People {
+impl Tokens {
     pub(crate) fn of(tokens: Vec<Token>) -> Self {
-        let mut people = Self::default();
-        tokens.into_iter().for_each(|token| people.put(Arc::new(token)));
-        people
+        let mut table = Self::default();
+        tokens.into_iter().for_each(|token| table.put(Arc::new(token)));
+        table
     }
 
     pub(crate) fn tokens(&self) -> impl Iterator<Item = &Arc<Token>> {
@@ -150,7 +151,7 @@ impl People {
         self.tokens.insert(token.id, token);
     }
 
-    /// The token with this hash, if it lets somebody in now.
+    /// The token with this hash, if it is currently valid.
     pub(crate) fn find(&self, hash: &str, unix_ms: u64) -> Result<Arc<Token>, Refused> {
         let why = |why: &str| Refused(ErrorKind::Unauthenticated, why.to_owned());
         let known = self.by_hash.get(hash).and_then(|id| self.tokens.get(id));
@@ -162,12 +163,16 @@ impl People {
         }
     }
 
-    /// Does what is wanted; returns the token that it was about, and all that changed.
-    pub(crate) fn step(&mut self, wish: Wish, unix_ms: u64) -> Result<(Arc<Token>, Vec<Change>), Refused> {
+    /// Applies a request. Returns the token concerned, and all changes.
+    pub(crate) fn step(
+        &mut self,
+        request: TokenRequest,
+        unix_ms: u64,
+    ) -> Result<(Arc<Token>, Vec<Change>), Refused> {
         let mut changes = self.forget(unix_ms);
-        let token = match wish {
-            Wish::Create(new) => self.create(new, unix_ms, &mut changes)?,
-            Wish::Revoke(id) => {
+        let token = match request {
+            TokenRequest::Create(new) => self.create(new, unix_ms, &mut changes)?,
+            TokenRequest::Revoke(id) => {
                 let gone =
                     || Refused(ErrorKind::NotFound, format!("no token {id}: `ff token ls` lists them"));
                 let token = self.tokens.get(&id).cloned().ok_or_else(gone)?;
@@ -177,13 +182,13 @@ impl People {
                 }
                 self.tokens.get(&id).cloned().unwrap_or(token)
             }
-            Wish::LogIn { shown, hash } => {
-                let shown = self.find(&shown, unix_ms)?;
-                let opened_by = match shown.kind {
-                    Kind::Person => shown.id,
+            TokenRequest::LogIn { presented, hash } => {
+                let presented = self.find(&presented, unix_ms)?;
+                let opened_by = match presented.kind {
+                    Kind::Person => presented.id,
                     Kind::Entry => {
-                        self.end(shown.id, unix_ms, &mut changes);
-                        shown.opened_by
+                        self.end(presented.id, unix_ms, &mut changes);
+                        presented.opened_by
                     }
                     Kind::Login => {
                         return Err(Refused(
@@ -192,11 +197,11 @@ impl People {
                         ));
                     }
                 };
-                // It goes no further than what opened it.
+                // A session never outlives its parent token.
                 let parent = self.tokens.get(&opened_by).map_or(u64::MAX, |parent| parent.expires_unix_ms);
-                let lasts = LOGIN.min(Duration::from_millis(parent.saturating_sub(unix_ms)));
-                let (user, role, runs_as) = (shown.user.clone(), shown.role, shown.runs_as);
-                let made_by = shown.made_by.clone();
+                let lasts = SESSION_LIFETIME.min(Duration::from_millis(parent.saturating_sub(unix_ms)));
+                let (user, role, runs_as) = (presented.user.clone(), presented.role, presented.runs_as);
+                let made_by = presented.made_by.clone();
                 let new = New { kind: Kind::Login, user, role, runs_as, hash, made_by, lasts, opened_by };
                 self.create(new, unix_ms, &mut changes)?
             }
@@ -214,7 +219,7 @@ impl People {
         {
             return wrong(format!("{user:?} is not a valid user name"));
         }
-        if lasts.is_zero() || lasts > LONGEST {
+        if lasts.is_zero() || lasts > MAX_LIFETIME {
             return wrong("a token's lifetime must be more than zero and at most ten years".into());
         }
         if kind != Kind::Person {
@@ -222,13 +227,13 @@ impl People {
                 t.kind == kind && t.opened_by == opened_by && t.user == user && t.is_alive(unix_ms)
             };
             let own: Vec<u32> = self.tokens.values().filter(own).map(|t| t.id).collect();
-            for id in own.iter().take((own.len() + 1).saturating_sub(MOST_LOGINS)) {
+            for id in own.iter().take((own.len() + 1).saturating_sub(MAX_SESSIONS)) {
                 self.end(*id, unix_ms, changes);
             }
         }
-        if self.tokens.len() >= MOST_TOKENS {
+        if self.tokens.len() >= MAX_TOKENS {
             let what = format!(
-                "cannot create a token: the limit of {MOST_TOKENS} is reached; revoke some \
+                "cannot create a token: the limit of {MAX_TOKENS} is reached; revoke some \
                  first"
             );
             return Err(Refused(ErrorKind::TooLarge, what));
@@ -258,11 +263,11 @@ impl People {
         changes.push((id, Some(ended)));
     }
 
-    /// Drops what ended long ago. The newest stays in any case: its number must not be given again.
+    /// Deletes tokens that ended long ago. The newest is always kept, so that its id is not reused.
     fn forget(&mut self, unix_ms: u64) -> Vec<Change> {
         let newest = self.tokens.keys().next_back().copied();
         let is_old = |t: &Token| {
-            let kept = if t.kind == Kind::Person { REMEMBERED } else { Duration::ZERO };
+            let kept = if t.kind == Kind::Person { RETENTION } else { Duration::ZERO };
             t.ends().saturating_add(u64::try_from(kept.as_millis()).unwrap_or(u64::MAX)) <= unix_ms
         };
         let old: Vec<u32> =
@@ -282,8 +287,8 @@ mod tests {
 
     const DAY: u64 = 86_400_000;
 
-    fn new(user: &str, hash: &str, days: u64) -> Wish {
-        Wish::Create(New {
+    fn new(user: &str, hash: &str, days: u64) -> TokenRequest {
+        TokenRequest::Create(New {
             kind: Kind::Person,
             user: user.into(),
             role: Role::User,
@@ -295,52 +300,57 @@ mod tests {
         })
     }
 
-    fn why(people: &People, hash: &str, at: u64) -> String {
-        people.find(hash, at).map_or_else(|r| r.1, |t| t.user.clone())
+    fn why(table: &Tokens, hash: &str, at: u64) -> String {
+        table.find(hash, at).map_or_else(|r| r.1, |t| t.user.clone())
     }
 
-    /// What the journal would hold.
-    fn kept(store: &mut BTreeMap<u32, Token>, changes: Vec<Change>) -> People {
+    /// The tokens as restored from the journal.
+    fn kept(store: &mut BTreeMap<u32, Token>, changes: Vec<Change>) -> Tokens {
         for (id, token) in changes {
             match token {
                 Some(token) => store.insert(id, (*token).clone()),
                 None => store.remove(&id),
             };
         }
-        People::of(store.values().cloned().collect())
+        Tokens::of(store.values().cloned().collect())
     }
 
     #[test]
-    fn tokens_end_by_time_and_at_once_and_take_log_ins_with_them() {
-        let (mut people, mut store) = (People::default(), BTreeMap::new());
-        let mut step = |wish, at| {
-            // Of what is refused nothing stays.
-            let (token, changes) = people.clone().step(wish, at)?;
-            // A restart after each: nothing counts that is not kept.
-            people = kept(&mut store, changes);
-            Ok::<_, Refused>((token.id, people.clone()))
+    fn expiry_and_revocation_also_end_sessions() {
+        let (mut table, mut store) = (Tokens::default(), BTreeMap::new());
+        let mut step = |request, at| {
+            // A rejected request changes nothing.
+            let (token, changes) = table.clone().step(request, at)?;
+            // Restart after each step, so that only stored state counts.
+            table = kept(&mut store, changes);
+            Ok::<_, Refused>((token.id, table.clone()))
         };
-        let log_in = |shown: &str, hash: &str| Wish::LogIn { shown: shown.into(), hash: hash.into() };
+        let log_in = |presented: &str, hash: &str| TokenRequest::LogIn {
+            presented: presented.into(),
+            hash: hash.into(),
+        };
         step(new("ann", "a", 3), 0).unwrap();
-        let (bob, people) = step(new("bob", "b", 30), 0).unwrap();
-        assert_eq!((why(&people, "a", DAY), why(&people, "b", DAY)), ("ann".into(), "bob".into()));
-        assert!(why(&people, "c", DAY).contains("invalid"));
-        assert!(why(&people, "a", 3 * DAY).contains("expired"));
-        // Log-ins end with what opened them, and open nothing themselves.
-        let (_, people) = step(log_in("a", "browser"), DAY).unwrap();
-        assert_eq!(people.find("browser", DAY).unwrap().expires_unix_ms, 3 * DAY);
+        let (bob, table) = step(new("bob", "b", 30), 0).unwrap();
+        assert_eq!((why(&table, "a", DAY), why(&table, "b", DAY)), ("ann".into(), "bob".into()));
+        assert!(why(&table, "c", DAY).contains("invalid"));
+        assert!(why(&table, "a", 3 * DAY).contains("expired"));
+        // A session ends with its parent token, and cannot open another session.
+        let (_, table) = step(log_in("a", "browser"), DAY).unwrap();
+        assert_eq!(table.find("browser", DAY).unwrap().expires_unix_ms, 3 * DAY);
         assert_eq!(step(log_in("browser", "x"), DAY).unwrap_err().0, ErrorKind::Unauthenticated);
-        let (login, people) = step(log_in("b", "browser 2"), DAY).unwrap();
-        assert_eq!(people.find("browser 2", 8 * DAY - 1).unwrap().runs_as, Some((7, 8)));
-        assert!(people.find("browser 2", 8 * DAY).is_err(), "a week at most");
-        let (_, people) = step(Wish::Revoke(bob), 2 * DAY).unwrap();
+        let (login, table) = step(log_in("b", "browser 2"), DAY).unwrap();
+        assert_eq!(table.find("browser 2", 8 * DAY - 1).unwrap().runs_as, Some((7, 8)));
+        assert!(table.find("browser 2", 8 * DAY).is_err(), "a week at most");
+        let (_, table) = step(TokenRequest::Revoke(bob), 2 * DAY).unwrap();
         assert!(
-            why(&people, "b", 2 * DAY).contains("revoked")
-                && why(&people, "browser 2", 2 * DAY).contains("revoked")
+            why(&table, "b", 2 * DAY).contains("revoked")
+                && why(&table, "browser 2", 2 * DAY).contains("revoked")
         );
-        // An entry opens one log-in, within minutes.
+        // A login link works once, and only for a few minutes.
         let entry = |hash: &str| match new("root", hash, 1) {
-            Wish::Create(new) => Wish::Create(New { kind: Kind::Entry, lasts: ENTRY, ..new }),
+            TokenRequest::Create(new) => {
+                TokenRequest::Create(New { kind: Kind::Entry, lasts: LOGIN_LINK_LIFETIME, ..new })
+            }
             other => other,
         };
         step(entry("e"), 2 * DAY).unwrap();
@@ -348,35 +358,35 @@ mod tests {
         assert!(step(log_in("e", "browser 4"), 2 * DAY).is_err());
         step(entry("late"), 2 * DAY).unwrap();
         assert!(step(log_in("late", "browser 5"), 2 * DAY + 300_000).is_err());
-        // What is forgotten leaves its number behind.
-        let (last, people) = step(new("eve", "v", 1), 400 * DAY).unwrap();
-        assert!(last > login && people.tokens().count() <= 2, "{people:?}");
+        // The ids of deleted tokens are not reused.
+        let (last, table) = step(new("eve", "v", 1), 400 * DAY).unwrap();
+        assert!(last > login && table.tokens().count() <= 2, "{table:?}");
     }
 
     #[test]
-    fn nobody_fills_the_table_by_logging_in() {
-        let mut people = People::default();
-        people.step(new("ann", "a", 300), 0).unwrap();
-        for i in 0..3 * MOST_LOGINS as u64 {
-            people.step(Wish::LogIn { shown: "a".into(), hash: format!("{i}") }, i).unwrap();
+    fn sessions_per_user_are_capped() {
+        let mut table = Tokens::default();
+        table.step(new("ann", "a", 300), 0).unwrap();
+        for i in 0..3 * MAX_SESSIONS as u64 {
+            table.step(TokenRequest::LogIn { presented: "a".into(), hash: format!("{i}") }, i).unwrap();
         }
-        let alive = people.tokens().filter(|t| t.is_alive(99)).count();
-        assert_eq!(alive, 1 + MOST_LOGINS);
-        assert!(people.tokens().count() <= alive + 2 && people.find("0", 99).is_err());
+        let alive = table.tokens().filter(|t| t.is_alive(99)).count();
+        assert_eq!(alive, 1 + MAX_SESSIONS);
+        assert!(table.tokens().count() <= alive + 2 && table.find("0", 99).is_err());
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
-        let mut people = People::default();
+    fn invalid_requests_are_rejected() {
+        let mut table = Tokens::default();
         for (user, days) in [("", 1), ("*", 1), ("a b", 1), ("a\nb", 1), ("ann", 0), ("ann", 4_000)] {
-            let refused = people.step(new(user, "h", days), 0).unwrap_err();
+            let refused = table.step(new(user, "h", days), 0).unwrap_err();
             assert_eq!(refused.0, ErrorKind::InvalidArgument, "{user:?} {days}");
         }
-        assert_eq!(people.step(Wish::Revoke(7), 0).unwrap_err().0, ErrorKind::NotFound);
+        assert_eq!(table.step(TokenRequest::Revoke(7), 0).unwrap_err().0, ErrorKind::NotFound);
     }
 
     #[test]
-    fn a_copy_of_the_cluster_lets_nobody_in() {
+    fn hashes_depend_on_the_cluster_secret() {
         let token = fresh();
         let hash = |of: u8| hash_of(&ClusterSecret::from_bytes([of; 32]), &token);
         assert!(

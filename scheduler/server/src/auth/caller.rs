@@ -1,32 +1,32 @@
-//! Who asks.
+//! The identity and permissions of a request's sender.
 
-use super::tokens::ENTRY;
-use super::{Act, Kind, New, Role, Token, Wish};
+use super::tokens::LOGIN_LINK_LIFETIME;
+use super::{AuditEntry, Kind, New, Role, Token, TokenRequest};
 use crate::convert::status;
 use firefly_types::ErrorKind;
 use scheduler_core::{Core, Job};
 use std::sync::Arc;
 use tonic::{Request, Status};
 
-/// Somebody whom the gate let in.
+/// An authenticated client.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
-    /// As the token says; of a member, as it says itself.
+    /// The token's user, or the name that a cluster member gave.
     pub(crate) user: String,
-    /// `None`: a member, who may do everything.
+    /// `None` for a cluster member, which has all permissions.
     pub(crate) token: Option<Arc<Token>>,
-    /// Address of the machine that asks.
+    /// The client's IP address.
     pub(crate) from: String,
 }
 
 impl Caller {
-    /// Who sent a request. One that did not come through the gate is refused.
+    /// The sender of a request. Fails if the request bypassed authentication.
     pub(crate) fn of<T>(request: &Request<T>) -> Result<Self, Status> {
         let caller = request.extensions().get::<Self>().cloned();
         caller.ok_or_else(|| status(ErrorKind::Unauthenticated, "the request is not authenticated"))
     }
 
-    /// Of a person.
+    /// The token's role. `None` for a cluster member.
     pub(crate) fn role(&self) -> Option<Role> {
         self.token.as_ref().map(|token| token.role)
     }
@@ -36,13 +36,14 @@ impl Caller {
         self.role() == Some(Role::User)
     }
 
-    /// Whether jobs of this user are its business.
+    /// Whether it may access the jobs of `owner`.
     pub(crate) fn sees(&self, owner: &str) -> bool {
         !self.only_own() || owner == self.user
     }
 
-    /// Whether it may know of an act: a user of what they did, and of what others did to their jobs.
-    pub(crate) fn sees_act(&self, act: &Act) -> bool {
+    /// Whether it may read an audit entry. A user sees their own actions, and actions on their
+    /// jobs.
+    pub(crate) fn sees_act(&self, act: &AuditEntry) -> bool {
         match self.role() {
             Some(Role::User) => act.owner == self.user || (act.user == self.user && act.token > 0),
             Some(Role::Operator) => !act.to.starts_with("token") || act.user == self.user,
@@ -50,7 +51,7 @@ impl Caller {
         }
     }
 
-    /// Refuses other people's jobs.
+    /// Rejects access to another user's job.
     pub(crate) fn check(&self, job: &Job) -> Result<(), Status> {
         if self.sees(&job.spec.user) {
             return Ok(());
@@ -59,31 +60,31 @@ impl Caller {
         Err(status(ErrorKind::PermissionDenied, what))
     }
 
-    /// The jobs that it sees, oldest first.
+    /// The visible jobs, oldest first.
     pub(crate) fn jobs<'a>(&self, core: &'a Core) -> Box<dyn DoubleEndedIterator<Item = &'a Job> + 'a> {
         if self.only_own() { Box::new(core.jobs_of(&self.user)) } else { Box::new(core.jobs()) }
     }
 
-    /// The newest job of that name that it sees.
+    /// The newest visible job with this name.
     pub(crate) fn job_named<'a>(&self, core: &'a Core, name: &str) -> Option<&'a Job> {
         self.jobs(core).rev().find(|job| job.spec.name == name)
     }
 
-    /// The person's token that proves who it is, also of who has logged in with it; 0: the cluster's secret does.
+    /// The id of the user token behind this request or its web session. 0 means the cluster secret.
     fn proof(&self) -> u32 {
         self.token.as_ref().map_or(0, |token| if token.opened_by > 0 { token.opened_by } else { token.id })
     }
 
-    /// Something that it does.
-    pub(crate) fn act(&self, did: &str, to: impl ToString, detail: impl ToString) -> Act {
-        Act {
+    /// An audit entry for an action by this caller.
+    pub(crate) fn act(&self, did: &str, to: impl ToString, detail: impl ToString) -> AuditEntry {
+        AuditEntry {
             user: self.user.clone(),
             token: self.proof(),
             from: self.from.clone(),
             did: did.into(),
             to: to.to_string(),
             detail: detail.to_string(),
-            ..Act::default()
+            ..AuditEntry::default()
         }
     }
 
@@ -96,29 +97,29 @@ impl Caller {
         }
     }
 
-    /// A way for it into the page. A member is an administrator there, as everywhere.
-    pub(crate) fn entry(&self, hash: String) -> Wish {
+    /// A request for a one-time login link. A cluster member gets the admin role.
+    pub(crate) fn entry(&self, hash: String) -> TokenRequest {
         let name = if self.user.is_empty() { "member" } else { &self.user };
         let token = self.token.as_deref();
-        Wish::Create(New {
+        TokenRequest::Create(New {
             kind: Kind::Entry,
             user: name.to_owned(),
             role: token.map_or(Role::Admin, |t| t.role),
             runs_as: token.and_then(|t| t.runs_as),
             hash,
             made_by: name.to_owned(),
-            lasts: ENTRY,
+            lasts: LOGIN_LINK_LIFETIME,
             opened_by: self.proof(),
         })
     }
 
-    /// A member on its own behalf.
+    /// A cluster member without a user name.
     #[cfg(test)]
     pub(crate) fn member() -> Self {
         Self { user: String::new(), token: None, from: String::new() }
     }
 
-    /// A person, for tests.
+    /// A user with a token, for tests.
     #[cfg(test)]
     pub(crate) fn person(user: &str, role: Role) -> Self {
         let token = Token {

@@ -1,7 +1,7 @@
-//! What the ranks of a job did, as the page draws it: one lane for each kind of event, no finer than a screen shows.
+//! Job traces for the web UI, with one track per kind of event, downsampled to screen resolution.
 
 use super::routes::Query;
-use super::visitor::{Refusal, Visitor};
+use super::session::{ApiError, WebSession};
 use crate::service::Service;
 use firefly_proto::scheduler as wire;
 use firefly_proto::scheduler::scheduler_server::Scheduler;
@@ -12,31 +12,31 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio_stream::StreamExt;
 
-/// Parts into which the time that is shown is divided.
-const PARTS: u64 = 500;
-/// Ranks that are shown; `ff job trace` has others.
-const RANKS: u32 = 8;
+/// The number of buckets in the visible time range.
+const BUCKETS: u64 = 500;
+/// The number of ranks shown. `ff job trace` shows the others.
+const MAX_RANKS: u32 = 8;
 
-/// What happened between two moments, in milliseconds since 1970.
-pub(super) async fn answer(visitor: &Visitor, job: String, query: &Query) -> Result<Value, Refusal> {
+/// The trace between `from` and `until`, in Unix milliseconds.
+pub(super) async fn answer(session: &WebSession, job: String, query: &Query) -> Result<Value, ApiError> {
     let (from, until) = (query.number("from").unwrap_or(0u64), query.number("until").unwrap_or(0u64));
     let ns = |ms: u64| ms.saturating_mul(1_000_000);
     let window = (ns(from), ns(until.max(from.saturating_add(1))));
-    let request = visitor.ask("Trace", wire::TraceRequest { job, ranks: Vec::new() })?;
-    let service: &Arc<Service> = &visitor.site.service;
+    let request = session.ask("Trace", wire::TraceRequest { job, ranks: Vec::new() })?;
+    let service: &Arc<Service> = &session.site.service;
     let mut answers = service.trace(request).await?.into_inner();
     let mut ranks: BTreeMap<u32, Rank> = BTreeMap::new();
-    while let Some(told) = answers.next().await {
-        let told = told?;
-        if told.rank < RANKS {
-            ranks.entry(told.rank).or_default().take(told);
+    while let Some(trace) = answers.next().await {
+        let trace = trace?;
+        if trace.rank < MAX_RANKS {
+            ranks.entry(trace.rank).or_default().take(trace);
         }
     }
-    let ranks: Vec<Value> = ranks.into_iter().map(|(number, rank)| rank.shown(number, window)).collect();
-    Ok(json!({ "parts": PARTS, "ranks": ranks }))
+    let ranks: Vec<Value> = ranks.into_iter().map(|(number, rank)| rank.into_json(number, window)).collect();
+    Ok(json!({ "parts": BUCKETS, "ranks": ranks }))
 }
 
-/// What a rank did in all attempts and processes.
+/// A rank's events from all attempts and processes.
 #[derive(Default)]
 struct Rank {
     nodes: BTreeSet<u32>,
@@ -45,15 +45,15 @@ struct Rank {
 }
 
 impl Rank {
-    fn take(&mut self, told: wire::RankTrace) {
-        self.nodes.insert(told.node_id);
-        self.missing.extend(Some(told.missing).filter(|missing| !missing.is_empty()));
-        for lane in told.lanes {
+    fn take(&mut self, trace: wire::RankTrace) {
+        self.nodes.insert(trace.node_id);
+        self.missing.extend(Some(trace.missing).filter(|missing| !missing.is_empty()));
+        for lane in trace.lanes {
             self.lanes.entry(lane.name).or_default().extend(lane.events);
         }
     }
 
-    fn shown(self, number: u32, window: (u64, u64)) -> Value {
+    fn into_json(self, number: u32, window: (u64, u64)) -> Value {
         let bar = |b: Bar| json!([b.from, b.until - b.from, b.name, b.events, b.ns / 1_000, b.bytes]);
         let (curves, lanes): (Vec<_>, Vec<_>) =
             self.lanes.into_iter().partition(|(name, _)| name.starts_with(VALUE));
@@ -76,12 +76,12 @@ impl Rank {
     }
 }
 
-/// Where a curve goes: part of the window and value, the mean of all that fall there. `null` is what is no number any more.
+/// The points of a curve: each bucket with the mean of its values. `None` if that is not finite.
 fn points(events: &[wire::TraceEvent], (from, until): (u64, u64)) -> Vec<(u64, Option<f64>)> {
     let length = u128::from(until.saturating_sub(from).max(1));
     let mut parts: BTreeMap<u64, (f64, f64)> = BTreeMap::new();
     for event in events.iter().filter(|event| (from..until).contains(&event.begin_unix_ns)) {
-        let part = u128::from(event.begin_unix_ns - from) * u128::from(PARTS) / length;
+        let part = u128::from(event.begin_unix_ns - from) * u128::from(BUCKETS) / length;
         let (sum, count) = parts.entry(u64::try_from(part).unwrap_or(0)).or_default();
         (*sum, *count) = (*sum + f64::from_bits(event.bytes), *count + 1.0);
     }
@@ -89,16 +89,16 @@ fn points(events: &[wire::TraceEvent], (from, until): (u64, u64)) -> Vec<(u64, O
     parts.into_iter().map(|(part, all)| (part, mean(all))).collect()
 }
 
-/// Events that touch each other on the screen.
+/// Events that overlap on the screen, merged into one.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Bar {
-    /// Parts of the window.
+    /// In buckets.
     from: u64,
     until: u64,
-    /// Of the longest.
+    /// The name of the longest event.
     name: String,
     events: u64,
-    /// That they took in all.
+    /// The total duration.
     ns: u64,
     bytes: u64,
     longest: u64,
@@ -106,13 +106,13 @@ struct Bar {
 
 fn bars(events: &[wire::TraceEvent], (from, until): (u64, u64)) -> Vec<Bar> {
     let length = u128::from(until.saturating_sub(from).max(1));
-    let part = |at: u64| u128::from(at.clamp(from, until) - from) * u128::from(PARTS);
+    let part = |at: u64| u128::from(at.clamp(from, until) - from) * u128::from(BUCKETS);
     let end = |event: &wire::TraceEvent| event.begin_unix_ns.saturating_add(event.duration_ns);
     let mut events: Vec<_> = events.iter().filter(|e| e.begin_unix_ns < until && end(e) >= from).collect();
     events.sort_by_key(|event| event.begin_unix_ns);
     let mut bars: Vec<Bar> = Vec::new();
     for event in events {
-        let begins = u64::try_from(part(event.begin_unix_ns) / length).unwrap_or(0).min(PARTS - 1);
+        let begins = u64::try_from(part(event.begin_unix_ns) / length).unwrap_or(0).min(BUCKETS - 1);
         let ends = u64::try_from(part(end(event)) / length).unwrap_or(0).max(begins + 1);
         let apart = bars.last().is_none_or(|last| begins >= last.until);
         if apart {
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_curve_is_no_finer_than_the_screen_and_tells_what_is_no_number() {
+    fn curves_are_downsampled_and_nan_becomes_null() {
         let point = |begin_unix_ns, value: f64| wire::TraceEvent {
             begin_unix_ns,
             bytes: value.to_bits(),
@@ -147,14 +147,14 @@ mod tests {
     }
 
     #[test]
-    fn events_that_a_screen_cannot_tell_apart_are_one_bar() {
+    fn overlapping_events_merge_into_one_bar() {
         let event = |name: &str, begin_unix_ns, duration_ns| wire::TraceEvent {
             name: name.into(),
             begin_unix_ns,
             duration_ns,
             bytes: 1,
         };
-        // A part is 10 ns.
+        // A bucket is 10 ns.
         let window = (1_000, 6_000);
         let events = [
             event("before", 0, 999),
@@ -167,7 +167,7 @@ mod tests {
             event("after", 6_000, 1),
         ];
         let bars = bars(&events, window);
-        let told: Vec<_> = bars.iter().map(|b| (b.from, b.until, b.name.as_str(), b.events, b.ns)).collect();
+        let trace: Vec<_> = bars.iter().map(|b| (b.from, b.until, b.name.as_str(), b.events, b.ns)).collect();
         let wanted = [
             (0, 1, "over the edge", 1, 110),
             (20, 21, "a", 2, 6),
@@ -175,6 +175,6 @@ mod tests {
             (200, 201, "none", 1, 0),
             (499, 500, "to the end", 1, 99),
         ];
-        assert_eq!(told, wanted);
+        assert_eq!(trace, wanted);
     }
 }

@@ -1,4 +1,4 @@
-//! What metrics tell of jobs and compute nodes. Nothing here is told apart by job or user.
+//! Metrics of jobs and compute nodes. No metric is labelled by job or user.
 
 use crate::actor::View;
 use crate::convert::{node_state, state_word};
@@ -20,26 +20,26 @@ const LIVE: [JobState; 6] = [
 ];
 const FINAL: [JobState; 3] = [JobState::Succeeded, JobState::Failed, JobState::Stopped];
 
-/// What has happened since the scheduler leads.
+/// Counters since this scheduler became the leader.
 #[derive(Debug)]
 pub(crate) struct Counts {
     waits: Timing,
     ended: [AtomicU64; 3],
-    /// Output of jobs that has come from their nodes.
+    /// Bytes of job output received from nodes.
     pub(crate) output: AtomicU64,
-    /// How far each job is known: records come more than once.
-    known: Mutex<HashMap<JobId, Stand>>,
+    /// The last progress seen of each job, because a job's record is written many times.
+    known: Mutex<HashMap<JobId, Progress>>,
 }
 
-/// How far a job is.
+/// A job's progress.
 #[derive(Clone, Copy, Debug, Default)]
-struct Stand {
+struct Progress {
     attempt: u32,
     waited_ms: u64,
     is_over: bool,
 }
 
-impl Stand {
+impl Progress {
     fn of(job: &Job) -> Self {
         let attempt = job.attempt().map_or(0, |attempt| attempt.epoch.0);
         Self { attempt, waited_ms: job.waited_ms, is_over: job.state.is_final() }
@@ -47,9 +47,9 @@ impl Stand {
 }
 
 impl Counts {
-    /// From the jobs that there are: what they did before has been counted by others.
+    /// Starts from the existing jobs, whose earlier events a previous leader has counted.
     pub(crate) fn new(core: &Core) -> Self {
-        let known = core.jobs().map(|job| (job.id, Stand::of(job))).collect();
+        let known = core.jobs().map(|job| (job.id, Progress::of(job))).collect();
         Self {
             waits: Timing::new(&WAITS),
             ended: Default::default(),
@@ -58,11 +58,11 @@ impl Counts {
         }
     }
 
-    /// Takes note of what the core has decided.
+    /// Updates the counters from a journal record.
     pub(crate) fn note(&self, record: &Record) {
         match record {
             Record::Job(job) => {
-                let now = Stand::of(job);
+                let now = Progress::of(job);
                 let before = lock(&self.known).insert(job.id, now).unwrap_or_default();
                 if now.attempt > before.attempt {
                     let waited = now.waited_ms.saturating_sub(before.waited_ms);
@@ -90,7 +90,7 @@ impl Counts {
     }
 }
 
-/// All that can be seen at a look.
+/// All current metric samples.
 pub(crate) fn samples(view: View<'_>, counts: &Counts) -> Vec<Sample> {
     let mut samples = counts.samples();
     let mut jobs = LIVE.map(|state| (state, 0));
@@ -115,11 +115,11 @@ pub(crate) fn samples(view: View<'_>, counts: &Counts) -> Vec<Sample> {
     for (group, pool) in view.core.overview() {
         let share = &pool.share;
         let uses: [(&str, &Amount); 6] = [
-            ("runs", &share.runs),
-            ("turns", &share.turns),
-            ("kept", &share.kept),
+            ("runs", &share.used),
+            ("turns", &share.in_transition),
+            ("kept", &share.reserved),
             ("free", &share.free),
-            ("aside", &share.aside),
+            ("aside", &share.cordoned),
             ("lost", &share.lost),
         ];
         for (name, amount) in uses {

@@ -1,5 +1,5 @@
-//! How long finished jobs are kept: by age, and so many of each user. What one user submits takes nothing from
-//! another. An array is kept until its last job may go.
+//! Retention of finished jobs, limited by age and by a count per user. One user's jobs never evict
+//! another's. An array is kept until its last job expires.
 
 use crate::event::{Now, Record};
 use crate::job::Job;
@@ -7,22 +7,22 @@ use crate::machine::{Core, Out};
 use firefly_types::JobId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Numbers of jobs that are left out where some may have been given that nobody here knows of.
+/// The number of job ids to skip when unknown ids may have been issued.
 pub const SKIPPED: u64 = 1_000;
 
-/// What has ended, by the time of its end: jobs, and arrays under the id of their first job.
+/// Finished jobs by end time. An array is listed under the id of its first job.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Finished {
     by_end: BTreeSet<(u64, JobId)>,
-    users: BTreeMap<String, OfUser>,
-    /// Users who may have too many.
-    crowded: BTreeSet<String>,
+    users: BTreeMap<String, UserJobs>,
+    /// Users who may be over the limit.
+    to_check: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct OfUser {
+struct UserJobs {
     by_end: BTreeSet<(u64, JobId)>,
-    /// Jobs, those in arrays included.
+    /// The number of jobs, including array members.
     jobs: usize,
 }
 
@@ -32,7 +32,7 @@ impl Finished {
             let theirs = self.users.entry(user.to_owned()).or_default();
             theirs.by_end.insert((ended, id));
             theirs.jobs += jobs;
-            self.crowded.insert(user.to_owned());
+            self.to_check.insert(user.to_owned());
         }
     }
 
@@ -53,7 +53,8 @@ impl Finished {
 }
 
 impl Core {
-    /// A job has ended, or was restored as ended: with the last of its array all of that may go one day.
+    /// Records a job that has ended or was restored as ended. An array becomes removable when its
+    /// last job ends.
     pub(crate) fn note_finished(&mut self, id: JobId) {
         let Some(job) = self.jobs.get(&id) else { return };
         let (user, first) = (job.spec.user.clone(), job.array.map_or(id, |(first, _)| first));
@@ -62,7 +63,7 @@ impl Core {
         }
     }
 
-    /// When the last job of an array (or a job) ended, and how many there are; `None` if one has not.
+    /// The end time and the job count of an array or a single job. `None` if any job is unfinished.
     pub(crate) fn ended(&self, first: JobId) -> Option<(u64, usize)> {
         if self.members(first).rev().any(|j| !j.state.is_final()) {
             return None;
@@ -71,38 +72,38 @@ impl Core {
         Some((ends.max()?, self.members(first).count()))
     }
 
-    /// Looks at every user again: fewer may be kept from now on.
-    pub(crate) fn count_finished_again(&mut self) {
-        self.finished.crowded = self.finished.users.keys().cloned().collect();
+    /// Rechecks every user, because the limit may have been lowered.
+    pub(crate) fn recheck_retention(&mut self) {
+        self.finished.to_check = self.finished.users.keys().cloned().collect();
     }
 
-    /// Whether a job of this number has been submitted, as far as anybody here knows.
+    /// Whether this scheduler knows that `id` has been issued.
     pub fn has_numbered(&self, id: JobId) -> bool {
         id.0 < self.next_job
     }
 
-    /// Leaves numbers out that others remember.
+    /// Skips the job ids that agents remember.
     pub(crate) fn skip_numbers(&mut self, last: JobId, out: &mut Out) {
         if !self.has_numbered(last) {
-            // Nodes that have not come back yet may remember later ones.
+            // Nodes that have not reconnected yet may remember later ids.
             self.numbered = JobId(last.0.saturating_add(SKIPPED));
             self.next_job = self.numbered.0.saturating_add(1);
             out.records.push(Record::Numbered(self.numbered));
         }
     }
 
-    /// Whether there was such a job.
+    /// Whether the job existed and has been removed.
     pub fn is_past(&self, id: JobId) -> bool {
         id.0 > 0 && id.0 < self.next_job && self.members(id).next().is_none()
     }
 
-    /// Removes what need not be kept any more.
+    /// Removes expired jobs.
     pub(crate) fn sweep(&mut self, now: Now, out: &mut Out) {
-        let most = self.policy.max_finished_jobs.max(1);
-        for user in std::mem::take(&mut self.finished.crowded) {
-            // The newest stays, however large.
+        let max_jobs = self.policy.max_finished_jobs.max(1);
+        for user in std::mem::take(&mut self.finished.to_check) {
+            // The newest entry stays, however large it is.
             while let Some(theirs) = self.finished.users.get(&user)
-                && theirs.jobs > most
+                && theirs.jobs > max_jobs
                 && theirs.by_end.len() > 1
                 && let Some(oldest) = theirs.by_end.iter().find(|(_, id)| !self.is_held(*id)).copied()
             {
@@ -118,7 +119,8 @@ impl Core {
         }
     }
 
-    /// Finished, but with ranks whose end is not proven: they still account for their slots.
+    /// Whether a finished job still occupies slots, because some ranks are not confirmed to have
+    /// ended.
     fn is_held(&self, first: JobId) -> bool {
         self.members(first).any(|j| self.active.contains(&j.id))
     }
@@ -130,7 +132,7 @@ impl Core {
             if let Some(job) = self.jobs.remove(id) {
                 self.keys.remove(&job.key);
                 owner.clone_from(&job.spec.user);
-                // In the same transaction.
+                // Usage is recorded in the same transaction as the removal.
                 out.records.extend(self.close_account(*job).into_iter().map(Record::Account));
             }
             out.dirty_jobs.remove(id);
@@ -140,11 +142,11 @@ impl Core {
     }
 }
 
-/// Whether a job and the list of finished ones agree.
+/// Checks that the job's state agrees with the index of finished jobs.
 pub(crate) fn check(core: &Core, job: &Job) -> Result<(), String> {
     let first = job.array.map_or(job.id, |(first, _)| first);
     if first != job.id {
-        // The first of an array stands for all: a look at each for each would take long.
+        // Check each array only once, or the check would be quadratic.
         return Ok(());
     }
     let listed = core.ended(first).is_some_and(|(ended, _)| core.finished.contains(ended, first));
@@ -176,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_a_node_remembers_are_not_given_again() {
+    fn ids_that_a_node_remembers_are_not_reused() {
         let mut b = Bench::with(Policy::default(), &[8]);
         let first = b.submit_spec(spec(1, 1, 0, 0));
         b.step(Event::Remembered { last: first });
@@ -189,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn one_users_sweep_takes_nothing_from_another() {
+    fn retention_is_per_user() {
         let policy = Policy { max_finished_jobs: 3, finished_retention_ms: 60_000, ..Policy::default() };
         let mut b = Bench::with(policy, &[8]);
         done(&mut b, "ann", 0);
@@ -197,18 +199,19 @@ mod tests {
         done(&mut b, "bob", 2);
         b.pass(Duration::from_secs(1), &[1]);
         done(&mut b, "bob", 5);
-        // Bob's first array went for his second, which stays whole however large it is. Ann's job is hers.
+        // Bob's second array evicts his first and is kept despite its size. Ann's job is
+        // unaffected.
         assert_eq!(kept(&b), [1, 4, 5, 6, 7, 8]);
         assert!(b.core.is_past(JobId(2)) && !b.core.is_past(JobId(9)) && !b.core.is_past(JobId(4)));
         b.core = Core::restore(b.core.policy().clone(), b.core.records(), b.now);
         b.hello(1, 8, Vec::new());
         assert_eq!(kept(&b), [1, 4, 5, 6, 7, 8]);
-        // Later age takes them all.
+        // All jobs eventually expire by age.
         b.pass(Duration::from_secs(59), &[1]);
         assert_eq!(kept(&b), [4, 5, 6, 7, 8]);
         b.pass(Duration::from_secs(3), &[1]);
         assert_eq!(kept(&b), [] as [u64; 0]);
-        // Agents know the old jobs for longer.
+        // Ids are not reused, because agents remember old jobs for longer.
         b.core = Core::restore(b.core.policy().clone(), b.core.records(), b.now);
         assert_eq!(b.submit_spec(spec(1, 1, 0, 0)), JobId(9));
     }

@@ -1,0 +1,28 @@
+//! Authentication, authorisation and auditing of users.
+//!
+//! ```text
+//! request ──▶ gate: authenticates a cluster member (secret) or a user (token)
+//!               │   and checks the role's permissions (`rights`)
+//!               ▼
+//!             service: limits access to the caller's jobs (`Caller::sees`)
+//!               ▼
+//!             actor ── stores tokens and audit entries in the journal, like jobs
+//! ```
+//!
+//! * Only a keyed hash of a token is stored. The token itself is returned once.
+//! * A change and its audit entry are committed together.
+//! * When a token expires or is revoked, its web sessions and open streams end too.
+
+mod audit;
+mod caller;
+mod gate;
+mod rights;
+mod tokens;
+
+pub(crate) use audit::{Audit, AuditEntry};
+pub(crate) use caller::Caller;
+pub(crate) use gate::{Gate, Guard, allowed, sender};
+pub(crate) use rights::Role;
+#[cfg(test)]
+pub(crate) use rights::{may, tests::rpcs};
+pub(crate) use tokens::{Kind, New, Refused, Token, TokenRequest, Tokens, fresh, hash_of};
