@@ -103,8 +103,9 @@ impl Decayed {
         u64::try_from((self.value + ahead) >> 10).unwrap_or(u64::MAX) / u64::from(shares.max(1))
     }
 
-    /// Node-hours, for people.
-    pub(crate) fn node_hours(&self) -> f64 {
+    /// The usage in node-hours.
+    #[cfg(test)]
+    fn node_hours(&self) -> f64 {
         self.value as f64 / 1e3 / 3.6e12
     }
 }

@@ -295,11 +295,6 @@ impl Core {
         self.queue.len()
     }
 
-    /// The user's decayed usage in node-hours: what fair share goes by.
-    pub fn recent_node_hours(&self, user: &str, now: Now) -> f64 {
-        self.users.node_hours(user, now.mono)
-    }
-
     /// Takes one event. The decisions come in the order in which they must take effect.
     pub fn step(&mut self, event: Event, now: Now) -> Vec<Decision> {
         let mut out = Out::default();

@@ -164,14 +164,6 @@ impl Users {
         let held = self.users.iter().filter(|u| u.usage.rate > 0);
         held.map(|u| (u.name.as_str(), u.usage.rate)).collect()
     }
-
-    /// Decayed node-hours, by user.
-    pub(crate) fn node_hours(&self, name: &str, now: Nanos) -> f64 {
-        let Some(user) = self.known(name).and_then(|id| self.users.get(id as usize)) else { return 0.0 };
-        let mut usage = user.usage;
-        usage.advance(now, self.half_life_ms);
-        usage.node_hours()
-    }
 }
 
 #[cfg(test)]
