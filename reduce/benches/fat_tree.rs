@@ -4,14 +4,14 @@
 //! cargo bench -p firefly-reduce --bench fat_tree [-- --mib 32]
 //! ```
 //!
-//! The first table stands beside figure 7a of the paper, which has 186 MiB; the second says which algorithm is the
-//! fastest where, and which one the default table takes.
+//! The first table corresponds to figure 7a of the paper, which uses 186 MiB. The second shows the
+//! fastest algorithm for each case, and the default choice.
 
 use firefly_reduce::model::{Network, Node, all_reduce};
 use firefly_reduce::perf::Collective;
 use firefly_reduce::{Algorithm, Cutoffs, Options};
 
-/// Ranks, and GB/s of HFReduce and of NCCL there, as far as the text gives them.
+/// The rank count, and the GB/s of HFReduce and NCCL where the paper's text gives them.
 const PAPER: [(usize, &str, &str); 6] = [
     (16, "8.10", "4.83"),
     (64, "", ""),

@@ -1,6 +1,6 @@
-//! What an all-reduce of device tensors can reach on a node like those of the Fire-Flyer cluster: 8 GPUs on PCIe that cannot
-//! reach each other fast, and one network card. Runs real all-reduces between nodes of 8 ranks, whose devices are threads,
-//! and feeds the model with the bytes that they count.
+//! Upper bounds for an all-reduce of device tensors on a Fire-Flyer node: 8 PCIe GPUs without fast
+//! peer-to-peer links, and one NIC. It runs real all-reduces between nodes of 8 ranks with fake
+//! devices, and computes the bounds from the counted bytes.
 //!
 //! ```text
 //! cargo run --release -p firefly-reduce --example node_model
@@ -14,33 +14,34 @@ use firefly_reduce::{
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Ranks of a node, each with a GPU.
+/// Ranks per node, each with one GPU.
 const GPUS: u32 = 8;
-/// Elements of f32 that each rank has.
+/// The number of f32 elements per rank.
 const COUNT: usize = 4 << 20;
 
-/// GB/s. From arXiv 2408.14158: 16 channels of DDR4-3200 carry 320 in practice; one card of 200 Gb/s, each way; a GPU of the
-/// A100 PCIe kind 27 each way; two of the eight share a root port that carries 37.5 for both and both ways.
+/// Bandwidths in GB/s, from arXiv 2408.14158. 16 channels of DDR4-3200 reach 320 in practice. The
+/// NIC carries 200 Gb/s each way, and an A100 PCIe 27 each way. Two of the eight GPUs share a root
+/// port with 37.5 in total for both directions.
 const MEMORY: f64 = 320.0;
 const CARD: f64 = 25.0;
 const PCIE: f64 = 27.0;
 const SHARED_PORT: f64 = 37.5;
-/// From the card to a GPU without the host's memory: what NCCL's rings go through there (9 GiB/s).
+/// Peer-to-peer bandwidth from the NIC to a GPU (9 GiB/s), which limits NCCL's rings there.
 const CARD_TO_GPU: f64 = 9.66;
 
-/// Copies at once, as far as it matters for counting.
+/// A fake GPU that copies synchronously, which is enough for counting bytes.
 struct Gpu;
 
 impl Device for Gpu {
     fn copy(&self, copy: DeviceCopy) {
         let (from, to) = if copy.up { (copy.host, copy.device) } else { (copy.device, copy.host) };
-        // SAFETY: both have so many bytes, and are ours until the ticket is given back.
+        // SAFETY: both buffers have `bytes` bytes, and are ours until the ticket is returned.
         unsafe { std::ptr::copy_nonoverlapping(from, to, copy.bytes) };
         copy.ticket.ended();
     }
 }
 
-/// Bytes of one rank, for each byte of its data.
+/// One rank's traffic per byte of its data.
 struct Passes {
     /// Read and written by its thread and its GPU.
     memory: f64,
@@ -56,7 +57,7 @@ fn one_rank(config: &Config, store: &MemoryStore) -> Result<Passes, firefly_redu
     let before = group.stats();
     let operation = Operation::AllReduce(ReduceOp::Sum);
     let request = Request { operation, dtype: DType::F32, input: &buffer, output: &buffer };
-    // SAFETY: the data outlive the operation, whose copies have ended when it has.
+    // SAFETY: the data outlives the operation, and all copies have ended when it completes.
     unsafe { group.submit_on_device(&request, Arc::new(Gpu), SubmitOptions::default(), None) }?.wait()?;
     let after = group.stats();
     assert!(data.iter().all(|&value| value == config.size as f32), "wrong sums");
@@ -67,7 +68,7 @@ fn one_rank(config: &Config, store: &MemoryStore) -> Result<Passes, firefly_redu
     Ok(Passes { memory: memory as f64 / bytes, sent: sent as f64 / bytes })
 }
 
-/// GB/s that one core of this machine reads and writes while it adds eight inputs.
+/// The memory bandwidth of one core of this machine, in GB/s, while it sums eight inputs.
 fn core() -> f64 {
     let (inputs, mut sum) = (vec![vec![1.0f32; COUNT]; 8], vec![0.0f32; COUNT]);
     let sources: Vec<*const u8> = inputs.iter().map(|input| input.as_ptr().cast()).collect();
@@ -75,16 +76,16 @@ fn core() -> f64 {
     for _ in 0..5 {
         let began = Instant::now();
         let target = sum.as_mut_ptr().cast();
-        // SAFETY: all hold COUNT numbers, and the sum lies apart.
+        // SAFETY: all buffers hold COUNT elements, and the sum does not overlap the inputs.
         unsafe { reduce(Tier::best(), DType::F32, ReduceOp::Sum, target, &sources, &[], COUNT) };
         best = best.min(began.elapsed().as_secs_f64());
     }
     (9 * COUNT * 4) as f64 / best / 1e9
 }
 
-/// What bounds an all-reduce, in GB/s of each GPU's data.
+/// Prints the bounds of an all-reduce, in GB/s of each GPU's data.
 fn row(name: &str, passes: f64, sent: f64) {
-    // A GPU's data go down and up once. Two GPUs have a port together.
+    // Each GPU's data crosses PCIe once in each direction. Two GPUs share a port.
     let bounds = [MEMORY / passes, CARD / sent, PCIE, SHARED_PORT / 4.0];
     let least = bounds[..3].iter().copied().fold(f64::MAX, f64::min);
     let [memory, card, pcie, port] = bounds;

@@ -4,9 +4,9 @@
 //! The higher rank of a pair dials, the lower one accepts. Both sides prove the group's secret.
 
 use crate::ReduceError;
+use crate::cards::CardExchange;
 use crate::comm::Config;
 use crate::cores;
-use crate::deck::Deck;
 use crate::engine::{Engine, Names, Watch};
 use crate::environment;
 use crate::fork;
@@ -195,7 +195,7 @@ pub(crate) fn form(config: &Config, store: &dyn Store) -> Result<Parts, ReduceEr
     let card = Card { node, zone, socket, address: listener.local_addr(), options };
     let card_key = |r: u32| key(&format!("r{r}"));
     store.set(&card_key(rank), &card.encode()).map_err(|e| fail(e.to_string()))?;
-    let deck = Deck { store, key: &key, deadline };
+    let deck = CardExchange { store, key: &key, deadline };
     let found = match rank {
         _ if store.is_at_hand() => deck.gather(size),
         0 => deck.gather(size).and_then(|cards| deck.publish(&cards).map(|()| cards)),

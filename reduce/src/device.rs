@@ -1,39 +1,39 @@
-//! Tensors of devices: what the owner of a device does for the group, and what the group tells it.
-//!
-//! The group orders copies between the device's memory and slots that the ranks of a node share, piece by piece as slots
-//! come free; the owner of the device makes them in the background and says when they end. Nothing else touches the
-//! device, so the group needs to know nothing about it.
+//! The interface between a group and the owner of device memory.
+//! The group requests copies between device memory and staging slots that a node's ranks share, as
+//! slots become free. The owner performs them asynchronously and reports their completion. The
+//! group never touches the device, so it works with any kind.
 
 use crate::shm::segment::{DEVICE_SLOTS, Segment};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 
-/// Makes copies between the memory of a device and the host's.
+/// Performs copies between device memory and host memory.
 pub trait Device: Send + Sync {
-    /// Begins a copy. Called with the group's lock held: it must neither wait nor call the group, but leaves the work to
-    /// another thread. Copies of one direction are made in the order of these calls.
+    /// Starts a copy. It is called with the group's lock held, so it must not block or call the
+    /// group. Copies in one direction must be performed in call order.
     fn copy(&self, copy: DeviceCopy);
 }
 
 /// One copy.
 pub struct DeviceCopy {
-    /// On the device: inside a buffer of the operation.
+    /// The device address, inside one of the operation's buffers.
     pub device: *mut u8,
-    /// In memory that [`crate::Communicator::device_memory`] tells of.
+    /// The host address, inside [`crate::Communicator::device_memory`].
     pub host: *mut u8,
-    /// How many.
+    /// The length.
     pub bytes: usize,
-    /// From the host to the device.
+    /// True for host to device.
     pub up: bool,
-    /// Says how far it is.
+    /// The handle for reporting progress.
     pub ticket: Ticket,
 }
 
-// SAFETY: the memory on the device is the operation's until it is complete, that of the host lives as long as the ticket.
+// SAFETY: the operation owns the device memory until it completes, and the ticket keeps the host
+// memory alive.
 unsafe impl Send for DeviceCopy {}
 
-/// How far a copy is. The host's side of it stays mapped as long as this lives.
+/// The progress handle of a copy. It keeps the copy's host memory mapped.
 pub struct Ticket {
     pub(crate) progress: Arc<Progress>,
     pub(crate) step: u64,
@@ -42,38 +42,38 @@ pub struct Ticket {
 }
 
 impl Ticket {
-    /// A copy to the device is enqueued: what is enqueued behind it sees the data. When all of an operation are, it is
-    /// complete.
+    /// Reports that a copy to the device is enqueued, so later device work will see the data. An
+    /// operation completes once all of its copies are enqueued.
     pub fn enqueued(&self) {
         if self.up {
             self.progress.mark(&self.progress.enqueued, self.step);
         }
     }
 
-    /// The copy has ended: the host's memory may be read, or written again. After a copy that has failed abort the group
-    /// first.
+    /// Reports that the copy has ended, so the host memory may be read or reused. If the copy
+    /// failed, abort the group first.
     pub fn ended(self) {
         if self.up {
             self.progress.mark(&self.progress.enqueued, self.step);
-            self.progress.mark(&self.progress.went, self.step);
+            self.progress.mark(&self.progress.copied_to_device, self.step);
         } else {
-            self.progress.mark(&self.progress.came, self.step);
+            self.progress.mark(&self.progress.copied_to_host, self.step);
         }
     }
 }
 
-/// By slot: one more than the newest step whose copy has come so far.
+/// For each copy stage and slot: one more than the latest step that has reached the stage.
 pub(crate) struct Progress {
-    came: [AtomicU64; DEVICE_SLOTS],
+    copied_to_host: [AtomicU64; DEVICE_SLOTS],
     enqueued: [AtomicU64; DEVICE_SLOTS],
-    went: [AtomicU64; DEVICE_SLOTS],
+    copied_to_device: [AtomicU64; DEVICE_SLOTS],
     waker: Arc<Waker>,
 }
 
 impl Progress {
     pub(crate) fn new(waker: Arc<Waker>) -> Self {
         let none = || std::array::from_fn(|_| AtomicU64::new(0));
-        Self { came: none(), enqueued: none(), went: none(), waker }
+        Self { copied_to_host: none(), enqueued: none(), copied_to_device: none(), waker }
     }
 
     fn mark(&self, slots: &[AtomicU64; DEVICE_SLOTS], step: u64) {
@@ -81,9 +81,9 @@ impl Progress {
         self.waker.wake();
     }
 
-    /// Nothing goes to the device.
+    /// Marks a step that needs no copy to the device.
     pub(crate) fn skip(&self, step: u64) {
-        for slots in [&self.enqueued, &self.went] {
+        for slots in [&self.enqueued, &self.copied_to_device] {
             slots[step as usize % DEVICE_SLOTS].store(step + 1, Ordering::Release);
         }
     }
@@ -92,36 +92,36 @@ impl Progress {
         slots[step as usize % DEVICE_SLOTS].load(Ordering::Acquire) > step
     }
 
-    /// Whether the copy down has ended.
-    pub(crate) fn has_come(&self, step: u64) -> bool {
-        Self::is(&self.came, step)
+    /// Whether the copy to the host has ended.
+    pub(crate) fn is_on_host(&self, step: u64) -> bool {
+        Self::is(&self.copied_to_host, step)
     }
 
-    /// Whether the copy up is enqueued.
+    /// Whether the copy to the device is enqueued.
     pub(crate) fn is_enqueued(&self, step: u64) -> bool {
         Self::is(&self.enqueued, step)
     }
 
-    /// Whether the copy up has ended.
-    pub(crate) fn has_gone(&self, step: u64) -> bool {
-        Self::is(&self.went, step)
+    /// Whether the copy to the device has ended.
+    pub(crate) fn is_on_device(&self, step: u64) -> bool {
+        Self::is(&self.copied_to_device, step)
     }
 }
 
-/// Memory that devices copy from and to, of all ranks of this node: register it with the device, and copies need no
-/// memory of their own. It stays mapped as long as this lives.
+/// The host staging memory of all ranks on this node. Register it with the device to avoid bounce
+/// buffers. It stays mapped while this value lives.
 pub struct DeviceMemory {
     pub(crate) segments: Vec<Arc<Segment>>,
 }
 
 impl DeviceMemory {
-    /// Address and bytes, for each rank.
+    /// The address and length of each rank's region.
     pub fn regions(&self) -> impl Iterator<Item = (*mut u8, usize)> {
         self.segments.iter().map(|segment| segment.device_memory())
     }
 }
 
-/// The progress thread's sleep.
+/// Wakes the parked progress thread.
 pub(crate) struct Waker {
     /// Woken by local peers, submissions and devices.
     pub(crate) doorbell: OwnedFd,

@@ -2,7 +2,7 @@
 //! holds it (the progress thread, or a thread that waits for an operation) moves everything.
 
 mod devices;
-mod life;
+mod liveness;
 
 use crate::ReduceError;
 use crate::blame::Waits;
@@ -461,7 +461,7 @@ impl Engine {
         while !self.collectives.is_empty() {
             moved |= self.run(0, now)?;
             if !self.collectives[0].body.done() {
-                moved |= self.run_fed_behind(now)?;
+                moved |= self.run_pipelined(now)?;
                 break;
             }
             if let Some(done) = self.collectives.pop_front() {
@@ -492,7 +492,7 @@ impl Engine {
         self.last_look = now;
         let still = now.saturating_duration_since(self.last_tick);
         if still >= STOOD_STILL {
-            self.go_on(still, now);
+            self.extend_timeouts(still, now);
         }
         let due = self.next_deadline().is_some_and(|d| now >= d);
         if now.saturating_duration_since(self.last_tick) < TICK && !due {

@@ -422,7 +422,7 @@ impl Group {
         while !self.forked() && self.failure.get().is_none() && Instant::now() < until {
             let mut engine = lock(&self.engine);
             self.step(&mut engine, Instant::now());
-            engine.wind_up();
+            engine.begin_shutdown();
             let busy = engine.busy();
             self.deliver(engine);
             if !busy {

@@ -1,8 +1,8 @@
-//! The canonical tree over more leaves than ranks: which leaves a rank stands for, and which partial results it gives.
+//! The canonical tree over more leaves than ranks: each rank's leaves and partial results.
 //!
-//! A trainer that adds the gradients of several microbatches before it talks to anybody has leaves of its own. The
-//! tree over all of them is the one of [`crate::kernels`], whatever the number of ranks; a rank stands for
-//! consecutive leaves, adds up those that make whole subtrees, and gives one partial result for each:
+//! With gradient accumulation, each microbatch is a leaf. The tree over all leaves is that of
+//! [`crate::kernels`], whatever the number of ranks. A rank owns consecutive leaves, sums each
+//! complete subtree of them, and contributes one partial result per subtree:
 //!
 //! ```text
 //! 8 leaves, 2 ranks: (0+1)+(2+3) | (4+5)+(6+7)         one each
@@ -11,26 +11,26 @@
 
 use std::ops::Range;
 
-/// How many leaves there are, and among how many ranks they are divided.
+/// The number of leaves, and the number of ranks that share them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Leaves {
     pub(crate) number: u32,
     pub(crate) ranks: u32,
 }
 
-/// Leaves of the left child of a node over `leaves`, which are more than one.
+/// The number of leaves under the left child of a node with `leaves` leaves, where `leaves` > 1.
 fn left(leaves: u32) -> u32 {
     leaves.next_power_of_two() / 2
 }
 
 impl Leaves {
-    /// Those of a rank: as many as others have, or one less.
+    /// The leaves of a rank. The counts of two ranks differ by at most one.
     pub(crate) fn of(self, rank: u32) -> Range<u32> {
         let first = |rank: u32| (u64::from(rank) * u64::from(self.number)).div_ceil(self.ranks.into()) as u32;
         first(rank)..first(rank + 1)
     }
 
-    /// The largest subtrees that a rank has all leaves of, in order.
+    /// The maximal subtrees whose leaves all belong to `rank`, in order.
     pub(crate) fn subtrees(self, rank: u32) -> Vec<Range<u32>> {
         fn visit(node: Range<u32>, mine: &Range<u32>, found: &mut Vec<Range<u32>>) {
             if node.end <= mine.start || mine.end <= node.start {
@@ -48,8 +48,8 @@ impl Leaves {
         found
     }
 
-    /// How all ranks' partial results are combined, in order: entry i says how often the last two results become one
-    /// after partial result i has come.
+    /// The combination order of all partial results: after pushing result i on a stack, merge the
+    /// top two entries `joins[i]` times.
     pub(crate) fn joins(self) -> Vec<u32> {
         fn visit(node: Range<u32>, parts: &[Range<u32>], joins: &mut Vec<u32>) {
             if parts[joins.len()] == node {
@@ -66,7 +66,7 @@ impl Leaves {
         joins
     }
 
-    /// Whether each rank gives one partial result and they are combined as ranks' inputs always are.
+    /// Whether each rank has one partial result, and they combine as in an ordinary reduction.
     pub(crate) fn is_tree_of_ranks(self) -> bool {
         (0..self.ranks).all(|rank| self.subtrees(rank).len() == 1)
             && self.joins() == Self { number: self.ranks, ..self }.joins()

@@ -27,10 +27,10 @@
 
 mod blame;
 mod bootstrap;
+mod cards;
 mod comm;
 mod cores;
 mod cutoffs;
-mod deck;
 mod device;
 pub mod doctor;
 mod dtype;

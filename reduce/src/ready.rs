@@ -1,13 +1,13 @@
-//! Sleeping until the kernel has something.
+//! Blocking until a file descriptor is ready.
 
 use crate::wire::LinkFd;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
-/// Waits, for `patience` at most, until a link or one of `fds` is ready. Returns the ranks whose links are; the others
-/// tell for themselves.
-pub(crate) fn await_ready(fds: &mut Vec<PollFd<'_>>, links: &[LinkFd], patience: Duration) -> Vec<u32> {
+/// Waits until a link or one of `fds` is ready, or until the timeout. Returns the ranks whose links
+/// are ready. The caller checks `fds` itself.
+pub(crate) fn await_ready(fds: &mut Vec<PollFd<'_>>, links: &[LinkFd], timeout: Duration) -> Vec<u32> {
     let others = fds.len();
     fds.extend(links.iter().map(|link| {
         let flags = if link.writable { PollFlags::IN | PollFlags::OUT } else { PollFlags::IN };
@@ -15,8 +15,8 @@ pub(crate) fn await_ready(fds: &mut Vec<PollFd<'_>>, links: &[LinkFd], patience:
         // file for the call, and a number that is reused in between costs one needless wake-up.
         PollFd::from_borrowed_fd(unsafe { BorrowedFd::borrow_raw(link.fd) }, flags)
     }));
-    let timeout = Timespec { tv_sec: patience.as_secs() as i64, tv_nsec: i64::from(patience.subsec_nanos()) };
-    let _ = poll(fds, Some(&timeout));
+    let timespec = Timespec { tv_sec: timeout.as_secs() as i64, tv_nsec: i64::from(timeout.subsec_nanos()) };
+    let _ = poll(fds, Some(&timespec));
     let ready = links.iter().zip(&fds[others..]).filter(|(_, fd)| !fd.revents().is_empty());
     ready.map(|(link, _)| link.rank).collect()
 }

@@ -1,16 +1,16 @@
-//! Ranks that `srun` has started without another launcher: their place is in Slurm's variables.
+//! Rank discovery from Slurm's variables, for tasks that `srun` starts without another launcher.
 
-/// A task of a step with several.
+/// One task of a step that has several.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Task {
     pub(crate) rank: u32,
     pub(crate) size: u32,
     pub(crate) first_node: String,
-    /// Another one for each step, since several may share a node.
+    /// It differs between steps, because several may share a node.
     pub(crate) port: u16,
 }
 
-/// `None` where the launcher's own variables count, or there is one task.
+/// `None` if a launcher has set its own variables, or if there is only one task.
 pub(crate) fn task_from_env() -> Option<Task> {
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     if variable("WORLD_SIZE").is_some() { None } else { task(&variable) }
@@ -23,7 +23,7 @@ fn task(variable: &dyn Fn(&str) -> Option<String>) -> Option<Task> {
     let rank = number(variable("SLURM_PROCID"))?;
     let first_node = first_of(&either("SLURM_STEP_NODELIST", "SLURM_JOB_NODELIST")?)?;
     let [job, step] = ["SLURM_JOB_ID", "SLURM_STEP_ID"].map(|name| number(variable(name)).unwrap_or(0));
-    // Below the ports that systems give out by themselves.
+    // Below the range of ephemeral ports.
     let port = 20_000 + (job.wrapping_mul(31).wrapping_add(step) % 10_000) as u16;
     Some(Task { rank, size, first_node, port })
 }
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_of_a_step_knows_its_place() {
+    fn a_task_reads_its_rank_from_slurm_variables() {
         let set = [("SLURM_PROCID", "3"), ("SLURM_NTASKS", "8"), ("SLURM_JOB_NODELIST", "n[1-2]")];
         let of = |more: &[(&str, &str)]| {
             let all: Vec<(&str, &str)> = more.iter().chain(&set).copied().collect();

@@ -1,10 +1,10 @@
-//! Passes over memory. Collectives on the CPU are bound by what the node's memory carries, so the kernels themselves count
-//! the bytes that they read and write; the engine takes the sum after each step.
+//! Memory traffic counters. Collectives on the CPU are limited by memory bandwidth, so the kernels
+//! count the bytes that they read and write. The engine collects the sum after each step.
 
 use std::cell::Cell;
 use std::ops::AddAssign;
 
-/// Bytes read from memory and written to it, whether or not a cache had them.
+/// Bytes read and written, including cache hits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Traffic {
     pub(crate) read: u64,
@@ -20,14 +20,14 @@ impl AddAssign for Traffic {
 
 thread_local!(static PASSED: Cell<Traffic> = const { Cell::new(Traffic { read: 0, written: 0 }) });
 
-/// This thread, or a device for it, reads and writes so much.
+/// Counts the traffic of this thread, or of a device on its behalf.
 pub(crate) fn count(read: usize, written: usize) {
     let mut passed = PASSED.get();
     passed += Traffic { read: read as u64, written: written as u64 };
     PASSED.set(passed);
 }
 
-/// What this thread has counted since the last call.
+/// Returns and resets this thread's counters.
 pub(crate) fn take() -> Traffic {
     PASSED.take()
 }

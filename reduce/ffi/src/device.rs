@@ -1,4 +1,4 @@
-//! Operations on memory of devices.
+//! The C interface for operations on device memory.
 
 use crate::{
     FFR_OK, FfrArgs, FfrBuf, FfrComm, FfrCopy, FfrCopyFn, FfrOp, guarded, invalid, report, submit_on,
@@ -7,18 +7,18 @@ use firefly_reduce::{Device, DeviceCopy, DeviceMemory, Ticket};
 use std::ffi::c_void;
 use std::sync::Arc;
 
-/// What copies for the caller.
-struct Copies {
+/// The caller's copy callback.
+struct CopyCallback {
     copy: FfrCopyFn,
     context: *mut c_void,
 }
 
-// SAFETY: the header says that any thread may call; the pointer is the caller's to share.
-unsafe impl Send for Copies {}
+// SAFETY: the header allows calls from any thread, so the caller has agreed to share the pointer.
+unsafe impl Send for CopyCallback {}
 // SAFETY: as above.
-unsafe impl Sync for Copies {}
+unsafe impl Sync for CopyCallback {}
 
-impl Device for Copies {
+impl Device for CopyCallback {
     fn copy(&self, copy: DeviceCopy) {
         let copy = FfrCopy {
             device: copy.device.cast(),
@@ -28,7 +28,8 @@ impl Device for Copies {
             reserved0: 0,
             ticket: Box::into_raw(Box::new(copy.ticket)).cast(),
         };
-        // SAFETY: the caller gave this function for this context, until the operation is complete.
+        // SAFETY: the caller keeps the function and its context valid until the operation
+        // completes.
         unsafe { (self.copy)(self.context, &raw const copy) };
     }
 }
@@ -46,14 +47,14 @@ pub unsafe extern "C" fn ffr_submit_on_device(
     op: *mut *mut FfrOp,
 ) -> i32 {
     let Some(copy) = copy else { return invalid("ffr_submit_on_device: copy must not be NULL") };
-    // SAFETY: the caller's promise is the callee's.
-    unsafe { submit_on(comm, args, Some(Arc::new(Copies { copy, context: copy_ctx })), op) }
+    // SAFETY: the callee's requirements are the same as ours.
+    unsafe { submit_on(comm, args, Some(Arc::new(CopyCallback { copy, context: copy_ctx })), op) }
 }
 
 /// See `ffreduce.h`.
 ///
 /// # Safety
-/// `ticket` is null, or came with a copy and was not given back.
+/// `ticket` is null, or came with a copy and has not been returned.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ffr_copy_enqueued(ticket: *mut c_void) {
     // SAFETY: the caller's promise.
@@ -69,7 +70,7 @@ pub unsafe extern "C" fn ffr_copy_enqueued(ticket: *mut c_void) {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ffr_copy_ended(ticket: *mut c_void) {
     if !ticket.is_null() {
-        // SAFETY: made by Box::into_raw, given back once.
+        // SAFETY: created by Box::into_raw, and returned only once.
         unsafe { Box::from_raw(ticket.cast::<Ticket>()) }.ended();
     }
 }
@@ -127,11 +128,11 @@ pub unsafe extern "C" fn ffr_memory_regions(
 /// See `ffreduce.h`.
 ///
 /// # Safety
-/// `memory` is null, or came from `ffr_comm_device_memory` and is used by nobody else, now or later.
+/// `memory` is null, or came from `ffr_comm_device_memory` and is not in use or used again.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ffr_memory_free(memory: *mut FfrMemory) {
     if !memory.is_null() {
-        // SAFETY: made by Box::into_raw, given back once.
+        // SAFETY: created by Box::into_raw, and returned only once.
         drop(unsafe { Box::from_raw(memory) });
     }
 }

@@ -1,4 +1,4 @@
-//! Warnings of the core for programs that collect none: each is a line on standard error, once.
+//! A fallback `tracing` subscriber that prints each distinct warning once on standard error.
 
 use std::collections::HashSet;
 use std::fmt::{Debug, Write};
@@ -8,15 +8,15 @@ use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
-/// Lines at most: what goes wrong again and again with other numbers shall not fill a log.
-const MOST: usize = 50;
+/// Maximum number of lines, so that a recurring warning with changing numbers cannot flood the log.
+const MAX_LINES: usize = 50;
 
 #[derive(Default)]
 struct Lines {
-    said: Mutex<HashSet<String>>,
+    printed: Mutex<HashSet<String>>,
 }
 
-/// The message of an event, and what belongs to it.
+/// An event's message and its other fields.
 #[derive(Default)]
 struct Text {
     message: String,
@@ -33,10 +33,10 @@ impl Visit for Text {
 }
 
 impl Lines {
-    /// Whether a line is new, and there is room for it.
-    fn is_news(&self, line: &str) -> bool {
-        let mut said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
-        said.len() < MOST && said.insert(line.to_owned())
+    /// Records a line. Returns true if it is new and the limit has not been reached.
+    fn should_print(&self, line: &str) -> bool {
+        let mut printed = self.printed.lock().unwrap_or_else(PoisonError::into_inner);
+        printed.len() < MAX_LINES && printed.insert(line.to_owned())
     }
 }
 
@@ -61,7 +61,7 @@ impl Subscriber for Lines {
         let mut text = Text::default();
         event.record(&mut text);
         let line = format!("{}{}", text.message, text.details);
-        if self.is_news(&line) {
+        if self.should_print(&line) {
             eprintln!("ffreduce: {line}");
         }
     }
@@ -71,7 +71,7 @@ impl Subscriber for Lines {
     fn exit(&self, _: &Id) {}
 }
 
-/// Begins to print, unless the program has a subscriber of its own.
+/// Installs the subscriber, unless the program has its own.
 pub(crate) fn begin() {
     static BEGUN: Once = Once::new();
     BEGUN.call_once(|| {
@@ -84,9 +84,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_warning_is_said_once() {
+    fn a_warning_is_printed_once() {
         let lines = Lines::default();
-        assert!(lines.is_news("a") && !lines.is_news("a") && lines.is_news("b"));
-        assert_eq!((0..2 * MOST).filter(|n| lines.is_news(&n.to_string())).count(), MOST - 2);
+        assert!(lines.should_print("a") && !lines.should_print("a") && lines.should_print("b"));
+        assert_eq!((0..2 * MAX_LINES).filter(|n| lines.should_print(&n.to_string())).count(), MAX_LINES - 2);
     }
 }

@@ -1,4 +1,4 @@
-//! Operations that devices feed: their slots, and how they overlap.
+//! Staging slots and pipelining for operations on device tensors.
 
 use super::{Active, Engine};
 use crate::ReduceError;
@@ -10,14 +10,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 impl Active {
-    /// Whether this rank's device has not come to it, or is behind with it.
+    /// Whether the operation is waiting for this rank's device.
     pub(super) fn awaits_device(&self) -> bool {
         matches!(&self.body, Body::Device(op) if op.awaits_device())
     }
 }
 
 impl Engine {
-    /// The slots for tensors of devices, which are made for the first one.
+    /// The staging slots for device tensors, which are created on first use.
     pub(crate) fn prepare_devices(&mut self, waker: &Arc<Waker>) -> Result<DeviceMemory, ReduceError> {
         if let Some(failure) = &self.failure {
             return Err(failure.during(&self.names.us()));
@@ -40,8 +40,9 @@ impl Engine {
         Ok(self.slots.insert(slots).memory())
     }
 
-    /// Runs what follows the collective at the front as long as it needs that one's slots no more: copies take long.
-    pub(super) fn run_fed_behind(&mut self, now: Instant) -> Result<bool, ReduceError> {
+    /// Starts later device collectives once the one before has all its slots, to overlap the slow
+    /// copies.
+    pub(super) fn run_pipelined(&mut self, now: Instant) -> Result<bool, ReduceError> {
         let (mut moved, mut next) = (false, 1);
         while next < self.collectives.len()
             && matches!(&self.collectives[next - 1].body, Body::Device(op) if op.has_slots())

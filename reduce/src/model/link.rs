@@ -1,4 +1,4 @@
-//! A channel whose other end is in the same model. It carries headers and lengths; payloads are nothing but their size.
+//! A simulated channel. It carries headers and lengths, but no payloads.
 
 use firefly_net::{Channel, ChannelCounters, ChannelError, Completion, HEADER_BYTES, Incoming};
 use firefly_types::lock;
@@ -6,21 +6,21 @@ use std::collections::VecDeque;
 use std::os::fd::RawFd;
 use std::sync::{Arc, Mutex};
 
-/// A message that a rank has posted, until the network takes it.
+/// A posted message that the network has not taken yet.
 pub(super) struct Posted {
     pub(super) to: u32,
     pub(super) token: u64,
     pub(super) message: Incoming,
 }
 
-/// What has come to one rank from one peer.
+/// One rank's incoming messages and completions from one peer.
 #[derive(Default)]
 pub(super) struct Arrivals {
     pub(super) messages: VecDeque<Incoming>,
     pub(super) completions: Vec<Completion>,
 }
 
-/// See the module.
+/// One end of a simulated channel.
 pub(super) struct ModelLink {
     pub(super) peer: u32,
     pub(super) posted: Arc<Mutex<Vec<Posted>>>,

@@ -1,11 +1,9 @@
-//! What an all-reduce takes on a cluster that is not there.
-//!
-//! Every rank has the engine that ships, with its plans, slots and messages; the model stands in for the network
-//! ([`Network`]), for the processors ([`Node`]) and for time. Payloads are never moved: kernels only count what they would
-//! touch. So a group of 1,440 ranks fits into one process, and a change of an algorithm shows here first.
-//!
-//! What is left out: computing beside it, faults, other jobs, and that a rank sees what a neighbour writes to shared memory
-//! only when it is written whole.
+//! A performance model of all-reduce on a simulated cluster.
+//! Every rank runs the real engine, with its plans, slots and messages. The model replaces the
+//! network ([`Network`]), the CPUs ([`Node`]) and time. Payloads are never moved, and kernels only
+//! count the bytes that they would touch. A group of 1,440 ranks therefore fits in one process.
+//! The model omits concurrent computation, faults, other jobs, and the delay until a neighbour's
+//! write to shared memory is complete.
 
 mod link;
 mod network;
@@ -34,35 +32,36 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// What a node's processors can do.
+/// The CPU and memory performance of a node.
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// Ranks on it.
+    /// The number of ranks.
     pub ranks: usize,
-    /// Bytes per second that all of them read and write in memory.
+    /// Total memory bandwidth, in bytes per second.
     pub memory: f64,
-    /// Bytes per second that one thread does.
+    /// The memory bandwidth of one thread, in bytes per second.
     pub thread: f64,
-    /// A thread's time for each message.
+    /// CPU time per message.
     pub message: Duration,
 }
 
 impl Node {
-    /// That of Fire-Flyer 2: eight GPUs, and 320 GB/s of memory in practice. What a thread does was measured on another
-    /// machine, with `cargo bench --bench kernels` and with messages over a queue pair in mind.
+    /// A Fire-Flyer 2 node: eight GPUs, and 320 GB/s of memory bandwidth in practice. The
+    /// per-thread figures come from another machine (`cargo bench --bench kernels`) and assume
+    /// messages over a queue pair.
     pub fn fire_flyer_2() -> Self {
         Self { ranks: 8, memory: 320e9, thread: 20e9, message: Duration::from_nanos(500) }
     }
 }
 
-/// What an all-reduce took.
+/// The cost of an all-reduce.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Outcome {
-    /// Until the last rank had the result.
+    /// The time until the last rank had the result.
     pub time: Duration,
     /// Messages between nodes.
     pub messages: u64,
-    /// Bytes that went from one zone to another.
+    /// Bytes sent between zones.
     pub crossed: u64,
 }
 
@@ -79,9 +78,9 @@ struct Rank {
     posted: Arc<Mutex<Vec<Posted>>>,
     /// By peer.
     arrivals: HashMap<u32, Arc<Mutex<Arrivals>>>,
-    /// Its thread works until then.
+    /// The time until which its thread is busy.
     busy: u64,
-    /// It looks again then, if not before.
+    /// Its next scheduled wake-up.
     wakes: Option<u64>,
     done: Option<u64>,
 }
@@ -92,26 +91,26 @@ enum Event {
     Left { to: u32, token: u64 },
 }
 
-/// An event at a rank; the number keeps the order of those at one moment.
-struct Due {
+/// A scheduled event. The number orders simultaneous events.
+struct Scheduled {
     at: u64,
     number: u64,
     rank: u32,
     event: Event,
 }
 
-impl PartialEq for Due {
+impl PartialEq for Scheduled {
     fn eq(&self, other: &Self) -> bool {
         (self.at, self.number) == (other.at, other.number)
     }
 }
-impl Eq for Due {}
-impl PartialOrd for Due {
+impl Eq for Scheduled {}
+impl PartialOrd for Scheduled {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
-impl Ord for Due {
+impl Ord for Scheduled {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         (self.at, self.number).cmp(&(other.at, other.number))
     }
@@ -122,18 +121,18 @@ fn touched(engine: &Engine) -> u64 {
     let Some(arena) = &engine.arena else { return engine.reduced_bytes() * 3 / 2 };
     let (in_node, ranks) = (arena.counted.get(), arena.size() as u64);
     let between = engine.reduced_bytes() - in_node.reduced;
-    // Of what was read from others, what was not reduced was copied.
+    // Bytes read from other ranks were either reduced or copied.
     let copied = in_node.staged + in_node.read.saturating_sub(in_node.reduced / ranks * (ranks - 1));
     2 * copied + in_node.reduced + in_node.reduced / ranks + between * 3 / 2
 }
 
-struct World<'a> {
+struct Simulation<'a> {
     node: &'a Node,
     links: Links,
     ranks: Vec<Rank>,
-    /// By node: until when its memory is busy.
+    /// The time until which each node's memory is busy.
     memory: Vec<u64>,
-    due: BinaryHeap<Reverse<Due>>,
+    due: BinaryHeap<Reverse<Scheduled>>,
     number: u64,
     messages: u64,
 }
@@ -141,7 +140,7 @@ struct World<'a> {
 /// An all-reduce of `bytes` of f32 over `nodes` nodes.
 ///
 /// # Errors
-/// The system gives no shared memory, or the engine reports an error: a bug.
+/// Shared memory cannot be allocated, or the engine reports an error, which is a bug.
 pub fn all_reduce(
     network: &Network,
     node: &Node,
@@ -157,7 +156,7 @@ pub fn all_reduce(
     let zones: Vec<usize> = keys.iter().map(|&node| links.zone(node)).collect();
     let placement = Placement::new(&keys).in_zones(&zones);
     let count = bytes / DType::F32.size();
-    // All ranks have the same memory, which nobody touches.
+    // All ranks share one buffer, which is never touched.
     let mut memory = Lines::new(bytes);
     let buffer = [RawBuf { ptr: memory.as_mut_ptr(), count }];
     let operation = Operation::AllReduce(ReduceOp::Sum);
@@ -170,7 +169,7 @@ pub fn all_reduce(
         for (place, &rank) in local.iter().enumerate() {
             let posted = Arc::<Mutex<Vec<Posted>>>::default();
             let mut arrivals: HashMap<u32, Arc<Mutex<Arrivals>>> = HashMap::new();
-            // Speakers of one piece have the same place on their nodes.
+            // Ranks exchange data only with ranks that have the same local index.
             let link = |peer: usize| -> Option<(Box<dyn Channel>, bool)> {
                 if peer / node.ranks == number || peer % node.ranks != place {
                     return None;
@@ -194,26 +193,37 @@ pub fn all_reduce(
             ranks.push(Rank { engine, node: number, posted, arrivals, busy: 0, wakes: None, done: None });
         }
     }
-    let mut world =
-        World { node, links, ranks, memory: vec![0; nodes], due: BinaryHeap::new(), number: 0, messages: 0 };
-    (0..size as u32).for_each(|rank| world.wake(rank, 0));
-    world.run(began)?;
-    let ends = world.ranks.iter().map(|rank| rank.done);
+    let mut simulation = Simulation {
+        node,
+        links,
+        ranks,
+        memory: vec![0; nodes],
+        due: BinaryHeap::new(),
+        number: 0,
+        messages: 0,
+    };
+    (0..size as u32).for_each(|rank| simulation.wake(rank, 0));
+    simulation.run(began)?;
+    let ends = simulation.ranks.iter().map(|rank| rank.done);
     let Some(end) = ends.collect::<Option<Vec<u64>>>().and_then(|ends| ends.into_iter().max()) else {
         let waits = |r: &Rank| r.done.is_none();
-        let stuck = world.ranks.iter().position(waits).unwrap_or(0);
+        let stuck = simulation.ranks.iter().position(waits).unwrap_or(0);
         return Err(ReduceError::protocol(format!("deadlock in the model: rank {stuck} never completes")));
     };
-    Ok(Outcome { time: Duration::from_nanos(end), messages: world.messages, crossed: world.links.crossed })
+    Ok(Outcome {
+        time: Duration::from_nanos(end),
+        messages: simulation.messages,
+        crossed: simulation.links.crossed,
+    })
 }
 
-impl World<'_> {
+impl Simulation<'_> {
     fn add(&mut self, at: u64, rank: u32, event: Event) {
         self.number += 1;
-        self.due.push(Reverse(Due { at, number: self.number, rank, event }));
+        self.due.push(Reverse(Scheduled { at, number: self.number, rank, event }));
     }
 
-    /// Has a rank look at `at`, or when it is through with its work.
+    /// Schedules a rank to run at `at`, or as soon as it is no longer busy.
     fn wake(&mut self, rank: u32, at: u64) {
         let it = &mut self.ranks[rank as usize];
         let at = at.max(it.busy);
@@ -224,14 +234,14 @@ impl World<'_> {
     }
 
     fn run(&mut self, began: Instant) -> Result<(), ReduceError> {
-        while let Some(Reverse(Due { at, rank, event, .. })) = self.due.pop() {
+        while let Some(Reverse(Scheduled { at, rank, event, .. })) = self.due.pop() {
             let it = &mut self.ranks[rank as usize];
             match event {
                 Event::Wake if it.wakes == Some(at) => {
                     it.wakes = None;
                     self.step(rank, at, began + Duration::from_nanos(at))?;
                 }
-                // It has looked before.
+                // An earlier wake-up has superseded this one.
                 Event::Wake => {}
                 Event::Arrives { from, message } => {
                     lock(&it.arrivals[&from]).messages.push_back(message);
@@ -248,7 +258,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Lets a rank do what it can do now, and takes the time that it needs for it.
+    /// Runs a rank's engine once, and charges the time that the work takes.
     fn step(&mut self, rank: u32, at: u64, now: Instant) -> Result<(), ReduceError> {
         let it = &mut self.ranks[rank as usize];
         let before = touched(&it.engine);
@@ -274,7 +284,7 @@ impl World<'_> {
             let trip = self.links.carry(node, to_node, firefly_net::HEADER_BYTES + message.len, end);
             self.messages += 1;
             self.add(trip.left, rank, Event::Left { to, token });
-            self.add(trip.there, to, Event::Arrives { from: rank, message });
+            self.add(trip.arrived, to, Event::Arrives { from: rank, message });
         }
         if moved {
             self.wake(rank, end);

@@ -1,44 +1,44 @@
-//! A fat tree of two layers in each zone, and few links between zones, as in Fire-Flyer 2: when a message that leaves now
-//! arrives. Every link carries one message after the other; a switch passes a message on while it is still coming in.
+//! A model of Fire-Flyer 2's network: a two-level fat tree per zone, with few links between zones.
+//! Each link carries one message at a time, and switches use cut-through forwarding.
 
 use std::time::Duration;
 
-/// What the nodes are joined by.
+/// The network's parameters.
 #[derive(Clone, Debug)]
 pub struct Network {
-    /// Bytes per second of every link, each way.
+    /// The bandwidth of each link in each direction, in bytes per second.
     pub link: f64,
-    /// Nodes of a leaf switch, each with one link, and as many links from there to spine switches.
+    /// Nodes per leaf switch. Each has one link, and the switch has as many uplinks.
     pub leaf: usize,
-    /// Zones, among which the nodes are divided evenly, one after the other.
+    /// The number of zones. Nodes are divided among them in equal consecutive ranges.
     pub zones: usize,
     /// Links from each zone to the others.
     pub between_zones: usize,
-    /// Of a message without bytes, from one program to another.
+    /// The end-to-end latency of an empty message.
     pub latency: Duration,
 }
 
 impl Network {
-    /// That of Fire-Flyer 2: 200 Gbit/s, switches of 40 ports, two zones with 40 links between them (An et al., "Fire-Flyer
-    /// AI-HPC", 2024, section III).
+    /// Fire-Flyer 2's network: 200 Gbit/s, 40-port switches, and two zones with 40 links between
+    /// them (An et al., "Fire-Flyer AI-HPC", 2024, section III).
     pub fn fire_flyer_2() -> Self {
         Self { link: 25e9, leaf: 20, zones: 2, between_zones: 40, latency: Duration::from_micros(3) }
     }
 }
 
-/// The links' state: until when each is taken, in nanoseconds.
+/// The time until which each link is busy, in nanoseconds.
 pub(super) struct Links {
     network: Network,
     nodes: usize,
-    taken: Vec<u64>,
-    /// Payload that has gone from one zone to another.
+    busy_until: Vec<u64>,
+    /// Bytes sent between zones.
     pub(super) crossed: u64,
 }
 
-/// When a message has left its sender's memory, and when it is there.
+/// The times at which a message has left the sender and has arrived.
 pub(super) struct Trip {
     pub(super) left: u64,
-    pub(super) there: u64,
+    pub(super) arrived: u64,
 }
 
 impl Links {
@@ -46,37 +46,37 @@ impl Links {
         let leaves = nodes.div_ceil(network.leaf);
         // Out of and into each node, up and down between leaf and spine, out of and into each zone.
         let links = 2 * nodes + 2 * leaves * network.leaf + 2 * network.zones * network.between_zones;
-        Self { network: network.clone(), nodes, taken: vec![0; links], crossed: 0 }
+        Self { network: network.clone(), nodes, busy_until: vec![0; links], crossed: 0 }
     }
 
     pub(super) fn zone(&self, node: usize) -> usize {
         node * self.network.zones / self.nodes
     }
 
-    /// The links on the way. Routes are static, as operators set them: by the receiver.
-    fn way(&self, from: usize, to: usize) -> Vec<usize> {
+    /// The links that a message uses. Routes are static and chosen by destination.
+    fn route(&self, from: usize, to: usize) -> Vec<usize> {
         let Network { leaf, between_zones, zones, .. } = self.network;
         let (up, down) = (2 * self.nodes, 2 * self.nodes + self.nodes.div_ceil(leaf) * leaf);
         let out = down + (down - up);
-        let mut way = vec![from];
+        let mut route = vec![from];
         if from / leaf != to / leaf {
-            way.push(up + from / leaf * leaf + to % leaf);
+            route.push(up + from / leaf * leaf + to % leaf);
             if self.zone(from) != self.zone(to) {
-                way.push(out + self.zone(from) * between_zones + to % between_zones);
-                way.push(out + (zones + self.zone(to)) * between_zones + to % between_zones);
+                route.push(out + self.zone(from) * between_zones + to % between_zones);
+                route.push(out + (zones + self.zone(to)) * between_zones + to % between_zones);
             }
-            way.push(down + to / leaf * leaf + to % leaf);
+            route.push(down + to / leaf * leaf + to % leaf);
         }
-        way.push(self.nodes + to);
-        way
+        route.push(self.nodes + to);
+        route
     }
 
     pub(super) fn carry(&mut self, from: usize, to: usize, bytes: usize, now: u64) -> Trip {
         let time = (bytes as f64 / self.network.link * 1e9) as u64;
         let (mut begins, mut left) = (now, now);
-        for (i, link) in self.way(from, to).into_iter().enumerate() {
-            begins = begins.max(self.taken[link]);
-            self.taken[link] = begins + time;
+        for (i, link) in self.route(from, to).into_iter().enumerate() {
+            begins = begins.max(self.busy_until[link]);
+            self.busy_until[link] = begins + time;
             if i == 0 {
                 left = begins + time;
             }
@@ -84,7 +84,7 @@ impl Links {
         if self.zone(from) != self.zone(to) {
             self.crossed += bytes as u64;
         }
-        Trip { left, there: begins + time + self.network.latency.as_nanos() as u64 }
+        Trip { left, arrived: begins + time + self.network.latency.as_nanos() as u64 }
     }
 }
 
@@ -93,18 +93,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_share_what_they_meet_on() {
+    fn messages_contend_only_on_shared_links() {
         let mut links = Links::new(&Network::fire_flyer_2(), 80);
         let mib = 25_000_000;
-        assert_eq!(links.carry(0, 1, mib, 0).there, 1_003_000, "a millisecond on the link");
-        // The same receiver: one after the other. Another sender and receiver: at once.
-        assert_eq!(links.carry(2, 1, mib, 0).there, 2_003_000);
-        assert_eq!(links.carry(3, 4, mib, 0).there, 1_003_000);
+        assert_eq!(links.carry(0, 1, mib, 0).arrived, 1_003_000, "a millisecond on the link");
+        // Messages to one receiver are serialised. Disjoint pairs run in parallel.
+        assert_eq!(links.carry(2, 1, mib, 0).arrived, 2_003_000);
+        assert_eq!(links.carry(3, 4, mib, 0).arrived, 1_003_000);
         assert_eq!((links.zone(39), links.zone(40), links.crossed), (0, 1, 0));
-        assert_eq!(links.carry(5, 45, mib, 0).there, 1_003_000);
+        assert_eq!(links.carry(5, 45, mib, 0).arrived, 1_003_000);
         assert_eq!(links.crossed, mib as u64);
-        // Two receivers whose routes are the same one between zones.
-        assert_eq!(links.carry(6, 46, mib, 0).there, 1_003_000);
-        assert_eq!(links.way(7, 45)[2..4], links.way(27, 45)[2..4]);
+        // Routes to one receiver share their link between zones.
+        assert_eq!(links.carry(6, 46, mib, 0).arrived, 1_003_000);
+        assert_eq!(links.route(7, 45)[2..4], links.route(27, 45)[2..4]);
     }
 }

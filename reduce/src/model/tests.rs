@@ -3,7 +3,7 @@ use crate::cutoffs::{Algorithm, Cutoffs};
 
 const BYTES: usize = 4 << 20;
 
-/// An all-reduce over so many ranks of Fire-Flyer 2, in a group that may add by position.
+/// Simulates a non-deterministic all-reduce over `ranks` ranks of Fire-Flyer 2.
 fn run(ranks: usize, cutoffs: Cutoffs) -> Outcome {
     let (network, node) = (Network::fire_flyer_2(), Node::fire_flyer_2());
     let options = Options { deterministic: false, cutoffs, ..Options::default() };

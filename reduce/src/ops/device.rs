@@ -1,19 +1,20 @@
-//! Collectives on tensors of devices: one operation, fed piece by piece as copies from the device end.
+//! Collectives on device tensors, pipelined piece by piece as copies from the device complete.
 //!
 //! Each piece goes through the slots of [`crate::shm::device`]:
 //!
 //! ```text
-//! devices ─copies down→ every rank's slot ─one pass→ the speaker's slot ⇄ other nodes
-//!                                                     └─copies up→ devices
+//! devices ─copy to host→ every rank's slot ─one pass→ the leader's slot ⇄ other nodes
+//!                                                           └─copy to device→ devices
 //! ```
 //!
-//! Ranks speak by turns, each for whole pieces, so that nothing has to be collected from several places, and pieces at all
-//! stages are under way at once. The next operation begins when this one has its last slot.
+//! A node's ranks take turns leading whole pieces, so nothing has to be gathered from several places,
+//! and all stages run concurrently. The next operation starts once this one has its last slot.
 //!
-//! Passes over a node's memory for an all-reduce of S bytes by n ranks: n S written by copies down, n S read and S written
-//! by the reduction, at most 4 S by the wire and 3 S by adding up nodes, n S read by copies up.
+//! Memory traffic of a node for an all-reduce of S bytes by n ranks: n S written by copies to the host,
+//! n S read and S written by the reduction, at most 4 S by the network and 3 S by summing across nodes,
+//! and n S read by copies to the devices.
 //!
-//! Where a node's ranks are no subtree of the canonical tree, every rank speaks for itself.
+//! If a node's ranks do not form a subtree of the canonical tree, every rank is its own leader.
 
 use super::Context;
 use super::between::{Between, PART_BITS};
@@ -30,10 +31,10 @@ use crate::wire::{Event, Wire};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Smaller pieces cost more to order than to copy.
-const LEAST_PIECE_BYTES: usize = 256 << 10;
+/// Smaller pieces cost more to schedule than to copy.
+const MIN_PIECE_BYTES: usize = 256 << 10;
 
-/// A piece between the nodes.
+/// A piece in flight between nodes.
 struct Running {
     piece: Piece,
     op: Between,
@@ -41,9 +42,9 @@ struct Running {
     _partial: Lent,
 }
 
-/// See the module.
+/// A collective on device tensors.
 pub(crate) struct DeviceOp {
-    /// Its memory is the device's.
+    /// Its buffers are in device memory.
     task: Task,
     device: Arc<dyn Device>,
     /// Elements of a piece.
@@ -53,11 +54,11 @@ pub(crate) struct DeviceOp {
     first: u64,
     /// Digest of the operations up to this one.
     history: u64,
-    /// Pieces that have slots; whose inputs are there; that this rank has spoken for, where it does; whose results are on
-    /// their way to the device; and are enqueued there.
-    brought: usize,
+    /// The number of pieces that have reached each stage: slot assigned, input staged, reduced or
+    /// skipped by this rank, copy to the device requested, and that copy enqueued.
+    assigned: usize,
     staged: usize,
-    spoken: usize,
+    led: usize,
     fetched: usize,
     enqueued: usize,
     running: Vec<Running>,
@@ -67,10 +68,10 @@ pub(crate) struct DeviceOp {
 impl DeviceOp {
     pub(crate) fn new(task: Task, device: Arc<dyn Device>) -> Self {
         let size = task.dtype.size();
-        let most = task.placement.nodes().iter().map(Vec::len).max().unwrap_or(1);
-        // So many that every rank of a node speaks for some.
-        let bytes = task.count * size / (2 * most);
-        let stride = bytes.clamp(LEAST_PIECE_BYTES, DEVICE_SLOT_BYTES) / size;
+        let max_ranks = task.placement.nodes().iter().map(Vec::len).max().unwrap_or(1);
+        // Use enough pieces that every rank of a node leads some.
+        let bytes = task.count * size / (2 * max_ranks);
+        let stride = bytes.clamp(MIN_PIECE_BYTES, DEVICE_SLOT_BYTES) / size;
         let stride = stride.next_multiple_of(64).min(DEVICE_SLOT_BYTES / size);
         Self {
             pieces: task.pieces(stride),
@@ -79,9 +80,9 @@ impl DeviceOp {
             stride,
             first: 0,
             history: 0,
-            brought: 0,
+            assigned: 0,
             staged: 0,
-            spoken: 0,
+            led: 0,
             fetched: 0,
             enqueued: 0,
             running: Vec::new(),
@@ -97,8 +98,8 @@ impl DeviceOp {
         piece.count * self.task.dtype.size()
     }
 
-    /// Whether this rank has something of the piece on its device.
-    fn gives(&self, piece: Piece) -> bool {
+    /// Whether this rank's device contributes input to the piece.
+    fn contributes(&self, piece: Piece) -> bool {
         self.task.way.reduces() || self.task.root(piece) == Some(self.task.rank)
     }
 
@@ -108,16 +109,16 @@ impl DeviceOp {
         match is_root {
             None => true,
             Some(is_root) if self.task.way.reduces() => is_root,
-            // A root has it already, unless it wants it in another place.
+            // The root already has the data, unless its output buffer differs from its input.
             Some(is_root) => !is_root || self.task.output(piece).cast_const() != self.task.input(piece),
         }
     }
 
-    /// Whose slot gets the result of a node's ranks.
-    fn speaker(&self, piece: Piece, node: &[u32]) -> u32 {
+    /// The rank of `node` that leads the piece. Its slot receives the result.
+    fn leader(&self, piece: Piece, node: &[u32]) -> u32 {
         match self.task.root(piece) {
             Some(root) if !self.task.way.reduces() && node.contains(&root) => root,
-            // Small operations, one after the other, are not all the first one's.
+            // Rotate, so that consecutive small operations are not all led by the first rank.
             _ => node[(self.task.turn(piece) + self.first as usize) % node.len()],
         }
     }
@@ -126,8 +127,8 @@ impl DeviceOp {
         self.task.placement.node(self.task.rank)
     }
 
-    fn our_speaker(&self, piece: Piece) -> u32 {
-        self.speaker(piece, self.node())
+    fn local_leader(&self, piece: Piece) -> u32 {
+        self.leader(piece, self.node())
     }
 
     pub(super) fn begin(&mut self, cx: &mut Context<'_>) {
@@ -143,38 +144,38 @@ impl DeviceOp {
     }
 
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Result<bool, ReduceError> {
-        let before = (self.brought, self.staged, self.spoken, self.fetched, self.enqueued);
-        self.bring(cx.slots());
+        let before = (self.assigned, self.staged, self.led, self.fetched, self.enqueued);
+        self.assign_slots(cx.slots());
         self.stage(cx.slots());
-        self.speak(cx)?;
+        self.lead(cx)?;
         let moved = self.poll_links(cx);
         self.fetch(cx)?;
-        Ok(moved || before != (self.brought, self.staged, self.spoken, self.fetched, self.enqueued))
+        Ok(moved || before != (self.assigned, self.staged, self.led, self.fetched, self.enqueued))
     }
 
-    /// Orders copies down into all slots that are free.
-    fn bring(&mut self, slots: &DeviceSlots) {
-        while self.brought < self.pieces {
-            let (piece, step) = self.piece(self.brought);
+    /// Requests copies to the host for all free slots.
+    fn assign_slots(&mut self, slots: &DeviceSlots) {
+        while self.assigned < self.pieces {
+            let (piece, step) = self.piece(self.assigned);
             if slots.occupants(step).next().is_some() {
                 return;
             }
-            if self.gives(piece) {
+            if self.contributes(piece) {
                 let (device, bytes) = (self.task.input(piece).cast_mut(), self.bytes(piece));
                 let (host, ticket) = (slots.bytes(slots.place, step), slots.ticket(slots.place, step, false));
                 traffic::count(0, bytes);
                 self.device.copy(DeviceCopy { device, host, bytes, up: false, ticket });
             }
-            self.brought += 1;
+            self.assigned += 1;
         }
     }
 
-    /// Tells the others of inputs that have come.
+    /// Announces staged inputs to the other local ranks.
     fn stage(&mut self, slots: &DeviceSlots) {
         let before = self.staged;
-        while self.staged < self.brought {
+        while self.staged < self.assigned {
             let (piece, step) = self.piece(self.staged);
-            if self.gives(piece) && !slots.progress.has_come(step) {
+            if self.contributes(piece) && !slots.progress.is_on_host(step) {
                 break;
             }
             slots.slot(slots.place, step).stage(step, self.history, self.task.op.factor());
@@ -185,12 +186,12 @@ impl DeviceOp {
         }
     }
 
-    /// Does this rank's part as speaker, for one piece at most: others want to know what is done.
-    fn speak(&mut self, cx: &mut Context<'_>) -> Result<(), ReduceError> {
-        while self.spoken < self.staged {
-            let (piece, step) = self.piece(self.spoken);
-            if self.our_speaker(piece) != self.task.rank {
-                self.spoken += 1;
+    /// Leads at most one piece, so that other ranks learn of progress promptly.
+    fn lead(&mut self, cx: &mut Context<'_>) -> Result<(), ReduceError> {
+        while self.led < self.staged {
+            let (piece, step) = self.piece(self.led);
+            if self.local_leader(piece) != self.task.rank {
+                self.led += 1;
                 continue;
             }
             let mut partial = Lent::default();
@@ -198,18 +199,18 @@ impl DeviceOp {
                 let Some(factors) = self.factors(cx, step)? else { return Ok(()) };
                 partial = self.reduce(cx, piece, step, &factors);
             }
-            self.spoken += 1;
+            self.led += 1;
             if self.task.placement.nodes().len() == 1 {
                 self.settle(cx.slots(), step);
             } else {
-                self.carry(cx, piece, step, partial);
+                self.start_exchange(cx, piece, step, partial);
             }
             return Ok(());
         }
         Ok(())
     }
 
-    /// Those of this node's inputs, if all are there.
+    /// The factors of this node's inputs, once all are staged.
     fn factors(&self, cx: &mut Context<'_>, step: u64) -> Result<Option<Vec<f64>>, ReduceError> {
         let sequence = cx.sequence;
         let slots = cx.slots();
@@ -218,12 +219,13 @@ impl DeviceOp {
         Ok(factors.into_iter().collect())
     }
 
-    /// Where every rank speaks for itself, elements go between them as they are.
+    /// Whether each rank leads itself, so that elements are exchanged without a local reduction.
     fn alone(&self) -> bool {
         self.task.placement.nodes().len() == self.task.placement.ranks()
     }
 
-    /// Reduces the node's inputs into this rank's slot, or into the result where partial results are larger.
+    /// Reduces the node's inputs into this rank's slot, or into the returned buffer if partial
+    /// results use a wider type.
     fn reduce(&self, cx: &mut Context<'_>, piece: Piece, step: u64, factors: &[f64]) -> Lent {
         let (dtype, op, node) = (self.task.dtype, self.task.op, self.node());
         let stage = match self.task.placement.nodes().len() {
@@ -243,18 +245,19 @@ impl DeviceOp {
         let sources: Vec<*const u8> =
             node.iter().map(|&rank| slots.bytes(slots.place_of(rank), step).cast_const()).collect();
         let target = if in_place { slots.bytes(slots.place, step) } else { partial.as_mut_ptr() };
-        // SAFETY: all sources hold the piece: their owners have said so, and write no more before this rank has taken
-        // the step. The target is one of them, of the same type, or apart from them.
+        // SAFETY: every source holds the piece, and its owner does not write it again until this
+        // rank has taken the step. The target is either one of the sources, with the same type, or
+        // disjoint from them.
         unsafe { kernels::reduce_stage(cx.tier, stage, target, &sources, factors, piece.count) };
         *cx.reduced_bytes += (sources.len() * self.bytes(piece)) as u64;
         partial
     }
 
-    /// Begins a piece's way between the nodes: from the slot, or from `partial`, to the slot.
-    fn carry(&mut self, cx: &mut Context<'_>, piece: Piece, step: u64, mut partial: Lent) {
+    /// Starts the exchange of a piece between nodes, from the slot or `partial` into the slot.
+    fn start_exchange(&mut self, cx: &mut Context<'_>, piece: Piece, step: u64, mut partial: Lent) {
         let placement = &self.task.placement;
-        let members = placement.nodes().iter().map(|node| self.speaker(piece, node)).collect();
-        let root = self.task.root(piece).map(|root| self.speaker(piece, placement.node(root)));
+        let members = placement.nodes().iter().map(|node| self.leader(piece, node)).collect();
+        let root = self.task.root(piece).map(|root| self.leader(piece, placement.node(root)));
         let slots = cx.slots();
         let slot = slots.bytes(slots.place, step);
         let input = if partial.is_empty() { slot.cast_const() } else { partial.as_mut_ptr().cast_const() };
@@ -278,24 +281,24 @@ impl DeviceOp {
         moved
     }
 
-    /// The result is in this rank's slot.
+    /// Announces that the result is in this rank's slot.
     fn settle(&self, slots: &DeviceSlots, step: u64) {
         slots.slot(slots.place, step).settled.store(step + 1, Ordering::Release);
         slots.ring();
     }
 
-    /// Orders copies up of all results that are there.
+    /// Requests copies to the device for all available results.
     fn fetch(&mut self, cx: &mut Context<'_>) -> Result<(), ReduceError> {
         let sequence = cx.sequence;
         let slots = cx.slots();
         while self.fetched < self.staged {
             let (piece, step) = self.piece(self.fetched);
-            let (speaker, wants) = (self.our_speaker(piece), self.wants(piece));
+            let (leader, wants) = (self.local_leader(piece), self.wants(piece));
             if slots.fetched < step {
                 break;
             }
-            if wants || speaker == self.task.rank {
-                let place = slots.place_of(speaker);
+            if wants || leader == self.task.rank {
+                let place = slots.place_of(leader);
                 if slots.slot(place, step).settled.load(Ordering::Acquire) <= step {
                     break;
                 }
@@ -303,7 +306,7 @@ impl DeviceOp {
             }
             if wants {
                 let (device, bytes) = (self.task.output(piece), self.bytes(piece));
-                let place = slots.place_of(speaker);
+                let place = slots.place_of(leader);
                 let (host, ticket) = (slots.bytes(place, step), slots.ticket(place, step, true));
                 traffic::count(bytes, 0);
                 self.device.copy(DeviceCopy { device, host, bytes, up: true, ticket });
@@ -319,14 +322,14 @@ impl DeviceOp {
         Ok(())
     }
 
-    /// Whether copies have been ordered that have not come.
+    /// Whether any requested copies are outstanding.
     pub(crate) fn awaits_device(&self) -> bool {
-        self.staged < self.brought || self.enqueued < self.fetched
+        self.staged < self.assigned || self.enqueued < self.fetched
     }
 
-    /// Whether the next operation may have slots.
+    /// Whether all pieces have slots, so that the next operation may take some.
     pub(crate) fn has_slots(&self) -> bool {
-        self.begun && self.brought == self.pieces
+        self.begun && self.assigned == self.pieces
     }
 
     pub(super) fn done(&self) -> bool {
@@ -336,8 +339,8 @@ impl DeviceOp {
     pub(super) fn missing(&self, wire: &Wire, slots: Option<&DeviceSlots>, sequence: u64) -> Vec<u32> {
         let Some(slots) = slots else { return Vec::new() };
         let me = self.task.rank;
-        if self.spoken < self.staged {
-            let (_, step) = self.piece(self.spoken);
+        if self.led < self.staged {
+            let (_, step) = self.piece(self.led);
             let node = self.node().iter().copied();
             let late: Vec<u32> =
                 node.filter(|&rank| slots.slot(slots.place_of(rank), step).staged(step).is_none()).collect();
@@ -350,11 +353,11 @@ impl DeviceOp {
             return waiting;
         }
         if self.fetched < self.staged {
-            let speaker = self.our_speaker(self.piece(self.fetched).0);
-            return if speaker == me { Vec::new() } else { vec![speaker] };
+            let leader = self.local_leader(self.piece(self.fetched).0);
+            return if leader == me { Vec::new() } else { vec![leader] };
         }
-        if self.brought < self.pieces {
-            return slots.occupants(self.piece(self.brought).1).filter(|&rank| rank != me).collect();
+        if self.assigned < self.pieces {
+            return slots.occupants(self.piece(self.assigned).1).filter(|&rank| rank != me).collect();
         }
         Vec::new()
     }

@@ -1,14 +1,16 @@
-//! The slots of a node's ranks through which tensors of devices go, piece by piece; each piece is a step. Every rank's
-//! device fills the rank's slot. One rank of the node, the step's speaker, reduces all inputs into its own slot, or
-//! receives the result there from another node, and every rank's device fetches it from that slot.
+//! Shared staging slots for device tensors. Each piece of a tensor is one step.
 //!
-//! | word | promise to the others |
+//! Every rank's device fills that rank's slot. The step's leader reduces all inputs of the node into
+//! its own slot, or receives the result there from another node. Every device then copies the result
+//! from that slot.
+//!
+//! | flag | guarantee to the other ranks |
 //! | --- | --- |
-//! | staged | the slot holds the owner's input of the step |
-//! | settled | the slot holds the result; only a speaker says so |
-//! | taken | the owner and its device read nothing more of the step, on any rank, and need no slot for it |
+//! | staged | the slot holds the owner's input for the step |
+//! | settled | the slot holds the result; only the leader sets it |
+//! | taken | the owner and its device no longer read any rank's slot for the step |
 //!
-//! A slot is used again only when every rank has taken its previous step.
+//! A slot is reused only after every rank has taken its previous step.
 
 use super::ring::Doorbell;
 use super::segment::{DEVICE_SLOTS, DeviceSlot, Segment, disagreement};
@@ -22,38 +24,38 @@ use std::sync::atomic::Ordering;
 
 /// The ranks of this node.
 pub(crate) struct Node {
-    /// This rank's place among them; so are all places here.
+    /// This rank's local index. Every `place` in this module is a local index.
     pub(crate) place: usize,
     pub(crate) names: Vec<u32>,
     pub(crate) segments: Vec<Arc<Segment>>,
-    /// The others'.
+    /// The doorbells of the other ranks.
     pub(crate) bells: Vec<Arc<Doorbell>>,
 }
 
-/// See the module.
+/// This rank's view of its node's staging slots.
 pub(crate) struct DeviceSlots {
     pub(crate) place: usize,
     names: Vec<u32>,
-    /// Of this rank's slots, with devices that carry messages. Dropped before the segments.
+    /// The RDMA registration of this rank's slots. It is dropped before the segments.
     _region: Option<Region>,
     segments: Vec<Arc<Segment>>,
     bells: Vec<Arc<Doorbell>>,
-    /// Steps of all operations that have begun here.
+    /// The total steps of all operations started here.
     begun: u64,
     /// Digest of these operations.
     history: u64,
     /// Steps that this rank has taken.
     taken: u64,
-    /// Steps whose copies up are ordered. They are in the order of the steps, over all operations: what waits for a step
-    /// never waits behind a later one.
+    /// The steps whose copies to the device have been requested. Requests are in step order across
+    /// operations, so a step never waits behind a later one.
     pub(crate) fetched: u64,
-    /// By place: steps taken, as far as this rank has seen.
+    /// The last observed `taken` of each local rank.
     known: Vec<Cell<u64>>,
     pub(crate) progress: Arc<Progress>,
 }
 
 impl DeviceSlots {
-    /// `region`: of this rank's slots.
+    /// `region` is the registration of this rank's slots.
     pub(crate) fn new(node: Node, region: Option<Region>, waker: Arc<Waker>) -> Self {
         let Node { place, names, segments, bells } = node;
         Self {
@@ -75,7 +77,8 @@ impl DeviceSlots {
         DeviceMemory { segments: self.segments.clone() }
     }
 
-    /// An operation of so many steps begins: its first, and the digest that its ranks have in common.
+    /// Starts an operation with `steps` steps. Returns its first step, and the digest that all of
+    /// its ranks must agree on.
     pub(crate) fn begin(&mut self, steps: u64, sequence: u64, descriptor: &Descriptor) -> (u64, u64) {
         let first = self.begun;
         self.begun += steps;
@@ -83,7 +86,7 @@ impl DeviceSlots {
         (first, self.history)
     }
 
-    /// The place of a rank of this node.
+    /// The local index of a rank on this node.
     pub(crate) fn place_of(&self, rank: u32) -> usize {
         self.names.iter().position(|&name| name == rank).expect("a rank of this node")
     }
@@ -109,7 +112,7 @@ impl DeviceSlots {
         known.get() > step
     }
 
-    /// Places that still need a slot which `step` is to use; none if it is free.
+    /// The ranks that still use the slot needed for `step`. Empty if it is free.
     pub(crate) fn occupants(&self, step: u64) -> impl Iterator<Item = u32> {
         let previous = step.checked_sub(DEVICE_SLOTS as u64);
         let names = self.names.iter().enumerate();
@@ -118,7 +121,8 @@ impl DeviceSlots {
             .map(|(_, &r)| r)
     }
 
-    /// The factor of the input at `place`, if it is there; an error if that rank has issued something else.
+    /// The factor of the input at `place`, if it is staged. Fails if that rank issued a different
+    /// operation.
     pub(crate) fn input_of(
         &self,
         place: usize,
@@ -135,10 +139,10 @@ impl DeviceSlots {
         }
     }
 
-    /// Tells the others of steps whose last copy has ended; whether there are any.
+    /// Announces the steps whose last copy has ended. Returns whether there were any.
     pub(crate) fn settle(&mut self) -> bool {
         let before = self.taken;
-        while self.taken < self.begun && self.progress.has_gone(self.taken) {
+        while self.taken < self.begun && self.progress.is_on_device(self.taken) {
             self.taken += 1;
         }
         if self.taken == before {

@@ -1,5 +1,5 @@
-//! Operations on tensors of devices, with devices that copy in their own time: late, in any order between slots, and the
-//! last copies only when somebody waits for them.
+//! Tests of operations on device tensors. The fake devices copy late and out of order, and finish
+//! their last copies only when synchronised.
 
 use crate::common::{Memory, Rank, launch, run, world};
 use firefly_reduce::{
@@ -14,23 +14,23 @@ use std::time::{Duration, Instant};
 
 enum Order {
     Copy(DeviceCopy),
-    /// Answered when all before has ended.
+    /// Answered once all earlier copies have ended.
     Wait(Sender<()>),
 }
 
-/// Its memory is the test's own.
-pub(crate) struct Late(Mutex<Sender<Order>>);
+/// A fake device that uses host memory.
+pub(crate) struct DelayedDevice(Mutex<Sender<Order>>);
 
-impl Device for Late {
+impl Device for DelayedDevice {
     fn copy(&self, copy: DeviceCopy) {
-        // A rank that ends with an error may have ended its device before.
+        // A rank that fails may already have stopped its device.
         let _ = self.0.lock().unwrap().send(Order::Copy(copy));
     }
 }
 
 fn finish(copy: DeviceCopy) {
     let (from, to) = if copy.up { (copy.host, copy.device) } else { (copy.device, copy.host) };
-    // SAFETY: both have so many bytes, and nobody else touches them before the ticket says so.
+    // SAFETY: both buffers have `bytes` bytes, and nothing else touches them until the ticket ends.
     unsafe { std::ptr::copy_nonoverlapping(from, to, copy.bytes) };
     copy.ticket.ended();
 }
@@ -52,14 +52,14 @@ fn serve(orders: &Receiver<Order>, seed: u64) {
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
         }
-        // The newest copy up waits for the next one, or for somebody who waits.
+        // The newest copy to the device is delayed until the next one or a synchronisation.
         if going_up.len() > 1 && random.next_u32() % 3 > 0 {
             finish(going_up.remove(random.next_u32() as usize % (going_up.len() - 1)));
         }
     }
 }
 
-impl Late {
+impl DelayedDevice {
     pub(crate) fn new(seed: u64) -> Arc<Self> {
         let (sender, orders) = channel();
         std::thread::spawn(move || serve(&orders, seed));
@@ -74,7 +74,7 @@ impl Late {
 }
 
 pub(crate) fn start_on(
-    device: &Arc<Late>,
+    device: &Arc<DelayedDevice>,
     group: &Communicator,
     operation: Operation,
     dtype: DType,
@@ -86,7 +86,7 @@ pub(crate) fn start_on(
     unsafe { group.submit_on_device(&request, device.clone(), SubmitOptions::default(), None) }
 }
 
-/// Bytes that tell orders of addition apart for floats, and are valid for any type.
+/// Test data that is valid for any type. Float sums depend on the order of addition.
 fn values(rank: u32, dtype: DType, count: usize) -> Memory {
     let mut random = ChaCha8Rng::seed_from_u64(u64::from(rank));
     let mut bytes = Vec::with_capacity(count * dtype.size());
@@ -102,7 +102,7 @@ fn values(rank: u32, dtype: DType, count: usize) -> Memory {
     Memory::new(&bytes)
 }
 
-/// Input and output of an operation on `count` elements, of a block where there are blocks.
+/// The input and output buffers of an operation with `count` elements per block.
 fn memory(rank: &Rank, operation: Operation, dtype: DType, count: usize) -> (Memory, Memory) {
     let all = rank.size as usize * count;
     let (input, output) = match operation {
@@ -114,11 +114,11 @@ fn memory(rank: &Rank, operation: Operation, dtype: DType, count: usize) -> (Mem
 }
 
 #[test]
-fn devices_get_the_bits_of_host_memory() {
+fn device_results_are_bitwise_identical_to_host_results() {
     let layouts = ["aa", "ab", "aaa", "aab", "aba", "abab", "aabb", "aabbc", "aaaabbbb"];
     for nodes in layouts {
-        world("devices_get_the_bits_of_host_memory", nodes, |rank| {
-            let (group, device) = (rank.group("g"), Late::new(u64::from(rank.rank)));
+        world("device_results_are_bitwise_identical_to_host_results", nodes, |rank| {
+            let (group, device) = (rank.group("g"), DelayedDevice::new(u64::from(rank.rank)));
             let root = rank.size - 1;
             let factor = 0.5 + f64::from(rank.rank);
             for (dtype, count) in
@@ -137,7 +137,8 @@ fn devices_get_the_bits_of_host_memory() {
                     Operation::Broadcast { root },
                     Operation::AllGather,
                 ];
-                // All at once, with one on host memory in the middle, so that operations follow each other closely.
+                // Submit all at once, with a host operation in the middle, so that the operations
+                // overlap.
                 let mut sides: Vec<(Memory, Memory)> =
                     operations.iter().map(|&o| memory(rank, o, dtype, count / rank.size as usize)).collect();
                 let mut pending = Vec::new();
@@ -157,7 +158,7 @@ fn devices_get_the_bits_of_host_memory() {
                     assert!(!wanted || *ours == output, "{operation:?} of {dtype} x {count} on {nodes}");
                 }
             }
-            // In place, and what does not go that way.
+            // An in-place operation, and one that devices do not support.
             let mut data = values(rank.rank, DType::F32, 1000);
             let buffer = [data.buf(DType::F32)];
             let sum = Operation::AllReduce(ReduceOp::Sum);
@@ -175,10 +176,10 @@ fn devices_get_the_bits_of_host_memory() {
 }
 
 #[test]
-fn tensors_on_devices_and_on_the_host_are_an_error_that_says_so() {
+fn mixing_device_and_host_tensors_is_reported() {
     for nodes in ["aa", "ab"] {
-        world("tensors_on_devices_and_on_the_host_are_an_error_that_says_so", nodes, |rank| {
-            let (group, device) = (rank.group("g"), Late::new(0));
+        world("mixing_device_and_host_tensors_is_reported", nodes, |rank| {
+            let (group, device) = (rank.group("g"), DelayedDevice::new(0));
             let mut data = values(rank.rank, DType::F32, 1_000_000);
             let (sum, buffer) = (Operation::AllReduce(ReduceOp::Sum), [data.buf(DType::F32)]);
             let error = match rank.rank {
@@ -193,9 +194,9 @@ fn tensors_on_devices_and_on_the_host_are_an_error_that_says_so() {
 }
 
 /// A device that never copies anything.
-struct Hangs(Mutex<Vec<DeviceCopy>>);
+struct HungDevice(Mutex<Vec<DeviceCopy>>);
 
-impl Device for Hangs {
+impl Device for HungDevice {
     fn copy(&self, copy: DeviceCopy) {
         self.0.lock().unwrap().push(copy);
     }
@@ -215,8 +216,8 @@ fn a_device_that_hangs_and_a_rank_that_dies_are_errors_in_time() {
                 let mut data = values(rank.rank, DType::F32, 5_000_000);
                 let (sum, buffer) = (Operation::AllReduce(ReduceOp::Sum), [data.buf(DType::F32)]);
                 let device: Arc<dyn Device> = match rank.rank {
-                    1 => Arc::new(Hangs(Mutex::default())),
-                    _ => Late::new(0),
+                    1 => Arc::new(HungDevice(Mutex::default())),
+                    _ => DelayedDevice::new(0),
                 };
                 let request = Request { operation: sum, dtype: DType::F32, input: &buffer, output: &buffer };
                 // SAFETY: the memory lives as long as this process.

@@ -1,4 +1,4 @@
-//! Groups form within what launchers, stores and kernels allow.
+//! Tests that groups form within the limits of launchers, stores and kernels.
 
 use crate::common::{FileStore, launch, world};
 use firefly_reduce::{Communicator, ReduceError, ReduceOp, Store, StoreError};
@@ -28,11 +28,11 @@ impl Store for Counting {
 fn many_nodes_need_no_higher_limit_of_descriptors_and_few_requests_to_the_store() {
     const TEST: &str = "many_nodes_need_no_higher_limit_of_descriptors_and_few_requests_to_the_store";
     world(TEST, "abcdefghijkl", |rank| {
-        let allow = |most| {
-            setrlimit(Resource::Nofile, Rlimit { current: Some(most), ..getrlimit(Resource::Nofile) })
+        let allow = |limit| {
+            setrlimit(Resource::Nofile, Rlimit { current: Some(limit), ..getrlimit(Resource::Nofile) })
                 .unwrap();
         };
-        // As the sockets of an earlier group of a thousand ranks.
+        // These stand in for the sockets of an earlier group of a thousand ranks.
         allow(1200);
         let _earlier: Vec<_> = (0..1100).map(|_| std::fs::File::open("/dev/null").unwrap()).collect();
         allow(1110);
@@ -41,13 +41,13 @@ fn many_nodes_need_no_higher_limit_of_descriptors_and_few_requests_to_the_store(
         let mut data = [1.0f32];
         group.allreduce_f32(&mut data, ReduceOp::Sum).unwrap();
         assert_eq!(data, [12.0]);
-        let most = if rank.rank == 0 { rank.size + 4 } else { 4 };
-        assert!(store.requests.get() <= most, "{} requests", store.requests.get());
+        let limit = if rank.rank == 0 { rank.size + 4 } else { 4 };
+        assert!(store.requests.get() <= limit, "{} requests", store.requests.get());
     });
 }
 
-/// From now on a system call of this thread, and of those that it starts, fails if its argument number `argument` has the
-/// value, or the bits, of `test`; or unless it has.
+/// Makes a system call fail in this thread and its future threads if its argument number `argument`
+/// matches `test`. `unless` inverts the condition.
 fn refuse(call: libc::c_long, argument: u32, test: (u32, u32), unless: bool, error: i32) {
     let step = |code: u32, k, jt, jf| libc::sock_filter { code: code as u16, jt, jf, k };
     let load = |at| step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, at, 0, 0);
@@ -73,7 +73,8 @@ fn old_and_hardened_kernels_form_groups_and_name_a_death() {
         "old_and_hardened_kernels_form_groups_and_name_a_death",
         "aa",
         |rank| {
-            // Rank 0's kernel knows neither pidfds nor that seal; rank 1's insists on the seal.
+            // Rank 0's kernel supports neither pidfds nor the seal. Rank 1's kernel requires the
+            // seal.
             let seal = (libc::BPF_JSET, libc::MFD_NOEXEC_SEAL);
             if rank.rank == 0 {
                 refuse(libc::SYS_getsockopt, 2, (libc::BPF_JEQ, SO_PEERPIDFD), false, libc::ENOPROTOOPT);

@@ -1,5 +1,5 @@
-//! The tests of whole groups: ranks as processes, on shared memory and the network. One program, since each more
-//! costs another link.
+//! Tests of whole groups, with ranks as processes on shared memory and the network. They form one
+//! binary to save link time.
 
 mod collectives;
 mod common;

@@ -1,15 +1,16 @@
-//! Passes over memory: what bounds collectives on the CPU. Counted by the code itself, for nodes of eight ranks.
+//! Tests of memory traffic, which limits collectives on the CPU. They use the library's own
+//! counters, on nodes of eight ranks.
 
 use crate::common::{FileStore, Rank, world};
-use crate::devices::{Late, start_on};
+use crate::devices::{DelayedDevice, start_on};
 use firefly_reduce::{DType, Operation, RawBuf, ReduceOp, Stats, Store};
 use std::time::Duration;
 
 /// Elements of an operation.
 const COUNT: usize = 2 << 20;
 
-/// Passes of all ranks of this one's node over memory, for each byte of a rank's data: by processors and devices, and by
-/// what carries messages.
+/// The memory traffic of this rank's node per byte of a rank's data: by CPUs and devices, and by
+/// the network.
 fn passes(rank: &Rank, before: &Stats, after: &Stats, nodes: &str) -> (f64, f64) {
     let by_memory = (after.memory_read - before.memory_read) + (after.memory_written - before.memory_written);
     let sent = after.tcp_bytes_sent - before.tcp_bytes_sent;
@@ -29,9 +30,9 @@ fn passes(rank: &Rank, before: &Stats, after: &Stats, nodes: &str) -> (f64, f64)
     sums
 }
 
-/// In the node 7 bytes are read and written to share the inputs, 8 read and 1 written to add them, 1 read and written to
-/// collect the sum, 8 read and written to give the result to all ranks: 41. Each of two nodes adds half of the data to
-/// that of the other: 1.5.
+/// Per byte, the node reads and writes 7 to share the inputs, reads 8 and writes 1 to add them,
+/// reads and writes 1 to collect the sum, and reads and writes 8 to distribute it: 41. Each of the
+/// two nodes also adds half of the other's data: 1.5.
 #[test]
 fn an_all_reduce_of_host_memory_passes_over_it_43_times() {
     let nodes = "aaaaaaaabbbbbbbb";
@@ -51,13 +52,14 @@ fn an_all_reduce_of_host_memory_passes_over_it_43_times() {
     });
 }
 
-/// Copies from 8 devices write 8 bytes, the sum reads 8 and writes 1, copies to the devices read 8: 25. Half of the data
-/// is added to that of another node: 1.5. The wire takes from the slots and puts into them: 2, and 4 with many nodes.
+/// Copies from 8 devices write 8 bytes, the sum reads 8 and writes 1, and copies to the devices
+/// read 8: 25. Adding half of another node's data costs 1.5. The network reads and writes the
+/// slots: 2, or 4 with many nodes.
 #[test]
 fn an_all_reduce_on_devices_passes_over_memory_at_most_32_times() {
     let nodes = "aaaaaaaabbbbbbbb";
     world("an_all_reduce_on_devices_passes_over_memory_at_most_32_times", nodes, |rank| {
-        let (group, device) = (rank.group("g"), Late::new(0));
+        let (group, device) = (rank.group("g"), DelayedDevice::new(0));
         let mut data = vec![1.0f32; COUNT];
         let buffer = [RawBuf { ptr: data.as_mut_ptr().cast(), count: COUNT }];
         group.barrier().unwrap();
@@ -65,8 +67,8 @@ fn an_all_reduce_on_devices_passes_over_memory_at_most_32_times() {
         let sum = Operation::AllReduce(ReduceOp::Sum);
         start_on(&device, &group, sum, DType::F32, &buffer, &buffer).unwrap().wait().unwrap();
         let after = group.stats();
-        // Nine passes of sums and 1.5 between the nodes are more than a core carries at the wire's speed: the threads of all
-        // ranks share them.
+        // One core cannot sustain 10.5 passes at network speed, so all ranks' threads must share
+        // them.
         let own = after.memory_read + after.memory_written - before.memory_read - before.memory_written;
         let by_thread = own as f64 / (COUNT * 4) as f64 - 2.0;
         assert!(by_thread < 1.4, "{by_thread}");

@@ -3,7 +3,7 @@
 //! packets cross the wire between neighbours.
 
 use crate::common::{Memory, Rank, await_note, launch, run, world};
-use crate::devices::{Late, start_on};
+use crate::devices::{DelayedDevice, start_on};
 use firefly_net::{ChannelOptions, Fabric, NetOptions, Transport};
 use firefly_reduce::doctor::{Effort, examine};
 use firefly_reduce::{Communicator, DType, Operation, ReduceError, ReduceOp};
@@ -129,7 +129,7 @@ fn a_large_allreduce_copies_at_most_once_on_each_side() {
 #[ignore = "needs RDMA devices: tests/rdma-vm/run.sh reduce"]
 fn a_large_allreduce_on_devices_copies_nothing() {
     world("a_large_allreduce_on_devices_copies_nothing", "aabb", |rank| {
-        let (group, device) = (group(rank, "g", Transport::Rdma), Late::new(0));
+        let (group, device) = (group(rank, "g", Transport::Rdma), DelayedDevice::new(0));
         for (dtype, [one, four]) in
             [(DType::F32, [0x3f80_0000u32, 0x4080_0000]), (DType::BF16, [0x3f80_3f80, 0x4080_4080])]
         {

@@ -1,4 +1,4 @@
-//! Time and life: whose time is up, who is dead, who has left, and whom that is to be blamed on.
+//! Failure detection: timeouts, dead and departed peers, and finding the rank at fault.
 
 use super::{Active, Engine};
 use crate::ReduceError;
@@ -7,32 +7,34 @@ use crate::header::MessageKind;
 use crate::wire::{Standing, Wire};
 use std::time::{Duration, Instant};
 
-/// An operation that does not move tells its missing peers what it is after this long, and again each time.
-const PROBE_EVERY: Duration = Duration::from_millis(200);
-/// When an operation's time is up all ranks are asked why. Who is not stopped answers well within this time.
-const ANSWER: Duration = Duration::from_millis(500);
-/// A link that ends without a word condemns its rank only after this long: the cause may be
-/// another rank's death, of which the ranks that fail because of it tell first.
-const VERDICT_AFTER: Duration = Duration::from_millis(150);
-/// Signs of life on links to other nodes.
-const HEARTBEAT_EVERY: Duration = Duration::from_millis(250);
+/// A stalled operation sends its descriptor to the missing peers at this interval.
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// On a timeout, all ranks are asked what they are waiting for. A live rank replies well within
+/// this time.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
+/// A dropped connection marks its rank as dead only after this delay. The real cause may be another
+/// rank's death, which the failing ranks report first.
+const DISCONNECT_GRACE: Duration = Duration::from_millis(150);
+/// The heartbeat interval on connections to other nodes.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Engine {
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         if let Some(asked) = self.asked {
-            return Some(asked + ANSWER);
+            return Some(asked + REPLY_TIMEOUT);
         }
         let collectives = self.collectives.iter().map(|c| c.submitted + c.timeout);
         collectives.chain(self.p2p.values().map(|p| p.submitted + p.timeout)).min()
     }
 
-    /// The time that this process stood still counts for no limit: of operations, and of silence, which it could not hear.
-    pub(super) fn go_on(&mut self, still: Duration, now: Instant) {
+    /// Extends all timeouts by the time for which this process was paused, because it could not
+    /// hear its peers then.
+    pub(super) fn extend_timeouts(&mut self, paused: Duration, now: Instant) {
         let submitted = self.collectives.iter_mut().map(|active| &mut active.submitted);
         for submitted in submitted.chain(self.p2p.values_mut().map(|active| &mut active.submitted)) {
-            *submitted = (*submitted + still).min(now);
+            *submitted = (*submitted + paused).min(now);
         }
-        self.asked = self.asked.map(|asked| (asked + still).min(now));
+        self.asked = self.asked.map(|asked| (asked + paused).min(now));
         if let Some(wire) = &mut self.wire {
             wire.hear_all(now);
         }
@@ -40,15 +42,15 @@ impl Engine {
 
     pub(super) fn examine(&mut self, now: Instant) -> Result<(), ReduceError> {
         if let Err(error) = self.read_notices() {
-            // What the failing peer had published before still counts.
+            // Data that the failing peer published earlier is still valid.
             self.drain(now);
             return if self.failure.is_some() { Ok(()) } else { Err(error) };
         }
         if self.liveness {
-            self.judge_lost(now)?;
+            self.check_disconnected(now)?;
         }
         self.compare_issued()?;
-        self.give_up_receives();
+        self.cancel_unmatched_receives();
         self.check_left(now)?;
         if self.failure.is_some() {
             return Ok(());
@@ -57,7 +59,7 @@ impl Engine {
         self.probe(now);
         if self.has_remote_peers() && self.liveness {
             let wire = self.wire.as_mut().expect("present until the group fails");
-            if now.saturating_duration_since(self.last_heartbeat) >= HEARTBEAT_EVERY {
+            if now.saturating_duration_since(self.last_heartbeat) >= HEARTBEAT_INTERVAL {
                 self.last_heartbeat = now;
                 wire.heartbeat();
             }
@@ -76,15 +78,16 @@ impl Engine {
         Ok(())
     }
 
-    /// Nothing more will be submitted.
-    pub(crate) fn wind_up(&mut self) {
+    /// Records that no more operations will be submitted.
+    pub(crate) fn begin_shutdown(&mut self) {
         self.ending = true;
-        self.give_up_receives();
+        self.cancel_unmatched_receives();
     }
 
-    /// At the end: ranks that listen to each other would wait until their time is up. So a rank that has only receives left
-    /// says that it will send nothing more, and gives up those that no rank can serve any more.
-    fn give_up_receives(&mut self) {
+    /// Cancels receives that can no longer complete during shutdown. A rank that has only receives
+    /// left announces that it will send nothing more. Otherwise ranks that wait for each other
+    /// would run into their timeouts.
+    fn cancel_unmatched_receives(&mut self) {
         if !self.ending || self.p2p.is_empty() {
             return;
         }
@@ -93,17 +96,17 @@ impl Engine {
         if listens && !std::mem::replace(&mut self.told_ending, true) {
             wire.tell_all(MessageKind::Ending, 0);
         }
-        let in_vain = self.p2p.extract_if(|&id, active| {
+        let cancelled = self.p2p.extract_if(|&id, active| {
             !active.peers(&self.names).any(|rank| wire.may_send(rank)) && wire.cancel_p2p(id)
         });
-        for (_, active) in in_vain {
+        for (_, active) in cancelled {
             let detail = format!("{} was closed before its {} completed", self.names.us(), active.what);
             self.finished.push((active.op, Err(ReduceError::Aborted { detail })));
         }
     }
 
-    /// Compares what this rank has issued last with the same of its node's ranks. Headers and labels tell only
-    /// those who read them.
+    /// Compares this rank's latest operation with that of the node's other ranks. Message headers
+    /// reveal a mismatch only if a rank reads them.
     fn compare_issued(&self) -> Result<(), ReduceError> {
         let Some(mine) = self.segment.as_ref().and_then(|segment| segment.issued_as(self.issued)) else {
             return Ok(());
@@ -125,15 +128,14 @@ impl Engine {
         Ok(())
     }
 
-    /// A process of this node has ended: what it had published still counts, what it owes never
-    /// comes.
+    /// Handles the exit of a local peer's process. Data that it had published is still valid.
     pub(crate) fn process_gone(&mut self, rank: u32, now: Instant) {
         self.watches.retain(|w| w.rank != rank);
         self.drain(now);
         if self.failure.is_some() {
             return;
         }
-        // It may have said why before it ended.
+        // It may have reported an error before it exited.
         if let Err(error) = self.read_notices() {
             return self.fail(error);
         }
@@ -149,10 +151,10 @@ impl Engine {
         }
     }
 
-    fn judge_lost(&self, now: Instant) -> Result<(), ReduceError> {
+    fn check_disconnected(&self, now: Instant) -> Result<(), ReduceError> {
         let wire = self.wire.as_ref().expect("present until the group fails");
         let Some((rank, since, why)) = wire.first_lost() else { return Ok(()) };
-        if now.saturating_duration_since(since) < VERDICT_AFTER {
+        if now.saturating_duration_since(since) < DISCONNECT_GRACE {
             return Ok(());
         }
         Err(ReduceError::PeerDied {
@@ -178,7 +180,7 @@ impl Engine {
         if self.awaited_but_left().is_none() {
             return Ok(());
         }
-        // It did all its part before it left; what came in may only not have been looked at.
+        // It may have done its part before it left, so process the pending input first.
         self.drain(now);
         match self.awaited_but_left() {
             Some(rank) => Err(ReduceError::Aborted {
@@ -191,12 +193,13 @@ impl Engine {
         }
     }
 
-    /// Operations whose time is up end, when the others have had time to say what they wait for.
+    /// Fails operations that have timed out, after giving the other ranks time to report what they
+    /// are waiting for.
     fn check_timeouts(&mut self, now: Instant) -> Result<(), ReduceError> {
-        let up = |submitted: Instant, timeout| now.saturating_duration_since(submitted) >= timeout;
+        let is_expired = |submitted: Instant, timeout| now.saturating_duration_since(submitted) >= timeout;
         let late: Vec<u64> =
-            self.p2p.iter().filter(|(_, p)| up(p.submitted, p.timeout)).map(|(&id, _)| id).collect();
-        let late_collective = self.collectives.iter().position(|c| up(c.submitted, c.timeout));
+            self.p2p.iter().filter(|(_, p)| is_expired(p.submitted, p.timeout)).map(|(&id, _)| id).collect();
+        let late_collective = self.collectives.iter().position(|c| is_expired(c.submitted, c.timeout));
         if late.is_empty() && late_collective.is_none() {
             self.asked = None;
             return Ok(());
@@ -208,23 +211,23 @@ impl Engine {
             self.asked = Some(now);
             return Ok(());
         };
-        if !wire.all_answered() && now.saturating_duration_since(asked) < ANSWER {
+        if !wire.all_answered() && now.saturating_duration_since(asked) < REPLY_TIMEOUT {
             return Ok(());
         }
         self.asked = None;
-        let said = wire.answers(own);
+        let replies = wire.answers(own);
         for id in late {
             let alone = self.p2p[&id].receive && wire.cancel_p2p(id);
             let Some(active) = self.p2p.remove(&id) else { continue };
             let waits = Waits { peers: active.peers(&self.names).collect(), ..Waits::default() };
-            let missing = culprits(&waits, &said);
+            let missing = culprits(&waits, &replies);
             let error = ReduceError::Timeout {
                 detail: format!(
                     "{}: {} did not complete within {:?}: {}",
                     self.names.us(),
                     active.what,
                     active.timeout,
-                    name(&missing, &said)
+                    describe_missing(&missing, &replies)
                 ),
                 missing,
             };
@@ -240,9 +243,10 @@ impl Engine {
             return Ok(());
         };
         let waits = Waits { collective: front.sequence, ..Waits::default() };
-        let mut missing = culprits(&waits, &said);
+        let mut missing = culprits(&waits, &replies);
         if missing.is_empty() {
-            // All are at it: a link is cut or slow, or a rank.
+            // All ranks have entered the operation, so a connection is broken or slow, or a rank is
+            // slow.
             missing = self.missing(front, self.wire.as_ref().expect("present until the group fails"));
         }
         let stuck = if late.sequence == front.sequence {
@@ -256,7 +260,7 @@ impl Engine {
                 late.sequence,
                 late.descriptor,
                 late.timeout,
-                name(&missing, &said)
+                describe_missing(&missing, &replies)
             ),
             missing,
         })
@@ -265,7 +269,7 @@ impl Engine {
     fn probe(&mut self, now: Instant) {
         let Some(front) = self.collectives.front_mut() else { return };
         let Some(since) = front.probed.or(front.began) else { return };
-        if now.saturating_duration_since(since) < PROBE_EVERY {
+        if now.saturating_duration_since(since) < PROBE_INTERVAL {
             return;
         }
         front.probed = Some(now);
@@ -279,13 +283,13 @@ impl Engine {
     }
 }
 
-/// Names the missing ranks, and says which of them did not even answer.
-fn name(missing: &[u32], said: &[Option<Waits>]) -> String {
+/// Lists the missing ranks, and those among them that did not respond.
+fn describe_missing(missing: &[u32], replies: &[Option<Waits>]) -> String {
     let list = |ranks: &[u32]| ranks.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
     if missing.is_empty() {
         return "missing ranks: none, this rank itself is slow".into();
     }
-    let silent: Vec<u32> = missing.iter().copied().filter(|&rank| said[rank as usize].is_none()).collect();
+    let silent: Vec<u32> = missing.iter().copied().filter(|&rank| replies[rank as usize].is_none()).collect();
     let answer = if silent.is_empty() {
         String::new()
     } else {

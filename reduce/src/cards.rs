@@ -1,20 +1,20 @@
-//! The cards of all ranks, as one value in the store: rank 0 reads each, the others read what it has put together. So
-//! the store is asked a few times by each rank, and not for each pair of ranks.
+//! Exchange of the ranks' connection details (cards) through the store. Rank 0 reads every card and
+//! publishes them together, so the number of store requests is linear in the number of ranks.
 
 use crate::store::{Store, StoreError};
 use std::time::Instant;
 
-/// Bytes of one value: what every store takes.
-const PART: usize = 48 << 10;
+/// The maximum size of one value, which every store accepts.
+const MAX_VALUE_BYTES: usize = 48 << 10;
 
-pub(crate) struct Deck<'a> {
+pub(crate) struct CardExchange<'a> {
     pub(crate) store: &'a dyn Store,
-    /// Makes a name the group's own.
+    /// Adds the group's prefix to a key.
     pub(crate) key: &'a dyn Fn(&str) -> String,
     pub(crate) deadline: Instant,
 }
 
-/// Each card after its length.
+/// Concatenates the cards, each prefixed with its length.
 fn join(cards: &[Vec<u8>]) -> Vec<u8> {
     cards.iter().flat_map(|card| [&(card.len() as u32).to_le_bytes(), card.as_slice()].concat()).collect()
 }
@@ -30,35 +30,36 @@ fn split(mut bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
     Some(cards)
 }
 
-impl Deck<'_> {
+impl CardExchange<'_> {
     fn get(&self, name: &str) -> Result<Vec<u8>, StoreError> {
         let left = self.deadline.saturating_duration_since(Instant::now());
         self.store.get(&(self.key)(name), left)
     }
 
-    /// The card that each rank has published.
+    /// Reads every rank's card.
     pub(crate) fn gather(&self, size: u32) -> Result<Vec<Vec<u8>>, StoreError> {
         (0..size).map(|rank| self.get(&format!("r{rank}"))).collect()
     }
 
     pub(crate) fn publish(&self, cards: &[Vec<u8>]) -> Result<(), StoreError> {
         let all = join(cards);
-        let parts: Vec<&[u8]> = all.chunks(PART).collect();
+        let parts: Vec<&[u8]> = all.chunks(MAX_VALUE_BYTES).collect();
         for (nth, part) in parts.iter().enumerate() {
             self.store.set(&(self.key)(&format!("all{nth}")), part)?;
         }
         self.store.set(&(self.key)("all"), parts.len().to_string().as_bytes())
     }
 
-    /// What rank 0 has published.
+    /// Reads the combined cards that rank 0 has published.
     pub(crate) fn read(&self) -> Result<Vec<Vec<u8>>, StoreError> {
-        let odd = || StoreError::Failed("rank 0 published invalid connection details for the group".into());
+        let invalid =
+            || StoreError::Failed("rank 0 published invalid connection details for the group".into());
         let parts = String::from_utf8(self.get("all")?).ok().and_then(|count| count.parse::<u32>().ok());
         let mut all = Vec::new();
-        for nth in 0..parts.ok_or_else(odd)? {
+        for nth in 0..parts.ok_or_else(invalid)? {
             all.extend(self.get(&format!("all{nth}"))?);
         }
-        split(&all).ok_or_else(odd)
+        split(&all).ok_or_else(invalid)
     }
 }
 
@@ -69,19 +70,20 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn others_read_what_rank_0_has_gathered() {
+    fn other_ranks_read_the_cards_that_rank_0_gathered() {
         let store = MemoryStore::default();
         let key = |name: &str| format!("g/{name}");
-        let deck = Deck { store: &store, key: &key, deadline: Instant::now() + Duration::from_millis(50) };
-        assert!(matches!(deck.read(), Err(StoreError::Timeout { .. })));
+        let exchange =
+            CardExchange { store: &store, key: &key, deadline: Instant::now() + Duration::from_millis(50) };
+        assert!(matches!(exchange.read(), Err(StoreError::Timeout { .. })));
         let cards: Vec<Vec<u8>> =
             (0..1500_u32).map(|rank| vec![rank as u8; 100 + rank as usize % 7]).collect();
         for (rank, card) in cards.iter().enumerate() {
             store.set(&key(&format!("r{rank}")), card).unwrap();
         }
-        let gathered = deck.gather(1500).unwrap();
-        deck.publish(&gathered).unwrap();
-        assert_eq!(deck.read().unwrap(), cards);
+        let gathered = exchange.gather(1500).unwrap();
+        exchange.publish(&gathered).unwrap();
+        assert_eq!(exchange.read().unwrap(), cards);
         assert_eq!(split(&join(&cards)[1..]), None);
     }
 }
