@@ -1,4 +1,4 @@
-//! Large memory and files: copying, writing past the page cache, reading with checksums; on several threads.
+//! Multi-threaded bulk I/O: memory copies, direct writes and checksummed reads.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -13,27 +13,27 @@ use rustix::fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate};
 
 use crate::error::{Result, at};
 
-/// What a thread takes at once: large enough for a disk, small enough to share out evenly.
+/// A thread's unit of work: large enough for a disk, and small enough to balance the load.
 const BLOCK: usize = 8 << 20;
-/// What direct writes start and end at: no disk has larger sectors.
+/// The alignment of direct writes. No disk has larger sectors.
 pub(crate) const ALIGNMENT: usize = 4096;
 
-/// Memory that is read or written while its owner waits, or holds it for us.
+/// A borrowed memory range, which its owner keeps valid.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Memory {
     pub(crate) at: *mut u8,
     pub(crate) bytes: usize,
 }
 
-// SAFETY: whoever makes one promises that nobody else uses the memory otherwise meanwhile.
+// SAFETY: its creator guarantees that nothing else uses the memory meanwhile.
 unsafe impl Send for Memory {}
 // SAFETY: as above.
 unsafe impl Sync for Memory {}
 
 impl Memory {
-    pub(crate) fn cut(self, from: usize, bytes: usize) -> Memory {
+    pub(crate) fn slice(self, from: usize, bytes: usize) -> Memory {
         assert!(from + bytes <= self.bytes);
-        // SAFETY: stays inside, as the line above says.
+        // SAFETY: the assertion keeps the range in bounds.
         Memory { at: unsafe { self.at.add(from) }, bytes }
     }
 
@@ -58,11 +58,11 @@ impl Memory {
     }
 }
 
-/// A stretch of a piece: which piece, from where, how many bytes.
-type Stretch = (usize, usize, usize);
+/// A range within a piece: the piece's index, the offset and the length.
+type Extent = (usize, usize, usize);
 
-/// Pieces cut into stretches of at most a block.
-fn stretches(lengths: impl Iterator<Item = usize>) -> Vec<Stretch> {
+/// Splits pieces into ranges of at most one block.
+fn extents(lengths: impl Iterator<Item = usize>) -> Vec<Extent> {
     let mut cut = Vec::new();
     for (piece, length) in lengths.enumerate() {
         cut.extend((0..length).step_by(BLOCK).map(|from| (piece, from, BLOCK.min(length - from))));
@@ -70,8 +70,8 @@ fn stretches(lengths: impl Iterator<Item = usize>) -> Vec<Stretch> {
     cut
 }
 
-/// Does `work` for 0 to `count`, on several threads; after an error no thread begins anything new.
-pub(crate) fn share<E: Send>(
+/// Runs `work` for each index below `count` on several threads. No new work starts after an error.
+pub(crate) fn parallel_for<E: Send>(
     threads: usize,
     count: usize,
     work: impl Fn(usize) -> std::result::Result<(), E> + Sync,
@@ -95,22 +95,22 @@ pub(crate) fn share<E: Send>(
     })
 }
 
-/// Does `work` for each stretch of pieces that are so long, on several threads. Small pieces are many: a thread takes
-/// about a block of them.
-fn for_stretches(lengths: impl Iterator<Item = usize>, threads: usize, work: impl Fn(Stretch) + Sync) {
-    let stretches = stretches(lengths);
+/// Runs `work` on every range of the pieces, on several threads. Small pieces are grouped into
+/// about one block per task.
+fn for_extents(lengths: impl Iterator<Item = usize>, threads: usize, work: impl Fn(Extent) + Sync) {
+    let extents = extents(lengths);
     let mut groups = vec![0];
     let mut bytes = 0;
-    for (index, stretch) in stretches.iter().enumerate() {
-        if bytes + stretch.2 > BLOCK {
+    for (index, extent) in extents.iter().enumerate() {
+        if bytes + extent.2 > BLOCK {
             groups.push(index);
             bytes = 0;
         }
-        bytes += stretch.2;
+        bytes += extent.2;
     }
-    groups.push(stretches.len());
-    let done = share(threads, groups.len() - 1, |group| {
-        stretches[groups[group]..groups[group + 1]].iter().copied().for_each(&work);
+    groups.push(extents.len());
+    let done = parallel_for(threads, groups.len() - 1, |group| {
+        extents[groups[group]..groups[group + 1]].iter().copied().for_each(&work);
         Ok::<(), io::Error>(())
     });
     done.expect("copying has no errors");
@@ -119,48 +119,49 @@ fn for_stretches(lengths: impl Iterator<Item = usize>, threads: usize, work: imp
 /// # Safety
 /// Sources and targets are valid, as long as each other, and do not overlap.
 pub(crate) unsafe fn copy(pieces: &[(Memory, Memory)], threads: usize) {
-    for_stretches(pieces.iter().map(|(from, _)| from.bytes), threads, |(piece, at, bytes)| {
+    for_extents(pieces.iter().map(|(from, _)| from.bytes), threads, |(piece, at, bytes)| {
         let (from, to) = pieces[piece];
         // SAFETY: the caller's promise.
-        unsafe { copy_past_caches(from.cut(at, bytes).bytes(), to.cut(at, bytes).bytes_mut()) };
+        unsafe { copy_non_temporal(from.slice(at, bytes).bytes(), to.slice(at, bytes).bytes_mut()) };
     });
 }
 
-/// What is copied and summed up at once: it comes from memory once.
-const IN_CACHE: usize = 128 << 10;
+/// The amount that is checksummed and copied together, so that it is read from memory only once.
+const CACHE_CHUNK_BYTES: usize = 128 << 10;
 
-/// As `copy`, and gives the checksum of each piece. One without a source is in its place already.
+/// Like `copy`, but returns each piece's checksum. A piece without a source is already in place.
 ///
 /// # Safety
 /// As `copy`.
 pub(crate) unsafe fn copy_and_sum(pieces: &[(Option<Memory>, Memory)], threads: usize) -> Vec<u32> {
     let checksums = Checksums::new();
-    for_stretches(pieces.iter().map(|(_, to)| to.bytes), threads, |stretch @ (piece, start, bytes)| {
+    for_extents(pieces.iter().map(|(_, to)| to.bytes), threads, |extent @ (piece, start, bytes)| {
         let (from, to) = pieces[piece];
         let mut crc = 0;
-        for at in (start..start + bytes).step_by(IN_CACHE) {
-            let length = IN_CACHE.min(start + bytes - at);
+        for at in (start..start + bytes).step_by(CACHE_CHUNK_BYTES) {
+            let length = CACHE_CHUNK_BYTES.min(start + bytes - at);
             // SAFETY: the caller's promise.
-            let source = unsafe { from.unwrap_or(to).cut(at, length).bytes() };
+            let source = unsafe { from.unwrap_or(to).slice(at, length).bytes() };
             crc = crc32c_append(crc, source);
             if from.is_some() {
                 // SAFETY: as above.
-                copy_past_caches(source, unsafe { to.cut(at, length).bytes_mut() });
+                copy_non_temporal(source, unsafe { to.slice(at, length).bytes_mut() });
             }
         }
-        checksums.add(stretch, crc);
+        checksums.add(extent, crc);
     });
     checksums.pieces(pieces.len())
 }
 
-/// From here on a copy is written past the caches: nobody reads it soon, and it takes half the time.
+/// Copies of at least this size use non-temporal stores, which halves their time. The data is not
+/// read again soon.
 #[cfg(target_arch = "x86_64")]
-const PAST_CACHES: usize = 64 << 10;
+const MIN_STREAMING_BYTES: usize = 64 << 10;
 
-fn copy_past_caches(from: &[u8], to: &mut [u8]) {
+fn copy_non_temporal(from: &[u8], to: &mut [u8]) {
     #[cfg(target_arch = "x86_64")]
-    if from.len() >= PAST_CACHES && std::arch::is_x86_feature_detected!("avx2") {
-        // SAFETY: the processor has what the function needs.
+    if from.len() >= MIN_STREAMING_BYTES && std::arch::is_x86_feature_detected!("avx2") {
+        // SAFETY: the CPU supports AVX2.
         return unsafe { stream(from, to) };
     }
     to.copy_from_slice(from);
@@ -180,7 +181,7 @@ fn stream(from: &[u8], to: &mut [u8]) {
     let mut sources = from.chunks_exact(LINE);
     for (to, from) in lines.by_ref().zip(sources.by_ref()) {
         let (to, from) = (to.as_mut_ptr().cast::<__m256i>(), from.as_ptr().cast::<__m256i>());
-        // SAFETY: both have a line, and that of the target is aligned.
+        // SAFETY: both chunks are one cache line long, and the target is aligned.
         unsafe {
             let (one, two) = (_mm256_loadu_si256(from), _mm256_loadu_si256(from.add(1)));
             _mm256_stream_si256(to, one);
@@ -188,13 +189,13 @@ fn stream(from: &[u8], to: &mut [u8]) {
         }
     }
     lines.into_remainder().copy_from_slice(sources.remainder());
-    // Other threads see the copy only after this.
+    // Non-temporal stores become visible to other threads only after a fence.
     _mm_sfence();
 }
 
-/// The checksum of each piece, put together from those of its stretches.
+/// The checksums of ranges, which are combined into one per piece.
 struct Checksums {
-    of: Mutex<Vec<(Stretch, u32)>>,
+    of: Mutex<Vec<(Extent, u32)>>,
 }
 
 impl Checksums {
@@ -202,8 +203,8 @@ impl Checksums {
         Checksums { of: Mutex::new(Vec::new()) }
     }
 
-    fn add(&self, stretch: Stretch, crc: u32) {
-        self.of.lock().expect("no thread has failed").push((stretch, crc));
+    fn add(&self, extent: Extent, crc: u32) {
+        self.of.lock().expect("no thread has failed").push((extent, crc));
     }
 
     fn pieces(self, count: usize) -> Vec<u32> {
@@ -217,14 +218,14 @@ impl Checksums {
     }
 }
 
-/// A file that is written past the page cache, where the file system can.
+/// A file written with direct I/O, if the file system supports it.
 pub(crate) struct Output {
     file: File,
     direct: bool,
 }
 
 impl Output {
-    /// Room for `bytes` is taken at once, so that a full disk shows before anything is written.
+    /// Preallocates `bytes`, so that a full disk is detected before anything is written.
     pub(crate) fn create(path: &Path, bytes: usize) -> Result<Output> {
         let options = || {
             let mut options = OpenOptions::new();
@@ -243,13 +244,13 @@ impl Output {
             Err(error) if error == rustix::io::Errno::NOSPC || error == rustix::io::Errno::DQUOT => {
                 Err(at(path)(error.into()))
             }
-            // Not every file system can.
+            // Not every file system supports preallocation.
             _ => Ok(Output { file, direct }),
         }
     }
 
-    /// Writes `memory` from the file's start, but for its first `skip` bytes, and gives the checksums of `pieces` in it
-    /// (offset and length), which cover all that is written.
+    /// Writes `memory` to the file, except for its first `skip` bytes. Returns the checksums of
+    /// `pieces` (offset and length), which must cover the written range.
     ///
     /// # Safety
     /// The memory is valid to the next multiple of the alignment, and nobody writes to it meanwhile.
@@ -262,7 +263,7 @@ impl Output {
     ) -> io::Result<Vec<u32>> {
         let checksums = Checksums::new();
         let blocks: Vec<usize> = (skip..memory.bytes).step_by(BLOCK).collect();
-        share(threads, blocks.len(), |block| {
+        parallel_for(threads, blocks.len(), |block| {
             let from = blocks[block];
             let to = (from + BLOCK).min(memory.bytes);
             let first = pieces.partition_point(|(offset, bytes)| offset + bytes <= from);
@@ -272,7 +273,7 @@ impl Output {
                 }
                 let (start, end) = (offset.max(from), (offset + bytes).min(to));
                 // SAFETY: the caller's promise.
-                let crc = crc32c(unsafe { memory.cut(start, end - start).bytes() });
+                let crc = crc32c(unsafe { memory.slice(start, end - start).bytes() });
                 checksums.add((index, start - offset, end - start), crc);
             }
             // SAFETY: the caller's promise.
@@ -281,7 +282,7 @@ impl Output {
         Ok(checksums.pieces(pieces.len()))
     }
 
-    /// Writes one stretch of `memory` to where it belongs.
+    /// Writes a range of `memory` at the same offset in the file.
     ///
     /// # Safety
     /// As `write`.
@@ -289,9 +290,9 @@ impl Output {
         let padded = Memory { at: memory.at, bytes: memory.bytes.next_multiple_of(ALIGNMENT) };
         let end = if self.direct { to.next_multiple_of(ALIGNMENT) } else { to };
         // SAFETY: the caller's promise.
-        self.file.write_all_at(unsafe { padded.cut(from, end - from).bytes() }, from as u64)?;
+        self.file.write_all_at(unsafe { padded.slice(from, end - from).bytes() }, from as u64)?;
         if !self.direct {
-            // Has the kernel begin to write now, instead of all at once when the file is synced.
+            // Start writeback now, instead of all at once when the file is synced.
             let length = std::num::NonZeroU64::new((to - from) as u64);
             let _ = fadvise(self.file.as_fd(), from as u64, length, Advice::DontNeed);
         }
@@ -305,7 +306,7 @@ impl Output {
     }
 }
 
-/// A stretch of a file to be read, and the checksum that it must have.
+/// A file range to read, with its destination and expected checksum.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Piece {
     pub(crate) offset: u64,
@@ -313,20 +314,20 @@ pub(crate) struct Piece {
     pub(crate) crc32c: Option<u32>,
 }
 
-/// Reads pieces of a file, and gives the first whose checksum is wrong.
+/// Reads pieces of a file, and returns the index of the first checksum mismatch.
 ///
 /// # Safety
 /// The memory is valid, nobody else uses it meanwhile, and no two pieces share any.
 pub(crate) unsafe fn read(path: &Path, pieces: &[Piece], threads: usize) -> Result<Option<usize>> {
     let file = File::open(path).map_err(at(path))?;
     let checksums = Checksums::new();
-    let stretches = stretches(pieces.iter().map(|piece| piece.to.bytes));
-    share(threads, stretches.len(), |index| -> io::Result<()> {
-        let stretch @ (piece, from, bytes) = stretches[index];
+    let extents = extents(pieces.iter().map(|piece| piece.to.bytes));
+    parallel_for(threads, extents.len(), |index| -> io::Result<()> {
+        let extent @ (piece, from, bytes) = extents[index];
         // SAFETY: the caller's promise.
-        let to = unsafe { pieces[piece].to.cut(from, bytes).bytes_mut() };
+        let to = unsafe { pieces[piece].to.slice(from, bytes).bytes_mut() };
         file.read_exact_at(to, pieces[piece].offset + from as u64)?;
-        checksums.add(stretch, crc32c(to));
+        checksums.add(extent, crc32c(to));
         Ok(())
     })
     .map_err(at(path))?;
@@ -351,11 +352,11 @@ mod tests {
     }
 
     #[test]
-    fn copies_of_any_size_at_any_place() {
+    fn copies_any_size_at_any_alignment() {
         for (bytes, shift, threads) in [(0, 0, 1), (7, 3, 2), (100_003, 5, 1), (BLOCK * 2 + 77, 1, 3)] {
             let mut from = numbers(bytes);
             let mut to = vec![0; bytes + shift + 1];
-            // SAFETY: both are ours, and as long as each other.
+            // SAFETY: we own both buffers, and they have equal lengths.
             unsafe { copy(&[(memory(&mut from), memory(&mut to[shift..shift + bytes]))], threads) };
             assert_eq!(to[shift..shift + bytes], from);
             assert_eq!(to[shift + bytes], 0);
@@ -365,9 +366,9 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(5))]
         #[test]
-        fn what_is_written_is_read_with_its_checksums(sizes in prop::collection::vec(0..3 * BLOCK / 2, 1..6), threads in 1..4usize) {
-            let folder = tempfile::tempdir().unwrap();
-            let path = folder.path().join("file");
+        fn written_data_reads_back_with_its_checksums(sizes in prop::collection::vec(0..3 * BLOCK / 2, 1..6), threads in 1..4usize) {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("file");
             let total = ALIGNMENT + sizes.iter().sum::<usize>();
             let mut storage = numbers(total.next_multiple_of(ALIGNMENT) + ALIGNMENT);
             let start = storage.as_ptr().align_offset(ALIGNMENT);

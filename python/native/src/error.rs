@@ -1,4 +1,4 @@
-//! What went wrong, in words that name the file; can be given to everybody who asks.
+//! An error whose message names the file. It is cloneable, so that every waiter can receive it.
 
 use std::io;
 use std::path::Path;
@@ -7,11 +7,11 @@ use std::path::Path;
 pub(crate) enum Kind {
     /// The operating system's error number.
     System(i32),
-    /// A newer run, or a newer attempt of this job, saves here.
+    /// A newer run, or a newer attempt of this job, is saving to the directory.
     Superseded,
     /// A rank has not written its part.
     Unfinished,
-    /// Packed samples are not what was written, or cannot be written so.
+    /// Packed samples are corrupt or cannot be written.
     Refused,
 }
 
@@ -29,7 +29,7 @@ impl Error {
     }
 }
 
-/// For `map_err`: what the system said about `path`.
+/// For `map_err`: adds `path` to an I/O error.
 pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> Error + '_ {
     move |error| {
         let number = error.raw_os_error().unwrap_or(rustix::io::Errno::IO.raw_os_error());

@@ -1,17 +1,17 @@
-//! What `firefly.checkpoint` does off Python's lock: it copies a trainer's state, writes it, commits, and reads. And the
-//! packed samples of `firefly.data`, in `records`.
-//!
-//! The C interface here is for the package of the same build alone (`python/firefly/_native.py`), which loads it with
-//! ctypes. Functions give 0, or another number and a text for people in `error`: above 0 it is errno.
+//! The native part of `firefly.checkpoint`, which copies, writes, commits and reads training state
+//! without holding the GIL. `records` implements the packed samples of `firefly.data`.
+//! This C interface is private to the Python package of the same build, which loads it with ctypes
+//! (`python/firefly/_native.py`). Functions return 0 on success. Otherwise they write a message to
+//! `error`, and a positive return value is an errno.
 
 mod data;
+mod directory;
 mod error;
-mod folder;
+mod in_memory;
 mod link;
 mod names;
 pub mod records;
 mod save;
-mod shadow;
 
 use std::ffi::{CStr, OsStr, c_char};
 use std::net::TcpListener;
@@ -28,7 +28,7 @@ use names::Checkpoint;
 pub use save::Save;
 use save::{Request, Stage};
 
-/// Where a text for people goes, cut to what there is room for.
+/// A buffer for a message, which is truncated to fit.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub struct Text {
@@ -38,10 +38,10 @@ pub struct Text {
 
 impl Text {
     /// # Safety
-    /// There are `bytes` of memory, which nobody else uses.
+    /// `at` is valid for writing `bytes` bytes, with exclusive access.
     unsafe fn set(self, text: &str) {
-        let Some(room) = self.bytes.checked_sub(1) else { return };
-        let length = (0..=room.min(text.len())).rev().find(|&at| text.is_char_boundary(at)).unwrap_or(0);
+        let Some(capacity) = self.bytes.checked_sub(1) else { return };
+        let length = (0..=capacity.min(text.len())).rev().find(|&at| text.is_char_boundary(at)).unwrap_or(0);
         // SAFETY: the caller's promise.
         let to = unsafe { slice::from_raw_parts_mut(self.at.cast::<u8>(), length + 1) };
         to[..length].copy_from_slice(&text.as_bytes()[..length]);
@@ -51,7 +51,7 @@ impl Text {
 
 /// # Safety
 /// As `Text::set`.
-unsafe fn answer<T>(result: Result<T>, error: Text, good: impl FnOnce(T) -> i32) -> i32 {
+unsafe fn return_code<T>(result: Result<T>, error: Text, good: impl FnOnce(T) -> i32) -> i32 {
     match result {
         Ok(value) => good(value),
         Err(Error { kind, text }) => {
@@ -68,14 +68,14 @@ unsafe fn answer<T>(result: Result<T>, error: Text, good: impl FnOnce(T) -> i32)
 }
 
 /// # Safety
-/// `path` is text that ends with a zero.
+/// `path` is a NUL-terminated string.
 unsafe fn path(path: *const c_char) -> PathBuf {
     // SAFETY: the caller's promise.
     OsStr::from_bytes(unsafe { CStr::from_ptr(path) }.to_bytes()).into()
 }
 
 /// # Safety
-/// `count` rows of `N` numbers are there.
+/// `at` points to `count` rows of `N` numbers.
 unsafe fn rows<'a, const N: usize>(at: *const [u64; N], count: usize) -> &'a [[u64; N]] {
     if count == 0 {
         return &[];
@@ -88,7 +88,7 @@ fn memory(at: u64, bytes: u64) -> Memory {
     Memory { at: at as *mut u8, bytes: bytes as usize }
 }
 
-/// Copies; each piece is its address, where it goes, and its bytes.
+/// Copies memory. Each piece is a source address, a target address and a length.
 ///
 /// # Safety
 /// That memory is valid and nobody else uses it. No target overlaps another, or a source.
@@ -103,54 +103,49 @@ pub unsafe extern "C" fn ffc_copy(pieces: *const [u64; 3], count: usize, threads
 }
 
 /// # Safety
-/// There are `bytes` to be read.
+/// `at` is valid for reading `bytes` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ffc_crc32c(at: u64, bytes: usize) -> u32 {
     // SAFETY: the caller's promise.
     crc32c::crc32c(unsafe { memory(at, bytes as u64).bytes() })
 }
 
-/// Begins a run that saves in `folder`. Job 0: there is none.
+/// Starts a run that saves in `dir`. Job 0 means no job.
 ///
 /// # Safety
-/// `folder` is text that ends with a zero; the other pointers are valid.
+/// `dir` is a NUL-terminated string; the other pointers are valid.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ffc_begin(
-    folder: *const c_char,
+    dir: *const c_char,
     job: u64,
     attempt: u64,
     run: *mut u64,
     error: Text,
 ) -> i32 {
     // SAFETY: the caller's promise.
-    let begun = folder::begin(&unsafe { path(folder) }, job, attempt);
+    let begun = directory::begin(&unsafe { path(dir) }, job, attempt);
     // SAFETY: the caller's promise.
     unsafe {
-        answer(begun, error, |number| {
+        return_code(begun, error, |number| {
             *run = number;
             0
         })
     }
 }
 
-/// Finds the latest checkpoint, or that of `step`, if it is not negative. `found` gets run, step and a file descriptor:
-/// nobody removes the checkpoint while that is open. It is -1 where the first file is missing, and run is 0 where there
-/// is no checkpoint.
+/// Finds the latest checkpoint, or that of `step`, if it is not negative. `found` receives the run,
+/// the step, and a file descriptor that protects the checkpoint from removal. The descriptor is -1
+/// if the first file is missing, and the run is 0 if there is no checkpoint.
 ///
 /// # Safety
 /// As `ffc_begin`.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn ffc_open(
-    folder: *const c_char,
-    step: i64,
-    found: *mut [i64; 3],
-    error: Text,
-) -> i32 {
+pub unsafe extern "C" fn ffc_open(dir: *const c_char, step: i64, found: *mut [i64; 3], error: Text) -> i32 {
     // SAFETY: the caller's promise.
-    let opened = folder::open(&unsafe { path(folder) }, u64::try_from(step).ok());
+    let opened = directory::open(&unsafe { path(dir) }, u64::try_from(step).ok());
     // SAFETY: the caller's promise.
     unsafe {
-        answer(opened, error, |opened| {
+        return_code(opened, error, |opened| {
             *found = match opened {
                 Some((Checkpoint { run, step }, file)) => {
                     [run as i64, step as i64, file.map_or(-1, |file| i64::from(file.into_raw_fd()))]
@@ -162,8 +157,8 @@ pub unsafe extern "C" fn ffc_open(
     }
 }
 
-/// Reads pieces of a file: offset, address, bytes and CRC-32C of each. `wrong` gets the first whose checksum is another,
-/// or -1. A checksum above 32 bits is none, and fits everything.
+/// Reads pieces of a file: offset, address, bytes and CRC-32C of each. `wrong` receives the index
+/// of the first checksum mismatch, or -1. A checksum above 32 bits disables the check.
 ///
 /// # Safety
 /// As `ffc_begin`, and the memory is valid and not used by others.
@@ -188,17 +183,17 @@ pub unsafe extern "C" fn ffc_read(
         .collect();
     // SAFETY: the caller's promise.
     unsafe {
-        answer(data::read(&path(file), &pieces, threads), error, |at| {
+        return_code(data::read(&path(file), &pieces, threads), error, |at| {
             *wrong = at.map_or(-1, |at| at as i64);
             0
         })
     }
 }
 
-/// What `ffc_save` is asked for: `save::Request` in C.
+/// The C form of `save::Request`.
 #[repr(C)]
 pub struct SaveRequest {
-    folder: *const c_char,
+    dir: *const c_char,
     run: u64,
     step: u64,
     rank: u64,
@@ -223,33 +218,33 @@ pub struct SaveRequest {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ffc_save(request: *const SaveRequest, save: *mut *mut Save, error: Text) -> i32 {
     // SAFETY: the caller's promise.
-    let asked = unsafe { &*request };
+    let raw = unsafe { &*request };
     // SAFETY: the caller's promise.
-    let (folder, pieces) = unsafe { (path(asked.folder), rows(asked.pieces, asked.count as usize)) };
+    let (dir, pieces) = unsafe { (path(raw.dir), rows(raw.pieces, raw.count as usize)) };
     let request = Request {
-        folder,
-        checkpoint: Checkpoint { run: asked.run, step: asked.step },
-        rank: asked.rank,
-        ranks: asked.ranks,
-        commits: asked.commits != 0,
-        keep: asked.keep as usize,
-        file: memory(asked.file, asked.bytes),
-        header: asked.header as usize,
-        check_at: asked.check_at as usize,
-        checksums_at: asked.checksums_at as usize,
+        dir,
+        checkpoint: Checkpoint { run: raw.run, step: raw.step },
+        rank: raw.rank,
+        ranks: raw.ranks,
+        commits: raw.commits != 0,
+        keep: raw.keep as usize,
+        file: memory(raw.file, raw.bytes),
+        header: raw.header as usize,
+        check_at: raw.check_at as usize,
+        checksums_at: raw.checksums_at as usize,
         pieces: pieces.iter().map(|&[offset, bytes]| (offset as usize, bytes as usize)).collect(),
-        threads: asked.threads as usize,
+        threads: raw.threads as usize,
     };
     // SAFETY: the caller's promise.
     unsafe {
-        answer(Save::start(request), error, |started| {
+        return_code(Save::start(request), error, |started| {
             *save = Box::into_raw(Box::new(started));
             0
         })
     }
 }
 
-/// What `ffc_shadow` is asked for: `shadow::Request` in C.
+/// The C form of `in_memory::Request`.
 #[repr(C)]
 pub struct ShadowRequest {
     place: *const c_char,
@@ -266,8 +261,9 @@ pub struct ShadowRequest {
     rank: u64,
 }
 
-/// Begins to copy a rank's part into memory, and returns at once. Each piece is its address, or 0 if it is in its place,
-/// and its offset and bytes in the file. `place` names the file. With a `link` it then goes to another node, as the file of
+/// Begins to copy a rank's part into memory, and returns at once. Each piece is its address, or 0
+/// if it is already in place, and its offset and length in the file. `place` names the file in
+/// errors. With a `link`, it is then replicated to another node, as the file of
 /// `rank` in `slot`.
 ///
 /// # Safety
@@ -275,54 +271,54 @@ pub struct ShadowRequest {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ffc_shadow(request: *const ShadowRequest, save: *mut *mut Save, error: Text) -> i32 {
     // SAFETY: the caller's promise.
-    let asked = unsafe { &*request };
+    let raw = unsafe { &*request };
     // SAFETY: the caller's promise.
-    let (place, pieces) = unsafe { (path(asked.place), rows(asked.pieces, asked.count as usize)) };
+    let (place, pieces) = unsafe { (path(raw.place), rows(raw.pieces, raw.count as usize)) };
     let piece = |&[from, offset, bytes]: &[u64; 3]| {
         ((from != 0).then(|| memory(from, bytes)), offset as usize, bytes as usize)
     };
-    let request = shadow::Request {
-        file: memory(asked.file, asked.bytes),
-        header: asked.header as usize,
-        check_at: asked.check_at as usize,
-        checksums_at: asked.checksums_at as usize,
+    let request = in_memory::Request {
+        file: memory(raw.file, raw.bytes),
+        header: raw.header as usize,
+        check_at: raw.check_at as usize,
+        checksums_at: raw.checksums_at as usize,
         pieces: pieces.iter().map(piece).collect(),
-        threads: asked.threads as usize,
+        threads: raw.threads as usize,
         // SAFETY: the caller's promise.
-        target: unsafe { asked.link.as_ref() }.map(|link| Target {
+        target: unsafe { raw.link.as_ref() }.map(|link| Target {
             link: link.clone(),
-            slot: asked.slot,
-            rank: asked.rank,
+            slot: raw.slot,
+            rank: raw.rank,
         }),
     };
     // SAFETY: the caller's promise.
     unsafe {
-        answer(shadow::start(&place, request), error, |started| {
+        return_code(in_memory::start(&place, request), error, |started| {
             *save = Box::into_raw(Box::new(started));
             0
         })
     }
 }
 
-/// Keeps the files that come to a socket that listens, in `folder`, as long as the process lives.
+/// Stores the replicas sent to a listening socket in `dir`, for the life of the process.
 ///
 /// # Safety
-/// As `ffc_begin`. The socket is the library's from now on.
+/// As `ffc_begin`. The library takes ownership of the socket.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ffc_keep(
     socket: i32,
-    folder: *const c_char,
+    dir: *const c_char,
     secret: *const Secret,
     error: Text,
 ) -> i32 {
     // SAFETY: the caller's promise.
-    let (listener, folder, secret) = unsafe { (TcpListener::from_raw_fd(socket), path(folder), *secret) };
-    let kept = link::keep(listener, folder.clone(), secret).map_err(error::at(&folder));
+    let (listener, dir, secret) = unsafe { (TcpListener::from_raw_fd(socket), path(dir), *secret) };
+    let kept = link::keep(listener, dir.clone(), secret).map_err(error::at(&dir));
     // SAFETY: the caller's promise.
-    unsafe { answer(kept, error, |()| 0) }
+    unsafe { return_code(kept, error, |()| 0) }
 }
 
-/// Connects with the rank that keeps our files, at `address`: host and port.
+/// Connects to the rank that stores our replicas, at `host:port`.
 ///
 /// # Safety
 /// As `ffc_begin`.
@@ -338,14 +334,14 @@ pub unsafe extern "C" fn ffc_link(
     let opened = Link::open(&address.to_string_lossy(), secret).map_err(error::at(&address));
     // SAFETY: the caller's promise.
     unsafe {
-        answer(opened, error, |opened| {
+        return_code(opened, error, |opened| {
             *link = Box::into_raw(Box::new(opened));
             0
         })
     }
 }
 
-/// Closes a link when nothing is sent on it any more.
+/// Closes a link once its transfers have ended.
 ///
 /// # Safety
 /// `link` comes from `ffc_link`, and is not used again.
@@ -355,7 +351,7 @@ pub unsafe extern "C" fn ffc_unlink(link: *mut Link) {
     drop(unsafe { Box::from_raw(link) });
 }
 
-/// Whether nothing of a save is left to be done.
+/// Whether a save has completed or failed.
 ///
 /// # Safety
 /// `save` comes from `ffc_save` or `ffc_shadow`.
@@ -365,8 +361,8 @@ pub unsafe extern "C" fn ffc_is_over(save: *const Save) -> i32 {
     unsafe { &*save }.is_over().into()
 }
 
-/// Waits until this rank's part is written or, on the rank that commits, the checkpoint `committed`. `warning` gets what
-/// did not hinder the save.
+/// Waits until this rank's part is written or, on the rank that commits, the checkpoint
+/// `committed`. `warning` receives any problem that did not prevent the save.
 ///
 /// # Safety
 /// `save` comes from `ffc_save`; as `ffc_begin`.
@@ -378,11 +374,11 @@ pub unsafe extern "C" fn ffc_wait(save: *const Save, committed: i32, warning: Te
     // SAFETY: the caller's promise.
     unsafe {
         warning.set(&save.warning().unwrap_or_default());
-        answer(ended, error, |()| 0)
+        return_code(ended, error, |()| 0)
     }
 }
 
-/// After `milliseconds` the checkpoint is given up if a rank's part is still missing.
+/// Abandons the checkpoint after `milliseconds` if a rank's part is still missing.
 ///
 /// # Safety
 /// `save` comes from `ffc_save`.
@@ -392,7 +388,7 @@ pub unsafe extern "C" fn ffc_give_up(save: *const Save, milliseconds: u64) {
     unsafe { &*save }.give_up(Duration::from_millis(milliseconds));
 }
 
-/// Waits until nothing of the save runs any more, and forgets it.
+/// Waits for the save's thread to end, and frees the save.
 ///
 /// # Safety
 /// `save` comes from `ffc_save`, and is not used again.
@@ -402,13 +398,13 @@ pub unsafe extern "C" fn ffc_free(save: *mut Save) {
     drop(unsafe { Box::from_raw(save) });
 }
 
-/// Commits what all ranks have written by saves that did not.
+/// Commits a checkpoint whose parts were saved without a commit.
 ///
 /// # Safety
 /// As `ffc_begin`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ffc_commit(
-    folder: *const c_char,
+    dir: *const c_char,
     run: u64,
     step: u64,
     ranks: u64,
@@ -417,15 +413,15 @@ pub unsafe extern "C" fn ffc_commit(
     error: Text,
 ) -> i32 {
     // SAFETY: the caller's promise.
-    let (folder, this) = (unsafe { path(folder) }, Checkpoint { run, step });
-    let committed = folder::commit(&folder, this, ranks, keep as usize, || true);
+    let (dir, this) = (unsafe { path(dir) }, Checkpoint { run, step });
+    let committed = directory::commit(&dir, this, ranks, keep as usize, || true);
     if committed.is_err() {
-        folder::discard(&folder, this);
+        directory::discard(&dir, this);
     }
     // SAFETY: the caller's promise.
     unsafe {
-        answer(committed, error, |told| {
-            warning.set(&told.unwrap_or_default());
+        return_code(committed, error, |message| {
+            warning.set(&message.unwrap_or_default());
             0
         })
     }

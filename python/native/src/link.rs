@@ -1,8 +1,8 @@
-//! Copies in memory that travel to another node: one rank sends its files, another keeps them.
-//!
-//! The sender's first 32 bytes are the keeper's secret, which the ranks have told each other. Then come files, each after four numbers: slot, rank,
-//! bytes, and the length of the header, which stands in the file's first 8 bytes and is written last. Each is answered with a
-//! byte once it is whole.
+//! Replication of in-memory checkpoints to another node.
+//! The sender first sends the receiver's 32-byte secret, which the ranks have exchanged. Each file
+//! then starts with four numbers: slot, rank, size and header length. The header length forms the
+//! file's first 8 bytes and is written last. The receiver acknowledges each complete file with one
+//! byte.
 
 use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
@@ -16,20 +16,21 @@ use std::time::Duration;
 use rustix::fs::{FallocateFlags, OFlags, fallocate};
 
 use crate::data::Memory;
-use crate::folder::part;
+use crate::directory::part;
 
 pub(crate) type Secret = [u8; 32];
 
-/// What is read or written at once.
+/// The size of one read or write.
 const PIECE: usize = 1 << 20;
-/// It is looked this often whether a file is still wanted.
-const LOOK: Duration = Duration::from_millis(100);
-/// Who has not said the secret by then is not one of us.
-const GREETING: Duration = Duration::from_secs(5);
-/// The class of bulk data: the trainer's own messages go first, where anything sorts them.
+/// The interval at which a blocked transfer checks for cancellation.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A peer must send the secret within this time.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The IP traffic class for bulk data, so that training traffic takes priority where the network
+/// honours it.
 const BULK: u8 = 0x28;
 
-/// The way to the rank that keeps our files.
+/// A connection to the rank that stores our replicas.
 #[derive(Clone)]
 pub struct Link(Arc<Mutex<TcpStream>>);
 
@@ -38,18 +39,18 @@ impl Link {
         let mut stream = TcpStream::connect(address)?;
         let _ = rustix::net::sockopt::set_ip_tos(&stream, BULK);
         stream.write_all(secret)?;
-        stream.set_write_timeout(Some(LOOK))?;
-        stream.set_read_timeout(Some(LOOK))?;
+        stream.set_write_timeout(Some(POLL_INTERVAL))?;
+        stream.set_read_timeout(Some(POLL_INTERVAL))?;
         Ok(Link(Arc::new(Mutex::new(stream))))
     }
 
-    /// Returns when the file is whole there. After `given_up` the link is of no use any more.
+    /// Returns once the peer has the complete file. After `given_up`, the link is unusable.
     pub(crate) fn send(
         &self,
         slot: u64,
         rank: u64,
         file: &[u8],
-        given_up: impl Fn() -> bool,
+        is_cancelled: impl Fn() -> bool,
     ) -> io::Result<()> {
         let stream = &mut *self.0.lock().expect("no thread has failed");
         let (length, rest) = file.split_at(8);
@@ -57,11 +58,11 @@ impl Link {
         let mut answer = [0];
         for mut left in [&numbers, length, rest] {
             while !left.is_empty() {
-                let sent = patiently(&given_up, || stream.write(&left[..left.len().min(PIECE)]))?;
+                let sent = retry_on_timeout(&is_cancelled, || stream.write(&left[..left.len().min(PIECE)]))?;
                 left = &left[sent..];
             }
         }
-        match patiently(&given_up, || stream.read(&mut answer))? {
+        match retry_on_timeout(&is_cancelled, || stream.read(&mut answer))? {
             0 => Err(ErrorKind::UnexpectedEof.into()),
             _ if answer == [0] => Ok(()),
             _ => Err(io::Error::other("the other node has no space for the in-memory checkpoint")),
@@ -69,12 +70,15 @@ impl Link {
     }
 }
 
-/// Does it until it does not end by the time limit.
-fn patiently(given_up: &impl Fn() -> bool, mut go: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
+/// Retries an operation after timeouts until it is cancelled.
+fn retry_on_timeout(
+    is_cancelled: &impl Fn() -> bool,
+    mut go: impl FnMut() -> io::Result<usize>,
+) -> io::Result<usize> {
     loop {
         match go() {
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-                if given_up() {
+                if is_cancelled() {
                     return Err(error);
                 }
             }
@@ -84,22 +88,22 @@ fn patiently(given_up: &impl Fn() -> bool, mut go: impl FnMut() -> io::Result<us
     }
 }
 
-/// Keeps what is sent to `listener` in `folder`, as long as the process lives.
-pub(crate) fn keep(listener: TcpListener, folder: PathBuf, secret: Secret) -> io::Result<()> {
+/// Stores the files sent to `listener` in a directory, for the life of the process.
+pub(crate) fn keep(listener: TcpListener, dir: PathBuf, secret: Secret) -> io::Result<()> {
     let serve = move || {
         for stream in listener.incoming().flatten() {
-            let folder = folder.clone();
-            // Who sends sees that the connection has ended, and why a file could not be kept.
+            let dir = dir.clone();
+            // The sender detects any failure, through the closed connection or the reply.
             let _ = std::thread::Builder::new()
                 .name("ff-shadow".into())
-                .spawn(move || receive(stream, &folder, &secret));
+                .spawn(move || receive(stream, &dir, &secret));
         }
     };
     std::thread::Builder::new().name("ff-shadow".into()).spawn(serve).map(drop)
 }
 
-fn receive(mut stream: TcpStream, folder: &Path, secret: &Secret) -> io::Result<()> {
-    stream.set_read_timeout(Some(GREETING))?;
+fn receive(mut stream: TcpStream, dir: &Path, secret: &Secret) -> io::Result<()> {
+    stream.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
     let mut greeting = Secret::default();
     stream.read_exact(&mut greeting)?;
     if greeting != *secret {
@@ -116,11 +120,11 @@ fn receive(mut stream: TcpStream, folder: &Path, secret: &Secret) -> io::Result<
         let file = match files.entry((slot, rank)) {
             std::collections::hash_map::Entry::Occupied(known) => known.into_mut(),
             std::collections::hash_map::Entry::Vacant(new) => {
-                new.insert(create(&folder.join(slot.to_string()).join(part(rank)))?)
+                new.insert(create(&dir.join(slot.to_string()).join(part(rank)))?)
             }
         };
         file.write_all_at(&[0; 8], 0)?;
-        if room(file, bytes).is_err() {
+        if allocate(file, bytes).is_err() {
             return stream.write_all(&[1]);
         }
         let mut at = 8;
@@ -140,14 +144,14 @@ fn create(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).custom_flags(flags).open(path)
 }
 
-fn room(file: &File, bytes: u64) -> io::Result<()> {
+fn allocate(file: &File, bytes: u64) -> io::Result<()> {
     if file.metadata()?.len() < bytes {
         fallocate(file, FallocateFlags::empty(), 0, bytes)?;
     }
     file.set_len(bytes)
 }
 
-/// Where a file goes after it has been copied.
+/// The destination of a file's replica.
 pub(crate) struct Target {
     pub(crate) link: Link,
     pub(crate) slot: u64,
@@ -157,9 +161,9 @@ pub(crate) struct Target {
 impl Target {
     /// # Safety
     /// The memory is valid, and nobody writes to it meanwhile.
-    pub(crate) unsafe fn send(&self, file: Memory, given_up: impl Fn() -> bool) -> io::Result<()> {
+    pub(crate) unsafe fn send(&self, file: Memory, is_cancelled: impl Fn() -> bool) -> io::Result<()> {
         // SAFETY: the caller's promise.
-        self.link.send(self.slot, self.rank, unsafe { file.bytes() }, given_up)
+        self.link.send(self.slot, self.rank, unsafe { file.bytes() }, is_cancelled)
     }
 }
 
@@ -168,27 +172,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_arrive_whole_and_strangers_are_not_heard() {
-        let folder = tempfile::tempdir().unwrap();
+    fn files_arrive_complete_and_a_wrong_secret_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
         for slot in ["0", "1"] {
-            std::fs::create_dir(folder.path().join(slot)).unwrap();
+            std::fs::create_dir(dir.path().join(slot)).unwrap();
         }
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        keep(listener, folder.path().into(), [7; 32]).unwrap();
+        keep(listener, dir.path().into(), [7; 32]).unwrap();
         let link = Link::open(&address, &[7; 32]).unwrap();
         for (slot, bytes) in [(0, 3 * PIECE + 5), (1, 9), (0, 100)] {
             let file: Vec<u8> = (0..bytes).map(|at| (at * 31 + 1) as u8).collect();
             link.send(slot, 12, &file, || false).unwrap();
             assert_eq!(
-                std::fs::read(folder.path().join(slot.to_string()).join("12.safetensors")).unwrap(),
+                std::fs::read(dir.path().join(slot.to_string()).join("12.safetensors")).unwrap(),
                 file
             );
         }
         let stranger = Link::open(&address, &[8; 32]).unwrap();
         stranger.send(0, 13, &[1; 100], || false).unwrap_err();
-        assert!(!folder.path().join("0/13.safetensors").exists());
-        // Nobody waits for a node that does not answer.
+        assert!(!dir.path().join("0/13.safetensors").exists());
+        // A cancelled send does not wait for an unresponsive node.
         let silent = TcpListener::bind("127.0.0.1:0").unwrap();
         let link = Link::open(&silent.local_addr().unwrap().to_string(), &[7; 32]).unwrap();
         link.send(0, 0, &[1; 100], || true).unwrap_err();

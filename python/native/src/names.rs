@@ -1,14 +1,13 @@
-//! What the names in a folder of checkpoints mean, and what follows from them: which checkpoint is the latest, which
-//! run may commit, what may be removed. No input or output here.
-//!
-//! `run-3` says that a third run has begun to save here, `step-120.3` is its checkpoint of step 120,
-//! `step-140.3.partial` one that is being written, `step-20.1.removed` one that is being removed.
+//! The names in a checkpoint directory, and the rules for which checkpoint is the latest, which run
+//! may commit, and what may be removed. This module does no I/O.
+//! `run-3` marks the start of the third run. `step-120.3` is its checkpoint of step 120,
+//! `step-140.3.partial` is being written, and `step-20.1.removed` is being removed.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// A checkpoint: later runs count more than later steps, since a run may have gone back.
+/// A checkpoint. It is ordered by run before step, because a run may resume from an earlier step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Checkpoint {
     pub(crate) run: u64,
@@ -35,7 +34,7 @@ impl fmt::Display for Name {
 }
 
 impl Name {
-    /// None for what is not ours.
+    /// Returns `None` for unrelated names.
     pub(crate) fn parse(name: &str) -> Option<Name> {
         if let Some(run) = name.strip_prefix("run-") {
             return Some(Name::Run(number(run)?));
@@ -53,13 +52,13 @@ impl Name {
     }
 }
 
-/// As we write numbers, and not otherwise: two names must not mean the same.
+/// Accepts only the canonical spelling, so that two names never mean the same checkpoint.
 fn number(text: &str) -> Option<u64> {
     let number: u64 = text.parse().ok()?;
     (number.to_string() == text).then_some(number)
 }
 
-/// The checkpoint to go on from: the latest, or the latest of that step.
+/// The checkpoint to resume from: the latest, or the latest one of `step`.
 pub(crate) fn latest(names: &[Name], step: Option<u64>) -> Option<Checkpoint> {
     let saved = names.iter().filter_map(|name| match name {
         Name::Saved(checkpoint) => Some(*checkpoint),
@@ -77,7 +76,8 @@ pub(crate) fn newest_run(names: &[Name]) -> Option<u64> {
     runs.max()
 }
 
-/// What `run` may remove after it has committed `last`: nothing if a newer run has begun.
+/// The entries that may be removed after committing `last`. There are none if a newer run has
+/// started.
 pub(crate) fn removable(names: &[Name], last: Checkpoint, keep: usize) -> Vec<Name> {
     if newest_run(names).is_some_and(|newest| newest > last.run) {
         return Vec::new();
@@ -106,8 +106,8 @@ pub(crate) struct Superseded {
     pub(crate) by: u64,
 }
 
-/// What the next run writes into its file: for each job the newest attempt that has saved here, `JOB ATTEMPT` a line.
-/// `before` is that text of the newest run. Job 0 is no job, and has no attempts.
+/// The content of the next run's marker file: one `JOB ATTEMPT` line per job, with its newest
+/// attempt that has saved here. `before` is the newest run's content. Job 0 means no job.
 pub(crate) fn claim(before: &str, job: u64, attempt: u64) -> Result<String, Superseded> {
     let mut newest: BTreeMap<u64, u64> = before
         .lines()
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_went_back_has_the_latest() {
+    fn a_later_run_wins_over_a_later_step() {
         let names = [
             Name::Saved(at(140, 1)),
             Name::Saved(at(100, 1)),
@@ -178,7 +178,8 @@ mod tests {
         let second = claim("", 7, 2).unwrap();
         assert_eq!(second, "7 2\n");
         assert_eq!(claim(&second, 7, 1), Err(Superseded { by: 2 }));
-        // Another job, or somebody without one, goes on from here, and the first job's attempts stay known.
+        // Other jobs, and runs outside a job, may resume here without erasing the first job's
+        // attempts.
         let other = claim(&claim(&second, 9, 1).unwrap(), 0, 0).unwrap();
         assert_eq!(other, "7 2\n9 1\n");
         assert_eq!(claim(&other, 7, 1), Err(Superseded { by: 2 }));
@@ -196,11 +197,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_last_ones_stay(names in prop::collection::vec(any_name(), 0..20), step in 0..6u64, run in 1..5u64, keep in 0..4usize) {
+        fn the_newest_checkpoints_are_kept(names in prop::collection::vec(any_name(), 0..20), step in 0..6u64, run in 1..5u64, keep in 0..4usize) {
             let last = at(step, run);
             let mut names = names;
             names.push(Name::Saved(last));
-            // A folder has no name twice.
+            // Names in a directory are unique.
             names.sort_by_key(ToString::to_string);
             names.dedup();
             let gone = removable(&names, last, keep);

@@ -1,9 +1,10 @@
-//! Packed samples for `firefly.data`: many in a file, each with its checksum. This is the interface in C, as in `lib.rs`.
+//! The C interface to the packed samples of `firefly.data`: many samples per file, each with a
+//! checksum. It follows the conventions in `lib.rs`.
 
 mod format;
 mod names;
 mod reading;
-mod ringed;
+mod ring;
 mod writing;
 
 use std::ffi::c_char;
@@ -12,12 +13,13 @@ pub use reading::{Batch, Records};
 pub use writing::Writer;
 
 use crate::data::Memory;
-use crate::{Text, answer, path, rows};
+use crate::{Text, path, return_code, rows};
 
-/// Opens a file or a folder. Samples of more than `cached` bytes in all are read past the page cache. `about` gets the number of samples, and a number by which they are known again.
+/// Opens a file or a directory. A data set larger than `cached` bytes bypasses the page cache.
+/// `about` receives the sample count and the data set's fingerprint.
 ///
 /// # Safety
-/// `file` is text that ends with a zero; the other pointers are valid.
+/// `file` is a NUL-terminated string; the other pointers are valid.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ffd_open(
     file: *const c_char,
@@ -28,7 +30,7 @@ pub unsafe extern "C" fn ffd_open(
 ) -> i32 {
     // SAFETY: the caller's promise.
     unsafe {
-        answer(Records::open(&path(file), cached), error, |opened| {
+        return_code(Records::open(&path(file), cached), error, |opened| {
             *about = [opened.samples(), opened.identity().into()];
             *records = Box::into_raw(Box::new(opened));
             0
@@ -53,7 +55,7 @@ pub unsafe extern "C" fn ffd_read(
     let (records, samples) = unsafe { (&*records, rows(samples, count)) };
     // SAFETY: the caller's promise.
     unsafe {
-        answer(records.read(samples.as_flattened()), error, |read| {
+        return_code(records.read(samples.as_flattened()), error, |read| {
             let memory = read.memory.as_ptr() as u64;
             for (at, &[from, bytes]) in read.places.iter().enumerate() {
                 *places.add(at) = [memory + from as u64, bytes as u64];
@@ -79,7 +81,7 @@ pub unsafe extern "C" fn ffd_forget(batch: *mut Batch) {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ffd_check(records: *const Records, threads: usize, error: Text) -> i32 {
     // SAFETY: the caller's promise.
-    unsafe { answer((&*records).check(threads), error, |()| 0) }
+    unsafe { return_code((&*records).check(threads), error, |()| 0) }
 }
 
 /// # Safety
@@ -90,7 +92,7 @@ pub unsafe extern "C" fn ffd_close(records: *mut Records) {
     drop(unsafe { Box::from_raw(records) });
 }
 
-/// Begins a file; if `parts` is not 0, that of one part in a folder.
+/// Creates a file, or one part in a directory if `parts` is not 0.
 ///
 /// # Safety
 /// As `ffd_open`.
@@ -104,7 +106,7 @@ pub unsafe extern "C" fn ffd_create(
 ) -> i32 {
     // SAFETY: the caller's promise.
     unsafe {
-        answer(Writer::create(&path(file), part, parts), error, |created| {
+        return_code(Writer::create(&path(file), part, parts), error, |created| {
             *writer = Box::into_raw(Box::new(created));
             0
         })
@@ -116,10 +118,12 @@ pub unsafe extern "C" fn ffd_create(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ffd_append(writer: *mut Writer, sample: u64, bytes: usize, error: Text) -> i32 {
     // SAFETY: the caller's promise.
-    unsafe { answer((&mut *writer).append(Memory { at: sample as *mut u8, bytes }.bytes()), error, |()| 0) }
+    unsafe {
+        return_code((&mut *writer).append(Memory { at: sample as *mut u8, bytes }.bytes()), error, |()| 0)
+    }
 }
 
-/// Ends a file: it exists from now on if `whole`, and nothing of it otherwise.
+/// Publishes the file if `whole` is set, and otherwise discards it.
 ///
 /// # Safety
 /// `writer` comes from `ffd_create`, and is not used again.
@@ -129,5 +133,5 @@ pub unsafe extern "C" fn ffd_finish(writer: *mut Writer, whole: i32, error: Text
     let writer = unsafe { Box::from_raw(writer) };
     let finished = if whole != 0 { writer.finish() } else { Ok(()) };
     // SAFETY: the caller's promise.
-    unsafe { answer(finished, error, |()| 0) }
+    unsafe { return_code(finished, error, |()| 0) }
 }

@@ -1,4 +1,4 @@
-//! One rank's part of a checkpoint, written while the trainer goes on; rank 0 commits.
+//! Background writing of one rank's part of a checkpoint. Rank 0 also commits it.
 
 use std::fs::{self, File};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -8,14 +8,15 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::data::{ALIGNMENT, Memory, Output};
+use crate::directory::{commit, discard, part};
 use crate::error::{Error, Kind, Result, at};
-use crate::folder::{commit, discard, part};
 use crate::names::{Checkpoint, Name};
 use firefly_types::trace::Recorder;
 
-/// What is to be written. The file is the memory as it is, once the header has its checksums.
+/// A save request. The file is an exact image of the memory, once the header's checksums are filled
+/// in.
 pub(crate) struct Request {
-    pub(crate) folder: PathBuf,
+    pub(crate) dir: PathBuf,
     pub(crate) checkpoint: Checkpoint,
     pub(crate) rank: u64,
     pub(crate) ranks: u64,
@@ -23,9 +24,10 @@ pub(crate) struct Request {
     pub(crate) commits: bool,
     pub(crate) keep: usize,
     pub(crate) file: Memory,
-    /// Bytes of the header, a multiple of the alignment: written last, so that a file with one is whole.
+    /// The header's size, a multiple of the alignment. It is written last, so a file with a header
+    /// is complete.
     pub(crate) header: usize,
-    /// Where in the header its own checksum goes, and where those of the pieces: 8 digits each.
+    /// The header offsets of its own checksum and of the pieces' checksums, with 8 hex digits each.
     pub(crate) check_at: usize,
     pub(crate) checksums_at: usize,
     /// Offset and length of each piece of data, in order.
@@ -33,20 +35,20 @@ pub(crate) struct Request {
     pub(crate) threads: usize,
 }
 
-/// How far a save has come.
+/// The progress of a save.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
     Writing,
     /// This rank's part is on stable storage.
     Written,
-    /// On the rank that commits: so is all of it, under its name.
+    /// On the committing rank: the whole checkpoint is durable under its final name.
     Committed,
 }
 
 struct Progress {
     stage: Stage,
     failed: Option<Error>,
-    /// What did not hinder the save, but somebody should know.
+    /// A problem that did not prevent the save.
     warning: Option<String>,
     give_up_at: Option<Instant>,
 }
@@ -56,11 +58,11 @@ pub(crate) struct Shared {
     changed: Condvar,
 }
 
-/// A save under way.
+/// A save in progress.
 pub struct Save {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
-    /// What this rank commits.
+    /// The checkpoint that this rank commits, if any.
     commits: Option<(PathBuf, Checkpoint)>,
 }
 
@@ -68,15 +70,15 @@ impl Save {
     /// # Safety
     /// The request's memory is valid to the next multiple of the alignment, and left alone until the part is written.
     pub(crate) unsafe fn start(request: Request) -> Result<Save> {
-        let folder = request.folder.clone();
-        let commits = request.commits.then(|| (folder.clone(), request.checkpoint));
+        let dir = request.dir.clone();
+        let commits = request.commits.then(|| (dir.clone(), request.checkpoint));
         // SAFETY: the caller's promise.
-        let mut save = Self::with(&folder, move |shared| unsafe { run(&request, shared) })?;
+        let mut save = Self::with(&dir, move |shared| unsafe { run(&request, shared) })?;
         save.commits = commits;
         Ok(save)
     }
 
-    /// Has `work` done by a thread. `place` is for the error if there can be none.
+    /// Runs `work` on a new thread. `place` is named in the error if the thread cannot start.
     pub(crate) fn with(
         place: &Path,
         work: impl FnOnce(&Shared) -> Result<Option<String>> + Send + 'static,
@@ -102,7 +104,7 @@ impl Save {
         Ok(Save { shared, thread: Some(thread), commits: None })
     }
 
-    /// Whether nothing of it is left to be done.
+    /// Whether the save has completed or failed.
     pub(crate) fn is_over(&self) -> bool {
         let progress = self.shared.lock();
         progress.failed.is_some() || progress.stage == Stage::Committed
@@ -122,9 +124,9 @@ impl Save {
         }
     }
 
-    /// After `patience` it is not committed any more if a rank's part is missing.
-    pub(crate) fn give_up(&self, patience: Duration) {
-        self.shared.change(|progress| progress.give_up_at = Some(Instant::now() + patience));
+    /// Abandons the commit if a rank's part is still missing after the timeout.
+    pub(crate) fn give_up(&self, timeout: Duration) {
+        self.shared.change(|progress| progress.give_up_at = Some(Instant::now() + timeout));
     }
 
     pub(crate) fn warning(&self) -> Option<String> {
@@ -138,10 +140,10 @@ impl Drop for Save {
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
-        if let Some((folder, checkpoint)) = &self.commits
+        if let Some((dir, checkpoint)) = &self.commits
             && self.shared.lock().failed.is_some()
         {
-            discard(folder, *checkpoint);
+            discard(dir, *checkpoint);
         }
     }
 }
@@ -151,12 +153,12 @@ impl Shared {
         self.progress.lock().expect("no panic under the lock")
     }
 
-    /// Whether nobody waits any longer for what others do.
-    pub(crate) fn given_up(&self) -> bool {
+    /// Whether the deadline for other ranks has passed.
+    pub(crate) fn is_cancelled(&self) -> bool {
         self.lock().give_up_at.is_some_and(|at| at <= Instant::now())
     }
 
-    /// This rank's part is written.
+    /// Records that this rank's part is written.
     pub(crate) fn written(&self) {
         self.change(|progress| progress.stage = Stage::Written);
     }
@@ -167,7 +169,7 @@ impl Shared {
     }
 }
 
-/// Writes and, on the rank that does that, commits. Gives what else somebody should know.
+/// Writes this rank's part, and commits if requested. Returns any warning.
 ///
 /// # Safety
 /// As `Save::start`.
@@ -182,12 +184,12 @@ unsafe fn run(request: &Request, shared: &Shared) -> Result<Option<String>> {
     }
     let begun = Instant::now();
     let committed =
-        commit(&request.folder, request.checkpoint, request.ranks, request.keep, || shared.given_up());
+        commit(&request.dir, request.checkpoint, request.ranks, request.keep, || shared.is_cancelled());
     note(&format!("commit {step}"), begun, 0);
     committed
 }
 
-/// Remembers what ends now, for the job's time line.
+/// Records a finished phase in the job's timeline.
 fn note(what: &str, begun: Instant, bytes: u64) {
     static TRACE: LazyLock<Mutex<Option<Recorder>>> =
         LazyLock::new(|| Recorder::open("checkpoints written").into());
@@ -200,10 +202,11 @@ fn note(what: &str, begun: Instant, bytes: u64) {
 /// # Safety
 /// As `Save::start`.
 unsafe fn write(request: &Request) -> Result<()> {
-    let partial = request.folder.join(Name::Partial(request.checkpoint).to_string());
+    let partial = request.dir.join(Name::Partial(request.checkpoint).to_string());
     fs::create_dir(&partial)
         .or_else(|error| if partial.is_dir() { Ok(()) } else { Err(at(&partial)(error)) })?;
-    // As soon as its part has its name, the rank that commits may give the folder another one.
+    // Open it now, because the committing rank may rename the directory as soon as this part
+    // appears.
     let opened = File::open(&partial).map_err(at(&partial))?;
     let path = partial.join(part(request.rank));
     let new = path.with_extension("new");
@@ -211,7 +214,7 @@ unsafe fn write(request: &Request) -> Result<()> {
     unsafe { write_file(request, &new) }.inspect_err(|_| {
         let _ = fs::remove_file(&new);
     })?;
-    // Under its name it is whole: that is what the rank that commits waits for.
+    // The final name tells the committing rank that the part is complete.
     fs::rename(&new, &path).map_err(at(&path))?;
     opened.sync_all().map_err(at(&partial))
 }
@@ -231,7 +234,7 @@ unsafe fn write_file(request: &Request, path: &Path) -> Result<()> {
     output.finish(request.file.bytes).map_err(at(path))
 }
 
-/// Puts the checksums into the header, where zeros stand for them, and its own last.
+/// Replaces the header's zero placeholders with the pieces' checksums, then adds its own.
 pub(crate) fn seal(header: &mut [u8], check_at: usize, checksums_at: usize, checksums: &[u32]) {
     for (checksum, place) in checksums.iter().zip(header[checksums_at..].chunks_exact_mut(8)) {
         place.copy_from_slice(format!("{checksum:08x}").as_bytes());
@@ -246,29 +249,29 @@ mod tests {
     use rustix::fs::inotify;
     use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-    /// The rank that commits may see the last part before the one that wrote it has gone on. Here it always does: it has
-    /// the same core, and the kernel wakes it when the part gets its name.
+    /// The committing rank may rename the directory before the last writer continues. This test
+    /// forces that order: both threads share a core, and inotify wakes the committer on the rename.
     #[test]
-    fn a_checkpoint_may_get_its_name_as_soon_as_the_last_part_has_its_own() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut room = vec![0u8; 2 * ALIGNMENT];
-        let start = room.as_ptr().align_offset(ALIGNMENT);
+    fn a_write_survives_an_immediate_commit() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut buffer = vec![0u8; 2 * ALIGNMENT];
+        let start = buffer.as_ptr().align_offset(ALIGNMENT);
         let (cores, mut one) = (sched_getaffinity(None).unwrap(), CpuSet::new());
         one.set((0..CpuSet::MAX_CPU).find(|core| cores.is_set(*core)).unwrap());
-        // Threads that are made later have it, too.
+        // New threads inherit the affinity.
         sched_setaffinity(None, &one).unwrap();
         for step in 0..20 {
             let checkpoint = Checkpoint { run: 1, step };
-            let partial = folder.path().join(Name::Partial(checkpoint).to_string());
-            let saved = folder.path().join(Name::Saved(checkpoint).to_string());
+            let partial = dir.path().join(Name::Partial(checkpoint).to_string());
+            let saved = dir.path().join(Name::Saved(checkpoint).to_string());
             let request = Request {
-                folder: folder.path().to_owned(),
+                dir: dir.path().to_owned(),
                 checkpoint,
                 rank: 1,
                 ranks: 2,
                 commits: false,
                 keep: 1,
-                file: Memory { at: room[start..].as_mut_ptr(), bytes: ALIGNMENT },
+                file: Memory { at: buffer[start..].as_mut_ptr(), bytes: ALIGNMENT },
                 header: ALIGNMENT,
                 check_at: 0,
                 checksums_at: 8,
@@ -276,14 +279,14 @@ mod tests {
                 threads: 1,
             };
             fs::create_dir(&partial).unwrap();
-            let ear = inotify::init(inotify::CreateFlags::empty()).unwrap();
-            inotify::add_watch(&ear, &partial, inotify::WatchFlags::MOVED_TO).unwrap();
+            let watcher = inotify::init(inotify::CreateFlags::empty()).unwrap();
+            inotify::add_watch(&watcher, &partial, inotify::WatchFlags::MOVED_TO).unwrap();
             std::thread::scope(|scope| {
                 scope.spawn(|| {
-                    rustix::io::read(&ear, &mut [0u8; 512]).unwrap();
+                    rustix::io::read(&watcher, &mut [0u8; 512]).unwrap();
                     fs::rename(&partial, &saved).unwrap();
                 });
-                // SAFETY: `room` holds an aligned page from `start` on, and nobody else uses it.
+                // SAFETY: `buffer` holds an aligned page from `start` on, and nobody else uses it.
                 unsafe { write(&request) }.unwrap();
             });
         }

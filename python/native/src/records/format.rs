@@ -1,17 +1,17 @@
-//! How packed samples stand in a file, ours and FFRecord's: bytes in, numbers out. docs/formats.md has the fields.
+//! Encoding and decoding of packed sample files, in our format and FFRecord's. See docs/formats.md.
 
 use crc32c::{crc32c, crc32c_append};
 
-/// Where the first sample of our format begins, so that samples of whole pages lie on pages.
+/// The offset of the first sample in our format, which keeps page-sized samples aligned.
 pub(super) const DATA: u64 = 4096;
 pub(super) const HEADER: usize = 64;
 pub(super) const PAGE: usize = 4096;
-/// Samples of one page of the index.
+/// Samples per index page.
 pub(super) const ROWS: usize = 510;
 const MAGIC: &[u8; 8] = b"FFRECRDS";
 const VERSION: u32 = 1;
 
-/// What every sample has: where it is, and the checksum of its content.
+/// A sample's location and checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) offset: u64,
@@ -49,7 +49,8 @@ impl Header {
         bytes
     }
 
-    /// The header of a file that is so long; None if it is none of our format; or what is wrong with it.
+    /// Decodes the header of a file of `length` bytes. Returns `None` if the file is not in our
+    /// format.
     pub(super) fn decode(bytes: &[u8; HEADER], length: u64) -> Result<Option<Header>, String> {
         if &bytes[..8] != MAGIC {
             return Ok(None);
@@ -78,12 +79,13 @@ impl Header {
     }
 }
 
-/// Checksum of a page of the index, which also tells it from the file's other pages.
+/// The checksum of an index page. It includes the page number, to detect misplaced pages.
 fn seal(number: u64, page: &[u8]) -> u32 {
     crc32c_append(crc32c(&number.to_le_bytes()), &page[..PAGE - 4])
 }
 
-/// A page of the index: of samples that follow each other from offset `first` on, length and checksum.
+/// Encodes an index page with the lengths and checksums of consecutive samples, starting at offset
+/// `first`.
 pub(super) fn encode_page(number: u64, first: u64, rows: &[(u32, u32)]) -> ([u8; PAGE], u32) {
     let mut page = [0; PAGE];
     page[..8].copy_from_slice(&first.to_le_bytes());
@@ -96,7 +98,7 @@ pub(super) fn encode_page(number: u64, first: u64, rows: &[(u32, u32)]) -> ([u8;
     (page, check)
 }
 
-/// The first `count` samples of a page. None: the page is damaged, or says what cannot be.
+/// Decodes the first `count` samples of a page. `None` if the page is corrupt or inconsistent.
 pub(super) fn decode_page(number: u64, page: &[u8], count: usize, header: &Header) -> Option<Vec<Entry>> {
     if seal(number, page) != u32_at(page, PAGE - 4) {
         return None;
@@ -110,27 +112,27 @@ pub(super) fn decode_page(number: u64, page: &[u8], count: usize, header: &Heade
     entries.collect()
 }
 
-/// Bytes before the checksums of an FFRecord file: the checksum of what precedes the samples, and their number.
-pub(super) const FOREIGN_HEADER: usize = 12;
+/// The size of an FFRecord header: the checksum of the metadata, and the sample count.
+pub(super) const FFRECORD_HEADER: usize = 12;
 
-/// Where checksums, offsets and samples of an FFRecord file begin.
+/// The layout of an FFRecord file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Foreign {
+pub(super) struct FfRecord {
     pub(super) samples: u64,
-    /// Of the whole file: where the last sample ends.
+    /// The file's length, which is also the end of the last sample.
     pub(super) length: u64,
 }
 
-impl Foreign {
-    /// None if a file that is so long and begins so cannot be one.
-    pub(super) fn decode(bytes: &[u8], length: u64) -> Option<Foreign> {
-        let foreign = Foreign { samples: u64_at(bytes, 4), length };
-        let data = foreign.samples.checked_mul(12)?.checked_add(FOREIGN_HEADER as u64)?;
-        (data < length || data == length && foreign.samples == 0).then_some(foreign)
+impl FfRecord {
+    /// Returns `None` if the header is inconsistent with the file's length.
+    pub(super) fn decode(bytes: &[u8], length: u64) -> Option<FfRecord> {
+        let ffrecord = FfRecord { samples: u64_at(bytes, 4), length };
+        let data = ffrecord.samples.checked_mul(12)?.checked_add(FFRECORD_HEADER as u64)?;
+        (data < length || data == length && ffrecord.samples == 0).then_some(ffrecord)
     }
 
     pub(super) fn checks(&self) -> u64 {
-        FOREIGN_HEADER as u64
+        FFRECORD_HEADER as u64
     }
 
     pub(super) fn offsets(&self) -> u64 {
@@ -141,8 +143,8 @@ impl Foreign {
         self.offsets() + 8 * self.samples
     }
 
-    /// Samples by their checksums and offsets; the offset behind the last of them is there unless they end the file.
-    /// None: the offsets cannot be.
+    /// Decodes entries from checksums and offsets. `offsets` includes the next sample's offset,
+    /// unless these are the last samples. `None` if the offsets are invalid.
     pub(super) fn entries(&self, checks: &[u8], offsets: &[u8]) -> Option<Vec<Entry>> {
         let starts: Vec<u64> =
             offsets.chunks_exact(8).map(|each| u64_at(each, 0)).chain([self.length]).collect();
@@ -184,7 +186,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_encoded_is_decoded_and_no_changed_bit_passes(
+        fn encoding_round_trips_and_detects_every_bit_flip(
             rows in prop::collection::vec((0..1u32 << 30, any::<u32>()), 1..=ROWS), number in any::<u64>(), bit in 0..PAGE * 8,
         ) {
             let index = DATA + rows.iter().map(|row| u64::from(row.0)).sum::<u64>();
@@ -216,17 +218,17 @@ mod tests {
                 header[60..].copy_from_slice(&check.to_le_bytes());
             }
             let _ = Header::decode(&header, length);
-            let _ = Foreign::decode(&header, length);
-            // With a right checksum, as nobody writes it by chance.
+            let _ = FfRecord::decode(&header, length);
+            // A valid checksum, which random bytes would never have.
             let check = seal(5, &page);
             page[PAGE - 4..].copy_from_slice(&check.to_le_bytes());
             let header = Header { samples: ROWS as u64, index: length, pages: 0 };
             for entry in decode_page(5, &page, ROWS, &header).unwrap_or_default() {
                 prop_assert!(entry.offset + entry.bytes <= length);
             }
-            let foreign = Foreign { samples, length };
-            for entry in foreign.entries(&page[..400], &page[400..1200]).unwrap_or_default() {
-                prop_assert!(entry.offset >= foreign.data() && entry.offset + entry.bytes <= length);
+            let ffrecord = FfRecord { samples, length };
+            for entry in ffrecord.entries(&page[..400], &page[400..1200]).unwrap_or_default() {
+                prop_assert!(entry.offset >= ffrecord.data() && entry.offset + entry.bytes <= length);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Names of the files of a data set in several parts. No input or output here.
+//! The file names of a data set with several parts. This module does no I/O.
 
 use std::path::PathBuf;
 
@@ -13,7 +13,7 @@ fn parse(name: &str) -> Option<(u64, u64)> {
     (found.0 < found.1 && part(found.0, found.1) == name).then_some(found)
 }
 
-/// The files in a folder that are the data set, in order, or why there is none.
+/// The data set's files among a directory's entries, in order.
 pub(super) fn parts(names: Vec<String>) -> Result<Vec<PathBuf>, String> {
     let mut ours: Vec<(u64, u64)> = names.iter().filter_map(|name| parse(name)).collect();
     ours.sort_unstable();
@@ -26,10 +26,10 @@ pub(super) fn parts(names: Vec<String>) -> Result<Vec<PathBuf>, String> {
         }
         return Ok(ours.iter().map(|found| part(found.0, parts).into()).collect());
     }
-    let mut foreign: Vec<PathBuf> =
+    let mut ffrecord: Vec<PathBuf> =
         names.into_iter().filter(|name| name.ends_with(".ffr")).map(Into::into).collect();
-    foreign.sort_unstable();
-    if foreign.is_empty() { Err("contains no packed samples".into()) } else { Ok(foreign) }
+    ffrecord.sort_unstable();
+    if ffrecord.is_empty() { Err("contains no packed samples".into()) } else { Ok(ffrecord) }
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Writes packed samples: a file that is whole, or does not exist.
+//! Atomic writing of packed sample files.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
@@ -8,19 +8,20 @@ use std::path::{Path, PathBuf};
 
 use super::format::{DATA, Header, ROWS, encode_page};
 use super::names;
+use crate::directory;
 use crate::error::{Error, Kind, Result, at};
-use crate::folder;
 
 const BUFFER: usize = 1 << 20;
 
-/// A file that is being written, under another name until it is whole.
+/// A file being written, under a temporary name until it is complete.
 pub struct Writer {
     path: PathBuf,
     new: PathBuf,
     data: BufWriter<File>,
-    /// The index, which comes behind the samples: it would be too much for memory.
+    /// The index, which follows the samples. It is spooled to disk because it may not fit in
+    /// memory.
     index: BufWriter<File>,
-    /// Length and checksum of the samples that are not in the index yet, of which the first is at `first`.
+    /// The lengths and checksums of samples not yet in the index. The first is at offset `first`.
     rows: Vec<(u32, u32)>,
     first: u64,
     end: u64,
@@ -30,7 +31,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Begins the file `path`, or one of several `parts` in the folder `path`.
+    /// Creates the file `path`, or one of `parts` files in the directory `path`.
     pub(super) fn create(path: &Path, part: u64, parts: u64) -> Result<Writer> {
         let mut path = path.to_owned();
         if parts > 0 {
@@ -40,11 +41,11 @@ impl Writer {
         if path.try_exists().map_err(at(&path))? {
             return Err(exists(&path));
         }
-        // A forked process has the same random numbers, but another id.
+        // A forked process has the same random state but a different pid.
         let mut new = path.clone().into_os_string();
         new.push(format!(".{:016x}.new", RandomState::new().hash_one(std::process::id())));
         let new = PathBuf::from(new);
-        // The index has no name as soon as it is open.
+        // The index's spool file is unlinked as soon as it is open.
         let index = File::options().read(true).write(true).create_new(true).open(&new).map_err(at(&path))?;
         fs::remove_file(&new).map_err(at(&path))?;
         let mut data = File::create_new(&new).map_err(at(&path))?;
@@ -89,16 +90,16 @@ impl Writer {
         self.index.write_all(&page)
     }
 
-    /// Gives the file its name, when all of it is on stable storage.
+    /// Syncs the file, then gives it its final name.
     pub(super) fn finish(mut self) -> Result<()> {
         self.complete().map_err(at(&self.path))?;
-        // A link never takes the place of another's file.
+        // A hard link never replaces an existing file.
         fs::hard_link(&self.new, &self.path).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => exists(&self.path),
             _ => at(&self.path)(error),
         })?;
         let parent = self.path.parent().filter(|parent| !parent.as_os_str().is_empty());
-        folder::sync(parent.unwrap_or(Path::new(".")))
+        directory::sync(parent.unwrap_or(Path::new(".")))
     }
 
     fn complete(&mut self) -> io::Result<()> {
@@ -113,7 +114,7 @@ impl Writer {
         let header = Header { samples: self.samples, index: self.end, pages: self.pages };
         let file = self.data.get_ref();
         file.write_all_at(&header.encode(), 0)?;
-        // Without samples nothing else was written.
+        // Without samples, only the header has been written.
         file.set_len(self.end + copied)?;
         file.sync_all()
     }
@@ -126,7 +127,7 @@ fn exists(path: &Path) -> Error {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        // Finished or given up: it is not needed under this name.
+        // The temporary name is no longer needed, whether or not the file was finished.
         let _ = fs::remove_file(&self.new);
     }
 }

@@ -1,4 +1,4 @@
-//! Samples on an fs3 mount, read through memory that this process shares with the mount: a batch costs a few system calls
+//! Reads from an fs3 mount through its shared-memory ring. A batch needs only a few system calls
 //! and no threads.
 
 use std::fs::File;
@@ -7,44 +7,46 @@ use std::sync::{Mutex, MutexGuard};
 
 use fs3ring::{FileId, Ring};
 
-/// Reads on their way at once, and room for their bytes: for a usual batch. Larger ones take several turns.
+/// The ring's entries and buffer size, enough for a typical batch. Larger batches take several
+/// rounds.
 const ENTRIES: u32 = 1024;
 const BYTES: usize = 8 << 20;
 
-/// The ring of one data set, opened when it is needed: workers are forks, and each needs its own.
+/// A data set's ring. It is opened lazily, because each forked worker needs its own.
 #[derive(Default)]
-pub(super) struct Ringed(Mutex<State>);
+pub(super) struct LazyRing(Mutex<State>);
 
 #[derive(Default)]
 enum State {
     #[default]
     Untried,
-    /// The files are on no mount that has one, or the mount has gone.
+    /// The files are not on a mount with ring support, or the mount is gone.
     Absent,
     Open(Open),
 }
 
 struct Open {
     ring: Ring,
-    /// By number of the file in the data set.
+    /// By file index in the data set.
     files: Vec<Option<FileId>>,
 }
 
-/// The right to use the ring, which one thread has at a time.
-pub(super) struct Turn<'a>(MutexGuard<'a, State>);
+/// Exclusive access to the ring.
+pub(super) struct RingGuard<'a>(MutexGuard<'a, State>);
 
-/// A part of a file, and where its bytes go.
+/// A file range and its destination.
 pub(super) struct Part<'a> {
-    /// Number in the data set.
+    /// The file's index in the data set.
     pub(super) number: usize,
     pub(super) file: &'a File,
     pub(super) offset: u64,
     pub(super) to: &'a mut [u8],
 }
 
-impl Ringed {
-    /// `file`: one of the data set. None: there is no ring, or another thread uses it.
-    pub(super) fn turn(&self, file: &File) -> Option<Turn<'_>> {
+impl LazyRing {
+    /// Locks the ring. `file` is any file of the data set. Returns `None` if there is no ring or
+    /// another thread is using it.
+    pub(super) fn turn(&self, file: &File) -> Option<RingGuard<'_>> {
         let mut state = self.0.try_lock().ok()?;
         let is_ours = match &*state {
             State::Untried => false,
@@ -55,16 +57,16 @@ impl Ringed {
             let opened = Ring::open(file, ENTRIES, BYTES);
             *state = opened.map_or(State::Absent, |ring| State::Open(Open { ring, files: Vec::new() }));
         }
-        matches!(*state, State::Open(_)).then_some(Turn(state))
+        matches!(*state, State::Open(_)).then_some(RingGuard(state))
     }
 }
 
-impl Turn<'_> {
-    /// Reads all parts as a whole. After an error nothing is known of any of them.
+impl RingGuard<'_> {
+    /// Reads all parts completely. After an error, their contents are undefined.
     pub(super) fn read(&mut self, parts: &mut [Part<'_>]) -> io::Result<()> {
         let State::Open(open) = &mut *self.0 else { return Err(ErrorKind::Unsupported.into()) };
         let read = open.read(parts);
-        // What is still on its way would come into the next batch.
+        // Reads still in flight would corrupt the next batch.
         if read.is_err() && open.ring.pending() > 0 {
             *self.0 = State::Absent;
         }

@@ -1,7 +1,7 @@
-//! A rank's part of a checkpoint in shared memory: copied out of the tensors while the trainer computes its next step.
-//!
-//! The memory is a file as the ones on disk are. What it held before is void as soon as its first 8 bytes, the length of the
-//! header, are zero; the new content counts from when they are written, which happens last.
+//! In-memory checkpoints: a rank's part is copied from its tensors to shared memory during the next
+//! training step.
+//! The memory has the same format as a file on disk. Its first 8 bytes, the header length, are
+//! zeroed first to invalidate the old content, and written last to publish the new.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,28 +11,30 @@ use crate::error::{Result, at};
 use crate::link::Target;
 use crate::save::{Save, seal};
 
-/// What is to be copied.
+/// A copy request.
 pub(crate) struct Request {
-    /// All of the file. Its header is in its place, but for its first 8 bytes.
+    /// The whole file. Its header is already in place, except for the first 8 bytes.
     pub(crate) file: Memory,
     pub(crate) header: usize,
     /// As in `save::Request`.
     pub(crate) check_at: usize,
     pub(crate) checksums_at: usize,
-    /// Where the content of each piece is, unless it is in its place already; offset and length in the file.
+    /// Each piece's source (`None` if it is already in place), and its offset and length in the
+    /// file.
     pub(crate) pieces: Vec<(Option<Memory>, usize, usize)>,
     pub(crate) threads: usize,
-    /// The rank of another node that keeps the file, too.
+    /// The rank on another node that stores a replica.
     pub(crate) target: Option<Target>,
 }
 
-/// Bytes of the header's length.
+/// The size of the header length field.
 const LENGTH: usize = 8;
 
 /// Begins to copy, and returns at once.
 ///
 /// # Safety
-/// All memory is valid. Nobody writes to it until the copy is written, nor to the file until all is over.
+/// All memory is valid. Nobody writes to it until the copy is written, nor to the file until the
+/// save is over.
 pub(crate) unsafe fn start(place: &Path, request: Request) -> Result<Save> {
     let path = place.to_owned();
     Save::with(place, move |shared| {
@@ -41,7 +43,7 @@ pub(crate) unsafe fn start(place: &Path, request: Request) -> Result<Save> {
         if let Some(target) = &request.target {
             shared.written();
             // SAFETY: as above.
-            unsafe { target.send(request.file, || shared.given_up()) }.map_err(at(&path))?;
+            unsafe { target.send(request.file, || shared.is_cancelled()) }.map_err(at(&path))?;
         }
         Ok(None)
     })
@@ -52,16 +54,16 @@ pub(crate) unsafe fn start(place: &Path, request: Request) -> Result<Save> {
 unsafe fn copy(request: &Request) {
     let Request { file, header, check_at, checksums_at, .. } = *request;
     let pieces: Vec<_> =
-        request.pieces.iter().map(|&(from, offset, bytes)| (from, file.cut(offset, bytes))).collect();
+        request.pieces.iter().map(|&(from, offset, bytes)| (from, file.slice(offset, bytes))).collect();
     // SAFETY: the caller's promise.
     let checksums = unsafe { copy_and_sum(&pieces, request.threads) };
     // SAFETY: as above.
-    let text = unsafe { file.cut(LENGTH, header - LENGTH).bytes_mut() };
+    let text = unsafe { file.slice(LENGTH, header - LENGTH).bytes_mut() };
     let length = (text.len() as u64).to_le_bytes();
     let mut sealed = [&length, &*text].concat();
     seal(&mut sealed, check_at, checksums_at, &checksums);
     text.copy_from_slice(&sealed[LENGTH..]);
-    // SAFETY: the file begins at a page, and is longer than this.
+    // SAFETY: the file is page-aligned and longer than 8 bytes.
     let first = unsafe { AtomicU64::from_ptr(file.at.cast()) };
     first.store(u64::from_ne_bytes(length), Ordering::Release);
 }
@@ -73,7 +75,7 @@ mod tests {
     use crate::save::Stage;
 
     #[test]
-    fn a_copy_counts_when_it_is_whole() {
+    fn a_copy_is_published_when_complete() {
         let source = vec![7u8; 300_000];
         let mut storage = vec![0u64; (ALIGNMENT + source.len() + 8) / 8];
         let file = Memory { at: storage.as_mut_ptr().cast(), bytes: ALIGNMENT + source.len() + 5 };
