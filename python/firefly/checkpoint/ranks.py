@@ -1,6 +1,8 @@
 """Communication between the ranks that save and load together."""
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, NoReturn
 
 import torch
@@ -61,6 +63,16 @@ class Ranks:
         if failed:
             self._fail(problem)
         return largest
+
+    @contextmanager
+    def together(self) -> Iterator[None]:
+        """Runs a block without collectives. If it raises on any rank, every rank raises."""
+        try:
+            yield
+        except Exception as problem:  # noqa: BLE001 - `agree` raises it
+            self.agree(problem)
+        else:
+            self.agree(None)
 
     def _fail(self, problem: BaseException | None) -> NoReturn:
         texts = self.gather(None if problem is None else str(problem) or type(problem).__name__)

@@ -1,28 +1,30 @@
-"""Models from and for other programs: safetensors files with whole tensors."""
+"""The exchange of models with other programs, as safetensors files of full tensors."""
 
 import json
 import os
-from collections.abc import MutableMapping, Sequence
+from collections.abc import Mapping, MutableMapping, Sequence
 from typing import Any
 
 import torch
 from torch import nn
 
 from . import native
-from .layout import ITEM_BYTES, SAFETENSORS, Box, CheckpointError, Held, Index, name_of, parse_foreign
+from .foreign import fill, full_box, misfit, read_files
+from .layout import SAFETENSORS, CheckpointError, Held, Index, name_of
+from .matching import held_tensors, match
 from .memory import Memory
-from .reading import Loaded, mismatches, read_header, read_index
+from .reading import Loaded, listed, read_index
 from .state import State, Tensor, flatten
 
-__all__ = ["export_safetensors", "import_safetensors"]
+__all__ = ["export_safetensors", "header", "import_safetensors"]
 
 
 def export_safetensors(
     folder: str | os.PathLike[str], file: str | os.PathLike[str], of: str = "model", step: int | None = None
 ) -> int:
-    """Writes the tensors of `state[of]` from a checkpoint into one file, and gives the checkpoint's step.
+    """Writes the tensors of `state[of]` from a checkpoint into one file, and returns the checkpoint's step.
 
-    Call it in one process. It takes no more memory than the largest tensor needs, twice.
+    Call it in one process. It needs memory for two copies of the largest tensor.
     """
     folder, file = os.path.abspath(folder), os.fspath(file)
     found = native.find(folder, step)
@@ -37,32 +39,39 @@ def export_safetensors(
     return index.step
 
 
-def _write(index: Index, path: str, file: str, of: str) -> None:
+def header(tensors: Mapping[str, torch.Tensor]) -> tuple[bytes, dict[str, int]]:
+    """Returns the start of a file with tensors like these, and the offset of each tensor's data, in ascending order."""
     codes = {ours: code for code, ours in SAFETENSORS.items()}
-    entries: dict[str, Any] = {"__metadata__": {"format": "pt"}}
-    chosen = [saved for saved in index.tensors.values() if saved.path[0] == of and len(saved.path) > 1]
+    entries: dict[str, Any] = {}
+    at = 0
+    # Wider dtypes come first, so that all tensors are aligned.
+    for name, tensor in sorted(tensors.items(), key=lambda item: -item[1].itemsize):
+        dtype = str(tensor.dtype).removeprefix("torch.")
+        if dtype not in codes:
+            raise CheckpointError(f"cannot export {name}: safetensors files do not support {dtype}")
+        entries[name] = {"dtype": codes[dtype], "shape": tensor.shape, "data_offsets": [at, at + tensor.nbytes]}
+        at += tensor.nbytes
+    text = json.dumps({"__metadata__": {"format": "pt"}, **entries}, separators=(",", ":")).encode()
+    start = (length := -(-len(text) // 8) * 8).to_bytes(8, "little") + text.ljust(length)
+    return start, {name: len(start) + entry["data_offsets"][0] for name, entry in entries.items()}
+
+
+def _write(index: Index, path: str, file: str, of: str) -> None:
+    chosen = {name_of(each.path[1:]): each for each in index.tensors.values() if each.path[0] == of and each.path[1:]}
     if not chosen:
         raise CheckpointError(f"{path} has no tensors under {of!r}")
-    # Large elements first: so all are aligned.
-    chosen.sort(key=lambda saved: -ITEM_BYTES[saved.dtype])
-    at = 0
-    for saved in chosen:
-        name = name_of(saved.path[1:])
-        if saved.dtype not in codes:
-            raise CheckpointError(f"safetensors files have no {saved.dtype}, which {name} is")
-        size = Box(saved.shape, saved.shape).elements * ITEM_BYTES[saved.dtype]
-        entries[name] = {"dtype": codes[saved.dtype], "shape": saved.shape, "data_offsets": [at, at + size]}
-        at += size
-    text = json.dumps(entries, separators=(",", ":")).encode()
-    text = text.ljust(-(-len(text) // 8) * 8)
+    like = {
+        name: torch.empty(each.shape, dtype=getattr(torch, each.dtype), device="meta") for name, each in chosen.items()
+    }
+    start, offsets = header(like)
     new = f"{file}.{os.getpid()}.new"
     memory = Memory()
     try:
         with open(new, "wb") as stream:
-            stream.write(len(text).to_bytes(8, "little") + text)
-            for saved in chosen:
-                whole = torch.empty(saved.shape, dtype=getattr(torch, saved.dtype))
-                held = Held(saved.dtype, saved.shape, (Box((0,) * len(saved.shape), saved.shape),))
+            stream.write(start)
+            for name in offsets:
+                saved, whole = chosen[name], torch.empty_like(like[name], device="cpu")
+                held = Held(saved.dtype, saved.shape, (full_box(saved.shape),))
                 Loaded(State({name_of(saved.path): Tensor(saved.path, held, [whole])}), index, memory).install()
                 stream.write(whole.reshape(-1).view(torch.uint8).numpy().data)
             stream.flush()
@@ -76,18 +85,30 @@ def _write(index: Index, path: str, file: str, of: str) -> None:
 def import_safetensors(
     files: str | os.PathLike[str] | Sequence[str | os.PathLike[str]], model: nn.Module | MutableMapping[str, Any]
 ) -> None:
-    """Fills a model, sharded in whatever way, from the safetensors files that together hold its tensors by name.
+    """Loads a model with any sharding from the safetensors files that together hold its tensors.
 
-    Each rank reads what it needs. Either everything is loaded or nothing is changed.
+    Floating-point dtypes are converted, and a tied tensor needs only one of its names. For a transformers model,
+    tensors are renamed and fused as in `from_pretrained`. Each rank reads only its parts. Either everything is loaded
+    or nothing is changed.
     """
     paths = [os.fspath(file) for file in ([files] if isinstance(files, (str, os.PathLike)) else files)]
-    index = Index(0, 0, 0, 1, {}, {})
-    for path in paths:
-        index.tensors.update(parse_foreign(path, *read_header(path)).tensors)
-    named = dict(model.state_dict()) if isinstance(model, nn.Module) else model
-    with torch.no_grad():
-        state = flatten(named)
-    wrong = mismatches(state, index, ", ".join(paths))
-    if wrong:
-        raise CheckpointError(wrong)
-    Loaded(state, index, Memory()).install()
+    stored = read_files(paths)
+    if isinstance(model, nn.Module):
+        tensors, found = held_tensors(model), match(model, stored)
+        sources, faults = found.sources, found.faults + [f"it has no {name}" for name in found.missing]
+        finish = []
+    else:
+        with torch.no_grad():
+            state = flatten(model)
+        tensors, sources, finish = state.tensors, dict(stored), state.after
+        faults = [
+            f"it has no {name}" for name in (*tensors, *state.values) if name not in stored or name not in tensors
+        ]
+        for name in (name for name in tensors if name in stored):
+            held = tensors[name].held
+            faults += filter(None, [misfit(name, stored[name], getattr(torch, held.dtype), held.shape)])
+    if message := listed(f"{', '.join(paths)} does not match the model", faults):
+        raise CheckpointError(message)
+    fill(tensors, sources, atomic=True)
+    for step in finish:
+        step()

@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 from .layout import ITEM_BYTES, Box, CheckpointError, Held, Index, Path, Saved, name_of
 from .values import decode, encode
 
-__all__ = ["RandomState", "State", "Tensor", "TensorCache", "Value", "flatten"]
+__all__ = ["RandomState", "State", "Tensor", "TensorCache", "Value", "flatten", "named_tensors", "original_name"]
 
 # Settings that identify an optimizer's kind. Others vary with torch's version or belong to a scheduler.
 _KIND_SETTINGS = {
@@ -171,6 +171,19 @@ def _clean(name: str, replicated: Sequence[str] = ()) -> str:
     for wrapper in _WRAPPERS:
         name = name.replace(wrapper, "")
     return name
+
+
+def original_name(model: nn.Module, name: str) -> str:
+    """The name that a tensor of `model` has without DDP, `torch.compile` and activation checkpointing."""
+    while isinstance(model, DistributedDataParallel):
+        model, name = model.module, name.removeprefix("module.")
+    return _clean(name, _replicated(model) if ".module." in name else ())
+
+
+def named_tensors(model: nn.Module) -> dict[str, torch.Tensor]:
+    """The parameters and persistent buffers by their original names. Tied names map to the same object."""
+    found = model.state_dict(keep_vars=True).items()
+    return {original_name(model, name): each for name, each in found if isinstance(each, torch.Tensor)}
 
 
 def _replicated(module: nn.Module) -> list[str]:

@@ -41,17 +41,25 @@ class Initialiser:
         first: dict[torch.Tensor, str] = {}
         # A tied tensor is initialised under its first name.
         self._source = {name: first.setdefault(tensor, name) for name, tensor in tensors.items()}
+        self._skipped: set[str] = set()
         self._skeleton = None
         if any(tensor.is_meta for tensor in first):
             memo = {id(tensor): _empty_like(tensor, torch.device("meta")) for tensor in first}
             self._skeleton = copy.deepcopy(model, memo)
+
+    def skip(self, model: nn.Module, tensors: set[torch.Tensor]) -> None:
+        """Leaves these tensors of the model uninitialised, because the caller will load them."""
+        self._skipped = {name for name, tensor in _named_tensors(model) if tensor in tensors}
 
     def materialize(self, part: nn.Module, prefix: str) -> None:
         """Moves `part`, which is called `prefix` in the model, to the device, and initialises its meta tensors."""
         missing = {name: tensor for name, tensor in _named_tensors(part) if tensor.is_meta}
         if missing:
             sources = {name: self._source[_join(prefix, name)] for name in missing}
-            created = self._create(set(sources.values()))
+            skipped = {source: missing[name] for name, source in sources.items() if source in self._skipped}
+            needed = set(sources.values()) - skipped.keys()
+            created = self._create(needed) if needed else {}
+            created |= {source: _empty_like(tensor, self._device) for source, tensor in skipped.items()}
             for name, tensor in missing.items():
                 value = created[sources[name]]
                 if isinstance(value, nn.Parameter):

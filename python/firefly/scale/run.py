@@ -5,6 +5,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -117,6 +118,7 @@ class Run:
         weight: Callable[[Any], Any] | None = None,
         layers: Sequence[str] | None = None,
         methods: Sequence[str] = (),
+        pretrained: str | os.PathLike[str] | None = None,
     ) -> tuple[nn.Module, torch.optim.Optimizer]:
         """Shards a model over the ranks, and returns it with its optimizer. Call it once for each model.
 
@@ -128,6 +130,8 @@ class Run:
         layers     name patterns of the modules that `zero` gathers one at a time; by default the items of the
                    outermost lists
         methods    the model's methods that the loop calls, besides `forward` and `forward_*`
+        pretrained a Hugging Face directory or hub name. Each rank reads only its shards of the weights, so build the
+                   model on the meta device
         """
         if isinstance(optimizer, torch.optim.Optimizer):
             raise TypeError(
@@ -141,10 +145,17 @@ class Run:
             raise PlanError(f"{word} supports only one model, but run.shard was called again; use dp, tp or zero")
         if isinstance(optimizer, InBackward):
             optimizer.check(self.plan)
+        stored = None
+        if pretrained is not None:
+            from .pretrained import Pretrained
+
+            stored = Pretrained(model, pretrained)
         broadcast_weights(model)
         self._weighting.stated = weight or self._weighting.stated
         self._weighting.shifted |= shifts_labels(model)
         sharder = self._sharder(model, layers, methods)
+        if stored:
+            sharder.initialiser.skip(model, stored.tensors)
         worker = None
         if self.plan.pp > 1:
             from . import pipeline
@@ -157,6 +168,8 @@ class Run:
             parts = [model]
             self.parts += parts
             worker = Worker(model, self.plan, loss)
+        if stored:
+            stored.load(model)
         names = names_of(parts)
         made = optimizer(Parameters(names))
         if self.plan.ep > 1:
@@ -310,6 +323,28 @@ class Run:
         torch.default_generator.manual_seed(seed)
         if self.device.type != "cpu":
             torch.get_device_module(self.device).manual_seed(seed)
+
+    def save_pretrained(
+        self,
+        directory: str | os.PathLike[str],
+        model: nn.Module | None = None,
+        *,
+        dtype: torch.dtype | None = None,
+        max_file_bytes: int = 5 * 10**9,
+    ) -> None:
+        """Writes a directory that `from_pretrained` loads: the model, or only the adapters of a PEFT model.
+
+        All ranks must call it. Rank 0 gathers and writes one layer at a time.
+
+        model           one of several models that `shard` returned
+        dtype           the dtype of the saved parameters; by default their own
+        max_file_bytes  the size above which the weights are split into several files
+        """
+        from .export import save_pretrained
+
+        if model is None and len(self._trained) != 1:
+            raise RuntimeError("run.save_pretrained needs one model: call run.shard first, or choose one with `model=`")
+        save_pretrained(self._trained[0].model if model is None else model, Path(directory), dtype, max_file_bytes)
 
     def digest(self) -> str:
         """Returns a hash of all parameters, buffers and optimizer state. All ranks must call it."""

@@ -51,7 +51,7 @@ class Sharder:
             check_experts(model, plan.ep)
         if plan.recompute:
             check_recompute(model, self._layers)
-        self._initialiser = Initialiser(model, plan.seed, device)
+        self.initialiser = Initialiser(model, plan.seed, device)
 
     def shard(self, module: nn.Module) -> nn.Module:
         """Returns `module` with only this rank's shards. Weights on the meta device are created on the way."""
@@ -102,7 +102,7 @@ class Sharder:
 
     def _shard_unit(self, unit: nn.Module, name: str, unsharded: set[nn.Parameter]) -> None:
         plan = self.plan
-        self._initialiser.materialize(unit, name)
+        self.initialiser.materialize(unit, name)
         if plan.precision == "bf16":
             keep_master_weights(unit)
         if plan.recompute and name:
