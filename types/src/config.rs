@@ -8,7 +8,7 @@ use std::path::Path;
 
 /// Renamed configuration keys, as (former name, current name). Both names are accepted.
 ///
-/// Each field has `#[serde(rename = FORMER, alias = CURRENT)]`, so Firefly still writes the former name. Release 6c8025c
+/// Each field has `#[serde(rename = FORMER, alias = CURRENT)]`, so Firefly still writes the former name. Release 0.2.0
 /// must be able to read its files and stored policies after a rollback, and `--json` output must keep its fields.
 pub const RENAMED_KEYS: &[(&str, &str)] = &[
     ("backup_keys", "backup_credentials_file"),
