@@ -25,7 +25,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from .data_order import Order, batches_left, smallest_batch
-from .data_read import MapReader, Reader, Request, ShardReader, StreamReader, too_small
+from .data_read import MapReader, Reader, Request, ShardReader, StreamReader, is_hugging_face_stream, too_small
 from .data_records import Records, write_records
 from .data_state import Identity, State
 
@@ -111,7 +111,7 @@ class Batches:
         self._iteration: object = None
         # Until its samples are fingerprinted, the data set is assumed to match the loaded state.
         self._identity = Identity(length, None if mapped or lengths is None else crc32(repr(lengths).encode()))
-        self._fingerprinted = not mapped
+        self._fingerprinted = not (mapped or (length is None and is_hugging_face_stream(dataset)))
         self._skips = mapped or all(hasattr(each, "skip") for each in getattr(dataset, "shards", [dataset]))
 
         settings = (batch_size, length, self._shuffle, drop_last, collate_fn or default_collate)
@@ -171,6 +171,9 @@ class Batches:
                 stacklevel=2,
             )
         self._generator.manual_seed(Order(self._seed, self._epoch).seed(~self._position))
+        if not _has_indices(self.dataset) and hasattr(self.dataset, "set_epoch"):
+            # Before the workers do: a wrapped Hugging Face stream adds up concurrent changes of its epoch.
+            self.dataset.set_epoch(self._epoch)
         responses = iter(self._loader)
         changed = None if self._fingerprinted else self._compare(next(responses)[2])
         self._agree(parts, ranks, changed or self._too_few(ranks))

@@ -5,13 +5,15 @@ request holds everything that the order depends on, and the DataLoader returns r
 is the global batch size (0 after the last batch), this rank's number of samples, and those samples, collated.
 """
 
+import copy
 import math
 import random
+import sys
 import zlib
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import accumulate
+from itertools import accumulate, islice
 from typing import Any, NamedTuple
 
 import numpy
@@ -38,6 +40,8 @@ class Request(NamedTuple):
 
 Response = tuple[int, int, Any]
 
+_STREAM_PROBE_SAMPLES = 16
+
 _track = _trace.Track("samples")
 
 
@@ -58,7 +62,11 @@ class Reader(Dataset[Response]):
         self.epoch: tuple[int, int] | None = None
         self.order = Order(0, 0)
 
-    def __getitem__(self, request: Request) -> Response:
+    def __getitem__(self, request: Request | None) -> Response:
+        """Reads a batch. The request None asks for the data set's fingerprints."""
+        if request is None:
+            with _preserved_random_state():
+                return 0, 0, self.fingerprints()
         with _track.during("batch"), _preserved_random_state():
             if self.epoch != (request.seed, request.epoch):
                 self.epoch = request.seed, request.epoch
@@ -88,15 +96,13 @@ class Reader(Dataset[Response]):
     def samples(self, positions: range) -> list:
         raise NotImplementedError
 
+    def fingerprints(self) -> list[tuple[int, float]] | int:
+        """Returns the fingerprints of the probed samples, or the index of the first that differs when reread."""
+        raise NotImplementedError
+
 
 class MapReader(Reader):
-    """A reader of a data set with `__getitem__`. The request None asks for the data set's fingerprints."""
-
-    def __getitem__(self, request: Request | None) -> Response:
-        if request is None:
-            with _preserved_random_state():
-                return 0, 0, self.fingerprints()
-        return super().__getitem__(request)
+    """A reader of a data set with `__getitem__`."""
 
     def samples(self, positions: range) -> list:
         samples = []
@@ -107,7 +113,6 @@ class MapReader(Reader):
         return samples
 
     def fingerprints(self) -> list[tuple[int, float]] | int:
-        """Returns the fingerprints of the probed samples, or the index of the first that differs when reread."""
         fingerprints = []
         assert self.length is not None
         for index in probe_indices(self.length):
@@ -129,18 +134,34 @@ def read_samples(dataset: Any, indices: list[int]) -> Iterator:
     return dataset.read(indices) if isinstance(dataset, Records) else map(dataset.__getitem__, indices)
 
 
+def is_hugging_face_stream(dataset: Any) -> bool:
+    return isinstance(dataset, getattr(sys.modules.get("datasets"), "IterableDataset", ()))
+
+
+def _stream_at(stream: Any, epoch: int) -> Any:
+    """Returns a copy of a Hugging Face stream that is set to `epoch`."""
+    stream = copy.copy(stream)
+    # The original keeps its epoch in shared memory, which workers would update without a lock.
+    stream._epoch = 0
+    stream.set_epoch(epoch)
+    return stream
+
+
 class _IterableReader(Reader):
     """The base of the readers of iterable data sets."""
 
     def begin(self, seed: int, epoch: int) -> None:
         super().begin(seed, epoch)
-        if hasattr(self.dataset, "set_epoch"):
+        if is_hugging_face_stream(self.dataset):
+            self.dataset = _stream_at(self.dataset, epoch)
+        elif hasattr(self.dataset, "set_epoch"):
             self.dataset.set_epoch(epoch)
 
     @staticmethod
     def open(samples: Any, place: int) -> tuple[Iterator, int]:
         """Returns an iterator and the index of its next sample: `place`, or 0 if the data set cannot skip."""
-        if place and hasattr(samples, "skip"):
+        # Hugging Face's `skip` gives another order after epoch 0, and it reads the skipped samples anyway.
+        if place and hasattr(samples, "skip") and not is_hugging_face_stream(samples):
             return iter(samples.skip(place)), place
         return iter(samples), 0
 
@@ -237,6 +258,15 @@ class StreamReader(_IterableReader):
         if end < self.size and request.first == 0:
             raise ValueError(too_small(self.size, end))
         return batch_at(request.first, request.number, self.size, end, self.drop_last)
+
+    def fingerprints(self) -> list[tuple[int, float]] | int:
+        """Only Hugging Face streams are probed. Reading another stream may consume its samples."""
+        found = []
+        with _no_worker():
+            for _ in range(2):
+                _seed(0)
+                found.append(fingerprint(list(islice(_stream_at(self.dataset, 0), _STREAM_PROBE_SAMPLES))))
+        return found[:1] if found[0] == found[1] else 0
 
     def _discard(self, before: int) -> None:
         while self.read and self.at < before:

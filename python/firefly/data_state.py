@@ -38,6 +38,8 @@ class Identity:
         for at, (old, new) in enumerate(zip(self.fingerprints, now.fingerprints, strict=False)):
             # Rounding differs between CPUs and libraries.
             if old[0] != new[0] or not math.isclose(old[1], new[1], rel_tol=1e-3, abs_tol=1e-6):
+                if self.samples is None:
+                    return "starts with different samples (does a `shuffle` or `interleave_datasets` lack its `seed`?)"
                 return f"has as many samples as before, but sample {probe_indices(self.samples or 0)[at]} differs"
         return None
 

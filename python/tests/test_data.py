@@ -531,3 +531,65 @@ def test_hugging_face_data_sets():
         whole = Batches(dataset, 8)
         assert seen == [text for batch in whole for text in batch["text"]]
         assert sorted(seen) == sorted(columns["text"])
+
+
+def hugging_face_stream(kind, seed=1):
+    datasets = pytest.importorskip("datasets", reason="Hugging Face datasets NOT TESTED: pip install datasets")
+
+    def stream(numbers, shards):
+        return datasets.Dataset.from_dict({"number": list(numbers)}).to_iterable_dataset(num_shards=shards)
+
+    if kind == "shuffled":
+        return stream(range(48), 4).shuffle(seed=seed, buffer_size=8)
+    parts = [stream(range(24), 3), stream(range(24, 48), 3)]
+    strategy = "all_exhausted_without_replacement"
+    if kind == "interleaved":
+        return datasets.interleave_datasets(parts, stopping_strategy=strategy).shuffle(seed=seed, buffer_size=4)
+    return datasets.interleave_datasets(parts, probabilities=[0.7, 0.3], seed=seed, stopping_strategy=strategy)
+
+
+@pytest.mark.filterwarnings("ignore:This DataLoader will create")
+@pytest.mark.parametrize("kind", ["shuffled", "interleaved", "weighted"])
+def test_hugging_face_streams_give_each_sample_once_in_every_epoch(kind):
+    """The order is the stream's own for that epoch, whatever the workers, ranks and stops."""
+    expected = []
+    for epoch in range(3):
+        stream = hugging_face_stream(kind)
+        stream.set_epoch(epoch)
+        expected.append([sample["number"] for sample in stream])
+        assert sorted(expected[-1]) == list(range(48))
+    assert expected[0] != expected[1] != expected[2]
+
+    seen, state = [[], [], []], None
+    for ranks, workers, stop in ((1, 0, 7), (2, 0, 2), (1, 2, 5), (3, 0, 4)):
+        everyone = [
+            Batches(hugging_face_stream(kind), 8, rank=rank, ranks=ranks, num_workers=workers, collate_fn=list)
+            for rank in range(ranks)
+        ]
+        for each in everyone if state else ():
+            each.load_state_dict(state)
+        while stop:
+            epoch = everyone[0].epoch
+            for batch in steps(everyone):
+                seen[epoch] += [sample["number"] for sample in batch]
+                state, stop = same_on_all(everyone), stop - 1
+                if not stop:
+                    break
+    assert seen == expected
+
+
+def test_a_hugging_face_stream_with_another_seed_is_rejected():
+    """Without a seed, each process would shuffle differently."""
+    before = Batches(hugging_face_stream("shuffled"), 8)
+    next(iter(before))
+    same, other = (Batches(hugging_face_stream("shuffled", seed), 8) for seed in (1, None))
+    for each in (same, other):
+        each.load_state_dict(before.state_dict())
+    assert len(list(iter(same))) == 5
+    with pytest.raises(ValueError, match="starts with different samples .*`seed`"):
+        next(iter(other))
+
+    def body(rank):
+        return error_of(lambda: next(iter(Batches(hugging_face_stream("shuffled", seed=None), 8))))[1]
+
+    assert all("rank 1 has a different data set from rank 0" in error for error in run(2, body))
