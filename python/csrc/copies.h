@@ -268,12 +268,12 @@ class CopyQueue {
     ffr_copy request;
     Tensor bounce;
     StreamMarker end;
-    const steady_clock::time_point requested = steady_clock::now();
+    steady_clock::time_point since = steady_clock::now(); // of the request, then of the start
     bool timedOut = false;
 
     // If other ranks used up the operation's timeout, the device still gets half of it.
     bool overdue() const {
-      return steady_clock::now() >= std::max(operation->deadline, requested + operation->timeout / 2);
+      return steady_clock::now() >= std::max(operation->deadline, since + operation->timeout / 2);
     }
   };
   using Copies = std::deque<std::unique_ptr<Copy>>;
@@ -292,7 +292,7 @@ class CopyQueue {
       }
     } else if (operation.issued.deviceFailed()) {
       fail(*copy, operation.deviceError());
-    } else if (copy->overdue()) {
+    } else if (operation.predecessors.empty() && copy->overdue()) { // a predecessor reports its own timeout
       fail(*copy, operation.timeoutError());
     } else {
       return false;
@@ -316,6 +316,7 @@ class CopyQueue {
     }
     request.up ? device.copy_(host, true) : host.copy_(device, true);
     copy.end.record(stream);
+    copy.since = steady_clock::now();
     if (request.up) ffr_copy_enqueued(request.ticket);
     if (request.up && copy.bounce.defined()) release(copy);
   }

@@ -362,7 +362,8 @@ class Stager : public std::enable_shared_from_this<Stager> {
     lookAgain_ = now + milliseconds(10);
     flight.error = failure();
     if (flight.error) return true;
-    if (now < operation.deadline) return false;
+    // A predecessor reports its own timeout, which names the missing rank.
+    if (now < operation.deadline || !operation.predecessors.empty()) return false;
     flight.error = operation.timeoutError();
     return true;
   }

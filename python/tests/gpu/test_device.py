@@ -291,18 +291,17 @@ def test_a_device_that_hangs_is_an_error_on_every_rank():
     def body(rank):
         tensors = [filled(SIZES[1], 1.0) for _ in range(2)]
         torch.cuda.synchronize()
-        dist.group.WORLD.set_timeout(timedelta(seconds=1))
         if rank == 1:
+            dist.group.WORLD.set_timeout(timedelta(seconds=0.5))
             standin.hold()
-        works = [dist.all_reduce(tensor, async_op=True) for tensor in tensors]
-        errors = [error_of(work.wait)[:2] for work in works]
+        errors = [error_of(lambda tensor=tensor: dist.all_reduce(tensor))[:2] for tensor in tensors]
         standin.release()
         firefly.clear_failure()
         return errors
 
     for errors in on_device(2, body):
         for kind, message in errors:
-            # Whoever sees it first, the device's thread or the group, names the culprit.
+            # The device thread or the core notices first. Both name the culprit.
             named = "cuda:1 did not reach" in message or "rank 1" in message or "missing ranks: 1" in message
             assert kind == "DistBackendError" and named, message
 

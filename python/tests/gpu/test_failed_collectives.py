@@ -69,6 +69,22 @@ def test_other_groups_and_shutdown_raise_and_new_groups_work():
         assert kind == "DistBackendError" and "an earlier collective on device tensors failed" in message, message
 
 
+def test_an_operation_behind_a_stalled_one_blames_the_missing_rank_and_not_the_device():
+    def body(rank):
+        group, signal, tensor = dist.new_group(), dist.new_group(backend="gloo"), filled(1000, 1.0)
+        works = []
+        for seconds in (1, 0.1) if rank == 0 else ():
+            group.set_timeout(timedelta(seconds=seconds))
+            works.append(dist.all_reduce(tensor, group=group, async_op=True))
+        errors = [error_of(work.wait)[1] for work in works]
+        dist.barrier(signal)
+        firefly.clear_failure()
+        return errors
+
+    for message in on_gpus(2, body)[0]:
+        assert "missing ranks: 1" in message, message
+
+
 def test_a_failure_on_cpu_tensors_leaves_other_groups_working():
     def body(rank):
         fail_on_rank_0(rank, torch.ones(10))
@@ -97,10 +113,11 @@ def test_the_result_of_an_aborted_nccl_operation_is_not_saved(tmp_path):
 
     def body(rank):
         alone, _ = dist.new_subgroups(1)
-        nccl, tensor = dist.new_group(backend="nccl", timeout=timedelta(seconds=2)), filled(10, 1.0)
+        nccl, tensor = dist.new_group(backend="nccl"), filled(10, 1.0)
         dist.all_reduce(tensor, group=nccl)
         torch.cuda.synchronize()
         if rank == 0:
+            nccl.set_timeout(timedelta(seconds=1))
             dist.all_reduce(tensor, group=nccl)
             checkpoints = Checkpoints(tmp_path, group=alone)
             with pytest.raises(ValueError, match="NCCL group .* reports TIMEOUT"):
