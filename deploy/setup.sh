@@ -141,7 +141,7 @@ for part in "$@"; do
             ;;
         checks)
             # The linters, and the libraries that the tests run Firefly with.
-            checks=(ruff mypy griffe datasets transformers peft timm accelerate)
+            checks=(ruff mypy griffe datasets transformers peft timm accelerate tensorboard wandb)
             if ! .venv/bin/python -c 'import importlib.util as u, sys; sys.exit(not all(map(u.find_spec, sys.argv[1:])))' "${checks[@]}"; then
                 say "fetching into .venv: ${checks[*]}"
                 into_venv "${checks[@]}"

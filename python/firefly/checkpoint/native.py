@@ -4,7 +4,6 @@ import atexit
 import ctypes
 import os
 import socket
-import sys
 import weakref
 from collections.abc import Callable, Sequence
 from ctypes import POINTER, Structure, byref, c_char_p, c_int, c_int64, c_size_t, c_uint32, c_uint64, c_void_p
@@ -13,6 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from .._logging import get_logger
 from .._native import TEXT_BYTES, Text, call, functions, table, threads
 from .layout import CheckpointError
 
@@ -242,5 +242,5 @@ def _finish() -> None:
         except (CheckpointError, OSError) as error:
             # An in-memory checkpoint is expected to fail when its receiver exits.
             if isinstance(save, Save):
-                print(f"firefly: the last checkpoint was not saved: {error}", file=sys.stderr)
+                get_logger("firefly").error("the last checkpoint was not saved: %s", error)
         save.close()

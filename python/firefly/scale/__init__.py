@@ -12,5 +12,6 @@
 
 from .plan import Plan, PlanError
 from .run import Run, start
+from .tracker import TensorBoard, Tracker, WandB
 
-__all__ = ["Plan", "PlanError", "Run", "start"]
+__all__ = ["Plan", "PlanError", "Run", "TensorBoard", "Tracker", "WandB", "start"]

@@ -9,10 +9,13 @@ from typing import Any
 import torch.distributed as dist
 
 from firefly import job
+from firefly._logging import get_logger
 from firefly.data import Batches
 from firefly.data_state import State
 
 __all__ = ["Checkpointer", "Cursor"]
+
+_log = get_logger("firefly.scale")
 
 
 def _checked(every: int) -> int:
@@ -63,7 +66,7 @@ class Checkpointer:
         # A step restored from memory is not on disk yet.
         self._saved = self._checkpoints.saved or 0
         if step and dist.get_rank() == 0:
-            print(f"firefly.scale: resuming after step {step}", file=sys.stderr)
+            _log.info("resuming after step %d", step)
             if step != self._saved:
                 # The scheduler holds jobs that make no progress, so report this progress.
                 job.saved(step)

@@ -1,7 +1,6 @@
 """The loading of a Hugging Face directory or hub model into a sharded model."""
 
 import json
-import logging
 import os
 import re
 from collections.abc import Iterator
@@ -9,11 +8,11 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch._guards import detect_fake_mode
 from transformers import GenerationConfig
 from transformers.utils import CONFIG_NAME, GENERATION_CONFIG_NAME, SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 from transformers.utils.hub import cached_file
 
+from firefly._logging import get_logger
 from firefly.checkpoint import CheckpointError
 from firefly.checkpoint.foreign import Source, fill, read_files
 from firefly.checkpoint.matching import Match, held_tensors, match, peft_model, transformers_model
@@ -21,9 +20,11 @@ from firefly.checkpoint.ranks import Ranks
 from firefly.checkpoint.reading import listed
 from firefly.checkpoint.state import named_tensors
 
+from .world import is_dry_run
+
 __all__ = ["Pretrained", "read_json"]
 
-_log = logging.getLogger(__name__)
+_log = get_logger("firefly.scale")
 
 
 class Pretrained:
@@ -36,7 +37,7 @@ class Pretrained:
         self.tensors: set[torch.Tensor] = set()
         """The model's tensors that will be loaded, and so need no initialisation."""
         # A dry run has no weights to fill.
-        self._ranks = None if detect_fake_mode() else Ranks(None)
+        self._ranks = None if is_dry_run() else Ranks(None)
         if self._ranks:
             with self._ranks.together():
                 self._prepare(model)
@@ -73,6 +74,7 @@ class Pretrained:
         if message := listed(f"cannot load {self._name} into {type(base).__name__}", faults):
             raise CheckpointError(f"{message}. Build the model from the configuration that belongs to these weights")
         if self._ranks and self._ranks.rank == 0:
+            new |= {name for name in found.missing if not name.startswith(prefix)}
             for what, names in (("newly initialised", sorted(new)), ("not used", found.unused)):
                 if message := listed(f"loading {self._name}, these tensors are {what}", names):
                     _log.warning("%s", message)

@@ -1,7 +1,6 @@
 """A training run: the plan, the ranks, and the methods that the training loop calls."""
 
 import os
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass
 from functools import partial
@@ -13,6 +12,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
+from firefly._logging import get_logger
 from firefly.data import Batches
 
 from .backward import InBackward
@@ -28,6 +28,7 @@ from .memory import format_bytes, parameter_bytes
 from .microbatches import split_batch
 from .norm import clip
 from .plan import Plan, PlanError
+from .results import gather_results
 from .shard import Sharder
 from .step import Context, Part, Worker, current_autocast
 from .tree import count_samples, map_tensors
@@ -36,6 +37,8 @@ from .weighting import Weighting, Weights
 from .world import agree, expert_mesh, join, make_mesh
 
 __all__ = ["Run", "start"]
+
+_log = get_logger("firefly.scale")
 
 
 def start(plan: str | Plan | None = None, *, backend: str | None = None) -> "Run":
@@ -101,6 +104,11 @@ class Run:
     def last(self) -> bool:
         """Whether `optimizer.step()` takes effect now: with `reproducible`, only after a batch's last microbatch."""
         return self._reproducible is None or self._reproducible.last
+
+    @property
+    def repeated(self) -> bool:
+        """With `reproducible`: whether this rank only repeats a microbatch, to take part in the collectives."""
+        return self._weighting.microbatch is not None and self._weighting.microbatch[1] < 0
 
     @property
     def weight(self) -> float:
@@ -194,9 +202,7 @@ class Run:
         self._trained.append(Trained(model, made, parts, worker, gradients))
         if dist.get_rank() == 0:
             held = format_bytes(parameter_bytes(parts))
-            print(
-                f"firefly.scale: {self.plan}, {dist.get_world_size()} ranks, {held} of weights on each", file=sys.stderr
-            )
+            _log.info("%s, %d ranks, %s of weights on each", self.plan, dist.get_world_size(), held)
         return model, made
 
     def batches(
@@ -323,6 +329,16 @@ class Run:
         torch.default_generator.manual_seed(seed)
         if self.device.type != "cpu":
             torch.get_device_module(self.device).manual_seed(seed)
+
+    def gather(self, results: Any, *, pad: float | None = None) -> Any:
+        """Returns the results of the global batch on every rank, in sample order and in CPU memory.
+
+        All ranks must call it. Tensors and lists are concatenated, and dictionaries and tuples are gathered item by
+        item. A scalar gives one value per `dp` rank.
+
+        pad  the value that pads tensors whose other dimensions differ between ranks
+        """
+        return gather_results(results, self._group, pad)
 
     def save_pretrained(
         self,

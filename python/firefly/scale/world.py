@@ -13,7 +13,7 @@ from firefly import _intra_node
 
 from .plan import Plan, PlanError
 
-__all__ = ["Mismatch", "agree", "expert_mesh", "gather", "join", "make_mesh"]
+__all__ = ["Mismatch", "agree", "expert_mesh", "gather", "is_dry_run", "join", "make_mesh"]
 
 
 class Mismatch(RuntimeError):
@@ -51,10 +51,16 @@ def _default_backend(device: torch.device, plan: str) -> str:
     return f"cpu:ffreduce,{device.type}:{dist.Backend.default_device_backend_map[device.type]}"
 
 
-def gather(value: Any) -> list[Any]:
+def is_dry_run() -> bool:
+    """Whether `check` runs the script, in which the other ranks do not exist."""
+    return dist.get_backend() == "fake"
+
+
+def gather(value: Any, group: dist.ProcessGroup | None = None) -> list[Any]:
     """The values of all ranks, on every rank."""
-    everyone: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(everyone, value)
+    everyone: list[Any] = [value] * dist.get_world_size(group)
+    if not is_dry_run():
+        dist.all_gather_object(everyone, value, group=group)
     return everyone
 
 

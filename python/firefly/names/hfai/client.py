@@ -6,10 +6,10 @@ As in HAI, `timeout` limits a call's duration, and `raise_exception` turns a fai
 import os
 import shutil
 import subprocess
-import sys
 from enum import IntEnum
 
 from firefly import job
+from firefly._logging import get_logger
 
 __all__ = [
     "EXP_PRIORITY",
@@ -20,6 +20,8 @@ __all__ = [
     "set_watchdog_time",
     "set_whole_life_state",
 ]
+
+_log = get_logger("firefly.hfai")
 
 
 class EXP_PRIORITY(IntEnum):
@@ -43,7 +45,7 @@ def _job() -> str | None:
 def _failed(what: str, raise_exception: bool) -> bool:
     if raise_exception:
         raise RuntimeError(what)
-    print(f"hfai: {what}", file=sys.stderr)
+    _log.warning("%s", what)
     return False
 
 
@@ -80,7 +82,7 @@ def set_watchdog_time(seconds: int) -> dict[str, object] | None:
     if _job() is None:
         return None
     message = "there is no log watchdog; use `ff run --progress-timeout` to detect stalled steps"
-    print(f"hfai: set_watchdog_time: {message}", file=sys.stderr)
+    _log.warning("set_watchdog_time: %s", message)
     return {"success": 1, "msg": message}
 
 
