@@ -14,7 +14,7 @@ SEPARATOR = "==== next block"
 TIMEOUT_SECONDS = 600
 
 
-def follow(page, home):
+def follow(page, home, timeout=TIMEOUT_SECONDS):
     """Runs the page in a network namespace of its own, so that a cluster may use its default ports."""
     steps = []
     for language, text in BLOCK.findall(page):
@@ -32,7 +32,7 @@ def follow(page, home):
     # A file, not a pipe: the servers that the script starts would keep a pipe open.
     with open(home / "output", "w+") as output:
         code = subprocess.call(
-            ["timeout", str(TIMEOUT_SECONDS), "unshare", "--net", "bash", "-e", "-o", "pipefail", script],
+            ["timeout", str(timeout), "unshare", "--net", "bash", "-e", "-o", "pipefail", script],
             env={**os.environ, "HOME": str(home), "PATH": path, "FIREFLY_STATE": str(home / "none")},
             stdin=subprocess.DEVNULL,
             stdout=output,
@@ -55,6 +55,17 @@ def needs_root_and_fuse():
 @pytest.mark.parametrize("name", ["tutorial-operator.md", "tutorial-researcher.md"])
 def test_tutorial(name, tmp_path):
     follow((ROOT / "docs" / name).read_text(encoding="utf-8"), tmp_path)
+
+
+@pytest.mark.slow
+def test_finetune_tutorial(tmp_path, monkeypatch):
+    from huggingface_hub import constants, snapshot_download
+
+    # The tutorial's network namespace cannot reach the hub, so it must find the files in the cache.
+    snapshot_download("distilbert/distilgpt2", allow_patterns=["*.json", "*.txt", "model.safetensors"])
+    monkeypatch.setenv("HF_HUB_CACHE", constants.HF_HUB_CACHE)
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    follow((ROOT / "docs/tutorial-finetune.md").read_text(encoding="utf-8"), tmp_path, 3 * TIMEOUT_SECONDS)
 
 
 @pytest.mark.parametrize(
