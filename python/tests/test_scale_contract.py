@@ -61,6 +61,12 @@ def test_the_loss_is_the_mean_over_the_labels_of_the_global_batch():
     def masked_mean(output, labels):
         return (token_loss(output, labels, reduction="none", ignore_index=0)).sum() / (labels != 0).sum()
 
+    def normalised_sum(output, labels):
+        return token_loss(output, labels, reduction="sum", ignore_index=0) / (labels != 0).sum()
+
+    def mean_of_selection(output, labels):
+        return output.square()[labels != 0].mean()
+
     def selected_mean(output, labels):
         return output[labels != 0].square().mean(-1).mean()
 
@@ -76,7 +82,8 @@ def test_the_loss_is_the_mean_over_the_labels_of_the_global_batch():
         shifting.check("dp=2", manual=True)
         shifting.check(REPRODUCIBLE, manual=True)
         Case(tagger, padded(), 7, partial(token_loss, weight=torch.arange(1.0, 9.0))).check("microbatch=2")
-        Case(tagger, padded(0), 7, masked_mean).check("microbatch=2")
+        for loss in masked_mean, normalised_sum, mean_of_selection:
+            Case(tagger, padded(0), 7, loss).check("microbatch=2")
         # The control: this loss hides its count, so it is equal only with a stated weight.
         hidden = Case(tagger, padded(0), 7, selected_mean)
         assert hidden.error(hidden.train("dp=2")[1]) > 0.05
@@ -245,6 +252,30 @@ def test_a_pipeline_refuses_auxiliary_losses_of_earlier_stages():
             stage(call=Call((torch.ones(2, 4),), {}, lambda output: output))
 
     run(1, body, init=False)
+
+
+class SharedEnds(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.first, self.layers = nn.Linear(4, 4), tower()
+        self.last = self.first
+
+    def forward(self, x):
+        return self.last(self.layers(self.first(x)))
+
+
+def test_a_pipeline_may_use_one_module_at_both_ends():
+    run(2, lambda rank: bool(Case(SharedEnds, pairs(), 7, functional.mse_loss, clip=0.5).check("pp=2")))
+
+
+def test_a_pipeline_refuses_a_frozen_stage_on_all_ranks():
+    def body(rank):
+        model = tower().requires_grad_(False)
+        model[-1].requires_grad_(True)
+        with pytest.raises(scale.PlanError, match="a rank's stages would have only frozen parameters"):
+            scale.start("pp=2").shard(model, sgd)
+
+    run(2, body)
 
 
 class Numbered(nn.Module):

@@ -49,7 +49,7 @@ class Gradients:
         self._unsharded = {param: None for part in parts for param in unsharded_parameters(part)}
         self._used: set[int] = set()
         self._pending = False
-        self._units = {
+        self._units: dict[Any, str] = {
             module: name for part in parts for name, module in part.named_modules() if isinstance(module, FSDPModule)
         }
         self._calls: list[str] = []

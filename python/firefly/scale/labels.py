@@ -12,7 +12,7 @@ __all__ = ["count_labels", "denominators", "shifts_labels"]
 IGNORE_INDEX = -100
 _LABEL_KEYS = ("shift_labels", "labels", "label", "targets", "target")
 _CAUSAL_CLASSES = ("CausalLM", "LMHead", "ConditionalGeneration")
-_MEAN_REDUCTION = 1
+_MEAN_REDUCTION, _SUM_REDUCTION = 1, 2
 _SELECTIONS = ("IndexBackward", "MaskedSelectBackward")
 
 
@@ -86,6 +86,8 @@ def _is_normalised_sum(node: Any) -> bool:
     if node.name() != "DivBackward0" or node.next_functions[1][0] is not None:
         return False
     total = _source(node)
+    if getattr(total, "_saved_reduction", None) == _SUM_REDUCTION:
+        return True
     if total is None or total.name() != "SumBackward0":
         return False
     return not _source(total).name().startswith(("Stack", "Cat", "Mean"))

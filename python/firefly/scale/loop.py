@@ -41,6 +41,8 @@ class Checkpointer:
             checkpoints = Checkpoints(checkpoints, shadow="TORCHELASTIC_RUN_ID" in os.environ)
         self._checkpoints, self._every, self._state, self._still = checkpoints, every, state, still
         self._saved = 0
+        # A loop may be closed after the process group is destroyed.
+        self._reports = dist.get_rank() == 0
 
     def update(self, every: int, state: dict[str, Any]) -> None:
         """Takes the settings of a later loop that saves to the same directory."""
@@ -50,7 +52,7 @@ class Checkpointer:
         """Reports the steps that a loop loses if it is left early.
 
         Saving here is not safe: `break` looks like an exception, which may have reached only one rank."""
-        if self._checkpoints is not None and step > self._saved and dist.is_initialized() and dist.get_rank() == 0:
+        if self._checkpoints is not None and step > self._saved and self._reports:
             last = f"the last checkpoint is of step {self._saved}" if self._saved else "no checkpoint was saved"
             warnings.warn(
                 f"the run.batches loop was left after step {step}, but {last}; call run.stop() instead of `break` to "

@@ -65,6 +65,14 @@ def split(run: "Run", model: nn.Module) -> list[nn.Module]:
     ranks, rank = run.plan.pp, run.mesh["pp"].get_local_rank()
     total = ranks * SCHEDULES[run.plan.schedule][1]
     parts = stages.split(model, total, range(rank, total, ranks))
+    trainable = any(param.requires_grad for part in parts for param in part.parameters())
+    everywhere = torch.tensor(int(trainable), device=run.device)
+    dist.all_reduce(everywhere, dist.ReduceOp.MIN, group=run.mesh["pp"].get_group())
+    if not everywhere:
+        raise PlanError(
+            f"pp={ranks} does not fit {type(model).__name__}: a rank's stages would have only frozen parameters, and "
+            "so no optimizer. Use `zero` instead, or train some parameters in every stage"
+        )
     if run.plan.tensor_ranks > 1:
         # Activations from another stage are replicated, and so must be the gradients that go back.
         mesh = run.mesh[run.plan.tensor_dim]

@@ -181,8 +181,11 @@ def _stage(model: nn.Module, name: str, ends: Sequence[int], number: int, found:
             layers[key] = _RemoteLayer(layer, runner, enter=at == begin - 1, leave=at >= end)
     # Remote layers have no parameters now, so the remaining foreign ones are before or after the list.
     modules = dict(stage.named_modules(remove_duplicate=False))
-    for owner, at in _layer_of(modules, name).items():
-        if not begin <= at < end:
+    positions = _layer_of(modules, name)
+    # One module may have a name on each side of the list.
+    kept = {modules[owner] for owner, at in positions.items() if begin <= at < end}
+    for owner in positions:
+        if modules[owner] not in kept:
             runner.absent.extend(_remove_parameters(modules[owner], owner))
     return stage
 

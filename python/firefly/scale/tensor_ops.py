@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch.distributed.device_mesh import DeviceMesh
@@ -51,14 +51,14 @@ def from_shard(shard: torch.Tensor, mesh: DeviceMesh, placement: Placement, shap
 
 def enable(mesh: DeviceMesh) -> None:
     """Installs the rules for the rest of the process, because `backward()` needs them too."""
-    dispatcher = DTensor._op_dispatcher
+    dispatcher: Any = DTensor._op_dispatcher
     if dispatcher._allow_implicit_replication:
         return
     # Tensor-parallel ranks have the same batch, and derive the same positions and masks from it.
     _permanent.enter_context(implicit_replication())
     # Without a rule, torch guesses one from a decomposition, which is wrong where sizes matter. `mse_loss` would divide
     # its gradient by the size of a shard. Such operations get replicated tensors.
-    dispatcher.sharding_propagator.decomp_strategy._get_candidate_placements = _only_replicated  # type: ignore
+    dispatcher.sharding_propagator.decomp_strategy._get_candidate_placements = _only_replicated
     dispatcher._custom_op_handlers.update(dict.fromkeys(_REPLICATED_OPS, _run_replicated))
     dispatcher._custom_op_handlers[aten.embedding.default] = _embedding
     for view in aten.view.default, aten._unsafe_view.default:
@@ -85,7 +85,7 @@ def _run_replicated(operation: Any, args: tuple[Any, ...], kwargs: dict[str, Any
 
 def _gathered(tensor: DTensor) -> torch.Tensor:
     if any(not placement.is_replicate() for placement in tensor.placements):
-        tensor = tensor.detach().redistribute(placements=[Replicate()] * tensor.device_mesh.ndim)
+        tensor = cast(DTensor, tensor.detach()).redistribute(placements=[Replicate()] * tensor.device_mesh.ndim)
     return tensor._local_tensor
 
 

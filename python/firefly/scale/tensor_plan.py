@@ -64,7 +64,7 @@ def _search(module: nn.Module, path: str, declared: set[str], width: int = 0) ->
     if isinstance(module, MixtureOfExperts) or hasattr(type(module), "get_base_layer"):
         return
     # Narrow embeddings are per-head tables, such as T5's position bias.
-    width = width or max((each.embedding_dim for each in module.modules() if _is_embedding(each)), default=0)
+    width = width or max((each.embedding_dim for each in module.modules() if isinstance(each, nn.Embedding)), default=0)
     # Wrappers such as PEFT's forward attribute look-ups to the model, whose names have another prefix.
     plans = {
         key: getattr(module, key) for key in ("tp_plan", "_tp_plan") if key in vars(module) or key in dir(type(module))

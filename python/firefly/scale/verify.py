@@ -99,7 +99,14 @@ def _train(
         torch.set_num_threads(max(1, torch.get_num_threads() // size))
         store = dist.HashStore() if rank is None else dist.FileStore(f"{directory}/store", size)
         single = Plan(dp=1, seed=wanted.seed, precision=wanted.precision)
-        return _Run(single if rank is None else wanted, join(backend, str(wanted), store), result, directory, steps, rank is None)
+        return _Run(
+            single if rank is None else wanted,
+            join(backend, str(wanted), store),
+            result,
+            directory,
+            steps,
+            rank is None,
+        )
 
     # The scheduler must not take these steps for a job's progress.
     os.environ.pop("FIREFLY_CONTROL", None)
@@ -138,7 +145,8 @@ class _Run(Run):
 
     def batches(self, dataset: Any, batch_size: int, **options: Any) -> Iterator[Any]:
         """A verification neither loads nor writes the script's checkpoints."""
-        return super().batches(dataset, batch_size, **options | {"checkpoints": None})
+        options.pop("checkpoints", None)
+        return super().batches(dataset, batch_size, **options)
 
     def _note_precision(self, model: nn.Module) -> None:
         narrow = any(param.itemsize < 4 for param in model.parameters())

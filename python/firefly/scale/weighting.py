@@ -63,20 +63,20 @@ class Weights:
 
     def totals(self, device: torch.device, *groups: dist.ProcessGroup) -> Totals:
         """Sums over the ranks of `groups`. Raises on all of them if no weight makes the step equal to one process."""
-        rows = [[count, other, _square_ratio(other, count)] for count, other in self._counts.values()]
-        sums = torch.tensor([*map(math.fsum, zip([0.0] * 3, *rows, strict=True)), 0.0], dtype=torch.float64)
-        sums = sums.to(device)
+        rows = [[0.0, 1.0, count, other, _square_ratio(other, count)] for count, other in self._counts.values()]
+        columns = [math.fsum(column) for column in zip([0.0] * 5, *rows, strict=True)]
+        sums = torch.tensor(columns, dtype=torch.float64, device=device)
         for loss in self._losses.values():
-            sums[3] += loss
+            sums[0] += loss
         for group in groups:
             if group.size() > 1:
                 dist.all_reduce(sums, group=group)
-        count, other, squares = (float(each) for each in sums[:3])
-        if self._losses or count:
+        microbatches, count, other, squares = (float(each) for each in sums[1:])
+        if microbatches:
             _require_labels(count)
         _require_proportional(count, other, squares)
         correction = self._total / count if count else 1.0
-        return Totals(sums[3] * (correction / self._divisor), correction)
+        return Totals(sums[0] * (correction / self._divisor), correction)
 
 
 class Weighting:

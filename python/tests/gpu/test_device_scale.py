@@ -91,6 +91,22 @@ def test_grad_scaler_skips_the_step_of_a_fused_optimizer_after_an_overflow(plan)
     assert on_gpus(2, body) == [([1, 1, 2], 2.0)] * 2
 
 
+@pytest.mark.slow
+def test_offload_keeps_the_optimizer_state_on_the_cpu():
+    def body(rank):
+        found = {}
+        for plan in "zero=3", "zero=3 offload microbatch=1 recompute":
+            run = scale.start(plan)
+            _, optimizer = run.shard(Transformer(blocks=(True,)), adamw, loss)
+            losses = [run.step(batch, clip=0.5).item() for batch in run.batches(texts(12), 4)]
+            found[plan] = losses, {state["exp_avg"].to_local().device.type for state in optimizer.state.values()}
+        return list(found.values())
+
+    for (wanted, usual), (losses, offloaded) in on_gpus(2, body, backend=None):
+        assert (usual, offloaded) == ({"cuda"}, {"cpu"})
+        assert losses == pytest.approx(wanted, rel=1e-5)
+
+
 def test_scalers_that_disagree_stop_the_run():
     def body(rank):
         run = scale.start("zero=3")
