@@ -22,6 +22,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
+from torch.utils.weak import WeakIdKeyDictionary
 
 from firefly.data import Batches
 from firefly.data_order import share
@@ -188,11 +189,19 @@ class _Run(Run):
 class _Memory(MemTracker):
     """torch's memory tracker, extended to models that are called several times per step."""
 
+    memory_tracking: WeakIdKeyDictionary
+
     def _pre_fw_hook(self, module: nn.Module, inputs: Any) -> None:
         whole = not set(self._mod_tracker.parents) - {"Global", self._mod_tracker.get_known_fqn(module)}
         if whole and not self._mod_tracker.is_bw and module in self.memory_tracking:
             del self.memory_tracking[module]
         super()._pre_fw_hook(module, inputs)
+
+    def _update_peak_stats(self, peak_state: Any) -> None:
+        # Only the overall peak is used. Visiting every module after every operation is too slow for deep models.
+        modules, self.memory_tracking = self.memory_tracking, WeakIdKeyDictionary()
+        super()._update_peak_stats(peak_state)
+        self.memory_tracking = modules
 
 
 def _stage_outputs(stages: Sequence[nn.Module], call: Call) -> list[torch.Tensor]:
