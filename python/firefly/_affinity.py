@@ -2,11 +2,14 @@
 
 import contextlib
 import os
+import re
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 
 import torch
 
 VARIABLE = "FIREFLY_DEVICE"
+_DRIVER_GPUS = Path("/proc/driver/nvidia/gpus")
 
 
 def _address(properties) -> str | None:
@@ -17,14 +20,27 @@ def _address(properties) -> str | None:
     return f"{parts[0] or 0:04x}:{parts[1]:02x}:{parts[2]:02x}.0"
 
 
-def _by_local_rank(gpus: list[str], environment: Mapping[str, str]) -> str | None:
+def _addresses_by_uuid(directory: Path) -> dict[str, str]:
+    """The PCI address of each GPU that the driver describes in `directory`."""
+    found = {}
+    for path in directory.glob("*/information"):
+        with contextlib.suppress(OSError):
+            if uuid := re.search(r"^GPU UUID:\s*(\S+)", path.read_text(), re.MULTILINE):
+                found[uuid[1]] = path.parent.name
+    return found
+
+
+def _by_local_rank(
+    gpus: list[str], environment: Mapping[str, str], by_uuid: Mapping[str, str] | None = None
+) -> str | None:
     """The likely GPU of a rank that has not selected one yet: the visible GPU with its local rank."""
     visible = environment.get("CUDA_VISIBLE_DEVICES")
     if visible is not None:
-        numbers = visible.split(",")
-        if not all(number.isdecimal() and int(number) < len(gpus) for number in numbers):
+        known = {str(number): gpu for number, gpu in enumerate(gpus)} | dict(by_uuid or {})
+        names = visible.split(",")
+        if not all(name in known for name in names):
             return None
-        gpus = [gpus[int(number)] for number in numbers]
+        gpus = [known[name] for name in names]
     local = environment.get("LOCAL_RANK", "")
     if len(gpus) == 1:
         return gpus[0]
@@ -39,7 +55,7 @@ def _find(group) -> str | None:
         return _address(torch.cuda.get_device_properties(device))
     # Asking torch would initialise CUDA, which forked children could then not use.
     with contextlib.suppress(OSError):
-        return _by_local_rank(sorted(os.listdir("/proc/driver/nvidia/gpus")), os.environ)
+        return _by_local_rank(sorted(os.listdir(_DRIVER_GPUS)), os.environ, _addresses_by_uuid(_DRIVER_GPUS))
     return None
 
 

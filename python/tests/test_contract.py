@@ -560,6 +560,15 @@ def test_settings_without_effect_are_named_once():
     assert not any(honoured in texts[0] for honoured in ("ASYNC", "IFNAME", "NCCL_IB"))
 
 
+def test_a_gpu_named_by_uuid_is_located(tmp_path):
+    gpus = ["0000:17:00.0", "0000:65:00.0"]
+    for address, uuid in zip(gpus, ["GPU-a", "GPU-b"], strict=True):
+        (tmp_path / address).mkdir()
+        (tmp_path / address / "information").write_text(f"Model: \t\t H100\nGPU UUID: \t {uuid}\n")
+    environment = {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": "GPU-b,GPU-a"}
+    assert _affinity._by_local_rank(gpus, environment, _affinity._addresses_by_uuid(tmp_path)) == gpus[1]
+
+
 def test_the_core_is_told_where_the_device_is(monkeypatch):
     gpus = ["0000:17:00.0", "0000:65:00.0", "0000:ca:00.0"]
     device = type("Properties", (), {"pci_domain_id": 0, "pci_bus_id": 0xCA, "pci_device_id": 0})
