@@ -3,6 +3,7 @@
 use crate::checks::{HealthChecker, mounted};
 use crate::config::AgentConfig;
 use crate::error::AgentError;
+use crate::gpu::Driver;
 use crate::rank::{Ranks, mkfifo};
 use crate::stream::{Host, attach};
 use crate::sys;
@@ -19,6 +20,9 @@ use tokio_util::sync::CancellationToken;
 /// Between two tries to connect. There is no giving up: an agent without scheduler keeps its ranks.
 const RECONNECT: Backoff =
     Backoff { first: Duration::from_millis(50), most: Duration::from_secs(2), total: Duration::MAX };
+
+/// How long registration waits for the GPU count. If it arrives later, the agent registers again.
+const FIRST_GPU_QUERY_WAIT: Duration = Duration::from_secs(5);
 
 /// An agent that runs.
 #[derive(Debug)]
@@ -59,9 +63,10 @@ pub async fn serve(config: AgentConfig, stop: CancellationToken) -> Result<Runni
     let mut ranks = Ranks::open(&dir, &config)?;
     let host = Host::find_out();
     let pulse = ranks.pulse.clone();
-    if host.gpus > 0 {
-        tokio::spawn(pulse.clone().watch_gpus(stop.clone()));
-    }
+    let (first_query, gpus_queried) = tokio::sync::oneshot::channel();
+    let interval = Duration::from_millis(config.checks.interval_ms.max(100));
+    let driver = Driver::new(config.gpu_root.clone());
+    tokio::spawn(pulse.clone().watch_gpus(driver, interval, first_query, stop.clone()));
     tokio::spawn(HealthChecker::new(&config, pulse.clone()).run(stop.clone()));
     let task = tokio::spawn(async move {
         let (_lock, _offers) = (lock, pulse.export());
@@ -69,6 +74,7 @@ pub async fn serve(config: AgentConfig, stop: CancellationToken) -> Result<Runni
         if !ranks.any_runs() {
             stop.run_until_cancelled(await_mounts(&config)).await;
         }
+        let _ = tokio::time::timeout(FIRST_GPU_QUERY_WAIT, gpus_queried).await;
         let mut tries = 0;
         while !stop.is_cancelled() {
             let mut connected = false;

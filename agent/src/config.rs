@@ -22,6 +22,9 @@ pub struct JobLimits {
     /// Enforce each job's requested resources with cgroups. `ff node ls` reports nodes where the
     /// agent cannot use cgroups. Default: true.
     pub cgroups: bool,
+    /// Bind each rank's CPUs and memory to the NUMA node of its GPU. Default: true.
+    #[serde(skip_serializing_if = "is_true")]
+    pub numa_binding: bool,
     /// Maximum number of processes and threads per job on the node. Default: half of the kernel's
     /// limit.
     pub processes: Option<u32>,
@@ -39,9 +42,21 @@ pub struct JobLimits {
     pub tmp_dir: Option<PathBuf>,
 }
 
+/// Keeps a key out of written files while it has its default, because 0.2.0 rejects unknown keys.
+fn is_true(value: &bool) -> bool {
+    *value
+}
+
 impl Default for JobLimits {
     fn default() -> Self {
-        Self { cgroups: true, processes: None, tmp: None, tmp_capacity: None, tmp_dir: None }
+        Self {
+            cgroups: true,
+            numa_binding: true,
+            processes: None,
+            tmp: None,
+            tmp_capacity: None,
+            tmp_dir: None,
+        }
     }
 }
 
@@ -77,6 +92,9 @@ pub struct CheckSettings {
     pub max_clock_skew_ms: u64,
     /// Number of corrected memory errors since boot that causes a warning. Default: 10,000.
     pub corrected_errors: u64,
+    /// Number of physical GPUs in the node. The node is cordoned while the driver finds fewer.
+    /// Default: the highest number found since boot.
+    pub expected_gpus: Option<u32>,
 }
 
 impl Default for CheckSettings {
@@ -92,6 +110,7 @@ impl Default for CheckSettings {
             min_free_space: ByteSize(16 << 20),
             max_clock_skew_ms: 1_000,
             corrected_errors: 10_000,
+            expected_gpus: None,
         }
     }
 }
@@ -126,6 +145,8 @@ pub struct AgentConfig {
     pub mount_source: String,
     /// Where the machine mounts that file system when it starts. An agent without ranks takes none before these are there.
     pub boot_mounts: Vec<PathBuf>,
+    /// The directory whose `dev`, `proc` and `sys` describe the GPUs. It is `/` except in tests.
+    pub gpu_root: PathBuf,
 }
 
 impl AgentConfig {
@@ -145,6 +166,7 @@ impl AgentConfig {
             checks: CheckSettings::default(),
             mount_source: String::new(),
             boot_mounts: Vec::new(),
+            gpu_root: "/".into(),
         }
     }
 }

@@ -6,6 +6,7 @@
 //!   agent.lock          held by the agent
 //!   wake                fifo: shims -> agent
 //!   lease               boot-time clock of the last sign of life of the scheduler
+//!   gpus.json           the GPU inventory since boot; see `gpu::inventory`
 //!   ended.json          job -> newest attempt that is over here: older orders are refused
 //!   ranks/j3.a1.r0/
 //!     lock              held by the shim for its life
@@ -25,6 +26,7 @@
 //! ```
 
 use crate::cgroup::RankCgroup;
+use crate::gpu::{Device, positions};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -61,9 +63,16 @@ pub(crate) struct Prepare {
     pub(crate) grace_ms: u64,
     pub(crate) orphan_lease_ms: u64,
     pub(crate) job_secret: String,
-    /// Accelerators of the node that the job may use, as a set of bits; 0: not restricted.
+    /// Accelerators of the node that the job may use, as a set of bits.
     #[serde(default)]
     pub(crate) gpus: u64,
+    /// The devices that those bits stand for. `None` if the job selects its own, and in files of
+    /// 0.2.0.
+    #[serde(default)]
+    pub(crate) devices: Option<Vec<Device>>,
+    /// The job's cores, which NUMA binding must leave available. `None` disables the binding.
+    #[serde(default)]
+    pub(crate) numa_cores: Option<u32>,
     /// The checkpoint to go on from; 0: none is known.
     #[serde(default)]
     pub(crate) saved_step: u64,
@@ -117,6 +126,16 @@ pub(crate) struct Prepare {
     pub(crate) tmp: Option<PathBuf>,
     #[serde(default)]
     pub(crate) warning: Option<Warning>,
+}
+
+impl Prepare {
+    /// The UUIDs or indices of the job's GPUs on this node. `None` if the job selects its own.
+    pub(crate) fn gpu_ids(&self) -> Option<Vec<String>> {
+        match &self.devices {
+            Some(devices) => Some(devices.iter().map(|device| device.id.clone()).collect()),
+            None => (self.gpus != 0).then(|| positions(self.gpus).map(|index| index.to_string()).collect()),
+        }
+    }
 }
 
 /// A signal that tells a rank of its job's time limit.

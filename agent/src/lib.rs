@@ -22,9 +22,7 @@
 //!   that only the rank's user can open up; neither needs the agent to be alive at that moment;
 //! * no descendant of a rank outlives its shim in ordinary ends (the shim is their reaper);
 //! * a batch script runs once, in rank 0; the other ranks run what its `srun` gives them ([`steps_main`]);
-//! * a job keeps to its part of the node, where the agent may use the kernel's cgroups.
-//!
-//! Not here yet: core binding.
+//! * a job keeps to its part of the node and to its GPUs, where the agent may use the kernel's cgroups.
 
 mod agent;
 mod cgroup;
@@ -52,5 +50,6 @@ mod user;
 pub use agent::{Running, serve};
 pub use config::{AgentConfig, CheckSettings, JobLimits, Place};
 pub use error::AgentError;
+pub use gpu::{GPU_BIND, GPUS_PER_TASK, VISIBLE_DEVICES, validate_gpus};
 pub use shim::shim_main;
-pub use steps::{STEPS, Step, Want, output_name, run_step, steps_main};
+pub use steps::{STEPS, Step, StepGpus, Want, output_name, run_step, steps_main};

@@ -1,11 +1,11 @@
 //! The ranks of this node, as the agent sees them: folders, shims and what was said about them.
 
-use crate::cgroup::{JobCgroups, RankCgroup};
+use crate::cgroup::{self, JobCgroups, RankCgroup};
 use crate::checks::{CheckResult, HealthReporter};
 use crate::config::AgentConfig;
 use crate::error::AgentError;
 use crate::files::{self, Phase, Prepare, Said, Start, State, Status, Stop, Suspend};
-use crate::gpu::of_rank;
+use crate::gpu::{EXPECTED_VARIABLE, GpuTracker, of_rank, positions};
 use crate::key::Key;
 use crate::memory_checkpoints::MemoryCheckpoints;
 use crate::shim::{input, io_counters};
@@ -66,8 +66,8 @@ pub(crate) struct Rank {
     /// The scheduler waits to hear that there is room for more input.
     input_owed: bool,
     most_memory_bytes: u64,
-    /// The node's GPUs that are its own, as a set of bits.
-    gpus: u64,
+    /// The UUIDs or indices of the GPUs whose use is reported for this rank.
+    gpus: Vec<String>,
     cell: Option<RankCgroup>,
     batch: bool,
     /// Of the last signal that a person sent it.
@@ -91,7 +91,11 @@ impl Rank {
             log_acked: 0,
             input_owed: false,
             most_memory_bytes: 0,
-            gpus: prepare.map_or(0, |p| of_rank(p.gpus, p.local_rank, p.local_world_size)),
+            gpus: prepare.map_or_else(Vec::new, |p| {
+                let own = of_rank(p.gpus, p.local_rank, p.local_world_size);
+                let all = positions(p.gpus).zip(p.gpu_ids().unwrap_or_default());
+                all.filter(|(position, _)| own >> position & 1 == 1).map(|(_, id)| id).collect()
+            }),
             cell: prepare.and_then(|p| p.cell.clone()),
             batch: prepare.is_some_and(|p| p.batch),
             signal_key: 0,
@@ -221,6 +225,8 @@ pub(crate) struct Ranks {
     groups: Option<JobCgroups>,
     pub(crate) checks: HealthReporter,
     pub(crate) tmp: Tmp,
+    gpus: GpuTracker,
+    numa_binding: bool,
 }
 
 impl Ranks {
@@ -262,6 +268,8 @@ impl Ranks {
             groups,
             checks: HealthReporter::new(config.checks.clone()),
             tmp,
+            gpus: GpuTracker::open(state_dir, config),
+            numa_binding: config.limits.numa_binding,
         };
         let entries = fs::read_dir(&root).map_err(AgentError::state(format!("list {}", root.display())))?;
         for entry in entries {
@@ -341,6 +349,12 @@ impl Ranks {
         self.map.values().any(|rank| !rank.is_over())
     }
 
+    /// Updates the GPU inventory, and returns the number and the type of its devices.
+    pub(crate) fn refresh_gpus(&mut self) -> (u32, String) {
+        self.gpus.refresh(&self.pulse, self.any_runs());
+        self.gpus.summary()
+    }
+
     /// Everything, for a hello.
     pub(crate) fn inventory(&mut self) -> Vec<wire::RankReport> {
         self.refresh();
@@ -415,8 +429,9 @@ impl Ranks {
     }
 
     fn create(&self, key: Key, order: wire::PrepareRank) -> io::Result<Rank> {
+        let gpus = self.gpus.assign(order.gpus, order.part.is_some()).map_err(io::Error::other)?;
         let held = self.groups.as_ref().map(|groups| groups.create_for_rank(key, &order)).transpose();
-        let cell = held.unwrap_or_else(|e| {
+        let mut cell = held.unwrap_or_else(|e| {
             tracing::warn!(
                 rank = %key,
                 error = %e,
@@ -424,7 +439,19 @@ impl Ranks {
             );
             None
         });
-        let spec = order.spec.unwrap_or_default();
+        if let (Some(groups), Some(cell), false) = (&self.groups, &mut cell, gpus.denied_minors.is_empty()) {
+            let result = match groups.deny_gpus(cell, key, &gpus.denied_minors) {
+                Ok(()) => CheckResult::ok(),
+                Err(e) => CheckResult::warning(format!(
+                    "jobs can open other jobs' GPUs: cannot set device rules: {e}"
+                )),
+            };
+            self.pulse.checks.set("gpu-isolation", result, sys::unix_ms());
+        }
+        let mut spec = order.spec.unwrap_or_default();
+        if spec.validates {
+            spec.env.insert(EXPECTED_VARIABLE.into(), self.gpus.expected().to_string());
+        }
         let tmp = self.tmp.make(&key.attempt(), ByteSize(spec.tmp_per_node_bytes))?;
         let prepare = Prepare {
             version: files::VERSION,
@@ -451,6 +478,8 @@ impl Ranks {
             orphan_lease_ms: order.orphan_lease_ms,
             job_secret: order.job_secret,
             gpus: order.gpus,
+            devices: gpus.devices,
+            numa_cores: self.numa_binding.then(|| order.part.map_or_else(cgroup::cores, |part| part.cores)),
             saved_step: order.saved_step,
             saved_path: order.saved_path,
             array_index: order.array_index,
@@ -612,7 +641,7 @@ impl Ranks {
             rank.most_memory_bytes = rank.most_memory_bytes.max(memory_bytes);
             let [read_bytes, written_bytes] =
                 io_counters(processes).fold([0, 0], |[read, written], (_, [r, w])| [read + r, written + w]);
-            let gpu = gpus.used(rank.gpus);
+            let gpu = gpus.used(&rank.gpus);
             let used = wire::Used {
                 cpu_ms,
                 memory_bytes,

@@ -1,12 +1,12 @@
 //! The agent's status, shared with the metrics and health endpoints.
 
 use crate::checks::CheckResults;
-use crate::gpu::Gpus;
+use crate::gpu::{Driver, Gpus};
 use firefly_metrics::{Readiness, Registration, names};
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 /// The GPU polling interval while ranks run.
@@ -44,13 +44,22 @@ impl AgentStatus {
         (metrics, health)
     }
 
-    /// Polls the GPUs until `stop`.
-    pub(crate) async fn watch_gpus(self: Arc<Self>, stop: CancellationToken) {
+    /// Polls the GPUs at least every `max_interval` until `stop`. Drops `first` after the first result.
+    pub(crate) async fn watch_gpus(
+        self: Arc<Self>,
+        driver: Driver,
+        max_interval: Duration,
+        first: oneshot::Sender<()>,
+        stop: CancellationToken,
+    ) {
         let polling = async {
-            while self.gpus.poll(Path::new("nvidia-smi")).await {
+            self.gpus.poll(&driver).await;
+            drop(first);
+            loop {
                 let pause =
                     if self.ranks.load(Relaxed) > 0 { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(pause.min(max_interval)).await;
+                self.gpus.poll(&driver).await;
             }
         };
         tokio::select! { () = stop.cancelled() => {}, () = polling => {} }

@@ -31,7 +31,6 @@ pub(crate) struct Host {
     pub(crate) name: String,
     pub(crate) cores: u32,
     pub(crate) memory_bytes: u64,
-    pub(crate) gpus: u32,
     pub(crate) incarnation: u64,
 }
 
@@ -44,16 +43,8 @@ impl Host {
             .lines()
             .find_map(|l| l.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse().ok())
             .unwrap_or(0);
-        let gpus = std::fs::read_dir("/dev").map_or(0, |entries| {
-            let names = entries.flatten().filter_map(|e| e.file_name().into_string().ok());
-            let cards = names.filter(|n| {
-                n.strip_prefix("nvidia")
-                    .is_some_and(|d| !d.is_empty() && d.bytes().all(|b| b.is_ascii_digit()))
-            });
-            u32::try_from(cards.count()).unwrap_or(0)
-        });
         let incarnation = u64::try_from(sys::boottime().as_nanos()).unwrap_or(0);
-        Self { name, cores, memory_bytes: kib * 1024, gpus, incarnation }
+        Self { name, cores, memory_bytes: kib * 1024, incarnation }
     }
 }
 
@@ -72,13 +63,15 @@ pub(crate) async fn attach(
     let mut client = scheduler.gateway();
     let (up, reports) = mpsc::channel::<wire::AgentReport>(64);
     ranks.new_stream();
+    let gpus = ranks.refresh_gpus();
     let hello = wire::AgentHello {
         node_id: config.node_id.0,
         host: host.name.clone(),
         address: config.address.clone(),
         cores: host.cores,
         memory_bytes: host.memory_bytes,
-        gpus: host.gpus,
+        gpus: gpus.0,
+        gpu_type: gpus.1.clone(),
         incarnation: host.incarnation,
         running: ranks.inventory(),
         slots: config.slots.unwrap_or(host.cores),
@@ -165,7 +158,12 @@ pub(crate) async fn attach(
                 read.map_err(|e| format!("cannot read the wake FIFO: {e}"))?;
                 look_around(&up, ranks).await?;
             }
-            _ = look.tick() => look_around(&up, ranks).await?,
+            _ = look.tick() => {
+                if ranks.refresh_gpus() != gpus {
+                    return Err("the node's GPUs have changed, so the agent registers again".into());
+                }
+                look_around(&up, ranks).await?;
+            }
         }
     }
 }

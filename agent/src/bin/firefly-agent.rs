@@ -42,6 +42,9 @@ fn run(arguments: &[String]) -> Result<(), Box<dyn std::error::Error>> {
         let program = std::env::current_exe()?.display().to_string();
         config.shim_command = vec!["sh".into(), "-c".into(), wait, program];
     }
+    if let Some(root) = std::env::var_os("FIREFLY_TEST_GPU_ROOT") {
+        config.gpu_root = root.into();
+    }
     config.slots = rest.first().map(|s| s.parse()).transpose()?;
     if let Some(file) = rest.get(1) {
         let Settings { limits, checks } = serde_json::from_slice(&std::fs::read(file)?)?;

@@ -10,6 +10,7 @@
 //! cgroup v1 has one such tree per controller, and v2 has a single one. The agent creates a rank's
 //! cgroups, and the rank's shim removes them.
 
+mod devices;
 mod layout;
 mod limits;
 
@@ -39,6 +40,9 @@ pub(crate) struct JobCgroups {
     version: Version,
     /// For each hierarchy: its controllers and the parent directory of all jobs.
     trees: Vec<(Vec<String>, PathBuf)>,
+    /// The parent directory of all jobs under the v1 devices controller. Only ranks with device
+    /// rules join it.
+    devices: Option<PathBuf>,
     /// Limit per job.
     max_processes: u32,
 }
@@ -49,9 +53,11 @@ impl JobCgroups {
     pub(crate) fn open(state_dir: &Path, limits: &JobLimits) -> Result<Self, String> {
         let read = |path: &str| fs::read_to_string(path).map_err(|e| format!("{path}: {e}"));
         let own = OwnCgroups::parse(&read("/proc/self/cgroup")?, &read("/proc/self/mountinfo")?);
-        let (version, trees) = trees(own, &name(state_dir).map_err(|e| e.to_string())?)?;
+        let name = name(state_dir).map_err(|e| e.to_string())?;
+        let devices = own.by_controller.get("devices").map(|own| own.join(&name));
+        let (version, trees) = trees(own, &name)?;
         let max_processes = limits.processes.unwrap_or_else(sys::half_of_all_processes);
-        let groups = Self { version, trees, max_processes };
+        let groups = Self { version, trees, devices, max_processes };
         groups.probe().map_err(|e| format!("the agent cannot use cgroups: {e}"))?;
         Ok(groups)
     }
@@ -90,6 +96,20 @@ impl JobCgroups {
             processes: self.max_processes,
         };
         self.create(&key.attempt(), &format!("r{}", key.rank), limits)
+    }
+
+    /// Denies a rank access to the GPUs with these device minors.
+    pub(crate) fn deny_gpus(&self, cgroup: &mut RankCgroup, key: Key, minors: &[u32]) -> io::Result<()> {
+        if self.version == Version::Two {
+            return cgroup.dirs.iter().try_for_each(|dir| devices::deny(Version::Two, dir, minors));
+        }
+        let missing = || io::Error::other("the cgroup controller devices is not available");
+        let dir =
+            self.devices.as_ref().ok_or_else(missing)?.join(key.attempt()).join(format!("r{}", key.rank));
+        // The last rank of another job may remove the shared parent directory meanwhile.
+        fs::create_dir_all(&dir).or_else(|_| fs::create_dir_all(&dir))?;
+        cgroup.dirs.push(dir.clone());
+        devices::deny(Version::One, &dir, minors)
     }
 
     fn create(&self, job: &str, rank: &str, limits: Limits) -> io::Result<RankCgroup> {
@@ -146,7 +166,7 @@ impl JobCgroups {
 
     /// Kills the processes and removes the cgroups of ranks that are no longer `known`.
     pub(crate) fn sweep(&self, known: impl Fn(&str, &str) -> bool) {
-        for (_, jobs) in &self.trees {
+        for jobs in self.trees.iter().map(|(_, jobs)| jobs).chain(&self.devices) {
             for (job, name) in subdirs(jobs) {
                 for (rank, _) in subdirs(&job).into_iter().filter(|(_, rank)| !known(&name, rank)) {
                     RankCgroup { dirs: vec![rank], limits: Limits::default() }.remove();
@@ -261,7 +281,8 @@ fn trees(own: OwnCgroups, name: &str) -> Result<(Version, Vec<(Vec<String>, Path
     Ok((Version::One, trees.map(|(controller, own)| (vec![controller], own.join(name))).collect()))
 }
 
-fn cores() -> u32 {
+/// The number of cores that the agent may use.
+pub(crate) fn cores() -> u32 {
     std::thread::available_parallelism().map_or(1, |n| u32::try_from(n.get()).unwrap_or(u32::MAX))
 }
 
@@ -321,7 +342,7 @@ mod tests {
             ..OwnCgroups::default()
         };
         let (version, trees) = trees(unified(&own), "firefly").unwrap();
-        let groups = JobCgroups { version, trees, max_processes: 0 };
+        let groups = JobCgroups { version, trees, devices: None, max_processes: 0 };
         let cgroup =
             groups.create("j1.a1", "r0", Limits { memory_bytes: 4096, cores: 2, processes: 7 }).unwrap();
         assert_eq!(cgroup.dirs, [job.join("r0")]);

@@ -4,13 +4,19 @@ use super::State;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Xids after which a GPU needs a reset, according to NVIDIA's health check catalogue.
-const FATAL_XIDS: [u32; 11] = [46, 48, 62, 64, 79, 95, 119, 120, 140, 143, 158];
+/// Xids after which a GPU needs a reset, according to NVIDIA's Xid catalogue.
+const FATAL_XIDS: [u32; 16] = [46, 48, 62, 64, 79, 95, 109, 110, 119, 120, 136, 140, 143, 155, 156, 158];
+/// NVLink errors, whose message says whether they are fatal.
+const NVLINK_XIDS: std::ops::RangeInclusive<u32> = 144..=150;
+/// The Xid in which the driver states the recovery action that a GPU needs.
+const RECOVERY_XID: u32 = 154;
 /// Xids caused by application errors.
 const APPLICATION_XIDS: [u32; 4] = [13, 31, 43, 45];
 
 /// The check, the severity, and the substrings that a message must contain.
 const PATTERNS: &[(&str, State, &[&str])] = &[
+    // The driver does not always log an Xid for this.
+    ("gpu-errors", State::Critical, &["NVRM: ", "fallen off the bus"]),
     ("memory-errors", State::Critical, &["EDAC", " UE "]),
     ("memory-errors", State::Warning, &["Memory failure: 0x"]),
     ("machine-check", State::Warning, &["[Hardware Error]"]),
@@ -57,7 +63,7 @@ impl Record {
 
 /// The names of all checks based on kernel messages.
 pub(crate) fn names() -> BTreeSet<&'static str> {
-    PATTERNS.iter().map(|(check, ..)| *check).chain(["gpu-errors", "gpu-switch"]).collect()
+    PATTERNS.iter().map(|(check, ..)| *check).chain(["gpu-switch"]).collect()
 }
 
 /// The check and the severity of a message, if it is relevant.
@@ -66,6 +72,10 @@ pub(crate) fn classify(text: &str) -> Option<(&'static str, State)> {
         let code: u32 = number_after(xid)?;
         return match code {
             _ if FATAL_XIDS.contains(&code) => Some(("gpu-errors", State::Critical)),
+            _ if NVLINK_XIDS.contains(&code) && xid.split_whitespace().any(|word| word == "Fatal") => {
+                Some(("gpu-errors", State::Critical))
+            }
+            RECOVERY_XID => recovery_severity(xid).map(|state| ("gpu-errors", state)),
             _ if APPLICATION_XIDS.contains(&code) => None,
             _ => Some(("gpu-errors", State::Warning)),
         };
@@ -76,6 +86,16 @@ pub(crate) fn classify(text: &str) -> Option<(&'static str, State)> {
     }
     let matches = |(_, _, parts): &&(_, _, &[&str])| parts.iter().all(|part| text.contains(part));
     PATTERNS.iter().find(matches).map(|(check, state, _)| (*check, *state))
+}
+
+/// The severity of `GPU recovery action changed from 0x0 (None) to 0x2 (Node Reboot Required)`.
+fn recovery_severity(text: &str) -> Option<State> {
+    match text.rsplit_once(" to 0x").and_then(|(_, action)| action.split(' ').next()) {
+        Some("0") => None,
+        // Reset, reboot, drain of peer-to-peer traffic, drain and reset.
+        Some("1" | "2" | "3" | "4") => Some(State::Critical),
+        _ => Some(State::Warning),
+    }
 }
 
 /// Parses the code from `(PCI:0000:b9:00): 79, pid=…`.
@@ -107,6 +127,26 @@ mod tests {
         for (text, wanted) in [
             ("NVRM: Xid (PCI:0000:b9:00): 79, pid=1, GPU has fallen off the bus.", critical("gpu-errors")),
             ("NVRM: Xid (PCI:0000:10:1c): 63, pid=1896, Row Remapper: New row", warning("gpu-errors")),
+            (
+                "NVRM: Xid (PCI:0000:10:00): 109, pid=7, name=python, CTX SWITCH TIMEOUT",
+                critical("gpu-errors"),
+            ),
+            ("NVRM: Xid (PCI:0018:01:00): 149, NETIR_INT  Fatal   XC0 i0 Link -1", critical("gpu-errors")),
+            ("NVRM: Xid (PCI:0018:01:00): 145, RLW_RXPIPE Nonfatal XC0 i0 Link 13", warning("gpu-errors")),
+            (
+                "NVRM: Xid (PCI:0000:17:00): 154, GPU recovery action changed from 0x0 (None) to 0x2 (Node Reboot Required)",
+                critical("gpu-errors"),
+            ),
+            (
+                "NVRM: Xid (PCI:0000:17:00): 154, GPU recovery action changed from 0x1 (GPU Reset Required) to 0x0 (None)",
+                None,
+            ),
+            ("NVRM: GPU 0000:01:00.0: GPU has fallen off the bus.", critical("gpu-errors")),
+            // /dev/kmsg escapes the line breaks within a record.
+            (
+                r"NVRM: The NVIDIA GPU 0000:b3:00.0\x0aNVRM: (PCI ID: 10de:26b5) installed in this system has\x0aNVRM: fallen off the bus and is not responding to commands.",
+                critical("gpu-errors"),
+            ),
             ("NVRM: Xid (PCI:0000:10:1c): 31, pid=7, name=python, MMU Fault", None),
             (
                 "nvidia-nvswitch0: SXid (PCI:0000:c3:00.0): 24007, Fatal, Link 30 timeout",

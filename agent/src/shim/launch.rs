@@ -2,9 +2,10 @@
 
 use super::ear::Ear;
 use super::meter::IoMeter;
-use super::{Child, Output};
+use super::{Child, Output, gpus};
 use crate::cgroup::{self, RankCgroup};
 use crate::files::{self, Prepare, Start};
+use crate::gpu::numa::Binding;
 use crate::{memory_checkpoints, sys, user};
 use firefly_types::STATE;
 use std::collections::BTreeMap;
@@ -94,11 +95,7 @@ pub(crate) fn environment(prepare: &Prepare, start: &Start, dir: &Path) -> BTree
         env.remove(name);
         env.extend(value.map(|value| (name.to_owned(), value)));
     }
-    if prepare.gpus != 0 {
-        let gpus: Vec<String> =
-            (0..u64::BITS).filter(|i| prepare.gpus >> i & 1 == 1).map(|i| i.to_string()).collect();
-        env.insert("CUDA_VISIBLE_DEVICES".to_owned(), gpus.join(","));
-    }
+    gpus::set_variables(prepare, &mut env);
     env
 }
 
@@ -183,10 +180,12 @@ pub(crate) fn spawn(prepare: &Prepare, start: &Start, dir: &Path) -> Result<Chil
         procs_files.map_err(|e| fail(126, format!("cannot open the job's cgroup: {e}")))?.unwrap_or_default();
     let tmp = prepare.tmp.as_ref().map(|folder| CString::new(folder.as_os_str().as_encoded_bytes()));
     let tmp = tmp.transpose().map_err(|_| fail(126, "the name of the job's /tmp contains a NUL".into()))?;
+    let binding = gpus::numa_node(prepare).and_then(|(node, min_cpus)| Binding::new(node, min_cpus));
     // SAFETY: all make only async-signal-safe system calls, on memory prepared before the fork.
     unsafe {
         command.pre_exec(move || {
             cgroup::enter(&procs_files)?;
+            binding.iter().for_each(Binding::apply);
             if let Some(tmp) = &tmp {
                 sys::show_as_tmp(tmp)?;
             }

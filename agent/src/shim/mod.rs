@@ -2,6 +2,7 @@
 //! barrier, runs it, keeps its output and records its end. One thread, one poll loop.
 
 mod ear;
+mod gpus;
 pub(crate) mod input;
 mod launch;
 mod meter;

@@ -1,5 +1,6 @@
-//! Allocation of a job's ranks to its steps. This module does no I/O.
+//! Allocation of a job's ranks and GPUs to its steps. This module does no I/O.
 
+use super::gpus::{self, Placement, StepGpus};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -18,6 +19,9 @@ pub struct Want {
     pub without: Vec<u32>,
     /// Whether the step may share ranks with other steps.
     pub overlap: bool,
+    /// The requested GPUs. By default, the step sees all of the job's GPUs and reserves none.
+    #[serde(default)]
+    pub gpus: Option<StepGpus>,
 }
 
 /// The ranks held by running steps, and the queue of waiting steps.
@@ -28,18 +32,20 @@ pub(crate) struct Allocator {
     /// The ranks that have connected.
     connected: BTreeSet<u32>,
     busy: BTreeSet<u32>,
-    held: BTreeMap<u64, Vec<u32>>,
+    gpus_per_node: u32,
+    held: BTreeMap<u64, Placement>,
     waiting: VecDeque<(u64, Want)>,
 }
 
 impl Allocator {
-    pub(crate) fn new(ranks: u32, ranks_per_node: u32) -> Self {
+    pub(crate) fn new(ranks: u32, ranks_per_node: u32, gpus_per_node: u32) -> Self {
         let (connected, busy) = (BTreeSet::new(), BTreeSet::new());
         Self {
             ranks,
             ranks_per_node: ranks_per_node.max(1),
             connected,
             busy,
+            gpus_per_node,
             held: BTreeMap::new(),
             waiting: VecDeque::new(),
         }
@@ -64,6 +70,13 @@ impl Allocator {
                 self.ranks_per_node
             ));
         }
+        if self.place(&want, &all, false).is_none() {
+            return Err(format!(
+                "cannot run this step: it requests more GPUs than the job's {} per node; request \
+                 fewer GPUs or tasks",
+                self.gpus_per_node
+            ));
+        }
         self.waiting.push_back((step, want));
         Ok(())
     }
@@ -71,13 +84,13 @@ impl Allocator {
     /// Removes a step that has ended or stopped waiting.
     pub(crate) fn release(&mut self, step: u64) {
         self.waiting.retain(|(id, _)| *id != step);
-        for rank in self.held.remove(&step).unwrap_or_default() {
+        for rank in self.held.remove(&step).unwrap_or_default().0 {
             self.busy.remove(&rank);
         }
     }
 
     /// Allocates ranks to waiting steps in arrival order, and returns those steps.
-    pub(crate) fn grant(&mut self) -> Vec<(u64, Vec<u32>)> {
+    pub(crate) fn grant(&mut self) -> Vec<(u64, Placement)> {
         let mut granted = Vec::new();
         while let Some((step, want)) = self.waiting.front() {
             let free: BTreeSet<u32> = if want.overlap {
@@ -85,14 +98,14 @@ impl Allocator {
             } else {
                 self.connected.difference(&self.busy).copied().collect()
             };
-            let Some(ranks) = self.choose(want, &free) else { break };
+            let Some(placement) = self.place(want, &free, !want.overlap) else { break };
             let step = *step;
             if !want.overlap {
-                self.busy.extend(&ranks);
-                self.held.insert(step, ranks.clone());
+                self.busy.extend(&placement.0);
+                self.held.insert(step, placement.clone());
             }
             self.waiting.pop_front();
-            granted.push((step, ranks));
+            granted.push((step, placement));
         }
         granted
     }
@@ -102,10 +115,24 @@ impl Allocator {
         let missing: Vec<String> =
             (0..self.ranks).filter(|r| !self.connected.contains(r)).take(8).map(|r| r.to_string()).collect();
         if missing.is_empty() {
-            "other steps are using the job's processes (use --overlap to share them)".into()
+            "other steps are using the job's processes or GPUs (use --overlap to share them)".into()
         } else {
             format!("some of the job's processes have not started yet, including {}", missing.join(", "))
         }
+    }
+
+    /// Selects free ranks and their GPUs. `is_exclusive` avoids the GPUs of running steps.
+    fn place(&self, want: &Want, free: &BTreeSet<u32>, is_exclusive: bool) -> Option<Placement> {
+        let Some(request) = want.gpus else { return Some((self.choose(want, free)?, Vec::new())) };
+        let all = (0..self.gpus_per_node.min(u64::BITS)).fold(0_u64, |mask, gpu| mask | 1 << gpu);
+        let mut taken = BTreeMap::<u32, u64>::new();
+        for (ranks, masks) in self.held.values().filter(|_| is_exclusive) {
+            for (rank, mask) in ranks.iter().zip(masks) {
+                *taken.entry(rank / self.ranks_per_node).or_default() |= mask;
+            }
+        }
+        let free_gpus = |node| all & !taken.get(&node).unwrap_or(&0);
+        gpus::place(request, free, self.ranks_per_node, free_gpus, |free| self.choose(want, free))
     }
 
     /// Selects free ranks that satisfy the request.
@@ -165,14 +192,18 @@ mod tests {
     use super::*;
 
     fn allocator(nodes: u32, ranks_per_node: u32) -> Allocator {
-        let mut allocator = Allocator::new(nodes * ranks_per_node, ranks_per_node);
+        let mut allocator = Allocator::new(nodes * ranks_per_node, ranks_per_node, 4);
         (0..nodes * ranks_per_node).for_each(|rank| allocator.register(rank));
         allocator
     }
 
+    fn granted_ranks(allocator: &mut Allocator) -> Vec<(u64, Vec<u32>)> {
+        allocator.grant().into_iter().map(|(step, (ranks, _))| (step, ranks)).collect()
+    }
+
     fn one(allocator: &mut Allocator, want: Want) -> Vec<u32> {
         allocator.enqueue(99, want).unwrap();
-        let granted = allocator.grant();
+        let granted = granted_ranks(allocator);
         allocator.release(99);
         granted.into_iter().next().map(|(_, ranks)| ranks).unwrap_or_default()
     }
@@ -219,32 +250,64 @@ mod tests {
         for step in 0..3 {
             allocator.enqueue(step, single.clone()).unwrap();
         }
-        assert_eq!(allocator.grant(), [(0, vec![0]), (1, vec![1])]);
+        assert_eq!(granted_ranks(&mut allocator), [(0, vec![0]), (1, vec![1])]);
         allocator.enqueue(3, Want::default()).unwrap();
         allocator.enqueue(4, single.clone()).unwrap();
-        assert!(allocator.grant().is_empty());
+        assert!(granted_ranks(&mut allocator).is_empty());
         assert!(allocator.why().contains("--overlap"));
         allocator.release(0);
-        assert_eq!(allocator.grant(), [(2, vec![0])]);
+        assert_eq!(granted_ranks(&mut allocator), [(2, vec![0])]);
         allocator.release(1);
-        assert!(allocator.grant().is_empty(), "smaller steps do not overtake the large one");
+        assert!(granted_ranks(&mut allocator).is_empty(), "smaller steps do not overtake the large one");
         allocator.release(2);
-        assert_eq!(allocator.grant(), [(3, vec![0, 1])]);
+        assert_eq!(granted_ranks(&mut allocator), [(3, vec![0, 1])]);
         allocator.release(4);
         allocator.enqueue(5, Want { overlap: true, ..single }).unwrap();
-        assert_eq!(allocator.grant(), [(5, vec![0])], "an overlapping step shares ranks");
+        assert_eq!(granted_ranks(&mut allocator), [(5, vec![0])], "an overlapping step shares ranks");
         allocator.release(5);
         assert_eq!(allocator.busy.len(), 2);
     }
 
     #[test]
     fn a_step_waits_for_ranks_to_connect() {
-        let mut allocator = Allocator::new(2, 1);
+        let mut allocator = Allocator::new(2, 1, 0);
         allocator.register(0);
         allocator.enqueue(1, Want::default()).unwrap();
-        assert!(allocator.grant().is_empty());
+        assert!(granted_ranks(&mut allocator).is_empty());
         assert!(allocator.why().ends_with("including 1"), "{}", allocator.why());
         allocator.register(1);
-        assert_eq!(allocator.grant(), [(1, vec![0, 1])]);
+        assert_eq!(granted_ranks(&mut allocator), [(1, vec![0, 1])]);
+    }
+
+    #[test]
+    fn concurrent_steps_get_separate_gpus() {
+        let mut allocator = allocator(1, 8);
+        let want = |count| Want { tasks: Some(1), gpus: Some(StepGpus::PerNode(count)), ..Want::default() };
+        for (step, count) in [(0, 1), (1, 2), (2, 0), (3, 2)] {
+            allocator.enqueue(step, want(count)).unwrap();
+        }
+        let masks = |allocator: &mut Allocator| -> Vec<u64> {
+            allocator.grant().into_iter().flat_map(|(_, (_, masks))| masks).collect()
+        };
+        assert_eq!(masks(&mut allocator), [0b1, 0b110, 0], "the last step waits for GPUs");
+        allocator.release(0);
+        assert_eq!(masks(&mut allocator), [0b1001]);
+        allocator.enqueue(4, Want { overlap: true, ..want(4) }).unwrap();
+        assert_eq!(masks(&mut allocator), [0b1111]);
+        assert!(allocator.enqueue(5, want(5)).unwrap_err().contains("more GPUs than the job's 4 per node"));
+    }
+
+    #[test]
+    fn gpus_are_divided_among_the_tasks_of_a_step() {
+        let masks = |gpus| {
+            let mut allocator = allocator(2, 2);
+            allocator.enqueue(0, Want { gpus, ..Want::default() }).ok()?;
+            Some(allocator.grant().remove(0).1.1)
+        };
+        assert_eq!(masks(None), Some(vec![]));
+        assert_eq!(masks(Some(StepGpus::PerTask(2))), Some(vec![0b11, 0b1100, 0b11, 0b1100]));
+        assert_eq!(masks(Some(StepGpus::PerTaskShared(1))), Some(vec![0b11; 4]));
+        assert_eq!(masks(Some(StepGpus::Total(6))), Some(vec![0b111; 4]));
+        assert_eq!((masks(Some(StepGpus::PerTask(3))), masks(Some(StepGpus::Total(9)))), (None, None));
     }
 }

@@ -4,10 +4,12 @@
 
 use super::wire::{Granted, Run};
 use super::{STEP_ID, STEPS};
+use crate::gpu::{VISIBLE_DEVICES, numa, positions};
 use std::collections::BTreeMap;
 
 /// Variables that each rank keeps from its own environment.
-const PER_RANK: [&str; 11] = [
+const PER_RANK: [&str; 12] = [
+    numa::NODES_VARIABLE,
     "FIREFLY_NODE_ID",
     "FIREFLY_STATUS",
     "FIREFLY_CONTROL",
@@ -22,7 +24,7 @@ const PER_RANK: [&str; 11] = [
 ];
 /// Variables that the launcher sets and that a script may override for all tasks.
 pub(super) const OVERRIDABLE: [&str; 4] =
-    ["MASTER_ADDR", "MASTER_PORT", "CUDA_VISIBLE_DEVICES", firefly_types::STATE];
+    ["MASTER_ADDR", "MASTER_PORT", VISIBLE_DEVICES, firefly_types::STATE];
 
 /// Placeholder in a transmitted `PATH` for the rank's directory of Slurm commands.
 const COMMANDS: &str = "@COMMANDS@";
@@ -104,7 +106,7 @@ pub(super) fn of_task(run: &Run, own: &BTreeMap<String, String>) -> BTreeMap<Str
     for (name, value) in [
         ("MASTER_ADDR", Some(address.clone())),
         ("MASTER_PORT", Some(port.to_string())),
-        ("CUDA_VISIBLE_DEVICES", own.get("CUDA_VISIBLE_DEVICES").cloned()),
+        (VISIBLE_DEVICES, own.get(VISIBLE_DEVICES).cloned()),
         (firefly_types::STATE, own.get(firefly_types::STATE).cloned()),
     ] {
         if let (false, Some(value)) = (env.contains_key(name), value) {
@@ -112,6 +114,43 @@ pub(super) fn of_task(run: &Run, own: &BTreeMap<String, String>) -> BTreeMap<Str
         }
     }
     env
+}
+
+/// The job's GPUs on a rank's node, given the rank's environment.
+pub(super) fn job_gpus(own: &BTreeMap<String, String>) -> Vec<&str> {
+    own.get(VISIBLE_DEVICES).into_iter().flat_map(|list| list.split_terminator(',')).collect()
+}
+
+/// Restricts a task's environment to the GPUs that its step has been granted.
+pub(super) fn select_gpus(
+    run: &Run,
+    own: &BTreeMap<String, String>,
+    env: &mut BTreeMap<String, String>,
+) -> Result<(), String> {
+    let Some(mask) = run.step.gpus.get(run.task as usize) else { return Ok(()) };
+    let all = job_gpus(own);
+    let selected: Option<Vec<&str>> = positions(*mask).map(|position| all.get(position).copied()).collect();
+    let selected = selected.ok_or_else(|| {
+        format!("cannot assign the step's GPUs: the job has only {} on this node", all.len())
+    })?;
+    env.insert(VISIBLE_DEVICES.into(), selected.join(","));
+    let node = |task: usize| run.step.ranks.get(task).map(|rank| rank / run.step.ranks_per_node.max(1));
+    let local = run.step.gpus.iter().enumerate().filter(|(task, _)| node(*task) == node(run.task as usize));
+    let on_node = local.fold(0, |union, (_, mask)| union | mask);
+    env.insert("SLURM_GPUS_ON_NODE".into(), on_node.count_ones().to_string());
+    Ok(())
+}
+
+/// The NUMA node of a task's GPU, given the task's environment and that of its rank.
+pub(super) fn numa_node(env: &BTreeMap<String, String>, own: &BTreeMap<String, String>) -> Option<u32> {
+    let known: BTreeMap<&str, &str> =
+        job_gpus(own).into_iter().zip(own.get(numa::NODES_VARIABLE)?.split(',')).collect();
+    let nodes: Vec<u32> =
+        job_gpus(env).iter().map(|gpu| known.get(gpu)?.parse().ok()).collect::<Option<_>>()?;
+    // If all of the job's GPUs share a node, the shim has already decided on the binding.
+    known.values().any(|node| Some(node) != known.values().next()).then_some(())?;
+    let number = |name: &str| env.get(name)?.parse().ok();
+    numa::node_of(&nodes, number("LOCAL_RANK")?, number("LOCAL_WORLD_SIZE")?)
 }
 
 #[cfg(test)]
@@ -138,6 +177,7 @@ mod tests {
         let step = Granted {
             step: 4,
             ranks: vec![1, 2, 3],
+            gpus: Vec::new(),
             ranks_per_node: 2,
             address: "b".into(),
             port: 7,
@@ -173,5 +213,22 @@ mod tests {
             assert_eq!(env.get(name).map(String::as_str), Some(value), "{name}");
         }
         assert!(!env.contains_key("X"));
+    }
+
+    #[test]
+    fn a_task_gets_its_granted_gpus_and_their_numa_node() {
+        let own = map(&[(VISIBLE_DEVICES, "a,b,c,d"), (numa::NODES_VARIABLE, "0,0,1,1")]);
+        let task = |gpus: Vec<u64>| {
+            let step = Granted { ranks: vec![0, 1], ranks_per_node: 2, gpus, ..Granted::default() };
+            let run = Run { step, task: 1, ..Run::default() };
+            let mut env = of_task(&run, &own);
+            select_gpus(&run, &own, &mut env)?;
+            Ok::<_, String>((env[VISIBLE_DEVICES].clone(), numa_node(&env, &own)))
+        };
+        assert_eq!(task(vec![]), Ok(("a,b,c,d".into(), None)));
+        assert_eq!(task(vec![0b11, 0b1100]), Ok(("c,d".into(), Some(1))));
+        assert_eq!(task(vec![0b110, 0b110]), Ok(("b,c".into(), Some(1))));
+        assert_eq!(task(vec![0, 0]), Ok((String::new(), None)));
+        assert!(task(vec![1, 0b10000]).unwrap_err().contains("only 4"));
     }
 }

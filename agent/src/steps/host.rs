@@ -2,6 +2,7 @@
 
 use super::wire::{self, Ended, Frame, Message, Run};
 use super::{JobContext, environment};
+use crate::gpu::numa::Binding;
 use crate::shim::error_in;
 use crate::sys;
 use rustix::process::Signal;
@@ -148,12 +149,22 @@ fn spawn(run: &Run, context: &JobContext) -> Result<Child, (i32, String)> {
         // Remove the error file of an earlier command, if there is one.
         let _ = std::fs::remove_file(file);
     }
+    let mut env = environment::of_task(run, &context.own);
+    environment::select_gpus(run, &context.own, &mut env).map_err(|e| (126, e))?;
     let mut command = Command::new(program);
-    command
-        .args(arguments)
-        .env_clear()
-        .envs(environment::of_task(run, &context.own))
-        .current_dir(&run.directory);
+    let min_cpus = env.get("SLURM_CPUS_PER_TASK").and_then(|cpus| cpus.parse().ok()).unwrap_or(1);
+    if let Some(binding) =
+        environment::numa_node(&env, &context.own).and_then(|node| Binding::new(node, min_cpus))
+    {
+        // SAFETY: the binding makes only system calls, on memory prepared before the fork.
+        unsafe {
+            command.pre_exec(move || {
+                binding.apply();
+                Ok(())
+            });
+        }
+    }
+    command.args(arguments).env_clear().envs(env).current_dir(&run.directory);
     command.stdin(if run.input { Stdio::piped() } else { Stdio::null() });
     // A separate process group, so that signals also reach its children.
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);

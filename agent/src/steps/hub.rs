@@ -1,6 +1,7 @@
 //! The step hub: rank 0 of a batch job. It runs the script and connects each `srun` to hosts.
 
 use super::allocator::Allocator;
+use super::gpus::Placement;
 use super::wire::{self, Frame, Granted, Message};
 use super::{JobContext, environment, host};
 use crate::shim::port;
@@ -37,7 +38,7 @@ struct State {
     ranks: usize,
     steps: u64,
     /// Notifies each waiting step of its allocation.
-    waiting: BTreeMap<u64, oneshot::Sender<Vec<u32>>>,
+    waiting: BTreeMap<u64, oneshot::Sender<Placement>>,
     /// The idle hosts, and the `srun` connections that wait for a host.
     hosts: BTreeMap<u32, TcpStream>,
     waiters: BTreeMap<u32, Vec<oneshot::Sender<TcpStream>>>,
@@ -57,10 +58,10 @@ impl State {
 
     /// Notifies the steps that can start now.
     fn grant(&mut self) {
-        for (step, ranks) in self.allocator.grant() {
+        for (step, placement) in self.allocator.grant() {
             if let Some(waiting) = self.waiting.remove(&step) {
                 // If the step has disconnected, its connection task releases the ranks.
-                let _ = waiting.send(ranks);
+                let _ = waiting.send(placement);
             }
         }
     }
@@ -70,8 +71,9 @@ impl State {
 pub(super) async fn run(context: JobContext, script: Vec<OsString>) -> io::Result<i32> {
     let context = Arc::new(context);
     let listener = listen(&context.hub).await?;
+    let gpus = u32::try_from(environment::job_gpus(&context.own).len()).unwrap_or(0);
     let state = State {
-        allocator: Allocator::new(context.ranks, context.ranks_per_node),
+        allocator: Allocator::new(context.ranks, context.ranks_per_node, gpus),
         ranks: context.ranks as usize,
         steps: 0,
         waiting: BTreeMap::new(),
@@ -249,9 +251,9 @@ impl Hub {
             return wire::write(&mut stream, &Message::Refused(why).into()).await;
         }
         let mut notified = false;
-        let ranks = loop {
+        let (ranks, gpus) = loop {
             tokio::select! {
-                ranks = &mut granted => break ranks.map_err(io::Error::other)?,
+                placement = &mut granted => break placement.map_err(io::Error::other)?,
                 // `srun` sends nothing more, so this means that it has exited.
                 _ = wire::read(&mut stream) => return Ok(()),
                 () = tokio::time::sleep(WAIT_NOTICE_DELAY), if !notified => {
@@ -277,6 +279,7 @@ impl Hub {
         let granted = Granted {
             step,
             ranks,
+            gpus,
             ranks_per_node: self.context.ranks_per_node,
             address,
             port: claim.port(),

@@ -18,12 +18,14 @@
 mod allocator;
 mod client;
 mod environment;
+mod gpus;
 mod host;
 mod hub;
 mod wire;
 
 pub use allocator::Want;
 pub use client::{Step, output_name, run_step};
+pub use gpus::StepGpus;
 
 use firefly_types::ClusterSecret;
 use std::collections::BTreeMap;

@@ -52,6 +52,10 @@ pub(crate) enum Message {
 pub(crate) struct Granted {
     pub(crate) step: u64,
     pub(crate) ranks: Vec<u32>,
+    /// Each task's GPUs, as a bit mask of the job's GPUs on its node. Empty if the step did not
+    /// request GPUs.
+    #[serde(default)]
+    pub(crate) gpus: Vec<u64>,
     /// The job's ranks per node.
     #[serde(rename = "each")]
     pub(crate) ranks_per_node: u32,

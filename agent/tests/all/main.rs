@@ -1,6 +1,7 @@
 //! Tests with real agents, shims and ranks. They form one binary to save link time.
 
 mod checks;
+mod gpus;
 mod jobs;
 mod limits;
 mod outages;

@@ -292,6 +292,7 @@ fn to_json(node: &Node) -> serde_json::Value {
         "tmp_bytes": node.tmp_bytes,
         "gpus": node.gpus,
         "gpus_used": node.gpus_used,
+        "gpu_type": node.gpu_type,
         "group": node.group,
         "zone": node.zone,
         "spine": node.spine,

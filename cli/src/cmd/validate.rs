@@ -125,7 +125,9 @@ fn node_command(options: &TestOptions) -> Result<Vec<String>> {
     let (memory, disk) = (options.memory.to_string(), options.disk.to_string());
     // The node may run a release that has only `--here`, the old name of `--local`.
     let words = ["--json", "node", "validate", "--here", "--memory", &memory, "--disk", &disk, "--dir", dir];
-    program(&words)
+    let mut command = program(&words)?;
+    command.extend(options.gpus.map(|count| format!("--gpus={count}")));
+    Ok(command)
 }
 
 fn program(arguments: &[&str]) -> Result<Vec<String>> {

@@ -27,7 +27,9 @@ const PASSED: [&str; 11] = [
 ];
 const PASSED_PREFIXES: [&str; 5] = ["FIREFLY_", "TORCH_", "NCCL_", "OMP_", "CUDA_"];
 /// Of those, what belongs to this command and not to the job: the launcher sets some itself.
-const KEPT_BACK: [&str; 17] = [
+const KEPT_BACK: [&str; 18] = [
+    // It names GPUs of the submitting machine.
+    firefly_agent::VISIBLE_DEVICES,
     firefly_context::STATE_VARIABLE,
     firefly_context::TOKEN_VARIABLE,
     firefly_context::SCHEDULER_VARIABLE,
@@ -100,6 +102,10 @@ pub struct SpecArgs {
         help_heading = "Resources"
     )]
     pub gpus: u32,
+
+    /// Run only on nodes with this GPU model or MIG profile, such as h100 or 1g.10gb
+    #[arg(long, value_name = "TYPE", help_heading = "Resources")]
+    pub gpu_type: Option<String>,
 
     /// CPU cores on each node
     #[arg(
@@ -223,7 +229,7 @@ pub struct SpecArgs {
     /// Environment variable for the job: `NAME=VALUE`, or `NAME` to pass on your value. May be repeated
     ///
     /// By default, the job gets your PATH, LD_LIBRARY_PATH, PYTHONPATH, VIRTUAL_ENV, CONDA_*, LANG, LC_ALL, TZ and
-    /// TERM, and variables that begin with FIREFLY_, TORCH_, NCCL_, OMP_ or CUDA_.
+    /// TERM, and variables that begin with FIREFLY_, TORCH_, NCCL_, OMP_ or CUDA_, except CUDA_VISIBLE_DEVICES.
     #[arg(short = 'e', long = "env", value_name = "NAME[=VALUE]")]
     pub env: Vec<String>,
 
@@ -467,6 +473,7 @@ impl SpecArgs {
             priority: self.priority.unwrap_or(NORMAL),
             group: self.group.clone().unwrap_or_default(),
             gpus_per_node: self.gpus,
+            gpu_type: self.gpu_type.clone().unwrap_or_default(),
             cores_per_node: self.cores,
             memory_per_node_bytes: self.memory.0,
             tmp_per_node_bytes: self.tmp.0,
@@ -515,6 +522,7 @@ impl SpecArgs {
             grace_ms,
             group,
             gpus_per_node,
+            gpu_type,
             cores_per_node,
             memory_per_node_bytes,
             tmp_per_node_bytes,
@@ -540,7 +548,11 @@ impl SpecArgs {
         self.nodes.unwrap_or(Nodes::of(&spec)).apply(&mut spec);
         spec.ranks_per_node = self.ranks_per_node.unwrap_or(spec.ranks_per_node);
         spec.priority = self.priority.unwrap_or(spec.priority);
-        spec.env = said.env;
+        // These variables carry options of the script.
+        spec.env.retain(|name, _| {
+            [firefly_agent::GPUS_PER_TASK, firefly_agent::GPU_BIND].contains(&name.as_str())
+        });
+        spec.env.extend(said.env);
         Ok(spec)
     }
 }
@@ -629,7 +641,7 @@ mod tests {
     #[test]
     fn every_wish_reaches_the_wire() {
         let got = spec(
-            "-n 4 -p high -g a100 --gpus 8 --cores 16 --memory 64GiB --tmp 1TiB --exclusive --one-zone \
+            "-n 4 -p high -g a100 --gpus 8 --gpu-type a100 --cores 16 --memory 64GiB --tmp 1TiB --exclusive --one-zone \
              --suspendable=2m --time-limit 1.5h --progress-timeout 90 --expect 1h --after j3 --after 4:end --after nightly --array 100%10 \
              --rank -2 --hold --on n1,n2 --not-on n3",
         )
@@ -641,6 +653,7 @@ mod tests {
             priority: 30,
             group: "a100".into(),
             gpus_per_node: 8,
+            gpu_type: "a100".into(),
             cores_per_node: 16,
             memory_per_node_bytes: 64 << 30,
             tmp_per_node_bytes: 1 << 40,
@@ -695,11 +708,17 @@ mod tests {
 
     #[test]
     fn a_jobs_environment_is_the_useful_part_of_the_callers() {
-        for name in ["PATH", "FIREFLY_INSTALL_AS", "NCCL_DEBUG", "CUDA_VISIBLE_DEVICES"] {
+        for name in ["PATH", "FIREFLY_INSTALL_AS", "NCCL_DEBUG", "CUDA_LAUNCH_BLOCKING"] {
             assert!(is_passed(name), "{name}");
         }
-        for name in ["FIREFLY_STATE", "FIREFLY_JOB_SECRET", "AWS_SECRET_ACCESS_KEY", "RANK", "SSH_AUTH_SOCK"]
-        {
+        for name in [
+            "FIREFLY_STATE",
+            "FIREFLY_JOB_SECRET",
+            "AWS_SECRET_ACCESS_KEY",
+            "RANK",
+            "SSH_AUTH_SOCK",
+            "CUDA_VISIBLE_DEVICES",
+        ] {
             assert!(!is_passed(name), "{name}");
         }
     }

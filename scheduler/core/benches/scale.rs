@@ -55,6 +55,7 @@ fn info(id: u32, nodes: u32) -> NodeInfo {
         memory_bytes: 1 << 40,
         tmp_bytes: 1 << 40,
         gpus: GPUS,
+        gpu_type: String::new(),
         group: if id < nodes / 5 { "b" } else { "a" }.into(),
         place: Place {
             zone: format!("zone{}", id % 2),

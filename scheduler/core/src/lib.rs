@@ -141,6 +141,7 @@ mod event;
 mod fair;
 mod faults;
 mod fit;
+mod gpu_type;
 mod health;
 mod invariants;
 mod job;

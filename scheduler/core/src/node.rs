@@ -38,6 +38,9 @@ pub struct NodeInfo {
     pub tmp_bytes: u64,
     /// Accelerators; more than 64 count as 64.
     pub gpus: u32,
+    /// Their model name or MIG profile. Empty if it is unknown or if they differ.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub gpu_type: String,
     /// Pool of nodes of one kind.
     #[serde(default)]
     pub group: String,

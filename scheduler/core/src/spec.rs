@@ -106,6 +106,9 @@ pub struct JobSpec {
     /// Accelerators on each node. Only jobs on one shared node ask for parts: gangs and exclusive
     /// jobs get whole nodes, and these are least demands on each.
     pub gpus_per_node: u32,
+    /// The GPU model or MIG profile that its nodes must have. Empty: any.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub gpu_type: String,
     /// Cores on each node.
     pub cores_per_node: u32,
     /// Memory on each node.
@@ -205,13 +208,20 @@ impl JobSpec {
 
     /// Whether it wants some nodes more than others.
     pub(crate) fn names_nodes(&self) -> bool {
-        !self.only_nodes.is_empty() || !self.without_nodes.is_empty()
+        !self.only_nodes.is_empty() || !self.without_nodes.is_empty() || !self.gpu_type.is_empty()
     }
 
-    /// Whether it may run on a node, by the names that it gives.
+    /// Whether it may run on a node, by the names and the GPU type that it gives.
     pub(crate) fn wants(&self, node: &Node) -> bool {
         let among = |names: &[String]| names.iter().any(|name| node.is_called(name));
-        (self.only_nodes.is_empty() || among(&self.only_nodes)) && !among(&self.without_nodes)
+        (self.only_nodes.is_empty() || among(&self.only_nodes))
+            && !among(&self.without_nodes)
+            && self.accepts_gpus_of(node)
+    }
+
+    /// Whether a node has the requested type of GPU.
+    pub(crate) fn accepts_gpus_of(&self, node: &Node) -> bool {
+        self.gpu_type.is_empty() || crate::gpu_type::matches(&self.gpu_type, &node.record.info.gpu_type)
     }
 
     /// Whether it takes whole nodes.
@@ -302,7 +312,7 @@ impl JobSpec {
     /// Demands, limits and relations that contradict each other.
     fn validate_policy(&self) -> Result<(), Refusal> {
         let refuse = |what: String| Err(Refusal::Invalid(what));
-        let names = [("group", &self.group), ("user", &self.user)];
+        let names = [("group", &self.group), ("user", &self.user), ("GPU type", &self.gpu_type)];
         for (what, name) in names {
             if name.len() > 255 || name.chars().any(is_invisible) || name == "*" {
                 return refuse(format!("{name:?} is not a valid {what} name"));

@@ -556,6 +556,7 @@ impl Core {
                         format!(" (used by {})", jobs.join(" "))
                     };
                     let not_for_it = match job.avoid.get(&id) {
+                        _ if !job.spec.accepts_gpus_of(node) => "; it does not have the requested GPU type",
                         _ if !job.spec.wants(node) => "; excluded by the job's node list",
                         _ if closing.contains(&id) => "; its maintenance begins before this job would end",
                         Some(until) if *until > now.unix_ms => {

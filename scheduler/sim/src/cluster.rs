@@ -43,6 +43,7 @@ impl Machine {
             slots: self.cores.max(self.gpus).max(1),
             memory_bytes: self.memory_mib << 20,
             gpus: self.gpus,
+            gpu_type: String::new(),
             group: self.group.clone(),
             place: Place { zone: self.zone.clone(), spine: self.spine.clone(), leaf: self.leaf.clone() },
             can_suspend: true,

@@ -1,6 +1,8 @@
 //! A small cluster of real processes: a scheduler in this process (or one of its own, to be
 //! killed), agents as processes, shims and ranks below them.
 
+pub(crate) mod gpu_node;
+
 use firefly_control::AddToken;
 use firefly_proto::scheduler as wire;
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
@@ -101,6 +103,7 @@ impl Cluster {
             .arg(self.dir.path().join("secret"))
             .arg(slots.to_string())
             .env("PATH", format!("{}/bin:{}", self.dir.path().display(), std::env::var("PATH").unwrap()))
+            .env("FIREFLY_TEST_GPU_ROOT", self.dir.path())
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
             .stderr(log);

@@ -36,6 +36,8 @@ pub(super) struct JobFile {
     #[serde(default, skip_serializing_if = "is_default")]
     gpus_per_node: u32,
     #[serde(default, skip_serializing_if = "is_default")]
+    gpu_type: String,
+    #[serde(default, skip_serializing_if = "is_default")]
     cores_per_node: u32,
     #[serde(default, skip_serializing_if = "is_default")]
     memory_per_node_bytes: u64,
@@ -159,6 +161,7 @@ impl From<JobSpec> for JobFile {
             grace_ms: spec.grace_ms,
             group: spec.group,
             gpus_per_node: spec.gpus_per_node,
+            gpu_type: spec.gpu_type,
             cores_per_node: spec.cores_per_node,
             memory_per_node_bytes: spec.memory_per_node_bytes,
             tmp_per_node_bytes: spec.tmp_per_node_bytes,
@@ -208,6 +211,7 @@ impl JobFile {
             grace_ms: self.grace_ms,
             group: self.group,
             gpus_per_node: self.gpus_per_node,
+            gpu_type: self.gpu_type,
             cores_per_node: self.cores_per_node,
             memory_per_node_bytes: self.memory_per_node_bytes,
             tmp_per_node_bytes: self.tmp_per_node_bytes,
@@ -270,6 +274,7 @@ mod tests {
             grace_ms: 5_000,
             group: "a100".into(),
             gpus_per_node: 1,
+            gpu_type: "h100".into(),
             cores_per_node: 2,
             memory_per_node_bytes: 3,
             tmp_per_node_bytes: 10,

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{Read, Seek, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// Duration of the CPU test.
@@ -14,8 +13,6 @@ const CPU_TEST_DURATION: Duration = Duration::from_secs(1);
 /// Steps in one iteration of the CPU test, and its expected result.
 const STEPS: u32 = 200_000;
 const EXPECTED_RESULT: u64 = 0xd973_7194_c7cd_6a4a;
-/// Timeout of `nvidia-smi`.
-const DRIVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Size of one write in the disk test.
 const WRITE_BYTES: usize = 4 << 20;
 /// The smallest unit that a disk can lose or misplace.
@@ -33,6 +30,9 @@ pub(super) struct TestOptions {
     /// Directory on the disk to test
     #[arg(long, default_value_os_t = std::env::temp_dir(), value_name = "DIR")]
     pub(super) dir: PathBuf,
+    /// Number of GPUs that each node must have [default: the number that its agent expects]
+    #[arg(long, value_name = "N")]
+    pub(super) gpus: Option<u32>,
 }
 
 /// The verdict of one test.
@@ -75,7 +75,7 @@ pub(super) fn run_tests(options: &TestOptions, should_stop: impl Fn() -> bool) -
         ("cpu", &cpu),
         ("memory", &|| memory(options.memory)),
         ("disk", &|| disk(&options.dir, options.disk)),
-        ("gpu", &|| gpus(Path::new("nvidia-smi"), Path::new("/dev"))),
+        ("gpu", &|| gpus(options.gpus)),
     ];
     let failed = |e: anyhow::Error| Outcome { state: State::Failed, ..passed(format!("{e:#}"), 0.0) };
     let test = |(part, test): (&str, &dyn Fn() -> Result<Outcome>)| {
@@ -202,45 +202,14 @@ fn disk(dir: &Path, amount: ByteSize) -> Result<Outcome> {
     Ok(passed(format!("{} MB/s written in {}", (speed / 1e6).round(), dir.display()), speed))
 }
 
-/// Queries the NVIDIA driver for the GPUs and their memory errors.
-fn gpus(program: &Path, devices: &Path) -> Result<Outcome> {
-    if !devices.join("nvidia0").exists() {
-        return Ok(skipped("no GPU found"));
-    }
-    let mut command = Command::new(program);
-    command.args(["--query-gpu=index,name,ecc.errors.uncorrected.volatile.total", "--format=csv,noheader"]);
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-    let mut child = command.spawn().context("cannot run nvidia-smi")?;
-    let until = Instant::now() + DRIVER_TIMEOUT;
-    let status = loop {
-        match child.try_wait()? {
-            Some(status) => break status,
-            None if Instant::now() > until => {
-                let _ = child.kill();
-                bail!("nvidia-smi timed out after {} s", DRIVER_TIMEOUT.as_secs());
-            }
-            None => std::thread::sleep(Duration::from_millis(50)),
-        }
-    };
-    let mut text = String::new();
-    child.stdout.take().map(|mut output| output.read_to_string(&mut text)).transpose()?;
-    if !status.success() {
-        bail!("nvidia-smi failed: {}", text.lines().next().unwrap_or_default());
-    }
-    let gpus: Vec<Vec<&str>> = text.lines().map(|line| line.split(", ").collect()).collect();
-    // GPUs without ECC memory report `[N/A]`.
-    let errors = |gpu: &&Vec<&str>| gpu.get(2).and_then(|count| count.parse::<u64>().ok()).unwrap_or(0) > 0;
-    if let Some(gpu) = gpus.iter().find(errors) {
-        bail!("GPU {} has {} uncorrectable memory errors", gpu[0], gpu[2]);
-    }
-    let name = gpus.first().and_then(|gpu| gpu.get(1)).copied().unwrap_or_default();
-    Ok(passed(format!("{} of {name}", gpus.len()), 0.0))
+fn gpus(expected: Option<u32>) -> Result<Outcome> {
+    let summary = firefly_agent::validate_gpus(expected).map_err(anyhow::Error::msg)?;
+    Ok(summary.map_or_else(|| skipped("no GPU found"), |summary| passed(summary, 0.0)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::PermissionsExt;
 
     #[test]
     fn the_cpu_test_has_the_expected_result() {
@@ -255,29 +224,5 @@ mod tests {
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
         assert_eq!(disk(dir.path(), ByteSize(1 << 60)).unwrap().state, State::Skipped);
         assert!(disk(&dir.path().join("absent"), ByteSize(1)).is_err());
-    }
-
-    #[test]
-    fn gpu_errors_fail_the_test() {
-        let dir = tempfile::tempdir().unwrap();
-        let program = dir.path().join("nvidia-smi");
-        let with_script = |text: &str| {
-            fs::write(&program, format!("#!/bin/sh\n{text}\n")).unwrap();
-            fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
-            gpus(&program, dir.path())
-        };
-        assert_eq!(with_script("exit 9").unwrap().state, State::Skipped);
-        fs::write(dir.path().join("nvidia0"), "").unwrap();
-        assert_eq!(
-            with_script("echo '0, NVIDIA H200, 0'; echo '1, NVIDIA H200, [N/A]'").unwrap().detail,
-            "2 of NVIDIA H200"
-        );
-        assert!(
-            with_script("echo '0, NVIDIA H200, 3'")
-                .unwrap_err()
-                .to_string()
-                .contains("3 uncorrectable memory errors")
-        );
-        assert!(with_script("echo 'No devices'; exit 9").unwrap_err().to_string().contains("No devices"));
     }
 }

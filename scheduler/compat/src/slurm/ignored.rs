@@ -20,7 +20,6 @@ const WITH_VALUE: &[&str] = &[
     "delay-boot",
     "distribution",
     "extra-node-info",
-    "gpu-bind",
     "gpu-freq",
     "gpus-per-socket",
     "gres-flags",

@@ -2,6 +2,7 @@
 //! `ff` runs them when it is invoked under these names, or as `ff sbatch …`.
 
 mod columns;
+mod gpus;
 mod hosts;
 mod ignored;
 mod jobs;

@@ -1,5 +1,6 @@
 //! Options of `sbatch` and `srun`, and their translation into a job specification.
 
+use super::gpus::GpuOptions;
 use super::hosts::Hosts;
 use super::ignored::Ignored;
 use super::jobs::partition;
@@ -61,18 +62,8 @@ pub(super) struct JobOptions {
     /// Partition (node group); from a comma-separated list, the first that has nodes is used
     #[arg(short = 'p', long)]
     partition: Option<String>,
-    /// Total number of GPUs
-    #[arg(short = 'G', long)]
-    gpus: Option<String>,
-    /// GPUs per node
-    #[arg(long)]
-    gpus_per_node: Option<String>,
-    /// GPUs per task
-    #[arg(long)]
-    gpus_per_task: Option<String>,
-    /// GPUs per node, as gpu:N or gpu:TYPE:N
-    #[arg(long)]
-    gres: Option<String>,
+    #[command(flatten)]
+    pub(super) gpus: GpuOptions,
     /// File for standard output
     #[arg(short = 'o', long)]
     pub(super) output: Option<String>,
@@ -126,13 +117,8 @@ impl JobOptions {
         if let Some(name) = &self.job_name {
             spec.name.clone_from(name);
         }
-        let count =
-            |text: &Option<String>| text.as_deref().map(gpus).transpose().map(Option::unwrap_or_default);
-        let gpus = count(&self.gpus_per_node)?
-            .max(self.gres.as_deref().map_or(Ok(0), gpus_among)?)
-            .max(count(&self.gpus_per_task)?.saturating_mul(spec.ranks_per_node))
-            .max(count(&self.gpus)?.div_ceil(spec.nodes));
-        spec.gpus_per_node = gpus;
+        self.gpus.apply(spec)?;
+        let gpus = spec.gpus_per_node;
         let times = |each: Option<u32>, count: u32| each.unwrap_or(0).saturating_mul(count);
         spec.ranks_per_node = spec.ranks_per_node.max(times(self.ntasks_per_gpu, gpus));
         let ranks = spec.ranks_per_node;
@@ -240,33 +226,6 @@ fn mebibytes(text: &str) -> Result<u64> {
     let number = number
         .ok_or_else(|| usage_error(format!("invalid size {text:?}: use a form such as 4000M or 64G")))?;
     Ok((number as f64 * factor).ceil() as u64)
-}
-
-/// The number of `4`, `a100:4`, `gpu:4` and `gpu:a100:4`.
-fn gpus(text: &str) -> Result<u32> {
-    let last = text.rsplit([':', '=']).next().unwrap_or(text);
-    let one = text == "gpu" || text.starts_with("gpu:");
-    last.parse()
-        .ok()
-        .or(one.then_some(1))
-        .ok_or_else(|| usage_error(format!("invalid number of GPUs: {text:?}")))
-}
-
-/// The GPUs in a list of resources like `gpu:4,tmpfs:10G`.
-fn gpus_among(resources: &str) -> Result<u32> {
-    let mut count = 0_u32;
-    for resource in resources.split(',').filter(|resource| *resource != "none") {
-        match resource.trim_start_matches("gres:").trim_start_matches("gres/") {
-            gpu if gpu.split([':', '=']).next() == Some("gpu") => count = count.saturating_add(gpus(gpu)?),
-            _ if resources.contains("gpu") => eprintln!("ff: ignoring unsupported --gres={resource}"),
-            _ => {
-                return Err(usage_error(format!(
-                    "--gres={resource} is not supported: only GPUs are; use --tmp for local disk space"
-                )));
-            }
-        }
-    }
-    Ok(count)
 }
 
 /// Parses a time limit into seconds, with 0 for no limit. A bare number is minutes.

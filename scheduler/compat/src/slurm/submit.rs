@@ -234,6 +234,7 @@ fn in_script(args: &Srun) -> Result<Step> {
         only: numbers(&options.nodelist.0)?,
         without: numbers(&options.exclude.0)?,
         overlap: args.overlap,
+        gpus: options.gpus.for_step(|name| std::env::var(name).ok())?,
     };
     // The job's own variables are always passed on.
     let mut env: HashMap<String, String> = std::env::vars().filter(|(name, _)| is_own(name)).collect();

@@ -1,0 +1,259 @@
+//! Queries of the NVIDIA driver through `nvidia-smi`, procfs and sysfs. `nvidia-smi` is a separate
+//! process, so a hung driver blocks only the thread that waits for it.
+
+use crate::checks::clean;
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+/// The queried fields. The name is last, because it may contain commas.
+const FIELDS: &str = "index,uuid,utilization.gpu,utilization.memory,memory.used,memory.free,temperature.gpu,\
+                      power.draw,clocks.sm,ecc.errors.uncorrected.volatile.total,pci.bus_id,\
+                      mig.mode.current,name";
+/// A query that takes longer counts as failed.
+pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A physical GPU. Values that it does not support are `None`.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Gpu {
+    pub(crate) index: u32,
+    pub(crate) uuid: String,
+    /// Compute and memory utilisation in percent; MiB used and free; °C; W; MHz.
+    pub(crate) readings: [Option<f64>; 7],
+    pub(crate) uncorrected_errors: u64,
+    /// The PCI address, as the kernel writes it.
+    pub(crate) address: String,
+    /// The MIG instances. `None` if MIG mode is off.
+    pub(crate) instances: Option<Vec<MigInstance>>,
+    pub(crate) name: String,
+    /// The recovery action that the driver requests, such as `Reset`.
+    pub(crate) recovery_action: Option<String>,
+    /// The N of `/dev/nvidiaN`, which need not equal `index`.
+    pub(crate) minor: Option<u32>,
+    pub(crate) numa_node: Option<u32>,
+}
+
+/// A partition of a GPU in Multi-Instance GPU mode.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct MigInstance {
+    pub(crate) uuid: String,
+    /// For example `1g.10gb`.
+    pub(crate) profile: String,
+}
+
+/// The result of one query.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Survey {
+    Listed(Vec<Gpu>),
+    /// `nvidia-smi` is not installed. Only the number of device files is known.
+    DeviceFiles(u32),
+    /// `nvidia-smi` failed. That is normal on a node without GPUs.
+    Failed {
+        reason: String,
+        has_gpus: bool,
+    },
+}
+
+/// The locations of the driver's interfaces.
+#[derive(Clone, Debug)]
+pub(crate) struct Driver {
+    /// The `nvidia-smi` program.
+    pub(crate) program: PathBuf,
+    /// The directory that contains `dev`, `proc` and `sys`.
+    pub(crate) root: PathBuf,
+}
+
+impl Driver {
+    pub(crate) fn new(root: PathBuf) -> Self {
+        Self { program: "nvidia-smi".into(), root }
+    }
+
+    /// Queries all GPUs. Blocks for as long as the driver does.
+    pub(crate) fn survey(&self) -> Survey {
+        match self.list() {
+            Ok(gpus) => Survey::Listed(gpus),
+            Err(None) => Survey::DeviceFiles(self.device_files()),
+            Err(Some(reason)) => self.failure(reason),
+        }
+    }
+
+    /// The result of a query that has exceeded [`QUERY_TIMEOUT`].
+    pub(crate) fn timed_out() -> Survey {
+        let reason = format!("nvidia-smi timed out after {} s", QUERY_TIMEOUT.as_secs());
+        Survey::Failed { reason, has_gpus: true }
+    }
+
+    fn failure(&self, reason: String) -> Survey {
+        let bound = fs::read_dir(self.root.join("proc/driver/nvidia/gpus")).map_or(0, Iterator::count);
+        Survey::Failed { reason, has_gpus: bound > 0 }
+    }
+
+    /// The error is `None` if `nvidia-smi` is not installed.
+    fn list(&self) -> Result<Vec<Gpu>, Option<String>> {
+        let mut gpus = parse_gpus(&self.query(FIELDS)?);
+        // A separate query, because older drivers reject this field.
+        let actions = self.query("uuid,gpu_recovery_action").unwrap_or_default();
+        let has_mig = gpus.iter().any(|gpu| gpu.instances.is_some());
+        let mut instances = if has_mig { parse_instances(&self.run(&["-L"])?) } else { BTreeMap::new() };
+        for gpu in &mut gpus {
+            gpu.recovery_action = recovery_action(&actions, &gpu.uuid);
+            if gpu.instances.is_some() {
+                gpu.instances = Some(instances.remove(&gpu.uuid).unwrap_or_default());
+            }
+            let read = |path: String| fs::read_to_string(self.root.join(path)).unwrap_or_default();
+            let information = read(format!("proc/driver/nvidia/gpus/{}/information", gpu.address));
+            gpu.minor =
+                information.lines().find_map(|line| line.strip_prefix("Device Minor:")?.trim().parse().ok());
+            // The kernel writes -1 if the node is unknown.
+            gpu.numa_node =
+                read(format!("sys/bus/pci/devices/{}/numa_node", gpu.address)).trim().parse().ok();
+        }
+        Ok(gpus)
+    }
+
+    fn query(&self, fields: &str) -> Result<String, Option<String>> {
+        self.run(&[&format!("--query-gpu={fields}"), "--format=csv,noheader,nounits"])
+    }
+
+    fn run(&self, arguments: &[&str]) -> Result<String, Option<String>> {
+        let output = Command::new(&self.program).args(arguments).stdin(Stdio::null()).output();
+        let output = output
+            .map_err(|e| (e.kind() != ErrorKind::NotFound).then(|| format!("cannot run nvidia-smi: {e}")))?;
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        if output.status.success() {
+            return Ok(text);
+        }
+        // Most errors go to standard output, possibly between the rows of healthy GPUs.
+        let errors = String::from_utf8_lossy(&output.stderr);
+        let is_message = |line: &&str| !line.trim().is_empty() && parse_gpu(line).is_none();
+        let message = text.lines().chain(errors.lines()).find(is_message).unwrap_or_default();
+        Err(Some(format!("nvidia-smi failed ({}): {}", output.status, clean(message))))
+    }
+
+    fn device_files(&self) -> u32 {
+        let entries = fs::read_dir(self.root.join("dev")).into_iter().flatten().flatten();
+        let numbers = entries
+            .filter_map(|entry| entry.file_name().to_str()?.strip_prefix("nvidia")?.parse::<u8>().ok());
+        u32::try_from(numbers.count()).unwrap_or(0)
+    }
+}
+
+fn parse_gpus(text: &str) -> Vec<Gpu> {
+    text.lines().filter_map(parse_gpu).collect()
+}
+
+/// Parses a CSV row of [`FIELDS`]. Unsupported values are `[N/A]` or `[Not Supported]`.
+fn parse_gpu(line: &str) -> Option<Gpu> {
+    let mut values = line.splitn(FIELDS.split(',').count(), ',').map(str::trim);
+    let (index, uuid) = (values.next()?.parse().ok()?, values.next()?);
+    let mut readings = [None; 7];
+    for reading in &mut readings {
+        *reading = values.next()?.parse().ok().filter(|value: &f64| value.is_finite());
+    }
+    let uncorrected_errors = values.next()?.parse().unwrap_or(0);
+    // `00000000:CA:00.0` is `0000:ca:00.0` in sysfs.
+    let (domain, rest) = values.next()?.split_once(':')?;
+    let address = format!("{:04x}:{}", u32::from_str_radix(domain, 16).ok()?, rest.to_ascii_lowercase());
+    let instances = (values.next()? == "Enabled").then(Vec::new);
+    let name = values.next()?.to_owned();
+    // A GPU that reports an error in place of its UUID cannot be assigned, and counts as missing.
+    let uuid = uuid.starts_with("GPU-").then(|| uuid.to_owned())?;
+    Some(Gpu { index, uuid, readings, uncorrected_errors, address, instances, name, ..Gpu::default() })
+}
+
+/// Parses `nvidia-smi -L` into the MIG instances of each GPU, by the GPU's UUID.
+fn parse_instances(text: &str) -> BTreeMap<String, Vec<MigInstance>> {
+    let (mut all, mut parent) = (BTreeMap::<String, Vec<MigInstance>>::new(), "");
+    for line in text.lines() {
+        let Some((label, uuid)) = line.split_once("(UUID: ") else { continue };
+        let uuid = uuid.trim_end().trim_end_matches(')');
+        match label.split_whitespace().collect::<Vec<_>>()[..] {
+            ["MIG", profile, ..] => {
+                let instance = MigInstance { uuid: uuid.to_owned(), profile: profile.to_owned() };
+                all.entry(parent.to_owned()).or_default().push(instance);
+            }
+            _ => parent = uuid,
+        }
+    }
+    all
+}
+
+/// A GPU's pending action, from rows of `uuid, gpu_recovery_action`.
+fn recovery_action(rows: &str, uuid: &str) -> Option<String> {
+    let action = rows.lines().find_map(|row| row.strip_prefix(uuid)?.strip_prefix(','))?.trim();
+    (!["None", "N/A", "[N/A]", "[Not Supported]", ""].contains(&action)).then(|| clean(action))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::gpu::mock::MockNode;
+
+    #[test]
+    fn gpus_are_listed_with_their_device_minor_and_numa_node() {
+        let node = MockNode::new(2);
+        let Survey::Listed(gpus) = node.driver().survey() else { panic!("the query failed") };
+        let found: Vec<_> = gpus
+            .iter()
+            .map(|gpu| (gpu.uuid.as_str(), gpu.address.as_str(), gpu.minor, gpu.numa_node))
+            .collect();
+        assert_eq!(
+            found,
+            [("GPU-0", "0000:a0:00.0", Some(1), Some(0)), ("GPU-1", "0000:a1:00.0", Some(0), Some(1))]
+        );
+        assert_eq!((gpus[0].name.as_str(), &gpus[0].recovery_action), ("NVIDIA H100 80GB HBM3", &None));
+        assert_eq!((gpus[0].readings[0], gpus[0].readings[6]), (Some(97.0), None));
+
+        node.write("actions", "GPU-0, None\nGPU-1, Drain and Reset\n");
+        let Survey::Listed(gpus) = node.driver().survey() else { panic!("the query failed") };
+        assert_eq!(
+            (&gpus[0].recovery_action, gpus[1].recovery_action.as_deref()),
+            (&None, Some("Drain and Reset"))
+        );
+    }
+
+    #[test]
+    fn mig_instances_belong_to_the_gpu_above_them() {
+        let instances = parse_instances(
+            "GPU 0: NVIDIA A100-SXM4-40GB (UUID: GPU-a)\n  MIG 3g.20gb     Device  0: (UUID: MIG-x)\n  \
+             MIG 1g.5gb      Device  1: (UUID: MIG-y)\nGPU 1: NVIDIA A100-SXM4-40GB (UUID: GPU-b)\n",
+        );
+        let instance = |uuid: &str, profile: &str| MigInstance { uuid: uuid.into(), profile: profile.into() };
+        assert_eq!(
+            instances,
+            [("GPU-a".into(), vec![instance("MIG-x", "3g.20gb"), instance("MIG-y", "1g.5gb")])].into()
+        );
+    }
+
+    #[test]
+    fn a_failure_is_reported_with_the_driver_message() {
+        let node = MockNode::new(1);
+        node.write("error", "Unable to determine the device handle for GPU0000:A0:00.0: Unknown Error\n");
+        let Survey::Failed { reason, has_gpus: true } = node.driver().survey() else { panic!("no failure") };
+        assert!(reason.contains("15): Unable to determine the device handle"), "{reason}");
+        let node = MockNode::new(0);
+        node.write("error", "No devices were found\n");
+        assert!(matches!(node.driver().survey(), Survey::Failed { has_gpus: false, .. }));
+    }
+
+    #[test]
+    fn device_files_are_counted_without_nvidia_smi() {
+        let node = MockNode::new(0);
+        for name in ["nvidia0", "nvidia1", "nvidiactl", "nvidia-uvm"] {
+            node.write(&format!("dev/{name}"), "");
+        }
+        let driver = Driver { program: "/no/nvidia-smi".into(), ..node.driver() };
+        assert_eq!(driver.survey(), Survey::DeviceFiles(2));
+    }
+
+    #[test]
+    fn malformed_output_yields_no_gpus() {
+        let lost = "0, [Unknown Error], 1, 1, 1, 1, 1, 1, 1, 0, 00000000:A0:00.0, Disabled, x";
+        for text in ["", ",", "x, y", "0", "0, GPU-a, nan, inf", "No devices were found\n", lost] {
+            assert_eq!(parse_gpus(text), [], "{text}");
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Maintenance of the GPU inventory: it follows the queries, is saved to disk, and feeds the health
+//! check `gpus`.
+
+use super::inventory::{self, Assignment, Inventory};
+use crate::config::AgentConfig;
+use crate::status::AgentStatus;
+use crate::{files, sys};
+use std::path::{Path, PathBuf};
+
+/// The owner of the node's GPU inventory.
+pub(crate) struct GpuTracker {
+    inventory: Inventory,
+    path: PathBuf,
+    configured: Option<u32>,
+    is_checked: bool,
+}
+
+impl GpuTracker {
+    /// Loads the inventory that an earlier agent has saved since boot.
+    pub(crate) fn open(state_dir: &Path, config: &AgentConfig) -> Self {
+        let (path, boot) = (state_dir.join("gpus.json"), sys::boot_id());
+        let saved = files::read::<Inventory>(&path).ok().flatten().filter(|saved| saved.boot == boot);
+        Self {
+            inventory: saved.unwrap_or(Inventory { boot, ..Inventory::default() }),
+            path,
+            configured: config.checks.expected_gpus,
+            is_checked: !config.checks.disabled.iter().any(|check| check == "gpus"),
+        }
+    }
+
+    /// Applies the latest query. `is_busy` means that ranks may hold GPUs.
+    pub(crate) fn refresh(&mut self, status: &AgentStatus, is_busy: bool) {
+        let Some((_, survey)) = status.gpus.latest() else { return };
+        let before = self.inventory.clone();
+        self.inventory.update(&survey, is_busy);
+        if self.inventory != before
+            && let Err(e) = files::write(&self.path, &self.inventory, 0o600)
+        {
+            tracing::warn!(error = %e, "cannot save the GPU inventory to gpus.json");
+        }
+        if self.is_checked {
+            status.checks.set("gpus", inventory::health(&survey, self.expected()), sys::unix_ms());
+        }
+    }
+
+    /// The number of physical GPUs that the node must have.
+    pub(crate) fn expected(&self) -> u32 {
+        self.inventory.expected(self.configured)
+    }
+
+    /// The number and the type of the devices, for the scheduler.
+    pub(crate) fn summary(&self) -> (u32, String) {
+        self.inventory.summary()
+    }
+
+    /// See [`Inventory::assign`].
+    pub(crate) fn assign(&self, mask: u64, is_shared: bool) -> Result<Assignment, String> {
+        self.inventory.assign(mask, is_shared)
+    }
+}
