@@ -65,7 +65,7 @@ wheel: torch dist ## A wheel of the Python package for the torch in .venv; insta
 	@[ ! -d python/build ] || find python/build -name '*.py' -delete
 	FIREFLY_LIB_DIR=$(CURDIR)/$(DIST) $(PYTHON) -m pip wheel --quiet --disable-pip-version-check \
 		--no-build-isolation --no-deps --wheel-dir target/package ./python
-	@ls target/package/firefly-*.whl
+	@ls target/package/firefly_cluster-*.whl
 
 ## ---- build ----
 
@@ -85,6 +85,8 @@ dist: setup-build ## The same fully optimised, for packages; takes longer
 
 .PHONY: python
 python: ## Build and install the firefly Python package into .venv (release library)
+	@# The distribution's former name. Its files would mix with the new ones.
+	@$(PYTHON) -m pip uninstall --quiet --quiet --yes firefly
 	FIREFLY_LIB_DIR=$(CURDIR)/target/release $(PYTHON) -m pip install --quiet --disable-pip-version-check \
 		--no-build-isolation --no-deps ./python
 

@@ -1,10 +1,13 @@
 """Builds the native part: compiles csrc/module.cpp against the installed torch and bundles our Rust libraries.
 
+Without a C++ compiler, the package is built without the ffreduce backend.
+
 Environment:
-    FIREFLY_LIB_DIR   folder that holds libffreduce.so, and libffcheckpoint.so if firefly.checkpoint and
-                      packed samples shall work; without it cargo builds them
+    FIREFLY_LIB_DIR   directory that holds libffreduce.so, and libffcheckpoint.so for firefly.checkpoint and
+                      packed samples; without it cargo builds them
     FIREFLY_PROFILE   cargo profile for that build: "release" (default) or "dev"
     CARGO_TARGET_DIR  as usual for cargo
+    CXX               the C++ compiler
 """
 
 import json
@@ -13,6 +16,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import tempfile
 from pathlib import Path
 
 from setuptools import Extension, setup
@@ -22,8 +26,26 @@ from setuptools.command.sdist import sdist
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent
-# By the crates that make them.
+CXX = os.environ.get("CXX", "c++")
+
+
+def can_compile() -> bool:
+    """Whether there is a C++20 compiler that finds the Python headers."""
+    with tempfile.TemporaryDirectory() as directory:
+        source = Path(directory) / "probe.cpp"
+        source.write_text("#include <Python.h>\n#include <span>\n")
+        command = [CXX, "-std=c++20", "-E", f"-isystem{sysconfig.get_path('include')}", source, "-o", f"{source}.out"]
+        try:
+            return subprocess.run(command, check=False, capture_output=True).returncode == 0
+        except OSError:
+            return False
+
+
+WITH_BACKEND = can_compile()
+# By the crates that make them. The first is required.
 LIBRARIES = {"firefly-reduce-ffi": "libffreduce.so", "firefly-checkpoint": "libffcheckpoint.so"}
+if not WITH_BACKEND:
+    del LIBRARIES["firefly-reduce-ffi"]
 PACKAGES = [argument for crate in LIBRARIES for argument in ("-p", crate)]
 # In the repository; a source archive has its own copy of the header.
 HEADERS = ROOT / "reduce" / "ffi" / "include"
@@ -77,18 +99,19 @@ def find_libraries() -> list[Path]:
     given = os.environ.get("FIREFLY_LIB_DIR")
     if given:
         found = [path for library in LIBRARIES.values() if (path := Path(given) / library).is_file()]
-        if not any(path.name == "libffreduce.so" for path in found):
+        required = next(iter(LIBRARIES.values()))
+        if not any(path.name == required for path in found):
             sys.exit(
-                f"firefly: FIREFLY_LIB_DIR={given} holds no libffreduce.so; build it with: cargo build {' '.join(PACKAGES)}"
+                f"firefly: FIREFLY_LIB_DIR={given} has no {required}; build it with: cargo build {' '.join(PACKAGES)}"
             )
         return found
     names = " and ".join(LIBRARIES.values())
     if not (ROOT / "Cargo.toml").is_file():
-        sys.exit(f"firefly: a source archive has no {names}: say with FIREFLY_LIB_DIR where they are")
+        sys.exit(f"firefly: a source archive does not include {names}; set FIREFLY_LIB_DIR to their directory")
     profile = os.environ.get("FIREFLY_PROFILE", "release")
     command = ["cargo", "build", "--profile", profile, *PACKAGES, "--message-format=json-render-diagnostics"]
     if shutil.which("cargo") is None:
-        sys.exit(f"firefly: cargo is not installed, and FIREFLY_LIB_DIR does not say where {names} are")
+        sys.exit(f"firefly: cannot build {names}: cargo is not installed; install it, or set FIREFLY_LIB_DIR")
     built = subprocess.run(command, check=False, cwd=ROOT, stdout=subprocess.PIPE, text=True)
     if built.returncode != 0:
         sys.exit(f"firefly: `{' '.join(command)}` failed")
@@ -103,8 +126,7 @@ class BuildShim(build_ext):
     """Compiles when something changed; copies the libraries always."""
 
     def build_extension(self, ext: Extension) -> None:
-        torch = find_torch()
-        root = Path(torch["root"])
+        torch = find_torch() if WITH_BACKEND else None
         output = Path(self.get_ext_fullpath(ext.name))
         output.parent.mkdir(parents=True, exist_ok=True)
         for library in find_libraries():
@@ -112,9 +134,16 @@ class BuildShim(build_ext):
             # A new file, not new bytes in the old one: running programs may have it mapped.
             bundled.unlink(missing_ok=True)
             shutil.copy2(library, bundled)
+        if torch is None:
+            print(f"firefly: building without the ffreduce backend: {CXX} or the Python headers are missing")
+            # An earlier build may have left them.
+            for name in (output.name, "_build.py", "libffreduce.so"):
+                output.with_name(name).unlink(missing_ok=True)
+            return
 
+        root = Path(torch["root"])
         command = [
-            os.environ.get("CXX", "c++"),
+            CXX,
             *["-shared", "-fPIC", "-std=c++20", "-O2", "-g0", "-Wall", "-Wno-sign-compare"],
             # The Python headers and torch's are not ours to warn about.
             *[f"-isystem{root / 'include'}", f"-isystem{root / 'include/torch/csrc/api/include'}"],
@@ -161,9 +190,14 @@ class SourceArchive(sdist):
 
 def tied_to_torch() -> dict:
     """A wheel is for the torch that it was built with, and says so in its name. A source archive is for any."""
-    torch = None if "sdist" in sys.argv else installed_torch()
+    any_torch = {"install_requires": ["torch>={}.{}".format(*OLDEST_TORCH), "numpy"]}
+    if "sdist" in sys.argv:
+        return any_torch
+    if not WITH_BACKEND:
+        return any_torch | {"options": {"egg_info": {"tag_build": "+nobackend"}}}
+    torch = installed_torch()
     if torch is None:
-        return {"install_requires": ["torch>={}.{}".format(*OLDEST_TORCH), "numpy"]}
+        return any_torch
     label = "{}.{}".format(*minor(torch))
     return {
         "install_requires": [f"torch=={label}.*", "numpy"],
@@ -173,6 +207,6 @@ def tied_to_torch() -> dict:
 
 setup(
     **tied_to_torch(),
-    ext_modules=[Extension("firefly._C", ["csrc/module.cpp"])],
+    ext_modules=[Extension("firefly._C", ["csrc/module.cpp"], optional=not WITH_BACKEND)],
     cmdclass={"build_ext": BuildShim, "build_py": Modules, "sdist": SourceArchive},
 )

@@ -19,6 +19,8 @@ downloads() {
 }
 
 python_package() {
+    # The distribution's former name. Its files would mix with the new ones.
+    .venv/bin/python -m pip uninstall --quiet --quiet --yes firefly
     FIREFLY_LIB_DIR="$PWD/target/debug" .venv/bin/python -m pip install --quiet --disable-pip-version-check \
         --no-build-isolation --no-deps ./python
 }

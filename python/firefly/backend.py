@@ -22,8 +22,9 @@ def _native():
         from ._build import TORCH_VERSION
     except ImportError:
         raise ImportError(
-            "firefly's native part is missing: this is a source directory or an incomplete installation. "
-            "Run `pip install ./python` in Firefly's repository"
+            "firefly's native part is missing, so ffreduce is unavailable: the package was built without a C++ compiler, "
+            "or this is a source directory. Use the backend gloo, install a wheel, or install g++ and the Python "
+            "headers and run `pip install ./python` in Firefly's repository"
         ) from None
     # Within a minor version torch keeps what the native part uses.
     built_for = ".".join(TORCH_VERSION.split(".")[:2])

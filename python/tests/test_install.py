@@ -1,6 +1,7 @@
-"""The package installs from a wheel and from a git URL, into an environment that has torch, and works outside the checkout."""
+"""The package installs from a wheel, a git URL and a source archive, and works outside the checkout."""
 
 import os
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -13,7 +14,7 @@ import torch
 
 ROOT = Path(__file__).resolve().parents[2]
 INSTALLED = Path(firefly.__file__).parent
-# Compiling has been tested by whoever installed what these tests run with, and takes a minute: here the same comes out.
+# A stand-in that copies the installed extension: compiling takes a minute, and the installation has tested it.
 COMPILER = f"""#!/bin/sh
 while [ "$1" != -o ]; do shift; done
 cp "{INSTALLED}"/_C.*.so "$2"
@@ -35,15 +36,21 @@ def without_compiling(tmp_path):
     return environment
 
 
-@pytest.mark.parametrize("way", ["wheel", "git"])
-def test_an_installed_package_runs_the_first_example(way, tmp_path):
-    environment = without_compiling(tmp_path)
+def new_environment(tmp_path):
+    """Returns the interpreter, the package directory and the pip command of a virtual environment that has torch."""
     fresh = tmp_path / "venv"
     venv.create(fresh, symlinks=True)
     packages = next(fresh.glob("lib/python*/site-packages"))
     (packages / "torch.pth").write_text(sysconfig.get_path("purelib"))
     python = fresh / "bin" / "python"
-    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--python", str(python)]
+    return python, packages, [sys.executable, "-m", "pip", "--disable-pip-version-check", "--python", str(python)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["wheel", "git"])
+def test_an_installed_package_runs_the_first_example(way, tmp_path):
+    environment = without_compiling(tmp_path)
+    python, packages, pip = new_environment(tmp_path)
     options = ["--no-build-isolation", "--no-deps"]
 
     what = f"git+file://{ROOT}#subdirectory=python"
@@ -51,7 +58,7 @@ def test_an_installed_package_runs_the_first_example(way, tmp_path):
         # A copy, since building leaves files behind.
         run("cp", "-r", ROOT / "python", ROOT / "reduce", tmp_path)
         run(*pip, "wheel", *options, "-w", tmp_path, tmp_path / "python", env=environment)
-        what = str(next(tmp_path.glob("firefly-*.whl")))
+        what = str(next(tmp_path.glob("firefly_cluster-*.whl")))
         assert "+torch{}.{}-".format(*torch.__version__.split(".")) in what
         environment |= {"CXX": "false", "FIREFLY_LIB_DIR": "nowhere"}
     run(*pip, "install", *options, "--ignore-installed", what, env=environment)
@@ -68,12 +75,62 @@ def test_an_installed_package_runs_the_first_example(way, tmp_path):
         assert "Run `pip install 'torch==1.13.*'`" in refused.stderr
 
 
+@pytest.mark.slow
 def test_a_source_archive_has_all_that_its_build_needs(tmp_path):
     run("cp", "-r", ROOT / "python", ROOT / "reduce", tmp_path)
     run(sys.executable, "setup.py", "sdist", "-d", tmp_path, cwd=tmp_path / "python")
-    source = next(tmp_path.glob("firefly-*.tar.gz"))
+    source = next(tmp_path.glob("firefly_cluster-*.tar.gz"))
     packed = {Path(name).name for name in run("tar", "-tf", source).splitlines() if "/csrc/" in name}
     assert packed >= {"ffreduce.h", *os.listdir(ROOT / "python" / "csrc")}
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
     run(*pip, "wheel", "--no-build-isolation", "--no-deps", "-w", tmp_path, source, env=without_compiling(tmp_path))
-    assert list(tmp_path.glob("firefly-*.whl"))
+    assert list(tmp_path.glob("firefly_cluster-*.whl"))
+
+
+WITHOUT_BACKEND = """
+import importlib.metadata, torch
+from firefly import job, scale
+from firefly.checkpoint import Checkpoints
+from firefly.data import Batches, Records, write_records
+
+print(importlib.metadata.version("firefly-cluster"))
+job.report_progress(1)
+write_records("records", [b"a", b"b"])
+assert sorted(next(iter(Batches(Records("records"), 2)))) == [b"a", b"b"]
+checkpoints, state = Checkpoints("state"), {"weights": torch.ones(3)}
+checkpoints.save(7, state)
+checkpoints.wait()
+state["weights"].zero_()
+assert checkpoints.load(state) == 7 and state["weights"].all()
+try:
+    scale.start()
+except ImportError as error:
+    print(error)
+run = scale.start(backend="gloo")
+run.shard(torch.nn.Linear(1, 1), torch.optim.SGD, torch.nn.functional.mse_loss)
+run.step((torch.ones(2, 1), torch.ones(2, 1)))
+"""
+
+
+@pytest.mark.slow
+def test_jobs_data_and_checkpoints_need_no_compiler(tmp_path):
+    environment = without_compiling(tmp_path) | {"CXX": str(tmp_path / "missing")}
+    python, packages, pip = new_environment(tmp_path)
+    source = shutil.copytree(ROOT / "python", tmp_path / "source", ignore=shutil.ignore_patterns("*.so", "_build.py"))
+    run(*pip, "install", "--no-build-isolation", "--no-deps", "--ignore-installed", source, env=environment)
+    assert [file.name for file in packages.glob("firefly/*.so")] == ["libffcheckpoint.so"]
+    output = run(python, "-c", WITHOUT_BACKEND, cwd=tmp_path, env=environment)
+    assert "+nobackend" in output and "built without a C++ compiler" in output
+
+
+def test_the_former_distribution_beside_the_new_one_causes_a_warning(tmp_path):
+    shutil.copytree(INSTALLED, tmp_path / "firefly", ignore=shutil.ignore_patterns("*.so"))
+
+    def warnings_with(distribution):
+        (tmp_path / f"{distribution}.dist-info").mkdir()
+        # Without site-packages, torch is not imported.
+        command = [sys.executable, "-S", "-E", "-c", "import firefly"]
+        return subprocess.run(command, check=True, capture_output=True, text=True, cwd=tmp_path).stderr
+
+    assert warnings_with("firefly_cluster-0.3.0") == ""
+    assert "pip uninstall firefly firefly-cluster" in warnings_with("firefly-0.1.0+torch2.16")
