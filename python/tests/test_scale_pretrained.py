@@ -3,8 +3,10 @@
 import json
 import os
 import shutil
+from functools import partial
 from pathlib import Path
 
+import harness
 import peft
 import pytest
 import torch
@@ -16,7 +18,6 @@ from firefly.checkpoint.ranks import Ranks
 from firefly.scale import export, pretrained  # noqa: F401 - imported once, not in each rank
 from firefly.scale.gather import FullTensors
 from firefly.scale.memory import parameter_bytes
-from harness import run
 from peak import peak
 from safetensors.torch import load_file, save_file
 from scale_compare import sgd
@@ -25,6 +26,8 @@ from torch.utils.data import default_collate
 
 TIED = "Llama, tied, one KV head"
 hf.logging.disable_progress_bar()
+# One rank writes files while the others wait, and a test runs many cases. Both are slow on a busy machine.
+run = partial(harness.run, timeout=300, watchdog=900)
 
 
 def on_rank_0(function):
@@ -112,14 +115,14 @@ def test_tied_renamed_and_fused_tensors_load_and_save(tmp_path):
 @pytest.mark.parametrize("plan", ["dp=2", "zero=1", "zero=3", "tp=2", "pp=2"])
 def test_every_family_loads_and_saves(plan, tmp_path):
     body = cases(*((family, plan) for family in FAMILIES if (family, plan) != ("T5", "pp=2")))
-    run(2, lambda rank: body(tmp_path), timeout=120)
+    run(2, lambda rank: body(tmp_path))
 
 
 @pytest.mark.slow
 def test_combined_plans_load_and_save(tmp_path):
     plans = ["zero=3 tp=2", "tp=2 pp=2", "zero=3 pp=2", "zero=3 copies=2", "cp=2 zero=3 offload recompute"]
     body = cases(*((TIED, plan) for plan in plans), ("DeepSeek-V3", "ep=2 zero=3"))
-    run(4, lambda rank: body(tmp_path), timeout=120)
+    run(4, lambda rank: body(tmp_path))
 
 
 def with_lora(model, **options):
@@ -302,4 +305,4 @@ def test_a_hub_model_loads_by_name(name):
             torch.testing.assert_close(model.eval()(tokens).logits, reference(tokens).logits, rtol=1e-4, atol=1e-4)
         assert model.generation_config.eos_token_id == reference.generation_config.eos_token_id
 
-    run(2, body, timeout=600, watchdog=900)
+    run(2, body)

@@ -2,7 +2,7 @@
 
 import json
 import os
-from collections.abc import Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from typing import Any
 
 import torch
@@ -93,10 +93,10 @@ def import_safetensors(
     """
     paths = [os.fspath(file) for file in ([files] if isinstance(files, (str, os.PathLike)) else files)]
     stored = read_files(paths)
+    finish: list[Callable[[], None]] = []
     if isinstance(model, nn.Module):
         tensors, found = held_tensors(model), match(model, stored)
         sources, faults = found.sources, found.faults + [f"it has no {name}" for name in found.missing]
-        finish = []
     else:
         with torch.no_grad():
             state = flatten(model)
