@@ -58,7 +58,8 @@ fn expand(item: &str, limit: usize) -> Option<Vec<String>> {
             names.iter().flat_map(|name| numbers.iter().map(move |n| format!("{name}{prefix}{n}"))).collect();
         rest = suffix;
     }
-    (names.len() <= limit && rest.len() <= MAX_NAME_BYTES && !rest.contains(']'))
+    let is_valid = |name: &String| name.len() + rest.len() <= MAX_NAME_BYTES && !name.contains(']');
+    (names.len() <= limit && names.iter().all(is_valid) && !rest.contains(']'))
         .then(|| names.into_iter().map(|name| name + rest).collect())
 }
 
@@ -133,6 +134,15 @@ mod tests {
         for invalid in ["n[1-", "n[3-1]", "n[]", "n]", "n[0-4000000000]", "a[0-999]b[0-999]", "a[1-16384],b"]
         {
             assert!(names(invalid).is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn the_rules_for_a_name_apply_to_all_its_parts() {
+        let half = "n".repeat(MAX_NAME_BYTES / 2);
+        assert_eq!(format!("{half}[1]{half}").parse::<Hosts>().unwrap().0[0].len(), MAX_NAME_BYTES);
+        for invalid in [format!("{half}[9-10]{half}"), "a]b[1]".into()] {
+            assert!(invalid.parse::<Hosts>().is_err(), "{invalid}");
         }
     }
 
