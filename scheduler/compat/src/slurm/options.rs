@@ -193,9 +193,8 @@ impl JobOptions {
             (None, Some(tasks), None) if tasks > 0 => {
                 let slots =
                     known.iter().filter(|n| n.group == group).map(|n| n.slots).max().unwrap_or(tasks).max(1);
-                let nodes =
-                    (1..=tasks).find(|nodes| tasks % nodes == 0 && tasks / nodes <= slots).unwrap_or(tasks);
-                Ok((nodes, tasks / nodes))
+                let each = (1..=slots.min(tasks)).rev().find(|each| tasks % each == 0).unwrap_or(1);
+                Ok((tasks / each, each))
             }
             (_, Some(tasks), _) => Err(usage_error(format!(
                 "cannot distribute {tasks} tasks evenly: every node must run the same number; adjust \
@@ -279,6 +278,14 @@ mod tests {
         let node = Node { slots: 8, ..Node::default() };
         line.options.apply(&mut spec, &[node]).map_err(|e| e.to_string())?;
         Ok(spec)
+    }
+
+    /// A search through all node counts would take billions of steps for the large prime.
+    #[test]
+    fn a_task_count_gets_the_fewest_nodes_that_divide_it() {
+        let shape = |tasks: u32| spec(&format!("-n {tasks}")).map(|s| (s.nodes, s.ranks_per_node)).unwrap();
+        assert_eq!([8, 9, 11, 14].map(shape), [(1, 8), (3, 3), (11, 1), (2, 7)]);
+        assert_eq!(shape(4_294_967_291), (4_294_967_291, 1));
     }
 
     #[test]
