@@ -10,6 +10,11 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::io::{Read, Write};
 
+/// The latest time in an openb trace, in seconds. Unix timestamps fit.
+const MAX_OPENB_TIME_S: f64 = 1e10;
+/// The limit on copies of an openb trace, because the work grows with their number.
+const MAX_OPENB_COPIES: f64 = 100_000.0;
+
 /// What is wrong with a file, and where.
 #[derive(Debug, thiserror::Error)]
 pub enum TraceError {
@@ -146,9 +151,20 @@ pub fn read_openb_jobs(
     days: f64,
     seed: u64,
 ) -> Result<Vec<Task>, TraceError> {
-    let check = |p: &OpenbPod| match p.deletion_time >= p.scheduled_time.unwrap_or(p.creation_time) {
-        true => Ok(()),
-        false => Err(("deletion_time", "the task ends before it begins".to_owned())),
+    let check = |p: &OpenbPod| {
+        let begin = p.scheduled_time.unwrap_or(p.creation_time);
+        let times = [
+            ("creation_time", p.creation_time),
+            ("scheduled_time", begin),
+            ("deletion_time", p.deletion_time),
+        ];
+        if let Some((column, _)) = times.iter().find(|(_, time)| !(0.0..=MAX_OPENB_TIME_S).contains(time)) {
+            return Err((*column, format!("the time must be between 0 and {MAX_OPENB_TIME_S} seconds")));
+        }
+        match p.deletion_time >= begin {
+            true => Ok(()),
+            false => Err(("deletion_time", "the task ends before it begins".to_owned())),
+        }
     };
     let mut pods: Vec<OpenbPod> = rows(input, file, check)?;
     pods.retain(|p| p.scheduled_time.is_some());
@@ -162,6 +178,13 @@ pub fn read_openb_jobs(
     let run = |p: &OpenbPod| p.deletion_time - p.scheduled_time.unwrap_or(p.creation_time);
     let gpu_s: f64 = pods.iter().map(|p| f64::from(p.num_gpu) * run(p).min(window)).sum();
     let copies = offered * cluster.gpus() as f64 * turn / gpu_s.max(1.0);
+    if copies > MAX_OPENB_COPIES {
+        let what = format!(
+            "the tasks use too little GPU time: the load needs {copies:.0} copies of them, and the limit is \
+             {MAX_OPENB_COPIES}; use a busier trace, fewer nodes or a lower load"
+        );
+        return Err(TraceError::File { file: file.into(), line: None, what });
+    }
     let rng = &mut stream(seed, "openb");
     let mut tasks = Vec::new();
     for copy in 0..copies.ceil() as u32 {
@@ -254,6 +277,25 @@ mod tests {
         let jobs = "user,submit_s,nodes,gpus,run_s\nsum,0,1,8,60\nann,5,1,8,60\n";
         assert_eq!(read_jobs(jobs.as_bytes(), "x").unwrap()[0].user, "sum");
         assert!(refused(&format!("{jobs}Total,5,2,16,120\n")).starts_with("jobs.csv, line 4: \"Total\""));
+    }
+
+    #[test]
+    fn openb_rejects_impossible_times_and_idle_traces() {
+        let read = |row: &str| {
+            let header = "cpu_milli,memory_mib,num_gpu,creation_time,scheduled_time,deletion_time";
+            let pods = format!("{header}\n1,1,1,0,0,100\n1,1,1,{row}\n");
+            read_openb_jobs(pods.as_bytes(), "pods", &Cluster::uniform(1, 1), 1.0, 1.0, 1)
+        };
+        assert!(!read("50,50,100").unwrap().is_empty());
+        for (row, expected) in [
+            ("NaN,50,100", "line 3, column 4 (creation_time)"),
+            ("50,-inf,100", "line 3, column 5 (scheduled_time)"),
+            ("50,50,1e300", "line 3, column 6 (deletion_time)"),
+            ("9e9,50,100", "too little GPU time"),
+        ] {
+            let error = read(row).unwrap_err().to_string();
+            assert!(error.contains(expected), "{row}: {error}");
+        }
     }
 
     #[test]
