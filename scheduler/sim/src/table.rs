@@ -122,8 +122,9 @@ impl<'a> Table<'a> {
         while all.len() < max_rows {
             let Some(record) = records.next() else { break };
             let record = record.map_err(|e| self.whole(e.to_string()))?;
-            let line = record.position().map_or(0, |at| self.line(at));
             if record.iter().any(|cell| !cell.is_empty()) {
+                // Not for blank rows: each would scan all blank rows after it.
+                let line = record.position().map_or(0, |at| self.line(at));
                 all.push((line, record));
             }
         }
