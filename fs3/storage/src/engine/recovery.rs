@@ -219,7 +219,7 @@ impl<'a, D: Disk + ?Sized> Replay<'a, D> {
         let mut reader = Reader(&root);
         let (index, bitmap) = (reader.u32()?, reader.u32()?);
         let records = reader.u64()?;
-        let expected = 16 + 8 * (u64::from(index) + u64::from(bitmap)) + records;
+        let expected = records.saturating_add(16 + 8 * (u64::from(index) + u64::from(bitmap)));
         if expected != root.len() as u64 || bitmap > replay.state.alloc.pages() {
             return Err(damaged("the checkpoint root is inconsistent, or the volume was truncated").into());
         }
@@ -272,7 +272,7 @@ impl<'a, D: Disk + ?Sized> Replay<'a, D> {
         let mut number = 0;
         while number < places.len() {
             let rest = &places[number..];
-            let run = rest.iter().zip(rest[0].block..).take(STEP / BLOCK_BYTES);
+            let run = rest.iter().zip(rest[0].block..=u32::MAX).take(STEP / BLOCK_BYTES);
             let run = run.take_while(|(at, block)| at.block == *block).count();
             let bytes = &mut buf[..run * BLOCK_BYTES];
             self.disk.read(u64::from(rest[0].block) * BLOCK, bytes)?;
@@ -309,6 +309,9 @@ impl<'a, D: Disk + ?Sized> Replay<'a, D> {
     /// Replays the log and moves its tail to where it goes on. True if its last frame closes it: then
     /// openings that are cut short one after the other do not fill it up.
     fn log(&mut self, log: &mut Log, seed: u32) -> Result<bool, EngineError> {
+        if log.offset(log.bytes) > self.disk.size()? {
+            return Err(damaged("the log extends beyond the volume, which may have been truncated").into());
+        }
         let mut ring = AlignedBuf::zeroed(log.bytes as usize);
         for (i, part) in ring.chunks_mut(STEP).enumerate() {
             self.disk.read(log.offset((i * STEP) as u64), part)?;
