@@ -21,6 +21,9 @@ SECONDS ?= 600
 SEED ?= 1
 # Losses of each leader: killed, cut off and stopped so many times each.
 ROUNDS ?= 12
+# For fuzz: the total time, and the targets that share it (default: all).
+FUZZ_SECONDS ?= 3600
+FUZZ_TARGETS ?=
 
 .PHONY: help
 help: ## List the targets
@@ -127,6 +130,11 @@ faults: setup-build ## Real processes under faults, with a history checker: make
 	FIREFLY_FAULTS_SECONDS=$(SECONDS) FIREFLY_FAULTS_SEED=$(SEED) FIREFLY_FAULTS_ROUNDS=$(ROUNDS) \
 		cargo test -p firefly-tests --test all -- --include-ignored --nocapture nemesis:: mounts:: durability:: outages:: \
 		--test-threads=1
+
+.PHONY: fuzz
+fuzz: setup-build ## Fuzz the decoders and parsers: make fuzz FUZZ_SECONDS=600 FUZZ_TARGETS=scripts
+	@deploy/setup.sh fuzz
+	tests/fuzz/run.sh $(FUZZ_SECONDS) $(FUZZ_TARGETS)
 
 .PHONY: upgrade
 upgrade: setup-build ## Rolling upgrade and rollback under load: make upgrade RELEASE=0.1.0

@@ -6,6 +6,7 @@
 #   deploy/setup.sh torch    .venv with the current torch        (3 GB to fetch, 2-5 minutes, once)
 #   deploy/setup.sh test     tools that tests use (cargo-nextest, git, ...)    (seconds)
 #   deploy/setup.sh checks   what lints and tests the Python package, in .venv, and promtool (seconds)
+#   deploy/setup.sh fuzz     cargo-fuzz, and a C++ compiler for libFuzzer      (a minute)
 #   deploy/setup.sh deb      what makes a Debian package                       (seconds)
 #   deploy/setup.sh digits   pip, which fetches the digits                     (seconds)
 #   deploy/setup.sh bench    fio, iperf3, tc, Open MPI                         (a minute)
@@ -73,6 +74,11 @@ for part in "$@"; do
             need mkfs.xfs xfsprogs
             install_missing
             cargo nextest --version >/dev/null 2>&1 || { say "building cargo-nextest"; cargo install --quiet --locked cargo-nextest; }
+            ;;
+        fuzz)
+            need g++ g++
+            install_missing
+            cargo fuzz --version >/dev/null 2>&1 || { say "building cargo-fuzz"; cargo install --quiet --debug --locked cargo-fuzz; }
             ;;
         deb)
             need dh debhelper

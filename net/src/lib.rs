@@ -46,6 +46,8 @@ pub mod channel;
 pub mod descriptors;
 pub mod error;
 pub mod fabric;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 mod handshake;
 mod landing;
 mod link;

@@ -33,6 +33,8 @@ mod data;
 mod disk_work;
 mod driver;
 mod error;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 mod group;
 #[cfg(test)]
 mod group_sim;

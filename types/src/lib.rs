@@ -15,6 +15,7 @@ pub mod backoff;
 pub mod clock;
 pub mod config;
 pub mod error;
+pub mod fuzzing;
 pub mod ids;
 pub mod left;
 pub mod listen;

@@ -39,4 +39,6 @@ pub mod testing;
 
 pub use handover::{TakeOverError, take_over};
 pub use kernel::SimulatedKernel;
+#[cfg(any(test, fuzzing))]
+pub use kernel::fuzzing;
 pub use mount::{MountError, MountOptions, Mounted, SimulatedMount, mount};

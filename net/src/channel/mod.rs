@@ -17,6 +17,8 @@
 
 mod accept;
 mod connect;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzzing;
 mod negotiate;
 mod rdma;
 mod region;

@@ -18,6 +18,8 @@ mod books;
 mod cluster;
 mod faults;
 mod figure;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 mod generate;
 mod habit;
 mod html;

@@ -20,6 +20,8 @@ mod credentials;
 mod directory;
 mod file;
 mod files;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzzing;
 mod keeper;
 mod location;
 mod mounts;

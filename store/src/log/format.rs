@@ -125,7 +125,7 @@ impl FrameBuilder {
 
 /// Covers which store and segment the frame belongs to, so that a block that a file system hands
 /// out again, still holding an old frame, does not pass.
-fn frame_crc(store_id: u64, segment: u64, head: &[u8], payload: &[u8]) -> u32 {
+pub(crate) fn frame_crc(store_id: u64, segment: u64, head: &[u8], payload: &[u8]) -> u32 {
     let mut seed = [0; 16];
     seed[..8].copy_from_slice(&store_id.to_le_bytes());
     seed[8..].copy_from_slice(&segment.to_le_bytes());

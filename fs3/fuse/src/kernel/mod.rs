@@ -13,6 +13,8 @@ mod dispatch;
 mod encode;
 mod filesystem;
 mod flags;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 mod init;
 mod mounting;
 mod notify;

@@ -3,6 +3,8 @@
 //! here pin it byte by byte.
 
 pub mod codec;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 pub mod keys;
 pub mod quota;
 pub mod records;

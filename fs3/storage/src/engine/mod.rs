@@ -48,6 +48,8 @@ mod disk;
 mod driver;
 mod file_disk;
 mod format;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 mod index;
 mod leaf;
 mod log;

@@ -21,6 +21,8 @@
 mod common;
 mod core;
 mod credit;
+#[cfg(any(test, fuzzing))]
+pub(super) mod fuzzing;
 mod note;
 #[cfg(test)]
 mod sim;

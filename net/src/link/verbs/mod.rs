@@ -41,6 +41,8 @@
 
 mod connect;
 mod credits;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzzing;
 mod rx;
 mod tx;
 mod wire;

@@ -1,6 +1,8 @@
 //! Job files of HAI, High-Flyer's platform: `ff run job.yml`, optionally followed by options as for `hai-cli run`.
 
 mod file;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 
 use anyhow::{Context as _, Result};
 use clap::Parser;

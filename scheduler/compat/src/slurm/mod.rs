@@ -2,6 +2,8 @@
 //! `ff` runs them when it is invoked under these names, or as `ff sbatch …`.
 
 mod columns;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 mod gpus;
 mod hosts;
 mod ignored;

@@ -27,7 +27,7 @@ use std::process::ExitCode;
 #[command(name = "sbatch")]
 pub(super) struct Sbatch {
     #[command(flatten)]
-    options: JobOptions,
+    pub(super) options: JobOptions,
     /// Submit a job array with these indices: 0-99, 0-99:4, 1,3,7; with %M, at most M run at a time
     #[arg(short = 'a', long)]
     array: Option<String>,
@@ -176,7 +176,7 @@ impl BatchScript {
 }
 
 /// In Slurm, a bare number is one index, not a count.
-fn array(text: &str) -> Result<Array, String> {
+pub(super) fn array(text: &str) -> Result<Array, String> {
     let (numbers, limit) =
         text.split_once('%').map_or((text, String::new()), |(n, limit)| (n, format!("%{limit}")));
     let last = if numbers.parse::<u32>().is_ok() { format!("-{numbers}") } else { String::new() };

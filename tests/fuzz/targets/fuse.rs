@@ -1,0 +1,5 @@
+//! FUSE requests.
+
+#![no_main]
+
+firefly_fuzz::target!(fs3_fuse::fuzzing::DECODERS);
