@@ -181,7 +181,7 @@ async fn a_wrong_password_is_reported_and_a_corrected_one_is_picked_up() {
     etcd.ctl(&["user", "grant-role", "root", "root"]);
     etcd.ctl(&["auth", "enable"]);
     let anonymous = Site::new(settings(&etcd), ClusterId(7)).unwrap();
-    await_lookup(&anonymous, "etcd refuses: user name is empty").await;
+    await_lookup(&anonymous, "etcd denied access: user name is empty").await;
 
     let password = dir.path().join("password");
     std::fs::write(&password, "wrong").unwrap();
@@ -192,9 +192,9 @@ async fn a_wrong_password_is_reported_and_a_corrected_one_is_picked_up() {
     };
     let site = Site::new(with_password.clone(), ClusterId(7)).unwrap();
     let _registration = register(&site, 1);
-    await_lookup(&site, "etcd refuses: authentication failed").await;
+    await_lookup(&site, "etcd denied access: authentication failed").await;
     std::fs::write(&password, "correct-horse\n").unwrap();
     await_lookup(&site, "host-1:7400").await;
     let elsewhere = EtcdSettings { prefix: "/others".into(), ..with_password };
-    await_lookup(&Site::new(elsewhere, ClusterId(7)).unwrap(), "etcd refuses: permission denied").await;
+    await_lookup(&Site::new(elsewhere, ClusterId(7)).unwrap(), "etcd denied access: permission denied").await;
 }
