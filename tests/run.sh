@@ -39,7 +39,7 @@ build_end_to_end() {
     local tests=(--package={firefly-tests,firefly-cli,firefly-reduce-ffi,firefly-checkpoint,fs3-ring} --test={all,coherence})
     cargo build "${tests[@]}" --lib --bins
     list_tests end-to-end "${tests[@]}"
-    cargo metadata --format-version 1 >"$kept/metadata.json"
+    cargo metadata --no-deps --format-version 1 >"$kept/metadata.json"
 }
 
 build_rest() {
