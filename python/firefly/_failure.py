@@ -10,8 +10,7 @@ __all__ = ["clear_failure", "failure"]
 
 def _native() -> ModuleType | None:
     # It is loaded with the first group. Before that, no collective can have failed.
-    native = sys.modules.get(f"{__package__}._C")
-    return native if hasattr(native, "failure") else None
+    return sys.modules.get(f"{__package__}._C")
 
 
 def failure() -> str | None:

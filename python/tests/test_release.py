@@ -3,9 +3,8 @@
 import re
 from pathlib import Path
 
-import pytest
-
 import firefly
+import pytest
 
 tomllib = pytest.importorskip("tomllib")
 

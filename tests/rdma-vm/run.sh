@@ -3,7 +3,7 @@
 # (rdma_rxe) and run test binaries, which they see through a shared folder.
 #
 #   tests/rdma-vm/run.sh                  all scenarios
-#   tests/rdma-vm/run.sh --fast           those of `make test`
+#   tests/rdma-vm/run.sh --fast           the quick scenarios
 #   tests/rdma-vm/run.sh NAME...          scenarios whose name contains a NAME
 #   tests/rdma-vm/run.sh NAME/TEST        only tests whose name contains TEST, in those scenarios
 #   tests/rdma-vm/run.sh --prepare        packages and kernel, nothing run
