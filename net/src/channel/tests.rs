@@ -249,8 +249,13 @@ fn a_member_that_sends_garbage_gets_a_precise_error() {
         wire[..4].copy_from_slice(b"FFCH");
         wire
     };
-    let spoilt =
-        [("magic", 0, b'X'), ("place 1", 4, 1), ("place 3", 4, 3), ("reserved", 5, 1), ("limit", 15, 0xFF)];
+    let spoilt = [
+        ("magic", 0, b'X'),
+        ("placement 1", 4, 1),
+        ("placement 3", 4, 3),
+        ("reserved", 5, 1),
+        ("limit", 15, 0xFF),
+    ];
     for (what, at, byte) in spoilt {
         let listener = listener();
         let addr = listener.local_addr();
