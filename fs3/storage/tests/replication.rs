@@ -379,7 +379,7 @@ async fn a_folder_is_kept_emptied_or_left_alone_as_its_content_deserves() {
     // Another target's, and a later release's: somebody may need them.
     cluster.stop_node(2).await;
     let aside = mine.with_extension("aside");
-    for (is_foreign, reason) in [(true, "is that of target"), (false, "format version 9 is newer")] {
+    for (is_foreign, reason) in [(true, "belongs to target"), (false, "format version 9 is newer")] {
         if is_foreign {
             std::fs::rename(&mine, &aside).unwrap();
             std::fs::copy(&other, &mine).unwrap();
