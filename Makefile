@@ -160,10 +160,10 @@ kill-matrix: setup-build ## Deaths and stops of ranks before, in and after every
 	FIREFLY_KILL_MATRIX=all cargo test --release -p firefly-reduce --test all kill_matrix -- --nocapture
 
 .PHONY: test-slow
-test-slow: test ## make test, then the slow end-to-end and Python tests, packaging among them
+test-slow: test ## make test, then the slow Rust and Python tests, packaging among them
 	@deploy/setup.sh deb
 	cargo build -p firefly-cli
-	cargo nextest run --profile slow --run-ignored only -p firefly-tests
+	cargo nextest run --profile slow --run-ignored only --workspace
 	$(PYTHON) -m pytest -q -m slow python/tests
 
 .PHONY: test-all

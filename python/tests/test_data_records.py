@@ -108,9 +108,9 @@ def test_damage_is_named_by_file_and_sample(tmp_path):
     with pytest.raises(ValueError, match=r"1-of-2\.records: is damaged: its index is invalid for samples 1110 to 1199"):
         records[1150]
     os.truncate(path, 5000)
-    with pytest.raises(ValueError, match=r"1-of-2\.records: was cut while it was open"):
+    with pytest.raises(ValueError, match=r"1-of-2\.records: was truncated while it was open"):
         records[1150]
-    with pytest.raises(ValueError, match=r"1-of-2\.records: was cut or changed: it has 5000 bytes"):
+    with pytest.raises(ValueError, match=r"1-of-2\.records: is truncated or modified: it has 5000 bytes"):
         Records(tmp_path / "set")
 
 

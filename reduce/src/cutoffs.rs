@@ -337,7 +337,7 @@ mod tests {
             ("all_reduce direct max 16", "last row"),
             ("all_reduce direct max few", "not a number"),
             ("all_reduce ring max", "last row"),
-            ("all_reduce gather 10\nall_reduce halving 10\nall_reduce direct max", "grow"),
+            ("all_reduce gather 10\nall_reduce halving 10\nall_reduce direct max", "must increase"),
             ("all_reduce swing max", "no algorithm"),
             ("broadcast ring max", "no algorithm"),
             ("all_gather direct max", "no algorithm"),

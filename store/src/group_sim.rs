@@ -597,7 +597,8 @@ fn check_scenario(
 }
 
 #[test]
-fn a_lagging_member_catches_up_under_steady_writes() {
+#[ignore = "slow: make test-all"]
+fn slow_a_lagging_member_catches_up_under_steady_writes() {
     let snapshots = check_scenario(
         Scenario::SlowSnapshots,
         InjectedBug::EarlyCompaction,

@@ -212,8 +212,9 @@ fn a_device_that_hangs_and_a_rank_that_dies_are_errors_in_time() {
             |rank| {
                 let mut config = rank.config("g");
                 config.timeout = Duration::from_secs(if dies { 60 } else { 1 });
-                let group = rank.create(&config).unwrap();
+                // Before the ranks meet, so that none falls behind by the time that this takes.
                 let mut data = values(rank.rank, DType::F32, 5_000_000);
+                let group = rank.create(&config).unwrap();
                 let (sum, buffer) = (Operation::AllReduce(ReduceOp::Sum), [data.buf(DType::F32)]);
                 let device: Arc<dyn Device> = match rank.rank {
                     1 => Arc::new(HungDevice(Mutex::default())),
@@ -228,7 +229,8 @@ fn a_device_that_hangs_and_a_rank_that_dies_are_errors_in_time() {
                     std::process::abort();
                 }
                 let began = Instant::now();
-                let error = pending.unwrap().wait().unwrap_err();
+                // A slow rank learns of the death when it submits.
+                let error = pending.and_then(|pending| pending.wait()).unwrap_err();
                 println!("{error}");
                 assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
                 match dies {

@@ -47,7 +47,7 @@ fn tuning_makes_one_table_for_all_ranks() {
     });
     world("tuning_makes_one_table_for_all_ranks", "aa", |rank| {
         let group = rank.group("h");
-        assert!(tune(&group, &[256], 1).unwrap_err().to_string().contains("one node"));
+        assert!(tune(&group, &[256], 1).unwrap_err().to_string().contains("single node"));
         group.barrier().unwrap();
     });
 }
