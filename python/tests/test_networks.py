@@ -108,4 +108,4 @@ def test_the_family_of_addresses_can_be_chosen_and_tcp_beside_adapters_is_told(s
 
     for by_ipv6, log in run(2, body, init=False):
         assert by_ipv6
-        assert log.count("ffreduce: other nodes are reached by TCP, though this machine has RDMA adapters: ") == 1, log
+        assert log.count("ffreduce: using TCP between nodes although this machine has RDMA adapters: ") == 1, log
