@@ -181,7 +181,7 @@ async fn many_servers_and_a_small_budget() {
     until("all memory comes back", || client.pool().in_use() == 0).await;
 }
 
-/// A server of the release before has no grants and is not asked to ask.
+/// A server of the release before knows no grants and is not asked to ask.
 #[tokio::test]
 async fn an_older_server_is_spoken_to_as_before() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
