@@ -14,6 +14,8 @@ from torch import nn
 from torch._subclasses.fake_tensor import is_fake
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from .paths import join_path
+
 __all__ = ["Initialiser", "broadcast_weights"]
 
 
@@ -55,7 +57,7 @@ class Initialiser:
         """Moves `part`, which is called `prefix` in the model, to the device, and initialises its meta tensors."""
         missing = {name: tensor for name, tensor in _named_tensors(part) if tensor.is_meta}
         if missing:
-            sources = {name: self._source[_join(prefix, name)] for name in missing}
+            sources = {name: self._source[join_path(prefix, name)] for name in missing}
             skipped = {source: missing[name] for name, source in sources.items() if source in self._skipped}
             needed = set(sources.values()) - skipped.keys()
             created = self._create(needed) if needed else {}
@@ -115,8 +117,8 @@ def _initialise(
     elif own:
         finish = own
     for key, child in module.named_children():
-        if _join(path, key) in paths:
-            _initialise(child, _join(path, key), paths, finish, seeds)
+        if join_path(path, key) in paths:
+            _initialise(child, join_path(path, key), paths, finish, seeds)
     seeds.scope = path
     if reset := _method(module, "reset_parameters", arguments=0) or _method(module, "_reset_parameters", arguments=0):
         reset()
@@ -189,7 +191,3 @@ def _empty_like(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
 def _assign(module: nn.Module, name: str, tensor: torch.Tensor) -> None:
     owner, _, key = name.rpartition(".")
     setattr(module.get_submodule(owner), key, tensor)
-
-
-def _join(prefix: str, name: str) -> str:
-    return f"{prefix}.{name}" if prefix else name

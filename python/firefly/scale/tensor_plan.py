@@ -7,6 +7,7 @@ from typing import Any
 from torch import nn
 
 from .experts import MixtureOfExperts
+from .paths import join_path
 from .plan import PlanError
 
 __all__ = ["is_transposed_linear", "parameter_dims", "shard_dims"]
@@ -43,7 +44,7 @@ def shard_dims(model: nn.Module, ranks: int) -> dict[str, int]:
     lengths = {name: _shape(model.get_submodule(name))[dim] for name, dim in dims.items()}
     small = [name for name, length in lengths.items() if length < ranks]
     if refused := small if len(small) == len(dims) else [name for name in small if name in declared]:
-        path = _join(refused[0], "weight")
+        path = join_path(refused[0], "weight")
         raise PlanError(f"tp={ranks} does not fit {path}: the dimension to shard has size {lengths[refused[0]]}")
     # A small matrix, such as a head with one output, stays replicated.
     return {name: dim for name, dim in dims.items() if name not in small}
@@ -79,7 +80,7 @@ def _search(module: nn.Module, path: str, declared: set[str], width: int = 0) ->
             dims = {name: OUTPUTS for name, each in _matrices(module, path) if _is_wide_embedding(each, width)} | dims
         yield from dims.items()
         return
-    children = {key: _base(child, _join(path, key)) for key, child in module.named_children()}
+    children = {key: _base(child, join_path(path, key)) for key, child in module.named_children()}
     linears = [key for key, (_, child) in children.items() if _is_linear(child)]
     for index, key in enumerate(linears):
         name, child = children[key]
@@ -92,7 +93,7 @@ def _search(module: nn.Module, path: str, declared: set[str], width: int = 0) ->
             yield name, INPUTS if path.rpartition(".")[2] == "output" else OUTPUTS
     yield from ((name, OUTPUTS) for name, child in children.values() if _is_wide_embedding(child, width))
     for key, child in module.named_children():
-        yield from _search(child, _join(path, key), declared, width)
+        yield from _search(child, join_path(path, key), declared, width)
 
 
 def _from_plan(model: nn.Module, path: str, plan: Mapping[str, Any], strict: bool) -> Iterator[tuple[str, int]]:
@@ -104,7 +105,7 @@ def _from_plan(model: nn.Module, path: str, plan: Mapping[str, Any], strict: boo
                 raise PlanError(
                     f"tp: the model's tp_plan names {pattern!r}, but no linear layer or embedding has this name"
                 )
-            yield from ((_join(path, name), _STYLES[style]) for name in matching)
+            yield from ((join_path(path, name), _STYLES[style]) for name in matching)
 
 
 def _matrices(model: nn.Module, path: str) -> Iterator[tuple[str, nn.Module]]:
@@ -113,7 +114,7 @@ def _matrices(model: nn.Module, path: str) -> Iterator[tuple[str, nn.Module]]:
         yield path, model
     elif not isinstance(model, MixtureOfExperts):
         for key, child in model.named_children():
-            yield from _matrices(child, _join(path, key))
+            yield from _matrices(child, join_path(path, key))
 
 
 def _base(module: nn.Module, name: str) -> tuple[str, nn.Module]:
@@ -137,7 +138,3 @@ def _is_wide_embedding(module: Any, width: int) -> bool:
 def _shape(module: nn.Module) -> tuple[int, ...]:
     shape = tuple(module.get_parameter("weight").shape)
     return shape[::-1] if is_transposed_linear(module) else shape
-
-
-def _join(prefix: str, name: str) -> str:
-    return f"{prefix}.{name}" if prefix and name else prefix or name
