@@ -524,6 +524,20 @@ def test_an_exiting_program_completes_its_last_checkpoint(tmp_path):
     assert run(1, body, init=False) == [["run-2", "step-2.2", "step-3.1"]]
 
 
+def test_the_last_checkpoint_is_completed_when_its_saver_goes_out_of_scope(tmp_path):
+    """Rank 0 commits, and drops its `Checkpoints` while rank 1 still writes a much larger part."""
+
+    def body(rank):
+        def state(value):
+            return {f"rank{rank}": torch.full((1 << 25 if rank else 1,), value)}
+
+        Checkpoints(tmp_path).save(7, state(1.0))
+        dist.barrier()
+        return sorted(os.listdir(tmp_path))
+
+    assert run(2, body)[0] == ["run-1", "step-7.1"]
+
+
 # ---- for other programs ----
 
 

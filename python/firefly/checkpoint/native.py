@@ -162,6 +162,19 @@ class _Work:
         """Abandons the commit if a rank's part is still missing after `seconds`."""
         _library.ffc_give_up(self._handle, int(seconds * 1000))
 
+    def complete(self) -> None:
+        """Waits for the commit on behalf of a caller that never will, and logs any error."""
+        if self._handle is None or self._process != os.getpid():
+            return
+        try:
+            self.wait(committed=False)
+            self.give_up(_EXIT_TIMEOUT)
+            self.wait(committed=True)
+        except (CheckpointError, OSError) as error:
+            # An in-memory checkpoint is expected to fail when its receiver exits.
+            if isinstance(self, Save):
+                get_logger("firefly").error("the last checkpoint was not saved: %s", error)
+
     def close(self) -> None:
         """Waits until its threads have finished."""
         handle, self._handle = self._handle, None
@@ -199,6 +212,12 @@ class Save(_Work):
         )  # fmt: skip
         super().__init__(_library.ffc_save, request, owner)
 
+    def __del__(self) -> None:
+        # A program's `Checkpoints` usually goes out of scope before the exit handler runs.
+        if hasattr(self, "_handle"):
+            self.complete()
+            self.close()
+
 
 class MemoryCopy(_Work):
     """A rank's part that is being copied to shared memory."""
@@ -232,15 +251,5 @@ _in_flight: weakref.WeakSet[_Work] = weakref.WeakSet()
 @atexit.register
 def _finish() -> None:
     """Completes the last checkpoint before the process exits."""
-    for save in list(_in_flight):
-        if save._handle is None or save._process != os.getpid():
-            continue
-        try:
-            save.wait(committed=False)
-            save.give_up(_EXIT_TIMEOUT)
-            save.wait(committed=True)
-        except (CheckpointError, OSError) as error:
-            # An in-memory checkpoint is expected to fail when its receiver exits.
-            if isinstance(save, Save):
-                get_logger("firefly").error("the last checkpoint was not saved: %s", error)
-        save.close()
+    for work in list(_in_flight):
+        work.complete()
