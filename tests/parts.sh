@@ -52,7 +52,7 @@ await() { # NAME
 
 part() {
     title "$1"
-    "${@:2}" </dev/null &
+    (set -o pipefail && "${@:2}" </dev/null 2>&1 | tee "$(log_of "$1")") &
     register "$1" "$!"
     await "$1"
 }
@@ -68,12 +68,14 @@ join() {
     cat "$(log_of "$1")"
 }
 
-# Names every part that has failed so far, and exits if there is one.
+# Names every part that has failed so far, and exits if there is one. It repeats the end of each one's output, which
+# has the cause, because the reader of a long log may only get its end.
 exit_on_failure() {
     local name failed=
     for name in "${order[@]}"; do
         [ "${exit_code[$name]:-0}" != 0 ] || continue
         printf '==== %s FAILED (exit code %s)\n' "$name" "${exit_code[$name]}" >&2
+        tail -n 40 "$(log_of "$name")" | cut -c 1-400 >&2
         failed=yes
     done
     [ -z "$failed" ] || exit 1

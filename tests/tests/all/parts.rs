@@ -24,12 +24,12 @@ fn other_parts_may_end_while_one_is_joined() {
 #[test]
 fn every_failed_or_killed_part_is_named_and_the_others_still_run() {
     let run = run("beside killed sh -c 'echo its output; kill -KILL $$'
-        part failing sh -c 'exit 3'
+        part failing sh -c 'echo the cause >&2; exit 3'
         part later echo the run continued
         join killed; finish");
     assert_eq!(run.code, 1, "{}", run.err);
     assert!(run.err.contains("killed FAILED (exit code 137)"), "{}", run.err);
-    assert!(run.err.contains("failing FAILED (exit code 3)"), "{}", run.err);
+    assert!(run.err.contains("failing FAILED (exit code 3)\nthe cause"), "{}", run.err);
     assert!(run.out.contains("its output") && run.out.contains("the run continued"), "{}", run.out);
     assert!(!run.out.contains("all parts passed"), "{}", run.out);
 }
