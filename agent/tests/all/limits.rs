@@ -80,9 +80,32 @@ async fn a_detached_daemon_ends_with_its_job_even_if_the_shim_was_killed() {
     until("the daemon is gone", async || (!alive(daemon)).then_some(())).await;
 }
 
+/// A file system of its own. The agent reserves a tenth of its disk, which the machine's disk may not have free.
+struct ScratchDisk(tempfile::TempDir);
+
+impl ScratchDisk {
+    fn mount(options: &str) -> Option<Self> {
+        let dir = tempfile::tempdir_in("/var/tmp").unwrap();
+        let options = std::ffi::CString::new(options).unwrap();
+        let flags = rustix::mount::MountFlags::empty();
+        rustix::mount::mount("scratch", dir.path(), "tmpfs", flags, Some(options.as_c_str())).ok()?;
+        Some(Self(dir))
+    }
+}
+
+impl Drop for ScratchDisk {
+    fn drop(&mut self) {
+        let _ = rustix::mount::unmount(self.0.path(), rustix::mount::UnmountFlags::DETACH);
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_requested_tmp_is_private_limited_and_removed() {
-    let cluster = Cluster::with_settings(4, |_| r#"{"limits": {"tmp_capacity": "100MiB"}}"#.into()).await;
+    let Some(disk) = ScratchDisk::mount("size=160m") else {
+        return firefly_types::testing::skip("needs root to mount");
+    };
+    let settings = format!(r#"{{"limits": {{"tmp_capacity": "100MiB", "tmp_dir": {:?}}}}}"#, disk.0.path());
+    let cluster = Cluster::with_settings(4, |_| settings).await;
     if cluster.node().await.unwrap().tmp_bytes == 0 {
         return firefly_types::testing::skip("needs root, loop devices and mkfs.ext4");
     }
@@ -96,7 +119,8 @@ async fn a_requested_tmp_is_private_limited_and_removed() {
         ))
         .await;
     assert_eq!(cluster.lines(greedy).await, ["0: 1777", "0: enough", "0: full", "0: others go on"]);
-    let [mounts, files] = ["tmp", "tmp-files"].map(|name| cluster.agent_dir(1).join(name));
+    let mounts = cluster.agent_dir(1).join("tmp");
+    let files = std::fs::read_dir(disk.0.path()).unwrap().next().unwrap().unwrap().path();
     let is_empty = |dir: &PathBuf| std::fs::read_dir(dir).is_ok_and(|mut files| files.next().is_none());
     until("it is gone", async || (is_empty(&mounts) && is_empty(&files)).then_some(())).await;
     // A job waits while other jobs hold the space.
