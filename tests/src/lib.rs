@@ -15,7 +15,7 @@ pub mod servers;
 pub mod space;
 mod wait;
 
-pub use wait::{WAIT_TIMEOUT, eventually, eventually_within, observe};
+pub use wait::{WAIT_TIMEOUT, advances, eventually, eventually_within, observe};
 
 use firefly_context::{ClusterDescription, routing};
 use firefly_control::ChainHealth;

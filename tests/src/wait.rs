@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::fmt::Debug;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// The time limit of [`eventually`]. It detects hangs, and is no measure of speed.
@@ -37,6 +38,18 @@ pub fn eventually_within(timeout: Duration, what: &str, mut condition: impl FnMu
             panic!("timed out after {} s waiting for: {what}{}", timeout.as_secs(), last.unwrap_or_default());
         }
         std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Waits until `counter` has grown by `amount`. The time limit applies to each step, so a slow machine passes and a
+/// stall fails.
+#[track_caller]
+pub fn advances(what: &str, counter: &AtomicU64, amount: u64) {
+    let mut seen = counter.load(Ordering::Relaxed);
+    let goal = seen + amount;
+    while seen < goal {
+        eventually(what, || observe(counter.load(Ordering::Relaxed)) > seen);
+        seen = counter.load(Ordering::Relaxed);
     }
 }
 

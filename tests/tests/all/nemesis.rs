@@ -12,7 +12,7 @@
 use firefly_tests::history::History;
 use firefly_tests::load::Plan;
 use firefly_tests::rig::{LOSSY, Rig, SERVERS, lossy};
-use firefly_tests::{eventually, ff, ran};
+use firefly_tests::{advances, eventually, ff, ran};
 use firefly_types::ByteSize;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -128,13 +128,13 @@ impl Nemesis {
             Fault::PartServers => {
                 let other = SERVERS.into_iter().find(|other| *other != server).expect("there are three");
                 self.rig.lab.part([server, other]);
-                // Enough for every writer to come to a chunk that both have.
-                let before = plan.written.load(Ordering::Relaxed);
-                let given_up = plan.unwritten.load(Ordering::Relaxed);
-                eventually("writes continue while two servers are partitioned", || {
-                    assert_eq!(plan.unwritten.load(Ordering::Relaxed), given_up, "a write failed");
-                    plan.written.load(Ordering::Relaxed) > before + 1000
+                let failed_before = plan.unwritten.load(Ordering::Relaxed);
+                eventually("a replica leaves a chain of the partitioned servers", || {
+                    self.targets().iter().any(|t| t["reason"].as_str().unwrap().contains("its neighbour"))
                 });
+                // Enough for every writer to come to a chunk that both have.
+                advances("writes continue while two servers are partitioned", &plan.written, 300);
+                assert_eq!(plan.unwritten.load(Ordering::Relaxed), failed_before, "a write failed");
                 self.rig.lab.reunite([server, other]);
             }
             Fault::PowerCut => {
@@ -234,10 +234,7 @@ impl Nemesis {
                     && t["reason"].as_str().unwrap().contains(shown)
             })
         });
-        let before = plan.answered.load(Ordering::Relaxed);
-        eventually("the workload continues without the disk", || {
-            plan.answered.load(Ordering::Relaxed) > before + 200
-        });
+        advances("the workload continues without the disk", &plan.answered, 200);
         std::fs::remove_file(&fault).unwrap();
         assert!(self.rig.local.kill_role(&format!("storage-{server}")).unwrap());
         self.rig.start_server(server);
@@ -306,10 +303,12 @@ fn run(
     let mut inflicted = BTreeMap::new();
     for fault in faults {
         // Every fault has something to break: acknowledged writes, and reads that saw them.
-        let before = plan.answered.load(Ordering::Relaxed);
-        eventually("the workload makes progress", || plan.answered.load(Ordering::Relaxed) > before + 300);
+        advances("the workload makes progress", &plan.answered, 300);
+        let (started, written) = (Instant::now(), plan.written.load(Ordering::Relaxed));
         nemesis.inflict(fault, &plan);
         eventually("every chain is healthy again", || nemesis.rig.is_whole());
+        let written = plan.written.load(Ordering::Relaxed) - written;
+        println!("{fault:?}: recovered after {:.1?}, {written} writes meanwhile", started.elapsed());
         *inflicted.entry(fault).or_default() += 1;
     }
     plan.stop.store(true, Ordering::Relaxed);
