@@ -11,7 +11,7 @@
 
 use crate::content::{CHUNKS, chunk};
 use crate::world::{Happens, World};
-use firefly_types::{ChainId, Nanos, TargetId};
+use firefly_types::{ChainId, Incarnation, Nanos, TargetId};
 use fs3_core::chain::{Chain, Member, PublicState};
 use fs3_mgmtd::{DiskReport, Event, Order};
 use fs3_storage::engine::MemDisk;
@@ -59,8 +59,9 @@ pub(crate) struct DiskLife {
     current: BTreeSet<TargetId>,
     /// Targets that have lost contents and have not been resynced since.
     pub(crate) destroyed: BTreeSet<TargetId>,
-    /// Those among them whose loss the manager's stored progress does not show.
-    undetectable: BTreeSet<TargetId>,
+    /// Those among them whose loss the manager's stored progress does not show, each with its server's last start
+    /// before the loss.
+    undetectable: BTreeMap<TargetId, Incarnation>,
     changes: u32,
 }
 
@@ -262,7 +263,8 @@ impl World {
         let undetectable: Vec<TargetId> =
             self.own_targets(node).into_iter().filter(is_undetectable).collect();
         self.replace_disk(node, image);
-        self.disk_life.undetectable.extend(undetectable);
+        let start = Incarnation(self.nodes[node].incarnation);
+        self.disk_life.undetectable.extend(undetectable.into_iter().map(|target| (target, start)));
     }
 
     /// The server starts on the wrong directory. Either its disk returns, or the operator accepts this one.
@@ -324,15 +326,15 @@ impl World {
             (0..CHUNKS).for_each(|index| self.truth.waive_if_unacknowledged(chunk(new.id, index)));
         }
         let serving: Vec<TargetId> = new.in_state(PublicState::Serving).collect();
-        let restarts = serving.iter().any(|t| old.state_of(*t) == Some(PublicState::LastSrv));
-        if restarts {
-            let life = &self.disk_life;
-            if serving.iter().any(|t| life.undetectable.contains(t))
-                && !serving.iter().any(|t| life.is_intact(*t))
-            {
-                self.reach("recent rollbacks without a replica to compare with");
-                self.waive_chain(new.id);
-            }
+        let (life, tables) = (&self.disk_life, &self.manager.published);
+        // A lone replica can stop and restart its chain within one decision, so its old state does not show a restart.
+        let serves_after_rollback = |target: &TargetId| {
+            let known_start = tables.nodes[&tables.owners[target].0].incarnation;
+            life.undetectable.get(target).is_some_and(|start| known_start > *start)
+        };
+        if serving.iter().any(serves_after_rollback) && !serving.iter().any(|t| life.is_intact(*t)) {
+            self.reach("recent rollbacks without a replica to compare with");
+            self.waive_chain(new.id);
         }
         let is_writable = serving.len() >= self.manager.settings.effective_min_write_replicas() as usize;
         // A replica that lacked a pending update of its peers may lack an acknowledged one, as far as anybody can prove.

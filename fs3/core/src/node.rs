@@ -240,6 +240,9 @@ pub struct Node<B> {
     /// The table that is being applied, and whether its confirmation was requested.
     pending_table: Option<(RoutingVersion, bool)>,
     lease_until: Nanos,
+    /// The manager has granted a lease, so the node's table reflects this start. Until then, targets get no
+    /// chain: one on a rolled-back disk would resync its successor with outdated data.
+    is_registered: bool,
     ended: Arc<EndedSessions>,
     slots: BTreeMap<TargetId, Slot>,
     openings: u64,
@@ -255,6 +258,7 @@ impl<B> Node<B> {
             version: RoutingVersion::default(),
             pending_table: None,
             lease_until: Nanos::ZERO,
+            is_registered: false,
             ended: Arc::default(),
             slots: BTreeMap::new(),
             openings: 0,
@@ -282,6 +286,10 @@ impl<B> Node<B> {
                     let until = sent.after(lease).max(self.lease_until);
                     self.lease_until = until;
                     self.broadcast(|| target::Event::Lease(until));
+                    if !lease.is_zero() && !std::mem::replace(&mut self.is_registered, true) {
+                        let targets: Vec<TargetId> = self.slots.keys().copied().collect();
+                        targets.into_iter().for_each(|target| self.send_chain(target));
+                    }
                 }
             }
             Event::Opened(target, result) => self.on_opened(target, result),
@@ -411,7 +419,7 @@ impl<B> Node<B> {
 
     fn send_chain(&mut self, target: TargetId) {
         let Some(slot) = self.slots.get(&target) else { return };
-        if slot.tenure.follows(slot.chain.version) {
+        if self.is_registered && slot.tenure.follows(slot.chain.version) {
             let view = slot.chain.clone();
             self.send_event(target, target::Event::Chain(view));
         }

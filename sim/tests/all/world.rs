@@ -161,6 +161,15 @@ fn promises_hold_in_every_world() {
     }
 }
 
+/// In 1124, a target on a rolled-back disk once resynced its successor before the manager knew of its restart. In 1343, a
+/// lone replica restarts its chain after an undetectable rollback.
+#[test]
+fn promises_hold_for_regression_seeds() {
+    for seed in [1124, 1343] {
+        assert_eq!(run(Options::seed(seed)).violation, None, "seed {seed}");
+    }
+}
+
 #[test]
 fn a_seed_replays_its_world() {
     for seed in [0, 7] {

@@ -58,13 +58,25 @@ fn heartbeat_reply(published: u64) -> Event {
     Event::HeartbeatReply { sent: Nanos(5), lease, published, full: Vec::new(), isolated: vec![ONE] }
 }
 
+/// A node whose start the manager has acknowledged. Its lease has expired.
+fn registered() -> Node<()> {
+    let mut node = Node::new(PAUSE);
+    let (sent, lease, published) = (Nanos::ZERO, Duration::from_nanos(1), RoutingVersion(0));
+    drive(
+        &mut node,
+        Event::HeartbeatReply { sent, lease, published, full: Vec::new(), isolated: Vec::new() },
+        0,
+    );
+    node
+}
+
 fn failed(is_full: bool, is_unusable: bool) -> Result<(), OpenError> {
     Err(OpenError { reason: "no".into(), is_full, is_unusable })
 }
 
 #[test]
 fn a_target_is_opened_once_and_receives_every_table() {
-    let mut node = Node::new(PAUSE);
+    let mut node = registered();
     assert_eq!(
         drive(&mut node, Event::Table(table(3, Serving)), 1),
         "open sessions lease chain confirm report"
@@ -74,14 +86,24 @@ fn a_target_is_opened_once_and_receives_every_table() {
     assert_eq!(node.reports()[&ONE].local, LocalState::UpToDate);
     // No lease is accepted with an outdated table.
     assert_eq!(drive(&mut node, heartbeat_reply(5), 1), "event");
-    assert_eq!(node.lease_until(), Nanos::ZERO);
+    assert_eq!(node.lease_until(), Nanos(1));
     assert_eq!(drive(&mut node, heartbeat_reply(4), 1), "event lease");
     assert_eq!(node.lease_until(), Nanos(105));
 }
 
 #[test]
+fn targets_get_no_chain_before_the_manager_knows_of_the_start() {
+    let mut node = Node::new(PAUSE);
+    assert_eq!(drive(&mut node, Event::Table(table(3, Serving)), 1), "open sessions lease confirm report");
+    assert_eq!(drive(&mut node, heartbeat_reply(4), 1), "event");
+    assert_eq!(drive(&mut node, Event::Table(table(4, LastSrv)), 1), "confirm report");
+    assert_eq!(drive(&mut node, heartbeat_reply(4), 1), "event lease chain");
+    assert_eq!(drive(&mut node, heartbeat_reply(4), 1), "event lease");
+}
+
+#[test]
 fn an_opening_target_is_not_reported_and_blocks_new_tables() {
-    let mut node: Node<()> = Node::new(PAUSE);
+    let mut node: Node<()> = registered();
     let actions = node.step(Event::Table(table(3, Serving)), Nanos(1));
     assert!(matches!(actions[..], [Action::Open { .. }]));
     assert!(node.reports().is_empty() && node.version() == RoutingVersion(0));
@@ -100,7 +122,7 @@ fn unusable_data_are_wiped_only_if_the_chain_has_continued() {
     let lost = |_| Closed::DiskFailed("gone".into());
     let unusable = |emptied: bool| if emptied { Ok(()) } else { failed(false, true) };
     let begun = || {
-        let mut node = Node::new(PAUSE);
+        let mut node = registered();
         drive(&mut node, Event::Table(table(3, Serving)), 1);
         node
     };
@@ -112,12 +134,12 @@ fn unusable_data_are_wiped_only_if_the_chain_has_continued() {
     let again = "close open empty+open sessions lease confirm report";
     assert_eq!(drive_on(&mut begun(), out(), 1, |_| Closed::Intact, unusable), again);
     let first = Event::Table(table(3, LastSrv));
-    assert_eq!(drive_on(&mut Node::new(PAUSE), first, 1, lost, unusable), "open idle confirm report");
+    assert_eq!(drive_on(&mut registered(), first, 1, lost, unusable), "open idle confirm report");
 }
 
 #[test]
 fn a_full_target_is_reopened_with_exponential_backoff() {
-    let mut node = Node::new(PAUSE);
+    let mut node = registered();
     drive(&mut node, Event::Table(table(3, Serving)), 1);
     let second = |n: f64| (n * 1e9) as u64;
     let offline = |opening, is_temporary| {
@@ -145,7 +167,7 @@ fn a_full_target_is_reopened_with_exponential_backoff() {
 
 #[test]
 fn a_replaced_target_stops_and_can_be_reinstated() {
-    let mut node = Node::new(PAUSE);
+    let mut node = registered();
     drive(&mut node, Event::Table(table(3, Serving)), 1);
     let mut asked = table(4, Serving);
     asked.targets[0].retiring = true;
@@ -164,7 +186,7 @@ fn a_replaced_target_stops_and_can_be_reinstated() {
 
 #[test]
 fn a_stopped_node_opens_no_targets() {
-    let mut node = Node::new(PAUSE);
+    let mut node = registered();
     drive(&mut node, Event::Table(table(3, Serving)), 1);
     assert_eq!(drive(&mut node, Event::Stop, 1), "close");
     assert_eq!(drive(&mut node, Event::Table(table(4, Serving)), 1), "");
@@ -173,7 +195,7 @@ fn a_stopped_node_opens_no_targets() {
 
 #[test]
 fn an_empty_target_that_has_served_stays_closed_until_its_data_return() {
-    let mut node = Node::new(PAUSE);
+    let mut node = registered();
     let empty = |version| {
         let mut table = table(version, LastSrv);
         table.targets[0].is_empty = true;
