@@ -118,11 +118,15 @@ impl Meta {
     async fn encode(&self, job: &Job, chunks: &dyn ChunkRemover) -> Result<u64, MetaError> {
         let root = Cred::root();
         let (file, coded) = (&job.file, &job.coded);
-        if let Err(error) = chunks.encode(&file.shares, &file.holes, &file.layout, job.data, coded).await {
+        let switched = match chunks.encode(&file.shares, &file.holes, &file.layout, job.data, coded).await {
+            Ok(()) => self.internal_txn(&root, |op| finish(op, job)).await,
+            Err(error) => Err(MetaError::Unavailable(error)),
+        };
+        if switched.is_err() {
+            // The next attempt encodes under a new id. If the switch was committed after all, this does nothing.
             self.discard(job.data, coded).await?;
-            return Err(MetaError::Unavailable(error));
         }
-        let is_used = self.internal_txn(&root, |op| finish(op, job)).await?;
+        let is_used = switched?;
         let begin = u64::from(coded.first()) * u64::from(coded.chunk_bytes());
         Ok(if is_used { coded.length() - begin } else { 0 })
     }

@@ -68,6 +68,13 @@ fn durability_promises_hold_through_loss_and_restore() {
     }
 }
 
+/// In this run, switching a file to its encoded data fails repeatedly, which once leaked each attempt's chunks.
+#[test]
+fn failed_encodings_leave_no_chunks() {
+    let outcome = simulate(options(1182));
+    assert_eq!(outcome.violation, None);
+}
+
 #[test]
 fn a_seed_determines_its_run() {
     let first = simulate(options(3));
