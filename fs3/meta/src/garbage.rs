@@ -54,7 +54,7 @@ pub struct Garbage {
 
 /// What came of removing several.
 #[derive(Clone, Debug, Default)]
-pub struct TrashKey {
+pub struct Removed {
     /// Chunks that are gone.
     pub chunks: u64,
     /// Which ones still have chunks, by their places, and why. For people; one may stand here several times.
@@ -73,7 +73,7 @@ pub trait ChunkRemover: Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<u64, String>>;
 
     /// As [`ChunkRemover::remove`], of many files.
-    fn remove_all<'a>(&'a self, garbage: &'a [Garbage]) -> BoxFuture<'a, TrashKey> {
+    fn remove_all<'a>(&'a self, garbage: &'a [Garbage]) -> BoxFuture<'a, Removed> {
         Box::pin(async move {
             let mut removals: Vec<BoxFuture<'_, (usize, Result<u64, String>)>> = Vec::new();
             for (place, Garbage { data, generation, layout }) in garbage.iter().enumerate() {
@@ -81,7 +81,7 @@ pub trait ChunkRemover: Send + Sync + 'static {
                 removals.push(removal.map(move |removed| (place, removed)).boxed());
             }
             let mut running = futures::stream::iter(removals).buffer_unordered(CALLS_AT_ONCE);
-            let mut all = TrashKey::default();
+            let mut all = Removed::default();
             while let Some((place, removed)) = running.next().await {
                 match removed {
                     Ok(chunks) => all.chunks += chunks,
@@ -203,9 +203,9 @@ impl ChunkRemover for ClusterChunks {
         })
     }
 
-    fn remove_all<'a>(&'a self, garbage: &'a [Garbage]) -> BoxFuture<'a, TrashKey> {
+    fn remove_all<'a>(&'a self, garbage: &'a [Garbage]) -> BoxFuture<'a, Removed> {
         Box::pin(async move {
-            let (mut all, mut places, mut files) = (TrashKey::default(), Vec::new(), Vec::new());
+            let (mut all, mut places, mut files) = (Removed::default(), Vec::new(), Vec::new());
             for (place, one) in garbage.iter().enumerate() {
                 match chunk_layout(&one.layout) {
                     Ok(layout) => {
@@ -373,7 +373,7 @@ impl Meta {
         chunks: &dyn ChunkRemover,
         group: &[Garbage],
     ) -> Result<Pass, MetaError> {
-        let TrashKey { chunks, left } = chunks.remove_all(group).await;
+        let Removed { chunks, left } = chunks.remove_all(group).await;
         if let Some((_, error)) = left.first() {
             tracing::warn!(error, "cannot delete the chunks of deleted files; retrying later");
         }
