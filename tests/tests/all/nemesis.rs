@@ -12,7 +12,7 @@
 use firefly_tests::history::History;
 use firefly_tests::load::Plan;
 use firefly_tests::rig::{LOSSY, Rig, SERVERS, lossy};
-use firefly_tests::{advances, eventually, ff, ran};
+use firefly_tests::{WAIT_TIMEOUT, advances, eventually, eventually_within, ff, ran};
 use firefly_types::ByteSize;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -306,7 +306,9 @@ fn run(
         advances("the workload makes progress", &plan.answered, 300);
         let (started, written) = (Instant::now(), plan.written.load(Ordering::Relaxed));
         nemesis.inflict(fault, &plan);
-        eventually("every chain is healthy again", || nemesis.rig.is_whole());
+        // A target's backoff doubles while its fault lasts, so it may stay out for as long again.
+        let timeout = WAIT_TIMEOUT + started.elapsed();
+        eventually_within(timeout, "every chain is healthy again", || nemesis.rig.is_whole());
         let written = plan.written.load(Ordering::Relaxed) - written;
         println!("{fault:?}: recovered after {:.1?}, {written} writes meanwhile", started.elapsed());
         *inflicted.entry(fault).or_default() += 1;

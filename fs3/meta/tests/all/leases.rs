@@ -10,8 +10,9 @@ use fs3_meta::{Meta, MetaError};
 use prost::Message;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::task::AbortHandle;
+use tokio::time::Instant;
 
 /// A client that acknowledges and records its recalls.
 struct Client {
@@ -364,7 +365,7 @@ async fn an_unresponsive_writer_is_fenced_after_its_timeout() {
     assert_eq!((late.length, late.truncate_version), (length, opened.truncate_version));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_new_leader_waits_only_for_unreported_leases() {
     let kv = Arc::new(MemKv::new());
     for (name, reports) in [("told", true), ("untold", false)] {
@@ -400,7 +401,7 @@ async fn a_new_leader_waits_only_for_unreported_leases() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_new_leader_does_not_wait_for_clients_that_left() {
     let kv = Arc::new(MemKv::new());
     let before = server_on(kv.clone()).await;
