@@ -6,6 +6,10 @@ use crate::state::{ManagerState, Work};
 use firefly_types::{ChainId, TargetId};
 use fs3_core::chain::{Chain, PublicState, Report, next_chain, start_chain};
 
+/// A chain waits this many times longer for a replica whose server is opening its targets. Only that replica could show
+/// that the first one to return has lost recent writes.
+const OPENING_WAIT_FACTOR: u32 = 8;
+
 impl ManagerState {
     pub(crate) fn advance_chains(&mut self, work: &mut Work) {
         for id in std::mem::take(&mut self.dirty) {
@@ -58,11 +62,21 @@ impl ManagerState {
             return false;
         }
         let since = *self.reunions.entry(id).or_insert(self.now);
-        let waits = self.now.since(since) < crate::config::ms(self.timing.replica_wait_ms);
+        let factor = if complete.iter().any(|t| self.is_opening(*t)) { OPENING_WAIT_FACTOR } else { 1 };
+        let waits = self.now.since(since) < crate::config::ms(self.timing.replica_wait_ms) * factor;
         if !waits {
             self.reunions.remove(&id);
         }
         waits
+    }
+
+    /// Whether the target's server sends heartbeats, but has not reported the target since it started.
+    fn is_opening(&self, target: TargetId) -> bool {
+        let contact = self.owners.get(&target).and_then(|(owner, _)| self.contacts.get(owner));
+        contact.is_some_and(|contact| {
+            let is_running = contact.format != 0 && self.now.since(contact.heard) <= self.timing.dead_after();
+            is_running && !contact.targets.contains_key(&target)
+        })
     }
 
     pub(crate) fn is_up(&self, target: TargetId) -> bool {

@@ -160,7 +160,8 @@ pub struct Timing {
     pub session_ms: u32,
     /// After all serving replicas of a chain went offline, how long the chain waits for the others once the
     /// first has returned. Replicas that return later are resynced. Default 1500, so that servers that
-    /// restart together after an outage need no resync.
+    /// restart together after an outage need no resync. A server that is opening its targets gets eight times as
+    /// long.
     #[serde(rename = "reunite_ms", alias = "replica_wait_ms")]
     pub replica_wait_ms: u32,
     /// Interval between rotations of chains back to their preferred order. Default 1000, because each

@@ -23,6 +23,8 @@ struct Server {
     sequences: (u64, u64),
     is_missing: bool,
     is_running: bool,
+    /// It sends heartbeats without targets.
+    is_opening: bool,
     unknown: Vec<UnknownTarget>,
 }
 
@@ -56,6 +58,7 @@ impl Lab {
             sequences: (0, 0),
             is_missing: true,
             is_running: false,
+            is_opening: false,
             unknown: Vec::new(),
         }
     }
@@ -125,6 +128,9 @@ impl Lab {
             status.age.position = server.position;
             status.age.watermarks = Some(Watermarks { channels, ..Watermarks::default() });
         }
+        if server.is_opening {
+            beat.targets.clear();
+        }
         (beat.disk, beat.unknown) = (Some(server.disk), server.unknown);
         self.bench.step(Event::Heartbeat(beat)).reply.map(drop)
     }
@@ -185,6 +191,24 @@ fn peers_expose_a_rollback_of_writes_that_no_heartbeat_reported() {
     lab.server(4).sequences = (10, 11);
     lab.power_cut(lab.servers[&3].clone());
     assert_eq!(lab.chain(), [(T2, Serving), (T1, Syncing)]);
+}
+
+#[test]
+fn a_chain_waits_for_a_replica_that_is_being_opened_but_not_forever() {
+    let slow_start = || {
+        let mut lab = Lab::new(2);
+        (lab.server(4).sequences, lab.server(4).is_opening) = ((11, 11), true);
+        lab.power_cut(lab.servers[&3].clone());
+        lab
+    };
+    let mut lab = slow_start();
+    lab.server(4).is_opening = false;
+    lab.run(3000);
+    assert_eq!(lab.chain(), [(T2, Serving), (T1, Syncing)]);
+
+    let mut lab = slow_start();
+    lab.run(15_000);
+    assert_eq!(lab.chain()[0], (T1, Serving));
 }
 
 #[test]
