@@ -82,8 +82,10 @@ impl Op<'_> {
                 let mut inode = acl::with_acl(self.tx, InodeRecord::decode(id, &bytes)?)?;
                 inode.codings = coding::codings(self.tx, &inode.shares)?;
                 let floor = self.version_floor()?;
-                if inode.kind != Kind::Directory {
-                    inode.version = inode.version.max(floor);
+                if inode.kind != Kind::Directory && inode.version < floor {
+                    // A restore counts as a truncation: the writes that a client has yet to commit may have gone to
+                    // chunks that the file no longer refers to.
+                    (inode.version, inode.truncates) = (floor, floor);
                 }
                 Ok(inode)
             }

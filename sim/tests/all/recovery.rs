@@ -68,11 +68,13 @@ fn durability_promises_hold_through_loss_and_restore() {
     }
 }
 
-/// In this run, switching a file to its encoded data fails repeatedly, which once leaked each attempt's chunks.
+/// In 1182, switching a file to its encoded data fails repeatedly, which once leaked each attempt's chunks. In the others, a
+/// client commits a write after a restore that has undone the write's chunks.
 #[test]
-fn failed_encodings_leave_no_chunks() {
-    let outcome = simulate(options(1182));
-    assert_eq!(outcome.violation, None);
+fn promises_hold_for_regression_seeds() {
+    for seed in [1182, 2251, 2448, 2627, 2805] {
+        assert_eq!(simulate(options(seed)).violation, None, "seed {seed}");
+    }
 }
 
 #[test]
