@@ -12,7 +12,7 @@ use std::time::Duration;
 
 /// Variables of the caller that a job gets unless told otherwise: what finds programs and
 /// libraries, and what steers the stack below. Everything else stays here; `--env NAME` sends more.
-const PASSED: [&str; 11] = [
+const PASSED: [&str; 15] = [
     "PATH",
     "LD_LIBRARY_PATH",
     "PYTHONPATH",
@@ -24,6 +24,11 @@ const PASSED: [&str; 11] = [
     "LC_ALL",
     "TZ",
     "TERM",
+    // By name, because `HF_TOKEN` is a secret.
+    "HF_HOME",
+    "HF_HUB_CACHE",
+    "HF_HUB_OFFLINE",
+    "HF_DATASETS_CACHE",
 ];
 const PASSED_PREFIXES: [&str; 5] = ["FIREFLY_", "TORCH_", "NCCL_", "OMP_", "CUDA_"];
 /// Of those, what belongs to this command and not to the job: the launcher sets some itself.
@@ -228,8 +233,9 @@ pub struct SpecArgs {
 
     /// Environment variable for the job: `NAME=VALUE`, or `NAME` to pass on your value. May be repeated
     ///
-    /// By default, the job gets your PATH, LD_LIBRARY_PATH, PYTHONPATH, VIRTUAL_ENV, CONDA_*, LANG, LC_ALL, TZ and
-    /// TERM, and variables that begin with FIREFLY_, TORCH_, NCCL_, OMP_ or CUDA_, except CUDA_VISIBLE_DEVICES.
+    /// By default, the job gets your PATH, LD_LIBRARY_PATH, PYTHONPATH, VIRTUAL_ENV, CONDA_*, LANG, LC_ALL, TZ,
+    /// TERM, HF_HOME, HF_HUB_CACHE, HF_HUB_OFFLINE and HF_DATASETS_CACHE, and variables that begin with FIREFLY_,
+    /// TORCH_, NCCL_, OMP_ or CUDA_, except CUDA_VISIBLE_DEVICES.
     #[arg(short = 'e', long = "env", value_name = "NAME[=VALUE]")]
     pub env: Vec<String>,
 
@@ -708,13 +714,14 @@ mod tests {
 
     #[test]
     fn a_jobs_environment_is_the_useful_part_of_the_callers() {
-        for name in ["PATH", "FIREFLY_INSTALL_AS", "NCCL_DEBUG", "CUDA_LAUNCH_BLOCKING"] {
+        for name in ["PATH", "HF_HOME", "FIREFLY_INSTALL_AS", "NCCL_DEBUG", "CUDA_LAUNCH_BLOCKING"] {
             assert!(is_passed(name), "{name}");
         }
         for name in [
             "FIREFLY_STATE",
             "FIREFLY_JOB_SECRET",
             "AWS_SECRET_ACCESS_KEY",
+            "HF_TOKEN",
             "RANK",
             "SSH_AUTH_SOCK",
             "CUDA_VISIBLE_DEVICES",
