@@ -1,5 +1,6 @@
 """Child processes that run a user's script for `check`, which changes the state of its process for good."""
 
+import gc
 import math
 import multiprocessing
 import os
@@ -77,6 +78,8 @@ def in_subprocesses(*functions: Callable[[], Any]) -> list[Any]:
 
 
 def _child(function: Callable[[], Any], send: Connection) -> None:
+    # Collecting the parent's garbage could join threads that do not exist here, such as those of a store.
+    gc.freeze()
     try:
         # The script's output would show placeholder values, or appear once per rank.
         with open(os.devnull, "w") as nowhere, redirect_stdout(nowhere):
