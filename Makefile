@@ -166,12 +166,18 @@ test-slow: test ## make test, then the slow Rust and Python tests, packaging amo
 	cargo nextest run --profile slow --run-ignored only --workspace
 	$(PYTHON) -m pytest -q -m slow python/tests
 
+.PHONY: test-oldest-torch
+test-oldest-torch: setup-build ## The Python tests on the oldest supported torch
+	@deploy/setup.sh torch checks
+	cargo build -p firefly-cli -p firefly-reduce-ffi -p firefly-checkpoint
+	tests/oldest-torch.sh
+
 .PHONY: test-all
-test-all: test-slow sim faults rdma kill-matrix torch-suite ## The long runs too
+test-all: test-slow test-oldest-torch sim faults rdma kill-matrix torch-suite ## The long runs too
 
 .PHONY: bench
 bench: setup-build digits ## Figures, as ratios against peers in the same run
-	@deploy/setup.sh bench
+	@deploy/setup.sh bench torch checks
 	cargo build --release --workspace --lib --bins --bench '*'
 	$(MAKE) python
 	tests/bench/run.sh $(FF) $(PYTHON)

@@ -51,7 +51,7 @@ PACKAGES = [argument for crate in LIBRARIES for argument in ("-p", crate)]
 HEADERS = ROOT / "reduce" / "ffi" / "include"
 if not HEADERS.is_dir():
     HEADERS = HERE / "csrc"
-OLDEST_TORCH = (2, 15)
+OLDEST_TORCH = (2, 12)
 NAMES = "firefly-names.pth"
 
 # Asked of a fresh interpreter without PYTHONPATH, because pip's build isolation hides the torch of

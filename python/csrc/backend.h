@@ -103,9 +103,15 @@ class FireflyBackend : public c10d::Backend {
     if (auto comm = held()) ffr_comm_set_timeout(comm.get(), timeout.count());
   }
 
+#if FIREFLY_TORCH_SINCE(14)
   void addEphemeralTimeout(const milliseconds& timeout) override {
     shared_->extensions.add(timeout);
   }
+#endif
+
+#if !FIREFLY_TORCH_SINCE(14)
+  void setSequenceNumberForGroup() override {} // they start at 0 on every rank
+#endif
 
   uint64_t getSequenceNumberForGroup() override {
     return ffr_comm_sequence(comm().get());
@@ -144,15 +150,19 @@ class FireflyBackend : public c10d::Backend {
 
   // -- hooks, which torch's flight recorder uses
 
+#if FIREFLY_TORCH_SINCE(15)
   bool supportsAbortHooks() const override {
     return true;
   }
+#endif
+#if FIREFLY_ABORT_HOOKS
   void registerAbortHook(int64_t id, c10d::AbortHook hook) override {
     shared_->hooks.add(id, std::move(hook));
   }
   void unregisterAbortHook(int64_t id) override {
     shared_->hooks.dropAbort(id);
   }
+#endif
 #if FIREFLY_COMPLETION_HOOKS
   bool supportsCompletionHooks() const override {
     return true;
@@ -163,7 +173,7 @@ class FireflyBackend : public c10d::Backend {
   void unregisterCompletionHook(int64_t id) override {
     shared_->hooks.dropCompletion(id);
   }
-#else
+#elif FIREFLY_TORCH_SINCE(16)
   void enableCollectivesTiming() override {
     shared_->timing = true;
   }
@@ -263,7 +273,7 @@ class FireflyBackend : public c10d::Backend {
     return start(OpType::ALLGATHER, std::move(call), opts, inputs);
   }
 
-  c10::intrusive_ptr<c10d::Work> all_gather_single(
+  c10::intrusive_ptr<c10d::Work> FIREFLY_RENAMED(all_gather_single, _allgather_base)(
       Tensor& output, Tensor& input, const c10d::AllgatherOptions& opts) override {
     return start(OpType::_ALLGATHER_BASE, gatherSingleCall(output, input), opts, {input});
   }
@@ -287,12 +297,12 @@ class FireflyBackend : public c10d::Backend {
     return startAll(OpType::ALLGATHER_COALESCED, std::move(calls), opts, inputs);
   }
 
-  c10::intrusive_ptr<c10d::Work> all_gather_single_coalesced(
+  c10::intrusive_ptr<c10d::Work> FIREFLY_RENAMED(all_gather_single_coalesced, allgather_into_tensor_coalesced)(
       Tensors& outputs, Tensors& inputs, const c10d::AllgatherOptions& opts) override {
     samePairs(outputs, inputs, "all_gather_single_coalesced");
     std::vector<Call> calls;
     for (size_t i = 0; i < inputs.size(); i++) calls.push_back(gatherSingleCall(outputs[i], inputs[i]));
-    return startAll(OpType::ALLGATHER_INTO_TENSOR_COALESCED, std::move(calls), opts, inputs);
+    return startAll(kAllGatherCoalesced, std::move(calls), opts, inputs);
   }
 
   c10::intrusive_ptr<c10d::Work> gather(
@@ -305,6 +315,7 @@ class FireflyBackend : public c10d::Backend {
     return start(OpType::GATHER, std::move(call), opts, inputs);
   }
 
+#if FIREFLY_TORCH_SINCE(14)
   c10::intrusive_ptr<c10d::Work> gather_single(
       Tensor& output, Tensor& input, const c10d::GatherOptions& opts) override {
     Call call(FFR_GATHER, "gather_single");
@@ -318,6 +329,7 @@ class FireflyBackend : public c10d::Backend {
     }
     return start(OpType::GATHER, std::move(call), opts, {input});
   }
+#endif
 
   c10::intrusive_ptr<c10d::Work> scatter(
       Tensors& outputs, std::vector<Tensors>& inputs, const c10d::ScatterOptions& opts) override {
@@ -339,12 +351,12 @@ class FireflyBackend : public c10d::Backend {
     return start(OpType::REDUCE_SCATTER, std::move(call), opts, outputs);
   }
 
-  c10::intrusive_ptr<c10d::Work> reduce_scatter_single(
+  c10::intrusive_ptr<c10d::Work> FIREFLY_RENAMED(reduce_scatter_single, _reduce_scatter_base)(
       Tensor& output, Tensor& input, const c10d::ReduceScatterOptions& opts) override {
     return start(OpType::_REDUCE_SCATTER_BASE, reduceScatterSingleCall(output, input, opts.reduceOp), opts, {input});
   }
 
-  c10::intrusive_ptr<c10d::Work> reduce_scatter_single_coalesced(
+  c10::intrusive_ptr<c10d::Work> FIREFLY_RENAMED(reduce_scatter_single_coalesced, reduce_scatter_tensor_coalesced)(
       Tensors& outputs, Tensors& inputs, const c10d::ReduceScatterOptions& opts) override {
     samePairs(outputs, inputs, "reduce_scatter_single_coalesced");
     std::vector<Call> calls;
@@ -353,7 +365,7 @@ class FireflyBackend : public c10d::Backend {
     return startAll(OpType::REDUCE_SCATTER_TENSOR_COALESCED, std::move(calls), opts, inputs);
   }
 
-  c10::intrusive_ptr<c10d::Work> all_to_all_single(
+  c10::intrusive_ptr<c10d::Work> FIREFLY_RENAMED(all_to_all_single, alltoall_base)(
       Tensor& output, Tensor& input, std::vector<int64_t>& outputSplits, std::vector<int64_t>& inputSplits,
       const c10d::AllToAllOptions& opts) override {
     Call call(FFR_ALLTOALL, "all_to_all_single");
@@ -540,7 +552,7 @@ class FireflyBackend : public c10d::Backend {
   static void setOp(Call& call, const c10d::ReduceOp& op) {
     call.args.redop = int32_t(op.op_);
     if (op.op_ != c10d::ReduceOp::PREMUL_SUM) return;
-    const auto* supplement = dynamic_cast<c10d::PreMulSumSupplement*>(op.supplement_.get());
+    const auto* supplement = dynamic_cast<PreMulSumSupplement*>(op.supplement_.get());
     TORCH_CHECK_VALUE(supplement, "ffreduce ", call.name, ": PREMUL_SUM without a factor");
     call.args.factor = supplement->tensor_factor.defined() ? supplement->tensor_factor.item<double>()
                                                            : supplement->double_factor;

@@ -21,6 +21,7 @@
 //   failure.h    the process's failed collective
 //   pieces.h     other device tensors, cut         staging.h   their way through host memory
 //   bootstrap.h  meeting through torch's store     monitored_barrier.h
+//   torch_versions.h  what differs between versions of torch
 //   comm.h       who owns the core's group         backend.h   the c10d::Backend
 #include <Python.h>
 

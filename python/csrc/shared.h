@@ -1,22 +1,17 @@
 // What a group and its Works share: counters for `firefly.stats()`, extensions of the time limit, hooks.
 #pragma once
 
-#include <torch/csrc/distributed/c10d/Hooks.hpp>
-#include <torch/version.h>
-
 #include <atomic>
 #include <chrono>
 #include <cstdint>
+#include <functional>
 #include <map>
 #include <memory>
 #include <mutex>
 #include <vector>
 
 #include "kinds.h"
-
-// How torch's flight recorder learns that an operation has ended: up to 2.15 by hooks of the backend,
-// then by the Work's getFutureResult().
-#define FIREFLY_COMPLETION_HOOKS (TORCH_VERSION_MAJOR == 2 && TORCH_VERSION_MINOR <= 15)
+#include "torch_versions.h"
 
 namespace firefly {
 
@@ -107,9 +102,11 @@ class Extensions {
 // is such a caller.
 class Hooks {
  public:
-  void add(int64_t id, c10d::AbortHook hook) {
+  using AbortHook = std::function<void()>;
+
+  void add(int64_t id, AbortHook hook) {
     std::lock_guard<std::mutex> guard(mutex_);
-    abort_[id] = std::make_shared<c10d::AbortHook>(std::move(hook));
+    abort_[id] = std::make_shared<AbortHook>(std::move(hook));
   }
   void dropAbort(int64_t id) {
     std::lock_guard<std::mutex> guard(mutex_);
@@ -149,7 +146,7 @@ class Hooks {
 
   std::atomic<bool> told_{false};
   std::mutex mutex_;
-  std::map<int64_t, std::shared_ptr<c10d::AbortHook>> abort_;
+  std::map<int64_t, std::shared_ptr<AbortHook>> abort_;
 #if FIREFLY_COMPLETION_HOOKS
   std::map<int64_t, std::shared_ptr<c10d::CompletionHook>> completion_;
 #endif

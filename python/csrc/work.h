@@ -48,7 +48,7 @@ class BaseWork : public c10d::Work {
     return results_;
   }
 
-  milliseconds getTimeout() const override {
+  milliseconds getTimeout() const { // virtual since torch 2.14
     return timeout_;
   }
 
@@ -56,7 +56,7 @@ class BaseWork : public c10d::Work {
   uint64_t getCompletionKey() const override {
     return key_;
   }
-#else
+#elif FIREFLY_TORCH_SINCE(16)
   bool hasFutureResult() const override {
     return true;
   }

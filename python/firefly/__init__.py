@@ -1,7 +1,7 @@
 """Firefly for PyTorch.
 
     import torch.distributed as dist
-    dist.init_process_group("ffreduce")        # needs no import of this package (torch >= 2.15)
+    dist.init_process_group("ffreduce")        # needs no import of this package
 
 `install_as("nccl")`, or FIREFLY_INSTALL_AS=nccl,gloo in the environment, serves trainers that name another
 backend. `stats()` returns a group's counters. `firefly.job` talks to the scheduler, and is the only module that

@@ -7,6 +7,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
+from ._torch_versions import since
+
 __all__ = ["VARIABLE", "assign", "enabled"]
 
 VARIABLE = "FIREFLY_INTRA_NODE"
@@ -19,6 +21,8 @@ def enabled() -> bool:
     value = os.environ.get(VARIABLE) or "ffreduce"
     if value not in ("ffreduce", "nccl"):
         raise ValueError(f"cannot create a process group: {VARIABLE} is {value!r}; set it to nccl or ffreduce")
+    if value == "nccl" and not since(14):
+        raise ValueError(f"cannot create a process group: {VARIABLE}=nccl needs torch 2.14 or newer; upgrade or unset it")
     return value == "nccl" and dist.is_nccl_available() and torch.cuda.is_available()
 
 

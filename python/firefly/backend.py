@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from . import _affinity, _environment, _intra_node
+from . import _affinity, _environment, _intra_node, _torch_versions
 
 NAME = "ffreduce"
 # Ranks of a job in which each has a connection of its own to the store, besides torch's. The store's server may be in
@@ -59,6 +59,7 @@ def _serving(group, native):
 
 def _creator(name: str):
     def create(options, backend_options):
+        options = _torch_versions.backend_options(options)
         if getattr(backend_options, "encryption_psk", None) is not None:
             raise NotImplementedError("ffreduce does not support encryption; use NCCL where encryption_psk is needed")
         hybrid = _intra_node.enabled()
@@ -120,7 +121,8 @@ def install_as(*names: str) -> None:
             raise ValueError(f"{name!r} is not a valid torch.distributed backend name")
         # As a custom backend, whatever the name: for the types GLOO and NCCL torch casts to its own
         # classes (DDP's logger) and makes device tensors (barrier).
-        dist.Backend.register_backend(name, _creator(name), extended_api=True, devices=_devices())
+        for registered in dict.fromkeys((name, _torch_versions.plugin_name(name))):
+            dist.Backend.register_backend(registered, _creator(name), extended_api=True, devices=_devices())
         # torch takes gloo for a backend that feeds the flight recorder by itself; this one does not.
         getattr(distributed_c10d, "_FR_SELF_RECORDING_BACKENDS", set()).discard(name)
 

@@ -17,13 +17,19 @@ import time
 import traceback
 from datetime import timedelta
 
+import pytest
 import torch
 import torch.distributed as dist
+from firefly._torch_versions import since
 
 BACKEND = os.environ.get("FIREFLY_TEST_BACKEND", "ffreduce")
 OURS = BACKEND == "ffreduce"
 # Only for ranks that hang: while other tests have the cores, work of 15 s has taken more than 60.
 WATCHDOG_SECONDS = 180
+
+
+def needs_torch(minor):
+    return pytest.mark.skipif(not since(minor), reason=f"uses an interface of torch 2.{minor}")
 
 
 class RankFailed(AssertionError):
@@ -131,6 +137,14 @@ def run(world, function, timeout=20.0, watchdog=WATCHDOG_SECONDS, expect_killed=
                 text += f"\n--- rank {rank}: {end}\n{open(ranks[rank][2]).read()[-6000:]}"
             raise RankFailed(text)
     return results
+
+
+def set_timeout(timeout):
+    """`dist.set_timeout`, which torch has only since 2.14."""
+    if since(14):
+        dist.set_timeout(timeout)
+    else:
+        dist.group.WORLD.set_timeout(timeout)
 
 
 def error_of(function):

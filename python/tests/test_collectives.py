@@ -3,7 +3,7 @@
 import pytest
 import torch
 import torch.distributed as dist
-from harness import OURS, run
+from harness import OURS, run, since
 from torch.distributed import ReduceOp
 
 WORLDS = [2, 3]
@@ -378,9 +378,10 @@ def test_objects_groups_and_barriers(world):
             works = [dist.all_reduce(tensors[i], group=halves[i], async_op=True) for i in order]
             [work.wait() for work in works]
             assert all(tensor.eq(2).all() for tensor in tensors)
-        sequence = dist.distributed_c10d._get_default_group()._get_sequence_number_for_group()
-        dist.all_reduce(torch.ones(1))
-        assert dist.distributed_c10d._get_default_group()._get_sequence_number_for_group() == sequence + 1
+        if since(14):  # before, torch has sequence numbers only for its own backends
+            sequence = dist.distributed_c10d._get_default_group()._get_sequence_number_for_group()
+            dist.all_reduce(torch.ones(1))
+            assert dist.distributed_c10d._get_default_group()._get_sequence_number_for_group() == sequence + 1
 
     run(world, body)
 

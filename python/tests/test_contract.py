@@ -12,7 +12,7 @@ from datetime import timedelta
 import pytest
 import torch
 import torch.distributed as dist
-from harness import OURS, error_of, kill_self, run, store_client
+from harness import OURS, error_of, kill_self, needs_torch, run, since, store_client
 from torch.distributed import distributed_c10d
 
 from firefly import _affinity
@@ -33,6 +33,7 @@ def names(message: str, rank: int) -> bool:
 # ---- groups out of groups --------------------------------------------------------------------------
 
 
+@needs_torch(15)
 def test_split_group_forms_all_parts_at_once():
     def body(rank):
         part = dist.split_group(split_ranks=[[2, 0], [1]])
@@ -56,6 +57,7 @@ def test_split_group_forms_all_parts_at_once():
     assert {r[1] for r in results} == {2.0 + 1.0 + 2.0}
 
 
+@needs_torch(15)
 def test_new_group_of_a_bound_device_needs_no_store():
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -247,6 +249,7 @@ def test_init_ends_when_the_store_is_gone():
 # ---- time limits, coalescing, sparse tensors ---------------------------------------------------------
 
 
+@needs_torch(14)
 def test_the_timeout_of_a_group_can_be_changed():
     def body(rank):
         dist.barrier()
@@ -364,6 +367,7 @@ def test_sparse_tensors_of_different_shape_are_an_error_on_every_rank():
 
 
 @pytest.mark.parametrize("name", ["ffreduce", "gloo"])
+@needs_torch(15)
 def test_the_flight_recorder_keeps_what_was_issued_and_what_was_done(name):
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
 
@@ -441,8 +445,8 @@ def test_the_error_file_says_why(tmp_path):
     [
         {},
         {"backend": "cpu:gloo,cuda:nccl"},
-        {"backend": "nccl", "device_id": torch.device("cpu:0")},
-        {"backend": "cpu:gloo,cuda:nccl", "device_id": torch.device("cpu:0")},
+        pytest.param({"backend": "nccl", "device_id": torch.device("cpu:0")}, marks=needs_torch(15)),
+        pytest.param({"backend": "cpu:gloo,cuda:nccl", "device_id": torch.device("cpu:0")}, marks=needs_torch(15)),
     ],
     ids=["no name", "two names", "bound", "two names, bound"],
 )
@@ -458,7 +462,8 @@ def test_what_trainers_ask_for(asked):
             store=client, rank=rank, world_size=2, timeout=timedelta(seconds=LONG), **asked
         )
         assert type(backend()).__name__ == "FireflyBackend"
-        for group in (dist.group.WORLD, dist.new_group([1, 0]), dist.split_group(split_ranks=[[0, 1]])):
+        split = [dist.split_group(split_ranks=[[0, 1]])] if since(15) else []
+        for group in (dist.group.WORLD, dist.new_group([1, 0]), *split):
             tensor = torch.ones(3)
             dist.all_reduce(tensor, group=group)
             assert tensor.tolist() == [2.0] * 3
@@ -491,6 +496,7 @@ def test_under_any_name_of_nccl_tags_count_for_nothing_and_a_batch_is_one_work()
     run(2, body, init=False)
 
 
+@needs_torch(14)
 def test_calls_that_are_not_there_are_refused_in_a_sentence():
     def body(rank):
         group, ours = dist.group.WORLD, backend()
@@ -513,6 +519,7 @@ def test_calls_that_are_not_there_are_refused_in_a_sentence():
     run(2, body)
 
 
+@needs_torch(16)
 def test_what_has_no_effect_on_the_native_part_reaches_the_log_once():
     def body(rank):
         import warnings
@@ -656,6 +663,7 @@ def test_settings_with_effect():
 # ---- the negative control of the whole file: signals do arrive ------------------------------------------------
 
 
+@needs_torch(14)
 def test_a_stopped_rank_that_goes_on_gets_an_error():
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
 

@@ -15,7 +15,7 @@ from datetime import timedelta
 import pytest
 import torch
 import torch.distributed as dist
-from harness import OURS, error_of, run, store_client
+from harness import OURS, error_of, run, store_client, set_timeout
 
 pytestmark = pytest.mark.skipif(not OURS, reason="these are ffreduce's promises")
 
@@ -104,7 +104,7 @@ def test_survivors_name_the_rank(kind, how, world, victim, when):
                 step(False)
             if how == "stop":
                 dist.barrier()
-                dist.set_timeout(timedelta(seconds=5))
+                set_timeout(timedelta(seconds=5))
             error = error_of(lambda: [step(rank == victim) for _ in range(200)])
             if rank != victim and how == "stop":
                 client.add("failed", 1)

@@ -8,7 +8,7 @@ from firefly.scale.backward import InBackward
 from firefly.scale.muon import Muon
 from firefly.scale.plan import PlanError
 from firefly.scale.watch import NotFinite
-from harness import run
+from harness import run, since
 from peak import peak
 from torch import nn
 from torch.distributed.tensor import DTensor
@@ -49,7 +49,7 @@ def test_same_weights_in_less_memory(ranks):
 
     matrix = WIDTH * WIDTH * 4
     for all_at_once, one_by_one in run(ranks, body):
-        assert all_at_once - one_by_one > 0.75 * LAYERS * matrix / ranks
+        assert all_at_once - one_by_one > (0.75 if since(16) else 0.7) * LAYERS * matrix / ranks
 
 
 def test_microbatches_and_whole_matrices():

@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch.distributed.pipelining.schedules  # slow to import: once here instead of in every rank
 from firefly import scale
-from harness import OURS, run
+from harness import OURS, run, since
 from peak import peak
 from scale_compare import Case, sgd
 from scale_families import case, make
@@ -56,7 +56,7 @@ def test_bf16_computes_like_autocast_and_keeps_f32_weights():
             before = firefly.stats()["operations"]["allgather"]["bytes"]
             running.step(torch.utils.data.default_collate(sequences(4)))
             gathered[plan] = firefly.stats()["operations"]["allgather"]["bytes"] - before
-        assert not OURS or gathered["zero=3 precision=bf16"] < 0.55 * gathered["zero=3"]
+        assert not (OURS and since(15)) or gathered["zero=3 precision=bf16"] < 0.55 * gathered["zero=3"]
         # An update of 0.001 to a weight of 1 is lost in bf16.
         for plan, wanted in ("", 1.0), ("precision=bf16", 0.999):
             running, layer = scale.start(plan), nn.Linear(1, 1, bias=False).bfloat16()

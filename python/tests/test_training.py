@@ -13,7 +13,7 @@ import pytest
 import torch
 import torch._dynamo  # DDP imports it at its first use, which is slow: once here instead of in every rank
 import torch.distributed as dist
-from harness import BACKEND, OURS, run
+from harness import BACKEND, OURS, run, needs_torch
 from torch import nn
 
 
@@ -83,6 +83,7 @@ def test_ddp_options_and_hooks():
 
 
 @pytest.mark.skipif(not OURS, reason="compares with gloo")
+@needs_torch(15)
 def test_ddp_hooks_that_wait_or_average_later_train_as_on_gloo():
     from torch.distributed.algorithms.ddp_comm_hooks import post_localSGD_hook, powerSGD_hook, quantization_hooks
 

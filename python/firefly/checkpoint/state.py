@@ -7,7 +7,7 @@ import operator
 import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import islice, pairwise, product
 from typing import Any
 
 import numpy as np
@@ -446,18 +446,30 @@ def _parts(name: str, tensor: torch.Tensor) -> Iterator[tuple[Box, torch.Tensor]
         local = local.wait()
     if tensor.device_mesh.get_coordinate() is None:
         return
-    place = (tensor.shape, tensor.device_mesh, tensor.placements)
     if any(type(placement).__name__ == "_StridedShard" for placement in tensor.placements):
-        # Sharded twice along one dimension, which gives several pieces. Some may be empty.
-        from torch.distributed.tensor._utils import compute_local_shape_and_chunks
-
-        _, offsets, starts, sizes = compute_local_shape_and_chunks(*place)
-        for offset, start, size in zip(offsets, starts, sizes, strict=True):
-            within = tuple(slice(at, at + length) for at, length in zip(start, size, strict=True))
-            yield Box(_plain(offset), _plain(size)), local[within]
+        # Sharded twice along one dimension, which gives several pieces.
+        for runs in product(*(_runs(tensor, dim) for dim in range(tensor.ndim))):
+            offsets, places = zip(*runs, strict=True)
+            yield Box(offsets, tuple(place.stop - place.start for place in places)), local[places]
         return
-    size, offset = compute_local_shape_and_global_offset(*place)
+    size, offset = compute_local_shape_and_global_offset(tensor.shape, tensor.device_mesh, tensor.placements)
     yield Box(_plain(offset), _plain(size)), local
+
+
+def _runs(tensor: DTensor, dim: int) -> list[tuple[int, slice]]:
+    """This rank's ranges of consecutive indices along `dim`: each one's global offset and local slice."""
+    mesh = tensor.device_mesh
+    # The placements shard the indices as they sharded the data.
+    indices = torch.arange(tensor.shape[dim], device="cpu").view(*[1] * dim, -1)
+    for mesh_dim, placement in enumerate(tensor.placements):
+        if getattr(placement, "dim", None) == dim:
+            shards, _ = placement._split_tensor(indices, mesh.size(mesh_dim), with_padding=False)  # type: ignore
+            indices = shards[mesh.get_local_rank(mesh_dim)]
+    indices = indices.flatten()
+    if not len(indices):
+        return [(0, slice(0, 0))]
+    starts = [0, *((indices.diff() != 1).nonzero().flatten() + 1).tolist(), len(indices)]
+    return [(int(indices[start]), slice(start, stop)) for start, stop in pairwise(starts)]
 
 
 def _plain(sizes: Iterable[Any]) -> tuple[int, ...]:

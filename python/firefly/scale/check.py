@@ -24,6 +24,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils.weak import WeakIdKeyDictionary
 
+from firefly._torch_versions import since
 from firefly.data import Batches
 from firefly.data_order import share
 
@@ -97,6 +98,8 @@ class _Run(Run):
         # The order of sums does not change memory or traffic.
         super().__init__(replace(plan, reproducible=False), torch.device("cpu"))
         self._result, self._fake = result, FakeTensorMode(allow_non_fake_inputs=True)
+        # The cache of older versions fails on process groups.
+        self._fake.cache_enabled &= since(15)
         self._steps = 0
         self._sent_by_ddp = Counter[tuple[str, str]]()
 

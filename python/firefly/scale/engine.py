@@ -11,6 +11,8 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.pipelining import PipelineStage
 from torch.distributed.pipelining.schedules import _Action, _ComputationType, _PipelineScheduleRuntime
 
+from firefly._torch_versions import since
+
 from .experts import divided_experts
 from .schedule import Action, Schedule, play
 from .stages import Call, check_call, ties
@@ -106,6 +108,8 @@ class Engine:
 
     def _inputs(self, calls: Sequence[Call]) -> dict[str, Any]:
         # The real targets are in the calls. torch needs placeholders to infer shapes.
+        if not since(14):
+            return {"calls": calls, "target": torch.zeros(len(calls)), "return_outputs": False}
         return {
             "kwarg_mbs": [{"call": call} for call in calls],
             "target_mbs": [torch.zeros(())] * len(calls),
@@ -125,8 +129,8 @@ class Engine:
             for stage, part in zip(range(rank, schedule.stages, ranks), self._parts, strict=True):
                 known: dict[str, Any] = {"input_args": given[stage], "output_args": given[stage + 1]} if given else {}
                 mine.append(_Stage(part, stage, schedule.stages, self._device, group=self._group, **known))
-            runtime = _PipelineScheduleRuntime(mine, len(calls), loss_fn=lambda loss, target: loss, scale_grads=False)
-            runtime.pipeline_order = {r: [*map(_action, actions)] for r, actions in enumerate(schedule.actions)}
+            runtime = _Runtime(mine, len(calls), loss_fn=lambda loss, target: loss, scale_grads=False)
+            runtime.pipeline_order = dict(enumerate(map(_torch_actions, schedule.actions)))
             runtime._prepare_schedule_with_comms(runtime.pipeline_order)
             if len(self._runtimes) == _MAX_CACHED_RUNTIMES:
                 del self._runtimes[next(iter(self._runtimes))]
@@ -141,6 +145,25 @@ def _shapes(call: Call) -> tuple[torch.Size, ...]:
 def _group_by_shape(calls: Sequence[Call]) -> list[list[Call]]:
     """Groups consecutive calls of the same shape."""
     return [list(same_shape) for _, same_shape in groupby(calls, _shapes)]
+
+
+class _OldRuntime(_PipelineScheduleRuntime):
+    """Adds what torch's runtime has since 2.14."""
+
+    def _split_inputs(self, args: Any, kwargs: Any = None) -> Any:
+        return [()] * len(kwargs["calls"]), [{"call": call} for call in kwargs["calls"]]
+
+    def _initialize_stages(self, *args: Any, **kwargs: Any) -> None:
+        # Shape inference runs a microbatch, which must not count towards running statistics or the load of experts.
+        modules = [] if self._stages_forward_initialized else [stage.submod for stage in self._stages]
+        saved = [(buffer, buffer.clone()) for module in modules for buffer in module.buffers()]
+        super()._initialize_stages(*args, **kwargs)
+        with torch.no_grad():
+            for buffer, value in saved:
+                buffer.copy_(value)
+
+
+_Runtime = _PipelineScheduleRuntime if since(14) else _OldRuntime
 
 
 class _Stage(PipelineStage):
@@ -181,5 +204,11 @@ def _all_reduce(tensors: list[torch.Tensor], group: dist.ProcessGroup) -> Any:
     return work
 
 
-def _action(action: Action) -> _Action:
-    return _Action(action.stage, _ComputationType(action.kind), action.microbatch)
+def _torch_actions(actions: Sequence[Action]) -> list[_Action | None]:
+    # In a split backward pass, torch 2.12 counts the gradient of a module twice if a stage calls it twice.
+    kinds = {} if since(13) else {"I": "B", "W": None}
+    return [
+        _Action(action.stage, _ComputationType(kind), action.microbatch)
+        for action in actions
+        if (kind := kinds.get(action.kind, action.kind))
+    ]

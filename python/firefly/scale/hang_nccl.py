@@ -6,6 +6,8 @@ from typing import Any
 
 from torch._C import _distributed_c10d
 
+from firefly._torch_versions import since
+
 from .hang import Wait
 
 __all__ = ["group_key", "pending"]
@@ -30,9 +32,9 @@ def pending(backend_names: set[str]) -> Wait | None:
 
 
 def _active_entries(backend_names: set[str]) -> list[dict[str, Any]]:
-    """The original NCCL backend has a recorder of its own. The others record under their names."""
+    """The original NCCL backend has a recorder of its own. Since torch 2.15, the others record under their names."""
     module: Any = _distributed_c10d
-    dumps = [module._dump_fr_trace_json(True, True, name) for name in backend_names]
+    dumps = [module._dump_fr_trace_json(True, True, name) for name in backend_names if since(15)]
     if hasattr(module, "_dump_nccl_trace_json"):
         dumps.append(module._dump_nccl_trace_json(True, True))
     return [entry for dump in dumps for entry in json.loads(dump).get("entries", ()) if entry["state"] != "completed"]

@@ -12,6 +12,8 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
 from torch.distributed.tensor import DTensor
 
+from firefly._torch_versions import since
+
 from .ddp import DistributedDataParallel, inner
 from .experts import check_experts, ddp_ignored, divided_experts, shard_experts, without_experts
 from .fused_experts import Dispatcher, fused_experts
@@ -23,6 +25,7 @@ from .tensor import explain_errors, full_tensors, parallelize, place_gradients, 
 from .tensor_plan import parameter_dims
 from .transforms import autocast_forward, check_recompute, disable_cache, fsdp_policies, keep_master_weights, recompute
 from .tree import Flat
+from .unused import reduce_unused_parameters
 
 __all__ = ["Sharder", "unsharded_parameters"]
 
@@ -62,7 +65,8 @@ class Sharder:
             route_methods(module, self._methods)
         if plan.precision == "bf16":
             autocast_forward(module, self._device, widen_output=plan.pp == 1)
-        if plan.recompute:
+        # Older versions of torch cannot concatenate a shard of a sequence to the empty cache.
+        if plan.recompute or (plan.cp > 1 and not since(16)):
             disable_cache(module)
         modules = dict(module.named_modules())
         # Other stages' layers and other ranks' experts have no parameters here.
@@ -85,8 +89,7 @@ class Sharder:
             # A pipeline averages its gradients itself.
             return self.replicate(module)
         if isinstance(module, FSDPModule):
-            # Without this, ranks that used different parameters would add one's gradient to another's.
-            module.set_reduce_scatter_unused_params(True)
+            reduce_unused_parameters(module)
             # A weight that autocast has cached would receive its gradient after the reduce-scatter.
             module.register_forward_pre_hook(torch.compiler.disable(lambda *_: torch.clear_autocast_cache()))
             self._require_forward(module, unsharded)

@@ -11,6 +11,8 @@ from torch import nn
 from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy
 from torch.utils.checkpoint import checkpoint
 
+from firefly._torch_versions import since
+
 from .plan import Plan, PlanError
 from .tensor_plan import is_transposed_linear
 from .weighting import loss_in
@@ -58,7 +60,8 @@ def fsdp_policies(unit: nn.Module, plan: Plan, device: torch.device) -> dict[str
     if plan.offload:
         policies["offload_policy"] = CPUOffloadPolicy(pin_memory=device.type != "cpu")
     # With `reproducible`, one rank and several must run the same operations.
-    if plan.precision == "bf16" and not plan.reproducible:
+    # Before 2.15, torch can only gather all of a unit's parameters in one dtype, so all stay in f32.
+    if plan.precision == "bf16" and not plan.reproducible and since(15):
         # Autocast would round the matrices anyway. Norms, embeddings and routers stay in f32, as in one process.
         uses = Counter(param for _, param in unit.named_parameters(remove_duplicate=False))
         matrices = {
