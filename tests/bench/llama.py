@@ -10,6 +10,7 @@ import math
 import statistics
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -53,7 +54,7 @@ def firefly_step(batch_size: int) -> Step:
 
 def accelerate_step(batch_size: int) -> Step:
     import torch
-    from accelerate import Accelerator, DistributedType, FullyShardedDataParallelPlugin
+    from accelerate import Accelerator, DistributedType, FullyShardedDataParallelPlugin  # type: ignore[import-untyped]
     from torch.distributed.fsdp import FSDPModule
 
     accelerator = Accelerator(cpu=True)
@@ -65,7 +66,7 @@ def accelerate_step(batch_size: int) -> Step:
     model, data = model_and_data(batch_size)
     loader = torch.utils.data.DataLoader(data, batch_size // accelerator.num_processes)  # type: ignore
     model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), lr=1e-4), loader)
-    assert isinstance(model, FSDPModule) and torch.distributed.get_backend() == "gloo"
+    assert FSDPModule in type(model).__mro__ and torch.distributed.get_backend() == "gloo"
 
     def epochs() -> Iterator[Any]:
         while True:
@@ -101,7 +102,8 @@ def compare(ranks: int, samples: int, rounds: int) -> dict[str, list[float]]:
     """Seconds per step in each round, by the slowest rank."""
     seconds: dict[str, list[float]] = {name: [] for name in TRAINERS}
     command = [__file__, "--samples", str(samples * ranks), "--rank-of"]
-    with Ranks([*command, "accelerate"], ranks) as theirs, Ranks([*command, "firefly"], ranks) as ours:
+    theirs, ours = (Ranks([*command, name], ranks) for name in TRAINERS)
+    with closing(theirs), closing(ours):
         sides = [("accelerate", theirs), ("firefly", ours)]
         for number in range(rounds + 1):
             losses = []

@@ -8,6 +8,7 @@ DIR has the earlier Python package, as `pip install --no-deps --target DIR` leav
 import argparse
 import statistics
 import time
+from contextlib import closing
 from pathlib import Path
 
 from common import spread, table, text, write
@@ -49,7 +50,7 @@ def main() -> None:
     command, rows, result = [__file__, "--rank", "--before", str(args.before)], [], {}
     for transport, environment in (("shared memory", {}), ("TCP", {"NCCL_SHM_DISABLE": "1"})):
         earlier = environment | {"PYTHONPATH": str(args.before)}
-        with Ranks(command, 2, earlier) as before, Ranks(command, 2, environment) as now:
+        with closing(Ranks(command, 2, earlier)) as before, closing(Ranks(command, 2, environment)) as now:
             for size in SIZES:
                 seconds: dict[Ranks, list[float]] = {before: [], now: []}
                 for number in range(args.rounds + 1):

@@ -5,7 +5,6 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from types import TracebackType
 
 _MARK = "result:"
 
@@ -41,10 +40,7 @@ class Ranks:
             results.append([float(word) for word in line.split()[1:]])
         return results
 
-    def __enter__(self) -> "Ranks":
-        return self
-
-    def __exit__(self, kind: type | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def close(self) -> None:
         for process in self._processes:
             process.kill()
             process.communicate()

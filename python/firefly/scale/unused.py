@@ -28,7 +28,8 @@ class _ZeroFillingGroup(FSDPParamGroup):
     def post_backward(self, *unused: Any) -> None:
         for param in self.fsdp_params if self.reduce_grads else ():
             gathered = getattr(param, "_unsharded_param", None)
-            if gathered is not None and gathered.requires_grad and gathered.grad is None:
-                if param.unsharded_accumulated_grad is None:
-                    gathered.grad = torch.zeros_like(gathered)
+            if gathered is None or not gathered.requires_grad:
+                continue
+            if gathered.grad is None and param.unsharded_accumulated_grad is None:
+                gathered.grad = torch.zeros_like(gathered)
         super().post_backward(*unused)
