@@ -253,3 +253,4 @@ def _finish() -> None:
     """Completes the last checkpoint before the process exits."""
     for work in list(_in_flight):
         work.complete()
+        work.close()
