@@ -109,7 +109,6 @@ impl ManagerState {
     pub(crate) fn adopt(&mut self, next: Chain, work: &mut Work) {
         debug_assert_eq!(next.check(), Ok(()));
         let id = next.id;
-        let quorum = self.write_quorum(id);
         let Some(entry) = self.chains.get_mut(&id) else { return };
         for target in entry.chain.in_state(PublicState::Serving) {
             if next.state_of(target) != Some(PublicState::Serving)
@@ -128,7 +127,8 @@ impl ManagerState {
                 self.out_since.remove(&member.target);
             }
         }
-        entry.track_replicas(&next, quorum);
+        entry.track_replicas(&next);
+        self.unchecked_standbys.push(id);
         entry.chain = next;
         let serving: Vec<TargetId> = entry.chain.in_state(PublicState::Serving).collect();
         if !serving.is_empty() {

@@ -71,8 +71,8 @@ impl ChainEntry {
         self.chain.in_state(PublicState::Serving).next().is_none()
     }
 
-    /// Updates the records for the change to `next`. Writes need `min_write_replicas` serving targets.
-    pub(crate) fn track_replicas(&mut self, next: &Chain, min_write_replicas: usize) {
+    /// Updates the records for the change to `next`. [`ManagerState::drop_overtaken_standbys`] must follow.
+    pub(crate) fn track_replicas(&mut self, next: &Chain) {
         let Replicas { progress, standbys, accepts_empty } = &mut self.replicas;
         let is_out =
             |t: &TargetId| matches!(next.state_of(*t), Some(PublicState::Waiting | PublicState::Offline));
@@ -86,10 +86,9 @@ impl ChainEntry {
                 progress.complete_until = ChainVersion(0);
             }
         }
-        let serving = next.in_state(PublicState::Serving).count();
         standbys.splice(0..0, leaving);
-        standbys.retain(|t| serving < min_write_replicas && is_out(t) && progress.contains_key(t));
-        *accepts_empty &= serving == 0;
+        standbys.retain(|t| is_out(t) && progress.contains_key(t));
+        *accepts_empty &= next.in_state(PublicState::Serving).next().is_none();
     }
 }
 
@@ -178,7 +177,8 @@ impl ManagerState {
         }
     }
 
-    /// A lower `min_write_replicas` lets a degraded chain acknowledge writes that its standbys miss.
+    /// A writable chain acknowledges writes that its standbys miss. Only the chain at the end of a decision counts, because
+    /// no server sees the versions in between. A chain also becomes writable when `min_write_replicas` is lowered.
     pub(crate) fn drop_overtaken_standbys(&mut self, work: &mut Work) {
         for id in std::mem::take(&mut self.unchecked_standbys) {
             let quorum = self.write_quorum(id);

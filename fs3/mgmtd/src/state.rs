@@ -203,7 +203,7 @@ pub struct ManagerState {
     /// Chains whose log positions have advanced since they were stored, and when they are stored next.
     pub(crate) unstored_progress: BTreeSet<ChainId>,
     pub(crate) stores_progress_at: Nanos,
-    /// Chains whose standbys were recorded by an earlier manager, perhaps under other settings.
+    /// Chains that have changed in this decision, or whose standbys an earlier manager recorded under its own settings.
     pub(crate) unchecked_standbys: Vec<ChainId>,
     /// Since when chains are down, as far as this manager knows.
     pub(crate) down_since: BTreeMap<ChainId, Nanos>,
@@ -389,6 +389,7 @@ impl ManagerState {
                 work.takes_session(client);
             }
         }
+        self.drop_overtaken_standbys(&mut work);
         self.conclude(reply, work)
     }
 

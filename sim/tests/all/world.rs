@@ -162,10 +162,11 @@ fn promises_hold_in_every_world() {
 }
 
 /// In 1124, a target on a rolled-back disk once resynced its successor before the manager knew of its restart. In 1343, a
-/// lone replica restarts its chain after an undetectable rollback.
+/// lone replica restarts its chain after an undetectable rollback. In 3437 and 4166, both replicas of a chain leave within
+/// one decision, and the first of them must take over later.
 #[test]
 fn promises_hold_for_regression_seeds() {
-    for seed in [1124, 1343] {
+    for seed in [1124, 1343, 3437, 4166] {
         assert_eq!(run(Options::seed(seed)).violation, None, "seed {seed}");
     }
 }
