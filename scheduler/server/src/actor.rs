@@ -186,7 +186,7 @@ pub(crate) fn spawn(state: State, stop: CancellationToken) -> (Handle, tokio::ta
     let (changes, changed) = watch::channel(0);
     let people = state.people.borrow().clone();
     let mut actor = Actor { state, people, sessions: HashMap::new(), undecided: false };
-    let task = tokio::spawn(async move {
+    let task = tokio::spawn(without_blocking_the_runtime(async move {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut batch = Vec::with_capacity(BATCH);
@@ -242,8 +242,18 @@ pub(crate) fn spawn(state: State, stop: CancellationToken) -> (Handle, tokio::ta
         for (session, _) in actor.sessions.into_values() {
             session.close.cancel();
         }
-    });
+    }));
     (Handle { commands, looks, changed }, task)
+}
+
+/// One step can compute for seconds, as for a large array. A worker thread that is busy with it may be the one that polls the
+/// sockets, and then keep-alive pings go unanswered.
+async fn without_blocking_the_runtime(actor: impl Future<Output = ()>) {
+    if tokio::runtime::Handle::current().runtime_flavor() != tokio::runtime::RuntimeFlavor::MultiThread {
+        return actor.await;
+    }
+    let mut actor = std::pin::pin!(actor);
+    std::future::poll_fn(|context| tokio::task::block_in_place(|| actor.as_mut().poll(context))).await;
 }
 
 impl Actor {
