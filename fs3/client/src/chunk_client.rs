@@ -14,7 +14,7 @@ use firefly_types::{ChunkId, DataId, ErrorKind, Generation};
 use fs3_core::coding::Coded;
 use fs3_core::layout::Layout;
 use fs3_core::shares::{Data, Share, Span};
-use futures::stream::{self, StreamExt, TryStreamExt};
+use futures::stream::{FuturesUnordered, StreamExt};
 use std::sync::Arc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -29,10 +29,37 @@ pub struct ChunkClient {
     _stop: DropGuard,
 }
 
+/// Runs `updates`, a few at a time. After a failure none is started, but those in flight are awaited: an abandoned update
+/// could overtake the caller's retry, and destroy what a client writes after that.
+async fn run_all(
+    updates: impl Iterator<Item = impl Future<Output = Result<(), FsError>>>,
+) -> Result<(), FsError> {
+    let (mut updates, mut in_flight, mut result) = (updates, FuturesUnordered::new(), Ok(()));
+    loop {
+        if result.is_ok() {
+            in_flight.extend(updates.by_ref().take(AT_ONCE - in_flight.len()));
+        }
+        match in_flight.next().await {
+            Some(done) => result = result.and(done),
+            None => return result,
+        }
+    }
+}
+
 impl ChunkClient {
+    /// The job id in [`ClientOptions::attempt`] that is reserved for metadata leaders. Their terms are its attempts.
+    pub const LEADER_JOB: u64 = u64::MAX;
+
     /// Connects to the cluster whose manager is at `manager` ("http://ip:port" or "ip:port").
     pub async fn connect(manager: &str, identity: Identity) -> Result<Self, FsError> {
         let options = ClientOptions::new(manager, identity);
+        Self::connect_through(transport::connect(&options)?, options).await
+    }
+
+    /// Connects the metadata leader of `term`. Returns once storage servers refuse the leaders of lower terms.
+    pub async fn connect_as_leader(manager: &str, identity: Identity, term: u32) -> Result<Self, FsError> {
+        let options =
+            ClientOptions { attempt: (term, Self::LEADER_JOB), ..ClientOptions::new(manager, identity) };
         Self::connect_through(transport::connect(&options)?, options).await
     }
 
@@ -129,7 +156,7 @@ impl ChunkClient {
             let update = Update { length: bytes.len() as u32, ..write };
             self.io.update(update, Some(bytes)).await.map(drop)
         });
-        stream::iter(copies).buffer_unordered(AT_ONCE).try_collect().await
+        run_all(copies).await
     }
 
     /// Removes some chunks that nobody reads or writes again. Safe to repeat.
@@ -144,7 +171,7 @@ impl ChunkClient {
                 _ => Ok(()),
             }
         });
-        stream::iter(removals).buffer_unordered(AT_ONCE).try_collect().await
+        run_all(removals).await
     }
 
     /// Counters since the connection.
@@ -155,5 +182,30 @@ impl ChunkClient {
     /// Ends the session.
     pub async fn close(self) {
         self.session.close().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    #[tokio::test]
+    async fn a_failure_starts_no_further_update_and_awaits_those_in_flight() {
+        let finished = &Cell::new(0);
+        let update = |number: usize| async move {
+            if number == 2 {
+                return Err(FsError::invalid(ErrorKind::NoSpace, "the disk is full"));
+            }
+            for _ in 0..10 {
+                tokio::task::yield_now().await;
+            }
+            finished.set(finished.get() + 1);
+            Ok(())
+        };
+        assert_eq!(run_all((0..100).map(update)).await.unwrap_err().kind(), ErrorKind::NoSpace);
+        assert_eq!(finished.replace(0), AT_ONCE - 1);
+        run_all((3..100).map(update)).await.unwrap();
+        assert_eq!(finished.get(), 97);
     }
 }

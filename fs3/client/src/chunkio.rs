@@ -144,14 +144,18 @@ impl ChunkIo {
     }
 
     pub(crate) fn context(&self, lane: (u32, u64)) -> RequestContext {
+        // Only the manager compares the terms of metadata leaders. Targets remember an attempt for hours, so they would refuse
+        // a leader whose term is lower after a restore with a wrong clock.
+        let is_leader = self.session.attempt.1 == crate::ChunkClient::LEADER_JOB;
+        let (attempt_epoch, job_id) = if is_leader { (0, 0) } else { self.session.attempt };
         RequestContext {
             client_id: self.session.client_id,
             session_epoch: self.session.epoch(),
             channel: lane.0,
             sequence: lane.1,
             trace_id: rand::random(),
-            attempt_epoch: self.session.attempt.0,
-            job_id: self.session.attempt.1,
+            attempt_epoch,
+            job_id,
         }
     }
 

@@ -224,7 +224,8 @@ impl OpenInode {
     pub(crate) async fn held<T>(&self, work: impl Future<Output = Result<T, FsError>>) -> Result<T, FsError> {
         self.flush().await?;
         let (what, root) = ("acquiring exclusive access to a file", Credentials::ROOT);
-        let ask = |caller| HoldRequest { caller: Some(caller), inode_id: self.id };
+        let serial = self.shared.hold_serials.fetch_add(1, Ordering::Relaxed);
+        let ask = |caller| HoldRequest { caller: Some(caller), inode_id: self.id, serial };
         let reply: InodeReply = self.quietly(self.shared.meta.ask(what, method::HOLD, &root, ask)).await?;
         let done = async {
             self.learn(&reply.inode.ok_or_else(|| FsError::protocol(&what, "the reply has no inode"))?);
@@ -233,7 +234,7 @@ impl OpenInode {
             work.await
         };
         let done = done.await;
-        let released = self.publish_and(true).await;
+        let released = self.publish_and(Some(serial)).await;
         done.and_then(|done| released.map(|()| done))
     }
 
@@ -285,15 +286,15 @@ impl OpenInode {
 
     /// Publishes length and modification time if they changed.
     pub(crate) async fn publish(&self) -> Result<(), FsError> {
-        self.publish_and(false).await
+        self.publish_and(None).await
     }
 
-    /// As [`OpenInode::publish`]; `release` ends our hold on the file, also where there is no news.
-    pub(crate) async fn publish_and(&self, release: bool) -> Result<(), FsError> {
+    /// As [`OpenInode::publish`]; `release` ends our hold with that serial, also where there is no news.
+    pub(crate) async fn publish_and(&self, release: Option<u64>) -> Result<(), FsError> {
         let (begun_before, _) = self.state().commits;
         let _one = self.publishing.lock().await;
         // Many that write at once wait for each other here. One publication that began since is enough for all of them.
-        if !release && self.state().commits.1 > begun_before {
+        if release.is_none() && self.state().commits.1 > begun_before {
             return Ok(());
         }
         loop {
@@ -304,7 +305,7 @@ impl OpenInode {
                 state.commits.0 += 1;
                 (news, state.pending_create.clone(), state.commits.0)
             };
-            if news.is_empty() && pending_create.is_none() && !release {
+            if news.is_empty() && pending_create.is_none() && release.is_none() {
                 return Ok(());
             }
             let asked = self.shared.leases.stamp();
@@ -326,7 +327,8 @@ impl OpenInode {
                     mtime: news.mtime,
                     truncate_version: Some(news.truncate_version),
                     tail: news.tail,
-                    release,
+                    release: release.is_some(),
+                    hold_serial: release.unwrap_or_default(),
                     made_holes: self.made_holes.load(Ordering::Relaxed),
                     small: news.small(),
                     filled: Some(to_wire(&news.filled)),

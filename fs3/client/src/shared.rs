@@ -20,9 +20,11 @@ use firefly_control::Session;
 use firefly_proto::meta::{Inode, QuotaRecall};
 use firefly_types::lock;
 use std::collections::{HashMap, HashSet};
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
+use std::time::UNIX_EPOCH;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
@@ -37,6 +39,8 @@ pub(crate) struct Shared {
     /// Held by the one write that tries again where a disk is full.
     pub(crate) overwriting: tokio::sync::Mutex<()>,
     pub(crate) readers: Readers,
+    /// The serial of the next hold. It starts at the time, so it keeps growing when another process takes over the session.
+    pub(crate) hold_serials: AtomicU64,
     pub(crate) space: SpaceCache,
     pub(crate) space_grant: SpaceGrant,
     pub(crate) reservations: Reservations,
@@ -67,6 +71,7 @@ impl Shared {
             readahead: Arc::new(Semaphore::new(options.readahead_bytes)),
             overwriting: tokio::sync::Mutex::default(),
             readers: Readers::default(),
+            hold_serials: AtomicU64::new(UNIX_EPOCH.elapsed().map_or(1, |time| time.as_nanos() as u64)),
             space: SpaceCache::default(),
             space_grant: SpaceGrant::default(),
             reservations: Reservations::default(),

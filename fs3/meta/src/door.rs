@@ -112,7 +112,8 @@ pub(crate) enum Change {
     Sync {
         inode: InodeId,
         written: Written,
-        release: bool,
+        /// The serial of the hold that ends.
+        release: Option<u64>,
     },
     SetXattr {
         inode: InodeId,
@@ -184,6 +185,7 @@ pub(crate) enum Caching {
     },
     Hold {
         inode: InodeId,
+        serial: u64,
     },
     /// For new files.
     Numbers,
@@ -394,7 +396,8 @@ pub(crate) fn look(number: u16, head: &[u8]) -> Result<Asked, MetaError> {
         }
         method::SYNC => {
             let mut r: wire::SyncRequest = decode(head)?;
-            let (caller, inode, release) = (r.caller.take(), InodeId(r.inode_id), r.release);
+            let (caller, inode, release) =
+                (r.caller.take(), InodeId(r.inode_id), r.release.then_some(r.hold_serial));
             change(caller, Change::Sync { inode, written: Written::from_sync(r)?, release })
         }
         method::SET_XATTR => {
@@ -430,7 +433,10 @@ pub(crate) fn look(number: u16, head: &[u8]) -> Result<Asked, MetaError> {
         }
         method::HOLD => {
             let r: wire::HoldRequest = decode(head)?;
-            Ok(Asked::Caching(Caller::from_wire(r.caller)?, Caching::Hold { inode: InodeId(r.inode_id) }))
+            Ok(Asked::Caching(
+                Caller::from_wire(r.caller)?,
+                Caching::Hold { inode: InodeId(r.inode_id), serial: r.serial },
+            ))
         }
         _ => Err(MetaError::Unsupported(format!("the metadata service has no method {number:#06x}"))),
     }

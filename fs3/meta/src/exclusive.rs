@@ -6,60 +6,19 @@ use crate::door::Caching;
 use crate::error::MetaError;
 use crate::garbage::ChunkRemover;
 use crate::gate;
+use crate::holds::{Holder, Standing};
 use crate::meta::{Meta, running};
 use crate::op::{ANSWERS, PAGE};
 use crate::ops::restored;
 use crate::perm::Cred;
-use crate::recalls::{Claim, Liveness, Recaller};
+use crate::recalls::{Claim, Liveness};
 use crate::schema::{InodeRecord, Kind, SessionRecord, keys};
 use firefly_proto::meta as wire;
 use firefly_store::transact;
-use firefly_types::{ClientId, InodeId, lock};
+use firefly_types::{ClientId, InodeId};
 use fs3_core::shares::Need;
 use prost::Message;
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
-use tokio::time::Instant;
-
-/// A live client ends its hold when its write succeeds or times out, which takes at most half of this.
-const MAX_HOLD_TIME: Duration = Duration::from_secs(60);
-
-/// The files to which a client has exclusive access.
-#[derive(Default)]
-pub(crate) struct Holds(Mutex<HashMap<InodeId, Hold>>);
-
-struct Hold {
-    client: ClientId,
-    since: Instant,
-    /// Released when the hold is dropped.
-    #[expect(dead_code, reason = "held, not read")]
-    claim: Claim,
-}
-
-impl Holds {
-    /// Ends the hold of `client` on the file.
-    pub(crate) fn end(&self, inode: InodeId, client: ClientId) {
-        let mut holds = lock(&self.0);
-        let ended = if holds.get(&inode).is_some_and(|hold| hold.client == client) {
-            holds.remove(&inode)
-        } else {
-            None
-        };
-        drop(holds);
-        // Dropping the claim takes another lock.
-        drop(ended);
-    }
-
-    fn end_expired(&self, recaller: &Recaller) {
-        let is_expired = |hold: &Hold| {
-            hold.since.elapsed() > MAX_HOLD_TIME || recaller.liveness(hold.client) == Liveness::Dead
-        };
-        let expired: Vec<Hold> =
-            lock(&self.0).extract_if(|_, hold| is_expired(hold)).map(|(_, hold)| hold).collect();
-        drop(expired);
-    }
-}
+use std::sync::Arc;
 
 impl Meta {
     /// Sets the storage client with which the server truncates, copies and removes chunks.
@@ -95,8 +54,10 @@ impl Meta {
             Caching::PendingFree => {
                 wire::PendingFreeReply { is_pending: self.has_pending_free()? }.encode_to_vec()
             }
-            Caching::Hold { inode } => {
-                let inode = self.quotas.show(&self.hold(caller, *inode).await?);
+            Caching::Hold { inode, serial } => {
+                let inode = self
+                    .quotas
+                    .show(&self.hold(*inode, Holder { client: caller.client, serial: *serial }).await?);
                 wire::InodeReply { inode: Some(inode) }.encode_to_vec()
             }
         })
@@ -141,16 +102,18 @@ impl Meta {
         Ok(false)
     }
 
-    async fn hold(&self, caller: &Caller, id: InodeId) -> Result<InodeRecord, MetaError> {
+    async fn hold(&self, id: InodeId, holder: Holder) -> Result<InodeRecord, MetaError> {
         self.recaller.settled().await;
-        if self.recaller.liveness(caller.client) == Liveness::Dead {
+        if self.recaller.liveness(holder.client) == Liveness::Dead {
             let why = "cannot grant exclusive file access to a client that is not watching for recalls: try \
                  again after it reconnects";
             return Err(MetaError::Unavailable(why.into()));
         }
-        // This may be a retry after a lost reply.
-        self.holds.end(id, caller.client);
-        let mut claim = self.recaller.claim(caller.client);
+        if self.holds.request(id, holder)? == Standing::Granted {
+            let stored = self.kv.begin().get(&keys::inode(id))?.ok_or(MetaError::NoInode(id))?;
+            return InodeRecord::decode(id, &stored);
+        }
+        let mut claim = self.recaller.claim(holder.client);
         // The client will append to the file's chunks, so inline data must move there first.
         let mut inode = self.to_chains(id, &mut claim).await?;
         if let Some(InodeRecord { layout, length, shares, .. }) = &inode
@@ -160,8 +123,7 @@ impl Meta {
             self.unshare(id, Need::Copies((last, last)), &mut claim).await?;
             inode = self.take_exclusive(id, &mut claim).await?;
         }
-        let hold = Hold { client: caller.client, since: Instant::now(), claim };
-        lock(&self.holds.0).insert(id, hold);
+        self.holds.grant(id, holder, claim)?;
         inode.ok_or(MetaError::NoInode(id))
     }
 

@@ -22,7 +22,7 @@ use futures::future::{BoxFuture, FutureExt};
 use futures::stream::StreamExt;
 use std::collections::HashSet;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
@@ -63,6 +63,14 @@ pub struct Removed {
 
 /// Removes chunks, and does what else the meta server itself does with them.
 pub trait ChunkRemover: Send + Sync + 'static {
+    /// Sets the leader's term, before any other call.
+    fn set_term(&self, _term: u32) {}
+
+    /// Returns once storage servers refuse the requests of earlier leaders. Every other request also waits for that.
+    fn fence(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Removes all chunks of this generation of `data` on every chain of `layout`, and returns how
     /// many there were. Repeating it is harmless. The error is for people.
     fn remove<'a>(
@@ -162,24 +170,25 @@ pub trait ChunkRemover: Send + Sync + 'static {
 pub struct ClusterChunks {
     /// The manager's address and who connects to it; `None` if the client was given.
     cluster: Option<(String, Identity)>,
+    term: OnceLock<u32>,
     client: OnceCell<ChunkClient>,
 }
 
 impl ClusterChunks {
-    /// Connects to the cluster of `manager` when the first chunk is to be removed.
+    /// Connects to the cluster of `manager` on first use.
     pub fn new(manager: String, identity: Identity) -> Self {
-        Self { cluster: Some((manager, identity)), client: OnceCell::new() }
+        Self { cluster: Some((manager, identity)), term: OnceLock::new(), client: OnceCell::new() }
     }
 
     /// Uses a client that is connected already.
     pub fn with_client(client: ChunkClient) -> Self {
-        Self { cluster: None, client: client.into() }
+        Self { cluster: None, term: OnceLock::new(), client: client.into() }
     }
 
     async fn client(&self) -> Result<&ChunkClient, String> {
         let connect = || {
             let (manager, identity) = self.cluster.as_ref().expect("there is a client or an address");
-            ChunkClient::connect(manager, identity.clone())
+            ChunkClient::connect_as_leader(manager, identity.clone(), self.term.get().copied().unwrap_or(0))
         };
         self.client.get_or_try_init(connect).await.map_err(|e| e.to_string())
     }
@@ -191,6 +200,14 @@ pub(crate) fn chunk_layout(layout: &FileLayout) -> Result<Layout, String> {
 }
 
 impl ChunkRemover for ClusterChunks {
+    fn set_term(&self, term: u32) {
+        let _ = self.term.set(term);
+    }
+
+    fn fence(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async { self.client().await.map(drop) })
+    }
+
     fn remove<'a>(
         &'a self,
         data: DataId,

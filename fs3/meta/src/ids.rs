@@ -123,7 +123,7 @@ pub(crate) fn restore_boundary(tx: &mut Txn) -> Result<Option<u64>, MetaError> {
 
 /// An id that no store has reached by `tick`: microseconds since 2020, since no store uses a million ids a second for long.
 /// A new store begins its data ids there too. If a cluster's metadata were lost, its storage servers still have older data.
-fn clock_id(tick: u64) -> u64 {
+pub(crate) fn clock_id(tick: u64) -> u64 {
     /// 2020, in microseconds since 1970.
     const SINCE: u64 = 1_577_836_800_000_000;
     (tick / 1_000).saturating_sub(SINCE)

@@ -33,6 +33,7 @@ mod error;
 mod exclusive;
 pub mod garbage;
 mod gate;
+mod holds;
 mod ids;
 mod inheritance;
 mod inline;
@@ -60,6 +61,7 @@ mod service;
 mod shares;
 mod space;
 mod status_worker;
+mod term;
 mod trash;
 mod trees;
 

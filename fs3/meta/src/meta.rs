@@ -7,9 +7,9 @@ use crate::clients::LastSeen;
 use crate::clock::{Clock, stamp};
 use crate::door::{self, Change, Question};
 use crate::error::MetaError;
-use crate::exclusive::Holds;
 use crate::garbage::ChunkRemover;
 use crate::gate;
+use crate::holds::{Holder, Holds};
 use crate::ids::Ids;
 use crate::inline::InlineLimit;
 use crate::layout::ClusterLayout;
@@ -588,8 +588,8 @@ impl Meta {
         if let Change::SetAttr { inode, change: attr::Change { length: Some(_), .. } } = change {
             self.cut_tail(*inode, &mut claim).await?;
         }
-        if let Change::Sync { inode, release: true, .. } = change {
-            self.holds.end(*inode, caller.client);
+        if let Change::Sync { inode, release: Some(serial), .. } = change {
+            self.holds.release(*inode, Holder { client: caller.client, serial: *serial });
         }
         match outcome {
             Outcome::Ran(mut reply) => {

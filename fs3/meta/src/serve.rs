@@ -230,6 +230,7 @@ async fn start(
 
     meta.set_inline_limit(small);
     meta.set_backup_retention(Duration::from_secs(settings.backup_retention_s));
+    chunks.set_term(meta.begin_term().await?);
     meta.set_chunk_store(chunks.clone());
     // Until the manager has said it.
     meta.set_format(0);
@@ -261,6 +262,15 @@ async fn start(
                 let _ = why.set(error);
                 ends.cancel();
             }
+        }
+    });
+    let (storage, until) = (chunks.clone(), stop.clone());
+    tasks.spawn(async move {
+        if let Some(Err(error)) = until.run_until_cancelled(storage.fence()).await {
+            tracing::warn!(
+                error,
+                "cannot fence earlier metadata leaders yet; retrying before the next storage request"
+            );
         }
     });
     let routing = Arc::new(AtomicU64::new(0));

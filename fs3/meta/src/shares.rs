@@ -33,12 +33,17 @@ impl Meta {
         let is_write = matches!(need, Need::Copies(_));
         // A write that spans two shared data would otherwise swap them for ever.
         let mut may_swap = is_write;
+        let unavailable = |why| MetaError::NoCopy(id, WireError::new(ErrorKind::Unavailable, why));
         loop {
             let Some(inode) = self.take_exclusive(id, claim).await? else { return Ok(()) };
             let max_chunks = MAX_STEP_BYTES / inode.layout.chunk_bytes.max(1);
             let Some(step @ Step { share, copies }) = inode.shares.next(need, max_chunks) else {
                 return Ok(());
             };
+            // An earlier leader may have begun a copy of these chunks, also if this step makes none.
+            if let Some(chunks) = self.chunk_store.get() {
+                chunks.fence().await.map_err(unavailable)?;
+            }
             if is_write && self.take_back(&inode, share.data, false, claim).await? {
                 continue;
             }
@@ -51,9 +56,7 @@ impl Meta {
                 let was_restored = crate::ids::restore_boundary(&mut self.kv.begin())?.is_some();
                 if was_restored || !inode.holes.ranges().is_empty() || u64::from(share.span.1) >= full_chunks
                 {
-                    let cleared = chunks.remove_some(own, share.span, &inode.layout).await;
-                    cleared
-                        .map_err(|why| MetaError::NoCopy(id, WireError::new(ErrorKind::Unavailable, why)))?;
+                    chunks.remove_some(own, share.span, &inode.layout).await.map_err(unavailable)?;
                 }
                 let copied = chunks.copy(&share, coded, own, &inode.layout).await;
                 if copied.as_ref().is_err_and(|error| error.kind == ErrorKind::NoSpace)

@@ -67,6 +67,8 @@ pub enum Bug {
     ShortListing,
     /// Storage confirms the deletion of some data, and keeps them.
     LeakyRemoval,
+    /// A new metadata leader does not fence the storage requests of the old one. It has a directed test.
+    UnfencedLeader,
 }
 
 /// The bugs that runs with [`super::Options::recovery`] must find, each by this rule.
@@ -135,7 +137,7 @@ pub(super) async fn answer(
     let longer = |length: &mut Option<u64>| *length = length.map(|length| length + 8);
     match (bug, method) {
         (Some(Bug::OldEnd), method::HOLD) => {
-            let HoldRequest { caller, inode_id } = HoldRequest::decode(head).expect("a valid message");
+            let HoldRequest { caller, inode_id, .. } = HoldRequest::decode(head).expect("a valid message");
             let getattr = GetAttrRequest { caller, inode_id, ..Default::default() };
             meta.handle(method::GET_ATTR, &getattr.encode_to_vec()).await
         }

@@ -137,9 +137,15 @@ impl Cluster {
 
     /// Connects a client of the storage servers only, as the metadata server has one.
     pub(super) async fn chunk_client(self: &Arc<Self>) -> ChunkClient {
+        self.connect_chunks((0, 0)).await
+    }
+
+    async fn connect_chunks(self: &Arc<Self>, attempt: (u32, u64)) -> ChunkClient {
         loop {
             let line = Arc::new(SimTransport { cluster: self.clone(), node: 0 });
-            if let Ok(client) = ChunkClient::connect_through(line, client_options(0)).await {
+            if let Ok(client) =
+                ChunkClient::connect_through(line, ClientOptions { attempt, ..client_options(0) }).await
+            {
                 return client;
             }
         }
@@ -182,14 +188,16 @@ impl Cluster {
 
     /// Starts the metadata server on the current contents of the store.
     pub(super) async fn start_meta(self: &Arc<Self>) {
-        // Production code must decide what happens when a missing chunk is copied or encoded.
-        let chunks: Arc<dyn ChunkRemover> = match self.options.recovery {
-            true => Arc::new(ClusterChunks::with_client(self.chunk_client().await)),
-            false => self.storage.clone(),
-        };
         let root = RootOwner { uid: 0, gid: 0, mode: 0o777 };
         let meta = Meta::open(self.kv.clone(), Arc::new(WallClock::default()), root).await;
         let meta = meta.expect("the in-memory store does not fail");
+        let term = meta.begin_term().await.expect("the in-memory store does not fail");
+        let job = if self.options.bug == Some(Bug::UnfencedLeader) { 0 } else { ChunkClient::LEADER_JOB };
+        // Production code must decide what happens when a missing chunk is copied or encoded.
+        let chunks: Arc<dyn ChunkRemover> = match self.options.recovery {
+            true => Arc::new(ClusterChunks::with_client(self.connect_chunks((term, job)).await)),
+            false => self.storage.clone(),
+        };
         let stripe_chains = CHAINS.iter().map(|chain| chain.get()).collect();
         meta.set_layout(ClusterLayout {
             chunk_bytes: CHUNK_BYTES,
@@ -408,6 +416,9 @@ impl Manager for SimTransport {
             0 => next(),
             known => known,
         };
+        if request.job_id == ChunkClient::LEADER_JOB {
+            self.cluster.storage.fence_leaders(client_id, request.attempt_epoch);
+        }
         self.managed(OpenSessionReply {
             client_id,
             session_epoch: next(),

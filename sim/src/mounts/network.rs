@@ -35,6 +35,8 @@ struct State {
     stopped: BTreeSet<u32>,
     /// Fixed reply delays, by method.
     late: BTreeMap<u16, Duration>,
+    /// Fixed request delays, by method.
+    slow: BTreeMap<u16, Duration>,
 }
 
 pub(super) struct Network {
@@ -62,6 +64,7 @@ impl Network {
             cut: BTreeSet::new(),
             stopped: BTreeSet::new(),
             late: BTreeMap::new(),
+            slow: BTreeMap::new(),
         };
         Self { state: Mutex::new(state), resume: Notify::new(), counts }
     }
@@ -70,6 +73,12 @@ impl Network {
     #[cfg(test)]
     pub(super) fn delay_answers(&self, method: u16, by: Duration) {
         lock(&self.state).late.insert(method, by);
+    }
+
+    /// Delays the requests of a method that are sent from now on.
+    #[cfg(test)]
+    pub(super) fn delay_requests(&self, method: u16, by: Duration) {
+        lock(&self.state).slow.insert(method, by);
     }
 
     /// Pauses a node's client.
@@ -125,6 +134,7 @@ impl Network {
         let (request_delay, reply_delay, later) = (self.delay(), self.delay(), self.delay());
         let state = &mut *lock(&self.state);
         let reply_delay = state.late.get(&method).copied().unwrap_or(reply_delay);
+        let request_delay = state.slow.get(&method).copied().unwrap_or(request_delay);
         let mut happens = |odds| !state.is_calm && state.rng.random_bool(odds);
         Trip {
             request_delay,

@@ -52,6 +52,9 @@ struct State {
     ghosts: BTreeMap<Key, Chunk>,
     slots: BTreeMap<(u64, u32), Slot>,
     versions: u64,
+    /// The terms of the clients that are metadata leaders, and the highest of them.
+    leaders: BTreeMap<u64, u32>,
+    term: u32,
 }
 
 /// All storage servers as one.
@@ -222,6 +225,9 @@ impl State {
         run: impl FnOnce(&mut Self) -> Result<Vec<u8>, WireError>,
     ) -> RawReply {
         let context = context.unwrap_or_default();
+        if self.leaders.get(&context.client_id).is_some_and(|term| *term < self.term) {
+            return Err(WireError::new(ErrorKind::Stale, "the session has ended"));
+        }
         let slot = (context.client_id, context.channel);
         if let Some(last) = self.slots.get(&slot) {
             if context.sequence < last.sequence {
@@ -256,6 +262,13 @@ impl Storage {
     /// Data id, generation and index of every stored chunk.
     pub(super) fn chunks(&self) -> Vec<Key> {
         lock(&self.state).chunks.keys().copied().collect()
+    }
+
+    /// A metadata leader has opened its session. The manager ends those of lower terms, as [`crate::run`] tests for jobs.
+    pub(super) fn fence_leaders(&self, client: u64, term: u32) {
+        let mut state = lock(&self.state);
+        state.leaders.insert(client, term);
+        state.term = state.term.max(term);
     }
 
     /// Handles a request after a random disk delay.

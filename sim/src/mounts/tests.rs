@@ -1,11 +1,12 @@
 //! Directed tests of cases that random runs rarely reach.
 
 use super::bugs::Bug;
-use super::cluster::Cluster;
+use super::cluster::{CHUNK_BYTES, Cluster};
 use super::program::{Flags, System};
 use super::{Options, run_in_simulated_time, start_node};
 use crate::posix::{Call, OpenFlags, Reply};
-use firefly_proto::methods::meta as method;
+use firefly_proto::methods::{meta as method, storage};
+use fs3_client::{Credentials, Durability, OpenMode, ROOT};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -78,6 +79,42 @@ fn a_new_metadata_server_learns_the_existing_leases() {
         (0..20).any(|seed| seen(seed, Some(Bug::ForgottenLease)) == 100),
         "the injected bug was not detected"
     );
+}
+
+#[test]
+fn a_late_copy_of_a_dead_metadata_leader_does_not_overwrite_newer_data() {
+    let first_byte = |bug| {
+        run_in_simulated_time(async {
+            let cluster = Cluster::new(1, Options { bug, recovery: true, ..Options::default() }).await;
+            cluster.network.calm();
+            let (fs, who) = (cluster.client(1).await, Credentials::ROOT);
+            let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
+            let (_, original) = fs.create(&who, ROOT, b"a", 0o644, false, mode).await.unwrap();
+            original.write_at(0, &[1; 8 * CHUNK_BYTES as usize], Durability::Buffered).await.unwrap();
+            original.close().await.unwrap();
+            fs.clone_path(&who, "/a", "/b").await.unwrap();
+            let clone = fs.lookup(&who, ROOT, b"b").await.unwrap().inode_id;
+
+            cluster.network.delay_requests(storage::UPDATE, Duration::from_secs(20));
+            let write = async {
+                let (_, file) = fs.open(&who, clone, mode).await.unwrap();
+                file.write_at(0, &[2], Durability::Buffered).await.unwrap();
+                file.close().await.unwrap();
+            };
+            let fail_over = async {
+                sleep(Duration::from_secs(2)).await;
+                cluster.kill_meta();
+                cluster.network.delay_requests(storage::UPDATE, Duration::ZERO);
+                cluster.start_meta().await;
+            };
+            tokio::join!(write, fail_over);
+            sleep(Duration::from_secs(30)).await;
+            let (_, file) = cluster.client(2).await.open(&who, clone, mode).await.unwrap();
+            file.read_at(0, 1, true).await.unwrap()[0]
+        })
+    };
+    assert_eq!(first_byte(None), 2);
+    assert_eq!(first_byte(Some(Bug::UnfencedLeader)), 1, "the injected bug was not detected");
 }
 
 #[test]

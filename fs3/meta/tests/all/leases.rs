@@ -327,7 +327,7 @@ async fn appends_are_serialised() {
     let (a, b) = (Client::start(&meta, 1).await, Client::start(&meta, 2).await);
     let file = a.create("f", true).await.inode.unwrap().inode_id;
     b.open(file, true, false).await.unwrap();
-    let hold = move |id| HoldRequest { caller: caller(id, 0), inode_id: file };
+    let hold = move |id| HoldRequest { caller: caller(id, 0), inode_id: file, serial: 0 };
     let _: InodeReply = call(&meta, method::HOLD, &hold(1)).await.unwrap();
     let other = {
         let meta = meta.clone();
@@ -341,6 +341,37 @@ async fn appends_are_serialised() {
     let _: InodeReply = call(&meta, method::HOLD, &hold(2)).await.unwrap();
     b.sync(file, 20, true).await.unwrap();
     a.open(file, true, true).await.unwrap();
+}
+
+#[tokio::test]
+async fn late_duplicates_neither_start_nor_end_a_hold() {
+    let meta = server().await;
+    let (a, b) = (Client::start(&meta, 1).await, Client::start(&meta, 2).await);
+    let inode_id = a.create("f", true).await.inode.unwrap().inode_id;
+    b.open(inode_id, true, false).await.unwrap();
+    let hold = |client, serial| {
+        let (meta, request) = (meta.clone(), HoldRequest { caller: caller(client, 0), inode_id, serial });
+        tokio::spawn(async move { call::<InodeReply>(&meta, method::HOLD, &request).await })
+    };
+    let release = async |client: &Client, hold_serial| {
+        let request =
+            SyncRequest { caller: client.next(), inode_id, release: true, hold_serial, ..Default::default() };
+        call::<InodeReply>(&meta, method::SYNC, &request).await.unwrap();
+    };
+    hold(1, 7).await.unwrap().unwrap();
+    release(&a, 7).await;
+    assert!(hold(1, 7).await.unwrap().is_err(), "a request that arrives after its release");
+
+    hold(1, 8).await.unwrap().unwrap();
+    let waiting = hold(2, 1);
+    release(&a, 7).await;
+    assert!(hold(1, 7).await.unwrap().is_err());
+    hold(1, 8).await.unwrap().expect("a retry gets the same hold");
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    assert!(!waiting.is_finished(), "none of these has ended hold 8");
+    release(&a, 8).await;
+    waiting.await.unwrap().unwrap();
+    release(&b, 1).await;
 }
 
 #[tokio::test]
