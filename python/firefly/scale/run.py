@@ -19,6 +19,7 @@ from .backward import InBackward
 from .canonical import Reproducible, digest
 from .ddp import inner
 from .experts import balance, moe_layers
+from .foreach import select_foreach
 from .gradients import Gradients
 from .hang_monitor import monitor_hangs
 from .initial import broadcast_weights
@@ -180,11 +181,6 @@ class Run:
             stored.load(model)
         names = names_of(parts)
         made = optimizer(Parameters(names))
-        if self.plan.ep > 1:
-            for group in made.param_groups:
-                # On accelerators torch would update experts and other parameters in one call, but their meshes differ.
-                if group.get("foreach", False) is None:
-                    group["foreach"] = False
         gradients = Gradients(parts, self.plan, self._group, self.device, self._weighting)
         if isinstance(optimizer, InBackward) and worker:
             optimizer.attach(made, names, worker, gradients)
@@ -195,6 +191,7 @@ class Run:
         check = GradientCheck(names, self.device, everywhere=alike)
         parts[-1].register_forward_hook(lambda module, inputs, output: check.output(output))
         made.register_step_pre_hook(check)
+        select_foreach(made, self.plan)
         if moe_layers(*parts):
             made.register_step_post_hook(lambda *_: balance(parts, self.mesh["dp"].get_group()))
         if self._reproducible:
