@@ -1,6 +1,7 @@
 //! The contents that a file may have.
 
 use super::{Rule, Violation};
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -60,6 +61,22 @@ impl Content {
             self.versions.push(Arc::new([&version[..common], &self.versions[0][common..]].concat()));
         }
         self.update(|_| ());
+    }
+
+    /// The offsets at which this content may have a hole and `later` may have data.
+    pub(super) fn filled_by(&self, later: &Self) -> Vec<usize> {
+        let is_filled = |at: &usize| {
+            self.versions.iter().any(|version| version[*at] == 0)
+                && later.versions.iter().any(|version| version[*at] != 0)
+        };
+        (0..self.length().min(later.length())).filter(is_filled).collect()
+    }
+
+    /// Also permits zeros at these offsets.
+    pub(super) fn permit_zeros(&mut self, offsets: &BTreeSet<usize>) {
+        let mut version = self.versions[0].to_vec();
+        offsets.range(..version.len()).for_each(|at| version[*at] = 0);
+        self.permit_bytes(&Self::new(version));
     }
 
     /// Also permits the bytes and the lengths of `other`, and any length in between.

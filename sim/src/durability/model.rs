@@ -8,6 +8,7 @@
 //!   coding do not count as that.
 //! * Each byte of a file that was changed in place has a value that it had at that moment or later.
 //! * Reads of such a file may fail only if it was shortened or punched since, because that destroys data.
+//! * A hole that was filled since is recorded as a hole again. If its chunk is destroyed later, it reads as that hole.
 //! * Nothing that was written beyond the restored length ever shows.
 
 use super::content::Content;
@@ -22,6 +23,8 @@ pub(super) struct File {
     identities: BTreeSet<u32>,
     /// Files that may share chunks have an origin in common.
     origins: BTreeSet<u32>,
+    /// Offsets of holes that were filled after the backup's moment, and not written again since the restore.
+    restored_holes: BTreeSet<usize>,
 }
 
 impl File {
@@ -37,6 +40,7 @@ impl File {
         }
         self.identities.extend(&after.identities);
         self.origins.extend(&after.origins);
+        self.restored_holes.extend(&after.restored_holes);
         self
     }
 }
@@ -69,7 +73,12 @@ impl State {
 
     /// `fresh`: a number that is no identity or origin yet.
     fn apply(&mut self, Operation { path, action }: &Operation, fresh: u32) {
-        let new = |content| File { content, identities: [fresh].into(), origins: [fresh].into() };
+        let new = |content| File {
+            content,
+            identities: [fresh].into(),
+            origins: [fresh].into(),
+            restored_holes: BTreeSet::new(),
+        };
         let file = match (action, self.files.remove(path)) {
             (Action::Replace(payload), _) => Some(new(Content::new(payload.bytes()))),
             (Action::SetLength(0), _) => Some(new(Content::new(Vec::new()))),
@@ -90,6 +99,10 @@ impl State {
             }
             (_, file) => file.map(|mut file| {
                 change_in_place(&mut file.content, action);
+                file.restored_holes.split_off(&file.content.length());
+                if let Action::Write { offset, payload } = action {
+                    file.restored_holes.retain(|at| !(*offset..offset + payload.length).contains(at));
+                }
                 file
             }),
         };
@@ -231,12 +244,13 @@ impl Model {
         assert!(self.in_flight.is_none(), "no operation spans a restore");
         let (mut states, mut changed) = (snapshot.states.clone(), BTreeSet::new());
         for file in states.iter_mut().flat_map(State::all_files) {
-            let origin = self.fresh_number();
+            let (origin, backed_up) = (self.fresh_number(), file.content.clone());
             for change in &self.changes[snapshot.first_change..] {
                 if change.after.identities.is_disjoint(&file.identities) {
                     continue;
                 }
                 changed.insert(file.identities.clone());
+                file.restored_holes.extend(backed_up.filled_by(&change.after.content));
                 file.content.permit_bytes(&change.after.content);
                 file.origins.extend(&change.after.origins);
                 if change.destroys_data {
@@ -268,7 +282,11 @@ impl Model {
         length: usize,
         parts: &[(usize, Vec<u8>)],
     ) -> Result<(), Violation> {
-        let content = &mut self.states[0].files.get_mut(path).expect("a listed file").content;
+        let is_damaged = self.is_damaged(path);
+        let File { content, restored_holes, .. } = self.states[0].files.get_mut(path).expect("a listed file");
+        if is_damaged {
+            content.permit_zeros(restored_holes);
+        }
         let checked = content.observe_length(length).and_then(|()| {
             parts.iter().try_for_each(|(offset, bytes)| content.observe_bytes(*offset, bytes))
         });
@@ -327,6 +345,23 @@ mod tests {
         let lost = [Action::SetLength(4)];
         assert!(restored(&lost).is_damaged(PATH));
         assert!(!permits(&lost, &[&OLD.bytes()[..4], &[0; 4]].concat()));
+    }
+
+    #[test]
+    fn only_a_hole_of_the_backup_may_return_and_only_after_a_loss() {
+        let mut model = Model::new();
+        run(&mut model, Action::Replace(OLD));
+        run(&mut model, Action::SetLength(12));
+        let snapshot = model.snapshot();
+        run(&mut model, Action::Write { offset: 0, payload: NEW });
+        model.restore(&snapshot);
+        let read = |model: &mut Model, bytes: Vec<u8>| model.observe_file(PATH, 12, &[(0, bytes)]).is_ok();
+        let with_hole = [&NEW.bytes()[..8], &[0; 4]].concat();
+        assert!(read(&mut model, NEW.bytes()) && !read(&mut model, with_hole.clone()));
+        model.destroy(PATH);
+        assert!(!read(&mut model, vec![0; 12]) && read(&mut model, with_hole.clone()));
+        run(&mut model, Action::Write { offset: 0, payload: NEW });
+        assert!(!read(&mut model, with_hole), "a new write is protected");
     }
 
     #[test]
