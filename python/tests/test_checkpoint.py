@@ -168,7 +168,7 @@ def test_any_plan_loads_what_any_other_has_saved(tmp_path):
 
     same, after = run(1, back)[0]
     assert same
-    assert equal(after, run(1, undisturbed)[0]), "the trainer does not go on as if nothing had been"
+    assert equal(after, run(1, undisturbed)[0]), "the resumed run differs from the uninterrupted one"
 
 
 def test_a_model_within_another_module_has_the_same_names_with_and_without_ddp(tmp_path):

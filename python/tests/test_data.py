@@ -153,7 +153,7 @@ def test_torchs_own_loader_depends_on_its_workers():
 
 
 def test_ranks_read_their_own_shards():
-    """Sixteen shards, taken by turns of 16 samples: with 4 ranks each has 4 of them."""
+    """Sixteen shards, interleaved in blocks of 16 samples: with 4 ranks each has 4 of them."""
     read = [[] for _ in range(4)]
     for rank in range(4):
         for _ in Batches(Sharded([64] * 16, read=read[rank]), 256, rank=rank, ranks=4, collate_fn=list):
@@ -212,7 +212,7 @@ def test_another_batch_size_keeps_the_order():
 
 
 def test_each_iteration_uses_the_current_ranks(monkeypatch):
-    """A job goes on with fewer ranks, in the same process."""
+    """A job continues with fewer ranks, in the same process."""
     batches = Batches(range(40), 10, shuffle=False, collate_fn=list)
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "2")

@@ -20,7 +20,7 @@ SOURCE = Path(__file__).resolve().parents[1]
 def consumed(random, seed, epoch, length, shuffle, prefetched=0):
     """What all ranks together see in an epoch with stops, each followed by another number of ranks and batch size.
 
-    Who counts `prefetched` batches as seen, goes on too late."""
+    Counting `prefetched` batches as consumed resumes too late."""
     seen, position = [], 0
     while position < length:
         order = Order(seed, epoch, length, shuffle)

@@ -27,9 +27,9 @@ const MS: u64 = 1_000_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
     None,
-    /// Votes and entries are told of before they are durable.
+    /// Votes and entries are sent before they are durable.
     EarlyVote,
-    /// A leader believes that it leads for three seconds longer.
+    /// A leader's lease lasts three seconds too long.
     LongLease,
     /// Who the members are becomes durable some time after it counts.
     ForgottenMembers,

@@ -130,7 +130,7 @@ impl Meta {
         Ok(())
     }
 
-    /// Stops counting unlinked files that are kept only because somebody opened them a moment ago ([`crate::readers`]).
+    /// Stops counting unlinked files that are kept only because a client opened them a moment ago ([`crate::readers`]).
     ///
     /// This changes memory only. The stored usage includes them until they are removed, as servers of 0.2.0 expect.
     pub(crate) async fn discount_unlinked(&self) -> Result<(), MetaError> {

@@ -136,7 +136,7 @@ fn a_lost_node_is_used_again_when_it_is_back_but_not_a_third_time() {
         pass(&mut b, 64, &[1]);
         b.say(job, 0, exit(143));
         pass(&mut b, 600, &[1]);
-        assert_eq!(b.nodes(job), 1, "it goes on with the other one");
+        assert_eq!(b.nodes(job), 1, "it continues on the other node");
         b.run(job);
         b.join(2, info(), Vec::new());
         pass(&mut b, QUANTUM + 40, &[1, 2]);
@@ -224,5 +224,5 @@ fn growth_needs_suspension_a_finished_quantum_and_a_gain() {
     assert_eq!(grows(Policy::default(), limited(QUANTUM + 30), None), Some(QUANTUM));
     assert_eq!(grows(Policy::default(), limited(QUANTUM + 15), None).filter(|t| *t <= QUANTUM), None);
     let gang = JobSpec { priority: -1, ..firm(2, "c", 0) };
-    assert_eq!(grows(Policy::default(), job(), Some(gang)), None, "somebody waits for nodes");
+    assert_eq!(grows(Policy::default(), job(), Some(gang)), None, "another job waits for nodes");
 }

@@ -174,7 +174,7 @@ impl Group {
         panic!("nobody leads after 20 s");
     }
 
-    /// Writes at whoever leads, until one takes it.
+    /// Retries a write until the leader accepts it.
     async fn put(&self, key: &str, value: &[u8]) {
         loop {
             let (_, store) = self.leader().await;
@@ -346,7 +346,7 @@ async fn who_is_not_the_member_that_is_added_is_refused() {
     let mut group = Group::new(1).await;
     group.start(2);
     let (one, two) = (group.store(1), address(2));
-    // Nobody is there; somebody else is; a store of another group is.
+    // The address has no listener, another service, or a store of another group.
     let other = Group::new(1).await.store(1);
     group.wires.stores.lock().unwrap().insert("other".into(), other);
     for (id, address) in [(3, "nowhere"), (3, two.as_str()), (4, "other")] {

@@ -47,7 +47,7 @@ impl Settings {
     }
 
     /// The settings of a directory after a move or a clone from a parent with `old` to a parent with `new`. It keeps those that
-    /// are on. It also keeps those that were off although its parent had them on, because somebody chose that.
+    /// are on. It also keeps those that were off although its parent had them on, because a user chose that.
     pub fn moved(self, old: Self, new: Self) -> Self {
         self.or(new.except(old))
     }
