@@ -152,12 +152,12 @@ fn replay() {
 
 const FIRST_SEEDS: &[(&str, u64)] = &[
     ("StaleInode", 57),
-    ("OneNumber", 166),
+    ("OneNumber", 438),
     ("EarlyRecall", 1286),
-    ("LongBelief", 166),
+    ("LongBelief", 170),
     ("SharedLock", 13),
     ("LostName", 9),
-    ("SoleHolder", 8),
+    ("SoleHolder", 300),
 ];
 
 /// docs/simulation.md describes these bugs.

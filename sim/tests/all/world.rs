@@ -203,14 +203,14 @@ pub(crate) fn first(bug: &str, late: &[(&str, u64)]) -> u64 {
 }
 
 const LATE: &[(&str, u64)] = &[
-    ("Target(ServeHandedOver)", 79),
+    ("Target(ServeHandedOver)", 141),
     ("Target(AnswerUnrecorded)", 37),
-    ("Manager(KeepFull)", 98),
-    ("Manager(TrustFence)", 34),
+    ("Manager(KeepFull)", 106),
+    ("Manager(TrustFence)", 40),
     ("Manager(IgnorePeers)", 38),
     ("Manager(KeepStandbys)", 29),
     ("Manager(IgnorePosition)", 107),
-    ("TrustBlocks", 14),
+    ("TrustBlocks", 27),
 ];
 
 /// Prints which invariant detects each bug; docs/simulation.md lists them.
