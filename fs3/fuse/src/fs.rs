@@ -14,6 +14,7 @@ use crate::known::Known;
 use crate::locks::FileLocks;
 use crate::mount::MountOptions;
 use crate::rename_race::RenameRaces;
+use crate::resizes::Resizes;
 use crate::ring_listener::Rings;
 use crate::stale_retry::StaleRetries;
 use fs3_client::{Fs3, OpenMode};
@@ -45,6 +46,7 @@ pub(crate) struct Core {
     pub(crate) known: Known,
     pub(crate) locks: FileLocks,
     pub(crate) rename_races: RenameRaces,
+    pub(crate) resizes: Resizes,
     pub(crate) stale_retries: StaleRetries,
     pub(crate) rings: Rings,
     /// Where a new process asks for this mount.
@@ -73,6 +75,7 @@ impl Core {
             dirs: Handles::default(),
             known: Known::default(),
             rename_races: RenameRaces::default(),
+            resizes: Resizes::default(),
             stale_retries: StaleRetries::default(),
             rings: Rings::default(),
             door: OnceLock::new(),

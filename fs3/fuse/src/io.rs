@@ -227,6 +227,7 @@ impl Core {
     /// Copies by sharing the data. Where that cannot be, the kernel does it with reads and writes.
     pub(crate) async fn copy_range(&self, from: &File, to: &File, range: CopyRange, reply: ReplyWrite) {
         let id = to.inode_id();
+        let _resize = self.resizes.begin(id);
         let changing = self.changing(id);
         let most = if range.is_wide { u64::MAX } else { u32::MAX.into() };
         let filled = to.clone_range(from, range.offset, range.length.min(most)).await;
@@ -272,6 +273,7 @@ impl Core {
             return reply.error(Errno::EOPNOTSUPP);
         }
         let keep_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
+        let _resize = (!keep_size).then(|| self.resizes.begin(id));
         let changing = (!keep_size).then(|| self.changing(id));
         let done = async {
             if mode & (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) != 0 {

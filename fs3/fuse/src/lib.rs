@@ -31,6 +31,7 @@ mod metrics;
 mod mount;
 mod names;
 mod rename_race;
+mod resizes;
 mod ring;
 mod ring_listener;
 mod stale_retry;

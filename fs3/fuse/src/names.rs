@@ -183,7 +183,11 @@ impl Core {
 
     pub(crate) async fn getattr(&self, caller: Caller, id: u64, handle: Option<u64>, reply: ReplyAttr) {
         let asked = self.fs.asking();
-        let result = match (self.fs.getattr(id).await, handle.and_then(|h| self.files.get(h))) {
+        let mut found = self.fs.getattr(id).await;
+        if self.resizes.wait(id).await {
+            found = self.fs.getattr(id).await;
+        }
+        let result = match (found, handle.and_then(|h| self.files.get(h))) {
             // The server has forgotten a file that is removed; who has it open may still ask.
             (Err(error), Some(file)) if error.kind() == ErrorKind::NotFound => {
                 Ok(Inode { nlink: 0, ..file.attributes() })
@@ -201,6 +205,7 @@ impl Core {
     // writer without privilege takes set-id bits away.
     pub(crate) async fn setattr(&self, caller: Caller, id: u64, change: SetAttr, reply: ReplyAttr) {
         let asked = self.fs.asking();
+        let _resize = change.length.map(|_| self.resizes.begin(id));
         let changing = self.changing(id);
         let changed = self.fs.setattr(&caller.credentials(), id, &change).await;
         drop(changing);

@@ -1,13 +1,14 @@
 //! Coherence of file lengths: appends and truncations from two nodes.
 
-use crate::{assert_holds, assert_same, bytes, on_two_nodes};
+use crate::{assert_holds, assert_same, bytes, on_two_nodes, with_nodes};
+use firefly_tests::eventually;
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Barrier};
+use std::sync::{Arc, Barrier, mpsc};
 use std::time::{Duration, Instant};
 
 fn appender(path: &Path) -> File {
@@ -233,6 +234,40 @@ fn an_extended_range_reads_as_zeros_on_both_nodes() {
                 assert_holds(&there.join(&name), &expected);
             }
         }
+    });
+}
+
+/// During a truncation, the kernel may replace the size in the mount's reply with its cached one.
+#[test]
+fn stat_during_a_slow_truncation_does_not_return_an_outdated_size() {
+    with_nodes(|nodes| {
+        let paths = nodes.directory().map(|directory| directory.join("file"));
+        fs::write(&paths[0], bytes(1, 100_000)).unwrap();
+        let [here, there] = paths.map(|path| OpenOptions::new().write(true).open(path).unwrap());
+        let size = |file: &File| file.metadata().unwrap().len();
+        assert_eq!(size(&here), 100_000);
+        there.write_all_at(&bytes(2, 300_000), 0).unwrap();
+        let signal_storage = |signal| {
+            for node in 3..=5 {
+                let pid = nodes.cluster.local.running(&format!("storage-{node}")).unwrap().pid;
+                // SAFETY: kill takes no pointers, and the process belongs to this test's cluster.
+                assert_eq!(unsafe { libc::kill(pid, signal) }, 0);
+            }
+        };
+        // The truncation commits, and then waits for the storage servers to remove the data.
+        signal_storage(libc::SIGSTOP);
+        let (sender, sizes) = mpsc::channel();
+        let early = std::thread::scope(|scope| {
+            scope.spawn(|| here.set_len(200_000).unwrap());
+            eventually("the truncation commits", || size(&there) == 200_000);
+            scope.spawn(|| sender.send(size(&here)).unwrap());
+            let early = sizes.recv_timeout(Duration::from_millis(300)).ok();
+            signal_storage(libc::SIGCONT);
+            early
+        });
+        assert!(early.is_none_or(|size| size == 200_000), "stat returned {early:?} bytes");
+        assert_eq!(size(&here), 200_000);
+        eventually("every chain is healthy again", || nodes.cluster.is_whole());
     });
 }
 
