@@ -11,10 +11,15 @@ import torch.distributed as dist
 from firefly.checkpoint import Checkpoints, RandomState
 from firefly.checkpoint.device_copy import _copy_stream
 from firefly.checkpoint.memory import SharedFile
+from firefly.data import Batches
 from gpu_harness import filled, on_gpus, standin_only, values
 from harness import run
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+from torch.nn.parallel import DistributedDataParallel
 
 pytestmark = standin_only
 MIB = 1 << 20
@@ -51,6 +56,69 @@ def test_save_and_load_wait_for_every_device_of_the_state(tmp_path):
         return [values(tensor) for tensor in state.values()]
 
     assert alone(body) == [[2.0]] * 3
+
+
+def tensor_parallel(model):
+    mesh = init_device_mesh("cuda", (dist.get_world_size(),))
+    return parallelize_module(model, mesh, {"0": ColwiseParallel(), "2": RowwiseParallel()})
+
+
+def trainer(wrap, seed, dropout=0.0):
+    torch.manual_seed(seed)
+    model = wrap(nn.Sequential(nn.Linear(3, 10), nn.Dropout(dropout), nn.Linear(10, 5)).cuda())
+    return {"model": model, "optimizer": torch.optim.AdamW(model.parameters(), lr=0.01)}
+
+
+def train(state, batch):
+    loss = state["model"](batch.cuda()).square().mean()
+    state["optimizer"].zero_grad()
+    loss.backward()
+    state["optimizer"].step()
+    return loss.detach()
+
+
+def test_each_plan_loads_what_another_has_saved(tmp_path):
+    def body(rank, wrap, step):
+        standin.set_delays(rank + step)
+        state, checkpoints = trainer(wrap, seed=step), Checkpoints(tmp_path)
+        if step == 1:
+            train(state, torch.ones(4, 3))
+        else:
+            assert checkpoints.load(state) == step - 1
+        checkpoints.save(step, state)
+        checkpoints.wait()
+        moments = state["optimizer"].state
+        tensors = [t for p in state["model"].parameters() for t in (p, moments[p]["exp_avg"], moments[p]["exp_avg_sq"])]
+        assert all(tensor.is_cuda for tensor in tensors)
+        return [(t.full_tensor() if isinstance(t, DTensor) else t).tolist() for t in tensors]
+
+    plans = [(2, DistributedDataParallel), (3, fully_shard), (2, tensor_parallel), (1, lambda model: model)]
+    results = []
+    for step, (world, wrap) in enumerate(plans, 1):
+        results += on_gpus(world, lambda rank, wrap=wrap, step=step: body(rank, wrap, step))
+    assert all(result == results[0] for result in results)
+
+
+def test_a_resumed_run_has_the_batches_and_dropout_of_an_uninterrupted_one(tmp_path):
+    def body(rank, resumes):
+        standin.set_delays(rank + resumes)
+        batches = Batches(torch.arange(120.0).reshape(40, 3) / 100, 4, pin_memory=True)
+        state = trainer(fully_shard, seed=resumes, dropout=0.5) | {"data": batches, "random": RandomState()}
+        checkpoints = Checkpoints(tmp_path)
+
+        def steps():
+            return [train(state, batch) for _, batch in zip(range(3), batches, strict=False)]
+
+        if resumes:
+            assert checkpoints.load(state) == 3
+        else:
+            steps()
+            checkpoints.save(3, state)
+        losses = steps()  # in the first run, while the checkpoint is written
+        checkpoints.wait()
+        return [loss.item() for loss in losses]
+
+    assert on_gpus(2, lambda rank: body(rank, resumes=0)) == on_gpus(2, lambda rank: body(rank, resumes=1))
 
 
 def test_a_state_on_the_host_creates_no_context(tmp_path):
