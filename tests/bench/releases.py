@@ -2,7 +2,8 @@
 
     python tests/bench/releases.py --before OLD/ff --now target/release/ff [--folder DIR] [--rounds N] [--json FILE]
 
-Each program runs its own cluster and mount, with the state on the disk of DIR. Needs root and FUSE.
+Each program runs its own cluster and mount, with the state on the disk of DIR. The clusters are recreated regularly and
+swap their directories, because the place on the disk can make a program 12 % slower than itself. Needs root and FUSE.
 """
 
 import argparse
@@ -24,6 +25,7 @@ from common import spread, table, text, write
 MIB = 1 << 20
 LARGE_MIB = 256
 RANDOM_READS = 4000
+ROUNDS_PER_CLUSTER = 4
 
 
 def write_large(directory: Path) -> None:
@@ -67,6 +69,7 @@ def mounted(stack: ExitStack, ff: Path, scratch: Path) -> Path:
 
     mount = scratch / "mount"
     mount.mkdir(parents=True)
+    stack.callback(shutil.rmtree, scratch)
     run("up", "--port-base", "0")
     stack.callback(run, "down")
     run("fs", "mount", str(mount))
@@ -78,15 +81,18 @@ def main() -> None:
     parser.add_argument("--before", type=Path, required=True)
     parser.add_argument("--now", type=Path, required=True)
     parser.add_argument("--folder", type=Path, default=Path("."))
-    parser.add_argument("--rounds", type=int, default=15)
+    parser.add_argument("--rounds", type=int, default=4 * ROUNDS_PER_CLUSTER)
     parser.add_argument("--json", type=Path)
     args = parser.parse_args()
     work = workloads()
     seconds: dict[str, tuple[list[float], list[float]]] = {name: ([], []) for name in work}
-    with ExitStack() as stack:
-        scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=args.folder))).resolve()
-        mounts = [mounted(stack, ff, scratch / name) for name, ff in (("before", args.before), ("now", args.now))]
+    with tempfile.TemporaryDirectory(dir=args.folder) as folder, ExitStack() as clusters:
+        places = [Path(folder).resolve() / name for name in "ab"]
         for number in range(args.rounds):
+            if number % ROUNDS_PER_CLUSTER == 0:
+                clusters.close()
+                places.reverse()
+                mounts = [mounted(clusters, *pair) for pair in zip((args.before, args.now), places, strict=True)]
             directories = [mount / str(number) for mount in mounts]
             for directory in directories:
                 directory.mkdir()
