@@ -38,6 +38,7 @@ def script(tmp_path):
     return str(tmp_path / "train.py")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not OURS, reason="about ffreduce's counters")
 def test_estimated_traffic_and_memory_match_a_real_run(script):
     plans = ["dp=2", "zero=2", "zero=3", "tp=2", "pp=2", "ep=2"]

@@ -60,8 +60,7 @@ fn processes_naming(text: &str) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "slow: make test-all"]
-fn slow_native_shows_everything_and_can_run_again() {
+fn native_shows_everything_and_can_run_again() {
     let Some(digits) = digits() else { return };
     let dir = tempfile::tempdir().unwrap();
     let state = dir.path().join("qs");
@@ -75,7 +74,8 @@ fn slow_native_shows_everything_and_can_run_again() {
 }
 
 #[test]
-fn torch_shows_everything() {
+#[ignore = "slow: make test-all"]
+fn slow_torch_shows_everything() {
     let Some(python) = python() else { return };
     let dir = tempfile::tempdir().unwrap();
     let state = dir.path().join("qs");
