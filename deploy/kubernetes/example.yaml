@@ -37,16 +37,14 @@ kind: Pod
 metadata:
   name: trainer
 spec:
-  # OnRootMismatch: Kubernetes checks only the volume's root directory at each start, not every file.
-  securityContext: {runAsUser: 1000, runAsGroup: 1000, fsGroup: 1000, fsGroupChangePolicy: OnRootMismatch}
+  securityContext: {runAsUser: 1000, runAsGroup: 1000, fsGroup: 1000}
   containers:
     - name: trainer
       image: debian:12
       command: [sh, -c, "date >> /scratch/log; ls /images; sleep infinity"]
       volumeMounts:
-        # Lets the container see its volumes again after its node's mount is restarted.
-        - {name: scratch, mountPath: /scratch, mountPropagation: HostToContainer}
-        - {name: images, mountPath: /images, mountPropagation: HostToContainer}
+        - {name: scratch, mountPath: /scratch}
+        - {name: images, mountPath: /images}
   volumes:
     - name: scratch
       persistentVolumeClaim: {claimName: scratch}

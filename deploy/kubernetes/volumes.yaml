@@ -7,8 +7,8 @@ metadata:
 spec:
   attachRequired: false
   podInfoOnMount: false
-  # Apply a pod's fsGroup to its volume, even if many nodes write to it.
-  fsGroupPolicy: File
+  # The driver applies fsGroup. With any other policy, a kubelet may rewrite the group and mode of every file in a volume.
+  fsGroupPolicy: None
   volumeLifecycleModes: [Persistent]
 ---
 apiVersion: storage.k8s.io/v1
@@ -37,6 +37,8 @@ spec:
       automountServiceAccountToken: false
       priorityClassName: system-node-critical
       terminationGracePeriodSeconds: 60
+      # The mount reads the supplementary groups of callers in other pods, fsGroup among them, from /proc.
+      hostPID: true
       tolerations:
         - {operator: Exists}
       containers:

@@ -23,7 +23,7 @@ use tokio::sync::{Mutex, OnceCell};
 use tonic::{Request, Response, Status};
 
 /// The extended attribute that marks a directory as a volume created by this driver.
-const MARK: &[u8] = b"user.firefly.volume";
+pub(super) const MARK: &[u8] = b"user.firefly.volume";
 
 /// The marker's value, stored as JSON.
 #[derive(Debug, Serialize, Deserialize)]

@@ -8,6 +8,7 @@
 //! Kubernetes retries a call until it succeeds, so every call may find its work partly or fully done.
 
 mod controller;
+mod group;
 mod node;
 mod validation;
 

@@ -4,7 +4,7 @@ use super::contract::node_server;
 use super::contract::usage_reply::{Unit, Usage};
 use super::contract::{Abilities, Empty, NodeInfo, PublishRequest, PublishedVolume, UsageReply};
 use super::validation::{Restrictions, relative_path, required};
-use super::{capabilities, logged};
+use super::{capabilities, group, logged};
 use firefly_types::lock;
 use fs3_mount::{MountEntry, mounts, place, unmount};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, fstatvfs, openat, openat2, statvfs};
@@ -19,6 +19,9 @@ use tonic::{Request, Response, Status};
 
 /// The number of the GET_VOLUME_STATS capability.
 const STATS_CAPABILITY: i32 = 2;
+
+/// The number of the VOLUME_MOUNT_GROUP capability. With it, the kubelet leaves `fsGroup` to the driver.
+const GROUP_CAPABILITY: i32 = 6;
 
 /// How often to check whether the node's mount has been replaced.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -115,11 +118,18 @@ impl Node {
         let capability =
             request.r#use.ok_or_else(|| Status::invalid_argument("the request has no volume capability"))?;
         let restrictions = Restrictions::requested(&capability, request.read_only)?;
+        let group = group::requested(&capability)?.filter(|_| !restrictions.read_only);
         let mount = self.mount.clone();
         self.work(&request.target, move |target| {
             let mount = mount.ok_or_else(|| {
                 Status::failed_precondition("cannot mount volumes: the driver was started without --mount")
             })?;
+            if let Some(group) = group
+                && !Restrictions::of(&served_at(&mount)?.options).read_only
+            {
+                group::assign(&open_volume(&mount, &id)?, group)
+                    .map_err(|error| failed("apply fsGroup to", Path::new(&id), error))?;
+            }
             publish(&mount, &id, target, restrictions)
         })
         .await
@@ -268,7 +278,7 @@ impl node_server::Node for Node {
     }
 
     async fn node_get_capabilities(&self, _: Request<Empty>) -> Result<Response<Abilities>, Status> {
-        capabilities(&[STATS_CAPABILITY])
+        capabilities(&[STATS_CAPABILITY, GROUP_CAPABILITY])
     }
 
     async fn node_get_info(&self, _: Request<Empty>) -> Result<Response<NodeInfo>, Status> {

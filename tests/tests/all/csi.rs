@@ -164,6 +164,44 @@ fn creating_and_deleting_volumes_is_idempotent() {
 }
 
 #[test]
+fn fs_group_changes_only_the_top_directory_of_a_new_volume() {
+    let mut cluster = cluster();
+    let mount = cluster.mount();
+    let driver = Driver::start(&cluster, &mount);
+    let group_and_mode = |path: &str| fs::metadata(mount.join(path)).map(|m| (m.gid(), m.mode())).unwrap();
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let mut node = NodeClient::new(driver.channel().await);
+        let mut controller = ControllerClient::new(driver.channel().await);
+        let mut run_pod = async |id: &str, group: &str, read_only| {
+            let path = cluster.dir().join("pod").to_str().unwrap().to_owned();
+            let options = Some(Mount { group: group.into(), ..Mount::default() });
+            let capability = Some(Use { mount: options, ..mounted(Mode::MultiNodeMultiWriter) });
+            let request =
+                PublishRequest { id: id.into(), target: path.clone(), r#use: capability, read_only };
+            let published = code(node.node_publish_volume(request).await);
+            node.node_unpublish_volume(PublishedVolume { id: id.into(), path }).await.unwrap();
+            published
+        };
+        controller.create_volume(volume("new", Size::default())).await.unwrap();
+        fs::create_dir(mount.join("existing")).unwrap();
+        let paths = ["", "existing", "existing/file", "volumes/new/file"];
+        paths[2..].iter().for_each(|path| fs::write(mount.join(path), "private").unwrap());
+        let before = paths.map(group_and_mode);
+
+        assert_eq!(run_pod("/volumes/new", "staff", false).await, Code::InvalidArgument);
+        assert_eq!(run_pod("/volumes/new", "1000", true).await, Code::Ok);
+        assert_eq!(group_and_mode("volumes/new"), (0, 0o040755), "a read-only pod changes nothing");
+        for (id, group) in
+            [("/", "2000"), ("/existing", "2000"), ("/volumes/new", "2000"), ("/volumes/new", "3000")]
+        {
+            assert_eq!(run_pod(id, group, false).await, Code::Ok, "{id}");
+        }
+        assert_eq!(group_and_mode("volumes/new"), (2000, 0o042775), "the first group keeps the volume");
+        assert_eq!(paths.map(group_and_mode), before);
+    });
+}
+
+#[test]
 fn pods_get_their_volumes_and_keep_them_when_the_driver_is_replaced() {
     let mut cluster = cluster();
     let mount = cluster.mount();
@@ -186,7 +224,7 @@ fn pods_get_their_volumes_and_keep_them_when_the_driver_is_replaced() {
     let mut file = runtime.block_on(async {
         let mut node = NodeClient::new(driver.channel().await);
         assert_eq!(node.node_get_info(Empty {}).await.unwrap().into_inner().name, "n1");
-        assert_eq!(numbers(node.node_get_capabilities(Empty {}).await.unwrap()), [2]);
+        assert_eq!(numbers(node.node_get_capabilities(Empty {}).await.unwrap()), [2, 6]);
         let options = Mount { options: vec!["size=1g".into()], ..Mount::default() };
         let sized = Use { mount: Some(options), ..writes.clone() };
         for (wrong, wanted, what) in [
