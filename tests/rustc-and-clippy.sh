@@ -40,6 +40,9 @@ done
 # Cargo also asks for versions and targets.
 [ -n "$out" ] || exec "$@"
 
+# One codegen unit takes a seventh less CPU time. Incremental builds need many.
+[[ $* == *incremental=* ]] || set -- "$@" -Ccodegen-units=1
+
 # Each library is compiled once more with its tests: clippy looks at it then, and at everything else at once.
 if [ -z "$is_test$is_bench" ] && [ "$kind" != bin ]; then
     exec "$@" -Dwarnings

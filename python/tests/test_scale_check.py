@@ -86,6 +86,7 @@ def test_estimated_traffic_and_memory_match_a_real_run(script):
     assert (whole["Optstate"] // weights, two["Optstate"] // weights, three["Optstate"] // weights) == (2, 1, 1)
 
 
+@pytest.mark.slow
 def test_check_prints_an_estimate_or_a_refusal(script, capfd):
     assert check(script, [], "pp=2 schedule=gpipe", None) == 0
     message, _ = capfd.readouterr()

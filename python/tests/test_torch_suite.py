@@ -12,6 +12,7 @@ from harness import OURS
 RUNNER = Path(__file__).parent.parent / "suite" / "torch_suite.py"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not OURS, reason="runs under ffreduce's names only")
 def test_the_fast_part_passes():
     pytest.importorskip("expecttest", reason="torch's test helpers need it; deploy/setup.sh torch installs it")

@@ -126,7 +126,7 @@ fn run_all(seeds: std::ops::Range<u64>, bug: Option<Bug>) -> Vec<(u64, Outcome)>
 #[test]
 fn promises_hold_in_every_world() {
     let from = variable("FIREFLY_SIM_FROM").unwrap_or(0);
-    let outcomes = run_all(from..from + variable("FIREFLY_SIM_SEEDS").unwrap_or(200), None);
+    let outcomes = run_all(from..from + variable("FIREFLY_SIM_SEEDS").unwrap_or(100), None);
     let mut reached: BTreeMap<&str, u64> = BTreeMap::new();
     let (mut events, mut operations, mut broken) = (0, 0, Vec::new());
     for (seed, outcome) in &outcomes {

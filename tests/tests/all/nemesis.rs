@@ -338,12 +338,13 @@ fn number(name: &str) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "takes a minute or more; make faults runs it"]
 fn no_history_of_a_cluster_under_faults_is_inexplicable() {
     let seed = number("FIREFLY_FAULTS_SEED").unwrap_or(0xfa_17);
     let seconds = number("FIREFLY_FAULTS_SECONDS");
     let long = seconds.map(|s| format!(" FIREFLY_FAULTS_SECONDS={s}")).unwrap_or_default();
     let again = format!(
-        "repeat with FIREFLY_FAULTS_SEED={seed}{long} cargo test -p firefly-tests --test all nemesis::no_history"
+        "repeat with FIREFLY_FAULTS_SEED={seed}{long} cargo test -p firefly-tests --test all nemesis::no_history -- --ignored"
     );
     println!("seed {seed}; {again}");
     let Some(mut nemesis) = Nemesis::start(seed) else { return };

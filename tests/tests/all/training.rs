@@ -46,7 +46,8 @@ fn final_digest(cluster: &Cluster, job: &str) -> String {
 }
 
 #[test]
-fn training_is_bitwise_reproducible_across_faults_suspensions_and_node_counts() {
+#[ignore = "slow: make test-all"]
+fn slow_training_is_bitwise_reproducible_across_faults_suspensions_and_node_counts() {
     let Some(python) = python() else { return };
     let python = python.to_str().unwrap();
     let cluster = Cluster::start();
