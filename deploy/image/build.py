@@ -139,10 +139,20 @@ def write(path: Path, files: bytes, version: str, made: int) -> None:
         )
 
 
+def timestamp(ff: Path) -> int:
+    """The date of the image's files. It is never the current time, so that builds are reproducible."""
+    date = os.environ.get("SOURCE_DATE_EPOCH")
+    if not date and shutil.which("git"):
+        last_commit = ["git", "log", "-1", "--format=%ct"]
+        source = Path(__file__).parent
+        date = subprocess.run(last_commit, check=False, cwd=source, capture_output=True, text=True).stdout
+    return int(date or ff.stat().st_mtime)
+
+
 def main() -> None:
     ff, path = Path(sys.argv[1]).resolve(), Path(sys.argv[2])
     version = output(ff, "--version").split()[1]
-    made = int(os.environ.get("SOURCE_DATE_EPOCH") or output("git", "log", "-1", "--format=%ct"))
+    made = timestamp(ff)
     path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as folder:
         root = Path(folder)
