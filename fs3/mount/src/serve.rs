@@ -10,7 +10,7 @@ use fs3_fuse::{MountOptions, Mounted, TakeOverError};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Connects an fs3 client to the cluster. `purpose` becomes part of the client's name.
@@ -19,9 +19,13 @@ pub async fn connect(global: &Global, purpose: &str) -> Result<(Context, Arc<Fs3
     context.open_network()?;
     // Fail early, because the client would keep retrying for longer than a user waits.
     context.manager_link().await?;
-    let identity = context.identity(&format!("ff fs {purpose}"))?;
-    let fs = Fs3::connect(ClientOptions::new(context.cluster.manager.clone(), identity)).await?;
+    let fs = client(&context, purpose).await?;
     Ok((context, fs))
+}
+
+async fn client(context: &Context, purpose: &str) -> Result<Arc<Fs3>> {
+    let identity = context.identity(&format!("ff fs {purpose}"))?;
+    Ok(Fs3::connect(ClientOptions::new(context.cluster.manager.clone(), identity)).await?)
 }
 
 /// The state directory and the path of `ff`. Fails unless this process may mount.
@@ -63,9 +67,33 @@ struct Serving {
     signals: [Signal; 2],
 }
 
+/// How long a new mount waits for a manager that is busy or restarting. `ff fs mount` waits 30 s for the mount.
+const MANAGER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// An attempt to connect fails sooner than this only if waiting cannot help: the cluster is stopped, or its
+/// description is invalid.
+const MIN_ATTEMPT_DURATION: Duration = Duration::from_secs(1);
+
+/// Waits for the manager longer than other commands do, because all nodes of a cluster may mount at once.
+async fn await_manager(context: &Context) -> Result<()> {
+    let deadline = Instant::now() + MANAGER_TIMEOUT;
+    loop {
+        let attempt = Instant::now();
+        match context.manager_link().await {
+            Err(error) if attempt.elapsed() >= MIN_ATTEMPT_DURATION && Instant::now() < deadline => {
+                tracing::warn!("{error:#}; retrying");
+            }
+            result => return result.map(drop),
+        }
+    }
+}
+
 async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
     firefly_context::process::raise_descriptor_limit();
-    let (context, fs) = connect(global, &format!("mount {}", dir.display())).await?;
+    let context = global.open()?;
+    context.open_network()?;
+    await_manager(&context).await?;
+    let fs = client(&context, &format!("mount {}", dir.display())).await?;
     let source = context.cluster.mount_source();
     let How { read_only, no_exec, relatime, no_io_uring, replace: replaces, take_over } = how;
     let io_uring = !no_io_uring;
