@@ -109,8 +109,7 @@ mod tests {
 
     #[test]
     fn the_kernel_denies_exactly_the_given_gpus() {
-        let read = |path| fs::read_to_string(path).unwrap();
-        let mut own = OwnCgroups::parse(&read("/proc/self/cgroup"), &read("/proc/self/mountinfo"));
+        let mut own = OwnCgroups::read().unwrap();
         let files = tempfile::tempdir_in("/var/tmp").unwrap();
         // Minors that no real GPU has, and a device of another driver with one of those minors.
         let nodes = [(NVIDIA_MAJOR, 200), (NVIDIA_MAJOR, 201), (NVIDIA_MAJOR, 253), (60, 200)];

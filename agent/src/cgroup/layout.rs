@@ -1,6 +1,8 @@
 //! Parser for the location of this process in the cgroup hierarchies, as `/proc` reports it.
 
+use firefly_mountinfo::MountEntry;
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Component, Path, PathBuf};
 
 /// This process's cgroup directory in each hierarchy.
@@ -13,10 +15,14 @@ pub(crate) struct OwnCgroups {
 }
 
 impl OwnCgroups {
-    /// Parses the contents of `/proc/self/cgroup` and `/proc/self/mountinfo`.
-    pub(crate) fn parse(groups: &str, mounts: &str) -> Self {
+    /// Reads `/proc/self/cgroup` and the mount table.
+    pub(crate) fn read() -> io::Result<Self> {
+        Ok(Self::parse(&std::fs::read_to_string("/proc/self/cgroup")?, &firefly_mountinfo::read()?))
+    }
+
+    fn parse(groups: &str, mounts: &[MountEntry]) -> Self {
         let mut own = Self::default();
-        for mount in mounts.lines().filter_map(Mount::parse) {
+        for mount in mounts.iter().filter_map(Mount::of) {
             for line in groups.lines() {
                 let mut parts = line.splitn(3, ':').skip(1);
                 let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { continue };
@@ -38,31 +44,27 @@ impl OwnCgroups {
 
 struct Mount<'a> {
     /// The cgroup at the root of the mount.
-    root: &'a str,
-    point: &'a str,
+    root: &'a Path,
+    point: &'a Path,
     /// The mount options, which include the controllers. `None` for cgroup v2.
     controllers: Option<&'a str>,
 }
 
 impl<'a> Mount<'a> {
-    /// See proc_pid_mountinfo(5) for the fields.
-    fn parse(line: &'a str) -> Option<Self> {
-        let (place, kind) = line.split_once(" - ")?;
-        let mut place = place.split(' ').skip(3);
-        let mut kind = kind.split(' ');
-        let controllers = match kind.next()? {
+    fn of(entry: &'a MountEntry) -> Option<Self> {
+        let controllers = match entry.fs_type.as_str() {
             "cgroup2" => None,
-            "cgroup" => Some(kind.nth(1)?),
+            "cgroup" => Some(entry.fs_options.as_str()),
             _ => return None,
         };
-        Some(Self { root: place.next()?, point: place.next()?, controllers })
+        Some(Self { root: &entry.root, point: &entry.mountpoint, controllers })
     }
 
     /// The directory of a cgroup under this mount, or `None` if the cgroup is outside it.
     fn dir(&self, path: &str) -> Option<PathBuf> {
         let below = Path::new(path).strip_prefix(self.root).ok()?;
         let is_inside = below.components().all(|part| matches!(part, Component::Normal(_)));
-        is_inside.then(|| Path::new(self.point).components().chain(below.components()).collect())
+        is_inside.then(|| self.point.components().chain(below.components()).collect())
     }
 }
 
@@ -80,7 +82,7 @@ mod tests {
     #[test]
     fn finds_own_cgroup_in_each_hierarchy() {
         let groups = "4:memory:/jobs/x\n3:cpu,cpuacct:/\n2:name=systemd:/a\n0::/b\n";
-        let own = OwnCgroups::parse(groups, V1_MOUNTS);
+        let own = OwnCgroups::parse(groups, &firefly_mountinfo::parse(V1_MOUNTS.as_bytes()));
         let dir = |name: &str| own.by_controller.get(name).map(|path| path.to_str().unwrap());
         assert_eq!(dir("memory"), Some("/sys/fs/cgroup/memory/jobs/x"));
         assert_eq!(dir("cpu"), Some("/sys/fs/cgroup/cpu,cpuacct"));
@@ -92,7 +94,8 @@ mod tests {
     #[test]
     fn ignores_cgroups_outside_a_containers_mount() {
         let mounts = "9 8 0:1 /docker/c1 /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory\n";
-        let own = |groups| OwnCgroups::parse(groups, mounts).by_controller.remove("memory");
+        let mounts = firefly_mountinfo::parse(mounts.as_bytes());
+        let own = |groups| OwnCgroups::parse(groups, &mounts).by_controller.remove("memory");
         assert_eq!(own("4:memory:/docker/c1"), Some("/sys/fs/cgroup/memory".into()));
         assert_eq!(own("4:memory:/docker/c1/a"), Some("/sys/fs/cgroup/memory/a".into()));
         assert_eq!(own("4:memory:/docker/c2"), None);
@@ -102,7 +105,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_text_never_escapes_the_mount(groups in "[0-9:a,/. \n-]{0,60}", mounts in "([0-9]|cgroup2?|[ /a.-]|\n|rw,a){0,40}") {
-            let own = OwnCgroups::parse(&groups, &mounts);
+            let own = OwnCgroups::parse(&groups, &firefly_mountinfo::parse(mounts.as_bytes()));
             for dir in own.by_controller.values() {
                 prop_assert!(!dir.components().any(|part| part == Component::ParentDir));
             }

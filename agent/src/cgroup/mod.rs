@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! the agent's cgroup/
+//!   firefly-agent/    the processes that were in the agent's cgroup; only with cgroup v2
 //!   firefly-…/        all jobs of this agent; named after its state directory
 //!     j3.a1/          the job's limits on this node
 //!       r0/           the processes of one rank
@@ -12,6 +13,7 @@
 
 mod devices;
 mod layout;
+mod leaf;
 mod limits;
 
 use crate::config::JobLimits;
@@ -51,8 +53,8 @@ impl JobCgroups {
     /// Finds the hierarchies and checks that a process can join them. The error says why limits
     /// cannot be enforced.
     pub(crate) fn open(state_dir: &Path, limits: &JobLimits) -> Result<Self, String> {
-        let read = |path: &str| fs::read_to_string(path).map_err(|e| format!("{path}: {e}"));
-        let own = OwnCgroups::parse(&read("/proc/self/cgroup")?, &read("/proc/self/mountinfo")?);
+        let own =
+            OwnCgroups::read().map_err(|e| format!("cannot read the agent's cgroups from /proc: {e}"))?;
         let name = name(state_dir).map_err(|e| e.to_string())?;
         let devices = own.by_controller.get("devices").map(|own| own.join(&name));
         let (version, trees) = trees(own, &name)?;
@@ -139,7 +141,7 @@ impl JobCgroups {
         if self.version == Version::Two {
             for above in [jobs.parent().unwrap_or(jobs), jobs] {
                 for name in ["memory", "pids", "cpu"].into_iter().filter(|name| has(name)) {
-                    let enabled = write(&above.join("cgroup.subtree_control"), &format!("+{name}"));
+                    let enabled = leaf::enable_controller(above, name);
                     // The cpu controller cannot be enabled while real-time processes exist.
                     if name != "cpu" {
                         enabled?;
@@ -262,12 +264,13 @@ pub(crate) fn enter(procs_files: &[File]) -> io::Result<()> {
 #[allow(clippy::type_complexity, reason = "a pair of fields")]
 fn trees(own: OwnCgroups, name: &str) -> Result<(Version, Vec<(Vec<String>, PathBuf)>), String> {
     if let Some((top, own)) = own.unified {
+        let own = leaf::original(&own);
         let has = fs::read_to_string(own.join("cgroup.controllers")).unwrap_or_default();
         let has: Vec<String> = has.split_whitespace().map(str::to_owned).collect();
         if REQUIRED_CONTROLLERS.iter().all(|needed| has.iter().any(|name| name == needed)) {
             // systemd cannot restart a service whose own cgroup has children with limits.
             let is_service = own.extension().is_some_and(|kind| kind == "service");
-            let above = if is_service { top } else { own };
+            let above = if is_service { &top } else { own };
             return Ok((Version::Two, vec![(has, above.join(name))]));
         }
     }

@@ -178,7 +178,7 @@ impl HealthChecker {
 
 /// The current mount points of `source`.
 pub(crate) fn mounted(source: &str) -> BTreeSet<PathBuf> {
-    readings::mounts(&fs::read_to_string("/proc/self/mounts").unwrap_or_default(), source)
+    readings::mounts(firefly_mountinfo::read().unwrap_or_default(), source)
 }
 
 /// The relevant kernel messages since boot. They are saved to disk, because the kernel's ring

@@ -2,6 +2,7 @@
 
 use super::{CheckResult, State};
 use crate::config::CheckSettings;
+use firefly_mountinfo::MountEntry;
 use firefly_types::ByteSize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -92,13 +93,11 @@ pub(crate) fn processes(stuck: &BTreeMap<(u32, String), bool>) -> CheckResult {
     }
 }
 
-/// The mount points of `source`, from the contents of /proc/self/mounts.
-pub(crate) fn mounts(table: &str, source: &str) -> BTreeSet<PathBuf> {
-    let of_source = table.lines().filter_map(|line| line.split_once(' ').filter(|(of, _)| *of == source));
-    // The table escapes spaces in octal.
-    of_source
-        .map(|(_, rest)| rest.split(' ').next().unwrap_or_default().replace("\\040", " ").into())
-        .collect()
+/// The mount points of `source`.
+pub(crate) fn mounts(table: Vec<MountEntry>, source: &str) -> BTreeSet<PathBuf> {
+    // Other mounts can have an empty source too.
+    let of_source = table.into_iter().filter(|entry| !source.is_empty() && entry.source == source);
+    of_source.map(|entry| entry.mountpoint).collect()
 }
 
 /// Checks the failed mounts, given with their reasons. Only those that jobs `need` are critical.
@@ -173,9 +172,9 @@ mod tests {
 
     #[test]
     fn only_required_mounts_are_critical() {
-        let table =
-            "fs3:a1 /data fuse rw 0 0\nfs3:b2 /other fuse rw 0 0\nfs3:a1 /my\\040files fuse rw 0 0\nodd\n";
-        let ours = mounts(table, "fs3:a1");
+        let table = b"2 1 0:1 / /data rw - fuse fs3:a1 rw\n3 1 0:2 / /caf\xe9 rw - fuse fs3:b2 rw\n\
+                      4 1 0:1 / /my\\040files rw - fuse fs3:a1 rw\nodd\n";
+        let ours = mounts(firefly_mountinfo::parse(table), "fs3:a1");
         assert_eq!(ours, BTreeSet::from(["/data".into(), "/my files".into()]));
         let failed = BTreeMap::from([("/my files".into(), "is gone".to_owned())]);
         let need: [PathBuf; 1] = ["/data".into()];
@@ -212,7 +211,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_text_does_not_panic(text in "(State:|SigPnd:|Name:|D|[0-9a-f]{0,20}|\t|\n|fs3:a| |[|]|\\PC){0,30}") {
-            let _ = (unkillable(&text), mounts(&text, "fs3:a"), plugin(Some(2), &text));
+            let _ = (unkillable(&text), mounts(firefly_mountinfo::parse(text.as_bytes()), "fs3:a"), plugin(Some(2), &text));
         }
     }
 }

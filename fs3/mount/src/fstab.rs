@@ -17,7 +17,7 @@ pub fn mounts_at_boot(source: &str) -> Vec<PathBuf> {
 
 /// The state directory and mount point of each fs3 entry that is mounted at boot.
 fn at_boot(text: &str) -> impl Iterator<Item = (PathBuf, PathBuf)> {
-    let path = |field: &str| PathBuf::from(crate::mount::unescape(field));
+    let path = |field: &str| PathBuf::from(firefly_mountinfo::unescape(field.as_bytes()));
     text.lines().filter(|line| !line.trim_start().starts_with('#')).filter_map(move |line| {
         let mut fields = line.split_whitespace();
         let (state, mountpoint, kind) = (fields.next()?, fields.next()?, fields.next()?);

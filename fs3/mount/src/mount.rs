@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, bail};
 use firefly_context::process::{ProcessRecord, detached, signal, start_ticks, wait_gone};
 use firefly_context::{Origin, SOURCE_PREFIX, StateDir};
 use firefly_metrics::Histogram;
+use firefly_mountinfo::MountEntry;
 use serde::{Deserialize, Serialize};
 use std::ffi::CString;
 use std::fs;
@@ -188,20 +189,6 @@ impl Drop for MountProcess {
     }
 }
 
-/// One line of the table of mounts.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MountEntry {
-    pub mountpoint: PathBuf,
-    /// `fs3:` and the cluster's identity.
-    pub source: String,
-    /// Number of what is mounted: two mounts that one process serves as one have the same.
-    pub device: String,
-    /// Which folder of it; `/` but for parts that are mounted elsewhere.
-    pub root: PathBuf,
-    /// Of this mount, with commas between.
-    pub options: String,
-}
-
 /// Makes the folder for a mount where nothing is. What a killed process has left there cannot be made again.
 pub(crate) fn make_folder(mountpoint: &Path) -> Result<()> {
     if fs::symlink_metadata(mountpoint).is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
@@ -221,50 +208,10 @@ pub fn place(dir: &Path) -> Result<PathBuf> {
 
 /// The fs3 mounts that this process can see.
 pub fn mounts() -> Result<Vec<MountEntry>> {
-    Ok(parse_mountinfo(
-        &fs::read_to_string("/proc/self/mountinfo").context("cannot read /proc/self/mountinfo")?,
-    ))
-}
-
-/// Lines as proc(5) describes them: optional fields end at a lone `-`; the mount point has spaces
-/// and the like as octal escapes.
-fn parse_mountinfo(text: &str) -> Vec<MountEntry> {
-    let parse = |line: &str| {
-        let (left, right) = line.split_once(" - ")?;
-        let mut fields = left.split(' ').skip(2);
-        let [device, root, mountpoint, options] = [(); 4].map(|()| fields.next());
-        let source = right.split(' ').nth(1).filter(|source| source.starts_with(SOURCE_PREFIX))?;
-        Some(MountEntry {
-            mountpoint: PathBuf::from(unescape(mountpoint?)),
-            source: unescape(source),
-            device: device?.to_owned(),
-            root: PathBuf::from(unescape(root?)),
-            options: options?.to_owned(),
-        })
-    };
-    text.lines().filter_map(parse).collect()
-}
-
-pub(crate) fn unescape(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&first, tail)) = rest.split_first() {
-        let octal = (first == b'\\')
-            .then(|| tail.get(..3))
-            .flatten()
-            .and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok());
-        match octal {
-            Some(byte) => {
-                bytes.push(byte);
-                rest = &tail[3..];
-            }
-            None => {
-                bytes.push(first);
-                rest = tail;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
+    let mut mounts =
+        firefly_mountinfo::read().with_context(|| format!("cannot read {}", firefly_mountinfo::PATH))?;
+    mounts.retain(|entry| entry.source.starts_with(SOURCE_PREFIX));
+    Ok(mounts)
 }
 
 /// Unmounts `mountpoint`. If it is in use, takes it out of the tree at once and lets the kernel finish
@@ -449,25 +396,4 @@ fn mount_processes(state: &StateDir) -> Vec<ProcessRecord> {
         }
     }
     found
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_table_of_mounts_is_read_as_the_kernel_writes_it() {
-        let text = "22 1 0:21 / /proc rw shared:5 - proc proc rw\n\
-                    90 22 0:50 /c\\040d /mnt/a\\040b ro,nosuid shared:7 master:2 - fuse fs3:feed rw,user_id=0\n\
-                    91 22 0:51 / /mnt/c rw - fuse.sshfs host:/x rw\n";
-        let found = parse_mountinfo(text);
-        let expected = MountEntry {
-            mountpoint: "/mnt/a b".into(),
-            source: "fs3:feed".into(),
-            device: "0:50".into(),
-            root: "/c d".into(),
-            options: "ro,nosuid".into(),
-        };
-        assert_eq!(found, [expected]);
-    }
 }
