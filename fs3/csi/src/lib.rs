@@ -7,6 +7,7 @@
 //!
 //! Kubernetes retries a call until it succeeds, so every call may find its work partly or fully done.
 
+mod bind;
 mod controller;
 mod group;
 mod node;

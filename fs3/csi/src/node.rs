@@ -4,14 +4,13 @@ use super::contract::node_server;
 use super::contract::usage_reply::{Unit, Usage};
 use super::contract::{Abilities, Empty, NodeInfo, PublishRequest, PublishedVolume, UsageReply};
 use super::validation::{Restrictions, relative_path, required};
-use super::{capabilities, group, logged};
+use super::{bind, capabilities, group, logged};
 use firefly_types::lock;
 use fs3_mount::{MountEntry, mounts, place, unmount};
-use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, fstatvfs, openat, openat2, statvfs};
+use rustix::fs::{CWD, Gid, Mode, OFlags, ResolveFlags, fstatvfs, openat, openat2, statvfs};
 use rustix::io::Errno;
-use rustix::mount::{MountFlags, mount_bind, mount_remount};
-use std::collections::HashSet;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::collections::{HashMap, HashSet};
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -48,6 +47,16 @@ impl Drop for TargetGuard {
     }
 }
 
+/// The treatment of a volume's bind mount after the node's mount has been replaced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StaleMount {
+    /// Mount on top of it. A running container follows its own copy of the stale mount, so only this reaches it.
+    Cover,
+    /// Unmount it first. This is for a mount that may be a peer of other volumes, as those of release 0.2.0 are: a
+    /// mount on top would reach their containers too.
+    Unmount,
+}
+
 impl Node {
     pub(super) fn new(name: String, mount: Option<PathBuf>) -> Self {
         Self { name, mount, busy: Arc::default() }
@@ -81,31 +90,35 @@ impl Node {
     /// Containers with mount propagation regain their files.
     pub(super) async fn restore_lost_mounts(&self) {
         let Some(mount) = &self.mount else { return };
-        let mut known_devices = HashSet::new();
+        // The current and previous mounts of the node: their peer groups by device number.
+        let mut node_mounts = HashMap::new();
         let mut ticks = tokio::time::interval(POLL_INTERVAL);
         loop {
             ticks.tick().await;
             let (Ok(served), Ok(mounts)) = (served_at(mount), mounts()) else { continue };
-            for entry in &mounts {
-                if entry.device != served.device && known_devices.contains(&entry.device) {
-                    let restored = self.restore_mount(mount, entry).await;
-                    restored.unwrap_or_else(|status| {
-                        tracing::debug!(at = ?entry.mountpoint, "cannot remount the volume: {}", status.message());
-                    });
-                }
+            for entry in
+                mounts.iter().filter(|entry| entry.device != served.device && is_volume(entry, &mounts))
+            {
+                let Some(node_peers) = node_mounts.get(&entry.device) else { continue };
+                let is_peer = entry.peer_group.is_some() && entry.peer_group == *node_peers;
+                let stale = if is_peer { StaleMount::Unmount } else { StaleMount::Cover };
+                self.restore_mount(mount, entry, stale).await.unwrap_or_else(|status| {
+                    tracing::debug!(at = ?entry.mountpoint, "cannot remount the volume: {}", status.message());
+                });
             }
             // The kernel may reuse a device number after its last mount is gone.
-            known_devices.retain(|device| mounts.iter().any(|entry| entry.device == *device));
-            known_devices.insert(served.device);
+            node_mounts.retain(|device, _| mounts.iter().any(|entry| entry.device == *device));
+            node_mounts.insert(served.device, served.peer_group);
         }
     }
 
-    async fn restore_mount(&self, mount: &Path, lost: &MountEntry) -> Result<(), Status> {
+    async fn restore_mount(&self, mount: &Path, lost: &MountEntry, stale: StaleMount) -> Result<(), Status> {
         let (mount, lost) = (mount.to_owned(), lost.clone());
         let target_path = lost.mountpoint.to_string_lossy().into_owned();
         self.work(&target_path, move |target| match mounted_at(target)? {
             Some(found) if found == lost => {
-                publish(&mount, &lost.root.to_string_lossy(), target, Restrictions::of(&lost.options))
+                let restrictions = Restrictions::of(&lost.options);
+                publish(&mount, &lost.root.to_string_lossy(), target, restrictions, None, stale)
             }
             // Kubernetes has changed the mount in the meantime.
             _ => Ok(()),
@@ -118,19 +131,13 @@ impl Node {
         let capability =
             request.r#use.ok_or_else(|| Status::invalid_argument("the request has no volume capability"))?;
         let restrictions = Restrictions::requested(&capability, request.read_only)?;
-        let group = group::requested(&capability)?.filter(|_| !restrictions.read_only);
+        let group = group::requested(&capability)?;
         let mount = self.mount.clone();
         self.work(&request.target, move |target| {
             let mount = mount.ok_or_else(|| {
                 Status::failed_precondition("cannot mount volumes: the driver was started without --mount")
             })?;
-            if let Some(group) = group
-                && !Restrictions::of(&served_at(&mount)?.options).read_only
-            {
-                group::assign(&open_volume(&mount, &id)?, group)
-                    .map_err(|error| failed("apply fsGroup to", Path::new(&id), error))?;
-            }
-            publish(&mount, &id, target, restrictions)
+            publish(&mount, &id, target, restrictions, group, StaleMount::Unmount)
         })
         .await
     }
@@ -138,6 +145,14 @@ impl Node {
 
 fn failed(what: &str, path: &Path, error: impl std::fmt::Display) -> Status {
     Status::internal(format!("cannot {what} {}: {error}", path.display()))
+}
+
+/// Whether `entry` is the topmost mount of a volume. A mount inside a volume is the propagated copy of a `subPath`.
+fn is_volume(entry: &MountEntry, mounts: &[MountEntry]) -> bool {
+    !mounts.iter().any(|other| match other.mountpoint == entry.mountpoint {
+        true => other.parent_id == entry.id,
+        false => other.id == entry.parent_id,
+    })
 }
 
 /// The topmost fs3 mount at `path`.
@@ -177,12 +192,20 @@ fn open_volume(mount: &Path, id: &str) -> Result<OwnedFd, Status> {
     })
 }
 
-fn publish(mount: &Path, id: &str, target: &Path, restrictions: Restrictions) -> Result<(), Status> {
+fn publish(
+    mount: &Path,
+    id: &str,
+    target: &Path,
+    requested: Restrictions,
+    group: Option<Gid>,
+    stale: StaleMount,
+) -> Result<(), Status> {
     let served = served_at(mount)?;
     let dir = open_volume(mount, id)?;
+    let inherited = Restrictions::of(&served.options);
     let restrictions = Restrictions {
-        read_only: restrictions.read_only || Restrictions::of(&served.options).read_only,
-        ..restrictions
+        read_only: requested.read_only || inherited.read_only,
+        no_exec: requested.no_exec || inherited.no_exec,
     };
     let at = place(target).map_err(|error| Status::internal(format!("{error:#}")))?;
     if let Some(found) = mounted_at(&at)? {
@@ -198,21 +221,18 @@ fn publish(mount: &Path, id: &str, target: &Path, restrictions: Restrictions) ->
                 )))
             };
         }
-        // This bind mount belongs to a dead mount.
-        unmount(&at).map_err(|error| failed("unmount", &at, error))?;
-    }
-    std::fs::create_dir_all(&at).map_err(|error| failed("create", &at, error))?;
-    let dir = format!("/proc/self/fd/{}", dir.as_raw_fd());
-    mount_bind(dir, &at).map_err(|error| failed("mount the volume on", &at, error))?;
-    if restrictions != Restrictions::default() {
-        let mut flags = MountFlags::BIND | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOATIME;
-        flags.set(MountFlags::RDONLY, restrictions.read_only);
-        flags.set(MountFlags::NOEXEC, restrictions.no_exec);
-        if let Err(error) = mount_remount(&at, flags, c"") {
-            let _ = unmount(&at);
-            return Err(failed("set the mount options of", &at, error));
+        if stale == StaleMount::Unmount {
+            unmount(&at).map_err(|error| failed("unmount", &at, error))?;
         }
     }
+    if let Some(group) = group.filter(|_| !restrictions.read_only) {
+        group::assign(&dir, group).map_err(|error| failed("apply fsGroup to", Path::new(id), error))?;
+    }
+    // A dead mount cannot confirm that it is a directory.
+    if mounted_at(&at)?.is_none() {
+        std::fs::create_dir_all(&at).map_err(|error| failed("create", &at, error))?;
+    }
+    bind::attach(&dir, &at, restrictions).map_err(|error| failed("mount the volume on", &at, error))?;
     tracing::info!(id, at = %at.display(), ?restrictions, "mounted");
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! `ff csi`, called as Kubernetes calls it: gRPC on its socket, with a real cluster and a real mount.
 
 use firefly_local::Shape;
-use firefly_tests::{Cluster, eventually, ff};
+use firefly_tests::{Cluster, eventually, ff, ran};
 use fs3_csi::contract::controller_client::ControllerClient;
 use fs3_csi::contract::create_volume_request::Size;
 use fs3_csi::contract::identity_client::IdentityClient;
@@ -11,12 +11,14 @@ use fs3_csi::contract::{
     Abilities, CreateVolumeRequest, DeleteVolumeRequest, Empty, PublishRequest, PublishedVolume, Use,
     ValidateRequest,
 };
-use fs3_mount::{mounts, unmount};
+use fs3_mount::{MountProcess, mounts, unmount};
+use std::ffi::OsStr;
 use std::fs;
-use std::io::Write;
+use std::io::{Read, Write};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::{Child, Command, Stdio};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 
@@ -301,4 +303,111 @@ fn pods_get_their_volumes_and_keep_them_when_the_driver_is_replaced() {
         assert!(!target.exists() && mount.join("data/set/file").exists());
     });
     unmount(&mount).unwrap();
+}
+
+fn run_mount(options: &[&str], paths: &[&Path]) {
+    let mut command = Command::new("mount");
+    command.args(options).args(paths);
+    ran(command).ok();
+}
+
+/// A process with a mount namespace of its own, which the driver cannot see.
+struct Container {
+    process: Child,
+    volume: PathBuf,
+}
+
+impl Container {
+    /// Mounts `target` on `dir`, as with `mountPropagation: HostToContainer`.
+    fn start(target: &str, dir: &Path) -> Self {
+        fs::create_dir(dir).unwrap();
+        let script = r#"mount --bind "$0" "$1" && echo && exec cat"#;
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "--propagation", "slave", "sh", "-c", script, target]).arg(dir);
+        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        process.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        let volume = format!("/proc/{}/root{}", process.id(), dir.display()).into();
+        Self { process, volume }
+    }
+
+    fn write(&self) -> Result<(), Option<i32>> {
+        fs::write(self.volume.join("file"), "").map_err(|error| error.raw_os_error())
+    }
+}
+
+impl Drop for Container {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+#[test]
+fn containers_regain_their_volumes_with_the_same_restrictions() {
+    let cluster = cluster();
+    let kubelet = cluster.dir().join("kubelet");
+    fs::create_dir(&kubelet).unwrap();
+    run_mount(&["--bind", "--make-shared"], &[&kubelet, &kubelet]);
+    let mount = kubelet.join("mount");
+    let start_mount = || MountProcess::start(&ff(), cluster.local.state(), &mount).unwrap();
+    let mut process = start_mount();
+    fs::create_dir(mount.join("data")).unwrap();
+    let driver = Driver::start(&cluster, &mount);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let mut node = NodeClient::new(runtime.block_on(driver.channel()));
+    let target = |pod: &str| kubelet.join(pod).to_str().unwrap().to_owned();
+
+    // Release 0.2.0 made plain bind mounts, which are peers of each other.
+    let old_pods = ["old-reader", "old-writer"];
+    for (pod, options) in old_pods.into_iter().zip(["bind,ro", "bind"]) {
+        fs::create_dir(target(pod)).unwrap();
+        run_mount(&["-o", options], &[&mount.join("data"), target(pod).as_ref()]);
+    }
+    let pods = ["first", "reader", "last"];
+    for pod in pods {
+        let capability = Some(mounted(Mode::MultiNodeMultiWriter));
+        let request = PublishRequest {
+            id: "/data".into(),
+            target: target(pod),
+            r#use: capability,
+            read_only: pod == "reader",
+        };
+        runtime.block_on(node.node_publish_volume(request)).unwrap();
+    }
+    let start_container = |pod| Container::start(&target(pod), &cluster.dir().join(pod));
+    let (containers, old_reader) = (pods.map(start_container), start_container("old-reader"));
+
+    for generation in ["second", "third"] {
+        process.kill().unwrap();
+        process = start_mount();
+        fs::write(mount.join("data").join(generation), "").unwrap();
+        let volumes = containers.iter().map(|container| container.volume.clone());
+        for dir in volumes.chain(old_pods.map(|pod| target(pod).into())) {
+            eventually("the volume is back", || dir.join(generation).exists());
+        }
+        assert_eq!(containers.each_ref().map(Container::write), [Ok(()), Err(Some(libc::EROFS)), Ok(())]);
+        assert!(old_reader.write().is_err());
+    }
+
+    drop((containers, old_reader));
+    for pod in pods.into_iter().chain(old_pods) {
+        let volume = PublishedVolume { id: "/data".into(), path: target(pod) };
+        runtime.block_on(node.node_unpublish_volume(volume)).unwrap();
+        assert!(!kubelet.join(pod).exists());
+    }
+    drop(process);
+    unmount(&kubelet).unwrap();
+}
+
+#[test]
+fn a_mount_point_that_is_not_utf8_does_not_hide_other_mounts() {
+    let cluster = cluster();
+    let (latin1, mount) = (cluster.dir().join(OsStr::from_bytes(b"caf\xe9")), cluster.dir().join("mount"));
+    fs::create_dir(&latin1).unwrap();
+    // In a mount namespace of its own, because other tests of this process read the mount table as text.
+    let script = r#"mount -t tmpfs none "$1" && "$0" fs mount "$2" && "$0" fs stats && "$0" fs umount "$2""#;
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-c", script]).args([&ff(), &latin1, &mount]);
+    command.env("FIREFLY_STATE", cluster.local.state());
+    assert!(ran(command).ok().contains("LONGEST PAUSE"));
 }
