@@ -36,6 +36,7 @@ mod logs;
 mod memory_checkpoints;
 mod rank;
 mod shim;
+mod shutdown;
 mod signals;
 mod spool;
 mod stall;

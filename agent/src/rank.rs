@@ -407,6 +407,11 @@ impl Ranks {
                 format!("attempt {} of the job is still running on n{}", other.key.epoch, self.node_id.0),
             ));
         }
+        // A failure report would count against the job or the node. The scheduler moves the job when the agent stops.
+        if crate::shutdown::is_in_progress() {
+            tracing::info!(rank = %key, "the rank is not started, because the machine is shutting down");
+            return None;
+        }
         match self.create(key, order) {
             Ok(mut rank) => {
                 self.shadows.attempt_started(key.job);

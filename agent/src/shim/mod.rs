@@ -44,10 +44,15 @@ const EXIT_USAGE: i32 = 2;
 const EXIT_TAKEN: i32 = 3;
 
 /// Runs a shim until its rank is over. `arguments`: `--dir DIR`, the rank's folder.
+/// `--stop-all` stops the machine's shims instead, for `firefly-jobs.service`.
 pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> ! {
     let mut arguments = arguments.into_iter();
     let dir = match (arguments.next(), arguments.next(), arguments.next()) {
         (Some(flag), Some(dir), None) if flag == "--dir" => PathBuf::from(dir),
+        (Some(flag), None, None) if flag == "--stop-all" => {
+            crate::shutdown::stop_ranks();
+            std::process::exit(0);
+        }
         _ => {
             firefly_types::eprintln!("the shim is an internal command: the agent starts it with --dir DIR");
             std::process::exit(EXIT_USAGE);

@@ -1,0 +1,47 @@
+//! The stop of a machine's ranks at shutdown (`firefly-jobs.service`).
+//!
+//! Ranks outlive their agent's unit, so systemd would stop them only after the mounts and servers that they use.
+
+use crate::sys;
+use rustix::process::Signal;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+/// Exists while the machine shuts down. A reboot empties `/run`.
+const MARKER: &str = "/run/firefly-shutdown";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Whether the machine's ranks have been stopped for a shutdown, so that no new one may start.
+pub(crate) fn is_in_progress() -> bool {
+    Path::new(MARKER).exists()
+}
+
+/// Stops the ranks of all `firefly@` units, and waits for their exit. Each rank gets its job's grace period.
+pub(crate) fn stop_ranks() {
+    if sys::is_shutting_down()
+        && let Err(error) = fs::write(MARKER, "")
+    {
+        firefly_types::eprintln!("cannot create {MARKER}: {error}; the agent may still start new ranks");
+    }
+    // The search is repeated, because the agent may have been starting a shim. A shim ignores repeated signals.
+    loop {
+        let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        // Identified before the check, so that a reused process ID gets no signal.
+        let shims: Vec<_> = pids.map(sys::identify).filter(|process| is_unit_shim(process.pid)).collect();
+        if shims.is_empty() {
+            return;
+        }
+        shims.into_iter().for_each(|shim| sys::signal(shim, Signal::TERM));
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn is_unit_shim(pid: i32) -> bool {
+    let read = |name: &str| fs::read(format!("/proc/{pid}/{name}")).unwrap_or_default();
+    // The cgroup comes first: reading the command line of a process that is stuck on a mount can block.
+    String::from_utf8_lossy(&read("cgroup")).contains("/firefly@")
+        && read("cmdline").starts_with(b"ff\0shim\0--dir\0")
+}
