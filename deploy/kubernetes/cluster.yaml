@@ -54,6 +54,9 @@ data:
     listen = "0.0.0.0:7403"
     advertise = "storage-0.storage.firefly:7403"
     manager = "control-0.control.firefly:7400"
+
+    [metrics]
+    listen = "0.0.0.0:7600"
   storage-1.toml: |
     cluster_id = "6b756265726e65746573000000000001"
     secret_file = "/etc/firefly/secret"
@@ -64,6 +67,9 @@ data:
     listen = "0.0.0.0:7403"
     advertise = "storage-1.storage.firefly:7403"
     manager = "control-0.control.firefly:7400"
+
+    [metrics]
+    listen = "0.0.0.0:7600"
   storage-2.toml: |
     cluster_id = "6b756265726e65746573000000000001"
     secret_file = "/etc/firefly/secret"
@@ -74,8 +80,11 @@ data:
     listen = "0.0.0.0:7403"
     advertise = "storage-2.storage.firefly:7403"
     manager = "control-0.control.firefly:7400"
+
+    [metrics]
+    listen = "0.0.0.0:7600"
 ---
-# DNS names for the pods, including those that are still starting.
+# DNS names for the pods, including those that are not ready: a storage server must be reachable to resync.
 apiVersion: v1
 kind: Service
 metadata:
@@ -165,6 +174,7 @@ spec:
   serviceName: storage
   # To add a server: add its file above, then run `ff fs node add 6; ff fs rebalance`.
   replicas: 3
+  # A server may need its peers to become ready.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: firefly-storage}
@@ -196,10 +206,16 @@ spec:
           env:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            # The failure domain. Replicas are placed on different hosts.
+            - name: FIREFLY_HOST
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           ports:
             - {name: storage, containerPort: 7403}
+            - {name: metrics, containerPort: 7600}
+          # It fails while the server's targets resync, so rollouts and node drains wait for complete replicas.
           readinessProbe:
-            tcpSocket: {port: storage}
+            httpGet: {path: /readyz, port: metrics}
+            timeoutSeconds: 5
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

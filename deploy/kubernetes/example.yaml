@@ -43,8 +43,9 @@ spec:
       image: debian:12
       command: [sh, -c, "date >> /scratch/log; ls /images; sleep infinity"]
       volumeMounts:
-        - {name: scratch, mountPath: /scratch}
-        - {name: images, mountPath: /images}
+        # With HostToContainer, the running container regains its volumes after the node's mount pod is replaced.
+        - {name: scratch, mountPath: /scratch, mountPropagation: HostToContainer}
+        - {name: images, mountPath: /images, mountPropagation: HostToContainer}
   volumes:
     - name: scratch
       persistentVolumeClaim: {claimName: scratch}
