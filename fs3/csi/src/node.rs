@@ -92,19 +92,27 @@ impl Node {
         let Some(mount) = &self.mount else { return };
         // The current and previous mounts of the node: their peer groups by device number.
         let mut node_mounts = HashMap::new();
+        // A stale mount is replaced only once. The kubelet removes the mounts of a `subPath` one per attempt, and
+        // would never finish if each uncovered mount were covered again.
+        let mut replaced: Vec<MountEntry> = Vec::new();
         let mut ticks = tokio::time::interval(POLL_INTERVAL);
         loop {
             ticks.tick().await;
             let (Ok(served), Ok(mounts)) = (served_at(mount), mounts()) else { continue };
-            for entry in
-                mounts.iter().filter(|entry| entry.device != served.device && is_volume(entry, &mounts))
-            {
+            replaced.retain(|entry| mounts.contains(entry));
+            for entry in mounts.iter().filter(|entry| entry.device != served.device) {
                 let Some(node_peers) = node_mounts.get(&entry.device) else { continue };
+                if replaced.contains(entry) || !is_volume(entry, &mounts) {
+                    continue;
+                }
                 let is_peer = entry.peer_group.is_some() && entry.peer_group == *node_peers;
                 let stale = if is_peer { StaleMount::Unmount } else { StaleMount::Cover };
-                self.restore_mount(mount, entry, stale).await.unwrap_or_else(|status| {
-                    tracing::debug!(at = ?entry.mountpoint, "cannot remount the volume: {}", status.message());
-                });
+                match self.restore_mount(mount, entry, stale).await {
+                    Ok(()) => replaced.push(entry.clone()),
+                    Err(status) => {
+                        tracing::debug!(at = ?entry.mountpoint, "cannot remount the volume: {}", status.message());
+                    }
+                }
             }
             // The kernel may reuse a device number after its last mount is gone.
             node_mounts.retain(|device, _| mounts.iter().any(|entry| entry.device == *device));
