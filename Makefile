@@ -27,7 +27,7 @@ FUZZ_TARGETS ?=
 
 .PHONY: help
 help: ## List the targets
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "%-13s %s\n", $$1, $$2}'
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "%-17s %s\n", $$1, $$2}'
 
 ## ---- see it ----
 
@@ -46,6 +46,8 @@ install: dist ## Install ff and its man pages and completion under /usr/local
 	install -D --strip $(DIST)/ff /usr/local/bin/ff
 	ln -sf /usr/local/bin/ff /sbin/mount.fs3
 	install -D -m 644 -t /etc/systemd/system deploy/systemd/*.service
+	install -D -t /usr/local/lib/systemd/system-generators deploy/systemd/firefly-generator
+	install -D -m 644 deploy/systemd/logind.conf /usr/local/lib/systemd/logind.conf.d/firefly.conf
 	$(DIST)/ff man /usr/local/share/man/man1
 	install -D -m 644 -t /usr/local/share/man/man8 deploy/mount.fs3.8
 	install -d /usr/local/share/bash-completion/completions
@@ -151,6 +153,16 @@ rdma: setup-build ## fs3 and collectives over real verbs, in virtual machines wi
 	tests/rdma-vm/selftest.sh
 	tests/rdma-vm/run.sh
 
+.PHONY: kubernetes-test
+kubernetes-test: release ## The image, the manifests and the CSI driver under a real kubelet; needs root
+	@deploy/setup.sh kubernetes
+	tests/kubernetes/run.sh $(FF)
+
+.PHONY: systemd-test
+systemd-test: release ## The Debian package and its units under a real systemd; needs root
+	@deploy/setup.sh deb systemd
+	tests/systemd/run.sh $(FF)
+
 .PHONY: torch-suite
 torch-suite: torch release python ## torch's own distributed tests on ffreduce, at 2, 3 and 4 ranks, twice
 	$(PYTHON) python/suite/torch_suite.py $(ARGS)
@@ -173,7 +185,7 @@ test-oldest-torch: setup-build ## The Python tests on the oldest supported torch
 	tests/oldest-torch.sh
 
 .PHONY: test-all
-test-all: test-slow test-oldest-torch sim faults rdma kill-matrix torch-suite ## The long runs too
+test-all: test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-test kill-matrix torch-suite ## The long runs too
 
 .PHONY: bench
 bench: setup-build digits ## Figures, as ratios against peers in the same run

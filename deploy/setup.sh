@@ -13,6 +13,8 @@
 #   deploy/setup.sh servers  an S3 server and etcd, for tests, in .cache       (half a minute)
 #   deploy/setup.sh page     Chromium, Node.js and, in .cache, what drives them (a minute)
 #   deploy/setup.sh rdma     what the virtual machines of tests/rdma-vm need   (half a minute)
+#   deploy/setup.sh kubernetes  Kubernetes, containerd and network plugins, in .cache (a minute)
+#   deploy/setup.sh systemd  a minimal Debian with systemd, in .cache          (a minute)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -94,6 +96,7 @@ for part in "$@"; do
             need tc iproute2
             need mpirun openmpi-bin
             need mpicc libopenmpi-dev
+            need /usr/include/isa-l.h libisal-dev
             install_missing
             ;;
         rdma)
@@ -129,6 +132,47 @@ for part in "$@"; do
                     mkdir -p .cache/servers
                     echo "$why" | tee .cache/servers/why-not >&2
                 fi
+            fi
+            ;;
+        kubernetes)
+            need ip iproute2
+            need openssl openssl
+            need pgrep procps
+            need strip binutils
+            need /usr/share/doc/busybox-static busybox-static
+            need /usr/share/doc/libseccomp2 libseccomp2
+            need /usr/sbin/dnsmasq dnsmasq-base
+            need /usr/lib/python3/dist-packages/grpc python3-grpcio
+            install_missing
+            if [ ! -e .cache/kubernetes/complete ]; then
+                conda=$(command -v micromamba || command -v mamba || command -v conda) ||
+                    die "cannot fetch Kubernetes from conda-forge: install micromamba, mamba or conda"
+                say "fetching Kubernetes and containerd into .cache/kubernetes"
+                rm -rf .cache/kubernetes
+                "$conda" create -y -q -p "$PWD/.cache/kubernetes" --override-channels -c conda-forge \
+                    kubernetes-server kubernetes-node kubernetes-client etcd >/dev/null
+                # Unpacked, because installing containerd would start it on this machine.
+                (
+                    cd .cache/kubernetes
+                    fetch=(apt-get -qq -o APT::Sandbox::User=root download containerd runc containernetworking-plugins)
+                    "${fetch[@]}" || { apt-get update -qq && "${fetch[@]}"; }
+                    for package in *.deb; do dpkg-deb -x "$package" debian && rm "$package"; done
+                    touch complete
+                )
+            fi
+            ;;
+        systemd)
+            need ip iproute2
+            need python3 python3
+            need mmdebstrap mmdebstrap
+            install_missing
+            if [ ! -e .cache/systemd/root.tar ]; then
+                say "building a minimal Debian in .cache/systemd"
+                mkdir -p .cache/systemd
+                # The machine's own release, because the package and systemd-nspawn use its libraries.
+                mmdebstrap --quiet --variant=apt --include=systemd,systemd-container,libpam-systemd,dbus,adduser,procps \
+                    "$(. /etc/os-release && echo "$VERSION_CODENAME")" .cache/systemd/partial.tar
+                mv .cache/systemd/partial.tar .cache/systemd/root.tar
             fi
             ;;
         page)
