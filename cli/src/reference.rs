@@ -19,6 +19,7 @@ const TABLES: &[(&str, &str, &str)] = &[
     ("[meta]", SERVE, "MetaSection"),
     ("[meta.settings]", "fs3/meta/src/serve.rs", "MetaSettings"),
     ("[storage]", SERVE, "StorageSection"),
+    ("[[storage.disks]]", SERVE, "DiskSection"),
     ("[scheduler]", SERVE, "SchedulerSection"),
     ("[scheduler.policy]", POLICY, "Policy"),
     ("[scheduler.policy.groups.NAME]", POLICY, "GroupPolicy"),

@@ -67,7 +67,7 @@ pub fn sentence(status: &tonic::Status) -> anyhow::Error {
 
 /// The routing table as it is now.
 pub async fn routing(manager: &mut ManagerClient<Authenticated>) -> Result<RoutingTable> {
-    let request = GetRoutingRequest { known_version: 0, wait_ms: 0 };
+    let request = GetRoutingRequest { known_version: 0, wait_ms: 0, ..Default::default() };
     Ok(manager.get_routing(request).await.map_err(|s| sentence(&s))?.into_inner())
 }
 

@@ -17,6 +17,11 @@ pub fn parse_address(text: &str) -> Option<&str> {
     (is_port && is_host).then_some(address)
 }
 
+/// The host in `host:port`.
+pub fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host.trim_matches(['[', ']']))
+}
+
 /// Whether this is a wildcard address, to which other machines cannot connect.
 pub fn is_any(address: &str) -> bool {
     address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified())

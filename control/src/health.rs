@@ -35,7 +35,11 @@ impl ChainHealth {
             }
             match serving(chain) {
                 0 => health.down += 1,
-                n if n == chain.states.len() => health.whole += 1,
+                n if n == chain.states.len()
+                    && (chain.coding.is_some() || n >= table.replication as usize) =>
+                {
+                    health.whole += 1
+                }
                 _ => health.degraded += 1,
             }
         }

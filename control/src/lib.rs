@@ -13,7 +13,9 @@
 mod address;
 mod auth;
 mod backoff;
+pub mod delta;
 mod directory;
+pub mod disks;
 mod finder;
 mod health;
 mod heartbeat;
@@ -31,7 +33,7 @@ mod timed;
 pub mod times;
 mod wire;
 
-pub use address::{is_any, own_address, parse_address};
+pub use address::{host_of, is_any, own_address, parse_address};
 pub use auth::{
     AddToken, CheckToken, USER_HEADER, USER_TOKEN_PREFIX, set_acting_user, split_token, token_of, use_token,
     with_server_key,
@@ -48,6 +50,6 @@ pub use retry::RetryChannel;
 pub use routing::{follow_routing, with_retries};
 pub use search::Unreachable;
 pub use session::Session;
-pub use space::Space;
+pub use space::{Space, cluster_space, fetch_space};
 pub use timed::Timed;
 pub use wire::{Dial, Sender, Wire, accept_connections, encrypt_always, incoming};

@@ -119,6 +119,11 @@ impl Report {
         let _ = self.calls.set(calls);
     }
 
+    /// Whether the report includes the statistics of the server's requests.
+    pub fn has_calls(&self) -> bool {
+        self.calls.get().is_some()
+    }
+
     /// The current status of all workers.
     pub fn workers(&self) -> Vec<WorkerInfo> {
         lock(&self.workers).iter().filter_map(|status| status()).collect()

@@ -1,6 +1,7 @@
 //! Long polling for the newest routing table.
 
 use crate::backoff::OutageBackoff;
+use crate::delta;
 use crate::manager::Manager;
 use crate::times::{LONG_POLL, RETRY_INTERVAL};
 use firefly_proto::mgmtd::{GetRoutingRequest, RoutingTable};
@@ -9,10 +10,11 @@ use std::sync::Arc;
 use std::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Passes every routing table that is newer than `known` to `take`, until `stop`.
+/// Passes every routing table that is newer than `known` to `take`, until `stop`. Without a table, pass the default one.
+/// The manager sends only differences, so the usage figures in these tables are outdated.
 pub async fn follow_routing<F: Future<Output = ()>>(
     manager: Arc<dyn Manager>,
-    known: u64,
+    known: RoutingTable,
     take: impl FnMut(RoutingTable) -> F,
     stop: CancellationToken,
 ) {
@@ -21,24 +23,30 @@ pub async fn follow_routing<F: Future<Output = ()>>(
 
 async fn follow<F: Future<Output = ()>>(
     manager: Arc<dyn Manager>,
-    mut known: u64,
+    mut known: RoutingTable,
     mut take: impl FnMut(RoutingTable) -> F,
 ) {
-    let mut backoff = OutageBackoff::default();
+    let (mut backoff, mut accepts_delta) = (OutageBackoff::default(), true);
     loop {
+        let known_version = known.version;
         // The first request returns at once.
-        let wait_ms = if known == 0 { 0 } else { LONG_POLL.as_millis() as u32 };
-        match manager.get_routing(GetRoutingRequest { known_version: known, wait_ms }).await {
-            Ok(table) => {
+        let wait_ms = if known_version == 0 { 0 } else { LONG_POLL.as_millis() as u32 };
+        let request = GetRoutingRequest { known_version, wait_ms, accepts_delta, only_space: false };
+        match manager.get_routing(request).await {
+            // A manager that lost its state would send an older one: never go back.
+            Ok(reply) if reply.version > known_version => {
                 backoff.succeeded("routing table");
-                // A manager that lost its state would send an older one: never go back.
-                if table.version > known {
-                    known = table.version;
+                let table = delta::apply(known.clone(), reply);
+                accepts_delta = table.is_some();
+                if let Some(table) = table {
+                    known = table.clone();
                     take(table).await;
-                } else {
-                    // A stopping manager replies at once.
-                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
+            }
+            Ok(_) => {
+                backoff.succeeded("routing table");
+                // A stopping manager replies at once.
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
             Err(error) => tokio::time::sleep(backoff.failed("routing table", &error)).await,
         }
@@ -111,7 +119,8 @@ mod tests {
             taken.push(table.version);
             std::future::ready(())
         };
-        let following = follow_routing(manager.clone(), 0, take, CancellationToken::new());
+        let following =
+            follow_routing(manager.clone(), RoutingTable::default(), take, CancellationToken::new());
         tokio::select! {
             () = following => {}
             () = manager.1.notified() => {}

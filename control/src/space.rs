@@ -4,8 +4,30 @@
 //! several servers. The writable space is computed by filling all chains evenly until each has a full
 //! replica.
 
-use firefly_proto::mgmtd::{RoutingTable, TargetInfo};
-use std::collections::{BTreeMap, BTreeSet};
+use crate::manager::Manager;
+use firefly_proto::mgmtd::{ClusterSpace, GetRoutingRequest, PublicState, RoutingTable, TargetInfo};
+use firefly_types::WireError;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+/// Bytes of each disk that are never granted. They absorb writes that do not spread evenly over the chains.
+const DISK_MARGIN: u64 = 128 << 20;
+
+/// With more disks than this, those that fill up at nearly the same time count as full together. That bounds the time of
+/// the computation, and lowers its result by less than 1 %.
+const MAX_EXACT_DISKS: usize = 128;
+
+/// The current space, without the routing table.
+pub async fn fetch_space(manager: &dyn Manager) -> Result<ClusterSpace, WireError> {
+    let reply = manager.get_routing(GetRoutingRequest { only_space: true, ..Default::default() }).await?;
+    // Managers before 0.3.0 send the whole table.
+    Ok(reply.space.unwrap_or_else(|| cluster_space(&reply)))
+}
+
+/// The space of the chains in `table`, as the manager sends it.
+pub fn cluster_space(table: &RoutingTable) -> ClusterSpace {
+    let Space { used, free } = Space::of(table);
+    ClusterSpace { used_bytes: used, free_bytes: free, grantable_bytes: grantable(table) }
+}
 
 /// Used and free bytes, each counted once regardless of replication. Erasure-coded data counts as the amount
 /// of replicated data that would use the same disk space, so the total does not change when files are
@@ -66,19 +88,46 @@ impl Space {
     }
 }
 
+/// Bytes that can be written evenly to all replicated chains before a disk has only its margin left. `None`: no target has
+/// reported yet.
+fn grantable(table: &RoutingTable) -> Option<u64> {
+    let coded: HashSet<u32> =
+        table.chains.iter().filter(|chain| chain.coding.is_some()).map(|chain| chain.chain_id).collect();
+    let (mut chains, mut disks) = (HashSet::new(), HashMap::new());
+    for target in &table.targets {
+        if target.state() != PublicState::Serving
+            || target.capacity_bytes == 0
+            || coded.contains(&target.chain_id)
+        {
+            continue;
+        }
+        chains.insert(target.chain_id);
+        // Servers of the first release name no disk.
+        let disk = if target.disk_id == 0 { (0, target.node_id) } else { (target.disk_id, 0) };
+        let (free, replicas) = disks.entry(disk).or_insert((u64::MAX, 0));
+        *free = target.capacity_bytes.saturating_sub(target.used_bytes).min(*free);
+        *replicas += 1;
+    }
+    let per_chain =
+        disks.values().map(|(free, replicas)| free.saturating_sub(DISK_MARGIN) / replicas).min()?;
+    Some(per_chain.saturating_mul(chains.len() as u64))
+}
+
 /// The bytes that the chains accept if they are written evenly. Each byte uses one byte on the disk of every
 /// replica.
 fn fill<K: Ord + Copy>(mut chains: Vec<Vec<K>>, available: &mut BTreeMap<K, u64>) -> u64 {
-    let mut written = 0;
+    let (mut written, mut level) = (0, 0);
     while !chains.is_empty() {
         let mut replicas: BTreeMap<K, u64> = BTreeMap::new();
         chains.iter().flatten().for_each(|disk| *replicas.entry(*disk).or_default() += 1);
         let each = replicas.iter().map(|(disk, count)| available[disk] / count).min().unwrap_or(0);
         written += each * chains.len() as u64;
+        level += each;
         for (disk, count) in &replicas {
             *available.get_mut(disk).expect("each copy has a disk") -= each * count;
         }
-        chains.retain(|chain| chain.iter().all(|disk| available[disk] >= replicas[disk]));
+        let least = if available.len() > MAX_EXACT_DISKS { (level / 128).max(1) } else { 1 };
+        chains.retain(|chain| chain.iter().all(|disk| available[disk] / replicas[disk] >= least));
     }
     written
 }
@@ -102,6 +151,34 @@ mod tests {
         let Space { used, free } =
             Space::of(&RoutingTable { targets: targets.collect(), ..Default::default() });
         (used, free)
+    }
+
+    /// Targets as (chain, disk, free bytes beyond the margin, state).
+    fn grantable_of(targets: &[(u32, u64, u64, PublicState)]) -> Option<u64> {
+        let targets = targets.iter().map(|&(chain_id, disk_id, free, state)| TargetInfo {
+            chain_id,
+            disk_id,
+            capacity_bytes: DISK_MARGIN + free,
+            state: state.into(),
+            ..TargetInfo::default()
+        });
+        grantable(&RoutingTable { targets: targets.collect(), ..RoutingTable::default() })
+    }
+
+    #[test]
+    fn the_fullest_serving_disk_limits_all_grants() {
+        let (up, down) = (PublicState::Serving, PublicState::Offline);
+        assert_eq!(
+            grantable_of(&[(1, 7, 600, up), (1, 7, 600, up), (2, 7, 600, up), (2, 7, 600, up)]),
+            Some(300)
+        );
+        assert_eq!(
+            grantable_of(&[(1, 7, 600, up), (1, 8, 10, up), (2, 7, 600, up), (2, 9, 600, up)]),
+            Some(20)
+        );
+        assert_eq!(grantable_of(&[(1, 7, 600, up), (1, 8, 0, up)]), Some(0));
+        assert_eq!(grantable_of(&[(1, 7, 600, up), (1, 8, 0, down)]), Some(600));
+        assert_eq!(grantable_of(&[]), None);
     }
 
     #[test]

@@ -567,7 +567,11 @@ async fn wait_whole(manager: &mut ManagerClient<Authenticated>, within: Duration
     let started = Instant::now();
     let mut known = 0;
     loop {
-        let request = GetRoutingRequest { known_version: known, wait_ms: if known == 0 { 0 } else { 1_000 } };
+        let request = GetRoutingRequest {
+            known_version: known,
+            wait_ms: if known == 0 { 0 } else { 1_000 },
+            ..Default::default()
+        };
         let table = manager.get_routing(request).await.map_err(|s| sentence(&s))?.into_inner();
         if ChainHealth::of(&table).is_whole() {
             return Ok(table);

@@ -235,7 +235,8 @@ impl LocalCluster {
     pub fn remove_storage(&self, node: u32) -> Result<Option<String>> {
         let name = format!("storage-{node}");
         let path = self.config_path(&name);
-        if !path.exists() || self.configuration(&name)?.storage.is_none_or(|storage| storage.node_id != node)
+        if !path.exists()
+            || self.configuration(&name)?.storage.is_none_or(|storage| storage.node_id != Some(node))
         {
             return Ok(None);
         }

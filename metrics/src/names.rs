@@ -75,6 +75,10 @@ metrics! {
         FS_SERVERS Gauge "firefly_fs_servers" ["role" "state"] "Storage and metadata servers by state: alive, or silent (no heartbeat)"
         SPACE_USED Gauge "firefly_fs_used_bytes" ["node"] "Bytes stored in the targets of a storage server"
         SPACE_ALL Gauge "firefly_fs_capacity_bytes" ["node"] "Capacity of the targets of a storage server"
+        SPACE_FREE Gauge "firefly_fs_free_bytes" ["node"] "Bytes that a disk can still store"
+        DISK_INFO Gauge "firefly_fs_disk_info" ["node" "host" "rack" "zone" "path" "state"] "A disk and its state: up, draining, down, failed or slow; always 1"
+        MISPLACED Gauge "firefly_misplaced_chains" [] "Chains and erasure-coding groups that share a host, rack or zone needlessly"
+        ROUTING_SENT Counter "firefly_routing_sent_bytes_total" [] "Bytes of routing tables and their differences that the manager has sent"
     }
     /// Storage server
     STORAGE {
@@ -84,6 +88,9 @@ metrics! {
         TARGET_FULL Gauge "firefly_target_full" ["target"] "1 if the target rejects writes that need more disk space"
         TARGET_SERVES Gauge "firefly_target_online" ["target"] "1 if the target is up to date and serving"
         FILLED Counter "firefly_target_filled_bytes_total" ["target"] "Bytes resynced to the target since it came back online"
+        DISK_BUSY Counter "firefly_disk_busy_seconds_total" ["node"] "Time during which a disk had requests in flight"
+        DISK_WINDOW Gauge "firefly_disk_write_window_bytes" ["node"] "Bytes that clients may have in flight to a disk; it shrinks under overload"
+        TASKS Counter "firefly_storage_tasks_total" ["kind"] "Tasks done for the metadata server: copy, encode or rebuild"
     }
     /// Scheduler (leader only)
     SCHEDULER {

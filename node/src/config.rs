@@ -102,10 +102,10 @@ pub struct MetaSection {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StorageSection {
-    /// Directory in which the server stores file data, with one subdirectory per target.
-    pub data_dir: PathBuf,
-    /// Node ID of the server, unique among all metadata and storage servers.
-    pub node_id: u32,
+    /// For a server with one disk: the directory in which it stores file data, with one subdirectory per target.
+    pub data_dir: Option<PathBuf>,
+    /// Node ID of that disk, unique among all disks and metadata servers.
+    pub node_id: Option<u32>,
     /// Address on which the server accepts requests from clients and other servers.
     pub listen: SocketAddr,
     /// Address (`host:port`) that other nodes connect to, if it differs from `listen`, for example in a container.
@@ -117,6 +117,30 @@ pub struct StorageSection {
     pub manager: String,
     /// Maximum size of each target. Default: limited only by the disk.
     pub capacity: Option<ByteSize>,
+    /// Name of the machine. Replicas never share a host if the cluster has enough hosts. Default: the environment
+    /// variable `FIREFLY_HOST`, else the host in `advertise`, else the machine's address towards the manager.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub host: String,
+    /// Rack of the machine. Replicas share a rack only if they must. Default: none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub rack: String,
+    /// Zone of the machine: a group of racks that can fail together. Default: none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub zone: String,
+    /// The disks of the server, in addition to the one in `data_dir`. Disks that are added or removed here are opened
+    /// or closed within seconds, without a restart.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disks: Vec<DiskSection>,
+}
+
+/// One disk of a storage server.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DiskSection {
+    /// Node ID of the disk, unique among all disks and metadata servers.
+    pub node_id: u32,
+    /// Mount point of the disk, or a directory on it.
+    pub data_dir: PathBuf,
 }
 
 /// Writes only values that differ from the defaults, so that a later release can improve them.
@@ -276,12 +300,16 @@ impl NodeConfig {
         manager: impl ToString,
     ) -> Self {
         self.storage = Some(StorageSection {
-            data_dir: dir.to_owned(),
-            node_id,
+            data_dir: Some(dir.to_owned()),
+            node_id: Some(node_id),
             listen,
             advertise: None,
             manager: manager.to_string(),
             capacity: None,
+            host: String::new(),
+            rack: String::new(),
+            zone: String::new(),
+            disks: Vec::new(),
         });
         self
     }
@@ -357,7 +385,9 @@ impl NodeConfig {
         let dirs = [
             self.manager.as_ref().map(|s| &s.data_dir),
             self.meta.as_ref().map(|s| &s.data_dir),
-            self.storage.as_ref().map(|s| &s.data_dir),
+            self.storage
+                .as_ref()
+                .and_then(|s| s.data_dir.as_ref().or(s.disks.first().map(|disk| &disk.data_dir))),
             self.scheduler.as_ref().map(|s| &s.data_dir),
             self.agent.as_ref().map(|s| &s.data_dir),
         ];
@@ -413,7 +443,7 @@ mod tests {
                 continue;
             }
             let config: NodeConfig = firefly_types::config::load(&path).unwrap();
-            roles.push((name, config.storage.map(|storage| storage.node_id)));
+            roles.push((name, config.storage.and_then(|storage| storage.node_id)));
         }
         let storage = [("storage-0", Some(3)), ("storage-1", Some(4)), ("storage-2", Some(5))];
         assert_eq!(roles, [&[("control-0", None)], &storage[..]].concat());

@@ -8,6 +8,7 @@ pub mod members;
 mod roles;
 pub mod serve;
 mod site;
+mod storage;
 
-pub use config::NodeConfig;
+pub use config::{DiskSection, NodeConfig};
 pub use empty_start::create_backup_directory;

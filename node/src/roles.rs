@@ -122,20 +122,20 @@ impl Node {
         })
     }
 
-    pub(crate) async fn storage(&self, section: StorageSection) -> Result<RoleTask> {
-        let running = fs3_storage::serve(
-            fs3_storage::StorageConfig {
-                node_id: NodeId(section.node_id),
-                listen: section.listen,
-                advertise: section.advertise,
-                manager: section.manager,
-                data_dir: section.data_dir,
-                identity: self.identity(format!("storage n{}", section.node_id)),
-                capacity_bytes: section.capacity.map_or(u64::MAX, |c| c.0),
-            },
-            self.stop.clone(),
-        )
-        .await?;
+    /// `file` is the configuration file, from which the server reloads its disks.
+    pub(crate) async fn storage(&self, section: StorageSection, file: &Path) -> Result<RoleTask> {
+        let (disks, location) = (section.checked_disks()?, section.location()?);
+        let config = fs3_storage::StorageConfig {
+            node_id: disks[0].node_id,
+            listen: section.listen,
+            advertise: section.advertise,
+            manager: section.manager,
+            data_dir: disks[0].data_dir.clone(),
+            identity: self.identity(format!("storage {}", disks[0].node_id)),
+            capacity_bytes: section.capacity.map_or(u64::MAX, |c| c.0),
+        };
+        let disks = crate::storage::watch_disks(file.to_owned(), disks);
+        let running = fs3_storage::serve_disks(config, location, disks, self.stop.clone()).await?;
         Ok(Box::pin(async move {
             running.stopped().await;
             Ok(())

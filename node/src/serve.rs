@@ -140,7 +140,7 @@ async fn start(config: NodeConfig, file: &Path, stop: &CancellationToken) -> Res
         endings.push(node.meta(section).await?);
     }
     if let Some(section) = config.storage {
-        endings.push(node.storage(section).await?);
+        endings.push(node.storage(section, file).await?);
     }
     if let Some(section) = config.scheduler {
         endings.push(node.scheduler(section, file).await?);

@@ -56,7 +56,7 @@ pub static META: [&str; 0x32] = [
 ];
 
 /// Of chunks.
-pub static STORAGE: [&str; 0x0f] = [
+pub static STORAGE: [&str; 0x13] = [
     "",
     "read",
     "update",
@@ -72,6 +72,10 @@ pub static STORAGE: [&str; 0x0f] = [
     "map",
     "remove_files",
     "list_chunks",
+    "admit",
+    "progress",
+    "copy",
+    "stripe",
 ];
 
 /// What managers answer by gRPC.
@@ -199,6 +203,10 @@ pub mod storage {
     pub const MAP: u16 = 0x020c;
     pub const REMOVE_FILES: u16 = 0x020d;
     pub const LIST_CHUNKS: u16 = 0x020e;
+    pub const ADMIT: u16 = 0x020f;
+    pub const PROGRESS: u16 = 0x0210;
+    pub const COPY: u16 = 0x0211;
+    pub const STRIPE: u16 = 0x0212;
 }
 
 #[cfg(test)]
@@ -222,10 +230,12 @@ mod tests {
         ] {
             assert_eq!(meta_name(number), name);
         }
-        for (number, name) in [(storage::READ, "read"), (storage::LIST_CHUNKS, "list_chunks")] {
+        for (number, name) in
+            [(storage::READ, "read"), (storage::LIST_CHUNKS, "list_chunks"), (storage::STRIPE, "stripe")]
+        {
             assert_eq!(STORAGE[usize::from(number & 0xff)], name);
         }
-        assert_eq!(usize::from(storage::LIST_CHUNKS & 0xff) + 1, STORAGE.len());
+        assert_eq!(usize::from(storage::STRIPE & 0xff) + 1, STORAGE.len());
     }
 
     #[test]

@@ -56,6 +56,7 @@ pub const BUGS: &[Bug] = &[
     Bug::Manager(fs3_mgmtd::Plant::IgnorePeers),
     Bug::Manager(fs3_mgmtd::Plant::KeepStandbys),
     Bug::Manager(fs3_mgmtd::Plant::IgnorePosition),
+    Bug::Manager(fs3_mgmtd::Plant::EvictLeased),
     Bug::LyingDisk,
     Bug::PublishFirst,
     Bug::RenumberRetries,

@@ -336,7 +336,11 @@ impl World {
             self.reach("recent rollbacks without a replica to compare with");
             self.waive_chain(new.id);
         }
-        let is_writable = serving.len() >= self.manager.settings.effective_min_write_replicas() as usize;
+        let (settings, is_resyncing) =
+            (&self.manager.settings, new.in_state(PublicState::Syncing).next().is_some());
+        let needed = settings.effective_min_write_replicas() as usize;
+        let is_writable =
+            fs3_core::target::is_writable(serving.len(), is_resyncing, needed, settings.write_during_resync);
         // A replica that lacked a pending update of its peers may lack an acknowledged one, as far as anybody can prove.
         let progress = &self.manager.published.chains[&new.id].replicas.progress;
         let is_discredited =

@@ -211,6 +211,7 @@ impl World {
         };
         let serving: Vec<TargetId> = entry.chain.in_state(PublicState::Serving).collect();
         self.damaged.is_empty()
+            && !self.has_hardware_changes()
             && self.manager.state.is_some()
             && self.manager.dies.is_none()
             && self.manager.away_until <= self.now
@@ -330,6 +331,9 @@ impl World {
         self.at(delay, Happens::Operator);
         self.look_after_targets();
         self.look_after_disks();
+        if self.manager.away_until <= self.now {
+            self.operate_hardware();
+        }
         if !self.damaged.is_empty() || self.manager.away_until > self.now {
             return;
         }

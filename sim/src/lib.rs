@@ -17,7 +17,8 @@
 //!   bugs ([`Bug`]) that the checkers see.
 //!
 //! [`mounts`] are other worlds: programs on several nodes, above the shipped mount, client and meta server. [`posix`]
-//! judges what they see of the file system as a whole, there and on real mounts.
+//! judges what they see of the file system as a whole, there and on real mounts. [`fleet`] runs the manager with
+//! modelled disks, at any size.
 
 mod bugs;
 mod client;
@@ -26,6 +27,8 @@ mod disk;
 mod disk_life;
 pub mod durability;
 mod faults;
+pub mod fleet;
+mod hardware;
 mod manager;
 pub mod mounts;
 mod network;

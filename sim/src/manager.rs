@@ -166,6 +166,11 @@ impl World {
         }
         for (id, entry) in &table.chains {
             let Some(before) = old.chains.get(id) else { continue };
+            if entry.moving.is_some_and(|m| m.cause == fs3_mgmtd::Cause::EarlyRebuild)
+                && before.moving.is_none()
+            {
+                self.reach("early rebuilds");
+            }
             if before.chain != entry.chain {
                 self.manager.chain_changes += 1;
                 self.changed.insert(*id, self.now);

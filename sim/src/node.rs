@@ -75,6 +75,7 @@ pub(crate) struct Node {
     pub(crate) offset: u64,
     /// Disks take their time here.
     pub(crate) is_slow: bool,
+    pub(crate) hardware: crate::hardware::Hardware,
     /// It does not start before.
     pub(crate) down_until: Nanos,
     /// Its data directory: the label, and the volumes of the targets.
@@ -101,6 +102,7 @@ impl Node {
             is_up: true,
             // Real ones come from a clock, so those of two servers differ.
             incarnation: 1 + 1_000_000 * number as u64,
+            hardware: Default::default(),
             down_until: Nanos::ZERO,
             label: new_label(2 + 2 * number as u64),
             frozen_until: Nanos::ZERO,
@@ -163,6 +165,8 @@ impl Node {
                 is_full: replica.is_some_and(|r| r.machine.is_full()),
                 stalled_by: replica.and_then(|r| r.machine.stalled_by()),
                 disk: (0, 0),
+                has_blocked_writes: replica.is_some_and(|r| r.machine.has_blocked_writes()),
+                forwards: Default::default(),
                 age: TargetAge {
                     position: replica.map_or(0, |r| r.engine.log_position()),
                     is_missing: report.is_missing,
@@ -177,7 +181,7 @@ impl Node {
     }
 
     /// What the table says to this node.
-    fn read(&self, table: &Tables, min_write_replicas: u32) -> Table {
+    fn read(&self, table: &Tables, (min_write_replicas, write_during_resync): (u32, bool)) -> Table {
         let member = |(target, (owner, chain)): (&TargetId, &(NodeId, _))| {
             let entry = table.chains.get(chain).filter(|_| *owner == self.id)?;
             let chain = &entry.chain;
@@ -190,6 +194,7 @@ impl Node {
                     serving: chain.in_state(PublicState::Serving).collect(),
                     syncing: chain.in_state(PublicState::Syncing).next(),
                     min_write_replicas,
+                    write_during_resync,
                 },
                 retiring: entry.moving.is_some_and(|m| m.retiring && m.from == *target),
                 is_empty: !entry.replicas.accepts_empty && self.is_empty(*target),
@@ -230,6 +235,8 @@ impl World {
             refilled: Vec::new(),
             disk: Some(me.label.clone()),
             unknown: Vec::new(),
+            location: me.hardware.location.clone(),
+            health: me.hardware.health(self.now),
         };
         let own = me.table.owners.values().filter(|(owner, _)| *owner == me.id).count();
         if heartbeat.targets.len() < own {
@@ -272,7 +279,8 @@ impl World {
 
     /// Takes in a routing table.
     pub(crate) fn node_reads(&mut self, node: usize, table: &Rc<Tables>) {
-        let fewest = self.manager.settings.effective_min_write_replicas();
+        let fewest =
+            (table.min_write_replicas(&self.manager.settings), self.manager.settings.write_during_resync);
         let me = &mut self.nodes[node];
         if table.routing_version <= me.core.version() || !me.has_accepted_disk(table) {
             return;

@@ -230,6 +230,8 @@ fn settings(rng: &mut ChaCha8Rng) -> MgmtdSettings {
         replica_wait_ms: 60,
         rotate_ms: 40,
         rebuild_after_ms: 700,
+        early_rebuild_ms: 120,
+        slow_after_ms: 180,
     };
     settings
 }
@@ -248,7 +250,11 @@ pub fn run(options: Options) -> Outcome {
 
 fn live(options: Options) -> Outcome {
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed);
-    let settings = settings(&mut rng);
+    let mut settings = settings(&mut rng);
+    if !crate::hardware::is_reported(options.seed) {
+        settings.write_during_resync = false;
+        settings.timing.early_rebuild_ms = settings.timing.rebuild_after_ms;
+    }
     settings.check().expect("the simulator's timeouts are valid");
     // Sessions are forgotten in some worlds.
     let usual = TargetOptions::default().sessions;
@@ -299,6 +305,7 @@ fn live(options: Options) -> Outcome {
         reached: BTreeMap::new(),
         processed: 0,
     };
+    world.locate_nodes();
     world.run();
     world.reached.insert("commits", world.truth.commits);
     let last: u64 = world.rng.random();
@@ -588,6 +595,7 @@ impl World {
         let Some(state) = &self.manager.state else { return false };
         let whole = |e: &fs3_mgmtd::ChainEntry| {
             e.moving.is_none()
+                && e.chain.members.len() == self.manager.published.replication as usize
                 && e.chain.members.iter().all(|m| m.state == PublicState::Serving)
                 && e.chain.members.iter().map(|m| m.target).eq(e.preferred.iter().copied())
         };

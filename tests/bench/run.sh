@@ -32,6 +32,7 @@ echo "load average before: $(cut -d' ' -f1-3 /proc/loadavg)"
 "$python" "$here/transformer.py" --json "$out/transformer.json"
 "$python" "$here/mpi.py" --ff "$ff" --json "$out/mpi.json"
 cargo bench --workspace --bench kernels | tee "$out/kernels.txt"
+cargo bench --workspace --bench coding | tee "$out/coding.txt"
 cargo bench --workspace --bench fat_tree | tee "$out/fat-tree.txt"
 if [ "$(id -u)" = 0 ]; then
     "$python" "$here/links.py" --ff "$ff" --algorithms --json "$out/links.json"

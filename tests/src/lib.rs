@@ -7,6 +7,7 @@
 pub mod history;
 pub mod isolation;
 pub mod load;
+pub mod machine;
 pub mod member;
 pub mod netns;
 pub mod programs;

@@ -17,6 +17,10 @@ pub const MIB: u64 = 1 << 20;
 /// A write that takes longer has hung, even on a busy machine.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
+fn run(command: &mut Command) {
+    assert!(command.status().unwrap().success(), "{command:?}");
+}
+
 /// An ext4 file system on a loop device.
 pub struct Disk(tempfile::TempDir);
 
@@ -24,17 +28,36 @@ impl Disk {
     /// Creates and mounts one. `quotas` enables user quotas.
     pub fn new(bytes: u64, quotas: bool) -> Self {
         let disk = Self(tempfile::tempdir().unwrap());
-        let image = disk.0.path().join("image");
         fs::create_dir(disk.path()).unwrap();
+        disk.format(bytes, quotas);
+        disk
+    }
+
+    fn format(&self, bytes: u64, quotas: bool) {
+        let image = self.0.path().join("image");
         File::create(&image).unwrap().set_len(bytes).unwrap();
-        let run = |command: &mut Command| assert!(command.status().unwrap().success(), "{command:?}");
         // No reserved blocks, because the servers run as root and could use them.
         let mut make = Command::new("mkfs.ext4");
         make.args(["-q", "-m", "0"]).args(if quotas { &["-O", "quota"][..] } else { &[] });
         run(make.arg(&image));
         let options = if quotas { "loop,usrquota" } else { "loop" };
-        run(Command::new("mount").args(["-o", options]).arg(&image).arg(disk.path()));
-        disk
+        run(Command::new("mount").args(["-o", options]).arg(&image).arg(self.path()));
+    }
+
+    /// Makes all further writes fail, as after an error of the device.
+    pub fn fail(&self) {
+        run(Command::new("mount").args(["-o", "remount,abort"]).arg(self.path()));
+    }
+
+    /// Detaches the file system, although it may be in use.
+    pub fn detach(&self) {
+        run(Command::new("umount").arg("-l").arg(self.path()));
+        fs::remove_file(self.0.path().join("image")).unwrap();
+    }
+
+    /// Mounts an empty file system in the place of the detached one.
+    pub fn attach_new(&self, bytes: u64) {
+        self.format(bytes, false);
     }
 
     /// The directory.

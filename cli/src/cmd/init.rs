@@ -1,5 +1,7 @@
 //! `ff init`: configuration files for a multi-machine cluster.
 
+mod disks;
+
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{ClusterDescription, Global, Usage};
 use firefly_endpoint::MetricsSettings;
@@ -52,6 +54,8 @@ pub struct InitArgs {
     /// Data directory on each machine
     #[arg(long, default_value = "/var/lib/firefly", value_name = "DIR")]
     pub data: PathBuf,
+    #[command(flatten)]
+    storage: disks::DiskArgs,
 }
 
 /// A role of a machine.
@@ -191,7 +195,8 @@ fn add(args: &InitArgs, global: &Global) -> Result<()> {
     let added = generate_additional(args, &description, &known)?;
     write_configurations(dir, &added)?;
     let servers = added.iter().filter_map(|(_, config)| config.storage.as_ref());
-    let join = servers.map(|server| format!("ff --state {} fs node add {}", dir.display(), server.node_id));
+    let disks = servers.flat_map(|server| server.all_disks());
+    let join = disks.map(|(node, _)| format!("ff --state {} fs node add {node}", dir.display()));
     let mut next_steps: Vec<String> = join.collect();
     if !next_steps.is_empty() {
         next_steps.push(format!("ff --state {} fs rebalance", dir.display()));
@@ -212,7 +217,12 @@ fn generate_additional(
     let first = manager.split(',').next().unwrap_or_default();
     let first: SocketAddr = first.parse().context("invalid manager address in cluster.toml")?;
     let configs = || known.iter().map(|(_, config)| config);
-    let mut server = configs().filter_map(|c| Some(c.storage.as_ref()?.node_id)).max().unwrap_or(META_NODE);
+    let mut server = configs()
+        .flat_map(|c| &c.storage)
+        .flat_map(|s| s.all_disks())
+        .map(|(node, _)| node)
+        .max()
+        .unwrap_or(META_NODE);
     let mut agent = configs().filter_map(|c| Some(c.agent.as_ref()?.node_id)).max().unwrap_or(0);
     let mut added: Vec<(IpAddr, NodeConfig)> = Vec::new();
     for Machine { address, roles } in &args.machines {
@@ -228,10 +238,10 @@ fn generate_additional(
         }
         let mut config = NodeConfig::new(&description.cluster_id, &Path::new(CONFIG_DIR).join("secret"));
         if roles.contains(&Storage) {
-            server += 1;
+            let disks = args.storage.number(*address, &args.data, &mut server);
             // The same offset from the manager's port as on the initial machines.
             let listen = SocketAddr::new(*address, first.port().saturating_add(3));
-            config = config.with_storage(&args.data.join("storage"), server, listen, manager);
+            config = args.storage.add_server(config, &disks, listen, manager);
         }
         if roles.contains(&Agent) {
             agent += 1;
@@ -240,6 +250,8 @@ fn generate_additional(
         }
         added.push((*address, config));
     }
+    let servers = added.iter().filter(|(_, config)| config.storage.is_some());
+    args.storage.check(&servers.map(|(address, _)| *address).collect::<Vec<_>>())?;
     Ok(added)
 }
 
@@ -301,18 +313,26 @@ fn generate(args: &InitArgs) -> Result<Vec<(IpAddr, NodeConfig)>> {
         (machines_with(role).count() > 1).then_some(MemberSettings { id, listen, advertise: None })
     };
 
-    let node_ids: Vec<(IpAddr, u32)> = machines_with(Storage).zip(META_NODE + 1..).collect();
+    args.storage.check(&machines_with(Storage).collect::<Vec<_>>())?;
+    let mut last = META_NODE;
+    let servers: Vec<_> = machines_with(Storage)
+        .map(|address| (address, args.storage.number(address, &args.data, &mut last)))
+        .collect();
+    let node_ids: Vec<NodeId> =
+        servers.iter().flat_map(|(_, disks)| disks).map(|disk| NodeId(disk.node_id)).collect();
     if node_ids.is_empty() {
         return Err(usage("no machine is a storage server: assign the role with ADDRESS=storage".into()));
     }
-    let mut settings = MgmtdSettings::new(node_ids.iter().map(|(_, id)| NodeId(*id)).collect());
+    let mut settings = MgmtdSettings::new(node_ids.clone());
     settings.replication = args.replication;
-    if settings.effective_replication() as usize > node_ids.len() {
+    // Only a single machine keeps several replicas on its own disks.
+    let domains = if servers.len() == 1 { node_ids.len() } else { servers.len() };
+    if settings.effective_replication() as usize > domains {
         let replicas = settings.effective_replication();
         return Err(usage(format!(
             "{replicas} replicas need as many storage servers, but the cluster has {}: lower --replication or \
              add machines",
-            node_ids.len()
+            servers.len()
         )));
     }
     settings.check().map_err(|error| usage(error.to_string()))?;
@@ -339,8 +359,8 @@ fn generate(args: &InitArgs) -> Result<Vec<(IpAddr, NodeConfig)>> {
             config = config.with_meta(&args.data.join("meta"), node, at(Meta), &manager);
             config.meta.as_mut().expect("just added").member = member;
         }
-        if let Some((_, id)) = node_ids.iter().find(|(storage, _)| storage == address) {
-            config = config.with_storage(&args.data.join("storage"), *id, at(Storage), &manager);
+        if let Some((_, disks)) = servers.iter().find(|(storage, _)| storage == address) {
+            config = args.storage.add_server(config, disks, at(Storage), &manager);
         }
         if roles.contains(&Scheduler) {
             config = config.with_scheduler(&args.data.join("scheduler"), at(Scheduler), agents, &manager);
@@ -394,6 +414,25 @@ mod tests {
     }
 
     #[test]
+    fn disks_and_racks_are_assigned_to_their_machines() {
+        let line = "10.0.0.1 10.0.0.2 --disks /a,/b --disks 10.0.0.2=/c --rack r1=10.0.0.2 --zone z=10.0.0.1,10.0.0.2";
+        let configs = generated(line).unwrap();
+        let [first, second] = [0, 1].map(|nth| configs[nth].1.storage.as_ref().unwrap());
+        assert!(first.all_disks().eq([(3, Path::new("/a")), (4, Path::new("/b"))]));
+        assert!(second.all_disks().eq([(5, Path::new("/c"))]));
+        assert_eq!([&first.rack, &second.host, &second.rack, &second.zone], ["", "10.0.0.2", "r1", "z"]);
+        assert_eq!(configs[0].1.manager.as_ref().unwrap().settings.storage_nodes, [3, 4, 5].map(NodeId));
+        for (line, why) in [
+            ("10.0.0.1 --rack r=10.0.0.9", "no storage server"),
+            ("10.0.0.1 --rack a=10.0.0.1 --rack b=10.0.0.1", "twice"),
+            ("10.0.0.1 --disks /a,/a", "distinct absolute paths"),
+            ("10.0.0.1 10.0.0.2 --disks /a,/b --replication 3", "3 replicas need"),
+        ] {
+            assert!(generated(line).unwrap_err().contains(why), "{line}");
+        }
+    }
+
+    #[test]
     fn added_machines_get_unused_node_ids() {
         let first = generated("10.0.0.1 10.0.0.2").unwrap();
         let description = ClusterDescription {
@@ -411,7 +450,7 @@ mod tests {
         };
         let added = more("10.0.0.3 10.0.0.4=agent 10.0.0.5").unwrap();
         let node_ids = |config: &NodeConfig| {
-            (config.storage.as_ref().map(|s| s.node_id), config.agent.as_ref().map(|a| a.node_id))
+            (config.storage.as_ref().and_then(|s| s.node_id), config.agent.as_ref().map(|a| a.node_id))
         };
         let node_ids: Vec<_> = added.iter().map(|(_, config)| node_ids(config)).collect();
         assert_eq!(node_ids, [(Some(5), Some(3)), (None, Some(4)), (Some(6), Some(5))]);

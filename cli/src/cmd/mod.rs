@@ -1,5 +1,6 @@
 //! The commands, one file each.
 
+mod attention;
 pub mod audit;
 pub mod backups;
 pub mod csi;

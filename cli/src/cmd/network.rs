@@ -71,7 +71,7 @@ pub async fn look(context: &Context, nodes: &[NodeInfo]) -> Result<Network> {
         }
     };
     let answers: Vec<_> = futures::stream::iter(nodes).map(ask).buffered(AT_ONCE).collect().await;
-    let mut peers: BTreeMap<String, PeerInfo> =
+    let peers: BTreeMap<String, PeerInfo> =
         client.peers().into_iter().map(|peer| (peer.address.clone(), peer)).collect();
     let servers = answers
         .into_iter()
@@ -88,7 +88,7 @@ pub async fn look(context: &Context, nodes: &[NodeInfo]) -> Result<Network> {
             };
             ServerNetwork {
                 name: format!("{role} n{}", node.node_id),
-                from_here: there.as_ref().and_then(|_| peers.remove(&node.address)),
+                from_here: there.as_ref().and_then(|_| peers.get(&node.address).cloned()),
                 address: node.address,
                 alive: node.alive,
                 there,

@@ -2,13 +2,15 @@
 
 use crate::cmd::fs::recovery;
 use crate::cmd::plural::plural;
-use crate::cmd::{backups, network};
+use crate::cmd::{attention, backups, network};
 use anyhow::Result;
 use firefly_console::table::table;
 use firefly_context::{Context, Global, routing};
 use firefly_control::ChainHealth;
+use firefly_control::disks::{Redundancy, disks};
 use firefly_local::LocalCluster;
 use firefly_local::supervise::Restarts;
+use firefly_proto::mgmtd::ListWorkersRequest;
 use firefly_proto::scheduler::ListNodesRequest;
 use std::time::{Duration, Instant};
 
@@ -18,13 +20,17 @@ use std::time::{Duration, Instant};
 /// unavailable) and the transports of its own connections. Also shows the age of the backup, if one is
 /// configured.
 ///
-/// Exits with code 1 if a role is not running, a chain has no serving replica, a server's disk is rejected,
-/// or a running server is unreachable.
+/// Exits with code 1 if a role is not running, a chain has no serving replica, a disk is rejected, has failed or
+/// is slow, or a running server is unreachable.
 #[derive(clap::Args, Clone, Debug)]
 pub struct StatusArgs {
     /// First wait until all replicas are serving, for example between the steps of a rolling restart
     #[arg(short = 'w', long)]
     wait: bool,
+    /// Also exit with code 1 if anything else needs attention, such as a missing replica, a disk that is down or over
+    /// 90 % full, replicas on one host, a blocked worker, or a compute node that is not ready
+    #[arg(long)]
+    check: bool,
 }
 
 /// A server that ended has been missed after this time: its lease is over.
@@ -114,6 +120,21 @@ pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
     let known = routing.as_ref().map_or(&[][..], |routing| &routing.nodes[..]);
     let backups = backups::query_all(&context, known).await;
 
+    let mut problems = Vec::new();
+    if let Ok(routing) = &routing {
+        let workers = context.operator().await?.list_workers(ListWorkersRequest {}).await;
+        problems =
+            attention::problems(routing, &workers.map_err(|s| firefly_context::sentence(&s))?.into_inner());
+    }
+    if recovery.as_ref().is_some_and(|report| !report.unknown_targets.is_empty()) {
+        problems.push("servers hold targets that the manager does not know: run `ff fs fsck`".into());
+    }
+    match nodes.as_ref().map(|nodes| nodes.iter().filter(|node| node.state != "ready").count()) {
+        Ok(0) => {}
+        Ok(count) => problems.push(format!("{} not ready: see `ff node ls`", plural(count, "compute node"))),
+        Err(_) => problems.push("the scheduler does not respond: start it".into()),
+    }
+
     let outdated = cluster.outdated();
     let metrics = |name: &String| firefly_endpoint::discovered_address(&cluster.metrics_of(name));
     if global.json {
@@ -129,6 +150,9 @@ pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
                 "metrics": metrics(name),
             })).collect::<Vec<_>>(),
             "chains": health,
+            "disks": routing.as_ref().ok().map(disks),
+            "redundancy": routing.as_ref().ok().map(Redundancy::of),
+            "problems": problems,
             "recovery": recovery.as_ref().map(recovery::to_json),
             "backups": backups,
             "network": network.as_ref().and_then(|n| n.as_ref().ok()),
@@ -174,6 +198,7 @@ pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
             (_, Err(error)) => println!("chains: unknown: {error:#}"),
             _ => {}
         }
+        routing.iter().for_each(|routing| println!("{}", attention::summary(routing)));
         recovery.iter().flat_map(recovery::describe).for_each(|line| println!("{line}"));
         match &network {
             Some(Ok(network)) => network.print(),
@@ -195,6 +220,7 @@ pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
                 folder.display()
             );
         }
+        problems.iter().for_each(|problem| println!("attention: {problem}"));
     }
     let broken = processes.iter().any(|(_, record)| record.is_none()) || health.is_none_or(|h| h.down > 0);
     if broken && processes.is_empty() {
@@ -208,6 +234,12 @@ pub async fn run(args: &StatusArgs, global: &Global) -> Result<()> {
     }
     if let Some(disk) = recovery.iter().flat_map(|report| &report.refused_disks).next() {
         anyhow::bail!("{}", disk.problem);
+    }
+    if let Some(fault) = routing.iter().flat_map(attention::faults).next() {
+        anyhow::bail!("{fault}");
+    }
+    if let Some(problem) = problems.first().filter(|_| args.check) {
+        anyhow::bail!("the cluster needs attention: {problem}");
     }
     if let Some(network) = network.transpose()?
         && let [first, others @ ..] = network.unreachable().as_slice()

@@ -37,12 +37,12 @@ pub struct ReadRound {
 
 impl ReadRound {
     /// For a chain of `serving` replicas. `turn` rotates the order, so that reads spread over them;
-    /// those that failed lately (`is_suspect`) are asked last.
-    pub fn new(serving: usize, turn: usize, is_suspect: impl Fn(usize) -> bool) -> Self {
+    /// those with a lower `rank` are asked first.
+    pub fn new<R: Ord>(serving: usize, turn: usize, rank: impl Fn(usize) -> R) -> Self {
         let mut order: Vec<usize> = (0..serving).collect();
         if serving > 1 {
             order.rotate_left(turn % serving);
-            order.sort_by_key(|place| is_suspect(*place));
+            order.sort_by_key(|place| rank(*place));
         }
         Self { order, at: 0, via_tail: false, corrupt: 0 }
     }
@@ -54,6 +54,11 @@ impl ReadRound {
             Some(place) => Next::Ask(*place),
             None => Next::Wait,
         }
+    }
+
+    /// Whom to ask as well if the answer is late.
+    pub fn alternative(&self) -> Option<usize> {
+        self.order.get(self.at + 1).copied().filter(|_| !self.via_tail)
     }
 
     /// Takes in an answer that was none. `has_news`: a newer routing table has come since the round

@@ -8,6 +8,7 @@
 use crate::FsError;
 use crate::attempt::Next;
 use crate::chunkio::{ChunkIo, ReadOutcome, Wanted, bytes_of, decode};
+use crate::latency::Kind;
 use crate::parallel::each;
 use crate::routing::{Replica, Routing};
 use crate::stats::add;
@@ -123,7 +124,7 @@ impl ChunkIo {
         turn: usize,
     ) -> Option<(u64, &'a Replica)> {
         let chain = routing.chain(chain)?;
-        match self.round(chain, turn).next() {
+        match self.round(routing, chain, turn).next() {
             Next::Ask(place) => Some((chain.version, &chain.serving[place])),
             Next::Wait | Next::GiveUp => None,
         }
@@ -133,7 +134,17 @@ impl ChunkIo {
     async fn read_batch(&self, address: &str, bytes: u32, reads: Vec<ReadRequest>) -> Vec<Option<Buf>> {
         let _permit = self.reads.acquire().await.expect("the semaphore is never closed");
         let request = ReadBatchRequest { context: Some(self.context((0, 0))), reads };
-        match self.ask_batch(address, bytes, &request).await {
+        // If the batch is late and other replicas have its chunks, its reads are repeated one by one, on those.
+        let routing = self.routing().current();
+        let has_others = |read: &ReadRequest| {
+            routing.chain(ChainId(read.chain_id)).is_some_and(|chain| chain.serving.len() > 1)
+        };
+        let give_up = || -> Option<BoxFuture<'_, _>> {
+            let unanswered = request.reads.iter().all(has_others).then(|| vec![None; request.reads.len()])?;
+            Some(Box::pin(std::future::ready(Some(Ok(unanswered)))))
+        };
+        let node = request.reads.first().map_or(0, |read| routing.node_of(TargetId(read.target_id)));
+        match self.hedged(node, Kind::Batch, self.ask_batch(address, bytes, &request), give_up).await {
             Ok(answers) => answers,
             Err(error) => {
                 tracing::debug!(%error, reads = request.reads.len(), "batched read failed; retrying each read separately");

@@ -1,7 +1,7 @@
 //! Chunk I/O without a namespace. The metadata server uses it to delete, copy, write, encode and rebuild data.
 
 use crate::FsError;
-use crate::chunkio::{ChunkIo, Update, Wanted};
+use crate::chunkio::{ChunkIo, Update};
 use crate::discard::RemovedFiles;
 use crate::options::ClientOptions;
 use crate::routing::{RoutingCache, open_session};
@@ -144,17 +144,9 @@ impl ChunkClient {
         to: Data,
         layout: &Layout,
     ) -> Result<(), FsError> {
-        let copies = (from.span.0..=from.span.1).map(|index| async move {
+        let copies = (from.span.0..=from.span.1).map(|index| {
             let chunk = |(data, generation): Data| ChunkId { data, generation, index };
-            let (chain, chunk_bytes) = (layout.chain_of(index), layout.chunk_bytes());
-            let wanted = Wanted::new(chunk(from.data), chain, (0, chunk_bytes), coded.cloned());
-            let bytes = self.io.read(&wanted).await?;
-            if bytes.is_empty() {
-                return Ok(());
-            }
-            let write = Update::new(UpdateKind::Write, chunk(to), chain, chunk_bytes);
-            let update = Update { length: bytes.len() as u32, ..write };
-            self.io.update(update, Some(bytes)).await.map(drop)
+            self.copy_chunk(chunk(from.data), coded, chunk(to), layout)
         });
         run_all(copies).await
     }

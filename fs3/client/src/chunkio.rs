@@ -3,11 +3,13 @@
 
 use crate::FsError;
 use crate::attempt::{Answer, Next, ReadRound, repeats_update};
+use crate::flow::{Attempt, FREE_BYTES};
 use crate::lanes::{Lane, Lanes};
+use crate::latency::{Kind, Latencies};
 use crate::options::ClientOptions;
 use crate::parallel::all;
 use crate::retry::Retry;
-use crate::routing::{Chain, Replica, RoutingCache};
+use crate::routing::{Chain, Replica, Routing, RoutingCache};
 use crate::stats::{Stats, add};
 use crate::transport::Transport;
 use bytes::Bytes;
@@ -15,10 +17,10 @@ use firefly_control::Session;
 use firefly_net::{Buf, Call};
 use firefly_proto::methods::storage as method;
 use firefly_proto::storage::{
-    ChunkKey, ReadReply, ReadRequest, RemoveRangeReply, RemoveRangeRequest, RequestContext, UpdateKind,
-    UpdateReply, UpdateRequest,
+    ChunkKey, CopyRequest, ReadReply, ReadRequest, RemoveRangeReply, RemoveRangeRequest, RequestContext,
+    UpdateKind, UpdateReply, UpdateRequest,
 };
-use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, Generation, TargetId, WireError};
+use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, Generation, TargetId, WireError, lock};
 use fs3_core::coding::Coded;
 use fs3_core::layout::Layout;
 use fs3_core::target::payload_crc;
@@ -46,6 +48,9 @@ pub(crate) struct ChunkIo {
     pub(crate) lanes: Lanes,
     pub(crate) reads: Semaphore,
     suspects: Mutex<HashMap<TargetId, Instant>>,
+    pub(crate) latencies: Mutex<Latencies>,
+    /// Payload bytes that may still be sent without credit.
+    pub(crate) free_bytes: Semaphore,
     spread: AtomicUsize,
     pub(crate) call_timeout: Duration,
     pub(crate) update_timeout: Duration,
@@ -71,6 +76,14 @@ impl Update {
     pub(crate) fn new(kind: UpdateKind, chunk: ChunkId, chain: ChainId, chunk_bytes: u32) -> Self {
         Self { chunk, chain, kind, offset: 0, length: 0, chunk_bytes, expected_length: 0 }
     }
+}
+
+/// Where the bytes of an update come from.
+pub(crate) enum Content {
+    /// From this client, if it has any.
+    Payload(Option<Buf>),
+    /// The head reads them itself.
+    Copy(CopyRequest),
 }
 
 /// A part of a chunk that is to be read.
@@ -119,6 +132,8 @@ impl ChunkIo {
             lanes: Lanes::new(options.update_lanes),
             reads: Semaphore::new(options.reads_in_flight.max(1)),
             suspects: Mutex::default(),
+            latencies: Mutex::default(),
+            free_bytes: Semaphore::new(FREE_BYTES),
             // Different clients begin with different replicas.
             spread: AtomicUsize::new(rand::random::<u16>().into()),
             call_timeout: options.call_timeout,
@@ -183,12 +198,13 @@ impl ChunkIo {
         self.spread.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The order in which replicas are asked: those that failed lately last.
-    pub(crate) fn round(&self, chain: &Chain, turn: usize) -> ReadRound {
-        let suspects = self.suspects.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    /// The order in which replicas are asked: the fastest first, and those that failed lately last.
+    pub(crate) fn round(&self, routing: &Routing, chain: &Chain, turn: usize) -> ReadRound {
+        let (suspects, latencies, now) = (lock(&self.suspects), lock(&self.latencies), Instant::now());
         ReadRound::new(chain.serving.len(), turn, |place| {
-            let since = suspects.get(&chain.serving[place].target);
-            since.is_some_and(|since| since.elapsed() < SUSPECT_FOR)
+            let target = chain.serving[place].target;
+            let is_suspect = suspects.get(&target).is_some_and(|since| now - *since < SUSPECT_FOR);
+            (is_suspect, latencies.rank(routing.node_of(target), now))
         })
     }
 
@@ -206,14 +222,31 @@ impl ChunkIo {
             let routing = self.routing.current();
             let version = routing.version();
             let chain = routing.chain(chain_id).cloned().unwrap_or_default();
-            let mut round = self.round(&chain, self.turn());
+            let mut round = self.round(&routing, &chain, self.turn());
             let mut next = round.next();
             let mut failure = None;
             while let Next::Ask(place) = next {
                 let replica = &chain.serving[place];
-                let context = Some(self.context((0, 0)));
-                let request = ReadRequest { context, ..self.request(wanted, chain.version, replica) };
-                let outcome = self.read_once(&what, replica, &request).await;
+                let (what, chain) = (&what, &chain);
+                let ask = |place: usize| async move {
+                    let (replica, context) = (&chain.serving[place], Some(self.context((0, 0))));
+                    self.read_once(
+                        what,
+                        replica,
+                        &ReadRequest { context, ..self.request(wanted, chain.version, replica) },
+                    )
+                    .await
+                };
+                // Only a clean answer of the other replica counts. Anything else is left to the round.
+                let hedge = || -> Option<BoxFuture<'_, _>> {
+                    let other = ask(round.alternative()?);
+                    Some(Box::pin(async {
+                        Some(other.await).filter(|outcome| matches!(outcome, Ok(ReadOutcome::Clean(_))))
+                    }))
+                };
+                let outcome = self
+                    .hedged(routing.node_of(replica.target), Kind::of(wanted.length), ask(place), hedge)
+                    .await;
                 let (answer, error) = match outcome {
                     Ok(ReadOutcome::Clean(data)) => {
                         retry.done();
@@ -229,7 +262,7 @@ impl ChunkIo {
                     }
                     Ok(ReadOutcome::Damaged) => {
                         let message = format!("checksum mismatch in the data from target {}", replica.target);
-                        (Answer::Failed(ErrorKind::Corrupt), corrupt(&what, message))
+                        (Answer::Failed(ErrorKind::Corrupt), corrupt(what, message))
                     }
                     Err(error) => (Answer::Failed(error.kind()), error),
                 };
@@ -347,9 +380,17 @@ impl ChunkIo {
 
     /// One update, exactly once however often it is sent.
     pub(crate) async fn update(&self, update: Update, payload: Option<Buf>) -> Result<UpdateReply, FsError> {
+        self.change(update, Content::Payload(payload)).await
+    }
+
+    pub(crate) async fn change(&self, update: Update, content: Content) -> Result<UpdateReply, FsError> {
+        let payload = match &content {
+            Content::Payload(payload) => payload.as_ref(),
+            Content::Copy(_) => None,
+        };
         let what = What { verb: name(update.kind), chunk: update.chunk, chain: update.chain };
         let lane = self.lanes.take().await;
-        let crc = payload.as_ref().map_or(0, |p| payload_crc(p));
+        let crc = payload.map_or(0, |p| payload_crc(p));
         let mut retry = Retry::new(&what, &self.stats, &self.session);
         let result = loop {
             let routing = self.routing.current();
@@ -372,19 +413,23 @@ impl ChunkIo {
                         chunk_bytes: update.chunk_bytes,
                         expected_length: update.expected_length,
                     };
-                    let call = Call {
-                        method: method::UPDATE,
-                        head: request.encode_to_vec().into(),
-                        send: payload.clone(),
-                        recv: None,
-                        timeout: self.update_timeout,
+                    let (method, message) = match &content {
+                        Content::Payload(_) => (method::UPDATE, request.encode_to_vec()),
+                        Content::Copy(task) => (
+                            method::COPY,
+                            CopyRequest { update: Some(request), ..task.clone() }.encode_to_vec(),
+                        ),
                     };
+                    let (send, timeout) = (payload.cloned(), self.update_timeout);
+                    let call = Call { method, head: message.into(), send, recv: None, timeout };
+                    let has_flow_control = routing.is_current(head.target);
+                    let attempt = Attempt { what: &what, address: &head.address, request, has_flow_control };
                     // One that has vanished says nothing; that it was replaced is known long before the
                     // time is over.
                     tokio::select! {
-                        answer = self.net.call(&head.address, call) => match answer {
-                            Ok(response) => break decode::<UpdateReply>(&what, &response.head),
-                            Err(error) => FsError::call(&what, error),
+                        answer = self.send_update(&attempt, call, &mut retry) => match answer {
+                            Ok(reply) => break Ok(reply),
+                            Err(error) => error,
                         },
                         () = self.routing.head_replaced(update.chain, head.target) => FsError::NoServer {
                             what: what.to_string(),
@@ -393,7 +438,9 @@ impl ChunkIo {
                     }
                 }
             };
-            if !repeats_update(error.kind()) {
+            // A copy has no payload that could be damaged in transit: its source is corrupt.
+            let is_corrupt_source = matches!(content, Content::Copy(_)) && error.kind() == ErrorKind::Corrupt;
+            if !repeats_update(error.kind()) || is_corrupt_source {
                 break Err(error);
             }
             // If this gives up, so does the lane: nobody knows whether the update happened.
@@ -471,6 +518,17 @@ impl ChunkIo {
         method: u16,
         request: impl Fn(u64, TargetId) -> Vec<u8>,
     ) -> Result<Bytes, FsError> {
+        self.ask_tail_within(what, chain, (method, self.call_timeout), request).await
+    }
+
+    /// As [`Self::ask_tail`], with another timeout for each call.
+    pub(crate) async fn ask_tail_within(
+        &self,
+        what: &str,
+        chain: ChainId,
+        (method, timeout): (u16, Duration),
+        request: impl Fn(u64, TargetId) -> Vec<u8>,
+    ) -> Result<Bytes, FsError> {
         let mut retry = Retry::new(&what, &self.stats, &self.session);
         loop {
             let routing = self.routing.current();
@@ -479,7 +537,7 @@ impl ChunkIo {
                 None => self.nobody_serves(&what, chain),
                 Some((version, tail)) => {
                     let head = request(version, tail.target).into();
-                    let call = Call { method, head, send: None, recv: None, timeout: self.call_timeout };
+                    let call = Call { method, head, send: None, recv: None, timeout };
                     match self.net.call(&tail.address, call).await {
                         Ok(response) => {
                             retry.done();
@@ -564,7 +622,7 @@ pub(crate) fn bytes_of(reply: &ReadReply, request: &ReadRequest) -> usize {
     reply.chunk_length.saturating_sub(request.offset).min(request.length) as usize
 }
 
-fn key(chunk: ChunkId) -> ChunkKey {
+pub(crate) fn key(chunk: ChunkId) -> ChunkKey {
     ChunkKey { data_id: chunk.data.get(), generation: chunk.generation.get(), index: chunk.index }
 }
 

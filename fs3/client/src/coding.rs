@@ -3,20 +3,19 @@
 use crate::FsError;
 use crate::chunk_client::ChunkClient;
 use crate::chunkio::{ChunkIo, MOST_PATIENCE, ReadOutcome, Update, Wanted, What};
+use crate::latency::Kind;
 use crate::parallel::all;
 use crate::retry::Retry;
+use crate::tasks::parse_chunk;
 use firefly_net::Buf;
 use firefly_proto::meta::Inode;
-use firefly_proto::storage::{ReadRequest, UpdateKind};
-use firefly_types::{ChainId, ChunkId, DataId, ErrorKind};
-use fs3_core::coding::{CODED, Coded, Codings, Scheme, Shard, add, is_coded};
-use fs3_core::layout::Layout;
+use firefly_proto::storage::{ReadRequest, StripeSource, UpdateKind};
+use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, lock};
+use fs3_core::coding::{CODED, Coded, Codings, Scheme, Shard, is_coded};
 use fs3_core::shares::Shares;
-use fs3_core::sparse::HoleMap;
 use futures::future::{BoxFuture, try_join_all};
-use futures::stream::{self, StreamExt, TryStreamExt};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// A chunk that has not arrived by then is reconstructed. It exceeds a busy disk's latency, because
 /// a degraded read costs several reads.
@@ -24,9 +23,6 @@ const DEGRADED_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Bytes of each chunk that are encoded per step.
 const ENCODE_BYTES: u32 = 1 << 20;
-
-/// Stripes that are written concurrently.
-const MAX_CONCURRENT_STRIPES: usize = 4;
 
 /// Repairs are aligned to the storage servers' checksum blocks.
 const CHECKSUM_BLOCK: u32 = 4096;
@@ -108,7 +104,7 @@ impl ChunkIo {
         let mut retry = Retry::new(&what, &self.stats, &self.session);
         loop {
             let version = self.routing().current().version();
-            let stored = self.read_shard(coded, part, position).await;
+            let stored = self.read_or_reconstruct(coded, part, position).await;
             if let Err(ShardError::Corrupt) = stored {
                 self.repair(coded, part, position).await;
             }
@@ -124,6 +120,29 @@ impl ChunkIo {
                 .again(stripe_unavailable(&what, coded), self.routing().wait_newer(version, MOST_PATIENCE))
                 .await?;
         }
+    }
+
+    /// As [`Self::read_shard`], but avoids a slow disk by reconstructing its chunk.
+    async fn read_or_reconstruct(
+        &self,
+        coded: &Coded,
+        part: StripeRange,
+        position: usize,
+    ) -> Result<Buf, ShardError> {
+        let routing = self.routing().current();
+        let replica = self.replica(&routing, coded.shard(part.stripe, position).chain, 0);
+        let node = routing.node_of(replica.ok_or(ShardError::Unavailable)?.1.target);
+        let reconstruct = || -> BoxFuture<'_, _> {
+            Box::pin(async move { self.reconstruct(coded, part, position).await.map(Ok) })
+        };
+        let (is_slow, _) = lock(&self.latencies).rank(node, Instant::now());
+        if is_slow && let Some(bytes) = reconstruct().await {
+            return bytes;
+        }
+        self.hedged(node, Kind::of(part.length), self.read_shard(coded, part, position), || {
+            Some(reconstruct())
+        })
+        .await
     }
 
     /// Reconstructs and rewrites the corrupt blocks of a chunk.
@@ -191,12 +210,10 @@ impl ChunkIo {
             found
                 .extend(all(reads).await.into_iter().filter_map(|(other, bytes)| Some((other, bytes.ok()?))));
         }
-        let from: Vec<usize> = found.iter().map(|(other, _)| *other).collect();
-        let mut sum = vec![0; length as usize];
-        for (factor, (_, bytes)) in scheme.coefficients(position, &from)?.into_iter().zip(&found) {
-            add(&mut sum, factor, bytes);
-        }
-        Some(self.payload(&sum).await)
+        let inputs: Vec<(usize, &[u8])> = found.iter().map(|(other, bytes)| (*other, &bytes[..])).collect();
+        let mut sum = self.net().pool().alloc(length as usize).await;
+        scheme.compute(&inputs, &[position], &mut [&mut sum[..]])?;
+        Some(sum.into())
     }
 
     async fn write_shard(
@@ -226,83 +243,62 @@ fn stripe_unavailable(what: &(dyn std::fmt::Display + Sync), coded: &Coded) -> F
 }
 
 impl ChunkClient {
-    /// Encodes a file's immutable chunks as stripes with parity. Returns when they are durable.
-    pub async fn encode(
+    /// Writes one stripe with its parity, from the replicated chunks `sources`.
+    pub(crate) async fn encode_stripe(
         &self,
-        from: &Shares,
-        holes: &HoleMap,
-        layout: &Layout,
-        to: DataId,
-        coded: &Coded,
-    ) -> Result<(), FsError> {
-        let stripes =
-            coded.stripes().map(|stripe| self.encode_stripe(from, holes, layout, to, coded, stripe));
-        stream::iter(stripes).buffer_unordered(MAX_CONCURRENT_STRIPES).try_collect().await
-    }
-
-    async fn encode_stripe(
-        &self,
-        from: &Shares,
-        holes: &HoleMap,
-        layout: &Layout,
+        sources: &[StripeSource],
         to: DataId,
         coded: &Coded,
         stripe: u32,
     ) -> Result<(), FsError> {
         let (scheme, io) = (coded.scheme(), &self.io);
         let shards: Vec<Shard> = (0..scheme.width()).map(|position| coded.shard(stripe, position)).collect();
-        let (data, parity) = shards.split_at(scheme.data() as usize);
-        let every: Vec<usize> = (0..data.len()).collect();
+        let data = &shards[..scheme.data() as usize];
+        let positions: Vec<usize> = (data.len()..shards.len()).collect();
         for offset in (0..data[0].bytes).step_by(ENCODE_BYTES as usize) {
             let part = StripeRange { data: to, stripe, offset, length: ENCODE_BYTES };
-            let mut pieces: Vec<Buf> =
-                try_join_all(data.iter().map(|shard| self.read_source(from, holes, layout, part, shard)))
-                    .await?;
-            for (nth, shard) in parity.iter().enumerate() {
-                let coefficients = scheme.coefficients(data.len() + nth, &every).unwrap_or_default();
-                let mut sum = vec![0; part.length_in(shard) as usize];
-                coefficients
-                    .into_iter()
-                    .zip(&pieces)
-                    .for_each(|(factor, bytes)| add(&mut sum, factor, bytes));
-                pieces.push(io.payload(&sum).await);
+            let reads = data
+                .iter()
+                .enumerate()
+                .map(|(nth, shard)| self.read_source(sources.get(nth), offset, part.length_in(shard)));
+            let mut pieces: Vec<Buf> = try_join_all(reads).await?;
+            let mut parity = Vec::with_capacity(positions.len());
+            for _ in &positions {
+                parity.push(io.net().pool().alloc(part.length_in(&data[0]) as usize).await);
             }
+            let inputs: Vec<(usize, &[u8])> = pieces.iter().map(|bytes| &bytes[..]).enumerate().collect();
+            let mut outputs: Vec<&mut [u8]> = parity.iter_mut().map(|bytes| &mut bytes[..]).collect();
+            let failure =
+                || FsError::invalid(ErrorKind::Internal, format!("cannot compute the parity of {scheme}"));
+            scheme.compute(&inputs, &positions, &mut outputs).ok_or_else(failure)?;
+            pieces.extend(parity.into_iter().map(Buf::from));
             let stored = shards.iter().zip(pieces).filter(|(_, bytes)| !bytes.is_empty());
             try_join_all(stored.map(|(shard, bytes)| io.write_shard(coded, part, *shard, bytes))).await?;
         }
         Ok(())
     }
 
-    /// Reads the range from one of the file's replicated chunks.
+    /// Reads a range from one of the file's replicated chunks.
     async fn read_source(
         &self,
-        from: &Shares,
-        holes: &HoleMap,
-        layout: &Layout,
-        part: StripeRange,
-        shard: &Shard,
+        source: Option<&StripeSource>,
+        offset: u32,
+        length: u32,
     ) -> Result<Buf, FsError> {
-        let (index, length) = (shard.index, part.length_in(shard));
         if length == 0 {
             return Ok(self.io.empty().await);
         }
-        let invalid = || {
-            FsError::protocol(&format!("chunk {index}"), "only shared, immutable data can be erasure-coded")
-        };
-        let (data, generation) = from.find(index).ok_or_else(invalid)?;
-        let chunk = ChunkId { data, generation, index };
-        let wanted = Wanted::new(chunk, layout.chain_of(index), (part.offset, length), None);
-        let bytes = self.io.read(&wanted).await?;
+        let source = source.copied().unwrap_or_default();
+        let (chunk, chain) = (parse_chunk(source.chunk)?, ChainId(source.chain_id));
+        let bytes = self.io.read(&Wanted::new(chunk, chain, (offset, length), None)).await?;
         if bytes.len() == length as usize {
             return Ok(bytes);
         }
-        let start = u64::from(index) * u64::from(layout.chunk_bytes()) + u64::from(part.offset);
-        if holes.required(start..start + u64::from(length)) > start + bytes.len() as u64 {
+        if source.required_bytes > offset + bytes.len() as u32 {
             // Encoding zeros would hide the loss permanently.
             let message = format!(
-                "cannot erasure-code chunk {chunk}: its data are missing on chain {}; run `ff fs fsck` to list the \
-                 damaged files",
-                wanted.chain
+                "cannot erasure-code chunk {chunk}: its data are missing on chain {chain}; run `ff fs fsck` to list the \
+                 damaged files"
             );
             return Err(FsError::invalid(ErrorKind::Corrupt, message));
         }
@@ -312,22 +308,8 @@ impl ChunkClient {
         Ok(self.io.payload(&whole).await)
     }
 
-    /// Rebuilds the missing or corrupt erasure-coded chunks on one chain. Returns their number.
-    /// Idempotent.
-    pub async fn rebuild(&self, data: DataId, coded: &Coded, chain: ChainId) -> Result<u64, FsError> {
-        let positions = coded
-            .stripes()
-            .flat_map(|stripe| (0..coded.scheme().width()).map(move |position| (stripe, position)));
-        let on_chain = positions.filter(|(stripe, position)| {
-            let shard = coded.shard(*stripe, *position);
-            shard.chain == chain && shard.bytes > 0
-        });
-        let written = on_chain.map(|(stripe, position)| self.rebuild_shard(data, coded, stripe, position));
-        let written = stream::iter(written).buffer_unordered(MAX_CONCURRENT_STRIPES);
-        written.try_fold(0, |sum, is_new| async move { Ok(sum + u64::from(is_new)) }).await
-    }
-
-    async fn rebuild_shard(
+    /// Rewrites one chunk of a stripe if it is missing or corrupt. Returns whether it was.
+    pub(crate) async fn rebuild_shard(
         &self,
         data: DataId,
         coded: &Coded,

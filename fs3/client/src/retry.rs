@@ -12,12 +12,20 @@ pub(crate) struct Retry<'a> {
     stats: &'a Stats,
     session: &'a Session,
     start: Instant,
+    /// The time limit counts from here.
+    progressed: Instant,
     attempts: u32,
 }
 
 impl<'a> Retry<'a> {
     pub(crate) fn new(what: &'a (dyn Display + Sync), stats: &'a Stats, session: &'a Session) -> Self {
-        Self { what, stats, session, start: Instant::now(), attempts: 0 }
+        let start = Instant::now();
+        Self { what, stats, session, start, progressed: start, attempts: 0 }
+    }
+
+    /// The server is busy but makes progress, so the time limit begins again.
+    pub(crate) fn progressed(&mut self) {
+        self.progressed = Instant::now();
     }
 
     /// Failed tries so far.
@@ -39,7 +47,8 @@ impl<'a> Retry<'a> {
             return Err(FsError::Remote { what: self.what.to_string(), error: error.clone() });
         }
         let elapsed = self.start.elapsed();
-        let Some(delay) = Backoff::CLUSTER.delay(self.attempts, elapsed, rand::random()) else {
+        let Some(delay) = Backoff::CLUSTER.delay(self.attempts, self.progressed.elapsed(), rand::random())
+        else {
             self.stats.paused(elapsed);
             return Err(FsError::GaveUp {
                 what: self.what.to_string(),

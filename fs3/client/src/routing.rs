@@ -6,7 +6,7 @@ use firefly_control::{Manager, Session, follow_routing, with_retries};
 use firefly_proto::mgmtd::{EndedSession, GetRoutingRequest, NodeRole, PublicState, RoutingTable};
 use firefly_types::{ChainId, TargetId};
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -18,6 +18,10 @@ pub struct Routing {
     table: RoutingTable,
     chains: HashMap<ChainId, Chain>,
     meta: Vec<String>,
+    /// The node of each target.
+    owners: HashMap<u32, u32>,
+    /// Nodes that grant credit and run tasks.
+    current: HashSet<u32>,
 }
 
 /// One chain: only the targets that serve, head first, tail last.
@@ -70,7 +74,18 @@ impl Routing {
             .collect();
         meta.sort();
         let meta = meta.into_iter().map(|(_, _, address)| address).collect();
-        Self { table, chains, meta }
+        let current = table.nodes.iter().filter(|n| n.location.is_some()).map(|n| n.node_id).collect();
+        Self { table, chains, meta, owners: owner, current }
+    }
+
+    /// The node id of the target's disk.
+    pub(crate) fn node_of(&self, target: TargetId) -> u32 {
+        self.owners.get(&target.get()).copied().unwrap_or(0)
+    }
+
+    /// Whether the target's server runs 0.3.0 or later.
+    pub(crate) fn is_current(&self, target: TargetId) -> bool {
+        self.current.contains(&self.node_of(target))
     }
 
     /// Version of the table, 0 before the first one arrived.
@@ -117,7 +132,7 @@ impl RoutingCache {
         let first =
             first.map_err(|error| FsError::Remote { what: "fetching the routing table".into(), error })?;
         add(&stats.routing_updates, 1);
-        let known = first.version;
+        let known = first.clone();
         let (sender, newest) = watch::channel(Arc::new(Routing::new(first)));
         let take = move |table: RoutingTable| {
             tracing::debug!(version = table.version, "new routing table");

@@ -2,10 +2,9 @@
 
 use crate::routing::RoutingCache;
 use crate::{Credentials, Fs3, FsError};
-use firefly_control::{Session, Space};
+use firefly_control::{Session, Space, fetch_space};
 use firefly_proto::meta::{Quota, StatFsReply, StatFsRequest};
 use firefly_proto::methods::meta as method;
-use firefly_proto::mgmtd::GetRoutingRequest;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
@@ -56,8 +55,8 @@ impl SpaceCache {
             return space;
         }
         // The cached routing table is updated when chains change, so its usage figures are stale.
-        let space = match session.manager().get_routing(GetRoutingRequest::default()).await {
-            Ok(table) => Space::of(&table),
+        let space = match fetch_space(session.manager()).await {
+            Ok(space) => Space { used: space.used_bytes, free: space.free_bytes },
             Err(error) => {
                 tracing::debug!(%error, "cannot fetch disk usage from the manager; reporting the last known values");
                 known.map_or_else(|| Space::of(routing.current().table()), |(_, space)| space)

@@ -14,6 +14,8 @@
 use crate::layout::{MAX_CHAINS, MAX_CHUNK_BYTES, MIN_CHUNK_BYTES};
 use crate::shares::{Data, Shares, Span, uncovered};
 use firefly_types::{ChainId, DataId, Generation};
+use rusty_erasure::{Matrix, coder};
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
@@ -29,9 +31,6 @@ const MAX_PARITY: u8 = 3;
 
 /// The first index of parity chunks. Data chunks from this index on are not erasure-coded.
 const FIRST_PARITY: u32 = 1 << 31;
-
-/// Bytes per step of an addition, chosen to fit the L1 cache.
-const BLOCK: usize = 4096;
 
 /// The placement of erasure-coded data, by data id.
 pub type Codings = BTreeMap<DataId, Arc<Coded>>;
@@ -105,6 +104,30 @@ impl Scheme {
         Some(equations.iter().map(|equation| equation[data]).collect())
     }
 
+    /// Computes the chunks at the positions `wanted` into `outputs`, which have equal lengths. `inputs` are other chunks
+    /// with their positions, and count as padded with zeros. `None` as for [`Self::coefficients`].
+    pub fn compute(
+        self,
+        inputs: &[(usize, &[u8])],
+        wanted: &[usize],
+        outputs: &mut [&mut [u8]],
+    ) -> Option<()> {
+        let (from, length) = (inputs.iter().map(|(at, _)| *at).collect::<Vec<_>>(), outputs.first()?.len());
+        // The library expects an identity matrix above the rows that it computes.
+        let mut rows: Vec<u8> =
+            (0..from.len().pow(2)).map(|at| (at % (from.len() + 1) == 0).into()).collect();
+        for position in wanted {
+            rows.extend(self.coefficients(*position, &from)?);
+        }
+        let coder = coder(Matrix::from_bytes(from.len() + wanted.len(), from.len(), rows).ok()?).ok()?;
+        let padded = inputs.iter().map(|(_, bytes)| match bytes.get(..length) {
+            Some(bytes) => Cow::Borrowed(bytes),
+            None => Cow::Owned([bytes, &vec![0; length - bytes.len()][..]].concat()),
+        });
+        let padded: Vec<Cow<'_, [u8]>> = padded.collect();
+        coder.encode(&padded.iter().map(|bytes| &**bytes).collect::<Vec<_>>(), outputs).ok()
+    }
+
     /// How many of these consecutive, stripe-aligned chunks use less space erasure-coded than with
     /// `replicas` replicas. Only the last stripe of a file may be partial.
     fn worthwhile(self, chunks: u64, replicas: u32) -> u64 {
@@ -165,31 +188,6 @@ fn multiply(mut a: u8, mut b: u8) -> u8 {
 /// The multiplicative inverse of a non-zero byte.
 fn inverse(byte: u8) -> u8 {
     (0..253).fold(byte, |power, _| multiply(power, byte))
-}
-
-/// Adds `factor` · `bytes` to `sum`, which is at least as long.
-pub fn add(sum: &mut [u8], factor: u8, bytes: &[u8]) {
-    let mut doubled = [0; BLOCK];
-    for (sum, bytes) in sum.chunks_mut(BLOCK).zip(bytes.chunks(BLOCK)) {
-        let add =
-            |sum: &mut [u8], bytes: &[u8]| sum.iter_mut().zip(bytes).for_each(|(sum, byte)| *sum ^= byte);
-        if factor == 1 {
-            add(sum, bytes);
-            continue;
-        }
-        let doubled = &mut doubled[..bytes.len()];
-        doubled.copy_from_slice(bytes);
-        let mut left = factor;
-        while left != 0 {
-            if left & 1 != 0 {
-                add(sum, doubled);
-            }
-            left >>= 1;
-            if left != 0 {
-                doubled.iter_mut().for_each(|byte| *byte = double(*byte));
-            }
-        }
-    }
 }
 
 /// The placement of erasure-coded data. Valid by construction.
@@ -307,12 +305,10 @@ mod tests {
 
     /// A stripe of one-byte chunks.
     fn stripe(scheme: Scheme, data: &[u8]) -> Vec<u8> {
-        let from: Vec<usize> = (0..data.len()).collect();
+        let inputs: Vec<(usize, &[u8])> = data.chunks(1).enumerate().collect();
         let byte = |position| {
             let mut sum = [0];
-            for (factor, byte) in scheme.coefficients(position, &from).unwrap().into_iter().zip(data) {
-                add(&mut sum, factor, &[*byte]);
-            }
+            scheme.compute(&inputs, &[position], &mut [&mut sum]).unwrap();
             sum[0]
         };
         (0..scheme.width()).map(byte).collect()
@@ -357,13 +353,20 @@ mod tests {
     }
 
     #[test]
-    fn blockwise_addition_matches_bytewise_addition() {
-        let bytes: Vec<u8> = (0..3 * BLOCK + 5).map(|n| (n * 7) as u8).collect();
-        for factor in [0, 1, 2, 29, 255] {
-            let mut sum = vec![0x5a; bytes.len() + 3];
-            add(&mut sum, factor, &bytes);
-            let wanted = bytes.iter().map(|byte| 0x5a ^ multiply(*byte, factor)).chain([0x5a; 3]);
-            assert!(sum.iter().copied().eq(wanted), "factor {factor}");
+    fn vector_kernels_match_bytewise_arithmetic_with_short_inputs() {
+        let (scheme, length) = (scheme("4+3"), 3 * 4096 + 5);
+        let data =
+            [length + 9, length, 100, 0].map(|len| (0..len).map(|n| (n * 7 + len) as u8).collect::<Vec<_>>());
+        let inputs: Vec<(usize, &[u8])> = data.iter().map(Vec::as_slice).enumerate().collect();
+        let mut parity = [(); 3].map(|()| vec![0x5a; length]);
+        scheme.compute(&inputs, &[4, 5, 6], &mut parity.each_mut().map(Vec::as_mut_slice)).unwrap();
+        for (position, bytes) in (4..).zip(parity) {
+            let term = |at: usize, nth: usize| {
+                multiply(scheme.weight(position, nth), *data[nth].get(at).unwrap_or(&0))
+            };
+            assert!(
+                bytes.into_iter().eq((0..length).map(|at| (0..4).fold(0, |sum, nth| sum ^ term(at, nth))))
+            );
         }
     }
 

@@ -10,6 +10,7 @@ pub mod target;
 
 pub mod chain;
 pub mod coding;
+pub mod credit;
 pub mod format;
 pub mod new_inode;
 pub mod node;

@@ -30,6 +30,7 @@
 //! version that was readable never vanishes; replicas at rest are equal; a request takes effect
 //! at most once.
 
+mod admission;
 mod checksum;
 mod copy;
 mod forward;

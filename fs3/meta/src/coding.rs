@@ -18,6 +18,9 @@ use crate::status_worker::StatusWorker;
 use firefly_control::{Activity, Report, Status};
 use firefly_types::{ByteSize, ChainId, ClientId, DataId, InodeId, TargetId, lock};
 use fs3_core::coding::{CODED, Coded};
+use futures::future::{BoxFuture, FutureExt};
+use futures::stream::{self, FuturesUnordered, StreamExt};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -27,6 +30,18 @@ const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Interval after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Files that are encoded at a time, and chains that are rebuilt at a time. Storage servers do the work.
+const MAX_FILES: usize = 8;
+const MAX_CHAINS: usize = 32;
+
+/// Runs `jobs`, at most `limit` at a time, and passes each result to `take`.
+async fn run_jobs<T>(jobs: Vec<BoxFuture<'_, T>>, limit: usize, mut take: impl FnMut(T)) {
+    let mut results = stream::iter(jobs).buffer_unordered(limit);
+    while let Some(result) = results.next().await {
+        take(result);
+    }
+}
 
 /// The result of one pass over the queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,13 +66,25 @@ impl Meta {
             let page = self.kv.begin().snapshot_range(&from, &to, PAGE)?;
             let Some((last, _)) = page.last() else { return Ok(pass) };
             from = keys::after(last);
+            let mut jobs = Vec::with_capacity(page.len());
             for (key, _) in &page {
                 let id = keys::uncoded_inode(key)?;
-                if let Err(error) = self.encode_file(id, chunks, idle, &mut pass).await {
+                let job = async move {
+                    let mut own = Pass::default();
+                    let result = self.encode_file(id, chunks, idle, &mut own).await;
+                    (id, own, result)
+                };
+                jobs.push(job.boxed());
+            }
+            let take = |(id, own, result): (InodeId, Pass, Result<(), MetaError>)| {
+                (pass.coded, pass.bytes, pass.waiting) =
+                    (pass.coded + own.coded, pass.bytes + own.bytes, pass.waiting + own.waiting);
+                if let Err(error) = result {
                     tracing::warn!(%error, "cannot erasure-code {id}; retrying later");
                     (pass.failed, pass.why) = (pass.failed + 1, error.to_string());
                 }
-            }
+            };
+            run_jobs(jobs, MAX_FILES, take).await;
         }
     }
 
@@ -172,16 +199,35 @@ impl Meta {
             if page.is_empty() {
                 return Ok(written);
             }
+            let (mut jobs, mut result) = (Vec::new(), Ok(written));
             for (data, coded) in page.into_iter().filter(|(_, coded)| coded.chains().contains(&chain)) {
-                written += chunks.refill(data, &coded, chain).await.map_err(MetaError::Unavailable)?;
-                // The last holder may have been deleted meanwhile, with its chunks removed before these were
-                // written.
-                let exists = self.kv.begin().get(&keys::coded(data))?.is_some();
-                if !exists {
-                    self.discard(data, &coded).await?;
-                }
+                jobs.push(self.refill_data(chunks, data, coded, chain).boxed());
             }
+            // A file that cannot be rebuilt does not hold up the others of its page.
+            let take = |done: Result<u64, MetaError>| match (&mut result, done) {
+                (Ok(sum), Ok(more)) => *sum += more,
+                (_, Err(error)) => result = Err(error),
+                (Err(_), Ok(_)) => {}
+            };
+            run_jobs(jobs, MAX_FILES, take).await;
+            written = result?;
         }
+    }
+
+    async fn refill_data(
+        &self,
+        chunks: &dyn ChunkRemover,
+        data: DataId,
+        coded: Coded,
+        chain: ChainId,
+    ) -> Result<u64, MetaError> {
+        let written = chunks.refill(data, &coded, chain).await.map_err(MetaError::Unavailable)?;
+        // The last holder may have been deleted meanwhile, with its chunks removed before these were written.
+        let exists = self.kv.begin().get(&keys::coded(data))?.is_some();
+        if !exists {
+            self.discard(data, &coded).await?;
+        }
+        Ok(written)
     }
 
     /// The rebuilt targets, to report to the manager.
@@ -208,7 +254,8 @@ pub(crate) async fn run(
     stop: CancellationToken,
 ) {
     let last = Arc::new(Mutex::new(status(&Pass::default())));
-    report.add_worker(StatusWorker { name: "coding", throttle: "one file at a time".into() }, &last);
+    report
+        .add_worker(StatusWorker { name: "coding", throttle: format!("{MAX_FILES} files at a time") }, &last);
     let mut is_recovered = false;
     loop {
         let began = Instant::now();
@@ -263,54 +310,71 @@ pub(crate) async fn refill(
 ) {
     let idle = || Status::idle("no erasure-coded target needs a rebuild");
     let last = Arc::new(Mutex::new(idle()));
-    report.add_worker(StatusWorker { name: "parity", throttle: "one target at a time".into() }, &last);
-    let mut previous = None;
+    report.add_worker(
+        StatusWorker { name: "parity", throttle: format!("{MAX_CHAINS} targets at a time") },
+        &last,
+    );
+    let (mut running, mut attempts, mut failure) = (FuturesUnordered::new(), Attempts::default(), None);
     loop {
-        let next = {
-            let (layout, filled) = (meta.layout(), lock(&meta.refilled));
-            next_in_turn(
-                layout.refilling.iter().copied().filter(|(_, target)| !filled.contains(target)),
-                previous,
-            )
+        let mut pending = meta.layout().refilling.clone();
+        pending.retain(|(_, target)| !lock(&meta.refilled).contains(target));
+        for (chain, target) in attempts.start(&pending, Instant::now()) {
+            let (meta, chunks) = (&meta, chunks.as_ref());
+            running.push(async move { (chain, target, meta.refill(chunks, chain).await) }.boxed());
+        }
+        failure.take_if(|(target, _)| pending.iter().all(|(_, other)| other != target));
+        let total = pending.len() as u64;
+        *lock(&last) = match &failure {
+            _ if total == 0 => idle(),
+            Some((_, detail)) => {
+                Status { activity: Activity::Blocked, done: 0, total, detail: String::clone(detail) }
+            }
+            None => {
+                let detail = format!("rebuilding the lost or damaged chunks of {total} chains");
+                Status { activity: Activity::Working, done: 0, total, detail }
+            }
         };
-        let mut pause = INTERVAL;
-        if let Some((chain, target)) = next {
-            let detail = format!("rebuilding the lost or damaged chunks of {chain}");
-            previous = Some(chain);
-            *lock(&last) = Status { activity: Activity::Working, done: 0, total: 1, detail };
-            let refilled = tokio::select! {
-                refilled = meta.refill(chunks.as_ref(), chain) => refilled,
-                () = stop.cancelled() => return,
-            };
-            match refilled {
-                Ok(written) => {
-                    tracing::info!(%chain, %target, written, "rebuilt the chunks of the target");
-                    lock(&meta.refilled).insert(target);
-                    pause = Duration::ZERO;
-                }
-                Err(error) => {
-                    tracing::warn!(%chain, %error, "cannot rebuild lost chunks; retrying later");
-                    let detail = format!("cannot rebuild the chunks of {chain}: {error}");
-                    *lock(&last) = Status { activity: Activity::Blocked, done: 0, total: 1, detail };
-                    pause = RETRY_INTERVAL;
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = tokio::time::sleep(INTERVAL) => {}
+            Some((chain, target, result)) = running.next() => {
+                attempts.finish(target, Instant::now());
+                match result {
+                    Ok(written) => {
+                        tracing::info!(%chain, %target, written, "rebuilt the chunks of the target");
+                        lock(&meta.refilled).insert(target);
+                    }
+                    Err(error) => {
+                        tracing::warn!(%chain, %error, "cannot rebuild lost chunks; retrying later");
+                        failure = Some((target, format!("cannot rebuild the chunks of {chain}: {error}")));
+                    }
                 }
             }
-        } else {
-            *lock(&last) = idle();
-        }
-        tokio::select! {
-            () = tokio::time::sleep(pause) => {}
-            () = stop.cancelled() => return,
         }
     }
 }
 
-/// Chains take turns, so that one whose rebuild keeps failing does not hold up the others.
-fn next_in_turn(
-    pending: impl Iterator<Item = (ChainId, TargetId)>,
-    previous: Option<ChainId>,
-) -> Option<(ChainId, TargetId)> {
-    pending.min_by_key(|(chain, _)| (Some(*chain) <= previous, *chain))
+/// The rebuilds that are running (`None`), and when the others may be tried again.
+#[derive(Default)]
+struct Attempts(BTreeMap<TargetId, Option<Instant>>);
+
+impl Attempts {
+    /// The rebuilds to start now. Those that were never tried go first, so that failing ones do not hold them up.
+    fn start(&mut self, pending: &[(ChainId, TargetId)], now: Instant) -> Vec<(ChainId, TargetId)> {
+        self.0.retain(|target, retry| retry.is_none() || pending.iter().any(|(_, other)| other == target));
+        let is_due = |(_, target): &(ChainId, TargetId)| {
+            self.0.get(target).is_none_or(|retry| retry.is_some_and(|at| at <= now))
+        };
+        let mut due: Vec<_> = pending.iter().copied().filter(is_due).collect();
+        due.sort_by_key(|(_, target)| self.0.get(target).copied());
+        due.truncate(MAX_CHAINS - self.0.values().filter(|retry| retry.is_none()).count());
+        self.0.extend(due.iter().map(|(_, target)| (*target, None)));
+        due
+    }
+
+    fn finish(&mut self, target: TargetId, now: Instant) {
+        self.0.insert(target, Some(now + RETRY_INTERVAL));
+    }
 }
 
 /// Keeps only the rebuilt targets that the manager still lists as incomplete.
@@ -323,11 +387,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chain_that_stays_pending_does_not_hold_up_the_others() {
-        let pending = [4, 9, 7].map(|id| (ChainId(id), TargetId(id)));
-        let next = |previous| next_in_turn(pending.into_iter(), previous).map(|(chain, _)| chain);
-        let order: Vec<u32> =
-            std::iter::successors(next(None), |chain| next(Some(*chain))).map(|c| c.0).take(4).collect();
-        assert_eq!(order, [4, 7, 9, 4]);
+    fn failing_rebuilds_do_not_hold_up_the_others() {
+        let pending: Vec<_> = (0..=MAX_CHAINS as u32).map(|n| (ChainId(n), TargetId(n))).collect();
+        let (mut attempts, now) = (Attempts::default(), Instant::now());
+        assert_eq!(attempts.start(&pending, now), pending[..MAX_CHAINS]);
+        assert_eq!(attempts.start(&pending, now), []);
+        attempts.finish(TargetId(0), now);
+        let later = now + RETRY_INTERVAL;
+        assert_eq!(attempts.start(&pending, later), pending[MAX_CHAINS..]);
+        attempts.finish(TargetId(1), later);
+        assert_eq!(attempts.start(&pending, later), pending[..1]);
     }
 }

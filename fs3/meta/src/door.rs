@@ -158,11 +158,11 @@ impl Change {
     }
 
     /// Whether data of a small file come with it.
-    pub(crate) fn has_small(&self) -> bool {
+    pub(crate) fn inline_bytes(&self) -> Option<usize> {
         match self {
-            Self::Close { written, .. } | Self::Sync { written, .. } => written.has_small(),
-            Self::Create(new) => new.born.as_ref().is_some_and(|born| born.small.is_some()),
-            _ => false,
+            Self::Close { written, .. } | Self::Sync { written, .. } => written.inline_bytes(),
+            Self::Create(new) => Some(new.born.as_ref()?.small.as_ref()?.data.len()),
+            _ => None,
         }
     }
 
@@ -172,7 +172,7 @@ impl Change {
             matches!(DirAttr::named(name), Some(DirAttr::Trash | DirAttr::Coding))
                 || AclKind::named(name).is_some()
         };
-        self.has_small() || matches!(self, Self::SetXattr { name, .. } if is_newer(name))
+        self.inline_bytes().is_some() || matches!(self, Self::SetXattr { name, .. } if is_newer(name))
     }
 }
 

@@ -26,9 +26,12 @@ impl Meta {
         self.inline_limit.0.store(bytes.min(MAX_SMALL), Ordering::Relaxed);
     }
 
-    /// The limit that is announced to clients. It is 0 when the store's disk space must be kept for metadata.
+    /// The limit that is announced to clients. It is 0 when the budget is spent, or when the store's disk space must be
+    /// kept for metadata.
     pub(crate) fn small_bytes(&self) -> u32 {
-        let is_allowed = self.has_format(fs3_core::format::SECOND) && self.kv.has_plenty();
+        let is_allowed = self.has_format(fs3_core::format::SECOND)
+            && self.kv.has_plenty()
+            && !self.inline_budget.is_spent();
         if is_allowed { self.inline_limit.0.load(Ordering::Relaxed) as u32 } else { 0 }
     }
 

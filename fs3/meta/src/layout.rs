@@ -3,10 +3,10 @@
 
 use crate::error::MetaError;
 use crate::schema::FileLayout;
-use firefly_proto::mgmtd::RoutingTable;
+use firefly_proto::mgmtd::{ChainInfo, PublicState, RoutingTable};
 use firefly_types::{ChainId, DataId, TargetId};
 use fs3_core::coding::Scheme;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// Most chains that one file is striped over: the list lies in each inode. Enough to use every
 /// disk of a large cluster from one file.
@@ -17,7 +17,7 @@ pub const MAX_STRIPE: u32 = 128;
 pub struct ClusterLayout {
     /// Bytes in a chunk, where the directory does not say otherwise.
     pub chunk_bytes: u32,
-    /// Chains in placement order.
+    /// The chains for new files, in placement order.
     pub stripe_chains: Vec<u32>,
     /// Copies of each chunk on those.
     pub copies: u32,
@@ -27,12 +27,33 @@ pub struct ClusterLayout {
     pub refilling: Vec<(ChainId, TargetId)>,
 }
 
+/// The replicated chains that take writes and have no replica on a slow, failed or nearly full disk. If there are none,
+/// those that take writes; failing that, all.
+fn best_chains(table: &RoutingTable) -> Vec<u32> {
+    let avoided: HashSet<u32> =
+        table.nodes.iter().filter(|n| n.is_low_on_space || n.fault.is_some()).map(|n| n.node_id).collect();
+    let avoided: HashSet<u32> =
+        table.targets.iter().filter(|t| avoided.contains(&t.node_id)).map(|t| t.target_id).collect();
+    let drawbacks = |chain: &ChainInfo| {
+        let serving =
+            || chain.targets.iter().zip(chain.states()).filter(|(_, state)| *state == PublicState::Serving);
+        let is_blocked = serving().count() < table.min_write_replicas.max(1) as usize;
+        (
+            chain.chain_id,
+            if is_blocked { 2 } else { u8::from(serving().any(|(target, _)| avoided.contains(target))) },
+        )
+    };
+    let drawbacks: HashMap<u32, u8> = table.chains.iter().map(drawbacks).collect();
+    let least = table.stripe_chains.iter().map(|chain| drawbacks.get(chain)).min();
+    table.stripe_chains.iter().copied().filter(|chain| Some(drawbacks.get(chain)) == least).collect()
+}
+
 impl ClusterLayout {
     /// As the manager tells it.
-    pub(crate) fn of(table: &RoutingTable) -> Self {
+    pub fn of(table: &RoutingTable) -> Self {
         let mut layout = Self {
             chunk_bytes: table.chunk_bytes,
-            stripe_chains: table.stripe_chains.clone(),
+            stripe_chains: best_chains(table),
             copies: table.replication,
             ..Self::default()
         };
@@ -92,6 +113,30 @@ impl ClusterLayout {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use firefly_proto::mgmtd::{NodeInfo, TargetInfo};
+
+    #[test]
+    fn new_files_avoid_chains_that_take_no_writes_or_are_nearly_full() {
+        let chain = |chain_id: u32| ChainInfo {
+            chain_id,
+            targets: vec![chain_id, chain_id + 10],
+            states: vec![PublicState::Serving.into(); 2],
+            ..Default::default()
+        };
+        let mut table = RoutingTable {
+            nodes: vec![NodeInfo { node_id: 7, is_low_on_space: true, ..Default::default() }],
+            targets: vec![TargetInfo { target_id: 12, node_id: 7, ..Default::default() }],
+            chains: (1..=3).map(chain).collect(),
+            stripe_chains: vec![1, 2, 3],
+            min_write_replicas: 2,
+            ..Default::default()
+        };
+        assert_eq!(best_chains(&table), [1, 3]);
+        for (blocked, best) in [(0, &[3][..]), (2, &[2]), (1, &[1, 2, 3])] {
+            table.chains[blocked].states[1] = PublicState::Syncing.into();
+            assert_eq!(best_chains(&table), best);
+        }
+    }
 
     #[test]
     fn files_start_on_different_chains_and_directories_choose() {

@@ -37,6 +37,7 @@ mod holds;
 mod ids;
 mod inheritance;
 mod inline;
+mod inline_budget;
 mod internal_txn;
 pub mod layout;
 mod lease_holders;

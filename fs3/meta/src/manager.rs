@@ -73,5 +73,5 @@ pub(crate) async fn routing(
         applied.store(table.version, Ordering::Relaxed);
         std::future::ready(())
     };
-    follow_routing(Arc::new(manager), 0, apply, stop).await;
+    follow_routing(Arc::new(manager), RoutingTable::default(), apply, stop).await;
 }

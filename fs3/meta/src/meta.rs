@@ -12,6 +12,7 @@ use crate::gate;
 use crate::holds::{Holder, Holds};
 use crate::ids::Ids;
 use crate::inline::InlineLimit;
+use crate::inline_budget::InlineBudget;
 use crate::layout::ClusterLayout;
 use crate::lease_holders::LeaseHolders;
 use crate::locks::Locks;
@@ -73,6 +74,7 @@ pub struct Meta {
     pub(crate) quotas: Quotas,
     pub(crate) space: DiskSpace,
     pub(crate) inline_limit: InlineLimit,
+    pub(crate) inline_budget: InlineBudget,
     /// Targets of coded data that have everything again, until the manager knows.
     pub(crate) refilled: Mutex<BTreeSet<TargetId>>,
     /// What the cluster's members may store and say ([`fs3_core::format`]); 0: the manager has not said so yet.
@@ -151,6 +153,7 @@ impl Meta {
             quotas,
             space: DiskSpace::default(),
             inline_limit: InlineLimit::default(),
+            inline_budget: InlineBudget::default(),
             refilled: Mutex::default(),
             format: watch::Sender::new(format::NEWEST),
             dedupe: AtomicBool::new(true),
@@ -499,7 +502,10 @@ impl Meta {
         let mut claim = self.recaller.claim(caller.client);
         let (mut told, mut is_shared, mut has_condemned) = (None, false, false);
         let mut told_small = None;
-        let takes_small = change.has_small() && self.small_bytes() > 0;
+        let takes_small = change.inline_bytes().is_some() && self.small_bytes() > 0;
+        if let Some(bytes) = change.inline_bytes().filter(|_| takes_small) {
+            self.inline_budget.charge(bytes);
+        }
         let has_others = self.recaller.has_others(caller.client);
         let survey = match change {
             Change::RemoveTree { parent, name } => self.survey(&caller.cred, *parent, name).await,

@@ -79,6 +79,10 @@ pub struct MetaSettings {
     /// a single-machine cluster; otherwise 0.
     #[serde(rename = "small_files", alias = "inline_data_limit")]
     pub inline_data_limit: Option<ByteSize>,
+    /// Limit on the total size of inline data. Beyond it, new small files are stored on the storage servers. Default
+    /// 4GiB, because new members and full backups copy the whole store.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub inline_data_budget: Option<ByteSize>,
 }
 
 impl Default for MetaSettings {
@@ -95,6 +99,7 @@ impl Default for MetaSettings {
             client_timeout_s: 300,
             cache_mib: 64,
             inline_data_limit: None,
+            inline_data_budget: None,
         }
     }
 }
@@ -292,6 +297,8 @@ async fn start(
     meta.set_free_delay(Duration::from_secs(
         settings.garbage_delay_s.saturating_add(settings.garbage_interval_s).saturating_add(3),
     ));
+    let budget = settings.inline_data_budget.map_or(4 << 30, |size| size.0);
+    tasks.spawn(crate::inline_budget::run(meta.clone(), budget, stop.clone()));
     tasks.spawn(crate::space::run(meta.clone(), manager.clone(), stop.clone()));
     tasks.spawn(manager::routing(manager, meta.clone(), routing, ended.clone(), stop.clone()));
     let seconds = Duration::from_secs;

@@ -10,20 +10,16 @@ use crate::meta::Meta;
 use crate::readers::BRIEF_READERS;
 use crate::reservations::kept_for_readers;
 use crate::schema::{Tally, keys};
-use firefly_control::{Link, Manager};
+use firefly_control::{Link, fetch_space};
 use firefly_proto::meta::SpaceGrant;
-use firefly_proto::mgmtd::{GetRoutingRequest, PublicState, RoutingTable};
 use firefly_types::{ClientId, Nanos, lock};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Time between two usage reports from the manager.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Bytes of each disk that are never granted. They absorb writes that do not spread evenly over the chains.
-const DISK_MARGIN: u64 = 128 << 20;
 
 /// All clients share one such part of the free space, and those that write share another. A grant is based on figures that
 /// are up to three reports old, and the grants of three reports must fit together.
@@ -97,37 +93,12 @@ impl Meta {
     }
 }
 
-/// Bytes that can be written evenly to all replicated chains before a disk has only its margin left. `None`: no target has
-/// reported yet.
-fn grantable(table: &RoutingTable) -> Option<u64> {
-    let coded: HashSet<u32> =
-        table.chains.iter().filter(|chain| chain.coding.is_some()).map(|chain| chain.chain_id).collect();
-    let (mut chains, mut disks) = (HashSet::new(), HashMap::new());
-    for target in &table.targets {
-        if target.state() != PublicState::Serving
-            || target.capacity_bytes == 0
-            || coded.contains(&target.chain_id)
-        {
-            continue;
-        }
-        chains.insert(target.chain_id);
-        // Servers of the first release name no disk.
-        let disk = if target.disk_id == 0 { (0, target.node_id) } else { (target.disk_id, 0) };
-        let (free, replicas) = disks.entry(disk).or_insert((u64::MAX, 0));
-        *free = target.capacity_bytes.saturating_sub(target.used_bytes).min(*free);
-        *replicas += 1;
-    }
-    let per_chain =
-        disks.values().map(|(free, replicas)| free.saturating_sub(DISK_MARGIN) / replicas).min()?;
-    Some(per_chain.saturating_mul(chains.len() as u64))
-}
-
 /// Fetches usage reports until `stop`. Without new ones the grants run out, and clients write through.
 pub(crate) async fn run(meta: Arc<Meta>, manager: Link, stop: CancellationToken) {
     let reports = async {
         loop {
-            match manager.get_routing(GetRoutingRequest::default()).await {
-                Ok(table) => grantable(&table).into_iter().for_each(|bytes| meta.set_free_space(bytes)),
+            match fetch_space(&manager).await {
+                Ok(space) => space.grantable_bytes.into_iter().for_each(|bytes| meta.set_free_space(bytes)),
                 Err(error) => tracing::debug!(%error, "cannot get disk usage from the manager"),
             }
             tokio::time::sleep(REPORT_INTERVAL).await;
@@ -139,35 +110,6 @@ pub(crate) async fn run(meta: Arc<Meta>, manager: Link, stop: CancellationToken)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use firefly_proto::mgmtd::TargetInfo;
-
-    /// Targets as (chain, disk, free bytes beyond the margin, state).
-    fn grantable_of(targets: &[(u32, u64, u64, PublicState)]) -> Option<u64> {
-        let targets = targets.iter().map(|&(chain_id, disk_id, free, state)| TargetInfo {
-            chain_id,
-            disk_id,
-            capacity_bytes: DISK_MARGIN + free,
-            state: state.into(),
-            ..TargetInfo::default()
-        });
-        grantable(&RoutingTable { targets: targets.collect(), ..RoutingTable::default() })
-    }
-
-    #[test]
-    fn the_fullest_serving_disk_limits_all_grants() {
-        let (up, down) = (PublicState::Serving, PublicState::Offline);
-        assert_eq!(
-            grantable_of(&[(1, 7, 600, up), (1, 7, 600, up), (2, 7, 600, up), (2, 7, 600, up)]),
-            Some(300)
-        );
-        assert_eq!(
-            grantable_of(&[(1, 7, 600, up), (1, 8, 10, up), (2, 7, 600, up), (2, 9, 600, up)]),
-            Some(20)
-        );
-        assert_eq!(grantable_of(&[(1, 7, 600, up), (1, 8, 0, up)]), Some(0));
-        assert_eq!(grantable_of(&[(1, 7, 600, up), (1, 8, 0, down)]), Some(600));
-        assert_eq!(grantable_of(&[]), None);
-    }
 
     #[test]
     fn idle_clients_do_not_slow_a_writer_down() {

@@ -86,7 +86,7 @@ async fn wait_for_tables(address: &str, clients: usize) {
             all.spawn(async move {
                 let mut known_version = 1;
                 loop {
-                    let request = GetRoutingRequest { known_version, wait_ms: 10_000 };
+                    let request = GetRoutingRequest { known_version, wait_ms: 10_000, ..Default::default() };
                     match link.get_routing(request).await {
                         Ok(table) => known_version = table.version,
                         Err(_) => tokio::time::sleep(HEARTBEAT_INTERVAL).await,

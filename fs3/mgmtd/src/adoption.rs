@@ -1,7 +1,7 @@
 //! Targets that servers hold and the manager does not know, because it was restored from an older backup.
 //!
 //! A target that has served has a label that names its chain. The manager adopts it without a command in two cases: its
-//! erasure-coding chain is unknown, or it is newer than the backup and its chain has not restarted since the restore. An
+//! chain is unknown, or it is newer than the backup and its chain has not restarted since the restore. An
 //! adopted target is an additional member. Surplus members are removed once enough others serve.
 
 use crate::coding::Coding;
@@ -100,9 +100,11 @@ impl ManagerState {
                 next
             }
             None => {
-                let (group, scheme) = coding.ok_or(format!("the cluster has no chain {id}"))?;
-                let coding = Some(Coding { group, scheme, refilling: true });
-                self.chains.insert(id, ChainEntry::new(id, vec![target], coding));
+                let coding = coding.map(|(group, scheme)| Coding { group, scheme, refilling: true });
+                // The other replicas of a chain that was added after the backup are adopted as they are reported.
+                let entry =
+                    ChainEntry { is_doubtful: coding.is_none(), ..ChainEntry::new(id, vec![target], coding) };
+                self.chains.insert(id, entry);
                 // A restore raises the routing version past every chain version that was published before.
                 Chain { version: ChainVersion(self.routing_version.0 + 1), ..Chain::new(id, &[target]) }
             }

@@ -3,7 +3,7 @@
 use crate::MgmtdError;
 use crate::config::MgmtdSettings;
 use crate::event::Role;
-use crate::state::{ChainEntry, NodeEntry, Tables};
+use crate::state::{ChainEntry, NodeEntry, Tables, Tasks};
 use firefly_types::{ChainId, RoutingVersion, TargetId};
 use fs3_core::placement;
 
@@ -22,6 +22,7 @@ pub fn first_tables(settings: &MgmtdSettings) -> Result<Tables, MgmtdError> {
         next_epoch: 1,
         next_target: placed.chains.len() as u32 * k + 1,
         replication: k,
+        tasks: Tasks { is_founding: true, ..Tasks::default() },
         ..Tables::default()
     };
     for node in &settings.storage_nodes {

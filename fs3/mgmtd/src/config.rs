@@ -30,22 +30,31 @@ pub struct MgmtdSettings {
     /// start, and a later change of this list is rejected. Use `ff fs node add` and `ff fs node remove` on a
     /// running cluster.
     pub storage_nodes: Vec<NodeId>,
-    /// Replicas of each chunk (targets per chain). Default 2, or 1 on a single node. Fixed at the
-    /// first start.
+    /// Replicas of each chunk (targets per chain). Default 2, or 1 on a single node. Raising it takes effect
+    /// when the manager restarts. `ff fs replication` raises or lowers it at any time.
     #[serde(default)]
     pub replication: Option<u32>,
-    /// Number of chains whose head is on each storage node. Default: enough to spread the load of a lost node
-    /// evenly over the others ([`placement::default_chains_per_node`]). Fixed at the first start.
+    /// Number of chains whose head is on each disk. Default: chosen by the number and size of the disks, so that a
+    /// rebuild is spread widely and the cluster can grow. It cannot be changed after the first start.
     #[serde(default)]
     pub chains_per_node: Option<u32>,
     /// Minimum number of serving replicas for a chain to accept writes. Default min(2, replication).
     ///
-    /// With the default, acknowledged data is always on two disks. With replication 2, the loss of one server
-    /// then makes its chains read-only until the server is back and resynced. With 1, degraded chains stay
+    /// With the default, acknowledged data is always on two disks. With replication 2, writes to a chain that has
+    /// lost a replica then pause until a second target takes them. With 1, degraded chains stay
     /// writable: new data is on a single disk until the chain is healthy again, and is lost if that disk
     /// fails. `ff up` sets 1, because all its servers share one machine and one disk.
     #[serde(default)]
     pub min_write_replicas: Option<u32>,
+    /// Count a resyncing target as the second replica when `min_write_replicas` is 2. Default true, so that writes
+    /// resume within seconds after a failure. If the only serving replica is then lost too, these writes can be lost
+    /// with it. With false, they wait for the end of the resync.
+    #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
+    pub write_during_resync: bool,
+    /// Move data without a command: fit a new cluster's chains to its hosts and disk sizes, and relieve a disk that is
+    /// over 80 % full while others have space. Default true.
+    #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
+    pub auto_rebalance: bool,
     /// Number of targets that a node receives at a time during a move, rebuild or rebalance. Default 1, to
     /// give clients priority. Each target reads from one other node, four chunks at a time.
     #[serde(default = "default_intake")]
@@ -57,6 +66,10 @@ pub struct MgmtdSettings {
     /// Intervals and timeouts. With the defaults, failover takes at most 5 s.
     #[serde(default, skip_serializing_if = "Timing::is_default")]
     pub timing: Timing,
+}
+
+fn yes() -> bool {
+    true
 }
 
 fn default_intake() -> u32 {
@@ -75,6 +88,8 @@ impl MgmtdSettings {
             replication: None,
             chains_per_node: None,
             min_write_replicas: None,
+            write_during_resync: true,
+            auto_rebalance: true,
             moves_per_node: default_intake(),
             chunk_bytes: default_chunk(),
             timing: Timing::default(),
@@ -95,7 +110,7 @@ impl MgmtdSettings {
     pub fn effective_chains_per_node(&self) -> u32 {
         let nodes = self.storage_nodes.len();
         let targets_at_one = (nodes as u64 * u64::from(self.effective_replication())).max(1);
-        let most = (crate::MAX_TARGETS / targets_at_one).max(1);
+        let most = (crate::MAX_PLANNED_TARGETS as u64 / targets_at_one).max(1);
         self.chains_per_node.unwrap_or(
             placement::default_chains_per_node(nodes, self.effective_replication() as usize)
                 .min(most as usize) as u32,
@@ -164,12 +179,18 @@ pub struct Timing {
     /// long.
     #[serde(rename = "reunite_ms", alias = "replica_wait_ms")]
     pub replica_wait_ms: u32,
-    /// Interval between rotations of chains back to their preferred order. Default 1000, because each
-    /// rotation makes the chain's clients retry.
+    /// Interval between rotations of chains back to their preferred order. One chain in 128
+    /// is rotated at a time. Default 1000, because each rotation makes the chain's clients retry.
     pub rotate_ms: u32,
     /// A target that is offline for longer than this is rebuilt on another node. Default 600000 (10 min):
     /// longer than a restart or repair of its server, because a rebuild copies all its data.
     pub rebuild_after_ms: u32,
+    /// If writers wait for a chain whose replica has been offline for this long, its rebuild starts early. The rebuild
+    /// is cancelled if the replica returns first. Default 3000.
+    pub early_rebuild_ms: u32,
+    /// A disk or link that is far slower than the others for this long is taken out of service. Default 12000; 0
+    /// disables the check.
+    pub slow_after_ms: u32,
 }
 
 impl Default for Timing {
@@ -184,6 +205,8 @@ impl Default for Timing {
             replica_wait_ms: 1500,
             rotate_ms: 1000,
             rebuild_after_ms: 600_000,
+            early_rebuild_ms: 3000,
+            slow_after_ms: 12_000,
         }
     }
 }

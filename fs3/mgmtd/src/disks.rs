@@ -59,19 +59,19 @@ impl ManagerState {
 
     /// Why `offered` may not replace `known` without an operator's command.
     fn objection(&self, id: NodeId, known: &DiskEntry, offered: &DiskReport) -> Option<String> {
-        if chains_of(&self.owners, id).next().is_none() || self.is_awaited(id, offered) {
+        // A disk without targets has nothing to lose, but its bare mount point must not receive any.
+        let is_unused = chains_of(&self.owners, id).next().is_none();
+        if (is_unused && offered.has_targets) || self.is_awaited(id, offered) {
             return None;
         }
         let cause = if offered.has_targets {
-            "it holds the targets of an earlier disk. Mount the current disk and restart the server"
-                .to_owned()
+            "it holds the targets of an earlier disk. Mount the current disk".to_owned()
         } else if Path::new(&offered.mount_point).starts_with(&known.mount_point) {
             // An empty file system in the place of the old one: the documented way to replace a disk.
             return None;
         } else {
             format!(
-                "it is empty and on the file system at {}, but the disk was mounted at {}. Mount the disk and restart \
-                 the server",
+                "it is empty and on the file system at {}, but the disk was mounted at {}. Mount the disk",
                 offered.mount_point, known.mount_point
             )
         };
@@ -97,7 +97,12 @@ impl ManagerState {
 
     fn set_disk(&mut self, id: NodeId, disk: Option<DiskEntry>, work: &mut Work) {
         if let Some(node) = self.nodes.get_mut(&id) {
+            let is_replaced =
+                node.disk.as_ref().zip(disk.as_ref()).is_some_and(|(old, new)| old.id != new.id);
             node.disk = disk;
+            if is_replaced && node.fault.is_some() {
+                self.set_fault(id, None, work);
+            }
             work.writes.insert(Write::Node(id));
             work.publishes = true;
         }

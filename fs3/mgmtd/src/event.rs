@@ -46,6 +46,45 @@ pub struct TargetStatus {
     pub disk: (u64, u64),
     /// How new its contents are.
     pub age: TargetAge,
+    /// It is the head, and has recently refused a write because its chain has too few replicas.
+    pub has_blocked_writes: bool,
+    /// Updates that it has forwarded since it was opened, and their time on the network.
+    pub forwards: (u64, Duration),
+}
+
+/// The failure domains of a disk. An empty rack or zone is not configured.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Location {
+    pub host: String,
+    pub rack: String,
+    pub zone: String,
+}
+
+/// The space of a data directory, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct DiskSpace {
+    /// Several data directories may share a file system.
+    pub file_system: u64,
+    /// What its targets store.
+    pub used: u64,
+    /// What its targets have allocated, including `used`.
+    pub allocated: u64,
+    /// What targets may still allocate on the file system.
+    pub free: u64,
+}
+
+/// The condition of a disk, as its server sees it. Servers before 0.3.0 report none of it.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct DiskHealth {
+    /// The data directory.
+    pub path: String,
+    pub space: Option<DiskSpace>,
+    /// The error with which the disk has failed; empty if it works.
+    pub failure: String,
+    /// The time with requests in flight since the disk was opened.
+    pub busy: Duration,
+    /// The bytes moved in that time, plus a fixed amount for each request.
+    pub work_bytes: u64,
 }
 
 /// Evidence of how new a target's contents are.
@@ -123,10 +162,15 @@ pub struct Heartbeat {
     pub disk: Option<DiskReport>,
     /// Targets in that directory which the routing table does not list.
     pub unknown: Vec<UnknownTarget>,
+    /// Where a storage server's disk is; `None` from servers before 0.3.0.
+    pub location: Option<Location>,
+    /// The condition of that disk.
+    pub health: DiskHealth,
 }
 
 /// What happens to a manager.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[allow(clippy::large_enum_variant, reason = "most events are heartbeats")]
 pub enum Event {
     /// Time passes. Comes at least every [`crate::Timing::tick`].
     Tick,
@@ -203,6 +247,10 @@ pub enum Order {
     Promote(TargetId),
     /// An unknown target becomes a member of its chain.
     Adopt(TargetId),
+    /// Every replicated chain gets this many replicas.
+    SetReplication(u32),
+    /// A disk that was taken out as slow returns to service.
+    ResumeDisk(NodeId),
 }
 
 /// The answer to whoever caused the event.
@@ -263,8 +311,8 @@ pub enum Write {
     Grave(TargetId),
     /// What was ordered and takes long.
     Tasks,
-    /// The cluster's format.
-    Format,
+    /// The cluster's format and replication factor.
+    Cluster,
 }
 
 /// What a manager decides on one event.

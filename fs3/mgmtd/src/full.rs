@@ -59,7 +59,7 @@ impl ManagerState {
             let free = other.capacity_bytes.saturating_sub(other.used_bytes);
             with_room += u32::from(free > left.saturating_add(other.capacity_bytes / ROOM));
         }
-        Some(with_room >= self.settings.effective_min_write_replicas().max(1))
+        Some(with_room >= self.min_write_replicas().max(1))
     }
 }
 

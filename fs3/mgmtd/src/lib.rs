@@ -25,15 +25,13 @@
 //! Writes with few replicas: a chain with fewer serving targets than `min_write_replicas` refuses
 //! writes. See [`MgmtdSettings::min_write_replicas`] for what 1 instead of 2 means with two replicas.
 //!
-//! Background work (`workers`): whole chains are turned back to their preferred order; targets that
-//! have been out for `rebuild_after_ms` are rebuilt on other nodes; nodes are drained, targets spread
-//! evenly, everything scrubbed when an operator orders it. A target takes another's place by `moves`. Chains for erasure-coded
-//! data have rules of their own (`coding`).
-//!
-//! Not here yet: a second manager.
+//! Background work (`workers`): healthy chains are rotated to their preferred order, lost targets are rebuilt, and
+//! operators' orders are carried out. `planner` chooses the disks, and `moves` replaces one target by another. Chains
+//! for erasure-coded data have their own rules (`coding`). Failed and slow disks are taken out of service (`faults`).
 
 mod adoption;
 pub mod bootstrap;
+mod capacity;
 mod chains;
 mod coding;
 #[cfg(test)]
@@ -44,17 +42,23 @@ mod disks;
 mod disks_tests;
 mod error;
 mod event;
+mod faults;
 mod full;
+mod history;
 mod metrics;
 mod moves;
 #[cfg(test)]
 mod ops_tests;
 mod orders;
 pub mod persist;
+mod planner;
 mod progress;
+mod rebalance;
 mod recovery;
+mod replication;
 mod server;
 mod sessions;
+mod slowness;
 mod stalls;
 mod state;
 #[cfg(test)]
@@ -67,16 +71,22 @@ pub use config::{MgmtdConfig, MgmtdSettings, Timing};
 pub use disks::DiskEntry;
 pub use error::MgmtdError;
 pub use event::{
-    Decisions, DiskReport, Event, Fence, Heartbeat, Order, Reply, Role, ScrubProgress, TargetAge,
-    TargetStatus, UnknownTarget, Write,
+    Decisions, DiskHealth, DiskReport, DiskSpace, Event, Fence, Heartbeat, Location, Order, Reply, Role,
+    ScrubProgress, TargetAge, TargetStatus, UnknownTarget, Write,
 };
+pub use faults::{Fault, FaultKind};
+pub use history::History;
 pub use moves::{Cause, Move};
 pub use progress::{Progress, Replicas};
 pub use recovery::Survivor;
 pub use server::{Running, serve, serve_on};
 pub use sessions::{MAX_SESSIONS, Session};
 pub use state::{ChainEntry, ManagerState, NodeEntry, Plant, Tables, Tasks};
+pub use wire::routing_table;
 
 /// Targets in a cluster at most: the first tables are one transaction, and a routing table, reasons
 /// included, stays below the 4 MiB that gRPC takes by default.
 pub const MAX_TARGETS: u64 = 16_384;
+
+/// The manager plans no more targets than this by itself. The rest are for moves, which need an extra target each.
+const MAX_PLANNED_TARGETS: usize = MAX_TARGETS as usize / 4 * 3;

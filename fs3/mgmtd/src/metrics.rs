@@ -1,6 +1,7 @@
 //! Metrics of the file system as a whole.
 
 use firefly_control::ChainHealth;
+use firefly_control::disks::{Redundancy, disks};
 use firefly_metrics::{Sample, names};
 use firefly_proto::mgmtd::{NodeRole, PublicState, RoutingTable, WorkerInfo};
 use std::collections::BTreeMap;
@@ -46,6 +47,14 @@ pub(crate) fn samples(table: &RoutingTable, workers: &[WorkerInfo]) -> Vec<Sampl
         samples.push(names::SPACE_USED.counts(&[&node], used));
         samples.push(names::SPACE_ALL.counts(&[&node], all));
     }
+    for disk in disks(table) {
+        let node = format!("n{}", disk.node);
+        samples.push(
+            names::DISK_INFO.counts(&[&node, &disk.host, &disk.rack, &disk.zone, &disk.path, disk.state], 1),
+        );
+        samples.extend(disk.free_bytes.map(|free| names::SPACE_FREE.counts(&[&node], free)));
+    }
+    samples.push(names::MISPLACED.counts(&[], Redundancy::of(table).misplaced as u64));
     samples
 }
 

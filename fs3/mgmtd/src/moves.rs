@@ -5,14 +5,16 @@
 //! it offline, and with that the chain goes on without it, as if its disk had failed. Only a target
 //! that is not complete is taken out. So at no moment does a target serve that the chain has
 //! forgotten, and at no moment has the chain fewer copies than before. A target that is out anyway
-//! (a rebuild) goes at once, for it would have to be filled again itself.
+//! (a rebuild) goes at once, for it would have to be filled again itself. In an early rebuild it stays until the new
+//! one serves, because it may still return with nearly all of the data.
 //!
 //! All of this is durable in the chain's record, so it goes on after a restart of the manager.
 
 use crate::event::Write;
+use crate::planner::Planner;
 use crate::state::{ManagerState, Plant, Work};
 use firefly_types::{ChainId, ErrorKind, NodeId, RoutingVersion, TargetId, WireError};
-use fs3_core::chain::{LocalState, PublicState, add_member, remove_member};
+use fs3_core::chain::{Chain, LocalState, PublicState, add_member, remove_member};
 
 /// Why a target takes another's place. The numbers are stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,6 +27,15 @@ pub enum Cause {
     Rebalance = 3,
     /// An operator wants a new one on the same node.
     Replace = 4,
+    /// The old one is out, and writers are waiting or its disk has a fault.
+    EarlyRebuild = 5,
+}
+
+impl Cause {
+    /// The cause that operators see.
+    pub(crate) fn kind(self) -> Self {
+        if self == Self::EarlyRebuild { Self::Rebuild } else { self }
+    }
 }
 
 /// A target on its way into a chain, and the one that goes for it.
@@ -55,8 +66,7 @@ impl ManagerState {
                 format!("there is no target {from}: `ff fs target ls` lists the targets"),
             );
         };
-        let entry = &self.chains[&id];
-        if let Some(Move { from, to, .. }) = entry.moving {
+        if let Some(Move { from, to, .. }) = self.chains[&id].moving {
             return refuse(
                 ErrorKind::Conflict,
                 format!(
@@ -65,40 +75,67 @@ impl ManagerState {
                 ),
             );
         }
-        if self.owners.len() as u64 >= crate::MAX_TARGETS {
-            return refuse(
-                ErrorKind::Unavailable,
-                format!("the cluster is limited to {} targets", crate::MAX_TARGETS),
-            );
-        }
-        let to = TargetId(self.next_target);
-        let Some(next) = add_member(&entry.chain, to) else {
-            return refuse(
-                ErrorKind::Unavailable,
-                format!("chain {id} has never served: wait until it does"),
-            );
-        };
-        self.next_target += 1;
-        work.writes.insert(Write::Counters);
-        self.owners.insert(to, (node, id));
+        let (to, next) = self.new_member(id, node, work)?;
         if let Some(entry) = self.chains.get_mut(&id) {
             entry.preferred.iter_mut().filter(|t| **t == from).for_each(|t| *t = to);
             entry.preferred.push(from);
             entry.moving = Some(Move { to, from, cause, retiring: false });
         }
         self.moving.insert(id);
-        self.dirty.insert(id);
         work.note(format!("{id}: {to} on {node} is replacing {from} ({cause:?})"));
         self.adopt(next, work);
         Ok(to)
     }
 
+    /// As [`Self::begin_move`], for workers: they plan anew if it is refused. Returns whether the move has begun.
+    pub(crate) fn start_move(
+        &mut self,
+        planner: &mut Planner,
+        from: TargetId,
+        node: NodeId,
+        cause: Cause,
+        work: &mut Work,
+    ) -> bool {
+        self.begin_move(from, node, cause, work).inspect(|_| planner.record_move(from, node)).is_ok()
+    }
+
+    /// Creates a target on `node`. Returns it and the chain with it, which the caller must adopt.
+    pub(crate) fn new_member(
+        &mut self,
+        id: ChainId,
+        node: NodeId,
+        work: &mut Work,
+    ) -> Result<(TargetId, Chain), WireError> {
+        let refuse = |why: String| Err(WireError::new(ErrorKind::Unavailable, why));
+        if self.owners.len() as u64 >= crate::MAX_TARGETS {
+            return refuse(format!("the cluster is limited to {} targets", crate::MAX_TARGETS));
+        }
+        let target = TargetId(self.next_target);
+        let Some(next) = add_member(&self.chains[&id].chain, target) else {
+            return refuse(format!("chain {id} has never served: wait until it does"));
+        };
+        self.next_target += 1;
+        work.writes.insert(Write::Counters);
+        self.owners.insert(target, (node, id));
+        self.dirty.insert(id);
+        Ok((target, next))
+    }
+
     pub(crate) fn go_on_moving(&mut self, work: &mut Work) {
         for id in self.moving.clone() {
-            let Some(Move { to, from, retiring, .. }) = self.chains.get(&id).and_then(|e| e.moving) else {
+            let Some(Move { to, from, retiring, cause }) = self.chains.get(&id).and_then(|e| e.moving) else {
                 continue;
             };
             let chain = &self.chains[&id].chain;
+            if cause == Cause::EarlyRebuild
+                && !self.chains[&id].is_down()
+                && chain.state_of(to) != Some(PublicState::Serving)
+            {
+                if self.is_lost(to) || (self.is_up(from) && self.fault_of(from).is_none()) {
+                    self.end_move(id, from, to, work);
+                }
+                continue;
+            }
             match chain.state_of(from) {
                 Some(PublicState::Serving) => {
                     let others = chain.in_state(PublicState::Serving).filter(|t| *t != from).count();
@@ -159,8 +196,11 @@ impl ManagerState {
             self.take_back(stays);
         }
         self.dirty.insert(id);
+        let has_failed = self.is_lost(goes);
         if let Some(node) = self.bury(goes, work) {
-            if goes == moving.to {
+            if goes == moving.to && !has_failed {
+                work.note(format!("{id}: {stays} has returned, so its rebuild is cancelled"));
+            } else if goes == moving.to {
                 self.failed_moves.insert((id, node), self.now);
                 work.note(format!("{id}: cannot resync {goes} on {node}; {stays} stays in the chain"));
             } else {
@@ -184,7 +224,7 @@ impl ManagerState {
     /// The new target will not be filled: its node is dead or its disk refuses.
     fn is_lost(&self, target: TargetId) -> bool {
         let Some((owner, _)) = self.owners.get(&target) else { return true };
-        let is_alive = self.nodes.get(owner).is_some_and(|n| n.alive);
+        let is_alive = self.nodes.get(owner).is_some_and(|n| n.alive && n.fault.is_none());
         let refuses = |s: &crate::TargetStatus| s.local == LocalState::Offline && !s.reason.is_empty();
         !is_alive || self.target_status(target).is_some_and(refuses)
     }

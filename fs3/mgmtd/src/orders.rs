@@ -2,6 +2,7 @@
 
 use crate::event::{Order, Role, Write};
 use crate::moves::Cause;
+use crate::planner::Planner;
 use crate::state::{ChainEntry, ManagerState, NodeEntry, Work};
 use firefly_types::{ErrorKind, NodeId, TargetId, WireError};
 use fs3_core::format;
@@ -23,8 +24,9 @@ impl ManagerState {
             Order::DrainNode(id) => self.drain_node(id, true, work),
             Order::UndrainNode(id) => self.drain_node(id, false, work),
             Order::DrainTarget(target) => {
-                let to =
-                    self.destination(target).map_err(|why| WireError::new(ErrorKind::Unavailable, why))?;
+                let to = Planner::new(self)
+                    .destination(target, false)
+                    .map_err(|why| WireError::new(ErrorKind::Unavailable, why))?;
                 let new = self.begin_move(target, to, Cause::Drain, work)?;
                 Ok(format!("{new} on {to} is replacing {target}; `ff fs workers` shows the progress"))
             }
@@ -53,9 +55,13 @@ impl ManagerState {
                 if !self.tasks.rebalancing {
                     (self.tasks.rebalancing, self.tasks.rebalance_moves) = (true, 0);
                 }
-                Ok(format!("{} targets to move; `ff fs workers` shows the progress", self.excess()))
+                self.first_moved_target = TargetId(self.next_target);
+                self.planned_moves = Planner::new(self).rebalance(self.first_moved_target).len();
+                Ok(format!("{} targets to move; `ff fs workers` shows the progress", self.planned_moves))
             }
             Order::LayGroups(scheme) => self.create_groups(scheme, work),
+            Order::SetReplication(replicas) => self.set_replication(replicas, work),
+            Order::ResumeDisk(id) => self.resume_disk(id, work),
             Order::FinishUpgrade => self.finish_upgrade(work),
             Order::AcceptDisk(id) => self.accept_disk(id, work),
             Order::Promote(target) => self.promote(target, work),
@@ -98,7 +104,7 @@ impl ManagerState {
             );
         }
         self.format = format::NEWEST;
-        work.writes.insert(Write::Format);
+        work.writes.insert(Write::Cluster);
         work.publishes = true;
         work.note("the upgrade is finalised: the cluster uses the newest formats".into());
         Ok("the upgrade is finalised: the cluster uses the newest formats, and older releases can no \

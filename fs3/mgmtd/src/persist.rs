@@ -5,7 +5,8 @@ use crate::MgmtdError;
 use crate::coding::Coding;
 use crate::config::MgmtdSettings;
 use crate::disks::DiskEntry;
-use crate::event::{Role, Write};
+use crate::event::{Location, Role, Write};
+use crate::faults::{Fault, FaultKind};
 use crate::moves::{Cause, Move};
 use crate::progress::{Progress, Replicas};
 use crate::sessions::Session;
@@ -35,6 +36,15 @@ struct ClusterRecord {
     chains_per_node: u32,
     #[prost(uint32, repeated, tag = "6")]
     storage_nodes: Vec<u32>,
+    /// The highest `replication` that the configuration has had; zero until the factor first changes.
+    #[prost(uint32, tag = "7")]
+    configured_replication: u32,
+}
+
+impl ClusterRecord {
+    fn configured_replication(&self) -> u32 {
+        if self.configured_replication == 0 { self.replication } else { self.configured_replication }
+    }
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -148,6 +158,18 @@ struct NodeRecord {
     disk_id: u64,
     #[prost(string, tag = "8")]
     mount_point: String,
+    /// The location; `host` is empty if there is none.
+    #[prost(string, tag = "9")]
+    host: String,
+    #[prost(string, tag = "10")]
+    rack: String,
+    #[prost(string, tag = "11")]
+    zone: String,
+    /// The kind of fault, or zero, and its reason.
+    #[prost(uint32, tag = "12")]
+    fault: u32,
+    #[prost(string, tag = "13")]
+    fault_reason: String,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -174,6 +196,10 @@ struct TasksRecord {
     scrubbing: bool,
     #[prost(uint64, tag = "5")]
     scrub_rate: u64,
+    #[prost(bool, tag = "6")]
+    is_founding: bool,
+    #[prost(uint32, tag = "7")]
+    raised_from: u32,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -240,7 +266,8 @@ const STATES: [(PublicState, u32); 5] = [
     (PublicState::Offline, 5),
 ];
 
-const CAUSES: [Cause; 4] = [Cause::Rebuild, Cause::Drain, Cause::Rebalance, Cause::Replace];
+const CAUSES: [Cause; 5] =
+    [Cause::Rebuild, Cause::Drain, Cause::Rebalance, Cause::Replace, Cause::EarlyRebuild];
 
 fn state_code(state: PublicState) -> u32 {
     STATES.iter().find(|(s, _)| *s == state).map_or(0, |(_, code)| *code)
@@ -347,7 +374,13 @@ impl ChainRecord {
 
 impl NodeRecord {
     fn new(node: &NodeEntry) -> Self {
+        let Location { host, rack, zone } = node.location.clone().unwrap_or_default();
         Self {
+            host,
+            rack,
+            zone,
+            fault: node.fault.as_ref().map_or(0, |fault| fault.kind as u32),
+            fault_reason: node.fault.as_ref().map(|fault| fault.reason.clone()).unwrap_or_default(),
             role: match node.role {
                 Role::Storage => 1,
                 Role::Meta => 2,
@@ -363,7 +396,11 @@ impl NodeRecord {
     }
 
     fn entry(self) -> Result<NodeEntry, String> {
+        let fault = [FaultKind::Failed, FaultKind::Slow].into_iter().find(|kind| *kind as u32 == self.fault);
+        let Self { host, rack, zone, .. } = self;
         Ok(NodeEntry {
+            location: (!host.is_empty()).then_some(Location { host, rack, zone }),
+            fault: fault.map(|kind| Fault { kind, reason: self.fault_reason }),
             role: match self.role {
                 1 => Role::Storage,
                 2 => Role::Meta,
@@ -382,13 +419,29 @@ impl NodeRecord {
 
 impl TasksRecord {
     fn new(tasks: &Tasks) -> Self {
-        let Tasks { rebalancing, rebalance_moves, scrub_pass, scrubbing, scrub_rate } = *tasks;
-        Self { rebalancing, rebalance_moves, scrub_pass, scrubbing, scrub_rate }
+        let Tasks {
+            rebalancing,
+            rebalance_moves,
+            scrub_pass,
+            scrubbing,
+            scrub_rate,
+            is_founding,
+            raised_from,
+        } = *tasks;
+        Self { rebalancing, rebalance_moves, scrub_pass, scrubbing, scrub_rate, is_founding, raised_from }
     }
 
     fn entry(self) -> Tasks {
-        let Self { rebalancing, rebalance_moves, scrub_pass, scrubbing, scrub_rate } = self;
-        Tasks { rebalancing, rebalance_moves, scrub_pass, scrubbing, scrub_rate }
+        let Self {
+            rebalancing,
+            rebalance_moves,
+            scrub_pass,
+            scrubbing,
+            scrub_rate,
+            is_founding,
+            raised_from,
+        } = self;
+        Tasks { rebalancing, rebalance_moves, scrub_pass, scrubbing, scrub_rate, is_founding, raised_from }
     }
 }
 
@@ -437,9 +490,16 @@ pub fn write(state: &ManagerState, writes: &[Write], txn: &mut Txn) -> Result<()
                     None => txn.delete(&key),
                 }
             }
-            Write::Format => {
+            Write::Cluster => {
                 if let Some(found) = cluster_record(txn)? {
-                    let record = ClusterRecord { format: state.format, ..found };
+                    let mut record = ClusterRecord {
+                        format: state.format,
+                        replication: state.replication,
+                        ..found.clone()
+                    };
+                    if record.replication != found.replication {
+                        record.configured_replication = found.configured_replication();
+                    }
                     txn.put(CLUSTER, &record.encode_to_vec());
                 }
             }
@@ -491,12 +551,18 @@ pub async fn load_or_create(
             nodes.sort_unstable();
             nodes
         },
+        configured_replication: 0,
     };
     let mut txn = kv.begin();
     match cluster_record(&mut txn)? {
         Some(found) => {
             check_fit(&found, &wanted, settings)?;
-            Ok(Tables { replication: found.replication, format: found.format, ..load(&mut txn)? })
+            let mut tables =
+                Tables { replication: found.replication, format: found.format, ..load(&mut txn)? };
+            if let Some(configured) = settings.replication {
+                apply_replication(configured, found, &mut tables, txn).await?;
+            }
+            Ok(tables)
         }
         None => {
             let tables = first()?;
@@ -508,6 +574,7 @@ pub async fn load_or_create(
                 next_target: tables.next_target,
             };
             txn.put(COUNTERS, &counters.encode_to_vec());
+            txn.put(TASKS, &TasksRecord::new(&tables.tasks).encode_to_vec());
             for (id, entry) in &tables.chains {
                 put_chain(&mut txn, *id, entry, |t| {
                     tables.owners.get(&t).map_or(NodeId(0), |(node, _)| *node)
@@ -520,6 +587,44 @@ pub async fn load_or_create(
             Ok(tables)
         }
     }
+}
+
+/// Applies a `replication` that was raised in the configuration. A lower value is ignored, because it may be the outdated
+/// file of one member of the manager's group, and a failover must not delete replicas.
+async fn apply_replication(
+    configured: u32,
+    found: ClusterRecord,
+    tables: &mut Tables,
+    mut txn: Txn,
+) -> Result<(), MgmtdError> {
+    if configured <= found.configured_replication().max(found.replication) {
+        if configured != found.replication {
+            tracing::warn!(
+                "`replication` is {configured} in the configuration, but the cluster keeps {}: change it with `ff fs \
+                 replication {configured}`, or correct the configuration",
+                found.replication
+            );
+        }
+        return Ok(());
+    }
+    tables.check_replication(configured).map_err(MgmtdError::Mismatch)?;
+    tables.tasks.change_replication(found.replication, configured);
+    tables.replication = configured;
+    // Followers learn the factor with the next version.
+    tables.routing_version.0 += 1;
+    let counters = counters(&mut txn)?.unwrap_or_default();
+    txn.put(
+        COUNTERS,
+        &CountersRecord { routing_version: tables.routing_version.0, ..counters }.encode_to_vec(),
+    );
+    txn.put(
+        CLUSTER,
+        &ClusterRecord { replication: configured, configured_replication: configured, ..found }
+            .encode_to_vec(),
+    );
+    txn.put(TASKS, &TasksRecord::new(&tables.tasks).encode_to_vec());
+    txn.commit().await?;
+    Ok(())
 }
 
 fn check_fit(
@@ -549,9 +654,6 @@ fn check_fit(
     };
     if found.storage_nodes != wanted.storage_nodes {
         return differs("storage_nodes", &found.storage_nodes, &wanted.storage_nodes);
-    }
-    if settings.replication.is_some() && found.replication != wanted.replication {
-        return differs("replication", &found.replication, &wanted.replication);
     }
     if settings.chains_per_node.is_some() && found.chains_per_node != wanted.chains_per_node {
         return differs("chains_per_node", &found.chains_per_node, &wanted.chains_per_node);
@@ -708,8 +810,13 @@ mod tests {
             scrub_pass: 3,
             scrubbing: true,
             scrub_rate: 4,
+            ..TasksRecord::default()
         };
         assert_eq!(hex(&tasks.encode_to_vec()), "08011002180320012804");
+        assert_eq!(
+            hex(&TasksRecord { is_founding: true, raised_from: 2, ..TasksRecord::default() }.encode_to_vec()),
+            "30013802"
+        );
         let session = SessionRecord { epoch: 5, description: "me".into(), job: 6, attempt: 7 };
         assert_eq!(hex(&session.encode_to_vec()), "080512026d6518062007");
         let cluster = ClusterRecord {
@@ -719,6 +826,7 @@ mod tests {
             replication: 2,
             chains_per_node: 2,
             storage_nodes: vec![3, 4],
+            configured_replication: 0,
         };
         assert_eq!(hex(&cluster.encode_to_vec()), "0801120261621801200228023202".to_owned() + "0304");
     }

@@ -15,7 +15,7 @@ use crate::event::{DiskReport, Write};
 use crate::state::{ChainEntry, ManagerState, Plant, Work, chains_of};
 use firefly_types::{ChainId, ChainVersion, Incarnation, NodeId, TargetId};
 use fs3_core::chain::{Chain, PublicState};
-use fs3_core::target::Watermarks;
+use fs3_core::target::{Watermarks, is_writable};
 use std::collections::BTreeMap;
 
 /// Log positions are stored once per this many heartbeat intervals. Every change of a chain also stores them.
@@ -97,8 +97,25 @@ impl ManagerState {
     pub(crate) fn write_quorum(&self, id: ChainId) -> usize {
         match self.plant {
             Some(Plant::KeepStandbys) => usize::MAX,
-            _ => self.copies(id).min(self.settings.effective_min_write_replicas() as usize),
+            _ => self.copies(id).min(self.min_write_replicas() as usize),
         }
+    }
+
+    /// See [`crate::MgmtdSettings::write_during_resync`]. Older servers and managers do not know it.
+    pub fn writes_during_resync(&self) -> bool {
+        self.settings.write_during_resync && self.format >= fs3_core::format::NEWEST
+    }
+
+    /// Whether the chain acknowledges writes.
+    pub(crate) fn is_writable(&self, id: ChainId) -> bool {
+        let count = |state| self.chain(id).map_or(0, |chain| chain.in_state(state).count());
+        let is_resyncing = count(PublicState::Syncing) > 0;
+        is_writable(
+            count(PublicState::Serving),
+            is_resyncing,
+            self.write_quorum(id),
+            self.writes_during_resync(),
+        )
     }
 
     /// Why the contents that the target's server reports cannot be trusted, if so.
@@ -181,10 +198,8 @@ impl ManagerState {
     /// no server sees the versions in between. A chain also becomes writable when `min_write_replicas` is lowered.
     pub(crate) fn drop_overtaken_standbys(&mut self, work: &mut Work) {
         for id in std::mem::take(&mut self.unchecked_standbys) {
-            let quorum = self.write_quorum(id);
-            let is_writable =
-                |entry: &&mut ChainEntry| entry.chain.in_state(PublicState::Serving).count() >= quorum;
-            if let Some(entry) = self.chains.get_mut(&id).filter(is_writable) {
+            let is_writable = self.is_writable(id);
+            if let Some(entry) = self.chains.get_mut(&id).filter(|_| is_writable) {
                 entry.replicas.standbys.clear();
                 work.writes.insert(Write::Chain(id));
             }

@@ -5,9 +5,11 @@
 //! sessions, on which no server's lease rests: so heartbeats are answered while the disk syncs.
 
 use crate::event::{Event, Fence, Reply, Write};
+use crate::history::History;
 use crate::state::ManagerState;
 use crate::{MgmtdConfig, MgmtdError, bootstrap, metrics, persist, wire};
-use firefly_control::{CheckToken, Directory, Timed, directory, process};
+use firefly_control::{CheckToken, Directory, Timed, cluster_space, directory, process};
+use firefly_metrics::names;
 use firefly_proto::methods::MANAGER;
 use firefly_proto::mgmtd as pb;
 use firefly_proto::mgmtd::manager_server::{Manager, ManagerServer};
@@ -17,8 +19,10 @@ use firefly_proto::store::Server;
 use firefly_store::{Kv, Store, StoreError, StoreOptions};
 use firefly_types::{ErrorKind, Incarnation, Nanos, NodeId, RoutingVersion, WireError, lock};
 use futures::future::BoxFuture;
+use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
@@ -37,6 +41,10 @@ const UNDER_WAY: usize = 1024;
 /// For so long a routing table counts as the newest where nothing but usage has changed: a thousand clients that start
 /// together cost one.
 const FRESH: Duration = Duration::from_millis(50);
+/// Decisions that are collected for one routing table while more events are waiting.
+const MAX_BATCH: usize = 256;
+/// How long the space of the cluster is cached.
+const SPACE_TTL: Duration = Duration::from_millis(200);
 
 /// A manager that runs.
 pub struct Running {
@@ -86,7 +94,7 @@ pub async fn serve_on(
     let state = ManagerState::new(settings, tables, clock.now());
     let (events, inbox) = mpsc::channel(QUEUE);
     let table = Arc::new(wire::routing_table(&state, clock.now()));
-    let (tables, published) = watch::channel(table.clone());
+    let (tables, published) = watch::channel(History::new(table.clone()));
     // Ends with either side: a manager whose state has failed must not go on answering.
     let stop = stop.child_token();
     let neighbours = Neighbours::default();
@@ -108,6 +116,8 @@ pub async fn serve_on(
         neighbours,
         reports: Reports::default(),
         published,
+        space: Arc::default(),
+        routing_bytes: Arc::default(),
         turns: Arc::new(Semaphore::new(
             std::thread::available_parallelism().map_or(1, |n| n.get().div_ceil(2)),
         )),
@@ -126,6 +136,7 @@ pub async fn serve_on(
                 (asked.ask(Message::Table).await, asked.ask(Message::Workers).await)
             {
                 samples.extend(metrics::samples(&table, &workers));
+                samples.push(names::ROUTING_SENT.counts(&[], asked.routing_bytes.load(Ordering::Relaxed)));
             }
             samples
         }
@@ -174,6 +185,7 @@ impl Clock {
 /// Who waits for the answer to an event.
 type Answer = oneshot::Sender<Result<Reply, WireError>>;
 
+#[allow(clippy::large_enum_variant, reason = "most messages are heartbeats")]
 enum Message {
     Event(Event, Answer),
     Table(oneshot::Sender<Arc<pb::RoutingTable>>),
@@ -190,8 +202,6 @@ type Neighbours = Arc<Mutex<BTreeMap<(NodeId, Incarnation), pb::ProcessIdentity>
 /// What follows a decision when it is durable.
 struct Outcome {
     notes: Vec<String>,
-    /// To be published.
-    table: Option<Arc<pb::RoutingTable>>,
     /// Nobody waits to hear what comes of the passing of time.
     answer: Option<(Result<Reply, WireError>, Answer)>,
 }
@@ -203,13 +213,16 @@ struct Decided {
     outcomes: Vec<Outcome>,
     /// Something has changed beside sessions of clients and log positions.
     is_for_all: bool,
+    /// They change the routing table. It is built once for all of them, when they go to the disk.
+    publishes: bool,
+    table: Option<Arc<pb::RoutingTable>>,
 }
 
 struct Owner {
     state: ManagerState,
     store: Arc<Store>,
     clock: Clock,
-    tables: watch::Sender<Arc<pb::RoutingTable>>,
+    tables: watch::Sender<History>,
     /// With the newest usage, and when it was made.
     newest: (Nanos, Arc<pb::RoutingTable>),
     tick: Duration,
@@ -258,8 +271,12 @@ impl Owner {
                 () = stop.cancelled() => return Ok(()),
                 durable = durable => {
                     durable?;
-                    let outcomes = self.committing.take().map(|(_, decided)| decided.outcomes);
-                    outcomes.into_iter().flatten().for_each(|outcome| self.conclude(outcome));
+                    let decided = self.committing.take().map(|(_, decided)| decided).unwrap_or_default();
+                    if let Some(table) = decided.table {
+                        self.newest = (self.clock.now(), table.clone());
+                        self.tables.send_modify(|history| history.push(table));
+                    }
+                    decided.outcomes.into_iter().for_each(|outcome| self.conclude(outcome));
                 }
                 message = inbox.recv(), if has_room => match message {
                     Some(Message::Event(event, answer)) => self.step(event, Some(answer)).await?,
@@ -281,7 +298,9 @@ impl Owner {
                     self.step(Event::Tick, None).await?;
                 }
             }
-            self.commit()?;
+            if !self.decided.publishes || inbox.is_empty() || self.decided.outcomes.len() >= MAX_BATCH {
+                self.commit()?;
+            }
             self.answer_fenced();
         }
     }
@@ -291,7 +310,9 @@ impl Owner {
         if self.committing.is_some() || self.decided.outcomes.is_empty() {
             return Ok(());
         }
-        let decided = std::mem::take(&mut self.decided);
+        let mut decided = std::mem::take(&mut self.decided);
+        decided.table =
+            decided.publishes.then(|| Arc::new(wire::routing_table(&self.state, self.clock.now())));
         let writes: Vec<Write> = decided.writes.iter().copied().collect();
         let mut txn = self.store.begin();
         // Only puts and deletes, by the only writer: nothing that could conflict.
@@ -301,13 +322,9 @@ impl Owner {
     }
 
     /// A decision may be seen.
-    fn conclude(&mut self, Outcome { notes, table, answer }: Outcome) {
+    fn conclude(&mut self, Outcome { notes, answer }: Outcome) {
         for note in &notes {
             tracing::info!("{note}");
-        }
-        if let Some(table) = table {
-            self.newest = (self.clock.now(), table.clone());
-            self.tables.send_replace(table);
         }
         match answer {
             Some((Ok(reply @ Reply::Session { fence: Some(fence), .. }), answer)) => {
@@ -357,18 +374,18 @@ impl Owner {
         // Another manager may have given what this one would give.
         self.store.assured().await?;
         let decisions = self.state.step(event, self.clock.now());
-        let table = decisions.publishes.then(|| Arc::new(wire::routing_table(&self.state, self.clock.now())));
         let answer = answer.map(|answer| (decisions.reply, answer));
         let is_of_clients =
             |write: &Write| matches!(write, Write::Session(_) | Write::Counters | Write::Progress(_));
-        let is_for_all = table.is_some() || !decisions.writes.iter().all(is_of_clients);
-        let outcome = Outcome { notes: decisions.notes, table, answer };
+        let is_for_all = decisions.publishes || !decisions.writes.iter().all(is_of_clients);
+        let outcome = Outcome { notes: decisions.notes, answer };
         if decisions.writes.is_empty() && !is_for_all && self.is_durable() {
             self.conclude(outcome);
         } else {
             self.decided.writes.extend(decisions.writes);
             self.decided.outcomes.push(outcome);
             self.decided.is_for_all |= is_for_all;
+            self.decided.publishes |= decisions.publishes;
         }
         Ok(())
     }
@@ -379,7 +396,11 @@ struct Service {
     events: mpsc::Sender<Message>,
     neighbours: Neighbours,
     reports: Reports,
-    published: watch::Receiver<Arc<pb::RoutingTable>>,
+    published: watch::Receiver<History>,
+    /// The last reply about the cluster's space, and when it was computed.
+    space: Arc<tokio::sync::Mutex<Option<(Instant, pb::RoutingTable)>>>,
+    /// The size of all replies to `GetRouting`.
+    routing_bytes: Arc<AtomicU64>,
     /// To answer with a whole table. If all clients that wait for one were answered at once, heartbeats would wait for that.
     turns: Arc<Semaphore>,
     stop: CancellationToken,
@@ -395,6 +416,54 @@ impl Service {
             || to_status(&WireError::new(ErrorKind::Unavailable, "the manager is stopping; try again"));
         self.events.send(make(answer)).await.map_err(|_| stopping())?;
         answered.await.map_err(|_| stopping())
+    }
+
+    /// A reply with only the version and the space.
+    async fn space(&self) -> Result<pb::RoutingTable, Status> {
+        let mut cached = self.space.lock().await;
+        if let Some((_, reply)) = cached.as_ref().filter(|(at, _)| at.elapsed() < SPACE_TTL) {
+            return Ok(reply.clone());
+        }
+        let table = self.ask(Message::Table).await?;
+        let version = table.version;
+        let space = tokio::task::spawn_blocking(move || cluster_space(&table)).await;
+        let space =
+            space.map_err(|error| Status::internal(format!("cannot compute the free space: {error}")))?;
+        let reply = pb::RoutingTable { version, space: Some(space), ..Default::default() };
+        Ok(cached.insert((Instant::now(), reply)).1.clone())
+    }
+
+    async fn routing(&self, request: pb::GetRoutingRequest) -> Result<pb::RoutingTable, Status> {
+        let pb::GetRoutingRequest { known_version: known, wait_ms, accepts_delta, .. } = request;
+        let mut published = self.published.clone();
+        let newest = published.borrow().table().version;
+        if known > newest {
+            let message = format!(
+                "the caller has routing table {}, but this manager only has {}: the manager has lost its \
+                 state",
+                RoutingVersion(known),
+                RoutingVersion(newest)
+            );
+            return Err(to_status(&WireError::new(ErrorKind::Stale, message)));
+        }
+        let wait = Duration::from_millis(wait_ms.into()).min(MAX_WAIT);
+        tokio::select! {
+            // All three mean the same: answer with what there is.
+            _ = published.wait_for(|history| history.table().version > known) => {}
+            () = tokio::time::sleep(wait) => {}
+            () = self.stop.cancelled() => {}
+        }
+        if let Some(difference) = accepts_delta.then(|| published.borrow().since(known)).flatten() {
+            return Ok(difference);
+        }
+        let turn = self.turns.clone().acquire_owned().await;
+        let news = published.borrow().table().clone();
+        // Only those who wait for a change take it as it was published, without the newest usage: they are many.
+        let table = if known > 0 && news.version > known { news } else { self.ask(Message::Table).await? };
+        let answer = Arc::unwrap_or_clone(table);
+        // This runs when the task that is at work here, which encodes the answer next, gives way.
+        tokio::spawn(async move { drop(turn) });
+        Ok(answer)
     }
 
     async fn step(&self, event: Result<Event, WireError>) -> Result<Reply, Status> {
@@ -444,33 +513,10 @@ impl Manager for Service {
         &self,
         request: Request<pb::GetRoutingRequest>,
     ) -> Result<Response<pb::RoutingTable>, Status> {
-        let pb::GetRoutingRequest { known_version: known, wait_ms } = request.into_inner();
-        let mut published = self.published.clone();
-        let newest = published.borrow().version;
-        if known > newest {
-            let message = format!(
-                "the caller has routing table {}, but this manager only has {}: the manager has lost its \
-                 state",
-                RoutingVersion(known),
-                RoutingVersion(newest)
-            );
-            return Err(to_status(&WireError::new(ErrorKind::Stale, message)));
-        }
-        let wait = Duration::from_millis(wait_ms.into()).min(MAX_WAIT);
-        tokio::select! {
-            // All three mean the same: answer with what there is.
-            _ = published.wait_for(|table| table.version > known) => {}
-            () = tokio::time::sleep(wait) => {}
-            () = self.stop.cancelled() => {}
-        }
-        let turn = self.turns.clone().acquire_owned().await;
-        let news = published.borrow().clone();
-        // Only those who wait for a change take it as it was published, without the newest usage: they are many.
-        let table = if known > 0 && news.version > known { news } else { self.ask(Message::Table).await? };
-        let answer = Response::new(Arc::unwrap_or_clone(table));
-        // This runs when the task that is at work here, which encodes the answer next, gives way.
-        tokio::spawn(async move { drop(turn) });
-        Ok(answer)
+        let request = request.into_inner();
+        let reply = if request.only_space { self.space().await? } else { self.routing(request).await? };
+        self.routing_bytes.fetch_add(reply.encoded_len() as u64, Ordering::Relaxed);
+        Ok(Response::new(reply))
     }
 
     async fn open_session(

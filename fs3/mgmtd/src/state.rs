@@ -5,13 +5,17 @@ use crate::coding::Coding;
 use crate::config::{MgmtdSettings, Timing};
 use crate::disks::{DiskEntry, RefusedDisk};
 use crate::event::{
-    Decisions, DiskReport, Event, Fence, Heartbeat, Reply, Role, TargetStatus, UnknownTarget, Write,
+    Decisions, DiskHealth, DiskReport, Event, Fence, Heartbeat, Location, Reply, Role, TargetStatus,
+    UnknownTarget, Write,
 };
+use crate::faults::Fault;
 use crate::full::note_full;
 use crate::moves::Move;
 use crate::progress::Replicas;
 use crate::sessions::{Session, Sessions};
+use crate::slowness::Slowness;
 use crate::stalls::note_stalls;
+use firefly_control::host_of;
 use firefly_types::{
     ChainId, ClientId, ErrorKind, Incarnation, Nanos, NodeId, RoutingVersion, TargetId, WireError,
 };
@@ -27,6 +31,9 @@ const MAX_META_NODES: usize = 256;
 const MAX_PAUSES: u32 = 3;
 /// Starts of one node's process that are remembered as over.
 const MAX_RETIRED: usize = 16;
+/// A sweep looks at all nodes and sessions. Heartbeats and renewals cause at most one per interval, which grows by the
+/// duration for every so many nodes. Otherwise the work of a large cluster would grow with the square of its size.
+const SWEEP_INTERVAL: (Duration, usize) = (Duration::from_micros(500), 64);
 
 /// A chain and the order that the placement prefers.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -66,6 +73,10 @@ pub struct NodeEntry {
     pub draining: bool,
     /// A storage server's accepted data directory.
     pub disk: Option<DiskEntry>,
+    /// Where that disk is; `None` for servers before 0.3.0.
+    pub location: Option<Location>,
+    /// Why that disk is out of service.
+    pub fault: Option<Fault>,
 }
 
 /// What operators have ordered and takes long.
@@ -81,6 +92,10 @@ pub struct Tasks {
     pub scrubbing: bool,
     /// Bytes per second and node.
     pub scrub_rate: u64,
+    /// The first chains have not been fitted to the hosts and disk sizes yet.
+    pub is_founding: bool,
+    /// The replication factor that all chains have while a higher one is being reached; otherwise zero.
+    pub raised_from: u32,
 }
 
 /// What is not durable of a node.
@@ -104,6 +119,28 @@ pub(crate) struct Contact {
     /// Its data directory, and the targets there that the routing table does not list.
     pub(crate) disk: Option<DiskReport>,
     pub(crate) unknown: Vec<UnknownTarget>,
+    pub(crate) health: DiskHealth,
+    /// When it last got a lease, or may have got one from an earlier manager.
+    pub(crate) granted: Nanos,
+}
+
+impl Contact {
+    fn new(incarnation: Incarnation, fence: RoutingVersion, now: Nanos) -> Self {
+        Self {
+            incarnation,
+            heard: now,
+            grace: Duration::ZERO,
+            pauses: 0,
+            targets: BTreeMap::new(),
+            fence,
+            acts_on: RoutingVersion(0),
+            format: 0,
+            disk: None,
+            unknown: Vec::new(),
+            health: DiskHealth::default(),
+            granted: now,
+        }
+    }
 }
 
 /// Everything that is durable.
@@ -160,6 +197,10 @@ pub enum Plant {
     KeepStandbys,
     /// No standby takes over from a lost replica.
     NeverTakeOver,
+    /// The targets of an evicted disk leave their chains while its lease still runs.
+    EvictLeased,
+    /// Placement treats every disk as a host of its own.
+    ShareHosts,
 }
 
 /// The manager as a value.
@@ -207,6 +248,16 @@ pub struct ManagerState {
     pub(crate) unchecked_standbys: Vec<ChainId>,
     /// Since when chains are down, as far as this manager knows.
     pub(crate) down_since: BTreeMap<ChainId, Nanos>,
+    /// Disks with faults that get no lease: see [`crate::faults`].
+    pub(crate) evicted: BTreeSet<NodeId>,
+    /// Disks that new files avoid.
+    pub(crate) low_space: BTreeSet<NodeId>,
+    pub(crate) slowness: Slowness,
+    /// Moves that the rebalance still plans.
+    pub(crate) planned_moves: usize,
+    /// The first target that was created after the rebalance began, or after this manager started.
+    pub(crate) first_moved_target: TargetId,
+    sweeps_at: Nanos,
     /// When workers look next, and when the next chain may be turned.
     pub(crate) works_at: Nanos,
     pub(crate) rotates_at: Nanos,
@@ -229,18 +280,7 @@ impl ManagerState {
         let settles_at = if is_fresh { now } else { now.after(timing.settle()) };
         // Those that live have not been heard by this manager, but may hold a lease. The fence is
         // not durable, so everybody has to show that they have read the newest table.
-        let contact = |node: &NodeEntry| Contact {
-            incarnation: node.incarnation,
-            heard: now,
-            grace: Duration::ZERO,
-            pauses: 0,
-            targets: BTreeMap::new(),
-            fence: tables.routing_version,
-            acts_on: RoutingVersion(0),
-            format: 0,
-            disk: None,
-            unknown: Vec::new(),
-        };
+        let contact = |node: &NodeEntry| Contact::new(node.incarnation, tables.routing_version, now);
         Self {
             fence: Fence { version: tables.routing_version, until: now.after(timing.dead_after()) },
             contacts: tables.nodes.iter().map(|(id, node)| (*id, contact(node))).collect(),
@@ -281,6 +321,12 @@ impl ManagerState {
                 .map(|(id, _)| *id)
                 .collect(),
             down_since: BTreeMap::new(),
+            evicted: BTreeSet::new(),
+            low_space: BTreeSet::new(),
+            slowness: Slowness::default(),
+            planned_moves: 0,
+            first_moved_target: TargetId(tables.next_target),
+            sweeps_at: now,
             works_at: now,
             rotates_at: now,
             chains: tables.chains,
@@ -344,6 +390,7 @@ impl ManagerState {
         self.now = now;
         self.drop_overtaken_standbys(&mut work);
         let is_tick = event == Event::Tick;
+        let is_frequent = matches!(event, Event::Heartbeat(_) | Event::RenewSession { .. });
         let reply = match event {
             Event::Tick => Ok(Reply::Done),
             Event::Order(order) => self.order(order, &mut work).map(Reply::Accepted),
@@ -376,21 +423,32 @@ impl ManagerState {
                 Ok(Reply::Done)
             }
         };
-        self.take_in_restarts(&mut work);
-        if now >= self.settles_at {
-            self.bury_the_silent(now, &mut work);
-            self.advance_chains(&mut work);
-            self.go_on_moving(&mut work);
-            if is_tick {
-                self.run_workers(&mut work);
-            }
-            for (client, session) in self.sessions.expire(now) {
-                work.note(format!("session of {client} ({}) expired", session.description));
-                work.takes_session(client);
-            }
+        if !is_frequent || now >= self.sweeps_at {
+            self.sweep(is_tick, &mut work);
         }
         self.drop_overtaken_standbys(&mut work);
         self.conclude(reply, work)
+    }
+
+    /// Acts on what is known now.
+    fn sweep(&mut self, is_tick: bool, work: &mut Work) {
+        let (now, (interval, nodes)) = (self.now, SWEEP_INTERVAL);
+        self.sweeps_at = now.after(interval * (self.nodes.len() / nodes) as u32);
+        self.take_in_restarts(work);
+        if now < self.settles_at {
+            return;
+        }
+        self.bury_the_silent(now, work);
+        self.advance_chains(work);
+        self.go_on_moving(work);
+        self.found(work);
+        if is_tick {
+            self.run_workers(work);
+        }
+        for (client, session) in self.sessions.expire(now) {
+            work.note(format!("session of {client} ({}) expired", session.description));
+            work.takes_session(client);
+        }
     }
 
     /// If the manager itself did not run for a while, the silence of others proves nothing: what
@@ -454,18 +512,8 @@ impl ManagerState {
         }
 
         let node = self.nodes.entry(id).or_insert_with(|| NodeEntry::new(beat.role));
-        let contact = self.contacts.entry(id).or_insert_with(|| Contact {
-            incarnation: node.incarnation,
-            heard: now,
-            grace: Duration::ZERO,
-            pauses: 0,
-            targets: BTreeMap::new(),
-            fence: RoutingVersion(0),
-            acts_on: RoutingVersion(0),
-            format: 0,
-            disk: None,
-            unknown: Vec::new(),
-        });
+        let contact =
+            self.contacts.entry(id).or_insert_with(|| Contact::new(node.incarnation, RoutingVersion(0), now));
         if node.retired.contains(&beat.incarnation) {
             return refuse(
                 ErrorKind::Stale,
@@ -522,9 +570,10 @@ impl ManagerState {
             contact.disk = beat.disk;
         }
         contact.unknown = beat.unknown;
+        contact.health = beat.health;
         (contact.grace, contact.pauses) = (Duration::ZERO, 0);
-        if node.address != beat.address {
-            node.address = beat.address;
+        if node.address != beat.address || node.location != beat.location {
+            (node.address, node.location) = (beat.address, beat.location);
             work.writes.insert(Write::Node(id));
             work.publishes = true;
         }
@@ -551,6 +600,7 @@ impl ManagerState {
             self.dirty.extend(chains_of(&self.owners, id));
         }
         work.answers = Some(id);
+        self.note_failure(id, work);
         self.refilled(&refilled, work);
         reported.into_iter().for_each(|target| self.record_progress(target, work));
         self.adopt_reported(id, work);
@@ -662,6 +712,10 @@ impl ManagerState {
                 *since = self.routing_version;
             }
         }
+        let leased = work.answers.filter(|id| self.may_serve(*id));
+        if let Some(contact) = leased.and_then(|id| self.contacts.get_mut(&id)) {
+            contact.granted = self.now;
+        }
         let reply = reply.map(|reply| match work.answers {
             None => match reply {
                 Reply::Session { client, epoch, fence: Some(_) } => {
@@ -671,7 +725,7 @@ impl ManagerState {
             },
             Some(id) => Reply::Lease {
                 routing_version: self.routing_version,
-                lease: if self.may_serve(id) { self.timing.lease() } else { Duration::ZERO },
+                lease: if leased.is_some() { self.timing.lease() } else { Duration::ZERO },
                 full: self.judge_full(id),
                 aside: self.judge_stalls(id),
                 format: self.format,
@@ -689,7 +743,7 @@ impl ManagerState {
     /// which it last lost a target: else it could serve by the table before.
     fn may_serve(&self, id: NodeId) -> bool {
         match (self.nodes.get(&id), self.contacts.get(&id)) {
-            (Some(node), Some(contact)) => {
+            (Some(node), Some(contact)) if !self.evicted.contains(&id) => {
                 node.alive && node.incarnation == contact.incarnation && contact.acts_on >= contact.fence
             }
             _ => false,
@@ -743,6 +797,21 @@ impl NodeEntry {
             retired: Vec::new(),
             draining: false,
             disk: None,
+            location: None,
+            fault: None,
+        }
+    }
+
+    /// Whether it may get new targets.
+    pub(crate) fn is_usable(&self) -> bool {
+        self.role == Role::Storage && self.alive && !self.draining && self.fault.is_none()
+    }
+
+    /// The names of its host, rack and zone. Racks in different zones may have the same name.
+    pub(crate) fn domains(&self) -> [(&str, &str); 3] {
+        match &self.location {
+            Some(Location { host, rack, zone }) => [("", host), (zone, rack), ("", zone)],
+            None => [("", host_of(&self.address)), ("", ""), ("", "")],
         }
     }
 

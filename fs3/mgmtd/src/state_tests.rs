@@ -79,6 +79,8 @@ impl Bench {
             refilled: Vec::new(),
             disk: None,
             unknown: Vec::new(),
+            location: None,
+            health: Default::default(),
         }
     }
 
@@ -138,6 +140,8 @@ pub(crate) fn status(local: LocalState, synced_at: u64) -> TargetStatus {
         stalled_by: None,
         disk: (0, 0),
         age: Default::default(),
+        has_blocked_writes: false,
+        forwards: Default::default(),
     }
 }
 

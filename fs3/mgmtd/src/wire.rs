@@ -2,10 +2,13 @@
 //! table is built here.
 
 use crate::event::{
-    DiskReport, Event, Heartbeat, Order, Role, ScrubProgress, TargetAge, TargetStatus, UnknownTarget,
+    DiskHealth, DiskReport, DiskSpace, Event, Heartbeat, Location, Order, Role, ScrubProgress, TargetAge,
+    TargetStatus, UnknownTarget,
 };
+use crate::faults::FaultKind;
 use crate::moves::Cause;
 use crate::state::ManagerState;
+use firefly_control::disks::MAX_DOMAIN_NAME;
 use firefly_control::{is_any, parse_address};
 use firefly_proto::mgmtd as pb;
 use firefly_types::{
@@ -16,6 +19,7 @@ use fs3_core::chain::{LocalState, PublicState};
 use fs3_core::coding::Scheme;
 use fs3_core::target::{Resync, Watermark, Watermarks};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// Workers and counters that a server may tell of.
 const MAX_TOLD: usize = 100;
@@ -86,6 +90,8 @@ pub(crate) fn heartbeat(request: pb::HeartbeatRequest) -> Result<Event, WireErro
                 is_missing: report.is_missing,
                 watermarks: report.watermarks.map(watermarks),
             },
+            has_blocked_writes: report.has_blocked_writes,
+            forwards: (report.forwards, Duration::from_micros(report.forward_network_us)),
         };
         if targets.insert(target, status).is_some() {
             return Err(invalid(format!("{target} is reported twice")));
@@ -102,7 +108,33 @@ pub(crate) fn heartbeat(request: pb::HeartbeatRequest) -> Result<Event, WireErro
         refilled: request.refilled.into_iter().take(MAX_TARGETS).map(TargetId).collect(),
         disk: request.disk.map(disk).transpose()?,
         unknown: request.unknown_targets.iter().take(MAX_TARGETS).filter_map(unknown_target).collect(),
+        location: request.location.map(location).transpose()?,
+        health: request.health.map(health).unwrap_or_default(),
     }))
+}
+
+fn location(pb::Location { host, rack, zone }: pb::Location) -> Result<Location, WireError> {
+    if host.is_empty() || [&host, &rack, &zone].iter().any(|name| name.len() > MAX_DOMAIN_NAME) {
+        return Err(invalid(format!(
+            "a disk's location needs a host, and names of at most {MAX_DOMAIN_NAME} bytes"
+        )));
+    }
+    Ok(Location { host, rack, zone })
+}
+
+fn health(report: pb::DiskHealth) -> DiskHealth {
+    DiskHealth {
+        path: cut(&report.path, MAX_REASON).to_owned(),
+        space: report.space.map(|space| DiskSpace {
+            file_system: space.file_system_id,
+            used: space.used_bytes,
+            allocated: space.allocated_bytes,
+            free: space.free_bytes,
+        }),
+        failure: cut(&report.failure, 2 * MAX_REASON).to_owned(),
+        busy: Duration::from_micros(report.busy_us),
+        work_bytes: report.work_bytes,
+    }
 }
 
 fn disk(report: pb::DiskReport) -> Result<DiskReport, WireError> {
@@ -229,6 +261,8 @@ pub(crate) fn order(request: pb::AdministerRequest) -> Result<Event, WireError> 
                 ))
             })?)
         }
+        Some(Wanted::SetReplication(o)) => Order::SetReplication(o.replication),
+        Some(Wanted::ResumeDisk(o)) => Order::ResumeDisk(node(o.node_id)?),
         Some(Wanted::FinishUpgrade(_)) => Order::FinishUpgrade,
         Some(Wanted::AcceptDisk(o)) => Order::AcceptDisk(node(o.node_id)?),
         Some(Wanted::PromoteTarget(o)) => Order::Promote(TargetId(o.target_id)),
@@ -296,7 +330,7 @@ fn public(state: PublicState) -> pb::PublicState {
 
 /// The routing table as of `now`: versions and states are those published, usage and silence the
 /// newest known.
-pub(crate) fn routing_table(state: &ManagerState, now: Nanos) -> pb::RoutingTable {
+pub fn routing_table(state: &ManagerState, now: Nanos) -> pb::RoutingTable {
     let nodes = state.nodes.iter().map(|(id, node)| pb::NodeInfo {
         node_id: id.0,
         role: match node.role {
@@ -310,6 +344,26 @@ pub(crate) fn routing_table(state: &ManagerState, now: Nanos) -> pb::RoutingTabl
         draining: node.draining,
         format_version: state.contacts.get(id).map_or(0, |contact| contact.format),
         data_dir_id: node.disk.as_ref().map_or(0, |disk| disk.id),
+        location: node.location.clone().map(|Location { host, rack, zone }| pb::Location {
+            host,
+            rack,
+            zone,
+        }),
+        path: state.contacts.get(id).map(|contact| contact.health.path.clone()).unwrap_or_default(),
+        space: state.space(*id).map(|space| pb::DiskSpace {
+            file_system_id: space.file_system,
+            used_bytes: space.used,
+            allocated_bytes: space.allocated,
+            free_bytes: space.free,
+        }),
+        fault: node.fault.as_ref().map(|fault| pb::DiskFault {
+            kind: match fault.kind {
+                FaultKind::Failed => pb::FaultKind::Failed,
+                FaultKind::Slow => pb::FaultKind::Slow,
+            } as i32,
+            reason: fault.reason.clone(),
+        }),
+        is_low_on_space: state.low_space.contains(id),
     });
     let moving = |chain| state.chains.get(&chain).and_then(|entry| entry.moving);
     let targets = state.owners.iter().map(|(id, (node, chain))| {
@@ -354,7 +408,7 @@ pub(crate) fn routing_table(state: &ManagerState, now: Nanos) -> pb::RoutingTabl
             from: m.from.0,
             to: m.to.0,
             cause: match m.cause {
-                Cause::Rebuild => pb::MoveCause::Rebuild,
+                Cause::Rebuild | Cause::EarlyRebuild => pb::MoveCause::Rebuild,
                 Cause::Drain => pb::MoveCause::Drain,
                 Cause::Rebalance => pb::MoveCause::Rebalance,
                 Cause::Replace => pb::MoveCause::Replace,
@@ -375,7 +429,7 @@ pub(crate) fn routing_table(state: &ManagerState, now: Nanos) -> pb::RoutingTabl
         nodes: nodes.collect(),
         targets: targets.collect(),
         chains: chains.collect(),
-        min_write_replicas: state.settings.effective_min_write_replicas(),
+        min_write_replicas: state.min_write_replicas(),
         replication: state.replication,
         chunk_bytes: state.settings.chunk_bytes.0 as u32,
         // Chains are numbered in stripe order.
@@ -393,6 +447,9 @@ pub(crate) fn routing_table(state: &ManagerState, now: Nanos) -> pb::RoutingTabl
             .map(|(client, epoch)| pb::EndedSession { client_id: client.0, session_epoch: epoch.0 })
             .collect(),
         format_version: state.format,
+        write_during_resync: state.writes_during_resync(),
+        delta: None,
+        space: None,
     }
 }
 

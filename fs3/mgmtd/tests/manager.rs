@@ -64,7 +64,7 @@ async fn wait_for(client: &mut Client, mut is_wanted: impl FnMut(&RoutingTable) 
     let mut known_version = 0;
     let search = async {
         loop {
-            let request = GetRoutingRequest { known_version, wait_ms: 5_000 };
+            let request = GetRoutingRequest { known_version, wait_ms: 5_000, ..Default::default() };
             let table = client.get_routing(request).await.unwrap().into_inner();
             assert!(table.version >= known_version);
             if is_wanted(&table) {
@@ -132,7 +132,11 @@ impl FakeNode {
                         assert_eq!(reply.interval_ms, timing().heartbeat_ms);
                         leases.fetch_add(u64::from(reply.lease_ms > 0), Ordering::Relaxed);
                         if reply.routing_version > table.version {
-                            let request = GetRoutingRequest { known_version: table.version, wait_ms: 0 };
+                            let request = GetRoutingRequest {
+                                known_version: table.version,
+                                wait_ms: 0,
+                                ..Default::default()
+                            };
                             if let Ok(newer) = client.get_routing(request).await {
                                 table = newer.into_inner();
                                 continue;
@@ -240,12 +244,12 @@ async fn a_restart_keeps_tables_ids_and_epochs() {
         }
         session = Some((opened.client_id, opened.session_epoch));
 
-        let ahead = GetRoutingRequest { known_version: version + 1000, wait_ms: 0 };
+        let ahead = GetRoutingRequest { known_version: version + 1000, wait_ms: 0, ..Default::default() };
         let error = from_status(&watcher.get_routing(ahead).await.unwrap_err());
         assert_eq!(error.kind, ErrorKind::Stale, "{error}");
 
         // A poll that is held answers when the manager stops.
-        let held = GetRoutingRequest { known_version: version, wait_ms: 60_000 };
+        let held = GetRoutingRequest { known_version: version, wait_ms: 60_000, ..Default::default() };
         let poll = tokio::spawn(async move { watcher.get_routing(held).await });
         drop(fakes);
         stop.cancel();
@@ -318,7 +322,7 @@ async fn strangers_and_nonsense_are_refused() {
     other.settings.storage_nodes.push(NodeId(6));
     refuse(other, "storage_nodes").await;
     let mut other = config(dir.path(), 1);
-    other.settings.replication = Some(3);
+    other.settings.replication = Some(9);
     refuse(other, "replication").await;
     let mut other = config(dir.path(), 1);
     other.settings.timing.margin_ms = 1;

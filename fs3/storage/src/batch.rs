@@ -2,7 +2,8 @@
 //! way here and back, and that the disk hears of all at once.
 
 use crate::host::Admitted;
-use crate::node::{Node, TargetHost};
+use crate::node::TargetHost;
+use crate::server::Server;
 use crate::wire::{self, bad};
 use firefly_net::{Reply, Request};
 use firefly_proto::storage as pb;
@@ -14,7 +15,7 @@ use std::sync::Arc;
 
 type Begun = Result<(Arc<TargetHost>, Admitted), WireError>;
 
-pub(crate) async fn read(node: &Node, request: &Request) -> Result<Reply, WireError> {
+pub(crate) async fn read(server: &Server, request: &Request) -> Result<Reply, WireError> {
     let message: pb::ReadBatchRequest = wire::decode(&request.head)?;
     let context = wire::context(message.context.as_ref())?;
     let most = request.reply_capacity.min(MAX_BATCH_BYTES as usize);
@@ -26,10 +27,10 @@ pub(crate) async fn read(node: &Node, request: &Request) -> Result<Reply, WireEr
             message.reads.len()
         )));
     }
-    let begun: Vec<Begun> = message.reads.iter().map(|read| begin(node, &context, read)).collect();
+    let begun: Vec<Begun> = message.reads.iter().map(|read| begin(server, &context, read)).collect();
     let lengths: Vec<usize> = begun.iter().map(|b| b.as_ref().map_or(0, |(_, a)| a.length)).collect();
     // The only memory that it waits for: calls that hold some and wait for more could do so for ever.
-    let mut data = node.pool().alloc(lengths.iter().sum()).await;
+    let mut data = server.shared.pool.alloc(lengths.iter().sum()).await;
     let mut rest = &mut data[..];
     let reads = begun.into_iter().zip(&lengths).map(|(begun, length)| {
         let (out, behind) = std::mem::take(&mut rest).split_at_mut(*length);
@@ -53,8 +54,8 @@ pub(crate) async fn read(node: &Node, request: &Request) -> Result<Reply, WireEr
     Ok(Reply { head: reply.encode_to_vec().into(), data: (to > 0).then(|| data.into()) })
 }
 
-fn begin(node: &Node, context: &Context, read: &pb::ReadRequest) -> Begun {
-    let host = node.host(TargetId(read.target_id))?;
+fn begin(server: &Server, context: &Context, read: &pb::ReadRequest) -> Begun {
+    let host = server.host(TargetId(read.target_id))?;
     let admitted = host.admit(context, ChainVersion(read.chain_version), &wire::wanted(read)?)?;
     // The client asks the tail instead of using what may be outdated.
     let admitted = if admitted.dirty { admitted.without_bytes() } else { admitted };

@@ -4,13 +4,15 @@
 use crate::checked::Checked;
 use crate::clock::now;
 use crate::engine::{BLOCK_BYTES, Disk, Done, Engine, EngineError, ReadPlan, Room, Usage};
+use crate::meter::{Meter, Metered};
 use crate::wire::{self, Address};
 use firefly_net::{Buf, BufPool, Call, Client, Landing, Payload, Said};
 use firefly_proto::{methods::storage as method, storage as pb};
 use firefly_types::{Backoff, ChainId, ChainVersion, ChunkId, ErrorKind, TargetId, WireError, lock};
 use fs3_core::node;
 use fs3_core::target::{
-    Action, Answer, Context, Event, Forward, Handle, Meta, Resync, Target, Update, WriteError, payload_crc,
+    Action, Answer, Context, Event, Forward, Handle, Meta, Resync, Target, Update, UpdateStatus, WriteError,
+    payload_crc,
 };
 use prost::Message;
 use std::collections::HashMap;
@@ -28,6 +30,8 @@ const SMALL: usize = 32 << 10;
 /// Time for an answer from the successor. Longer than a loaded disk takes; a change of the chain
 /// usually ends the wait earlier.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(4);
+/// The same while the successor says that it makes progress. Sending the payload again would only add to its load.
+const MAX_FORWARD_TIME: Duration = Duration::from_secs(25);
 /// Time for an answer that needs no disk.
 const SMALL_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -44,6 +48,8 @@ pub(crate) trait Surroundings: Send + Sync + 'static {
     fn address(&self, target: TargetId) -> Option<String>;
     /// To call other nodes with.
     fn client(&self) -> &Client;
+    /// Measures the disk.
+    fn meter(&self) -> &Arc<Meter>;
     /// The manager should hear of this soon.
     fn report(&self);
     /// The machine has said something that the node must know. It is locked meanwhile.
@@ -116,6 +122,10 @@ pub(crate) struct Host<D> {
     runtime: tokio::runtime::Handle,
     this: OnceLock<Weak<Self>>,
     repaired: AtomicU64,
+    /// Writes at the disk, by their ids.
+    writes: Mutex<HashMap<u64, Metered>>,
+    /// Answered forwards, and their microseconds on the network.
+    forwards: Mutex<(u64, u64)>,
 }
 
 impl<D: Disk + 'static> Host<D> {
@@ -140,6 +150,8 @@ impl<D: Disk + 'static> Host<D> {
             runtime: tokio::runtime::Handle::current(),
             this: OnceLock::new(),
             repaired: AtomicU64::new(0),
+            writes: Mutex::default(),
+            forwards: Mutex::default(),
         });
         let _ = host.this.set(Arc::downgrade(&host));
         let disk = Arc::clone(&host);
@@ -164,6 +176,7 @@ impl<D: Disk + 'static> Host<D> {
     /// Lets go of the disk though calls that still run hold this host.
     pub(crate) fn release(&self) {
         self.engine.release();
+        lock(&self.writes).clear();
     }
 
     pub(crate) fn id(&self) -> TargetId {
@@ -183,6 +196,31 @@ impl<D: Disk + 'static> Host<D> {
     /// Whether its disk had no room for a write a short while ago.
     pub(crate) fn is_full(&self) -> bool {
         lock(&self.machine).is_full()
+    }
+
+    pub(crate) fn has_blocked_writes(&self) -> bool {
+        lock(&self.machine).has_blocked_writes()
+    }
+
+    pub(crate) fn is_progressing(&self) -> bool {
+        lock(&self.machine).is_progressing()
+    }
+
+    pub(crate) fn forwards(&self) -> (u64, u64) {
+        *lock(&self.forwards)
+    }
+
+    pub(crate) fn update_status(
+        &self,
+        context: &Context,
+        version: ChainVersion,
+        chunk: ChunkId,
+    ) -> Result<UpdateStatus, WireError> {
+        lock(&self.machine).update_status(context, version, chunk, now())
+    }
+
+    pub(crate) fn check_request(&self, context: &Context, version: ChainVersion) -> Result<(), WireError> {
+        lock(&self.machine).check_request(context, version, now())
     }
 
     /// Whether others serve beside it.
@@ -222,6 +260,9 @@ impl<D: Disk + 'static> Host<D> {
     }
 
     fn ended(&self, done: Done<Checked>) -> Option<Event<Checked>> {
+        if let Done::Written { id, .. } | Done::Corrupt { id, .. } = &done {
+            lock(&self.writes).remove(id);
+        }
         match done {
             Done::Written { chunk, id, result } => {
                 // A full disk is refused by the thousand, and shows in the tables.
@@ -342,6 +383,8 @@ impl<D: Disk + 'static> Host<D> {
     fn act(&self, action: Action<Checked>, gave_way: bool) -> Option<Action<Checked>> {
         match action {
             Action::Write { id, base, version, update, commit } => {
+                let bytes = update.payload.as_ref().map_or(0, |payload| payload.as_ref().len());
+                lock(&self.writes).insert(id, self.around.meter().begin(bytes));
                 self.engine.queue(id, base, version, update, commit);
             }
             Action::Commit { chunk, version } => {
@@ -366,6 +409,10 @@ impl<D: Disk + 'static> Host<D> {
                     None => reason,
                 };
                 tracing::error!(target_id = %self.id, reason, "the target is going offline");
+                // A failed engine may never report its writes.
+                if self.engine.failed().is_some() {
+                    lock(&self.writes).clear();
+                }
                 let (target, opening) = (self.id, self.opening);
                 self.around.machine_said(node::Event::Offline {
                     target,
@@ -451,12 +498,21 @@ impl<D: Disk + 'static> Host<D> {
         let head = wire::forward_message(self.to(to), &forward, is_sync).encode_to_vec();
         let (chunk, stamp) = (forward.update.chunk, forward.stamp);
         let payload = forward.update.payload.map(Checked::into_bytes);
-        self.send(to, method::FORWARD, head, payload, FORWARD_TIMEOUT, move |host, result| {
-            let result = result.and_then(|head| wire::decode::<pb::ForwardReply>(&head)).map(|r| Meta {
-                version: r.version,
-                length: r.chunk_length,
-                digest: r.chunk_crc32c,
-            });
+        // A resyncing target that the chain can do without must not hold up its writes.
+        let is_dispensable = is_sync && lock(&self.machine).chain().is_some_and(|chain| chain.has_quorum());
+        let (timeout, sent) =
+            (if is_dispensable { FORWARD_TIMEOUT } else { MAX_FORWARD_TIME }, Instant::now());
+        self.send(to, method::FORWARD, head, payload, timeout, move |host, result| {
+            let reply = result.and_then(|head| wire::decode::<pb::ForwardReply>(&head));
+            if let Ok(pb::ForwardReply { handling_us: handling_us @ 1.., .. }) = reply {
+                let mut forwards = lock(&host.forwards);
+                *forwards = (
+                    forwards.0 + 1,
+                    forwards.1 + (sent.elapsed().as_micros() as u64).saturating_sub(handling_us),
+                );
+            }
+            let result =
+                reply.map(|r| Meta { version: r.version, length: r.chunk_length, digest: r.chunk_crc32c });
             host.step(Event::ForwardAnswer { chunk, stamp, result });
         });
     }
@@ -479,7 +535,13 @@ impl<D: Disk + 'static> Host<D> {
                 return Err(WireError::new(ErrorKind::Unavailable, message));
             };
             let call = Call { method, head: head.into(), send, recv: None, timeout };
-            let answer = around.client().call(&peer, call).await;
+            let answer = tokio::select! {
+                biased;
+                answer = around.client().call(&peer, call) => answer,
+                () = until_stalled(around.client(), &peer, to), if timeout > FORWARD_TIMEOUT => {
+                    return Err(WireError::new(ErrorKind::Timeout, format!("target {to} makes no progress")));
+                }
+            };
             answer.map(|r| r.head.to_vec()).map_err(|e| WireError::new(e.kind(), e.to_string()))
         });
         // Begun here, so that the message leaves before a thread has been woken for the answer.
@@ -539,7 +601,8 @@ impl<D: Disk + 'static> Host<D> {
         loop {
             // Room for whole blocks, as the disk has them.
             let buffer = pool.alloc(length.next_multiple_of(BLOCK_BYTES)).await;
-            match self.engine.read_into(plan, offset, length, buffer).await {
+            let read = self.metered(length, self.engine.read_into(plan, offset, length, buffer)).await;
+            match read {
                 Ok(mut buffer) => {
                     buffer.set_len(length);
                     let crc = plan.crc(offset, length).unwrap_or_else(|| payload_crc(&buffer));
@@ -665,7 +728,7 @@ impl<D: Disk + 'static> Host<D> {
             && let Some(landing) = landing(length)
             // Errors are met again below, and dealt with there.
             && let Ok(Some(Unseen(landing))) =
-                self.engine.read_unseen(&mut plan, offset, length, Unseen(landing)).await
+                self.metered(length, self.engine.read_unseen(&mut plan, offset, length, Unseen(landing))).await
             && let Some(crc) = plan.crc(offset, length)
         {
             return Ok(Some((Payload::Landed(landing), crc)));
@@ -678,10 +741,15 @@ impl<D: Disk + 'static> Host<D> {
     pub(crate) async fn read_to(&self, admitted: Admitted, out: &mut [u8]) -> Result<u32, WireError> {
         let Some((mut plan, offset)) = admitted.read else { return Ok(0) };
         let mut mended = Vec::new();
-        while let Err(error) = self.engine.read(&mut plan, offset, out).await {
+        while let Err(error) = self.metered(out.len(), self.engine.read(&mut plan, offset, out)).await {
             self.mend(&mut plan, error, &mut mended).await.map_err(|error| self.unreadable(&error))?;
         }
         Ok(plan.crc(offset, out.len()).unwrap_or_else(|| payload_crc(out)))
+    }
+
+    async fn metered<T>(&self, bytes: usize, read: impl Future<Output = T>) -> T {
+        let _metered = self.around.meter().begin(bytes);
+        read.await
     }
 
     fn unreadable(&self, error: &EngineError) -> WireError {
@@ -764,5 +832,21 @@ impl<D: Disk + 'static> Host<D> {
     /// Blocks put right from other replicas since the start.
     pub(crate) fn repaired(&self) -> u64 {
         self.repaired.load(Ordering::Relaxed)
+    }
+}
+
+/// Returns when the target does not confirm that it makes progress. Servers before 0.3.0 never do.
+async fn until_stalled(client: &Client, peer: &str, target: TargetId) {
+    loop {
+        tokio::time::sleep(FORWARD_TIMEOUT).await;
+        let head = pb::ProgressRequest { target_id: target.0 }.encode_to_vec().into();
+        let call = Call { method: method::PROGRESS, head, send: None, recv: None, timeout: SMALL_TIMEOUT };
+        let response = Box::pin(client.call(peer, call)).await.ok();
+        if !response
+            .and_then(|r| wire::decode::<pb::ProgressReply>(&r.head).ok())
+            .is_some_and(|r| r.is_progressing)
+        {
+            return;
+        }
     }
 }

@@ -105,6 +105,14 @@ impl DataDir {
         self.label.id
     }
 
+    /// Whether the directory at this path has lost its label or has another one, because another disk is mounted there.
+    pub(crate) fn is_replaced(path: &Path, id: u64) -> bool {
+        match fs::read(path.join(DISK_FILE)) {
+            Ok(bytes) => DiskLabel::decode(&bytes).is_some_and(|label| label.id != id),
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        }
+    }
+
     /// Adds this start to the label, before it opens a target. Starts that never reach the manager are not listed, so that
     /// a crash loop cannot displace the start that the manager knows.
     pub(crate) fn record_start(&mut self, incarnation: u64) -> io::Result<()> {

@@ -3,7 +3,9 @@
 //!
 //! * [`engine`] keeps chunks on one disk: redirect on write, checksums in the map, group commit.
 //! * `host` runs one target: machine and engine, a disk thread, the calls along the chain.
-//! * `node` has the targets of one node and follows the routing table.
+//! * `node` has the targets of one disk and follows the routing table. `disks` starts, probes and stops the disks of a
+//!   `server`.
+//! * `admission` grants clients credit for their updates. `tasks` does bulk work for the metadata server.
 //! * `labels` identifies the data directory and the targets in it.
 //! * [`serve`] starts it all: the net service, heartbeats, routing.
 //!
@@ -16,22 +18,28 @@
 //!   that it holds, and copied what differs; a volume that cannot be opened is given up for that, one
 //!   that is somebody else's or of a later release never is.
 
+mod admission;
 mod batch;
 mod checked;
 mod clock;
+mod disks;
 pub mod engine;
 mod host;
 mod labels;
 mod listing;
 mod manager;
 mod map;
+mod meter;
 mod metrics;
 mod node;
 mod planted;
 mod removal;
 mod scrub;
 mod serve;
+mod server;
 mod service;
+mod tasks;
 mod wire;
 
-pub use serve::{Running, ServeError, StorageConfig, serve};
+pub use disks::DiskConfig;
+pub use serve::{Running, ServeError, StorageConfig, serve, serve_disks};

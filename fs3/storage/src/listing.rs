@@ -1,6 +1,6 @@
 //! Listing of all chunks of a target, for the search for orphaned data.
 
-use crate::node::Node;
+use crate::server::Server;
 use crate::wire;
 use firefly_net::{Reply, Request};
 use firefly_proto::storage as pb;
@@ -12,9 +12,9 @@ use prost::Message;
 const MAX_CHUNKS: usize = 1024;
 
 /// Handles a [`pb::ListChunksRequest`].
-pub(crate) fn handle(node: &Node, request: &Request) -> Result<Reply, WireError> {
+pub(crate) fn handle(server: &Server, request: &Request) -> Result<Reply, WireError> {
     let message: pb::ListChunksRequest = wire::decode(&request.head)?;
-    let host = node.host(TargetId(message.target_id))?;
+    let host = server.host(TargetId(message.target_id))?;
     let context = wire::context(message.context.as_ref())?;
     let after = message.after.map(|key| ChunkId {
         data: DataId(key.data_id),

@@ -1,6 +1,6 @@
 //! The byte ranges that a target stores of a file, for the search for holes.
 
-use crate::node::Node;
+use crate::server::Server;
 use crate::wire::{self, bad};
 use firefly_net::{Reply, Request};
 use firefly_proto::storage as pb;
@@ -14,13 +14,13 @@ const MAX_CHUNKS: u32 = 4096;
 const MAX_RANGES: usize = 16 << 10;
 
 /// Handles a [`pb::MapRequest`].
-pub(crate) async fn handle(node: &Node, request: &Request) -> Result<Reply, WireError> {
+pub(crate) async fn handle(server: &Server, request: &Request) -> Result<Reply, WireError> {
     let message: pb::MapRequest = wire::decode(&request.head)?;
     let (count, bytes) = (message.count, message.chunk_bytes);
     if !(1..=MAX_CHUNKS).contains(&count) || message.stride == 0 || !(1..=MAX_CHUNK_BYTES).contains(&bytes) {
         return Err(bad("a map request needs 1 to 4096 chunks, a stride above 0 and a valid chunk size"));
     }
-    let host = node.host(TargetId(message.target_id))?;
+    let host = server.host(TargetId(message.target_id))?;
     let context = wire::context(message.context.as_ref())?;
     let first = ChunkId {
         data: DataId(message.data_id),

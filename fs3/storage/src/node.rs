@@ -1,16 +1,19 @@
-//! One storage node: carries out what `fs3_core::node` decides about its targets. Opens, closes and empties
+//! One disk, which is a node of the cluster: carries out what `fs3_core::node` decides about its targets. Opens, closes and empties
 //! their folders, and carries routing tables and reports between the manager's messages and that value.
 
-use crate::StorageConfig;
+use crate::admission::Admission;
 use crate::checked::Checked;
 use crate::clock::now;
-use crate::engine::{Disk, Engine, EngineError, EngineOptions, FileDisk, Header, Way};
+use crate::disks::{DiskConfig, Opened, clock_nanos};
+use crate::engine::{Disk, Engine, EngineError, EngineOptions, FileDisk, Header, Way, file_system_of};
 use crate::host::{Host, Surroundings};
 use crate::labels::{self, DataDir};
+use crate::meter::Meter;
 use crate::planted;
 use crate::scrub::{self, Order, Progress};
+use crate::server::Shared;
 use firefly_control::Report;
-use firefly_net::{BufPool, Client, Traffic};
+use firefly_net::Client;
 use firefly_proto::mgmtd as pb;
 use firefly_types::{ChainId, ChainVersion, ErrorKind, Nanos, RoutingVersion, TargetId, WireError, lock};
 use fs3_core::chain::{LocalState, PublicState};
@@ -20,9 +23,9 @@ use fs3_core::target::{
 };
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Once, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, Once, OnceLock};
 use std::time::Duration;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Notify, watch};
 
 /// How long a target that gave way stays out at first.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -35,30 +38,31 @@ const MAX_UNKNOWN_TARGETS: usize = 1024;
 
 pub(crate) type TargetHost = Host<Box<dyn Disk>>;
 
-/// Payload memory of a node's server.
-pub(crate) const POOL_BYTES: usize = 512 << 20;
-
 struct Running {
     host: Arc<TargetHost>,
     thread: std::thread::JoinHandle<()>,
 }
 
 pub(crate) struct Node {
-    pub(crate) config: StorageConfig,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) disk: DiskConfig,
+    /// False if its data directory could not be opened. It then only reports that failure.
+    pub(crate) is_open: bool,
+    failure: OnceLock<String>,
+    /// Its file system's id and free bytes. Read off the runtime, because the disk may hang.
+    file_system: Mutex<Option<(u64, u64)>>,
+    pub(crate) meter: Arc<Meter>,
+    pub(crate) admission: Admission,
     pub(crate) incarnation: u64,
     /// `None` if the disk was too full for a label.
     labelled: Option<Mutex<DataDir>>,
     refusal_logged: Once,
     unknown: Mutex<Vec<pb::UnknownTarget>>,
-    client: Client,
-    pool: BufPool,
-    budget: Arc<Semaphore>,
     /// What decides. Locked for a step or a look only, also by threads that hold a target's machine.
     core: Mutex<fs3_core::node::Node<Checked>>,
     open: Mutex<HashMap<TargetId, Running>>,
     /// Held by who opens and closes targets.
     settling: Mutex<()>,
-    addresses: RwLock<HashMap<TargetId, String>>,
     pub(crate) wake_report: Notify,
     pub(crate) report: Report,
     scrub_order: watch::Sender<Order>,
@@ -67,11 +71,15 @@ pub(crate) struct Node {
 
 impl Surroundings for Node {
     fn address(&self, target: TargetId) -> Option<String> {
-        self.addresses.read().unwrap_or_else(PoisonError::into_inner).get(&target).cloned()
+        self.shared.address(target)
     }
 
     fn client(&self) -> &Client {
-        &self.client
+        &self.shared.client
+    }
+
+    fn meter(&self) -> &Arc<Meter> {
+        &self.meter
     }
 
     fn report(&self) {
@@ -86,21 +94,30 @@ impl Surroundings for Node {
 }
 
 impl Node {
-    pub(crate) fn new(config: StorageConfig, incarnation: u64, labelled: Option<DataDir>) -> Arc<Self> {
-        let client = Client::of(config.identity.clone(), Traffic::Storage);
+    pub(crate) fn new(shared: Arc<Shared>, disk: DiskConfig, opened: std::io::Result<Opened>) -> Arc<Self> {
+        let (is_open, failure) = (opened.is_ok(), OnceLock::new());
+        let Opened { label, incarnation } = opened.unwrap_or_else(|error| {
+            let reason = failure.get_or_init(|| {
+                format!("cannot use the data directory {}: {error}", disk.data_dir.display())
+            });
+            tracing::error!(node = %disk.node_id, "{reason}");
+            Opened { label: None, incarnation: clock_nanos() }
+        });
         Arc::new(Self {
-            config,
+            shared,
+            disk,
+            is_open,
+            failure,
+            file_system: Mutex::default(),
+            meter: Arc::default(),
+            admission: Admission::default(),
             incarnation,
-            labelled: labelled.map(Mutex::new),
+            labelled: label.map(Mutex::new),
             refusal_logged: Once::new(),
             unknown: Mutex::default(),
-            client,
-            pool: BufPool::new(POOL_BYTES),
-            budget: Arc::new(Semaphore::new(POOL_BYTES / 2)),
             core: Mutex::new(fs3_core::node::Node::new(PAUSE)),
             open: Mutex::default(),
             settling: Mutex::default(),
-            addresses: RwLock::default(),
             wake_report: Notify::new(),
             report: Report::default(),
             scrub_order: watch::Sender::default(),
@@ -108,15 +125,49 @@ impl Node {
         })
     }
 
-    pub(crate) fn pool(&self) -> &BufPool {
-        &self.pool
+    pub(crate) fn failure(&self) -> Option<&str> {
+        self.failure.get().map(String::as_str)
     }
 
-    pub(crate) fn admit_bytes(&self, bytes: usize) -> Result<OwnedSemaphorePermit, WireError> {
-        let wanted = u32::try_from(bytes).unwrap_or(u32::MAX);
-        Arc::clone(&self.budget).try_acquire_many_owned(wanted).map_err(|_| {
-            WireError::new(ErrorKind::Unavailable, "this node has too many update bytes in flight: try again")
-        })
+    /// Reports that the disk has failed. Its targets keep serving reads until the manager takes them out.
+    pub(crate) fn fail(&self, reason: String) {
+        if self.failure.set(reason).is_ok() {
+            tracing::error!(node = %self.disk.node_id, "the disk has failed: {}", self.failure().unwrap_or_default());
+            self.wake_report.notify_one();
+        }
+    }
+
+    /// Whether another disk, or none, is now at its path. Blocks on disk.
+    pub(crate) fn is_replaced(&self) -> bool {
+        let id = self.labelled.as_ref().map(|own| lock(own).id());
+        id.is_some_and(|id| DataDir::is_replaced(&self.disk.data_dir, id))
+    }
+
+    pub(crate) fn has_offline_target(&self) -> bool {
+        lock(&self.core).reports().values().any(|report| report.local == LocalState::Offline)
+    }
+
+    /// The condition of the disk, given the reports of its targets.
+    pub(crate) fn health(&self, targets: &[pb::TargetReport]) -> pb::DiskHealth {
+        let open = || targets.iter().filter(|target| target.disk_id != 0);
+        let file_system =
+            lock(&self.file_system).filter(|(id, _)| open().all(|target| target.disk_id == *id));
+        let space = file_system.map(|(file_system_id, free)| pb::DiskSpace {
+            file_system_id,
+            used_bytes: open().map(|target| target.used_bytes).sum(),
+            allocated_bytes: open()
+                .map(|t| t.capacity_bytes.saturating_sub(t.disk_free_bytes).max(t.used_bytes))
+                .sum(),
+            free_bytes: open().map(|target| target.disk_free_bytes).min().unwrap_or(free),
+        });
+        let (busy, work_bytes) = self.meter.totals();
+        pb::DiskHealth {
+            path: self.disk.data_dir.display().to_string(),
+            space,
+            failure: self.failure().unwrap_or_default().to_owned(),
+            busy_us: busy.as_micros() as u64,
+            work_bytes,
+        }
     }
 
     pub(crate) fn host(&self, target: TargetId) -> Result<Arc<TargetHost>, WireError> {
@@ -130,13 +181,13 @@ impl Node {
             ),
             None => WireError::new(
                 ErrorKind::Stale,
-                format!("target {target} is not on node {}: refresh the routing table", self.config.node_id),
+                format!("target {target} is not on node {}: refresh the routing table", self.disk.node_id),
             ),
         })
     }
 
     fn dir(&self, target: TargetId) -> PathBuf {
-        self.config.data_dir.join(target.to_string())
+        self.disk.data_dir.join(target.to_string())
     }
 
     pub(crate) fn routing_version(&self) -> u64 {
@@ -160,7 +211,7 @@ impl Node {
     }
 
     pub(crate) fn data_dir(&self) -> &Path {
-        &self.config.data_dir
+        &self.disk.data_dir
     }
 
     pub(crate) fn scrub_orders(&self) -> watch::Receiver<Order> {
@@ -171,6 +222,7 @@ impl Node {
         for host in self.hosts() {
             host.step(target::Event::Tick);
         }
+        self.admission.tick();
     }
 
     /// Blocks put right from other replicas.
@@ -181,15 +233,11 @@ impl Node {
     /// Takes in a routing table. Blocks on disk: opening and emptying targets.
     pub(crate) fn apply(self: &Arc<Self>, table: &pb::RoutingTable) {
         let _settling = lock(&self.settling);
-        if table.version <= self.routing_version() || !self.claim_data_dir(table) {
+        if !self.is_open || table.version <= self.routing_version() || !self.claim_data_dir(table) {
             return;
         }
         self.find_unknown_targets(table);
-        let nodes: HashMap<u32, &str> = table.nodes.iter().map(|n| (n.node_id, n.address.as_str())).collect();
-        let address =
-            |t: &pb::TargetInfo| Some((TargetId(t.target_id), (*nodes.get(&t.node_id)?).to_owned()));
-        *self.addresses.write().unwrap_or_else(PoisonError::into_inner) =
-            table.targets.iter().filter_map(address).filter(|(_, a)| !a.is_empty()).collect();
+        self.read_file_system();
         self.step(Event::Table(self.read(table)));
         self.label_targets(table);
         if let Some(order) = table.scrub {
@@ -200,7 +248,7 @@ impl Node {
 
     /// Whether the table lets this server use its data directory. If so, the directory's label lists this start.
     fn claim_data_dir(&self, table: &pb::RoutingTable) -> bool {
-        let (node, dir) = (self.config.node_id, self.config.data_dir.display());
+        let (node, dir) = (self.disk.node_id, self.disk.data_dir.display());
         let accepted =
             table.nodes.iter().find(|info| info.node_id == node.0).map_or(0, |info| info.data_dir_id);
         let mut labelled = self.labelled.as_ref().map(lock);
@@ -208,7 +256,7 @@ impl Node {
             self.refusal_logged.call_once(|| {
                 tracing::warn!(
                     "{dir} is not the data directory that {node} had, so no target is opened until the manager accepts \
-                     it. It accepts an empty disk at the same mount point. Otherwise mount the right disk and restart, or \
+                     it. It accepts an empty disk at the same mount point. Otherwise mount the right disk, or \
                      run `ff fs node accept-disk {node}`"
                 );
             });
@@ -225,9 +273,9 @@ impl Node {
         let listed = table.targets.iter().map(|t| (t.node_id, t.target_id));
         let listed = listed.chain(table.graves.iter().map(|g| (g.node_id, g.target_id)));
         let own: HashSet<u32> =
-            listed.filter(|(node, _)| *node == self.config.node_id.0).map(|(_, t)| t).collect();
+            listed.filter(|(node, _)| *node == self.disk.node_id.0).map(|(_, t)| t).collect();
         // If the directory cannot be read, opening its targets reports why.
-        let found = labels::targets_in(&self.config.data_dir).unwrap_or_default();
+        let found = labels::targets_in(&self.disk.data_dir).unwrap_or_default();
         let unknown = found.into_iter().filter(|t| !own.contains(&t.0)).take(MAX_UNKNOWN_TARGETS);
         let unknown = unknown.map(|target| labels::describe_unknown(&self.dir(target), target)).collect();
         *lock(&self.unknown) = unknown;
@@ -235,7 +283,7 @@ impl Node {
 
     fn label_targets(&self, table: &pb::RoutingTable) {
         let serves =
-            |t: &&pb::TargetInfo| t.node_id == self.config.node_id.0 && t.state() == pb::PublicState::Serving;
+            |t: &&pb::TargetInfo| t.node_id == self.disk.node_id.0 && t.state() == pb::PublicState::Serving;
         for info in table.targets.iter().filter(serves) {
             let target = TargetId(info.target_id);
             let chain = table.chains.iter().find(|chain| chain.chain_id == info.chain_id);
@@ -260,7 +308,7 @@ impl Node {
 
     /// What the table says to this node.
     fn read(&self, table: &pb::RoutingTable) -> Table {
-        let mine = |node: u32| node == self.config.node_id.0;
+        let mine = |node: u32| node == self.disk.node_id.0;
         let member = |info: &pb::TargetInfo| {
             let chain = table.chains.iter().find(|c| c.chain_id == info.chain_id)?;
             let at = chain.targets.iter().position(|t| *t == info.target_id)?;
@@ -269,7 +317,11 @@ impl Node {
                 target,
                 state: public_state(*chain.states.get(at)?)?,
                 // One target is all that a chain for coded data has.
-                chain: chain_view(chain, if chain.coding.is_some() { 1 } else { table.min_write_replicas }),
+                chain: chain_view(
+                    chain,
+                    if chain.coding.is_some() { 1 } else { table.min_write_replicas },
+                    table.write_during_resync,
+                ),
                 retiring: info.retiring,
                 // A folder that cannot be looked at is not an empty one; opening it says what is wrong. A new target of
                 // coded data begins empty.
@@ -289,8 +341,14 @@ impl Node {
 
     /// Opens targets anew that gave way and have waited. Blocks on disk.
     pub(crate) fn look_for_room(self: &Arc<Self>) {
+        self.read_file_system();
         let _settling = lock(&self.settling);
         self.step(Event::Tick);
+    }
+
+    fn read_file_system(&self) {
+        let file_system = file_system_of(&self.disk.data_dir).ok();
+        *lock(&self.file_system) = file_system;
     }
 
     /// Lets the node decide, and does what it says. `self.settling` is held, unless the event is the answer to
@@ -332,11 +390,11 @@ impl Node {
     /// Removes what is left of a target that was taken out of its chain for good.
     fn bury(&self, target: TargetId) {
         let dir = self.dir(target);
-        scrub::forget(&self.config.data_dir, target);
+        scrub::forget(&self.disk.data_dir, target);
         lock(&self.scrubs).remove(&target);
         match std::fs::remove_dir_all(&dir) {
             Ok(()) => tracing::info!(%target, "the target was replaced: removed its directory"),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound || self.failure().is_some() => {}
             Err(error) => tracing::warn!(%target, %error, "cannot remove {}", dir.display()),
         }
     }
@@ -373,11 +431,11 @@ impl Node {
         chain: ChainId,
         opening: u64,
     ) -> Result<Running, EngineError> {
-        let disk = planted::disk(FileDisk::open(&self.dir(target))?, &self.config.data_dir);
+        let disk = planted::disk(FileDisk::open(&self.dir(target))?, &self.disk.data_dir);
         let bug = planted::bug();
-        let header = Header { cluster: self.config.identity.cluster, target };
+        let header = Header { cluster: self.shared.config.identity.cluster, target };
         let options = EngineOptions {
-            capacity_bytes: self.config.capacity_bytes,
+            capacity_bytes: self.shared.config.capacity_bytes,
             plant: bug.engine,
             ..EngineOptions::default()
         };
@@ -447,6 +505,8 @@ impl Node {
                 if lock(&self.core).needs_watermarks(target, now()) {
                     message.watermarks = Some(watermarks_message(host.watermarks(watermarks)));
                 }
+                message.has_blocked_writes = host.has_blocked_writes();
+                (message.forwards, message.forward_network_us) = host.forwards();
                 message.stalled_by = host.stalled_by().map_or(0, |t| t.0);
                 if message.is_full && message.reason.is_empty() {
                     message.reason = "its disk is full: writes that need room are refused".into();
@@ -464,7 +524,7 @@ impl Node {
     }
 }
 
-fn chain_view(chain: &pb::ChainInfo, min_write_replicas: u32) -> ChainView {
+fn chain_view(chain: &pb::ChainInfo, min_write_replicas: u32, write_during_resync: bool) -> ChainView {
     let in_state = |wanted: pb::PublicState| {
         let pairs = chain.targets.iter().zip(&chain.states);
         pairs.filter(move |(_, s)| **s == i32::from(wanted)).map(|(t, _)| TargetId(*t))
@@ -475,6 +535,7 @@ fn chain_view(chain: &pb::ChainInfo, min_write_replicas: u32) -> ChainView {
         serving: in_state(pb::PublicState::Serving).collect(),
         syncing: in_state(pb::PublicState::Syncing).next(),
         min_write_replicas,
+        write_during_resync,
     }
 }
 

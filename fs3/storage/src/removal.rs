@@ -1,7 +1,7 @@
 //! Batched removal of all chunks of many files. Each file is removed independently, but they share one round
 //! trip and reach the disks together.
 
-use crate::node::Node;
+use crate::server::Server;
 use crate::service::unexpected;
 use crate::wire::{self, bad};
 use firefly_net::{Reply, Request};
@@ -14,12 +14,12 @@ use prost::Message;
 /// Files per call, which bounds the work queued for the disks.
 const MAX_FILES: usize = 512;
 
-pub(crate) async fn remove_files(node: &Node, request: &Request) -> Result<Reply, WireError> {
+pub(crate) async fn remove_files(server: &Server, request: &Request) -> Result<Reply, WireError> {
     let message: pb::RemoveFilesRequest = wire::decode(&request.head)?;
     if message.files.len() > MAX_FILES {
         return Err(bad(format!("the call has {} files: the limit is {MAX_FILES}", message.files.len())));
     }
-    let host = node.host(TargetId(message.target_id))?;
+    let host = server.host(TargetId(message.target_id))?;
     // Nothing writes these chunks again, so a late duplicate is harmless and needs no deduplication.
     let context = Context { channel: 0, sequence: 0, ..wire::context(message.context.as_ref())? };
     let chain_version = ChainVersion(message.chain_version);

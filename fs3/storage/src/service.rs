@@ -1,12 +1,15 @@
 //! The methods 0x02xx of the storage service.
 
+use crate::admission;
 use crate::batch;
 use crate::checked::Checked;
 use crate::host::Wanted;
 use crate::listing;
 use crate::map;
-use crate::node::{Node, TargetHost};
+use crate::node::TargetHost;
 use crate::removal;
+use crate::server::Server;
+use crate::tasks::Tasks;
 use crate::wire::{self, bad};
 use firefly_metrics::Calls;
 use firefly_net::{Buf, Later, Reply, Request, Service};
@@ -16,24 +19,24 @@ use fs3_core::target::{Answer, Event, Handle, MAX_CHUNK_BYTES, Meta};
 use futures::future::BoxFuture;
 use prost::Message;
 use std::sync::Arc;
-use tokio::sync::OwnedSemaphorePermit;
+use std::time::Instant;
 
 /// A payload that takes longer to check than the task that reads requests has time.
 const LONG: usize = 32 << 10;
+
+type Encoder = dyn FnOnce(Result<Answer, WireError>) -> Result<Vec<u8>, WireError> + Send;
 
 /// What a message asks of a target.
 struct Asked {
     host: Arc<TargetHost>,
     event: Box<dyn FnOnce(Handle) -> Event<Checked> + Send>,
     /// The message that says the answer.
-    reply: fn(Answer) -> Result<Vec<u8>, WireError>,
-    /// Held until it is answered.
-    budget: Option<OwnedSemaphorePermit>,
+    reply: Box<Encoder>,
 }
 
 pub(crate) struct StorageService {
-    pub(crate) node: Arc<Node>,
-    pub(crate) calls: Arc<Calls>,
+    pub(crate) server: Arc<Server>,
+    pub(crate) tasks: Tasks,
 }
 
 impl Service for StorageService {
@@ -45,7 +48,7 @@ impl Service for StorageService {
     }
 
     fn calls(&self) -> Option<&Calls> {
-        Some(&self.calls)
+        Some(&self.server.shared.calls)
     }
 
     /// Updates, and what follows them down the chain: their answers are known to disk threads first, or
@@ -57,13 +60,12 @@ impl Service for StorageService {
             method::PREFIX_DURABLE => prefix_durable,
             _ => return Some((request, later)),
         };
-        let node = Arc::clone(&self.node);
+        let server = Arc::clone(&self.server);
         let bytes = request.payload.as_ref().map_or(0, |p| p.len());
-        let take_up = move || match message(&node, request) {
-            Ok(Asked { host, event, reply, budget }) => host.tell(event, move |answer| {
-                drop(budget);
-                later.answer(answer.and_then(reply).map(Reply::head))
-            }),
+        let take_up = move || match message(&server, request) {
+            Ok(Asked { host, event, reply }) => {
+                host.tell(event, move |answer| later.answer(reply(answer).map(Reply::head)))
+            }
             Err(refusal) => drop(later.answer(Err(refusal))),
         };
         if bytes > LONG {
@@ -79,12 +81,17 @@ impl Service for StorageService {
         Box::pin(async move {
             match request.method {
                 method::READ => self.read(request).await,
-                method::READ_BATCH => batch::read(&self.node, &request).await,
+                method::READ_BATCH => batch::read(&self.server, &request).await,
                 method::REMOVE_RANGE => self.remove_range(&request).await,
-                method::REMOVE_FILES => removal::remove_files(&self.node, &request).await,
+                method::REMOVE_FILES => removal::remove_files(&self.server, &request).await,
                 method::QUERY_LAST_CHUNK => self.query_last_chunk(&request),
-                method::MAP => map::handle(&self.node, &request).await,
-                method::LIST_CHUNKS => listing::handle(&self.node, &request),
+                method::MAP => map::handle(&self.server, &request).await,
+                method::LIST_CHUNKS => listing::handle(&self.server, &request),
+                method::ADMIT => admission::admit(&self.server, &request).await,
+                method::PROGRESS => admission::progress(&self.server, &request),
+                // Boxed, because these futures are large and every read would carry them.
+                method::COPY => Box::pin(self.tasks.copy(&self.server, &request)).await,
+                method::STRIPE => Box::pin(self.tasks.stripe(&self.server, &request)).await,
                 method::SYNC_DONE => self.sync_done(&request).await,
                 method::RESOLVE => self.resolve(&request).await,
                 method::SYNC_RECORDS => self.sync_records(&request).await,
@@ -103,7 +110,7 @@ impl Service for StorageService {
 
 impl StorageService {
     fn host(&self, target: u32) -> Result<Arc<TargetHost>, WireError> {
-        self.node.host(TargetId(target))
+        self.server.host(TargetId(target))
     }
 
     async fn read(&self, request: Request) -> Result<Reply, WireError> {
@@ -115,7 +122,7 @@ impl StorageService {
         let wanted = Wanted { length, ..wanted };
         let admitted = host.admit(&context, ChainVersion(message.chain_version), &wanted)?;
         let (meta, dirty) = (admitted.meta, admitted.dirty);
-        let read = host.read(admitted, self.node.pool(), |length| request.landing(length)).await?;
+        let read = host.read(admitted, &self.server.shared.pool, |length| request.landing(length)).await?;
         let (data, crc) = read.map_or((None, 0), |(data, crc)| (Some(data), crc));
         let reply = wire::read_reply(meta, dirty, crc);
         Ok(Reply { head: reply.encode_to_vec().into(), data })
@@ -198,47 +205,58 @@ impl StorageService {
     }
 }
 
-fn update(node: &Node, request: Request) -> Result<Asked, WireError> {
+fn update(server: &Server, request: Request) -> Result<Asked, WireError> {
     let message: pb::UpdateRequest = wire::decode(&request.head)?;
+    let node = server.disk_of(TargetId(message.target_id))?;
     let host = node.host(TargetId(message.target_id))?;
     // Client updates may hold half of the memory only: forwards of other heads need the rest, or two
     // nodes that wait for each other would wait for ever.
-    let budget = Some(node.admit_bytes(request.payload.as_ref().map_or(0, |p| p.len()))?);
+    let budget = server.shared.admit_bytes(request.payload.as_ref().map_or(0, |p| p.len()))?;
     let update = wire::update(&message, request.payload.map(Buf::from))?;
     if update.context.client.0 == 0 {
         return Err(bad("an update needs a client id: open a session first"));
     }
-    let chain_version = ChainVersion(message.chain_version);
+    let (chain_version, id) = (ChainVersion(message.chain_version), update.context.request());
+    id.into_iter().for_each(|id| node.admission.arrived(id));
     let event = Box::new(move |reply| Event::Update { reply, chain_version, update });
-    let reply = |answer| {
-        let Meta { version, length, .. } = updated(answer)?;
+    let reply = Box::new(move |answer: Result<Answer, WireError>| {
+        drop(budget);
+        id.into_iter().for_each(|id| node.admission.finished(id, answer.is_ok()));
+        let Meta { version, length, .. } = updated(answer?)?;
         Ok(pb::UpdateReply { version, chunk_length: length }.encode_to_vec())
-    };
-    Ok(Asked { host, event, reply, budget })
+    });
+    Ok(Asked { host, event, reply })
 }
 
-fn forward(node: &Node, request: Request) -> Result<Asked, WireError> {
+fn forward(server: &Server, request: Request) -> Result<Asked, WireError> {
+    let arrived = Instant::now();
     let message: pb::ForwardRequest = wire::decode(&request.head)?;
     let target = message.update.as_ref().map_or(0, |u| u.target_id);
-    let host = node.host(TargetId(target))?;
+    let host = server.host(TargetId(target))?;
     let forward = wire::forward(&message, request.payload.map(Buf::from))?;
     let event = Box::new(move |reply| Event::Forward { reply, forward });
-    let reply = |answer| {
-        let Meta { version, length, digest } = updated(answer)?;
-        Ok(pb::ForwardReply { version, chunk_length: length, chunk_crc32c: digest }.encode_to_vec())
-    };
-    Ok(Asked { host, event, reply, budget: None })
+    let reply = Box::new(move |answer: Result<Answer, WireError>| {
+        let Meta { version, length, digest } = updated(answer?)?;
+        let handling_us = (arrived.elapsed().as_micros() as u64).max(1);
+        Ok(pb::ForwardReply { version, chunk_length: length, chunk_crc32c: digest, handling_us }
+            .encode_to_vec())
+    });
+    Ok(Asked { host, event, reply })
 }
 
-fn prefix_durable(node: &Node, request: Request) -> Result<Asked, WireError> {
+fn prefix_durable(server: &Server, request: Request) -> Result<Asked, WireError> {
     let message: pb::PrefixDurableRequest = wire::decode(&request.head)?;
     let token = wire::token(&message)?;
-    let host = node.host(TargetId(message.target_id))?;
+    let host = server.host(TargetId(message.target_id))?;
     let event = Box::new(move |reply| Event::Token { reply, token });
-    Ok(Asked { host, event, reply: |_| Ok(pb::PrefixDurableReply {}.encode_to_vec()), budget: None })
+    Ok(Asked {
+        host,
+        event,
+        reply: Box::new(|answer| answer.map(|_| pb::PrefixDurableReply {}.encode_to_vec())),
+    })
 }
 
-fn updated(answer: Answer) -> Result<Meta, WireError> {
+pub(crate) fn updated(answer: Answer) -> Result<Meta, WireError> {
     match answer {
         Answer::Updated(meta) => Ok(meta),
         other => Err(unexpected(&other)),

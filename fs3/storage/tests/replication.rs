@@ -431,7 +431,7 @@ async fn bad_requests_are_refused_by_name_and_change_nothing() {
         (|r| r.context.as_mut().unwrap().session_epoch = 0, ErrorKind::Stale, "session"),
         (|r| r.chain_version -= 1, ErrorKind::Stale, "chain"),
         (|r| r.chain_version += 1, ErrorKind::Stale, "chain"),
-        (|r| r.target_id = 5, ErrorKind::Stale, "not on node"),
+        (|r| r.target_id = 5, ErrorKind::Stale, "not on this server"),
         (|r| r.chunk = None, ErrorKind::InvalidArgument, "no chunk"),
         (|r| r.kind = 77, ErrorKind::InvalidArgument, "kind of update 77"),
         (

@@ -47,6 +47,8 @@ export const files = {
       el("p", {}, el("strong", {}, `${bytes(summary.used)} used, ${bytes(summary.free)} free`), " ", el("span", { class: "quiet" }, `${percent} % full, ${counted(summary.copies, "replica")}`)),
       bar(`${percent} % full`, [["runs", summary.used], ["free", summary.free]]),
       health(summary.chains),
+      el("p", {}, summary.redundancy.survives ? `The data survive the loss of any one ${summary.redundancy.survives}.` : "Some data would not survive the loss of one disk.",
+        summary.redundancy.misplaced > 0 && ` Replicas share a host, rack or zone needlessly in ${counted(summary.redundancy.misplaced, "chain")}. Run \`ff fs rebalance\`.`),
       summary.blocked.length > 0 && el("ul", { class: "because" }, summary.blocked.map((/** @type {string} */ line) => el("li", {}, line))),
       el("h2", {}, "Top jobs by I/O"),
       jobs.length === 0 ? el("p", { class: "quiet" }, "No running job has done significant I/O.") : table("Top jobs by I/O", [
@@ -58,6 +60,17 @@ export const files = {
         ["total", (job) => `${bytes(job.read)} read, ${bytes(job.written)} written`, "wide"],
       ], jobs),
       jobs.length > 0 && el("p", { class: "quiet" }, "These figures include all I/O of the jobs' processes, on any file system."),
+      el("h2", {}, "Disks"),
+      table("Disks", [
+        ["disk", (disk) => `n${disk.node}`, "short"],
+        ["host", (disk) => disk.host, "short"],
+        ["rack", (disk) => [disk.zone, disk.rack].filter(Boolean).join("/"), "short wide"],
+        ["path", (disk) => disk.path, "name wide"],
+        ["state", (disk) => state(disk.state === "up" ? "running" : disk.state === "draining" ? "suspending" : "failed", disk.state), "short"],
+        ["used", (disk) => bytes(disk.used_bytes), "number"],
+        ["free", (disk) => (disk.free_bytes === null ? "" : bytes(disk.free_bytes)), "number"],
+        ["reason", (disk) => disk.reason || (disk.low_on_space ? "low on space: new files avoid it" : "")],
+      ], summary.disks),
       el("h2", {}, "Servers"),
       table("Servers", [
         ["server", (server) => server.node, "short"],

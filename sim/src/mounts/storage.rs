@@ -7,7 +7,7 @@ use super::network::Network;
 use firefly_proto::methods::storage as method;
 use firefly_proto::storage::*;
 use firefly_types::{ChainId, DataId, ErrorKind, Generation, WireError, lock};
-use fs3_core::coding::{CODED, Coded, add};
+use fs3_core::coding::{CODED, Coded};
 use fs3_core::shares::{Data, Share, Shares, Span};
 use fs3_core::sparse::HoleMap;
 use fs3_core::target::payload_crc;
@@ -246,11 +246,8 @@ impl State {
 /// Computes the chunk at `position` of a stripe from other chunks.
 fn sum(coded: &Coded, stripe: u32, position: usize, from: &[usize], bytes: &[Vec<u8>]) -> Vec<u8> {
     let mut sum = vec![0; coded.shard(stripe, position).bytes as usize];
-    let coefficients = coded.scheme().coefficients(position, from).expect("these are enough");
-    for (factor, bytes) in coefficients.into_iter().zip(bytes) {
-        let length = bytes.len().min(sum.len());
-        add(&mut sum, factor, &bytes[..length]);
-    }
+    let inputs: Vec<(usize, &[u8])> = from.iter().copied().zip(bytes.iter().map(Vec::as_slice)).collect();
+    coded.scheme().compute(&inputs, &[position], &mut [&mut sum]).expect("these are enough");
     sum
 }
 

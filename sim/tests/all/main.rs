@@ -2,6 +2,7 @@
 //! another link step.
 
 mod deterministic;
+mod fleet;
 mod mounts;
 mod posix;
 mod posix_random;

@@ -8,7 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// States that a run over many seeds must have visited.
 const REACHED: &[&str] = &[
     "bits that flipped",
+    "changes of the replication factor",
     "converged",
+    "disks that report a failure",
+    "early rebuilds",
+    "slow disks taken out of service",
     "chains restarted from a replica that had left",
     "chunks copied to returning targets",
     "chunks kept by returning targets",
@@ -210,7 +214,7 @@ const LATE: &[(&str, u64)] = &[
     ("Manager(IgnorePeers)", 38),
     ("Manager(KeepStandbys)", 29),
     ("Manager(IgnorePosition)", 107),
-    ("TrustBlocks", 27),
+    ("TrustBlocks", 264),
 ];
 
 /// Prints which invariant detects each bug; docs/simulation.md lists them.

@@ -4,7 +4,7 @@
 use firefly_endpoint::discovered_address;
 use firefly_local::Shape;
 use firefly_metrics::names::{ALL, BACKUP_AGE};
-use firefly_tests::{Cluster, eventually, project};
+use firefly_tests::{Cluster, eventually, observe, project};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
@@ -163,4 +163,31 @@ fn every_process_exports_the_documented_metrics_and_no_user_data() {
     cluster.unmount();
     cluster.ff(&["down"]).ok();
     assert!(self::endpoints(&cluster).is_empty(), "stopped processes must not remain scrape targets");
+}
+
+#[test]
+fn storage_servers_do_the_copying_and_encoding() {
+    let mut cluster = Cluster::laid_out(&Shape { port_base: 0, agents: 0, ..Shape::default() });
+    cluster.configure("meta", |config| config.meta.as_mut().unwrap().settings.erasure_coding_delay_s = 0);
+    cluster.ff(&["up"]).ok();
+    let file = cluster.mount().join("file");
+    let tasks = |kind: &str| -> f64 {
+        let prefix = format!("firefly_storage_tasks_total{{kind=\"{kind}\"}} ");
+        let texts: String =
+            endpoints(&cluster).values().map(|address| get(address, "/metrics", "*/*").1).collect();
+        observe(texts.lines().filter_map(|line| line.strip_prefix(&prefix)?.parse::<f64>().ok()).sum())
+    };
+    let mut bytes: Vec<u8> = (0..8 << 20).map(|n| (n / 1000) as u8).collect();
+    std::fs::write(&file, &bytes).unwrap();
+    cluster.ff(&["fs", "erasure-coding", "on", "/", "--scheme", "2+1"]).ok();
+    eventually("the file is encoded", || {
+        json(&cluster, &["fs", "stat", "/file"])["data"]["coded_chunks"] == 8
+    });
+    assert!(tasks("encode") >= 4.0);
+    assert_eq!(tasks("copy"), 0.0);
+
+    std::fs::File::options().write(true).open(&file).unwrap().write_all(b"new").unwrap();
+    bytes[..3].copy_from_slice(b"new");
+    assert!(tasks("copy") >= 1.0);
+    assert!(std::fs::read(&file).unwrap() == bytes);
 }

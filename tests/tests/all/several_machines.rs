@@ -1,49 +1,11 @@
 //! A cluster of three machines, set up by what docs/deployment.md says, each in a network namespace of its own.
 
+use firefly_tests::machine::{Machine, run};
 use firefly_tests::netns::{HUB, Lab};
-use firefly_tests::{Ran, eventually, ff, ran};
+use firefly_tests::{eventually, ff, ran};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-
-struct Machine {
-    process: Child,
-}
-
-impl Machine {
-    /// Installs the generated files as the manual describes, under a private root directory, and starts the
-    /// machine's roles.
-    fn start(address: &str, generated: &Path, root: &Path, program: &Path) -> Self {
-        let own = |path: &str| format!("{}{path}", root.display());
-        fs::create_dir_all(own("/etc/firefly")).unwrap();
-        fs::copy(generated.join("secret"), own("/etc/firefly/secret")).unwrap();
-        let text = fs::read_to_string(generated.join(format!("{address}.toml"))).unwrap();
-        let text = ["/etc/firefly", "/var/lib/firefly"]
-            .iter()
-            .fold(text, |text, path| text.replace(path, &own(path)));
-        fs::write(own("/etc/firefly/node.toml"), text).unwrap();
-        let log = fs::File::create(root.join("log")).unwrap();
-        let mut command = Command::new(program);
-        command.args(["serve", "--config"]).arg(own("/etc/firefly/node.toml"));
-        let process =
-            command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
-        Self { process }
-    }
-}
-
-impl Drop for Machine {
-    fn drop(&mut self) {
-        // SAFETY: kill takes no pointers; the child is not reaped yet.
-        unsafe { libc::kill(self.process.id() as i32, libc::SIGTERM) };
-        let _ = self.process.wait();
-    }
-}
-
-fn run(program: &Path, state: &Path, args: &[&str]) -> Ran {
-    let mut command = Command::new(program);
-    command.arg("--state").arg(state).args(args);
-    ran(command)
-}
+use std::process::Command;
 
 #[test]
 fn the_files_of_ff_init_make_a_cluster_and_mount_finds_it() {

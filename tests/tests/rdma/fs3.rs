@@ -33,7 +33,7 @@ pub(crate) fn cluster_at(
             }
             if let Some(storage) = &mut config.storage {
                 storage.capacity = Some(TARGET_CAPACITY);
-                storage.listen.set_ip(address(storage.node_id));
+                storage.listen.set_ip(address(storage.node_id.unwrap()));
             }
         });
     }

@@ -203,9 +203,9 @@ fn files_outlive_the_machine_that_holds_their_other_copies() {
                 section.capacity = Some(TARGET_CAPACITY);
                 section.listen.set_ip(here);
                 section.manager = manager();
-                if section.node_id == 4 {
+                if section.node_id == Some(4) {
                     section.listen.set_ip(IpAddr::from([10, 1, 0, 2]));
-                    section.data_dir = "/run/work/storage-4".into();
+                    section.data_dir = Some("/run/work/storage-4".into());
                     config.secret_file = sync("secret");
                 }
             }

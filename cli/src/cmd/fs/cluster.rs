@@ -13,6 +13,7 @@ use firefly_proto::mgmtd::{
 };
 use firefly_types::{ByteSize, NodeId};
 use fs3_core::placement::{RecoveryTraffic, recovery_traffic};
+use fs3_core::target::is_writable;
 use serde_json::{Value, json};
 
 /// `ff fs chain …`
@@ -120,14 +121,14 @@ pub enum NodeCommand {
 }
 
 /// A number as tables show it (`t5`) or plain.
-fn number(text: &str, letter: char) -> Result<u32> {
+pub(super) fn number(text: &str, letter: char) -> Result<u32> {
     let digits = text.strip_prefix(letter).unwrap_or(text);
     digits
         .parse()
         .map_err(|_| Usage(format!("invalid ID {text:?}: expected a number such as 5 or {letter}5")).into())
 }
 
-async fn table_of(global: &Global) -> Result<RoutingTable> {
+pub(super) async fn table_of(global: &Global) -> Result<RoutingTable> {
     routing(&mut global.open()?.manager().await?).await
 }
 
@@ -300,11 +301,22 @@ fn chains(routing: &RoutingTable, only: Option<u32>, as_json: bool) -> Result<()
     for chain in wanted() {
         let members = members(chain);
         let serving = members.iter().filter(|m| m.2 == "serving").count();
+        let is_resyncing = members.iter().any(|m| m.2 == "syncing");
         let health = match serving {
             0 => "down",
             _ if chain.coding.is_some_and(|coding| coding.refilling) => "rebuilding",
-            n if n == members.len() => "healthy",
-            n if n < routing.min_write_replicas as usize => "read-only",
+            n if n == members.len() && (chain.coding.is_some() || n >= routing.replication as usize) => {
+                "healthy"
+            }
+            n if !is_writable(
+                n,
+                is_resyncing,
+                routing.min_write_replicas as usize,
+                routing.write_during_resync,
+            ) =>
+            {
+                "read-only"
+            }
             _ => "degraded",
         };
         let mut shown: Vec<String> =

@@ -33,8 +33,8 @@ pub enum CodingCommand {
         /// Root of the directory tree
         #[arg(default_value = "/")]
         path: String,
-        /// Data and parity chunks per stripe. Each chunk needs its own server, and a stripe survives the loss
-        /// of PARITY servers
+        /// Data and parity chunks per stripe. Each chunk needs its own host, or its own disk on a single
+        /// machine. A stripe survives the loss of PARITY of them
         #[arg(long, value_name = "DATA+PARITY", default_value = "6+2")]
         scheme: Scheme,
     },

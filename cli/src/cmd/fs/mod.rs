@@ -4,6 +4,7 @@ mod bench;
 mod cluster;
 mod coding;
 mod copying;
+mod disks;
 mod fsck;
 mod fsck_report;
 mod live_stats;
@@ -173,9 +174,22 @@ pub enum FsCommand {
     /// List storage and metadata servers; add, drain and remove storage servers
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Rebalance targets across the storage servers
+    /// List, add, drain and remove disks
+    #[command(subcommand)]
+    Disk(disks::DiskCommand),
+    /// Show or change the replication factor
     ///
-    /// Run this after adding servers. It runs in the background while clients work, moves one target at a
+    /// Replicas are added or removed in the background while clients work.
+    Replication {
+        /// Replicas of each chunk
+        factor: Option<u32>,
+        /// Wait for completion and show a progress bar
+        #[arg(long, requires = "factor")]
+        wait: bool,
+    },
+    /// Spread data over the disks by their size, and separate replicas that share a host, rack or zone
+    ///
+    /// Run this after adding disks. It adds chains if the cluster has outgrown them. It runs in the background while clients work, moves one target at a
     /// time to each receiving server, and continues after a manager restart.
     Rebalance {
         /// Stop rebalancing; moves in progress still finish
@@ -268,6 +282,8 @@ pub async fn run(command: FsCommand, global: &Global) -> Result<()> {
         FsCommand::Chain(command) => cluster::chain(command, global).await,
         FsCommand::Target(command) => cluster::target(command, global).await,
         FsCommand::Node(command) => cluster::node(command, global).await,
+        FsCommand::Disk(command) => disks::run(command, global).await,
+        FsCommand::Replication { factor, wait } => disks::replication(factor, wait, global).await,
         FsCommand::Rebalance { stop, wait } => workers::rebalance(stop, wait, global).await,
         FsCommand::Fsck { salvage, remove, .. } => {
             let action = match (salvage, remove) {

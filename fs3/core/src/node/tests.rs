@@ -7,6 +7,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 fn table(version: u64, state: PublicState) -> Table {
     let chain = ChainView {
+        write_during_resync: true,
         id: ChainId(7),
         version: ChainVersion(version),
         serving: vec![ONE],

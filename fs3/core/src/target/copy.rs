@@ -26,6 +26,8 @@ pub(super) struct Fill {
     /// Chunks that the target does not have yet, as far as is known. Most get here when they are compared: a list of all, made at
     /// the start, would keep a target of millions from answering for as long as its lease lasts.
     todo: BTreeSet<ChunkId>,
+    /// Those of them that writers are waiting for.
+    urgent: BTreeSet<ChunkId>,
     copying: usize,
     /// Pages still to be sent, and the message in flight.
     pages: Option<VecDeque<RecordPage>>,
@@ -40,12 +42,22 @@ impl Fill {
             to,
             comparing: Some(ComparePage::default()),
             todo: pending.collect(),
+            urgent: BTreeSet::new(),
             copying: 0,
             pages: None,
             message: None,
             retry_at: Nanos::ZERO,
             done: false,
         }
+    }
+
+    /// Whether the target has the chunk. If not, it is copied before the others.
+    pub(super) fn expedite(&mut self, chunk: ChunkId) -> bool {
+        let is_copied = self.comparing.is_none() && !self.todo.contains(&chunk);
+        if !is_copied {
+            self.urgent.insert(chunk);
+        }
+        is_copied
     }
 }
 
@@ -98,7 +110,8 @@ impl<B: Clone> Target<B> {
         let Some(fill) = self.fill.as_mut() else { return };
         // Few chunks are active, so few are skipped here.
         let free = |active: &Active<B>| active.pending.is_none() && active.copy.is_none();
-        for chunk in &fill.todo {
+        fill.urgent.retain(|chunk| fill.todo.contains(chunk));
+        for chunk in fill.urgent.iter().chain(fill.todo.difference(&fill.urgent)) {
             if fill.copying + starts.len() >= self.options.copies {
                 break;
             }

@@ -39,6 +39,10 @@ pub struct Target<B> {
     pub(super) full: Option<Full>,
     /// Since when no update has got through to the successor.
     pub(super) stalled: Option<Nanos>,
+    /// The last time at which it committed an update or had none pending.
+    pub(super) progressed: Nanos,
+    /// The last time at which it refused a write for lack of replicas.
+    pub(super) blocked: Option<Nanos>,
     lease_until: Nanos,
     pub(super) chain: Option<ChainView>,
     pub(super) committed: BTreeMap<ChunkId, Meta>,
@@ -84,6 +88,8 @@ impl<B: Clone> Target<B> {
             gave_way: false,
             full: None,
             stalled: None,
+            progressed: Nanos::ZERO,
+            blocked: None,
             lease_until: Nanos::ZERO,
             chain: None,
             committed: recovered.committed.into_iter().collect(),
@@ -338,12 +344,10 @@ impl<B: Clone> Target<B> {
         if let Err(refusal) = self.admit_update(version, &asker, &update) {
             return self.reply(reply, Err(refusal));
         }
-        match self.recorded(&asker) {
-            Some(Ok(answer)) => return self.reply(reply, Ok(answer)),
-            Some(Err(refusal)) => return self.reply(reply, Err(refusal)),
-            None => {}
-        }
         let chunk = update.chunk;
+        if let Some(result) = self.acknowledgement(&asker, chunk) {
+            return self.reply(reply, result);
+        }
         let active = self.active.entry(chunk).or_default();
         if let Some(request) = update.context.request() {
             // A retry of something under way waits with it.
@@ -387,7 +391,10 @@ impl<B: Clone> Target<B> {
         asker: &Context,
         update: &Update<B>,
     ) -> Result<(), WireError> {
-        self.admit_change(version, asker)?;
+        match update.kind {
+            Kind::Write => self.admit_write(version, asker)?,
+            _ => self.admit_change(version, asker)?,
+        }
         let end = u64::from(update.offset) + u64::from(update.length);
         if update.chunk_bytes > MAX_CHUNK_BYTES || end > u64::from(update.chunk_bytes) {
             return Err(error(
@@ -405,22 +412,6 @@ impl<B: Clone> Target<B> {
             ));
         }
         Ok(())
-    }
-
-    /// Whether enough replicas serve for a client's update.
-    fn check_replicas(&self) -> Result<(), WireError> {
-        match &self.chain {
-            Some(chain) if chain.serving.len() < chain.min_write_replicas as usize => Err(error(
-                ErrorKind::Unavailable,
-                format!(
-                    "chain {} has {} serving replicas and writes need {}: wait for one to return",
-                    chain.id,
-                    chain.serving.len(),
-                    chain.min_write_replicas
-                ),
-            )),
-            _ => Ok(()),
-        }
     }
 
     /// What the records say: done before, too old, or (`None`) new.
@@ -459,7 +450,7 @@ impl<B: Clone> Target<B> {
             };
             // Membership, lease and records may have changed while it waited.
             let admitted = self.admit_update(queued.chain_version, &queued.asker, &queued.update);
-            let early = match (admitted, self.recorded(&queued.asker)) {
+            let early = match (admitted, self.acknowledgement(&queued.asker, chunk)) {
                 (Err(refusal), _) => Some(Err(refusal)),
                 (Ok(()), done @ Some(_)) => done,
                 (Ok(()), None) => self.without_trace(&queued.update).map(Ok),
@@ -559,6 +550,7 @@ impl<B: Clone> Target<B> {
             self.committed.insert(chunk, meta);
         }
         self.records.commit(&pending.context, meta.version, meta.length);
+        self.progressed = self.now;
         self.filling.iter_mut().for_each(|f| _ = f.given_up.remove(&chunk));
         if !pending.at_once {
             self.actions.push(Action::Commit { chunk, version: pending.version });
@@ -722,6 +714,9 @@ impl<B: Clone> Target<B> {
             self.removed.retain(|_, (_, since)| now.since(*since) < REMEMBER_REMOVED);
         }
         self.forget_sessions();
+        if self.progressed == Nanos::ZERO || self.active.values().all(|active| active.pending.is_none()) {
+            self.progressed = now;
+        }
         let mut due = Vec::new();
         for (chunk, active) in &mut self.active {
             if active.early.as_ref().is_some_and(|(_, since)| now.since(*since) > Duration::from_secs(5)) {

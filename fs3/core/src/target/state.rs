@@ -9,6 +9,8 @@ use std::time::Duration;
 /// Planted bugs, so that the simulator can prove that its checkers see them. Never set in a server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mutation {
+    /// During a resync, a retry is acknowledged although its chunk is on only one replica.
+    AcknowledgeUncopied,
     /// The tail commits without the prefix-durable token.
     OmitToken,
     /// Exactly-once records are kept in memory only.

@@ -15,6 +15,7 @@ const CHUNK: ChunkId = ChunkId { data: DataId(1), generation: Generation(0), ind
 
 fn view(version: u64, serving: &[u32], syncing: Option<u32>, min_write_replicas: u32) -> ChainView {
     ChainView {
+        write_during_resync: false,
         id: ChainId(1),
         version: ChainVersion(version),
         serving: serving.iter().map(|t| TargetId(*t)).collect(),
@@ -278,6 +279,47 @@ fn an_update_is_not_acknowledged_on_fewer_replicas_than_writes_need() {
     written(&mut lenient, &asked);
     let actions = lenient.step(Event::Chain(view(2, &[1], None, 1)), NOW);
     assert!(matches!(replies(&actions)[..], [(1, Ok(_))]));
+}
+
+#[test]
+fn a_write_that_was_committed_alone_is_not_acknowledged_before_the_new_replica_has_its_chunk() {
+    let retry_during_resync = |mutation| {
+        let view = |version, serving: &[u32], syncing| ChainView {
+            write_during_resync: true,
+            ..view(version, serving, syncing, 2)
+        };
+        let mut head = target(1, view(1, &[1, 2], None));
+        head.options.mutation = mutation;
+        let asked = ask(&mut head, 1, write(1));
+        written(&mut head, &asked);
+        head.step(Event::Chain(view(2, &[1], None)), NOW);
+        assert!(!head.has_blocked_writes());
+        assert_eq!(replies(&ask(&mut head, 2, write(1))), [(2, Err(ErrorKind::Unavailable))]);
+        assert!(head.has_blocked_writes());
+
+        head.step(Event::Chain(view(3, &[1], Some(3))), NOW);
+        assert!(!head.has_blocked_writes());
+        let status = head.update_status(&context(1), ChainVersion(3), CHUNK, NOW);
+        let retried = replies(&ask(&mut head, 3, write(1)));
+        assert_eq!(status.is_ok(), retried[0].1.is_ok());
+        retried[0].1.clone().map(drop)
+    };
+    assert_eq!(retry_during_resync(None), Err(ErrorKind::Unavailable));
+    assert_eq!(retry_during_resync(Some(Mutation::AcknowledgeUncopied)), Ok(()));
+}
+
+#[test]
+fn a_client_can_ask_about_its_write_without_sending_it_again() {
+    let mut head = target(1, view(1, &[1], None, 1));
+    let status = |head: &mut Target<_>, sequence| {
+        head.update_status(&context(sequence), ChainVersion(1), CHUNK, NOW).unwrap()
+    };
+    assert!(matches!(status(&mut head, 1), UpdateStatus::Unknown));
+    let asked = ask(&mut head, 1, write(1));
+    assert!(matches!(status(&mut head, 1), UpdateStatus::InProgress));
+    written(&mut head, &asked);
+    assert!(matches!(status(&mut head, 1), UpdateStatus::Done(Meta { version: 1, .. })));
+    assert!(matches!(status(&mut head, 2), UpdateStatus::Unknown));
 }
 
 #[test]

@@ -144,6 +144,31 @@ pub struct ChainView {
     pub syncing: Option<TargetId>,
     /// Client updates are refused with fewer serving targets.
     pub min_write_replicas: u32,
+    /// See [`is_writable`].
+    pub write_during_resync: bool,
+}
+
+/// Whether a chain acknowledges writes. With `write_during_resync`, a resyncing target counts as the second of two
+/// replicas, because every update is durable there before it is acknowledged.
+pub fn is_writable(
+    serving: usize,
+    is_resyncing: bool,
+    min_write_replicas: usize,
+    write_during_resync: bool,
+) -> bool {
+    serving >= min_write_replicas
+        || (write_during_resync && is_resyncing && (serving, min_write_replicas) == (1, 2))
+}
+
+/// What a head knows about a client's update.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum UpdateStatus {
+    /// It has not arrived, or it has failed.
+    Unknown,
+    /// It is queued or pending.
+    InProgress,
+    /// It is acknowledged.
+    Done(Meta),
 }
 
 /// An update on its way down the chain.

@@ -125,8 +125,8 @@ impl Written {
     }
 
     /// Whether data come along.
-    pub(crate) fn has_small(&self) -> bool {
-        self.small.is_some()
+    pub(crate) fn inline_bytes(&self) -> Option<usize> {
+        self.small.as_ref().map(|small| small.data.len())
     }
 
     fn is_nothing(&self) -> bool {

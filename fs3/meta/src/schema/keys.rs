@@ -177,6 +177,11 @@ pub fn small(id: InodeId) -> Vec<u8> {
     key(tag::SMALL, &[&id.0.to_be_bytes()])
 }
 
+/// The inline data of all files.
+pub fn all_small() -> KeyRange {
+    under(key(tag::SMALL, &[]))
+}
+
 /// A small file is removed, and its data are still to go.
 pub fn small_garbage(id: InodeId) -> Vec<u8> {
     key(tag::SMALL_GARBAGE, &[&id.0.to_be_bytes()])

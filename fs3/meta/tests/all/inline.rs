@@ -260,6 +260,26 @@ async fn a_nearly_full_store_accepts_no_new_inline_files() {
 }
 
 #[tokio::test]
+async fn no_new_files_are_stored_inline_while_the_budget_is_spent() {
+    let mut fixture = Fixture::new().await;
+    fixture.meta.set_inline_budget(2500).await.unwrap();
+    let mut files = Vec::new();
+    for name in [b"a", b"b", b"c"] {
+        files.push(fixture.small(name, &[7; 1000]).await.inode_id);
+    }
+    let (new, _) = fixture.make(b"d").await;
+    assert_eq!(kind(fixture.sync(new.inode_id, b"text").await), ErrorKind::Unsupported);
+    // The count after a restart agrees.
+    fixture.meta = open(fixture.kv.clone(), Arc::default()).await;
+    fixture.meta.set_inline_budget(2500).await.unwrap();
+    assert_eq!(kind(fixture.sync(new.inode_id, b"text").await), ErrorKind::Unsupported);
+
+    assert!(fixture.sync(files[0], b"shorter").await.unwrap().is_small);
+    fixture.meta.set_inline_budget(2500).await.unwrap();
+    assert!(fixture.sync(new.inode_id, b"text").await.unwrap().is_small);
+}
+
+#[tokio::test]
 async fn a_deferred_create_includes_its_inline_data() {
     let mut fixture = Fixture::new().await;
     let meta = fixture.meta.clone();

@@ -29,6 +29,13 @@ pub fn reserve_of(total: u64) -> u64 {
     (1 << 30).min(total / 8)
 }
 
+/// The id of the file system that holds `dir`, and the bytes that volumes may still take there.
+pub fn file_system_of(dir: &Path) -> io::Result<(u64, u64)> {
+    let dir = File::open(dir)?;
+    let Left { total, free } = left(&dir)?;
+    Ok((disk_id(rustix::fs::fstat(&dir)?.st_dev), free.saturating_sub(reserve_of(total))))
+}
+
 /// The volume of one target.
 pub struct FileDisk {
     dir: PathBuf,

@@ -73,7 +73,7 @@ pub use audit::Audit;
 pub use buffer::{AlignedBuf, Memory, Payload};
 pub use disk::{Completion, Disk, Io, IoKind, is_full};
 pub use driver::{Driver, Engine, Way};
-pub use file_disk::{FileDisk, reserve_of};
+pub use file_disk::{FileDisk, file_system_of, reserve_of};
 pub use format::{
     Change, FORMAT_VERSION, FormatError, Header, LogRecord, PagePtr, PendingRecord, Superblock,
 };

@@ -2,6 +2,7 @@
 
 use super::Site;
 use super::session::ApiError;
+use firefly_control::disks::{Redundancy, disks};
 use firefly_control::{ChainHealth, Link, REQUEST_COUNTERS, Space};
 use firefly_proto::mgmtd::{
     GetRoutingRequest, ListWorkersReply, ListWorkersRequest, NodeInfo, NodeRole, RoutingTable, WorkerState,
@@ -48,6 +49,8 @@ fn described(table: &RoutingTable, status: &ListWorkersReply) -> Value {
         "copies": table.replication,
         "chains": { "whole": health.whole, "degraded": health.degraded, "down": health.down },
         "servers": servers,
+        "disks": disks(table),
+        "redundancy": Redundancy::of(table),
         "blocked": blocked.map(|worker| format!("{}: {}", worker.name, worker.detail)).collect::<Vec<_>>(),
     })
 }

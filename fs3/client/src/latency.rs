@@ -1,0 +1,135 @@
+//! Which disks answer reads quickly, and when a second replica is asked as well. Decisions without a clock or a task.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+/// A read is hedged after this many times the usual latency of its kind, plus the minimum.
+const HEDGE_FACTOR: u32 = 3;
+const MIN_HEDGE_DELAY: Duration = Duration::from_millis(10);
+/// The delay before any latency is known.
+const FIRST_HEDGE_DELAY: Duration = Duration::from_millis(50);
+/// At most one read in this many is hedged, after a burst, so that hedges cannot deepen an overload.
+const READS_PER_HEDGE: u32 = 10;
+const MAX_BURST: u32 = 64;
+/// How long a disk is avoided after a hedge has overtaken it. The time doubles while that keeps happening.
+const FIRST_PENALTY: Duration = Duration::from_secs(1);
+const MAX_PENALTY: Duration = Duration::from_secs(60);
+
+/// Reads whose latencies are comparable.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Kind {
+    Small,
+    Large,
+    Batch,
+}
+
+impl Kind {
+    pub(crate) fn of(bytes: u32) -> Self {
+        if bytes <= 64 << 10 { Self::Small } else { Self::Large }
+    }
+}
+
+#[derive(Default)]
+struct Disk {
+    in_flight: usize,
+    /// When its penalty began, and how long it lasts.
+    penalty: Option<(Instant, Duration)>,
+}
+
+#[derive(Default)]
+pub(crate) struct Latencies {
+    /// By node id.
+    disks: HashMap<u32, Disk>,
+    /// Moving averages, by [`Kind`].
+    usual: [Option<Duration>; 3],
+    /// Reads that must complete to pay for the hedges so far.
+    debt: u32,
+}
+
+impl Latencies {
+    /// Replicas are asked in the order of this: disks without a penalty first, then those with fewer reads in flight.
+    pub(crate) fn rank(&self, node: u32, now: Instant) -> (bool, usize) {
+        self.disks.get(&node).map_or((false, 0), |disk| {
+            (disk.penalty.is_some_and(|(since, length)| now < since + length), disk.in_flight)
+        })
+    }
+
+    /// A read begins. Returns the time after which it should be hedged.
+    pub(crate) fn begin(&mut self, node: u32, kind: Kind) -> Duration {
+        self.disks.entry(node).or_default().in_flight += 1;
+        self.usual[kind as usize].map_or(FIRST_HEDGE_DELAY, |usual| usual * HEDGE_FACTOR + MIN_HEDGE_DELAY)
+    }
+
+    /// A read has ended, in any way.
+    pub(crate) fn end(&mut self, node: u32) {
+        self.disks.entry(node).and_modify(|disk| disk.in_flight -= 1);
+    }
+
+    /// Takes one hedge from the budget.
+    pub(crate) fn may_hedge(&mut self) -> bool {
+        let is_allowed = self.debt < MAX_BURST * READS_PER_HEDGE;
+        self.debt += if is_allowed { READS_PER_HEDGE } else { 0 };
+        is_allowed
+    }
+
+    /// The disk has answered a read that began at `began`.
+    pub(crate) fn answered(&mut self, node: u32, kind: Kind, began: Instant, now: Instant) {
+        let (usual, latency) = (&mut self.usual[kind as usize], now - began);
+        // One outlier must not postpone hedges for long.
+        *usual =
+            Some(usual.map_or(latency, |usual| (usual * 15 + latency.min(4 * usual + MIN_HEDGE_DELAY)) / 16));
+        self.debt = self.debt.saturating_sub(1);
+        if let Some(disk) = self.disks.get_mut(&node) {
+            // A disk with a low bandwidth answers its first few reads quickly, so it is forgiven gradually.
+            let expired = disk.penalty.filter(|(since, length)| began >= *since + *length);
+            if let Some((since, length)) = expired {
+                disk.penalty = (length > FIRST_PENALTY).then_some((since, length * 7 / 8));
+            }
+        }
+    }
+
+    /// A hedge has overtaken the disk's read that began at `began`.
+    pub(crate) fn overtaken(&mut self, node: u32, began: Instant, now: Instant) {
+        let penalty = &mut self.disks.entry(node).or_default().penalty;
+        match *penalty {
+            // Reads that were in flight together count once.
+            Some((since, _)) if began < since => {}
+            Some((_, length)) => *penalty = Some((now, (2 * length).min(MAX_PENALTY))),
+            None => *penalty = Some((now, FIRST_PENALTY)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_disk_is_avoided_for_longer_each_time_and_forgiven_when_it_recovers() {
+        let (mut latencies, start) = (Latencies::default(), Instant::now());
+        let at = |millis| start + Duration::from_millis(millis);
+        latencies.answered(1, Kind::Large, at(0), at(10));
+        assert_eq!(latencies.begin(2, Kind::Large), Duration::from_millis(40));
+        assert!(latencies.rank(1, at(20)) < latencies.rank(2, at(20)));
+        latencies.end(2);
+        latencies.overtaken(2, at(20), at(100));
+        latencies.overtaken(2, at(30), at(110));
+        assert_eq!([1099, 1100].map(|now| latencies.rank(2, at(now)).0), [true, false]);
+        latencies.overtaken(2, at(1100), at(1200));
+        assert_eq!([3199, 3200].map(|now| latencies.rank(2, at(now)).0), [true, false]);
+        (0..10).for_each(|_| latencies.answered(2, Kind::Large, at(4000), at(4010)));
+        latencies.overtaken(2, at(5000), at(5100));
+        assert!(!latencies.rank(2, at(6100)).0);
+    }
+
+    #[test]
+    fn hedges_are_limited_to_a_tenth_of_the_reads() {
+        let (mut latencies, now) = (Latencies::default(), Instant::now());
+        let mut hedges = 0;
+        for _ in 0..10_000 {
+            hedges += u32::from(latencies.may_hedge());
+            latencies.answered(1, Kind::Small, now, now);
+        }
+        assert!((1000..=1000 + MAX_BURST + 1).contains(&hedges), "{hedges}");
+    }
+}

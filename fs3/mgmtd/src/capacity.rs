@@ -1,0 +1,64 @@
+//! The sizes of the disks, and which of them new files should avoid.
+
+use crate::event::DiskSpace;
+use crate::state::{ManagerState, Work};
+use firefly_types::NodeId;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A disk becomes low on space when its free bytes per target fall below the first fraction of the cluster's mean. It
+/// stays so until they exceed the second.
+const LOW_SPACE: [f64; 2] = [1.0 / 3.0, 0.5];
+
+/// A file system with the data directories of usable disks.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct FileSystem {
+    /// The number of those directories.
+    pub(crate) disks: u64,
+    /// Bytes that their targets store, and can store in all.
+    pub(crate) used: u64,
+    pub(crate) size: u64,
+}
+
+impl ManagerState {
+    pub(crate) fn space(&self, node: NodeId) -> Option<DiskSpace> {
+        self.contacts.get(&node)?.health.space
+    }
+
+    pub(crate) fn file_systems(&self) -> BTreeMap<u64, FileSystem> {
+        let mut all: BTreeMap<u64, FileSystem> = BTreeMap::new();
+        for space in
+            self.nodes.iter().filter(|(_, node)| node.is_usable()).filter_map(|(id, _)| self.space(*id))
+        {
+            let shared = all
+                .entry(space.file_system)
+                .or_insert(FileSystem { size: space.free, ..FileSystem::default() });
+            shared.disks += 1;
+            shared.used = shared.used.saturating_add(space.used);
+            shared.size = shared.size.saturating_add(space.allocated.max(space.used));
+        }
+        all
+    }
+
+    /// Finds the disks that would fill long before the others if new files kept using all chains.
+    pub(crate) fn find_low_space(&mut self, work: &mut Work) {
+        let file_systems = self.file_systems();
+        let file_system = |node: NodeId| {
+            self.space(node).map(|space| space.file_system).filter(|id| file_systems.contains_key(id))
+        };
+        let mut targets: BTreeMap<u64, f64> = BTreeMap::new();
+        self.owners
+            .values()
+            .filter_map(|(node, _)| file_system(*node))
+            .for_each(|id| *targets.entry(id).or_default() += 1.0);
+        let free = |id: &u64| (file_systems[id].size - file_systems[id].used) as f64;
+        let mean = targets.keys().map(free).sum::<f64>() / targets.values().sum::<f64>();
+        let is_low = |node: &NodeId| {
+            let limit = mean * LOW_SPACE[usize::from(self.low_space.contains(node))];
+            file_system(*node)
+                .is_some_and(|id| targets.get(&id).is_some_and(|count| free(&id) / count < limit))
+        };
+        let low: BTreeSet<NodeId> = self.nodes.keys().copied().filter(is_low).collect();
+        work.publishes |= low != self.low_space;
+        self.low_space = low;
+    }
+}
