@@ -34,7 +34,7 @@ const MIN_CLUSTER_TARGETS: usize = 300;
 /// Targets per disk in larger clusters. A rebuild reads from this many disks.
 const TARGETS_PER_DISK: usize = 24;
 /// Each target has a log and spare blocks, so small disks get only one for so many bytes.
-const MIN_BYTES_PER_TARGET: f64 = (64 << 20) as f64;
+const MIN_BYTES_PER_TARGET: f64 = (128 << 20) as f64;
 /// Targets per disk if the disks are small or of unknown size.
 const MIN_TARGETS_PER_DISK: usize = 3;
 

@@ -258,13 +258,23 @@ pub(super) struct Shared<B> {
     pub(super) damaged: bool,
     /// More is free than is needed: the next pause between groups is for giving it back.
     pub(super) shrinks: bool,
+    /// Free blocks on the disk at the last usage check.
+    pub(super) disk_free: u32,
     /// See [`Core::log_position`].
     pub(super) log_position: u64,
 }
 
 impl<B> Shared<B> {
     pub(super) fn new(state: State) -> Self {
-        Self { state, queue: VecDeque::new(), failed: None, damaged: false, shrinks: false, log_position: 1 }
+        Self {
+            state,
+            queue: VecDeque::new(),
+            failed: None,
+            damaged: false,
+            shrinks: false,
+            disk_free: u32::MAX,
+            log_position: 1,
+        }
     }
 }
 
@@ -424,6 +434,7 @@ impl<B: Payload> Core<B> {
         let block = BLOCK_BYTES as u64;
         // What was removed last is free once nobody reads it any more: no write may come to notice.
         shared.state.alloc.reclaim();
+        shared.disk_free = u32::try_from(free / block).unwrap_or(u32::MAX);
         shared.shrinks = shared.failed.is_none() && writer.has_excess(self, &mut shared);
         // New data cannot use the blocks that are kept for checkpoints and overwrites, so `df` must not show them as free.
         let kept = u64::from(writer.reserve(&shared)) + u64::from(super::space::headroom(&shared));
@@ -454,10 +465,10 @@ impl<B: Payload> Core<B> {
         lock(&self.shared).shrinks
     }
 
-    /// Blocks by which a volume with so many grows.
-    pub(super) fn step(&self, blocks: u32) -> u32 {
+    /// Blocks by which a volume with so many grows, on a disk with `disk_free` free blocks.
+    pub(super) fn step(&self, blocks: u32, disk_free: u32) -> u32 {
         let most = u32::try_from(self.options.grow_bytes / BLOCK_BYTES as u64).unwrap_or(u32::MAX);
-        (blocks / 4).clamp(most.min(LEAST_STEP), most)
+        (blocks / 4).clamp(most.min(LEAST_STEP), most).min(super::space::max_step(disk_free))
     }
 
     /// Asks for a last record behind everything, so that the log's end is not taken for a torn one.

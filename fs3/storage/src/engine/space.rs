@@ -35,6 +35,17 @@ pub(super) fn headroom<B>(shared: &Shared<B>) -> u32 {
     (shared.state.alloc.used() / 16).min(4096)
 }
 
+/// The largest growth step. Volumes share their disk, and what one has allocated ahead is lost to the others when the disk
+/// fills up.
+pub(super) fn max_step(disk_free: u32) -> u32 {
+    (disk_free / 32).max(MIN_RELEASE_BLOCKS)
+}
+
+/// The largest log, in blocks. Large logs of many volumes would take much of a small disk.
+fn max_log(disk_free: u32) -> u32 {
+    (disk_free / 256).max(1024)
+}
+
 /// Whether there are too many free blocks. The margin keeps a volume that has just grown from shrinking.
 fn is_excess(free: u32, kept: u32) -> bool {
     free >= kept + kept / 2 + MIN_RELEASE_BLOCKS
@@ -67,9 +78,10 @@ impl<B: Payload> Writer<B> {
     pub(super) fn ensure_space(&mut self, core: &Core<B>, wanted: u64, pages: u64) {
         let mut shared = lock(&core.shared);
         let reserve = u64::from(self.reserve(&shared)) + pages;
+        let disk_free = shared.disk_free;
         let alloc = &mut shared.state.alloc;
         let have = alloc.blocks();
-        if let Some(count) = self.larger_log(core, have) {
+        if let Some(count) = self.larger_log(core, have).filter(|count| *count <= max_log(disk_free)) {
             self.step = Step::Growing;
             let extent = Extent { start: have, count };
             return self.ask(IoKind::Reserve(bytes_of(extent)), Waits::Room(SpaceRequest::Log(extent)));
@@ -79,7 +91,7 @@ impl<B: Payload> Writer<B> {
             return;
         }
         let short = u32::try_from(short).unwrap_or(u32::MAX);
-        let step = core.step(alloc.with_room()).max(short);
+        let step = core.step(alloc.with_room(), disk_free).max(short);
         // Fill holes within the volume first, and extend it when there are none.
         let extent = alloc.first_away(0, step).unwrap_or_else(|| {
             let end = have.saturating_add(step).min(core.most_blocks()).max(have);
@@ -146,7 +158,7 @@ impl<B: Payload> Writer<B> {
     /// Free blocks that stay allocated: the checkpoint reserve, and one growth step for the next writes or
     /// overwrites.
     fn kept_free(&self, core: &Core<B>, shared: &Shared<B>) -> u32 {
-        self.reserve(shared) + core.step(shared.state.alloc.used()).max(headroom(shared))
+        self.reserve(shared) + core.step(shared.state.alloc.used(), shared.disk_free).max(headroom(shared))
     }
 
     /// Blocks at the end of the volume that the next checkpoint can drop.

@@ -56,6 +56,18 @@ fn a_volume_allocates_little_more_than_its_data() {
 }
 
 #[test]
+fn a_volume_on_a_small_disk_leaves_the_free_space_to_other_volumes() {
+    let disk = MemDisk::with_limit(150 * MIB);
+    let (engine, _) = open(&disk, EngineOptions::default());
+    for first in (0..100).step_by(5) {
+        fill(&engine, &disk, first..first + 5).unwrap();
+        settle(&engine, &disk);
+    }
+    // Its data, the first log, and the blocks for overwrites and checkpoints.
+    assert!(disk.taken() < 116 * MIB, "{} MiB", disk.taken() / MIB);
+}
+
+#[test]
 fn a_disk_with_free_space_accepts_every_write_of_a_group() {
     let disk = MemDisk::default();
     let (engine, _) = open(&disk, EngineOptions { grow_bytes: 4096, ..EngineOptions::default() });
