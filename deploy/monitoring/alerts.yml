@@ -58,6 +58,20 @@ groups:
         annotations:
           summary: "A disk at {{ $labels.instance }} is full: writes that need more space are rejected"
           runbook: docs/troubleshooting.md#disk-full
+      - alert: FireflyDiskOutOfService
+        expr: firefly_fs_disk_info{state=~"failed|slow"} == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Disk {{ $labels.node }} ({{ $labels.host }}:{{ $labels.path }}) is out of service: {{ $labels.state }}"
+          runbook: docs/troubleshooting.md#disk-out-of-service
+      - alert: FireflyReplicasMisplaced
+        expr: firefly_misplaced_chains > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "The replicas of {{ $value }} chains share a host, rack or zone needlessly"
+          runbook: docs/troubleshooting.md#replicas-misplaced
       - alert: FireflyDiskSlow
         expr: >-
           histogram_quantile(0.99, sum by (le, role, instance) (rate(firefly_store_sync_duration_seconds_bucket[10m]))) > 0.3

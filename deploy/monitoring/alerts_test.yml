@@ -64,6 +64,20 @@ tests:
               runbook: docs/troubleshooting.md#disk-full
   - interval: 1m
     input_series:
+      - series: 'firefly_fs_disk_info{node="n3", host="a", path="/mnt/disk1", state="failed"}'
+        values: "1x10"
+      - series: 'firefly_fs_disk_info{node="n4", host="a", path="/mnt/disk2", state="draining"}'
+        values: "1x10"
+    alert_rule_test:
+      - alertname: FireflyDiskOutOfService
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, node: n3, host: a, path: /mnt/disk1, state: failed }
+            exp_annotations:
+              summary: "Disk n3 (a:/mnt/disk1) is out of service: failed"
+              runbook: docs/troubleshooting.md#disk-out-of-service
+  - interval: 1m
+    input_series:
       - series: 'firefly_gpus{group="", use="free"}'
         values: "4x200"
       - series: 'firefly_job_longest_wait_seconds'

@@ -244,7 +244,7 @@ impl World {
         }
         for delay in self.transit(End::Node(node), End::Manager).into_iter().take(1) {
             let heartbeat = heartbeat.clone();
-            self.tell_manager(node, delay, Happens::Heartbeat { node, sent, heartbeat });
+            self.tell_manager(node, delay, Happens::Heartbeat { node, sent, heartbeat: Box::new(heartbeat) });
         }
         let interval = Duration::from_millis(self.manager.settings.timing.heartbeat_ms.into());
         self.at(interval, Happens::Beat { node, incarnation, beat: next });

@@ -124,7 +124,7 @@ pub(crate) enum Happens {
     Heartbeat {
         node: usize,
         sent: Nanos,
-        heartbeat: Heartbeat,
+        heartbeat: Box<Heartbeat>,
     },
     Lease {
         node: usize,
@@ -499,7 +499,7 @@ impl World {
                     self.beat(node, beat);
                 }
             }
-            Happens::Heartbeat { node, sent, heartbeat } => self.heard(node, sent, heartbeat),
+            Happens::Heartbeat { node, sent, heartbeat } => self.heard(node, sent, *heartbeat),
             Happens::Lease { node, incarnation, sent, reply } => {
                 if self.nodes[node].is_up && self.nodes[node].incarnation == incarnation {
                     self.leased(node, sent, reply);
