@@ -156,11 +156,14 @@ impl Fleet {
 
     /// Opens client sessions, which are renewed from then on.
     pub fn connect(&mut self, clients: usize) {
-        for _ in 0..clients {
-            let event = Event::OpenSession { client: None, description: String::new(), job: None };
-            if let Ok(Reply::Session { client, epoch, .. }) = self.step(event) {
-                self.sessions.push((client, epoch));
-            }
+        (0..clients).for_each(|_| self.open_session(None));
+    }
+
+    fn open_session(&mut self, client: Option<ClientId>) {
+        let event = Event::OpenSession { client, description: String::new(), job: None };
+        match self.step(event) {
+            Ok(Reply::Session { client, epoch, .. }) => self.sessions.push((client, epoch)),
+            other => panic!("the manager has not opened a session: {other:?}"),
         }
     }
 
@@ -202,8 +205,12 @@ impl Fleet {
         for heartbeat in self.heartbeats() {
             self.step(Event::Heartbeat(heartbeat)).expect("the manager accepts the model's heartbeats");
         }
-        for (client, epoch) in self.sessions.clone() {
-            self.step(Event::RenewSession { client, epoch }).expect("sessions do not expire");
+        for (client, epoch) in std::mem::take(&mut self.sessions) {
+            match self.step(Event::RenewSession { client, epoch }) {
+                Ok(_) => self.sessions.push((client, epoch)),
+                // A session has a maximum age.
+                Err(_) => self.open_session(Some(client)),
+            }
         }
         self.step(Event::Tick).expect("a tick does not fail");
         let known = self.table().version;
