@@ -274,7 +274,8 @@ async fn no_new_files_are_stored_inline_while_the_budget_is_spent() {
     fixture.meta.set_inline_budget(2500).await.unwrap();
     assert_eq!(kind(fixture.sync(new.inode_id, b"text").await), ErrorKind::Unsupported);
 
-    assert!(fixture.sync(files[0], b"shorter").await.unwrap().is_small);
+    let truncate = SetAttrRequest { inode_id: files[0], length: Some(4), ..Default::default() };
+    assert!(fixture.client.setattr(&fixture.meta.clone(), truncate).await.unwrap().is_small);
     fixture.meta.set_inline_budget(2500).await.unwrap();
     assert!(fixture.sync(new.inode_id, b"text").await.unwrap().is_small);
 }
