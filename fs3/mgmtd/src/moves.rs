@@ -87,7 +87,7 @@ impl ManagerState {
         Ok(to)
     }
 
-    /// As [`Self::begin_move`], for workers: they plan anew if it is refused. Returns whether the move has begun.
+    /// As [`Self::begin_move`], for workers, which plan again after a refusal. Returns whether the move has begun.
     pub(crate) fn start_move(
         &mut self,
         planner: &mut Planner,

@@ -1,7 +1,6 @@
 //! The methods with which clients get credit for updates, and callers learn whether waiting is worthwhile.
 
 use crate::clock::now;
-use crate::node::Node;
 use crate::server::Server;
 use crate::wire::{self, bad};
 use firefly_net::{Reply, Request};
@@ -56,7 +55,7 @@ pub(crate) async fn admit(server: &Server, request: &Request) -> Result<Reply, W
     let (context, target) = (wire::context(update.context.as_ref())?, TargetId(update.target_id));
     let id = context.request().filter(|_| bytes <= MAX_CHUNK_BYTES);
     let id = id.ok_or_else(|| bad("credit needs a numbered update of at most one chunk"))?;
-    let node: std::sync::Arc<Node> = server.disk_of(target)?;
+    let node = server.disk_of(target)?;
     let host = node.host(target)?;
     let mut reply = pb::AdmitReply::default();
     let state = match host.update_status(
