@@ -4,15 +4,16 @@
 //! that a nearby result is found quickly. A hole is a chunk or block that was never written or was
 //! punched. Zeros that a program wrote count as data.
 
-use crate::chunkio::{ChunkIo, decode};
+use crate::chunkio::decode;
 use crate::inode::OpenInode;
 use crate::parallel::all;
 use crate::state::layout_of;
 use crate::{File, Fs3, FsError, Inode, hole_map};
 use firefly_proto::meta::Share;
 use firefly_proto::methods::storage as method;
-use firefly_proto::storage::{MapReply, MapRequest, QueryLastChunkReply, QueryLastChunkRequest};
-use firefly_types::{ChainId, ErrorKind, TargetId};
+use firefly_proto::storage::{QueryLastChunkReply, QueryLastChunkRequest};
+use firefly_types::{ErrorKind, TargetId};
+use fs3_chunks::extent_map::ChainChunks;
 use fs3_core::coding::{CODED, is_coded};
 use futures::future::BoxFuture;
 use prost::Message;
@@ -23,46 +24,6 @@ use std::ops::Range;
 const INITIAL_STRIPES: u32 = 16;
 /// Limit on chunks per chain in later queries.
 const MAX_STRIPES: u32 = 4096;
-
-/// Chunks of a file on one chain.
-#[derive(Clone, Copy, Debug)]
-struct ChainChunks {
-    chain: ChainId,
-    data: (u64, u32),
-    from: u32,
-    stride: u32,
-    count: u32,
-    chunk_bytes: u32,
-}
-
-impl ChunkIo {
-    /// Returns how many of the chunks the reply covers, and their data extents.
-    async fn map(&self, part: ChainChunks) -> Result<(u32, Vec<Range<u64>>), FsError> {
-        let what = format!("reading the extent map of data d{} on chain {}", part.data.0, part.chain);
-        let head = self
-            .ask_tail(&what, part.chain, method::MAP, |chain_version, target| {
-                let request = MapRequest {
-                    context: Some(self.context((0, 0))),
-                    chain_id: part.chain.get(),
-                    chain_version,
-                    target_id: target.get(),
-                    data_id: part.data.0,
-                    generation: part.data.1,
-                    from_index: part.from,
-                    stride: part.stride,
-                    count: part.count,
-                    chunk_bytes: part.chunk_bytes,
-                };
-                request.encode_to_vec()
-            })
-            .await?;
-        let reply: MapReply = decode(&what, &head)?;
-        if reply.count == 0 || reply.count > part.count || !reply.bounds.is_sorted() {
-            return Err(FsError::protocol(&what, "malformed extent map"));
-        }
-        Ok((reply.count, reply.bounds.as_chunks::<2>().0.iter().map(|[from, to]| *from..*to).collect()))
-    }
-}
 
 /// The first offset in `at..end` that is data if `content`, or a hole otherwise. `extents` are the
 /// sorted data extents.

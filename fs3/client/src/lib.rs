@@ -1,5 +1,5 @@
-//! The fs3 file system as a library: routing, striping, retry, buffering. The mount, the command
-//! line and the meta server's garbage worker are its users.
+//! The fs3 file system as a library: routing, striping, retry, buffering. The mount and the command
+//! line are its users.
 //!
 //! * [`Fs3`] works on inodes and open [`File`]s; [`path`] adds paths; [`ChunkClient`] is for who
 //!   has no namespace.
@@ -16,45 +16,31 @@
 //! * What one client was told of an inode holds until its lease ends or the meta server recalls it, which it does
 //!   before another client's change commits: after that change has returned, every look sees it.
 //!
-//! Layers, lower ones first: [`transport`] (servers and the manager), [`attempt`], `lanes`, `retry`, `routing` → `chunkio`, `metaio`
-//! (one request with its retries) → `discard` (chunks of many files), `dentry_cache`, `delegation`, `deferred_close` and `atime`
-//! (metadata), `batch` (many reads) → `extents`, `blocks`, `torn_reads`, `state`, `inode` (buffers of one file) → `file`, `read`,
-//! `fs`, `path`, `handover`.
+//! Layers, lower ones first: [`fs3_chunks`] (chunk I/O) and `metaio` (one request with its retries) → `dentry_cache`, `delegation`,
+//! `deferred_close` and `atime` (metadata) → `extents`, `blocks`, `torn_reads`, `state`, `inode` (buffers of one file) → `file`,
+//! `read`, `fs`, `path`, `handover`.
 
 mod atime;
-pub mod attempt;
-mod batch;
 mod blocks;
 mod budget;
-mod chunk_client;
-mod chunkio;
 mod clone;
-mod coding;
 mod deferred_close;
 mod delegation;
 mod dentry_cache;
-mod discard;
-mod error;
 mod extents;
 mod fallocate;
 mod file;
-mod flow;
 mod fs;
 pub mod fsck;
 mod handover;
-mod hedge;
 mod hold;
 mod holes;
 mod inode;
-mod lanes;
-mod latency;
 mod lease;
 mod locks;
 mod metaio;
 mod missing;
-mod options;
 mod orphans;
-mod parallel;
 pub mod path;
 mod punch;
 mod quota;
@@ -62,35 +48,28 @@ mod read;
 mod read_pattern;
 mod reclaim;
 mod reservations;
-mod retry;
-pub mod routing;
 mod shared;
 mod space;
 mod space_grant;
 mod state;
-mod stats;
-mod tasks;
 mod torn_reads;
-pub mod transport;
 mod trash;
 mod writeback;
 
-pub use chunk_client::ChunkClient;
+use fs3_chunks::{chunkio, coding, lanes, options, parallel, retry, stats};
+
 pub use clone::Cloned;
-pub use discard::RemovedFiles;
-pub use error::FsError;
 pub use file::{Durability, File};
 pub use firefly_proto::meta::{Entry, Inode, InodeKind, Name, Quota, Time};
 pub use fs::{Fs3, NAME_MAX, NewNode, OpenMode, Page, ROOT, SetAttr, SetTime, symlink_target};
+pub use fs3_chunks::{COPY_DEADLINE, ChunkClient, ClientOptions, ClientStats, FsError, RemovedFiles};
+pub use fs3_chunks::{attempt, routing, transport};
 pub use handover::{ClientState, FileState, Quiesced, Successor};
 pub use lease::{Cache, LeaseView, RequestStamp};
 pub use locks::{FileLock, LockError, LockFamily, LockMode, LockOwner, LockRange, LockSession};
 pub use metaio::Credentials;
 pub use missing::hole_map;
-pub use options::ClientOptions;
 pub use orphans::Orphan;
 pub use read::{Data, FileRange};
 pub use space::StatFs;
-pub use stats::ClientStats;
-pub use tasks::COPY_DEADLINE;
 pub use trash::Trash;

@@ -23,7 +23,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::net::UnixStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Longer reads are not batched: see `fs3_client`'s batches.
+/// Longer reads are not batched: see `fs3_chunks`'s batches.
 const MAX_BATCHED_READ_BYTES: u64 = 64 << 10;
 
 /// Charged per request in addition to its length, to limit the number of empty requests in flight.

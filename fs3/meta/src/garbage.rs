@@ -13,7 +13,7 @@ use firefly_control::{Activity, Report, Status, Worker};
 use firefly_net::Identity;
 use firefly_store::transact;
 use firefly_types::{Backoff, ChainId, DataId, ErrorKind, Generation, WireError, lock};
-use fs3_client::ChunkClient;
+use fs3_chunks::ChunkClient;
 use fs3_core::coding::Coded;
 use fs3_core::layout::Layout;
 use fs3_core::shares::{Data, Share, Shares, Span};
@@ -166,7 +166,7 @@ pub trait ChunkRemover: Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<(), String>>;
 }
 
-/// Removes chunks as any other client would, through `fs3-client`.
+/// Removes chunks as any other client would, through `fs3-chunks`.
 pub struct ClusterChunks {
     /// The manager's address and who connects to it; `None` if the client was given.
     cluster: Option<(String, Identity)>,

@@ -8,7 +8,7 @@ use firefly_metrics::{Sample, names};
 use firefly_net::{Reply, Request};
 use firefly_proto::storage as pb;
 use firefly_types::{ChainVersion, ErrorKind, TargetId, WireError};
-use fs3_client::{COPY_DEADLINE, ChunkClient, FsError};
+use fs3_chunks::{COPY_DEADLINE, ChunkClient, FsError};
 use fs3_core::target::{Event, Meta, payload_crc};
 use prost::Message;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

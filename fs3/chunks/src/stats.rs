@@ -35,22 +35,22 @@ pub struct ClientStats {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Stats {
+pub struct Stats {
     pub(crate) bytes_read: AtomicU64,
     pub(crate) bytes_written: AtomicU64,
-    pub(crate) reads: AtomicU64,
-    pub(crate) writes: AtomicU64,
-    pub(crate) meta_calls: AtomicU64,
-    pub(crate) retries: AtomicU64,
+    pub reads: AtomicU64,
+    pub writes: AtomicU64,
+    pub meta_calls: AtomicU64,
+    pub retries: AtomicU64,
     pub(crate) replica_switches: AtomicU64,
     pub(crate) checksum_mismatches: AtomicU64,
-    pub(crate) missing_chunks: AtomicU64,
+    pub missing_chunks: AtomicU64,
     pub(crate) longest_pause_nanos: AtomicU64,
-    pub(crate) readahead_hits: AtomicU64,
+    pub readahead_hits: AtomicU64,
     pub(crate) routing_updates: AtomicU64,
 }
 
-pub(crate) fn add(counter: &AtomicU64, n: u64) {
+pub fn add(counter: &AtomicU64, n: u64) {
     counter.fetch_add(n, Relaxed);
 }
 
@@ -60,7 +60,7 @@ impl Stats {
         self.longest_pause_nanos.fetch_max(nanos, Relaxed);
     }
 
-    pub(crate) fn snapshot(&self, dirty_bytes: u64) -> ClientStats {
+    pub fn snapshot(&self, dirty_bytes: u64) -> ClientStats {
         let get = |counter: &AtomicU64| counter.load(Relaxed);
         ClientStats {
             bytes_read: get(&self.bytes_read),

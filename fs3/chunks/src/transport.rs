@@ -26,7 +26,7 @@ struct Network {
 }
 
 /// The network transport. It connects lazily, so the manager may start later.
-pub(crate) fn connect(options: &ClientOptions) -> Result<Arc<dyn Transport>, FsError> {
+pub fn connect(options: &ClientOptions) -> Result<Arc<dyn Transport>, FsError> {
     let ClientOptions { manager: address, identity, .. } = options;
     let manager = Link::open(address, &identity.secret).map_err(|error| {
         FsError::invalid(ErrorKind::InvalidArgument, format!("invalid manager address: {error}"))
@@ -60,6 +60,6 @@ pub fn set_clock(clock: fn() -> Nanos) {
     let _ = CLOCK.set(clock);
 }
 
-pub(crate) fn clock() -> Option<fn() -> Nanos> {
+pub fn clock() -> Option<fn() -> Nanos> {
     CLOCK.get().copied()
 }

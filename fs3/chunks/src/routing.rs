@@ -123,7 +123,7 @@ pub struct RoutingCache {
 impl RoutingCache {
     /// Follows the manager's table until `stop`; returns once the first is there, or with the manager's refusal. Clients
     /// and servers may start in any order.
-    pub(crate) async fn start(
+    pub async fn start(
         manager: Arc<dyn Manager>,
         stats: Arc<Stats>,
         stop: CancellationToken,
@@ -176,7 +176,7 @@ impl RoutingCache {
     }
 
     /// Waits until another meta server than `first` is the one that answers.
-    pub(crate) async fn meta_replaced(&self, first: &str) {
+    pub async fn meta_replaced(&self, first: &str) {
         let mut newest = self.newest.clone();
         let is_other = |routing: &Arc<Routing>| routing.meta_servers().first().is_none_or(|s| s != first);
         if newest.wait_for(is_other).await.is_err() {
@@ -187,7 +187,7 @@ impl RoutingCache {
 }
 
 /// Opens a session, which goes on until `stop`.
-pub(crate) async fn open_session(
+pub async fn open_session(
     manager: Arc<dyn Manager>,
     routing: &RoutingCache,
     description: &str,
@@ -201,7 +201,7 @@ pub(crate) async fn open_session(
 }
 
 /// Renews a session until `stop`.
-pub(crate) fn keep_session(kept: Arc<Session>, routing: RoutingCache, stop: CancellationToken) {
+pub fn keep_session(kept: Arc<Session>, routing: RoutingCache, stop: CancellationToken) {
     tokio::spawn(async move {
         tokio::select! {
             () = stop.cancelled() => {}

@@ -53,7 +53,7 @@ impl StripeRange {
 }
 
 /// The placement of the file's erasure-coded data.
-pub(crate) fn codings_of(attr: &Inode, shares: &Shares) -> Result<Codings, FsError> {
+pub fn codings_of(attr: &Inode, shares: &Shares) -> Result<Codings, FsError> {
     let invalid = || FsError::protocol(&format!("inode {}", attr.inode_id), "invalid erasure coding layout");
     let mut codings = Codings::new();
     for coded in &attr.coded {
@@ -69,7 +69,7 @@ pub(crate) fn codings_of(attr: &Inode, shares: &Shares) -> Result<Codings, FsErr
 
 impl Wanted {
     /// A read of a chunk range. `chain` is ignored for erasure-coded data.
-    pub(crate) fn new(
+    pub fn new(
         chunk: ChunkId,
         chain: ChainId,
         (offset, length): (u32, u32),

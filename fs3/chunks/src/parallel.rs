@@ -10,14 +10,14 @@ const PARALLEL: usize = 16;
 ///
 /// Boxed futures and not a generic stream of closures: the compiler cannot prove `Send` for
 /// closures over references inside spawned futures.
-pub(crate) async fn all<T: Send>(work: Vec<BoxFuture<'_, T>>) -> Vec<T> {
+pub async fn all<T: Send>(work: Vec<BoxFuture<'_, T>>) -> Vec<T> {
     let mut results = Vec::with_capacity(work.len());
     each(work, &mut |result| results.push(result)).await;
     results
 }
 
 /// The same, but `take` gets each result as soon as it is there.
-pub(crate) async fn each<T: Send>(work: Vec<BoxFuture<'_, T>>, take: &mut (dyn FnMut(T) + Send)) {
+pub async fn each<T: Send>(work: Vec<BoxFuture<'_, T>>, take: &mut (dyn FnMut(T) + Send)) {
     let mut results = futures::stream::iter(work).buffer_unordered(PARALLEL);
     while let Some(result) = results.next().await {
         take(result);

@@ -41,39 +41,39 @@ const SUSPECT_FOR: Duration = Duration::from_secs(3);
 /// Bound of a wait that another wait bounds already.
 pub(crate) const MOST_PATIENCE: Duration = Duration::from_secs(60);
 
-pub(crate) struct ChunkIo {
+pub struct ChunkIo {
     net: Arc<dyn Transport>,
     routing: RoutingCache,
-    pub(crate) session: Arc<Session>,
-    pub(crate) lanes: Lanes,
-    pub(crate) reads: Semaphore,
+    pub session: Arc<Session>,
+    pub lanes: Lanes,
+    pub reads: Semaphore,
     suspects: Mutex<HashMap<TargetId, Instant>>,
     pub(crate) latencies: Mutex<Latencies>,
     /// Payload bytes that may still be sent without credit.
-    pub(crate) free_bytes: Semaphore,
+    pub free_bytes: Semaphore,
     spread: AtomicUsize,
-    pub(crate) call_timeout: Duration,
+    pub call_timeout: Duration,
     pub(crate) update_timeout: Duration,
     verify: bool,
-    pub(crate) stats: Arc<Stats>,
+    pub stats: Arc<Stats>,
 }
 
 /// What one chunk update does; the payload, if any, is separate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Update {
-    pub(crate) chunk: ChunkId,
-    pub(crate) chain: ChainId,
-    pub(crate) kind: UpdateKind,
-    pub(crate) offset: u32,
-    pub(crate) length: u32,
-    pub(crate) chunk_bytes: u32,
+pub struct Update {
+    pub chunk: ChunkId,
+    pub chain: ChainId,
+    pub kind: UpdateKind,
+    pub offset: u32,
+    pub length: u32,
+    pub chunk_bytes: u32,
     /// See `UpdateRequest.expected_length`.
-    pub(crate) expected_length: u32,
+    pub expected_length: u32,
 }
 
 impl Update {
     /// An update of no bytes at the start of a chunk.
-    pub(crate) fn new(kind: UpdateKind, chunk: ChunkId, chain: ChainId, chunk_bytes: u32) -> Self {
+    pub fn new(kind: UpdateKind, chunk: ChunkId, chain: ChainId, chunk_bytes: u32) -> Self {
         Self { chunk, chain, kind, offset: 0, length: 0, chunk_bytes, expected_length: 0 }
     }
 }
@@ -88,20 +88,20 @@ pub(crate) enum Content {
 
 /// A part of a chunk that is to be read.
 #[derive(Clone, Debug)]
-pub(crate) struct Wanted {
-    pub(crate) chunk: ChunkId,
-    pub(crate) chain: ChainId,
-    pub(crate) offset: u32,
-    pub(crate) length: u32,
+pub struct Wanted {
+    pub chunk: ChunkId,
+    pub chain: ChainId,
+    pub offset: u32,
+    pub length: u32,
     /// Where its data lie, if they are coded.
-    pub(crate) coded: Option<Arc<Coded>>,
+    pub coded: Option<Arc<Coded>>,
 }
 
 /// What a request is for, in words if they are wanted.
-pub(crate) struct What {
-    pub(crate) verb: &'static str,
-    pub(crate) chunk: ChunkId,
-    pub(crate) chain: ChainId,
+pub struct What {
+    pub verb: &'static str,
+    pub chunk: ChunkId,
+    pub chain: ChainId,
 }
 
 impl Display for What {
@@ -110,7 +110,7 @@ impl Display for What {
     }
 }
 
-pub(crate) enum ReadOutcome {
+pub enum ReadOutcome {
     Clean(Buf),
     Dirty,
     /// The bytes are not what their checksum says.
@@ -118,7 +118,7 @@ pub(crate) enum ReadOutcome {
 }
 
 impl ChunkIo {
-    pub(crate) fn new(
+    pub fn new(
         options: &ClientOptions,
         net: Arc<dyn Transport>,
         routing: RoutingCache,
@@ -143,22 +143,22 @@ impl ChunkIo {
         }
     }
 
-    pub(crate) fn net(&self) -> &dyn Transport {
+    pub fn net(&self) -> &dyn Transport {
         self.net.as_ref()
     }
 
-    pub(crate) fn routing(&self) -> &RoutingCache {
+    pub fn routing(&self) -> &RoutingCache {
         &self.routing
     }
 
     /// The bytes in memory from which they can be sent.
-    pub(crate) async fn payload(&self, bytes: &[u8]) -> Buf {
+    pub async fn payload(&self, bytes: &[u8]) -> Buf {
         let mut payload = self.net.pool().alloc(bytes.len()).await;
         payload.copy_from_slice(bytes);
         Buf::from(payload)
     }
 
-    pub(crate) fn context(&self, lane: (u32, u64)) -> RequestContext {
+    pub fn context(&self, lane: (u32, u64)) -> RequestContext {
         // Only the manager compares the terms of metadata leaders. Targets remember an attempt for hours, so they would refuse
         // a leader whose term is lower after a restore with a wrong clock.
         let is_leader = self.session.attempt.1 == crate::ChunkClient::LEADER_JOB;
@@ -210,7 +210,7 @@ impl ChunkIo {
 
     /// Bytes `offset .. offset + length` of a chunk as far as it has any: a shorter answer means
     /// that the chunk ends there, an empty one that it does not exist.
-    pub(crate) async fn read(&self, wanted: &Wanted) -> Result<Buf, FsError> {
+    pub async fn read(&self, wanted: &Wanted) -> Result<Buf, FsError> {
         if let Some(coded) = &wanted.coded {
             return self.read_coded(wanted, coded).await;
         }
@@ -289,7 +289,7 @@ impl ChunkIo {
     }
 
     /// The message without its context.
-    pub(crate) fn request(&self, wanted: &Wanted, chain_version: u64, replica: &Replica) -> ReadRequest {
+    pub fn request(&self, wanted: &Wanted, chain_version: u64, replica: &Replica) -> ReadRequest {
         ReadRequest {
             context: None,
             chain_id: wanted.chain.get(),
@@ -308,7 +308,7 @@ impl ChunkIo {
 
     /// Asks one replica. Its answer is verified here, and only here unless that fails: then the replica
     /// is told to look for itself, and to repair what it finds.
-    pub(crate) async fn read_once(
+    pub async fn read_once(
         &self,
         what: &What,
         replica: &Replica,
@@ -361,7 +361,7 @@ impl ChunkIo {
     }
 
     /// What an answer of the expected length is worth.
-    pub(crate) fn judge(&self, reply: &ReadReply, data: Buf) -> ReadOutcome {
+    pub fn judge(&self, reply: &ReadReply, data: Buf) -> ReadOutcome {
         if reply.dirty {
             return ReadOutcome::Dirty;
         }
@@ -379,7 +379,7 @@ impl ChunkIo {
     }
 
     /// One update, exactly once however often it is sent.
-    pub(crate) async fn update(&self, update: Update, payload: Option<Buf>) -> Result<UpdateReply, FsError> {
+    pub async fn update(&self, update: Update, payload: Option<Buf>) -> Result<UpdateReply, FsError> {
         self.change(update, Content::Payload(payload)).await
     }
 
@@ -456,7 +456,7 @@ impl ChunkIo {
     }
 
     /// Removes the bytes of one generation of a file from `length` on. It has none from `end` on.
-    pub(crate) async fn cut(
+    pub async fn cut(
         &self,
         data: (DataId, Generation),
         layout: &Layout,
@@ -511,7 +511,7 @@ impl ChunkIo {
 
     /// Asks the last replica of a chain, which has committed all that was acknowledged. `request` is given
     /// the chain's version and the target.
-    pub(crate) async fn ask_tail(
+    pub async fn ask_tail(
         &self,
         what: &str,
         chain: ChainId,
@@ -622,7 +622,7 @@ pub(crate) fn bytes_of(reply: &ReadReply, request: &ReadRequest) -> usize {
     reply.chunk_length.saturating_sub(request.offset).min(request.length) as usize
 }
 
-pub(crate) fn key(chunk: ChunkId) -> ChunkKey {
+pub fn key(chunk: ChunkId) -> ChunkKey {
     ChunkKey { data_id: chunk.data.get(), generation: chunk.generation.get(), index: chunk.index }
 }
 
@@ -636,6 +636,6 @@ fn name(kind: UpdateKind) -> &'static str {
     }
 }
 
-pub(crate) fn decode<M: Message + Default>(what: &dyn Display, head: &Bytes) -> Result<M, FsError> {
+pub fn decode<M: Message + Default>(what: &dyn Display, head: &Bytes) -> Result<M, FsError> {
     M::decode(head.as_ref()).map_err(|error| FsError::protocol(what, error.to_string()))
 }

@@ -66,7 +66,7 @@ fn group<A: Eq + std::hash::Hash + Copy>(
 impl ChunkIo {
     /// As [`ChunkIo::read`] for each of `wanted`. `land` gets their places and results as they come, and
     /// is to let go of the bytes soon.
-    pub(crate) async fn read_many(
+    pub async fn read_many(
         &self,
         wanted: &[Wanted],
         land: &mut (dyn FnMut(usize, Result<Buf, FsError>) + Send),

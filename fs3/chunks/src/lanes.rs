@@ -2,7 +2,6 @@
 //! update at a time, and a retry repeats channel and sequence.
 
 use crate::FsError;
-use crate::handover::malformed;
 use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -16,7 +15,7 @@ const REST: Duration = Duration::from_secs(120);
 /// Servers keep so many channels of one client at least; a quarter of what the meta server does.
 const MOST_CHANNELS: u32 = 1024;
 
-pub(crate) struct Lanes {
+pub struct Lanes {
     pool: Mutex<Pool>,
     permits: Semaphore,
     next_channel: AtomicU32,
@@ -37,7 +36,7 @@ struct State {
 
 /// A channel, for another process that goes on with it.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct LaneState {
+pub struct LaneState {
     #[prost(uint32, tag = "1")]
     channel: u32,
     #[prost(uint64, tag = "2")]
@@ -48,7 +47,7 @@ pub(crate) struct LaneState {
 
 /// One update's right to a channel. Dropped without [`Lane::answered`], the channel rests: its last
 /// update may still be on its way, and a second one must not run beside it.
-pub(crate) struct Lane<'a> {
+pub struct Lane<'a> {
     lanes: &'a Lanes,
     state: State,
     answered: bool,
@@ -56,7 +55,7 @@ pub(crate) struct Lane<'a> {
 }
 
 impl Lanes {
-    pub(crate) fn new(most: usize) -> Self {
+    pub fn new(most: usize) -> Self {
         Self {
             pool: Mutex::default(),
             permits: Semaphore::new(most.max(1)),
@@ -66,7 +65,7 @@ impl Lanes {
     }
 
     /// Waits for a free lane and numbers the next update on it.
-    pub(crate) async fn take(&self) -> Lane<'_> {
+    pub async fn take(&self) -> Lane<'_> {
         let permit = self.permits.acquire().await.expect("the semaphore is never closed");
         let mut state = self.next();
         state.sequence += 1;
@@ -89,7 +88,7 @@ impl Lanes {
     }
 
     /// All channels, in order. `None`: one is in use.
-    pub(crate) fn state(&self) -> Option<Vec<LaneState>> {
+    pub fn state(&self) -> Option<Vec<LaneState>> {
         let pool = self.lock();
         let lane =
             |state: &State, rests| LaneState { channel: state.channel, sequence: state.sequence, rests };
@@ -101,11 +100,14 @@ impl Lanes {
     }
 
     /// Goes on with the channels of another process, before any is taken here.
-    pub(crate) fn continue_from(&self, before: &[LaneState]) -> Result<(), FsError> {
+    pub fn continue_from(&self, before: &[LaneState]) -> Result<(), FsError> {
         let mut pool = self.lock();
         for &LaneState { channel, sequence, rests } in before {
             if channel != self.next_channel.fetch_add(1, Ordering::Relaxed) || sequence > u64::MAX / 2 {
-                return Err(malformed("invalid request channels"));
+                return Err(FsError::protocol(
+                    &"handover state of the previous client",
+                    "invalid request channels",
+                ));
             }
             match rests {
                 true => pool.resting.push_back((State { channel, sequence }, Instant::now())),
@@ -121,16 +123,16 @@ impl Lanes {
 }
 
 impl Lane<'_> {
-    pub(crate) fn channel(&self) -> u32 {
+    pub fn channel(&self) -> u32 {
         self.state.channel
     }
 
-    pub(crate) fn sequence(&self) -> u64 {
+    pub fn sequence(&self) -> u64 {
         self.state.sequence
     }
 
     /// The server's answer is definite: the channel is free for the next update.
-    pub(crate) fn answered(mut self) {
+    pub fn answered(mut self) {
         self.answered = true;
     }
 }

@@ -7,7 +7,7 @@ use firefly_types::Backoff;
 use std::fmt::Display;
 use std::time::Instant;
 
-pub(crate) struct Retry<'a> {
+pub struct Retry<'a> {
     what: &'a (dyn Display + Sync),
     stats: &'a Stats,
     session: &'a Session,
@@ -18,7 +18,7 @@ pub(crate) struct Retry<'a> {
 }
 
 impl<'a> Retry<'a> {
-    pub(crate) fn new(what: &'a (dyn Display + Sync), stats: &'a Stats, session: &'a Session) -> Self {
+    pub fn new(what: &'a (dyn Display + Sync), stats: &'a Stats, session: &'a Session) -> Self {
         let start = Instant::now();
         Self { what, stats, session, start, progressed: start, attempts: 0 }
     }
@@ -36,11 +36,7 @@ impl<'a> Retry<'a> {
     /// Waits for the next try: the policy's delay, or less if `news` (a newer routing table) comes
     /// first. Gives up with the last failure when the policy says so, and at once when this process has been
     /// replaced.
-    pub(crate) async fn again(
-        &mut self,
-        failure: FsError,
-        news: impl Future<Output = ()>,
-    ) -> Result<(), FsError> {
+    pub async fn again(&mut self, failure: FsError, news: impl Future<Output = ()>) -> Result<(), FsError> {
         self.attempts += 1;
         add(&self.stats.retries, 1);
         if let Some(error) = self.session.is_over() {
@@ -70,7 +66,7 @@ impl<'a> Retry<'a> {
     }
 
     /// The operation ended: its pause counts if there was one.
-    pub(crate) fn done(&self) {
+    pub fn done(&self) {
         if self.attempts > 0 {
             self.stats.paused(self.start.elapsed());
         }

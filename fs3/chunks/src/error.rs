@@ -96,11 +96,11 @@ impl FsError {
         }
     }
 
-    pub(crate) fn invalid(kind: ErrorKind, message: impl Into<String>) -> Self {
+    pub fn invalid(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self::Invalid { kind, message: message.into() }
     }
 
-    pub(crate) fn call(what: &dyn Display, error: CallError) -> Self {
+    pub fn call(what: &dyn Display, error: CallError) -> Self {
         match error {
             CallError::Remote(error) => Self::Remote { what: what.to_string(), error },
             other => {
@@ -115,7 +115,7 @@ impl FsError {
         }
     }
 
-    pub(crate) fn protocol(what: &dyn Display, detail: impl Into<String>) -> Self {
+    pub fn protocol(what: &dyn Display, detail: impl Into<String>) -> Self {
         Self::Protocol { what: what.to_string(), detail: detail.into() }
     }
 }
