@@ -2,7 +2,7 @@
 //! logs and metrics.
 
 /// Of the namespace and file locks, by the lower byte of the number. Empty: nobody uses it.
-pub static META: [&str; 0x32] = [
+pub static META: [&str; 0x34] = [
     "",
     "lookup",
     "getattr",
@@ -53,6 +53,8 @@ pub static META: [&str; 0x32] = [
     "discard",
     "reserve",
     "pendingfree",
+    "batch",
+    "readinline",
 ];
 
 /// Of chunks.
@@ -175,6 +177,10 @@ pub mod meta {
     pub const DISCARD: u16 = 0x012f;
     pub const RESERVE: u16 = 0x0130;
     pub const PENDING_FREE: u16 = 0x0131;
+    /// Commits operations that a client has acknowledged under directory delegations.
+    pub const BATCH: u16 = 0x0132;
+    /// Reads the inline data of several files.
+    pub const READ_INLINE: u16 = 0x0133;
 }
 
 /// File locks.
@@ -226,6 +232,8 @@ mod tests {
             (meta::FILL, "fill"),
             (meta::FIND_REFERENCED, "findreferenced"),
             (meta::PENDING_FREE, "pendingfree"),
+            (meta::BATCH, "batch"),
+            (meta::READ_INLINE, "readinline"),
             (0x0100 + META.len() as u16, "unknown method"),
         ] {
             assert_eq!(meta_name(number), name);

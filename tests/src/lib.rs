@@ -200,10 +200,23 @@ impl Cluster {
 
     /// Mounts the file system; returns where.
     pub fn mount(&mut self) -> PathBuf {
+        self.mount_as(fs3_mount::How::default())
+    }
+
+    /// As [`Cluster::mount`], with options.
+    pub fn mount_as(&mut self, how: fs3_mount::How) -> PathBuf {
         let at = self.dir().join(format!("mnt{}", self.mounts.len()));
-        let mount = MountProcess::start(&ff(), self.local.state(), &at).expect("the mount");
+        let mount = MountProcess::start_as(&ff(), self.local.state(), &at, how).expect("the mount");
         self.mounts.push(mount);
         at
+    }
+
+    /// Connects a library client.
+    pub async fn client(&self) -> std::sync::Arc<fs3_client::Fs3> {
+        let context = self.local.context().expect("a layout");
+        let identity = context.identity("test").expect("an identity");
+        let options = fs3_client::ClientOptions::new(&context.cluster.manager, identity);
+        fs3_client::Fs3::connect(options).await.expect("the manager runs")
     }
 
     /// Takes down the latest mount.

@@ -5,7 +5,7 @@ use crate::stats::{Stats, add};
 use firefly_control::Session;
 use firefly_types::Backoff;
 use std::fmt::Display;
-use std::time::Instant;
+use tokio::time::Instant;
 
 pub struct Retry<'a> {
     what: &'a (dyn Display + Sync),

@@ -1,5 +1,6 @@
 //! Batched access time updates, for mounts with `relatime`.
 
+use crate::cache::changes::Scope;
 use crate::metaio::MetaIo;
 use crate::{Credentials, FsError, state};
 use firefly_proto::meta::{AccessedReply, AccessedRequest, Inode, Time};
@@ -35,8 +36,14 @@ impl PendingAtimes {
         let files: Vec<u64> = std::mem::take(&mut *lock(&self.0)).into_iter().collect();
         for batch in files.chunks(BATCH_SIZE) {
             let request = |caller| AccessedRequest { caller: Some(caller), inode_ids: batch.to_vec() };
-            let reply: Result<AccessedReply, FsError> =
-                meta.change("updating access times", method::ACCESSED, &Credentials::ROOT, request).await;
+            let reply: Result<AccessedReply, FsError> = meta
+                .change(
+                    "updating access times",
+                    method::ACCESSED,
+                    (&Credentials::ROOT, Scope::Inodes(batch)),
+                    request,
+                )
+                .await;
             if let Err(error) = reply {
                 tracing::warn!(files = batch.len(), %error, "cannot update access times; the files keep their old atime");
             }

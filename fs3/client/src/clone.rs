@@ -1,6 +1,6 @@
 //! Copy-on-write clones of files and directory trees.
 
-use crate::delegation::batch_len;
+use crate::cache::changes::Scope;
 use crate::lease::ReplyKind;
 use crate::path::about;
 use crate::{Credentials, Entry, File, Fs3, FsError, Inode, InodeKind, ROOT, SetAttr, SetTime};
@@ -25,6 +25,18 @@ pub struct Cloned {
     pub names: u64,
     /// Sum of the file sizes.
     pub bytes: u64,
+}
+
+/// The number of names that fit in one request; at least one.
+fn batch_len<'a>(names: impl Iterator<Item = &'a Vec<u8>>) -> usize {
+    const MAX_NAMES: usize = 512;
+    const MAX_BYTES: usize = 32 << 10;
+    let mut bytes = 0;
+    let fits = names.take(MAX_NAMES).take_while(|name| {
+        bytes += name.len() + 4;
+        bytes <= MAX_BYTES
+    });
+    fits.count().max(1)
 }
 
 impl File {
@@ -53,7 +65,14 @@ impl File {
         };
         // The server checked permissions when the files were opened.
         let (what, who) = ("cloning a file range", Credentials::ROOT);
-        let filled = inode.quietly(inode.shared.meta.change(what, method::FILL, &who, request)).await;
+        let filled = inode
+            .quietly(inode.shared.meta.change(
+                what,
+                method::FILL,
+                (&who, Scope::Inodes(&[inode.id, source.id])),
+                request,
+            ))
+            .await;
         let attr = match filled {
             Ok(InodeReply { inode: Some(attr) }) => attr,
             Ok(_) => return Err(FsError::protocol(&what, "the reply has no inode")),
@@ -80,8 +99,11 @@ impl Fs3 {
         while !originals.is_empty() {
             let batch = &originals[..batch_len(originals.iter().map(|original| &original.name))];
             let request = |caller| CloneRequest { caller: Some(caller), parent, originals: batch.to_vec() };
-            let reply: CloneReply =
-                self.shared.meta.change("cloning files", method::CLONE, who, request).await?;
+            let reply: CloneReply = self
+                .shared
+                .meta
+                .change("cloning files", method::CLONE, (who, Scope::Unknown), request)
+                .await?;
             originals = match originals.get(reply.inode_ids.len()..) {
                 Some(left) if !reply.inode_ids.is_empty() => left,
                 _ => return Err(FsError::protocol(&"cloning files", "wrong number of inodes in the reply")),

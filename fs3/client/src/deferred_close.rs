@@ -4,6 +4,7 @@
 //! metadata server's disk throughput when a program creates many files. A recall makes this client
 //! end the file's sessions first.
 
+use crate::cache::changes::Scope;
 use crate::shared::Shared;
 use crate::{Credentials, FsError};
 use firefly_proto::meta::{EndSessionsReply, EndSessionsRequest, Opened};
@@ -53,6 +54,13 @@ impl DeferredCloses {
         self.expedite.notify_one();
     }
 
+    /// As [`DeferredCloses::expedite`], if the file has a queued close.
+    pub(crate) fn expedite_for(&self, inode: u64) {
+        if lock(&self.queue).opened.iter().any(|opened| opened.inode_id == inode) {
+            self.expedite();
+        }
+    }
+
     /// Waits until the file has no queued close.
     pub(crate) async fn flush_inode(&self, inode: u64) {
         self.wait_until(|queue| queue.opened.iter().all(|opened| opened.inode_id != inode)).await;
@@ -87,8 +95,10 @@ async fn send_batches(shared: Arc<Shared>) {
         let batch: Vec<Opened> =
             lock(&deferred_closes.queue).opened.iter().take(BATCH_SIZE).copied().collect();
         let request = |caller| EndSessionsRequest { caller: Some(caller), opened: batch.clone() };
-        let ended: Result<EndSessionsReply, FsError> =
-            shared.meta.change("closing files", method::END_SESSIONS, &Credentials::ROOT, request).await;
+        let ended: Result<EndSessionsReply, FsError> = shared
+            .meta
+            .change("closing files", method::END_SESSIONS, (&Credentials::ROOT, Scope::Nothing), request)
+            .await;
         if let Err(error) = ended {
             tracing::warn!(files = batch.len(), %error, "cannot close file sessions; the metadata server keeps the files open until this client \
                  exits");

@@ -1,6 +1,7 @@
 //! An open file: writing, making durable. Reading is in `read`.
 
 use crate::budget::MOST_AT_ONCE;
+use crate::cache::changes::Scope;
 use crate::hold::{Hold, SharedHold};
 use crate::inode::{Access, OpenInode};
 use crate::missing::to_wire;
@@ -265,6 +266,10 @@ impl File {
             self.inode.buffer(offset + (nth * MOST_AT_ONCE) as u64, part)?;
         }
         if durability > Durability::Direct || access == Access::Direct || !has_space {
+            if !has_space {
+                // A pending create has no chains yet.
+                self.inode.be_born().await?;
+            }
             // By way of the buffer: whoever reads on this node meanwhile, to fill the kernel's cache, gets the new bytes.
             self.inode.flush_range(offset, data.len() as u64).await?;
             self.report()?;
@@ -308,10 +313,11 @@ impl File {
     /// Everything written by this client to the file is on storage, its length published, and room is kept where that was
     /// asked for.
     pub async fn fsync(&self) -> Result<(), FsError> {
+        let _hurry = self.inode.is_unborn().then(|| self.inode.shared.meta.journal.hurry());
         let flushed = self.inode.flush().await;
         self.report()?;
         flushed?;
-        self.inode.write_zeros().await
+        self.finish_sync().await
     }
 
     /// As [`File::fsync`], but for the time of the last change, which nobody needs to find the data.
@@ -319,6 +325,15 @@ impl File {
         let flushed = self.inode.flush_content().await;
         self.report()?;
         flushed?;
+        self.finish_sync().await
+    }
+
+    async fn finish_sync(&self) -> Result<(), FsError> {
+        let meta = &self.inode.shared.meta;
+        // As on ext4, a sync also makes the file's last rename durable.
+        if meta.cache.has_deferred(self.inode.id) {
+            meta.journal.flush().await?;
+        }
         self.inode.write_zeros().await
     }
 
@@ -409,18 +424,23 @@ async fn close(inode: Arc<OpenInode>, hold: SharedHold, writes: bool) -> Result<
         let reply: Result<CloseReply, FsError> = inode
             .shared
             .meta
-            .change("closing a file", method::CLOSE, &Credentials::ROOT, |caller| CloseRequest {
-                caller: Some(caller),
-                inode_id: inode.id,
-                session,
-                length: news.length.filter(|_| writes),
-                mtime: news.mtime.filter(|_| writes),
-                truncate_version: Some(news.truncate_version),
-                tail: news.tail && writes,
-                made_holes: inode.made_holes.load(Ordering::Relaxed),
-                small: news.small().filter(|_| writes),
-                filled: writes.then(|| to_wire(&news.filled)),
-            })
+            .change(
+                "closing a file",
+                method::CLOSE,
+                (&Credentials::ROOT, Scope::Inodes(&[inode.id])),
+                |caller| CloseRequest {
+                    caller: Some(caller),
+                    inode_id: inode.id,
+                    session,
+                    length: news.length.filter(|_| writes),
+                    mtime: news.mtime.filter(|_| writes),
+                    truncate_version: Some(news.truncate_version),
+                    tail: news.tail && writes,
+                    made_holes: inode.made_holes.load(Ordering::Relaxed),
+                    small: news.small().filter(|_| writes),
+                    filled: writes.then(|| to_wire(&news.filled)),
+                },
+            )
             .await;
         if !writes {
             return reply.map(drop);
@@ -461,7 +481,7 @@ impl Drop for File {
         if !*self.closed.get_mut() {
             self.inode.writers.fetch_sub(usize::from(self.writes), Ordering::AcqRel);
             if let Ok(mut hold) = self.hold.try_lock()
-                && matches!(*hold, Hold::Brief)
+                && matches!(*hold, Hold::Brief | Hold::Lease { .. })
             {
                 // Whoever is about to open a session for it must find that it has ended.
                 *hold = Hold::Ended;

@@ -1,14 +1,15 @@
 //! The file system at inode level: what the mount calls.
 
-use crate::dentry_cache::cursor_before;
+use crate::cache::Slot;
+use crate::cache::changes::Scope;
+use crate::delegation::Intent;
 use crate::file::File;
 use crate::hold::Hold;
-use crate::lease::{self, Cache, Lease, LeaseView, ReplyKind, RequestStamp};
+use crate::lease::{Cache, LeaseView, ReplyKind, RequestStamp};
 use crate::options::ClientOptions;
 use crate::routing::{RoutingCache, open_session};
 use crate::shared::Shared;
 use crate::stats::{ClientStats, Stats};
-use crate::torn_reads::MAX_READ_RETRIES;
 use crate::transport::{self, Transport};
 use crate::{Credentials, FsError};
 use firefly_net::BufMut;
@@ -17,6 +18,7 @@ use firefly_proto::methods::meta as method;
 use firefly_types::ErrorKind;
 use futures::future::BoxFuture;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -101,7 +103,7 @@ pub struct Page {
     pub parent: u64,
 }
 
-fn inode(what: &str, inode: Option<Inode>) -> Result<Inode, FsError> {
+pub(crate) fn inode(what: &str, inode: Option<Inode>) -> Result<Inode, FsError> {
     inode.ok_or_else(|| FsError::protocol(&what, "the reply has no inode"))
 }
 
@@ -110,7 +112,7 @@ pub fn symlink_target(inode: &Inode) -> &[u8] {
     if inode.symlink_target.is_empty() { inode.symlink.as_bytes() } else { &inode.symlink_target }
 }
 
-fn check_name(name: &[u8]) -> Result<(), FsError> {
+pub(crate) fn check_name(name: &[u8]) -> Result<(), FsError> {
     if name.len() > NAME_MAX {
         return Err(FsError::invalid(
             ErrorKind::NameTooLong,
@@ -120,8 +122,35 @@ fn check_name(name: &[u8]) -> Result<(), FsError> {
     Ok(())
 }
 
-fn shown(name: &[u8]) -> std::borrow::Cow<'_, str> {
+pub(crate) fn shown(name: &[u8]) -> std::borrow::Cow<'_, str> {
     String::from_utf8_lossy(name)
+}
+
+/// Whether a directory can have an entry of this name.
+pub(crate) fn is_plain_name(name: &[u8]) -> bool {
+    !matches!(name, b"" | b"." | b"..")
+        && name.len() <= NAME_MAX
+        && !name.iter().any(|byte| matches!(byte, b'/' | 0))
+}
+
+pub(crate) fn setattr_request(caller: Caller, id: u64, change: &SetAttr) -> SetAttrRequest {
+    let at = |time: Option<SetTime>| match time {
+        Some(SetTime::At(time)) => Some(time),
+        _ => None,
+    };
+    SetAttrRequest {
+        caller: Some(caller),
+        inode_id: id,
+        mode: change.mode,
+        uid: change.uid,
+        gid: change.gid,
+        length: change.length,
+        atime: at(change.atime),
+        mtime: at(change.mtime),
+        atime_now: change.atime == Some(SetTime::Now),
+        mtime_now: change.mtime == Some(SetTime::Now),
+        opened: change.opened,
+    }
 }
 
 impl Fs3 {
@@ -176,12 +205,13 @@ impl Fs3 {
         self.shared.stop_watching().await;
         self.shared.stop.cancel();
         self.shared.session.close().await;
-        flushed
+        flushed.and(self.shared.meta.journal.take_loss())
     }
 
     /// Sends and publishes everything that any file of this client holds back.
     pub async fn sync(&self) -> Result<(), FsError> {
-        self.shared.flush_everything().await
+        self.shared.flush_everything().await?;
+        self.shared.meta.journal.take_loss()
     }
 
     /// Memory for `len` bytes to be written with [`File::write_buf`], once the client has room for them:
@@ -206,7 +236,7 @@ impl Fs3 {
     }
 
     /// Attributes with what this client has written and not published.
-    fn view(&self, attr: Inode) -> Inode {
+    pub(crate) fn view(&self, attr: Inode) -> Inode {
         match self.shared.find(attr.inode_id) {
             Some(open) => {
                 open.learn(&attr);
@@ -237,176 +267,30 @@ impl Fs3 {
         self.view(attr)
     }
 
-    /// The inode that `name` in `parent` leads to.
-    pub async fn lookup(&self, who: &Credentials, parent: u64, name: &[u8]) -> Result<Inode, FsError> {
-        check_name(name)?;
-        if *who == Credentials::ROOT
-            && self.shared.meta.delegations.is_known_missing(&self.shared, parent, name)
-        {
-            return Err(FsError::invalid(
-                ErrorKind::NotFound,
-                format!("{:?}: no such file or directory", shown(name)),
-            ));
-        }
-        // Of others the server has to find out whether they may look.
-        if *who == Credentials::ROOT
-            && let Some(known) = self.lookup_listed(parent, name).await?
-        {
-            return Ok(self.found_early(known).await);
-        }
-        if *who == Credentials::ROOT
-            && let Some(found) = self.lookup_held(parent, name).await?
-        {
-            return Ok(found);
-        }
-        let what = format!("looking up {:?}", shown(name));
-        for nth in 0.. {
-            let asked = self.asking();
-            let reply: InodeReply = self
-                .shared
-                .meta
-                .ask(&what, method::LOOKUP, who, |caller| LookupRequest {
-                    caller: Some(caller),
-                    parent,
-                    name: name.to_vec(),
-                })
-                .await?;
-            let attr = inode(&what, reply.inode)?;
-            if !self.is_outdated(attr.inode_id, asked) && !self.is_mixed(&attr, asked, nth) {
-                return Ok(self.with_disk_usage(self.view(attr)).await);
-            }
-        }
-        unreachable!("the loop retries until it has a reply")
+    /// Lets this client acknowledge namespace changes in busy directories itself, and commit them a few milliseconds
+    /// later. Other clients still see each change at once. They are durable after [`Fs3::sync_directories`],
+    /// [`Fs3::sync`] or [`Fs3::shutdown`], so call one of these before the process exits.
+    pub fn defer_changes(&self) {
+        self.shared.defers_changes.store(true, Ordering::Relaxed);
     }
 
-    /// What a lookup has found that did not wait for this client's removals. Where one of them may have been another name of the
-    /// file, it comes without a lease: whoever wants to know its attributes asks for them, and that waits.
-    async fn found_early(&self, mut attr: Inode) -> Inode {
-        if self.shared.meta.delegations.may_have_stale_nlink(&attr) {
-            attr.lease_ms = 0;
-        }
-        self.with_disk_usage(self.view(attr)).await
+    /// The deferred changes and closed files that a crash of this client would lose, although their calls have returned.
+    pub fn uncommitted_changes(&self) -> usize {
+        self.shared.meta.journal.acknowledged() + self.shared.background_flush_count()
     }
 
-    /// As [`Fs3::lookup`], where this client answers for names: new ones need not be made first, nor others removed.
-    async fn lookup_held(&self, parent: u64, name: &[u8]) -> Result<Option<Inode>, FsError> {
-        let Shared { meta, .. } = &*self.shared;
-        if let Some(open) = meta
-            .delegations
-            .find_pending_create(&self.shared, parent, name)
-            .and_then(|id| self.shared.find(id))
-        {
-            return Ok(Some(open.state().view()));
-        }
-        let Some(since) = meta.delegations.begin_lookup(&self.shared, parent) else { return Ok(None) };
-        let (what, asked) = (format!("looking up {:?}", shown(name)), self.asking());
-        let is_flushed = meta.delegations.is_flushed();
-        let request = |caller| LookupRequest { caller: Some(caller), parent, name: name.to_vec() };
-        let limit = self.shared.options.call_timeout;
-        match meta.ask_within(limit, &what, method::LOOKUP, &Credentials::ROOT, request).await {
-            // Its times may lack removals.
-            Ok(InodeReply { inode: Some(attr), .. })
-                if attr.kind() == InodeKind::Directory && !is_flushed =>
-            {
-                Ok(None)
-            }
-            Ok(InodeReply { inode: Some(attr), .. })
-                if !self.is_outdated(attr.inode_id, asked) && !self.is_mixed(&attr, asked, 0) =>
-            {
-                Ok(Some(self.found_early(attr).await))
-            }
-            Ok(_) => Ok(None),
-            Err(error) => {
-                if error.kind() == ErrorKind::NotFound {
-                    meta.delegations.cache_missing(&self.shared, (parent, name), since);
-                }
-                Err(error)
-            }
-        }
-    }
-
-    /// What is known of a name, by itself or after a look at those that follow it.
-    async fn lookup_listed(&self, parent: u64, name: &[u8]) -> Result<Option<Inode>, FsError> {
-        let Shared { meta, leases, .. } = &*self.shared;
-        if meta.delegations.is_removed(&self.shared, parent, name) {
-            return Err(FsError::invalid(
-                ErrorKind::NotFound,
-                format!("{:?}: no such file or directory", shown(name)),
-            ));
-        }
-        if leases.is_disabled() {
-            return Ok(None);
-        }
-        if let Some(known) = meta.dentries.find(leases, parent, name) {
-            return Ok(Some(known));
-        }
-        let limit = meta.dentries.prefetch_count(parent);
-        if limit == 0 {
-            return Ok(None);
-        }
-        let (before, asked) = (meta.dentries.stamp(), self.asking());
-        let request = |caller| ReadDirRequest {
-            caller: Some(caller),
-            inode_id: parent,
-            cursor: cursor_before(name),
-            limit,
-            with_attributes: true,
-        };
-        // Names that this client has removed may still be in it: those are known.
-        let limit = self.shared.options.call_timeout;
-        let listed: Result<ReadDirReply, FsError> = meta
-            .ask_within(limit, "prefetching directory entries", method::READ_DIR, &Credentials::ROOT, request)
-            .await;
-        if let Ok(listed) = listed {
-            meta.dentries.fill(before, asked, parent, &listed.entries, lease::now());
-        }
-        Ok(meta.dentries.find(leases, parent, name))
-    }
-
-    /// Attributes of an inode.
-    pub async fn getattr(&self, id: u64) -> Result<Inode, FsError> {
-        if let Some(attr) = self.shared.meta.delegations.attributes(&self.shared, id) {
-            return Ok(attr);
-        }
-        if let Some(open) = self.shared.find(id).filter(|open| open.is_unborn()) {
-            return Ok(open.state().view());
-        }
-        let Shared { meta, .. } = &*self.shared;
-        meta.delegations.flush().await;
-        for nth in 0.. {
-            let before = meta.dentries.stamp();
-            let (asked, attr) = (self.asking(), self.shared.fetch_attr(id, false).await?);
-            if let Some(open) = self.shared.find(id) {
-                open.told(&attr, asked, ReplyKind::Stat);
-            }
-            if !self.is_outdated(id, asked) && !self.is_mixed(&attr, asked, nth) {
-                if attr.kind() == InodeKind::Directory {
-                    meta.delegations.cache_attributes(&meta.dentries, before, &attr);
-                }
-                return Ok(self.with_disk_usage(self.view(attr)).await);
-            }
-        }
-        unreachable!("the loop retries until it has a reply")
-    }
-
-    /// The answer to a question of that moment may lack what this client had written then: it has published that since,
-    /// and closed the file.
-    fn is_outdated(&self, id: u64, asked: RequestStamp) -> bool {
-        self.shared.find(id).is_none() && self.shared.leases.is_recalled(id, asked)
-    }
-
-    /// Others write the file, too, and it has grown here since the question: with that, the answer would show a length
-    /// that the file has never had. `nth`: how often that was so.
-    fn is_mixed(&self, attr: &Inode, asked: RequestStamp, nth: u32) -> bool {
-        let is_shared = attr.lease_ms == 0 && !self.shared.leases.is_disabled();
-        let open = if is_shared && nth < MAX_READ_RETRIES { self.shared.find(attr.inode_id) } else { None };
-        open.is_some_and(|open| open.state().has_grown_since(asked))
+    /// Limits the memory for cached attributes, directory listings and inline data, and empties that cache. The default
+    /// is 128 MiB.
+    pub fn set_metadata_cache_bytes(&self, bytes: usize) {
+        self.shared.meta.cache.set_limit(bytes);
     }
 
     /// Changes attributes.
     pub async fn setattr(&self, who: &Credentials, id: u64, change: &SetAttr) -> Result<Inode, FsError> {
+        if let Some(attr) = self.shared.setattr_locally(who, id, change) {
+            return Ok(attr);
+        }
         let what = format!("setting attributes of inode {id}");
-        self.shared.meta.delegations.invalidate_defaults(id);
         let Some(length) = change.length else {
             let open = self.shared.find(id);
             if let Some(open) = &open {
@@ -467,27 +351,9 @@ impl Fs3 {
         id: u64,
         change: &SetAttr,
     ) -> Result<Inode, FsError> {
-        let at = |time: Option<SetTime>| match time {
-            Some(SetTime::At(time)) => Some(time),
-            _ => None,
-        };
-        let reply: InodeReply = self
-            .shared
-            .meta
-            .change(what, method::SET_ATTR, who, |caller| SetAttrRequest {
-                caller: Some(caller),
-                inode_id: id,
-                mode: change.mode,
-                uid: change.uid,
-                gid: change.gid,
-                length: change.length,
-                atime: at(change.atime),
-                mtime: at(change.mtime),
-                atime_now: change.atime == Some(SetTime::Now),
-                mtime_now: change.mtime == Some(SetTime::Now),
-                opened: change.opened,
-            })
-            .await?;
+        let request = |caller| setattr_request(caller, id, change);
+        let reply: InodeReply =
+            self.shared.meta.change(what, method::SET_ATTR, (who, Scope::Inodes(&[id])), request).await?;
         inode(what, reply.inode)
     }
 
@@ -502,10 +368,12 @@ impl Fs3 {
     ) -> Result<CreateReply, FsError> {
         check_name(name)?;
         let what = format!("creating {:?}", shown(name));
-        let _coming = self.shared.meta.delegations.track_new_name(parent, name);
+        let names = [(parent, name)];
+        let scope =
+            if open.truncate && !exclusive { Scope::Names(&names) } else { Scope::NewName(names[0], None) };
         self.shared
             .meta
-            .change(&what, method::CREATE, who, |caller| CreateRequest {
+            .change(&what, method::CREATE, (who, scope), |caller| CreateRequest {
                 caller: Some(caller),
                 parent,
                 name: name.to_vec(),
@@ -531,6 +399,10 @@ impl Fs3 {
         name: &[u8],
         node: &NewNode,
     ) -> Result<Inode, FsError> {
+        let locally = || self.shared.make_locally(who, (parent, name), node);
+        if let Some(attr) = self.shared.defer((parent, &[name]), Intent::Create, locally).await {
+            return Ok(attr);
+        }
         let reply = self.send_create(who, parent, name, node, true, OpenMode::default()).await?;
         inode("creating", reply.inode)
     }
@@ -569,6 +441,10 @@ impl Fs3 {
         exclusive: bool,
         open: OpenMode,
     ) -> Result<(Inode, File), FsError> {
+        let locally = || self.shared.create_locally(who, (parent, name), mode, open);
+        if let Some(created) = self.shared.defer((parent, &[name]), Intent::Create, locally).await {
+            return Ok(created);
+        }
         let node = NewNode { kind: InodeKind::File, mode, ..NewNode::default() };
         let asked = self.asking();
         // A session also for reading: a file that is removed meanwhile stays readable.
@@ -594,8 +470,8 @@ impl Fs3 {
         Ok((Inode { lease_ms: attr.lease_ms, ..file.attributes() }, file))
     }
 
-    /// As [`Fs3::create`], where the caller knows that there is no such name and that the file may be made: the kernel does. The
-    /// meta server hears of it when the file is closed or synced. `None`: it is to be made by [`Fs3::create`], which waits.
+    /// As [`Fs3::create`] for a new file, if that needs no request. The meta server hears of it when the file is closed
+    /// or synced. `None`: it is to be made by [`Fs3::create`].
     pub fn create_missing(
         &self,
         who: &Credentials,
@@ -604,33 +480,58 @@ impl Fs3 {
         mode: u32,
         open: OpenMode,
     ) -> Option<(Inode, File)> {
-        // O_TMPFILE: only the meta server makes a file without a name.
-        if name.is_empty() {
+        let created = self.shared.create_locally(who, (parent, name), mode, open);
+        self.count_unless(created.is_some(), parent, Intent::Create);
+        created
+    }
+
+    /// Counts a change towards a delegation, unless the request that follows will.
+    fn count_unless(&self, is_deferred: bool, dir: u64, intent: Intent) {
+        if !is_deferred && !self.shared.defers_changes.load(Ordering::Relaxed) {
+            self.shared.meta.delegations.count(&self.shared, dir, intent);
+        }
+    }
+
+    /// As [`Fs3::open`], if that needs no request: the file is opened for reading and is cached.
+    pub fn open_cached(&self, who: &Credentials, id: u64, mode: OpenMode) -> Option<(Inode, File)> {
+        if mode.write || mode.truncate {
             return None;
         }
-        let delegations = &self.shared.meta.delegations;
-        let (attr, pending_create) = delegations.create(&self.shared, who, (parent, name), mode)?;
-        let session = Hold::Session(pending_create.session);
-        // Nobody else knows the number.
-        let inode = self.shared.opened(&attr).ok()?;
-        let pending_create = Arc::new(pending_create);
-        {
-            let mut state = inode.state();
-            state.pending_create = Some(pending_create.clone());
-            state.lease = Lease::unlimited();
+        let (shared, asked) = (&self.shared, self.asking());
+        let rights = if mode.execute { Credentials::EXECUTE } else { Credentials::READ };
+        let (attr, open) = shared.meta.cache.open(who, id, rights)?;
+        let file = File::new(shared.opened(&attr).ok()?, Hold::Lease { _open: open }, false);
+        file.inode.told(&attr, asked, ReplyKind::Stat);
+        if shared.leases.is_recalled(id, asked) {
+            return None;
         }
-        delegations.add_pending_create(&pending_create, &inode);
-        let file = File::new(inode, session, open.write);
-        Some((attr, file))
+        shared.readers.add(id, &file.hold);
+        Some((Inode { lease_ms: attr.lease_ms, ..file.attributes() }, file))
     }
 
     /// Opens a file; its attributes are as fresh as the moment of opening.
     pub async fn open(&self, who: &Credentials, id: u64, mode: OpenMode) -> Result<(Inode, File), FsError> {
+        match self.open_cached(who, id, mode) {
+            Some(opened) => Ok(opened),
+            None => self.open_on_server(who, id, mode).await,
+        }
+    }
+
+    /// As [`Fs3::open`], always with a request. The server then keeps the file for a few seconds, even if it is closed
+    /// and removed.
+    pub async fn open_on_server(
+        &self,
+        who: &Credentials,
+        id: u64,
+        mode: OpenMode,
+    ) -> Result<(Inode, File), FsError> {
         let what = format!("opening inode {id}");
         let brief = !mode.write && !mode.truncate;
+        let (ids, stamp) = ([id], self.shared.meta.cache.stamp());
+        let scope = if brief { Scope::Nothing } else { Scope::Inodes(&ids) };
         // A brief open changes nothing, but servers of the release before do not know it.
         let send = || {
-            self.shared.meta.change::<_, OpenReply>(&what, method::OPEN, who, |caller| OpenRequest {
+            self.shared.meta.change::<_, OpenReply>(&what, method::OPEN, (who, scope), |caller| OpenRequest {
                 caller: Some(caller),
                 inode_id: id,
                 write: mode.write,
@@ -640,9 +541,6 @@ impl Fs3 {
                 brief,
             })
         };
-        if mode.truncate {
-            self.shared.meta.forget();
-        }
         let (asked, open) = (self.asking(), self.shared.find(id));
         if let (true, Some(open)) = (mode.truncate, &open) {
             // The file gets new data: nothing of ours may land between. Until it has, others here see what they wrote.
@@ -666,6 +564,7 @@ impl Fs3 {
         let file = File::new(self.shared.opened(&attr)?, hold, mode.write);
         file.inode.told(&attr, asked, ReplyKind::of_open(mode.truncate, mode.write));
         if brief {
+            self.shared.meta.cache.insert(&attr, stamp);
             self.shared.readers.add(id, &file.hold);
         }
         Ok((Inode { lease_ms: attr.lease_ms, shared: attr.shared, ..file.attributes() }, file))
@@ -675,15 +574,12 @@ impl Fs3 {
     pub async fn link(&self, who: &Credentials, id: u64, parent: u64, name: &[u8]) -> Result<Inode, FsError> {
         check_name(name)?;
         let what = format!("linking inode {id} as {:?}", shown(name));
-        let _coming = self.shared.meta.delegations.track_new_name(parent, name);
+        self.shared.finish_background_flushes(Some(id)).await?;
         let reply: InodeReply = self
             .shared
             .meta
-            .change(&what, method::LINK, who, |caller| LinkRequest {
-                caller: Some(caller),
-                inode_id: id,
-                parent,
-                name: name.to_vec(),
+            .change(&what, method::LINK, (who, Scope::NewName((parent, name), Some(id))), |caller| {
+                LinkRequest { caller: Some(caller), inode_id: id, parent, name: name.to_vec() }
             })
             .await?;
         Ok(self.view(inode(&what, reply.inode)?))
@@ -692,7 +588,9 @@ impl Fs3 {
     /// Removes a name of something that is no directory, where the caller knows that it is there and may be removed: the
     /// kernel does. False: it is to be removed by [`Fs3::unlink`], which waits for the server.
     pub fn unlink_seen(&self, parent: u64, name: &[u8]) -> bool {
-        self.shared.meta.delegations.unlink(&self.shared, parent, name)
+        let is_removed = self.shared.unlink_locally(&Credentials::ROOT, (parent, name), false).is_some();
+        self.count_unless(is_removed, parent, Intent::Remove);
+        is_removed
     }
 
     /// A program reads the file `attr`: within a second or two it gets a new access time, if it is due by the rules of
@@ -705,7 +603,15 @@ impl Fs3 {
 
     /// Waits until every name that was removed is gone durably.
     pub async fn sync_names(&self) {
-        self.shared.meta.delegations.flush().await;
+        while self.shared.meta.flush_deferred().await.is_err() {}
+    }
+
+    /// Makes all namespace changes durable, and the data of files that were closed without waiting. Fails once for
+    /// those that were lost since the last call.
+    pub async fn sync_directories(&self) -> Result<(), FsError> {
+        self.shared.meta.flush_deferred().await?;
+        self.shared.finish_background_flushes(None).await?;
+        self.shared.meta.journal.take_loss()
     }
 
     /// Removes a directory with everything in it, in one step as far as its name goes; the room comes back later. Returns how
@@ -714,8 +620,11 @@ impl Fs3 {
         check_name(name)?;
         let what = format!("removing {:?} recursively", shown(name));
         let request = |caller| RemoveTreeRequest { caller: Some(caller), parent, name: name.to_vec() };
-        let reply: RemoveTreeReply =
-            self.shared.meta.change_within(LOOKS_THROUGH, &what, method::REMOVE_TREE, who, request).await?;
+        let reply: RemoveTreeReply = self
+            .shared
+            .meta
+            .change_within(LOOKS_THROUGH, &what, method::REMOVE_TREE, (who, Scope::Unknown), request)
+            .await?;
         Ok(reply.removed)
     }
 
@@ -728,17 +637,18 @@ impl Fs3 {
         directory: bool,
     ) -> Result<(), FsError> {
         check_name(name)?;
+        let locally = || self.shared.unlink_locally(who, (parent, name), directory);
+        if self.shared.defer((parent, &[name]), Intent::Remove, locally).await.is_some() {
+            return Ok(());
+        }
         let what = format!("removing {:?}", shown(name));
-        let _: UnlinkReply = self
-            .shared
-            .meta
-            .change(&what, method::UNLINK, who, |caller| UnlinkRequest {
-                caller: Some(caller),
-                parent,
-                name: name.to_vec(),
-                directory,
-            })
-            .await?;
+        let _: UnlinkReply =
+            self.shared
+                .meta
+                .change(&what, method::UNLINK, (who, Scope::Names(&[(parent, name)])), |caller| {
+                    UnlinkRequest { caller: Some(caller), parent, name: name.to_vec(), directory }
+                })
+                .await?;
         Ok(())
     }
 
@@ -753,57 +663,35 @@ impl Fs3 {
         check_name(name)?;
         check_name(new_name)?;
         let what = format!("renaming {:?} to {:?}", shown(name), shown(new_name));
-        let _coming = self.shared.meta.delegations.track_new_name(new_parent, new_name);
+        let source = match self.shared.meta.cache.entry(parent, name) {
+            Slot::Entry(id, kind) if kind != InodeKind::Directory => Some(id),
+            _ => None,
+        };
+        self.shared.finish_background_flushes(source).await?;
+        let locally = || self.shared.rename_locally(who, parent, (name, new_name), flags);
+        if parent == new_parent
+            && self.shared.defer((parent, &[name, new_name]), Intent::Create, locally).await.is_some()
+        {
+            return Ok(());
+        }
         let _: RenameReply = self
             .shared
             .meta
-            .change(&what, method::RENAME, who, |caller| RenameRequest {
-                caller: Some(caller),
-                parent,
-                name: name.to_vec(),
-                new_parent,
-                new_name: new_name.to_vec(),
-                flags,
-            })
+            .change(
+                &what,
+                method::RENAME,
+                (who, Scope::Names(&[(parent, name), (new_parent, new_name)])),
+                |caller| RenameRequest {
+                    caller: Some(caller),
+                    parent,
+                    name: name.to_vec(),
+                    new_parent,
+                    new_name: new_name.to_vec(),
+                    flags,
+                },
+            )
             .await?;
         Ok(())
-    }
-
-    /// A page of a directory after `cursor`, which is empty for the first.
-    pub async fn readdir(
-        &self,
-        who: &Credentials,
-        id: u64,
-        cursor: &[u8],
-        limit: u32,
-        with_attributes: bool,
-    ) -> Result<Page, FsError> {
-        let what = format!("listing inode {id}");
-        let (before, asked) = (self.shared.meta.dentries.stamp(), self.asking());
-        let reply: ReadDirReply = self
-            .shared
-            .meta
-            .ask(&what, method::READ_DIR, who, |caller| ReadDirRequest {
-                caller: Some(caller),
-                inode_id: id,
-                cursor: cursor.to_vec(),
-                limit,
-                with_attributes,
-            })
-            .await?;
-        let mut entries = reply.entries;
-        if with_attributes {
-            self.shared.meta.dentries.fill(before, asked, id, &entries, lease::now());
-        }
-        for entry in &mut entries {
-            if let Some(attr) = entry.inode.take() {
-                entry.inode = Some(self.view(attr));
-            }
-        }
-        if entries.is_empty() && !reply.end {
-            return Err(FsError::protocol(&what, "empty directory page before the end of the listing"));
-        }
-        Ok(Page { entries, end: reply.end, parent: reply.parent })
     }
 
     /// Sets an extended attribute; `flags` are XATTR_CREATE 1, XATTR_REPLACE 2.
@@ -819,13 +707,18 @@ impl Fs3 {
         let _: XattrReply = self
             .shared
             .meta
-            .change("setting an extended attribute", method::SET_XATTR, who, |caller| SetXattrRequest {
-                caller: Some(caller),
-                inode_id: id,
-                name: name.to_vec(),
-                value: value.to_vec(),
-                flags,
-            })
+            .change(
+                "setting an extended attribute",
+                method::SET_XATTR,
+                (who, Scope::Inodes(&[id])),
+                |caller| SetXattrRequest {
+                    caller: Some(caller),
+                    inode_id: id,
+                    name: name.to_vec(),
+                    value: value.to_vec(),
+                    flags,
+                },
+            )
             .await?;
         Ok(())
     }
@@ -863,9 +756,12 @@ impl Fs3 {
         let _: XattrReply = self
             .shared
             .meta
-            .change("removing an extended attribute", method::REMOVE_XATTR, who, |caller| {
-                RemoveXattrRequest { caller: Some(caller), inode_id: id, name: name.to_vec() }
-            })
+            .change(
+                "removing an extended attribute",
+                method::REMOVE_XATTR,
+                (who, Scope::Inodes(&[id])),
+                |caller| RemoveXattrRequest { caller: Some(caller), inode_id: id, name: name.to_vec() },
+            )
             .await?;
         Ok(())
     }

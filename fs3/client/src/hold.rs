@@ -5,6 +5,8 @@
 //! transaction. Handles that stay open get a session.
 
 use crate::Credentials;
+use crate::cache::OpenUnderLease;
+use crate::cache::changes::Scope;
 use crate::metaio::MetaIo;
 use crate::parallel::all;
 use firefly_proto::meta::{OpenReply, OpenRequest};
@@ -12,12 +14,15 @@ use firefly_proto::methods::meta as method;
 use futures::FutureExt;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// One handle's hold.
 pub(crate) enum Hold {
     /// The server's memory.
     Brief,
+    /// A lease: the server hears of the handle before it removes the file.
+    Lease { _open: OpenUnderLease },
     /// A session; 0 is none.
     Session(u64),
     /// The handle is closed.
@@ -61,12 +66,15 @@ impl Readers {
 
     async fn open_session(&self, meta: &MetaIo, inode_id: u64, shared: &SharedHold) {
         let mut hold = shared.lock().await;
-        if !matches!(*hold, Hold::Brief) {
+        if !matches!(*hold, Hold::Brief | Hold::Lease { .. }) {
             return;
         }
         // Whoever has the file open was allowed to.
         let request = |caller| OpenRequest { caller: Some(caller), inode_id, ..OpenRequest::default() };
-        match meta.change("opening a file session", method::OPEN, &Credentials::ROOT, request).await {
+        match meta
+            .change("opening a file session", method::OPEN, (&Credentials::ROOT, Scope::Nothing), request)
+            .await
+        {
             Ok(OpenReply { session, .. }) => *hold = Hold::Session(session),
             Err(error) => {
                 tracing::warn!(inode = inode_id, %error, "cannot open a session for the file; if it is unlinked while open, its data will be \

@@ -6,22 +6,24 @@
 //!
 //! The length that is published never covers bytes that are not on storage: others would read zeros in their place.
 
-use crate::delegation::PendingCreate;
+use crate::cache::changes::Scope;
+use crate::deferred::PendingCreate;
 use crate::fallocate::PendingZeros;
 use crate::lease::{Lease, ReplyKind, RequestStamp};
 use crate::missing::to_wire;
 use crate::shared::Shared;
 use crate::state::{DirtyAttrs, State};
 use crate::{Credentials, FsError};
-use firefly_proto::meta::{
-    Chunks, CreateReply, GetAttrRequest, HoldRequest, Inode, InodeReply, NewFileRequest, SyncRequest,
-};
+use firefly_proto::meta::{Chunks, GetAttrRequest, HoldRequest, Inode, InodeReply, SyncRequest};
 use firefly_proto::methods::meta as method;
 use firefly_types::ErrorKind;
 use fs3_core::target::payload_crc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, RwLock, RwLockReadGuard};
+
+/// A file whose create is pending buffers this much before it needs its chains.
+const MAX_PENDING_BYTES: u64 = 1 << 20;
 
 pub(crate) struct OpenInode {
     pub(crate) id: u64,
@@ -37,6 +39,7 @@ pub(crate) struct OpenInode {
     quieted: Notify,
     /// Handles that are open for writing.
     pub(crate) writers: AtomicUsize,
+    pub(crate) background_flushes: AtomicUsize,
     pub(crate) pending_zeros: PendingZeros,
     /// It is among those that [`Shared::flush_in_background`] looks at.
     pub(crate) is_buffering: AtomicBool,
@@ -64,6 +67,7 @@ impl OpenInode {
             quiet: AtomicBool::new(false),
             quieted: Notify::new(),
             writers: AtomicUsize::new(0),
+            background_flushes: AtomicUsize::new(0),
             pending_zeros: PendingZeros::default(),
             is_buffering: AtomicBool::new(false),
             state: Mutex::new(State::new(attr)?),
@@ -145,10 +149,15 @@ impl OpenInode {
                 continue;
             }
             let (asked, read_only) = (leases.stamp(), !write && self.writers.load(Ordering::Acquire) == 0);
-            let attr = self.settled_attributes(read_only).await?;
+            let cached = if read_only { self.shared.meta.cache.attributes(self.id) } else { None };
+            let is_cached = cached.is_some();
+            let attr = match cached {
+                Some(attr) => attr,
+                None => self.settled_attributes(read_only).await?,
+            };
             let gate = self.gate.read().await;
             self.told(&attr, asked, if read_only { ReplyKind::Stat } else { ReplyKind::Settled });
-            if leases.is_recalled(self.id, asked) {
+            if leases.is_recalled(self.id, asked) || (is_cached && !self.state().lease.is_cached()) {
                 continue;
             }
             let access = if self.state().lease.is_cached() { Access::Cached } else { Access::Direct };
@@ -177,11 +186,17 @@ impl OpenInode {
 
     /// Whether a write there needs no decision where the file's data are to lie.
     pub(crate) fn may_stay(&self, offset: u64, end: u64) -> bool {
-        let state = self.state();
-        match state.is_on_chains() {
-            true => state.is_own(offset, end),
-            false => state.stays_inline(offset, end, self.shared.leases.max_inline_bytes()),
+        let mut state = self.state();
+        if state.is_on_chains() {
+            return state.is_own(offset, end);
         }
+        if state.stays_inline(offset, end, self.shared.leases.max_inline_bytes()) {
+            return true;
+        }
+        // The data follow the create when the file is closed, so that no write waits for a commit.
+        let may_wait = state.pending_create.is_some() && offset <= state.length() && end <= MAX_PENDING_BYTES;
+        state.goes_to_chains |= may_wait && state.commits.0 == 0;
+        may_wait && state.goes_to_chains
     }
 
     /// Another client is about to change the file: waits for what is on its way here, publishes it and forgets.
@@ -284,6 +299,11 @@ impl OpenInode {
         self.state().pending_create.is_some()
     }
 
+    /// Commits the create if it is pending, but not data that belong on the chains.
+    pub(crate) async fn commit_create(&self) -> Result<(), FsError> {
+        if self.is_unborn() { self.publish().await } else { Ok(()) }
+    }
+
     /// Publishes length and modification time if they changed.
     pub(crate) async fn publish(&self) -> Result<(), FsError> {
         self.publish_and(None).await
@@ -300,9 +320,10 @@ impl OpenInode {
         loop {
             self.have_small().await?;
             let (news, pending_create, number) = {
+                // First, so that no write relies on the create having no inline data.
+                self.state().commits.0 += 1;
                 let news = self.unpublished();
-                let mut state = self.state();
-                state.commits.0 += 1;
+                let state = self.state();
                 (news, state.pending_create.clone(), state.commits.0)
             };
             if news.is_empty() && pending_create.is_none() && release.is_none() {
@@ -310,30 +331,39 @@ impl OpenInode {
             }
             let asked = self.shared.leases.stamp();
             if let Some(pending_create) = pending_create {
-                match self.make(&pending_create, &news).await {
-                    Ok(reply) => drop(self.published(reply.inode.as_ref(), &news, asked)?),
+                match self.send_create(&pending_create, &news).await {
+                    Ok(attr) => drop(self.published(Some(&attr), &news, asked)?),
                     Err(error) => self.create_failed(&pending_create, &news, error).await?,
                 }
                 self.born(&pending_create);
                 continue;
             }
+            let is_only_time = news.length.is_none() && DirtyAttrs { mtime: None, ..news.clone() }.is_empty();
+            if is_only_time && release.is_none() && self.state().awaits_first_write() {
+                return Ok(());
+            }
             let reply: Result<InodeReply, FsError> = self
                 .shared
                 .meta
-                .change("committing a file's size", method::SYNC, &Credentials::ROOT, |caller| SyncRequest {
-                    caller: Some(caller),
-                    inode_id: self.id,
-                    length: news.length,
-                    mtime: news.mtime,
-                    truncate_version: Some(news.truncate_version),
-                    tail: news.tail,
-                    release: release.is_some(),
-                    hold_serial: release.unwrap_or_default(),
-                    made_holes: self.made_holes.load(Ordering::Relaxed),
-                    small: news.small(),
-                    filled: Some(to_wire(&news.filled)),
-                    punched: None,
-                })
+                .change(
+                    "committing a file's size",
+                    method::SYNC,
+                    (&Credentials::ROOT, Scope::Inodes(&[self.id])),
+                    |caller| SyncRequest {
+                        caller: Some(caller),
+                        inode_id: self.id,
+                        length: news.length,
+                        mtime: news.mtime,
+                        truncate_version: Some(news.truncate_version),
+                        tail: news.tail,
+                        release: release.is_some(),
+                        hold_serial: release.unwrap_or_default(),
+                        made_holes: self.made_holes.load(Ordering::Relaxed),
+                        small: news.small(),
+                        filled: Some(to_wire(&news.filled)),
+                        punched: None,
+                    },
+                )
                 .await;
             let reply = reply.inspect_err(|error| self.refused(&news, error))?;
             if self.published(reply.inode.as_ref(), &news, asked)? {
@@ -341,30 +371,6 @@ impl OpenInode {
                 return Ok(());
             }
         }
-    }
-
-    /// Has the meta server make the file, with what it holds if that is to lie with its inode.
-    async fn make(&self, pending_create: &PendingCreate, news: &DirtyAttrs) -> Result<CreateReply, FsError> {
-        let (leases, chunk_bytes) = (&self.shared.leases, self.state().layout().chunk_bytes());
-        leases.wait_active().await?;
-        let request = |caller| NewFileRequest {
-            caller: Some(caller),
-            parent: pending_create.parent,
-            name: pending_create.name.clone(),
-            mode: pending_create.mode & !pending_create.who.umask,
-            asked_mode: pending_create.mode,
-            inode_id: self.id,
-            session: pending_create.session,
-            chunk_bytes,
-            made: Some(pending_create.made),
-            mtime: news.mtime,
-            small: news.small(),
-            reserved: true,
-        };
-        self.shared
-            .meta
-            .change("committing a deferred create", method::NEW_FILE, &pending_create.who, request)
-            .await
     }
 
     /// Handles a failure of the deferred create. `Ok`: the file exists, because an earlier request got through.
@@ -419,7 +425,7 @@ impl OpenInode {
         state.pending_create = None;
         state.lease.end_unlimited();
         drop(state);
-        self.shared.meta.delegations.remove_pending_create(pending_create, self.id);
+        self.shared.meta.delegations.remove_pending_create(self.id);
         self.shared.reservations.end_create(pending_create);
     }
 
@@ -448,6 +454,9 @@ impl OpenInode {
 
     /// Asks for the data that lie with the file's inode.
     pub(crate) async fn fetch_small(&self) -> Result<(), FsError> {
+        if self.prefetch_inline_data().await? {
+            return Ok(());
+        }
         let wanted = GetAttrRequest { inode_id: self.id, with_small: true, ..GetAttrRequest::default() };
         let attr = self.shared.fetch_attr_with(wanted).await?;
         if attr.small.as_ref().is_some_and(|small| payload_crc(&small.data) != small.crc32c) {
@@ -618,7 +627,7 @@ impl Drop for OpenInode {
         let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
         if let Some(pending_create) = state.pending_create.take() {
             // Whoever closed it has heard why.
-            self.shared.meta.delegations.remove_pending_create(&pending_create, self.id);
+            self.shared.meta.delegations.remove_pending_create(self.id);
             self.shared.reservations.end_create(&pending_create);
         }
         let lost: usize = state.chunks.values().map(|c| c.dirty.bytes()).sum();

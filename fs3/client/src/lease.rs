@@ -4,16 +4,14 @@
 //! client's change commits, the server recalls the inode. This client then waits for its I/O in
 //! flight, flushes, invalidates its caches and acknowledges.
 //!
-//! Polling keeps the client *active*. If its polls fail, the client expires: it stops using its
+//! Each poll renews the leases in the [cache](crate::cache), and keeps the client *active*. If its polls fail, the client expires: it stops using its
 //! caches and sending data before the server proceeds without it. A new leader knows no earlier
 //! leases, so the client reclaims them.
 
-use crate::metaio::MetaIo;
+use crate::metaio::{MAX_ACKNOWLEDGED, MetaIo};
 use crate::shared::Shared;
 use crate::{Credentials, FsError, transport};
-use firefly_proto::meta::{
-    GetAttrRequest, Inode, InodeReply, Name, Recall, RecalledReply, RecalledRequest, WatchReply, WatchRequest,
-};
+use firefly_proto::meta::{GetAttrRequest, Inode, InodeReply, Name, Recall, WatchReply, WatchRequest};
 use firefly_proto::methods::meta as method;
 use firefly_types::clock::boottime;
 use firefly_types::{Backoff, ErrorKind, Nanos, lock};
@@ -275,7 +273,8 @@ impl LeaseView<'_> {
 /// Recalls that were handled and not acknowledged yet.
 #[derive(Default)]
 struct PendingAcks {
-    ids: Mutex<Vec<u64>>,
+    /// The id of each, and its inode.
+    ids: Mutex<Vec<(u64, u64)>>,
     more: Notify,
 }
 
@@ -290,6 +289,7 @@ impl Shared {
         match poll(&self.meta, WatchRequest::default()).await {
             Ok(reply) => {
                 self.apply_limits(&reply);
+                self.meta.cache.renew(sent, &reply);
                 self.leases.renew(sent, &reply);
                 Ok(reply.instance)
             }
@@ -305,6 +305,7 @@ impl Shared {
     fn apply_limits(&self, reply: &WatchReply) {
         self.reservations.set_has_quotas(reply.has_quotas);
         self.space_grant.renew(reply);
+        self.meta.delegations.set_enabled(reply.has_batches);
     }
 
     /// Tells the server to stop waiting for this client. After a failover, the request goes to the
@@ -363,6 +364,7 @@ impl Shared {
             is_writing = shared.space_grant.was_used();
             shared.apply_limits(&reply);
             if !shared.leases.is_active() || reply.instance != instance {
+                shared.meta.cache.reset();
                 shared.reset_reservations();
             }
             if !shared.leases.is_active() {
@@ -380,12 +382,13 @@ impl Shared {
                     }
                 }
             }
+            shared.meta.cache.renew(sent, &reply);
             for recall in &reply.recalls {
                 received = received.max(recall.id);
                 let (shared, acks, recall) = (shared.clone(), acks.clone(), recall.clone());
                 tokio::spawn(async move {
                     shared.handle_recall(&recall).await;
-                    lock(&acks.ids).push(recall.id);
+                    lock(&acks.ids).push((recall.id, recall.inode_id));
                     acks.more.notify_one();
                 });
             }
@@ -399,7 +402,7 @@ impl Shared {
             return self.handle_quota_recall(quotas).await;
         }
         if recall.look {
-            self.meta.delegations.flush_directory(recall.inode_id).await;
+            self.meta.delegations.flush_directory(self, recall.inode_id).await;
             self.meta.deferred_closes.flush_inode(recall.inode_id).await;
             if let Some(open) = self.find(recall.inode_id)
                 && let Err(error) = open.flush().await
@@ -452,7 +455,7 @@ impl Shared {
     /// [`Shared::fetch_attr`] with further request options.
     pub(crate) async fn fetch_attr_with(&self, wanted: GetAttrRequest) -> Result<Inode, FsError> {
         let inode_id = wanted.inode_id;
-        let what = format!("reading attributes of inode {inode_id}");
+        let (what, stamp) = (format!("reading attributes of inode {inode_id}"), self.meta.cache.stamp());
         let reply: InodeReply = self
             .meta
             .ask(&what, method::GET_ATTR, &Credentials::ROOT, |caller| GetAttrRequest {
@@ -460,7 +463,9 @@ impl Shared {
                 ..wanted
             })
             .await?;
-        reply.inode.ok_or_else(|| FsError::protocol(&what, "the reply has no inode"))
+        let attr = reply.inode.ok_or_else(|| FsError::protocol(&what, "the reply has no inode"))?;
+        self.meta.cache.insert(&attr, stamp);
+        Ok(attr)
     }
 }
 
@@ -477,12 +482,13 @@ async fn send_acks(meta: Arc<MetaIo>, acks: Arc<PendingAcks>, stop: Cancellation
             () = acks.more.notified() => {}
             () = stop.cancelled() => return,
         }
-        let ids = std::mem::take(&mut *lock(&acks.ids));
-        let request = |caller| RecalledRequest { caller: Some(caller), ids: ids.clone() };
-        let reply: Result<RecalledReply, _> =
-            meta.ask("acknowledging lease recalls", method::RECALLED, &Credentials::ROOT, request).await;
-        if let Err(error) = reply {
-            tracing::warn!(%error, "cannot acknowledge lease recalls to the metadata server");
+        let handled = std::mem::take(&mut *lock(&acks.ids));
+        for batch in handled.chunks(MAX_ACKNOWLEDGED) {
+            let (ids, mut open): (Vec<u64>, Vec<u64>) = batch.iter().copied().unzip();
+            open.retain(|inode| meta.cache.is_open(*inode));
+            if let Err(error) = meta.acknowledge(&ids, &open).await {
+                tracing::warn!(%error, "cannot acknowledge lease recalls to the metadata server");
+            }
         }
     }
 }

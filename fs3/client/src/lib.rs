@@ -16,17 +16,19 @@
 //! * What one client was told of an inode holds until its lease ends or the meta server recalls it, which it does
 //!   before another client's change commits: after that change has returned, every look sees it.
 //!
-//! Layers, lower ones first: [`fs3_chunks`] (chunk I/O) and `metaio` (one request with its retries) → `dentry_cache`, `delegation`,
-//! `deferred_close` and `atime` (metadata) → `extents`, `blocks`, `torn_reads`, `state`, `inode` (buffers of one file) → `file`,
-//! `read`, `fs`, `path`, `handover`.
+//! Layers, lower ones first: [`fs3_chunks`] (chunk I/O) and `metaio` (one request with its retries) → `cache`, `journal`,
+//! `delegation`, `deferred_close` and `atime` (metadata) → `extents`, `blocks`, `torn_reads`, `state`, `inode` (buffers of one
+//! file) → `file`, `read`, `lookup`, `deferred`, `fs`, `path`, `handover`.
 
 mod atime;
+mod background_flush;
 mod blocks;
 mod budget;
+mod cache;
 mod clone;
+mod deferred;
 mod deferred_close;
 mod delegation;
-mod dentry_cache;
 mod extents;
 mod fallocate;
 mod file;
@@ -36,8 +38,10 @@ mod handover;
 mod hold;
 mod holes;
 mod inode;
+mod journal;
 mod lease;
 mod locks;
+mod lookup;
 mod metaio;
 mod missing;
 mod orphans;

@@ -2,11 +2,13 @@
 
 use crate::FsError;
 use crate::atime::PendingAtimes;
+use crate::cache::MetaCache;
+use crate::cache::changes::Scope;
 use crate::chunkio::decode;
 use crate::deferred_close::DeferredCloses;
 use crate::delegation::Delegations;
-use crate::dentry_cache::DentryCache;
-use crate::lanes::Lanes;
+use crate::journal::Journal;
+use crate::lanes::{Lane, Lanes};
 use crate::options::ClientOptions;
 use crate::retry::Retry;
 use crate::routing::RoutingCache;
@@ -14,10 +16,11 @@ use crate::stats::{Stats, add};
 use crate::transport::Transport;
 use firefly_control::Session;
 use firefly_net::Call;
-use firefly_proto::meta::Caller;
+use firefly_proto::meta::{Caller, ChangeTrailer, Inode, RecalledReply, RecalledRequest};
 use firefly_proto::methods::meta as method;
 use firefly_types::lock;
 use prost::Message;
+use prost::bytes::Bytes;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -44,6 +47,24 @@ impl Credentials {
     pub fn user(uid: u32, gid: u32) -> Self {
         Self { uid, gid, ..Self::ROOT }
     }
+
+    pub(crate) const READ: u32 = 4;
+    pub(crate) const WRITE: u32 = 2;
+    pub(crate) const EXECUTE: u32 = 1;
+
+    pub(crate) fn is_in(&self, gid: u32) -> bool {
+        self.gid == gid || self.groups.contains(&gid)
+    }
+
+    /// Whether the server would certainly grant these rights. It alone evaluates access lists.
+    pub(crate) fn may(&self, attr: &Inode, rights: u32) -> bool {
+        if self.uid == 0 {
+            let is_file = attr.kind() == firefly_proto::meta::InodeKind::File;
+            return !is_file || rights & Self::EXECUTE == 0 || attr.mode & 0o111 != 0;
+        }
+        !attr.has_access_list
+            && fs3_core::mode_bits::grants(attr.mode, self.uid == attr.uid, self.is_in(attr.gid), rights)
+    }
 }
 
 pub(crate) struct MetaIo {
@@ -64,8 +85,12 @@ pub(crate) struct MetaIo {
     pub(crate) delegations: Delegations,
     pub(crate) deferred_closes: DeferredCloses,
     pub(crate) atimes: PendingAtimes,
-    pub(crate) dentries: DentryCache,
+    pub(crate) cache: MetaCache,
+    pub(crate) journal: Journal,
 }
+
+/// Inodes per acknowledgement, which must fit in a request.
+pub(crate) const MAX_ACKNOWLEDGED: usize = 2048;
 
 /// Whether the answer depends on names that this client has made or removed, as far as its programs know.
 fn follows_names(method: u16) -> bool {
@@ -95,16 +120,9 @@ fn follows_names(method: u16) -> bool {
     )
 }
 
-/// Whether what was told of names and attributes before is old then. Of O_TRUNC only [`crate::Fs3::open`] knows.
-fn changes_others(method: u16) -> bool {
-    use method::*;
-    !matches!(method, OPEN | REMOVE_NAMES | HOLD_NAMES | END_SESSIONS | ACCESSED | NEW_FILE)
-}
-
-/// Whether names may be there then that were missing, and that only the server knows.
-fn brings_names(method: u16) -> bool {
-    use method::*;
-    matches!(method, CLONE | RESTORE)
+fn decode_change<R: Message + Default>(what: &str, head: &Bytes) -> Result<(R, Option<Vec<u64>>), FsError> {
+    let trailer: ChangeTrailer = decode(&what, head)?;
+    Ok((decode(&what, head)?, trailer.touched.map(|touched| touched.inode_ids)))
 }
 
 impl MetaIo {
@@ -129,7 +147,8 @@ impl MetaIo {
             delegations: Delegations::default(),
             deferred_closes: DeferredCloses::default(),
             atimes: PendingAtimes::default(),
-            dentries: DentryCache::default(),
+            cache: MetaCache::default(),
+            journal: Journal::default(),
         }
     }
 
@@ -147,7 +166,29 @@ impl MetaIo {
             job_id: self.session.attempt.1,
             leases: self.leases.load(Ordering::Relaxed),
             shares: true,
+            renews: true,
         }
+    }
+
+    /// The caller of one step in a batch. Only its credentials count.
+    pub(crate) fn step_caller(&self, who: &Credentials) -> Caller {
+        Caller { trace_id: 0, ..self.caller(who, (0, 1)) }
+    }
+
+    /// Commits all operations that were acknowledged before the call.
+    pub(crate) async fn flush_deferred(&self) -> Result<(), FsError> {
+        if let Some(commits) = self.delegations.commit_creates(None) {
+            commits.await;
+        }
+        self.journal.flush().await
+    }
+
+    /// Acknowledges recalls, and names files that are open without the server's knowledge.
+    pub(crate) async fn acknowledge(&self, ids: &[u64], open: &[u64]) -> Result<(), FsError> {
+        let request =
+            |caller| RecalledRequest { caller: Some(caller), ids: ids.to_vec(), open: open.to_vec() };
+        let (what, root) = ("acknowledging lease recalls", Credentials::ROOT);
+        self.ask_within(self.timeout, what, method::RECALLED, &root, request).await.map(|RecalledReply {}| ())
     }
 
     /// The server does not know leases: one that does, and takes its place, must not wait for this client's answers.
@@ -164,15 +205,9 @@ impl MetaIo {
         request: impl Fn(Caller) -> Q,
     ) -> Result<R, FsError> {
         if follows_names(method) {
-            self.delegations.flush().await;
+            self.flush_deferred().await?;
         }
         self.ask_within(self.timeout, what, method, who, request).await
-    }
-
-    /// This client is about to change something, or has done so: what it remembers may be old.
-    pub(crate) fn forget(&self) {
-        self.dentries.invalidate();
-        self.delegations.invalidate_attributes();
     }
 
     /// As [`MetaIo::ask`], where the server takes its time for an answer.
@@ -184,12 +219,9 @@ impl MetaIo {
         who: &Credentials,
         request: impl Fn(Caller) -> Q,
     ) -> Result<R, FsError> {
-        self.call(limit, what, method, |session| {
-            let mut caller = self.caller(who, (0, 0));
-            caller.session_epoch = session;
-            request(caller).encode_to_vec()
-        })
-        .await
+        let head =
+            self.call(limit, what, method, || request(self.caller(who, (0, 0))).encode_to_vec()).await?;
+        decode(&what, &head)
     }
 
     /// A change: a retry repeats its lane and number, so that it happens once.
@@ -197,7 +229,7 @@ impl MetaIo {
         &self,
         what: &str,
         method: u16,
-        who: &Credentials,
+        who: (&Credentials, Scope<'_>),
         request: impl Fn(Caller) -> Q,
     ) -> Result<R, FsError> {
         self.change_within(self.timeout, what, method, who, request).await
@@ -209,42 +241,50 @@ impl MetaIo {
         limit: Duration,
         what: &str,
         method: u16,
-        who: &Credentials,
+        (who, scope): (&Credentials, Scope<'_>),
         request: impl Fn(Caller) -> Q,
     ) -> Result<R, FsError> {
+        // First, so that no deferred change of the same entries can follow the flush.
+        let in_flight = self.cache.begin_change(scope);
         if follows_names(method) {
-            self.delegations.flush().await;
+            self.flush_deferred().await?;
         }
-        if matches!(method, method::UNLINK | method::RENAME | method::REMOVE_NAMES) {
+        for open in in_flight.iter().flat_map(|in_flight| in_flight.open.chunks(MAX_ACKNOWLEDGED)) {
+            self.acknowledge(&[], open).await?;
+        }
+        if matches!(method, method::UNLINK | method::RENAME) {
             // A file that is removed while it has a session takes one more transaction.
             self.deferred_closes.expedite();
         }
-        if changes_others(method) {
-            self.forget();
-        }
-        if brings_names(method) {
-            self.delegations.invalidate_entries();
-        }
         let _awake = self.gate.read().await;
         let lane = self.lanes.take().await;
-        let result = self
-            .call(limit, what, method, |session| {
-                let mut caller = self.caller(who, (lane.channel(), lane.sequence()));
-                caller.session_epoch = session;
-                request(caller).encode_to_vec()
-            })
-            .await;
+        let head = || request(self.caller(who, (lane.channel(), lane.sequence()))).encode_to_vec();
+        let result = self.call(limit, what, method, head).await.and_then(|head| decode_change(what, &head));
         match &result {
             Err(FsError::GaveUp { .. }) => drop(lane),
             _ => lane.answered(),
         }
-        if changes_others(method) {
-            self.forget();
+        match (in_flight, &result) {
+            (Some(in_flight), Ok((_, touched))) => in_flight.committed(touched.as_deref()),
+            (Some(in_flight), Err(FsError::Remote { error, .. })) if !error.kind.is_fault() => {
+                in_flight.refused()
+            }
+            _ => {}
         }
-        if brings_names(method) {
-            self.delegations.invalidate_entries();
-        }
-        result
+        result.map(|(reply, _)| reply)
+    }
+
+    /// Sends a change on a lane that the caller keeps. Also returns the inodes that it touched, if they are known.
+    pub(crate) async fn send_change<Q: Message, R: Message + Default>(
+        &self,
+        lane: &Lane<'_>,
+        what: &str,
+        method: u16,
+        request: impl Fn(Caller) -> Q,
+    ) -> Result<(R, Option<Vec<u64>>), FsError> {
+        let head =
+            || request(self.caller(&Credentials::ROOT, (lane.channel(), lane.sequence()))).encode_to_vec();
+        decode_change(what, &self.call(self.timeout, what, method, head).await?)
     }
 
     /// The server to ask at the `nth` try of a round: the one that answered last, then the others.
@@ -258,13 +298,13 @@ impl MetaIo {
         servers.get((start.unwrap_or(0) + nth) % servers.len().max(1))
     }
 
-    async fn call<R: Message + Default>(
+    async fn call(
         &self,
         limit: Duration,
         what: &str,
         method: u16,
-        head: impl Fn(u64) -> Vec<u8>,
-    ) -> Result<R, FsError> {
+        head: impl Fn() -> Vec<u8>,
+    ) -> Result<Bytes, FsError> {
         let (mut retry, mut nth) = (Retry::new(&what, &self.stats, &self.session), 0);
         let missing =
             |missing: &str| FsError::NoServer { what: what.to_owned(), missing: missing.to_owned() };
@@ -274,13 +314,7 @@ impl MetaIo {
             let failure = match (self.choose(servers, nth), servers.first()) {
                 (Some(server), first) => {
                     let first = first.unwrap_or(server);
-                    let call = Call {
-                        method,
-                        head: head(self.session.epoch()).into(),
-                        send: None,
-                        recv: None,
-                        timeout: limit,
-                    };
+                    let call = Call { method, head: head().into(), send: None, recv: None, timeout: limit };
                     let answer = tokio::select! {
                         biased;
                         answer = self.net.call(server, call) => answer.map_err(|error| FsError::call(&what, error)),
@@ -299,7 +333,7 @@ impl MetaIo {
                             drop(answered);
                             add(&self.stats.meta_calls, 1);
                             retry.done();
-                            return decode(&what, &response.head);
+                            return Ok(response.head);
                         }
                         Err(error) => error,
                     }

@@ -1,5 +1,6 @@
 //! Punching holes: zeroing a range of a file on storage.
 
+use crate::cache::changes::Scope;
 use crate::chunkio::Update;
 use crate::inode::OpenInode;
 use crate::missing::to_wire;
@@ -91,8 +92,11 @@ impl OpenInode {
             ..SyncRequest::default()
         };
         let what = "recording a hole";
-        let reply: InodeReply =
-            self.shared.meta.change(what, method::SYNC, &Credentials::ROOT, request).await?;
+        let reply: InodeReply = self
+            .shared
+            .meta
+            .change(what, method::SYNC, (&Credentials::ROOT, Scope::Inodes(&[self.id])), request)
+            .await?;
         self.learn(&reply.inode.ok_or_else(|| FsError::protocol(&what, "the reply has no inode"))?);
         self.state().filled.truncate(0);
         Ok(())

@@ -1,5 +1,6 @@
 //! Directory and user quotas.
 
+use crate::cache::changes::Scope;
 use crate::{Credentials, Fs3, FsError};
 use firefly_proto::meta::{ListQuotasReply, ListQuotasRequest, Quota, SetQuotaReply, SetQuotaRequest};
 use firefly_proto::methods::meta as method;
@@ -9,8 +10,11 @@ impl Fs3 {
     pub async fn set_quota(&self, who: &Credentials, quota: Quota, remove: bool) -> Result<(), FsError> {
         let request = |caller| SetQuotaRequest { caller: Some(caller), quota: Some(quota), remove };
         self.shared.meta.delegations.invalidate_defaults(quota.inode_id);
-        let _: SetQuotaReply =
-            self.shared.meta.change("setting a quota", method::SET_QUOTA, who, request).await?;
+        let _: SetQuotaReply = self
+            .shared
+            .meta
+            .change("setting a quota", method::SET_QUOTA, (who, Scope::Unknown), request)
+            .await?;
         Ok(())
     }
 

@@ -1,6 +1,7 @@
 //! Salvage and deletion of orphaned data. The client only proposes data. The metadata server checks that no file refers to
 //! them, and it deletes the chunks.
 
+use crate::cache::changes::Scope;
 use crate::{Credentials, Fs3, FsError, Inode, Orphan};
 use firefly_proto::meta::{AdoptRequest, DiscardReply, DiscardRequest, InodeReply, Layout, OrphanedData};
 use firefly_proto::methods::meta as method;
@@ -28,7 +29,8 @@ impl Fs3 {
             layout: Some(wire_layout(orphan)),
         };
         let what = "salvaging orphaned data";
-        let reply: InodeReply = self.shared.meta.change(what, method::ADOPT, who, request).await?;
+        let reply: InodeReply =
+            self.shared.meta.change(what, method::ADOPT, (who, Scope::Unknown), request).await?;
         reply.inode.ok_or_else(|| FsError::protocol(&what, "the reply has no inode"))
     }
 

@@ -5,7 +5,7 @@
 //! reservation serves all files with the same directory quota and owner. The server recalls
 //! reservations before it refuses a request.
 
-use crate::delegation::PendingCreate;
+use crate::deferred::PendingCreate;
 use crate::inode::OpenInode;
 use crate::parallel::all;
 use crate::shared::Shared;
@@ -115,7 +115,7 @@ impl Reservations {
         self.has_quotas.store(has_quotas, Ordering::Release);
     }
 
-    fn has_quotas(&self) -> bool {
+    pub(crate) fn has_quotas(&self) -> bool {
         self.has_quotas.load(Ordering::Acquire)
     }
 
@@ -184,17 +184,32 @@ impl Shared {
                 pool.creates += 1;
                 return Some(Some(scope));
             }
-            if !std::mem::replace(&mut pool.is_refilling, true) {
-                let shared = self.clone();
-                self.runtime.spawn(async move {
-                    if let Err(error) = shared.request_quota(scope, 1, false).await {
-                        tracing::debug!(?scope, %error, "no quota reserved for deferred creates");
-                    }
-                    shared.reservations.with(scope, |pool| pool.is_refilling = false);
-                });
-            }
+            self.refill(scope, pool);
             None
         })
+    }
+
+    /// Whether no quota is known to apply. If nothing is known, it asks in the background.
+    pub(crate) fn is_unlimited(self: &Arc<Self>, scope: Scope) -> bool {
+        !self.reservations.has_quotas()
+            || self.reservations.with(scope, |pool| {
+                if !pool.is_unlimited && pool.granted == 0 {
+                    self.refill(scope, pool);
+                }
+                pool.is_unlimited
+            })
+    }
+
+    fn refill(self: &Arc<Self>, scope: Scope, pool: &mut Pool) {
+        if !std::mem::replace(&mut pool.is_refilling, true) {
+            let shared = self.clone();
+            self.runtime.spawn(async move {
+                if let Err(error) = shared.request_quota(scope, 1, false).await {
+                    tracing::debug!(?scope, %error, "no quota reserved for deferred creates");
+                }
+                shared.reservations.with(scope, |pool| pool.is_refilling = false);
+            });
+        }
     }
 
     /// Reports a reservation, and asks for it to cover `amount` more. `required`: a program waits for it.
@@ -219,7 +234,9 @@ impl Shared {
     /// Commits all that changes the usage of the recalled quotas, and returns the reservations on them.
     pub(crate) async fn handle_quota_recall(&self, recall: &QuotaRecall) {
         let scopes = self.reservations.revoke(recall);
-        self.meta.delegations.flush().await;
+        if let Err(error) = self.meta.flush_deferred().await {
+            tracing::warn!(%error, "cannot commit deferred changes for a quota recall");
+        }
         self.meta.deferred_closes.flush().await;
         let files: Vec<_> = scopes.iter().flat_map(|scope| self.reservations.users(*scope).1).collect();
         let dirty = files.iter().filter(|file| file.has_dirty());

@@ -1,6 +1,7 @@
 //! What all parts of one client share.
 
 use crate::FsError;
+use crate::background_flush::MAX_BACKGROUND_FLUSHES;
 use crate::budget::Budget;
 use crate::chunkio::ChunkIo;
 use crate::delegation::IDLE_TIMEOUT;
@@ -20,8 +21,8 @@ use firefly_control::Session;
 use firefly_proto::meta::{Inode, QuotaRecall};
 use firefly_types::lock;
 use std::collections::{HashMap, HashSet};
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use std::time::UNIX_EPOCH;
@@ -39,6 +40,9 @@ pub(crate) struct Shared {
     /// Held by the one write that tries again where a disk is full.
     pub(crate) overwriting: tokio::sync::Mutex<()>,
     pub(crate) readers: Readers,
+    /// Set by [`Fs3::defer_changes`](crate::Fs3::defer_changes).
+    pub(crate) defers_changes: AtomicBool,
+    pub(crate) background_flushes: Arc<Semaphore>,
     /// The serial of the next hold. It starts at the time, so it keeps growing when another process takes over the session.
     pub(crate) hold_serials: AtomicU64,
     pub(crate) space: SpaceCache,
@@ -71,6 +75,8 @@ impl Shared {
             readahead: Arc::new(Semaphore::new(options.readahead_bytes)),
             overwriting: tokio::sync::Mutex::default(),
             readers: Readers::default(),
+            defers_changes: AtomicBool::new(false),
+            background_flushes: Arc::new(Semaphore::new(MAX_BACKGROUND_FLUSHES as usize)),
             hold_serials: AtomicU64::new(UNIX_EPOCH.elapsed().map_or(1, |time| time.as_nanos() as u64)),
             space: SpaceCache::default(),
             space_grant: SpaceGrant::default(),
@@ -141,8 +147,9 @@ impl Shared {
             if inode.has_dirty() {
                 self.runtime.spawn(async move {
                     // What cannot be published stays, and is tried again.
+                    let _hurry = inode.shared.meta.journal.hurry();
                     if inode.flush_data().await
-                        && let Err(error) = inode.publish().await
+                        && let Err(error) = inode.flush().await
                     {
                         tracing::debug!(inode = inode.id, %error, "cannot flush inline data; they stay in the write buffer");
                         inode.shared.buffers(&inode);
@@ -154,8 +161,7 @@ impl Shared {
 
     /// Sends and publishes everything that waits; failures are in each file's record.
     pub(crate) async fn flush_everything(&self) -> Result<(), FsError> {
-        self.meta.delegations.flush().await;
-        let mut result = Ok(());
+        let mut result = self.meta.flush_deferred().await;
         for inode in self.all_open() {
             if inode.has_dirty()
                 && let Err(error) = inode.flush().await
@@ -168,7 +174,7 @@ impl Shared {
 
     /// Gives held directories back, and sends the closes and access times that wait. Returns reserved quota.
     pub(crate) async fn settle_metadata(self: &Arc<Self>) {
-        self.meta.delegations.return_idle(self, Duration::ZERO).await;
+        self.meta.delegations.return_idle(self, Duration::ZERO);
         self.meta.deferred_closes.flush().await;
         self.return_reservations(&QuotaRecall::default()).await;
         self.meta.atimes.flush(&self.meta).await;
@@ -186,8 +192,7 @@ impl Shared {
             shared.runtime.spawn(async move { readers.readers.hold(&readers.meta, every).await });
             let read = shared.meta.clone();
             shared.runtime.spawn(async move { read.atimes.flush(&read).await });
-            let held = shared.clone();
-            shared.runtime.spawn(async move { held.meta.delegations.return_idle(&held, IDLE_TIMEOUT).await });
+            shared.meta.delegations.return_idle(&shared, IDLE_TIMEOUT);
             for inode in shared.all_open() {
                 inode.state().blocks.expire();
                 if inode.has_dirty() {

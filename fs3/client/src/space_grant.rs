@@ -85,7 +85,7 @@ impl OpenInode {
     /// Takes disk space for a buffered write. False: the write must reach storage before it returns.
     pub(crate) fn take_space(&self, len: usize) -> bool {
         // Inline data go to the metadata store. A server of 0.1.0 renews no grant.
-        !self.state().is_on_chains()
+        self.state().may_be_inline()
             || self.shared.leases.is_disabled()
             || self.shared.space_grant.take(len as u64)
     }
@@ -99,7 +99,9 @@ impl Shared {
             return false;
         }
         // The server must know of this client's own deletions.
-        self.meta.delegations.flush().await;
+        if self.meta.flush_deferred().await.is_err() {
+            return false;
+        }
         self.meta.deferred_closes.flush().await;
         let request = |caller| PendingFreeRequest { caller: Some(caller) };
         let reply = self

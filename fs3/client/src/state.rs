@@ -1,14 +1,14 @@
 //! Client state of an open file: cached attributes, dirty attributes, the write buffer and
 //! read-ahead.
 
-use crate::FsError;
 use crate::blocks::Blocks;
 use crate::coding::codings_of;
-use crate::delegation::PendingCreate;
+use crate::deferred::PendingCreate;
 use crate::extents::Extents;
 use crate::lease::{self, Lease, RequestStamp};
 use crate::missing::{Filled, hole_map};
 use crate::torn_reads::ActiveReads;
+use crate::{FsError, SetAttr};
 use firefly_proto::meta::{Chunks, Inode, Small, Time};
 use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, Generation, Nanos};
 use fs3_core::coding::Codings;
@@ -36,6 +36,8 @@ pub(crate) struct State {
     pub(crate) lease: Lease,
     /// Set until the deferred create is committed.
     pub(crate) pending_create: Option<Arc<PendingCreate>>,
+    /// Attributes that the pending create sets in addition.
+    pub(crate) pending_attributes: Option<SetAttr>,
     /// The committed inline data, and their inode version.
     inline_data: Option<(u64, Arc<[u8]>)>,
     /// Writes go to the chains, even if none of them is committed yet.
@@ -153,6 +155,7 @@ impl State {
             filled: Filled::default(),
             lease: Lease::default(),
             pending_create: None,
+            pending_attributes: None,
             inline_data: None,
             goes_to_chains: false,
             stored_end: None,
@@ -177,7 +180,7 @@ impl State {
     }
 
     /// Whether the file's data may be stored inline.
-    fn may_be_inline(&self) -> bool {
+    pub(crate) fn may_be_inline(&self) -> bool {
         !self.goes_to_chains && (self.attr.length == 0 || self.attr.is_small)
     }
 
@@ -233,6 +236,12 @@ impl State {
     /// Whether the write buffer has dirty data.
     pub(crate) fn has_unsent(&self) -> bool {
         self.chunks.values().any(|buffer| !buffer.dirty.is_empty())
+    }
+
+    /// Whether the file is empty on the server, and has data on their way to the chains. Its time follows with
+    /// their length.
+    pub(crate) fn awaits_first_write(&self) -> bool {
+        self.attr.length == 0 && self.is_on_chains() && !self.chunks.is_empty()
     }
 
     /// Discards the dirty data and returns their size.

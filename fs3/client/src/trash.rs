@@ -1,5 +1,6 @@
 //! The trash: listing, restoring and purging deleted entries.
 
+use crate::cache::changes::Scope;
 use crate::{Credentials, Fs3, FsError};
 use firefly_proto::meta::{
     EmptyTrashReply, EmptyTrashRequest, KeptName, ListTrashReply, ListTrashRequest, RestoreReply,
@@ -63,8 +64,11 @@ impl Fs3 {
                 new_parent: parent,
                 new_name: name.to_vec(),
             };
-            let reply: RestoreReply =
-                self.shared.meta.change_within(RESTORE_TIMEOUT, &what, method::RESTORE, who, request).await?;
+            let reply: RestoreReply = self
+                .shared
+                .meta
+                .change_within(RESTORE_TIMEOUT, &what, method::RESTORE, (who, Scope::Unknown), request)
+                .await?;
             if reply.done {
                 return Ok(());
             }
@@ -94,8 +98,11 @@ impl Fs3 {
 
     async fn purge(&self, who: &Credentials, inode_id: u64, names: Vec<KeptName>) -> Result<u64, FsError> {
         let request = |caller| EmptyTrashRequest { caller: Some(caller), inode_id, names: names.clone() };
-        let reply: EmptyTrashReply =
-            self.shared.meta.change("emptying the trash", method::EMPTY_TRASH, who, request).await?;
+        let reply: EmptyTrashReply = self
+            .shared
+            .meta
+            .change("emptying the trash", method::EMPTY_TRASH, (who, Scope::Unknown), request)
+            .await?;
         Ok(reply.removed)
     }
 }

@@ -13,11 +13,14 @@
 //! * After a recall of attributes and data, a client may keep its directory entries for the inode
 //!   until its lease ends. Only the client knows which they are, so removing an entry recalls from
 //!   all such clients.
-//! * Leases and changes are kept in two rotating segments. So nothing needs a timer, and memory is
-//!   bounded by the requests of two lease periods.
+//! * A client may have its leases renewed by its polls ([`crate::renewed_leases`]). A poll's reply
+//!   carries the pending recalls, so a recalled lease still ends within [`LEASE`].
+//! * Other leases, and changes, are kept in two rotating segments. So nothing needs a timer, and their
+//!   memory is bounded by the requests of two lease periods.
 
+use crate::renewed_leases::{Generations, RenewedLeases};
 use firefly_types::{ClientId, InodeId, Nanos};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 /// How long a client may cache a reply, counted from when it sent the request.
@@ -40,7 +43,8 @@ pub struct ClaimId(u64);
 /// The newest change of an inode.
 #[derive(Clone, Copy, Debug)]
 struct LastChange {
-    by: ClientId,
+    /// `None`: no client is known to have committed one.
+    by: Option<ClientId>,
     at: Mark,
 }
 
@@ -53,17 +57,21 @@ pub enum Invalidation {
     Entry,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Holder {
-    client: ClientId,
-    /// Attributes and data were recalled, so it caches only directory entries.
-    names_only: bool,
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Cached {
+    Everything,
+    /// Attributes and data were recalled.
+    NamesOnly,
 }
 
 #[derive(Debug, Default)]
 struct Segment {
-    held: HashMap<InodeId, Vec<Holder>>,
+    held: HashMap<InodeId, BTreeMap<ClientId, Cached>>,
     changed: HashMap<InodeId, LastChange>,
+    /// The client that may have cached entries of a directory. `None`: several.
+    visitors: HashMap<InodeId, Option<ClientId>>,
+    /// The number of changes when the segment began.
+    first_change: u64,
 }
 
 /// An inode with changes in progress.
@@ -81,6 +89,7 @@ struct Claimed {
 pub struct Leases {
     young: Segment,
     old: Segment,
+    renewed: RenewedLeases,
     rotated_at: Nanos,
     change_count: u64,
     claims: u64,
@@ -98,17 +107,32 @@ impl Leases {
     fn rotate(&mut self, now: Nanos) {
         let since = now.since(self.rotated_at);
         if since >= LEASE {
-            self.old = std::mem::take(&mut self.young);
+            let empty = || Segment { first_change: self.change_count, ..Segment::default() };
+            self.old = std::mem::replace(&mut self.young, empty());
+            self.rotated_at = self.rotated_at.after(LEASE);
             if since >= 2 * LEASE {
-                self.old = Segment::default();
+                (self.old, self.rotated_at) = (empty(), now);
             }
-            self.rotated_at = now;
+            let mut expired: Vec<_> = self.active.extract_if(|_, until| now >= *until).collect();
+            expired.sort_unstable();
+            expired.into_iter().for_each(|(client, _)| self.renewed.remove_client(client, now));
         }
     }
 
     /// Records a poll, which keeps the client active.
     pub fn poll(&mut self, client: ClientId, now: Nanos) {
+        self.rotate(now);
+        if !self.is_active(client, now) {
+            // Changes have not recalled its leases.
+            self.renewed.remove_client(client, now);
+        }
         self.active.insert(client, now.after(LIVENESS_TIMEOUT));
+        self.renewed.trim(client, now);
+    }
+
+    /// The generations of leases that a reply to the client's poll may renew, if it carries all pending recalls.
+    pub fn generations(&mut self, client: ClientId, now: Nanos) -> Option<Generations> {
+        self.is_active(client, now).then(|| self.renewed.generations(client))
     }
 
     /// Whether the client is active, and so acknowledges recalls.
@@ -130,8 +154,9 @@ impl Leases {
     }
 
     /// Removes a client that has shut down or expired.
-    pub fn leave(&mut self, client: ClientId) {
+    pub fn leave(&mut self, client: ClientId, now: Nanos) {
         self.active.remove(&client);
+        self.renewed.remove_client(client, now);
     }
 
     /// Call it before reading a reply from the store.
@@ -139,35 +164,82 @@ impl Leases {
         Mark(self.change_count)
     }
 
+    fn may_grant(&mut self, client: ClientId, inode: InodeId, since: Mark, now: Nanos) -> bool {
+        self.rotate(now);
+        // A reply that is older than both segments may have missed a change.
+        if self.claimed.contains_key(&inode)
+            || !self.is_active(client, now)
+            || since.0 < self.old.first_change
+        {
+            return false;
+        }
+        self.last_change(inode).is_none_or(|last| last.at <= since && last.by.is_none_or(|by| by == client))
+    }
+
+    fn last_change(&self, inode: InodeId) -> Option<LastChange> {
+        self.young.changed.get(&inode).or_else(|| self.old.changed.get(&inode)).copied()
+    }
+
+    fn hold(&mut self, client: ClientId, inode: InodeId, cached: Cached) {
+        self.young.held.entry(inode).or_default().insert(client, cached);
+    }
+
     /// Grants `client` a lease on `inode` if that is safe for a reply that was read after `since`.
     pub fn grant(&mut self, client: ClientId, inode: InodeId, since: Mark, now: Nanos) -> bool {
-        self.rotate(now);
-        if self.claimed.contains_key(&inode) || !self.is_active(client, now) {
-            return false;
+        let may_grant = self.may_grant(client, inode, since, now);
+        if may_grant {
+            self.hold(client, inode, Cached::Everything);
         }
-        let changed = self.young.changed.get(&inode).or_else(|| self.old.changed.get(&inode));
-        if changed.is_some_and(|changed| changed.at > since || changed.by != client) {
-            return false;
+        may_grant
+    }
+
+    /// As [`Leases::grant`], for a lease that polls renew. Returns its generation, which is 0 if the table is
+    /// full and the lease is not renewed.
+    pub fn grant_renewed(
+        &mut self,
+        client: ClientId,
+        inode: InodeId,
+        since: Mark,
+        now: Nanos,
+    ) -> Option<u64> {
+        if !self.may_grant(client, inode, since, now) {
+            return None;
         }
-        let held = self.young.held.entry(inode).or_default();
-        match held.iter_mut().find(|holder| holder.client == client) {
-            Some(holder) => holder.names_only = false,
-            None => held.push(Holder { client, names_only: false }),
+        let generation = self.renewed.grant(client, inode, now);
+        if generation.is_none() {
+            self.hold(client, inode, Cached::Everything);
         }
-        true
+        Some(generation.unwrap_or(0))
+    }
+
+    /// Records the lease on an inode that the client created under a delegation. Call it before the commit,
+    /// after which others can find the inode. False: the client has expired.
+    pub fn grant_to_creator(&mut self, client: ClientId, inode: InodeId, now: Nanos) -> bool {
+        let is_active = self.is_active(client, now);
+        if is_active {
+            self.renewed.insert(client, inode, now);
+        }
+        is_active
     }
 
     /// Records leases that a previous leader may have granted to `client`.
     pub fn inherit(&mut self, client: ClientId, inodes: &[InodeId], now: Nanos) {
-        if inodes.is_empty() {
-            return;
-        }
         self.rotate(now);
-        for inode in inodes {
-            let held = self.young.held.entry(*inode).or_default();
-            held.retain(|holder| holder.client != client);
-            held.push(Holder { client, names_only: false });
-        }
+        inodes.iter().for_each(|inode| self.hold(client, *inode, Cached::Everything));
+    }
+
+    /// Records that the client may cache entries of the directory for the next lease period. Call it before
+    /// reading them.
+    pub fn visit(&mut self, client: ClientId, dir: InodeId, now: Nanos) {
+        self.rotate(now);
+        let visitor = self.young.visitors.entry(dir).or_insert(Some(client));
+        visitor.take_if(|visitor| *visitor != client);
+    }
+
+    /// Whether another client may have cached entries of the directory without a lease on it.
+    pub fn has_other_visitors(&self, client: ClientId, dir: InodeId) -> bool {
+        let is_other = |segment: &Segment| segment.visitors.get(&dir).is_some_and(|one| *one != Some(client));
+        is_other(&self.young) || is_other(&self.old)
     }
 
     /// Starts a change.
@@ -186,7 +258,7 @@ impl Leases {
         invalidation: Invalidation,
         now: Nanos,
     ) -> Vec<ClientId> {
-        self.rotate(now);
+        self.visit(by, inode, now);
         // A lease ends at the latest when its client expires.
         let is_active = |client: &ClientId| self.active.get(client).is_some_and(|until| now < *until);
         let claimed = self.claimed.entry(inode).or_default();
@@ -194,15 +266,15 @@ impl Leases {
             claimed.is_contended |= !claimed.by.is_empty();
             claimed.by.push(claim);
         }
-        let mut holders: Vec<ClientId> = Vec::new();
-        for segment in [&self.young, &self.old] {
-            for Holder { client, names_only } in segment.held.get(&inode).into_iter().flatten() {
-                let has_it = invalidation == Invalidation::Entry || !names_only;
-                if has_it && *client != by && is_active(client) && !holders.contains(client) {
-                    holders.push(*client);
-                }
-            }
-        }
+        let timed = [&self.young, &self.old].into_iter().filter_map(|segment| segment.held.get(&inode));
+        let is_affected = |cached| invalidation == Invalidation::Entry || cached == Cached::Everything;
+        let timed = timed.flatten().filter(|(_, cached)| is_affected(**cached)).map(|(client, _)| *client);
+        let mut holders: Vec<ClientId> = timed
+            .chain(self.renewed.holders(inode))
+            .filter(|client| *client != by && is_active(client))
+            .collect();
+        holders.sort_unstable();
+        holders.dedup();
         holders
     }
 
@@ -226,12 +298,16 @@ impl Leases {
     }
 
     /// Records that the client has invalidated the inode's attributes and data, or that its lease
-    /// has run out.
-    pub fn invalidated(&mut self, client: ClientId, inode: InodeId) {
+    /// has run out. The inode must be claimed: otherwise the client may have a newer lease by now.
+    pub fn invalidated(&mut self, client: ClientId, inode: InodeId, now: Nanos) {
+        self.visit(client, inode, now);
         for segment in [&mut self.young, &mut self.old] {
-            for holder in segment.held.get_mut(&inode).into_iter().flatten() {
-                holder.names_only |= holder.client == client;
+            if let Some(cached) = segment.held.get_mut(&inode).and_then(|holders| holders.get_mut(&client)) {
+                *cached = Cached::NamesOnly;
             }
+        }
+        if self.renewed.remove(client, inode) {
+            self.hold(client, inode, Cached::NamesOnly);
         }
     }
 
@@ -250,9 +326,10 @@ impl Leases {
         self.change_count += 1;
         let mut granted = false;
         for inode in inodes {
-            if committed {
-                self.young.changed.insert(*inode, LastChange { by, at: Mark(self.change_count) });
-            }
+            // A change that ends otherwise may have committed some of its steps.
+            let by =
+                if committed { Some(by) } else { self.young.changed.get(inode).and_then(|last| last.by) };
+            self.young.changed.insert(*inode, LastChange { by, at: Mark(self.change_count) });
             if let Some(claimed) = self.claimed.get_mut(inode) {
                 granted |= committed && replied == Some(*inode) && !claimed.is_contended;
                 claimed.by.retain(|c| *c != claim);
@@ -297,7 +374,7 @@ mod tests {
         let change = leases.begin();
         assert_eq!(leases.claim(change, A, FILE, Invalidation::Inode, at(2)), [B]);
         assert!(!leases.grant(B, FILE, leases.mark(), at(2)), "the inode is about to change");
-        leases.invalidated(B, FILE);
+        leases.invalidated(B, FILE, at(2));
         assert!(leases.claim(change, A, FILE, Invalidation::Inode, at(3)).is_empty());
         assert_eq!(leases.claim(change, A, FILE, Invalidation::Entry, at(3)), [B], "it may still have names");
         let before = leases.mark();
@@ -306,6 +383,52 @@ mod tests {
         assert!(leases.grant(A, FILE, leases.mark(), at(5)));
         assert!(!leases.grant(B, FILE, leases.mark(), at(5)), "another node changed it a moment ago");
         assert!(leases.grant(B, FILE, leases.mark(), at(5 + 2 * LEASE.as_millis() as u64)));
+    }
+
+    /// Both clients poll every second from `from` to `to`.
+    fn keep_polling(leases: &mut Leases, from: u64, to: u64) {
+        for second in from..=to {
+            leases.poll(A, at(second * 1000));
+            leases.poll(B, at(second * 1000));
+        }
+    }
+
+    #[test]
+    fn a_renewed_lease_is_recalled_however_old_it_is() {
+        let mut leases = both_active();
+        let generation = leases.grant_renewed(B, FILE, leases.mark(), at(0)).unwrap();
+        keep_polling(&mut leases, 1, 100);
+        assert!(leases.generations(B, at(100_000)).unwrap().oldest <= generation);
+        assert!(!leases.has_other_visitors(A, FILE));
+        let change = leases.begin();
+        assert_eq!(leases.claim(change, A, FILE, Invalidation::Inode, at(100_000)), [B]);
+        leases.invalidated(B, FILE, at(100_000));
+        assert!(leases.has_other_visitors(A, FILE), "its kernel may still have entries");
+        assert_eq!(leases.claim(change, A, FILE, Invalidation::Entry, at(100_000)), [B]);
+        keep_polling(&mut leases, 101, 104);
+        assert!(leases.claim(change, A, FILE, Invalidation::Entry, at(104_000)).is_empty());
+    }
+
+    #[test]
+    fn leases_from_before_an_expiry_are_not_renewed() {
+        let mut leases = both_active();
+        let generation = leases.grant_renewed(B, FILE, leases.mark(), at(0)).unwrap();
+        leases.poll(A, at(4900));
+        leases.poll(B, at(5000));
+        assert!(leases.generations(B, at(5000)).unwrap().oldest > generation);
+    }
+
+    #[test]
+    fn a_reply_from_before_any_change_gets_no_lease() {
+        for (committed, delay) in [(false, 0), (true, 10)] {
+            let mut leases = both_active();
+            let (before, change) = (leases.mark(), leases.begin());
+            leases.claim(change, A, FILE, Invalidation::Inode, at(0));
+            leases.end(change, A, &[FILE], committed, None, at(0));
+            keep_polling(&mut leases, 0, delay);
+            assert_eq!(leases.grant_renewed(B, FILE, before, at(delay * 1000)), None);
+            assert!(leases.grant_renewed(B, FILE, leases.mark(), at(delay * 1000)).is_some());
+        }
     }
 
     #[test]
@@ -379,7 +502,7 @@ mod tests {
                         for holder in leases.claim(claim, by, id, old, at(now)) {
                             cached
                                 .retain(|(c, f, p, ..)| (*c, *f) != (holder, file) || ![0, part].contains(p));
-                            leases.invalidated(holder, id);
+                            leases.invalidated(holder, id, at(now));
                         }
                         version[file][0] += 1;
                         version[file][part] += 1;

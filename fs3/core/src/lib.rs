@@ -6,6 +6,8 @@ pub mod acl;
 pub mod layout;
 pub mod leases;
 pub mod locks;
+pub mod mode_bits;
+pub mod renewed_leases;
 pub mod target;
 
 pub mod chain;

@@ -150,5 +150,7 @@ impl Core {
 
 /// Registers the kernel's caches with the mount's client.
 pub(crate) fn connect(core: &Arc<Core>) {
+    // The mount outlives its programs, so it can commit their changes after they have exited.
+    core.fs.defer_changes();
     core.fs.set_cache(Arc::new(KernelCache(Arc::downgrade(core))));
 }

@@ -304,7 +304,7 @@ impl Filesystem for MountFs {
 
     fn readlink(&self, _request: &Request, ino: INodeNo, reply: ReplyData) {
         let core = self.core();
-        self.0.run(async move { core.readlink(ino.0, reply).await });
+        self.0.run_here(async move { core.readlink(ino.0, reply).await });
     }
 
     fn mknod(
@@ -512,7 +512,7 @@ impl Filesystem for MountFs {
     fn readdir(&self, _request: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectory) {
         let Some(dir) = self.0.dirs.get(fh.0) else { return reply.error(Errno::EBADF) };
         let core = self.core();
-        self.0.run(async move { core.readdir(&dir, offset, reply).await });
+        self.0.run_here(async move { core.readdir(&dir, offset, reply).await });
     }
 
     fn readdirplus(
@@ -525,7 +525,7 @@ impl Filesystem for MountFs {
     ) {
         let Some(dir) = self.0.dirs.get(fh.0) else { return reply.error(Errno::EBADF) };
         let core = self.core();
-        self.0.run(async move { core.readdirplus(&dir, offset, reply).await });
+        self.0.run_here(async move { core.readdirplus(&dir, offset, reply).await });
     }
 
     fn releasedir(
@@ -549,11 +549,7 @@ impl Filesystem for MountFs {
         reply: ReplyEmpty,
     ) {
         let core = self.core();
-        self.0.run(async move {
-            // All other changes of directories are durable when they return.
-            core.fs.sync_names().await;
-            reply.ok();
-        });
+        self.0.run(async move { crate::io::answer_open(core.fs.sync_directories().await, reply) });
     }
 
     fn statfs(&self, _request: &Request, ino: INodeNo, reply: ReplyStatfs) {

@@ -109,7 +109,11 @@ impl Core {
 
     pub(crate) async fn open(&self, caller: Caller, id: u64, flags: i32, reply: ReplyOpen) {
         let changing = (flags & libc::O_TRUNC != 0).then(|| self.changing(id));
-        let opened = self.fs.open(&caller.credentials(), id, open_mode(flags)).await;
+        // The kernel has checked the permissions.
+        let opened = match self.fs.open_cached(&Credentials::ROOT, id, open_mode(flags)) {
+            Some(opened) => Ok(opened),
+            None => self.fs.open_on_server(&caller.credentials(), id, open_mode(flags)).await,
+        };
         drop(changing);
         match opened {
             Ok((inode, file)) => {
@@ -146,12 +150,7 @@ impl Core {
         reply: ReplyCreate,
     ) {
         let (exclusive, asked, who) = (flags & libc::O_EXCL != 0, self.fs.asking(), caller.credentials());
-        // The kernel has looked for the name, and has compared rights.
-        let created = match self.fs.create_missing(&who, parent, name, mode, open_mode(flags)) {
-            Some(created) => Ok(created),
-            None => self.fs.create(&who, parent, name, mode, exclusive, open_mode(flags)).await,
-        };
-        match created {
+        match self.fs.create(&who, parent, name, mode, exclusive, open_mode(flags)).await {
             Ok((inode, file)) => {
                 self.stale_retries.finished(caller.thread());
                 self.changed_here();
@@ -169,7 +168,7 @@ impl Core {
 
     /// Close of one descriptor by a process.
     pub(crate) async fn flush(&self, file: &File, process: LockOwner, reply: ReplyEmpty) {
-        let result = file.flush().await;
+        let result = if self.options.relaxed_close { file.start_flush().await } else { file.flush().await };
         self.release_process_locks(file.inode_id(), process.0).await;
         if file.writable() {
             self.changed_here();
@@ -181,11 +180,14 @@ impl Core {
     pub(crate) async fn release(&self, handle: FileHandle, file: &File, reply: ReplyEmpty) {
         // Others may wait for the locks that end with it.
         self.release_file_locks(file.inode_id(), handle.0).await;
-        let result = file.close().await;
+        // The kernel ignores the result, and its other background requests would queue behind this one.
+        reply.ok();
+        if let Err(error) = file.close().await {
+            tracing::debug!(inode = file.inode_id(), %error, "cannot close the file");
+        }
         if file.writable() {
             self.changed_here();
         }
-        answer_open(result, reply);
     }
 
     #[allow(clippy::too_many_arguments, reason = "one request's fields")]

@@ -25,12 +25,14 @@ pub struct MountOptions {
     pub no_exec: bool,
     /// Keep access times by the rules of `relatime`. Default no: each first read of a file would change something.
     pub relatime: bool,
+    /// `close` does not wait until the file is durable, as on a local disk. Default no.
+    pub relaxed_close: bool,
     /// Let users other than root in; their rights are checked. Default yes.
     pub allow_other: bool,
     /// Honour set-user-id bits and device nodes. Default no, as for every mount that other
     /// machines write to.
     pub suid_and_devices: bool,
-    /// Take requests by io_uring where the kernel offers that. Default yes.
+    /// Take requests by io_uring where the kernel offers that. Default no: it has not measured faster.
     pub io_uring: bool,
     /// Take the place of the mount that is on the folder, which goes on for the programs that use it. Default no.
     pub replaces: bool,
@@ -50,9 +52,10 @@ impl Default for MountOptions {
             read_only: false,
             no_exec: false,
             relatime: false,
+            relaxed_close: false,
             allow_other: true,
             suid_and_devices: false,
-            io_uring: true,
+            io_uring: false,
             replaces: false,
             threads: 2,
             entry_ttl: Duration::from_secs(1),

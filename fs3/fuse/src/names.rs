@@ -177,7 +177,7 @@ impl Core {
         if inode.kind() != InodeKind::File {
             return true;
         }
-        let opened = self.fs.open(&Credentials::ROOT, inode.inode_id, reads).await;
+        let opened = self.fs.open_on_server(&Credentials::ROOT, inode.inode_id, reads).await;
         !opened.is_err_and(|error| error.kind() == ErrorKind::NotFound)
     }
 

@@ -20,6 +20,8 @@ pub(crate) struct Caller {
     pub(crate) answers: bool,
     /// It finds shared data, and hears when a file has others in their place.
     pub(crate) knows_shares: bool,
+    /// Its polls renew its leases.
+    pub(crate) renews: bool,
 }
 
 impl Caller {
@@ -51,6 +53,7 @@ impl Caller {
             attempt: (caller.job_id != 0).then_some((caller.job_id, caller.attempt_epoch)),
             answers: caller.leases,
             knows_shares: caller.shares && caller.leases,
+            renews: caller.renews && caller.leases,
         })
     }
 

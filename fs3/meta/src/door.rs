@@ -7,7 +7,9 @@ use crate::limits::{MAX_REQUEST, MAX_SET_XATTR_REQUEST, check_number};
 use crate::ops::acl::AclKind;
 use crate::ops::dir_attr::DirAttr;
 use crate::ops::open::Written;
-use crate::ops::{attr, clone, create, delegation, names, orphan, quota, readdir, rename, trash, xattr};
+use crate::ops::{
+    attr, batch, clone, create, delegation, names, orphan, quota, readdir, rename, trash, xattr,
+};
 use firefly_proto::meta as wire;
 use firefly_proto::methods::meta as method;
 use firefly_types::InodeId;
@@ -35,6 +37,7 @@ pub(crate) enum Question {
         need: Option<Need>,
     },
     ReadDir(wire::ReadDirRequest),
+    ReadInline(Vec<u64>),
     StatFs {
         inode: InodeId,
     },
@@ -92,6 +95,7 @@ pub(crate) enum Change {
     },
     /// Removals that it has answered for.
     RemoveNames(wire::RemoveNamesRequest),
+    Batch(batch::Batch),
     Rename(rename::Move),
     /// Makes copies that share their data with the originals.
     Clone(clone::Copies),
@@ -151,7 +155,7 @@ impl Change {
     /// Whether a client has acknowledged it to a program already. Refusing it for lack of quota or space would lose data.
     pub(crate) fn is_acknowledged(&self) -> bool {
         match self {
-            Self::Close { .. } | Self::Sync { .. } => true,
+            Self::Close { .. } | Self::Sync { .. } | Self::Batch(_) => true,
             Self::Create(new) => new.born.as_ref().is_some_and(|born| born.is_reserved),
             _ => false,
         }
@@ -162,6 +166,7 @@ impl Change {
         match self {
             Self::Close { written, .. } | Self::Sync { written, .. } => written.inline_bytes(),
             Self::Create(new) => Some(new.born.as_ref()?.small.as_ref()?.data.len()),
+            Self::Batch(batch) => batch.changes().filter_map(Self::inline_bytes).reduce(|a, b| a + b),
             _ => None,
         }
     }
@@ -182,6 +187,7 @@ pub(crate) enum Caching {
     Watch(wire::WatchRequest),
     Recalled {
         ids: Vec<u64>,
+        open: Vec<u64>,
     },
     Hold {
         inode: InodeId,
@@ -206,7 +212,11 @@ pub(crate) enum Asked {
 
 /// Most bytes in the head of a request.
 fn limit(number: u16) -> usize {
-    if number == method::SET_XATTR { MAX_SET_XATTR_REQUEST } else { MAX_REQUEST }
+    match number {
+        method::SET_XATTR => MAX_SET_XATTR_REQUEST,
+        method::BATCH => batch::MAX_BATCH_BYTES,
+        _ => MAX_REQUEST,
+    }
 }
 
 fn decode<M: Message + Default>(head: &[u8]) -> Result<M, MetaError> {
@@ -323,6 +333,15 @@ pub(crate) fn look(number: u16, head: &[u8]) -> Result<Asked, MetaError> {
             let mut r: wire::NewFileRequest = decode(head)?;
             change(r.caller.take(), Change::Create(create::New::from_client(r)?))
         }
+        method::BATCH => {
+            let r: wire::BatchRequest = decode(head)?;
+            change(r.caller, Change::Batch(batch::Batch::from_wire(r.steps)?))
+        }
+        method::READ_INLINE => {
+            let r: wire::ReadInlineRequest = decode(head)?;
+            check_number("a file count", r.inode_ids.len())?;
+            question(r.caller, Question::ReadInline(r.inode_ids))
+        }
         method::LINK => {
             let r: wire::LinkRequest = decode(head)?;
             names::check_own(&r.name)?;
@@ -417,7 +436,7 @@ pub(crate) fn look(number: u16, head: &[u8]) -> Result<Asked, MetaError> {
         }
         method::RECALLED => {
             let r: wire::RecalledRequest = decode(head)?;
-            Ok(Asked::Caching(Caller::from_wire(r.caller)?, Caching::Recalled { ids: r.ids }))
+            Ok(Asked::Caching(Caller::from_wire(r.caller)?, Caching::Recalled { ids: r.ids, open: r.open }))
         }
         method::NUMBERS => {
             let r: wire::NumbersRequest = decode(head)?;

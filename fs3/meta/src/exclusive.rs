@@ -41,7 +41,8 @@ impl Meta {
                 wire::WatchReply::default().encode_to_vec()
             }
             Caching::Watch(poll) => self.watch(caller.client, poll).await?.encode_to_vec(),
-            Caching::Recalled { ids } => {
+            Caching::Recalled { ids, open } => {
+                self.readers.opened_under_lease(open, self.clock.monotonic());
                 self.recaller.recalled(caller.client, ids);
                 wire::RecalledReply {}.encode_to_vec()
             }

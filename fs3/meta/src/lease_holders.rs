@@ -8,6 +8,7 @@ use crate::schema::keys;
 use firefly_proto::meta as wire;
 use firefly_store::{Kv, transact};
 use firefly_types::{ClientId, lock};
+use fs3_core::format;
 use std::collections::HashSet;
 use std::sync::Mutex;
 use tokio::sync::{RwLock, RwLockReadGuard};
@@ -65,7 +66,10 @@ impl Meta {
         self.recaller.poll(client, poll);
         drop(remembered);
         let recalls = self.recaller.recalls(client, poll).await;
+        // The poll was held, and only the current leader may renew leases.
+        self.kv.assured().await?;
         Ok(wire::WatchReply {
+            has_batches: self.has_format(format::NEWEST),
             small_bytes: self.small_bytes(),
             has_quotas: !self.quotas.is_empty(),
             space: self.space.grant(client, poll.is_writing),

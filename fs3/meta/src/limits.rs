@@ -31,6 +31,8 @@ pub const MAX_CHANNELS: u32 = 1 << 20;
 pub const MAX_READDIR_ENTRIES: usize = 1024;
 /// Most bytes in one page of a listing: it must fit in the head of a reply.
 pub const MAX_READDIR_BYTES: usize = 48 << 10;
+/// Size limit of a listing or of inline data for a client with a metadata cache.
+pub const MAX_PREFETCH_BYTES: usize = 256 << 10;
 /// Most names or files in one request that is about several.
 pub const MAX_AT_ONCE: usize = 1024;
 /// Deepest nesting of directories that a rename walks up.

@@ -20,8 +20,8 @@ use crate::op::{ANSWERS, Fresh, Op, ROOT};
 use crate::ops::inventory;
 use crate::ops::tree::{self, Survey};
 use crate::ops::{
-    attr, clone, create, delegation, inline, link, names, open, orphan, quota, readdir, rename, sharing,
-    statfs, trash, xattr,
+    attr, batch, clone, create, delegation, inline, link, names, open, orphan, quota, readdir, rename,
+    sharing, statfs, trash, xattr,
 };
 use crate::perm::Cred;
 use crate::quotas::{Proposal, Quotas, Taken};
@@ -236,6 +236,9 @@ impl Meta {
         if Locks::serves(number) || is_newer {
             self.need_format(format::SECOND).await?;
         }
+        if number == method::BATCH {
+            self.need_format(format::NEWEST).await?;
+        }
         if Locks::serves(number) {
             return self.locks.handle(number, head).await;
         }
@@ -317,6 +320,16 @@ impl Meta {
         question: &Question,
         has_others: bool,
     ) -> Result<(Result<Vec<u8>, MetaError>, Writers), MetaError> {
+        // Who has answered for removals in a directory carries them out before anybody else looks at it.
+        let dir = match question {
+            Question::Lookup { parent, .. } => Some(*parent),
+            Question::ReadDir(request) => Some(InodeId(request.inode_id)),
+            Question::ListTrash(request) => Some(InodeId(request.inode_id)),
+            _ => None,
+        };
+        if let Some(dir) = dir {
+            self.recaller.visit(caller.client, dir);
+        }
         let since = self.recaller.mark();
         let mut tx = self.kv.begin();
         gate::pass(&mut tx, caller, false)?;
@@ -327,13 +340,6 @@ impl Meta {
         let mut op = running(&mut tx, (&caller.cred, &self.quotas), asker, 0, &mut leaving, &mut claim);
         let op = &mut op;
         op.knows_shares = caller.knows_shares;
-        // Who has answered for removals in a directory carries them out before anybody else looks at it.
-        let dir = match question {
-            Question::Lookup { parent, .. } => Some(*parent),
-            Question::ReadDir(request) => Some(InodeId(request.inode_id)),
-            Question::ListTrash(request) => Some(InodeId(request.inode_id)),
-            _ => None,
-        };
         let holders = match dir.filter(|_| has_others) {
             Some(dir) => self.other_holders(op, dir)?,
             None => Vec::new(),
@@ -344,7 +350,10 @@ impl Meta {
             let others = if has_others { self.other_writers(op, id, inode.kind())? } else { Vec::new() };
             let may_read = caller.knows_shares || inode.shares.is_empty();
             if others.is_empty() && holders.is_empty() && caller.answers && may_read {
-                inode.lease_ms = self.recaller.grant(caller.client, id, since);
+                match caller.renews {
+                    true => self.recaller.grant_renewed(caller.client, inode, since),
+                    false => inode.lease_ms = self.recaller.grant(caller.client, id, since),
+                }
             }
             inode.shared = !others.is_empty() && inode.kind() == wire::InodeKind::File;
             writers.extend(others.into_iter().map(|client| (client, unwritten(inode))));
@@ -390,14 +399,16 @@ impl Meta {
                 reply.encode_to_vec()
             }
             Question::ReadDir(request) => {
-                let mut reply = readdir::read(op, request)?;
-                for inode in reply.entries.iter_mut().filter_map(|entry| entry.inode.as_mut()) {
+                let mut reply = readdir::read(op, request, caller.renews)?;
+                let children = reply.entries.iter_mut().filter_map(|entry| entry.inode.as_mut());
+                for inode in children.chain(&mut reply.directory) {
                     tell(op, inode)?;
                 }
                 // A file that somebody writes comes without a lease: whoever wants to know its length asks for it.
                 writers.clear();
                 reply.encode_to_vec()
             }
+            Question::ReadInline(ids) => inline::read_many(op, ids)?.encode_to_vec(),
             Question::StatFs { inode } => statfs::statfs(op, *inode)?.encode_to_vec(),
             Question::ListQuotas => quota::list(op)?.encode_to_vec(),
             Question::Room { inode, length } => {
@@ -497,6 +508,7 @@ impl Meta {
             Change::Fill(_) => self.ids.for_copies(self.kv.as_ref(), 1).await?,
             _ => Vec::new(),
         };
+        let step_ids = self.step_ids(change).await?;
         let mut made_garbage = false;
         let mut leaving = self.readers.leaving(self.clock.monotonic());
         let mut claim = self.recaller.claim(caller.client);
@@ -542,7 +554,7 @@ impl Meta {
                     self.admit_adoption(&mut op, census, *data)?;
                 }
                 op.stores_holes = self.has_format(format::NEWEST);
-                let reply = run(&mut op, change, (fresh, new_quota, &numbers), &layout, &survey)?;
+                let reply = run(&mut op, change, (fresh, new_quota, &numbers, &step_ids), &layout, &survey)?;
                 quota_set = reply.quota;
                 op.claim.check()?;
                 told = reply.told;
@@ -607,6 +619,14 @@ impl Meta {
                     // Reservations were granted under the old limits. A client that answers late still gets the recall.
                     self.recaller.recall_quotas(wire::QuotaRecall::default()).await;
                 }
+                if caller.renews {
+                    reply.extend(claim.trailer().encode_to_vec());
+                }
+                if let Change::HoldNames { inode } = change {
+                    // After the commit, no other client gets a lease on a name in the directory.
+                    let is_unvisited = self.recaller.is_unvisited(caller.client, *inode);
+                    reply.extend(wire::HoldNamesReply { is_unvisited, ..Default::default() }.encode_to_vec());
+                }
                 let lease_ms = claim.committed(told.filter(|_| caller.answers && !is_shared));
                 if lease_ms > 0 || told_small.is_some() {
                     // Appended, a field of a message counts as part of it. It is not recorded: a repeated answer
@@ -619,6 +639,18 @@ impl Meta {
             Outcome::Replayed(LaneReply::Done(reply)) => Ok(reply),
             Outcome::Replayed(LaneReply::Refused(error)) => Err(MetaError::Recorded(error)),
         }
+    }
+
+    /// The numbers for the steps of a batch.
+    async fn step_ids(&self, change: &Change) -> Result<Vec<batch::StepIds>, MetaError> {
+        let Change::Batch(batch) = change else { return Ok(Vec::new()) };
+        let mut ids = Vec::new();
+        for change in batch.changes() {
+            let is_file = matches!(change, Change::Create(new) if new.kind == Kind::File);
+            let data = if is_file { self.ids.for_data(self.kv.as_ref()).await? } else { DataId(0) };
+            ids.push(batch::StepIds { data, tick: self.clock.tick() });
+        }
+        Ok(ids)
     }
 
     /// A refusal is an answer too: without its record, a late duplicate of the request could
@@ -704,10 +736,10 @@ fn plain(reply: impl Message) -> Answer {
     Answer { bytes: reply.encode_to_vec(), told: None, quota: None }
 }
 
-fn run(
-    op: &mut Op<'_>,
-    change: &Change,
-    (fresh, new_quota, numbers): (Fresh, u64, &[clone::Numbers]),
+fn run<'a>(
+    op: &mut Op<'a>,
+    change: &'a Change,
+    (fresh, new_quota, numbers, step_ids): (Fresh, u64, &[clone::Numbers], &[batch::StepIds]),
     layout: &ClusterLayout,
     survey: &Result<Survey, MetaError>,
 ) -> Result<Answer, MetaError> {
@@ -746,6 +778,7 @@ fn run(
         }
         Change::HoldNames { inode } => plain(delegation::open(op, *inode, fresh.session, layout)?),
         Change::RemoveNames(request) => plain(delegation::remove(op, request)?),
+        Change::Batch(steps) => plain(batch::run(op, steps, step_ids, layout)?),
         Change::Restore(wanted) => plain(wire::RestoreReply { done: trash::restore(op, wanted)? }),
         Change::EmptyTrash(dir, names) => {
             let removed = if dir.0 == 0 {

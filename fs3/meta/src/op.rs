@@ -198,12 +198,14 @@ impl Op<'_> {
 
     /// Points `name` in `parent` to `inode`.
     pub(crate) fn put_entry(&mut self, parent: InodeId, name: &[u8], inode: &InodeRecord) {
+        self.claim.touch(parent);
         let entry = DentryRecord { inode: inode.id, kind: inode.kind };
         self.tx.put(&keys::dentry(parent, name), &entry.encode());
     }
 
     /// `name` in `parent` does not lead to `inode` any more.
     pub(crate) fn remove_entry(&mut self, parent: InodeId, name: &[u8], inode: InodeId) {
+        self.claim.touch(parent);
         self.claim.unname(parent, name, inode);
         self.tx.delete(&keys::dentry(parent, name));
     }
@@ -337,7 +339,7 @@ impl Op<'_> {
         if !self.tx.range(&from, &to, 1)?.is_empty() {
             return Ok(true);
         }
-        if inode.kind != Kind::File || self.leaving.may_go(inode.id) {
+        if inode.kind != Kind::File || (!self.claim.may_be_open(inode.id) && self.leaving.may_go(inode.id)) {
             return Ok(false);
         }
         self.hold_briefly(inode);

@@ -60,14 +60,7 @@ impl Cred {
         if let Some(acl) = &inode.access {
             return acl.grants((inode.uid, inode.gid), self, right as u8);
         }
-        let shift = if self.uid == inode.uid {
-            6
-        } else if self.in_group(inode.gid) {
-            3
-        } else {
-            0
-        };
-        inode.mode >> shift & right as u32 != 0
+        fs3_core::mode_bits::grants(inode.mode, self.uid == inode.uid, self.in_group(inode.gid), right as u32)
     }
 
     /// Refuses unless the bits grant `right`.

@@ -89,6 +89,14 @@ impl Readers {
         }
     }
 
+    /// Notes files that a client has opened under a lease. Their removal waits for that client, so it is
+    /// not decided yet.
+    pub(crate) fn opened_under_lease(&self, ids: &[u64], now: Nanos) {
+        let mut state = self.lock();
+        state.turn(now);
+        state.young.extend(ids.iter().copied().map(InodeId));
+    }
+
     /// A client was told of the file by its name, and gets no lease on it: it may be about to open it.
     pub(crate) fn found(&self, id: InodeId, now: Nanos) {
         let mut state = self.lock();

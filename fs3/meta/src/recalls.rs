@@ -7,7 +7,8 @@ use crate::error::MetaError;
 use firefly_proto::meta as wire;
 use firefly_types::{ClientId, InodeId, Nanos, lock};
 use fs3_core::leases::{ClaimId, Invalidation, LEASE, LIVENESS_TIMEOUT, Leases, Mark};
-use std::collections::{HashMap, HashSet};
+use prost::Message;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -24,11 +25,18 @@ const RECALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// responding.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Limit on the recalls in one reply, which must fit in a frame header.
+const MAX_RECALL_BYTES: usize = 256 << 10;
+
+/// After a change of more inodes, its client clears the whole cache.
+const MAX_TRAILER_INODES: usize = 8192;
+
 /// The pending recalls of one client.
 #[derive(Default)]
 struct Mailbox {
-    unacknowledged: Vec<(Instant, wire::Recall)>,
+    unacknowledged: BTreeMap<u64, (Instant, wire::Recall)>,
     arrived: Arc<Notify>,
+    acknowledged: Arc<Notify>,
 }
 
 #[derive(Default)]
@@ -55,7 +63,7 @@ pub(crate) struct Recaller {
     /// The time by which every live client has polled.
     all_polled_by: Nanos,
     state: Mutex<State>,
-    /// Signalled when a recall is acknowledged or a claim ends.
+    /// Signalled when a client has reported its leases or a claim ends.
     changed: Notify,
 }
 
@@ -154,6 +162,24 @@ impl Recaller {
         if granted { LEASE.as_millis() as u32 } else { 0 }
     }
 
+    /// As [`Recaller::grant`], for a lease that the client's polls renew.
+    pub(crate) fn grant_renewed(&self, client: ClientId, inode: &mut wire::Inode, since: Mark) {
+        let (id, now) = (InodeId(inode.inode_id), self.clock.monotonic());
+        if let Some(generation) = self.lock().leases.grant_renewed(client, id, since, now) {
+            (inode.lease_ms, inode.lease_generation) = (LEASE.as_millis() as u32, generation);
+        }
+    }
+
+    /// Records that the client is about to read entries of the directory.
+    pub(crate) fn visit(&self, client: ClientId, dir: InodeId) {
+        self.lock().leases.visit(client, dir, self.clock.monotonic());
+    }
+
+    /// Whether no other client has cached entries of a directory that was just delegated to `client`.
+    pub(crate) fn is_unvisited(&self, client: ClientId, dir: InodeId) -> bool {
+        self.clock.monotonic() >= self.all_polled_by && !self.lock().leases.has_other_visitors(client, dir)
+    }
+
     /// Records a client's poll.
     pub(crate) fn poll(&self, client: ClientId, poll: &wire::WatchRequest) {
         let (mut state, now) = (self.lock(), self.clock.monotonic());
@@ -174,21 +200,38 @@ impl Recaller {
     /// Waits for recalls for a polling client, and returns them.
     pub(crate) async fn recalls(&self, client: ClientId, poll: &wire::WatchRequest) -> wire::WatchReply {
         let (instance, presence_ms) = (self.instance, LIVENESS_TIMEOUT.as_millis() as u32);
-        if poll.instance != instance || poll.more {
-            return wire::WatchReply { instance, presence_ms, ..Default::default() };
-        }
+        let mut reply = wire::WatchReply { instance, presence_ms, ..Default::default() };
+        let (began, is_held) = (self.clock.monotonic(), poll.instance == instance && !poll.more);
         let deadline = Instant::now() + POLL_TIME;
         let arrived = self.lock().mailboxes.entry(client).or_default().arrived.clone();
         loop {
             let notified = arrived.notified();
-            let recalls: Vec<wire::Recall> = {
-                let state = self.lock();
-                let unacknowledged = state.mailboxes.get(&client).map(|mailbox| &mailbox.unacknowledged);
-                let recalls = unacknowledged.into_iter().flatten().map(|(_, recall)| recall);
-                recalls.filter(|recall| recall.id > poll.received).cloned().collect()
-            };
-            if !recalls.is_empty() || Instant::now() >= deadline {
-                return wire::WatchReply { instance, presence_ms, recalls, ..Default::default() };
+            {
+                let (mut state, now) = (self.lock(), self.clock.monotonic());
+                let generations = state.leases.generations(client, now);
+                reply.generation = generations.map_or(0, |generations| generations.newest);
+                if !is_held {
+                    return reply;
+                }
+                let mailbox = state.mailboxes.get(&client);
+                let new = mailbox
+                    .into_iter()
+                    .flat_map(|m| m.unacknowledged.range(poll.received.saturating_add(1)..));
+                let mut bytes = 0;
+                for (_, (_, recall)) in new {
+                    if bytes > MAX_RECALL_BYTES {
+                        return reply;
+                    }
+                    bytes += recall.encoded_len();
+                    reply.recalls.push(recall.clone());
+                }
+                if !reply.recalls.is_empty() || Instant::now() >= deadline {
+                    // A later recall is sent after `now`, so the lease ends before that recall times out.
+                    let lease_ms = (now.since(began) + LEASE).as_millis() as u32;
+                    reply.renewal = generations
+                        .map(|generations| wire::Renewal { lease_ms, oldest_generation: generations.oldest });
+                    return reply;
+                }
             }
             let _ = tokio::time::timeout_at(deadline, notified).await;
         }
@@ -196,98 +239,84 @@ impl Recaller {
 
     /// Records that the client has completed these recalls.
     pub(crate) fn recalled(&self, client: ClientId, ids: &[u64]) {
-        let mut state = self.lock();
-        let Some(mailbox) = state.mailboxes.get_mut(&client) else { return };
-        let mut forgotten = Vec::new();
-        mailbox.unacknowledged.retain(|(_, recall)| {
-            let done = ids.contains(&recall.id);
-            if done && !recall.look {
-                forgotten.push(InodeId(recall.inode_id));
-            }
-            !done
-        });
-        for inode in forgotten {
-            state.leases.invalidated(client, inode);
+        if let Some(mailbox) = self.lock().mailboxes.get_mut(&client) {
+            ids.iter().for_each(|id| drop(mailbox.unacknowledged.remove(id)));
+            mailbox.acknowledged.notify_waiters();
         }
-        drop(state);
-        self.changed.notify_waiters();
     }
 
     /// Records that the client has shut down cleanly.
     pub(crate) fn leave(&self, client: ClientId) {
         let mut state = self.lock();
-        state.leases.leave(client);
-        state.mailboxes.remove(&client);
+        state.leases.leave(client, self.clock.monotonic());
+        if let Some(mailbox) = state.mailboxes.remove(&client) {
+            mailbox.acknowledged.notify_waiters();
+        }
         state.awaited.remove(&client);
         drop(state);
         self.changed.notify_waiters();
     }
 
-    fn send(&self, pending: &PendingRecall, recall: wire::Recall) -> u64 {
+    /// Queues a recall. Returns its id, and the signal for the client's acknowledgements.
+    fn send(&self, pending: &PendingRecall, recall: wire::Recall) -> (u64, Arc<Notify>) {
         let mut state = self.lock();
         state.recalls += 1;
         // The id is never 0, a client's initial value, and exceeds all ids of an earlier server.
         let id = self.instance + state.recalls;
         let mailbox = state.mailboxes.entry(pending.client).or_default();
-        mailbox
-            .unacknowledged
-            .push((Instant::now(), wire::Recall { id, inode_id: pending.inode.0, ..recall }));
+        let recall = wire::Recall { id, inode_id: pending.inode.0, ..recall };
+        mailbox.unacknowledged.insert(id, (Instant::now(), recall));
         mailbox.arrived.notify_waiters();
         mailbox.arrived.notify_one();
-        id
+        (id, mailbox.acknowledged.clone())
     }
 
     fn is_acknowledged(&self, client: ClientId, id: u64) -> bool {
-        let state = self.lock();
-        !state
-            .mailboxes
-            .get(&client)
-            .is_some_and(|m| m.unacknowledged.iter().any(|(_, recall)| recall.id == id))
+        !self.lock().mailboxes.get(&client).is_some_and(|mailbox| mailbox.unacknowledged.contains_key(&id))
     }
 
-    /// Sends recalls and waits until they are acknowledged or no longer needed. Returns false if a live
-    /// client has not finished in time.
+    /// Sends recalls and waits until they are acknowledged or no longer needed. Returns the inodes whose
+    /// recall was not acknowledged, or `None` if a live writer has not finished in time.
     async fn recall_and_wait(
         &self,
         to_recall: &[PendingRecall],
         kind: &wire::Recall,
         names: &HashMap<InodeId, Vec<wire::Name>>,
-    ) -> bool {
+    ) -> Option<Vec<InodeId>> {
         let recall = |pending: &PendingRecall| wire::Recall {
             names: names.get(&pending.inode).cloned().unwrap_or_default(),
             ..kind.clone()
         };
-        let sent: Vec<(u64, &PendingRecall)> =
+        let sent: Vec<_> =
             to_recall.iter().map(|pending| (self.send(pending, recall(pending)), pending)).collect();
-        let started = Instant::now();
-        for (id, pending) in sent {
+        let (started, mut unacknowledged) = (Instant::now(), Vec::new());
+        for ((id, acknowledged), pending) in sent {
             loop {
-                let changed = self.changed.notified();
+                let changed = acknowledged.notified();
                 tokio::pin!(changed);
                 changed.as_mut().enable();
                 if self.is_acknowledged(pending.client, id) {
                     break;
                 }
                 let gone = self.liveness(pending.client) != Liveness::Alive;
-                // No lease has been granted since the claim, so a reader's last lease has expired by now.
+                // No lease has been granted or renewed since the recall, so a reader's has expired by now.
                 if gone || (!pending.writes && started.elapsed() >= LEASE) {
-                    let mut state = self.lock();
                     if gone {
                         tracing::warn!(client = %pending.client, inode = %pending.inode, "a client did not respond to a recall: revoking its leases");
-                        state.leases.leave(pending.client);
+                        let mut state = self.lock();
+                        state.leases.leave(pending.client, self.clock.monotonic());
                         state.mailboxes.remove(&pending.client);
-                    } else if !kind.look {
-                        state.leases.invalidated(pending.client, pending.inode);
                     }
+                    unacknowledged.push(pending.inode);
                     break;
                 }
                 if started.elapsed() >= RECALL_TIMEOUT {
-                    return false;
+                    return None;
                 }
                 let _ = tokio::time::timeout(Duration::from_millis(50), changed).await;
             }
         }
-        true
+        Some(unacknowledged)
     }
 
     /// Whether the client is dead and its writes to the file have not been fenced yet.
@@ -299,7 +328,7 @@ impl Recaller {
     /// Whether a recall of this file has been pending at the client for [`STALL_TIMEOUT`].
     fn is_stalled(&self, pending: &PendingRecall) -> bool {
         let state = self.lock();
-        let unacknowledged = state.mailboxes.get(&pending.client).map(|mailbox| &mailbox.unacknowledged);
+        let unacknowledged = state.mailboxes.get(&pending.client).map(|m| m.unacknowledged.values());
         let of_file = |recall: &wire::Recall| recall.inode_id == pending.inode.0;
         unacknowledged
             .into_iter()
@@ -324,6 +353,7 @@ impl Recaller {
         }
         self.recall_and_wait(&to_recall, &wire::Recall { look: true, ..Default::default() }, &HashMap::new())
             .await
+            .is_some()
     }
 
     /// The clients that respond to recalls.
@@ -343,7 +373,7 @@ impl Recaller {
         });
         let to_recall: Vec<PendingRecall> = to_recall.filter(|pending| !self.is_stalled(pending)).collect();
         let recall = wire::Recall { look: true, quotas: Some(quotas), ..Default::default() };
-        self.recall_and_wait(&to_recall, &recall, &HashMap::new()).await
+        self.recall_and_wait(&to_recall, &recall, &HashMap::new()).await.is_some()
     }
 
     /// Waits until no client has exclusive access to the data of `inode`. Returns false on timeout.
@@ -367,8 +397,9 @@ impl Recaller {
             recaller: self.clone(),
             id,
             by: client,
-            inodes: Vec::new(),
-            to_recall: Vec::new(),
+            inodes: BTreeSet::new(),
+            to_recall: BTreeMap::new(),
+            unacknowledged: HashSet::new(),
             stopped: Vec::new(),
             fenced: Vec::new(),
             names: HashMap::new(),
@@ -384,16 +415,18 @@ pub(crate) struct Claim {
     recaller: Arc<Recaller>,
     id: ClaimId,
     by: ClientId,
-    inodes: Vec<InodeId>,
-    /// The recalls that must complete before the change can commit.
-    to_recall: Vec<PendingRecall>,
+    inodes: BTreeSet<InodeId>,
+    /// The recalls that must complete before the change can commit, with [`PendingRecall::writes`].
+    to_recall: BTreeMap<(InodeId, ClientId), bool>,
+    /// Inodes whose recall timed out at some client.
+    unacknowledged: HashSet<InodeId>,
     /// Writers that have flushed and stopped.
     stopped: Vec<(ClientId, InodeId)>,
     /// Dead writers, whose buffered writes are fenced once the change commits.
     fenced: Vec<(ClientId, InodeId)>,
     names: HashMap<InodeId, Vec<wire::Name>>,
     /// How many of an inode's names each client has invalidated.
-    unnamed: HashMap<(ClientId, InodeId), usize>,
+    unnamed: HashMap<InodeId, HashMap<ClientId, usize>>,
     /// Files to whose data this change has exclusive access.
     data: Vec<InodeId>,
     /// A file to whose data another change has exclusive access.
@@ -402,10 +435,7 @@ pub(crate) struct Claim {
 
 impl Claim {
     fn note(&mut self, pending: PendingRecall) {
-        match self.to_recall.iter_mut().find(|a| a.client == pending.client && a.inode == pending.inode) {
-            Some(known) => known.writes |= pending.writes,
-            None => self.to_recall.push(pending),
-        }
+        *self.to_recall.entry((pending.inode, pending.client)).or_default() |= pending.writes;
     }
 
     pub(crate) fn client(&self) -> ClientId {
@@ -414,9 +444,7 @@ impl Claim {
 
     /// Declares that the change will modify `inode`.
     pub(crate) fn touch(&mut self, inode: InodeId) {
-        if !self.inodes.contains(&inode) {
-            self.inodes.push(inode);
-        }
+        self.inodes.insert(inode);
         let now = self.recaller.clock.monotonic();
         let holders = self.recaller.lock().leases.claim(self.id, self.by, inode, Invalidation::Inode, now);
         for client in holders {
@@ -436,7 +464,8 @@ impl Claim {
         let now = self.recaller.clock.monotonic();
         let holders = self.recaller.lock().leases.claim(self.id, self.by, inode, Invalidation::Entry, now);
         for client in holders {
-            if self.unnamed.get(&(client, inode)).is_none_or(|forgotten| *forgotten <= nth) {
+            let forgotten = self.unnamed.get(&inode).and_then(|clients| clients.get(&client));
+            if forgotten.is_none_or(|forgotten| *forgotten <= nth) {
                 self.note(PendingRecall { client, inode, writes: false });
             }
         }
@@ -444,7 +473,28 @@ impl Claim {
 
     /// Whether another client had cached a name of `inode`.
     pub(crate) fn was_known(&self, inode: InodeId) -> bool {
-        self.unnamed.keys().any(|(_, known)| *known == inode)
+        self.unnamed.contains_key(&inode)
+    }
+
+    /// Whether a client that did not acknowledge its recall may have opened the file under its lease.
+    pub(crate) fn may_be_open(&self, inode: InodeId) -> bool {
+        self.unacknowledged.contains(&inode)
+    }
+
+    /// Gives the client a lease on an inode that it created under a delegation. Returns its duration in
+    /// milliseconds, or 0.
+    pub(crate) fn grant_to_creator(&self, inode: InodeId) -> u32 {
+        let now = self.recaller.clock.monotonic();
+        let granted = self.recaller.lock().leases.grant_to_creator(self.by, inode, now);
+        if granted { LEASE.as_millis() as u32 } else { 0 }
+    }
+
+    /// The inodes that the change has touched, for the client's own cache.
+    pub(crate) fn trailer(&self) -> wire::ChangeTrailer {
+        let inode_ids = || self.inodes.iter().map(|inode| inode.0).collect();
+        let touched =
+            (self.inodes.len() <= MAX_TRAILER_INODES).then(|| wire::TouchedInodes { inode_ids: inode_ids() });
+        wire::ChangeTrailer { touched }
     }
 
     /// Requests that `client`, which has the file open for writing, flush its writes and revalidate before it
@@ -508,17 +558,25 @@ impl Claim {
     pub(crate) async fn settle(&mut self) -> Result<(), MetaError> {
         let late =
             |what| MetaError::Unavailable(format!("another node is still {what} this file: try again"));
-        let to_recall = std::mem::take(&mut self.to_recall);
+        let to_recall: Vec<PendingRecall> = std::mem::take(&mut self.to_recall)
+            .into_iter()
+            .map(|((inode, client), writes)| PendingRecall { client, inode, writes })
+            .collect();
         if let Some(inode) = self.busy.take() {
             // Writers that are stopped now could resume before this change has the data.
             return if self.recaller.wait_for_data(inode).await { Ok(()) } else { Err(late("changing")) };
         }
-        if !self.recaller.recall_and_wait(&to_recall, &wire::Recall::default(), &self.names).await {
-            return Err(late("flushing its writes to"));
-        }
+        let unacknowledged =
+            self.recaller.recall_and_wait(&to_recall, &wire::Recall::default(), &self.names).await;
+        self.unacknowledged.extend(unacknowledged.ok_or_else(|| late("flushing its writes to"))?);
         for pending in &to_recall {
+            // A writer that was only stopped may have got a new lease since the recall.
+            if self.inodes.contains(&pending.inode) {
+                let now = self.recaller.clock.monotonic();
+                self.recaller.lock().leases.invalidated(pending.client, pending.inode, now);
+            }
             let names = self.names.get(&pending.inode).map_or(0, Vec::len);
-            self.unnamed.insert((pending.client, pending.inode), names);
+            self.unnamed.entry(pending.inode).or_default().insert(pending.client, names);
         }
         self.stopped.extend(
             to_recall.iter().filter(|pending| pending.writes).map(|pending| (pending.client, pending.inode)),
@@ -533,10 +591,11 @@ impl Claim {
     }
 
     fn end(&mut self, committed: bool, returned: Option<InodeId>) -> bool {
-        let (now, inodes) = (self.recaller.clock.monotonic(), std::mem::take(&mut self.inodes));
-        if inodes.is_empty() {
+        if self.inodes.is_empty() {
             return false;
         }
+        let (now, inodes) =
+            (self.recaller.clock.monotonic(), Vec::from_iter(std::mem::take(&mut self.inodes)));
         if committed {
             self.fenced();
         }

@@ -7,6 +7,7 @@ use firefly_context::process::{ProcessRecord, detached, signal, start_ticks, wai
 use firefly_context::{Origin, SOURCE_PREFIX, StateDir};
 use firefly_metrics::Histogram;
 use firefly_mountinfo::MountEntry;
+use firefly_types::ByteSize;
 use serde::{Deserialize, Serialize};
 use std::ffi::CString;
 use std::fs;
@@ -28,8 +29,18 @@ pub struct How {
     /// Update a file's access time on the first read after a change, and otherwise once a day
     #[arg(long)]
     pub relatime: bool,
-    /// Receive FUSE requests through /dev/fuse even if the kernel supports io_uring
+    /// Do not wait in close() until the file is durable. It becomes durable at fsync() or within a few seconds,
+    /// as on a local disk
     #[arg(long)]
+    pub relaxed_close: bool,
+    /// Memory for cached attributes, directory listings and small files [default: 128MiB]
+    #[arg(long, value_name = "SIZE")]
+    pub metadata_cache: Option<ByteSize>,
+    /// Receive FUSE requests through io_uring if the kernel supports it
+    #[arg(long)]
+    pub io_uring: bool,
+    /// Receive FUSE requests through /dev/fuse, which is the default
+    #[arg(long, hide = true, conflicts_with = "io_uring")]
     pub no_io_uring: bool,
     /// Replace the existing mount, as `ff fs remount` does
     #[arg(long, hide = true, requires = "foreground")]
@@ -40,12 +51,24 @@ pub struct How {
 }
 
 impl How {
-    fn flags(&mut self) -> [(&'static str, &mut bool); 6] {
-        let Self { read_only, no_exec, relatime, no_io_uring, replace, take_over } = self;
+    fn flags(&mut self) -> [(&'static str, &mut bool); 8] {
+        let Self {
+            read_only,
+            no_exec,
+            relatime,
+            relaxed_close,
+            io_uring,
+            no_io_uring,
+            replace,
+            take_over,
+            ..
+        } = self;
         [
             ("--read-only", read_only),
             ("--no-exec", no_exec),
             ("--relatime", relatime),
+            ("--relaxed-close", relaxed_close),
+            ("--io-uring", io_uring),
             ("--no-io-uring", no_io_uring),
             ("--replace", replace),
             ("--take-over", take_over),
@@ -60,6 +83,10 @@ impl How {
         for (flag, is_set) in how.flags() {
             *is_set = line.split(|byte| *byte == 0).any(|word| word == flag.as_bytes());
         }
+        // The value follows the flag after `=` or as the next argument.
+        let mut words =
+            line.split(|byte| matches!(byte, 0 | b'=')).skip_while(|word| *word != b"--metadata-cache");
+        how.metadata_cache = words.nth(1).and_then(|size| str::from_utf8(size).ok()?.parse().ok());
         Ok(how)
     }
 }
@@ -90,6 +117,7 @@ pub(crate) fn mount_command(
         .args(["fs", "mount", "--foreground"])
         .arg(mountpoint);
     command.args(how.flags().into_iter().filter(|(_, is_set)| **is_set).map(|(flag, _)| flag));
+    command.args(how.metadata_cache.map(|size| format!("--metadata-cache={}", size.0)));
     Ok((command, log))
 }
 
@@ -107,7 +135,8 @@ impl MountProcess {
         Self::start_as(ff, state, mountpoint, How::default())
     }
 
-    pub(crate) fn start_as(ff: &Path, state: &Path, mountpoint: &Path, how: How) -> Result<Self> {
+    /// As [`MountProcess::start`], with options.
+    pub fn start_as(ff: &Path, state: &Path, mountpoint: &Path, how: How) -> Result<Self> {
         make_folder(mountpoint)?;
         let mountpoint = &real_path(mountpoint)?;
         let (mut command, log_path) = mount_command(ff, state, mountpoint, how)?;

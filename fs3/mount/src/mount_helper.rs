@@ -51,7 +51,13 @@ impl Request {
                             ("exec", _) => how.no_exec = false,
                             ("relatime", _) => how.relatime = true,
                             ("noatime", _) => how.relatime = false,
-                            ("no_io_uring", _) => how.no_io_uring = true,
+                            ("relaxed_close", _) => how.relaxed_close = true,
+                            ("metadata_cache", size) => {
+                                let invalid = |error| Usage(format!("metadata_cache={size}: {error}"));
+                                how.metadata_cache = Some(size.parse().map_err(invalid)?);
+                            }
+                            ("io_uring", _) => (how.io_uring, how.no_io_uring) = (true, false),
+                            ("no_io_uring", _) => (how.io_uring, how.no_io_uring) = (false, true),
                             ("retry", minutes) => {
                                 let minutes: u64 = minutes.parse().map_err(|_| {
                                     Usage(format!("retry={minutes}: not a number of minutes"))
@@ -65,7 +71,7 @@ impl Request {
                             (other, _) => {
                                 return Err(Usage(format!(
                                     "unknown fs3 mount option {other:?}; supported options are ro, noexec, \
-                                     relatime, no_io_uring and retry=MINUTES"
+                                     relatime, relaxed_close, metadata_cache=SIZE, io_uring and retry=MINUTES"
                                 )));
                             }
                         }

@@ -94,11 +94,21 @@ async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
     context.open_network()?;
     await_manager(&context).await?;
     let fs = client(&context, &format!("mount {}", dir.display())).await?;
+    if let Some(size) = how.metadata_cache {
+        fs.set_metadata_cache_bytes(usize::try_from(size.0).unwrap_or(usize::MAX));
+    }
     let source = context.cluster.mount_source();
-    let How { read_only, no_exec, relatime, no_io_uring, replace: replaces, take_over } = how;
-    let io_uring = !no_io_uring;
-    let options =
-        MountOptions { source, read_only, no_exec, relatime, io_uring, replaces, ..Default::default() };
+    let How { read_only, no_exec, relatime, relaxed_close, io_uring, replace: replaces, take_over, .. } = how;
+    let options = MountOptions {
+        source,
+        read_only,
+        no_exec,
+        relatime,
+        relaxed_close,
+        io_uring,
+        replaces,
+        ..Default::default()
+    };
     let signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
     mount::make_folder(dir)?;
     // Recorded before the old process exits, so that `ff down` always finds one of the two.

@@ -39,8 +39,20 @@ pub enum Bug {
     FullHole,
     /// Inline data is lost when it moves to the chains.
     LostMove,
-    /// A client with a directory delegation misses some of the entries.
+    /// A cached listing misses an entry.
     LostName,
+    /// Polls renew leases, but do not bring the recalls.
+    EndlessRenewal,
+    /// A listing comes with a lease that the server has not recorded.
+    UnrecordedLease,
+    /// The reply to a change does not name the inodes that it touched.
+    SilentOwnChange,
+    /// The steps of a batch are committed in reverse order.
+    ReorderedBatch,
+    /// A delegation is used for removals while other kernels still cache its entries. It has a directed test.
+    EarlyRemoval,
+    /// The server does not hear of files that were opened under a lease. It has a directed test.
+    UnknownReader,
     /// A write to a clone modifies the shared data.
     InPlace,
     /// A write to a clone loses the rest of the shared chunk.
@@ -100,6 +112,10 @@ pub const BUGS: &[Bug] = &[
     Bug::FullHole,
     Bug::LostMove,
     Bug::LostName,
+    Bug::EndlessRenewal,
+    Bug::UnrecordedLease,
+    Bug::SilentOwnChange,
+    Bug::ReorderedBatch,
     Bug::InPlace,
     Bug::LostCopy,
     Bug::SoleHolder,
@@ -154,22 +170,53 @@ pub(super) async fn answer(
                 ids.extend(reply.recalls.drain(..).map(|recall| recall.id));
             });
             let caller = WatchRequest::decode(head).expect("a valid message").caller;
-            meta.handle(method::RECALLED, &RecalledRequest { caller, ids }.encode_to_vec()).await?;
+            meta.handle(method::RECALLED, &RecalledRequest { open: Vec::new(), caller, ids }.encode_to_vec())
+                .await?;
             Ok(reply)
         }
         (Some(Bug::ForgottenLease), method::WATCH) => {
             meta.handle(method, &modified(head, |poll: &mut WatchRequest| poll.held.clear())).await
         }
         (Some(Bug::LostName), method::READ_DIR) => {
-            let request = ReadDirRequest::decode(head).expect("a valid message");
-            let reply = meta.handle(method, head).await?;
-            // A client that takes a delegation lists with this limit.
-            let is_for_delegation = request.limit == 1024;
-            Ok(modified(&reply, |reply: &mut ReadDirReply| {
-                if is_for_delegation {
-                    reply.entries.clear();
+            // Only a prefetch asks for this many entries.
+            let is_prefetch = ReadDirRequest::decode(head).expect("a valid message").limit == 512;
+            let lose =
+                |reply: &mut ReadDirReply| reply.entries.retain(|entry| !is_prefetch || entry.name != b"b");
+            Ok(modified(&meta.handle(method, head).await?, lose))
+        }
+        (Some(Bug::EndlessRenewal), method::WATCH) => {
+            let request = WatchRequest::decode(head).expect("a valid message");
+            let poll = WatchRequest { received: u64::MAX - 1, ..request }.encode_to_vec();
+            meta.handle(method, &poll).await
+        }
+        (Some(Bug::UnrecordedLease), method::READ_DIR) => {
+            let lease = |reply: &mut ReadDirReply| {
+                if let Some(directory) = reply.directory.as_mut().filter(|directory| directory.lease_ms == 0)
+                {
+                    (directory.lease_ms, directory.lease_generation) = (1500, u64::MAX);
                 }
+            };
+            Ok(modified(&meta.handle(method, head).await?, lease))
+        }
+        (Some(Bug::SilentOwnChange), method::UNLINK | method::RENAME | method::CREATE) => {
+            let reply = meta.handle(method, head).await?;
+            let mut reply = match method {
+                method::CREATE => modified(&reply, |_: &mut CreateReply| {}),
+                _ => Vec::new(),
+            };
+            reply.extend(ChangeTrailer { touched: Some(TouchedInodes::default()) }.encode_to_vec());
+            Ok(reply)
+        }
+        (Some(Bug::ReorderedBatch), method::BATCH) => {
+            meta.handle(method, &modified(head, |batch: &mut BatchRequest| batch.steps.reverse())).await
+        }
+        (Some(Bug::EarlyRemoval), method::HOLD_NAMES) => {
+            Ok(modified(&meta.handle(method, head).await?, |reply: &mut HoldNamesReply| {
+                reply.is_unvisited = true
             }))
+        }
+        (Some(Bug::UnknownReader), method::RECALLED) => {
+            meta.handle(method, &modified(head, |ack: &mut RecalledRequest| ack.open.clear())).await
         }
         (Some(Bug::SharedLock), locks::LOCK) => {
             let grant = |reply: &mut LockReply| {

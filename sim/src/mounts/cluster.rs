@@ -12,7 +12,7 @@ use super::time::elapsed;
 use super::{Options, trace};
 use firefly_control::{Answer as Managed, Manager};
 use firefly_net::{BufPool, Call, CallError, Identity, Response};
-use firefly_proto::meta::{RecalledRequest, WatchReply};
+use firefly_proto::meta::{BatchRequest, NewFileRequest, RecalledRequest, WatchReply};
 use firefly_proto::methods::meta as method;
 use firefly_proto::mgmtd::*;
 use firefly_store::{Kv, MemKv};
@@ -300,6 +300,20 @@ impl Cluster {
         asked.late.into_iter().chain(pending).collect()
     }
 
+    fn count_steps(&self, batch: &[u8]) {
+        self.counts.add("batches");
+        for step in BatchRequest::decode(batch).expect("a valid message").steps {
+            let is_file = || NewFileRequest::decode(&step.request[..]).expect("a valid message").kind == 0;
+            self.counts.add(match step.method as u16 {
+                method::NEW_FILE if is_file() => "deferred creates",
+                method::NEW_FILE => "deferred directories and symbolic links",
+                method::UNLINK => "deferred unlinks",
+                method::RENAME => "deferred renames",
+                _ => "deferred attribute changes",
+            });
+        }
+    }
+
     /// Hands a request to the metadata server, if it runs.
     fn send_to_meta(
         self: &Arc<Self>,
@@ -311,10 +325,11 @@ impl Cluster {
         let Server { meta, tasks } = server.as_mut()?;
         // Reap finished tasks.
         while tasks.try_join_next().is_some() {}
-        match method {
-            method::NEW_FILE => self.counts.add("deferred creates"),
-            method::REMOVE_NAMES => self.counts.add("deferred unlinks"),
-            _ => {}
+        if method == method::BATCH {
+            self.count_steps(head);
+        }
+        if !matches!(method, method::WATCH | method::RECALLED) {
+            self.counts.add("metadata requests");
         }
         let (sender, answer) = oneshot::channel();
         let (meta, head, options, cluster) = (meta.clone(), head.to_vec(), self.options, self.clone());

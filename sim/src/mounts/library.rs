@@ -92,8 +92,8 @@ impl Library {
         }
     }
 
-    async fn open(&self, path: &str, how: OpenFlags) -> Result<(Inode, File)> {
-        let mode = OpenMode { write: true, read: true, execute: false, truncate: how.truncate };
+    async fn open(&self, path: &str, how: OpenFlags, flags: Flags) -> Result<(Inode, File)> {
+        let mode = OpenMode { write: !flags.only_reads, read: true, execute: false, truncate: how.truncate };
         if how.create {
             let (directory, name) = self.walk(path).await?;
             return self.fs.create(&CALLER, directory, name, 0o644, how.exclusive, mode).await;
@@ -106,7 +106,7 @@ impl Library {
         let length = |length, opened| SetAttr { length: Some(length), opened, ..SetAttr::default() };
         Ok(match call {
             Call::Open { path, fd, how } => {
-                let (inode, file) = self.open(path, *how).await?;
+                let (inode, file) = self.open(path, *how, flags).await?;
                 lock(&self.open).insert(*fd, Arc::new(file));
                 Reply::Opened(Some(inode.inode_id))
             }

@@ -9,6 +9,8 @@
 //! (`sim/tests/all/deterministic.rs`).
 
 mod bugs;
+#[cfg(test)]
+mod caching;
 mod cluster;
 pub(crate) mod counts;
 mod kernel;
@@ -24,11 +26,13 @@ mod storage;
 mod tests;
 mod time;
 mod trace;
+mod uncommitted;
 
 use crate::posix::{Verdict, check, overlapping_holds};
 pub use bugs::{BUGS, Bug, RECOVERY_BUGS};
 use cluster::Cluster;
 use firefly_types::Nanos;
+use fs3_client::Fs3;
 use fs3_client::transport::set_clock;
 use futures::future::join_all;
 use kernel::Kernel;
@@ -43,6 +47,7 @@ use std::time::Duration;
 pub use time::now;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use uncommitted::Uncommitted;
 
 /// The maximum duration of the workload, in simulated time.
 const WORKLOAD_DURATION: Duration = Duration::from_secs(20);
@@ -70,18 +75,20 @@ pub struct Outcome {
 /// One node: a client, with a kernel model or the library above it.
 struct Node {
     number: u32,
+    fs: Arc<Fs3>,
     system: Arc<dyn System>,
     killed: CancellationToken,
 }
 
-/// `kind` is 0 for the library, 1 for a mount under a new kernel, and 2 for a mount under an old one.
+/// `kind` is 0 for the library, 1 for a mount under a new kernel, 2 for a mount under an old one, and 3 for a mount
+/// with a relaxed close.
 async fn start_node(cluster: &Arc<Cluster>, number: u32, kind: u32) -> Node {
-    let fs = cluster.client(number).await;
+    let (fs, link) = (cluster.client(number).await, (cluster.network.clone(), number));
     let system: Arc<dyn System> = match kind {
-        0 => Arc::new(Library::new(fs, (cluster.network.clone(), number))),
-        _ => Arc::new(Kernel::mount(fs, (cluster.network.clone(), number), kind == 1, cluster.options)),
+        0 => Arc::new(Library::new(fs.clone(), link)),
+        _ => Arc::new(Kernel::mount(fs.clone(), link, (kind != 2, kind == 3), cluster.options)),
     };
-    Node { number, system, killed: CancellationToken::new() }
+    Node { number, fs, system, killed: CancellationToken::new() }
 }
 
 /// The parameters of a run.
@@ -125,12 +132,20 @@ async fn simulate(options: Options) -> Outcome {
     let record = Record::default();
     let mut nodes = Vec::new();
     for number in 1..=rng.random_range(2..=3) {
-        let kind = rng.random_range(0..3);
+        let kind = rng.random_range(0..4);
         nodes.push(start_node(&cluster, number, if options.clones && number == 1 { 0 } else { kind }).await);
     }
-    let mix = [Mix::Log, Mix::Files, Mix::Files, Mix::All][rng.random_range(0..4)];
+    let mix = [Mix::Log, Mix::Files, Mix::Files, Mix::All, Mix::Names, Mix::Names][rng.random_range(0..6)];
+    if mix == Mix::Names {
+        nodes[0].fs.defer_changes();
+    }
+    if rng.random_bool(0.2) {
+        // A few entries, so that the cache evicts all the time.
+        nodes[0].fs.set_metadata_cache_bytes(8 << 10);
+    }
     let program = |node: &Node, number, seed| {
         let names = (node.number, 10 * node.number + number);
+        let mix = if mix == Mix::Names && node.number > 1 { Mix::Watch } else { mix };
         Program::new(
             node.system.clone(),
             names,
@@ -140,6 +155,7 @@ async fn simulate(options: Options) -> Outcome {
         )
     };
     program(&nodes[0], 8, 0).prepare().await;
+    let uncommitted = Uncommitted::watch(nodes.iter().map(|node| (node.number, node.fs.clone())).collect());
     let until = time::elapsed() + WORKLOAD_DURATION;
     let mut programs = Vec::new();
     for node in &nodes {
@@ -156,7 +172,12 @@ async fn simulate(options: Options) -> Outcome {
     }
     let away = cluster.absences();
     away.iter().for_each(|away| record.death(away.node, away.begin, away.end));
-    let hidden: Vec<Absence> = away.into_iter().chain(cluster.late()).collect();
+    let late = cluster.late();
+    if let Some(cut) = uncommitted.first_loss(&away, &late) {
+        cluster.counts.add("histories that end at a lost deferred change");
+        record.truncate(cut);
+    }
+    let hidden: Vec<Absence> = away.into_iter().chain(late).collect();
     let history = record.take(kernel::PAGE, &hidden);
     if options.verbose {
         let mut operations = history.operations.clone();

@@ -76,6 +76,8 @@ pub(super) struct Flags {
     pub(super) synced: bool,
     /// Reads go through a mapping.
     pub(super) maps: bool,
+    /// O_RDONLY.
+    pub(super) only_reads: bool,
 }
 
 /// A period in which other nodes did not wait for this one.
@@ -150,6 +152,15 @@ impl Record {
         History { operations, piece }
     }
 
+    /// Ends the history at `cut`: later calls are removed, and running ones get an unknown result.
+    pub(super) fn truncate(&self, cut: u64) {
+        let operations = &mut lock(&self.0).operations;
+        operations.retain(|operation| operation.begin < cut);
+        for operation in operations.iter_mut().filter(|one| one.end >= cut && one.call != Call::Death) {
+            operation.reply = Reply::Unknown;
+        }
+    }
+
     /// A unique number.
     fn next(&self) -> u64 {
         let mut recorded = lock(&self.0);
@@ -179,6 +190,10 @@ pub(super) enum Mix {
     Files,
     /// Also directories, locks, mappings and holes.
     All,
+    /// As `All`, but mostly names. With `Watch` on the other nodes, this one keeps its delegations.
+    Names,
+    /// Almost only reads, so that caches last.
+    Watch,
 }
 
 /// One program on one node.
@@ -258,7 +273,11 @@ impl Program {
 
     /// A file, or the directory.
     fn name(&mut self) -> String {
-        if self.mix == Mix::All && self.rng.random_bool(0.1) { DIRECTORY.to_owned() } else { self.file() }
+        if matches!(self.mix, Mix::All | Mix::Names) && self.rng.random_bool(0.1) {
+            DIRECTORY.to_owned()
+        } else {
+            self.file()
+        }
     }
 
     /// An offset near the start of a file, or around the end of its first chunk.
@@ -270,7 +289,52 @@ impl Program {
         }
     }
 
+    /// Opens, reads and examines files without changing anything.
+    async fn watch(&mut self) {
+        let call = match self.rng.random_range(0..8) {
+            0..=1 if self.open.len() < MAX_OPEN => {
+                let path = self.file();
+                return self
+                    .open(path, OpenFlags::default(), Flags { only_reads: true, ..Flags::default() })
+                    .await;
+            }
+            0..=3 if !self.open.is_empty() => return self.use_descriptor().await,
+            0..=4 => Call::List { path: if self.rng.random() { DIRECTORY.into() } else { String::new() } },
+            _ => Call::Stat { path: if self.rng.random_bool(0.2) { DIRECTORY.into() } else { self.file() } },
+        };
+        self.execute(call, Flags::default()).await;
+    }
+
+    /// Creates, renames or removes a name.
+    async fn change_name(&mut self) {
+        let path = self.file();
+        let call = match self.rng.random_range(0..10) {
+            0..=3 if self.open.len() < MAX_OPEN => {
+                let before = self.open.len();
+                self.open(path, OpenFlags { create: true, ..OpenFlags::default() }, Flags::default()).await;
+                if let Some(Open { fd, flags, .. }) = self.open.get(before).copied() {
+                    let data = format!("{:07}\n", self.record.next()).into_bytes();
+                    self.execute(Call::Write { fd, at: 0, data, durable: false }, flags).await;
+                    self.close(before).await;
+                }
+                return;
+            }
+            0..=5 => Call::Rename { from: path, to: self.file() },
+            6..=7 => Call::Unlink { path },
+            8 => Call::MakeDir { path: DIRECTORY.into() },
+            _ => Call::RemoveDir { path: DIRECTORY.into() },
+        };
+        self.execute(call, Flags::default()).await;
+    }
+
     async fn step(&mut self) {
+        match self.mix {
+            Mix::Watch if self.rng.random_bool(0.98) => return self.watch().await,
+            Mix::Names if self.rng.random_bool(0.6) => return self.change_name().await,
+            Mix::Log => {}
+            _ if self.rng.random_bool(0.1) => return self.watch().await,
+            _ => {}
+        }
         if self.clones && self.system.clones() && self.rng.random_bool(0.2) {
             let (from, to) = (self.file(), self.file());
             if from != to {
@@ -294,7 +358,7 @@ impl Program {
                 let exclusive = create && self.rng.random_bool(0.2);
                 let how = OpenFlags { create, exclusive, truncate: self.rng.random_bool(0.3) };
                 let appends = self.rng.random_bool(if self.mix == Mix::Log { 0.8 } else { 0.3 });
-                let flags = Flags { appends, synced: self.rng.random_bool(0.15), maps: false };
+                let flags = Flags { appends, synced: self.rng.random_bool(0.15), ..Flags::default() };
                 return self.open(path, how, flags).await;
             }
             0..=12 => Call::Stat { path: self.name() },
@@ -317,7 +381,11 @@ impl Program {
         let which = self.rng.random_range(0..self.open.len());
         let (Open { fd, flags, is_mapped, .. }, at) = (self.open[which], self.offset());
         let does_all = self.mix == Mix::All;
-        let call = match self.rng.random_range(0..if does_all { 27 } else { 24 }) {
+        let choice = match flags.only_reads {
+            true => [9, 9, 9, 18, 27][self.rng.random_range(0..5)],
+            false => self.rng.random_range(0..if does_all { 27 } else { 24 }),
+        };
+        let call = match choice {
             0..=8 => {
                 // A unique payload, so that the checker can identify the write.
                 let mark = format!("{:07}\n", self.record.next()).into_bytes();

@@ -42,6 +42,19 @@ pub(super) fn call(node: u32, number: u16, head: &[u8], answer: &Result<Vec<u8>,
         method::WATCH => pair::<WatchRequest, WatchReply>(head, reply),
         method::RECALLED => pair::<RecalledRequest, RecalledReply>(head, reply),
         method::HOLD => pair::<HoldRequest, InodeReply>(head, reply),
+        method::HOLD_NAMES => pair::<HoldNamesRequest, HoldNamesReply>(head, reply),
+        method::BATCH => {
+            let step = |step: &BatchStep| match step.method as u16 {
+                method::NEW_FILE => pair::<NewFileRequest, ()>(&step.request, &[]),
+                method::UNLINK => pair::<UnlinkRequest, ()>(&step.request, &[]),
+                method::RENAME => pair::<RenameRequest, ()>(&step.request, &[]),
+                _ => pair::<SetAttrRequest, ()>(&step.request, &[]),
+            };
+            format!(
+                "batch {:?}",
+                BatchRequest::decode(head).unwrap_or_default().steps.iter().map(step).collect::<Vec<_>>()
+            )
+        }
         _ => format!("method {number:#06x}"),
     };
     let error = answer.as_ref().err().map(|error| format!(" {error}")).unwrap_or_default();

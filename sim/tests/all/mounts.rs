@@ -10,6 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const REACHED: &[&str] = &[
     "replies lost",
     "metadata servers killed",
+    "deferred creates",
+    "deferred directories and symbolic links",
+    "deferred renames",
     "deferred unlinks",
     "short partitions",
     "long partitions",
@@ -117,7 +120,7 @@ fn all_hold(outcomes: &[(u64, Outcome)], wanted: &[&str]) {
 /// Regression seeds: each exposed a bug in the client or the server.
 #[test]
 fn promises_hold_for_regression_seeds() {
-    for seed in [716, 735, 1092, 2086, 2989, 4774, 22180, 22790, 31152, 38132] {
+    for seed in [14, 63, 716, 735, 1092, 2086, 2989, 4774, 22180, 22790, 31152, 38132] {
         let violation = simulate(Options { seed, ..Options::default() }).violation;
         assert!(violation.is_none(), "seed {seed}: {}", violation.unwrap_or_default());
     }

@@ -206,7 +206,7 @@ fn set_owner(op: &mut Op<'_>, inode: &mut InodeRecord, change: &Change) -> Resul
     Ok(())
 }
 
-/// Files were read. Nobody is asked to forget what they know of them: an access time may be as old as a lease.
+/// Files were read. Their versions stay, because their data are the same.
 pub(crate) fn accessed(op: &mut Op<'_>, ids: &[u64]) -> Result<(), MetaError> {
     let time = |stamp: Stamp| (stamp.seconds, stamp.nanos);
     for id in ids.iter().copied().map(InodeId) {
@@ -217,6 +217,7 @@ pub(crate) fn accessed(op: &mut Op<'_>, ids: &[u64]) -> Result<(), MetaError> {
         // Many nodes read a data set at once.
         if access::is_due(time(inode.atime), time(inode.mtime), time(inode.ctime), time(op.now)) {
             inode.atime = op.now;
+            op.claim.touch(id);
             op.tx.put(&keys::inode(id), &inode.encode());
         }
     }

@@ -1,7 +1,7 @@
 //! Making something new under a name: files, directories, symbolic links, pipes, sockets, devices.
 
 use super::open::prepare;
-use super::{acl, inline, names};
+use super::{acl, attr, inline, names};
 use crate::error::MetaError;
 use crate::layout::ClusterLayout;
 use crate::op::{ANSWERS, Fresh, Op};
@@ -41,6 +41,8 @@ pub(crate) struct Born {
     pub(crate) small: Option<SmallRecord>,
     /// The client has reserved quota for it.
     pub(crate) is_reserved: bool,
+    /// Attributes that the creator has set since.
+    attributes: Option<attr::Change>,
 }
 
 impl New {
@@ -103,7 +105,13 @@ impl New {
             mtime: if request.mtime.is_some() { stamp(request.mtime)? } else { made },
             small: request.small.map(inline::check).transpose()?,
             is_reserved: request.reserved,
+            attributes: request.attributes.as_ref().map(attr::Change::from_wire).transpose()?,
         };
+        let kind = if request.kind == 0 { Kind::File } else { Kind::from_wire(request.kind)? };
+        let sets_length = born.attributes.as_ref().is_some_and(|change| change.length.is_some());
+        if sets_length || (kind != Kind::File && born.small.is_some()) {
+            return Err(MetaError::Invalid("a deferred create has a length or data that do not fit".into()));
+        }
         if born.inode.0 == 0 || born.session == 0 || Layout::new(born.chunk_bytes, vec![ChainId(0)]).is_err()
         {
             return Err(MetaError::Invalid("a deferred create has an invalid id or layout".into()));
@@ -112,11 +120,12 @@ impl New {
         let new = Self::from_wire(CreateRequest {
             parent: request.parent,
             name: request.name,
-            kind: Kind::File.to_wire().into(),
+            kind: kind.to_wire().into(),
+            symlink_target: request.symlink_target,
             mode: request.mode,
             asked_mode: Some(request.asked_mode),
             exclusive: true,
-            open_write: true,
+            open_write: kind == Kind::File,
             ..CreateRequest::default()
         })?;
         Ok(Self { born: Some(born), ..new })
@@ -186,8 +195,15 @@ pub(crate) fn create(
         op.count_bytes(&empty, inode.length)?;
     }
     let session = open(op, new, &inode, fresh.session);
+    if let Some(change) = new.born.as_ref().and_then(|born| born.attributes.as_ref()) {
+        inode = attr::set(op, inode.id, change)?;
+    }
     if new.kind == Kind::Directory {
         inode.nlink = 2;
+        if new.born.is_some() {
+            // It inherits the delegation.
+            op.open_session(&inode, fresh.session, true);
+        }
     }
     Ok(CreateReply { inode: Some(op.show(&inode)), created: true, session, truncated: new.truncate })
 }
@@ -197,7 +213,9 @@ fn take_over(op: &mut Op<'_>, inode: &mut InodeRecord, born: &Born) -> Result<()
     if op.tx.get(&keys::inode(inode.id))?.is_some() {
         return Err(MetaError::Invalid(format!("{} is already in use by another file", inode.id)));
     }
-    inode.layout.chunk_bytes = born.chunk_bytes;
+    if inode.kind == Kind::File {
+        inode.layout.chunk_bytes = born.chunk_bytes;
+    }
     (inode.atime, inode.btime) = (born.made, born.made);
     (inode.mtime, inode.ctime) = (born.mtime, born.mtime);
     if let Some(small) = &born.small {

@@ -1,6 +1,6 @@
-//! Directory delegations: a client acknowledges creates and unlinks locally and commits them later. A program
-//! that unlinks files then waits for nothing, and one that creates files waits only for their data. The
-//! client's session on the directory makes other clients wait until it has committed.
+//! Directory delegations: a client acknowledges changes in a directory locally and commits them later, in a
+//! [batch](super::batch) or, in release 0.2.0, by kind. The client's session on the directory makes other clients
+//! wait until it has committed.
 
 use super::trash;
 use crate::error::MetaError;
@@ -37,21 +37,27 @@ pub(crate) fn open(
     op.open_session(&dir, session, true);
     let wait_ms = if op.has_others { LEASE.as_millis() as u32 } else { 0 };
     let chunk_bytes = cluster.chunk_bytes_in(&dir.layout);
-    Ok(HoldNamesReply { inode: Some(dir.to_wire()), session, wait_ms, chunk_bytes })
+    Ok(HoldNamesReply { inode: Some(dir.to_wire()), session, wait_ms, chunk_bytes, is_unvisited: false })
+}
+
+/// Fails unless the client still has this delegation. Otherwise another client has changed the directory.
+pub(crate) fn need(op: &mut Op<'_>, dir: InodeId, session: u64) -> Result<(), MetaError> {
+    let session = op.tx.get(&keys::session(dir, session))?;
+    let session = session.map(|bytes| SessionRecord::decode(&bytes)).transpose()?;
+    if session.is_none_or(|session| session.client != op.client) {
+        return Err(MetaError::Permission {
+            uid: op.cred.uid,
+            wanted: "commit deferred changes: the client's directory delegation has expired",
+        });
+    }
+    Ok(())
 }
 
 /// Removes entries in order, until the transaction is full. Returns the number of entries processed.
 pub(crate) fn remove(op: &mut Op<'_>, request: &RemoveNamesRequest) -> Result<RemoveNamesReply, MetaError> {
     let parent = InodeId(request.parent);
     let dir = op.directory(parent)?;
-    let session = op.tx.get(&keys::session(parent, request.session))?;
-    let session = session.map(|bytes| SessionRecord::decode(&bytes)).transpose()?;
-    if session.is_none_or(|session| session.client != op.client) {
-        return Err(MetaError::Permission {
-            uid: op.cred.uid,
-            wanted: "commit deferred deletions: the client's directory delegation has expired",
-        });
-    }
+    need(op, parent, request.session)?;
     op.cred.need(&dir, Right::Execute)?;
     op.cred.need(&dir, Right::Write)?;
     let mut removed = 0;

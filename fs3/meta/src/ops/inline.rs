@@ -6,11 +6,13 @@
 
 use super::sharing;
 use crate::error::MetaError;
-use crate::limits::MAX_SMALL;
+use crate::limits::{MAX_PREFETCH_BYTES, MAX_SMALL};
 use crate::op::{ANSWERS, Op};
+use crate::perm::Right;
 use crate::readers::BRIEF_READERS;
 use crate::schema::{InodeRecord, SmallRecord, keys};
-use firefly_proto::meta::Small;
+use firefly_proto::meta::{InlineData, ReadInlineReply, Small};
+use firefly_types::InodeId;
 use fs3_core::target::payload_crc;
 
 /// Validates the data from a writer.
@@ -69,6 +71,27 @@ pub(crate) fn get(op: &mut Op<'_>, inode: &InodeRecord) -> Result<Option<SmallRe
         why: format!("the record of {} is missing", inode.id),
     })?;
     SmallRecord::decode(&stored).map(Some)
+}
+
+/// The inline data of those files that have any and that the caller may read.
+pub(crate) fn read_many(op: &mut Op<'_>, ids: &[u64]) -> Result<ReadInlineReply, MetaError> {
+    let (mut files, mut bytes) = (Vec::new(), 0);
+    for id in ids {
+        let inode = match op.stored(InodeId(*id)) {
+            Err(MetaError::NoInode(_)) => continue,
+            inode => inode?,
+        };
+        if op.cred.has(&inode, Right::Read)
+            && let Some(small) = get(op, &inode)?
+        {
+            bytes += small.data.len();
+            files.push(InlineData { inode_id: *id, version: inode.version, small: Some(small.into()) });
+        }
+        if bytes >= MAX_PREFETCH_BYTES {
+            break;
+        }
+    }
+    Ok(ReadInlineReply { files })
 }
 
 /// The inline data for the reply to an open, after checking that the client can read the file. Clients that

@@ -3,6 +3,7 @@
 
 pub(crate) mod acl;
 pub(crate) mod attr;
+pub(crate) mod batch;
 pub(crate) mod clone;
 pub(crate) mod coding;
 pub(crate) mod create;

@@ -103,6 +103,8 @@ impl Op<'_> {
             // A client with a delegation reserves new files from the quota that the directory had.
             self.settle_names(inode.id)?;
         }
+        // Clients cache an inode's quota with its attributes.
+        self.claim.touch(inode.id);
         let bytes = inode.counted_bytes();
         let usage = Usage { inodes: 1, bytes };
         if inode.quota != 0 {

@@ -2,7 +2,7 @@
 //! where it is whatever comes and goes around it: a name that exists throughout is listed once.
 
 use crate::error::MetaError;
-use crate::limits::{MAX_NAME, MAX_READDIR_BYTES, MAX_READDIR_ENTRIES};
+use crate::limits::{MAX_NAME, MAX_PREFETCH_BYTES, MAX_READDIR_BYTES, MAX_READDIR_ENTRIES};
 use crate::op::Op;
 use crate::perm::Right;
 use crate::schema::{DentryRecord, keys};
@@ -19,8 +19,12 @@ pub(crate) fn check(request: &ReadDirRequest) -> Result<(), MetaError> {
 }
 
 /// One page: at most `limit` entries (0 means as many as fit) and at most
-/// [`MAX_READDIR_BYTES`] encoded.
-pub(crate) fn read(op: &mut Op<'_>, request: &ReadDirRequest) -> Result<ReadDirReply, MetaError> {
+/// [`MAX_READDIR_BYTES`] encoded. A client that `caches` it gets a larger page, and the directory's inode.
+pub(crate) fn read(
+    op: &mut Op<'_>,
+    request: &ReadDirRequest,
+    caches: bool,
+) -> Result<ReadDirReply, MetaError> {
     let dir = op.directory(InodeId(request.inode_id))?;
     op.cred.need(&dir, Right::Read)?;
     if request.with_attributes {
@@ -36,12 +40,16 @@ pub(crate) fn read(op: &mut Op<'_>, request: &ReadDirRequest) -> Result<ReadDirR
         if request.cursor.is_empty() { start } else { keys::after(&keys::dentry(dir.id, &request.cursor)) };
     let found = op.tx.range(&from, &to, limit + 1)?;
     let more = found.len() > limit;
-    let mut reply = ReadDirReply { entries: Vec::new(), end: !more, parent: dir.parent.0 };
+    let whole = caches.then(|| op.inode(dir.id)).transpose()?;
+    let directory = whole.map(|dir| op.show(&dir));
+    let mut reply = ReadDirReply { entries: Vec::new(), end: !more, parent: dir.parent.0, directory };
+    let max_bytes = if caches { MAX_PREFETCH_BYTES } else { MAX_READDIR_BYTES };
     let mut bytes = 0;
     for (key, value) in found.iter().take(limit) {
         let name = keys::dentry_name(key)?;
         let entry = DentryRecord::decode(value)?;
-        let inode = if request.with_attributes { Some(op.inode(entry.inode)?.to_wire()) } else { None };
+        let inode = request.with_attributes.then(|| op.inode(entry.inode)).transpose()?;
+        let inode = inode.map(|inode| op.show(&inode));
         let entry = Entry {
             name: name.to_vec(),
             inode_id: entry.inode.0,
@@ -51,7 +59,7 @@ pub(crate) fn read(op: &mut Op<'_>, request: &ReadDirRequest) -> Result<ReadDirR
         };
         // The entry, its tag and its length.
         bytes += entry.encoded_len() + 8;
-        if bytes > MAX_READDIR_BYTES && !reply.entries.is_empty() {
+        if bytes > max_bytes && !reply.entries.is_empty() {
             reply.end = false;
             break;
         }

@@ -408,6 +408,7 @@ impl InodeRecord {
         let is_device = matches!(self.kind, Kind::CharDevice | Kind::BlockDevice);
         wire::Inode {
             inode_id: self.id.0,
+            lease_generation: 0,
             kind: self.kind.to_wire() as i32,
             mode: self.mode,
             uid: self.uid,

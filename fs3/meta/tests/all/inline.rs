@@ -305,6 +305,7 @@ async fn a_deferred_create_includes_its_inline_data() {
             mtime: time(200),
             small: data.map(small),
             reserved: false,
+            ..NewFileRequest::default()
         };
         Ok(call::<_, CreateReply>(&meta, method::NEW_FILE, &request).await?.inode.unwrap())
     };

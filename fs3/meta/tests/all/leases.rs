@@ -52,7 +52,7 @@ impl Client {
                 let ids: Vec<u64> = reply.recalls.iter().map(|recall| recall.id).collect();
                 received = received.max(ids.iter().copied().max().unwrap_or(0));
                 recalled.lock().unwrap().extend(reply.recalls);
-                let done = RecalledRequest { caller: caller(id, 0), ids };
+                let done = RecalledRequest { open: Vec::new(), caller: caller(id, 0), ids };
                 let _: RecalledReply = call(&server, method::RECALLED, &done).await.unwrap();
             }
         });

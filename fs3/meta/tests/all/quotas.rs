@@ -175,7 +175,7 @@ async fn max_lengths_during_a_commit(answers_recalls: bool) -> Vec<u64> {
             }
             loop {
                 let ids = poll(instance, 0).await.recalls.iter().map(|recall| recall.id).collect();
-                let request = RecalledRequest { caller: caller.clone(), ids };
+                let request = RecalledRequest { open: Vec::new(), caller: caller.clone(), ids };
                 call::<_, RecalledReply>(&meta, method::RECALLED, &request).await.unwrap();
             }
         };

@@ -68,9 +68,10 @@ pub(super) struct Kernel {
 }
 
 fn open_flags(how: OpenFlags, flags: Flags) -> u32 {
-    [(how.truncate, O_TRUNC), (flags.appends, O_APPEND), (flags.synced, O_SYNC)]
-        .into_iter()
-        .fold(O_RDWR, |all, (is_set, flag)| if is_set { all | flag } else { all })
+    [(how.truncate, O_TRUNC), (flags.appends, O_APPEND), (flags.synced, O_SYNC)].into_iter().fold(
+        if flags.only_reads { 0 } else { O_RDWR },
+        |all, (is_set, flag)| if is_set { all | flag } else { all },
+    )
 }
 
 impl Kernel {
@@ -78,7 +79,7 @@ impl Kernel {
     pub(super) fn mount(
         fs: Arc<Fs3>,
         (network, node): (Arc<Network>, u32),
-        has_epochs: bool,
+        (has_epochs, relaxed_close): (bool, bool),
         Options { bug, verbose, .. }: Options,
     ) -> Arc<Self> {
         let state = Arc::new(Mutex::new(State::new(bug)));
@@ -90,7 +91,12 @@ impl Kernel {
         let minor = if has_epochs { 44 } else { 42 };
         let offer = Body::default().u32(7).u32(minor).u32(1 << 20).u32(u32::MAX).u32(u32::MAX);
         let request = offer.bytes(&[0; 44]).request(opcode::INIT, 2, 0, 0);
-        let mount = SimulatedMount::new(fs, MountOptions::default(), Arc::new(taker), &request);
+        let mount = SimulatedMount::new(
+            fs,
+            MountOptions { relaxed_close, ..MountOptions::default() },
+            Arc::new(taker),
+            &request,
+        );
         Arc::new(Self { mount: mount.expect("a simulated mount"), state, network, node, verbose })
     }
 

@@ -60,7 +60,9 @@ fn a_write_waits_for_the_space_of_a_deleted_file() {
             setup.put(&setup.b, "old", &DATA).await.unwrap();
             setup.report_free(0).await;
             setup.switches.is_full.store(true, Relaxed);
-            setup.get(&setup.b, "old").await.unwrap();
+            // The server keeps the file for this reader, which delays its removal further.
+            let old = setup.b.lookup(ADMIN, setup.dir, b"old").await.unwrap().inode_id;
+            setup.b.open_on_server(ADMIN, old, OpenMode::default()).await.unwrap();
             setup.b.unlink(ADMIN, setup.dir, b"old", false).await.unwrap();
             let collect_garbage = async {
                 sleep(Duration::from_secs(frees_after)).await;

@@ -69,7 +69,7 @@ impl Transport for Connection {
                 _ => {}
             }
             let mut response = self.line.call(peer, call).await?;
-            if number == method::NEW_FILE && self.switches.loses_create_replies.load(Relaxed) {
+            if number == method::BATCH && self.switches.loses_create_replies.load(Relaxed) {
                 return refuse(ErrorKind::Timeout);
             }
             if number == method::WATCH {

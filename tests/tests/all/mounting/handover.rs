@@ -574,7 +574,7 @@ fn a_mount_that_cannot_be_handed_over_is_replaced() {
 
     if let Some(offered) = IoUringOffered::now() {
         let at = cluster.dir().join("queues");
-        cluster.ff(&["fs", "mount", at.to_str().unwrap()]).ok();
+        cluster.ff(&["fs", "mount", "--io-uring", at.to_str().unwrap()]).ok();
         drop(offered);
         assert_replaced(&cluster, &at, "the mount uses FUSE over io_uring");
     }

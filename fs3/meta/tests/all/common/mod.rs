@@ -194,6 +194,7 @@ pub struct Client {
 impl Client {
     pub fn new(client_id: u64, channel: u32, uid: u32) -> Self {
         let caller = Caller {
+            renews: false,
             client_id,
             session_epoch: 1,
             channel,

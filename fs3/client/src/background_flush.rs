@@ -1,0 +1,94 @@
+//! Flushes that no program waits for, as after a `close` on a local disk.
+//!
+//! The file keeps its write session until the flush ends. So other nodes still make this client finish it before
+//! they see the file.
+
+use crate::inode::OpenInode;
+use crate::shared::Shared;
+use crate::{File, FsError};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Waker};
+use std::time::Duration;
+use tokio::sync::OwnedSemaphorePermit;
+
+/// Files that are flushed in the background at once. A further close waits for one of them.
+pub(crate) const MAX_BACKGROUND_FLUSHES: u32 = 512;
+
+/// Delay before a flush is repeated after its retries have ended.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+impl File {
+    /// As [`File::flush`], but it only starts the flush. A later failure is logged, and reported by
+    /// [`Fs3::sync_directories`](crate::Fs3::sync_directories).
+    pub async fn start_flush(&self) -> Result<(), FsError> {
+        self.report()?;
+        let (inode, shared) = (&self.inode, &self.inode.shared);
+        // Without leases, other nodes would not see the data.
+        if shared.leases.is_disabled() || inode.pending_zeros.bytes() > 0 {
+            return self.flush().await;
+        }
+        if !(self.writable() && inode.has_dirty() || inode.is_unborn()) {
+            return Ok(());
+        }
+        let Ok(permit) = shared.background_flushes.clone().acquire_owned().await else {
+            return self.flush().await;
+        };
+        inode.background_flushes.fetch_add(1, Ordering::AcqRel);
+        let mut flush = Box::pin(flush(inode.clone(), permit));
+        // The first poll puts a pending create into the journal, before the program's next operation.
+        if flush.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+            shared.runtime.spawn(flush);
+        }
+        Ok(())
+    }
+}
+
+async fn flush(inode: Arc<OpenInode>, _permit: OwnedSemaphorePermit) {
+    let (shared, seen) = (&inode.shared, inode.error_count());
+    let flushed = loop {
+        match inode.flush().await {
+            Err(error) if error.kind().is_retryable() && !shared.stop.is_cancelled() => {
+                tracing::warn!(inode = inode.id, %error, "cannot flush a closed file; retrying");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            flushed => break flushed,
+        }
+    };
+    if let Some(error) = inode.unseen_error(seen).map(|(_, error)| error).or(flushed.err()) {
+        shared
+            .meta
+            .journal
+            .record_loss(&format!("the data of the closed file with inode {}", inode.id), &error);
+    }
+    inode.background_flushes.fetch_sub(1, Ordering::AcqRel);
+}
+
+impl OpenInode {
+    pub(crate) fn is_flushing_in_background(&self) -> bool {
+        self.background_flushes.load(Ordering::Acquire) > 0
+    }
+}
+
+impl Shared {
+    pub(crate) fn background_flush_count(&self) -> usize {
+        MAX_BACKGROUND_FLUSHES as usize - self.background_flushes.available_permits()
+    }
+
+    /// Makes a closed file durable before it gets another name, so that a crash cannot replace a good file with an
+    /// empty one. `None`: the file is not known, so all are flushed.
+    pub(crate) async fn finish_background_flushes(&self, id: Option<u64>) -> Result<(), FsError> {
+        if self.background_flush_count() == 0 {
+            return Ok(());
+        }
+        let files = id.map_or_else(|| self.all_open(), |id| self.find(id).into_iter().collect());
+        for file in files.iter().filter(|file| file.is_flushing_in_background()) {
+            let (_hurry, seen) = (self.meta.journal.hurry(), file.error_count());
+            file.flush().await?;
+            if let Some((_, error)) = file.unseen_error(seen) {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,381 @@
+//! The metadata cache: attributes, directory listings, absent names, link targets and inline data.
+//!
+//! * An entry is valid while its inode's lease holds. Names belong to their directory's lease. Each poll renews
+//!   all leases, so an unchanged inode stays cached until it is evicted.
+//! * Another client's change is a recall, which drops the entry.
+//! * This client's own changes are in [`changes`].
+//! * A reply is cached only if nothing has happened to its inode since the request was sent.
+//!
+//! Any entry may be dropped at any time. A miss commits the deferred changes and asks the server.
+
+pub(crate) mod changes;
+mod listing;
+mod prefetch;
+mod table;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use listing::Slot;
+
+use crate::{Credentials, lease};
+use changes::Pins;
+use firefly_proto::meta::{Inode, InodeKind, ReadDirReply, ReadInlineReply, Small, WatchReply};
+use firefly_types::{Nanos, lock};
+use fs3_core::leases::LEASE;
+use prefetch::Prefetch;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use table::{Node, Renewal, Table};
+
+/// About 100,000 files.
+const DEFAULT_LIMIT_BYTES: usize = 128 << 20;
+
+/// Changes that are remembered. Forgetting them only keeps the replies in flight out of the cache.
+const MAX_CHANGES: usize = 16_384;
+
+/// Entries that one miss examines to choose what to prefetch.
+const MAX_SIBLINGS: usize = 512;
+
+#[derive(Clone)]
+pub(crate) struct MetaCache(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    table: Table,
+    prefetch: Prefetch,
+    /// The lowest generation of leases that the server grants from now on.
+    generation: u64,
+    /// Counts changes.
+    clock: u64,
+    /// The clock of each inode's last change.
+    changed: HashMap<u64, u64>,
+    /// Any inode may have changed up to this clock.
+    floor: u64,
+    pins: HashMap<u64, Pins>,
+    /// Changes in flight that may affect any inode.
+    unscoped_changes: u32,
+    /// A change with an unknown result may commit until then, and nothing would report it. So no new entry is
+    /// renewed.
+    in_doubt_until: Nanos,
+    /// Handles that were opened without a request and have no session yet, by inode.
+    open: HashMap<u64, u32>,
+}
+
+/// The moment before a request is sent.
+#[derive(Clone, Copy)]
+pub(crate) struct Stamp {
+    clock: u64,
+    at: Nanos,
+}
+
+/// The result of a lookup.
+pub(crate) enum Lookup {
+    Found(Box<Inode>),
+    Absent,
+    /// The entry's inode is known, and its attributes are not.
+    Entry(u64),
+    Miss,
+}
+
+/// A handle that the server does not know. It must hear of it before the file is removed.
+pub(crate) struct OpenUnderLease {
+    cache: MetaCache,
+    id: u64,
+}
+
+impl Drop for OpenUnderLease {
+    fn drop(&mut self) {
+        let open = &mut lock(&self.cache.0).open;
+        let count = open.entry(self.id).or_insert(1);
+        *count -= 1;
+        if *count == 0 {
+            open.remove(&self.id);
+        }
+    }
+}
+
+impl State {
+    fn node(&mut self, id: u64, now: Nanos) -> Option<&Node> {
+        if self.unscoped_changes > 0 { None } else { self.table.get(id, now) }
+    }
+
+    /// The attributes, with the remaining lease time.
+    fn attributes(&mut self, id: u64, now: Nanos) -> Option<Inode> {
+        let renewal = self.table.renewal;
+        let node = self.node(id, now).filter(|node| !node.has_stale_times)?;
+        let lease_ms = renewal.end(node).since(now).min(LEASE).as_millis() as u32;
+        let attr = node.attr.as_ref().filter(|_| lease_ms > 0)?;
+        Some(Inode { lease_ms, lease_generation: node.generation, ..attr.clone() })
+    }
+
+    /// A directory in which `who` certainly has these rights.
+    fn directory(&mut self, who: &Credentials, dir: u64, rights: u32, now: Nanos) -> Option<&Node> {
+        let is_allowed =
+            |node: &&Node| who.uid == 0 || node.attr.as_ref().is_some_and(|attr| who.may(attr, rights));
+        self.node(dir, now).filter(is_allowed)
+    }
+
+    fn note_change(&mut self, id: u64) {
+        self.clock += 1;
+        if self.changed.len() >= MAX_CHANGES {
+            self.changed.clear();
+            self.floor = self.clock;
+        }
+        self.changed.insert(id, self.clock);
+    }
+
+    fn remove(&mut self, id: u64) {
+        self.note_change(id);
+        self.table.remove(id);
+    }
+
+    fn clear(&mut self) {
+        self.clock += 1;
+        self.floor = self.clock;
+        self.changed.clear();
+        self.table.clear();
+    }
+
+    /// Whether a reply to a request from that moment shows the inode as this client's programs must see it.
+    fn is_current(&self, id: u64, stamp: Stamp) -> bool {
+        let last_change = self.changed.get(&id).copied().unwrap_or(0).max(self.floor);
+        last_change <= stamp.clock && self.unscoped_changes == 0 && !self.pins.contains_key(&id)
+    }
+
+    fn lease(&self, generation: u64, until: Nanos, now: Nanos) -> (Nanos, u64) {
+        (until, if now < self.in_doubt_until { 0 } else { generation })
+    }
+
+    fn insert(&mut self, attr: &Inode, stamp: Stamp, now: Nanos) {
+        let id = attr.inode_id;
+        // Some requests move a file's data, and no recall tells their own client.
+        let is_older = |known: &Inode| known.kind() == InodeKind::File && known.version < attr.version;
+        if self.table.peek(id, now).is_some_and(|node| node.attr.as_ref().is_some_and(is_older)) {
+            self.remove(id);
+        }
+        // The server removes a file without a name when its last session ends, and recalls nothing.
+        if attr.lease_ms == 0 || attr.nlink == 0 || !self.is_current(id, stamp) {
+            return;
+        }
+        let mut bare = attr.clone();
+        let inline_data = bare.small.take();
+        // A lease that has lapsed may have been recalled, so a new one must not revive what was cached under it.
+        if self.table.peek(id, now).is_none() {
+            let until = stamp.at.after(Duration::from_millis(attr.lease_ms.into()));
+            let node = Node::new(bare, self.lease(attr.lease_generation, until, now), stamp.clock);
+            return self.table.insert(id, Box::new(Node { inline_data, ..node }));
+        }
+        self.table.update(id, |node| {
+            (node.attr, node.has_stale_times) = (Some(bare), false);
+            node.inline_data = inline_data.or(node.inline_data.take());
+        });
+    }
+}
+
+impl Default for MetaCache {
+    fn default() -> Self {
+        Self(Arc::new(Mutex::new(State { table: Table::new(DEFAULT_LIMIT_BYTES), ..State::default() })))
+    }
+}
+
+impl MetaCache {
+    /// The memory limit in bytes.
+    pub(crate) fn limit(&self) -> usize {
+        lock(&self.0).table.limit
+    }
+
+    pub(crate) fn set_limit(&self, bytes: usize) {
+        let mut state = lock(&self.0);
+        state.clear();
+        state.table.limit = bytes;
+    }
+
+    /// Call it before sending a request whose reply may be cached.
+    pub(crate) fn stamp(&self) -> Stamp {
+        Stamp { clock: lock(&self.0).clock, at: lease::now() }
+    }
+
+    /// Applies the reply to a poll that was sent at `sent`: its recalls, and then the renewal of what remains.
+    pub(crate) fn renew(&self, sent: Nanos, reply: &WatchReply) {
+        let mut state = lock(&self.0);
+        reply.recalls.iter().filter(|recall| !recall.look).for_each(|recall| state.remove(recall.inode_id));
+        state.generation = reply.generation;
+        let (known, after) =
+            (&mut state.table.renewal, |ms: u32| sent.after(Duration::from_millis(ms.into())));
+        known.active_until = after(reply.presence_ms);
+        if let Some(renewal) = reply.renewal {
+            (known.until, known.oldest_generation) = (after(renewal.lease_ms), renewal.oldest_generation);
+        }
+    }
+
+    /// Drops everything, because the server no longer knows this client's leases.
+    pub(crate) fn reset(&self) {
+        let mut state = lock(&self.0);
+        state.clear();
+        (state.table.renewal, state.generation) = (Renewal::default(), 0);
+    }
+
+    /// The attributes of an inode, with the remaining lease time.
+    pub(crate) fn attributes(&self, id: u64) -> Option<Inode> {
+        lock(&self.0).attributes(id, lease::now())
+    }
+
+    /// What a name refers to.
+    pub(crate) fn entry(&self, dir: u64, name: &[u8]) -> Slot {
+        lock(&self.0).node(dir, lease::now()).map_or(Slot::Unknown, |node| node.listing.get(name))
+    }
+
+    /// Whether any part of the directory is cached.
+    pub(crate) fn has_listing(&self, dir: u64) -> bool {
+        lock(&self.0)
+            .node(dir, lease::now())
+            .is_some_and(|node| node.attr.is_some() && node.listing.bytes() > 0)
+    }
+
+    /// Looks a name up on behalf of `who`.
+    pub(crate) fn lookup(&self, who: &Credentials, dir: u64, name: &[u8]) -> Lookup {
+        let (mut state, now) = (lock(&self.0), lease::now());
+        state.prefetch.note_lookup(dir);
+        match state.directory(who, dir, Credentials::EXECUTE, now).map(|node| node.listing.get(name)) {
+            Some(Slot::Entry(id, _)) => {
+                state.attributes(id, now).map_or(Lookup::Entry(id), |attr| Lookup::Found(attr.into()))
+            }
+            Some(Slot::Absent) => Lookup::Absent,
+            Some(Slot::Unknown) | None => Lookup::Miss,
+        }
+    }
+
+    /// A page of a directory. It may be shorter than the server's.
+    pub(crate) fn page(
+        &self,
+        who: &Credentials,
+        (dir, cursor): (u64, &[u8]),
+        limit: usize,
+        with_attributes: bool,
+    ) -> Option<ReadDirReply> {
+        let (mut state, now) = (lock(&self.0), lease::now());
+        let node = state.directory(who, dir, Credentials::READ | Credentials::EXECUTE, now)?;
+        let (parent, (mut entries, end)) = (node.attr.as_ref()?.parent, node.listing.page(cursor, limit)?);
+        for entry in entries.iter_mut().filter(|_| with_attributes) {
+            entry.inode = Some(state.attributes(entry.inode_id, now)?);
+        }
+        Some(ReadDirReply { entries, end, parent, directory: None })
+    }
+
+    /// The attributes of a file that `who` may certainly open with these rights, and its inline data if they
+    /// are cached.
+    pub(crate) fn open(&self, who: &Credentials, id: u64, rights: u32) -> Option<(Inode, OpenUnderLease)> {
+        let (mut state, now) = (lock(&self.0), lease::now());
+        // A server that renews no leases would not keep the file for this handle.
+        let is_usable = |attr: &Inode| attr.lease_generation > 0 && attr.kind() == InodeKind::File;
+        let mut attr = state.attributes(id, now).filter(|attr| is_usable(attr) && who.may(attr, rights))?;
+        let node = state.table.peek(id, now)?;
+        attr.small.clone_from(&node.inline_data);
+        if let Some(dir) = node.listed_as.as_ref().map(|(dir, _)| *dir) {
+            state.prefetch.note_open(dir, attr.length);
+        }
+        *state.open.entry(id).or_default() += 1;
+        Some((attr, OpenUnderLease { cache: self.clone(), id }))
+    }
+
+    /// Whether the file has a handle that the server does not know.
+    pub(crate) fn is_open(&self, id: u64) -> bool {
+        lock(&self.0).open.contains_key(&id)
+    }
+
+    /// Caches the attributes in a reply.
+    pub(crate) fn insert(&self, attr: &Inode, stamp: Stamp) {
+        lock(&self.0).insert(attr, stamp, lease::now());
+    }
+
+    /// Caches a page that was requested with this cursor.
+    pub(crate) fn insert_page(&self, (dir, cursor): (u64, &[u8]), page: &ReadDirReply, stamp: Stamp) {
+        let (mut state, now) = (lock(&self.0), lease::now());
+        for (entry, attr) in page.entries.iter().filter_map(|entry| Some((entry, entry.inode.as_ref()?))) {
+            state.insert(attr, stamp, now);
+            if attr.is_small {
+                state.table.update(attr.inode_id, |node| node.listed_as = Some((dir, entry.name.clone())));
+            }
+        }
+        let Some(attr) = page.directory.as_ref().filter(|attr| attr.lease_ms > 0) else { return };
+        state.insert(attr, stamp, now);
+        // Deferred changes affect only known names, which a page does not overwrite.
+        let is_changing = state.pins.get(&dir).is_some_and(|pins| pins.in_flight > 0);
+        if !is_changing && state.node(dir, now).is_some_and(|node| node.listed_since <= stamp.clock) {
+            state.table.update(dir, |node| node.listing.merge(cursor, &page.entries, page.end));
+        }
+    }
+
+    /// The cursor and the limit of the page to fetch after a lookup has missed. `None`: only look the name up.
+    pub(crate) fn plan_page(&self, dir: u64, name: &[u8]) -> Option<(Vec<u8>, u32)> {
+        let (mut state, now) = (lock(&self.0), lease::now());
+        if state.unscoped_changes > 0 {
+            return None;
+        }
+        let (limit, is_full) = state.prefetch.entries(dir)?;
+        let listing =
+            state.table.peek(dir, now).map(|node| &node.listing).filter(|listing| listing.bytes() > 0);
+        let Some(listing) = listing else {
+            // Most directories fit in one page.
+            return Some((if is_full { Vec::new() } else { listing::cursor_before(name) }, limit));
+        };
+        let is_cached = |slot: Slot| match slot {
+            Slot::Entry(id, _) => state.table.peek(id, now).is_some_and(|node| node.attr.is_some()),
+            Slot::Absent | Slot::Unknown => false,
+        };
+        let missing = listing.from(name).take(MAX_SIBLINGS).position(is_cached).filter(|count| *count > 0);
+        Some((listing::cursor_before(name), missing.map_or(limit, |count| limit.min(count as u32))))
+    }
+
+    /// Records the outcome of a planned page. `None`: it did not answer the lookup.
+    pub(crate) fn note_prefetch(&self, dir: u64, entries: Option<usize>) {
+        let prefetch = &mut lock(&self.0).prefetch;
+        match entries {
+            Some(count) => prefetch.charge_entries(dir, count),
+            None => prefetch.back_off(dir),
+        }
+    }
+
+    /// The inline data of this version of the file.
+    pub(crate) fn inline_data(&self, id: u64, version: u64) -> Option<Small> {
+        let state = lock(&self.0);
+        let node = state.table.peek(id, lease::now())?;
+        node.attr.as_ref().filter(|attr| attr.version == version).and(node.inline_data.clone())
+    }
+
+    /// The inline files that follow this one in its directory, as far as their data are worth fetching.
+    pub(crate) fn plan_inline_data(&self, id: u64) -> Vec<u64> {
+        let (state, now) = (&mut *lock(&self.0), lease::now());
+        let Some((dir, name)) = state.table.peek(id, now).and_then(|node| node.listed_as.as_ref()) else {
+            return Vec::new();
+        };
+        let Some(directory) = state.table.peek(*dir, now) else { return Vec::new() };
+        let (limit, mut bytes, mut ids) = (state.prefetch.data_bytes(*dir), 0, Vec::new());
+        for slot in directory.listing.from(name).chain(directory.listing.from(&[])).take(MAX_SIBLINGS) {
+            let Slot::Entry(sibling, InodeKind::File) = slot else { continue };
+            let node = state.table.peek(sibling, now).filter(|node| node.inline_data.is_none());
+            let attr = node.and_then(|node| node.attr.as_ref()).filter(|attr| attr.is_small);
+            let Some(attr) = attr.filter(|_| sibling != id && !ids.contains(&sibling)) else { continue };
+            if bytes + attr.length > limit {
+                break;
+            }
+            bytes += attr.length;
+            ids.push(sibling);
+        }
+        state.prefetch.charge_data(*dir, bytes);
+        ids
+    }
+
+    /// Caches inline data. They need no lease of their own, because a version has only one content.
+    pub(crate) fn insert_inline_data(&self, reply: ReadInlineReply) {
+        let table = &mut lock(&self.0).table;
+        for file in reply.files {
+            table.update(file.inode_id, |node| {
+                if node.attr.as_ref().is_some_and(|attr| attr.version == file.version) {
+                    node.inline_data = file.small;
+                }
+            });
+        }
+    }
+}

@@ -1,0 +1,109 @@
+use super::changes::Scope;
+use super::*;
+use firefly_proto::meta::{self as wire, Entry, Recall};
+
+const DIR: u64 = 1;
+
+fn inode(inode_id: u64, kind: InodeKind) -> Inode {
+    Inode { inode_id, kind: kind.into(), nlink: 1, lease_ms: 1500, lease_generation: 5, ..Inode::default() }
+}
+
+/// A directory whose files are named after their inodes.
+fn page(files: &[u64]) -> ReadDirReply {
+    let entry = |id: &u64| Entry {
+        name: id.to_string().into(),
+        inode_id: *id,
+        kind: InodeKind::File.into(),
+        cursor: id.to_string().into(),
+        inode: Some(inode(*id, InodeKind::File)),
+    };
+    let directory = Some(inode(DIR, InodeKind::Directory));
+    ReadDirReply { entries: files.iter().map(entry).collect(), end: true, parent: DIR, directory }
+}
+
+fn poll(cache: &MetaCache, oldest_generation: u64, recalled: &[u64]) {
+    let reply = WatchReply {
+        presence_ms: 5000,
+        renewal: Some(wire::Renewal { lease_ms: 1500, oldest_generation }),
+        recalls: recalled.iter().map(|id| Recall { inode_id: *id, ..Recall::default() }).collect(),
+        ..WatchReply::default()
+    };
+    cache.renew(lease::now(), &reply);
+}
+
+fn filled() -> MetaCache {
+    let cache = MetaCache::default();
+    poll(&cache, 5, &[]);
+    cache.insert_page((DIR, &[]), &page(&[2, 3]), cache.stamp());
+    assert_eq!(cache.entry(DIR, b"4"), Slot::Absent);
+    cache
+}
+
+/// Ends every lease that is not renewed.
+fn expire_direct_leases(cache: &MetaCache) {
+    (1..5).for_each(|id| lock(&cache.0).table.update(id, |node| node.until = Nanos::ZERO));
+}
+
+#[test]
+fn a_poll_renews_only_the_generations_that_it_names() {
+    let cache = filled();
+    expire_direct_leases(&cache);
+    poll(&cache, 5, &[3]);
+    assert!(cache.attributes(2).is_some() && cache.attributes(3).is_none());
+    poll(&cache, 6, &[]);
+    assert!(cache.attributes(2).is_none());
+    assert_eq!(cache.entry(DIR, b"4"), Slot::Unknown);
+}
+
+#[test]
+fn a_new_lease_does_not_revive_the_names_of_a_lapsed_one() {
+    let cache = filled();
+    expire_direct_leases(&cache);
+    poll(&cache, 6, &[]);
+    cache.insert(&Inode { lease_generation: 6, ..inode(DIR, InodeKind::Directory) }, cache.stamp());
+    assert!(cache.attributes(DIR).is_some());
+    assert_eq!(cache.entry(DIR, b"4"), Slot::Unknown);
+}
+
+#[test]
+fn a_reply_that_crossed_a_recall_or_an_own_change_is_not_cached() {
+    let cache = filled();
+    let stamp = cache.stamp();
+    poll(&cache, 5, &[2]);
+    let change = cache.begin_change(Scope::Names(&[(DIR, b"3")])).unwrap();
+    let during = cache.stamp();
+    cache.insert_page((DIR, &[]), &page(&[3]), during);
+    change.committed(Some(&[DIR, 3]));
+    cache.insert_page((DIR, &[]), &page(&[3]), during);
+    cache.insert_page((DIR, &[]), &page(&[2, 3]), stamp);
+    assert!([DIR, 2, 3].iter().all(|id| cache.attributes(*id).is_none()));
+    assert_eq!([cache.entry(DIR, b"3"), cache.entry(DIR, b"4")], [Slot::Unknown, Slot::Absent]);
+    cache.insert_page((DIR, &[]), &page(&[2]), cache.stamp());
+    assert!(cache.attributes(2).is_some() && cache.entry(DIR, b"3") == Slot::Absent);
+}
+
+#[test]
+fn the_server_does_not_undo_a_deferred_change_even_after_an_eviction() {
+    let cache = filled();
+    let mut edit = cache.edit(&Credentials::ROOT, DIR, 0).unwrap();
+    edit.set_entry(b"2", Slot::Absent);
+    let _uncommitted = edit.finish();
+    cache.insert_page((DIR, &[]), &page(&[2, 3]), cache.stamp());
+    assert_eq!(cache.entry(DIR, b"2"), Slot::Absent);
+    cache.clear();
+    cache.insert_page((DIR, &[]), &page(&[2, 3]), cache.stamp());
+    assert!(cache.entry(DIR, b"2") == Slot::Unknown && cache.attributes(2).is_none());
+}
+
+#[test]
+fn memory_stays_below_the_limit_and_used_entries_survive() {
+    let (cache, limit) = (filled(), 1 << 20);
+    cache.set_limit(limit);
+    for id in 2..100_000 {
+        poll(&cache, 5, &[]);
+        cache.insert(&inode(id, InodeKind::File), cache.stamp());
+        assert!(id % 100 != 0 || cache.attributes(2).is_some());
+    }
+    let bytes = lock(&cache.0).table.bytes();
+    assert!((limit / 2..=limit).contains(&bytes), "{bytes}");
+}

@@ -1,0 +1,298 @@
+//! Leases that last until they are recalled, because each poll of their client renews all of them.
+//!
+//! Clients never return a lease. Instead, each lease belongs to a *generation* of its client, and a poll
+//! renews only the two newest. The server bounds the table by starting new generations.
+
+use firefly_types::{ClientId, InodeId, Nanos};
+use std::collections::{HashMap, VecDeque};
+use std::time::Duration;
+
+/// A retired generation is still recalled for this long. That covers its last renewal, and the time that a
+/// client takes to open a session for a file that it opened under the lease.
+pub const RETENTION: Duration = Duration::from_secs(7);
+
+/// Shards keep the pause of a growing hash table short.
+const SHARDS: usize = 64;
+
+/// An inode's entry takes as much memory as this many leases.
+const INODE_WEIGHT: usize = 3;
+
+/// Leases that one poll removes at most.
+const MAX_PURGE: usize = 32_768;
+
+/// Bounds of the table.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// Leases in one generation.
+    pub generation: usize,
+    /// The table's size, in units of one lease, which is 24 bytes.
+    pub size: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self { generation: 1 << 18, size: 12 << 20 }
+    }
+}
+
+/// A client's generations.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Generations {
+    /// Older leases are no longer renewed.
+    pub oldest: u64,
+    /// No later lease has a lower number.
+    pub newest: u64,
+}
+
+#[derive(Debug)]
+struct Generation {
+    number: u64,
+    /// May include inodes that were recalled, or that moved to a newer generation.
+    inodes: Vec<InodeId>,
+}
+
+#[derive(Debug)]
+struct Client {
+    young: Generation,
+    old: Generation,
+}
+
+/// The holders of an inode with their generations, sorted.
+type Holders = Vec<(ClientId, u64)>;
+
+/// The table.
+#[derive(Debug)]
+pub struct RenewedLeases {
+    limits: Limits,
+    shards: Vec<HashMap<InodeId, Holders>>,
+    clients: HashMap<ClientId, Client>,
+    /// In the order of their deadlines.
+    retired: VecDeque<(Nanos, ClientId, Generation)>,
+    last_generation: u64,
+    inodes: usize,
+    live_leases: usize,
+    retired_leases: usize,
+}
+
+impl Default for RenewedLeases {
+    fn default() -> Self {
+        Self::new(Limits::default())
+    }
+}
+
+fn shard(inode: InodeId) -> usize {
+    (inode.0 % SHARDS as u64) as usize
+}
+
+fn position(holders: &Holders, client: ClientId) -> Result<usize, usize> {
+    holders.binary_search_by_key(&client, |(holder, _)| *holder)
+}
+
+impl RenewedLeases {
+    /// An empty table.
+    pub fn new(limits: Limits) -> Self {
+        Self {
+            limits,
+            shards: vec![HashMap::new(); SHARDS],
+            clients: HashMap::new(),
+            retired: VecDeque::new(),
+            last_generation: 0,
+            inodes: 0,
+            live_leases: 0,
+            retired_leases: 0,
+        }
+    }
+
+    /// The size that [`Limits::size`] bounds.
+    pub fn size(&self) -> usize {
+        self.live_leases + self.retired_leases + INODE_WEIGHT * self.inodes
+    }
+
+    fn client(&mut self, client: ClientId) -> &mut Client {
+        self.clients.entry(client).or_insert_with(|| {
+            self.last_generation += 2;
+            let generation = |number| Generation { number, inodes: Vec::new() };
+            Client { young: generation(self.last_generation), old: generation(self.last_generation - 1) }
+        })
+    }
+
+    /// The generations that a poll of the client renews.
+    pub fn generations(&mut self, client: ClientId) -> Generations {
+        let Client { young, old } = self.client(client);
+        Generations { oldest: old.number, newest: young.number }
+    }
+
+    /// Records a lease and returns its generation. `None`: the table is full.
+    pub fn grant(&mut self, client: ClientId, inode: InodeId, now: Nanos) -> Option<u64> {
+        if self.size() + 1 + INODE_WEIGHT > self.limits.size {
+            return None;
+        }
+        Some(self.insert(client, inode, now))
+    }
+
+    /// Records a lease that the client relies on already, even if the table is full. The next polls make up
+    /// for the excess.
+    pub fn insert(&mut self, client: ClientId, inode: InodeId, now: Nanos) -> u64 {
+        if self.client(client).young.inodes.len() >= self.limits.generation {
+            self.rotate(client, now);
+        }
+        let number = self.client(client).young.number;
+        let holders = self.shards[shard(inode)].entry(inode).or_insert_with(|| {
+            self.inodes += 1;
+            Vec::with_capacity(1)
+        });
+        match position(holders, client) {
+            Ok(at) if holders[at].1 == number => return number,
+            Ok(at) => holders[at].1 = number,
+            Err(at) => holders.insert(at, (client, number)),
+        }
+        self.client(client).young.inodes.push(inode);
+        self.live_leases += 1;
+        number
+    }
+
+    /// The clients that may hold a lease on the inode.
+    pub fn holders(&self, inode: InodeId) -> impl Iterator<Item = ClientId> {
+        self.shards[shard(inode)].get(&inode).into_iter().flatten().map(|(client, _)| *client)
+    }
+
+    /// Removes a recalled lease. Returns whether it existed.
+    pub fn remove(&mut self, client: ClientId, inode: InodeId) -> bool {
+        self.remove_up_to(client, inode, u64::MAX)
+    }
+
+    fn remove_up_to(&mut self, client: ClientId, inode: InodeId, generation: u64) -> bool {
+        let shard = &mut self.shards[shard(inode)];
+        let Some(holders) = shard.get_mut(&inode) else { return false };
+        let Some(at) = position(holders, client).ok().filter(|at| holders[*at].1 <= generation) else {
+            return false;
+        };
+        holders.remove(at);
+        if holders.is_empty() {
+            shard.remove(&inode);
+            self.inodes -= 1;
+        } else if holders.len() * 4 < holders.capacity() {
+            holders.shrink_to_fit();
+        }
+        true
+    }
+
+    /// Stops renewing all leases of a client that has left or expired.
+    pub fn remove_client(&mut self, client: ClientId, now: Nanos) {
+        if let Some(Client { young, old }) = self.clients.remove(&client) {
+            self.retire(client, old, now);
+            self.retire(client, young, now);
+        }
+    }
+
+    fn retire(&mut self, client: ClientId, generation: Generation, now: Nanos) {
+        if !generation.inodes.is_empty() {
+            self.live_leases -= generation.inodes.len();
+            self.retired_leases += generation.inodes.len();
+            self.retired.push_back((now.after(RETENTION), client, generation));
+        }
+    }
+
+    fn rotate(&mut self, client: ClientId, now: Nanos) {
+        self.last_generation += 1;
+        let new = Generation { number: self.last_generation, inodes: Vec::new() };
+        let Client { young, old } = self.client(client);
+        let retired = std::mem::replace(old, std::mem::replace(young, new));
+        self.retire(client, retired, now);
+    }
+
+    /// Frees memory; call it for each poll. A nearly full table takes leases from the clients that have most.
+    pub fn trim(&mut self, client: ClientId, now: Nanos) {
+        let remaining = self.size().saturating_sub((1 + INODE_WEIGHT) * self.retired_leases);
+        let average = self.live_leases / self.clients.len().max(1);
+        let is_large = |known: &Client| known.young.inodes.len() + known.old.inodes.len() >= average;
+        if remaining > self.limits.size / 4 * 3 && self.clients.get(&client).is_some_and(is_large) {
+            self.rotate(client, now);
+        }
+        for _ in 0..MAX_PURGE {
+            let Some((_, holder, generation)) = self.retired.front_mut().filter(|(due, ..)| *due <= now)
+            else {
+                return;
+            };
+            let (holder, number) = (*holder, generation.number);
+            match generation.inodes.pop() {
+                Some(inode) => {
+                    self.retired_leases -= 1;
+                    self.remove_up_to(holder, inode, number);
+                }
+                None => drop(self.retired.pop_front()),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rand::{RngExt, SeedableRng};
+    use rand_chacha::ChaCha8Rng;
+
+    const LIMITS: Limits = Limits { generation: 20, size: 400 };
+
+    fn at(ms: u64) -> Nanos {
+        Nanos::ZERO.after(Duration::from_millis(ms))
+    }
+
+    #[test]
+    fn a_scanning_client_does_not_displace_the_leases_of_another() {
+        let (mut table, quiet, scanning) = (RenewedLeases::new(LIMITS), ClientId(1), ClientId(2));
+        let generation = table.grant(quiet, InodeId(1), at(0)).unwrap();
+        for nth in 0..10_000 {
+            table.grant(scanning, InodeId(2 + nth), at(nth * 10));
+            table.trim(scanning, at(nth * 10));
+            table.trim(quiet, at(nth * 10));
+            assert!(table.size() <= LIMITS.size);
+        }
+        assert!(table.generations(quiet).oldest <= generation);
+        assert_eq!(table.holders(InodeId(1)).collect::<Vec<_>>(), [quiet]);
+    }
+
+    #[test]
+    fn a_lease_is_recalled_until_long_after_its_last_renewal() {
+        let mut retired = 0;
+        for seed in 0..50 {
+            let (mut rng, mut table) = (ChaCha8Rng::seed_from_u64(seed), RenewedLeases::new(LIMITS));
+            // Each lease's generation, and when it was last granted or renewed.
+            let mut held: HashMap<(ClientId, InodeId), (u64, Nanos)> = HashMap::new();
+            for step in 0..2000 {
+                let (client, now) = (ClientId(rng.random_range(0..4)), at(step * 50));
+                let inode = InodeId(rng.random_range(0..200));
+                match rng.random_range(0..100) {
+                    0 => table.remove_client(client, now),
+                    1..10 => {
+                        table.remove(client, inode);
+                        held.remove(&(client, inode));
+                    }
+                    10..30 => {
+                        table.trim(client, now);
+                        let oldest = table.generations(client).oldest;
+                        for (_, lease) in
+                            held.iter_mut().filter(|(key, lease)| key.0 == client && lease.0 >= oldest)
+                        {
+                            lease.1 = now;
+                        }
+                    }
+                    _ => held.extend(
+                        table.grant(client, inode, now).map(|number| ((client, inode), (number, now))),
+                    ),
+                }
+                assert!(table.size() <= LIMITS.size);
+                held.retain(|(client, inode), (_, renewed)| {
+                    let is_known = table.holders(*inode).any(|holder| holder == *client);
+                    assert!(is_known || now.since(*renewed) >= RETENTION, "seed {seed}, step {step}");
+                    retired += usize::from(!is_known);
+                    is_known
+                });
+            }
+            (0..4).for_each(|client| table.remove_client(ClientId(client), at(100_000)));
+            table.trim(ClientId(0), at(200_000));
+            assert_eq!(table.size(), 0);
+        }
+        assert!(retired > 1000, "only {retired} leases were retired");
+    }
+}

@@ -1,0 +1,106 @@
+//! Batches: operations that a client has acknowledged under directory delegations, committed in one transaction.
+//!
+//! Each step is an ordinary request with its own credentials, so it passes the usual checks.
+
+use super::{attr, create, delegation, link, rename};
+use crate::door::{self, Asked, Change};
+use crate::error::MetaError;
+use crate::layout::ClusterLayout;
+use crate::limits::check_number;
+use crate::op::{Fresh, Op};
+use crate::perm::Cred;
+use crate::schema::{Kind, Stamp};
+use firefly_proto::meta::{BatchReply, BatchStep};
+use firefly_proto::methods::meta as method;
+use firefly_types::DataId;
+
+/// Size limit of a request.
+pub(crate) const MAX_BATCH_BYTES: usize = 512 << 10;
+
+/// A validated batch.
+#[derive(Clone, Debug)]
+pub(crate) struct Batch(Vec<Step>);
+
+#[derive(Clone, Debug)]
+struct Step {
+    cred: Cred,
+    change: Change,
+    session: u64,
+    time: Stamp,
+}
+
+/// The numbers that one step may use.
+#[derive(Clone, Copy)]
+pub(crate) struct StepIds {
+    pub(crate) data: DataId,
+    /// Tells two removals of one name apart in the trash.
+    pub(crate) tick: u64,
+}
+
+fn unsupported() -> MetaError {
+    MetaError::Invalid("a batch has an operation that cannot be deferred".into())
+}
+
+impl Batch {
+    /// Validates a request.
+    pub(crate) fn from_wire(steps: Vec<BatchStep>) -> Result<Self, MetaError> {
+        check_number("a step count", steps.len())?;
+        let step = |step: BatchStep| {
+            let number = u16::try_from(step.method).map_err(|_| unsupported())?;
+            if !matches!(number, method::NEW_FILE | method::UNLINK | method::RENAME | method::SET_ATTR) {
+                return Err(unsupported());
+            }
+            let Asked::Change(caller, change) = door::look(number, &step.request)? else {
+                return Err(unsupported());
+            };
+            let time = Stamp::from_wire(step.time.unwrap_or_default())?;
+            Ok(Step { cred: caller.cred, change, session: step.session, time })
+        };
+        steps.into_iter().map(step).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// The operations, in order.
+    pub(crate) fn changes(&self) -> impl Iterator<Item = &Change> {
+        self.0.iter().map(|step| &step.change)
+    }
+}
+
+/// Applies all steps.
+pub(crate) fn run<'a>(
+    op: &mut Op<'a>,
+    batch: &'a Batch,
+    ids: &[StepIds],
+    layout: &ClusterLayout,
+) -> Result<BatchReply, MetaError> {
+    let mut files = Vec::new();
+    for (step, ids) in batch.0.iter().zip(ids) {
+        (op.cred, op.tick) = (&step.cred, ids.tick);
+        match &step.change {
+            Change::Create(new @ create::New { born: Some(born), .. }) => {
+                let fresh = Fresh { inode: born.inode, data: ids.data, session: born.session };
+                let created = create::create(op, new, fresh, layout)?.inode;
+                let lease_ms = op.claim.grant_to_creator(born.inode);
+                if let Some(mut file) = created.filter(|_| new.kind == Kind::File) {
+                    file.lease_ms = lease_ms;
+                    files.push(file);
+                }
+            }
+            Change::Unlink { parent, name, directory } => {
+                delegation::need(op, *parent, step.session)?;
+                if *directory { link::rmdir(op, *parent, name) } else { link::unlink(op, *parent, name) }?;
+                op.touch_directory_at(*parent, step.time);
+            }
+            Change::Rename(wanted) if wanted.parent == wanted.new_parent => {
+                delegation::need(op, wanted.parent, step.session)?;
+                rename::rename(op, wanted)?;
+                op.touch_directory_at(wanted.parent, step.time);
+            }
+            Change::SetAttr { inode, change } if change.length.is_none() => {
+                delegation::need(op, *inode, step.session)?;
+                attr::set(op, *inode, change)?;
+            }
+            _ => return Err(unsupported()),
+        }
+    }
+    Ok(BatchReply { files })
+}
