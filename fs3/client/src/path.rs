@@ -34,38 +34,43 @@ impl Fs3 {
     /// The inode at `path`, from the root; symbolic links are followed, the last one only if
     /// `follow`.
     pub async fn stat_path(&self, who: &Credentials, path: &str, follow: bool) -> Result<Inode, FsError> {
-        self.walk(who, path, follow).await.map_err(|error| about(path, error))
+        self.resolve(who, path.as_bytes(), follow).await.map_err(|error| about(path, error))
     }
 
-    async fn walk(&self, who: &Credentials, path: &str, follow: bool) -> Result<Inode, FsError> {
-        let mut rest: Vec<String> = parts(path).rev().map(str::to_owned).collect();
+    /// As [`Fs3::stat_path`], for a path in any encoding. Errors do not name the path.
+    pub async fn resolve(&self, who: &Credentials, path: &[u8], follow: bool) -> Result<Inode, FsError> {
+        let reversed = |path: &[u8]| -> Vec<Vec<u8>> {
+            let names = path.rsplit(|byte| *byte == b'/');
+            names.filter(|name| !matches!(*name, b"" | b".")).map(<[u8]>::to_vec).collect()
+        };
+        let mut rest = reversed(path);
         let mut trail = vec![self.getattr(ROOT).await?];
         let mut links = 0;
         while let Some(part) = rest.pop() {
-            if part == ".." {
+            if part == b".." {
                 if trail.len() > 1 {
                     trail.pop();
                 }
                 continue;
             }
             let parent = trail.last().map_or(ROOT, |i| i.inode_id);
-            let inode = self.lookup(who, parent, part.as_bytes()).await?;
+            let inode = self.lookup(who, parent, &part).await?;
             if inode.kind() == InodeKind::Symlink && (follow || !rest.is_empty()) {
                 links += 1;
                 if links > MOST_LINKS {
                     return Err(FsError::invalid(ErrorKind::Loop, "too many levels of symbolic links"));
                 }
-                let target = String::from_utf8_lossy(crate::symlink_target(&inode));
-                if target.starts_with('/') {
+                let target = crate::symlink_target(&inode);
+                if target.starts_with(b"/") {
                     trail.truncate(1);
                 }
-                rest.extend(parts(&target).rev().map(str::to_owned));
+                rest.extend(reversed(target));
                 continue;
             }
             if !rest.is_empty() && inode.kind() != InodeKind::Directory {
                 return Err(FsError::invalid(
                     ErrorKind::NotDirectory,
-                    format!("{part:?} is not a directory"),
+                    format!("{:?} is not a directory", String::from_utf8_lossy(&part)),
                 ));
             }
             trail.push(inode);
@@ -237,17 +242,29 @@ impl Fs3 {
                 format!("{path}: is a directory; use -r to remove it recursively"),
             ));
         }
-        match self.remove_tree(who, parent.inode_id, name.as_bytes()).await {
+        let removed = self.remove_directory(who, parent.inode_id, name.as_bytes(), inode.inode_id).await;
+        removed.map_err(|error| about(path, error))
+    }
+
+    /// As [`Fs3::remove_tree`] for the directory `id`, but name by name if the server cannot do it in one step.
+    pub async fn remove_directory(
+        &self,
+        who: &Credentials,
+        parent: u64,
+        name: &[u8],
+        id: u64,
+    ) -> Result<u64, FsError> {
+        match self.remove_tree(who, parent, name).await {
             // The server is of the release before, or one may take its place; or there are very many directories.
             Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::TooLarge) => {}
-            removed => return removed.map_err(|error| about(path, error)),
+            removed => return removed,
         }
         // Depth first without recursion: a directory is met twice, before and after its content.
         let mut removed = 0;
-        let mut stack = vec![(parent.inode_id, name.as_bytes().to_vec(), inode.inode_id, false)];
+        let mut stack = vec![(parent, name.to_vec(), id, false)];
         while let Some((parent, name, id, emptied)) = stack.pop() {
             if emptied {
-                self.unlink(who, parent, &name, true).await.map_err(|error| about(path, error))?;
+                self.unlink(who, parent, &name, true).await?;
                 removed += 1;
                 continue;
             }
@@ -256,7 +273,7 @@ impl Fs3 {
                 if entry.kind() == InodeKind::Directory {
                     stack.push((id, entry.name, entry.inode_id, false));
                 } else {
-                    self.unlink(who, id, &entry.name, false).await.map_err(|error| about(path, error))?;
+                    self.unlink(who, id, &entry.name, false).await?;
                     removed += 1;
                 }
             }
