@@ -7,6 +7,7 @@
 mod data;
 mod directory;
 mod error;
+mod fs3;
 mod in_memory;
 mod link;
 mod names;

@@ -15,6 +15,7 @@ mod quota;
 pub(crate) mod recovery;
 mod summary;
 mod threads;
+mod transfer;
 mod trash;
 mod tree;
 mod warmup;
@@ -25,16 +26,18 @@ pub use cluster::{ChainCommand, NodeCommand, TargetCommand};
 pub use coding::CodingCommand;
 pub use mdtest::MdtestArgs;
 pub use quota::QuotaCommand;
+pub use transfer::TransferOptions;
 pub use trash::TrashCommand;
 pub use workers::ScrubCommand;
 
 use anyhow::Result;
 use firefly_context::Global;
-use fs3_client::Credentials;
 use fs3_mount::{How, connect};
+use fs3_vfs::process_credentials as myself;
 use serde_json::Value;
 use std::path::PathBuf;
 use std::time::Duration;
+use transfer::Direction;
 
 /// File system paths are relative to its root, with or without a leading `/`.
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -100,19 +103,23 @@ pub enum FsCommand {
         path: String,
     },
     /// Copy local files into the file system
+    ///
+    /// Files are copied in parallel, and keep their modes and modification times. Each gets its name only when
+    /// it is complete.
     Put {
-        /// Copy directories recursively
-        #[arg(short = 'r', long)]
-        recursive: bool,
+        #[command(flatten)]
+        options: TransferOptions,
         /// Local sources, followed by the destination in the file system
         #[arg(required = true, num_args = 2.., value_names = ["LOCAL", "PATH"])]
         paths: Vec<PathBuf>,
     },
     /// Copy files from the file system to the local disk
+    ///
+    /// Files are copied in parallel, and keep their modes and modification times. Each gets its name only when
+    /// it is complete.
     Get {
-        /// Copy directories recursively
-        #[arg(short = 'r', long)]
-        recursive: bool,
+        #[command(flatten)]
+        options: TransferOptions,
         /// Sources in the file system, followed by the local destination
         #[arg(required = true, num_args = 2.., value_names = ["PATH", "LOCAL"])]
         paths: Vec<PathBuf>,
@@ -268,8 +275,8 @@ pub async fn run(command: FsCommand, global: &Global) -> Result<()> {
         FsCommand::Stat { path } => looking::stat(&path, global).await,
         FsCommand::Summary { path } => summary::summary(&path, global).await,
         FsCommand::Info { path } => summary::info(&path, global).await,
-        FsCommand::Put { recursive, paths } => copying::put(paths, recursive, global).await,
-        FsCommand::Get { recursive, paths } => copying::get(paths, recursive, global).await,
+        FsCommand::Put { options, paths } => transfer::run(Direction::Put, &paths, options, global).await,
+        FsCommand::Get { options, paths } => transfer::run(Direction::Get, &paths, options, global).await,
         FsCommand::Cat { paths } => copying::cat(&paths, global).await,
         FsCommand::Clone { from, to } => copying::clone(&from, &to, global).await,
         FsCommand::Rm { recursive, paths } => looking::rm(&paths, recursive, global).await,
@@ -308,12 +315,6 @@ pub async fn run(command: FsCommand, global: &Global) -> Result<()> {
             live_stats::profile(dir.as_deref(), lasts, global).await
         }
     }
-}
-
-fn myself() -> Result<Credentials> {
-    use rustix::process::{getegid, geteuid, getgroups};
-    let groups = getgroups()?.into_iter().map(|g| g.as_raw()).collect();
-    Ok(Credentials { uid: geteuid().as_raw(), gid: getegid().as_raw(), groups, umask: 0 })
 }
 
 /// Asks the user at the terminal. Without a terminal the answer is no.

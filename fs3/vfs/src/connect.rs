@@ -1,0 +1,97 @@
+//! The connection to a cluster, and the caller's identity.
+
+use crate::{Error, Result, Vfs};
+use anyhow::Context as _;
+use firefly_context::Global;
+use firefly_control::Manager;
+use firefly_net::{BufPool, Call, CallError, Client, Fabric, NetOptions, Response, Traffic};
+use fs3_client::transport::{self, Transport};
+use fs3_client::{ClientOptions, Credentials, Fs3};
+use futures::future::BoxFuture;
+use rustix::io::Errno;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The umask if `/proc` does not show it.
+const DEFAULT_UMASK: u32 = 0o022;
+
+/// The process that opened the process-wide network devices, or 0.
+static FABRIC_OWNER: AtomicU32 = AtomicU32::new(0);
+
+/// The effective user and groups of this process, without a umask.
+pub fn process_credentials() -> Result<Credentials> {
+    use rustix::process::{getegid, geteuid, getgroups};
+    let groups = getgroups()?.into_iter().map(|group| group.as_raw()).collect();
+    Ok(Credentials { uid: geteuid().as_raw(), gid: getegid().as_raw(), groups, umask: 0 })
+}
+
+/// umask(2) cannot read the mask without changing it for other threads.
+fn process_umask() -> Option<u32> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    u32::from_str_radix(status.lines().find_map(|line| line.strip_prefix("Umask:"))?.trim(), 8).ok()
+}
+
+impl Vfs {
+    /// Connects to the cluster that the state directory describes. With `None`, it finds the directory as `ff` does.
+    /// `name` identifies the program in the servers' logs.
+    ///
+    /// Operations run with this process's user, groups and umask. After a `fork`, the child must connect again on a
+    /// new runtime, and must neither use nor drop the parent's objects.
+    pub async fn connect(state: Option<&Path>, name: &str) -> Result<Self> {
+        let global = Global { state: state.map(Path::to_owned), json: false }.or_from_environment();
+        let client = tokio::time::timeout(CONNECT_TIMEOUT, connect_client(&global, name)).await;
+        let client = client.context("the cluster is not responding; check it with `ff status`").flatten();
+        let client = client
+            .map_err(|error| Error::new(Errno::NOTCONN, format_args!("cannot connect to fs3: {error:#}")))?;
+        let umask = process_umask().unwrap_or(DEFAULT_UMASK);
+        Ok(Self::new(client, Credentials { umask, ..process_credentials()? }))
+    }
+}
+
+async fn connect_client(global: &Global, name: &str) -> anyhow::Result<Arc<Fs3>> {
+    let context = global.open()?;
+    let process = std::process::id();
+    let owner = FABRIC_OWNER.compare_exchange(0, process, Ordering::AcqRel, Ordering::Acquire);
+    let fabric = context.open_network()?;
+    // Fails early if the cluster is stopped.
+    context.manager_link().await?;
+    let options = ClientOptions::new(context.cluster.manager.clone(), context.identity(name)?);
+    let mut network = transport::connect(&options)?;
+    if owner.is_err_and(|owner| owner != process) {
+        network = Arc::new(TcpTransport::new(&options, &fabric, network.manager())?);
+    }
+    Ok(Fs3::connect_through(network, options).await?)
+}
+
+/// The transport of a forked child, which cannot use the RDMA devices that its parent opened.
+struct TcpTransport {
+    servers: Client,
+    manager: Arc<dyn Manager>,
+}
+
+impl TcpTransport {
+    fn new(options: &ClientOptions, inherited: &Fabric, manager: Arc<dyn Manager>) -> anyhow::Result<Self> {
+        let tcp = NetOptions { transport: firefly_net::Transport::Tcp, ..inherited.options().clone() };
+        let (fabric, traffic) = (Fabric::open(tcp)?, Traffic::Storage);
+        let settings = firefly_net::ClientOptions { fabric, traffic, ..Default::default() };
+        Ok(Self { servers: Client::with_options(options.identity.clone(), settings), manager })
+    }
+}
+
+impl Transport for TcpTransport {
+    fn call<'a>(&'a self, peer: &'a str, call: Call) -> BoxFuture<'a, Result<Response, CallError>> {
+        Box::pin(self.servers.call(peer, call))
+    }
+
+    fn pool(&self) -> &BufPool {
+        self.servers.pool()
+    }
+
+    fn manager(&self) -> Arc<dyn Manager> {
+        self.manager.clone()
+    }
+}

@@ -1,0 +1,107 @@
+//! The copy of one file or symbolic link.
+
+use super::Summary;
+use super::partial::{Partial, version};
+use super::plan::Job;
+use super::side::Side;
+use crate::error::{Context as _, optional};
+use crate::{Error, FileKind, Metadata, Result};
+use rustix::io::Errno;
+
+const MIN_BLOCK_BYTES: u64 = 4 << 10;
+const MAX_BLOCK_BYTES: u64 = 1 << 20;
+
+/// An interruption loses at most this much of a file's progress.
+const MAX_UNSYNCED_BYTES: u64 = 64 << 20;
+
+const OWNER_WRITE: u32 = 0o200;
+
+pub(super) async fn copy(
+    source: &impl Side,
+    destination: &impl Side,
+    job: &Job,
+    advance: &impl Fn(u64),
+) -> Result<Summary> {
+    let mut partial = Partial::new(&job.to, &job.metadata);
+    let copy = async {
+        let summary = if job.metadata.kind == FileKind::Symlink {
+            destination.symlink(&source.read_link(&job.from).await?, &partial.path(&job.to)).await?;
+            advance(job.metadata.size);
+            Summary::default()
+        } else {
+            copy_contents(source, destination, job, &mut partial, advance).await?
+        };
+        destination.rename(&partial.path(&job.to), &job.to).await?;
+        for leftover in &job.partials {
+            optional(destination.remove_file(&leftover.path(&job.to)).await)?;
+        }
+        Ok::<_, Error>(summary)
+    };
+    let copied = copy.await;
+    if copied.is_err() && partial.synced_bytes == 0 {
+        // If this fails too, a resumed copy removes the file.
+        let _ = destination.remove_file(&partial.path(&job.to)).await;
+    }
+    copied.context(&format!("copy {} to", job.from.display()), &job.to)
+}
+
+async fn copy_contents(
+    source: &impl Side,
+    destination: &impl Side,
+    job: &Job,
+    partial: &mut Partial,
+    advance: &impl Fn(u64),
+) -> Result<Summary> {
+    let input = source.open(&job.from, false).await?;
+    // The plan may be hours old.
+    let before = source.file_metadata(&input).await?;
+    partial.version = version(&before);
+    let output = match take_over(destination, job, partial).await? {
+        Some(output) => output,
+        None => destination.create(&partial.path(&job.to), before.mode).await?,
+    };
+    let (start, mut offset) = (partial.synced_bytes, partial.synced_bytes);
+    advance(start);
+    loop {
+        let len = before.size.saturating_sub(offset).clamp(MIN_BLOCK_BYTES, MAX_BLOCK_BYTES);
+        let data = source.read(&input, offset, len as usize).await?;
+        let count = data.len() as u64;
+        if count == 0 {
+            break;
+        }
+        destination.write(&output, offset, data).await?;
+        offset += count;
+        advance(count);
+        if offset - partial.synced_bytes >= MAX_UNSYNCED_BYTES {
+            destination.sync(&output).await?;
+            let synced = Partial { synced_bytes: offset, ..*partial };
+            destination.rename(&partial.path(&job.to), &synced.path(&job.to)).await?;
+            *partial = synced;
+        }
+    }
+    // Not the ctime: it also changes when the source is replaced, which leaves the open file intact.
+    let key = |file: &Metadata| (file.size, file.mtime_ns);
+    if key(&source.file_metadata(&input).await?) != key(&before) {
+        return Err(Error::new(Errno::BUSY, "the source changed during the copy; repeat it with --resume"));
+    }
+    destination.finish(output, before.mtime_ns).await?;
+    Ok(Summary { files: 1, bytes: offset - start, skipped_files: 0, skipped_bytes: start })
+}
+
+/// Renames and opens the longest partial file of the same source version, if there is one.
+async fn take_over<S: Side>(destination: &S, job: &Job, partial: &mut Partial) -> Result<Option<S::File>> {
+    let usable = job.partials.iter().filter(|old| old.version == partial.version && old.synced_bytes > 0);
+    let Some(old) = usable.max_by_key(|old| old.synced_bytes) else { return Ok(None) };
+    let old_path = old.path(&job.to);
+    let found = optional(destination.metadata(&old_path).await)?;
+    let is_intact = |found: &Metadata| (old.synced_bytes..=job.metadata.size).contains(&found.size);
+    let Some(Metadata { mode, .. }) = found.filter(is_intact) else { return Ok(None) };
+    partial.synced_bytes = old.synced_bytes;
+    let path = partial.path(&job.to);
+    destination.rename(&old_path, &path).await?;
+    // The copy of a read-only file is read-only from the start.
+    destination.set_mode(&path, mode | OWNER_WRITE).await?;
+    let output = destination.open(&path, true).await;
+    destination.set_mode(&path, mode).await?;
+    output.map(Some)
+}

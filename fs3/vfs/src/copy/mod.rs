@@ -1,0 +1,112 @@
+//! Parallel, resumable copies of trees between the local disk and fs3.
+//!
+//! A file is written under a temporary name, synced, and then renamed. So a file that has its final name is
+//! complete, even after a crash. Modes and the modification times of files are preserved.
+
+mod file;
+mod local;
+mod partial;
+mod plan;
+mod remote;
+mod side;
+
+use crate::{Result, Vfs};
+use fs3_client::Credentials;
+use futures::{StreamExt, stream};
+use local::Local;
+use side::Side;
+use std::cell::Cell;
+use std::path::PathBuf;
+
+/// Files in flight. Their creates and renames share transactions.
+const MAX_FILES_IN_FLIGHT: usize = 64;
+
+/// What to copy.
+#[derive(Clone, Debug, Default)]
+pub struct Request {
+    /// Each source with the path of its copy. A source that is a symbolic link is followed. Links inside a
+    /// directory are copied as links.
+    pub paths: Vec<(PathBuf, PathBuf)>,
+    /// Skip files whose copy has the same size and modification time, and continue partial files.
+    pub resume: bool,
+}
+
+/// Amounts of regular files.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Summary {
+    /// Files that were copied.
+    pub files: u64,
+    /// Bytes that were transferred.
+    pub bytes: u64,
+    /// Files that were complete already.
+    pub skipped_files: u64,
+    /// Bytes in skipped files, and in the reused parts of partial files.
+    pub skipped_bytes: u64,
+}
+
+/// Receives the number of finished bytes, and the total.
+pub type Progress<'a> = &'a dyn Fn(u64, u64);
+
+/// Copies local files and trees into fs3. It turns on [`fs3_client::Fs3::defer_changes`] for the connection.
+pub async fn put(fs: &Vfs, request: &Request, progress: Progress<'_>) -> Result<Summary> {
+    fs.client.defer_changes();
+    let without_umask = Vfs::new(fs.client.clone(), Credentials { umask: 0, ..fs.who.clone() });
+    let copied = copy(&Local, &without_umask, request, progress).await;
+    let synced = fs.client.sync_directories().await;
+    let summary = copied?;
+    synced?;
+    Ok(summary)
+}
+
+/// Copies files and trees from fs3 to the local disk. The umask applies to files.
+pub async fn get(fs: &Vfs, request: &Request, progress: Progress<'_>) -> Result<Summary> {
+    copy(fs, &Local, request, progress).await
+}
+
+async fn copy(
+    source: &impl Side,
+    destination: &impl Side,
+    request: &Request,
+    progress: Progress<'_>,
+) -> Result<Summary> {
+    let plan = plan::plan(source, destination, request).await?;
+    let total = plan.files.iter().map(|job| job.metadata.size).sum();
+    let done = Cell::new(0);
+    let advance = |bytes| {
+        done.update(|done| done + bytes);
+        progress(done.get(), total);
+    };
+    for directory in plan.directories.iter().filter(|directory| directory.is_new) {
+        // The final mode may forbid creating the contents.
+        destination.create_dir_all(&directory.path, directory.mode | 0o700).await?;
+    }
+    let (mut summary, mut failure, has_failed) = (plan.skipped, None, Cell::new(false));
+    // After a failure, the copies in flight still finish or clean up.
+    let jobs = plan.files.iter().take_while(|_| !has_failed.get());
+    let mut copies = stream::iter(jobs)
+        .map(|job| file::copy(source, destination, job, &advance))
+        .buffer_unordered(MAX_FILES_IN_FLIGHT);
+    while let Some(copied) = copies.next().await {
+        match copied {
+            Ok(copied) => {
+                summary.files += copied.files;
+                summary.bytes += copied.bytes;
+                summary.skipped_bytes += copied.skipped_bytes;
+            }
+            Err(error) => {
+                has_failed.set(true);
+                failure.get_or_insert(error);
+            }
+        }
+    }
+    if let Some(error) = failure {
+        return Err(error);
+    }
+    // An interrupted run has not set the modes of its directories.
+    for directory in plan.directories.iter().rev().filter(|directory| directory.is_new || request.resume) {
+        if destination.metadata(&directory.path).await?.mode != directory.mode {
+            destination.set_mode(&directory.path, directory.mode).await?;
+        }
+    }
+    Ok(summary)
+}

@@ -1,0 +1,149 @@
+//! The comparison of the source with the destination, before anything is written.
+
+use super::partial::{Partial, name_hash};
+use super::side::Side;
+use super::{Request, Summary};
+use crate::error::{Context as _, optional};
+use crate::{Error, FileKind, Metadata, Result};
+use futures::stream::{FuturesUnordered, StreamExt};
+use rustix::io::Errno;
+use std::collections::{HashMap, HashSet};
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+const MAX_LISTINGS_IN_FLIGHT: usize = 16;
+
+#[derive(Default)]
+pub(super) struct Plan {
+    /// Parents come before their children.
+    pub(super) directories: Vec<Directory>,
+    /// Regular files and symbolic links.
+    pub(super) files: Vec<Job>,
+    pub(super) skipped: Summary,
+}
+
+pub(super) struct Directory {
+    pub(super) path: PathBuf,
+    pub(super) mode: u32,
+    pub(super) is_new: bool,
+}
+
+pub(super) struct Job {
+    pub(super) from: PathBuf,
+    pub(super) to: PathBuf,
+    pub(super) metadata: Metadata,
+    /// What interrupted copies of this file have left.
+    pub(super) partials: Vec<Partial>,
+    existing: Option<Metadata>,
+}
+
+/// The contents of a destination directory.
+#[derive(Default)]
+struct Listing {
+    entries: HashMap<OsString, Metadata>,
+    partials: HashMap<u64, Vec<Partial>>,
+}
+
+impl Listing {
+    async fn read(destination: &impl Side, path: &Path, resume: bool) -> Result<Self> {
+        let mut listing = Self::default();
+        for entry in optional(destination.read_dir(path).await)?.unwrap_or_default() {
+            if let Some(partial) = Partial::parse(&entry.name).filter(|_| resume) {
+                listing.partials.entry(partial.name).or_default().push(partial);
+            }
+            listing.entries.insert(entry.name, entry.metadata);
+        }
+        Ok(listing)
+    }
+
+    fn job(&self, from: PathBuf, to: PathBuf, metadata: Metadata) -> Job {
+        let existing = to.file_name().and_then(|name| self.entries.get(name)).cloned();
+        let partials = self.partials.get(&name_hash(&to)).cloned().unwrap_or_default();
+        Job { from, to, metadata, partials, existing }
+    }
+}
+
+pub(super) async fn plan(source: &impl Side, destination: &impl Side, request: &Request) -> Result<Plan> {
+    let (mut plan, mut jobs) = (Plan::default(), roots(source, destination, request).await?);
+    let (mut unlisted, mut listings) = (Vec::new(), FuturesUnordered::new());
+    loop {
+        for job in jobs {
+            check(&job).context(&format!("copy {} to", job.from.display()), &job.to)?;
+            if job.metadata.kind == FileKind::Directory {
+                let (path, mode) = (job.to.clone(), job.metadata.mode);
+                plan.directories.push(Directory { path, mode, is_new: job.existing.is_none() });
+                unlisted.push(job);
+            } else if request.resume && is_complete(&job) {
+                plan.skipped.skipped_files += 1;
+                plan.skipped.skipped_bytes += job.metadata.size;
+                for partial in &job.partials {
+                    optional(destination.remove_file(&partial.path(&job.to)).await)?;
+                }
+            } else {
+                plan.files.push(job);
+            }
+        }
+        while listings.len() < MAX_LISTINGS_IN_FLIGHT
+            && let Some(directory) = unlisted.pop()
+        {
+            listings.push(children(source, destination, directory, request.resume));
+        }
+        match listings.next().await {
+            Some(children) => jobs = children?,
+            None => return Ok(plan),
+        }
+    }
+}
+
+async fn roots(source: &impl Side, destination: &impl Side, request: &Request) -> Result<Vec<Job>> {
+    let (mut jobs, mut parents, mut destinations) = (Vec::new(), HashMap::new(), HashSet::new());
+    for (from, to) in &request.paths {
+        let metadata = source.metadata(from).await?;
+        let is_file = metadata.kind != FileKind::Directory;
+        if !destinations.insert(to) && is_file {
+            return Err(Error::new(Errno::INVAL, "another source has the same name")).context("copy", from);
+        }
+        let parent = to.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
+        if request.resume && is_file && !parents.contains_key(parent) {
+            parents.insert(parent, Listing::read(destination, parent, true).await?);
+        }
+        let job = parents.get(parent).unwrap_or(&Listing::default()).job(from.clone(), to.clone(), metadata);
+        jobs.push(Job { existing: optional(destination.metadata(to).await)?, ..job });
+    }
+    Ok(jobs)
+}
+
+async fn children(
+    source: &impl Side,
+    destination: &impl Side,
+    directory: Job,
+    resume: bool,
+) -> Result<Vec<Job>> {
+    let Job { from, to, existing, .. } = directory;
+    let listing = match existing {
+        Some(_) => Listing::read(destination, &to, resume).await?,
+        None => Listing::default(),
+    };
+    let entries = source.read_dir(&from).await?.into_iter();
+    Ok(entries
+        .map(|entry| listing.job(from.join(&entry.name), to.join(&entry.name), entry.metadata))
+        .collect())
+}
+
+fn check(job: &Job) -> Result<()> {
+    let (errno, cause) = match (job.metadata.kind, job.existing.as_ref().map(|existing| existing.kind)) {
+        (FileKind::Other, _) => (Errno::INVAL, "the source is not a regular file, directory or symlink"),
+        (FileKind::Directory, None | Some(FileKind::Directory)) => return Ok(()),
+        // That includes a symbolic link, which could lead out of the destination.
+        (FileKind::Directory, _) => (Errno::NOTDIR, "the destination is not a directory; remove it first"),
+        (_, Some(FileKind::Directory)) => (Errno::ISDIR, "the destination is a directory; remove it first"),
+        (_, Some(FileKind::Other)) => (Errno::INVAL, "the destination is a device, FIFO or socket"),
+        _ => return Ok(()),
+    };
+    Err(Error::new(errno, cause))
+}
+
+fn is_complete(job: &Job) -> bool {
+    let key = |file: &Metadata| (file.kind, file.size, file.mtime_ns);
+    job.metadata.kind == FileKind::File && job.existing.as_ref().map(key) == Some(key(&job.metadata))
+}

@@ -1,0 +1,30 @@
+//! The operations that a copy needs from its source and its destination.
+
+use crate::{DirEntry, Metadata, Result};
+use fs3_client::Data;
+use std::path::{Path, PathBuf};
+
+pub(super) trait Side {
+    type File;
+
+    /// Follows symbolic links.
+    async fn metadata(&self, path: &Path) -> Result<Metadata>;
+    async fn read_dir(&self, path: &Path) -> Result<Vec<DirEntry>>;
+    async fn read_link(&self, path: &Path) -> Result<PathBuf>;
+    async fn symlink(&self, target: &Path, path: &Path) -> Result<()>;
+    async fn create_dir_all(&self, path: &Path, mode: u32) -> Result<()>;
+    async fn set_mode(&self, path: &Path, mode: u32) -> Result<()>;
+    async fn rename(&self, from: &Path, to: &Path) -> Result<()>;
+    async fn remove_file(&self, path: &Path) -> Result<()>;
+
+    async fn open(&self, path: &Path, write: bool) -> Result<Self::File>;
+    /// Fails if the path exists.
+    async fn create(&self, path: &Path, mode: u32) -> Result<Self::File>;
+    async fn file_metadata(&self, file: &Self::File) -> Result<Metadata>;
+    /// Returns no data at the end of the file.
+    async fn read(&self, file: &Self::File, offset: u64, len: usize) -> Result<Data>;
+    async fn write(&self, file: &Self::File, offset: u64, data: Data) -> Result<()>;
+    async fn sync(&self, file: &Self::File) -> Result<()>;
+    /// Sets the modification time, makes the file durable, and closes it.
+    async fn finish(&self, file: Self::File, mtime_ns: i128) -> Result<()>;
+}
