@@ -3,8 +3,8 @@
 Without a C++ compiler, the package is built without the ffreduce backend.
 
 Environment:
-    FIREFLY_LIB_DIR   directory that holds libffreduce.so, and libffcheckpoint.so for firefly.checkpoint and
-                      packed samples; without it cargo builds them
+    FIREFLY_LIB_DIR   directory that holds libffreduce.so, and libffcheckpoint.so for firefly.checkpoint,
+                      fs3:// and packed samples; without it cargo builds them
     FIREFLY_PROFILE   cargo profile for that build: "release" (default) or "dev"
     CARGO_TARGET_DIR  as usual for cargo
     CXX               the C++ compiler

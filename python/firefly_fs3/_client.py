@@ -1,0 +1,137 @@
+"""Calls into the bundled Rust library (python/native/src/fs3.rs). They run without the GIL."""
+
+import atexit
+import contextlib
+import ctypes
+import errno
+import importlib.util
+import json
+import os
+import threading
+from collections.abc import Callable
+from ctypes import POINTER, byref, c_char, c_char_p, c_int64, c_size_t, c_ssize_t, c_uint64, c_void_p
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+LIBRARY = "libffcheckpoint.so"
+MESSAGE_BYTES = 4096
+APPEND = -1
+"""The offset that makes `write` append."""
+
+_PYBUF_SIMPLE, _PYBUF_WRITABLE = 0, 1
+
+
+class _Text(ctypes.Structure):
+    _fields_ = (("at", c_void_p), ("bytes", c_size_t))
+
+
+class _Buffer(ctypes.Structure):
+    """`Py_buffer`. ctypes has no other way to get the address of read-only memory without a copy."""
+
+    _fields_ = (("buf", c_void_p), ("obj", c_void_p), ("len", c_ssize_t), ("rest", c_void_p * 8))
+
+
+_get_buffer = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.py_object, POINTER(_Buffer), ctypes.c_int)(
+    ("PyObject_GetBuffer", ctypes.pythonapi)
+)
+_release_buffer = ctypes.PYFUNCTYPE(None, POINTER(_Buffer))(("PyBuffer_Release", ctypes.pythonapi))
+
+
+@cache
+def _library() -> ctypes.CDLL:
+    package = importlib.util.find_spec("firefly")
+    path = Path(package.origin).with_name(LIBRARY) if package and package.origin else None
+    if path is None or not path.exists():
+        raise ImportError(f"cannot use fs3://: firefly was installed without {LIBRARY}; reinstall firefly-cluster")
+    library = ctypes.CDLL(str(path))
+    library.ffc_fs3_call.argtypes = (c_uint64, c_char_p, POINTER(c_void_p), _Text)
+    library.ffc_fs3_read.argtypes = (c_uint64, c_uint64, c_void_p, POINTER(c_size_t), _Text)
+    library.ffc_fs3_write.argtypes = (c_uint64, c_int64, c_void_p, c_size_t, _Text)
+    library.ffc_fs3_free.argtypes, library.ffc_fs3_free.restype = (c_void_p,), None
+    return library
+
+
+def _check(function: Callable[..., int], *arguments: object) -> None:
+    message = (c_char * MESSAGE_BYTES)()
+    if code := function(*arguments, _Text(ctypes.addressof(message), MESSAGE_BYTES)):
+        error = ConnectionError if code == errno.ENOTCONN else OSError
+        raise error(code, message.value.decode(errors="replace"))
+
+
+def encode(path: str) -> str:
+    """One character for each byte of the path."""
+    if "\0" in path:
+        raise ValueError(f"invalid path {path!r}: it contains a NUL character")
+    return os.fsencode(path).decode("latin-1")
+
+
+def decode(name: str) -> str:
+    return os.fsdecode(name.encode("latin-1"))
+
+
+def call(handle: int, operation: str, **arguments: object) -> Any:
+    """Runs an operation on a connection or an open file. String arguments are paths."""
+    request = {name: encode(value) if isinstance(value, str) else value for name, value in arguments.items()}
+    reply = c_void_p()
+    _check(_library().ffc_fs3_call, handle, json.dumps({operation: request}).encode(), byref(reply))
+    try:
+        return json.loads(ctypes.string_at(reply))
+    finally:
+        _library().ffc_fs3_free(reply)
+
+
+def read(handle: int, offset: int, into: object) -> int:
+    """Fills a buffer, and returns the number of bytes. It is smaller only at the end of the file."""
+    buffer = _Buffer()
+    _get_buffer(into, buffer, _PYBUF_WRITABLE)
+    try:
+        count = c_size_t(buffer.len)
+        if buffer.len:
+            _check(_library().ffc_fs3_read, handle, offset, buffer.buf, byref(count))
+        return count.value
+    finally:
+        _release_buffer(buffer)
+
+
+def write(handle: int, offset: int, data: object) -> int:
+    """Writes all of `data`, and returns its size."""
+    buffer = _Buffer()
+    _get_buffer(data, buffer, _PYBUF_SIMPLE)
+    try:
+        if buffer.len:
+            _check(_library().ffc_fs3_write, handle, offset, buffer.buf, buffer.len)
+        return int(buffer.len)
+    finally:
+        _release_buffer(buffer)
+
+
+_connections: dict[str | None, int] = {}
+_lock = threading.Lock()
+
+
+def connection(state: str | None) -> int:
+    """This process's connection to a cluster. All threads share it, and so its caches."""
+    if state not in _connections:
+        with _lock:
+            if state not in _connections:
+                _connections[state] = call(0, "connect", state=state)
+    return _connections[state]
+
+
+def _forget_connections() -> None:
+    global _lock
+    _connections.clear()
+    _lock = threading.Lock()
+
+
+def _disconnect() -> None:
+    """Returns the leases, so that other nodes need not wait for them to expire."""
+    for handle in list(_connections.values()):
+        # Closed files are durable already.
+        with contextlib.suppress(OSError):
+            call(handle, "close", commit=True)
+
+
+os.register_at_fork(after_in_child=_forget_connections)
+atexit.register(_disconnect)
