@@ -10,7 +10,7 @@
 #   deploy/setup.sh deb      what makes a Debian package                       (seconds)
 #   deploy/setup.sh digits   pip, which fetches the digits                     (seconds)
 #   deploy/setup.sh bench    fio, iperf3, tc, Open MPI                         (a minute)
-#   deploy/setup.sh servers  an S3 server and etcd, for tests, in .cache       (half a minute)
+#   deploy/setup.sh servers  an S3 server, rclone and etcd, in .cache          (half a minute)
 #   deploy/setup.sh page     Chromium, Node.js and, in .cache, what drives them (a minute)
 #   deploy/setup.sh rdma     what the virtual machines of tests/rdma-vm need   (half a minute)
 #   deploy/setup.sh kubernetes  Kubernetes, containerd and network plugins, in .cache (a minute)
@@ -116,16 +116,16 @@ for part in "$@"; do
             ;;
         servers)
             # Debian has no light S3 server. Nothing is installed on the system, where it would be started.
-            if [ ! -x .cache/servers/bin/weed ] || [ ! -x .cache/servers/bin/etcd ]; then
+            if [ ! -x .cache/servers/bin/weed ] || [ ! -x .cache/servers/bin/etcd ] || [ ! -x .cache/servers/bin/rclone ]; then
                 rm -rf .cache/servers
                 mkdir -p .cache
                 conda=$(command -v micromamba || command -v mamba || command -v conda || true)
                 if [ -z "$conda" ]; then
                     why="they come from conda-forge, and there is no micromamba, mamba or conda"
                 else
-                    say "fetching an S3 server and etcd into .cache/servers"
+                    say "fetching an S3 server, rclone and etcd into .cache/servers"
                     why="conda-forge did not give them"
-                    "$conda" create -y -q -p "$PWD/.cache/servers" --override-channels -c conda-forge seaweedfs etcd \
+                    "$conda" create -y -q -p "$PWD/.cache/servers" --override-channels -c conda-forge seaweedfs etcd rclone \
                         >/dev/null && why=
                 fi
                 if [ -n "$why" ]; then
@@ -191,7 +191,7 @@ for part in "$@"; do
             ;;
         checks)
             # The linters, and the libraries that the tests run Firefly with.
-            checks=(ruff mypy griffe datasets transformers peft timm accelerate tensorboard wandb)
+            checks=(ruff mypy griffe fsspec pandas pyarrow datasets transformers peft timm accelerate tensorboard wandb)
             if ! .venv/bin/python -c 'import importlib.util as u, sys; sys.exit(not all(map(u.find_spec, sys.argv[1:])))' "${checks[@]}"; then
                 say "fetching into .venv: ${checks[*]}"
                 into_venv "${checks[@]}"

@@ -74,5 +74,5 @@ part "unit and integration tests" run_tests all unit
 join "simulations"
 
 why_not=.cache/servers/why-not
-[ ! -e "$why_not" ] || printf '\n\033[1;31m!!!! BACKUPS IN S3 AND ETCD WERE NOT TESTED: %s\033[0m\n' "$(cat "$why_not")"
+[ ! -e "$why_not" ] || printf '\n\033[1;31m!!!! BACKUPS IN S3, RCLONE AND ETCD WERE NOT TESTED: %s\033[0m\n' "$(cat "$why_not")"
 finish

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 /// The path of an installed program. Skips the test and returns `None` if it is missing.
-fn program(name: &str) -> Option<PathBuf> {
+pub fn program(name: &str) -> Option<PathBuf> {
     let directory = project().join(".cache/servers");
     let program = directory.join("bin").join(name);
     if program.exists() {

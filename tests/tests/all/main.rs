@@ -30,6 +30,7 @@ mod packages;
 mod parts;
 mod quickstart;
 mod quotas;
+mod rclone;
 mod rings;
 mod several_machines;
 mod slurm;
@@ -37,6 +38,7 @@ mod space;
 mod state_directory;
 mod stored;
 mod training;
+mod transfer;
 mod trash;
 mod users;
 
