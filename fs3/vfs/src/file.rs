@@ -43,7 +43,10 @@ impl Vfs {
         let path = path.as_ref();
         match optional(self.open_existing(path, WRITE).await)? {
             Some(file) => Ok(file),
-            None => self.create_in_place(path, DEFAULT_FILE_MODE, false).await,
+            None => {
+                let entry = self.locate(path).await.context("create", path)?;
+                self.create_in_place(entry, path, DEFAULT_FILE_MODE, false).await
+            }
         }
     }
 
@@ -67,8 +70,13 @@ impl Vfs {
         Ok(self.file(open.await.context("open", path)?, path))
     }
 
-    pub(crate) async fn create_in_place(&self, path: &Path, mode: u32, exclusive: bool) -> Result<File> {
-        let (parent, name) = self.locate(path).await.context("create", path)?;
+    pub(crate) async fn create_in_place(
+        &self,
+        (parent, name): (u64, &[u8]),
+        path: &Path,
+        mode: u32,
+        exclusive: bool,
+    ) -> Result<File> {
         let created = self.client.create(&self.who, parent, name, mode, exclusive, WRITE).await;
         Ok(self.file(created.context("create", path)?.1, path))
     }

@@ -37,8 +37,10 @@ pub(crate) fn make_tree(root: &Path, files: u64) {
     }
 }
 
-/// The mode, a file's mtime, and the contents or the link's target, by relative path.
-pub(crate) fn snapshot(root: &Path) -> BTreeMap<PathBuf, (u32, (i64, i64), Vec<u8>)> {
+/// The mode, a file's mtime, and the contents or the link's target.
+type Entry = (u32, (i64, i64), Vec<u8>);
+
+fn snapshot(root: &Path) -> BTreeMap<PathBuf, Entry> {
     let (mut found, mut pending) = (BTreeMap::new(), vec![root.to_owned()]);
     while let Some(path) = pending.pop() {
         let metadata = path.symlink_metadata().unwrap();

@@ -14,6 +14,7 @@ use crate::{Result, Vfs};
 use fs3_client::Credentials;
 use futures::{StreamExt, stream};
 use local::Local;
+use remote::Remote;
 use side::Side;
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -51,7 +52,7 @@ pub type Progress<'a> = &'a dyn Fn(u64, u64);
 pub async fn put(fs: &Vfs, request: &Request, progress: Progress<'_>) -> Result<Summary> {
     fs.client.defer_changes();
     let without_umask = Vfs::new(fs.client.clone(), Credentials { umask: 0, ..fs.who.clone() });
-    let copied = copy(&Local, &without_umask, request, progress).await;
+    let copied = copy(&Local, &Remote::new(without_umask), request, progress).await;
     let synced = fs.client.sync_directories().await;
     let summary = copied?;
     synced?;
@@ -60,7 +61,7 @@ pub async fn put(fs: &Vfs, request: &Request, progress: Progress<'_>) -> Result<
 
 /// Copies files and trees from fs3 to the local disk. The umask applies to files.
 pub async fn get(fs: &Vfs, request: &Request, progress: Progress<'_>) -> Result<Summary> {
-    copy(fs, &Local, request, progress).await
+    copy(&Remote::new(fs.clone()), &Local, request, progress).await
 }
 
 async fn copy(
@@ -70,22 +71,26 @@ async fn copy(
     progress: Progress<'_>,
 ) -> Result<Summary> {
     let plan = plan::plan(source, destination, request).await?;
-    let total = plan.files.iter().map(|job| job.metadata.size).sum();
+    let total = plan.jobs.iter().filter(|job| !job.is_directory()).map(|job| job.metadata.size).sum();
     let done = Cell::new(0);
     let advance = |bytes| {
         done.update(|done| done + bytes);
         progress(done.get(), total);
     };
-    for directory in plan.directories.iter().filter(|directory| directory.is_new) {
-        // The final mode may forbid creating the contents.
-        destination.create_dir_all(&directory.path, directory.mode | 0o700).await?;
-    }
     let (mut summary, mut failure, has_failed) = (plan.skipped, None, Cell::new(false));
     // After a failure, the copies in flight still finish or clean up.
-    let jobs = plan.files.iter().take_while(|_| !has_failed.get());
-    let mut copies = stream::iter(jobs)
-        .map(|job| file::copy(source, destination, job, &advance))
-        .buffer_unordered(MAX_FILES_IN_FLIGHT);
+    let jobs = stream::iter(plan.jobs.iter().take_while(|_| !has_failed.get()));
+    // A directory is created just before its files, while the delegation that it inherits is still held.
+    let jobs = jobs.then(async |job| match job.is_directory() && job.is_new() {
+        // The final mode may forbid creating the contents.
+        true => destination.create_dir_all(&job.to, job.metadata.mode | 0o700).await.map(|()| job),
+        false => Ok(job),
+    });
+    let copies = jobs.map(async |job| match job? {
+        job if job.is_directory() => Ok(Summary::default()),
+        job => file::copy(source, destination, job, &advance).await,
+    });
+    let mut copies = std::pin::pin!(copies.buffer_unordered(MAX_FILES_IN_FLIGHT));
     while let Some(copied) = copies.next().await {
         match copied {
             Ok(copied) => {
@@ -103,9 +108,9 @@ async fn copy(
         return Err(error);
     }
     // An interrupted run has not set the modes of its directories.
-    for directory in plan.directories.iter().rev().filter(|directory| directory.is_new || request.resume) {
-        if destination.metadata(&directory.path).await?.mode != directory.mode {
-            destination.set_mode(&directory.path, directory.mode).await?;
+    for job in plan.jobs.iter().rev().filter(|job| job.is_directory() && (job.is_new() || request.resume)) {
+        if destination.metadata(&job.to).await?.mode != job.metadata.mode {
+            destination.set_mode(&job.to, job.metadata.mode).await?;
         }
     }
     Ok(summary)

@@ -15,17 +15,9 @@ const MAX_LISTINGS_IN_FLIGHT: usize = 16;
 
 #[derive(Default)]
 pub(super) struct Plan {
-    /// Parents come before their children.
-    pub(super) directories: Vec<Directory>,
-    /// Regular files and symbolic links.
-    pub(super) files: Vec<Job>,
+    /// Each directory is followed by its files, and comes before its subdirectories.
+    pub(super) jobs: Vec<Job>,
     pub(super) skipped: Summary,
-}
-
-pub(super) struct Directory {
-    pub(super) path: PathBuf,
-    pub(super) mode: u32,
-    pub(super) is_new: bool,
 }
 
 pub(super) struct Job {
@@ -35,6 +27,16 @@ pub(super) struct Job {
     /// What interrupted copies of this file have left.
     pub(super) partials: Vec<Partial>,
     existing: Option<Metadata>,
+}
+
+impl Job {
+    pub(super) fn is_directory(&self) -> bool {
+        self.metadata.kind == FileKind::Directory
+    }
+
+    pub(super) fn is_new(&self) -> bool {
+        self.existing.is_none()
+    }
 }
 
 /// The contents of a destination directory.
@@ -69,9 +71,7 @@ pub(super) async fn plan(source: &impl Side, destination: &impl Side, request: &
     loop {
         for job in jobs {
             check(&job).context(&format!("copy {} to", job.from.display()), &job.to)?;
-            if job.metadata.kind == FileKind::Directory {
-                let (path, mode) = (job.to.clone(), job.metadata.mode);
-                plan.directories.push(Directory { path, mode, is_new: job.existing.is_none() });
+            if job.is_directory() {
                 unlisted.push(job);
             } else if request.resume && is_complete(&job) {
                 plan.skipped.skipped_files += 1;
@@ -80,7 +80,7 @@ pub(super) async fn plan(source: &impl Side, destination: &impl Side, request: &
                     optional(destination.remove_file(&partial.path(&job.to)).await)?;
                 }
             } else {
-                plan.files.push(job);
+                plan.jobs.push(job);
             }
         }
         while listings.len() < MAX_LISTINGS_IN_FLIGHT
@@ -89,7 +89,11 @@ pub(super) async fn plan(source: &impl Side, destination: &impl Side, request: &
             listings.push(children(source, destination, directory, request.resume));
         }
         match listings.next().await {
-            Some(children) => jobs = children?,
+            Some(listed) => {
+                let (directory, children) = listed?;
+                plan.jobs.push(directory);
+                jobs = children;
+            }
             None => return Ok(plan),
         }
     }
@@ -118,16 +122,17 @@ async fn children(
     destination: &impl Side,
     directory: Job,
     resume: bool,
-) -> Result<Vec<Job>> {
-    let Job { from, to, existing, .. } = directory;
+) -> Result<(Job, Vec<Job>)> {
+    let Job { from, to, existing, .. } = &directory;
     let listing = match existing {
-        Some(_) => Listing::read(destination, &to, resume).await?,
+        Some(_) => Listing::read(destination, to, resume).await?,
         None => Listing::default(),
     };
-    let entries = source.read_dir(&from).await?.into_iter();
-    Ok(entries
+    let entries = source.read_dir(from).await?.into_iter();
+    let children = entries
         .map(|entry| listing.job(from.join(&entry.name), to.join(&entry.name), entry.metadata))
-        .collect())
+        .collect();
+    Ok((directory, children))
 }
 
 fn check(job: &Job) -> Result<()> {

@@ -1,52 +1,88 @@
 //! fs3 as a side of a copy.
 
 use super::side::Side;
+use crate::error::Context as _;
 use crate::metadata::set_time;
-use crate::{DirEntry, File, Metadata, Replace, Result, Vfs};
+use crate::{DirEntry, File, Metadata, Result, Vfs};
 use fs3_client::{Data, OpenMode, SetAttr};
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-impl Side for Vfs {
+pub(super) struct Remote {
+    vfs: Vfs,
+    /// Inode numbers of the destination's directories. The copy's own changes invalidate the client's cache, so
+    /// resolving each file's path would cost requests.
+    directories: RefCell<HashMap<PathBuf, u64>>,
+}
+
+impl Remote {
+    pub(super) fn new(vfs: Vfs) -> Self {
+        Self { vfs, directories: RefCell::default() }
+    }
+
+    async fn locate<'a>(&self, path: &'a Path) -> Result<(u64, &'a [u8])> {
+        let parent = path.parent().unwrap_or(path);
+        if let (Some(id), Some(name)) = (self.directories.borrow().get(parent), path.file_name()) {
+            return Ok((*id, name.as_bytes()));
+        }
+        let (id, name) = self.vfs.locate(path).await?;
+        self.directories.borrow_mut().insert(parent.to_owned(), id);
+        Ok((id, name))
+    }
+}
+
+impl Side for Remote {
     type File = File;
 
     async fn metadata(&self, path: &Path) -> Result<Metadata> {
-        Vfs::metadata(self, path).await
+        self.vfs.metadata(path).await
     }
 
     async fn read_dir(&self, path: &Path) -> Result<Vec<DirEntry>> {
-        Vfs::read_dir(self, path).await
+        self.vfs.read_dir(path).await
     }
 
     async fn read_link(&self, path: &Path) -> Result<PathBuf> {
-        Vfs::read_link(self, path).await
+        self.vfs.read_link(path).await
     }
 
     async fn symlink(&self, target: &Path, path: &Path) -> Result<()> {
-        Vfs::symlink(self, target, path).await
+        self.vfs.symlink(target, path).await
     }
 
     async fn create_dir_all(&self, path: &Path, mode: u32) -> Result<()> {
-        Vfs::create_dir_all(self, path, mode).await
+        let Vfs { client, who } = &self.vfs;
+        if let Ok((parent, name)) = self.locate(path).await
+            && let Ok(created) = client.mkdir(who, parent, name, mode).await
+        {
+            self.directories.borrow_mut().insert(path.to_owned(), created.inode_id);
+            return Ok(());
+        }
+        // This creates missing parents, accepts an existing directory, or reports the error.
+        self.vfs.create_dir_all(path, mode).await
     }
 
     async fn set_mode(&self, path: &Path, mode: u32) -> Result<()> {
-        Vfs::set_mode(self, path, mode).await
+        self.vfs.set_mode(path, mode).await
     }
 
     async fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        Vfs::rename(self, from, to, Replace::Yes).await
+        let (old, new) = (self.locate(from).await?, self.locate(to).await?);
+        self.vfs.client.rename(&self.vfs.who, old, new, 0).await.context("create", to)
     }
 
     async fn remove_file(&self, path: &Path) -> Result<()> {
-        Vfs::remove_file(self, path).await
+        self.vfs.remove_file(path).await
     }
 
     async fn open(&self, path: &Path, write: bool) -> Result<File> {
-        self.open_existing(path, OpenMode { write, ..OpenMode::default() }).await
+        self.vfs.open_existing(path, OpenMode { write, ..OpenMode::default() }).await
     }
 
     async fn create(&self, path: &Path, mode: u32) -> Result<File> {
-        self.create_in_place(path, mode, true).await
+        self.vfs.create_in_place(self.locate(path).await?, path, mode, true).await
     }
 
     async fn file_metadata(&self, file: &File) -> Result<Metadata> {
@@ -68,7 +104,7 @@ impl Side for Vfs {
     async fn finish(&self, file: File, mtime_ns: i128) -> Result<()> {
         // Before the sync, so that a deferred create commits the time together with the contents.
         let change = SetAttr { mtime: Some(set_time(mtime_ns)), ..SetAttr::default() };
-        self.client.setattr(&self.who, file.inner.inode_id(), &change).await?;
+        self.vfs.client.setattr(&self.vfs.who, file.inner.inode_id(), &change).await?;
         file.sync().await?;
         file.close().await
     }
