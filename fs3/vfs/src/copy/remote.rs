@@ -9,17 +9,27 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
 pub(super) struct Remote {
     vfs: Vfs,
     /// Inode numbers of the destination's directories. The copy's own changes invalidate the client's cache, so
     /// resolving each file's path would cost requests.
     directories: RefCell<HashMap<PathBuf, u64>>,
+    /// One change at a time per directory. Concurrent requests would keep its listing out of the cache, and the
+    /// client defers changes only in a directory whose listing it has.
+    turns: RefCell<HashMap<u64, Arc<Mutex<()>>>>,
 }
 
 impl Remote {
     pub(super) fn new(vfs: Vfs) -> Self {
-        Self { vfs, directories: RefCell::default() }
+        Self { vfs, directories: RefCell::default(), turns: RefCell::default() }
+    }
+
+    async fn turn(&self, directory: u64) -> OwnedMutexGuard<()> {
+        let turn = self.turns.borrow_mut().entry(directory).or_default().clone();
+        turn.lock_owned().await
     }
 
     async fn locate<'a>(&self, path: &'a Path) -> Result<(u64, &'a [u8])> {
@@ -70,6 +80,7 @@ impl Side for Remote {
 
     async fn rename(&self, from: &Path, to: &Path) -> Result<()> {
         let (old, new) = (self.locate(from).await?, self.locate(to).await?);
+        let _turn = self.turn(new.0).await;
         self.vfs.client.rename(&self.vfs.who, old, new, 0).await.context("create", to)
     }
 
@@ -82,7 +93,9 @@ impl Side for Remote {
     }
 
     async fn create(&self, path: &Path, mode: u32) -> Result<File> {
-        self.vfs.create_in_place(self.locate(path).await?, path, mode, true).await
+        let entry = self.locate(path).await?;
+        let _turn = self.turn(entry.0).await;
+        self.vfs.create_in_place(entry, path, mode, true).await
     }
 
     async fn file_metadata(&self, file: &File) -> Result<Metadata> {
