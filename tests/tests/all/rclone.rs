@@ -49,7 +49,8 @@ fn text(path: &Path) -> &str {
 }
 
 #[test]
-fn rclone_exports_to_a_bucket_and_imports_from_it() {
+#[ignore = "slow"]
+fn slow_rclone_exports_to_a_bucket_and_imports_from_it() {
     let Some(program) = program("rclone") else { return };
     let mut cluster = small_cluster();
     let Some(server) = S3::start(&cluster.dir().join("s3")) else { return };
