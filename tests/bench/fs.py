@@ -29,15 +29,14 @@ BLOCK = 4096
 AT_ONCE = 32
 PROCESSES = 8
 SMALL = bytes(10_000)
-LEASE_SECONDS = 1.5
-"""For so long a mount believes what it has heard of a file."""
+PAUSE_SECONDS = 2
+"""Longer than the kernel caches a mount's attributes."""
 
 
 @dataclass
 class Row:
     name: str
     unit: str
-    bar: str
     ours: Callable[[], float]
     peer: Callable[[], float] | None
 
@@ -52,7 +51,12 @@ def fio(file: Path, mib: int, seconds: float, *arguments: str) -> float:
         "--output-format=json",
         "--fallocate=none",
     ]
-    done = subprocess.run([*command, f"--runtime={seconds:g}", *arguments], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [*command, f"--runtime={seconds:g}", *arguments],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     if done.returncode != 0:
         raise SystemExit(f"fio failed on {file}:\n{done.stdout}{done.stderr}")
     job = json.loads(done.stdout[done.stdout.index("{") :])["jobs"][0]
@@ -83,7 +87,15 @@ def ring_reads(file: Path, seconds: float) -> float:
 
 def syncs(folder: Path, seconds: float) -> float:
     """Overwrites with fdatasync a second, one at a time."""
-    return fio(folder / "large", 4, seconds, "--rw=write", "--bs=4k", "--fdatasync=1", "--time_based")
+    return fio(
+        folder / "large",
+        4,
+        seconds,
+        "--rw=write",
+        "--bs=4k",
+        "--fdatasync=1",
+        "--time_based",
+    )
 
 
 def create(path: str) -> None:
@@ -123,7 +135,10 @@ def process_of(*words: str) -> Path:
         except OSError:
             return False
 
-    return max(filter(has, Path("/proc").glob("[0-9]*")), key=lambda process: int(stat_of(process)[19]))
+    return max(
+        filter(has, Path("/proc").glob("[0-9]*")),
+        key=lambda process: int(stat_of(process)[19]),
+    )
 
 
 def stat_of(process: Path) -> list[str]:
@@ -148,30 +163,64 @@ def read_cost(file: Path, mount: Path | None, flags: int = 0) -> float:
 
 
 def rows_of(options: argparse.Namespace, here: Path, there: Path) -> list[Row]:
-    def both(name: str, unit: str, bar: str, *arguments: str) -> Row:
+    def both(name: str, unit: str, *arguments: str) -> Row:
         ours, peer = (partial(fio, top / "large", options.mib, options.seconds, *arguments) for top in (here, there))
-        return Row(name, unit, bar, ours, peer)
+        return Row(name, unit, ours, peer)
 
-    many = ["--bs=4k", "--direct=1", "--ioengine=libaio", f"--iodepth={AT_ONCE}", "--time_based"]
-    random_reads = both("random read 4 KiB, queue depth 32", "/s", ">= 0.4", "--rw=randread", *many)
+    many = [
+        "--bs=4k",
+        "--direct=1",
+        "--ioengine=libaio",
+        f"--iodepth={AT_ONCE}",
+        "--time_based",
+    ]
+    random_reads = both("random read 4 KiB, queue depth 32", "/s", "--rw=randread", *many)
     mount = process_of("--foreground", str(options.mount.resolve()))
     disk = partial(syncs, there, options.seconds)
     writes = [partial(write_anew, top / "written", options.mib) for top in (here, there)]
-    cost, cached = partial(read_cost, here / "large", mount), partial(read_cost, there / "large", None)
+    cost, cached = (
+        partial(read_cost, here / "large", mount),
+        partial(read_cost, there / "large", None),
+    )
     ring = partial(ring_reads, here / "large", options.seconds)
     return [
-        both("sequential read 1 MiB, direct", "MiB/s", ">= 0.8", "--rw=read", "--bs=1m", "--direct=1"),
-        both("sequential read 1 MiB, buffered", "MiB/s", ">= 0.9", "--rw=read", "--bs=1m"),
-        Row(
-            "CPU time of a direct 1 MiB read / page cache read", "us", "<= 3", partial(cost, os.O_DIRECT), cached
+        both(
+            "sequential read 1 MiB, direct",
+            "MiB/s",
+            "--rw=read",
+            "--bs=1m",
+            "--direct=1",
         ),
-        Row("CPU time of a buffered read", "us", "<= 3", cost, cached),
+        both("sequential read 1 MiB, buffered", "MiB/s", "--rw=read", "--bs=1m"),
+        Row(
+            "CPU time of a direct 1 MiB read / page cache read",
+            "us",
+            partial(cost, os.O_DIRECT),
+            cached,
+        ),
+        Row("CPU time of a buffered read", "us", cost, cached),
         random_reads,
-        Row("random read 4 KiB, queue depth 32, ring", "/s", ">= 0.7", ring, random_reads.peer),
-        Row("sequential write 1 MiB, then fsync", "MiB/s", ">= 0.4", writes[0], writes[1]),
-        both("random write 4 KiB, queue depth 32, durable", "/s", ">= 0.15", "--rw=randwrite", "--sync=dsync", *many),
-        Row("create + 10 KB + close, 1 process, to fdatasyncs", "/s", ">= 0.7", partial(new_files, here, 1), disk),
-        Row("create + 10 KB + close, 8 processes, to fdatasyncs", "/s", ">= 3", partial(new_files, here, 8), disk),
+        Row("random read 4 KiB, queue depth 32, ring", "/s", ring, random_reads.peer),
+        Row("sequential write 1 MiB, then fsync", "MiB/s", writes[0], writes[1]),
+        both(
+            "random write 4 KiB, queue depth 32, durable",
+            "/s",
+            "--rw=randwrite",
+            "--sync=dsync",
+            *many,
+        ),
+        Row(
+            "create + 10 KB + close, 1 process, to fdatasyncs",
+            "/s",
+            partial(new_files, here, 1),
+            disk,
+        ),
+        Row(
+            "create + 10 KB + close, 8 processes, to fdatasyncs",
+            "/s",
+            partial(new_files, here, 8),
+            disk,
+        ),
     ]
 
 
@@ -194,7 +243,7 @@ def many_files(top: Path, files: int) -> list[tuple[Row, bool]]:
     small_files(create, top, PROCESSES, each)
 
     def look() -> float:
-        time.sleep(2 * LEASE_SECONDS)
+        time.sleep(PAUSE_SECONDS)
         return small_files(os.stat, top, PROCESSES, each)
 
     def remove() -> float:
@@ -203,8 +252,16 @@ def many_files(top: Path, files: int) -> list[tuple[Row, bool]]:
         return time.perf_counter() - began
 
     return [
-        (Row("stat of uncached files, 8 processes", "/s", ">= 50000", look, None), True),
-        (Row(f"rm -r of {files} files", "s", "<= 20", remove, None), False),
+        (
+            Row(
+                "stat of files that the kernel has not cached, 8 processes",
+                "/s",
+                look,
+                None,
+            ),
+            True,
+        ),
+        (Row(f"rm -r of {files} files", "s", remove, None), False),
     ]
 
 
@@ -215,8 +272,17 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=3, help="time limit of one job")
     parser.add_argument("--mib", type=int, default=512, help="size of the large file")
-    parser.add_argument("--files", type=int, default=200_000, help="small files to stat and remove; 0 skips this")
-    parser.add_argument("--only", default="", help="of the remaining rows, run only those whose name contains this")
+    parser.add_argument(
+        "--files",
+        type=int,
+        default=200_000,
+        help="small files to stat and remove; 0 skips this",
+    )
+    parser.add_argument(
+        "--only",
+        default="",
+        help="of the remaining rows, run only those whose name contains this",
+    )
     parser.add_argument("--json", type=Path)
     options = parser.parse_args()
     if not os.path.ismount(options.mount):
@@ -240,11 +306,20 @@ def main() -> None:
 
     def cells(row: Row, figures: dict[str, dict]) -> list[str]:
         peer = [text(figures["local"], 0), text(figures["ratio"])] if row.peer else ["", ""]
-        return [row.name, row.unit, text(figures["fs3"], 1 if row.unit == "s" else 0), *peer, row.bar]
+        return [
+            row.name,
+            row.unit,
+            text(figures["fs3"], 1 if row.unit == "s" else 0),
+            *peer,
+        ]
 
     way = "io_uring" if json.loads(os.getxattr(options.mount, "user.firefly.stats"))["io_uring"] else "/dev/fuse"
-    head = ["what", "unit", "fs3", "local disk", "ratio", "target"]
-    table(f"fs3 through {options.mount}, by {way}, against {options.local}", head, [cells(*one) for one in measured])
+    head = ["what", "unit", "fs3", "local disk", "ratio"]
+    table(
+        f"fs3 through {options.mount}, by {way}, against {options.local}",
+        head,
+        [cells(*one) for one in measured],
+    )
     figures = {row.name: {"unit": row.unit, **figures} for row, figures in measured}
     write(options.json, {"bench": "fs", "requests_by": way, "figures": figures})
 

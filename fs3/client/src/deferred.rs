@@ -29,6 +29,7 @@ use fs3_core::new_inode::{Creator, group_and_mode};
 use prost::Message;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 const PERMISSION_BITS: u32 = 0o777;
@@ -37,6 +38,8 @@ const MODE_BITS: u32 = 0o7777;
 const MAX_TARGET_BYTES: usize = 4095;
 /// `RENAME_NOREPLACE`.
 const NO_REPLACE: u32 = 1;
+/// Longest wait for a directory's changes in flight before its entries are fetched.
+const MAX_DRAIN_TIME: Duration = Duration::from_millis(20);
 
 /// A file's create that was acknowledged to the program and is not committed.
 #[derive(Debug)]
@@ -134,6 +137,8 @@ impl Shared {
         }
         for name in names {
             if is_plain_name(name) && cache.entry(dir, name) == Slot::Unknown {
+                // Otherwise concurrent writers would keep the listing out of the cache for each other forever.
+                let _ = tokio::time::timeout(MAX_DRAIN_TIME, cache.wait_for_changes(dir)).await;
                 self.prefetch_page(dir, name).await;
             }
         }

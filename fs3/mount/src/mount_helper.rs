@@ -162,6 +162,12 @@ mod tests {
             called("mount.fs3 /etc/firefly /data -o relatime,noexec,no_io_uring,allow_other,nosuid");
         let expected = How { no_exec: true, relatime: true, no_io_uring: true, ..How::default() };
         assert_eq!(request.unwrap().unwrap().how, expected);
+        let request = called("mount.fs3 /etc/firefly /data -o relaxed_close,io_uring,metadata_cache=1GiB");
+        let metadata_cache = Some(firefly_types::ByteSize(1 << 30));
+        let expected = How { relaxed_close: true, io_uring: true, metadata_cache, ..How::default() };
+        assert_eq!(request.unwrap().unwrap().how, expected);
+        let error = called("mount.fs3 /etc/firefly /data -o metadata_cache=lots").unwrap().unwrap_err();
+        assert!(error.contains("metadata_cache=lots"), "{error}");
         for invalid in ["mount.fs3 /data", "mount.fs3 a b -o quota", "mount.fs3 a b -o retry=x"] {
             assert!(called(invalid).unwrap().is_err(), "{invalid}");
         }

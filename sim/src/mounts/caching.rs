@@ -272,6 +272,24 @@ fn a_tree_is_written_in_one_batch_and_other_nodes_see_it_at_once() {
 }
 
 #[test]
+fn concurrent_writers_in_one_directory_defer_their_creates() {
+    for seed in 0..5 {
+        run(seed, None, async |setup| {
+            setup.a.defer_changes();
+            let writer = async |writer| {
+                for nth in 0..50 {
+                    put(&setup.a, ROOT, &format!("{writer}-{nth}"), b"x").await;
+                }
+            };
+            futures::future::join_all((0..16).map(writer)).await;
+            let deferred = setup.count("deferred creates");
+            assert!(deferred >= 600, "seed {seed}: {deferred} of 800");
+            assert_eq!(names(&setup.b, ROOT).await.len(), 800);
+        });
+    }
+}
+
+#[test]
 fn a_crashed_client_leaves_a_prefix_of_its_changes() {
     let mut lengths = Vec::new();
     for seed in 0..20 {

@@ -1,5 +1,6 @@
 //! The life cycle of a mount: mounting, unmounting, replacing and killing it.
 
+mod caching;
 mod handover;
 
 use firefly_local::Shape;

@@ -77,6 +77,7 @@ impl Drop for InFlight {
             state.clear();
             state.in_doubt_until = lease::now().after(MAX_IN_FLIGHT_TIME);
         }
+        state.change_ended.notify_waiters();
     }
 }
 
@@ -169,6 +170,21 @@ impl MetaCache {
             (true, true) => state.open.keys().copied().collect(),
         };
         Some(InFlight { cache: self.clone(), pinned, is_unscoped, is_finished: false, open })
+    }
+
+    /// Waits until no change in flight keeps the directory's entries out of the cache.
+    pub(crate) async fn wait_for_changes(&self, dir: u64) {
+        let change_ended = lock(&self.0).change_ended.clone();
+        let is_changing = |state: &State| {
+            state.unscoped_changes > 0 || state.pins.get(&dir).is_some_and(|pins| pins.in_flight > 0)
+        };
+        loop {
+            let ended = change_ended.notified();
+            if !is_changing(&lock(&self.0)) {
+                return;
+            }
+            ended.await;
+        }
     }
 
     /// Drops the inodes that a change has touched, or all if they are not known.

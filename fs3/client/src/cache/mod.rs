@@ -27,6 +27,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use table::{Node, Renewal, Table};
+use tokio::sync::Notify;
 
 /// About 100,000 files.
 const DEFAULT_LIMIT_BYTES: usize = 128 << 20;
@@ -53,6 +54,7 @@ struct State {
     /// Any inode may have changed up to this clock.
     floor: u64,
     pins: HashMap<u64, Pins>,
+    change_ended: Arc<Notify>,
     /// Changes in flight that may affect any inode.
     unscoped_changes: u32,
     /// A change with an unknown result may commit until then, and nothing would report it. So no new entry is
