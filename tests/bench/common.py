@@ -12,6 +12,9 @@ from multiprocessing.synchronize import Event
 from pathlib import Path
 from typing import Any
 
+PAUSE_SECONDS = 2
+"""Longer than the kernel caches a mount's names and attributes."""
+
 
 def spread(samples: list[float]) -> dict:
     """Median and extremes of some repeats."""

@@ -23,14 +23,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from common import drop_caches, spread, table, text, write
+from common import PAUSE_SECONDS, drop_caches, spread, table, text, write
 
 PACKAGES = ["sympy", "mpmath", "networkx"]
 SITE = Path(sysconfig.get_paths()["purelib"])
 IMAGES, IMAGE_BYTES, PROCESSES = 2000, 110_000, 4
 LARGE_MIB = 256
-PAUSE_SECONDS = 2
-"""Longer than the kernel caches anything of a mount's metadata."""
 
 TARGETS = {
     "untar": "8; relaxed 4",

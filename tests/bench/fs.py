@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from common import drop_caches, spread, table, text, write
+from common import PAUSE_SECONDS, drop_caches, spread, table, text, write
 from firefly.ring import Ring
 
 MIB = 1 << 20
@@ -29,8 +29,6 @@ BLOCK = 4096
 AT_ONCE = 32
 PROCESSES = 8
 SMALL = bytes(10_000)
-PAUSE_SECONDS = 2
-"""Longer than the kernel caches a mount's attributes."""
 
 
 @dataclass
@@ -51,12 +49,7 @@ def fio(file: Path, mib: int, seconds: float, *arguments: str) -> float:
         "--output-format=json",
         "--fallocate=none",
     ]
-    done = subprocess.run(
-        [*command, f"--runtime={seconds:g}", *arguments],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    done = subprocess.run([*command, f"--runtime={seconds:g}", *arguments], capture_output=True, text=True, check=False)
     if done.returncode != 0:
         raise SystemExit(f"fio failed on {file}:\n{done.stdout}{done.stderr}")
     job = json.loads(done.stdout[done.stdout.index("{") :])["jobs"][0]
@@ -87,15 +80,7 @@ def ring_reads(file: Path, seconds: float) -> float:
 
 def syncs(folder: Path, seconds: float) -> float:
     """Overwrites with fdatasync a second, one at a time."""
-    return fio(
-        folder / "large",
-        4,
-        seconds,
-        "--rw=write",
-        "--bs=4k",
-        "--fdatasync=1",
-        "--time_based",
-    )
+    return fio(folder / "large", 4, seconds, "--rw=write", "--bs=4k", "--fdatasync=1", "--time_based")
 
 
 def create(path: str) -> None:
@@ -135,10 +120,7 @@ def process_of(*words: str) -> Path:
         except OSError:
             return False
 
-    return max(
-        filter(has, Path("/proc").glob("[0-9]*")),
-        key=lambda process: int(stat_of(process)[19]),
-    )
+    return max(filter(has, Path("/proc").glob("[0-9]*")), key=lambda process: int(stat_of(process)[19]))
 
 
 def stat_of(process: Path) -> list[str]:
@@ -167,60 +149,24 @@ def rows_of(options: argparse.Namespace, here: Path, there: Path) -> list[Row]:
         ours, peer = (partial(fio, top / "large", options.mib, options.seconds, *arguments) for top in (here, there))
         return Row(name, unit, ours, peer)
 
-    many = [
-        "--bs=4k",
-        "--direct=1",
-        "--ioengine=libaio",
-        f"--iodepth={AT_ONCE}",
-        "--time_based",
-    ]
+    many = ["--bs=4k", "--direct=1", "--ioengine=libaio", f"--iodepth={AT_ONCE}", "--time_based"]
     random_reads = both("random read 4 KiB, queue depth 32", "/s", "--rw=randread", *many)
     mount = process_of("--foreground", str(options.mount.resolve()))
     disk = partial(syncs, there, options.seconds)
     writes = [partial(write_anew, top / "written", options.mib) for top in (here, there)]
-    cost, cached = (
-        partial(read_cost, here / "large", mount),
-        partial(read_cost, there / "large", None),
-    )
+    cost, cached = (partial(read_cost, here / "large", mount), partial(read_cost, there / "large", None))
     ring = partial(ring_reads, here / "large", options.seconds)
     return [
-        both(
-            "sequential read 1 MiB, direct",
-            "MiB/s",
-            "--rw=read",
-            "--bs=1m",
-            "--direct=1",
-        ),
+        both("sequential read 1 MiB, direct", "MiB/s", "--rw=read", "--bs=1m", "--direct=1"),
         both("sequential read 1 MiB, buffered", "MiB/s", "--rw=read", "--bs=1m"),
-        Row(
-            "CPU time of a direct 1 MiB read / page cache read",
-            "us",
-            partial(cost, os.O_DIRECT),
-            cached,
-        ),
+        Row("CPU time of a direct 1 MiB read / page cache read", "us", partial(cost, os.O_DIRECT), cached),
         Row("CPU time of a buffered read", "us", cost, cached),
         random_reads,
         Row("random read 4 KiB, queue depth 32, ring", "/s", ring, random_reads.peer),
         Row("sequential write 1 MiB, then fsync", "MiB/s", writes[0], writes[1]),
-        both(
-            "random write 4 KiB, queue depth 32, durable",
-            "/s",
-            "--rw=randwrite",
-            "--sync=dsync",
-            *many,
-        ),
-        Row(
-            "create + 10 KB + close, 1 process, to fdatasyncs",
-            "/s",
-            partial(new_files, here, 1),
-            disk,
-        ),
-        Row(
-            "create + 10 KB + close, 8 processes, to fdatasyncs",
-            "/s",
-            partial(new_files, here, 8),
-            disk,
-        ),
+        both("random write 4 KiB, queue depth 32, durable", "/s", "--rw=randwrite", "--sync=dsync", *many),
+        Row("create + 10 KB + close, 1 process, to fdatasyncs", "/s", partial(new_files, here, 1), disk),
+        Row("create + 10 KB + close, 8 processes, to fdatasyncs", "/s", partial(new_files, here, 8), disk),
     ]
 
 
@@ -252,15 +198,7 @@ def many_files(top: Path, files: int) -> list[tuple[Row, bool]]:
         return time.perf_counter() - began
 
     return [
-        (
-            Row(
-                "stat of files that the kernel has not cached, 8 processes",
-                "/s",
-                look,
-                None,
-            ),
-            True,
-        ),
+        (Row("stat of files that the kernel has not cached, 8 processes", "/s", look, None), True),
         (Row(f"rm -r of {files} files", "s", remove, None), False),
     ]
 
@@ -272,17 +210,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=3, help="time limit of one job")
     parser.add_argument("--mib", type=int, default=512, help="size of the large file")
-    parser.add_argument(
-        "--files",
-        type=int,
-        default=200_000,
-        help="small files to stat and remove; 0 skips this",
-    )
-    parser.add_argument(
-        "--only",
-        default="",
-        help="of the remaining rows, run only those whose name contains this",
-    )
+    parser.add_argument("--files", type=int, default=200_000, help="small files to stat and remove; 0 skips this")
+    parser.add_argument("--only", default="", help="of the remaining rows, run only those whose name contains this")
     parser.add_argument("--json", type=Path)
     options = parser.parse_args()
     if not os.path.ismount(options.mount):
@@ -306,20 +235,11 @@ def main() -> None:
 
     def cells(row: Row, figures: dict[str, dict]) -> list[str]:
         peer = [text(figures["local"], 0), text(figures["ratio"])] if row.peer else ["", ""]
-        return [
-            row.name,
-            row.unit,
-            text(figures["fs3"], 1 if row.unit == "s" else 0),
-            *peer,
-        ]
+        return [row.name, row.unit, text(figures["fs3"], 1 if row.unit == "s" else 0), *peer]
 
     way = "io_uring" if json.loads(os.getxattr(options.mount, "user.firefly.stats"))["io_uring"] else "/dev/fuse"
     head = ["what", "unit", "fs3", "local disk", "ratio"]
-    table(
-        f"fs3 through {options.mount}, by {way}, against {options.local}",
-        head,
-        [cells(*one) for one in measured],
-    )
+    table(f"fs3 through {options.mount}, by {way}, against {options.local}", head, [cells(*one) for one in measured])
     figures = {row.name: {"unit": row.unit, **figures} for row, figures in measured}
     write(options.json, {"bench": "fs", "requests_by": way, "figures": figures})
 
