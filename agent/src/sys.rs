@@ -303,19 +303,6 @@ unsafe fn raise_limit(resource: libc::__rlimit_resource_t, wanted: libc::rlim_t)
     }
 }
 
-/// All groups of a user, by the system's name service.
-pub(crate) fn groups_of(user: &std::ffi::CStr, gid: u32) -> Vec<u32> {
-    let mut groups = vec![0u32; 256];
-    let mut count: libc::c_int = 256;
-    // SAFETY: `user` is NUL-terminated; `groups` has room for the `count` entries that it states.
-    let result = unsafe { libc::getgrouplist(user.as_ptr(), gid, groups.as_mut_ptr(), &raw mut count) };
-    if result < 0 {
-        return vec![gid];
-    }
-    groups.truncate(usize::try_from(count).unwrap_or(0));
-    groups
-}
-
 /// Home folder of a user, by the system's name service.
 pub(crate) fn home_of(uid: u32) -> Option<String> {
     Some(firefly_types::account::name_and_home(uid)?.1)

@@ -1,8 +1,7 @@
 //! Whom a rank runs as.
 
 use crate::files::Prepare;
-use crate::sys::{self, Credentials};
-use std::ffi::CString;
+use crate::sys::Credentials;
 
 /// The user to change to; `None`: stay who we are.
 pub(crate) fn credentials(prepare: &Prepare) -> Result<Option<Credentials>, String> {
@@ -17,7 +16,13 @@ pub(crate) fn credentials(prepare: &Prepare) -> Result<Option<Credentials>, Stri
             prepare.user, prepare.uid
         ));
     }
-    let name = CString::new(prepare.user.clone()).map_err(|_| "the user's name contains a NUL".to_owned())?;
-    let groups = if prepare.uid == 0 { vec![0] } else { sys::groups_of(&name, prepare.gid) };
+    if prepare.user.contains('\0') {
+        return Err("the user's name contains a NUL".to_owned());
+    }
+    let groups = if prepare.uid == 0 {
+        vec![0]
+    } else {
+        firefly_types::account::groups_of(&prepare.user, prepare.gid)
+    };
     Ok(Some(Credentials { uid: prepare.uid, gid: prepare.gid, groups }))
 }

@@ -9,7 +9,9 @@ use firefly_control::Link;
 use firefly_proto::mgmtd::manager_client::ManagerClient;
 use firefly_proto::mgmtd::operator_client::OperatorClient;
 use firefly_proto::mgmtd::{GetRoutingRequest, RoutingTable};
+use firefly_proto::scheduler::GetFileKeyRequest;
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
+use firefly_types::ClusterSecret;
 
 /// The fs3 manager, for operators.
 pub type Operator = OperatorClient<Authenticated>;
@@ -31,6 +33,26 @@ impl Context {
             Link::connect(addresses, &self.secret, self.may_come()).await.context("cluster.toml")?;
         connected
             .with_context(|| format!("cannot reach the {what}: is the cluster up? Check with `ff status`"))
+    }
+
+    /// The context for access to files. A user token is exchanged for an access key of that user.
+    pub async fn for_files(mut self) -> Result<Self> {
+        if !self.has_token || self.secret.grant().is_some() {
+            return Ok(self);
+        }
+        if self.cluster.manager.is_empty() && self.cluster.etcd.is_none() {
+            anyhow::bail!(
+                "cannot locate the file system: copy the cluster's cluster.toml to {}, and unset {}",
+                self.state.display(),
+                crate::token::SCHEDULER_VARIABLE
+            );
+        }
+        let reply = self.scheduler().await?.get_file_key(GetFileKeyRequest {}).await;
+        let key =
+            reply.map_err(|status| sentence(&status)).context("cannot get file access for the token")?;
+        let key = ClusterSecret::parse(&key.into_inner().key).filter(|key| key.grant().is_some());
+        self.secret = key.context("the scheduler sent an invalid access key")?;
+        Ok(self)
     }
 
     /// The fs3 manager, for any of its services.

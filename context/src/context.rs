@@ -71,7 +71,7 @@ pub struct Context {
     pub json: bool,
     /// Addresses.
     pub cluster: ClusterDescription,
-    /// The cluster secret. With a token, a random value that grants no access.
+    /// The cluster secret or an access key. With a token, a random value that grants no access.
     pub secret: ClusterSecret,
     /// Whether commands authenticate with a user token instead of the secret.
     pub has_token: bool,
@@ -186,12 +186,12 @@ impl Context {
         Ok(Context { state: state.to_owned(), json, cluster, secret, has_token: false })
     }
 
-    /// Fails if the user has only a token.
+    /// Fails if the user has only a token that was not exchanged for an access key.
     pub fn require_secret(&self) -> Result<()> {
-        if self.has_token {
+        if self.has_token && self.secret.grant().is_none() {
             bail!(
                 "permission denied: this command requires the cluster secret, and a user token only covers \
-                 jobs and nodes; {ACCESS_HINT}"
+                 jobs, nodes and files; {ACCESS_HINT}"
             );
         }
         Ok(())

@@ -2,10 +2,12 @@
 //! right one. Tokens are compared in constant time.
 //!
 //! Cluster members prove knowledge of the cluster secret. A user without the secret has a token that the
-//! scheduler issued (`USER_TOKEN_PREFIX`), and only the scheduler accepts it.
+//! scheduler issued (`USER_TOKEN_PREFIX`), and only the scheduler accepts it. An access key is accepted only by
+//! services that ask for it ([`CheckToken::accepting_keys`]).
 
 use firefly_tls::ServerKey;
 use firefly_types::ClusterSecret;
+use firefly_types::key::{KEY_PREFIX, KeyGrant};
 use std::sync::OnceLock;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::{Request, Status};
@@ -48,9 +50,14 @@ pub fn use_token(token: &str) -> bool {
     true
 }
 
+/// This process's user token, unless `secret` is the access key that the token was exchanged for.
+fn user_token(secret: &ClusterSecret) -> Option<&'static (MetadataValue<Ascii>, Option<ServerKey>)> {
+    USER_TOKEN.get().filter(|_| secret.grant().is_none())
+}
+
 /// The server key for this secret, or the one in this process's user token. `None` if that token has no key.
 pub(crate) fn server_key(secret: &ClusterSecret) -> Option<ServerKey> {
-    USER_TOKEN.get().map_or_else(|| Some(ServerKey::of(secret)), |(_, key)| *key)
+    user_token(secret).map_or_else(|| Some(ServerKey::of(secret)), |(_, key)| *key)
 }
 
 /// Makes this process name `user` in its requests.
@@ -74,7 +81,7 @@ pub struct AddToken(MetadataValue<Ascii>);
 impl AddToken {
     /// A client-side interceptor that proves membership by `secret`.
     pub fn new(secret: &ClusterSecret) -> Self {
-        USER_TOKEN.get().map_or_else(|| Self::member(secret), |(token, _)| Self(token.clone()))
+        user_token(secret).map_or_else(|| Self::member(secret), |(token, _)| Self(token.clone()))
     }
 
     /// An interceptor that uses `secret` even if this process has a user token.
@@ -113,13 +120,25 @@ pub fn token_of(headers: &MetadataMap) -> Option<&str> {
 pub struct CheckToken {
     secret: ClusterSecret,
     expected: [u8; 32],
+    accepts_keys: bool,
 }
 
 impl CheckToken {
     /// A server-side interceptor for the members who hold `secret`.
     pub fn new(secret: &ClusterSecret) -> Self {
         let expected = secret.prove(&[secret.bearer_token().as_bytes()]);
-        Self { secret: secret.clone(), expected }
+        Self { secret: secret.clone(), expected, accepts_keys: false }
+    }
+
+    /// An interceptor that also admits access keys, and adds their [`KeyGrant`] to the request's extensions. The
+    /// service must check that the key is still valid.
+    pub fn accepting_keys(secret: &ClusterSecret) -> Self {
+        Self { accepts_keys: true, ..Self::new(secret) }
+    }
+
+    /// The grant of the request's access key, if it has one of this cluster.
+    pub fn key(&self, headers: &MetadataMap) -> Option<KeyGrant> {
+        Some(self.secret.verify_key_token(token_of(headers)?)?.grant)
     }
 
     /// Rejects a request that is not from a member.
@@ -133,17 +152,27 @@ impl CheckToken {
         if self.secret.verify(&[token.as_bytes()], &self.expected) {
             return Ok(());
         }
-        Err(Status::unauthenticated(match token.starts_with(USER_TOKEN_PREFIX) {
-            true => {
-                "this operation requires the cluster's secret: a user token is valid only for jobs and nodes"
-            }
-            false => "invalid token: the command uses the secret of another cluster",
+        if self.key(headers).is_some() {
+            return Err(Status::permission_denied(
+                "this operation requires the cluster's secret: an access key is valid only for files",
+            ));
+        }
+        Err(Status::unauthenticated(if token.starts_with(USER_TOKEN_PREFIX) {
+            "this operation requires the cluster's secret: a user token is valid only for jobs, nodes and files"
+        } else if token.starts_with(KEY_PREFIX) {
+            "invalid access key: it is damaged or belongs to another cluster"
+        } else {
+            "invalid token: the command uses the secret of another cluster"
         }))
     }
 }
 
 impl tonic::service::Interceptor for CheckToken {
-    fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(grant) = self.key(request.metadata()).filter(|_| self.accepts_keys) {
+            request.extensions_mut().insert(grant);
+            return Ok(request);
+        }
         self.check(request.metadata()).map(|()| request)
     }
 }

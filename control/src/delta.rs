@@ -53,6 +53,12 @@ impl Entry for EndedSession {
     }
 }
 
+impl Entry for u64 {
+    fn id(&self) -> u64 {
+        *self
+    }
+}
+
 /// The new and changed entries, and the ids of the removed ones.
 fn compare<T: Entry>(old: &[T], new: &[T]) -> (Vec<T>, Vec<u64>) {
     let (mut old, mut changed, mut removed) = (old.iter().peekable(), Vec::new(), Vec::new());
@@ -85,6 +91,7 @@ pub fn diff(old: &RoutingTable, new: &RoutingTable) -> RoutingTable {
     let (chains, removed_chains) = compare(&old.chains, &new.chains);
     let (graves, removed_graves) = compare(&old.graves, &new.graves);
     let (ended_sessions, removed_sessions) = compare(&old.ended_sessions, &new.ended_sessions);
+    let (key_ids, removed_keys) = compare(&old.key_ids, &new.key_ids);
     let delta = RoutingDelta {
         base_version: old.version,
         removed_nodes,
@@ -92,10 +99,21 @@ pub fn diff(old: &RoutingTable, new: &RoutingTable) -> RoutingTable {
         removed_chains,
         removed_graves,
         removed_sessions,
+        removed_keys,
     };
     let stripe_chains =
         if old.stripe_chains == new.stripe_chains { Vec::new() } else { new.stripe_chains.clone() };
-    RoutingTable { nodes, targets, chains, graves, ended_sessions, stripe_chains, delta: Some(delta), ..*new }
+    RoutingTable {
+        nodes,
+        targets,
+        chains,
+        graves,
+        ended_sessions,
+        key_ids,
+        stripe_chains,
+        delta: Some(delta),
+        ..*new
+    }
 }
 
 /// Applies `next` to `base`, which is a table or an earlier difference. In the second case the result is the sum of both
@@ -111,6 +129,7 @@ pub fn apply(base: RoutingTable, mut next: RoutingTable) -> Option<RoutingTable>
         chains: patch(base.chains, next.chains, &delta.removed_chains),
         graves: patch(base.graves, next.graves, &delta.removed_graves),
         ended_sessions: patch(base.ended_sessions, next.ended_sessions, &delta.removed_sessions),
+        key_ids: patch(base.key_ids, next.key_ids, &delta.removed_keys),
         stripe_chains: if next.stripe_chains.is_empty() { base.stripe_chains } else { next.stripe_chains },
         delta: base.delta.map(|earlier| RoutingDelta {
             base_version: earlier.base_version,
@@ -119,6 +138,7 @@ pub fn apply(base: RoutingTable, mut next: RoutingTable) -> Option<RoutingTable>
             removed_chains: [earlier.removed_chains, delta.removed_chains].concat(),
             removed_graves: [earlier.removed_graves, delta.removed_graves].concat(),
             removed_sessions: [earlier.removed_sessions, delta.removed_sessions].concat(),
+            removed_keys: [earlier.removed_keys, delta.removed_keys].concat(),
         }),
         ..next
     })
@@ -151,6 +171,7 @@ mod tests {
             chains: entries().into_iter().map(chain).collect(),
             graves: entries().into_iter().map(|(target_id, node_id)| Grave { target_id, node_id }).collect(),
             ended_sessions: entries().into_iter().map(ended).collect(),
+            key_ids: entries().into_iter().map(|(id, _)| id.into()).collect(),
             stripe_chains: (0..rng.random_range(1..3)).collect(),
             replication: rng.random_range(1..4),
             ..Default::default()

@@ -28,9 +28,9 @@ pub struct DirectoryHandler(Arc<dyn Directory>);
 /// The service to run next to the role's own.
 pub type DirectoryService = InterceptedService<DirectoryServer<DirectoryHandler>, CheckToken>;
 
-/// Creates the service, for holders of `secret`.
+/// Creates the service, for holders of `secret` or of an access key. A revoked key learns only the addresses.
 pub fn directory(of: Arc<dyn Directory>, secret: &ClusterSecret) -> DirectoryService {
-    DirectoryServer::with_interceptor(DirectoryHandler(of), CheckToken::new(secret))
+    DirectoryServer::with_interceptor(DirectoryHandler(of), CheckToken::accepting_keys(secret))
 }
 
 #[tonic::async_trait]

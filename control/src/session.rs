@@ -83,9 +83,16 @@ impl Session {
         self.epoch.load(Ordering::Acquire)
     }
 
-    /// The error that has ended the session permanently, because another process has replaced this one.
+    /// The error that has ended the session permanently: another process has replaced this one, or the access key has ended.
     pub fn is_over(&self) -> Option<&WireError> {
         self.over.get()
+    }
+
+    /// Ends the session permanently, because a server has refused the access key.
+    pub fn revoke(&self, error: WireError) {
+        if self.over.set(error.clone()).is_ok() {
+            tracing::error!(%error, "the cluster has revoked the access of this process");
+        }
     }
 
     /// Renews the session until it ends permanently. `ended` waits until servers reject the given epoch.
@@ -106,14 +113,11 @@ impl Session {
                     tracing::debug!(%error, "opening the next session epoch");
                     match open(&*self.manager, self.client_id, &self.description, self.attempt).await {
                         Ok(reply) => self.epoch.store(reply.session_epoch, Ordering::Release),
-                        Err(error) if error.kind == ErrorKind::PermissionDenied => {
-                            tracing::error!(%error, "the manager has revoked the access of this process");
-                            let _ = self.over.set(error);
-                            return;
-                        }
+                        Err(error) if error.kind == ErrorKind::PermissionDenied => return self.revoke(error),
                         Err(error) => tracing::warn!(%error, "cannot open a new session; retrying"),
                     }
                 }
+                Err(error) if error.kind == ErrorKind::PermissionDenied => return self.revoke(error),
                 // Any other failure is a manager outage, which the lease outlasts.
                 Err(error) => tracing::debug!(%error, "cannot renew the session; retrying"),
             }

@@ -119,6 +119,9 @@ pub enum HandshakeError {
     /// The other side does not hold the same secret.
     #[error("the peer has a different cluster secret; check the secret files on both sides")]
     WrongSecret,
+    /// The server admits only members.
+    #[error("this server does not accept access keys; use the cluster secret")]
+    KeyRefused,
     /// The server takes no more connections now.
     #[error("the server has reached its connection limit; try again later")]
     Full,

@@ -2,9 +2,9 @@
 //! blocking channels drive the same two machines.
 //!
 //! ```text
-//! client -> HELLO      magic, versions min..max, purpose, cluster, client nonce
+//! client -> HELLO      magic, versions min..max, purpose, grant length, cluster, client nonce
 //! server -> CHALLENGE  status, server's versions, version chosen, server nonce
-//! client -> PROOF      name, hello, HMAC(secret, "client" | transcript)
+//! client -> PROOF      grant, name, hello, HMAC(secret, "client" | transcript)
 //! server -> VERDICT    status, HMAC(secret, "server" | transcript)
 //! ```
 //!
@@ -14,11 +14,15 @@
 //! stranger who dials a server gets no MAC to work on. A refusal is not proven: it says why, and a
 //! liar can only refuse, which a liar on the path can do anyway.
 //!
+//! The grant is that of an access key, whose secret then replaces the cluster's. Members send none.
+//!
 //! What it does not do: it neither encrypts nor authenticates the bytes after it. The data network
 //! is trusted to deliver what members send; end-to-end checksums are the file system's affair.
 
 use crate::error::HandshakeError;
+use firefly_types::key::{KeyGrant, MAX_GRANT_BYTES, VerifiedKey};
 use firefly_types::{ClusterId, ClusterSecret};
+use std::sync::Arc;
 
 const MAGIC: [u8; 8] = *b"FFNET\x00\x01\n";
 const LABEL: &[u8] = b"firefly net handshake 1";
@@ -59,11 +63,23 @@ pub(crate) struct Terms {
     pub(crate) purpose: Purpose,
     /// Versions offered; tests offer others.
     pub(crate) versions: (u16, u16),
+    /// The server admits holders of access keys.
+    pub(crate) accepts_keys: bool,
 }
 
 impl Terms {
     pub(crate) fn new(cluster: ClusterId, secret: &ClusterSecret, purpose: Purpose) -> Terms {
-        Terms { cluster, secret: secret.clone(), purpose, versions: (VERSION_MIN, VERSION_MAX) }
+        Terms {
+            cluster,
+            secret: secret.clone(),
+            purpose,
+            versions: (VERSION_MIN, VERSION_MAX),
+            accepts_keys: false,
+        }
+    }
+
+    fn grant(&self) -> Vec<u8> {
+        self.secret.grant().map(KeyGrant::encode).unwrap_or_default()
     }
 }
 
@@ -76,6 +92,8 @@ pub(crate) struct Agreed {
     pub(crate) name: String,
     /// The client's hello.
     pub(crate) hello: [u8; 32],
+    /// The client's access key (`None` for a member, and on the client's side).
+    pub(crate) key: Option<Arc<VerifiedKey>>,
 }
 
 /// What to do next.
@@ -111,6 +129,7 @@ enum Status {
     Full = 5,
     Malformed = 6,
     TlsWanted = 7,
+    KeyRefused = 8,
 }
 
 impl Status {
@@ -123,6 +142,7 @@ impl Status {
             4 => Status::WrongSecret,
             5 => Status::Full,
             7 => Status::TlsWanted,
+            8 => Status::KeyRefused,
             // A reason of a newer server is some refusal to this one.
             _ => Status::Malformed,
         }
@@ -178,7 +198,7 @@ impl Initiator {
         message.extend_from_slice(&terms.versions.0.to_le_bytes());
         message.extend_from_slice(&terms.versions.1.to_le_bytes());
         message.extend_from_slice(&(terms.purpose as u16).to_le_bytes());
-        message.extend_from_slice(&[0, 0]);
+        message.extend_from_slice(&(terms.grant().len() as u16).to_le_bytes());
         message.extend_from_slice(&terms.cluster.0.to_le_bytes());
         message.extend_from_slice(&nonce);
         let mut cut = name.len().min(NAME_MAX);
@@ -216,6 +236,7 @@ impl Initiator {
             Status::WrongSecret => HandshakeError::WrongSecret,
             Status::Full => HandshakeError::Full,
             Status::TlsWanted => HandshakeError::TlsWanted,
+            Status::KeyRefused => HandshakeError::KeyRefused,
             Status::Ok | Status::Malformed => HandshakeError::Malformed("the server rejected it"),
         }
     }
@@ -238,10 +259,11 @@ impl Initiator {
                 HandshakeError::Malformed("the version chosen was not offered"),
             );
         }
-        let mut proof = Vec::with_capacity(PROOF_BYTES);
+        let mut proof = self.terms.grant();
+        let name_end = proof.len() + 2 + NAME_MAX;
         proof.extend_from_slice(&(self.name.len() as u16).to_le_bytes());
         proof.extend_from_slice(&self.name);
-        proof.resize(2 + NAME_MAX, 0);
+        proof.resize(name_end, 0);
         proof.extend_from_slice(&self.hello);
         self.transcript.extend_from_slice(message);
         self.transcript.extend_from_slice(&proof);
@@ -260,7 +282,7 @@ impl Initiator {
         if !self.terms.secret.verify(&proof_parts(b"server", &self.transcript), fields.take(32)) {
             return Advance::fail(Vec::new(), HandshakeError::WrongSecret);
         }
-        let agreed = Agreed { version: self.version, name: String::new(), hello: self.hello };
+        let agreed = Agreed { version: self.version, name: String::new(), hello: self.hello, key: None };
         Advance { send: Vec::new(), done: Some(Ok(agreed)) }
     }
 }
@@ -272,6 +294,7 @@ pub(crate) struct Responder {
     transcript: Vec<u8>,
     version: u16,
     challenged: bool,
+    grant_bytes: usize,
     /// Turns away whoever comes, for this reason.
     away: Option<Status>,
 }
@@ -279,7 +302,15 @@ pub(crate) struct Responder {
 impl Responder {
     /// Starts; reads first.
     pub(crate) fn new(terms: Terms, nonce: [u8; NONCE]) -> Responder {
-        Responder { terms, nonce, transcript: Vec::new(), version: 0, challenged: false, away: None }
+        Responder {
+            terms,
+            nonce,
+            transcript: Vec::new(),
+            version: 0,
+            challenged: false,
+            grant_bytes: 0,
+            away: None,
+        }
     }
 
     /// Turns away whoever comes, with the reason that there is no room.
@@ -294,7 +325,7 @@ impl Responder {
 
     /// Bytes of the next message to read.
     pub(crate) fn wants(&self) -> usize {
-        if self.challenged { PROOF_BYTES } else { HELLO_BYTES }
+        if self.challenged { self.grant_bytes + PROOF_BYTES } else { HELLO_BYTES }
     }
 
     /// Takes the next message.
@@ -324,7 +355,7 @@ impl Responder {
         }
         let (client_min, client_max) = (fields.u16(), fields.u16());
         let purpose = fields.u16();
-        let reserved = fields.u16();
+        self.grant_bytes = fields.u16().into();
         let cluster = ClusterId(u128::from_le_bytes(fields.array()));
         let (server_min, server_max) = self.terms.versions;
         self.version = client_max.min(server_max);
@@ -339,8 +370,11 @@ impl Responder {
             Some(Status::TlsWanted) => return refuse(self, Status::TlsWanted, HandshakeError::TlsWanted),
             Some(status) => return refuse(self, status, HandshakeError::Full),
         }
-        if reserved != 0 {
-            return refuse(self, Status::Malformed, HandshakeError::Malformed("reserved bytes are not zero"));
+        if self.grant_bytes > MAX_GRANT_BYTES {
+            return refuse(self, Status::Malformed, HandshakeError::Malformed("the access key is too long"));
+        }
+        if self.grant_bytes > 0 && !self.terms.accepts_keys {
+            return refuse(self, Status::KeyRefused, HandshakeError::KeyRefused);
         }
         if purpose != self.terms.purpose as u16 {
             return refuse(self, Status::WrongPurpose, HandshakeError::WrongPurpose);
@@ -357,7 +391,11 @@ impl Responder {
 
     fn proof(&mut self, message: &[u8]) -> Advance {
         let mut fields = Fields(message);
-        self.transcript.extend_from_slice(&message[..PROOF_BYTES - 32]);
+        self.transcript.extend_from_slice(&message[..message.len() - 32]);
+        // A grant that does not decode is checked as a member's proof, which its sender cannot give.
+        let grant = KeyGrant::decode(fields.take(self.grant_bytes));
+        let secret =
+            grant.as_ref().map_or_else(|| self.terms.secret.clone(), |g| self.terms.secret.key_secret(g));
         let name_len = usize::from(fields.u16());
         let name = fields.take(NAME_MAX);
         let hello = fields.array();
@@ -367,7 +405,7 @@ impl Responder {
             out.extend_from_slice(&mac);
             out
         };
-        if !self.terms.secret.verify(&proof_parts(b"client", &self.transcript), mac) {
+        if !secret.verify(&proof_parts(b"client", &self.transcript), mac) {
             return Advance::fail(verdict(Status::WrongSecret, [0; 32]), HandshakeError::WrongSecret);
         }
         // A member's name goes to logs and into messages: keep it printable.
@@ -377,8 +415,9 @@ impl Responder {
         };
         let name =
             String::from_utf8_lossy(name).chars().map(|c| if c.is_control() { '?' } else { c }).collect();
-        let mac = self.terms.secret.prove(&proof_parts(b"server", &self.transcript));
-        let agreed = Agreed { version: self.version, name, hello };
+        let mac = secret.prove(&proof_parts(b"server", &self.transcript));
+        let key = grant.map(|grant| Arc::new(VerifiedKey::new(&self.terms.secret, grant)));
+        let agreed = Agreed { version: self.version, name, hello, key };
         Advance { send: verdict(Status::Ok, mac), done: Some(Ok(agreed)) }
     }
 }

@@ -205,3 +205,19 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_key_is_admitted_only_where_asked_for_and_with_its_own_grant() {
+    let (root, users) = (firefly_types::InodeId(1), firefly_types::key::KeyUsers::All);
+    let grant = KeyGrant { id: 3, root, expires_unix_s: 0, read_only: true, node: None, users };
+    let holder = |of| Terms { secret: terms(of).secret.derive_key(grant.clone(), [0; 32]), ..terms(1) };
+    let server = || Terms { accepts_keys: true, ..terms(1) };
+    let key_of = |client| run(client, server(), |_, _| {}).1.unwrap().map(|agreed| agreed.key);
+    assert_eq!(key_of(holder(1)).unwrap().unwrap().grant, grant);
+    assert_eq!(key_of(terms(1)), Ok(None));
+    assert_eq!(key_of(holder(2)), Err(HandshakeError::WrongSecret));
+    assert_eq!(run(holder(1), terms(1), |_, _| {}).0, Err(HandshakeError::KeyRefused));
+    // The holder proves its secret with a grant that is not read-only.
+    let widened = ClusterSecret::parse(&holder(1).secret.to_text().replace("ffk_0101", "ffk_0100")).unwrap();
+    assert_eq!(key_of(Terms { secret: widened, ..terms(1) }), Err(HandshakeError::WrongSecret));
+}

@@ -24,7 +24,8 @@ use std::path::{Path, PathBuf};
 pub struct NodeConfig {
     /// Cluster ID: 32 hexadecimal digits, the same on every node.
     pub cluster_id: String,
-    /// File that contains the cluster secret (64 hexadecimal digits). Its mode should be 0600.
+    /// File that contains the cluster secret (64 hexadecimal digits), or a node key if only an agent runs.
+    /// Its mode should be 0600.
     pub secret_file: PathBuf,
     /// Network settings of the node. Default: RDMA if both peers support it, otherwise TCP.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -176,8 +177,8 @@ pub struct SchedulerSection {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "page_key", alias = "web_key_file")]
     pub web_key_file: Option<PathBuf>,
-    /// Comma-separated addresses (`host:port`) of the fs3 managers whose file system the web UI shows. Default: it
-    /// shows no file system.
+    /// Comma-separated addresses (`host:port`) of the fs3 managers. The scheduler needs them for node keys, for file
+    /// access with user tokens, and to show the file system in the web UI. Default: none of these work.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manager: Option<String>,
     /// Scheduling policy: timeouts, limits, quotas, teams and node groups. `ff job policy --reload` applies changes

@@ -102,6 +102,26 @@ async fn is_of(cluster: ClusterId, manager: &str, secret: &ClusterSecret) -> Res
 async fn start(config: NodeConfig, file: &Path, stop: &CancellationToken) -> Result<Vec<RoleTask>> {
     let cluster: ClusterId = config.cluster_id.parse().context("cluster_id is not 32 hexadecimal digits")?;
     let secret = ClusterSecret::load(&config.secret_file)?;
+    if let Some(grant) = secret.grant() {
+        let file = config.secret_file.display();
+        if config.manager.is_some()
+            || config.meta.is_some()
+            || config.storage.is_some()
+            || config.scheduler.is_some()
+        {
+            bail!(
+                "{file} holds an access key, but servers need the cluster secret; only an agent can use a key"
+            );
+        }
+        if let Some(agent) =
+            config.agent.as_ref().filter(|agent| grant.node != Some(firefly_types::NodeId(agent.node_id)))
+        {
+            let id = agent.node_id;
+            bail!(
+                "the key in {file} is not for node {id}: create one with `ff fs key create NAME --node {id}`"
+            );
+        }
+    }
     if let Some(warning) = firefly_context::open_to_all(&config.secret_file) {
         tracing::warn!("{warning}");
     }

@@ -81,7 +81,7 @@ pub static STORAGE: [&str; 0x13] = [
 ];
 
 /// What managers answer by gRPC.
-pub static MANAGER: [&str; 8] = [
+pub static MANAGER: [&str; 11] = [
     "Heartbeat",
     "GetRouting",
     "OpenSession",
@@ -90,10 +90,13 @@ pub static MANAGER: [&str; 8] = [
     "Administer",
     "ListWorkers",
     "GetRecovery",
+    "CreateKey",
+    "ListKeys",
+    "RevokeKey",
 ];
 
 /// What schedulers answer by gRPC.
-pub static SCHEDULER: [&str; 29] = [
+pub static SCHEDULER: [&str; 30] = [
     "Submit",
     "ListJobs",
     "GetJob",
@@ -122,6 +125,7 @@ pub static SCHEDULER: [&str; 29] = [
     "RevokeToken",
     "Audit",
     "OpenPage",
+    "GetFileKey",
     "Attach",
 ];
 

@@ -23,3 +23,23 @@ pub fn name_and_home(uid: u32) -> Option<(String, String)> {
         Some((text(entry.pw_name)?, text(entry.pw_dir)?))
     }
 }
+
+/// The groups of a user whose primary group is `gid`, including that one.
+pub fn groups_of(user: &str, gid: u32) -> Vec<u32> {
+    let Ok(user) = std::ffi::CString::new(user) else { return vec![gid] };
+    let mut count: libc::c_int = 256;
+    loop {
+        let mut groups = vec![0u32; count.unsigned_abs() as usize];
+        // SAFETY: `user` is NUL-terminated, and `groups` has `count` entries.
+        let result = unsafe { libc::getgrouplist(user.as_ptr(), gid, groups.as_mut_ptr(), &raw mut count) };
+        // After a failure, `count` is the number of entries that are needed.
+        let needed = usize::try_from(count).unwrap_or(0);
+        if result >= 0 {
+            groups.truncate(needed);
+            return groups;
+        }
+        if needed <= groups.len() {
+            return vec![gid];
+        }
+    }
+}

@@ -17,6 +17,7 @@ pub mod config;
 pub mod error;
 pub mod fuzzing;
 pub mod ids;
+pub mod key;
 pub mod left;
 pub mod listen;
 pub mod rank_status;

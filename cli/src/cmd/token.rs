@@ -12,7 +12,7 @@ use std::ffi::CString;
 use std::str::FromStr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// User tokens. A token gives access to `ff job`, `ff run`, `ff node` and the web UI from any machine that
+/// User tokens. A token gives access to `ff job`, `ff run`, `ff node`, `ff fs` and the web UI from any machine that
 /// reaches the scheduler.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum TokenCommand {
@@ -62,7 +62,7 @@ pub enum RoleName {
 
 /// A UID and a GID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ids(u32, u32);
+pub struct Ids(pub(crate) u32, pub(crate) u32);
 
 impl Ids {
     /// The UID.

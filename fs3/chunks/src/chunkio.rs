@@ -11,6 +11,7 @@ use crate::parallel::all;
 use crate::retry::Retry;
 use crate::routing::{Chain, Replica, Routing, RoutingCache};
 use crate::stats::{Stats, add};
+use crate::tickets::Tickets;
 use crate::transport::Transport;
 use bytes::Bytes;
 use firefly_control::Session;
@@ -56,6 +57,7 @@ pub struct ChunkIo {
     pub(crate) update_timeout: Duration,
     verify: bool,
     pub stats: Arc<Stats>,
+    pub tickets: Tickets,
 }
 
 /// What one chunk update does; the payload, if any, is separate.
@@ -140,6 +142,7 @@ impl ChunkIo {
             update_timeout: options.update_timeout,
             verify: options.verify_reads,
             stats,
+            tickets: Tickets::default(),
         }
     }
 
@@ -171,7 +174,13 @@ impl ChunkIo {
             trace_id: rand::random(),
             attempt_epoch,
             job_id,
+            ticket: 0,
         }
+    }
+
+    /// The context of a request that changes or queries `data`.
+    pub fn context_for(&self, data: u64, lane: (u32, u64)) -> RequestContext {
+        RequestContext { ticket: self.tickets.strongest(data), ..self.context(lane) }
     }
 
     fn suspect(&self, target: TargetId) {
@@ -299,6 +308,7 @@ impl ChunkIo {
             offset: wanted.offset,
             length: wanted.length,
             verifies: self.verify,
+            ticket: self.tickets.read(wanted.chunk.data.get()),
         }
     }
 
@@ -401,7 +411,9 @@ impl ChunkIo {
                 None => self.nobody_serves(&what, update.chain),
                 Some((chain_version, head)) => {
                     let request = UpdateRequest {
-                        context: Some(self.context((lane.channel(), lane.sequence()))),
+                        context: Some(
+                            self.context_for(update.chunk.data.get(), (lane.channel(), lane.sequence())),
+                        ),
                         chain_id: update.chain.get(),
                         chain_version,
                         target_id: head.target.get(),
@@ -576,7 +588,7 @@ impl ChunkIo {
                     None => self.nobody_serves(&what, chain),
                     Some((chain_version, head)) => {
                         let request = RemoveRangeRequest {
-                            context: Some(self.context(number)),
+                            context: Some(self.context_for(data.0, number)),
                             chain_id: chain.get(),
                             chain_version,
                             target_id: head.target.get(),

@@ -26,7 +26,7 @@ impl ChunkIo {
         let head = self
             .ask_tail(&what, part.chain, method::MAP, |chain_version, target| {
                 let request = MapRequest {
-                    context: Some(self.context((0, 0))),
+                    context: Some(self.context_for(part.data.0, (0, 0))),
                     chain_id: part.chain.get(),
                     chain_version,
                     target_id: target.get(),

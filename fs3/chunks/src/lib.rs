@@ -26,6 +26,7 @@ pub mod retry;
 pub mod routing;
 pub mod stats;
 mod tasks;
+pub mod tickets;
 pub mod transport;
 
 pub use chunk_client::ChunkClient;

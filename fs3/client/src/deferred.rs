@@ -49,6 +49,7 @@ pub(crate) struct PendingCreate {
     pub(crate) name: Vec<u8>,
     mode: u32,
     session: u64,
+    ticket: Option<firefly_proto::meta::NumbersTicket>,
     made: Time,
     /// The reservation that the file's inode was taken from, if a quota limits it.
     pub(crate) reserved: Option<Scope>,
@@ -183,7 +184,7 @@ impl Shared {
         let delegations = &self.meta.delegations;
         let mut dirs = delegations.lock();
         let (held, mut edit) = self.edit_new_entry(&mut dirs, who, (parent, name), mode)?;
-        let (id, session) = delegations.next_ids(self)?;
+        let (id, session, ticket) = delegations.next_ids(self)?;
         let quota_id = edit.dir.quota_id;
         let scope = |resource| Scope { quota_id, uid: who.uid, resource };
         let attr = Inode {
@@ -201,8 +202,17 @@ impl Shared {
         delegations.add_pending_create(parent, &inode);
         let (who, name, made) = (who.clone(), name.to_vec(), edit.time);
         let pinned = Arc::new(edit.finish());
-        state.pending_create =
-            Some(Arc::new(PendingCreate { who, parent, name, mode, session, made, reserved, pinned }));
+        state.pending_create = Some(Arc::new(PendingCreate {
+            who,
+            parent,
+            name,
+            mode,
+            session,
+            ticket,
+            made,
+            reserved,
+            pinned,
+        }));
         state.lease = Lease::unlimited();
         drop(state);
         delegations.note_use();
@@ -231,7 +241,7 @@ impl Shared {
         {
             return None;
         }
-        let (id, session) = self.meta.delegations.next_ids(self)?;
+        let (id, session, ticket) = self.meta.delegations.next_ids(self)?;
         let mut attr = new_inode(&edit, who, id, node.kind, node.mode);
         if node.kind == InodeKind::Directory {
             (attr.nlink, attr.parent, attr.layout) = (2, parent, edit.dir.layout.clone());
@@ -251,6 +261,7 @@ impl Shared {
             asked_mode: node.mode,
             inode_id: id,
             session,
+            ticket,
             chunk_bytes: held.chunk_bytes,
             made: Some(edit.time),
             reserved: true,
@@ -407,6 +418,7 @@ impl OpenInode {
             asked_mode: pending.mode,
             inode_id: self.id,
             session: pending.session,
+            ticket: pending.ticket,
             chunk_bytes,
             made: Some(pending.made),
             mtime: news.mtime,

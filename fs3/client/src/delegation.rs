@@ -11,7 +11,7 @@ use crate::inode::OpenInode;
 use crate::parallel::all;
 use crate::shared::Shared;
 use crate::{Credentials, FsError, lease};
-use firefly_proto::meta::{HoldNamesReply, HoldNamesRequest, NumbersReply, NumbersRequest};
+use firefly_proto::meta::{HoldNamesReply, HoldNamesRequest, NumbersReply, NumbersRequest, NumbersTicket};
 use firefly_proto::methods::meta as method;
 use firefly_types::{Nanos, lock};
 use futures::future::BoxFuture;
@@ -62,6 +62,7 @@ struct PendingFile {
 struct PreallocatedIds {
     inodes: Range<u64>,
     sessions: Range<u64>,
+    ticket: Option<NumbersTicket>,
     is_refilling: bool,
 }
 
@@ -189,10 +190,10 @@ impl Delegations {
         }))
     }
 
-    /// The inode and session numbers for a new inode.
-    pub(crate) fn next_ids(&self, shared: &Arc<Shared>) -> Option<(u64, u64)> {
+    /// The inode and session numbers for a new inode, and the ticket that an access key needs for them.
+    pub(crate) fn next_ids(&self, shared: &Arc<Shared>) -> Option<(u64, u64, Option<NumbersTicket>)> {
         let mut ids = self.refill_ids(shared);
-        Some((ids.inodes.next()?, ids.sessions.next()?))
+        Some((ids.inodes.next()?, ids.sessions.next()?, ids.ticket))
     }
 
     fn refill_ids(&self, shared: &Arc<Shared>) -> MutexGuard<'_, PreallocatedIds> {
@@ -313,7 +314,8 @@ async fn preallocate_ids(shared: Arc<Shared>) {
     let mut ids = lock(&shared.meta.delegations.ids);
     ids.is_refilling = false;
     match reply {
-        Ok(NumbersReply { count, inode_id, session }) => {
+        Ok(NumbersReply { count, inode_id, session, ticket }) => {
+            ids.ticket = ticket;
             // Unused ids of the previous range are dropped, which is harmless.
             (ids.inodes, ids.sessions) = (inode_id..inode_id + count, session..session + count);
         }

@@ -151,6 +151,8 @@ impl Fs3 {
         let layout = layout_of(inode)?;
         let chunks = usize::try_from(layout.chunk_count(inode.length)).unwrap_or(usize::MAX);
         let io = &self.shared.io;
+        let mut tickets = io.tickets.holder();
+        tickets.add(&inode.tickets);
         let what = format!("querying the disk usage of inode {}", inode.inode_id);
         let is_coded = |share: &&Share| share.generation == CODED.get();
         let chunks_of = |share: &Share| u64::from(share.last - share.first) + 1;
@@ -165,7 +167,7 @@ impl Fs3 {
             requests.push(Box::pin(async move {
                 let request = |chain_version, target: TargetId| {
                     let request = QueryLastChunkRequest {
-                        context: Some(io.context((0, 0))),
+                        context: Some(io.context_for(data.0, (0, 0))),
                         chain_id: chain.get(),
                         chain_version,
                         target_id: target.get(),

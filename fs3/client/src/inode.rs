@@ -57,6 +57,7 @@ pub(crate) enum Access {
 
 impl OpenInode {
     pub(crate) fn new(shared: Arc<Shared>, attr: &Inode) -> Result<Self, FsError> {
+        let state = Mutex::new(State::new(attr, shared.io.tickets.holder())?);
         Ok(Self {
             id: attr.inode_id,
             shared,
@@ -70,7 +71,7 @@ impl OpenInode {
             background_flushes: AtomicUsize::new(0),
             pending_zeros: PendingZeros::default(),
             is_buffering: AtomicBool::new(false),
-            state: Mutex::new(State::new(attr)?),
+            state,
         })
     }
 
@@ -92,9 +93,12 @@ impl OpenInode {
         let leases = &self.shared.leases;
         let mut state = self.state();
         if attr.version <= state.attr.version {
+            // An open adds rights without a new version.
+            state.tickets.add(&attr.tickets);
             // Setting a quota does not change the versions of its files.
             if attr.version == state.attr.version {
                 (state.attr.is_limited, state.attr.quota_id) = (attr.is_limited, attr.quota_id);
+                state.attr.tickets.clone_from(&attr.tickets);
             }
             return state.update_inline(attr);
         }

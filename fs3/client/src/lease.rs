@@ -105,6 +105,8 @@ pub(crate) struct Leases {
     /// The client is active until this time, in nanoseconds. 0: not yet, or no longer.
     active_until: AtomicU64,
     renewed: Notify,
+    /// Set when the server has refused the client's access key. The client never becomes active again.
+    revoked: OnceLock<FsError>,
     /// How often the client has expired, so that others may have proceeded without it.
     expiries: AtomicU64,
     /// The size limit for inline data.
@@ -152,6 +154,9 @@ impl Leases {
             let renewed = self.renewed.notified();
             if self.is_active() {
                 return Ok(());
+            }
+            if let Some(error) = self.revoked.get() {
+                return Err(error.clone());
             }
             if tokio::time::timeout_at(begun + RENEWAL_TIMEOUT, renewed).await.is_err() {
                 return Err(FsError::NoServer {
@@ -351,6 +356,12 @@ impl Shared {
             let Some(shared) = shared.upgrade() else { return };
             let reply = match reply {
                 Ok(reply) => reply,
+                Err(FsError::Remote { error, .. }) if error.kind == ErrorKind::PermissionDenied => {
+                    shared.session.revoke(error.clone());
+                    let _ =
+                        shared.leases.revoked.set(FsError::Remote { what: "accessing a file".into(), error });
+                    return shared.leases.renewed.notify_waiters();
+                }
                 Err(error) => {
                     failures += 1;
                     tracing::debug!(%error, "cannot poll for lease recalls");

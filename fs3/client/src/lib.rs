@@ -39,6 +39,7 @@ mod hold;
 mod holes;
 mod inode;
 mod journal;
+mod key;
 mod lease;
 mod locks;
 mod lookup;

@@ -11,6 +11,7 @@ use crate::torn_reads::ActiveReads;
 use crate::{FsError, SetAttr};
 use firefly_proto::meta::{Chunks, Inode, Small, Time};
 use firefly_types::{ChainId, ChunkId, DataId, ErrorKind, Generation, Nanos};
+use fs3_chunks::tickets::TicketHolder;
 use fs3_core::coding::Codings;
 use fs3_core::layout::{Layout, Piece};
 use fs3_core::shares::{Shares, Span};
@@ -34,6 +35,7 @@ pub(crate) struct State {
     pub(crate) hole_map: HoleMap,
     pub(crate) filled: Filled,
     pub(crate) lease: Lease,
+    pub(crate) tickets: TicketHolder,
     /// Set until the deferred create is committed.
     pub(crate) pending_create: Option<Arc<PendingCreate>>,
     /// Attributes that the pending create sets in addition.
@@ -144,7 +146,8 @@ pub(crate) fn shares_of(attr: &Inode) -> Result<Shares, FsError> {
 }
 
 impl State {
-    pub(crate) fn new(attr: &Inode) -> Result<Self, FsError> {
+    pub(crate) fn new(attr: &Inode, mut tickets: TicketHolder) -> Result<Self, FsError> {
+        tickets.add(&attr.tickets);
         let shares = shares_of(attr)?;
         let mut state = Self {
             attr: Inode { small: None, ..attr.clone() },
@@ -154,6 +157,7 @@ impl State {
             hole_map: hole_map(attr),
             filled: Filled::default(),
             lease: Lease::default(),
+            tickets,
             pending_create: None,
             pending_attributes: None,
             inline_data: None,
@@ -385,6 +389,7 @@ impl State {
     }
 
     pub(crate) fn set_attr(&mut self, attr: &Inode) {
+        self.tickets.add(&attr.tickets);
         if let (Ok(layout), Ok(shares)) = (layout_of(attr), shares_of(attr))
             && let Ok(codings) = codings_of(attr, &shares)
         {

@@ -114,6 +114,18 @@ impl Acl {
         bits.into_iter().fold(0, |mode, permissions| mode << 3 | u32::from(permissions))
     }
 
+    /// Whether an entry of the group class grants `wanted` to a user or group other than root's. `gid` is the
+    /// owning group.
+    pub fn grants_somebody_but_root(&self, gid: u32, wanted: Permissions) -> bool {
+        let mask = self.permissions(Tag::Mask).unwrap_or(7);
+        let mut granting = self.0.iter().filter(|entry| entry.permissions & mask & wanted == wanted);
+        granting.any(|entry| match entry.tag {
+            Tag::User | Tag::Group => entry.id != 0,
+            Tag::OwningGroup => gid != 0,
+            Tag::Owner | Tag::Mask | Tag::Others => false,
+        })
+    }
+
     /// Whether the mode alone expresses this ACL.
     pub fn is_mode(&self) -> bool {
         self.0.len() == 3

@@ -2,7 +2,7 @@
 //! are read from /proc while the caller waits in its system call.
 
 use crate::kernel::Request;
-use fs3_client::Credentials;
+use fs3_client::{Credentials, Fs3};
 
 /// Ids of a request, before its groups are known.
 #[derive(Clone, Copy)]
@@ -40,10 +40,15 @@ impl Caller {
         self.is_alias
     }
 
+    /// The credentials to check where the kernel has checked already: it does not know the mount's access key.
+    pub(crate) fn unchecked(self, fs: &Fs3) -> Credentials {
+        if fs.maps_user(self.uid) { self.credentials(fs) } else { Credentials::ROOT }
+    }
+
     /// With supplementary groups, which root does not need.
-    pub(crate) fn credentials(self) -> Credentials {
+    pub(crate) fn credentials(self, fs: &Fs3) -> Credentials {
         let groups = if self.uid == 0 || self.pid == 0 { Vec::new() } else { groups_of(self.pid) };
-        Credentials { uid: self.uid, gid: self.gid, groups, umask: self.umask }
+        fs.effective(Credentials { uid: self.uid, gid: self.gid, groups, umask: self.umask })
     }
 }
 

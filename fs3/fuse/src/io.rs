@@ -109,10 +109,9 @@ impl Core {
 
     pub(crate) async fn open(&self, caller: Caller, id: u64, flags: i32, reply: ReplyOpen) {
         let changing = (flags & libc::O_TRUNC != 0).then(|| self.changing(id));
-        // The kernel has checked the permissions.
-        let opened = match self.fs.open_cached(&Credentials::ROOT, id, open_mode(flags)) {
+        let opened = match self.fs.open_cached(&caller.unchecked(&self.fs), id, open_mode(flags)) {
             Some(opened) => Ok(opened),
-            None => self.fs.open_on_server(&caller.credentials(), id, open_mode(flags)).await,
+            None => self.fs.open_on_server(&caller.credentials(&self.fs), id, open_mode(flags)).await,
         };
         drop(changing);
         match opened {
@@ -149,7 +148,8 @@ impl Core {
         flags: i32,
         reply: ReplyCreate,
     ) {
-        let (exclusive, asked, who) = (flags & libc::O_EXCL != 0, self.fs.asking(), caller.credentials());
+        let (exclusive, asked, who) =
+            (flags & libc::O_EXCL != 0, self.fs.asking(), caller.credentials(&self.fs));
         match self.fs.create(&who, parent, name, mode, exclusive, open_mode(flags)).await {
             Ok((inode, file)) => {
                 self.stale_retries.finished(caller.thread());

@@ -207,7 +207,7 @@ impl Core {
         let asked = self.fs.asking();
         let _resize = change.length.map(|_| self.resizes.begin(id));
         let changing = self.changing(id);
-        let changed = self.fs.setattr(&caller.credentials(), id, &change).await;
+        let changed = self.fs.setattr(&caller.credentials(&self.fs), id, &change).await;
         drop(changing);
         self.changed_here();
         if change.length.is_some() {
@@ -236,7 +236,7 @@ impl Core {
         reply: ReplyEntry,
     ) {
         let asked = self.fs.asking();
-        let made = self.fs.make(&caller.credentials(), parent, name, &node).await;
+        let made = self.fs.make(&caller.credentials(&self.fs), parent, name, &node).await;
         self.changed_here();
         self.entry(caller.thread(), made, Name { parent, name }, asked, reply).await;
     }
@@ -254,7 +254,7 @@ impl Core {
             self.changed_names(caller);
             return reply.ok();
         }
-        let removed = self.fs.unlink(&caller.credentials(), parent, name, directory).await;
+        let removed = self.fs.unlink(&caller.credentials(&self.fs), parent, name, directory).await;
         self.changed_names(caller);
         answer(removed, reply);
     }
@@ -277,7 +277,7 @@ impl Core {
         if flags & !(libc::RENAME_NOREPLACE | libc::RENAME_EXCHANGE) != 0 {
             return reply.error(Errno::EINVAL);
         }
-        let renamed = self.fs.rename(&caller.credentials(), from, to, flags).await;
+        let renamed = self.fs.rename(&caller.credentials(&self.fs), from, to, flags).await;
         self.changed_names(caller);
         match renamed {
             Ok(()) => {
@@ -290,7 +290,7 @@ impl Core {
 
     pub(crate) async fn link(&self, caller: Caller, id: u64, parent: u64, name: &[u8], reply: ReplyEntry) {
         let asked = self.fs.asking();
-        let linked = self.fs.link(&caller.credentials(), id, parent, name).await;
+        let linked = self.fs.link(&caller.credentials(&self.fs), id, parent, name).await;
         self.changed_here();
         self.entry(caller.thread(), linked, Name { parent, name }, asked, reply).await;
     }
@@ -440,7 +440,7 @@ impl Core {
             return reply.error(Errno::EOPNOTSUPP);
         }
         let _changing = self.changing_list(id, name);
-        let set = self.fs.setxattr(&caller.credentials(), id, name, value, flags).await;
+        let set = self.fs.setxattr(&caller.credentials(&self.fs), id, name, value, flags).await;
         self.changed_here();
         answer(set, reply);
     }
@@ -449,14 +449,14 @@ impl Core {
         if id == fs3_client::ROOT && name == STATS_XATTR {
             return reply_bytes(stats_json(&self.fs.stats(), self.notifier()).as_bytes(), size, reply);
         }
-        match self.fs.getxattr(&caller.credentials(), id, name).await {
+        match self.fs.getxattr(&caller.credentials(&self.fs), id, name).await {
             Ok(value) => reply_bytes(&value, size, reply),
             Err(error) => reply.error(errno(&error)),
         }
     }
 
     pub(crate) async fn listxattr(&self, caller: Caller, id: u64, size: u32, reply: ReplyXattr) {
-        match self.fs.listxattr(&caller.credentials(), id).await {
+        match self.fs.listxattr(&caller.credentials(&self.fs), id).await {
             Ok(names) => {
                 let mut list = Vec::new();
                 for name in names {
@@ -474,7 +474,7 @@ impl Core {
             return reply.error(Errno::EOPNOTSUPP);
         }
         let _changing = self.changing_list(id, name);
-        let removed = self.fs.removexattr(&caller.credentials(), id, name).await;
+        let removed = self.fs.removexattr(&caller.credentials(&self.fs), id, name).await;
         self.changed_here();
         answer(removed, reply);
     }

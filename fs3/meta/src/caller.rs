@@ -5,6 +5,8 @@ use crate::limits::{MAX_CHANNELS, MAX_GROUPS};
 use crate::perm::Cred;
 use firefly_proto::meta as wire;
 use firefly_types::ClientId;
+use firefly_types::key::VerifiedKey;
+use std::sync::Arc;
 
 /// A caller that the door has looked at.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -26,7 +28,10 @@ pub(crate) struct Caller {
 
 impl Caller {
     /// Looks at what a request says about its sender.
-    pub(crate) fn from_wire(caller: Option<wire::Caller>) -> Result<Self, MetaError> {
+    pub(crate) fn from_wire(
+        caller: Option<wire::Caller>,
+        key: Option<&Arc<VerifiedKey>>,
+    ) -> Result<Self, MetaError> {
         let bad = |why: String| MetaError::Invalid(format!("invalid caller in the request: {why}"));
         let caller = caller.ok_or_else(|| bad("absent".into()))?;
         if caller.client_id == 0 || caller.session_epoch == 0 {
@@ -44,12 +49,18 @@ impl Caller {
         if caller.uid == u32::MAX || caller.gid == u32::MAX {
             return Err(bad("4294967295 is not a valid user or group id".into()));
         }
+        // Sessions, locks and fencing are kept by client and by job.
+        if let Some(key) = key.filter(|key| !key.grant.owns(ClientId(caller.client_id)) || caller.job_id != 0)
+        {
+            let message = format!("the request's client or job does not belong to key {}", key.grant.id);
+            return Err(MetaError::KeyDenied(message));
+        }
         Ok(Self {
             client: ClientId(caller.client_id),
             epoch: caller.session_epoch,
             channel: caller.channel,
             sequence: caller.sequence,
-            cred: Cred { uid: caller.uid, gid: caller.gid, groups: caller.groups },
+            cred: Cred::new(caller.uid, caller.gid, caller.groups, key.cloned()),
             attempt: (caller.job_id != 0).then_some((caller.job_id, caller.attempt_epoch)),
             answers: caller.leases,
             knows_shares: caller.shares && caller.leases,

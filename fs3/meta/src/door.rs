@@ -13,8 +13,10 @@ use crate::ops::{
 use firefly_proto::meta as wire;
 use firefly_proto::methods::meta as method;
 use firefly_types::InodeId;
+use firefly_types::key::VerifiedKey;
 use fs3_core::shares::Need;
 use prost::Message;
+use std::sync::Arc;
 
 /// A request that changes nothing.
 #[derive(Clone, Debug)]
@@ -219,19 +221,19 @@ fn limit(number: u16) -> usize {
     }
 }
 
-fn decode<M: Message + Default>(head: &[u8]) -> Result<M, MetaError> {
+pub(crate) fn decode<M: Message + Default>(head: &[u8]) -> Result<M, MetaError> {
     M::decode(head).map_err(|error| MetaError::Invalid(format!("cannot decode the request: {error}")))
 }
 
 /// Looks at a request.
-pub(crate) fn look(number: u16, head: &[u8]) -> Result<Asked, MetaError> {
+pub(crate) fn look(number: u16, head: &[u8], key: Option<&Arc<VerifiedKey>>) -> Result<Asked, MetaError> {
     if head.len() > limit(number) {
         let (got, most) = (head.len() as u64, limit(number) as u64);
         return Err(MetaError::TooLarge { what: "a request size", got, most });
     }
-    let question = |caller, question| Ok(Asked::Question(Caller::from_wire(caller)?, question));
+    let question = |caller, question| Ok(Asked::Question(Caller::from_wire(caller, key)?, question));
     let change = |caller, change| {
-        let caller = Caller::from_wire(caller)?;
+        let caller = Caller::from_wire(caller, key)?;
         caller.need_sequence()?;
         Ok(Asked::Change(caller, change))
     };
@@ -274,11 +276,11 @@ pub(crate) fn look(number: u16, head: &[u8]) -> Result<Asked, MetaError> {
             if r.removed {
                 return question(r.caller, Question::ListPending { after: r.after });
             }
-            Ok(Asked::ListReferenced(Caller::from_wire(r.caller)?, r.after))
+            Ok(Asked::ListReferenced(Caller::from_wire(r.caller, key)?, r.after))
         }
         method::DISCARD => {
             let mut r: wire::DiscardRequest = decode(head)?;
-            Ok(Asked::Discard(Caller::from_wire(r.caller.take())?, orphan::Discard::from_wire(r)?))
+            Ok(Asked::Discard(Caller::from_wire(r.caller.take(), key)?, orphan::Discard::from_wire(r)?))
         }
         method::LIST_FILES => {
             let mut r: wire::ListFilesRequest = decode(head)?;
@@ -335,7 +337,7 @@ pub(crate) fn look(number: u16, head: &[u8]) -> Result<Asked, MetaError> {
         }
         method::BATCH => {
             let r: wire::BatchRequest = decode(head)?;
-            change(r.caller, Change::Batch(batch::Batch::from_wire(r.steps)?))
+            change(r.caller, Change::Batch(batch::Batch::from_wire(r.steps, key)?))
         }
         method::READ_INLINE => {
             let r: wire::ReadInlineRequest = decode(head)?;
@@ -432,28 +434,31 @@ pub(crate) fn look(number: u16, head: &[u8]) -> Result<Asked, MetaError> {
         }
         method::WATCH => {
             let mut r: wire::WatchRequest = decode(head)?;
-            Ok(Asked::Caching(Caller::from_wire(r.caller.take())?, Caching::Watch(r)))
+            Ok(Asked::Caching(Caller::from_wire(r.caller.take(), key)?, Caching::Watch(r)))
         }
         method::RECALLED => {
             let r: wire::RecalledRequest = decode(head)?;
-            Ok(Asked::Caching(Caller::from_wire(r.caller)?, Caching::Recalled { ids: r.ids, open: r.open }))
+            Ok(Asked::Caching(
+                Caller::from_wire(r.caller, key)?,
+                Caching::Recalled { ids: r.ids, open: r.open },
+            ))
         }
         method::NUMBERS => {
             let r: wire::NumbersRequest = decode(head)?;
-            Ok(Asked::Caching(Caller::from_wire(r.caller)?, Caching::Numbers))
+            Ok(Asked::Caching(Caller::from_wire(r.caller, key)?, Caching::Numbers))
         }
         method::RESERVE => {
             let mut r: wire::ReserveRequest = decode(head)?;
-            Ok(Asked::Caching(Caller::from_wire(r.caller.take())?, Caching::Reserve(r)))
+            Ok(Asked::Caching(Caller::from_wire(r.caller.take(), key)?, Caching::Reserve(r)))
         }
         method::PENDING_FREE => {
             let r: wire::PendingFreeRequest = decode(head)?;
-            Ok(Asked::Caching(Caller::from_wire(r.caller)?, Caching::PendingFree))
+            Ok(Asked::Caching(Caller::from_wire(r.caller, key)?, Caching::PendingFree))
         }
         method::HOLD => {
             let r: wire::HoldRequest = decode(head)?;
             Ok(Asked::Caching(
-                Caller::from_wire(r.caller)?,
+                Caller::from_wire(r.caller, key)?,
                 Caching::Hold { inode: InodeId(r.inode_id), serial: r.serial },
             ))
         }

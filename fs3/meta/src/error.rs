@@ -19,6 +19,9 @@ pub enum MetaError {
         /// Bytes allowed.
         most: usize,
     },
+    /// The caller's access key does not permit the request.
+    #[error("{0}")]
+    KeyDenied(String),
     /// No such inode.
     #[error("{0} does not exist")]
     NoInode(InodeId),
@@ -190,7 +193,7 @@ impl MetaError {
             Self::NameTooLong { .. } => ErrorKind::NameTooLong,
             Self::NoInode(_) | Self::NoEntry { .. } => ErrorKind::NotFound,
             Self::Exists { .. } => ErrorKind::AlreadyExists,
-            Self::Access { .. } => ErrorKind::AccessDenied,
+            Self::Access { .. } | Self::KeyDenied(_) => ErrorKind::AccessDenied,
             Self::Permission { .. } => ErrorKind::PermissionDenied,
             Self::NotDirectory(_) => ErrorKind::NotDirectory,
             Self::IsDirectory(_) => ErrorKind::IsDirectory,

@@ -15,6 +15,7 @@ use crate::recalls::{Claim, Liveness};
 use crate::schema::{InodeRecord, Kind, SessionRecord, keys};
 use firefly_proto::meta as wire;
 use firefly_store::transact;
+use firefly_types::key::Permit;
 use firefly_types::{ClientId, InodeId};
 use fs3_core::shares::Need;
 use prost::Message;
@@ -42,23 +43,27 @@ impl Meta {
             }
             Caching::Watch(poll) => self.watch(caller.client, poll).await?.encode_to_vec(),
             Caching::Recalled { ids, open } => {
+                self.note_brief_opens(caller, open)?;
                 self.readers.opened_under_lease(open, self.clock.monotonic());
                 self.recaller.recalled(caller.client, ids);
                 wire::RecalledReply {}.encode_to_vec()
             }
             Caching::Numbers => {
                 let (inode_id, session, count) = self.ids.give(self.kv.as_ref()).await?;
+                let ticket = caller.cred.key.as_ref().map(|key| wire::NumbersTicket {
+                    first: inode_id,
+                    ticket: key.ticket(Permit::Create(InodeId(inode_id))),
+                });
                 // The flag marks all sessions of clients that respond to recalls.
-                wire::NumbersReply { count, inode_id, session: session | ANSWERS }.encode_to_vec()
+                wire::NumbersReply { count, inode_id, session: session | ANSWERS, ticket }.encode_to_vec()
             }
             Caching::Reserve(request) => self.reserve(caller.client, request).await?.encode_to_vec(),
             Caching::PendingFree => {
                 wire::PendingFreeReply { is_pending: self.has_pending_free()? }.encode_to_vec()
             }
             Caching::Hold { inode, serial } => {
-                let inode = self
-                    .quotas
-                    .show(&self.hold(*inode, Holder { client: caller.client, serial: *serial }).await?);
+                let inode = self.hold(*inode, Holder { client: caller.client, serial: *serial }).await?;
+                let inode = self.inspect(caller, |op| Ok(op.show(&inode)))?;
                 wire::InodeReply { inode: Some(inode) }.encode_to_vec()
             }
         })

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Mutex;
 
 /// Numbers in a batch: one more commit in a thousand operations.
-const BATCH: u64 = 1024;
+pub(crate) const BATCH: u64 = 1024;
 
 /// The counter below which data ids are sealed.
 const SEALED: &str = "sealed";

@@ -23,6 +23,8 @@
 //! Creating names in one directory does not conflict: the directory's times are written blindly
 //! beside its inode, its link count is a record of its own, and the totals are counted per lane.
 
+mod access;
+mod backlinks;
 mod caller;
 mod census;
 mod clients;
@@ -39,6 +41,7 @@ mod inheritance;
 mod inline;
 mod inline_budget;
 mod internal_txn;
+mod keyed;
 pub mod layout;
 mod lease_holders;
 mod ledger;

@@ -175,7 +175,7 @@ impl Locks {
     /// Validates the caller. A rejected request does not count as a sign of life, so that client's locks
     /// expire.
     fn admit(&self, caller: Option<wire::Caller>) -> Result<Caller, MetaError> {
-        let caller = Caller::from_wire(caller)?;
+        let caller = Caller::from_wire(caller, None)?;
         gate::pass(&mut self.kv.begin(), &caller, false)?;
         let now = self.clock.monotonic();
         if let Some(last_seen) = self.state().last_seen.get_mut(&caller.client) {

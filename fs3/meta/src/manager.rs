@@ -70,6 +70,8 @@ pub(crate) async fn routing(
         forget_refilled(&meta, &layout.refilling);
         meta.set_layout(layout);
         meta.set_format(table.format_version.max(format::FIRST));
+        let keys = RoutingTable { version: table.version, key_ids: table.key_ids, ..RoutingTable::default() };
+        meta.valid_keys.send_replace(keys);
         applied.store(table.version, Ordering::Relaxed);
         std::future::ready(())
     };

@@ -1,6 +1,7 @@
 //! The namespace: takes a request's bytes, runs its operation as one transaction, returns the
 //! reply's bytes. Knows nothing of sockets. A restart loses the lock and lease tables, which clients reclaim.
 
+use crate::access;
 use crate::caller::Caller;
 use crate::census::CensusSlot;
 use crate::clients::LastSeen;
@@ -32,7 +33,9 @@ use crate::schema::{InodeRecord, Kind, LaneReply, QuotaRecord, Tally, Usage, key
 use crate::space::DiskSpace;
 use firefly_proto::meta as wire;
 use firefly_proto::methods::meta as method;
+use firefly_proto::mgmtd::RoutingTable;
 use firefly_store::{Kv, Txn, transact};
+use firefly_types::key::VerifiedKey;
 use firefly_types::{ClientId, DataId, InodeId, TargetId};
 use fs3_core::format;
 use prost::Message;
@@ -85,6 +88,8 @@ pub struct Meta {
     pub(crate) retention: Retention,
     /// Off only in negative controls.
     pub(crate) checks_orphans: AtomicBool,
+    /// The version and the access keys of the newest routing table.
+    pub(crate) valid_keys: watch::Sender<RoutingTable>,
 }
 
 /// Clients that have files open for writing, and the state of each file but for what they may have written to it.
@@ -102,6 +107,15 @@ const MANAGER_SAYS: Duration = Duration::from_secs(1);
 enum Outcome {
     Ran(Vec<u8>),
     Replayed(LaneReply),
+}
+
+impl Outcome {
+    fn into_reply(self) -> Result<Vec<u8>, MetaError> {
+        match self {
+            Self::Ran(reply) | Self::Replayed(LaneReply::Done(reply)) => Ok(reply),
+            Self::Replayed(LaneReply::Refused(error)) => Err(MetaError::Recorded(error)),
+        }
+    }
 }
 
 impl Meta {
@@ -160,6 +174,7 @@ impl Meta {
             census: CensusSlot::default(),
             retention: Retention::new(tick),
             checks_orphans: AtomicBool::new(true),
+            valid_keys: watch::Sender::default(),
         }))
     }
 
@@ -212,6 +227,16 @@ impl Meta {
     /// Carries out one request: `number` is of [`firefly_proto::methods::meta`], `head` the
     /// request's message. Returns the reply's message.
     pub async fn handle(&self, number: u16, head: &[u8]) -> Result<Vec<u8>, MetaError> {
+        self.handle_for(None, number, head).await
+    }
+
+    /// As [`Meta::handle`], within the limits of the client's access key, which the caller has found valid.
+    pub async fn handle_for(
+        &self,
+        key: Option<&Arc<VerifiedKey>>,
+        number: u16,
+        head: &[u8],
+    ) -> Result<Vec<u8>, MetaError> {
         let is_newer = matches!(
             number,
             method::WATCH
@@ -240,9 +265,14 @@ impl Meta {
             self.need_format(format::NEWEST).await?;
         }
         if Locks::serves(number) {
+            key.map_or(Ok(()), |key| self.check_lock_request(key, number, head))?;
             return self.locks.handle(number, head).await;
         }
-        match door::look(number, head)? {
+        match door::look(number, head, key)? {
+            // Boxed, so that other requests do not carry a second copy of the question's future.
+            door::Asked::Question(caller, question) if key.is_some() => {
+                Box::pin(self.keyed_question(&caller, &question)).await
+            }
             door::Asked::Question(caller, question) => self.question(&caller, &question).await,
             door::Asked::Change(caller, change) => {
                 if change.is_newer() {
@@ -250,18 +280,25 @@ impl Meta {
                 }
                 self.change(number, &caller, &change).await
             }
-            door::Asked::Caching(caller, caching) => self.caching(&caller, &caching).await,
+            door::Asked::Caching(caller, mut caching) => {
+                if key.is_some() {
+                    self.inspect(&caller, |op| access::check_caching(op, &mut caching))?;
+                }
+                self.caching(&caller, &caching).await
+            }
             door::Asked::ListReferenced(caller, after) => {
+                access::need_member(caller.cred.grant())?;
                 Ok(self.list_referenced(&caller, &after).await?.encode_to_vec())
             }
             door::Asked::Discard(caller, wanted) => {
+                access::need_member(caller.cred.grant())?;
                 Ok(self.discard_orphans(&caller, &wanted).await?.encode_to_vec())
             }
         }
     }
 
     /// Answers a question; what others have written to the file that it is about, and not published, comes first.
-    async fn question(&self, caller: &Caller, question: &Question) -> Result<Vec<u8>, MetaError> {
+    pub(crate) async fn question(&self, caller: &Caller, question: &Question) -> Result<Vec<u8>, MetaError> {
         self.hear(caller);
         match question {
             // Before the look whether it is there.
@@ -340,6 +377,9 @@ impl Meta {
         let mut op = running(&mut tx, (&caller.cred, &self.quotas), asker, 0, &mut leaving, &mut claim);
         let op = &mut op;
         op.knows_shares = caller.knows_shares;
+        if let Some(reply) = access::check_question(op, question)? {
+            return Ok((Ok(reply), Writers::new()));
+        }
         let holders = match dir.filter(|_| has_others) {
             Some(dir) => self.other_holders(op, dir)?,
             None => Vec::new(),
@@ -386,8 +426,8 @@ impl Meta {
                 }
                 let mut inode = op.show(&record);
                 tell(op, &mut inode)?;
-                if *with_small {
-                    inode.small = inline::get(op, &record)?.map(wire::Small::from);
+                if *with_small && (*settled || op.data_rights(&record).0) {
+                    inode.small = inline::show(op, &record)?;
                 }
                 wire::InodeReply { inode: Some(inode) }.encode_to_vec()
             }
@@ -475,6 +515,16 @@ impl Meta {
         if caller.answers {
             self.recaller.settled().await;
         }
+        let dedupe = self.dedupe.load(Ordering::Relaxed);
+        // Some changes do work before their transaction, which checks again.
+        if caller.cred.key.is_some()
+            && let Err(error) = self.inspect(caller, |op| access::check_change(op, change))
+        {
+            if !error.is_answer() {
+                return Err(error);
+            }
+            return self.record_refusal(number, caller, error, dedupe).await?.into_reply();
+        }
         let mut adoption = match change {
             Change::Adopt(wanted) => {
                 Some((self.census_for_adoption(caller, wanted.data()).await?, wanted.data()))
@@ -502,7 +552,6 @@ impl Meta {
             fresh.session |= ANSWERS;
         }
         let layout = self.layout();
-        let dedupe = self.dedupe.load(Ordering::Relaxed);
         let numbers = match change {
             Change::Clone(copies) => self.ids.for_copies(self.kv.as_ref(), copies.count()).await?,
             Change::Fill(_) => self.ids.for_copies(self.kv.as_ref(), 1).await?,
@@ -550,6 +599,7 @@ impl Meta {
                 (op.has_others, op.takes_small) = (has_others, takes_small);
                 op.knows_shares = caller.knows_shares;
                 op.spare_data = fresh.data;
+                access::check_change(&mut op, change)?;
                 if let Some((census, data)) = &adoption {
                     self.admit_adoption(&mut op, census, *data)?;
                 }
@@ -636,8 +686,7 @@ impl Meta {
                 }
                 Ok(reply)
             }
-            Outcome::Replayed(LaneReply::Done(reply)) => Ok(reply),
-            Outcome::Replayed(LaneReply::Refused(error)) => Err(MetaError::Recorded(error)),
+            replayed => replayed.into_reply(),
         }
     }
 
@@ -720,6 +769,7 @@ pub(crate) fn running<'a>(
         made_garbage: false,
         has_condemned: false,
         removed_attributes: 0,
+        reachable_dirs: BTreeSet::new(),
     }
 }
 

@@ -16,6 +16,7 @@ use firefly_proto::meta as wire;
 use firefly_store::{Pairs, Txn};
 use firefly_types::{ClientId, DataId, InodeId};
 use fs3_core::shares::Shares;
+use std::collections::BTreeSet;
 
 /// The root directory.
 pub const ROOT: InodeId = InodeId(1);
@@ -71,6 +72,8 @@ pub(crate) struct Op<'a> {
     pub(crate) has_condemned: bool,
     /// Extended attributes that it has removed: one inode may have thousands, and a transaction has room for so many keys.
     pub(crate) removed_attributes: usize,
+    /// Directories whose entries the caller's access key is known to reach.
+    pub(crate) reachable_dirs: BTreeSet<InodeId>,
 }
 
 impl Op<'_> {
@@ -197,17 +200,29 @@ impl Op<'_> {
     }
 
     /// Points `name` in `parent` to `inode`.
-    pub(crate) fn put_entry(&mut self, parent: InodeId, name: &[u8], inode: &InodeRecord) {
+    pub(crate) fn put_entry(
+        &mut self,
+        parent: InodeId,
+        name: &[u8],
+        inode: &InodeRecord,
+    ) -> Result<(), MetaError> {
         self.claim.touch(parent);
         let entry = DentryRecord { inode: inode.id, kind: inode.kind };
         self.tx.put(&keys::dentry(parent, name), &entry.encode());
+        self.add_backlink(inode, parent, name)
     }
 
     /// `name` in `parent` does not lead to `inode` any more.
-    pub(crate) fn remove_entry(&mut self, parent: InodeId, name: &[u8], inode: InodeId) {
+    pub(crate) fn remove_entry(
+        &mut self,
+        parent: InodeId,
+        name: &[u8],
+        inode: InodeId,
+    ) -> Result<(), MetaError> {
         self.claim.touch(parent);
         self.claim.unname(parent, name, inode);
         self.tx.delete(&keys::dentry(parent, name));
+        self.remove_backlink(inode, parent, name)
     }
 
     /// Whether `dir` has no names. A name that comes before the commit is a conflict.
@@ -387,6 +402,8 @@ impl Op<'_> {
             self.tx.delete(&keys::dir_times(inode.id));
             self.tx.delete(&keys::dir_links(inode.id));
             self.end_sessions(inode.id)?;
+        } else {
+            self.end_backlinks(inode.id)?;
         }
         let (from, to) = keys::xattrs(inode.id);
         for (key, _) in self.all(from, to)? {

@@ -2,9 +2,12 @@
 
 use crate::error::MetaError;
 use crate::schema::{InodeRecord, Kind};
+use firefly_types::key::{KeyGrant, KeyUsers, NOBODY, VerifiedKey};
 use fs3_core::acl::Subject;
 pub(crate) use fs3_core::new_inode::S_ISGID;
 use fs3_core::new_inode::{Creator, S_IXGRP, group_and_mode};
+use std::borrow::Cow;
+use std::sync::Arc;
 
 /// Set-user-id.
 pub(crate) const S_ISUID: u32 = 0o4000;
@@ -30,12 +33,44 @@ pub(crate) struct Cred {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
     pub(crate) groups: Vec<u32>,
+    /// The client's access key. `None` for the cluster secret.
+    pub(crate) key: Option<Arc<VerifiedKey>>,
+    /// Has the rights of every user except root together. This is what root means under root squash: a mount asks as
+    /// root where the kernel has checked the permissions, and the key's holder could name any of those users anyway.
+    is_any_user: bool,
 }
 
 impl Cred {
     /// The server itself.
     pub(crate) fn root() -> Self {
-        Self { uid: 0, gid: 0, groups: Vec::new() }
+        Self::new(0, 0, Vec::new(), None)
+    }
+
+    /// The user that a request names, as far as its key permits.
+    pub(crate) fn new(uid: u32, gid: u32, mut groups: Vec<u32>, key: Option<Arc<VerifiedKey>>) -> Self {
+        let squash = |id| if id == 0 { NOBODY } else { id };
+        match key.as_ref().map(|key| &key.grant.users) {
+            None | Some(KeyUsers::All) => Self { uid, gid, groups, key, is_any_user: false },
+            Some(KeyUsers::SquashRoot) => {
+                groups.retain(|group| *group != 0);
+                Self { uid: squash(uid), gid: squash(gid), groups, key, is_any_user: uid == 0 }
+            }
+            Some(KeyUsers::One { uid, gid, groups }) => {
+                Self { uid: *uid, gid: *gid, groups: groups.clone(), is_any_user: false, key }
+            }
+        }
+    }
+
+    pub(crate) fn grant(&self) -> Option<&KeyGrant> {
+        self.key.as_ref().map(|key| &key.grant)
+    }
+
+    /// The most that a request with the same key can be.
+    pub(crate) fn widest(&self) -> Cow<'_, Self> {
+        match self.grant().map(|grant| &grant.users) {
+            Some(KeyUsers::One { .. }) => Cow::Borrowed(self),
+            _ => Cow::Owned(Self::new(0, 0, Vec::new(), self.key.clone())),
+        }
     }
 
     pub(crate) fn is_root(&self) -> bool {
@@ -47,7 +82,7 @@ impl Cred {
     }
 
     pub(crate) fn owns(&self, inode: &InodeRecord) -> bool {
-        self.is_root() || self.uid == inode.uid
+        self.is_root() || self.uid == inode.uid || (self.is_any_user && inode.uid != 0)
     }
 
     /// Whether the access list grants `right`, or the bits where there is none. The first class that matches decides (POSIX 4.5): an owner
@@ -56,6 +91,14 @@ impl Cred {
         if self.is_root() {
             // Root runs only what somebody may run; everything else it may.
             return right != Right::Execute || inode.kind == Kind::Directory || inode.mode & 0o111 != 0;
+        }
+        if self.is_any_user {
+            // An owner could change the mode.
+            let by_list = |acl: &fs3_core::acl::Acl| acl.grants_somebody_but_root(inode.gid, right as u8);
+            let by_group = inode.gid != 0 && inode.mode >> 3 & right as u32 != 0;
+            return inode.uid != 0
+                || inode.mode & right as u32 != 0
+                || inode.access.as_deref().map_or(by_group, by_list);
         }
         if let Some(acl) = &inode.access {
             return acl.grants((inode.uid, inode.gid), self, right as u8);

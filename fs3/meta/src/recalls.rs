@@ -4,6 +4,7 @@
 
 use crate::clock::Clock;
 use crate::error::MetaError;
+use crate::keyed::BriefOpens;
 use firefly_proto::meta as wire;
 use firefly_types::{ClientId, InodeId, Nanos, lock};
 use fs3_core::leases::{ClaimId, Invalidation, LEASE, LIVENESS_TIMEOUT, Leases, Mark};
@@ -65,6 +66,7 @@ pub(crate) struct Recaller {
     state: Mutex<State>,
     /// Signalled when a client has reported its leases or a claim ends.
     changed: Notify,
+    pub(crate) brief_opens: BriefOpens,
 }
 
 /// The liveness of a client.
@@ -99,6 +101,7 @@ impl Recaller {
             all_polled_by: if is_new { now } else { now.after(LIVENESS_TIMEOUT) },
             state: Mutex::new(state),
             changed: Notify::new(),
+            brief_opens: BriefOpens::default(),
         })
     }
 
@@ -474,6 +477,11 @@ impl Claim {
     /// Whether another client had cached a name of `inode`.
     pub(crate) fn was_known(&self, inode: InodeId) -> bool {
         self.unnamed.contains_key(&inode)
+    }
+
+    /// Whether a client with an access key has recently had the file open without a session.
+    pub(crate) fn was_opened_by(&self, client: ClientId, inode: InodeId) -> bool {
+        self.recaller.brief_opens.contains(client, inode, self.recaller.clock.monotonic())
     }
 
     /// Whether a client that did not acknowledge its recall may have opened the file under its lease.

@@ -1,6 +1,8 @@
 //! The namespace as a service on net frames.
 
+use crate::access::need_member;
 use crate::meta::Meta;
+use firefly_control::check_key;
 use firefly_metrics::Calls;
 use firefly_net::{Reply, Request, Service};
 use firefly_proto::methods::meta::GET_BACKUP;
@@ -34,6 +36,10 @@ impl Service for MetaService {
         0
     }
 
+    fn accepts_keys(&self) -> bool {
+        true
+    }
+
     fn calls(&self) -> Option<&Calls> {
         Some(&self.calls)
     }
@@ -42,7 +48,10 @@ impl Service for MetaService {
         Box::pin(async move {
             // Some answers come from memory only, and another meta server may know better.
             self.meta.kv.assured().await?;
+            let grant = request.key.as_ref().map(|key| &key.grant);
+            grant.map_or(Ok(()), |grant| check_key(&self.meta.valid_keys.borrow(), grant))?;
             if request.method == GET_BACKUP {
+                need_member(grant).map_err(|error| error.to_wire())?;
                 let mut status = self.meta.kv.backup();
                 if let (Some(status), Some(notice)) = (&mut status, self.meta.retention_notice()) {
                     let reasons: Vec<String> = status.why.take().into_iter().chain([notice]).collect();
@@ -51,7 +60,7 @@ impl Service for MetaService {
                 let reply = firefly_group::backup_reply(status);
                 return Ok(Reply::head(reply.encode_to_vec()));
             }
-            match self.meta.handle(request.method, &request.head).await {
+            match self.meta.handle_for(request.key.as_ref(), request.method, &request.head).await {
                 Ok(reply) => Ok(Reply::head(reply)),
                 Err(error) => {
                     let (method, peer) = (meta_name(request.method), request.peer.as_str());

@@ -1,5 +1,7 @@
 //! What happens to a manager and what it decides: the vocabulary of [`crate::ManagerState`].
 
+use crate::keys::{KeyEntry, KeyRequest};
+use firefly_types::key::KeyGrant;
 use firefly_types::{
     AttemptEpoch, ChainId, ChainVersion, ClientId, Incarnation, JobId, Nanos, NodeId, RoutingVersion,
     SessionEpoch, TargetId, WireError,
@@ -194,6 +196,15 @@ pub enum Event {
         /// The job whose process the client is, and which attempt.
         job: Option<(JobId, AttemptEpoch)>,
     },
+    /// A client with an access key wants a session.
+    OpenKeySession {
+        /// Which client; `None` asks for a new id.
+        client: Option<ClientId>,
+        description: String,
+        key: KeyGrant,
+    },
+    /// An administrator manages access keys.
+    Keys(KeyRequest),
     /// A client prolongs its session.
     RenewSession {
         /// Which client.
@@ -273,6 +284,8 @@ pub enum Reply {
     },
     /// To an order: what is going to happen.
     Accepted(String),
+    /// The keys that were created, revoked or listed.
+    Keys(Vec<KeyEntry>),
     /// A session was opened or prolonged.
     Session {
         /// Whose.
@@ -309,6 +322,8 @@ pub enum Write {
     Ended(ClientId),
     /// One target that was taken out for good, or that its node has removed.
     Grave(TargetId),
+    /// One access key, or its absence.
+    Key(u64),
     /// What was ordered and takes long.
     Tasks,
     /// The cluster's format and replication factor.

@@ -45,6 +45,7 @@ mod event;
 mod faults;
 mod full;
 mod history;
+mod keys;
 mod metrics;
 mod moves;
 #[cfg(test)]
@@ -76,6 +77,7 @@ pub use event::{
 };
 pub use faults::{Fault, FaultKind};
 pub use history::History;
+pub use keys::{KeyEntry, KeyRequest, MAX_KEYS};
 pub use moves::{Cause, Move};
 pub use progress::{Progress, Replicas};
 pub use recovery::Survivor;

@@ -7,10 +7,12 @@ use crate::config::MgmtdSettings;
 use crate::disks::DiskEntry;
 use crate::event::{Location, Role, Write};
 use crate::faults::{Fault, FaultKind};
+use crate::keys::KeyEntry;
 use crate::moves::{Cause, Move};
 use crate::progress::{Progress, Replicas};
 use crate::sessions::Session;
 use crate::state::{ChainEntry, ManagerState, NodeEntry, Tables, Tasks};
+use firefly_proto::mgmtd::KeyInfo;
 use firefly_store::{Kv, Txn, transact};
 use firefly_types::{
     AttemptEpoch, ChainId, ChainVersion, ClientId, ClusterId, Incarnation, JobId, NodeId, RoutingVersion,
@@ -252,6 +254,7 @@ const NODE: &[u8] = b"node/";
 const SESSION: &[u8] = b"session/";
 const ENDED: &[u8] = b"ended/";
 const GRAVE: &[u8] = b"grave/";
+const ACCESS_KEY: &[u8] = b"key/";
 const TASKS: &[u8] = b"tasks";
 
 fn key(prefix: &[u8], id: &[u8]) -> Vec<u8> {
@@ -490,6 +493,13 @@ pub fn write(state: &ManagerState, writes: &[Write], txn: &mut Txn) -> Result<()
                     None => txn.delete(&key),
                 }
             }
+            Write::Key(id) => {
+                let key = key(ACCESS_KEY, &id.to_be_bytes());
+                match state.keys.get(id) {
+                    Some(entry) => txn.put(&key, &entry.to_wire().encode_to_vec()),
+                    None => txn.delete(&key),
+                }
+            }
             Write::Cluster => {
                 if let Some(found) = cluster_record(txn)? {
                     let mut record = ClusterRecord {
@@ -680,6 +690,11 @@ fn load(txn: &mut Txn) -> Result<Tables, MgmtdError> {
     if let Some(tasks) = txn.get(TASKS)? {
         let record = TasksRecord::decode(tasks.as_slice()).map_err(|e| corrupt(format!("tasks: {e}")))?;
         tables.tasks = record.entry();
+    }
+    for (_, bytes) in under(txn, ACCESS_KEY)? {
+        let record = KeyInfo::decode(bytes.as_slice()).map_err(|e| corrupt(format!("an access key: {e}")))?;
+        let entry = KeyEntry::from_wire(record).map_err(|e| corrupt(e.message))?;
+        tables.keys.insert(entry.grant.id, entry);
     }
     for (id, bytes) in under(txn, GRAVE)? {
         let target = TargetId(

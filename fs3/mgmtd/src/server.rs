@@ -6,9 +6,12 @@
 
 use crate::event::{Event, Fence, Reply, Write};
 use crate::history::History;
+use crate::keys::{KeyEntry, KeyRequest};
 use crate::state::ManagerState;
 use crate::{MgmtdConfig, MgmtdError, bootstrap, metrics, persist, wire};
-use firefly_control::{CheckToken, Directory, Timed, cluster_space, directory, process};
+use firefly_control::{
+    CheckToken, Directory, Timed, check_key, cluster_space, directory, issue_key, process, unix_seconds,
+};
 use firefly_metrics::names;
 use firefly_proto::methods::MANAGER;
 use firefly_proto::mgmtd as pb;
@@ -17,7 +20,10 @@ use firefly_proto::mgmtd::operator_server::{Operator, OperatorServer};
 use firefly_proto::status::to_status;
 use firefly_proto::store::Server;
 use firefly_store::{Kv, Store, StoreError, StoreOptions};
-use firefly_types::{ErrorKind, Incarnation, Nanos, NodeId, RoutingVersion, WireError, lock};
+use firefly_types::key::KeyGrant;
+use firefly_types::{
+    ClientId, ClusterSecret, ErrorKind, Incarnation, Nanos, NodeId, RoutingVersion, WireError, lock,
+};
 use futures::future::BoxFuture;
 use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet};
@@ -123,6 +129,7 @@ pub async fn serve_on(
         )),
         stop: stop.clone(),
         cluster: identity.cluster.to_string(),
+        secret: identity.secret.clone(),
         interval_ms: timing.heartbeat_ms,
         session_ms: timing.session_ms,
     };
@@ -142,7 +149,7 @@ pub async fn serve_on(
         }
     });
     let operator = OperatorServer::with_interceptor(service.clone(), CheckToken::new(&identity.secret));
-    let service = ManagerServer::with_interceptor(service, CheckToken::new(&identity.secret));
+    let service = ManagerServer::with_interceptor(service, CheckToken::accepting_keys(&identity.secret));
     let backups = firefly_group::backups(&store, &identity.secret);
     let servers = directory(servers, &identity.secret);
     let incoming = firefly_control::accept_connections(listener, &identity.secret);
@@ -405,6 +412,7 @@ struct Service {
     turns: Arc<Semaphore>,
     stop: CancellationToken,
     cluster: String,
+    secret: ClusterSecret,
     interval_ms: u32,
     session_ms: u32,
 }
@@ -470,6 +478,30 @@ impl Service {
         let event = event.map_err(|e| to_status(&e))?;
         self.ask(|answer| Message::Event(event, answer)).await?.map_err(|e| to_status(&e))
     }
+
+    /// The request's access key, if it has one. Fails if the key has ended, or does not own `client_id` (0: none).
+    fn key_of<T>(&self, request: &Request<T>, client_id: u64) -> Result<Option<KeyGrant>, Status> {
+        let Some(key) = request.extensions().get::<KeyGrant>() else { return Ok(None) };
+        check_key(self.published.borrow().table(), key).map_err(|error| to_status(&error))?;
+        if client_id != 0 && !key.owns(ClientId(client_id)) {
+            return Err(Status::permission_denied(format!(
+                "client {client_id} does not belong to key {}",
+                key.id
+            )));
+        }
+        Ok(Some(key.clone()))
+    }
+
+    async fn keys(&self, request: Result<KeyRequest, WireError>) -> Result<Vec<KeyEntry>, Status> {
+        match self.step(request.map(Event::Keys)).await? {
+            Reply::Keys(keys) => Ok(keys),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn one_key(&self, request: Result<KeyRequest, WireError>) -> Result<KeyEntry, Status> {
+        self.keys(request).await?.pop().ok_or_else(|| unexpected(&Reply::Keys(Vec::new())))
+    }
 }
 
 fn unexpected(reply: &Reply) -> Status {
@@ -482,6 +514,9 @@ impl Manager for Service {
         &self,
         request: Request<pb::HeartbeatRequest>,
     ) -> Result<Response<pb::HeartbeatReply>, Status> {
+        if request.extensions().get::<KeyGrant>().is_some() {
+            return Err(Status::permission_denied("a server needs the cluster secret, not an access key"));
+        }
         let mut request = request.into_inner();
         let process = request.process.take();
         let report = wire::report(&mut request);
@@ -513,6 +548,7 @@ impl Manager for Service {
         &self,
         request: Request<pb::GetRoutingRequest>,
     ) -> Result<Response<pb::RoutingTable>, Status> {
+        self.key_of(&request, 0)?;
         let request = request.into_inner();
         let reply = if request.only_space { self.space().await? } else { self.routing(request).await? };
         self.routing_bytes.fetch_add(reply.encoded_len() as u64, Ordering::Relaxed);
@@ -523,7 +559,8 @@ impl Manager for Service {
         &self,
         request: Request<pb::OpenSessionRequest>,
     ) -> Result<Response<pb::OpenSessionReply>, Status> {
-        match self.step(wire::open_session(request.into_inner())).await? {
+        let key = self.key_of(&request, request.get_ref().client_id)?;
+        match self.step(wire::open_session(request.into_inner(), key)).await? {
             Reply::Session { client, epoch, .. } => Ok(Response::new(pb::OpenSessionReply {
                 client_id: client.0,
                 session_epoch: epoch.0,
@@ -538,6 +575,7 @@ impl Manager for Service {
         &self,
         request: Request<pb::RenewSessionRequest>,
     ) -> Result<Response<pb::RenewSessionReply>, Status> {
+        self.key_of(&request, request.get_ref().client_id)?;
         let request = request.into_inner();
         let event = wire::session(request.client_id, request.session_epoch);
         self.step(event.map(|(client, epoch)| Event::RenewSession { client, epoch })).await?;
@@ -548,6 +586,7 @@ impl Manager for Service {
         &self,
         request: Request<pb::CloseSessionRequest>,
     ) -> Result<Response<pb::CloseSessionReply>, Status> {
+        self.key_of(&request, request.get_ref().client_id)?;
         let request = request.into_inner();
         let event = wire::session(request.client_id, request.session_epoch);
         self.step(event.map(|(client, epoch)| Event::CloseSession { client, epoch })).await?;
@@ -565,6 +604,31 @@ impl Operator for Service {
             Reply::Accepted(message) => Ok(Response::new(pb::AdministerReply { message })),
             other => Err(unexpected(&other)),
         }
+    }
+
+    async fn create_key(
+        &self,
+        request: Request<pb::KeyInfo>,
+    ) -> Result<Response<pb::CreateKeyReply>, Status> {
+        let key = KeyEntry::from_wire(request.into_inner());
+        let key = self.one_key(key.map(|key| KeyRequest::Create { key, unix_s: unix_seconds() })).await?;
+        let secret = issue_key(&self.secret, key.grant.clone()).to_text();
+        Ok(Response::new(pb::CreateKeyReply { key: Some(key.to_wire()), secret }))
+    }
+
+    async fn list_keys(
+        &self,
+        request: Request<pb::ListKeysRequest>,
+    ) -> Result<Response<pb::ListKeysReply>, Status> {
+        let keys = self.keys(Ok(KeyRequest::List { after: request.into_inner().after })).await?;
+        Ok(Response::new(pb::ListKeysReply { keys: keys.iter().map(KeyEntry::to_wire).collect() }))
+    }
+
+    async fn revoke_key(
+        &self,
+        request: Request<pb::RevokeKeyRequest>,
+    ) -> Result<Response<pb::KeyInfo>, Status> {
+        Ok(Response::new(self.one_key(Ok(KeyRequest::Revoke(request.into_inner().name))).await?.to_wire()))
     }
 
     async fn get_recovery(

@@ -1,5 +1,6 @@
 //! Client sessions: who may use the file system, under which epoch, until when.
 
+use firefly_types::key::{KeyGrant, client_serial};
 use firefly_types::{AttemptEpoch, ClientId, ErrorKind, JobId, Nanos, SessionEpoch, WireError};
 use fs3_core::target::{EndedSessions, SESSION_EPOCH_FOR};
 use std::collections::BTreeMap;
@@ -7,6 +8,8 @@ use std::time::Duration;
 
 /// Sessions at most: bounds memory; a mount or a process with the library needs one.
 pub const MAX_SESSIONS: usize = 65_536;
+/// One access key must not use up all sessions.
+const MAX_KEY_SESSIONS: usize = MAX_SESSIONS / 4;
 
 /// What is durable of a session.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -97,6 +100,12 @@ impl Sessions {
         Some(session)
     }
 
+    /// Ends the sessions of these clients, and returns them.
+    pub(crate) fn end_all(&mut self, matches: impl Fn(ClientId) -> bool) -> Vec<ClientId> {
+        let clients: Vec<ClientId> = self.live.keys().copied().filter(|client| matches(*client)).collect();
+        clients.into_iter().filter(|client| self.end(*client).is_some()).collect()
+    }
+
     pub(crate) fn get(&self, client: ClientId) -> Option<&Session> {
         self.live.get(&client).map(|live| &live.session)
     }
@@ -108,10 +117,11 @@ impl Sessions {
         client: Option<ClientId>,
         description: String,
         job: Option<(JobId, AttemptEpoch)>,
+        key: Option<&KeyGrant>,
         now: Nanos,
     ) -> Result<(ClientId, SessionEpoch, Vec<ClientId>), WireError> {
         if let Some(client) = client
-            && client.0 >= self.next_client
+            && client_serial(client) >= self.next_client
         {
             return Err(WireError::new(
                 ErrorKind::InvalidArgument,
@@ -140,12 +150,20 @@ impl Sessions {
                 format!("the limit of {MAX_SESSIONS} client sessions is reached; unmount some clients"),
             ));
         }
+        if let Some(key) = key
+            && is_new
+            && self.live.range(key.client(0)..=key.client(self.next_client)).count() >= MAX_KEY_SESSIONS
+        {
+            let message =
+                format!("key {} has {MAX_KEY_SESSIONS} clients, which is the limit; stop some", key.id);
+            return Err(WireError::new(ErrorKind::Unavailable, message));
+        }
         for client in &ended {
             self.end(*client);
         }
         let client = client.unwrap_or_else(|| {
             self.next_client += 1;
-            ClientId(self.next_client - 1)
+            key.map_or(ClientId(self.next_client - 1), |key| key.client(self.next_client - 1))
         });
         let epoch = SessionEpoch(self.next_epoch);
         self.next_epoch += 1;

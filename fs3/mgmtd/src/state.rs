@@ -10,6 +10,7 @@ use crate::event::{
 };
 use crate::faults::Fault;
 use crate::full::note_full;
+use crate::keys::KeyEntry;
 use crate::moves::Move;
 use crate::progress::Replicas;
 use crate::sessions::{Session, Sessions};
@@ -168,6 +169,8 @@ pub struct Tables {
     pub ended: EndedSessions,
     /// Targets that were taken out of their chains for good, until their nodes have removed them.
     pub graves: BTreeMap<TargetId, NodeId>,
+    /// Valid access keys, by id.
+    pub keys: BTreeMap<u64, KeyEntry>,
     /// What operators have ordered.
     pub tasks: Tasks,
     /// What members may store and say, see [`fs3_core::format`].
@@ -221,6 +224,7 @@ pub struct ManagerState {
     pub(crate) replication: u32,
     /// With the routing version that says so: a node that acts on it has removed the target.
     pub(crate) graves: BTreeMap<TargetId, (NodeId, RoutingVersion)>,
+    pub(crate) keys: BTreeMap<u64, KeyEntry>,
     pub(crate) tasks: Tasks,
     pub(crate) format: u32,
     /// Chains in which a target takes another's place.
@@ -304,6 +308,7 @@ impl ManagerState {
             graves: tables.graves.into_iter().map(|(t, n)| (t, (n, tables.routing_version))).collect(),
             next_target: tables.next_target.max(tables.owners.keys().last().map_or(1, |t| t.0 + 1)),
             replication: tables.replication,
+            keys: tables.keys,
             tasks: tables.tasks,
             format: tables.format,
             full_since: BTreeMap::new(),
@@ -368,6 +373,7 @@ impl ManagerState {
             sessions: self.sessions.durable(),
             ended: self.sessions.ended().clone(),
             graves: self.graves.iter().map(|(t, (n, _))| (*t, *n)).collect(),
+            keys: self.keys.clone(),
             tasks: self.tasks,
             format: self.format,
         }
@@ -401,7 +407,7 @@ impl ManagerState {
             Event::Heartbeat(heartbeat) => self.heartbeat(heartbeat, now, &mut work),
             Event::OpenSession { client, description, job } => {
                 let is_of_job = job.is_some();
-                self.sessions.open(client, description, job, now).map(|(client, epoch, ended)| {
+                self.sessions.open(client, description, job, None, now).map(|(client, epoch, ended)| {
                     work.writes.insert(Write::Counters);
                     work.writes.insert(Write::Session(client));
                     for old in ended {
@@ -412,6 +418,17 @@ impl ManagerState {
                     Reply::Session { client, epoch, fence: is_of_job.then_some(self.fence) }
                 })
             }
+            // The key may have been revoked since the server checked it.
+            Event::OpenKeySession { key, .. } if !self.keys.contains_key(&key.id) => {
+                Err(WireError::new(ErrorKind::PermissionDenied, format!("key {} was revoked", key.id)))
+            }
+            Event::OpenKeySession { client, description, key } => {
+                self.sessions.open(client, description, None, Some(&key), now).map(|(client, epoch, _)| {
+                    work.writes.extend([Write::Counters, Write::Session(client)]);
+                    Reply::Session { client, epoch, fence: None }
+                })
+            }
+            Event::Keys(request) => self.key_request(request, &mut work),
             Event::RenewSession { client, epoch } => self
                 .sessions
                 .renew(client, epoch, now)
@@ -841,7 +858,7 @@ pub(crate) struct Work {
 }
 
 impl Work {
-    fn takes_session(&mut self, client: ClientId) {
+    pub(crate) fn takes_session(&mut self, client: ClientId) {
         self.writes.extend([Write::Session(client), Write::Ended(client)]);
         (self.publishes, self.takes_sessions) = (true, true);
     }

@@ -11,6 +11,7 @@ use crate::state::ManagerState;
 use firefly_control::disks::MAX_DOMAIN_NAME;
 use firefly_control::{is_any, parse_address};
 use firefly_proto::mgmtd as pb;
+use firefly_types::key::KeyGrant;
 use firefly_types::{
     AttemptEpoch, ChainId, ChainVersion, ClientId, ErrorKind, Incarnation, JobId, Nanos, NodeId,
     RoutingVersion, SessionEpoch, TargetId, WireError,
@@ -273,7 +274,10 @@ pub(crate) fn order(request: pb::AdministerRequest) -> Result<Event, WireError> 
     Ok(Event::Order(order))
 }
 
-pub(crate) fn open_session(request: pb::OpenSessionRequest) -> Result<Event, WireError> {
+pub(crate) fn open_session(
+    request: pb::OpenSessionRequest,
+    key: Option<KeyGrant>,
+) -> Result<Event, WireError> {
     if request.description.len() > MAX_DESCRIPTION {
         return Err(invalid(format!(
             "the session description has {} bytes; the limit is {MAX_DESCRIPTION}",
@@ -283,8 +287,16 @@ pub(crate) fn open_session(request: pb::OpenSessionRequest) -> Result<Event, Wir
     if request.job_id == 0 && request.attempt_epoch != 0 {
         return Err(invalid("an attempt epoch requires a job id".into()));
     }
+    let client = (request.client_id != 0).then_some(ClientId(request.client_id));
+    if let Some(key) = key {
+        // A newer attempt ends the sessions of the job, whoever owns it.
+        if request.job_id != 0 {
+            return Err(invalid("a client with an access key cannot name a job".into()));
+        }
+        return Ok(Event::OpenKeySession { client, description: request.description, key });
+    }
     Ok(Event::OpenSession {
-        client: (request.client_id != 0).then_some(ClientId(request.client_id)),
+        client,
         description: request.description,
         job: (request.job_id != 0).then_some((JobId(request.job_id), AttemptEpoch(request.attempt_epoch))),
     })
@@ -435,6 +447,7 @@ pub fn routing_table(state: &ManagerState, now: Nanos) -> pb::RoutingTable {
         // Chains are numbered in stripe order.
         stripe_chains: state.chains.iter().filter(|(_, e)| e.coding.is_none()).map(|(c, _)| c.0).collect(),
         graves: graves.collect(),
+        key_ids: state.keys.keys().copied().collect(),
         scrub: Some(pb::ScrubOrder {
             pass: state.tasks.scrub_pass,
             active: state.tasks.scrubbing,

@@ -95,7 +95,7 @@ impl Request {
             return Ok(());
         }
         let global = Global { state: Some(self.state), json: false };
-        let context = global.open()?;
+        let context = global.open()?.for_files().await?;
         // `mount -a` does not recognise an existing mount, because the mount table shows the cluster ID as its source.
         if is_mounted(&StateDir::at(&context.state), &self.dir)? {
             return Ok(());

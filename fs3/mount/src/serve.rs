@@ -15,7 +15,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Connects an fs3 client to the cluster. `purpose` becomes part of the client's name.
 pub async fn connect(global: &Global, purpose: &str) -> Result<(Context, Arc<Fs3>)> {
-    let context = global.open()?;
+    let context = global.open()?.for_files().await?;
     context.open_network()?;
     // Fail early, because the client would keep retrying for longer than a user waits.
     context.manager_link().await?;
@@ -90,7 +90,7 @@ async fn await_manager(context: &Context) -> Result<()> {
 
 async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
     firefly_context::process::raise_descriptor_limit();
-    let context = global.open()?;
+    let context = global.open()?.for_files().await?;
     context.open_network()?;
     await_manager(&context).await?;
     let fs = client(&context, &format!("mount {}", dir.display())).await?;
@@ -101,7 +101,7 @@ async fn begin_mount(dir: &Path, how: How, global: &Global) -> Result<Serving> {
     let How { read_only, no_exec, relatime, relaxed_close, io_uring, replace: replaces, take_over, .. } = how;
     let options = MountOptions {
         source,
-        read_only,
+        read_only: read_only || fs.grant().is_some_and(|grant| grant.read_only),
         no_exec,
         relatime,
         relaxed_close,

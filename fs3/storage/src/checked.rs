@@ -23,7 +23,7 @@ impl Checked {
         let blocks: Arc<[u32]> = whole.iter().map(|block| payload_crc(block)).collect();
         let mut digest = Digest::default();
         blocks.iter().for_each(|crc| digest.push(*crc));
-        let crc = crc32c::crc32c_combine(digest.finish(), payload_crc(rest), rest.len());
+        let crc = crc32c::crc32c_append(digest.finish(), rest);
         (Self { bytes, blocks, lost: Arc::default() }, crc)
     }
 

@@ -661,6 +661,7 @@ impl<D: Disk + 'static> Host<D> {
                 length,
                 // The block's pointer here proves it.
                 verifies: true,
+                ticket: 0,
             };
             let client = self.around.client();
             let recv = client.pool().alloc(length as usize).await;

@@ -18,6 +18,7 @@
 //!   that it holds, and copied what differs; a volume that cannot be opened is given up for that, one
 //!   that is somebody else's or of a later release never is.
 
+mod access;
 mod admission;
 mod batch;
 mod checked;
@@ -41,5 +42,6 @@ mod service;
 mod tasks;
 mod wire;
 
+pub use access::check_ticket;
 pub use disks::DiskConfig;
 pub use serve::{Running, ServeError, StorageConfig, serve, serve_disks};

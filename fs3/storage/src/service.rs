@@ -1,5 +1,6 @@
 //! The methods 0x02xx of the storage service.
 
+use crate::access;
 use crate::admission;
 use crate::batch;
 use crate::checked::Checked;
@@ -47,6 +48,10 @@ impl Service for StorageService {
         }
     }
 
+    fn accepts_keys(&self) -> bool {
+        true
+    }
+
     fn calls(&self) -> Option<&Calls> {
         Some(&self.server.shared.calls)
     }
@@ -62,7 +67,8 @@ impl Service for StorageService {
         };
         let server = Arc::clone(&self.server);
         let bytes = request.payload.as_ref().map_or(0, |p| p.len());
-        let take_up = move || match message(&server, request) {
+        let take_up = move || match access::check(&server, &request).and_then(|()| message(&server, request))
+        {
             Ok(Asked { host, event, reply }) => {
                 host.tell(event, move |answer| later.answer(reply(answer).map(Reply::head)))
             }
@@ -79,6 +85,7 @@ impl Service for StorageService {
 
     fn handle<'a>(&'a self, request: Request) -> BoxFuture<'a, Result<Reply, WireError>> {
         Box::pin(async move {
+            access::check(&self.server, &request)?;
             match request.method {
                 method::READ => self.read(request).await,
                 method::READ_BATCH => batch::read(&self.server, &request).await,

@@ -51,6 +51,7 @@ fn context_message(c: &Context) -> pb::RequestContext {
         sequence: c.sequence,
         trace_id: 0,
         attempt_epoch: c.attempt.0,
+        ticket: 0,
         job_id: c.job.0,
     }
 }

@@ -53,7 +53,7 @@ impl Vfs {
 }
 
 async fn connect_client(global: &Global, name: &str) -> anyhow::Result<Arc<Fs3>> {
-    let context = global.open()?;
+    let context = global.open()?.for_files().await?;
     let process = std::process::id();
     let owner = FABRIC_OWNER.compare_exchange(0, process, Ordering::AcqRel, Ordering::Acquire);
     let fabric = context.open_network()?;

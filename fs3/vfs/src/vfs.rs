@@ -38,7 +38,7 @@ impl Replace {
 impl Vfs {
     /// Uses an existing client on behalf of `who`.
     pub fn new(client: Arc<Fs3>, who: Credentials) -> Self {
-        Self { client, who }
+        Self { who: client.effective(who), client }
     }
 
     /// The inode-level client, for locks, extended attributes and statistics.

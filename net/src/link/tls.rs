@@ -32,6 +32,11 @@ impl Tls {
         Tls { connector, acceptor: Arc::new(firefly_tls::of_members(secret)).into() }
     }
 
+    /// For a server that also admits holders of access keys.
+    pub(crate) fn accepting_keys(self, secret: &ClusterSecret) -> Tls {
+        Tls { acceptor: Arc::new(firefly_tls::of_members_and_keys(secret)).into(), ..self }
+    }
+
     /// The dialling side.
     pub(crate) async fn connect(&self, stream: TcpStream) -> Result<TlsStream<TcpStream>, HandshakeError> {
         Ok(self.connector.connect(firefly_tls::name(), stream).await.map_err(refused)?.into())

@@ -19,6 +19,7 @@ use super::lanes::Class;
 use super::{HandshakeError, ended, near};
 use crate::error::LinkError;
 use crate::fabric::{Fabric, Transport};
+use crate::handshake::Agreed;
 use crate::link::verbs::Draft;
 use crate::link::{LinkOptions, local, tcp, tls, verbs};
 use crate::shared;
@@ -165,14 +166,15 @@ impl Carriers {
     /// The server's side, after the handshake.
     pub(super) async fn answer(
         &self,
-        hello: &[u8; 32],
+        Agreed { hello, key, .. }: &Agreed,
         mut stream: TcpStream,
         options: LinkOptions,
     ) -> Result<Made, HandshakeError> {
         if hello[0] == 0 {
             return Ok(Made { link: Link::Tcp(tcp::split(stream, options)), why_tcp: None });
         }
-        if hello[0] & OFFER_LOCAL != 0 && self.may_share() {
+        // Through shared memory, a client could change a payload after the server has checked it.
+        if hello[0] & OFFER_LOCAL != 0 && self.may_share() && key.is_none() {
             if let Some((stream, memory)) = near::accept(&mut stream).await.map_err(ended)? {
                 return Ok(Made { link: Link::Local(local::server(stream, memory, options)), why_tcp: None });
             }

@@ -48,8 +48,10 @@ use crate::handshake::Advance;
 use crate::landing::{Landing, Place};
 use bytes::Bytes;
 use firefly_metrics::Calls;
+use firefly_types::key::VerifiedKey;
 use firefly_types::{ClusterId, ClusterSecret, WireError};
 use futures::future::BoxFuture;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -119,6 +121,11 @@ pub trait Service: Send + Sync + 'static {
         Some((request, later))
     }
 
+    /// Whether holders of access keys may connect. The service must then check [`Request::key`] in every call.
+    fn accepts_keys(&self) -> bool {
+        false
+    }
+
     /// Where calls are counted, if they are: by the lower byte of their method.
     fn calls(&self) -> Option<&Calls> {
         None
@@ -142,6 +149,8 @@ pub struct Request {
     pub reply_capacity: usize,
     /// Name and address of the caller.
     pub peer: String,
+    /// The caller's access key. `None` for a member of the cluster.
+    pub key: Option<Arc<VerifiedKey>>,
     /// Where the reply's payload shall land, if that is memory of this machine.
     pub(crate) place: Option<Place>,
 }

@@ -109,6 +109,8 @@ impl Shared {
     fn new(identity: Identity, service: Arc<dyn Service>, options: ServerOptions) -> Shared {
         let carriers = Carriers::of(&options.fabric);
         let tls = options.fabric.options().tls.then(|| Tls::new(&identity.secret));
+        let tls =
+            if service.accepts_keys() { tls.map(|tls| tls.accepting_keys(&identity.secret)) } else { tls };
         let (heads, totals, live) = (Heads::default(), Arc::default(), Mutex::default());
         let asking = Arc::new(Semaphore::new(ASKING_BYTES / ASKING_UNIT));
         Shared { carriers, tls, identity, service, options, heads, totals, asking, live }
@@ -227,7 +229,8 @@ async fn serve(
 ) {
     let ServerOptions { handshake_time, stall_time, .. } = shared.options.clone();
     let Identity { cluster, secret, .. } = &shared.identity;
-    let terms = Terms::new(*cluster, secret, Purpose::Rpc);
+    let terms =
+        Terms { accepts_keys: shared.service.accepts_keys(), ..Terms::new(*cluster, secret, Purpose::Rpc) };
     let refuse = |error: HandshakeError| {
         shared.totals.refused.fetch_add(1, Ordering::Relaxed);
         tracing::warn!(peer = %addr, reason = %error, "refused a connection");
@@ -254,7 +257,7 @@ async fn serve(
                 let mut stream = tls.accept(stream).await?;
                 let agreed =
                     drive_handshake(&mut stream, &mut machine, Responder::wants, Responder::feed).await?;
-                return Ok((agreed.name, Link::Tls(tls::split(stream, link).map_err(ended)?)));
+                return Ok((agreed, Link::Tls(tls::split(stream, link).map_err(ended)?)));
             }
             Some(_) => machine = Responder::tls_wanted(terms),
             None if begins_with_tls => {
@@ -265,19 +268,19 @@ async fn serve(
             None => {}
         }
         let agreed = drive_handshake(&mut stream, &mut machine, Responder::wants, Responder::feed).await?;
-        let made = shared.carriers.answer(&agreed.hello, stream, link).await?;
-        Ok((agreed.name, made.link))
+        let made = shared.carriers.answer(&agreed, stream, link).await?;
+        Ok((agreed, made.link))
     };
     let shaken = tokio::select! {
         shaken = tokio::time::timeout(handshake_time, shake) => shaken,
         () = stop.cancelled() => return,
     };
-    let (name, link) = match shaken.unwrap_or(Err(HandshakeError::TimedOut)) {
+    let (agreed, link) = match shaken.unwrap_or(Err(HandshakeError::TimedOut)) {
         Ok(done) => done,
         Err(error) => return refuse(error),
     };
     drop(room);
-    let (who, counts) = ((name, addr.to_string()), (counters, heads));
+    let (who, counts) = ((agreed.name, addr.to_string(), agreed.key), (counters, heads));
     let reason = match link {
         Link::Tcp((tx, rx)) => carry(&shared, tx, rx, who, counts, stop).await,
         Link::Tls((tx, rx)) => carry(&shared, tx, rx, who, counts, stop).await,
@@ -297,5 +300,5 @@ pub(super) async fn serve_link<T: crate::link::LinkTx, R: crate::link::LinkRx>(
     stop: CancellationToken,
 ) -> String {
     let shared = Shared::new(identity, service, ServerOptions::default());
-    carry(&Arc::new(shared), tx, rx, ("tester".into(), peer.to_owned()), Default::default(), stop).await
+    carry(&Arc::new(shared), tx, rx, ("tester".into(), peer.to_owned(), None), Default::default(), stop).await
 }

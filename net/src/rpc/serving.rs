@@ -12,6 +12,7 @@ use crate::error::LinkError;
 use crate::landing::Place;
 use crate::link::{Counters, LinkRx, LinkTx, Outgoing, Permit, Window};
 use bytes::Bytes;
+use firefly_types::key::VerifiedKey;
 use firefly_types::{ErrorKind, WireError, lock};
 use futures::FutureExt;
 use std::collections::HashMap;
@@ -74,6 +75,7 @@ pub(super) struct Serving {
     address: String,
     /// Both, for the service and for logs.
     peer: String,
+    key: Option<Arc<VerifiedKey>>,
     about: About,
 }
 
@@ -82,7 +84,7 @@ pub(super) async fn carry<T: LinkTx, R: LinkRx>(
     shared: &Arc<Shared>,
     tx: T,
     mut rx: R,
-    (name, address): (String, String),
+    (name, address, key): (String, String, Option<Arc<VerifiedKey>>),
     (counters, heads): (Arc<Counters>, Heads),
     stop: CancellationToken,
 ) -> String {
@@ -103,6 +105,7 @@ pub(super) async fn carry<T: LinkTx, R: LinkRx>(
         name,
         address,
         peer,
+        key,
         about,
     });
     let _listed = Listed::new(&serving);
@@ -237,7 +240,8 @@ impl Serving {
             };
             payload = Some(rx.pull(&incoming, buf).await?);
         }
-        if method == INFO_METHOD {
+        // The reply names all other clients. For an access key, the service refuses the method.
+        if method == INFO_METHOD && self.key.is_none() {
             let told = serde_json::to_vec(&self.shared.info());
             let told = told.map_err(|e| WireError::new(ErrorKind::Internal, e.to_string()));
             answer.send(told.map(Reply::head), false);
@@ -251,6 +255,7 @@ impl Serving {
             payload,
             reply_capacity: answer.reply_capacity,
             peer: self.peer.clone(),
+            key: self.key.clone(),
             place,
         };
         let mut room = Some(incoming.room);

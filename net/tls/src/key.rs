@@ -19,11 +19,18 @@ const PUBLIC: [u8; 12] = *b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
 pub struct ServerKey([u8; 32]);
 
 impl ServerKey {
-    /// The key of the cluster with this secret.
+    /// The key of the cluster with this secret or access key.
     pub fn of(secret: &ClusterSecret) -> Self {
+        if let Some(key) = secret.server_key() {
+            return Self(key);
+        }
         let public = KeyPair::of(secret).public;
         let bytes = public.strip_prefix(&PUBLIC).and_then(|bytes| bytes.try_into().ok());
         Self(bytes.expect("a public Ed25519 key"))
+    }
+
+    pub fn to_bytes(self) -> [u8; 32] {
+        self.0
     }
 
     pub(crate) fn to_der(self) -> SubjectPublicKeyInfoDer<'static> {

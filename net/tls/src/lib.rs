@@ -27,9 +27,16 @@ const SUPPORTS_TLS13: &str = "ring speaks TLS 1.3";
 /// The first byte of every TLS connection: a handshake record. No other protocol here starts with it.
 const RECORD: u8 = 0x16;
 
-/// The client configuration of a member, for mutual authentication.
+/// The client configuration of a member, for mutual authentication. The holder of an access key presents a key
+/// pair of its own, which only [`of_members_and_keys`] accepts.
 pub fn member(secret: &ClusterSecret) -> ClientConfig {
-    client_config(&KeyPair::of(secret))
+    client_config(&KeyPair { public: ServerKey::of(secret).to_der(), ..KeyPair::of(secret) })
+}
+
+/// The configuration of a server for [`member`] clients with the secret or an access key. The protocol inside
+/// authenticates the client.
+pub fn of_members_and_keys(secret: &ClusterSecret) -> ServerConfig {
+    server_for(&KeyPair::of(secret), KeyVerifier::new(None))
 }
 
 /// The server configuration of a member, for mutual authentication.
@@ -75,8 +82,11 @@ fn client_config(keys: &KeyPair) -> ClientConfig {
 }
 
 fn server_config(keys: &KeyPair) -> ServerConfig {
-    let verifier = Arc::new(KeyVerifier::new(Some(keys.public.clone())));
-    let mut server = server().with_client_cert_verifier(verifier).with_cert_resolver(resolver(keys));
+    server_for(keys, KeyVerifier::new(Some(keys.public.clone())))
+}
+
+fn server_for(keys: &KeyPair, clients: KeyVerifier) -> ServerConfig {
+    let mut server = server().with_client_cert_verifier(Arc::new(clients)).with_cert_resolver(resolver(keys));
     server.send_tls13_tickets = 0;
     server
 }

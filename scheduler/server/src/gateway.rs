@@ -35,6 +35,7 @@ pub(crate) struct Gateway {
     pub(crate) sessions: AtomicU64,
     pub(crate) newest: Newest,
     pub(crate) agents: Agents,
+    pub(crate) keys: Option<Arc<crate::auth::Keys>>,
 }
 
 /// The agent that each node is served by.
@@ -66,11 +67,17 @@ impl AgentGateway for Gateway {
         &self,
         request: Request<Streaming<wire::AgentReport>>,
     ) -> Result<Response<OrderStream>, Status> {
+        let key = request.extensions().get::<firefly_types::key::KeyGrant>().cloned().zip(self.keys.clone());
         let mut reports = request.into_inner();
         let hello = match reports.next().await.transpose()?.and_then(|r| r.report) {
             Some(Report::Hello(hello)) if hello.node_id > 0 => hello,
             _ => return Err(convert::status(ErrorKind::InvalidArgument, "the first report must be a hello")),
         };
+        if let Some((key, _)) = key.as_ref().filter(|(key, _)| key.node != Some(NodeId(hello.node_id))) {
+            let message =
+                format!("key {} is not for {}: use that node's own key", key.id, NodeId(hello.node_id));
+            return Err(convert::status(ErrorKind::PermissionDenied, message));
+        }
         self.is_alone(&hello).await?;
         let session = Session {
             node: NodeId(hello.node_id),
@@ -114,8 +121,15 @@ impl AgentGateway for Gateway {
                 newest,
                 agents,
             };
+            let key_ended = async {
+                let Some((key, keys)) = &key else { return std::future::pending().await };
+                keys.ended(key).await
+            };
             tokio::select! {
                 () = session.close.cancelled() => {}
+                status = key_ended => {
+                    tracing::warn!(node = %session.node, reason = status.message(), "agent disconnected");
+                }
                 result = serve.run(reports) => {
                     if let Err(status) = result {
                         tracing::info!(node = %session.node, reason = status.message(), "agent disconnected");

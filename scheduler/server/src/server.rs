@@ -1,7 +1,7 @@
 //! The daemon's life.
 
 use crate::actor::{self, Handle, View};
-use crate::auth::{Audit, Gate, Guard, Tokens};
+use crate::auth::{Audit, Gate, Guard, Keys, Tokens};
 use crate::config::SchedulerConfig;
 use crate::error::SchedulerError;
 use crate::events::EventLog;
@@ -90,7 +90,9 @@ pub async fn serve_on(
 
     let counts = Arc::new(Counts::new(&core));
     let (people, known) = watch::channel(Arc::new(Tokens::of(loaded.tokens)));
-    let gate = Gate::new(&config.secret, known);
+    let files = config.files.as_ref().map(|manager| Link::open(manager, &config.secret)).transpose()?;
+    let keys = files.clone().map(|manager| Keys::start(manager, known.clone(), &stop));
+    let gate = Gate::new(&config.secret, known, keys.clone());
     let state = actor::State {
         core,
         journal,
@@ -121,8 +123,6 @@ pub async fn serve_on(
         stop: stop.clone(),
     });
     if let Some(page) = &config.page {
-        let manager = config.files.as_ref().map(|manager| Link::open(manager, &config.secret));
-        let files = manager.transpose()?;
         let (service, actor, gate, logs) = (service.clone(), handle.clone(), gate.clone(), logs.clone());
         page.show(Some(Site {
             service,
@@ -160,6 +160,7 @@ pub async fn serve_on(
         sessions: 1.into(),
         newest: Newest::default(),
         agents: Agents::default(),
+        keys,
     };
     let incoming = firefly_control::accept_connections(listener, &config.secret);
     let server = tonic::transport::Server::builder()

@@ -730,6 +730,19 @@ impl Scheduler for Service {
         Ok(Response::new(wire::AuditReply { acts: self.actor.query(look).await? }))
     }
 
+    async fn get_file_key(
+        &self,
+        request: Request<wire::GetFileKeyRequest>,
+    ) -> Result<Response<wire::GetFileKeyReply>, Status> {
+        let token = Caller::of(&request)?.token.ok_or_else(|| {
+            convert::status(ErrorKind::InvalidArgument, "the cluster secret needs no key: use it directly")
+        })?;
+        let key = self.gate.keys()?.for_token(&token).await?;
+        // A revocation in the meantime may have missed the new key.
+        self.gate.people().find(&token.hash, crate::actor::now().unix_ms)?;
+        Ok(Response::new(wire::GetFileKeyReply { key }))
+    }
+
     async fn open_page(
         &self,
         request: Request<wire::OpenPageRequest>,

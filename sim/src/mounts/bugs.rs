@@ -4,8 +4,10 @@
 use crate::durability::Rule;
 use firefly_proto::meta::*;
 use firefly_proto::methods::{locks, meta as method};
+use firefly_types::key::VerifiedKey;
 use fs3_meta::{Meta, MetaError};
 use prost::Message;
+use std::sync::Arc;
 
 /// An injected bug.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -143,10 +145,22 @@ fn modified<M: Message + Default>(head: &[u8], change: impl FnOnce(&mut M)) -> V
     message.encode_to_vec()
 }
 
+/// The metadata server as one node reaches it.
+pub(super) struct Connection {
+    pub(super) meta: Arc<Meta>,
+    pub(super) key: Option<Arc<VerifiedKey>>,
+}
+
+impl Connection {
+    async fn handle(&self, method: u16, head: &[u8]) -> Result<Vec<u8>, MetaError> {
+        self.meta.handle_for(self.key.as_ref(), method, head).await
+    }
+}
+
 /// Passes a request to the metadata server, and applies the bug to the request or the reply.
 pub(super) async fn answer(
     bug: Option<Bug>,
-    meta: &Meta,
+    meta: &Connection,
     method: u16,
     head: &[u8],
 ) -> Result<Vec<u8>, MetaError> {

@@ -16,6 +16,7 @@ use firefly_proto::meta::{BatchRequest, NewFileRequest, RecalledRequest, WatchRe
 use firefly_proto::methods::meta as method;
 use firefly_proto::mgmtd::*;
 use firefly_store::{Kv, MemKv};
+use firefly_types::key::{KeyGrant, KeyUsers, VerifiedKey};
 use firefly_types::{ClusterId, ClusterSecret, ErrorKind, WireError, lock};
 use fs3_client::transport::Transport;
 use fs3_client::{ChunkClient, ClientOptions, Fs3};
@@ -63,6 +64,12 @@ const MANAGER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Payload memory for all runs in this process. They never use all of it.
 static POOL: LazyLock<BufPool> = LazyLock::new(|| BufPool::new(1 << 30));
+
+static KEY: LazyLock<Arc<VerifiedKey>> = LazyLock::new(|| {
+    let users = KeyUsers::One { uid: 0, gid: 0, groups: Vec::new() };
+    let grant = KeyGrant { id: 1, root: ROOT, expires_unix_s: 0, read_only: false, node: None, users };
+    Arc::new(VerifiedKey::new(&client_options(0).identity.secret, grant))
+});
 
 /// The recalls that were sent to nodes.
 #[derive(Default)]
@@ -132,7 +139,17 @@ impl Cluster {
     /// Connects the client of a node.
     pub(super) async fn client(self: &Arc<Self>, node: u32) -> Arc<Fs3> {
         let line = Arc::new(SimTransport { cluster: self.clone(), node });
-        Fs3::connect_through(line, client_options(node)).await.expect("the manager is always reachable")
+        let mut options = client_options(node);
+        if let Some(key) = self.key_of(node) {
+            options.identity.secret = options.identity.secret.derive_key(key.grant.clone(), [0; 32]);
+        }
+        Fs3::connect_through(line, options).await.expect("the manager is always reachable")
+    }
+
+    /// In a third of the runs, node 2 has an access key. It is root's, so programs may do the same as elsewhere, but
+    /// all of its requests need backlinks and tickets.
+    fn key_of(&self, node: u32) -> Option<Arc<VerifiedKey>> {
+        (node == 2 && self.options.seed % 3 == 1 && !self.options.recovery).then(|| KEY.clone())
     }
 
     /// Connects a client of the storage servers only, as the metadata server has one.
@@ -332,7 +349,8 @@ impl Cluster {
             self.counts.add("metadata requests");
         }
         let (sender, answer) = oneshot::channel();
-        let (meta, head, options, cluster) = (meta.clone(), head.to_vec(), self.options, self.clone());
+        let meta = bugs::Connection { meta: meta.clone(), key: self.key_of(node) };
+        let (head, options, cluster) = (head.to_vec(), self.options, self.clone());
         tasks.spawn(async move {
             let began = elapsed().as_secs_f64();
             let answer = bugs::answer(options.bug, &meta, method, &head).await;
@@ -345,8 +363,20 @@ impl Cluster {
         Some(answer)
     }
 
-    fn send_to_storage(&self, method: u16, head: &[u8], payload: &[u8]) -> oneshot::Receiver<RawReply> {
+    fn send_to_storage(
+        &self,
+        node: u32,
+        method: u16,
+        head: &[u8],
+        payload: &[u8],
+    ) -> oneshot::Receiver<RawReply> {
         let (sender, answer) = oneshot::channel();
+        if let Some(key) = self.key_of(node) {
+            self.counts.add("storage requests with a ticket");
+            // The programs have every right, so a refusal is a fault even where they tolerate errors.
+            let checked = fs3_storage::check_ticket(&key, method, head);
+            assert_eq!(checked, Ok(()), "seed {}: storage request {method:#x}", self.options.seed);
+        }
         let (storage, head, payload) = (self.storage.clone(), head.to_vec(), payload.to_vec());
         tokio::spawn(async move {
             let _ = sender.send(storage.handle(method, &head, &payload).await);
@@ -384,7 +414,7 @@ impl Transport for SimTransport {
         let (cluster, node, is_meta) = (self.cluster.clone(), self.node, peer == META);
         let serve: Serve<RawReply> = Box::new(move || match is_meta {
             true => cluster.send_to_meta(node, method, &head),
-            false => Some(cluster.send_to_storage(method, &head, send.as_deref().unwrap_or_default())),
+            false => Some(cluster.send_to_storage(node, method, &head, send.as_deref().unwrap_or_default())),
         });
         let (asked, is_poll) = (elapsed(), method == method::WATCH);
         let route = Route { node: self.node, peer: peer.to_owned(), method };
@@ -428,7 +458,7 @@ impl Manager for SimTransport {
     fn open_session(&self, request: OpenSessionRequest) -> Managed<'_, OpenSessionReply> {
         let next = || self.cluster.clients.fetch_add(1, Ordering::Relaxed) + 1;
         let client_id = match request.client_id {
-            0 => next(),
+            0 => self.cluster.key_of(self.node).map_or_else(next, |key| key.grant.client(next()).0),
             known => known,
         };
         if request.job_id == ChunkClient::LEADER_JOB {

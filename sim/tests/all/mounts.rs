@@ -13,6 +13,7 @@ const REACHED: &[&str] = &[
     "deferred creates",
     "deferred directories and symbolic links",
     "deferred renames",
+    "storage requests with a ticket",
     "deferred unlinks",
     "short partitions",
     "long partitions",

@@ -17,6 +17,7 @@ mod faults;
 mod file_locks;
 mod fsck;
 mod jobs;
+mod keys;
 mod many_disks;
 mod metrics;
 mod missing_data;

@@ -55,7 +55,7 @@ pub(super) async fn run(command: CodingCommand, global: &Global) -> Result<()> {
         order(Order::LayGroups(request), true, global).await?;
     }
     let (_, fs) = connect(global, "coding").await?;
-    let who = myself()?;
+    let who = myself(&fs)?;
     match command {
         CodingCommand::On { path, scheme } => {
             let (root, value, started) =

@@ -35,7 +35,7 @@ pub(super) async fn cat(paths: &[String], global: &Global) -> Result<()> {
         bail!(Usage("`ff fs cat` prints raw file contents and does not support --json".into()));
     }
     let (_, fs) = connect(global, "cat").await?;
-    let who = myself()?;
+    let who = myself(&fs)?;
     for path in paths {
         read_whole(&fs, &who, path, |data| Ok(Out.write_all(data)?)).await?;
     }
@@ -46,7 +46,7 @@ pub(super) async fn cat(paths: &[String], global: &Global) -> Result<()> {
 pub(super) async fn clone(from: &str, to: &str, global: &Global) -> Result<()> {
     let start = Instant::now();
     let (_, fs) = connect(global, "clone").await?;
-    let Cloned { names, bytes } = fs.clone_path(&myself()?, from, to).await?;
+    let Cloned { names, bytes } = fs.clone_path(&myself(&fs)?, from, to).await?;
     fs.shutdown().await?;
     let seconds = start.elapsed().as_secs_f64();
     if global.json {

@@ -80,7 +80,7 @@ fn show(orphans: &[Orphan], bytes: u64, odd: usize) {
 
 pub(super) async fn fsck(action: OrphanAction, global: &Global) -> Result<()> {
     let (context, fs) = connect(global, "fsck").await?;
-    let who = super::myself()?;
+    let who = super::myself(&fs)?;
     if who.uid != 0 {
         bail!("permission denied: orphaned data may belong to any user, so this command requires root");
     }

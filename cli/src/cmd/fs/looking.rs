@@ -86,7 +86,7 @@ fn inode_json(name: Option<&[u8]>, inode: &Inode) -> Value {
 
 pub(super) async fn ls(path: &str, long: bool, global: &Global) -> Result<()> {
     let (_, fs) = connect(global, "ls").await?;
-    let who = myself()?;
+    let who = myself(&fs)?;
     let found = fs.stat_path(&who, path, true).await?;
     let mut entries = if found.kind() == InodeKind::Directory {
         fs.list(&who, path).await?
@@ -135,7 +135,7 @@ pub(super) async fn ls(path: &str, long: bool, global: &Global) -> Result<()> {
 
 pub(super) async fn stat(path: &str, global: &Global) -> Result<()> {
     let (_, fs) = connect(global, "stat").await?;
-    let inode = fs.stat_path(&myself()?, path, false).await?;
+    let inode = fs.stat_path(&myself(&fs)?, path, false).await?;
     fs.shutdown().await?;
     let layout = inode.layout.clone();
     let chunks_of = |is_coded: bool| -> u64 {
@@ -194,7 +194,7 @@ pub(super) async fn stat(path: &str, global: &Global) -> Result<()> {
 
 pub(super) async fn rm(paths: &[String], recursive: bool, global: &Global) -> Result<()> {
     let (_, fs) = connect(global, "rm").await?;
-    let who = myself()?;
+    let who = myself(&fs)?;
     let mut removed = 0;
     for path in paths {
         removed += fs.remove_path(&who, path, recursive).await?;

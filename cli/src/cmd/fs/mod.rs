@@ -7,6 +7,7 @@ mod copying;
 mod disks;
 mod fsck;
 mod fsck_report;
+mod key;
 mod live_stats;
 mod looking;
 mod mdtest;
@@ -24,6 +25,7 @@ mod workers;
 pub use bench::BenchArgs;
 pub use cluster::{ChainCommand, NodeCommand, TargetCommand};
 pub use coding::CodingCommand;
+pub use key::KeyCommand;
 pub use mdtest::MdtestArgs;
 pub use quota::QuotaCommand;
 pub use transfer::TransferOptions;
@@ -33,11 +35,15 @@ pub use workers::ScrubCommand;
 use anyhow::Result;
 use firefly_context::Global;
 use fs3_mount::{How, connect};
-use fs3_vfs::process_credentials as myself;
 use serde_json::Value;
 use std::path::PathBuf;
 use std::time::Duration;
 use transfer::Direction;
+
+/// The credentials of this process, as the client's access key maps them.
+fn myself(fs: &fs3_client::Fs3) -> Result<fs3_client::Credentials> {
+    Ok(fs.effective(fs3_vfs::process_credentials()?))
+}
 
 /// File system paths are relative to its root, with or without a leading `/`.
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -162,6 +168,9 @@ pub enum FsCommand {
     /// Manage directory and user quotas
     #[command(subcommand)]
     Quota(QuotaCommand),
+    /// Manage access keys: credentials that are limited to a directory, to reading or to one user
+    #[command(subcommand)]
+    Key(KeyCommand),
     /// Benchmark read and write throughput and latency on a large file
     Bench(BenchArgs),
     /// Benchmark metadata operations: create, stat, read and remove small files
@@ -282,6 +291,7 @@ pub async fn run(command: FsCommand, global: &Global) -> Result<()> {
         FsCommand::Rm { recursive, paths } => looking::rm(&paths, recursive, global).await,
         FsCommand::Trash(command) => trash::run(command, global).await,
         FsCommand::ErasureCoding(command) => coding::run(command, global).await,
+        FsCommand::Key(command) => key::run(command, global).await,
         FsCommand::Quota(command) => quota::run(command, global).await,
         FsCommand::Bench(args) => bench::bench(&args, global),
         FsCommand::Warmup { paths } => warmup::warmup(&paths, global),

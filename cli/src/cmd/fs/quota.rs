@@ -82,7 +82,7 @@ impl QuotaSubject {
 /// Runs `ff fs quota …`.
 pub(super) async fn run(command: QuotaCommand, global: &Global) -> Result<()> {
     let (_, fs) = connect(global, "quota").await?;
-    let who = myself()?;
+    let who = myself(&fs)?;
     match command {
         QuotaCommand::Set { subject, size, files, wait } => {
             if size == Some(ByteSize(0)) {

@@ -145,7 +145,7 @@ pub(super) async fn promote(chains: &[u32], target: Option<u32>, yes: bool, glob
             count += 1;
             if global.json { files.push(path) } else { println!("  {path}") }
         };
-        fs.files_on_chains(&myself()?, &lossy, each)
+        fs.files_on_chains(&myself(&fs)?, &lossy, each)
             .await
             .context("cannot list the files that may be affected")?;
         say(&format!("{count} files may have lost data or gone back to older contents"));

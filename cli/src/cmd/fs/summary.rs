@@ -72,7 +72,7 @@ async fn list(fs: &Fs3, who: &Credentials, path: String, id: u64) -> Result<List
 
 pub(super) async fn summary(path: &str, global: &Global) -> Result<()> {
     let (_, fs) = connect(global, "summary").await?;
-    let who = myself()?;
+    let who = myself(&fs)?;
     let root = fs.stat_path(&who, path, true).await?;
     if root.kind() != InodeKind::Directory {
         bail!("{path} is not a directory: use `ff fs stat` for a file");
@@ -162,7 +162,7 @@ fn replicas_text(routing: &RoutingTable, chain: u32) -> String {
 
 pub(super) async fn info(path: &str, global: &Global) -> Result<()> {
     let (_, fs) = connect(global, "info").await?;
-    let inode = fs.stat_path(&myself()?, path, true).await?;
+    let inode = fs.stat_path(&myself(&fs)?, path, true).await?;
     let routing = fs.routing().current();
     fs.shutdown().await?;
     let Some(layout) = &inode.layout else {

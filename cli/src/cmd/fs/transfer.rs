@@ -1,6 +1,6 @@
 //! `ff fs put` and `get`.
 
-use super::{connect, myself, print};
+use super::{connect, print};
 use crate::cmd::plural::plural;
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{Global, Usage};
@@ -41,7 +41,7 @@ pub(super) async fn run(
     global: &Global,
 ) -> Result<()> {
     let verb = if direction == Direction::Put { "put" } else { "get" };
-    let fs = Vfs::new(connect(global, verb).await?.1, myself()?);
+    let fs = Vfs::new(connect(global, verb).await?.1, fs3_vfs::process_credentials()?);
     let (start, bar) = (Instant::now(), progress_bar(verb, global));
     let progress = |done, total| {
         bar.set_length(total);

@@ -81,7 +81,7 @@ pub enum TrashCommand {
 /// Runs `ff fs trash …`.
 pub(super) async fn run(command: TrashCommand, global: &Global) -> Result<()> {
     let (_, fs) = connect(global, "trash").await?;
-    let who = myself()?;
+    let who = myself(&fs)?;
     match command {
         TrashCommand::On { path, keep } => set_retention(&fs, &who, &path, Some(keep.0), global).await?,
         TrashCommand::Off { path } => set_retention(&fs, &who, &path, None, global).await?,

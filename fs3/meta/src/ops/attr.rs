@@ -215,7 +215,9 @@ pub(crate) fn accessed(op: &mut Op<'_>, ids: &[u64]) -> Result<(), MetaError> {
             inode => inode?,
         };
         // Many nodes read a data set at once.
-        if access::is_due(time(inode.atime), time(inode.mtime), time(inode.ctime), time(op.now)) {
+        if access::is_due(time(inode.atime), time(inode.mtime), time(inode.ctime), time(op.now))
+            && op.reaches(id)?
+        {
             inode.atime = op.now;
             op.claim.touch(id);
             op.tx.put(&keys::inode(id), &inode.encode());

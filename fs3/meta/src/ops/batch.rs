@@ -3,6 +3,7 @@
 //! Each step is an ordinary request with its own credentials, so it passes the usual checks.
 
 use super::{attr, create, delegation, link, rename};
+use crate::access;
 use crate::door::{self, Asked, Change};
 use crate::error::MetaError;
 use crate::layout::ClusterLayout;
@@ -13,6 +14,8 @@ use crate::schema::{Kind, Stamp};
 use firefly_proto::meta::{BatchReply, BatchStep};
 use firefly_proto::methods::meta as method;
 use firefly_types::DataId;
+use firefly_types::key::VerifiedKey;
+use std::sync::Arc;
 
 /// Size limit of a request.
 pub(crate) const MAX_BATCH_BYTES: usize = 512 << 10;
@@ -43,14 +46,17 @@ fn unsupported() -> MetaError {
 
 impl Batch {
     /// Validates a request.
-    pub(crate) fn from_wire(steps: Vec<BatchStep>) -> Result<Self, MetaError> {
+    pub(crate) fn from_wire(
+        steps: Vec<BatchStep>,
+        key: Option<&Arc<VerifiedKey>>,
+    ) -> Result<Self, MetaError> {
         check_number("a step count", steps.len())?;
         let step = |step: BatchStep| {
             let number = u16::try_from(step.method).map_err(|_| unsupported())?;
             if !matches!(number, method::NEW_FILE | method::UNLINK | method::RENAME | method::SET_ATTR) {
                 return Err(unsupported());
             }
-            let Asked::Change(caller, change) = door::look(number, &step.request)? else {
+            let Asked::Change(caller, change) = door::look(number, &step.request, key)? else {
                 return Err(unsupported());
             };
             let time = Stamp::from_wire(step.time.unwrap_or_default())?;
@@ -75,6 +81,7 @@ pub(crate) fn run<'a>(
     let mut files = Vec::new();
     for (step, ids) in batch.0.iter().zip(ids) {
         (op.cred, op.tick) = (&step.cred, ids.tick);
+        access::check_change(op, &step.change)?;
         match &step.change {
             Change::Create(new @ create::New { born: Some(born), .. }) => {
                 let fresh = Fresh { inode: born.inode, data: ids.data, session: born.session };

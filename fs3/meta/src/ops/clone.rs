@@ -38,6 +38,11 @@ impl Copies {
         Ok(Self { parent: InodeId(request.parent), originals: originals.collect::<Result<_, MetaError>>()? })
     }
 
+    /// The destination and all originals.
+    pub(crate) fn inodes(&self) -> Vec<InodeId> {
+        self.originals.iter().map(|(id, _)| *id).chain([self.parent]).collect()
+    }
+
     pub(crate) fn count(&self) -> usize {
         self.originals.len()
     }
@@ -86,7 +91,7 @@ pub(crate) fn clone(op: &mut Op<'_>, wanted: &Copies, numbers: &[Numbers]) -> Re
                 }
             }
         }
-        op.put_entry(dir.id, name, &copy);
+        op.put_entry(dir.id, name, &copy)?;
         coding::note(op, &copy);
         op.save(&mut copy);
         op.count_new(&copy)?;
@@ -207,8 +212,8 @@ pub(crate) fn freeze(op: &mut Op<'_>, from: &mut InodeRecord, data: DataId) -> R
 /// A validated request to clone a range of a file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Part {
-    from: InodeId,
-    to: InodeId,
+    pub(crate) from: InodeId,
+    pub(crate) to: InodeId,
     at: u64,
     end: u64,
 }

@@ -43,6 +43,7 @@ pub(crate) struct Born {
     pub(crate) is_reserved: bool,
     /// Attributes that the creator has set since.
     attributes: Option<attr::Change>,
+    pub(crate) ticket: wire::NumbersTicket,
 }
 
 impl New {
@@ -106,6 +107,7 @@ impl New {
             small: request.small.map(inline::check).transpose()?,
             is_reserved: request.reserved,
             attributes: request.attributes.as_ref().map(attr::Change::from_wire).transpose()?,
+            ticket: request.ticket.unwrap_or_default(),
         };
         let kind = if request.kind == 0 { Kind::File } else { Kind::from_wire(request.kind)? };
         let sets_length = born.attributes.as_ref().is_some_and(|change| change.length.is_some());
@@ -181,7 +183,7 @@ pub(crate) fn create(
     if new.name.is_empty() {
         (inode.nlink, inode.parent) = (0, new.parent);
     } else {
-        op.put_entry(new.parent, &new.name, &inode);
+        op.put_entry(new.parent, &new.name, &inode)?;
         match &new.born {
             // Programs were told that the directory changed when it was made.
             Some(born) => op.touch_directory_at(new.parent, op.last_touched(new.parent)?.max(born.made)),
@@ -241,6 +243,7 @@ fn existing(op: &mut Op<'_>, new: &New, id: InodeId, session: u64) -> Result<Cre
     if new.read {
         op.cred.need(&inode, Right::Read)?;
     }
+    op.add_backlink(&inode, new.parent, &new.name)?;
     prepare(op, &mut inode, new.write, new.truncate)?;
     if new.write || new.read {
         op.told_small = inline::to_open(op, &inode, session & ANSWERS != 0)?;

@@ -72,7 +72,7 @@ pub(crate) fn remove(op: &mut Op<'_>, request: &RemoveNamesRequest) -> Result<Re
         }
         let mut inode = op.stored(entry.inode)?;
         op.cred.need_sticky(&dir, &inode)?;
-        op.remove_entry(parent, name, inode.id);
+        op.remove_entry(parent, name, inode.id)?;
         trash::keep(op, &dir, name, &inode)?;
         op.drop_link(&mut inode)?;
     }

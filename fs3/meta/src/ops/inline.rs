@@ -82,6 +82,7 @@ pub(crate) fn read_many(op: &mut Op<'_>, ids: &[u64]) -> Result<ReadInlineReply,
             inode => inode?,
         };
         if op.cred.has(&inode, Right::Read)
+            && op.reaches(inode.id)?
             && let Some(small) = get(op, &inode)?
         {
             bytes += small.data.len();
@@ -105,7 +106,19 @@ pub(crate) fn to_open(
         need_none(inode)?;
     }
     sharing::need_known(op, inode)?;
-    Ok(get(op, inode)?.map(Small::from))
+    show(op, inode)
+}
+
+/// The inline data for a reply. An access key that may only write gets the file on chains, where it cannot read.
+pub(crate) fn show(op: &mut Op<'_>, inode: &InodeRecord) -> Result<Option<Small>, MetaError> {
+    if !inode.is_small() {
+        return Ok(None);
+    }
+    match op.data_rights(inode) {
+        (true, _) => Ok(get(op, inode)?.map(Small::from)),
+        (false, true) => Err(MetaError::Small(inode.id)),
+        (false, false) => Err(MetaError::Access { inode: inode.id, uid: op.cred.uid, wanted: "read it" }),
+    }
 }
 
 /// Fails if the file has inline data, which the next step cannot handle.

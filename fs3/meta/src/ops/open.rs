@@ -129,7 +129,7 @@ impl Written {
         self.small.as_ref().map(|small| small.data.len())
     }
 
-    fn is_nothing(&self) -> bool {
+    pub(crate) fn is_nothing(&self) -> bool {
         self.length.is_none() && self.mtime.is_none() && !self.tail && self.holes.is_empty()
     }
 }

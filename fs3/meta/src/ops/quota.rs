@@ -118,8 +118,10 @@ impl Op<'_> {
     }
 
     /// The attributes to send to a client.
-    pub(crate) fn show(&self, inode: &InodeRecord) -> wire::Inode {
-        self.quotas.show(inode)
+    pub(crate) fn show(&mut self, inode: &InodeRecord) -> wire::Inode {
+        let mut shown = self.quotas.show(inode);
+        shown.tickets = self.tickets(inode, &shown);
+        shown
     }
 }
 
@@ -194,7 +196,7 @@ pub(crate) fn list(op: &mut Op<'_>) -> Result<wire::ListQuotasReply, MetaError> 
         let is_visible = match record.of {
             Limited::User(uid) => op.cred.is_root() || uid == op.cred.uid,
             // Otherwise the directory is in the trash or deleted.
-            Limited::Directory(inode) => op.tx.get(&keys::inode(inode))?.is_some(),
+            Limited::Directory(inode) => op.tx.get(&keys::inode(inode))?.is_some() && op.sees(inode)?,
         };
         if is_visible {
             quotas.push(to_wire(&record, used));

@@ -79,7 +79,7 @@ pub(crate) fn check_set(name: &[u8], value: &[u8], flags: u32) -> Result<(), Met
     Ok(())
 }
 
-fn no_attribute(inode: InodeId, name: &[u8]) -> MetaError {
+pub(crate) fn no_attribute(inode: InodeId, name: &[u8]) -> MetaError {
     MetaError::NoAttribute { inode, name: String::from_utf8_lossy(name).into_owned() }
 }
 

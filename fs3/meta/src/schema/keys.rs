@@ -35,6 +35,8 @@ mod tag {
     pub(super) const CODED: u8 = b'O';
     pub(super) const UNCODED: u8 = b'A';
     pub(super) const CLEANED: u8 = b'a';
+    pub(super) const BACKLINK: u8 = b'b';
+    pub(super) const LAST_DIRECTORY: u8 = b'l';
 }
 
 /// Half-open range of keys.
@@ -119,6 +121,31 @@ pub fn entry_parent(key: &[u8]) -> Result<InodeId, MetaError> {
 /// The name in a dentry's key.
 pub fn dentry_name(key: &[u8]) -> Result<&[u8], MetaError> {
     key.get(10..).filter(|name| !name.is_empty()).ok_or_else(|| short("directory entry key"))
+}
+
+/// An entry of a file, by inode.
+pub fn backlink(id: InodeId, parent: InodeId, name: &[u8]) -> Vec<u8> {
+    key(tag::BACKLINK, &[&id.0.to_be_bytes(), &parent.0.to_be_bytes(), name])
+}
+
+/// All recorded entries of a file.
+pub fn backlinks(id: InodeId) -> KeyRange {
+    under(key(tag::BACKLINK, &[&id.0.to_be_bytes()]))
+}
+
+/// The directory in a key of [`backlinks`].
+pub fn backlink_parent(key: &[u8]) -> Result<InodeId, MetaError> {
+    number(key, 10, "backlink key").map(InodeId)
+}
+
+/// The directory in which a file last gained or lost an entry. Exists for every file with backlinks.
+pub fn last_directory(id: InodeId) -> Vec<u8> {
+    key(tag::LAST_DIRECTORY, &[&id.0.to_be_bytes()])
+}
+
+/// Decodes the value of [`last_directory`].
+pub fn last_directory_value(value: &[u8]) -> Result<InodeId, MetaError> {
+    number(value, 0, "last directory of a file").map(InodeId)
 }
 
 /// An extended attribute.

@@ -409,6 +409,7 @@ impl InodeRecord {
         wire::Inode {
             inode_id: self.id.0,
             lease_generation: 0,
+            tickets: Vec::new(),
             kind: self.kind.to_wire() as i32,
             mode: self.mode,
             uid: self.uid,

@@ -9,6 +9,7 @@ mod exactly_once;
 mod holes;
 mod inline;
 mod inventory;
+mod keys;
 mod leases;
 mod lifetime;
 mod locks;

@@ -488,6 +488,7 @@ impl TestClient {
             offset: range.0,
             length: range.1,
             verifies,
+            ticket: 0,
         };
         let head = request.encode_to_vec();
         self.try_call::<sp::ReadReply>(target, method::READ, head, None, range.1 as usize).await

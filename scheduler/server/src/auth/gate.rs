@@ -1,11 +1,12 @@
 //! Authentication and authorisation of every request to the scheduler.
 
-use super::rights::may;
-use super::{Caller, Kind, Refused, Role, Token, Tokens, hash_of};
+use super::rights::{NODE_METHODS, may};
+use super::{Caller, Keys, Kind, Refused, Role, Token, Tokens, hash_of};
 use crate::convert::status;
 use firefly_control::{
     AddToken, CheckToken, Sender, USER_HEADER, USER_TOKEN_PREFIX, split_token, token_of, with_server_key,
 };
+use firefly_types::key::KeyGrant;
 use firefly_types::{ClusterSecret, ErrorKind};
 use futures::future::Either;
 use std::future::{Ready, ready};
@@ -27,6 +28,8 @@ pub(crate) struct Gate {
     /// The credentials that the inner services expect.
     passed: AddToken,
     people: watch::Receiver<Arc<Tokens>>,
+    /// `None` in a cluster without a file system.
+    keys: Option<Arc<Keys>>,
 }
 
 fn now() -> u64 {
@@ -40,9 +43,24 @@ impl From<Refused> for Status {
 }
 
 impl Gate {
-    pub(crate) fn new(secret: &ClusterSecret, people: watch::Receiver<Arc<Tokens>>) -> Self {
+    pub(crate) fn new(
+        secret: &ClusterSecret,
+        people: watch::Receiver<Arc<Tokens>>,
+        keys: Option<Arc<Keys>>,
+    ) -> Self {
         let (members, passed) = (CheckToken::new(secret), AddToken::member(secret));
-        Self { secret: secret.clone(), members, passed, people }
+        Self { secret: secret.clone(), members, passed, people, keys }
+    }
+
+    pub(crate) fn keys(&self) -> Result<&Arc<Keys>, Status> {
+        let message = "the scheduler cannot use access keys: set `manager` in its configuration";
+        self.keys.as_ref().ok_or_else(|| status(ErrorKind::Unsupported, message))
+    }
+
+    /// The grant of a compute node's key, if the request has one and is one that agents make.
+    fn admit_node(&self, headers: &MetadataMap, path: &str) -> Result<Option<KeyGrant>, Status> {
+        let key = self.members.key(headers).filter(|key| key.node.is_some() && NODE_METHODS.contains(&path));
+        key.map(|key| self.keys()?.check(&key).map(|()| key)).transpose()
     }
 
     /// The stored hash of a token.
@@ -152,13 +170,18 @@ impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>
         let from = sender(request.extensions());
         let path = request.uri().path().to_owned();
         let mut headers = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
-        let admitted = self.gate.admit(&mut headers, &path, from);
+        let extensions = request.extensions_mut();
+        // A node is no `Caller`, so the services for users refuse it in any case.
+        let admitted = self.gate.admit_node(&headers, &path).and_then(|node| match node {
+            Some(key) => {
+                extensions.insert(key);
+                Ok(())
+            }
+            None => self.gate.admit(&mut headers, &path, from).map(|caller| drop(extensions.insert(caller))),
+        });
         *request.headers_mut() = headers.into_headers();
         match admitted {
-            Ok(caller) => {
-                request.extensions_mut().insert(caller);
-                Either::Right(self.inner.call(request))
-            }
+            Ok(()) => Either::Right(self.inner.call(request)),
             Err(status) => Either::Left(ready(Ok(status.into_http()))),
         }
     }

@@ -16,12 +16,14 @@
 mod audit;
 mod caller;
 mod gate;
+mod keys;
 mod rights;
 mod tokens;
 
 pub(crate) use audit::{Audit, AuditEntry};
 pub(crate) use caller::Caller;
 pub(crate) use gate::{Gate, Guard, allowed, sender};
+pub(crate) use keys::Keys;
 pub(crate) use rights::Role;
 #[cfg(test)]
 pub(crate) use rights::{may, tests::rpcs};

@@ -74,6 +74,7 @@ const RIGHTS: &[(&str, &[(&str, Right)])] = &[
             ("Accounts", AtLeast(User)),
             ("Audit", AtLeast(User)),
             ("OpenPage", AtLeast(User)),
+            ("GetFileKey", AtLeast(User)),
             // Users need to see the available resources. Other users' jobs on a node are hidden.
             ("ListNodes", AtLeast(User)),
             ("ListMaintenance", AtLeast(User)),
@@ -93,6 +94,10 @@ const RIGHTS: &[(&str, &[(&str, Right)])] = &[
     // Every client needs this to find the leader.
     ("firefly.store.v1.Directory", &[("ListServers", AtLeast(User))]),
 ];
+
+/// The calls that a node's access key permits.
+pub(super) const NODE_METHODS: [&str; 2] =
+    ["/firefly.scheduler.v1.AgentGateway/Attach", "/firefly.store.v1.Directory/ListServers"];
 
 /// The reason for denying a call, or `None` if it is allowed. `path` is "/package.Service/Method".
 /// `role` is `None` for a cluster member.

@@ -1,0 +1,128 @@
+//! Backlinks: the directory entries of a file, by inode. They trace a file up to an access key's directory.
+//!
+//! Only files that a confined key has created or looked up have them, so other clients pay one read per changed
+//! entry. From then on, every new and removed entry of the file updates them. Directories have a parent instead.
+
+use crate::access::is_confined;
+use crate::caller::Caller;
+use crate::door::Question;
+use crate::error::MetaError;
+use crate::meta::Meta;
+use crate::op::Op;
+use crate::schema::{InodeRecord, Kind, keys};
+use firefly_proto::meta as wire;
+use firefly_types::InodeId;
+use prost::Message;
+
+impl Op<'_> {
+    fn has_backlinks(&mut self, id: InodeId) -> Result<bool, MetaError> {
+        Ok(self.tx.get(&keys::last_directory(id))?.is_some())
+    }
+
+    fn put_backlink(&mut self, id: InodeId, parent: InodeId, name: &[u8]) {
+        self.tx.put(&keys::last_directory(id), &parent.0.to_be_bytes());
+        self.tx.put(&keys::backlink(id, parent, name), &[]);
+    }
+
+    /// Records an entry, if the caller's key needs that or the file has backlinks.
+    pub(crate) fn add_backlink(
+        &mut self,
+        inode: &InodeRecord,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Result<(), MetaError> {
+        let is_stored = inode.version > 0;
+        if inode.kind != Kind::Directory
+            && (self.cred.grant().is_some_and(is_confined) || is_stored && self.has_backlinks(inode.id)?)
+        {
+            self.put_backlink(inode.id, parent, name);
+        }
+        Ok(())
+    }
+
+    /// Forgets an entry that is being removed.
+    pub(crate) fn remove_backlink(
+        &mut self,
+        id: InodeId,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Result<(), MetaError> {
+        if self.has_backlinks(id)? {
+            self.tx.put(&keys::last_directory(id), &parent.0.to_be_bytes());
+            self.tx.delete(&keys::backlink(id, parent, name));
+        }
+        Ok(())
+    }
+
+    /// Removes the last record of an inode that is being deleted.
+    pub(crate) fn end_backlinks(&mut self, id: InodeId) -> Result<(), MetaError> {
+        if self.has_backlinks(id)? {
+            self.tx.delete(&keys::last_directory(id));
+        }
+        Ok(())
+    }
+
+    /// The directories in which the file has recorded entries. For a file without a name, the last one.
+    pub(crate) fn linking_directories(&mut self, inode: &InodeRecord) -> Result<Vec<InodeId>, MetaError> {
+        if inode.nlink == 0 {
+            let last = self.tx.get(&keys::last_directory(inode.id))?;
+            return last.iter().map(|bytes| keys::last_directory_value(bytes)).collect();
+        }
+        let (from, to) = keys::backlinks(inode.id);
+        let links = self.all(from, to)?;
+        let mut parents =
+            links.iter().map(|(key, _)| keys::backlink_parent(key)).collect::<Result<Vec<_>, _>>()?;
+        parents.dedup();
+        Ok(parents)
+    }
+}
+
+impl Meta {
+    /// Records the entries that `reply` shows to a confined key. Returns false if one has changed since.
+    pub(crate) async fn record_backlinks(
+        &self,
+        caller: &Caller,
+        question: &Question,
+        reply: &[u8],
+    ) -> Result<bool, MetaError> {
+        let corrupt =
+            |error: prost::DecodeError| MetaError::Corrupt { what: "reply", why: error.to_string() };
+        let (parent, entries) = match question {
+            Question::Lookup { parent, name } => {
+                let inode = wire::InodeReply::decode(reply).map_err(corrupt)?.inode.unwrap_or_default();
+                (*parent, vec![(name.clone(), inode.inode_id, inode.kind)])
+            }
+            Question::ReadDir(request) => {
+                let entries = wire::ReadDirReply::decode(reply).map_err(corrupt)?.entries.into_iter();
+                (
+                    InodeId(request.inode_id),
+                    entries.map(|entry| (entry.name, entry.inode_id, entry.kind)).collect(),
+                )
+            }
+            _ => return Ok(true),
+        };
+        let (tx, mut missing) = (self.kv.begin(), Vec::new());
+        for (name, id, kind) in entries {
+            if kind != i32::from(wire::InodeKind::Directory)
+                && tx.snapshot_get(&keys::backlink(InodeId(id), parent, &name))?.is_none()
+            {
+                missing.push((name, InodeId(id)));
+            }
+        }
+        drop(tx);
+        if missing.is_empty() {
+            return Ok(true);
+        }
+        let record = |op: &mut Op<'_>| {
+            let mut is_current = true;
+            for (name, id) in &missing {
+                match op.entry(parent, name)? {
+                    Some(entry) if entry.inode == *id => op.put_backlink(*id, parent, name),
+                    _ => is_current = false,
+                }
+            }
+            Ok(is_current)
+        };
+        self.internal_txn(&caller.cred, record).await
+    }
+}
