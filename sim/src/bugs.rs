@@ -22,6 +22,8 @@ pub enum Bug {
     TrustBlocks,
     /// Reads that travel together are answered for good though an update of their chunk is pending.
     TrustBatches,
+    /// The shipped client does not verify the checksums of reads. Only for [`crate::Options::library`].
+    UnverifiedLibrary,
 }
 
 /// All that the world must find. Others need more worlds than a test can run, or the engine's own tests.

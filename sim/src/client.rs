@@ -30,7 +30,7 @@ const BACKOFF: Backoff = Backoff {
 /// A target that failed is asked last for so long.
 const SUSPECT_FOR: Duration = Duration::from_millis(150);
 /// Of a sample that nobody has asked for yet.
-const NEVER: u64 = u64::MAX;
+pub(crate) const NEVER: u64 = u64::MAX;
 
 #[derive(Clone, Debug)]
 enum Operation {
@@ -46,12 +46,12 @@ enum Operation {
 
 /// A read that may travel with others.
 #[derive(Clone, Copy, Debug)]
-struct Sample {
-    chunk: ChunkId,
-    slot: usize,
-    slots: usize,
+pub(crate) struct Sample {
+    pub(crate) chunk: ChunkId,
+    pub(crate) slot: usize,
+    pub(crate) slots: usize,
     /// What had been shown of the chunk when it was sent.
-    shown: u64,
+    pub(crate) shown: u64,
 }
 
 /// What is under way.
@@ -193,13 +193,13 @@ impl Client {
 
 /// Bytes to be read for these slots: where the first block has them all, the block as a whole, which
 /// servers do not verify.
-fn asked_for(slot: usize, slots: usize) -> Range<u32> {
+pub(crate) fn asked_for(slot: usize, slots: usize) -> Range<u32> {
     let (from, to) = ((slot * SLOT_BYTES) as u32, ((slot + slots) * SLOT_BYTES) as u32);
     if to <= BLOCK_BYTES as u32 { 0..BLOCK_BYTES as u32 } else { from..to }
 }
 
 /// Where the slots lie in an answer of so many bytes.
-fn wanted(slot: usize, slots: usize, length: usize) -> Range<usize> {
+pub(crate) fn wanted(slot: usize, slots: usize, length: usize) -> Range<usize> {
     let begin = asked_for(slot, slots).start as usize;
     let within = |slot: usize| (slot * SLOT_BYTES - begin).min(length);
     within(slot)..within(slot + slots)
@@ -286,7 +286,7 @@ impl World {
     }
 
     /// Some slots of some chunk.
-    fn sample(&mut self) -> Sample {
+    pub(crate) fn sample(&mut self) -> Sample {
         let chains = self.manager.settings.storage_nodes.len() as u32;
         let rng = &mut self.rng;
         let (on, slot) = (ChainId(rng.random_range(1..=chains)), rng.random_range(0..SLOTS));

@@ -4,7 +4,8 @@
 //! What runs here is what runs in servers and clients: the storage node ([`fs3_core::node`]) and its
 //! targets ([`fs3_core::target`]), the chunk engine ([`fs3_storage::engine::Core`]) on disks in memory, the
 //! manager ([`fs3_mgmtd::ManagerState`]) over its stored records, and the client's decisions
-//! ([`fs3_client::attempt`]). Only what carries bytes between them is the world's own.
+//! ([`fs3_client::attempt`]). Only what carries bytes between them is the world's own. With
+//! [`Options::library`], the shipped chunk client joins the modelled ones.
 //!
 //! One number, the seed, decides everything: the same seed replays the same world, event by event.
 //!
@@ -29,6 +30,7 @@ pub mod durability;
 mod faults;
 pub mod fleet;
 mod hardware;
+mod library;
 mod manager;
 pub mod mounts;
 mod network;

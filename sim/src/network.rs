@@ -79,6 +79,10 @@ pub(crate) enum Caller {
         client: usize,
         attempt: u64,
     },
+    /// The shipped client.
+    Library {
+        call: u64,
+    },
     /// The node itself, which answers all reads of a batch at once.
     Batch {
         batch: u64,
@@ -226,7 +230,7 @@ impl World {
     pub(crate) fn respond(&mut self, node: usize, to: Caller, result: Result<Said, WireError>) {
         let end = match to {
             Caller::Node { node, .. } => End::Node(node),
-            Caller::Client { .. } => End::Clients,
+            Caller::Client { .. } | Caller::Library { .. } => End::Clients,
             Caller::Batch { batch, place } => return self.gather(node, batch, place, result),
         };
         for delay in self.transit(End::Node(node), end) {

@@ -305,6 +305,26 @@ impl Truth {
         self.seen(chunk, shown, version, "a read");
     }
 
+    /// As [`Truth::read`], where the reader does not learn the version.
+    pub(crate) fn read_any_version(
+        &mut self,
+        chunk: ChunkId,
+        shown: u64,
+        first: usize,
+        most: usize,
+        tags: &Tags,
+    ) {
+        let history = self.chunks.entry(chunk).or_default();
+        let matches = |content: &Option<Tags>| content.iter().flatten().skip(first).take(most).eq(tags);
+        let is_possible = (shown == 0 && tags.is_empty())
+            || history.versions.range(shown..).any(|(_, content)| matches(content))
+            || history.hidden.range(shown..).any(|(version, _)| !history.versions.contains_key(version));
+        if !is_possible {
+            let detail = format!("{chunk} was read as {tags:x?}, which no version from {shown} on has");
+            self.contradict("a read returns a committed version", Some(chunk), detail);
+        }
+    }
+
     pub(crate) fn seen(&mut self, chunk: ChunkId, shown: u64, version: u64, what: &str) {
         let history = self.chunks.entry(chunk).or_default();
         let fine = match version {

@@ -45,12 +45,15 @@ pub struct Options {
     pub bug: Option<Bug>,
     /// Prints what happens to this chunk, and everything that is about no chunk.
     pub trace: Option<ChunkId>,
+    /// The shipped chunk client takes part. The run repeats exactly only if the caller seeds the system's random
+    /// numbers and replaces its clock, as for [`crate::mounts`].
+    pub library: bool,
 }
 
 impl Options {
     /// The world of `seed`, without injected bugs.
     pub fn seed(seed: u64) -> Self {
-        Self { seed, bug: None, trace: None }
+        Self { seed, bug: None, trace: None, library: false }
     }
 }
 
@@ -209,6 +212,9 @@ pub(crate) struct World {
     pub(crate) removals: Vec<(TargetId, ChunkId, u64)>,
     /// What each disk has said to be durable: version, and whether it removes the chunk.
     pub(crate) truth_of_disk: BTreeMap<(TargetId, ChunkId), (u64, bool)>,
+    /// Replies that the shipped client has yet to receive, by call.
+    pub(crate) library_replies: Vec<(u64, Result<Said, WireError>)>,
+    pub(crate) is_library_busy: bool,
     reached: BTreeMap<&'static str, u64>,
     processed: u64,
 }
@@ -258,7 +264,7 @@ fn live(options: Options) -> Outcome {
     settings.check().expect("the simulator's timeouts are valid");
     // Sessions are forgotten in some worlds.
     let usual = TargetOptions::default().sessions;
-    let sessions = if options.seed % 4 == 3 { Duration::from_secs(2) } else { usual };
+    let sessions = if options.seed % 4 == 3 && !options.library { Duration::from_secs(2) } else { usual };
     let nodes = (0..settings.storage_nodes.len())
         .map(|number| {
             let (rate, offset) = (rng.random_range(995..=1005), rng.random_range(0..1 << 40));
@@ -302,11 +308,18 @@ fn live(options: Options) -> Outcome {
         at_once: BTreeSet::new(),
         removals: Vec::new(),
         truth_of_disk: BTreeMap::new(),
+        library_replies: Vec::new(),
+        is_library_busy: false,
         reached: BTreeMap::new(),
         processed: 0,
     };
     world.locate_nodes();
-    world.run();
+    world.start();
+    if options.library {
+        crate::mounts::run_in_simulated_time(crate::library::run(&mut world));
+    } else {
+        world.run_until(Nanos(u64::MAX));
+    }
     world.reached.insert("commits", world.truth.commits);
     let last: u64 = world.rng.random();
     Outcome {
@@ -366,7 +379,7 @@ impl World {
         self.clients.iter().map(|c| c.finished).sum()
     }
 
-    fn run(&mut self) {
+    fn start(&mut self) {
         for node in 0..self.nodes.len() {
             self.start_node(node);
         }
@@ -381,7 +394,16 @@ impl World {
         if self.options.seed % 3 == 2 {
             self.at(Duration::from_millis(100), Happens::DiskLife(DiskEvent::Fault));
         }
-        while let Some(Reverse((time, id))) = self.queue.pop() {
+    }
+
+    /// Processes the events up to `end`. Returns false if the run is over.
+    pub(crate) fn run_until(&mut self, end: Nanos) -> bool {
+        while let Some(&Reverse((time, id))) = self.queue.peek() {
+            if time > end {
+                self.now = end;
+                return true;
+            }
+            self.queue.pop();
             let Some(event) = self.events.remove(&id) else { continue };
             self.now = time;
             self.processed += 1;
@@ -389,19 +411,22 @@ impl World {
                 self.happen(event);
             }
             if self.truth.violation.is_some() {
-                return;
+                break;
             }
             if self.processed.is_multiple_of(64) {
                 if !self.is_calm {
                     self.calm_down();
                 } else if self.is_at_rest() {
-                    return self.check_rest();
+                    self.check_rest();
+                    break;
                 } else if self.now.since(self.calm_since) > CALM {
                     let detail = self.describe();
-                    return self.truth.fail("the cluster converges without faults", None, detail);
+                    self.truth.fail("the cluster converges without faults", None, detail);
+                    break;
                 }
             }
         }
+        false
     }
 
     /// Faults and new operations end when there were enough of both.
@@ -463,6 +488,9 @@ impl World {
             }
             Happens::Response { to: Caller::Client { client, attempt }, result } => {
                 self.client_answered(client, attempt, result);
+            }
+            Happens::Response { to: Caller::Library { call }, result } => {
+                self.library_replies.push((call, result))
             }
             Happens::Response { to: Caller::Batch { .. }, .. } => unreachable!("it never leaves its node"),
             Happens::CallTimeout { node, incarnation, call } => {
@@ -611,6 +639,7 @@ impl World {
                     == own
         };
         self.clients.iter().all(Client::is_idle)
+            && !self.is_library_busy
             && table.graves.is_empty()
             && table.chains.values().all(whole)
             && self.nodes.iter().all(quiet)

@@ -107,6 +107,13 @@ impl Fs3 {
         Some(Quiesced { state, gate, stop: shared.stop.clone() })
     }
 
+    /// Whether the other process's client has the same credentials, so that this one can continue it.
+    pub fn has_credentials_of(&self, state: &ClientState) -> bool {
+        let client = firefly_types::ClientId(state.client_id);
+        let has_no_key = firefly_types::key::client_serial(client) == client.0;
+        self.grant().map_or(has_no_key, |grant| grant.owns(client))
+    }
+
     /// Builds a client, with this one's cluster and options, that continues a quiesced client of
     /// another process.
     pub async fn successor(&self, state: &ClientState) -> Result<Successor, FsError> {

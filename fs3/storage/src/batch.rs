@@ -50,7 +50,7 @@ pub(crate) async fn read(server: &Server, request: &Request) -> Result<Reply, Wi
         from += length;
     }
     data.set_len(to);
-    let reply = pb::ReadBatchReply { results: results.into_iter().map(message_of).collect() };
+    let reply = pb::ReadBatchReply { results: results.into_iter().map(wire::read_result).collect() };
     Ok(Reply { head: reply.encode_to_vec().into(), data: (to > 0).then(|| data.into()) })
 }
 
@@ -67,13 +67,4 @@ async fn finish(begun: Begun, out: &mut [u8]) -> Result<pb::ReadReply, WireError
     let (meta, dirty) = (admitted.meta, admitted.dirty);
     let crc = host.read_to(admitted, out).await?;
     Ok(wire::read_reply(meta, dirty, crc))
-}
-
-fn message_of(result: Result<pb::ReadReply, WireError>) -> pb::ReadResult {
-    match result {
-        Ok(reply) => pb::ReadResult { reply: Some(reply), ..pb::ReadResult::default() },
-        Err(WireError { kind, message }) => {
-            pb::ReadResult { reply: None, error_kind: kind.code().into(), error: message }
-        }
-    }
 }

@@ -40,7 +40,8 @@ mod serve;
 mod server;
 mod service;
 mod tasks;
-mod wire;
+#[doc(hidden)]
+pub mod wire;
 
 pub use access::check_ticket;
 pub use disks::DiskConfig;

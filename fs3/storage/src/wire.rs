@@ -22,7 +22,7 @@ pub(crate) fn decode<M: prost::Message + Default>(head: &[u8]) -> Result<M, Wire
     M::decode(head).map_err(|e| bad(format!("cannot decode the request: {e}")))
 }
 
-pub(crate) fn chunk_id(key: Option<&pb::ChunkKey>) -> Result<ChunkId, WireError> {
+pub fn chunk_id(key: Option<&pb::ChunkKey>) -> Result<ChunkId, WireError> {
     let key = key.ok_or_else(|| bad("the request names no chunk"))?;
     Ok(ChunkId { data: DataId(key.data_id), generation: Generation(key.generation), index: key.index })
 }
@@ -31,7 +31,7 @@ pub(crate) fn chunk_key(id: ChunkId) -> pb::ChunkKey {
     pb::ChunkKey { data_id: id.data.0, generation: id.generation.0, index: id.index }
 }
 
-pub(crate) fn context(context: Option<&pb::RequestContext>) -> Result<Context, WireError> {
+pub fn context(context: Option<&pb::RequestContext>) -> Result<Context, WireError> {
     let c = context.ok_or_else(|| bad("the request has no context"))?;
     Ok(Context {
         client: ClientId(c.client_id),
@@ -62,9 +62,19 @@ pub(crate) fn wanted(message: &pb::ReadRequest) -> Result<Wanted, WireError> {
     Ok(Wanted { chunk: chunk_id(message.chunk.as_ref())?, offset, length, verifies })
 }
 
-pub(crate) fn read_reply(meta: Option<Meta>, dirty: bool, crc: u32) -> pb::ReadReply {
+pub fn read_reply(meta: Option<Meta>, dirty: bool, crc: u32) -> pb::ReadReply {
     let Meta { version, length, .. } = meta.unwrap_or_default();
     pb::ReadReply { version, chunk_length: length, crc32c: crc, dirty }
+}
+
+/// The result of one read in a batch.
+pub fn read_result(result: Result<pb::ReadReply, WireError>) -> pb::ReadResult {
+    match result {
+        Ok(reply) => pb::ReadResult { reply: Some(reply), ..pb::ReadResult::default() },
+        Err(WireError { kind, message }) => {
+            pb::ReadResult { reply: None, error_kind: kind.code().into(), error: message }
+        }
+    }
 }
 
 fn kind(raw: i32) -> Result<Kind, WireError> {
@@ -129,11 +139,19 @@ fn update_without(
             ),
         ));
     }
+    Ok(Update {
+        length: if kind == Kind::Remove { 0 } else { length },
+        ..unchecked_update(message, payload)?
+    })
+}
+
+/// An update as its message describes it.
+pub fn unchecked_update<P>(message: &pb::UpdateRequest, payload: Option<P>) -> Result<Update<P>, WireError> {
+    let pb::UpdateRequest { length, crc32c: crc, expected_length, .. } = *message;
+    let (kind, chunk) = (kind(message.kind)?, chunk_id(message.chunk.as_ref())?);
     let chunk_bytes = if kind == Kind::Replace { MAX_CHUNK_BYTES } else { message.chunk_bytes };
     let offset = if kind == Kind::Write || kind == Kind::Punch { message.offset } else { 0 };
     let context = context(message.context.as_ref())?;
-    let length = if kind == Kind::Remove { 0 } else { length };
-    let expected_length = message.expected_length;
     Ok(Update { context, chunk, kind, offset, length, crc, chunk_bytes, expected_length, payload })
 }
 

@@ -116,7 +116,7 @@ pub fn run(options: Options) -> Outcome {
 }
 
 /// Runs a future in simulated time.
-fn run_in_simulated_time<T>(what: impl Future<Output = T>) -> T {
+pub(crate) fn run_in_simulated_time<T>(what: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.expect("a runtime of one thread").block_on(async {
         let _running = time::Running::begin();

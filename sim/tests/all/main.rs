@@ -3,6 +3,7 @@
 
 mod deterministic;
 mod fleet;
+mod library;
 mod mounts;
 mod posix;
 mod posix_random;

@@ -110,6 +110,29 @@ fn a_mount_with_a_key_works_in_its_directory_until_the_key_is_revoked() {
 }
 
 #[test]
+fn a_remount_keeps_open_files_with_the_same_key_and_switches_to_another() {
+    let mut cluster = Cluster::start();
+    populate(&cluster.mount());
+    cluster.unmount();
+    let state = key(&cluster, "old", &["--path", "/team"]);
+    let mount = MountProcess::start(&ff(), &state, &state.join("mnt")).unwrap();
+    let (at, file) = (mount.mountpoint().to_str().unwrap(), mount.mountpoint().join("team/data/file"));
+    let mut open = fs::File::create(&file).unwrap();
+    open.write_all(&large()).unwrap();
+    ff_in(&state, &["fs", "remount", at]).ok();
+    open.write_all(&large()).and_then(|()| open.sync_all()).unwrap();
+    drop(open);
+
+    fs::write(state.join("secret"), cluster.ff(&["fs", "key", "create", "new"]).ok()).unwrap();
+    let replaced = ff_in(&state, &["fs", "remount", at]);
+    assert!(format!("{}{}", replaced.out, replaced.err).contains("another access key"), "{}", replaced.out);
+    cluster.ff(&["fs", "key", "revoke", "old"]).ok();
+    assert_eq!(fs::read(&file).unwrap(), large().repeat(2));
+    assert!(mount.mountpoint().join("other/large").exists());
+    ff_in(&state, &["fs", "umount", at]).ok();
+}
+
+#[test]
 fn tokens_and_node_keys_work_over_tls_and_after_a_restart() {
     let mut cluster = Cluster::laid_out(&Shape { port_base: 0, ..Shape::default() });
     for role in firefly_context::StateDir::at(cluster.local.state()).roles().unwrap() {

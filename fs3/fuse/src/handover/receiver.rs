@@ -96,6 +96,9 @@ pub async fn take_over(fs: &Fs3, path: &Path, options: MountOptions) -> Result<M
     if state.source != options.source {
         return Err(invalid(format!("the mount belongs to another cluster, {}", state.source)).into());
     }
+    if !fs.has_credentials_of(&state.client) {
+        return Err(TakeOverError::Impossible("the mount uses another access key or secret".into()));
+    }
     let rings = Address::new(&state.rings).and_then(|address| Some((descriptors.pop()?.into(), address)));
     let client = fs.successor(&state.client).await.map_err(io::Error::other)?;
     let core = Arc::new(Core::new(client.fs(), tokio::runtime::Handle::current(), options, has_locks));
