@@ -439,16 +439,16 @@ impl ChunkIo {
                     // One that has vanished says nothing; that it was replaced is known long before the
                     // time is over.
                     tokio::select! {
-                    biased;
-                                           answer = self.send_update(&attempt, call, &mut retry) => match answer {
-                                               Ok(reply) => break Ok(reply),
-                                               Err(error) => error,
-                                           },
-                                           () = self.routing.head_replaced(update.chain, head.target) => FsError::NoServer {
-                                               what: what.to_string(),
-                                               missing: format!("target {} is no longer the head of the chain", head.target),
-                                           },
-                                       }
+                        biased;
+                        answer = self.send_update(&attempt, call, &mut retry) => match answer {
+                            Ok(reply) => break Ok(reply),
+                            Err(error) => error,
+                        },
+                        () = self.routing.head_replaced(update.chain, head.target) => FsError::NoServer {
+                            what: what.to_string(),
+                            missing: format!("target {} is no longer the head of the chain", head.target),
+                        },
+                    }
                 }
             };
             // A copy has no payload that could be damaged in transit: its source is corrupt.

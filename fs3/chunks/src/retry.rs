@@ -56,13 +56,13 @@ impl<'a> Retry<'a> {
         };
         tracing::debug!(error = %failure, attempt = self.attempts, ?delay, "retrying");
         tokio::select! {
-        biased;
-                   () = tokio::time::sleep(delay) => {}
-                   () = news => {
-                       // A storm of routing changes must not become a storm of requests.
-                       tokio::time::sleep(Backoff::CLUSTER.first).await;
-                   }
-               }
+            biased;
+            () = tokio::time::sleep(delay) => {}
+            () = news => {
+                // A storm of routing changes must not become a storm of requests.
+                tokio::time::sleep(Backoff::CLUSTER.first).await;
+            }
+        }
         Ok(())
     }
 
