@@ -13,6 +13,8 @@
 //!     prepare.json      agent -> shim: what to run (mode 0600: holds the job's secret)
 //!     start.json        agent -> shim: the barrier is open
 //!     stop.json         agent -> shim: end it
+//!     time_left.json    agent -> shim: the attempt's new time limit in milliseconds
+//!     slurm_script      the batch script, readable only by the job's user
 //!     status.json       shim -> agent
 //!     ctl               fifo: agent -> shim
 //!     said.json         shim -> agent: what user code has said of its progress; not synced
@@ -27,6 +29,7 @@
 
 use crate::cgroup::RankCgroup;
 use crate::gpu::{Device, positions};
+use crate::tasks::TaskLayout;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -126,9 +129,27 @@ pub(crate) struct Prepare {
     pub(crate) tmp: Option<PathBuf>,
     #[serde(default)]
     pub(crate) warning: Option<Warning>,
+    /// The number of tasks, if some ranks run none.
+    #[serde(default)]
+    pub(crate) tasks: u32,
+    /// The node's cores, if the job has requested whole nodes.
+    #[serde(default)]
+    pub(crate) exclusive_cores: u32,
+    /// The names of the variables that the shim gets in its environment; see `crate::secrets`.
+    #[serde(default)]
+    pub(crate) secret_names: Vec<String>,
 }
 
 impl Prepare {
+    pub(crate) fn layout(&self) -> TaskLayout {
+        TaskLayout::new(self.nodes, self.local_world_size, self.tasks)
+    }
+
+    /// The job's cores on each node that runs a task in every rank.
+    pub(crate) fn cores_per_node(&self) -> u32 {
+        self.cores.max(self.local_world_size).max(self.exclusive_cores)
+    }
+
     /// The UUIDs or indices of the job's GPUs on this node. `None` if the job selects its own.
     pub(crate) fn gpu_ids(&self) -> Option<Vec<String>> {
         match &self.devices {
@@ -146,6 +167,9 @@ pub(crate) struct Warning {
     pub(crate) after_ms: u64,
     /// For the batch script, not for what that runs.
     pub(crate) script: bool,
+    /// How long before the time limit it is due.
+    #[serde(default)]
+    pub(crate) before_ms: u64,
 }
 
 /// What `control/suspend` says to a rank that wants to know more than that it exists.
@@ -199,6 +223,9 @@ pub(crate) struct Start {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Stop {
     pub(crate) grace_ms: u64,
+    /// As in `StopRank.cause`.
+    #[serde(default)]
+    pub(crate) cause: String,
 }
 
 /// Where a rank stands.
@@ -232,6 +259,9 @@ pub(crate) struct Status {
     /// The shim ended the rank in mid-run, and the scheduler had not asked for that.
     #[serde(default)]
     pub(crate) interrupted: bool,
+    /// The kernel killed one of its processes for lack of memory.
+    #[serde(default)]
+    pub(crate) out_of_memory: bool,
 }
 
 /// A process that can be told from a later one with the same id.
@@ -251,11 +281,12 @@ pub(crate) fn of_user(dir: &Path) -> PathBuf {
 }
 
 /// Sees to it that a user reaches [`of_user`] of a rank's folder `new`, which will be at `dir`.
-pub(crate) fn let_in(new: &Path, dir: &Path, uid: u32) -> io::Result<()> {
+/// `is_hidden`: the job's private `/tmp` covers `dir`.
+pub(crate) fn let_in(new: &Path, dir: &Path, uid: u32, is_hidden: bool) -> io::Result<()> {
     let ours = rustix::process::geteuid();
     let passes = |folder: &Path| fs::metadata(folder).is_ok_and(|m| m.permissions().mode() & 0o001 != 0);
     // Only root runs jobs of others.
-    if !ours.is_root() || uid == 0 || dir.ancestors().skip(1).all(passes) {
+    if !ours.is_root() || (!is_hidden && (uid == 0 || dir.ancestors().skip(1).all(passes))) {
         return Ok(());
     }
     match passage(Path::new(OUTSIDE)) {

@@ -35,6 +35,8 @@ mod key;
 mod logs;
 mod memory_checkpoints;
 mod rank;
+mod script;
+mod secrets;
 mod shim;
 mod shutdown;
 mod signals;
@@ -44,6 +46,7 @@ mod status;
 mod steps;
 mod stream;
 mod sys;
+mod tasks;
 mod tmp;
 mod trace;
 mod user;
@@ -52,5 +55,11 @@ pub use agent::{Running, serve};
 pub use config::{AgentConfig, CheckSettings, JobLimits, Place};
 pub use error::AgentError;
 pub use gpu::{GPU_BIND, GPUS_PER_TASK, VISIBLE_DEVICES, validate_gpus};
-pub use shim::shim_main;
-pub use steps::{STEPS, Step, StepGpus, Want, output_name, run_step, steps_main};
+pub use script::BatchCommand;
+pub use secrets::SECRET_NAMES;
+pub use shim::{OutputNames, shim_main};
+pub use steps::{
+    BatchJob, INPUT_FILE, OPEN_MODE, STEP_VARIABLES, STEPS, Step, StepGpus, StepInfo, Want, output_name,
+    steps_main,
+};
+pub use tasks::{TaskLayout, UNSET_VARIABLES};

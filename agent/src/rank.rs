@@ -8,11 +8,13 @@ use crate::files::{self, Phase, Prepare, Said, Start, State, Status, Stop, Suspe
 use crate::gpu::{EXPECTED_VARIABLE, GpuTracker, of_rank, positions};
 use crate::key::Key;
 use crate::memory_checkpoints::MemoryCheckpoints;
+use crate::secrets::Secrets;
 use crate::shim::{input, io_counters};
 use crate::status::AgentStatus;
 use crate::tmp::Tmp;
 use crate::trace::{self, Clock};
 use crate::{signals, spool, stall, sys};
+use firefly_control::{JOB_SCHEDULER, JOB_TOKEN};
 use firefly_proto::scheduler as wire;
 use firefly_types::{ByteSize, NodeId};
 use rustix::process::Signal;
@@ -135,6 +137,7 @@ impl Rank {
             leaves: self.said.leaves,
             stall: self.stall.clone(),
             node_failed: status.interrupted,
+            out_of_memory: status.out_of_memory,
             used: (status.most_memory_bytes > 0).then_some(wire::Used {
                 cpu_ms: status.cpu_ms,
                 memory_bytes: 0,
@@ -227,6 +230,7 @@ pub(crate) struct Ranks {
     pub(crate) tmp: Tmp,
     gpus: GpuTracker,
     numa_binding: bool,
+    cores: u32,
 }
 
 impl Ranks {
@@ -270,6 +274,7 @@ impl Ranks {
             tmp,
             gpus: GpuTracker::open(state_dir, config),
             numa_binding: config.limits.numa_binding,
+            cores: cgroup::cores(),
         };
         let entries = fs::read_dir(&root).map_err(AgentError::state(format!("list {}", root.display())))?;
         for entry in entries {
@@ -387,7 +392,11 @@ impl Ranks {
     }
 
     /// Makes a rank. `Some`: it is refused, or already there.
-    pub(crate) fn prepare(&mut self, order: wire::PrepareRank) -> Option<wire::RankReport> {
+    pub(crate) fn prepare(
+        &mut self,
+        order: wire::PrepareRank,
+        schedulers: &[String],
+    ) -> Option<wire::RankReport> {
         let key = Key { job: order.job_id, epoch: order.epoch, rank: order.rank };
         if let Some(rank) = self.map.get(&key) {
             return rank.report();
@@ -412,7 +421,7 @@ impl Ranks {
             tracing::info!(rank = %key, "the rank is not started, because the machine is shutting down");
             return None;
         }
-        match self.create(key, order) {
+        match self.create(key, order, schedulers) {
             Ok(mut rank) => {
                 self.shadows.attempt_started(key.job);
                 rank.log_wanted = true;
@@ -433,7 +442,7 @@ impl Ranks {
         }
     }
 
-    fn create(&self, key: Key, order: wire::PrepareRank) -> io::Result<Rank> {
+    fn create(&self, key: Key, order: wire::PrepareRank, schedulers: &[String]) -> io::Result<Rank> {
         let gpus = self.gpus.assign(order.gpus, order.part.is_some()).map_err(io::Error::other)?;
         let held = self.groups.as_ref().map(|groups| groups.create_for_rank(key, &order)).transpose();
         let mut cell = held.unwrap_or_else(|e| {
@@ -456,6 +465,11 @@ impl Ranks {
         let mut spec = order.spec.unwrap_or_default();
         if spec.validates {
             spec.env.insert(EXPECTED_VARIABLE.into(), self.gpus.expected().to_string());
+        }
+        let mut secrets = Secrets::take(&mut spec);
+        if !order.job_token.is_empty() {
+            secrets.0.insert(JOB_TOKEN.into(), order.job_token);
+            spec.env.insert(JOB_SCHEDULER.into(), schedulers.join(","));
         }
         let tmp = self.tmp.make(&key.attempt(), ByteSize(spec.tmp_per_node_bytes))?;
         let prepare = Prepare {
@@ -505,6 +519,9 @@ impl Ranks {
             terminal: spec.terminal.filter(|_| key.rank == 0).map(|t| (t.rows, t.columns)),
             cell,
             tmp,
+            tasks: spec.tasks,
+            exclusive_cores: if spec.exclusive { self.cores } else { 0 },
+            secret_names: spec.secret_env,
         };
         let root = self.state_dir.join("ranks");
         let (dir, making) = (root.join(key.to_string()), root.join(format!("{key}.new")));
@@ -514,7 +531,9 @@ impl Ranks {
         files::passage(&making)?;
         files::write(&making.join("prepare.json"), &prepare, 0o600)?;
         mkfifo(&making.join("ctl"))?;
-        if let Err(e) = files::let_in(&making, &dir, prepare.uid) {
+        if let Err(e) =
+            files::let_in(&making, &dir, prepare.uid, prepare.tmp.is_some() && dir.starts_with("/tmp"))
+        {
             // It runs all the same; `firefly.job` tells its user.
             tracing::warn!(
                 rank = %key,
@@ -528,11 +547,11 @@ impl Ranks {
         mkfifo(&control.join("say"))?;
         fs::rename(&making, &dir)?;
         fs::File::open(&root)?.sync_all()?;
-        self.spawn(&dir)?;
+        self.spawn(&dir, &secrets)?;
         Ok(Rank::new(key, dir, None, Some(&prepare)))
     }
 
-    fn spawn(&self, dir: &Path) -> io::Result<()> {
+    fn spawn(&self, dir: &Path, secrets: &Secrets) -> io::Result<()> {
         let log = OpenOptions::new().create(true).append(true).mode(0o600).open(dir.join("shim.log"))?;
         let (program, arguments) = match self.shim_command.split_first() {
             Some((program, arguments)) => (PathBuf::from(program), arguments.to_vec()),
@@ -540,7 +559,7 @@ impl Ranks {
             None => (PathBuf::from("/proc/self/exe"), vec!["shim".to_owned()]),
         };
         let mut command = tokio::process::Command::new(&program);
-        command.arg0("ff").args(arguments).arg("--dir").arg(dir);
+        command.arg0("ff").args(arguments).arg("--dir").arg(dir).envs(secrets.for_shim());
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         // A folder that stays, whatever happens to the agent's own.
         command.current_dir("/").kill_on_drop(false);
@@ -599,6 +618,15 @@ impl Ranks {
             tracing::error!(rank = %key, error = %e, "cannot send the preemption request to the rank");
         }
         None
+    }
+
+    pub(crate) fn set_time_left(&self, order: &wire::SetTimeLeft) {
+        let key = Key { job: order.job_id, epoch: order.epoch, rank: order.rank };
+        if let Some(rank) = self.map.get(&key).filter(|rank| !rank.is_over())
+            && let Err(e) = files::write(&rank.dir.join("time_left.json"), &order.time_left_ms, 0o600)
+        {
+            tracing::error!(rank = %key, error = %e, "cannot pass the new time limit to the shim");
+        }
     }
 
     pub(crate) fn signal(&mut self, order: &wire::SignalRank) {
@@ -684,7 +712,7 @@ impl Ranks {
         };
         let grace = Duration::from_millis(order.grace_ms.into());
         rank.stop_by = Some(Instant::now() + grace + SHIM_STOP);
-        let stop = Stop { grace_ms: order.grace_ms.into() };
+        let stop = Stop { grace_ms: order.grace_ms.into(), cause: order.cause.clone() };
         if let Err(e) = files::write(&rank.dir.join("stop.json"), &stop, 0o600) {
             tracing::error!(
                 rank = %key,

@@ -8,14 +8,19 @@ use rustix::process::{Pid, Signal, getpgid};
 /// If the warning is already due at the start, the program gets this long to install its handler.
 const SETUP_MS: u64 = 30_000;
 
-/// The warning signal for an attempt that may run for `left_ms`.
-pub(crate) fn warning(spec: &JobSpec, left_ms: u64) -> Option<Warning> {
-    let after_ms = match left_ms.saturating_sub(spec.warn_before_ms) {
+/// The time from the start of an attempt that may run for `left_ms` to its warning. `None` without a time limit.
+pub(crate) fn warning_delay_ms(before_ms: u64, left_ms: u64) -> Option<u64> {
+    (left_ms > 0).then(|| match left_ms.saturating_sub(before_ms) {
         0 => SETUP_MS.min(left_ms / 2),
         after_ms => after_ms,
-    };
-    let warning = Warning { signal: spec.warn_signal, after_ms, script: spec.warn_script };
-    (spec.warn_signal > 0 && left_ms > 0).then_some(warning)
+    })
+}
+
+/// The warning signal for an attempt that may run for `left_ms`. Without a limit it is never due, until one is set.
+pub(crate) fn warning(spec: &JobSpec, left_ms: u64) -> Option<Warning> {
+    let (before_ms, script) = (spec.warn_before_ms, spec.warn_script);
+    let after_ms = warning_delay_ms(before_ms, left_ms).unwrap_or(u64::MAX);
+    (spec.warn_signal > 0).then_some(Warning { signal: spec.warn_signal, after_ms, script, before_ms })
 }
 
 /// Signals the processes of the rank whose first process is `first`.
@@ -50,8 +55,7 @@ mod tests {
 
     #[test]
     fn warning_precedes_the_limit_but_never_comes_at_the_start() {
-        let spec = JobSpec { warn_signal: 10, warn_before_ms: 90_000, ..JobSpec::default() };
-        let after = |left_ms| warning(&spec, left_ms).map(|warning| warning.after_ms);
+        let after = |left_ms| warning_delay_ms(90_000, left_ms);
         assert_eq!(
             [3_600_000, 90_000, 20_000, 0].map(after),
             [Some(3_510_000), Some(30_000), Some(10_000), None]

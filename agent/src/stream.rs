@@ -105,11 +105,12 @@ pub(crate) async fn attach(
                 Some(Ok(order)) => {
                     heard = sys::boottime();
                     let answer = match order.order {
-                        Some(Order::Prepare(o)) => ranks.prepare(o),
+                        Some(Order::Prepare(o)) => ranks.prepare(o, &scheduler.addresses()),
                         Some(Order::Start(o)) => { ranks.start(&o); None }
                         Some(Order::Stop(o)) => ranks.stop(&o),
                         Some(Order::Suspend(o)) => ranks.suspend(&o),
                         Some(Order::Signal(o)) => { ranks.signal(&o); None }
+                        Some(Order::TimeLeft(o)) => { ranks.set_time_left(&o); None }
                         Some(Order::Forget(o)) => { ranks.forget(&o); None }
                         Some(Order::LogAck(o)) => { ranks.log_ack(&o); None }
                         Some(Order::Input(o)) => {

@@ -152,7 +152,7 @@ async fn run_async(command: Command, global: &Global) -> anyhow::Result<ExitCode
         Command::Quickstart(args) => quickstart::run(&args, global).await?,
         Command::Fs(command) => fs::run(command, global).await?,
         Command::Run(args) => return run::run(*args, global).await,
-        Command::Job(command) => job::run(command, global).await?,
+        Command::Job(command) => return job::run(command, global).await,
         Command::Node(command) => return node::run(command, global).await,
         Command::Store(command) => store::run(command, global).await?,
         Command::Csi(args) => csi::run(args, global).await?,

@@ -63,7 +63,12 @@ impl Context {
 
     /// The scheduler, for any of its services.
     pub async fn scheduler_link(&self) -> Result<Link> {
-        self.link("scheduler", &self.cluster.scheduler).await
+        // An access key covers only files.
+        let has_only_key = self.secret.grant().is_some() && !self.has_token;
+        let job =
+            has_only_key.then(|| crate::token::open_as_job(&self.state, self.json)).transpose()?.flatten();
+        let context = job.as_ref().unwrap_or(self);
+        context.link("scheduler", &context.cluster.scheduler).await
     }
 
     /// The fs3 manager.

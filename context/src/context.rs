@@ -123,7 +123,18 @@ impl Global {
         } else {
             state.to_owned()
         });
-        Context::open(state, self.json)
+        let opened = Context::open(state, self.json);
+        // A directory that the user has named must not be replaced by the job's cluster.
+        let is_default = self
+            .state
+            .as_ref()
+            .is_none_or(|dir| std::env::var_os(STATE_VARIABLE).is_some_and(|own| own == *dir));
+        match opened {
+            Err(error) if is_default && !crate::token::has_own_credentials(state) => {
+                crate::token::open_as_job(state, self.json)?.ok_or(error)
+            }
+            opened => opened,
+        }
     }
 }
 

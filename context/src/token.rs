@@ -3,9 +3,12 @@
 //! The token comes from `FIREFLY_TOKEN`, or from the file `token` in a state directory that has no `secret`.
 //! The scheduler's address comes from `FIREFLY_SCHEDULER` or the directory's `cluster.toml`. A token is never
 //! an argument, because every user of a machine can see arguments.
+//!
+//! In a job, commands without other credentials use the job's token.
 
 use crate::context::{ACCESS_HINT, ClusterDescription, Context, open_to_all};
 use anyhow::{Context as _, Result, bail};
+use firefly_control::{JOB_SCHEDULER, JOB_TOKEN};
 use firefly_endpoint::MetricsSettings;
 use firefly_net::NetOptions;
 use firefly_types::ClusterSecret;
@@ -39,11 +42,37 @@ fn token(state: &Path) -> Result<Option<(String, String)>> {
 /// The context of a user with a token, if there is a token.
 pub(crate) fn open(state: &Path, json: bool) -> Result<Option<Context>> {
     let Some((token, source)) = token(state)? else { return Ok(None) };
-    if !firefly_control::use_token(&token) {
+    with_token(state, json, (&token, &source), variable(SCHEDULER_VARIABLE)).map(Some)
+}
+
+/// The context of a job that acts for its owner, if this process belongs to a job.
+pub(crate) fn open_as_job(state: &Path, json: bool) -> Result<Option<Context>> {
+    let Some(token) = variable(JOB_TOKEN) else { return Ok(None) };
+    // Schedulers that are discovered through etcd have no address in the agent's configuration.
+    let addresses = variable(JOB_SCHEDULER).unwrap_or_default();
+    let addresses: Vec<&str> = addresses.split(',').filter(|address| address.contains(':')).collect();
+    with_token(state, json, (&token, JOB_TOKEN), (!addresses.is_empty()).then(|| addresses.join(",")))
+        .map(Some)
+}
+
+/// Whether the user has credentials for the scheduler other than a job's token.
+pub(crate) fn has_own_credentials(state: &Path) -> bool {
+    let has_secret =
+        || ClusterSecret::load(&state.join("secret")).is_ok_and(|secret| secret.grant().is_none());
+    variable(TOKEN_VARIABLE).is_some() || has_secret() || std::fs::File::open(state.join("token")).is_ok()
+}
+
+fn with_token(
+    state: &Path,
+    json: bool,
+    (token, source): (&str, &str),
+    scheduler: Option<String>,
+) -> Result<Context> {
+    if !firefly_control::use_token(token) {
         bail!("invalid user token in {source}: a token starts with fft_; create one with `ff token create`");
     }
     let description = state.join("cluster.toml");
-    let cluster = match variable(SCHEDULER_VARIABLE) {
+    let cluster = match scheduler {
         Some(scheduler) => ClusterDescription {
             cluster_id: String::new(),
             manager: String::new(),
@@ -60,11 +89,5 @@ pub(crate) fn open(state: &Path, json: bool) -> Result<Option<Context>> {
             state.display()
         ),
     };
-    Ok(Some(Context {
-        state: state.to_owned(),
-        json,
-        cluster,
-        secret: ClusterSecret::generate(),
-        has_token: true,
-    }))
+    Ok(Context { state: state.to_owned(), json, cluster, secret: ClusterSecret::generate(), has_token: true })
 }

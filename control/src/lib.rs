@@ -55,3 +55,8 @@ pub use session::Session;
 pub use space::{Space, cluster_space, fetch_space};
 pub use timed::Timed;
 pub use wire::{Dial, Sender, Wire, accept_connections, encrypt_always, incoming};
+
+/// The variable that holds the token with which a job acts for its owner.
+pub const JOB_TOKEN: &str = "FIREFLY_JOB_TOKEN";
+/// The variable that holds the addresses of the schedulers that accept [`JOB_TOKEN`].
+pub const JOB_SCHEDULER: &str = "FIREFLY_JOB_SCHEDULER";

@@ -96,8 +96,13 @@ pub static MANAGER: [&str; 11] = [
 ];
 
 /// What schedulers answer by gRPC.
-pub static SCHEDULER: [&str; 30] = [
+pub static SCHEDULER: [&str; 35] = [
     "Submit",
+    "CheckJob",
+    "RequeueJob",
+    "UpdateJob",
+    "GetStepAccess",
+    "RelaySteps",
     "ListJobs",
     "GetJob",
     "WatchJob",

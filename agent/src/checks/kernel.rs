@@ -13,11 +13,12 @@ const RECOVERY_XID: u32 = 154;
 /// Xids caused by application errors.
 const APPLICATION_XIDS: [u32; 4] = [13, 31, 43, 45];
 
-/// The check, the severity, and the substrings that a message must contain.
+/// The maximum length of a process name, which a job chooses freely.
+const MAX_NAME_BYTES: usize = 15;
+
+/// The check, the severity, and the substrings that a message must contain. Only warnings belong here, because a job
+/// can make the kernel log any substring.
 const PATTERNS: &[(&str, State, &[&str])] = &[
-    // The driver does not always log an Xid for this.
-    ("gpu-errors", State::Critical, &["NVRM: ", "fallen off the bus"]),
-    ("memory-errors", State::Critical, &["EDAC", " UE "]),
     ("memory-errors", State::Warning, &["Memory failure: 0x"]),
     ("machine-check", State::Warning, &["[Hardware Error]"]),
     ("pcie-errors", State::Warning, &["PCIe Bus Error: severity=Uncorrect"]),
@@ -63,24 +64,42 @@ impl Record {
 
 /// The names of all checks based on kernel messages.
 pub(crate) fn names() -> BTreeSet<&'static str> {
-    PATTERNS.iter().map(|(check, ..)| *check).chain(["gpu-switch"]).collect()
+    PATTERNS.iter().map(|(check, ..)| *check).chain(["gpu-errors", "gpu-switch"]).collect()
 }
 
 /// The check and the severity of a message, if it is relevant.
 pub(crate) fn classify(text: &str) -> Option<(&'static str, State)> {
-    if let Some(xid) = text.split_once("NVRM: Xid ").map(|(_, rest)| rest) {
-        let code: u32 = number_after(xid)?;
+    if starts_with_process(text) {
+        return None;
+    }
+    if let Some(xid) =
+        text.strip_prefix("NVRM: Xid (").and_then(after_address).and_then(|rest| rest.strip_prefix("): "))
+    {
+        let code: u32 = xid.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()?;
+        // The driver's own word comes last, after the name of a process.
+        let is_fatal =
+            || xid.split_whitespace().rfind(|word| ["Fatal", "Nonfatal"].contains(word)) == Some("Fatal");
         return match code {
             _ if FATAL_XIDS.contains(&code) => Some(("gpu-errors", State::Critical)),
-            _ if NVLINK_XIDS.contains(&code) && xid.split_whitespace().any(|word| word == "Fatal") => {
-                Some(("gpu-errors", State::Critical))
-            }
+            _ if NVLINK_XIDS.contains(&code) && is_fatal() => Some(("gpu-errors", State::Critical)),
             RECOVERY_XID => recovery_severity(xid).map(|state| ("gpu-errors", state)),
             _ if APPLICATION_XIDS.contains(&code) => None,
             _ => Some(("gpu-errors", State::Warning)),
         };
     }
-    if let Some((_, sxid)) = text.split_once(": SXid (") {
+    // The driver does not always log an Xid for this.
+    let gpu = text.strip_prefix("NVRM: GPU ").or(text.strip_prefix("NVRM: The NVIDIA GPU "));
+    if gpu.and_then(after_address).is_some_and(|rest| rest.contains("fallen off the bus")) {
+        return Some(("gpu-errors", State::Critical));
+    }
+    let memory = text.strip_prefix("EDAC MC").and_then(after_number).and_then(|rest| rest.strip_prefix(": "));
+    if memory.and_then(after_number).is_some_and(|rest| rest.starts_with(" UE ") && rest.contains(" on "))
+        && text.rfind(" on ") > Some(MAX_NAME_BYTES - " on ".len())
+    {
+        return Some(("memory-errors", State::Critical));
+    }
+    let switch = text.strip_prefix("nvidia-nvswitch").and_then(after_number);
+    if let Some(sxid) = switch.and_then(|rest| rest.strip_prefix(": SXid (")) {
         let is_fatal = sxid.split(", ").nth(1) == Some("Fatal");
         return Some(("gpu-switch", if is_fatal { State::Critical } else { State::Warning }));
     }
@@ -98,10 +117,24 @@ fn recovery_severity(text: &str) -> Option<State> {
     }
 }
 
-/// Parses the code from `(PCI:0000:b9:00): 79, pid=…`.
-fn number_after(text: &str) -> Option<u32> {
-    let (_, rest) = text.split_once("): ")?;
-    rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
+/// Whether a message has the form `NAME[PID]…` or `NAME (PID)…`, like the report of a crash. The rest of such a line
+/// can contain a file name.
+fn starts_with_process(text: &str) -> bool {
+    let is_pid = |rest: &str| after_number(rest).is_some_and(|rest| rest.starts_with([']', ')']));
+    text.match_indices(['[', '('])
+        .take_while(|(at, _)| *at <= MAX_NAME_BYTES + 1)
+        .any(|(at, _)| is_pid(&text[at + 1..]))
+}
+
+fn after_number(text: &str) -> Option<&str> {
+    Some(text.trim_start_matches(|c: char| c.is_ascii_digit())).filter(|rest| rest.len() < text.len())
+}
+
+/// The text after a PCI address such as `PCI:0000:b9:00`.
+fn after_address(text: &str) -> Option<&str> {
+    let address = text.trim_start_matches("PCI:");
+    let rest = address.trim_start_matches(|c: char| c.is_ascii_hexdigit() || c == ':' || c == '.');
+    (address.len() - rest.len() >= "0000:00:00".len()).then_some(rest)
 }
 
 #[cfg(test)]
@@ -163,6 +196,31 @@ mod tests {
         ] {
             assert_eq!(classify(text), wanted, "{text}");
         }
+    }
+
+    #[test]
+    fn a_job_cannot_forge_a_critical_message() {
+        for name in ["EDAC UE x", "EDAC MC0: 1 UE ", "NVRM: Xid (PCI:", "NVRM: GPU 0000:", "nvidia-nvswitch"]
+        {
+            for file in [
+                " on x UE ",
+                "): 79, fallen off the bus",
+                ": SXid (a): 1, Fatal, ",
+                "NVRM: Xid (PCI:0000:b9:00): 79",
+            ] {
+                for text in [
+                    format!("{name}[7]: segfault at 0 ip 0 sp 0 error 4 in {file}[400000+1000]"),
+                    format!("traps: {name}[7] trap invalid opcode ip:0 sp:0 error:0 in {file}[400000+1000]"),
+                    format!("{name}: page allocation failure: order:5, mode:0x40cc0"),
+                    format!("Memory cgroup out of memory: Killed process 3 ({name}) total-vm:1kB"),
+                ] {
+                    assert!(classify(&text).is_none_or(|(_, state)| state != State::Critical), "{text}");
+                }
+            }
+        }
+        let named =
+            "NVRM: Xid (PCI:0018:01:00): 145, pid=7, name=a Fatal b, RLW_RXPIPE Nonfatal XC0 i0 Link 13";
+        assert_eq!(classify(named), Some(("gpu-errors", State::Warning)));
     }
 
     proptest! {

@@ -6,12 +6,17 @@ use super::{Child, Output, gpus};
 use crate::cgroup::{self, RankCgroup};
 use crate::files::{self, Prepare, Start};
 use crate::gpu::numa::Binding;
-use crate::{memory_checkpoints, sys, user};
+use crate::secrets::Secrets;
+use crate::steps::{HOSTS, SETTINGS, Settings};
+use crate::tasks::{RENDEZVOUS_VARIABLES, UNSET_VARIABLES, select_torch_variables};
+use crate::{BatchCommand, memory_checkpoints, sys, user};
 use firefly_types::STATE;
 use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::fs;
+use std::io::Read;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -48,16 +53,18 @@ pub(crate) fn environment(prepare: &Prepare, start: &Start, dir: &Path) -> BTree
     }
     env.extend(prepare.env.clone());
     let status = dir.join("status");
+    let layout = prepare.layout();
+    let task = layout.task_of(prepare.rank).unwrap_or(prepare.rank);
     let ours: [(&str, String); 23] = [
-        ("RANK", prepare.rank.to_string()),
+        ("RANK", task.to_string()),
         ("LOCAL_RANK", prepare.local_rank.to_string()),
-        ("WORLD_SIZE", prepare.world_size.to_string()),
-        ("LOCAL_WORLD_SIZE", prepare.local_world_size.to_string()),
+        ("WORLD_SIZE", layout.tasks.to_string()),
+        ("LOCAL_WORLD_SIZE", layout.tasks_on(prepare.node_rank).to_string()),
         ("GROUP_RANK", prepare.node_rank.to_string()),
         ("GROUP_WORLD_SIZE", prepare.nodes.to_string()),
         ("ROLE_NAME", "default".to_owned()),
-        ("ROLE_RANK", prepare.rank.to_string()),
-        ("ROLE_WORLD_SIZE", prepare.world_size.to_string()),
+        ("ROLE_RANK", task.to_string()),
+        ("ROLE_WORLD_SIZE", layout.tasks.to_string()),
         ("MASTER_ADDR", start.master_address.clone()),
         ("MASTER_PORT", start.master_port.to_string()),
         ("TORCHELASTIC_RESTART_COUNT", prepare.restart_count.to_string()),
@@ -78,8 +85,26 @@ pub(crate) fn environment(prepare: &Prepare, start: &Start, dir: &Path) -> BTree
         env.extend(
             super::slurm::variables(prepare, start).into_iter().map(|(name, value)| (name.to_owned(), value)),
         );
+        let exported = exported(prepare);
+        env.extend(exported.iter().filter_map(|name| Some((name.clone(), prepare.env.get(name)?.clone()))));
+        select_torch_variables(&mut env, |name| prepare.env.contains_key(name));
+        for name in env.remove(UNSET_VARIABLES).unwrap_or_default().split(',') {
+            if !prepare.env.contains_key(name) {
+                env.remove(name);
+            }
+        }
     }
     if prepare.batch {
+        let settings = Settings {
+            rank: prepare.rank,
+            layout,
+            cores_per_node: prepare.cores_per_node(),
+            grace_ms: prepare.grace_ms,
+            master_address: start.master_address.clone(),
+            exported: exported(prepare),
+        };
+        env.insert(HOSTS.to_owned(), start.hosts.join(","));
+        env.insert(SETTINGS.to_owned(), serde_json::to_string(&settings).unwrap_or_default());
         // The port before that of the rendezvous: see `port`.
         let (host, port) = (&start.master_address, start.master_port.saturating_sub(1));
         let hub = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
@@ -99,6 +124,12 @@ pub(crate) fn environment(prepare: &Prepare, start: &Start, dir: &Path) -> BTree
     env
 }
 
+/// The rendezvous variables that the submitter of a Slurm job has set for all of its tasks.
+fn exported(prepare: &Prepare) -> Vec<String> {
+    let names = RENDEZVOUS_VARIABLES.into_iter().filter(|name| !name.ends_with("RANK"));
+    names.filter(|name| prepare.env.contains_key(*name)).map(str::to_owned).collect()
+}
+
 /// Whether all that the rank writes goes to one file: then it gets one pipe for both streams, since nobody could tell from two
 /// what was written first.
 fn writes_one_file(prepare: &Prepare) -> bool {
@@ -106,7 +137,12 @@ fn writes_one_file(prepare: &Prepare) -> bool {
 }
 
 /// Starts the command in a session of its own, with pipes for its output.
-pub(crate) fn spawn(prepare: &Prepare, start: &Start, dir: &Path) -> Result<Child, Failure> {
+pub(crate) fn spawn(
+    prepare: &Prepare,
+    secrets: &Secrets,
+    start: &Start,
+    dir: &Path,
+) -> Result<Child, Failure> {
     let fail = |code, message: String| Failure { code, message };
     let credentials = user::credentials(prepare).map_err(|e| fail(126, e))?;
     let theirs = files::of_user(dir);
@@ -118,7 +154,17 @@ pub(crate) fn spawn(prepare: &Prepare, start: &Start, dir: &Path) -> Result<Chil
     made.map_err(|e| fail(126, format!("cannot create {}: {e}", status.display())))?;
     let ear = Ear::open(dir, prepare.rank, credentials.as_ref())
         .map_err(|e| fail(126, format!("cannot open the FIFO for the rank's status reports: {e}")))?;
+    if let Some(name) = prepare.secret_names.iter().find(|name| !secrets.0.contains_key(*name)) {
+        let message = format!(
+            "cannot decrypt the secret variable {name}: the cluster secret has changed; submit the job again"
+        );
+        return Err(fail(126, message));
+    }
     let mut env = environment(prepare, start, &theirs);
+    env.extend(secrets.0.clone());
+    if !prepare.secret_names.is_empty() {
+        env.insert(crate::SECRET_NAMES.to_owned(), prepare.secret_names.join(","));
+    }
     // Where the submitter's folder is not, commands find the machine's cluster by themselves.
     if env.get(STATE).is_some_and(|folder| !Path::new(folder).join("cluster.toml").exists()) {
         env.remove(STATE);
@@ -147,7 +193,14 @@ pub(crate) fn spawn(prepare: &Prepare, start: &Start, dir: &Path) -> Result<Chil
     let mut command = if prepare.batch {
         // This very program: the script in rank 0, and what waits for its `srun` in the others.
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("ff").arg("steps").args(prepare.command.iter().filter(|_| prepare.rank == 0));
+        command.arg0("ff").arg("steps");
+        if prepare.rank == 0 {
+            let script = BatchCommand::from_command(&prepare.command);
+            let installed = script.map(|script| script.install(&theirs, credentials.as_ref())).transpose();
+            let installed =
+                installed.map_err(|e| fail(126, format!("cannot write the batch script: {e}")))?;
+            command.args(installed.as_ref().unwrap_or(&prepare.command));
+        }
         command
     } else {
         let mut command = Command::new(program);
@@ -217,9 +270,12 @@ pub(crate) fn error_file(dir: &Path) -> Option<String> {
 }
 
 pub(crate) fn error_in(path: &Path) -> Option<String> {
-    // The folder belongs to the rank: a link in it could lead anywhere.
-    let meta = fs::symlink_metadata(path).ok().filter(|m| m.is_file() && m.len() <= ERROR_FILE_BYTES)?;
-    let text = fs::read_to_string(path).ok().filter(|t| t.len() as u64 <= meta.len())?;
+    // The folder belongs to the rank, which can put a link or a FIFO there at any time.
+    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
+    let file = fs::OpenOptions::new().read(true).custom_flags(flags).open(path).ok()?;
+    file.metadata().ok().filter(fs::Metadata::is_file)?;
+    let mut text = String::new();
+    file.take(ERROR_FILE_BYTES).read_to_string(&mut text).ok()?;
     let value: serde_json::Value = serde_json::from_str(&text).ok()?;
     let message = value.get("message")?;
     let message = message.get("message").unwrap_or(message).as_str()?;
@@ -270,7 +326,6 @@ mod tests {
             ("MASTER_ADDR", "10.0.0.1"),
             ("MASTER_PORT", "20001"),
             ("TORCHELASTIC_RESTART_COUNT", "1"),
-            ("TORCHELASTIC_RUN_ID", "j3"),
             ("FIREFLY_NODE_ID", "7"),
             ("FIREFLY_JOB_ID", "3"),
             ("FIREFLY_EPOCH", "2"),
@@ -288,6 +343,9 @@ mod tests {
             assert_eq!(env.get(name).map(String::as_str), Some(value), "{name}");
         }
         assert_eq!(env.get("FIREFLY_RESUME_FROM"), None, "no path was told");
+        assert_eq!(env.get("TORCHELASTIC_RUN_ID"), None, "it would hide Slurm from Lightning");
+        let native = environment(&Prepare { slurm: false, ..prepare }, &start, Path::new("/r"));
+        assert_eq!(native["TORCHELASTIC_RUN_ID"], "j3");
     }
 
     #[test]

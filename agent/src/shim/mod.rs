@@ -10,10 +10,12 @@ mod output;
 mod output_file;
 pub(crate) mod port;
 mod slurm;
+mod termination;
 
 use crate::cgroup::RankCgroup;
 use crate::files::{self, Prepare, Start, State, Status, Stop};
-use crate::spool::Writer;
+use crate::secrets::Secrets;
+use crate::spool::{Line, Writer};
 use crate::{signals, sys, user};
 use ear::Ear;
 use firefly_proto::scheduler::Receivers;
@@ -22,6 +24,7 @@ use meter::IoMeter;
 pub(crate) use meter::io_counters;
 use output::{Pipe, now_lines};
 use output_file::OutputFile;
+pub use output_file::OutputNames;
 pub(crate) use output_file::file_name;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, Signal, WaitOptions, wait};
@@ -32,6 +35,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use termination::Termination;
 
 /// How often leases and deadlines are looked at.
 const TICK: Duration = Duration::from_millis(250);
@@ -100,7 +104,14 @@ struct Shim {
     deadline: Option<Instant>,
     /// When it is warned of its job's time limit.
     warn_at: Option<Instant>,
+    /// When the command started, and how long it may run, as far as the warning is concerned.
+    started: Option<Instant>,
+    warning_delay: Option<Duration>,
     stop_detail: Option<String>,
+    termination: Termination,
+    secrets: Secrets,
+    /// This node's name in Slurm's messages.
+    host: String,
     born: Duration,
     /// Held for life: who holds it is alive.
     _lock: File,
@@ -151,7 +162,12 @@ impl Shim {
             feed: None,
             deadline: None,
             warn_at: None,
+            started: None,
+            warning_delay: None,
             stop_detail: None,
+            termination: Termination::default(),
+            secrets: Secrets::of_shim(),
+            host: String::new(),
             born: sys::boottime(),
             _lock: lock,
         }))
@@ -170,6 +186,7 @@ impl Shim {
             return Ok(());
         }
         self.publish()?;
+        let mut exit = None;
         loop {
             self.wait()?;
             let mut buffer = [0; 64];
@@ -181,6 +198,9 @@ impl Shim {
                 }
             }
             if let Some(stop) = files::read::<Stop>(&self.dir.join("stop.json"))? {
+                if self.stop_detail.is_none() && self.prepare.rank == 0 {
+                    self.write_notice(slurm::stop_notice(&self.prepare, &self.host, &stop.cause));
+                }
                 self.stop(stop.grace_ms, String::new());
             }
             self.check_lease();
@@ -201,7 +221,8 @@ impl Shim {
                     return Ok(());
                 }
             }
-            if let Some(exit) = self.reap()? {
+            exit = self.reap()?.or(exit);
+            if let Some(exit) = exit.filter(|_| !self.waits_for_descendants()) {
                 self.kill_all();
                 self.drain();
                 // Its last words may have come after we last listened.
@@ -211,9 +232,29 @@ impl Shim {
                 return Ok(());
             }
             if self.deadline.is_some_and(|d| Instant::now() >= d) {
-                self.signal_all(Signal::KILL);
+                self.kill();
             }
         }
+    }
+
+    /// Whether processes that outlive the command still have part of the grace period. A shell dies of SIGTERM at once,
+    /// while the program behind it saves a checkpoint.
+    fn waits_for_descendants(&mut self) -> bool {
+        self.deadline.is_some_and(|deadline| Instant::now() < deadline) && self.termination.reach_orphans()
+    }
+
+    /// Adds a message of Slurm's to the job's error file, where its users and their tools look for it.
+    fn write_notice(&mut self, notice: Option<String>) {
+        // Earlier output comes first.
+        self.pump();
+        if let (Some(notice), Some(file)) = (notice.filter(|_| self.started.is_some()), &self.copies[1]) {
+            file.write(format!("{notice}\n").as_bytes());
+        }
+    }
+
+    fn append_output(&mut self, mut lines: Vec<Line>) {
+        lines.iter_mut().for_each(|line| self.secrets.mask(&mut line.bytes));
+        self.log.append(&lines);
     }
 
     /// Opens the files that get the output, before any rank writes: the first attempt empties them.
@@ -257,12 +298,17 @@ impl Shim {
         if let Some(claim) = &mut self.claim {
             claim.release_socket();
         }
-        match launch::spawn(&self.prepare, start, &self.dir) {
+        if self.prepare.layout().task_of(self.prepare.rank).is_none() {
+            self.finish(Some((Some(0), None)), String::new());
+            return Ok(false);
+        }
+        self.host = start.hosts.get(self.prepare.node_rank as usize).cloned().unwrap_or_default();
+        match launch::spawn(&self.prepare, &self.secrets, start, &self.dir) {
             Ok(child) => {
                 self.status.state = State::Running;
                 self.status.process = Some(sys::identify(child.pid));
-                let after = self.prepare.warning.map(|warning| Duration::from_millis(warning.after_ms));
-                self.warn_at = after.and_then(|after| Instant::now().checked_add(after));
+                self.started = Some(Instant::now());
+                self.schedule_warning(self.prepare.warning.map(|warning| warning.after_ms));
                 (self.ear, self.meter) = (child.ear, child.meter);
                 match child.output {
                     Output::Pipes(stdout, stderr) => {
@@ -295,7 +341,10 @@ impl Shim {
         let deadline = Instant::now() + Duration::from_millis(grace_ms);
         if self.stop_detail.is_none() {
             self.stop_detail = Some(detail);
-            self.signal_all(if grace_ms == 0 { Signal::KILL } else { Signal::TERM });
+            match self.status.process {
+                Some(process) if grace_ms > 0 => self.termination.begin(process.pid),
+                _ => self.kill(),
+            }
             self.deadline = Some(deadline);
         } else if self.deadline.is_none_or(|d| deadline < d) {
             self.deadline = Some(deadline);
@@ -326,8 +375,21 @@ impl Shim {
         }
     }
 
+    /// Sets the time from the start to the warning. An unchanged time does not repeat a warning that has been sent.
+    fn schedule_warning(&mut self, after_ms: Option<u64>) {
+        let delay = after_ms.map(Duration::from_millis);
+        if std::mem::replace(&mut self.warning_delay, delay) != delay {
+            self.warn_at = self.started.zip(delay).and_then(|(started, delay)| started.checked_add(delay));
+        }
+    }
+
     /// By the node's own clock, so that an outage of the scheduler or the agent does not make it late.
     fn warn(&mut self) {
+        if let Some(warning) = self.prepare.warning.filter(|_| self.started.is_some())
+            && let Ok(Some(left_ms)) = files::read::<u64>(&self.dir.join("time_left.json"))
+        {
+            self.schedule_warning(signals::warning_delay_ms(warning.before_ms, left_ms));
+        }
         if self.warn_at.take_if(|at| *at <= Instant::now()).is_some()
             && let (Some(warning), Some(first), None) =
                 (self.prepare.warning, self.status.process, &self.stop_detail)
@@ -373,7 +435,7 @@ impl Shim {
             lines.extend(now_lines(&complaint, true));
         }
         if !lines.is_empty() {
-            self.log.append(&lines);
+            self.append_output(lines);
             files::ring(&self.state_dir.join("wake"));
         }
     }
@@ -398,7 +460,7 @@ impl Shim {
         for complaint in self.copies.iter().flatten().filter_map(OutputFile::take_error) {
             lines.extend(now_lines(&complaint, true));
         }
-        self.log.append(&lines);
+        self.append_output(lines);
     }
 
     /// Collects dead children; the rank's own end is returned.
@@ -419,20 +481,16 @@ impl Shim {
         }
     }
 
-    fn signal_all(&self, signal: Signal) {
+    fn kill(&self) {
         let Some(process) = self.status.process else { return };
-        if let Some(cell) = self.prepare.cell.as_ref().filter(|_| signal == Signal::KILL) {
+        if let Some(cell) = &self.prepare.cell {
             cell.kill();
         }
-        sys::signal_group(process.pid, signal);
+        sys::signal_group(process.pid, Signal::KILL);
         // Those that made sessions of their own: direct children now, deeper ones as they fall
         // to us when their parents die.
-        for child in sys::children() {
-            if child != process.pid
-                && let Some(pid) = Pid::from_raw(child)
-            {
-                let _ = rustix::process::kill_process(pid, signal);
-            }
+        for pid in sys::children().into_iter().filter_map(Pid::from_raw) {
+            let _ = rustix::process::kill_process(pid, Signal::KILL);
         }
     }
 
@@ -440,7 +498,7 @@ impl Shim {
     fn kill_all(&self) {
         let until = Instant::now() + Duration::from_secs(5);
         loop {
-            self.signal_all(Signal::KILL);
+            self.kill();
             let _ = self.reap();
             let is_empty =
                 sys::children().is_empty() && self.prepare.cell.as_ref().is_none_or(RankCgroup::kill);
@@ -467,7 +525,10 @@ impl Shim {
         if let Some(reason) = &starved {
             // Also where the program has gone on without what the kernel ended.
             self.log.append(&now_lines(reason, true));
+            self.write_notice(slurm::out_of_memory_notice(&self.prepare, reason));
+            self.copies[1].iter().for_each(|file| file.flush(COPY));
         }
+        self.status.out_of_memory = starved.is_some();
         self.prepare.cell.iter().for_each(RankCgroup::remove);
         self.status.state = State::Exited;
         (self.status.cpu_ms, self.status.most_memory_bytes) = sys::used_by_children();
@@ -482,6 +543,9 @@ impl Shim {
             Some(error) if detail.is_empty() => error,
             _ => detail,
         };
+        let mut masked = std::mem::take(&mut self.status.detail).into_bytes();
+        self.secrets.mask(&mut masked);
+        self.status.detail = String::from_utf8_lossy(&masked).into_owned();
         // Full disk: the end must be told all the same, so try for a while. If it stays in vain the
         // agent finds the lock free and says so itself.
         for _ in 0..50 {

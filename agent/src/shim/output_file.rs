@@ -100,6 +100,29 @@ impl OutputFile {
     }
 }
 
+/// The values of the placeholders in the name of a batch script's output file.
+#[derive(Debug)]
+pub struct OutputNames<'a> {
+    pub job: u64,
+    /// The array's id, and the job's index.
+    pub array: Option<(u64, u32)>,
+    pub name: &'a str,
+    pub user: &'a str,
+}
+
+impl OutputNames<'_> {
+    /// The file that the job's first rank writes on `host`.
+    pub fn expand(&self, pattern: &str, host: &str) -> PathBuf {
+        let (array, array_index) = self.array.unzip();
+        let (name, user) = (self.name.to_owned(), self.user.to_owned());
+        file_name(
+            pattern,
+            &Prepare { job: self.job, array, array_index, name, user, batch: true, ..Prepare::default() },
+            host,
+        )
+    }
+}
+
 /// Expands Slurm's filename placeholders: `%j` job, `%A` array, `%a` array index, `%x` job name,
 /// `%u` user, `%t` rank, `%n` node index, `%N` host, `%%`. A number after `%` pads with zeros.
 pub(crate) fn file_name(pattern: &str, prepare: &Prepare, host: &str) -> PathBuf {
@@ -116,7 +139,9 @@ pub(crate) fn file_name(pattern: &str, prepare: &Prepare, host: &str) -> PathBuf
             Some('j' | 'J') => number(prepare.job),
             Some('A') => number(prepare.array.unwrap_or(prepare.job)),
             Some('a') => number(prepare.array_index.unwrap_or(0).into()),
-            Some('t') => number(prepare.rank.into()),
+            Some('s') if prepare.batch => "batch".to_owned(),
+            Some('s') => number(0),
+            Some('t') => number(prepare.layout().task_of(prepare.rank).unwrap_or(prepare.rank).into()),
             Some('n') => number(prepare.node_rank.into()),
             // The name must stay a single path component.
             Some('x') => prepare.name.replace('/', "_"),

@@ -1,12 +1,19 @@
-//! Allocation of a job's ranks and GPUs to its steps. This module does no I/O.
+//! Allocation of a job's cores and GPUs to its steps. This module does no I/O.
+//!
+//! Cores are numbered across the job's nodes. A task is placed on its first core, which determines the rank that runs
+//! it. One rank can run several tasks.
 
 use super::gpus::{self, Placement, StepGpus};
+use crate::tasks::TaskLayout;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// A step's resource request. The default requests all of the job's ranks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Want {
+    /// The step's name in listings.
+    #[serde(default)]
+    pub name: String,
     /// The total number of tasks.
     pub tasks: Option<u32>,
     /// The number of nodes.
@@ -22,55 +29,85 @@ pub struct Want {
     /// The requested GPUs. By default, the step sees all of the job's GPUs and reserves none.
     #[serde(default)]
     pub gpus: Option<StepGpus>,
+    /// The cores of each task. By default, a task's share of the job's cores, or one if that does not fit.
+    #[serde(default)]
+    pub cores_per_task: Option<u32>,
 }
 
-/// The ranks held by running steps, and the queue of waiting steps.
+/// The cores held by running steps, and the queue of waiting steps.
 #[derive(Debug)]
 pub(crate) struct Allocator {
-    ranks: u32,
-    ranks_per_node: u32,
+    layout: TaskLayout,
+    cores_per_node: u32,
+    gpus_per_node: u32,
     /// The ranks that have connected.
     connected: BTreeSet<u32>,
     busy: BTreeSet<u32>,
-    gpus_per_node: u32,
-    held: BTreeMap<u64, Placement>,
+    /// The first core and the GPUs of each task of a step, and all of the step's cores.
+    held: BTreeMap<u64, (Placement, Vec<u32>)>,
     waiting: VecDeque<(u64, Want)>,
 }
 
 impl Allocator {
-    pub(crate) fn new(ranks: u32, ranks_per_node: u32, gpus_per_node: u32) -> Self {
-        let (connected, busy) = (BTreeSet::new(), BTreeSet::new());
+    pub(crate) fn new(layout: TaskLayout, cores_per_node: u32, gpus_per_node: u32) -> Self {
         Self {
-            ranks,
-            ranks_per_node: ranks_per_node.max(1),
-            connected,
-            busy,
+            layout,
+            cores_per_node: cores_per_node.max(layout.ranks_per_node),
             gpus_per_node,
+            connected: BTreeSet::new(),
+            busy: BTreeSet::new(),
             held: BTreeMap::new(),
             waiting: VecDeque::new(),
         }
     }
 
+    fn cores_per_rank(&self) -> u32 {
+        self.cores_per_node / self.layout.ranks_per_node
+    }
+
+    /// The job's cores, without those of ranks that run no task.
+    fn cores(&self) -> impl Iterator<Item = u32> {
+        (0..self.layout.nodes).flat_map(|node| {
+            let unused = (self.layout.ranks_per_node - self.layout.tasks_on(node)) * self.cores_per_rank();
+            node * self.cores_per_node..(node + 1) * self.cores_per_node - unused
+        })
+    }
+
+    fn rank_of(&self, core: u32) -> u32 {
+        let (node, index) = (core / self.cores_per_node, core % self.cores_per_node);
+        node * self.layout.ranks_per_node + index / self.cores_per_rank() % self.layout.tasks_on(node)
+    }
+
+    /// Divides each node's cores among tasks of the step's size. The keys are the tasks' first cores.
+    fn divide(&self, cores: impl Iterator<Item = u32>, want: &Want) -> BTreeMap<u32, Vec<u32>> {
+        let size = want.cores_per_task.unwrap_or(self.cores_per_rank()).max(1) as usize;
+        let cores: Vec<u32> = cores.collect();
+        let nodes = cores.chunk_by(|a, b| a / self.cores_per_node == b / self.cores_per_node);
+        nodes.flat_map(|node| node.chunks_exact(size)).map(|task| (task[0], task.to_vec())).collect()
+    }
+
     /// Records that a rank has connected.
     pub(crate) fn register(&mut self, rank: u32) {
-        if rank < self.ranks {
-            self.connected.insert(rank);
-        }
+        self.connected.insert(rank);
     }
 
     /// Queues a step. Rejects a request that the job can never satisfy.
-    pub(crate) fn enqueue(&mut self, step: u64, want: Want) -> Result<(), String> {
-        let all: BTreeSet<u32> = (0..self.ranks).collect();
-        if self.choose(&want, &all).is_none() {
-            let nodes = self.ranks / self.ranks_per_node;
+    pub(crate) fn enqueue(&mut self, step: u64, mut want: Want) -> Result<(), String> {
+        let all = |want: &Want| self.divide(self.cores(), want).into_keys().collect::<BTreeSet<u32>>();
+        if self.choose(&want, &all(&want)).is_none() {
+            want.cores_per_task.get_or_insert(1);
+        }
+        if self.choose(&want, &all(&want)).is_none() {
+            let TaskLayout { nodes, ranks_per_node, tasks } = self.layout;
             return Err(format!(
-                "cannot run this step: the job has only {} on {nodes} node{}, {} per node",
-                processes(self.ranks),
+                "cannot run this step: the job has only {} on {nodes} node{}, {ranks_per_node} per node, with {} CPUs \
+                 per node; request fewer tasks or CPUs",
+                processes(tasks),
                 if nodes == 1 { "" } else { "s" },
-                self.ranks_per_node
+                self.cores_per_node
             ));
         }
-        if self.place(&want, &all, false).is_none() {
+        if self.place(&want, &all(&want), false).is_none() {
             return Err(format!(
                 "cannot run this step: it requests more GPUs than the job's {} per node; request \
                  fewer GPUs or tasks",
@@ -84,73 +121,83 @@ impl Allocator {
     /// Removes a step that has ended or stopped waiting.
     pub(crate) fn release(&mut self, step: u64) {
         self.waiting.retain(|(id, _)| *id != step);
-        for rank in self.held.remove(&step).unwrap_or_default().0 {
-            self.busy.remove(&rank);
+        for core in self.held.remove(&step).unwrap_or_default().1 {
+            self.busy.remove(&core);
         }
     }
 
-    /// Allocates ranks to waiting steps in arrival order, and returns those steps.
+    /// Allocates cores to waiting steps in arrival order. Returns those steps, with the rank of each task.
     pub(crate) fn grant(&mut self) -> Vec<(u64, Placement)> {
         let mut granted = Vec::new();
-        while let Some((step, want)) = self.waiting.front() {
-            let free: BTreeSet<u32> = if want.overlap {
-                self.connected.clone()
-            } else {
-                self.connected.difference(&self.busy).copied().collect()
+        // Otherwise the placement would depend on the order in which ranks connect.
+        while let Some((step, want)) = self.waiting.front().filter(|_| self.missing_ranks().next().is_none())
+        {
+            let free =
+                self.divide(self.cores().filter(|core| want.overlap || !self.busy.contains(core)), want);
+            let Some(placement) = self.place(want, &free.keys().copied().collect(), !want.overlap) else {
+                break;
             };
-            let Some(placement) = self.place(want, &free, !want.overlap) else { break };
             let step = *step;
+            granted.push((
+                step,
+                (placement.0.iter().map(|core| self.rank_of(*core)).collect(), placement.1.clone()),
+            ));
             if !want.overlap {
-                self.busy.extend(&placement.0);
-                self.held.insert(step, placement.clone());
+                let cores: Vec<u32> =
+                    placement.0.iter().filter_map(|core| free.get(core)).flatten().copied().collect();
+                self.busy.extend(&cores);
+                self.held.insert(step, (placement, cores));
             }
             self.waiting.pop_front();
-            granted.push((step, placement));
         }
         granted
     }
 
+    fn missing_ranks(&self) -> impl Iterator<Item = u32> {
+        let all = if self.connected.len() >= self.layout.tasks as usize { 0 } else { self.layout.nodes };
+        let ranks = (0..all * self.layout.ranks_per_node).filter(|rank| self.layout.task_of(*rank).is_some());
+        ranks.filter(|rank| !self.connected.contains(rank))
+    }
+
     /// The reason why steps are waiting.
     pub(crate) fn why(&self) -> String {
-        let missing: Vec<String> =
-            (0..self.ranks).filter(|r| !self.connected.contains(r)).take(8).map(|r| r.to_string()).collect();
+        let missing: Vec<String> = self.missing_ranks().take(8).map(|rank| rank.to_string()).collect();
         if missing.is_empty() {
-            "other steps are using the job's processes or GPUs (use --overlap to share them)".into()
+            "other steps are using the job's CPUs or GPUs (use --overlap to share them)".into()
         } else {
             format!("some of the job's processes have not started yet, including {}", missing.join(", "))
         }
     }
 
-    /// Selects free ranks and their GPUs. `is_exclusive` avoids the GPUs of running steps.
+    /// Selects the tasks' first cores among `free`, and their GPUs. `is_exclusive` avoids the GPUs of running steps.
     fn place(&self, want: &Want, free: &BTreeSet<u32>, is_exclusive: bool) -> Option<Placement> {
         let Some(request) = want.gpus else { return Some((self.choose(want, free)?, Vec::new())) };
         let all = (0..self.gpus_per_node.min(u64::BITS)).fold(0_u64, |mask, gpu| mask | 1 << gpu);
         let mut taken = BTreeMap::<u32, u64>::new();
-        for (ranks, masks) in self.held.values().filter(|_| is_exclusive) {
-            for (rank, mask) in ranks.iter().zip(masks) {
-                *taken.entry(rank / self.ranks_per_node).or_default() |= mask;
+        for ((cores, masks), _) in self.held.values().filter(|_| is_exclusive) {
+            for (core, mask) in cores.iter().zip(masks) {
+                *taken.entry(core / self.cores_per_node).or_default() |= mask;
             }
         }
         let free_gpus = |node| all & !taken.get(&node).unwrap_or(&0);
-        gpus::place(request, free, self.ranks_per_node, free_gpus, |free| self.choose(want, free))
+        gpus::place(request, free, self.cores_per_node, free_gpus, |free| self.choose(want, free))
     }
 
-    /// Selects free ranks that satisfy the request.
+    /// Selects the tasks' first cores among `free`.
     fn choose(&self, want: &Want, free: &BTreeSet<u32>) -> Option<Vec<u32>> {
         let mut nodes: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
-        let allowed =
-            |node: u32| (want.only.is_empty() || want.only.contains(&node)) && !want.without.contains(&node);
-        let count = (0..self.ranks / self.ranks_per_node).filter(|node| allowed(*node)).count();
-        let count = u32::try_from(count).ok().filter(|count| *count > 0)?;
-        for rank in free {
-            if allowed(rank / self.ranks_per_node) {
-                nodes.entry(rank / self.ranks_per_node).or_default().push(*rank);
-            }
+        let is_allowed =
+            |node: &u32| (want.only.is_empty() || want.only.contains(node)) && !want.without.contains(node);
+        let allowed = || (0..self.layout.nodes).filter(is_allowed);
+        let count = u32::try_from(allowed().count()).ok().filter(|count| *count > 0)?;
+        for core in free.iter().filter(|core| is_allowed(&(*core / self.cores_per_node))) {
+            nodes.entry(core / self.cores_per_node).or_default().push(*core);
         }
         let on = want.nodes.unwrap_or(count);
+        let default = |node| want.tasks_per_node.unwrap_or(self.layout.tasks_on(node));
         let tasks = want
             .tasks
-            .unwrap_or_else(|| on.saturating_mul(want.tasks_per_node.unwrap_or(self.ranks_per_node)));
+            .unwrap_or_else(|| allowed().take(on as usize).map(default).fold(0, u32::saturating_add));
         if tasks == 0 || on == 0 || on > count {
             return None;
         }
@@ -192,7 +239,7 @@ mod tests {
     use super::*;
 
     fn allocator(nodes: u32, ranks_per_node: u32) -> Allocator {
-        let mut allocator = Allocator::new(nodes * ranks_per_node, ranks_per_node, 4);
+        let mut allocator = Allocator::new(TaskLayout::new(nodes, ranks_per_node, 0), 0, 4);
         (0..nodes * ranks_per_node).for_each(|rank| allocator.register(rank));
         allocator
     }
@@ -269,8 +316,23 @@ mod tests {
     }
 
     #[test]
+    fn steps_divide_the_cores_of_an_uneven_job() {
+        // Three tasks of four cores each.
+        let mut allocator = Allocator::new(TaskLayout::new(2, 2, 3), 8, 0);
+        (0..3).for_each(|rank| allocator.register(rank));
+        let want = |tasks, cores_per_task| Want { tasks, cores_per_task, ..Want::default() };
+        assert_eq!(one(&mut allocator, want(None, None)), [0, 1, 2]);
+        assert_eq!(one(&mut allocator, want(Some(6), None)), [0, 0, 0, 2, 2, 2], "one core each");
+        assert!(allocator.enqueue(0, want(Some(2), Some(8))).unwrap_err().contains("8 CPUs per node"));
+        for (step, cores) in [(1, 8), (2, 2), (3, 2), (4, 1)] {
+            allocator.enqueue(step, want(Some(1), Some(cores))).unwrap();
+        }
+        assert_eq!(granted_ranks(&mut allocator), [(1, vec![0]), (2, vec![2]), (3, vec![2])]);
+    }
+
+    #[test]
     fn a_step_waits_for_ranks_to_connect() {
-        let mut allocator = Allocator::new(2, 1, 0);
+        let mut allocator = Allocator::new(TaskLayout::new(2, 1, 0), 0, 0);
         allocator.register(0);
         allocator.enqueue(1, Want::default()).unwrap();
         assert!(granted_ranks(&mut allocator).is_empty());

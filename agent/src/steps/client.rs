@@ -1,10 +1,11 @@
-//! `srun` inside a batch script. It requests ranks from the hub, runs a command on them, and
+//! `srun` for a batch job. It requests ranks from the hub, runs a command on them, and
 //! forwards input, output and signals as if the command ran locally.
 
 use super::wire::{self, Ended, Frame, Granted, Message, Run};
 use super::{JobContext, STEP_ID, Want, environment};
 use crate::files::Prepare;
 use crate::shim::file_name;
+use firefly_types::ByteSize;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,6 +16,7 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
 
 /// Maximum input sent but not yet read by the slowest task.
 const MAX_UNREAD_INPUT: u64 = 1 << 20;
@@ -46,11 +48,30 @@ pub struct Step {
     pub output: Option<String>,
     /// The error file. By default, errors go to the same place as output.
     pub error: Option<String>,
+    /// Whether to append to these files.
+    pub append: bool,
+    pub time_limit: Option<Duration>,
+    /// Gives task 0 a terminal. The function returns its current rows and columns.
+    pub terminal: Option<fn() -> (u32, u32)>,
+    /// Whether the tasks also get the job's variables.
+    pub inherits_job_env: bool,
+    /// The memory that the step's tasks on one node may use: so many bytes, plus so many for each task.
+    pub memory_limit: Option<(u64, u64)>,
+}
+
+impl Step {
+    /// Opens an output file. Writes always append, because concurrent steps may share it.
+    pub fn open(&self, path: &Path) -> io::Result<File> {
+        let file = File::options().create(true).append(true).open(path)?;
+        if !self.append && file.metadata()?.is_file() {
+            file.set_len(0)?;
+        }
+        Ok(file)
+    }
 }
 
 /// Runs the command; returns the highest exit code of its processes.
-pub async fn run_step(mut step: Step) -> io::Result<i32> {
-    let mut context = JobContext::from_env()?;
+pub(super) async fn run_step(mut context: JobContext, mut step: Step) -> io::Result<i32> {
     if context.own.contains_key(STEP_ID) {
         // A nested step must overlap, because the calling step holds this rank.
         step.want.overlap = true;
@@ -75,10 +96,21 @@ pub async fn run_step(mut step: Step) -> io::Result<i32> {
         // The script has continued, so an earlier step's failure is no longer relevant.
         let _ = std::fs::remove_file(file);
     }
+    context.own.extend(granted.job_env.clone());
     let mut console = OutputWriter::open(&step, &granted, &context)?;
     let env = environment::sent(std::mem::take(&mut step.env), &granted.launcher_env);
-    context.own.clear();
-    let result = follow(&step, &granted, env, &context, &mut console).await;
+    context.own.retain(|name, _| name == "FIREFLY_JOB_ID");
+    // A task of its own, because a frame must not be cancelled half read.
+    let (requested, signals) = mpsc::channel(8);
+    let listener = tokio::spawn(async move {
+        while let Ok(Some(Frame::Message(message))) = wire::read(&mut hub).await {
+            if let Message::Signal(number) = *message {
+                let _ = requested.send(number).await;
+            }
+        }
+    });
+    let result = follow(&step, &granted, env, &context, &mut console, Signals::new(signals)?).await;
+    listener.abort();
     match result {
         Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Ok(BROKEN_PIPE),
         other => other,
@@ -94,6 +126,7 @@ async fn follow(
     env: BTreeMap<String, String>,
     context: &JobContext,
     console: &mut OutputWriter,
+    mut signals: Signals,
 ) -> io::Result<i32> {
     let count = granted.ranks.len();
     let (events, mut inbox) = mpsc::channel::<TaskEvent>(MAX_QUEUED_FRAMES);
@@ -110,11 +143,16 @@ async fn follow(
         step: granted.clone(),
         task: 0,
         input: step.input,
+        reports_memory: step.memory_limit.is_some(),
+        terminal: None,
+        inherits_job_env: step.inherits_job_env,
     };
     for (task, rank) in granted.ranks.iter().enumerate() {
         let (sender, outbox) = mpsc::unbounded_channel();
         orders.push(sender);
-        let run = Run { task: u32::try_from(task).unwrap_or(0), ..run.clone() };
+        let terminal = step.terminal.filter(|_| task == 0).map(|size| size());
+        let input = step.input && (task == 0 || step.terminal.is_none());
+        let run = Run { task: u32::try_from(task).unwrap_or(0), terminal, input, ..run.clone() };
         connections.spawn(relay(context.clone(), *rank, run, outbox, events.clone()));
     }
     drop(events);
@@ -123,11 +161,16 @@ async fn follow(
         // Sending fails only for tasks that have ended.
         orders.iter().for_each(|order| drop(order.send(frame.clone())));
     };
-    let mut signals = Signals::new()?;
     let mut input = Input::new(step.input, count);
+    if step.terminal.is_some() {
+        input.read.iter_mut().skip(1).for_each(|read| *read = u64::MAX);
+    }
     let mut ended = vec![false; count];
     let mut highest = 0;
     let mut ending = false;
+    let mut memory = vec![0_u64; count];
+    let id = format!("{}.{}", context.own.get("FIREFLY_JOB_ID").map_or("", String::as_str), granted.step);
+    let mut timer = step.time_limit.and_then(|limit| Instant::now().checked_add(limit));
     let mut partial = tokio::time::interval(PARTIAL_LINE_DELAY);
     while ended.contains(&false) {
         let end = tokio::select! {
@@ -147,7 +190,20 @@ async fn follow(
                             input.read[task] = read;
                             None
                         }
+                        Message::Memory(bytes) => {
+                            memory[task] = bytes;
+                            if let Some(excess) = excess(step, granted, &memory, task).filter(|_| !ending) {
+                                firefly_types::eprintln!(
+                                    "srun: step {id} ran out of memory on {}: {excess}; request more with --mem",
+                                    console.host(task)
+                                );
+                                broadcast(Message::Signal(libc::SIGKILL));
+                                ending = true;
+                            }
+                            None
+                        }
                         Message::Ended(end) => {
+                            memory[task] = 0;
                             console.flush(task)?;
                             ended[task] = true;
                             input.read[task] = u64::MAX;
@@ -166,7 +222,11 @@ async fn follow(
                 }
             }
             number = signals.next() => {
-                broadcast(Message::Signal(number));
+                match step.terminal.map(|size| size()) {
+                    _ if number != libc::SIGWINCH => broadcast(Message::Signal(number)),
+                    Some((rows, columns)) => broadcast(Message::Resize(rows, columns)),
+                    None => {}
+                }
                 ending |= number == libc::SIGTERM;
                 None
             }
@@ -175,6 +235,19 @@ async fn follow(
                     Some(bytes) => orders.iter().for_each(|order| drop(order.send(Frame::Input(bytes.clone())))),
                     None => broadcast(Message::InputEnd),
                 }
+                None
+            }
+            () = sleep_until(timer.unwrap_or_else(Instant::now)), if timer.is_some() => {
+                if !ending {
+                    let time = jiff::ZonedDateTime::now().strftime("%Y-%m-%dT%H:%M:%S").to_string();
+                    firefly_types::eprintln!(
+                        "slurmstepd: error: *** STEP {id} ON {} CANCELLED AT {time} DUE TO TIME LIMIT ***",
+                        console.host(0)
+                    );
+                }
+                broadcast(Message::Signal(if ending { libc::SIGKILL } else { libc::SIGTERM }));
+                timer = (!ending).then(|| Instant::now() + context.grace());
+                ending = true;
                 None
             }
             _ = partial.tick() => {
@@ -202,6 +275,16 @@ async fn follow(
     }
     (0..count).try_for_each(|task| console.flush(task))?;
     Ok(highest)
+}
+
+/// Describes the memory use on a task's node, if it exceeds the step's limit.
+fn excess(step: &Step, granted: &Granted, memory: &[u64], task: usize) -> Option<String> {
+    let (per_node, per_task) = step.memory_limit?;
+    let node = |task: usize| granted.ranks[task] / granted.ranks_per_node.max(1);
+    let tasks = || (0..memory.len()).filter(|other| node(*other) == node(task));
+    let used: u64 = tasks().map(|task| memory[task]).sum();
+    let limit = per_node.saturating_add(per_task.saturating_mul(tasks().count() as u64));
+    (used > limit).then(|| format!("it used {} and requested {}", ByteSize(used), ByteSize(limit)))
 }
 
 /// Describes how a task ended.
@@ -264,27 +347,31 @@ async fn relay(
     let _ = events.send((task, None)).await;
 }
 
-/// The signals that are forwarded.
-struct Signals([(i32, tokio::signal::unix::Signal); 4]);
+/// The signals that are forwarded: those of this process, and those that the hub requests.
+struct Signals([(i32, tokio::signal::unix::Signal); 5], mpsc::Receiver<i32>);
 
 impl Signals {
-    fn new() -> io::Result<Self> {
-        let one = |number, kind| Ok::<_, io::Error>((number, signal(kind)?));
-        Ok(Self([
-            one(libc::SIGTERM, SignalKind::terminate())?,
-            one(libc::SIGINT, SignalKind::interrupt())?,
-            one(libc::SIGUSR1, SignalKind::user_defined1())?,
-            one(libc::SIGUSR2, SignalKind::user_defined2())?,
-        ]))
+    fn new(requested: mpsc::Receiver<i32>) -> io::Result<Self> {
+        let one = |number| Ok::<_, io::Error>((number, signal(SignalKind::from_raw(number))?));
+        let own = [
+            one(libc::SIGTERM)?,
+            one(libc::SIGINT)?,
+            one(libc::SIGUSR1)?,
+            one(libc::SIGUSR2)?,
+            one(libc::SIGWINCH)?,
+        ];
+        Ok(Self(own, requested))
     }
 
     async fn next(&mut self) -> i32 {
-        let [a, b, c, d] = &mut self.0;
+        let [a, b, c, d, e] = &mut self.0;
         tokio::select! {
             _ = a.1.recv() => a.0,
             _ = b.1.recv() => b.0,
             _ = c.1.recv() => c.0,
             _ = d.1.recv() => d.0,
+            _ = e.1.recv() => e.0,
+            Some(number) = self.1.recv() => number,
         }
     }
 }
@@ -331,17 +418,30 @@ impl Input {
     }
 }
 
+/// Expands the placeholders that depend on the step: `%s` step, `%J` job and step.
+fn with_step(pattern: &str, step: u64) -> String {
+    let expand = |part: &str| part.replace("%J", "%j.%s").replace("%s", &step.to_string());
+    pattern.split("%%").map(expand).collect::<Vec<_>>().join("%%")
+}
+
 /// Expands Slurm's filename placeholders for a task of the current job.
 pub fn output_name(pattern: &str, task: u32, node: u32, host: &str) -> PathBuf {
-    let own = |name: &str| std::env::var(name).unwrap_or_default();
+    expand(pattern, task, node, host, |name| std::env::var(name).unwrap_or_default())
+}
+
+/// The variables that [`expand`] reads.
+pub(super) const NAME_VARIABLES: [&str; 5] =
+    ["FIREFLY_JOB_ID", "FIREFLY_JOB_NAME", "SLURM_JOB_USER", "SLURM_ARRAY_JOB_ID", "SLURM_ARRAY_TASK_ID"];
+
+fn expand(pattern: &str, task: u32, node: u32, host: &str, own: impl Fn(&str) -> String) -> PathBuf {
     let number = |name: &str| own(name).parse::<u64>().ok();
     let names = Prepare {
-        job: number("SLURM_JOB_ID").unwrap_or(0),
+        job: number("FIREFLY_JOB_ID").unwrap_or(0),
         array: number("SLURM_ARRAY_JOB_ID"),
         array_index: number("SLURM_ARRAY_TASK_ID").and_then(|n| u32::try_from(n).ok()),
         rank: task,
         node_rank: node,
-        name: own("SLURM_JOB_NAME"),
+        name: own("FIREFLY_JOB_NAME"),
         user: own("SLURM_JOB_USER"),
         ..Prepare::default()
     };
@@ -352,6 +452,8 @@ pub fn output_name(pattern: &str, task: u32, node: u32, host: &str) -> PathBuf {
 struct OutputWriter {
     tasks: Vec<Task>,
     label: bool,
+    /// Output is written as it arrives, because it may be a terminal's or a binary protocol.
+    is_raw: bool,
 }
 
 struct Task {
@@ -365,8 +467,8 @@ struct Task {
 
 impl OutputWriter {
     fn open(step: &Step, granted: &Granted, context: &JobContext) -> io::Result<Self> {
-        let hosts = context.own.get("SLURM_JOB_NODELIST").cloned().unwrap_or_default();
-        let hosts: Vec<&str> = hosts.split(',').collect();
+        let hosts = context.hosts();
+        let variable = |name: &str| context.own.get(name).cloned().unwrap_or_default();
         let mut opened: BTreeMap<PathBuf, Arc<File>> = BTreeMap::new();
         let mut tasks = Vec::with_capacity(granted.ranks.len());
         for (task, rank) in (0..).zip(&granted.ranks) {
@@ -374,11 +476,12 @@ impl OutputWriter {
             let host = hosts.get(node as usize).copied().unwrap_or_default().to_owned();
             let mut file = |pattern: &Option<String>| {
                 let Some(pattern) = pattern else { return Ok(None) };
-                let path = Path::new(&step.directory).join(output_name(pattern, task, node, &host));
+                let pattern = with_step(pattern, granted.step);
+                let path = Path::new(&step.directory).join(expand(&pattern, task, node, &host, variable));
                 if let Some(file) = opened.get(&path) {
                     return Ok(Some(file.clone()));
                 }
-                let file = File::create(&path).map_err(|e| {
+                let file = step.open(&path).map_err(|e| {
                     io::Error::new(e.kind(), format!("cannot write to {}: {e}", path.display()))
                 })?;
                 let file = Arc::new(file);
@@ -394,7 +497,8 @@ impl OutputWriter {
                 files: [output, errors],
             });
         }
-        Ok(Self { tasks, label: step.label })
+        let is_raw = !step.label && (tasks.len() == 1 || step.terminal.is_some());
+        Ok(Self { tasks, label: step.label, is_raw })
     }
 
     fn host(&self, task: usize) -> &str {
@@ -402,6 +506,9 @@ impl OutputWriter {
     }
 
     fn write(&mut self, task: usize, errors: bool, bytes: &[u8]) -> io::Result<()> {
+        if self.is_raw {
+            return self.put(task, errors, bytes);
+        }
         let end = bytes.iter().rposition(|b| *b == b'\n' || *b == b'\r').map_or(0, |at| at + 1);
         if end > 0 {
             let mut complete = std::mem::take(&mut self.tasks[task].lines[usize::from(errors)]);

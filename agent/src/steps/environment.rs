@@ -3,8 +3,9 @@
 //! numbers and counts of torchrun and Slurm refer to the step.
 
 use super::wire::{Granted, Run};
-use super::{STEP_ID, STEPS};
+use super::{DEFAULTS, STEP_ID, STEPS};
 use crate::gpu::{VISIBLE_DEVICES, numa, positions};
+use crate::tasks::{RENDEZVOUS_VARIABLES, per_node_list, select_torch_variables};
 use std::collections::BTreeMap;
 
 /// Variables that each rank keeps from its own environment.
@@ -23,8 +24,9 @@ const PER_RANK: [&str; 12] = [
     STEPS,
 ];
 /// Variables that the launcher sets and that a script may override for all tasks.
-pub(super) const OVERRIDABLE: [&str; 4] =
-    ["MASTER_ADDR", "MASTER_PORT", VISIBLE_DEVICES, firefly_types::STATE];
+pub(super) fn overridable() -> impl Iterator<Item = &'static str> {
+    RENDEZVOUS_VARIABLES.into_iter().chain([VISIBLE_DEVICES, firefly_types::STATE])
+}
 
 /// Placeholder in a transmitted `PATH` for the rank's directory of Slurm commands.
 const COMMANDS: &str = "@COMMANDS@";
@@ -48,8 +50,12 @@ pub(super) fn sent(
     if let Some(status) = env.get("FIREFLY_STATUS").cloned() {
         in_path(&mut env, &commands(&status), COMMANDS);
     }
+    // In a nested step, the defaults are those of the enclosing task.
+    let enclosing: Option<BTreeMap<String, String>> =
+        env.remove(DEFAULTS).and_then(|text| serde_json::from_str(&text).ok());
+    let launcher_env = enclosing.as_ref().unwrap_or(launcher_env);
     env.retain(|name, value| {
-        let is_unchanged = OVERRIDABLE.contains(&name.as_str()) && launcher_env.get(name) == Some(&*value);
+        let is_unchanged = launcher_env.get(name) == Some(&*value);
         !PER_RANK.contains(&name.as_str()) && !is_unchanged
     });
     env
@@ -61,6 +67,14 @@ pub(super) fn of_task(run: &Run, own: &BTreeMap<String, String>) -> BTreeMap<Str
     let mut env = run.env.clone();
     for name in PER_RANK {
         env.extend(own.get(name).map(|value| (name.to_owned(), value.clone())));
+    }
+    // Workflow managers unset Slurm's variables before they call `srun`.
+    let is_inherited = |name: &str| match run.inherits_job_env {
+        true => overridable().all(|other| other != name),
+        false => name.starts_with("SLURM_") && !name.starts_with("SLURM_GPU"),
+    };
+    for (name, value) in own.iter().filter(|(name, _)| is_inherited(name)) {
+        env.entry(name.clone()).or_insert_with(|| value.clone());
     }
     if let Some(status) = own.get("FIREFLY_STATUS") {
         in_path(&mut env, COMMANDS, &commands(status));
@@ -77,13 +91,11 @@ pub(super) fn of_task(run: &Run, own: &BTreeMap<String, String>) -> BTreeMap<Str
     let node_rank = nodes.iter().position(|(n, _)| *n == node(mine)).unwrap_or(0);
     let here = nodes.get(node_rank).map_or(1, |(_, count)| *count);
     let local = ranks.iter().take(run.task as usize).filter(|r| node(**r) == node(mine)).count();
-    let per_node: Vec<String> = nodes
-        .chunk_by(|a, b| a.1 == b.1)
-        .map(|same| match same {
-            [(_, count)] => count.to_string(),
-            _ => format!("{}(x{})", same[0].1, same.len()),
-        })
-        .collect();
+    let per_node = per_node_list(nodes.iter().map(|(_, count)| *count));
+    let max_per_node = nodes.iter().map(|(_, count)| *count).max().unwrap_or(1).to_string();
+    let first_here = run.task as usize - local;
+    let tasks_here: Vec<String> =
+        (first_here..first_here + here as usize).map(|task| task.to_string()).collect();
     let hosts: Vec<&str> =
         own.get("SLURM_JOB_NODELIST").map(|list| list.split(',').collect()).unwrap_or_default();
     let hosts: Vec<&str> = nodes.iter().filter_map(|(node, _)| hosts.get(*node as usize).copied()).collect();
@@ -96,11 +108,16 @@ pub(super) fn of_task(run: &Run, own: &BTreeMap<String, String>) -> BTreeMap<Str
         (&["LOCAL_WORLD_SIZE"], &here),
         (&["GROUP_RANK", "SLURM_NODEID"], &node_rank),
         (&["GROUP_WORLD_SIZE", "SLURM_NNODES", "SLURM_STEP_NUM_NODES"], &nodes),
-        (&["SLURM_TASKS_PER_NODE", "SLURM_STEP_TASKS_PER_NODE"], &per_node.join(",")),
+        (&["SLURM_TASKS_PER_NODE", "SLURM_STEP_TASKS_PER_NODE"], &per_node),
+        (&["SLURM_NTASKS_PER_NODE"], &max_per_node),
+        (&["SLURM_GTIDS"], &tasks_here.join(",")),
         (&["SLURM_STEP_NODELIST"], &hosts.join(",")),
         (&[STEP_ID, "SLURM_STEPID"], &step.to_string()),
     ] {
-        env.extend(names.iter().map(|name| ((*name).to_owned(), value.clone())));
+        let is_exported = |name: &&str| RENDEZVOUS_VARIABLES.contains(name) && run.env.contains_key(*name);
+        env.extend(
+            names.iter().filter(|name| !is_exported(name)).map(|name| ((*name).to_owned(), value.clone())),
+        );
     }
     // Defaults for variables that the script has not overridden.
     for (name, value) in [
@@ -113,7 +130,15 @@ pub(super) fn of_task(run: &Run, own: &BTreeMap<String, String>) -> BTreeMap<Str
             env.insert(name.to_owned(), value);
         }
     }
+    select_torch_variables(&mut env, |name| run.env.contains_key(name));
     env
+}
+
+/// Records which values a task has got by default, so that an `srun` in it does not pass them on as the user's.
+pub(super) fn record_defaults(run: &Run, env: &mut BTreeMap<String, String>) {
+    let names = overridable().filter(|name| !run.env.contains_key(*name));
+    let defaults: BTreeMap<&str, &String> = names.filter_map(|name| Some((name, env.get(name)?))).collect();
+    env.insert(DEFAULTS.into(), serde_json::to_string(&defaults).unwrap_or_default());
 }
 
 /// The job's GPUs on a rank's node, given the rank's environment.
@@ -150,7 +175,7 @@ pub(super) fn numa_node(env: &BTreeMap<String, String>, own: &BTreeMap<String, S
     // If all of the job's GPUs share a node, the shim has already decided on the binding.
     known.values().any(|node| Some(node) != known.values().next()).then_some(())?;
     let number = |name: &str| env.get(name)?.parse().ok();
-    numa::node_of(&nodes, number("LOCAL_RANK")?, number("LOCAL_WORLD_SIZE")?)
+    numa::node_of(&nodes, number("SLURM_LOCALID")?, number("SLURM_NTASKS_PER_NODE")?)
 }
 
 #[cfg(test)]
@@ -163,8 +188,12 @@ mod tests {
 
     #[test]
     fn a_task_inherits_the_script_environment_except_per_rank_variables() {
-        let launcher_env =
-            map(&[("MASTER_ADDR", "a"), ("MASTER_PORT", "1"), ("CUDA_VISIBLE_DEVICES", "0,1")]);
+        let launcher_env = map(&[
+            ("MASTER_ADDR", "a"),
+            ("MASTER_PORT", "1"),
+            ("CUDA_VISIBLE_DEVICES", "0,1"),
+            ("RANK", "0"),
+        ]);
         let mut script = launcher_env.clone();
         script.extend(map(&[
             ("LR", "3"),
@@ -173,6 +202,7 @@ mod tests {
             ("FIREFLY_STATUS", "/r0/status"),
             ("PATH", "/mine:/r0/status/bin:/bin"),
             ("MASTER_PORT", "29500"),
+            ("WORLD_SIZE", "16"),
         ]));
         let step = Granted {
             step: 4,
@@ -182,6 +212,7 @@ mod tests {
             address: "b".into(),
             port: 7,
             launcher_env: launcher_env.clone(),
+            job_env: BTreeMap::new(),
         };
         let run = Run { env: sent(script, &launcher_env), step, task: 2, ..Run::default() };
         let own = map(&[
@@ -196,7 +227,8 @@ mod tests {
         for (name, value) in [
             ("LR", "3"),
             ("RANK", "2"),
-            ("WORLD_SIZE", "3"),
+            ("WORLD_SIZE", "16"),
+            ("SLURM_NTASKS", "3"),
             ("LOCAL_RANK", "1"),
             ("LOCAL_WORLD_SIZE", "2"),
             ("GROUP_RANK", "1"),
@@ -213,6 +245,14 @@ mod tests {
             assert_eq!(env.get(name).map(String::as_str), Some(value), "{name}");
         }
         assert!(!env.contains_key("X"));
+
+        let mut env = env;
+        record_defaults(&run, &mut env);
+        let nested = sent(env, &launcher_env);
+        assert_eq!(
+            ["RANK", "MASTER_ADDR", "MASTER_PORT"].map(|name| nested.contains_key(name)),
+            [false, false, true]
+        );
     }
 
     #[test]

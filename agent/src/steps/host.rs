@@ -1,19 +1,21 @@
 //! The step host: a rank of a batch job that runs the commands that `srun` sends.
 
 use super::wire::{self, Ended, Frame, Message, Run};
-use super::{JobContext, environment};
+use super::{JobContext, environment, memory};
 use crate::gpu::numa::Binding;
 use crate::shim::error_in;
 use crate::sys;
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, test_kill_process_group};
 use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::process::{Child, ChildStdin, Command};
+use tokio::net::unix::pipe;
+use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -23,9 +25,10 @@ use tokio::time::{Instant, sleep};
 const HUB_TIMEOUT: Duration = Duration::from_secs(120);
 /// The delay between connection attempts.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
-/// The delay between SIGTERM and SIGKILL for a command whose `srun` has exited. The job's own grace
-/// period may end it sooner.
-const KILL_GRACE: Duration = Duration::from_secs(10);
+/// How often the memory of a step with a limit is measured.
+const MEMORY_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a terminated command's process group is checked for survivors.
+const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long to wait for output from a finished command's background processes.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -68,7 +71,7 @@ async fn offer(
     loop {
         let next = async {
             let mut stream = wire::connect(&context.hub, &context.secret).await?;
-            wire::write(&mut stream, &Message::Offer(context.rank).into()).await?;
+            wire::write(&mut stream, &Message::Offer(context.settings.rank).into()).await?;
             // No timeout, because the script may wait any time between steps. A broken connection
             // is reopened.
             let frame = wire::read(&mut stream).await.unwrap_or(None);
@@ -95,7 +98,7 @@ async fn offer(
                     e.kind(),
                     format!(
                         "process {} cannot connect to the job's batch script at {}: {e}",
-                        context.rank, context.hub
+                        context.settings.rank, context.hub
                     ),
                 ));
             }
@@ -118,7 +121,7 @@ async fn run_command(run: Run, stream: TcpStream, context: &JobContext, ending: 
         let _ = to.shutdown().await;
     });
     let ended = match spawn(&run, context) {
-        Ok(mut child) => {
+        Ok((mut child, terminal)) => {
             let (orders, inbox) = mpsc::channel(8);
             let listener = tokio::spawn(async move {
                 // A closed connection drops the sender, which terminates the command.
@@ -128,7 +131,10 @@ async fn run_command(run: Run, stream: TcpStream, context: &JobContext, ending: 
                     }
                 }
             });
-            let ended = supervise(&mut child, inbox, &frames, ending).await;
+            let leader = child.id().filter(|_| run.reports_memory);
+            let meter = leader.map(|leader| tokio::spawn(report_memory(leader, frames.clone())));
+            let ended = supervise(&mut child, terminal, inbox, &frames, ending, context.grace()).await;
+            meter.iter().for_each(tokio::task::JoinHandle::abort);
             listener.abort();
             let detail = context.own.get("TORCHELASTIC_ERROR_FILE").filter(|_| ended.code != 0);
             Ended { detail: detail.and_then(|file| error_in(Path::new(file))).unwrap_or_default(), ..ended }
@@ -140,7 +146,40 @@ async fn run_command(run: Run, stream: TcpStream, context: &JobContext, ending: 
     let _ = sender.await;
 }
 
-fn spawn(run: &Run, context: &JobContext) -> Result<Child, (i32, String)> {
+async fn report_memory(leader: u32, frames: mpsc::Sender<Frame>) {
+    while let Ok(bytes) = tokio::task::spawn_blocking(move || memory::used_by(leader)).await
+        && frames.send(Message::Memory(bytes).into()).await.is_ok()
+    {
+        sleep(MEMORY_INTERVAL).await;
+    }
+}
+
+/// The host's side of a task's terminal.
+struct Terminal {
+    control: OwnedFd,
+    input: pipe::Sender,
+    output: pipe::Receiver,
+}
+
+impl Terminal {
+    /// Gives the command a terminal, in a session of its own.
+    fn attach(command: &mut Command, size: (u32, u32)) -> io::Result<Self> {
+        let (control, theirs) = sys::open_terminal(size, None)?;
+        sys::set_nonblocking(&control)?;
+        command.stdin(theirs.try_clone()?).stdout(theirs.try_clone()?).stderr(theirs);
+        // SAFETY: both are system calls without allocation.
+        unsafe {
+            command.pre_exec(|| {
+                rustix::process::setsid()?;
+                sys::take_terminal()
+            });
+        }
+        let input = pipe::Sender::from_owned_fd_unchecked(control.try_clone()?)?;
+        Ok(Self { output: pipe::Receiver::from_owned_fd_unchecked(control.try_clone()?)?, input, control })
+    }
+}
+
+fn spawn(run: &Run, context: &JobContext) -> Result<(Child, Option<Terminal>), (i32, String)> {
     let (program, arguments) = run.command.split_first().ok_or((127, "the command is empty".to_owned()))?;
     if !Path::new(&run.directory).is_dir() {
         return Err((126, format!("the working directory {} does not exist on this node", run.directory)));
@@ -151,6 +190,7 @@ fn spawn(run: &Run, context: &JobContext) -> Result<Child, (i32, String)> {
     }
     let mut env = environment::of_task(run, &context.own);
     environment::select_gpus(run, &context.own, &mut env).map_err(|e| (126, e))?;
+    environment::record_defaults(run, &mut env);
     let mut command = Command::new(program);
     let min_cpus = env.get("SLURM_CPUS_PER_TASK").and_then(|cpus| cpus.parse().ok()).unwrap_or(1);
     if let Some(binding) =
@@ -165,10 +205,14 @@ fn spawn(run: &Run, context: &JobContext) -> Result<Child, (i32, String)> {
         }
     }
     command.args(arguments).env_clear().envs(env).current_dir(&run.directory);
-    command.stdin(if run.input { Stdio::piped() } else { Stdio::null() });
-    // A separate process group, so that signals also reach its children.
-    command.stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
-    command.spawn().map_err(|e| {
+    let terminal = run.terminal.map(|size| Terminal::attach(&mut command, size)).transpose();
+    let terminal = terminal.map_err(|e| (126, format!("cannot open a terminal: {e}")))?;
+    if terminal.is_none() {
+        command.stdin(if run.input { Stdio::piped() } else { Stdio::null() });
+        // A separate process group, so that signals also reach its children.
+        command.stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
+    }
+    command.spawn().map(|child| (child, terminal)).map_err(|e| {
         let code = if e.kind() == io::ErrorKind::NotFound { 127 } else { 126 };
         (code, format!("cannot run {program:?}: {e}"))
     })
@@ -177,9 +221,11 @@ fn spawn(run: &Run, context: &JobContext) -> Result<Child, (i32, String)> {
 /// Supervises a command until it exits, then kills the rest of its process group.
 async fn supervise(
     child: &mut Child,
+    terminal: Option<Terminal>,
     mut orders: mpsc::Receiver<Frame>,
     frames: &mpsc::Sender<Frame>,
     mut ending: watch::Receiver<bool>,
+    grace: Duration,
 ) -> Ended {
     let group = child.id().and_then(|pid| i32::try_from(pid).ok()).unwrap_or(0);
     let (over, is_over) = watch::channel(false);
@@ -188,12 +234,18 @@ async fn supervise(
         output.spawn(pump(pipe, frames.clone(), Frame::Output, is_over.clone()));
     }
     if let Some(pipe) = child.stderr.take() {
-        output.spawn(pump(pipe, frames.clone(), Frame::Errors, is_over));
+        output.spawn(pump(pipe, frames.clone(), Frame::Errors, is_over.clone()));
     }
     // Bounded by `srun`, which limits unacknowledged input.
     let (sender, bytes) = mpsc::unbounded_channel();
     let mut input = Some(sender);
-    let feed = child.stdin.take().map(|pipe| tokio::spawn(feed(pipe, bytes, frames.clone())));
+    let (feed, terminal) = match terminal {
+        Some(terminal) => {
+            output.spawn(pump(terminal.output, frames.clone(), Frame::Output, is_over));
+            (Some(tokio::spawn(feed(terminal.input, bytes, frames.clone()))), Some(terminal.control))
+        }
+        None => (child.stdin.take().map(|pipe| tokio::spawn(feed(pipe, bytes, frames.clone()))), None),
+    };
     // SIGTERM is sent only once, because many programs abort on a second one.
     let mut deadline = None;
     let mut sigterm = false;
@@ -227,6 +279,10 @@ async fn supervise(
                         }
                         false
                     }
+                    Message::Resize(rows, columns) => {
+                        terminal.iter().for_each(|fd| sys::set_terminal_size(fd.as_raw_fd(), rows, columns));
+                        false
+                    }
                     Message::InputEnd => {
                         input = None;
                         false
@@ -236,20 +292,27 @@ async fn supervise(
                 Some(_) => false,
                 None => {
                     is_disconnected = true;
-                    deadline = Some(Instant::now() + KILL_GRACE);
+                    deadline = Some(Instant::now() + grace);
                     true
                 }
             },
             () = end_requested, if !sigterm => {
-                deadline = Some(Instant::now() + KILL_GRACE);
+                deadline = Some(Instant::now() + grace);
                 true
             }
         };
         if end && !sigterm {
             sigterm = true;
-            sys::signal_group(group, Signal::TERM);
+            // An interactive shell ignores SIGTERM.
+            sys::signal_group(group, if terminal.is_some() { Signal::HUP } else { Signal::TERM });
         }
     };
+    // A shell dies of SIGTERM at once, while the program behind it may still be saving.
+    let deadline = deadline.unwrap_or_else(|| Instant::now() + grace);
+    let has_members = || Pid::from_raw(group).is_some_and(|group| test_kill_process_group(group).is_ok());
+    while sigterm && Instant::now() < deadline && has_members() {
+        sleep(GROUP_POLL_INTERVAL).await;
+    }
     sys::signal_group(group, Signal::KILL);
     over.send_replace(true);
     while output.join_next().await.is_some() {}
@@ -289,7 +352,7 @@ async fn pump(
 
 /// Forwards input, and acknowledges the bytes written.
 async fn feed(
-    mut pipe: ChildStdin,
+    mut pipe: impl AsyncWrite + Unpin,
     mut bytes: mpsc::UnboundedReceiver<Vec<u8>>,
     frames: mpsc::Sender<Frame>,
 ) {

@@ -2,8 +2,8 @@
 
 use super::allocator::Allocator;
 use super::gpus::Placement;
-use super::wire::{self, Frame, Granted, Message};
-use super::{JobContext, environment, host};
+use super::wire::{self, Frame, Granted, Message, StepInfo};
+use super::{INPUT_FILE, JobContext, client, environment, host};
 use crate::shim::port;
 use firefly_types::lock;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,13 +15,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 /// An `srun` that waits longer than this is sent the reason.
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(2);
-/// How long the hosts of a terminating job have to stop their commands. The agents enforce the
-/// job's own grace period.
+/// How long the hosts of a terminating job have to stop their commands, beyond the grace period. The agents enforce
+/// that.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 /// In a terminating job, a host that has not connected by then is assumed to have exited.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,6 +39,8 @@ struct State {
     steps: u64,
     /// Notifies each waiting step of its allocation.
     waiting: BTreeMap<u64, oneshot::Sender<Placement>>,
+    /// The running steps, and the way to signal each.
+    running: BTreeMap<u64, (StepInfo, mpsc::Sender<i32>)>,
     /// The idle hosts, and the `srun` connections that wait for a host.
     hosts: BTreeMap<u32, TcpStream>,
     waiters: BTreeMap<u32, Vec<oneshot::Sender<TcpStream>>>,
@@ -73,10 +75,11 @@ pub(super) async fn run(context: JobContext, script: Vec<OsString>) -> io::Resul
     let listener = listen(&context.hub).await?;
     let gpus = u32::try_from(environment::job_gpus(&context.own).len()).unwrap_or(0);
     let state = State {
-        allocator: Allocator::new(context.ranks, context.ranks_per_node, gpus),
-        ranks: context.ranks as usize,
+        allocator: Allocator::new(context.settings.layout, context.settings.cores_per_node, gpus),
+        ranks: context.settings.layout.tasks as usize,
         steps: 0,
         waiting: BTreeMap::new(),
+        running: BTreeMap::new(),
         hosts: BTreeMap::new(),
         waiters: BTreeMap::new(),
         addresses: BTreeMap::new(),
@@ -102,6 +105,11 @@ pub(super) async fn run(context: JobContext, script: Vec<OsString>) -> io::Resul
         script.split_first().ok_or_else(|| io::Error::other("no batch script was given"))?;
     let path = context.commands().unwrap_or_else(|| context.own.get("PATH").cloned().unwrap_or_default());
     let mut command = tokio::process::Command::new(program);
+    if let Some(file) = context.own.get(INPUT_FILE) {
+        let unreadable =
+            |e: io::Error| io::Error::new(e.kind(), format!("cannot read the input file {file}: {e}"));
+        command.stdin(std::fs::File::open(file).map_err(unreadable)?);
+    }
     let mut child = match command.args(arguments).env("PATH", path).spawn() {
         Ok(child) => child,
         Err(e) => {
@@ -124,8 +132,11 @@ pub(super) async fn run(context: JobContext, script: Vec<OsString>) -> io::Resul
         };
     }
     if is_ended && timeout(CONNECT_TIMEOUT, hub.until(State::all_hosts_finished)).await.is_err() {
-        let _ =
-            timeout(SHUTDOWN_TIMEOUT, hub.until(|state| state.finished.len() >= state.notified.len())).await;
+        let _ = timeout(
+            context.grace() + SHUTDOWN_TIMEOUT,
+            hub.until(|state| state.finished.len() >= state.notified.len()),
+        )
+        .await;
     }
     Ok(exit_code(status))
 }
@@ -176,9 +187,12 @@ async fn serve(hub: Arc<Hub>, listener: TcpListener) {
                     let _ = hub.handle_request(step, want, stream).await;
                     let mut state = lock(&hub.state);
                     state.waiting.remove(&step);
+                    state.running.remove(&step);
                     state.allocator.release(step);
                     state.grant();
                 }
+                Message::List => hub.send_steps(stream, None).await,
+                Message::SignalStep(step, signal) => hub.send_steps(stream, Some((step, signal))).await,
                 Message::Take(rank) => {
                     if let Some(mut host) = hub.host(rank).await {
                         // Ends when either side disconnects.
@@ -221,6 +235,20 @@ impl Hub {
         self.changed.send_modify(|n| *n += 1);
     }
 
+    /// Replies with the running steps, after sending one of them a signal.
+    async fn send_steps(&self, mut stream: TcpStream, signal: Option<(u64, i32)>) {
+        let (steps, target) = {
+            let running = &lock(&self.state).running;
+            let target = signal.and_then(|(step, signal)| Some((running.get(&step)?.1.clone(), signal)));
+            (running.values().map(|(info, _)| info.clone()).collect(), target)
+        };
+        if let Some((step, signal)) = target {
+            // The step may have just ended.
+            let _ = step.send(signal).await;
+        }
+        let _ = wire::write(&mut stream, &Message::Steps(steps).into()).await;
+    }
+
     /// Waits for an idle connection of the host `rank`.
     async fn host(&self, rank: u32) -> Option<TcpStream> {
         let waiting = {
@@ -238,6 +266,7 @@ impl Hub {
     /// Allocates ranks to a step, and waits until the step ends.
     async fn handle_request(&self, step: u64, want: super::Want, mut stream: TcpStream) -> io::Result<()> {
         let (sender, mut granted) = oneshot::channel();
+        let name = want.name.clone();
         let refused = {
             let mut state = lock(&self.state);
             let refused = state.allocator.enqueue(step, want).err();
@@ -269,26 +298,44 @@ impl Hub {
         let mut claim = port::claim(job, u32::try_from(step).unwrap_or(0).wrapping_add(7), false)?;
         claim.release_socket();
         let launcher_env =
-            |name: &&str| self.context.own.get(*name).map(|value| ((*name).to_owned(), value.clone()));
+            |name: &str| self.context.own.get(name).map(|value| (name.to_owned(), value.clone()));
         let first = ranks.first().copied().unwrap_or(0);
-        let master = self.context.own.get("MASTER_ADDR").cloned().unwrap_or_default();
+        let settings = &self.context.settings;
+        let is_launchers = |name: &&str| !settings.exported.iter().any(|exported| exported == name);
         let address = match lock(&self.state).addresses.get(&first) {
-            Some(address) if first >= self.context.ranks_per_node => address.clone(),
-            _ => master,
+            Some(address) if first >= settings.layout.ranks_per_node => address.clone(),
+            _ => settings.master_address.clone(),
         };
+        let hosts = self.context.hosts();
+        let host = |rank: &u32| {
+            hosts.get((rank / settings.layout.ranks_per_node) as usize).map(|host| (*host).to_owned())
+        };
+        let info = StepInfo {
+            step,
+            name,
+            started_unix_ms: crate::sys::unix_ms(),
+            hosts: ranks.iter().filter_map(host).collect(),
+        };
+        let (sender, mut signals) = mpsc::channel(8);
+        lock(&self.state).running.insert(step, (info, sender));
         let granted = Granted {
+            job_env: client::NAME_VARIABLES.into_iter().filter_map(launcher_env).collect(),
             step,
             ranks,
             gpus,
-            ranks_per_node: self.context.ranks_per_node,
+            ranks_per_node: settings.layout.ranks_per_node,
             address,
             port: claim.port(),
-            launcher_env: environment::OVERRIDABLE.iter().filter_map(launcher_env).collect(),
+            launcher_env: environment::overridable().filter(is_launchers).filter_map(launcher_env).collect(),
         };
         wire::write(&mut stream, &Message::Granted(granted).into()).await?;
-        // Wait for `srun` to exit.
-        let _ = wire::read(&mut stream).await;
-        Ok(())
+        loop {
+            tokio::select! {
+                // `srun` sends nothing more, so this means that it has exited.
+                _ = wire::read(&mut stream) => return Ok(()),
+                Some(signal) = signals.recv() => wire::write(&mut stream, &Message::Signal(signal).into()).await?,
+            }
+        }
     }
 
     /// Notifies every host that the script has ended.

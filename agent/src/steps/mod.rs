@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The shims run the hub and the hosts ([`steps_main`]) as the job's user, in place of the job's
-//! command. Each host registers with the hub. `srun` ([`run_step`]) requests free ranks from the hub
+//! command. Each host registers with the hub. `srun` ([`BatchJob::run`]) requests free ranks from the hub
 //! and then talks to their hosts. Every connection is authenticated with the job's secret.
 //!
 //! * When an `srun` exits for any reason, its command is terminated on all ranks.
@@ -16,36 +16,67 @@
 //! * A shim's requests to its rank (SIGTERM, the files in `control/`) reach the running commands.
 
 mod allocator;
+mod batch_job;
 mod client;
 mod environment;
 mod gpus;
 mod host;
 mod hub;
+mod memory;
 mod wire;
 
 pub use allocator::Want;
-pub use client::{Step, output_name, run_step};
+pub use batch_job::BatchJob;
+pub use client::{Step, output_name};
 pub use gpus::StepGpus;
+pub use wire::StepInfo;
 
+use crate::tasks::TaskLayout;
 use firefly_types::ClusterSecret;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
+use std::time::Duration;
 
 /// The variable that holds the hub's `address:port`, for `srun` and hosts.
 pub const STEPS: &str = "FIREFLY_STEPS";
 /// The Slurm commands that this program implements.
-const COMMANDS: [&str; 7] = ["srun", "sbatch", "squeue", "scancel", "sinfo", "sacct", "scontrol"];
+const COMMANDS: [&str; 10] =
+    ["srun", "sbatch", "salloc", "squeue", "scancel", "sinfo", "sacct", "scontrol", "sacctmgr", "sshare"];
+/// The variable that holds [`Settings`], as JSON.
+pub(crate) const SETTINGS: &str = "FIREFLY_STEP_SETTINGS";
+/// The variable that holds the job's host names. Workflow managers unset Slurm's.
+pub(crate) const HOSTS: &str = "FIREFLY_HOSTS";
+/// The variable that holds the values of a task's overridable variables at its start, as JSON.
+const DEFAULTS: &str = "FIREFLY_STEP_DEFAULTS";
+/// The variable that names the file for a batch script's standard input.
+pub const INPUT_FILE: &str = "FIREFLY_INPUT_FILE";
+/// The variables that belong to one batch job, and not to the jobs that it submits.
+pub const STEP_VARIABLES: [&str; 5] = [STEPS, SETTINGS, HOSTS, DEFAULTS, INPUT_FILE];
+/// If this variable is `a`, steps append to their output files.
+pub const OPEN_MODE: &str = "SLURM_OPEN_MODE";
+/// The minimum time between SIGTERM and SIGKILL for a step's tasks.
+const MIN_GRACE: Duration = Duration::from_secs(10);
 /// Set in tasks started by `srun`.
 pub(crate) const STEP_ID: &str = "SLURM_STEP_ID";
+
+/// What the shim tells the hub and the hosts. Scripts change `RANK` and Slurm's variables as they like.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Settings {
+    pub(crate) rank: u32,
+    pub(crate) layout: TaskLayout,
+    pub(crate) cores_per_node: u32,
+    pub(crate) grace_ms: u64,
+    pub(crate) master_address: String,
+    /// The rendezvous variables that the submitter has set.
+    pub(crate) exported: Vec<String>,
+}
 
 /// A batch job's layout and this rank's position in it, read from the environment.
 #[derive(Clone, Debug)]
 pub(crate) struct JobContext {
-    pub(crate) rank: u32,
-    pub(crate) ranks: u32,
-    /// Ranks per node.
-    pub(crate) ranks_per_node: u32,
+    pub(crate) settings: Settings,
     pub(crate) hub: String,
     pub(crate) secret: ClusterSecret,
     /// The environment set by the launcher.
@@ -62,19 +93,25 @@ impl JobContext {
                 io::Error::other(format!("{name} is not set: this command must run inside a batch job"))
             })
         };
-        let number = |name: &str| {
-            text(name)?.parse::<u32>().map_err(|_| io::Error::other(format!("{name} is not a number")))
-        };
+        // An upgraded `srun` can run in a job whose shim did not set the variable.
+        let settings = own.get(SETTINGS).map(|text| serde_json::from_str(text)).transpose();
+        let settings = settings
+            .map_err(|e| io::Error::other(format!("{SETTINGS} is damaged: {e}")))?
+            .unwrap_or_default();
         let secret = ClusterSecret::from_hex(&text("FIREFLY_JOB_SECRET")?)
             .ok_or_else(|| io::Error::other("FIREFLY_JOB_SECRET is not a valid secret"))?;
-        Ok(Self {
-            rank: number("RANK")?,
-            ranks: number("WORLD_SIZE")?,
-            ranks_per_node: number("LOCAL_WORLD_SIZE")?.max(1),
-            hub: text(STEPS)?,
-            secret,
-            own,
-        })
+        Ok(Self { settings, hub: text(STEPS)?, secret, own })
+    }
+
+    /// The host name of each of the job's nodes.
+    fn hosts(&self) -> Vec<&str> {
+        let list = self.own.get(HOSTS).or(self.own.get("SLURM_JOB_NODELIST"));
+        list.into_iter().flat_map(|list| list.split(',')).collect()
+    }
+
+    /// The time between SIGTERM and SIGKILL for a step's tasks.
+    fn grace(&self) -> Duration {
+        Duration::from_millis(self.settings.grace_ms).max(MIN_GRACE)
     }
 
     /// Creates a directory of links to the Slurm commands, and returns a `PATH` that includes it.

@@ -35,16 +35,36 @@ pub(crate) enum Message {
     Granted(Granted),
     /// `srun` to host: the command.
     Run(Run),
-    /// `srun` to host: a signal for the command.
+    /// Client to hub: a request for the running steps.
+    List,
+    /// Client to hub: a signal for this step. The reply is as for `List`.
+    SignalStep(u64, i32),
+    /// Hub to client: the running steps.
+    Steps(Vec<StepInfo>),
+    /// `srun` to host: the terminal's new rows and columns.
+    Resize(u32, u32),
+    /// Hub to `srun`, and `srun` to host: a signal for the command.
     Signal(i32),
     /// `srun` to host: end of input.
     InputEnd,
     /// Host to `srun`: the number of input bytes consumed.
     Read(u64),
+    /// Host to `srun`: the bytes of memory in use, if `Run.reports_memory` is set.
+    Memory(u64),
     /// Host to `srun`: the exit status. This is the last frame.
     Ended(Ended),
     /// Hub to host: the script has ended.
     Over,
+}
+
+/// A running step.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct StepInfo {
+    pub step: u64,
+    pub name: String,
+    pub started_unix_ms: u64,
+    /// The host of each task.
+    pub hosts: Vec<String>,
 }
 
 /// A step's allocation.
@@ -66,6 +86,9 @@ pub(crate) struct Granted {
     /// changed.
     #[serde(rename = "given")]
     pub(crate) launcher_env: BTreeMap<String, String>,
+    /// The job's variables that name output files, for an `srun` that lacks them.
+    #[serde(default)]
+    pub(crate) job_env: BTreeMap<String, String>,
 }
 
 /// The command for one task of a step.
@@ -79,6 +102,14 @@ pub(crate) struct Run {
     /// The task's index in the step.
     pub(crate) task: u32,
     pub(crate) input: bool,
+    #[serde(default)]
+    pub(crate) reports_memory: bool,
+    /// The rows and columns of the task's terminal.
+    #[serde(default)]
+    pub(crate) terminal: Option<(u32, u32)>,
+    /// The job's variables are added to `env`, because `srun` runs outside the job.
+    #[serde(default)]
+    pub(crate) inherits_job_env: bool,
 }
 
 /// A command's exit status.

@@ -40,7 +40,11 @@ pub async fn run(args: &AuditArgs, global: &Global) -> Result<()> {
         shown.add_row([
             moment(act.unix_ms),
             act.user.clone(),
-            if act.token == 0 { "cluster secret".into() } else { format!("token {}", act.token) },
+            match act.token {
+                0 => "cluster secret".into(),
+                u32::MAX => "job token".into(),
+                id => format!("token {id}"),
+            },
             act.from.clone(),
             act.did.clone(),
             act.to.clone(),

@@ -6,16 +6,18 @@ mod show;
 mod steer;
 mod top;
 mod trace;
+mod wait;
 
 use super::run;
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{Authenticated, Context, Global, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
-use firefly_proto::scheduler::{GetJobRequest, Job, LogsRequest, PolicyRequest, WhyReply};
+use firefly_proto::scheduler::{GetJobRequest, Job, LogsRequest, PolicyRequest, UpdateJobRequest, WhyReply};
 use firefly_types::{JobId, NodeId};
-use scheduler_client::{Nodes, Printer, SpecArgs, label, state_word, submit, to_json, why};
+use scheduler_client::{Nodes, Printer, Span, SpecArgs, label, state_word, submit, to_json, why};
 pub use show::duration;
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use steer::Wish;
 
 /// Manage jobs. JOB is an ID (`j3` or `3`) or a name, which selects the newest job with that name. An array has the ID
@@ -27,8 +29,8 @@ pub enum JobCommand {
         /// The job's specification
         #[command(flatten)]
         spec: Box<SpecArgs>,
-        /// Submit a job file written by `ff job describe`; cannot be combined with other job options
-        #[arg(short = 'f', long, value_name = "FILE", conflicts_with_all = ["SpecArgs", "command"])]
+        /// Submit a job file, such as one written by `ff job describe`; options and a command override it
+        #[arg(short = 'f', long, value_name = "FILE")]
         file: Option<PathBuf>,
         /// Command to run, without a shell. All following arguments belong to it
         #[arg(trailing_var_arg = true, value_name = "COMMAND")]
@@ -75,6 +77,10 @@ pub enum JobCommand {
         /// Job ID or name
         job: String,
     },
+    /// Wait until jobs have finished, and exit with the exit code of the first one that failed
+    ///
+    /// Exit code: 0 if all succeeded, 124 after --timeout, and otherwise as for `ff run`.
+    Wait(wait::WaitArgs),
     /// Stop jobs: send SIGTERM to every rank, and SIGKILL after the job's grace period
     Stop {
         /// Job IDs or names
@@ -116,6 +122,28 @@ pub enum JobCommand {
         /// Job IDs or names
         #[arg(required = true, value_name = "JOB")]
         jobs: Vec<String>,
+    },
+    /// Run jobs again under the same ID, with their whole time limit
+    ///
+    /// A running job is stopped first. Its log and its checkpoint are kept.
+    Requeue {
+        /// Job IDs or names
+        #[arg(required = true, value_name = "JOB")]
+        jobs: Vec<String>,
+        /// Hold the jobs until `ff job resume`
+        #[arg(long)]
+        hold: bool,
+    },
+    /// Change the time limit or the name of a pending or running job
+    Update {
+        /// Job ID or name
+        job: String,
+        /// New maximum run time, including the time already used: 90s, 30m, 12h, 7d; 0 for no limit
+        #[arg(short = 't', long, value_name = "TIME", required_unless_present = "name", value_parser = with_unit)]
+        time_limit: Option<Span>,
+        /// New name
+        #[arg(long)]
+        name: Option<String>,
     },
     /// Change a job's priority, or its order among its owner's jobs
     Priority {
@@ -170,17 +198,37 @@ pub enum JobCommand {
     },
 }
 
+/// Slurm's users would mean minutes by a bare number, and seconds would end their job at once.
+fn with_unit(text: &str) -> Result<Span, String> {
+    match text.parse::<f64>() {
+        Ok(number) if number != 0.0 => Err(format!("add a unit, such as {text}s, {text}m or {text}h")),
+        _ => text.parse(),
+    }
+}
+
 /// Runs `ff job …`.
-pub async fn run(command: JobCommand, global: &Global) -> Result<()> {
+pub async fn run(command: JobCommand, global: &Global) -> Result<ExitCode> {
     // What is wrong with the call itself is said before looking for a cluster.
     let submitted = match &command {
         JobCommand::Submit { spec, file, command } => Some(file::to_submit(spec, file.as_ref(), command)?),
-        JobCommand::Policy { check: Some(path), .. } => return check_policy(path, global.json),
+        JobCommand::Policy { check: Some(path), .. } => {
+            return check_policy(path, global.json).map(|()| ExitCode::SUCCESS);
+        }
         _ => None,
     };
     let context = global.open()?;
     let mut scheduler = context.scheduler().await?;
-    match command {
+    let done = match command {
+        JobCommand::Wait(args) => return wait::run(&mut scheduler, args, global.json).await,
+        JobCommand::Requeue { jobs, hold } => {
+            steer::all(&mut scheduler, jobs, &Wish::Requeue { hold }, global.json).await
+        }
+        JobCommand::Update { job, time_limit, name } => {
+            let time_limit_ms =
+                time_limit.map(|limit| u64::try_from(limit.0.as_millis()).unwrap_or(u64::MAX));
+            let update = UpdateJobRequest { time_limit_ms, name, ..UpdateJobRequest::default() };
+            steer::all(&mut scheduler, vec![job], &Wish::Update(Box::new(update)), global.json).await
+        }
         JobCommand::Submit { spec, .. } => {
             let wanted = submitted.context("the job to submit has no specification")?;
             let spec = wanted.into_spec(&spec, &context).await?;
@@ -245,7 +293,8 @@ pub async fn run(command: JobCommand, global: &Global) -> Result<()> {
             }
             Ok(())
         }
-    }
+    };
+    done.map(|()| ExitCode::SUCCESS)
 }
 
 fn why_json(job: &str, reply: &WhyReply) -> serde_json::Value {

@@ -67,7 +67,13 @@ pub async fn run(args: RunArgs, global: &Global) -> Result<ExitCode> {
     submit_and_follow(
         &context,
         spec,
-        FollowOptions { json: global.json, quiet: args.pty, prefix, pty: args.pty },
+        FollowOptions {
+            json: global.json,
+            quiet: args.pty,
+            prefix,
+            pty: args.pty,
+            ..FollowOptions::default()
+        },
     )
     .await
 }

@@ -125,12 +125,18 @@ impl Locks {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Handles one request.
-    pub(crate) async fn handle(&self, number: u16, head: &[u8]) -> Result<Vec<u8>, MetaError> {
+    /// Handles one request. `authorize` may decode it, so it runs after the size check.
+    pub(crate) async fn handle(
+        &self,
+        number: u16,
+        head: &[u8],
+        authorize: impl FnOnce() -> Result<(), MetaError>,
+    ) -> Result<Vec<u8>, MetaError> {
         if head.len() > MAX_REQUEST {
             let (got, most) = (head.len() as u64, MAX_REQUEST as u64);
             return Err(MetaError::TooLarge { what: "a request size", got, most });
         }
+        authorize()?;
         Ok(match number {
             method::JOIN => {
                 let r: wire::LockJoinRequest = decode(head)?;

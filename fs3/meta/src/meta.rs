@@ -265,8 +265,8 @@ impl Meta {
             self.need_format(format::NEWEST).await?;
         }
         if Locks::serves(number) {
-            key.map_or(Ok(()), |key| self.check_lock_request(key, number, head))?;
-            return self.locks.handle(number, head).await;
+            let authorize = || key.map_or(Ok(()), |key| self.check_lock_request(key, number, head));
+            return self.locks.handle(number, head, authorize).await;
         }
         match door::look(number, head, key)? {
             // Boxed, so that other requests do not carry a second copy of the question's future.

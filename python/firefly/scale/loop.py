@@ -38,7 +38,7 @@ class Checkpointer:
             from firefly.checkpoint import Checkpoints
 
             # In-memory checkpoints are useless without a launcher that restarts the run.
-            checkpoints = Checkpoints(checkpoints, shadow="TORCHELASTIC_RUN_ID" in os.environ)
+            checkpoints = Checkpoints(checkpoints, shadow=bool({"TORCHELASTIC_RUN_ID", "FIREFLY_JOB_ID"} & set(os.environ)))
         self._checkpoints, self._every, self._state, self._still = checkpoints, every, state, still
         self._saved = 0
         # A loop may be closed after the process group is destroyed.

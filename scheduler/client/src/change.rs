@@ -37,3 +37,17 @@ pub async fn next_change(
         }
     }
 }
+
+/// Returns the job once it meets the condition.
+pub async fn wait_until(
+    scheduler: &mut SchedulerClient<Authenticated>,
+    name: &str,
+    condition: impl Fn(&Job) -> bool,
+) -> Result<Job> {
+    let mut job = next_change(scheduler, name.to_owned(), 0).await?;
+    while !condition(&job) {
+        // By id from here on, so that a newer job of the same name cannot take its place.
+        job = next_change(scheduler, crate::label(&job), job.version).await?;
+    }
+    Ok(job)
+}

@@ -2,6 +2,7 @@
 
 use crate::status::is_final;
 use anyhow::Result;
+use firefly_agent::TaskLayout;
 use firefly_console::out::Out;
 use firefly_context::{Context, sentence};
 use firefly_proto::scheduler::{GetJobRequest, LogChunk, LogsRequest};
@@ -97,13 +98,17 @@ pub struct Printer {
     has_printed: bool,
     /// Suppresses the scheduler's messages.
     pub(crate) quiet: bool,
+    /// Prefixes each line with its task, as `srun --label` does.
+    pub(crate) tasks: Option<TaskLayout>,
+    /// Omits the job's standard output and standard error.
+    pub(crate) omits: [bool; 2],
 }
 
 impl Printer {
     /// With `prefix`, each line starts with its rank.
     pub fn new(json: bool, prefix: bool) -> Self {
         let colour = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-        Self { json, prefix, colour, has_printed: false, quiet: false }
+        Self { json, prefix, colour, has_printed: false, quiet: false, tasks: None, omits: [false; 2] }
     }
 
     /// Whether anything was printed since the last call.
@@ -126,7 +131,8 @@ impl Printer {
             println!("{line}");
             return;
         }
-        if chunk.is_system && self.quiet {
+        let is_omitted = if chunk.is_system { self.quiet } else { self.omits[usize::from(chunk.is_stderr)] };
+        if is_omitted {
             return;
         }
         // `Out` handles a closed stdout, and output to a closed stderr is discarded.
@@ -154,7 +160,11 @@ impl Printer {
             text.extend_from_slice(&chunk.line);
             text.extend_from_slice(off.as_bytes());
         } else {
-            if self.prefix {
+            if let Some(layout) = self.tasks {
+                let width = layout.tasks.saturating_sub(1).to_string().len();
+                let task = layout.task_of(chunk.rank).unwrap_or(chunk.rank);
+                text.extend_from_slice(format!("{task:width$}: ").as_bytes());
+            } else if self.prefix {
                 let rank = chunk.rank;
                 let prefix = if self.colour {
                     format!("\x1b[{}mr{rank} |\x1b[0m ", COLOURS[rank as usize % COLOURS.len()])
@@ -176,7 +186,15 @@ mod tests {
 
     #[test]
     fn lines_are_prefixed_with_rank_and_array_index() {
-        let printer = Printer { json: false, prefix: true, colour: false, has_printed: false, quiet: false };
+        let printer = Printer {
+            json: false,
+            prefix: true,
+            colour: false,
+            has_printed: false,
+            quiet: false,
+            tasks: None,
+            omits: [false; 2],
+        };
         let chunk = LogChunk { rank: 3, line: b"loss 0.1".to_vec(), ..LogChunk::default() };
         assert_eq!(printer.render(&chunk), b"r3 | loss 0.1\n");
         let alone = Printer { prefix: false, ..printer };

@@ -39,10 +39,10 @@ pub fn terminal() -> Terminal {
 }
 
 /// Keeps the terminal in raw mode until dropped, so that every key goes to the job.
-pub(crate) struct Raw(Option<libc::termios>);
+pub struct Raw(Option<libc::termios>);
 
 impl Raw {
-    pub(crate) fn new() -> Self {
+    pub fn enter() -> Self {
         // SAFETY: both calls read or write a local value.
         let saved = unsafe {
             let mut saved = std::mem::zeroed::<libc::termios>();

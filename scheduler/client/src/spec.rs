@@ -1,12 +1,13 @@
 //! What a job asks for, as options of `ff run` and `ff job submit`.
 
 use crate::Nodes;
+use crate::given::Given;
 use anyhow::{Context as _, Result};
 use firefly_context::{Usage, caller};
 use firefly_proto::scheduler::{Dependency, JobSpec};
 use firefly_types::{ByteSize, JobId};
 use scheduler_core::Numbers;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ const PASSED: [&str; 15] = [
 ];
 const PASSED_PREFIXES: [&str; 5] = ["FIREFLY_", "TORCH_", "NCCL_", "OMP_", "CUDA_"];
 /// Of those, what belongs to this command and not to the job: the launcher sets some itself.
-const KEPT_BACK: [&str; 18] = [
+const KEPT_BACK: [&str; 21] = [
     // It names GPUs of the submitting machine.
     firefly_agent::VISIBLE_DEVICES,
     firefly_context::STATE_VARIABLE,
@@ -51,7 +52,10 @@ const KEPT_BACK: [&str; 18] = [
     "FIREFLY_RESUME_STEP",
     "FIREFLY_RESUME_FROM",
     "FIREFLY_ARRAY_INDEX",
-    firefly_agent::STEPS,
+    crate::ALLOCATION,
+    firefly_agent::UNSET_VARIABLES,
+    firefly_control::JOB_TOKEN,
+    firefly_control::JOB_SCHEDULER,
 ];
 
 /// The priority of who says nothing.
@@ -192,6 +196,9 @@ pub struct SpecArgs {
 
     /// Start after JOB succeeds; with `:end`, after it finishes; with `:fail`, only if it fails. May be repeated
     ///
+    /// With `:start` or `:start+10m`, start after it has started. With `:each`, each job of an array waits for the
+    /// success of the job with the same index.
+    ///
     /// JOB is an ID or a name. An array's ID means the whole array, and `j12[3]` one job in it. If a job that must
     /// succeed does not, this job fails without running.
     #[arg(long, value_name = "JOB[:end|:fail]", help_heading = "Scheduling")]
@@ -239,6 +246,22 @@ pub struct SpecArgs {
     #[arg(short = 'e', long = "env", value_name = "NAME[=VALUE]")]
     pub env: Vec<String>,
 
+    /// Pass on this variable as a secret: it is stored encrypted, never shown, and masked in the job log. May be repeated
+    ///
+    /// Variables listed in FIREFLY_SECRET_ENV, separated by commas, are always treated in this way.
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = secret_name)]
+    pub secret_env: Vec<String>,
+
+    /// Send a notification at these events; `end` includes `fail`
+    ///
+    /// Notifications go to the URL in FIREFLY_WEBHOOK, and by mail if the site has a mail command.
+    #[arg(long, value_name = "EVENT", value_delimiter = ',', value_parser = scheduler_core::NOTIFY_EVENTS)]
+    pub notify: Vec<String>,
+
+    /// Recipient of notifications by mail [default: your user name]
+    #[arg(long, value_name = "ADDRESS")]
+    pub mail_user: Option<String>,
+
     /// Maximum number of restarts after the job itself fails; node failures do not count
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub max_restarts: u32,
@@ -250,6 +273,19 @@ pub struct SpecArgs {
     /// Working directory, the same on every node [default: the current directory]
     #[arg(short = 'w', long, value_name = "DIR")]
     pub workdir: Option<std::path::PathBuf>,
+
+    /// The options that were on the command line.
+    #[command(flatten)]
+    pub given: Given,
+}
+
+fn secret_name(text: &str) -> Result<String, String> {
+    if text.contains('=') {
+        return Err(
+            "give only the name, and export the value: other users can read a command's arguments".into()
+        );
+    }
+    Ok(text.to_owned())
 }
 
 /// A priority by name or number.
@@ -339,20 +375,44 @@ impl FromStr for Predecessor {
 
     fn from_str(text: &str) -> Result<Self, String> {
         // Names may have colons, and so may the numbers of an array.
-        let (job, any_end, failure) = match text.rsplit_once(':') {
-            Some((job, "end")) => (job, true, false),
-            Some((job, "fail")) => (job, true, true),
-            Some((job, other)) if job.parse::<JobId>().is_ok() => {
-                return Err(format!("invalid condition {other:?}: only `end` and `fail` are supported"));
+        let ends = Dependency { any_end: true, ..Dependency::default() };
+        let (job, condition) = match text.rsplit_once(':') {
+            Some((job, "end")) => (job, ends),
+            Some((job, "fail")) => (job, Dependency { failure: true, ..ends }),
+            Some((job, "each")) => (job, Dependency { corresponding: true, ..Dependency::default() }),
+            Some((job, "start")) => (job, Dependency { start: true, ..ends }),
+            Some((job, other)) if other.starts_with("start+") => {
+                let delay_ms = millis(Some(other["start+".len()..].parse()?));
+                (job, Dependency { start: true, delay_ms, ..ends })
             }
-            _ => (text, false, false),
+            Some((job, other)) if job.parse::<JobId>().is_ok() => {
+                return Err(format!(
+                    "invalid condition {other:?}: only `end`, `fail`, `start` and `each` are supported"
+                ));
+            }
+            _ => (text, Dependency::default()),
         };
         if job.is_empty() {
             return Err("missing job name or ID: use a form such as j3 or j3:end".into());
         }
         // The number is for schedulers of the release before, which know no names here.
         let job_id = job.parse::<JobId>().unwrap_or_default().0;
-        Ok(Self(Dependency { job_id, any_end, failure, job: job.to_owned() }))
+        Ok(Self(Dependency { job_id, job: job.to_owned(), ..condition }))
+    }
+}
+
+impl std::fmt::Display for Predecessor {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let d = &self.0;
+        if d.job.is_empty() { JobId(d.job_id).fmt(f) } else { f.write_str(&d.job) }?;
+        match d.any_end {
+            true if d.start && d.delay_ms > 0 => write!(f, ":start+{}ms", d.delay_ms),
+            true if d.start => f.write_str(":start"),
+            true if d.failure => f.write_str(":fail"),
+            true => f.write_str(":end"),
+            false if d.corresponding => f.write_str(":each"),
+            false => Ok(()),
+        }
     }
 }
 
@@ -426,20 +486,7 @@ impl SpecArgs {
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
             .filter(|(name, _)| is_passed(name))
             .collect();
-        for item in &self.env {
-            let (name, value) = match item.split_once('=') {
-                Some((name, value)) => (name, value.to_owned()),
-                None => {
-                    let value = std::env::var(item).map_err(|_| {
-                        Usage(format!(
-                            "--env {item}: the variable is not set; set it, or use --env {item}=VALUE"
-                        ))
-                    })?;
-                    (item.as_str(), value)
-                }
-            };
-            env.insert(name.to_owned(), value);
-        }
+        env.extend(self.named_variables()?);
         let array = self.array.clone().unwrap_or_default();
         let working_directory = working_directory
             .into_os_string()
@@ -458,18 +505,8 @@ impl SpecArgs {
             command,
             env,
             umask: umask(),
-            input: false,
-            terminal: None,
             only_nodes: self.on.clone(),
             without_nodes: self.not_on.clone(),
-            validates: false,
-            slurm: false,
-            batch: false,
-            begin_unix_ms: 0,
-            append: false,
-            warn_signal: 0,
-            warn_before_ms: 0,
-            warn_script: false,
             output: file(&self.output),
             error: file(&self.error),
             working_directory,
@@ -502,6 +539,10 @@ impl SpecArgs {
             gid,
             user: caller(),
             grace_ms: (self.grace * 1000.0) as u32,
+            secret_env: self.secret_env.clone(),
+            notify: self.notify.iter().cloned().collect::<BTreeSet<_>>().into_iter().collect(),
+            mail_address: self.mail_user.clone().unwrap_or_default(),
+            ..JobSpec::default()
         };
         self.nodes.unwrap_or_default().apply(&mut spec);
         Ok(spec)
@@ -509,56 +550,83 @@ impl SpecArgs {
 }
 
 impl SpecArgs {
-    /// The wishes of a batch script, and before them what these options say.
-    pub fn over_script(&self, script: JobSpec) -> Result<JobSpec> {
-        let said = self.to_spec(script.command.clone())?;
-        let unsaid = plain(script.command.clone(), None)?;
-        let mut spec = script;
+    /// The variables that `--env` and `--secret-env` name.
+    fn named_variables(&self) -> Result<Vec<(String, String)>, Usage> {
+        let variable = |item: &String| match item.split_once('=') {
+            Some((name, value)) => Ok((name.to_owned(), value.to_owned())),
+            None => std::env::var(item).map(|value| (item.clone(), value)).map_err(|_| {
+                Usage(if self.secret_env.contains(item) {
+                    format!("--secret-env {item}: the variable is not set; export it")
+                } else {
+                    format!("--env {item}: the variable is not set; set it, or use --env {item}=VALUE")
+                })
+            }),
+        };
+        self.env.iter().chain(&self.secret_env).map(variable).collect()
+    }
+
+    /// A batch script's specification, overridden by these options. It gets the environment of `ff run`.
+    pub fn over_script(&self, mut script: JobSpec) -> Result<JobSpec> {
+        let env = self.to_spec(script.command.clone())?.env;
+        // These variables carry options of the script.
+        script.env.retain(|name, _| {
+            name.starts_with("SLURM_")
+                || [firefly_agent::UNSET_VARIABLES, firefly_agent::INPUT_FILE].contains(&name.as_str())
+        });
+        script.env.extend(env);
+        self.over(script)
+    }
+
+    /// A specification from a file, overridden by the options that were given.
+    pub fn over(&self, mut spec: JobSpec) -> Result<JobSpec> {
+        let workdir = self
+            .workdir
+            .clone()
+            .or((!spec.working_directory.is_empty()).then(|| spec.working_directory.clone().into()));
+        let given = Self { workdir, ..self.clone() }.to_spec(spec.command.clone())?;
         macro_rules! over {
-            ($($field:ident),*) => {
-                $(if said.$field != unsaid.$field {
-                    spec.$field = said.$field;
+            ($($option:ident: $($field:ident)+,)*) => {
+                $(if self.given.contains(stringify!($option)) {
+                    $(spec.$field = given.$field;)+
                 })*
             };
         }
         over!(
-            name,
-            working_directory,
-            max_restarts,
-            grace_ms,
-            group,
-            gpus_per_node,
-            gpu_type,
-            cores_per_node,
-            memory_per_node_bytes,
-            tmp_per_node_bytes,
-            exclusive,
-            suspendable,
-            suspend_grace_ms,
-            time_limit_ms,
-            progress_timeout_ms,
-            one_zone,
-            user_rank,
-            after,
-            array,
-            array_parallel,
-            array_numbers,
-            expected_ms,
-            hold,
-            output,
-            error,
-            only_nodes,
-            without_nodes
+            name: name,
+            workdir: working_directory,
+            nodes: nodes most_nodes tasks,
+            ranks_per_node: ranks_per_node tasks,
+            priority: priority,
+            max_restarts: max_restarts,
+            grace: grace_ms,
+            group: group,
+            gpus: gpus_per_node,
+            gpu_type: gpu_type,
+            cores: cores_per_node,
+            memory: memory_per_node_bytes,
+            tmp: tmp_per_node_bytes,
+            exclusive: exclusive,
+            suspendable: suspendable suspend_grace_ms,
+            time_limit: time_limit_ms,
+            progress_timeout: progress_timeout_ms,
+            one_zone: one_zone,
+            rank: user_rank,
+            after: after any_dependency,
+            array: array array_parallel array_numbers,
+            expect: expected_ms,
+            hold: hold,
+            output: output,
+            error: error,
+            on: only_nodes,
+            not_on: without_nodes,
+            notify: notify,
+            mail_user: mail_address,
         );
-        // Of these the default may be meant.
-        self.nodes.unwrap_or(Nodes::of(&spec)).apply(&mut spec);
-        spec.ranks_per_node = self.ranks_per_node.unwrap_or(spec.ranks_per_node);
-        spec.priority = self.priority.unwrap_or(spec.priority);
-        // These variables carry options of the script.
-        spec.env.retain(|name, _| {
-            [firefly_agent::GPUS_PER_TASK, firefly_agent::GPU_BIND].contains(&name.as_str())
-        });
-        spec.env.extend(said.env);
+        if self.ranks_per_node.is_some() {
+            spec.env.remove(firefly_agent::UNSET_VARIABLES);
+        }
+        spec.env.extend(self.named_variables()?);
+        spec.secret_env.extend(given.secret_env);
         Ok(spec)
     }
 }
@@ -617,6 +685,7 @@ pub fn plain(command: Vec<String>, workdir: Option<std::path::PathBuf>) -> Resul
 /// Whether a variable belongs to this command, or to the job that it runs in, and not to a new job.
 pub fn is_own(name: &str) -> bool {
     KEPT_BACK.contains(&name)
+        || firefly_agent::STEP_VARIABLES.contains(&name)
         || scheduler_core::RESERVED.contains(&name)
         || name.starts_with("SLURM_")
         || name == "SLURMD_NODENAME"
@@ -624,7 +693,7 @@ pub fn is_own(name: &str) -> bool {
 
 fn is_passed(name: &str) -> bool {
     let known = PASSED.contains(&name) || PASSED_PREFIXES.iter().any(|p| name.starts_with(p));
-    known && !KEPT_BACK.contains(&name)
+    known && !is_own(name)
 }
 
 #[cfg(test)]
@@ -652,8 +721,12 @@ mod tests {
              --rank -2 --hold --on n1,n2 --not-on n3",
         )
         .unwrap();
-        let after =
-            |job_id, any_end, job: &str| Dependency { job_id, any_end, failure: false, job: job.into() };
+        let after = |job_id, any_end, job: &str| Dependency {
+            job_id,
+            any_end,
+            job: job.into(),
+            ..Default::default()
+        };
         let wanted = JobSpec {
             nodes: 4,
             priority: 30,

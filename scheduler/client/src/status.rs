@@ -121,7 +121,7 @@ fn array_json(job: &Job) -> serde_json::Value {
     }
 }
 
-/// The job's run time over all attempts. For an array, the time since its first job started.
+/// The job's run time over all attempts since it was last requeued. For an array, the time since its first job started.
 pub fn ran(job: &Job) -> Duration {
     let now = now_ms();
     let until = |end: u64| if end == 0 { now } else { end };
@@ -133,7 +133,7 @@ pub fn ran(job: &Job) -> Duration {
             until(job.ended_unix_ms).saturating_sub(begun)
         });
     }
-    let attempts = job.attempts.iter().filter(|a| a.running_unix_ms > 0);
+    let attempts = job.attempts.iter().filter(|a| a.running_unix_ms > 0 && a.epoch > job.requeued_epoch);
     Duration::from_millis(attempts.map(|a| until(a.ended_unix_ms).saturating_sub(a.running_unix_ms)).sum())
 }
 

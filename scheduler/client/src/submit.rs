@@ -4,8 +4,11 @@ use crate::follow::{Printer, follow};
 use crate::input;
 use crate::status::{state_word, to_json, why};
 use anyhow::Result;
+use firefly_agent::{SECRET_NAMES, TaskLayout};
 use firefly_context::{Context, STATE_VARIABLE, Usage, sentence};
-use firefly_proto::scheduler::{GetJobRequest, Job, JobSpec, JobState, LogsRequest, SubmitRequest};
+use firefly_proto::scheduler::{
+    GetJobRequest, Job, JobSpec, JobState, LogsRequest, SubmitReply, SubmitRequest,
+};
 use firefly_types::{Backoff, ErrorKind, JobId};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -25,27 +28,51 @@ pub struct FollowOptions {
     pub quiet: bool,
     /// Prefixes each line with its rank.
     pub prefix: bool,
+    /// Prefixes each line with its task number, in Slurm's format.
+    pub tasks: Option<TaskLayout>,
+    /// Omits standard output and standard error, if the job writes them to files.
+    pub omits: [bool; 2],
     /// Connects rank 0 to this terminal.
     pub pty: bool,
 }
 
-/// Submits a job and follows it to its end.
-pub async fn submit_and_follow(
-    context: &Context,
-    mut spec: JobSpec,
-    options: FollowOptions,
-) -> Result<ExitCode> {
-    let FollowOptions { json, quiet, prefix, pty } = options;
-    spec.input = spec.array == 0 && input::has_input_to_forward(pty);
-    spec.terminal = pty.then(input::terminal);
+/// Requests the forwarding of this process's standard input, if it has any.
+pub fn with_input(spec: JobSpec, pty: bool) -> JobSpec {
+    JobSpec {
+        input: spec.array == 0 && input::has_input_to_forward(pty),
+        terminal: pty.then(input::terminal),
+        ..spec
+    }
+}
+
+/// Submits a job and follows it to its end. Ctrl-C leaves the job running.
+pub async fn submit_and_follow(context: &Context, spec: JobSpec, options: FollowOptions) -> Result<ExitCode> {
+    let spec = with_input(spec, options.pty);
     let has_input = spec.input;
     let id = submit(context, spec).await?;
-    if !json && !quiet {
+    if !options.json && !options.quiet {
         eprintln!("ff: {id} submitted");
     }
+    tokio::select! {
+        result = follow_to_end(context, id, has_input, options) => result.map(|job| exit_code(&job)),
+        _ = tokio::signal::ctrl_c() => {
+            eprintln!("\nff: detached from {id}, which continues. Follow: ff job logs -f {id}   Stop: ff job stop {id}");
+            Ok(ExitCode::from(EXIT_DETACHED))
+        }
+    }
+}
+
+/// Prints a job's output and forwards its input until it ends.
+pub async fn follow_to_end(
+    context: &Context,
+    id: JobId,
+    has_input: bool,
+    options: FollowOptions,
+) -> Result<Job> {
+    let FollowOptions { json, quiet, prefix, tasks, omits, pty } = options;
     let mut printer = Printer::new(json, prefix);
-    printer.quiet = quiet;
-    let raw = pty.then(input::Raw::new);
+    (printer.quiet, printer.tasks, printer.omits) = (quiet, tasks, omits);
+    let raw = pty.then(input::Raw::enter);
     let forwarding = async {
         if has_input {
             input::forward(context, id, pty).await;
@@ -57,10 +84,6 @@ pub async fn submit_and_follow(
         result = follow(context, request, &mut printer) => result?,
         () = explain_wait(context, id, pty), if !json => {}
         () = forwarding => {}
-        _ = tokio::signal::ctrl_c() => {
-            eprintln!("\nff: detached from {id}, which continues. Follow: ff job logs -f {id}   Stop: ff job stop {id}");
-            return Ok(ExitCode::from(EXIT_DETACHED));
-        }
     }
     drop(raw);
     let job = context.scheduler().await?.get_job(GetJobRequest { job: id.to_string() }).await;
@@ -71,7 +94,7 @@ pub async fn submit_and_follow(
         // For a single job, the log has already shown the reason.
         eprintln!("ff: {id} {}: {}", state_word(&job), job.reason);
     }
-    Ok(exit_code(&job))
+    Ok(job)
 }
 
 /// The exit code of a command that waited for the job: that of the job's program.
@@ -102,32 +125,54 @@ async fn explain_wait(context: &Context, id: JobId, pty: bool) {
     std::future::pending().await
 }
 
-/// Submits a job. Retries during a scheduler outage use one idempotency key, so only one job is created.
-pub async fn submit(context: &Context, mut spec: JobSpec) -> Result<JobId> {
-    let mut scheduler = context.scheduler().await?;
+fn request(context: &Context, mut spec: JobSpec) -> SubmitRequest {
     // Jobs that this job submits go to the same cluster.
-    let state = context.state.display().to_string();
     if !context.has_token {
-        spec.env.entry(STATE_VARIABLE.to_owned()).or_insert(state);
+        spec.env.entry(STATE_VARIABLE.to_owned()).or_insert(context.state.display().to_string());
     }
-    let request =
-        SubmitRequest { spec: Some(spec), idempotency_key: format!("{:032x}", rand::random::<u128>()) };
+    let listed = std::env::var(SECRET_NAMES).unwrap_or_default();
+    let listed = listed.split(',').map(str::trim).filter(|name| spec.env.contains_key(*name));
+    spec.secret_env.extend(listed.map(str::to_owned).collect::<Vec<_>>());
+    SubmitRequest { spec: Some(spec), idempotency_key: format!("{:032x}", rand::random::<u128>()) }
+}
+
+/// Prints a reply's warnings, and returns its job.
+fn accepted(reply: SubmitReply) -> JobId {
+    reply.warnings.iter().for_each(|warning| eprintln!("ff: {warning}"));
+    JobId(reply.job_id)
+}
+
+fn refusal(status: &tonic::Status) -> anyhow::Error {
+    match firefly_proto::status::from_status(status).kind {
+        // An invalid specification is a usage error.
+        ErrorKind::InvalidArgument => Usage(status.message().to_owned()).into(),
+        _ => sentence(status).context("the job was not submitted"),
+    }
+}
+
+/// Fails if the scheduler would refuse the job. Submits nothing.
+pub async fn check(context: &Context, spec: JobSpec) -> Result<()> {
+    let reply = context.scheduler().await?.check_job(request(context, spec)).await;
+    accepted(reply.map_err(|status| refusal(&status))?.into_inner());
+    Ok(())
+}
+
+/// Submits a job. Retries during a scheduler outage use one idempotency key, so only one job is created.
+pub async fn submit(context: &Context, spec: JobSpec) -> Result<JobId> {
+    let mut scheduler = context.scheduler().await?;
+    let request = request(context, spec);
     let started = Instant::now();
     let mut tries = 0;
     loop {
         match scheduler.submit(request.clone()).await {
-            Ok(reply) => return Ok(JobId(reply.into_inner().job_id)),
+            Ok(reply) => return Ok(accepted(reply.into_inner())),
             Err(status) => {
                 let kind = firefly_proto::status::from_status(&status).kind;
                 tries += 1;
                 let delay = Backoff::CLUSTER.delay(tries, started.elapsed(), rand::random());
                 match delay.filter(|_| kind.is_retryable()) {
                     Some(delay) => tokio::time::sleep(delay).await,
-                    // An invalid specification is a usage error.
-                    None if kind == ErrorKind::InvalidArgument => {
-                        return Err(Usage(status.message().to_owned()).into());
-                    }
-                    None => return Err(sentence(&status).context("the job was not submitted")),
+                    None => return Err(refusal(&status)),
                 }
             }
         }

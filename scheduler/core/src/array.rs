@@ -3,9 +3,9 @@
 //! `j12` is the whole array, and `j12[3]` is the member with index 3.
 
 use crate::event::Refusal;
-use crate::job::{Job, JobState};
+use crate::job::Job;
 use crate::machine::Core;
-use crate::spec::{After, Dependency, JobSpec, MOST_ARRAY};
+use crate::spec::{Dependency, JobSpec, MOST_ARRAY};
 use firefly_types::JobId;
 use std::collections::BTreeSet;
 use std::fmt;
@@ -122,28 +122,13 @@ impl Core {
     pub fn label_of(&self, dependency: &Dependency) -> String {
         if dependency.only { self.label(dependency.job) } else { dependency.job.to_string() }
     }
-
-    /// Whether a dependency is satisfied (`true`), can never be satisfied (`false`), or is
-    /// undecided.
-    pub(crate) fn outcome(&self, dependency: &Dependency) -> Option<bool> {
-        let jobs = || self.members(dependency.job).filter(|j| !dependency.only || j.id == dependency.job);
-        let failed = |j: &Job| matches!(j.state, JobState::Failed | JobState::Stopped);
-        if dependency.after == After::Success && jobs().any(failed) {
-            return Some(false);
-        }
-        // Arrays finish roughly in order, so a reverse scan finds an unfinished job quickly.
-        let have_ended = jobs().rev().all(|j| j.state.is_final());
-        // A job stopped before it started has not failed. Otherwise the second job in a chain of
-        // fallbacks would run when the first was not needed.
-        let has_failed = |j: &Job| failed(j) && (j.state == JobState::Failed || !j.attempts.is_empty());
-        have_ended.then(|| !dependency.failure || jobs().any(has_failed))
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::unit_tests::{Bench, exit, spec};
+    use crate::{After, JobState};
     use crate::{Answer, Decision, Event, Policy};
 
     #[test]
@@ -176,7 +161,7 @@ mod tests {
         let mut b = Bench::with(Policy::default(), &[8]);
         let prep = b.submit_spec(array("2,5", vec![]));
         let (first, second) = (prep, JobId(prep.0 + 1));
-        let after = |only, after| vec![Dependency { job: prep, after, only, failure: false }];
+        let after = |only, after| vec![Dependency { only, ..Dependency::on(prep, after) }];
         let merge = b.submit_spec(array("", after(false, After::Success)));
         let one = b.submit_spec(array("", after(true, After::End)));
         b.run(first);
@@ -196,7 +181,7 @@ mod tests {
     fn one_failed_member_fails_jobs_that_need_success() {
         let mut b = Bench::with(Policy::default(), &[8]);
         let prep = b.submit_spec(array("0-2", vec![]));
-        let after = |after| vec![Dependency { job: prep, after, only: false, failure: false }];
+        let after = |after| vec![Dependency::on(prep, after)];
         let merge = b.submit_spec(array("", after(After::Success)));
         let notify = b.submit_spec(array("", after(After::End)));
         for id in [2, 1] {
@@ -220,7 +205,7 @@ mod tests {
     fn spare_jobs_run_only_after_a_failure() {
         let mut b = Bench::with(Policy::default(), &[8]);
         let spare_for =
-            |job| array("", vec![Dependency { job, after: After::End, only: false, failure: true }]);
+            |job| array("", vec![Dependency { failure: true, ..Dependency::on(job, After::End) }]);
         let prep = b.submit_spec(array("0-1", vec![]));
         let first = b.submit_spec(spare_for(prep));
         let second = b.submit_spec(spare_for(first));

@@ -224,7 +224,7 @@ impl Core {
         let first = job.suspended_unix_ms.iter().rev().nth(max_per_hour - 1);
         let left = first.map_or(0, |at| at.saturating_add(HOUR_MS).saturating_sub(now.unix_ms));
         let at = quantum.max(since.after(break_even)).max(now.mono.after(ms(left)));
-        let ends = now.mono.after(ms(job.spec.time_limit_ms.saturating_sub(job.ran(now.mono))));
+        let ends = now.mono.after(ms(job.time_limit_ms().saturating_sub(job.ran(now.mono))));
         (job.spec.time_limit_ms == 0 || at.after(break_even) < ends).then_some(at)
     }
 

@@ -6,6 +6,7 @@ use crate::job::{Exit, Job};
 use crate::node::{NodeInfo, NodeRecord};
 use crate::policy::Policy;
 use crate::spec::JobSpec;
+use crate::update::JobUpdate;
 use firefly_types::{AttemptEpoch, ErrorKind, JobId, Nanos, NodeId, Rank};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -105,6 +106,15 @@ pub enum Event {
     Hold { job: JobId, reason: String },
     /// Somebody wants a held job to go on.
     Resume { job: JobId },
+    /// A job shall run again under its id, with its whole time limit.
+    Requeue {
+        job: JobId,
+        reason: String,
+        /// It is held afterwards.
+        hold: bool,
+    },
+    /// A job's specification changes.
+    Update { job: JobId, update: Box<JobUpdate> },
     /// Somebody changes a job's priority.
     SetPriority {
         job: JobId,

@@ -240,7 +240,7 @@ impl Core {
         let Some(job) = self.jobs.get(&id).filter(|j| j.epoch() == epoch) else { return };
         let running = job.attempt().is_some_and(|a| matches!(a.stage, Stage::Running | Stage::Suspending));
         let limit = job.spec.time_limit_ms;
-        if running && limit > 0 && job.ran(now.mono) >= limit {
+        if running && limit > 0 && job.ran(now.mono) >= job.time_limit_ms() {
             let reason = format!("it reached its time limit of {}", duration(limit));
             self.begin_end(id, EndCause::TimeLimit, reason, now, out);
         }
@@ -342,7 +342,7 @@ impl Core {
         let mut closing = BTreeSet::new();
         for window in self.windows.values() {
             let near = now.unix_ms.saturating_add(self.policy.maintenance_lead_ms) >= window.from_unix_ms;
-            let left = job.spec.time_limit_ms.saturating_sub(job.ran_ms);
+            let left = job.time_limit_ms().saturating_sub(job.ran_ms);
             let in_time =
                 job.spec.time_limit_ms > 0 && now.unix_ms.saturating_add(left) <= window.from_unix_ms;
             if near && !in_time {

@@ -3,7 +3,7 @@
 use crate::accounts::Days;
 use crate::amount::Amount;
 use crate::event::{Now, RankKey};
-use crate::spec::{Dependency, JobSpec};
+use crate::spec::{Dependency, JobSpec, is_default};
 use firefly_types::{AttemptEpoch, JobId, Nanos, NodeId, Rank};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -124,6 +124,15 @@ pub struct Job {
     /// Nodes that it is kept away from, until when (milliseconds since 1970).
     #[serde(default)]
     pub avoid: BTreeMap<NodeId, u64>,
+    /// The current attempt is being ended so that the job can be requeued.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub requeue: bool,
+    /// The last attempt before the job was requeued, and `ran_ms` at that time. The time limit starts there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requeued: Option<(AttemptEpoch, u64)>,
+    /// The job ended because its dependencies can never be satisfied.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub dependency_failed: bool,
     /// Grows with every visible change.
     pub version: u64,
     /// Delay before the next attempt.
@@ -150,6 +159,14 @@ pub struct Job {
 }
 
 impl Job {
+    /// The total run time at which the job is ended. 0 means unlimited.
+    pub fn time_limit_ms(&self) -> u64 {
+        match (self.spec.time_limit_ms, self.requeued) {
+            (limit @ 1.., Some((_, ran_ms))) => limit.saturating_add(ran_ms),
+            (limit, _) => limit,
+        }
+    }
+
     /// Milliseconds that it has waited for room in all.
     pub(crate) fn waited(&self, now: Now) -> u64 {
         let waits = self.waiting_unix_ms > 0;
@@ -465,6 +482,9 @@ pub struct Exit {
     /// The most memory that one of them had; 0: not known.
     #[serde(default)]
     pub most_memory_bytes: u64,
+    /// The kernel killed one of its processes for lack of memory.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub out_of_memory: bool,
 }
 
 impl fmt::Display for Exit {

@@ -70,7 +70,7 @@ impl Holder {
             ran_ms: job.ran_ms,
             had_ms: job.had_ms(),
             suspend_cost_ms: job.suspend_cost_ms,
-            time_limit_ms: job.spec.time_limit_ms,
+            time_limit_ms: job.time_limit_ms(),
             lateness: Lateness::of(job),
         }
     }

@@ -44,6 +44,8 @@
 //! | `reserve` | what the first blocked job of a group waits for |
 //! | `claim` | what those behind it may ask for |
 //! | `preempt`, `suspend` | who gives way, and how |
+//! | `dependencies` | when a job that waits for others may start |
+//! | `update` | requeuing a job, and changing its specification |
 //! | `retention` | how long finished jobs are remembered |
 //! | `restart`, `faults` | what follows from an end, whom to blame, when to stop trying |
 //! | `why` | what binds, and the smallest change that helps |
@@ -136,6 +138,7 @@ mod array;
 mod baseline;
 mod capacity;
 mod claim;
+mod dependencies;
 mod elastic;
 mod event;
 mod fair;
@@ -170,6 +173,7 @@ mod start;
 mod suspend;
 mod text;
 mod timers;
+mod update;
 mod users;
 mod why;
 
@@ -212,6 +216,9 @@ pub use preempt::Displace;
 pub use quota::Quota;
 pub use replay::{Difference, Entry, LOG_VERSION, Outcome, Replay, Start};
 pub use retention::SKIPPED;
-pub use spec::{After, Dependency, JobSpec, LAST_SIGNAL, RESERVED};
+pub use spec::{
+    After, Dependency, JobSpec, LAST_SIGNAL, NOTIFY_EVENTS, RESERVED, SLURM_SETTABLE, is_mail_address,
+};
 pub use text::counted;
+pub use update::JobUpdate;
 pub use why::{Binding, Change, Explanation};

@@ -135,6 +135,8 @@ pub(crate) enum Planted {
     IndexMissesRelease,
     HeadOvertaken,
     FreedRoomUnnoticed,
+    RequeueForgotten,
+    RequeueKeepsTimeUsed,
 }
 
 /// Whether a test planted this fault; always false outside tests.
@@ -320,6 +322,8 @@ impl Core {
             Event::Suspend { job, reason } => self.suspend_for_person(job, reason, now, out),
             Event::Hold { job, reason } => self.hold(job, reason, now, out),
             Event::Resume { job } => self.resume(job, now, out),
+            Event::Requeue { job, reason, hold } => self.requeue(job, reason, hold, now, out),
+            Event::Update { job, update } => self.update(job, *update, now, out),
             Event::SetPriority { job, priority } => self.reorder(job, now, out, |j| j.priority = priority),
             Event::SetUserRank { job, rank } => self.reorder(job, now, out, |j| j.spec.user_rank = rank),
             Event::Cordon { node, cordon, reason } => self.cordon(node, cordon, reason, now, out),

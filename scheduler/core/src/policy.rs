@@ -3,10 +3,19 @@
 use crate::order::OrderBy;
 use crate::preempt::Displace;
 use crate::quota::Quota;
+use crate::spec::is_default;
 use firefly_types::Backoff;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+/// The default of `max_user_priority`.
+const MAX_USER_PRIORITY: i32 = 40;
+
+/// `ff job policy` of release 0.2.0 rejects unknown keys.
+fn is_default_max_user_priority(priority: &i32) -> bool {
+    *priority == MAX_USER_PRIORITY
+}
 
 /// Times, limits and rules of the scheduler.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,6 +145,25 @@ pub struct Policy {
     pub auto_cordon_leaf_percent: u32,
     /// Time window for the limits on automatic cordons. Default: 1 h.
     pub auto_cordon_window_ms: u64,
+    /// Highest priority that a token with the user role can give a job. Default: 40 (very-high), so that such jobs can
+    /// be preempted.
+    #[serde(skip_serializing_if = "is_default_max_user_priority")]
+    pub max_user_priority: i32,
+    /// Exceptions to `max_user_priority`, by user name. Default: none.
+    #[serde(skip_serializing_if = "is_default")]
+    pub user_priorities: BTreeMap<String, i32>,
+    /// Hide other users' jobs from tokens with the user role. Default: false; they see the queue without commands,
+    /// environments and paths.
+    #[serde(skip_serializing_if = "is_default")]
+    pub private_queue: bool,
+    /// Program and arguments that send notifications by mail, such as `["/usr/bin/mail"]`. The scheduler appends
+    /// `-s SUBJECT ADDRESS` and writes the text to standard input. Default: none; no mail is sent.
+    #[serde(skip_serializing_if = "is_default")]
+    pub mail_command: Vec<String>,
+    /// Origins to which tokens with the user role can send notifications, such as `["https://hooks.example.org"]`.
+    /// Default: none, so that users cannot make the scheduler call internal services.
+    #[serde(skip_serializing_if = "is_default")]
+    pub webhook_origins: Vec<String>,
     /// Time before a maintenance window from which its nodes accept no job that could overlap the
     /// window and cannot be suspended. Default: 24 h.
     pub maintenance_lead_ms: u64,
@@ -264,6 +292,11 @@ impl Default for Policy {
             strike_window_ms: 24 * HOUR,
             auto_cordon_percent: 5,
             auto_cordon_leaf_percent: 20,
+            max_user_priority: MAX_USER_PRIORITY,
+            user_priorities: BTreeMap::new(),
+            private_queue: false,
+            mail_command: Vec::new(),
+            webhook_origins: Vec::new(),
             auto_cordon_window_ms: HOUR,
             maintenance_lead_ms: 24 * HOUR,
         }

@@ -371,7 +371,7 @@ fn a_site_orders_its_rules() {
         // All become ready in one moment, with all nodes free.
         let before = b.submit_spec(firm(2, "z", 0));
         b.run(before);
-        let after = vec![Dependency { job: before, after: After::End, only: false, failure: false }];
+        let after = vec![Dependency::on(before, After::End)];
         let specs = [
             JobSpec { hint_ms: 9, ..gang(2, "a", 0) },
             JobSpec { hint_ms: 5, ..gang(1, "a", 0) },
@@ -630,7 +630,7 @@ fn arrays_dependencies_and_limits() {
     let jobs = [first, JobId(first.0 + 1), JobId(first.0 + 2)];
     assert_eq!(jobs.map(|j| b.state(j)), [JobState::Starting, JobState::Starting, JobState::Pending]);
     assert_eq!(b.explain(jobs[2]).binding, Binding::Array);
-    let after = |job, after| vec![Dependency { job, after, only: true, failure: false }];
+    let after = |job, after| vec![Dependency { only: true, ..Dependency::on(job, after) }];
     let good = b.submit_spec(JobSpec { after: after(jobs[0], After::Success), ..firm(1, "a", 0) });
     let bad = b.submit_spec(JobSpec { after: after(jobs[1], After::Success), ..firm(1, "a", 0) });
     let chained = b.submit_spec(JobSpec { after: after(bad, After::Success), ..firm(1, "a", 0) });

@@ -262,5 +262,6 @@ impl Core {
         out.notes.push((id, epoch, text));
         out.dirty_jobs.insert(id);
         self.watch_attempt(id, now);
+        self.review_dependents(id, now, out);
     }
 }

@@ -30,7 +30,7 @@ impl Core {
         if key.len() > 256 {
             return out.refuse(Refusal::Invalid("an idempotency key can have at most 256 bytes".into()));
         }
-        if let Err(refusal) = spec.validate().and_then(|()| self.possible(&spec, now)) {
+        if let Err(refusal) = self.check_submission(&spec, now) {
             return out.refuse(refusal);
         }
         let numbers = match spec.numbers() {
@@ -43,6 +43,7 @@ impl Core {
         if array[0].is_some() {
             spec.array = u32::try_from(array.len()).unwrap_or(u32::MAX);
         }
+        let partners = self.corresponding_jobs(&spec.after);
         for number in array {
             let id = JobId(self.next_job);
             self.next_job += 1;
@@ -66,8 +67,7 @@ impl Core {
                 delay_ms: 0,
                 not_before: now.mono.after(spec.too_early_by(now.unix_ms)),
                 priority: spec.priority,
-                // Those that have ended already, and ended well, need no waiting for.
-                waits_for: spec.after.iter().filter(|d| self.outcome(d).is_none()).copied().collect(),
+                waits_for: partners.resolve(&spec.after, number),
                 array: number.map(|number| (first, number)),
                 days: crate::Days::default(),
                 ran_ms: 0,
@@ -82,6 +82,9 @@ impl Core {
                 saved_step: 0,
                 no_progress: 0,
                 avoid: BTreeMap::new(),
+                requeue: false,
+                requeued: None,
+                dependency_failed: false,
                 overdue_since: None,
                 due_since: None,
                 steps_late: 0,
@@ -93,25 +96,24 @@ impl Core {
             self.dependents.add(id, &job.waits_for);
             self.jobs.insert(job);
             out.dirty_jobs.insert(id);
+        }
+        // Only now, because an array counts as finished when all of its existing jobs are.
+        for id in (first.0..self.next_job).map(JobId) {
+            self.review_dependencies(id, None, now, out);
             self.enqueue(id, now, out);
         }
         out.answer = Some(Answer::Job(first));
     }
 
+    /// Fails if a submission would be refused.
+    pub fn check_submission(&self, spec: &JobSpec, now: Now) -> Result<(), Refusal> {
+        spec.validate()?;
+        self.check_dependencies(&spec.after, spec.any_dependency)?;
+        self.possible(spec, now)
+    }
+
     /// Refuses what this site can never give, even when all of it is there and idle.
     fn possible(&self, spec: &JobSpec, now: Now) -> Result<(), Refusal> {
-        for dependency in &spec.after {
-            if self.members(dependency.job).next().is_none() {
-                return Err(Refusal::NoJob(dependency.job));
-            }
-            if self.outcome(dependency) == Some(false) {
-                return Err(Refusal::NotNow(format!(
-                    "{} has already ended without {}, so this job could never start",
-                    self.label_of(dependency),
-                    if dependency.failure { "a failure" } else { "success" }
-                )));
-            }
-        }
         let named = &self.policy.groups;
         let known = spec.group.is_empty()
             || named.contains_key(&spec.group)
@@ -225,8 +227,18 @@ impl Core {
                 counted(spec.nodes, "node")
             )
         } else {
-            beyond.join("; ")
+            beyond.join("; ") + &self.larger_groups(spec)
         }))
+    }
+
+    /// A hint that names the other groups whose nodes are large enough.
+    fn larger_groups(&self, spec: &JobSpec) -> String {
+        let fits = |group: &&str| self.census.kinds(group).any(|(has, _)| spec.request().fits(has));
+        let groups: Vec<&str> = self.census.groups().filter(|group| !group.is_empty()).filter(fits).collect();
+        if groups.is_empty() {
+            return String::new();
+        }
+        format!("; select a group with larger nodes (`-p` in Slurm commands): {}", groups.join(", "))
     }
 
     pub(crate) fn stop(&mut self, id: JobId, reason: String, now: Now, out: &mut Out) {
@@ -237,6 +249,7 @@ impl Core {
         }
         let reason = if reason.is_empty() { "stopped by a user".to_owned() } else { reason };
         job.stop = Some(reason.clone());
+        job.requeue = false;
         out.dirty_jobs.insert(id);
         if matches!(job.state, JobState::Pending | JobState::Held) {
             self.finish(id, JobState::Stopped, reason, now, out);

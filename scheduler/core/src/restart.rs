@@ -84,6 +84,7 @@ impl Core {
 
     /// Closes the attempt once no rank can still run, and decides what follows.
     pub(crate) fn end_if_over(&mut self, id: JobId, now: Now, out: &mut Out) {
+        let forget_requeue = planted!(self, RequeueForgotten);
         let forget_stop = planted!(self, StopForgottenOnRestart);
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let Some(attempt) = job.attempts.last_mut() else { return };
@@ -103,6 +104,10 @@ impl Core {
         let cause = attempt.cause.unwrap_or(EndCause::RankFailed);
         let evidence = attempt.end_reason.clone();
         let was_asked = attempt.suspend.is_some();
+        let has_run = attempt.running_unix_ms > 0;
+        if std::mem::take(&mut job.requeue) && !forget_requeue {
+            return self.return_to_queue(id, now, out);
+        }
         // A person's wish wins over every restart.
         if let Some(reason) = job.stop.clone().filter(|_| cause != EndCause::Completed && !forget_stop) {
             return self.finish(id, JobState::Stopped, reason, now, out);
@@ -121,6 +126,10 @@ impl Core {
             Verdict::Own => {
                 job.failures += 1;
                 delay = self.policy.restart_delay(job.unstable);
+            }
+            Verdict::Foreign if job.spec.no_requeue && has_run => {
+                let reason = format!("{evidence} (the job was submitted with --no-requeue)");
+                return self.finish(id, JobState::Failed, reason, now, out);
             }
             Verdict::Foreign if job.unstable >= self.policy.max_unstable_attempts => {
                 let reason = format!("{evidence} ({} consecutive attempts ended early)", job.unstable);
@@ -158,61 +167,10 @@ impl Core {
     /// Ends a job for good, and with it those that needed its success.
     pub(crate) fn finish(&mut self, id: JobId, state: JobState, reason: String, now: Now, out: &mut Out) {
         self.finish_one(id, state, reason, now, out);
-        // Chains can be long: no recursion.
-        let mut ended = vec![id];
-        while let Some(other) = ended.pop() {
-            let array = self.jobs.get(&other).and_then(|j| j.array).map(|(first, _)| first);
-            for named in array.into_iter().filter(|first| *first != other).chain([other]) {
-                for id in self.dependents.of(named) {
-                    if self.look_at_dependent(id, named, other, now, out) {
-                        ended.push(id);
-                    }
-                }
-            }
-        }
+        self.review_dependents(id, now, out);
     }
 
-    /// `other` has ended, and a job waits for what goes by the name of `named`: that one, or its array. Returns
-    /// whether this is the waiting job's end as well.
-    fn look_at_dependent(&mut self, id: JobId, named: JobId, other: JobId, now: Now, out: &mut Out) -> bool {
-        let Some(job) = self.jobs.get(&id) else { return false };
-        let good = self.jobs.get(&other).is_some_and(|j| j.state == JobState::Succeeded);
-        let open = self.members(named).rev().any(|j| !j.state.is_final());
-        if good && open && !job.waits_for.iter().any(|d| d.only && d.job == other) {
-            // One more of many: nothing has come of it yet.
-            return false;
-        }
-        let about = job.waits_for.iter().filter(|d| d.job == named);
-        let outcomes: Vec<_> = about.map(|d| (*d, self.outcome(d))).collect();
-        let never = outcomes.iter().find(|(_, outcome)| *outcome == Some(false));
-        if never.is_none() && outcomes.iter().any(|(_, outcome)| outcome.is_none()) && !job.state.is_final() {
-            return false;
-        }
-        self.dependents.remove(id, named);
-        if job.state.is_final() {
-            return false;
-        }
-        if let Some((dependency, _)) = never {
-            reached!(self, "failed dependencies");
-            let (state, reason) = if dependency.failure {
-                let other = self.label_of(dependency);
-                (JobState::Stopped, format!("it depended on a failure of {other}, which did not fail"))
-            } else {
-                (JobState::Failed, format!("it depended on {}, which did not succeed", self.label(other)))
-            };
-            self.finish_one(id, state, reason, now, out);
-            return true;
-        }
-        if let Some(job) = self.jobs.get_mut(&id) {
-            job.waits_for.retain(|d| d.job != named);
-            job.version += 1;
-        }
-        out.dirty_jobs.insert(id);
-        self.enqueue(id, now, out);
-        false
-    }
-
-    fn finish_one(&mut self, id: JobId, state: JobState, reason: String, now: Now, out: &mut Out) {
+    pub(crate) fn finish_one(&mut self, id: JobId, state: JobState, reason: String, now: Now, out: &mut Out) {
         self.queue.remove(id);
         self.waiting.remove(&id);
         let Some(job) = self.jobs.get_mut(&id) else { return };
@@ -226,7 +184,9 @@ impl Core {
         job.state = state;
         job.reason = reason;
         job.ended_unix_ms = now.unix_ms;
-        job.waits_for.clear();
+        for dependency in std::mem::take(&mut job.waits_for) {
+            self.dependents.remove(id, dependency.job);
+        }
         job.hold = None;
         job.version += 1;
         if let Some(pace) = self.baselines.get_mut(&job.spec.group) {

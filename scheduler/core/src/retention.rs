@@ -63,6 +63,15 @@ impl Core {
         }
     }
 
+    /// Takes a finished job, or its array, off the list of removable jobs. Call it before the job is reopened.
+    pub(crate) fn note_reopened(&mut self, id: JobId) {
+        let Some(job) = self.jobs.get(&id) else { return };
+        let (user, first) = (job.spec.user.clone(), job.array.map_or(id, |(first, _)| first));
+        if let Some((ended, jobs)) = self.ended(first) {
+            self.finished.remove(&user, ended, first, jobs);
+        }
+    }
+
     /// The end time and the job count of an array or a single job. `None` if any job is unfinished.
     pub(crate) fn ended(&self, first: JobId) -> Option<(u64, usize)> {
         if self.members(first).rev().any(|j| !j.state.is_final()) {

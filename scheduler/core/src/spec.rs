@@ -26,6 +26,15 @@ pub(crate) const MOST_DEPENDENCIES: usize = 256;
 /// Most accelerators of one node: their set is one word.
 pub(crate) const MOST_GPUS: u32 = 64;
 
+/// The size limit of a job's labels, which every listing includes.
+const MAX_LABEL_BYTES: usize = 16 << 10;
+
+/// The events for which a job can request a notification.
+pub const NOTIFY_EVENTS: [&str; 4] = ["start", "end", "fail", "requeue"];
+
+/// The variables of [`RESERVED`] that a Slurm job may set, because Slurm's users choose them.
+pub const SLURM_SETTABLE: [&str; 3] = ["MASTER_ADDR", "MASTER_PORT", "WORLD_SIZE"];
+
 /// The last signal before the real-time ones, whose numbers differ between C libraries.
 pub const LAST_SIGNAL: u32 = 31;
 
@@ -69,6 +78,19 @@ pub struct Dependency {
     /// With [`After::End`]: only a failure will do. Not a third kind of `After`, which the release before could not read.
     #[serde(default)]
     pub failure: bool,
+    /// With [`After::End`]: its start is enough, and the dependent job starts this many milliseconds later.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_delay_ms: Option<u64>,
+    /// Each job of an array waits only for the job with the same index.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub corresponding: bool,
+}
+
+impl Dependency {
+    /// A dependency on a job, or on the whole array that begins with it.
+    pub fn on(job: JobId, after: After) -> Self {
+        Self { job, after, only: false, failure: false, start_delay_ms: None, corresponding: false }
+    }
 }
 
 /// What to run and on how much. Zero or empty: no demand, no limit, the default.
@@ -171,6 +193,32 @@ pub struct JobSpec {
     pub warn_script: bool,
     /// It looks whether its nodes are well: of those that it names it also gets what is set aside.
     pub validates: bool,
+    /// The number of tasks of a Slurm job whose last nodes run one task fewer. 0: every rank is a task.
+    #[serde(skip_serializing_if = "is_default")]
+    pub tasks: u32,
+    /// The job fails instead of restarting after a node failure, and cannot be requeued.
+    #[serde(skip_serializing_if = "is_default")]
+    pub no_requeue: bool,
+    /// One satisfied dependency is enough.
+    #[serde(skip_serializing_if = "is_default")]
+    pub any_dependency: bool,
+    /// Notes without effect on scheduling, such as Slurm's account and comment.
+    #[serde(skip_serializing_if = "is_default")]
+    pub labels: BTreeMap<String, String>,
+    /// Environment variables with encrypted values. Only the daemon can decrypt them.
+    #[serde(skip_serializing_if = "is_default")]
+    pub encrypted_env: BTreeMap<String, String>,
+    /// The events that send a notification; see [`NOTIFY_EVENTS`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub notify: Vec<String>,
+    /// The recipient of notifications by mail. Empty: the job's user.
+    #[serde(skip_serializing_if = "is_default")]
+    pub mail_address: String,
+}
+
+/// Leaves unused options out of stored records, which earlier releases must be able to read.
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 impl JobSpec {
@@ -296,7 +344,7 @@ impl JobSpec {
             if key.is_empty() || key.contains('=') {
                 return refuse(format!("{key:?} is not a valid environment variable name"));
             }
-            if RESERVED.contains(&key.as_str()) {
+            if RESERVED.contains(&key.as_str()) && !(self.slurm && SLURM_SETTABLE.contains(&key.as_str())) {
                 return refuse(format!("{key} is set by the launcher for each rank: do not set it"));
             }
         }
@@ -306,7 +354,41 @@ impl JobSpec {
                 self.grace_ms
             ));
         }
+        self.validate_annotations()?;
         self.validate_policy()
+    }
+
+    /// Checks the task count, the labels and the notifications.
+    fn validate_annotations(&self) -> Result<(), Refusal> {
+        let refuse = |what: String| Err(Refusal::Invalid(what));
+        let ranks = self.nodes * self.ranks_per_node;
+        let fits = self.tasks <= ranks && self.tasks > ranks - self.nodes && self.tasks >= self.nodes;
+        if self.tasks > 0 && !(fits && self.slurm && !self.is_elastic()) {
+            return refuse(format!(
+                "cannot distribute {} tasks over {} nodes with {} ranks each: leave out the task count",
+                self.tasks,
+                self.size(),
+                self.ranks_per_node
+            ));
+        }
+        let bytes: usize = self.labels.iter().map(|(name, value)| name.len() + value.len()).sum();
+        if bytes > MAX_LABEL_BYTES {
+            return refuse(format!(
+                "the comment and other labels have {bytes} bytes, but the limit is {MAX_LABEL_BYTES}"
+            ));
+        }
+        if self.notify.len() > NOTIFY_EVENTS.len()
+            || self.notify.iter().any(|event| !NOTIFY_EVENTS.contains(&event.as_str()))
+        {
+            return refuse(format!("invalid notification events: choose from {}", NOTIFY_EVENTS.join(", ")));
+        }
+        if !self.mail_address.is_empty() && !is_mail_address(&self.mail_address) {
+            return refuse(format!(
+                "invalid mail address {:?}: use a form such as name@example.org",
+                self.mail_address.chars().take(255).collect::<String>()
+            ));
+        }
+        Ok(())
     }
 
     /// Demands, limits and relations that contradict each other.
@@ -365,4 +447,14 @@ impl JobSpec {
         }
         Ok(())
     }
+}
+
+/// Whether the text is a comma-separated list of recipients. Mail programs read other text as an option, a file or a
+/// pipe.
+pub fn is_mail_address(text: &str) -> bool {
+    let is_recipient = |one: &str| {
+        one.starts_with(char::is_alphanumeric)
+            && one.chars().all(|c| c.is_alphanumeric() || "@._+-".contains(c))
+    };
+    text.len() <= 255 && text.split(',').all(is_recipient)
 }

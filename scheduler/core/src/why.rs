@@ -212,6 +212,7 @@ impl Core {
                 for d in job.waits_for.iter().take(NAMED) {
                     let what = match d.after {
                         After::Success => "succeeds",
+                        After::End if d.start_delay_ms.is_some() => "starts",
                         After::End if d.failure => "fails",
                         After::End => "ends",
                     };
@@ -496,7 +497,7 @@ impl Core {
     fn latest_end(&self, jobs: &BTreeSet<JobId>, next: Option<&Job>, now: Now) -> Option<Duration> {
         let ends = jobs.iter().map(|id| {
             let job = self.jobs.get(id)?;
-            let left = job.spec.time_limit_ms.saturating_sub(job.ran(now.mono));
+            let left = job.time_limit_ms().saturating_sub(job.ran(now.mono));
             let limit = Duration::from_millis(left + u64::from(job.spec.grace_ms));
             let limit = (job.spec.time_limit_ms > 0).then_some(limit);
             let turn = next.and_then(|next| self.gives_way_in(next, job, now));

@@ -82,7 +82,7 @@ fn waits_for(binding: &Binding) -> (Bench, JobId, usize) {
         Binding::Dependency(_) => {
             let mut b = bench(2, Policy::default());
             let other = b.running(firm(1, "a", 0));
-            let after = vec![Dependency { job: other, after: After::Success, only: false, failure: false }];
+            let after = vec![Dependency::on(other, After::Success)];
             let job = b.submit_spec(JobSpec { after, ..firm(1, "a", 0) });
             (b, job, 1)
         }

@@ -1,11 +1,13 @@
 //! The one task that owns the core.
 
-use crate::auth::{Audit, AuditEntry, Refused, Token, TokenRequest, Tokens};
+use crate::auth::{Audit, AuditEntry, JobTokens, Refused, Token, TokenRequest, Tokens};
 use crate::convert::{self, Said, SaidPhase};
 use crate::events::EventLog;
 use crate::journal::{Checkpoint, Fact, Journal};
 use crate::logs::JobLogs;
 use crate::metrics::Counts;
+use crate::notify::Notifier;
+use crate::signals;
 use crate::stalls::Stalls;
 use crate::usage::LiveUsage;
 use firefly_proto::scheduler as wire;
@@ -158,6 +160,8 @@ pub(crate) struct State {
     pub(crate) secret: ClusterSecret,
     pub(crate) audit: Audit,
     pub(crate) counts: Arc<Counts>,
+    pub(crate) job_tokens: JobTokens,
+    pub(crate) notifier: Notifier,
     /// The tokens as they are durable.
     pub(crate) people: watch::Sender<Arc<Tokens>>,
 }
@@ -177,6 +181,8 @@ enum Effect {
     Answer(oneshot::Sender<Answer>, Answer),
     Tokens(Arc<Tokens>, oneshot::Sender<Result<Arc<Token>, Refused>>, Arc<Token>),
     Pong(Session, u64),
+    /// A job that requests notifications has changed.
+    Notify(JobId),
 }
 
 /// Starts the actor. It ends when `stop` fires, and fires it itself when the journal fails.
@@ -271,6 +277,10 @@ impl Actor {
             match decision {
                 Decision::Persist(record) => {
                     self.state.counts.note(&record);
+                    if let Record::Job(job) = &record {
+                        self.state.job_tokens.update(job);
+                        effects.extend((!job.spec.notify.is_empty()).then_some(Effect::Notify(job.id)));
+                    }
                     if matches!(record, Record::RemoveJob(_)) {
                         effects.push(Effect::Decision(Decision::Persist(record.clone())));
                     }
@@ -331,6 +341,13 @@ impl Actor {
                 }
                 if let Some((old, _)) = self.sessions.insert(node, (session, orders)) {
                     old.close.cancel();
+                }
+                // The node may have missed a change of a time limit.
+                for (report, _) in &inventory {
+                    let job = self.state.core.job(report.key.job);
+                    if let Some(order) = job.and_then(|job| signals::time_left_order(job, report.key.rank)) {
+                        self.send(node, order);
+                    }
                 }
                 let mut reports = Vec::with_capacity(inventory.len());
                 for (report, said) in inventory {
@@ -479,8 +496,10 @@ impl Actor {
                     self.state.stalls.remove(id);
                     self.state.uses.remove(id);
                     self.state.logs.remove(id);
+                    self.state.notifier.remove(id);
                 }
             }
+            Effect::Notify(job) => self.state.notifier.observe(&self.state.core, job),
             // Taken out in `step`.
             Effect::Decision(Decision::Answer(_)) => {}
             Effect::Answer(reply, answer) => {

@@ -1,14 +1,16 @@
 //! Between the wire's messages and the core's values.
 
 use crate::actor::View;
+use crate::auth::job_token;
+use crate::secrets;
 use crate::usage::LiveUsage;
 use crate::waiting::Reasons;
 use firefly_proto::scheduler as wire;
 use firefly_types::{AttemptEpoch, ClusterSecret, ErrorKind, JobId, Rank, WireError};
 use scheduler_core::{
     After, Attempt, Binding, Change, Core, Dependency, EndCause, Exit, Explanation, Job, JobSpec, JobState,
-    Maintenance, Node, NodeInfo, NodeState, Numbers, Order, Place, RankKey, RankReport, RankState, Reported,
-    Usage,
+    Maintenance, Node, NodeInfo, NodeState, Numbers, Order, Place, RankKey, RankReport, RankSlot, RankState,
+    Reported, Usage,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -99,6 +101,12 @@ macro_rules! wishes {
             warn_before_ms: $spec.warn_before_ms,
             warn_script: $spec.warn_script,
             validates: $spec.validates,
+            tasks: $spec.tasks,
+            no_requeue: $spec.no_requeue,
+            any_dependency: $spec.any_dependency,
+            labels: $spec.labels.into_iter().collect(),
+            notify: $spec.notify,
+            mail_address: $spec.mail_address,
             $($rest)*
         }
     };
@@ -107,13 +115,18 @@ macro_rules! wishes {
 pub(crate) fn spec_from(spec: wire::JobSpec) -> JobSpec {
     let after = spec.after.into_iter().map(dependency_from).collect();
     let terminal = spec.terminal.map(|t| (t.rows, t.columns));
-    wishes!(JobSpec, spec, { after, terminal, hint_ms: spec.expected_ms })
+    wishes!(JobSpec, spec, { after, terminal, hint_ms: spec.expected_ms, encrypted_env: BTreeMap::new() })
 }
 
 /// What it names by `job` is found by whoever knows the jobs.
 pub(crate) fn dependency_from(after: wire::Dependency) -> Dependency {
     let what = if after.any_end { After::End } else { After::Success };
-    Dependency { job: JobId(after.job_id), after: what, only: false, failure: after.any_end && after.failure }
+    Dependency {
+        failure: after.any_end && after.failure,
+        start_delay_ms: (after.any_end && after.start).then_some(after.delay_ms),
+        corresponding: after.corresponding,
+        ..Dependency::on(JobId(after.job_id), what)
+    }
 }
 
 fn spec_to(spec: &JobSpec, core: &Core) -> wire::JobSpec {
@@ -123,10 +136,14 @@ fn spec_to(spec: &JobSpec, core: &Core) -> wire::JobSpec {
         any_end: d.after == After::End,
         failure: d.failure,
         job: core.label_of(d),
+        start: d.start_delay_ms.is_some(),
+        delay_ms: d.start_delay_ms.unwrap_or(0),
+        corresponding: d.corresponding,
     };
     let after = spec.after.iter().map(dependency).collect();
     let terminal = spec.terminal.map(|(rows, columns)| wire::Terminal { rows, columns });
-    wishes!(wire::JobSpec, spec, { after, terminal, expected_ms: spec.hint_ms })
+    let secret_env = spec.encrypted_env.keys().cloned().collect();
+    wishes!(wire::JobSpec, spec, { after, terminal, secret_env, expected_ms: spec.hint_ms })
 }
 
 pub(crate) fn state_to(state: JobState) -> wire::JobState {
@@ -215,9 +232,34 @@ pub(crate) fn exit_code(job: &Job) -> Option<i32> {
     job.attempt().filter(|_| job.state == JobState::Failed)?.exit_code
 }
 
+/// Why a failed job failed, as in `Job.failure`.
+fn failure(job: &Job) -> &'static str {
+    let Some(attempt) = job.attempt().filter(|_| job.state == JobState::Failed) else {
+        return if job.dependency_failed { "dependency" } else { "" };
+    };
+    let is_starved = |slot: &RankSlot| matches!(&slot.state, RankState::Exited(exit) if exit.out_of_memory);
+    match stop_cause(job, attempt) {
+        "" if attempt.ranks.iter().any(is_starved) => "out-of-memory",
+        cause => cause,
+    }
+}
+
+/// Why an attempt is being ended, as in `StopRank.cause`.
+fn stop_cause(job: &Job, attempt: &Attempt) -> &'static str {
+    match attempt.cause {
+        Some(EndCause::Suspended) if job.requeue => "requeue",
+        Some(EndCause::Suspended | EndCause::SuspendForced) => "preemption",
+        Some(EndCause::Stopped) => "cancellation",
+        Some(EndCause::TimeLimit) => "time-limit",
+        Some(EndCause::Completed | EndCause::RankFailed | EndCause::Hang) | None => "",
+        Some(_) => "node-failure",
+    }
+}
+
 /// `full`: with every rank, however many.
 pub(crate) fn listed_to(job: &Job, view: View<'_>, full: bool, reasons: &mut Reasons) -> wire::Job {
     let saved = view.checkpoints.get(&job.id);
+    let (waits_for, binding) = reasons.with_binding(job, view);
     wire::Job {
         job_id: job.id.0,
         spec: Some(spec_to(&job.spec, view.core)),
@@ -229,7 +271,11 @@ pub(crate) fn listed_to(job: &Job, view: View<'_>, full: bool, reasons: &mut Rea
         reason: job.reason.clone(),
         attempts: job.attempts.iter().map(|a| attempt_to(job.id, a, full, view.uses)).collect(),
         version: job.version,
-        waits_for: reasons.of(job, view),
+        waits_for,
+        binding: binding.into(),
+        failure: failure(job).into(),
+        requeued_epoch: job.requeued.map_or(0, |(epoch, _)| epoch.0),
+        redacted: false,
         priority: job.priority,
         saved_step: saved.map_or(job.saved_step, |s| s.step),
         saved_path: saved.map(|s| s.path.clone()).unwrap_or_default(),
@@ -242,8 +288,8 @@ pub(crate) fn listed_to(job: &Job, view: View<'_>, full: bool, reasons: &mut Rea
     }
 }
 
-pub(crate) fn why_to(explanation: Explanation) -> wire::WhyReply {
-    let binding = match explanation.binding {
+pub(crate) fn binding_to(binding: &Binding) -> &'static str {
+    match binding {
         Binding::None => "none",
         Binding::Held => "held",
         Binding::Dependency(_) => "dependency",
@@ -257,7 +303,11 @@ pub(crate) fn why_to(explanation: Explanation) -> wire::WhyReply {
         Binding::Standbys => "standbys",
         Binding::NoRoom => "no-room",
         Binding::Behind(_) => "behind",
-    };
+    }
+}
+
+pub(crate) fn why_to(explanation: Explanation) -> wire::WhyReply {
+    let binding = binding_to(&explanation.binding);
     let ids = |jobs: std::collections::BTreeSet<JobId>| jobs.into_iter().map(|j| j.0).collect();
     let kind = |kind: &str| wire::Change { kind: kind.into(), ..wire::Change::default() };
     let change = match explanation.change {
@@ -366,6 +416,8 @@ pub(crate) fn node_to(node: &Node, View { core, now, checks, .. }: View<'_>) -> 
         spine: info.place.spine.clone(),
         leaf: info.place.leaf.clone(),
         gpus_used: info.gpus.saturating_sub(node.free().gpus),
+        cores_used: info.cores.saturating_sub(node.free().cores),
+        memory_used_bytes: info.memory_bytes.saturating_sub(node.free().memory_bytes),
         checks: checks
             .get(&node.record.id)
             .into_iter()
@@ -436,6 +488,7 @@ pub(crate) fn report_from(report: wire::RankReport) -> Option<(RankReport, Said)
             signal: report.signal,
             detail: report.detail,
             node_failed: report.node_failed,
+            out_of_memory: report.out_of_memory,
             cpu_ms: report.used.map_or(0, |used| used.cpu_ms),
             most_memory_bytes: report.used.map_or(0, |used| used.most_memory_bytes),
         }),
@@ -461,7 +514,10 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
             let chosen = job.spec.whole() && job.spec.env.contains_key("CUDA_VISIBLE_DEVICES");
             let attempt = job.attempt()?;
             // An agent sees one attempt, and that has a fixed number of nodes.
-            let spec = wire::JobSpec { nodes: job.nodes(), most_nodes: 0, ..spec_to(&job.spec, core) };
+            let mut spec = wire::JobSpec { nodes: job.nodes(), most_nodes: 0, ..spec_to(&job.spec, core) };
+            // The agent refuses to start a rank whose secret variable has no value.
+            let decrypt = |name: &String| Some((name.clone(), secrets::decrypt(secret, &job.spec, name)?));
+            spec.env.extend(spec.secret_env.iter().filter_map(decrypt));
             Wire::Prepare(wire::PrepareRank {
                 job_id,
                 epoch,
@@ -486,7 +542,8 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
                     cores: job.spec.cores_per_node,
                     memory_bytes: job.spec.memory_per_node_bytes,
                 }),
-                time_left_ms: job.spec.time_limit_ms.saturating_sub(job.ran_ms),
+                time_left_ms: job.time_limit_ms().saturating_sub(job.ran_ms),
+                job_token: job_token(job, secret).unwrap_or_default(),
             })
         }
         Order::Start { master, master_port, .. } => Wire::Start(wire::StartRank {
@@ -506,7 +563,8 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
             let attempt = core.job(job).and_then(Job::attempt).filter(|a| a.epoch.0 == epoch);
             let forced = attempt.is_some_and(|a| a.cause == Some(EndCause::SuspendForced));
             let grace = if forced { grace.max(FORCED_GRACE) } else { grace };
-            Wire::Stop(wire::StopRank { job_id, epoch, rank, grace_ms: millis(grace) })
+            let cause = core.job(job).zip(attempt).map_or("", |(job, attempt)| stop_cause(job, attempt));
+            Wire::Stop(wire::StopRank { job_id, epoch, rank, grace_ms: millis(grace), cause: cause.into() })
         }
         Order::Forget { .. } => {
             let job_over = core.job(job).is_none_or(|job| job.state.is_final());
@@ -517,7 +575,7 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
 }
 
 /// Host names of the nodes of a job, in the order of ranks.
-fn hosts(job: &Job, core: &Core) -> Vec<String> {
+pub(crate) fn hosts(job: &Job, core: &Core) -> Vec<String> {
     let seats = job.attempt().into_iter().flat_map(|a| &a.seats);
     seats.filter_map(|s| core.node(s.node)).map(|n| n.record.info.host.clone()).collect()
 }
@@ -528,7 +586,7 @@ fn millis(time: Duration) -> u32 {
 
 /// The secret of one attempt: derived, so that a restarted scheduler gives the same one without
 /// having written it anywhere.
-fn job_secret(secret: &ClusterSecret, job: u64, epoch: u32) -> String {
+pub(crate) fn job_secret(secret: &ClusterSecret, job: u64, epoch: u32) -> String {
     let parts: [&[u8]; 3] = [b"firefly job secret v1", &job.to_be_bytes(), &epoch.to_be_bytes()];
     ClusterSecret::from_bytes(secret.prove(&parts)).to_hex()
 }
@@ -573,6 +631,7 @@ mod tests {
 
     #[test]
     fn every_wish_survives_the_way_there_and_back() {
+        let on = |job_id| wire::Dependency { job_id, job: format!("j{job_id}"), ..Default::default() };
         let spec = wire::JobSpec {
             name: "a".into(),
             command: vec!["b".into()],
@@ -601,8 +660,9 @@ mod tests {
             one_zone: true,
             user_rank: 14,
             after: vec![
-                wire::Dependency { job_id: 15, any_end: true, failure: true, job: "j15".into() },
-                wire::Dependency { job_id: 16, any_end: false, failure: false, job: "j16".into() },
+                wire::Dependency { any_end: true, failure: true, ..on(15) },
+                wire::Dependency { corresponding: true, ..on(16) },
+                wire::Dependency { any_end: true, start: true, delay_ms: 26, ..on(17) },
             ],
             array: 17,
             array_parallel: 18,
@@ -623,6 +683,13 @@ mod tests {
             warn_before_ms: 25,
             warn_script: true,
             validates: true,
+            tasks: 27,
+            no_requeue: true,
+            any_dependency: true,
+            labels: [("comment".to_owned(), "h".to_owned())].into(),
+            secret_env: Vec::new(),
+            notify: vec!["end".into()],
+            mail_address: "i".into(),
             terminal: Some(wire::Terminal { rows: 20, columns: 21 }),
         };
         let core = Core::new(scheduler_core::Policy::default());

@@ -53,7 +53,23 @@ impl Feed {
     pub(crate) async fn run(&self, mut chunks: Streaming<wire::InputChunk>) -> Result<(), Status> {
         let Some(first) = chunks.message().await? else { return Ok(()) };
         let (wanted, caller) = (first.job.clone(), self.caller.clone());
-        let found = self.actor.query(move |view| Selection::find(view.core, &wanted, &caller)).await??;
+        let find = move |view: View<'_>| {
+            let found = Selection::find(view.core, &wanted, &caller)?;
+            // Input to a shell is as good as running commands as its owner.
+            match found
+                .jobs()
+                .first()
+                .and_then(|id| view.core.job(*id))
+                .filter(|job| !caller.owns(&job.spec.user))
+            {
+                Some(job) => {
+                    let what = format!("permission denied: only its owner can send input to {}", job.label());
+                    Err(convert::status(ErrorKind::PermissionDenied, what))
+                }
+                None => Ok(found),
+            }
+        };
+        let found = self.actor.query(find).await??;
         let Selection::One(job) = found else {
             let what = "cannot send standard input to an array: select one of its jobs";
             return Err(convert::status(ErrorKind::InvalidArgument, what));

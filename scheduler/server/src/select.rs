@@ -178,7 +178,7 @@ mod tests {
             let error = Selection::find(&core, wrong, &member).unwrap_err();
             assert!(error.message().contains(expected), "{wrong}: {}", error.message());
         }
-        let like = Dependency { job: JobId(0), after: After::End, only: false, failure: false };
+        let like = Dependency::on(JobId(0), After::End);
         let after = |wanted: &str| {
             let all = Selection::find(&core, wanted, &member).unwrap().dependencies(&core, &like);
             all.into_iter().map(|d| (d.job.0, d.only)).collect::<Vec<_>>()

@@ -1,7 +1,7 @@
 //! The daemon's life.
 
 use crate::actor::{self, Handle, View};
-use crate::auth::{Audit, Gate, Guard, Keys, Tokens};
+use crate::auth::{Audit, Gate, Guard, JobTokens, Keys, Tokens};
 use crate::config::SchedulerConfig;
 use crate::error::SchedulerError;
 use crate::events::EventLog;
@@ -10,6 +10,7 @@ use crate::input::Inputs;
 use crate::journal::Journal;
 use crate::logs::{Ended, JobLogs};
 use crate::metrics::{self, Counts};
+use crate::notify::Notifier;
 use crate::page::Site;
 use crate::service::Service;
 use crate::stalls::Stalls;
@@ -92,8 +93,11 @@ pub async fn serve_on(
     let (people, known) = watch::channel(Arc::new(Tokens::of(loaded.tokens)));
     let files = config.files.as_ref().map(|manager| Link::open(manager, &config.secret)).transpose()?;
     let keys = files.clone().map(|manager| Keys::start(manager, known.clone(), &stop));
-    let gate = Gate::new(&config.secret, known, keys.clone());
+    let job_tokens = JobTokens::of(&core);
+    let gate = Gate::new(&config.secret, known, job_tokens.clone(), keys.clone());
     let state = actor::State {
+        job_tokens,
+        notifier: Notifier::new(&core, logs.clone(), config.secret.clone()),
         core,
         journal,
         checkpoints: loaded.checkpoints,

@@ -8,15 +8,18 @@ use crate::follow::Follow;
 use crate::input::{Feed, Inputs};
 use crate::logs::JobLogs;
 use crate::page::Page;
+use crate::privacy::redact;
+use crate::relay;
 use crate::select::Selection;
 use crate::signals;
+use crate::submission::{Submission, check_priority, dependencies};
 use crate::traces::Traces;
 use crate::waiting::Reasons;
 use firefly_proto::scheduler as wire;
 use firefly_proto::scheduler::scheduler_server::Scheduler;
 use firefly_types::{ErrorKind, JobId, NodeId};
-use scheduler_core::{Answer, Core, Dependency, Event, Job, JobState, Maintenance};
-use std::collections::BTreeSet;
+use scheduler_core::{Answer, Core, Event, Job, JobState, JobUpdate, Maintenance};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -57,11 +60,16 @@ impl Service {
     }
 
     /// The jobs as one, with everything that is known of them.
-    async fn shown(&self, selected: Selection) -> Result<Response<wire::Job>, Status> {
+    async fn shown(&self, selected: Selection, caller: &Caller) -> Result<Response<wire::Job>, Status> {
         let look = move |view: View<'_>| selected_to(&selected, view, true, &mut Reasons::default());
         let job = self.actor.query(look).await?;
-        job.map(Response::new)
+        job.map(|job| Response::new(redact(job, caller)))
             .ok_or_else(|| convert::status(ErrorKind::NotFound, "the job is no longer kept"))
+    }
+
+    async fn submission(&self, request: wire::SubmitRequest, caller: &Caller) -> Result<Submission, Status> {
+        let (caller, secret) = (caller.clone(), self.gate.secret().clone());
+        self.actor.query(move |view| Submission::new(request, &caller, view.core, &secret)).await?
     }
 
     /// Something that is done to jobs, with their name and owner.
@@ -86,7 +94,7 @@ impl Service {
         let selected = self.select(wanted, caller).await?;
         let act = self.act_on(&selected, act).await?;
         self.answered(selected.event(wish), act).await?;
-        self.shown(selected).await
+        self.shown(selected, caller).await
     }
 
     async fn windows(&self) -> Result<Response<wire::ListMaintenanceReply>, Status> {
@@ -146,32 +154,109 @@ impl Scheduler for Service {
         request: Request<wire::SubmitRequest>,
     ) -> Result<Response<wire::SubmitReply>, Status> {
         let caller = Caller::of(&request)?;
-        let wire::SubmitRequest { spec, idempotency_key } = request.into_inner();
-        let mut spec = spec.ok_or_else(|| {
-            convert::status(ErrorKind::InvalidArgument, "the request has no job specification")
-        })?;
-        let key = own(&mut spec, idempotency_key, &caller)?;
-        if spec.validates && caller.only_own() {
-            return Err(convert::status(
-                ErrorKind::PermissionDenied,
-                "permission denied: `ff node validate` requires the operator role",
-            ));
-        }
-        let after = spec.after.clone();
-        let mut spec = convert::spec_from(spec);
-        if !after.is_empty() {
-            let caller = caller.clone();
-            let find = move |view: View<'_>| dependencies(view.core, after, &caller);
-            spec.after = self.actor.query(find).await??;
-        }
+        let Submission { spec, key, warnings } = self.submission(request.into_inner(), &caller).await?;
         let act = AuditEntry { owner: spec.user.clone(), ..caller.act("submit", "", &spec.name) };
         let event = Event::Submit { spec, key };
         match self.answered(event, act).await? {
-            Answer::Job(id) => Ok(Response::new(wire::SubmitReply { job_id: id.0 })),
+            Answer::Job(id) => Ok(Response::new(wire::SubmitReply { job_id: id.0, warnings })),
             _ => {
                 Err(convert::status(ErrorKind::Internal, "internal error: the submission returned no job id"))
             }
         }
+    }
+
+    async fn check_job(
+        &self,
+        request: Request<wire::SubmitRequest>,
+    ) -> Result<Response<wire::SubmitReply>, Status> {
+        let caller = Caller::of(&request)?;
+        let Submission { spec, warnings, .. } = self.submission(request.into_inner(), &caller).await?;
+        let checked = self.actor.query(move |view| view.core.check_submission(&spec, view.now)).await?;
+        checked.map_err(|refusal| convert::status(refusal.kind(), refusal.to_string()))?;
+        Ok(Response::new(wire::SubmitReply { job_id: 0, warnings }))
+    }
+
+    async fn requeue_job(
+        &self,
+        request: Request<wire::RequeueJobRequest>,
+    ) -> Result<Response<wire::Job>, Status> {
+        let caller = Caller::of(&request)?;
+        let wire::RequeueJobRequest { job, hold } = request.into_inner();
+        let reason = caller.reason_or_name("requeued", "");
+        let event = |job| Event::Requeue { job, reason: reason.clone(), hold };
+        self.change(job, &caller, caller.act("requeue", "", ""), event).await
+    }
+
+    async fn update_job(
+        &self,
+        request: Request<wire::UpdateJobRequest>,
+    ) -> Result<Response<wire::Job>, Status> {
+        let caller = Caller::of(&request)?;
+        let request = request.into_inner();
+        let asker = caller.clone();
+        let resolve = move |view: View<'_>| {
+            let resolved =
+                |new: wire::Dependencies| Ok((dependencies(view.core, new.after, &asker)?, new.any));
+            request.dependencies.map(resolved).transpose().map_err(|status: Status| status)
+        };
+        let update = JobUpdate {
+            dependencies: self.actor.query(resolve).await??,
+            time_limit_ms: request.time_limit_ms,
+            name: request.name,
+            begin_unix_ms: request.begin_unix_ms,
+            array_parallel: request.array_parallel,
+            labels: request.labels.into_iter().collect(),
+            is_privileged: !caller.only_own(),
+        };
+        let selected = self.select(request.job, &caller).await?;
+        let detail =
+            update.time_limit_ms.map(|ms| format!("time limit {} s", ms / 1_000)).unwrap_or_default();
+        let act = self.act_on(&selected, caller.act("update", "", detail)).await?;
+        self.answered(selected.event(|job| Event::Update { job, update: Box::new(update.clone()) }), act)
+            .await?;
+        let jobs = selected.jobs().to_vec();
+        for (node, order) in self.actor.query(move |view| signals::time_left_orders(view.core, &jobs)).await?
+        {
+            self.actor.send(Command::Order(node, order)).await?;
+        }
+        self.shown(selected, &caller).await
+    }
+
+    async fn get_step_access(
+        &self,
+        request: Request<wire::GetJobRequest>,
+    ) -> Result<Response<wire::StepAccess>, Status> {
+        let (caller, secret) = (Caller::of(&request)?, self.gate.secret().clone());
+        let (wanted, act) = (request.into_inner().job, caller.act("access steps", "", ""));
+        let access =
+            self.actor.query(move |view| relay::access(view.core, &wanted, &caller, &secret)).await??;
+        let act = self.act_on(&Selection::One(JobId(access.job_id)), act).await?;
+        self.actor.send(Command::Note(act)).await?;
+        Ok(Response::new(access))
+    }
+
+    type RelayStepsStream = Flow<wire::RelayData>;
+
+    async fn relay_steps(
+        &self,
+        request: Request<Streaming<wire::RelayData>>,
+    ) -> Result<Response<Self::RelayStepsStream>, Status> {
+        let (flow, stream) = mpsc::channel(4);
+        let caller = Caller::of(&request)?;
+        let (actor, stop, gate) = (self.actor.clone(), self.stop.clone(), self.gate.clone());
+        tokio::spawn(async move {
+            let result = tokio::select! {
+                () = stop.cancelled() => Ok(()),
+                () = flow.closed() => Ok(()),
+                ended = gate.ended(&caller) => Err(ended),
+                result = relay::run(&actor, &caller, request.into_inner(), &flow) => result,
+            };
+            if let Err(status) = result {
+                // The client may have gone.
+                let _ = flow.send(Err(status)).await;
+            }
+        });
+        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
     async fn list_jobs(
@@ -179,20 +264,17 @@ impl Scheduler for Service {
         request: Request<wire::ListJobsRequest>,
     ) -> Result<Response<wire::ListJobsReply>, Status> {
         let caller = Caller::of(&request)?;
-        let wire::ListJobsRequest { all, user, arrays, brief, own } = request.into_inner();
+        let wire::ListJobsRequest { all, user, arrays, brief, own, job_ids } = request.into_inner();
         let user = if own && caller.token.is_some() { caller.user.clone() } else { user };
         let jobs = self
             .actor
             .query(move |view| {
                 let mut reasons = Reasons::default();
                 let since = view.now.unix_ms.saturating_sub(RECENT_MS);
-                let users = match user.as_str() {
-                    "" => caller.jobs(view.core),
-                    user if caller.sees(user) => Box::new(view.core.jobs_of(user)),
-                    _ => Box::new(std::iter::empty()),
-                };
+                let users = listable(view.core, &user, &job_ids, &caller);
                 let recent = |j: &&Job| all || j.ended_unix_ms == 0 || j.ended_unix_ms > since;
-                let short = |mut job: wire::Job| {
+                let short = |job: wire::Job| {
+                    let mut job = redact(job, &caller);
                     if let Some(spec) = job.spec.as_mut().filter(|_| brief) {
                         spec.env = Default::default();
                         spec.command.truncate(if spec.batch { 1 } else { usize::MAX });
@@ -221,7 +303,7 @@ impl Scheduler for Service {
     async fn get_job(&self, request: Request<wire::GetJobRequest>) -> Result<Response<wire::Job>, Status> {
         let caller = Caller::of(&request)?;
         let selected = self.select(request.into_inner().job, &caller).await?;
-        self.shown(selected).await
+        self.shown(selected, &caller).await
     }
 
     type WatchJobStream = Flow<wire::Job>;
@@ -256,7 +338,7 @@ impl Scheduler for Service {
                         Ok((over, job)) => {
                             if let Some(job) = job {
                                 known = job.version;
-                                if flow.send(Ok(job)).await.is_err() {
+                                if flow.send(Ok(redact(job, &caller))).await.is_err() {
                                     return;
                                 }
                             }
@@ -311,7 +393,7 @@ impl Scheduler for Service {
         for (node, order) in orders {
             self.actor.send(Command::Order(node, order)).await?;
         }
-        self.shown(selected).await
+        self.shown(selected, &caller).await
     }
 
     async fn suspend_job(
@@ -355,6 +437,8 @@ impl Scheduler for Service {
             return Err(convert::status(ErrorKind::InvalidArgument, what));
         }
         if let Some(priority) = priority {
+            let asker = caller.clone();
+            self.actor.query(move |view| check_priority(priority, &asker, view.core.policy())).await??;
             let act = self.act_on(&selected, caller.act("priority", "", priority)).await?;
             self.answered(selected.event(|job| Event::SetPriority { job, priority }), act).await?;
         }
@@ -362,7 +446,7 @@ impl Scheduler for Service {
             let act = self.act_on(&selected, caller.act("place among own jobs", "", rank)).await?;
             self.answered(selected.event(|job| Event::SetUserRank { job, rank }), act).await?;
         }
-        self.shown(selected).await
+        self.shown(selected, &caller).await
     }
 
     async fn why_job(
@@ -502,7 +586,7 @@ impl Scheduler for Service {
         let caller = Caller::of(&request)?;
         let look = move |view: View<'_>| {
             let mut nodes = nodes_to(view);
-            if caller.only_own() {
+            if caller.only_own() && view.core.policy().private_queue {
                 let sees =
                     |id: &u64| view.core.job(JobId(*id)).is_some_and(|job| caller.sees(&job.spec.user));
                 nodes.iter_mut().for_each(|node| node.jobs.retain(sees));
@@ -761,33 +845,26 @@ impl Scheduler for Service {
     }
 }
 
-/// Makes a person's job the person's, whatever its description claims; returns its key, which others cannot take.
-fn own(spec: &mut wire::JobSpec, key: String, caller: &Caller) -> Result<String, Status> {
-    let Some(token) = &caller.token else { return Ok(key) };
-    let Some((uid, gid)) = token.runs_as else {
-        let what = format!(
-            "this token cannot submit jobs, because it has no uid for {}: create one with `ff \
-             token create --uid`",
-            token.user
-        );
-        return Err(convert::status(ErrorKind::PermissionDenied, what));
+/// The jobs that a listing considers, oldest first. Of other users' jobs, the user role sees only those in the queue.
+fn listable<'a>(
+    core: &'a Core,
+    user: &'a str,
+    ids: &[u64],
+    caller: &'a Caller,
+) -> impl Iterator<Item = &'a Job> {
+    let is_private = core.policy().private_queue;
+    let candidates: Box<dyn Iterator<Item = &Job>> = match user {
+        _ if !ids.is_empty() => {
+            let jobs =
+                ids.iter().collect::<BTreeSet<_>>().into_iter().flat_map(|id| core.members(JobId(*id)));
+            Box::new(jobs.map(|job| (job.id, job)).collect::<BTreeMap<_, _>>().into_values())
+        }
+        "" if is_private => caller.jobs(core),
+        "" => Box::new(core.jobs()),
+        user => Box::new(core.jobs_of(user)),
     };
-    (spec.user, spec.uid, spec.gid) = (token.user.clone(), uid, gid);
-    Ok(if key.is_empty() { key } else { format!("{}/{key}", token.user) })
-}
-
-/// What a new job waits for, as the wire names it.
-fn dependencies(
-    core: &Core,
-    after: Vec<wire::Dependency>,
-    caller: &Caller,
-) -> Result<Vec<Dependency>, Status> {
-    let mut all = Vec::new();
-    for named in after {
-        let wanted = if named.job.is_empty() { named.job_id.to_string() } else { named.job.clone() };
-        all.extend(
-            Selection::find(core, &wanted, caller)?.dependencies(core, &convert::dependency_from(named)),
-        );
-    }
-    Ok(all)
+    candidates.filter(move |job| {
+        (user.is_empty() || job.spec.user == user)
+            && (caller.sees(&job.spec.user) || !(is_private || job.state.is_final()))
+    })
 }

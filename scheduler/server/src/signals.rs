@@ -4,8 +4,8 @@
 use crate::convert;
 use crate::select::Selection;
 use firefly_proto::scheduler as wire;
-use firefly_types::{ErrorKind, NodeId};
-use scheduler_core::{Core, JobState, LAST_SIGNAL, RankState};
+use firefly_types::{ErrorKind, NodeId, Rank};
+use scheduler_core::{Core, Job, JobState, LAST_SIGNAL, RankState, Stage};
 use tonic::Status;
 
 /// An order for each running rank. Fails if any node is disconnected, so that either all ranks get
@@ -49,4 +49,26 @@ pub(crate) fn orders(
         return Err(convert::status(ErrorKind::Unsupported, what));
     }
     Ok(orders)
+}
+
+/// The order that times a rank's warning signal by the job's current limit. `None` if no signal is to come.
+pub(crate) fn time_left_order(job: &Job, rank: Rank) -> Option<wire::AgentOrder> {
+    let attempt = job.attempt().filter(|attempt| !matches!(attempt.stage, Stage::Ending | Stage::Ended))?;
+    let time_left_ms = job.time_limit_ms().saturating_sub(job.ran_ms);
+    let order = wire::SetTimeLeft { job_id: job.id.0, epoch: attempt.epoch.0, rank: rank.0, time_left_ms };
+    (job.spec.warn_signal > 0)
+        .then_some(wire::AgentOrder { order: Some(wire::agent_order::Order::TimeLeft(order)) })
+}
+
+/// [`time_left_order`] for every rank of the jobs.
+pub(crate) fn time_left_orders(
+    core: &Core,
+    jobs: &[firefly_types::JobId],
+) -> Vec<(NodeId, wire::AgentOrder)> {
+    let mut orders = Vec::new();
+    for job in jobs.iter().filter_map(|id| core.job(*id)) {
+        let slots = job.attempt().into_iter().flat_map(|attempt| &attempt.ranks);
+        orders.extend(slots.filter_map(|slot| Some((slot.node, time_left_order(job, slot.rank)?))));
+    }
+    orders
 }

@@ -9,9 +9,12 @@ use std::collections::HashMap;
 const MOST_EXPLAINED: usize = 100;
 const FEW_EXPLAINED: usize = 10;
 
+/// A reason in a few words, and as in `WhyReply.binding`.
+type Reason = (String, &'static str);
+
 /// Reasons found so far: jobs of one owner with equal requests wait for the same.
 pub(crate) struct Reasons {
-    known: HashMap<String, String>,
+    known: HashMap<String, Reason>,
     most: usize,
 }
 
@@ -29,11 +32,16 @@ impl Reasons {
 
     /// The reason; empty for a job that does not wait.
     pub(crate) fn of(&mut self, job: &Job, view: View<'_>) -> String {
+        self.with_binding(job, view).0
+    }
+
+    /// The reason, for people and for programs.
+    pub(crate) fn with_binding(&mut self, job: &Job, view: View<'_>) -> Reason {
         if !matches!(job.state, JobState::Pending | JobState::Held) {
-            return String::new();
+            return Reason::default();
         }
-        let explain =
-            || view.core.explain(job.id, view.now).map(|e| short(&e, job, view.core)).unwrap_or_default();
+        let reason = |e: Explanation| (short(&e, job, view.core), crate::convert::binding_to(&e.binding));
+        let explain = || view.core.explain(job.id, view.now).map(reason).unwrap_or_default();
         let own = job.state == JobState::Held
             || !job.waits_for.is_empty()
             || !job.avoid.is_empty()
@@ -60,7 +68,7 @@ impl Reasons {
             return reason.clone();
         }
         if self.known.len() >= self.most {
-            return "its turn".into();
+            return ("its turn".into(), "behind");
         }
         let reason = explain();
         self.known.insert(kind, reason.clone());
@@ -74,7 +82,9 @@ fn short(explanation: &Explanation, job: &Job, core: &Core) -> String {
         (Binding::None, _) => "nothing: it starts now".into(),
         (Binding::Held, _) => "release of its hold".into(),
         (Binding::Dependency(_), _) => {
-            format!("the end of {}", job.waits_for.first().map(|d| core.label_of(d)).unwrap_or_default())
+            let first = job.waits_for.first();
+            let event = if first.is_some_and(|d| d.start_delay_ms.is_some()) { "start" } else { "end" };
+            format!("the {event} of {}", first.map(|d| core.label_of(d)).unwrap_or_default())
         }
         (Binding::Unproven, _) => "confirmation that its last attempt has ended".into(),
         (Binding::Delay, _) => match explanation.latest {

@@ -25,6 +25,7 @@ mod mounting;
 mod mounts;
 mod nemesis;
 mod nodes;
+mod notifications;
 mod operations;
 mod outages;
 mod packages;

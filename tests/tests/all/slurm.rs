@@ -1,5 +1,8 @@
 //! The Slurm-compatible commands, invoked through their own names.
 
+mod control;
+mod scripts;
+
 use firefly_proto::scheduler::{Receivers, SignalJobRequest};
 use firefly_tests::{Cluster, Ran, eventually, ff, ran};
 use std::path::{Path, PathBuf};
@@ -7,6 +10,10 @@ use std::process::Command;
 
 /// Runs a Slurm command through its symbolic link to `ff`.
 fn tool(cluster: &Cluster, work_dir: &Path, line: &[&str]) -> Ran {
+    ran(tool_command(cluster, work_dir, line))
+}
+
+fn tool_command(cluster: &Cluster, work_dir: &Path, line: &[&str]) -> Command {
     let mut command = Command::new(cluster.dir().join("bin").join(line[0]));
     let path = format!("{}:{}", cluster.dir().join("bin").display(), std::env::var("PATH").unwrap());
     command
@@ -14,7 +21,12 @@ fn tool(cluster: &Cluster, work_dir: &Path, line: &[&str]) -> Ran {
         .env("FIREFLY_STATE", cluster.local.state())
         .env("PATH", path)
         .current_dir(work_dir);
-    ran(command)
+    command
+}
+
+/// A file's text, or nothing if it does not exist yet.
+fn read(path: PathBuf) -> String {
+    std::fs::read_to_string(path).unwrap_or_default()
 }
 
 /// A cluster with links for the Slurm commands, and a working directory.
@@ -23,7 +35,9 @@ fn start() -> (Cluster, PathBuf) {
     let (bin, work_dir) = (cluster.dir().join("bin"), cluster.dir().join("work"));
     std::fs::create_dir(&bin).unwrap();
     std::fs::create_dir(&work_dir).unwrap();
-    for name in ["sbatch", "srun", "squeue", "scancel", "sinfo", "sacct"] {
+    for name in
+        ["sbatch", "srun", "squeue", "scancel", "sinfo", "sacct", "scontrol", "sacctmgr", "sshare", "salloc"]
+    {
         std::os::unix::fs::symlink(ff(), bin.join(name)).unwrap();
     }
     (cluster, work_dir)
@@ -111,7 +125,7 @@ fn chained_jobs_honour_begin_times_and_singleton_and_share_an_output_file() {
     cluster.up();
     std::fs::write(work_dir.join("go"), "").unwrap();
     eventually("both have ended", || queue().lines().count() == 1);
-    assert!(run(&["squeue", "--start"]).contains("its start time"));
+    assert!(run(&["squeue", "--start"]).contains("(BeginTime)"));
     let log = std::fs::read_to_string(work_dir.join("log")).unwrap();
     assert_eq!(log, "begins one\nends one\nbegins two\nends two\n");
 

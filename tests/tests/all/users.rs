@@ -9,11 +9,128 @@ use std::process::Command;
 
 /// Runs `ff` as a user who has only a token.
 fn with_token(cluster: &Cluster, home: &Path, token: &str, args: &[&str]) -> Ran {
+    ran(token_command(cluster, home, token, args))
+}
+
+fn token_command(cluster: &Cluster, home: &Path, token: &str, args: &[&str]) -> Command {
     let mut command = Command::new(ff());
     let schedulers = cluster.local.context().expect("the cluster").cluster.scheduler;
     command.env_remove("FIREFLY_STATE").env_remove("XDG_STATE_HOME").env("HOME", home).current_dir("/");
     command.env("FIREFLY_TOKEN", token).env("FIREFLY_SCHEDULER", schedulers).args(args);
-    ran(command)
+    command
+}
+
+fn create_token(cluster: &Cluster, args: &[&str]) -> String {
+    let printed = cluster.ff(&[&["--json", "token", "create"], args].concat()).ok();
+    serde_json::from_str::<Value>(&printed).unwrap()["token"].as_str().unwrap().to_owned()
+}
+
+/// Whether any regular file below `dir` contains the text.
+fn is_stored(dir: &Path, text: &str) -> bool {
+    Command::new("grep").args(["-rqF", "-D", "skip", text]).arg(dir).status().unwrap().success()
+}
+
+#[test]
+fn a_job_acts_for_its_owner_only_while_it_runs() {
+    // SAFETY: no arguments, no memory.
+    if unsafe { libc::geteuid() } != 0 {
+        return firefly_types::testing::skip("only root can run a job as another user");
+    }
+    let cluster = Cluster::start();
+    let shared = tempfile::tempdir().unwrap();
+    std::fs::set_permissions(shared.path(), std::fs::Permissions::from_mode(0o777)).unwrap();
+    let token = create_token(&cluster, &["nobody"]);
+    let user = |token: &str, args: &[&str]| with_token(&cluster, shared.path(), token, args);
+    cluster.ff(&["job", "submit", "--hold", "--", "true"]).ok();
+    let script = "sbatch --wrap 'id -un > successor'; scancel 1; echo $FIREFLY_JOB_TOKEN > t; mv t token; \
+                  until [ -e go ]; do sleep 0.05; done";
+    let directory = shared.path().to_str().unwrap();
+    user(&token, &["sbatch", "--export=NONE", "-D", directory, "--wrap", script]).ok();
+    let read = |name: &str| std::fs::read_to_string(shared.path().join(name)).unwrap_or_default();
+    eventually("the job has submitted another", || {
+        read("successor") == "nobody\n" && !read("token").is_empty()
+    });
+    eventually("it was refused", || read("slurm-2.out").contains("belongs to another user"));
+
+    let job_token = read("token");
+    assert!(!is_stored(cluster.local.state(), job_token.trim()));
+    cluster.local.kill_role("scheduler").unwrap();
+    cluster.up();
+    user(&job_token, &["job", "status", "j2"]).ok();
+    user(&job_token, &["dashboard"]).fails(1, "a job token covers only jobs");
+    user(&job_token.replacen("fft_0", "fft_1", 1), &["job", "ls"]).fails(1, "this token is invalid");
+    assert!(cluster.ff(&["audit", "j3"]).ok().contains("job token"));
+    std::fs::write(shared.path().join("go"), "").unwrap();
+    cluster.ff(&["job", "wait", "j2"]).ok();
+    user(&job_token, &["job", "ls"]).fails(1, "its attempt has ended");
+}
+
+#[test]
+fn users_see_the_queue_but_not_each_others_commands_environments_or_secrets() {
+    let cluster = Cluster::start();
+    let home = tempfile::tempdir().unwrap();
+    // SAFETY: no arguments, no memory.
+    let ids = unsafe { format!("{}:{}", libc::geteuid(), libc::getegid()) };
+    let [ann, bob] = ["ann", "bob"].map(|name| create_token(&cluster, &[name, "--uid", &ids]));
+    let operator = create_token(&cluster, &["olga", "--uid", &ids, "--role", "operator"]);
+    let user = |token: &str, args: &[&str]| with_token(&cluster, home.path(), token, args);
+    let program = "echo $PLAIN $KEY; [ $(printf %s $KEY | tr -d -) = verysecretvalue ]";
+    let line = [
+        "job",
+        "submit",
+        "--hold",
+        "--name",
+        "anns",
+        "-e",
+        "PLAIN=visible",
+        "--secret-env",
+        "KEY",
+        "sh",
+        "-c",
+        program,
+    ];
+    let mut command = token_command(&cluster, home.path(), &ann, &line);
+    command.env("KEY", "very-secret-value");
+    ran(command).ok();
+
+    let listed =
+        user(&bob, &["--json", "job", "ls"]).ok() + &user(&bob, &["scontrol", "show", "job", "1"]).ok();
+    assert!(listed.contains("anns") && !listed.contains("printf"), "{listed}");
+    user(&bob, &["job", "describe", "j1"]).fails(1, "belongs to another user");
+    let described = user(&ann, &["job", "describe", "j1"]).ok();
+    assert!(described.contains("visible") && !described.contains("very-secret"), "{described}");
+    assert!(!user(&operator, &["job", "describe", "j1"]).ok().contains("visible"));
+    assert!(!cluster.ff(&["job", "describe", "j1"]).ok().contains("visible"));
+    user(&operator, &["srun", "--jobid=1", "true"]).fails(1, "belongs to another user");
+    user(&operator, &["job", "rerun", "j1"]).fails(1, "belongs to another user");
+
+    // The owner's rerun, and the administrator's, get all variables back.
+    user(&ann, &["job", "resume", "j1"]).ok();
+    user(&ann, &["job", "rerun", "j1"]).ok();
+    cluster.ff(&["job", "rerun", "j1"]).ok();
+    for job in ["j1", "j2", "j3"] {
+        user(&ann, &["job", "wait", job]).ok();
+        assert_eq!(user(&ann, &["job", "logs", job]).ok(), "visible ***\n");
+    }
+    assert!(
+        is_stored(cluster.local.state(), "visible") && !is_stored(cluster.local.state(), "very-secret-value")
+    );
+
+    user(&bob, &["job", "submit", "-p", "extreme", "true"]).fails(1, "exceeds your limit of 40");
+    user(&bob, &["job", "submit", "--hold", "--name", "bobs", "true"]).ok();
+    user(&bob, &["job", "priority", "bobs", "50"]).fails(1, "exceeds your limit");
+    cluster.configure("scheduler", |config| {
+        let policy = &mut config.scheduler.as_mut().unwrap().policy;
+        (policy.private_queue, policy.user_priorities) = (true, [("bob".to_owned(), 50)].into());
+    });
+    assert!(user(&ann, &["squeue"]).ok().contains("bobs"));
+    cluster.ff(&["job", "policy", "--reload"]).ok();
+    assert!(!user(&ann, &["squeue"]).ok().contains("bobs"));
+    user(&bob, &["job", "priority", "bobs", "50"]).ok();
+    let mut command =
+        token_command(&cluster, home.path(), &bob, &["job", "submit", "--notify", "end", "true"]);
+    command.env("FIREFLY_WEBHOOK", "http://127.0.0.1:1/");
+    ran(command).fails(1, "webhook_origins");
 }
 
 #[test]
@@ -43,7 +160,7 @@ fn a_user_with_a_token_works_remotely_and_across_a_failover() {
     let roots = cluster.ff(&["job", "submit", "--hold", "--name", "roots", "--", "true"]).ok();
     user(&["job", "submit", "--hold", "--name", "own", "--", "true"]).ok();
     let listed = user(&["job", "ls"]).ok();
-    assert!(listed.contains("own") && !listed.contains("roots"), "{listed}");
+    assert!(listed.contains("own") && listed.contains("roots"), "{listed}");
     // `--me` means the token's user, not the local one.
     assert_eq!(user(&["squeue", "--me", "-h", "-o", "%j"]).ok(), "own\n");
     user(&["job", "stop", roots.trim()]).fails(1, "belongs to another user");

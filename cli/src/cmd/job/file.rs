@@ -1,15 +1,18 @@
 //! A job as a file: what `ff job describe` prints and `ff job submit -f` reads.
 
+mod values;
+
 use crate::cmd::run::Wanted;
 use anyhow::{Context as _, Result};
 use firefly_context::{STATE_VARIABLE, Usage};
 use firefly_proto::scheduler::JobSpec;
-use firefly_types::JobId;
-use scheduler_client::{Nodes, Predecessor, SpecArgs};
+use firefly_types::ByteSize;
+use scheduler_client::{Array, Nodes, Predecessor, Span, SpecArgs};
 use scheduler_compat::hai::HaiJob;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use values::OrText;
 
 /// The file. What is not said is as `ff run` has it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -17,27 +20,28 @@ use std::path::PathBuf;
 pub(super) struct JobFile {
     #[serde(default)]
     name: String,
-    command: Vec<String>,
     #[serde(default)]
+    command: Vec<String>,
+    #[serde(alias = "workdir", default)]
     working_directory: String,
     /// `4`, or `"2:8"`.
     #[serde(default)]
     nodes: Nodes,
-    #[serde(default = "one")]
+    #[serde(alias = "ranks-per-node", default = "one")]
     ranks_per_node: u32,
-    #[serde(default = "normal")]
+    #[serde(default = "normal", deserialize_with = "values::priority")]
     priority: i32,
-    #[serde(default)]
+    #[serde(alias = "max-restarts", default)]
     max_restarts: u32,
     #[serde(default = "ten_seconds")]
     grace_ms: u32,
     #[serde(default, skip_serializing_if = "is_default")]
     group: String,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(alias = "gpus", default, skip_serializing_if = "is_default")]
     gpus_per_node: u32,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(alias = "gpu-type", default, skip_serializing_if = "is_default")]
     gpu_type: String,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(alias = "cores", default, skip_serializing_if = "is_default")]
     cores_per_node: u32,
     #[serde(default, skip_serializing_if = "is_default")]
     memory_per_node_bytes: u64,
@@ -45,10 +49,10 @@ pub(super) struct JobFile {
     tmp_per_node_bytes: u64,
     #[serde(default, skip_serializing_if = "is_default")]
     exclusive: bool,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(alias = "one-zone", default, skip_serializing_if = "is_default")]
     one_zone: bool,
     #[serde(default, skip_serializing_if = "is_default")]
-    suspendable: bool,
+    suspendable: OrText<bool>,
     #[serde(default, skip_serializing_if = "is_default")]
     suspend_grace_ms: u32,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -61,7 +65,7 @@ pub(super) struct JobFile {
     #[serde(default, skip_serializing_if = "is_default")]
     after: Vec<String>,
     #[serde(default, skip_serializing_if = "is_default")]
-    array: u32,
+    array: OrText<u32>,
     /// `0-99:4`; `array` is then not looked at.
     #[serde(default, skip_serializing_if = "is_default")]
     array_numbers: String,
@@ -71,9 +75,9 @@ pub(super) struct JobFile {
     rank: i32,
     #[serde(default, skip_serializing_if = "is_default")]
     hold: bool,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(alias = "on", default, skip_serializing_if = "is_default")]
     only_nodes: Vec<String>,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(alias = "not_on", alias = "not-on", default, skip_serializing_if = "is_default")]
     without_nodes: Vec<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     slurm: bool,
@@ -93,6 +97,34 @@ pub(super) struct JobFile {
     output: String,
     #[serde(default, skip_serializing_if = "is_default")]
     error: String,
+    #[serde(default, skip_serializing_if = "is_default")]
+    tasks: u32,
+    #[serde(default, skip_serializing_if = "is_default")]
+    no_requeue: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    any_dependency: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    notify: Vec<String>,
+    #[serde(default, skip_serializing_if = "is_default", alias = "mail-user")]
+    mail_user: String,
+    /// Their values come from the environment of `ff job submit`.
+    #[serde(default, skip_serializing_if = "is_default", alias = "secret-env")]
+    secret_env: Vec<String>,
+    // These keys take units, and replace the keys that end in `_ms` and `_bytes`.
+    #[serde(default, skip_serializing, deserialize_with = "values::parsed")]
+    memory: Option<ByteSize>,
+    #[serde(default, skip_serializing, deserialize_with = "values::parsed")]
+    tmp: Option<ByteSize>,
+    #[serde(default, skip_serializing, deserialize_with = "values::parsed", alias = "time-limit")]
+    time_limit: Option<Span>,
+    #[serde(default, skip_serializing, deserialize_with = "values::parsed", alias = "progress-timeout")]
+    progress_timeout: Option<Span>,
+    #[serde(default, skip_serializing, deserialize_with = "values::parsed")]
+    expect: Option<Span>,
+    #[serde(default, skip_serializing, deserialize_with = "values::parsed")]
+    grace: Option<Span>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    labels: BTreeMap<String, String>,
     #[serde(default)]
     env: BTreeMap<String, String>,
 }
@@ -129,25 +161,41 @@ pub(super) fn to_submit(spec: &SpecArgs, file: Option<&PathBuf>, command: &[Stri
     let bytes = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
     let wrong = |what: String| anyhow::anyhow!("{}: {}", path.display(), what.trim_end());
     let text = firefly_types::text::decode(&bytes).map_err(|e| wrong(e.to_string()))?;
-    let file: JobFile = toml::from_str(&text).map_err(|e| wrong(e.to_string()))?;
+    let mut file: JobFile = toml::from_str(&text).map_err(|e| wrong(e.to_string()))?;
+    if !command.is_empty() {
+        file.command = command.to_vec();
+    }
+    if file.command.is_empty() {
+        return Err(wrong("missing field `command`: add it, or give a command after `--`".into()));
+    }
     // Whose job it is, is who submits it, not who wrote the file.
-    let mine = spec.to_spec(file.command.clone())?;
-    let file = file.into_spec().map_err(|e| Usage(format!("{}: {e}", path.display())))?;
+    let mine = scheduler_client::plain(file.command.clone(), None)?;
+    let mut file = file.into_spec().map_err(|e| Usage(format!("{}: {e}", path.display())))?;
+    let webhook = (!file.notify.is_empty()).then_some("FIREFLY_WEBHOOK");
+    for name in file.secret_env.iter().map(String::as_str).chain(webhook) {
+        if let Ok(value) = std::env::var(name) {
+            file.env.entry(name.to_owned()).or_insert(value);
+        }
+    }
+    if !file.working_directory.is_empty() {
+        file.working_directory = std::path::absolute(&file.working_directory)?.display().to_string();
+    }
+    let directory =
+        if file.working_directory.is_empty() { &mine.working_directory } else { &file.working_directory };
+    for path in [&mut file.output, &mut file.error]
+        .into_iter()
+        .filter(|path| !path.is_empty() && !path.starts_with('/'))
+    {
+        *path = format!("{}/{path}", directory.replace('%', "%%"));
+    }
     let name = if file.name.trim().is_empty() { mine.name } else { file.name };
-    let spec = JobSpec { name, uid: mine.uid, gid: mine.gid, user: mine.user, umask: mine.umask, ..file };
-    Ok(Wanted::Command(Box::new(spec)))
+    let file = JobSpec { name, uid: mine.uid, gid: mine.gid, user: mine.user, umask: mine.umask, ..file };
+    Ok(Wanted::Command(Box::new(spec.over(file)?)))
 }
 
 impl From<JobSpec> for JobFile {
     fn from(spec: JobSpec) -> Self {
-        let after = spec.after.iter().map(|d| {
-            let end = match d.any_end {
-                true if d.failure => ":fail",
-                true => ":end",
-                false => "",
-            };
-            format!("{}{end}", if d.job.is_empty() { JobId(d.job_id).to_string() } else { d.job.clone() })
-        });
+        let after = spec.after.iter().map(|dependency| Predecessor(dependency.clone()).to_string());
         let nodes = Nodes::of(&spec);
         Self {
             after: after.collect(),
@@ -167,12 +215,12 @@ impl From<JobSpec> for JobFile {
             tmp_per_node_bytes: spec.tmp_per_node_bytes,
             exclusive: spec.exclusive,
             one_zone: spec.one_zone,
-            suspendable: spec.suspendable,
+            suspendable: OrText::Plain(spec.suspendable),
             suspend_grace_ms: spec.suspend_grace_ms,
             time_limit_ms: spec.time_limit_ms,
             progress_timeout_ms: spec.progress_timeout_ms,
             expected_ms: spec.expected_ms,
-            array: spec.array,
+            array: OrText::Plain(spec.array),
             array_numbers: spec.array_numbers,
             array_parallel: spec.array_parallel,
             rank: spec.user_rank,
@@ -188,6 +236,19 @@ impl From<JobSpec> for JobFile {
             warn_script: spec.warn_script,
             output: spec.output,
             error: spec.error,
+            tasks: spec.tasks,
+            no_requeue: spec.no_requeue,
+            any_dependency: spec.any_dependency,
+            notify: spec.notify,
+            mail_user: spec.mail_address,
+            secret_env: spec.secret_env,
+            labels: spec.labels.into_iter().collect(),
+            memory: None,
+            tmp: None,
+            time_limit: None,
+            progress_timeout: None,
+            expect: None,
+            grace: None,
             env: spec.env.into_iter().filter(|(name, _)| name != STATE_VARIABLE).collect(),
         }
     }
@@ -197,8 +258,23 @@ impl JobFile {
     fn into_spec(self) -> Result<JobSpec, String> {
         let after: Result<Vec<_>, String> =
             self.after.iter().map(|a| a.parse::<Predecessor>().map(|p| p.0)).collect();
+        let millis = |span: Span| u64::try_from(span.0.as_millis()).unwrap_or(u64::MAX);
+        let short_millis = |span: Span| u32::try_from(millis(span)).unwrap_or(u32::MAX);
+        let (suspendable, suspend_grace_ms) = match &self.suspendable {
+            OrText::Plain(suspendable) => (*suspendable, self.suspend_grace_ms),
+            OrText::Text(time) => {
+                (true, short_millis(time.parse().map_err(|e| format!("suspendable: {e}"))?))
+            }
+        };
         let mut spec = JobSpec {
             after: after?,
+            tasks: self.tasks,
+            no_requeue: self.no_requeue,
+            any_dependency: self.any_dependency,
+            notify: self.notify,
+            mail_address: self.mail_user,
+            secret_env: self.secret_env,
+            labels: self.labels.into_iter().collect(),
             name: self.name,
             command: self.command,
             env: self.env.into_iter().collect(),
@@ -208,21 +284,21 @@ impl JobFile {
             ranks_per_node: self.ranks_per_node,
             priority: self.priority,
             max_restarts: self.max_restarts,
-            grace_ms: self.grace_ms,
+            grace_ms: self.grace.map_or(self.grace_ms, short_millis),
             group: self.group,
             gpus_per_node: self.gpus_per_node,
             gpu_type: self.gpu_type,
             cores_per_node: self.cores_per_node,
-            memory_per_node_bytes: self.memory_per_node_bytes,
-            tmp_per_node_bytes: self.tmp_per_node_bytes,
+            memory_per_node_bytes: self.memory.map_or(self.memory_per_node_bytes, |size| size.0),
+            tmp_per_node_bytes: self.tmp.map_or(self.tmp_per_node_bytes, |size| size.0),
             exclusive: self.exclusive,
             one_zone: self.one_zone,
-            suspendable: self.suspendable,
-            suspend_grace_ms: self.suspend_grace_ms,
-            time_limit_ms: self.time_limit_ms,
-            progress_timeout_ms: self.progress_timeout_ms,
-            expected_ms: self.expected_ms,
-            array: self.array,
+            suspendable,
+            suspend_grace_ms,
+            time_limit_ms: self.time_limit.map_or(self.time_limit_ms, millis),
+            progress_timeout_ms: self.progress_timeout.map_or(self.progress_timeout_ms, millis),
+            expected_ms: self.expect.map_or(self.expected_ms, millis),
+            array: 0,
             array_numbers: self.array_numbers,
             array_parallel: self.array_parallel,
             user_rank: self.rank,
@@ -248,6 +324,10 @@ impl JobFile {
             user: String::new(),
         };
         self.nodes.apply(&mut spec);
+        match self.array {
+            OrText::Plain(jobs) => spec.array = jobs,
+            OrText::Text(text) => text.parse::<Array>()?.apply(&mut spec),
+        }
         Ok(spec)
     }
 }
@@ -258,9 +338,47 @@ mod tests {
     use firefly_proto::scheduler::Dependency;
 
     #[test]
+    fn a_file_takes_the_names_and_units_of_the_options_which_override_it() {
+        #[derive(clap::Parser)]
+        struct Line {
+            #[command(flatten)]
+            spec: SpecArgs,
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("job.toml");
+        let read = |text: &str, line: &str| {
+            std::fs::write(&path, text).unwrap();
+            let line: Line = clap::Parser::parse_from(line.split(' '));
+            match to_submit(&line.spec, Some(&path), &[]).map_err(|e| e.to_string())? {
+                Wanted::Command(spec) => Ok::<_, String>(spec),
+                _ => unreachable!(),
+            }
+        };
+        let text = "command = ['x']\ntime-limit = '2h'\nmemory = '2GiB'\npriority = 'high'\ngpus = 2\n\
+                    array = '0-9%2'\nsuspendable = '1m'\nmax_restarts = 3\nworkdir = '/w'\noutput = 'o'\n[env]\nA = '1'";
+        let spec = read(text, "ff").unwrap();
+        assert_eq!((spec.time_limit_ms, spec.memory_per_node_bytes, spec.priority), (7_200_000, 2 << 30, 30));
+        assert_eq!(
+            (spec.gpus_per_node, spec.array, spec.array_parallel, spec.suspend_grace_ms),
+            (2, 10, 2, 60_000)
+        );
+        assert_eq!((spec.max_restarts, spec.output.as_str()), (3, "/w/o"));
+        let spec = read(text, "ff --max-restarts 0 --name n -e B=2").unwrap();
+        assert_eq!(
+            (spec.max_restarts, spec.name.as_str(), spec.gpus_per_node, spec.env.len()),
+            (0, "n", 2, 2)
+        );
+        assert!(read("command = ['x']\ntime_limit = 'soon'", "ff").unwrap_err().contains("line 2"));
+    }
+
+    #[test]
     fn what_describe_prints_can_be_submitted_again() {
-        let after =
-            |job_id, any_end, job: &str| Dependency { job_id, any_end, failure: false, job: job.into() };
+        let after = |job_id, any_end, job: &str| Dependency {
+            job_id,
+            any_end,
+            job: job.into(),
+            ..Default::default()
+        };
         let spec = JobSpec {
             name: "train \"big\"".into(),
             command: vec!["python".into(), "-c".into(), "print('a\nb')".into()],
@@ -289,6 +407,8 @@ mod tests {
                 after(3, false, "j3"),
                 after(4, true, "j4"),
                 Dependency { failure: true, ..after(5, true, "j5") },
+                Dependency { start: true, delay_ms: 60_000, ..after(6, true, "j6") },
+                Dependency { corresponding: true, ..after(7, false, "j7") },
             ],
             array: 8,
             array_numbers: "1-8".into(),
@@ -310,6 +430,13 @@ mod tests {
             warn_script: true,
             validates: false,
             error: "/e".into(),
+            tasks: 31,
+            no_requeue: true,
+            any_dependency: true,
+            notify: vec!["end".into()],
+            mail_address: "a@example.org".into(),
+            secret_env: vec!["B".into()],
+            labels: [("comment".to_owned(), "c".to_owned())].into(),
             uid: 0,
             gid: 0,
             user: String::new(),

@@ -20,7 +20,7 @@ pub(super) async fn list(
     json: bool,
 ) -> Result<()> {
     let reply = scheduler
-        .list_jobs(ListJobsRequest { all, user, arrays: !json, brief: true, own: false })
+        .list_jobs(ListJobsRequest { all, user, arrays: !json, brief: true, ..Default::default() })
         .await
         .map_err(|s| sentence(&s))?;
     let jobs = reply.into_inner().jobs;

@@ -5,7 +5,8 @@ use anyhow::Result;
 use firefly_context::{Authenticated, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{
-    GetJobRequest, HoldJobRequest, Job, JobState, ReorderJobRequest, StopJobRequest,
+    GetJobRequest, HoldJobRequest, Job, JobState, ReorderJobRequest, RequeueJobRequest, StopJobRequest,
+    UpdateJobRequest,
 };
 use scheduler_client::{is_final, label, next_change, to_json};
 
@@ -15,6 +16,8 @@ pub(super) enum Wish {
     Suspend { reason: String, wait: bool },
     Hold { reason: String },
     Resume,
+    Requeue { hold: bool },
+    Update(Box<UpdateJobRequest>),
     Reorder { priority: Option<i32>, rank: Option<i32> },
 }
 
@@ -33,6 +36,10 @@ impl Wish {
             }
             Wish::Hold { reason } => scheduler.hold_job(HoldJobRequest { job, reason: reason.clone() }).await,
             Wish::Resume => scheduler.resume_job(GetJobRequest { job }).await,
+            Wish::Requeue { hold } => scheduler.requeue_job(RequeueJobRequest { job, hold: *hold }).await,
+            Wish::Update(update) => {
+                scheduler.update_job(UpdateJobRequest { job, ..(**update).clone() }).await
+            }
             Wish::Reorder { priority, rank } => {
                 let request = ReorderJobRequest { job, priority: *priority, user_rank: *rank };
                 scheduler.reorder_job(request).await

@@ -48,6 +48,11 @@ pub(super) struct Columns<'a, T: ?Sized> {
 }
 
 impl<'a, T: ?Sized> Columns<'a, T> {
+    /// The columns of `--Format` if that is given, and otherwise those of `--format`.
+    pub(super) fn new(names: Option<&str>, codes: &str, known: &'a [Field<T>]) -> Result<Self, Usage> {
+        names.map_or_else(|| Self::by_codes(codes, known), |names| Self::by_names(names, known))
+    }
+
     /// Parses a format such as `%.18i %9P|%R`.
     pub(super) fn by_codes(format: &str, known: &'a [Field<T>]) -> Result<Self, Usage> {
         let (mut columns, mut prefix, mut rest) = (Vec::new(), String::new(), format.chars().peekable());

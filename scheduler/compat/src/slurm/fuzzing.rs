@@ -41,6 +41,13 @@ pub const DECODERS: &[Decoder] = &[
         seeds: || samples(&["7", "0-99:4%10", "1,3,7-9"]),
     },
     Decoder {
+        name: "dependencies",
+        check: |bytes| {
+            from_utf8(bytes).is_ok_and(|text| text.parse::<super::dependencies::Dependencies>().is_ok())
+        },
+        seeds: || samples(&["afterok:1:2_3,singleton", "after:1+5?aftercorr:2"]),
+    },
+    Decoder {
         name: "signal",
         check: |bytes| from_utf8(bytes).is_ok_and(|text| text.parse::<Warning>().is_ok()),
         seeds: || samples(&["B:SIGUSR1@90", "10"]),
@@ -54,7 +61,7 @@ fn samples(texts: &[&str]) -> Vec<Vec<u8>> {
 /// Translates a script into a job specification, for a cluster of one node.
 fn script(bytes: &[u8]) -> Option<JobSpec> {
     let script = Script::parse(bytes, "job.sh", &[]).ok()?;
-    let args: Sbatch = parse(["sbatch".to_owned()].into_iter().chain(script.options)).ok()?;
+    let args: Sbatch = parse(["sbatch".to_owned()].into_iter().chain(script.options().cloned())).ok()?;
     let mut spec = JobSpec::default();
     args.options.apply(&mut spec, &[Node { slots: 8, ..Node::default() }]).ok()?;
     assert!(spec.nodes > 0);

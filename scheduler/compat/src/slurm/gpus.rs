@@ -44,8 +44,14 @@ impl GpuOptions {
         spec.gpu_type = gpu_type;
         // As in Slurm, the job's steps inherit these options through the environment.
         spec.env.extend(per_task.map(|count| (GPUS_PER_TASK.to_owned(), count.to_string())));
+        spec.env.extend(total.map(|count| ("SLURM_GPUS".to_owned(), count.to_string())));
         spec.env.extend(is_unbound.then(|| (GPU_BIND.to_owned(), "none".to_owned())));
         Ok(())
+    }
+
+    /// The GPUs of each task, or 0. An invalid value is reported by [`Self::apply`].
+    pub(super) fn per_task(&self) -> u32 {
+        self.gpus_per_task.as_deref().and_then(|text| Request::default().count(text).ok()).unwrap_or(0)
     }
 
     /// The GPUs of a job step. `variable` reads the script's environment.

@@ -1,15 +1,12 @@
 //! Options of `sbatch` and `srun` that are accepted and ignored.
 //!
-//! Options such as `--container` and `--input` are not listed, because ignoring them would change what the job does.
+//! Options such as `--container` and `--multi-prog` are not listed, because ignoring them would change what the job does.
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 const WITH_VALUE: &[&str] = &[
-    "account",
     "acctg-freq",
     "cluster-constraint",
-    "clusters",
-    "comment",
     "constraint",
     "core-spec",
     "cores-per-socket",
@@ -26,8 +23,6 @@ const WITH_VALUE: &[&str] = &[
     "hint",
     "kill-on-invalid-dep",
     "licenses",
-    "mail-type",
-    "mail-user",
     "mcs-label",
     "mem-bind",
     "mpi",
@@ -38,52 +33,40 @@ const WITH_VALUE: &[&str] = &[
     "prefer",
     "priority",
     "profile",
-    "qos",
     "reservation",
     "sockets-per-node",
     "switches",
     "thread-spec",
     "threads-per-core",
     "time-min",
-    "wait-all-nodes",
-    "wckey",
 ];
 
 /// Some flags accept an optional value after `=`.
 const FLAGS: &[&str] = &[
     "contiguous",
-    "exact",
     "get-user-env",
     "ignore-pbs",
     "nice",
     "no-kill",
-    "no-requeue",
     "overcommit",
     "oversubscribe",
     "propagate",
-    "quiet",
     "reboot",
     "spread-job",
-    "unbuffered",
     "use-min-nodes",
     "verbose",
     "x11",
 ];
 
-const SHORT: [(char, &str); 14] = [
-    ('A', "account"),
+const SHORT: [(char, &str); 9] = [
     ('B', "extra-node-info"),
     ('C', "constraint"),
     ('L', "licenses"),
-    ('M', "clusters"),
     ('O', "overcommit"),
-    ('Q', "quiet"),
     ('S', "core-spec"),
     ('k', "no-kill"),
     ('m', "distribution"),
-    ('q', "qos"),
     ('s', "oversubscribe"),
-    ('u', "unbuffered"),
     ('v', "verbose"),
 ];
 

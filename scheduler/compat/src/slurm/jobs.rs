@@ -9,24 +9,35 @@ use firefly_proto::scheduler::{Job, JobSpec, JobState, ListJobsRequest};
 use firefly_types::JobId;
 use scheduler_client::{is_final, nodes, ran};
 use scheduler_core::Numbers;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::str::FromStr;
 
 /// Short and long names of Slurm's states. Firefly never reports the last ones, but scripts filter by them.
-const STATES: [(&str, &str); 13] = [
+const STATES: [(&str, &str); 24] = [
     ("PD", "PENDING"),
-    ("CF", "CONFIGURING"),
     ("R", "RUNNING"),
     ("CG", "COMPLETING"),
     ("CD", "COMPLETED"),
     ("F", "FAILED"),
     ("TO", "TIMEOUT"),
     ("CA", "CANCELLED"),
-    ("S", "SUSPENDED"),
     ("OOM", "OUT_OF_MEMORY"),
     ("NF", "NODE_FAIL"),
+    ("CF", "CONFIGURING"),
+    ("S", "SUSPENDED"),
     ("PR", "PREEMPTED"),
     ("RQ", "REQUEUED"),
+    ("BF", "BOOT_FAIL"),
+    ("DL", "DEADLINE"),
+    ("RD", "RESV_DEL_HOLD"),
+    ("RF", "REQUEUE_FED"),
+    ("RH", "REQUEUE_HOLD"),
+    ("RS", "RESIZING"),
+    ("RV", "REVOKED"),
+    ("SE", "SPECIAL_EXIT"),
+    ("SI", "SIGNALING"),
+    ("SO", "STAGE_OUT"),
+    ("ST", "STOPPED"),
 ];
 
 /// A state filter, by short name. `None` matches all states.
@@ -77,7 +88,7 @@ pub(super) struct JobRow {
     /// The array indices.
     pub(super) numbers: Vec<u32>,
     /// The hosts of the current or final attempt.
-    hosts: Vec<String>,
+    pub(super) hosts: Vec<String>,
 }
 
 impl JobRow {
@@ -112,10 +123,15 @@ impl JobRow {
         let limit = u128::from(self.spec.time_limit_ms);
         match self.job.state() {
             JobState::Pending | JobState::Held | JobState::Unspecified => "PD",
-            JobState::Starting => "CF",
-            JobState::Running => "R",
+            // Clients take CONFIGURING for a final state.
+            JobState::Starting | JobState::Running => "R",
             JobState::Stopping | JobState::Suspending => "CG",
             JobState::Succeeded => "CD",
+            JobState::Failed if self.job.failure == "dependency" => "CA",
+            JobState::Failed if self.job.failure == "out-of-memory" => "OOM",
+            JobState::Failed if self.job.failure == "node-failure" => "NF",
+            JobState::Failed if self.job.failure == "time-limit" => "TO",
+            // Schedulers of release 0.2.0 name no cause.
             JobState::Failed if limit > 0 && ran(&self.job).as_millis() >= limit => "TO",
             JobState::Failed => "F",
             JobState::Stopped => "CA",
@@ -139,7 +155,81 @@ impl JobRow {
     }
 
     pub(super) fn cores(&self) -> u64 {
+        let unused_ranks = self.nodes() * self.spec.ranks_per_node - self.tasks();
         u64::from(self.cores_per_node()) * u64::from(self.nodes())
+            - u64::from(unused_ranks * self.cores_per_task())
+    }
+
+    pub(super) fn cores_per_task(&self) -> u32 {
+        self.cores_per_node() / self.spec.ranks_per_node.max(1)
+    }
+
+    pub(super) fn tasks(&self) -> u32 {
+        if self.spec.tasks > 0 { self.spec.tasks } else { self.nodes() * self.spec.ranks_per_node }
+    }
+
+    /// The requested CPUs, GPUs, memory and nodes, as a list of trackable resources.
+    pub(super) fn resources(&self) -> String {
+        let (gpus, memory) = (self.spec.gpus_per_node * self.nodes(), self.memory_bytes());
+        let gpus = if gpus > 0 { format!(",gres/gpu={gpus}") } else { String::new() };
+        let memory = if memory > 0 { format!(",mem={}", size(memory)) } else { String::new() };
+        format!("cpu={}{gpus}{memory},node={}", self.cores(), self.nodes())
+    }
+
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.spec.memory_per_node_bytes.saturating_mul(self.nodes().into())
+    }
+
+    pub(super) fn label(&self, name: &str) -> Option<String> {
+        self.spec.labels.get(name).cloned()
+    }
+
+    /// The exit code and the signal.
+    pub(super) fn exit(&self) -> (i32, i32) {
+        let ranks = self.job.attempts.last().into_iter().flat_map(|attempt| &attempt.ranks);
+        let was_signalled = |signal: i32| {
+            ranks.clone().next().is_none() || ranks.clone().any(|rank| rank.signal == Some(signal))
+        };
+        match self.job.exit_code.unwrap_or(0) {
+            // Slurm's code for this state.
+            _ if self.state() == "OOM" => (0, 125),
+            code if code > 128 && was_signalled(code - 128) => (0, code - 128),
+            code => (code, 0),
+        }
+    }
+
+    /// Slurm's code for why the job is waiting or has failed.
+    pub(super) fn reason(&self) -> &'static str {
+        match (self.state(), self.job.binding.as_str()) {
+            ("PD", _) if self.job.state() == JobState::Held => "JobHeldUser",
+            ("PD", "dependency") => "Dependency",
+            ("PD", "delay") => "BeginTime",
+            ("PD", "array") => "JobArrayTaskLimit",
+            ("PD", "quota") => "AssocGrpTRES",
+            ("PD", "behind") => "Priority",
+            ("PD", "unproven") => "Cleaning",
+            ("PD", "maintenance" | "too-few-nodes") => "ReqNodeNotAvail",
+            ("PD", "" | "none") => "None",
+            ("PD", _) => "Resources",
+            _ if self.job.failure == "dependency" => "DependencyNeverSatisfied",
+            ("F", _) => "NonZeroExitCode",
+            ("TO", _) => "TimeLimit",
+            ("OOM", _) => "OutOfMemory",
+            ("NF", _) => "NodeDown",
+            _ => "None",
+        }
+    }
+
+    /// The job's end time, or the latest possible one while it runs. 0 if it is unknown.
+    pub(super) fn end_unix_ms(&self) -> u64 {
+        match self.seconds_left().filter(|_| self.state() == "R") {
+            Some(left) => left.saturating_mul(1_000).saturating_add(scheduler_client::now_ms()),
+            None => self.job.ended_unix_ms,
+        }
+    }
+
+    pub(super) fn seconds_left(&self) -> Option<u64> {
+        Some(self.limit()?.saturating_sub(self.seconds()))
     }
 
     pub(super) fn host_list(&self) -> String {
@@ -161,8 +251,26 @@ impl JobRow {
 
     /// 0 if it has not started.
     pub(super) fn started_unix_ms(&self) -> u64 {
-        self.job.attempts.first().map_or(0, |attempt| attempt.started_unix_ms)
+        let mut attempts = self.job.attempts.iter();
+        attempts
+            .find(|attempt| attempt.epoch > self.job.requeued_epoch)
+            .map_or(0, |attempt| attempt.started_unix_ms)
     }
+}
+
+/// Groups an array's pending jobs on one line, and its held jobs on another.
+pub(super) fn group_pending(jobs: Vec<JobRow>) -> Vec<JobRow> {
+    let (mut lines, mut positions) = (Vec::<JobRow>::new(), HashMap::new());
+    for row in jobs {
+        let array = row.job.array_job_id.filter(|_| row.state() == "PD");
+        let position =
+            array.map_or(lines.len(), |id| *positions.entry((id, row.job.state)).or_insert(lines.len()));
+        match lines.get_mut(position) {
+            Some(line) => line.numbers.extend(row.numbers),
+            None => lines.push(row),
+        }
+    }
+    lines
 }
 
 /// The partition name of a node group.
@@ -201,14 +309,17 @@ pub(super) struct Filter {
 
 impl Filter {
     pub(super) async fn list(&self, scheduler: &mut SchedulerClient<Authenticated>) -> Result<Vec<JobRow>> {
-        let names = Names::new(&all_nodes(scheduler).await?);
         let user = match &self.users[..] {
             _ if self.own => caller(),
             [user] => user.clone(),
             _ => String::new(),
         };
-        let request = ListJobsRequest { all: self.ended, user, arrays: false, brief: true, own: self.own };
+        let job_ids = self.ids.iter().flat_map(|ids| &ids.0).map(|(id, _)| *id).collect();
+        let request =
+            ListJobsRequest { all: self.ended, user, arrays: false, brief: true, own: self.own, job_ids };
         let jobs = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
+        let has_nodes = jobs.iter().any(|job| !job.attempts.is_empty());
+        let names = if has_nodes { Names::new(&all_nodes(scheduler).await?) } else { Names::default() };
         Ok(jobs
             .into_iter()
             .map(|job| JobRow::new(job, &names))

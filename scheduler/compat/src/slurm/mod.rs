@@ -1,26 +1,36 @@
-//! The most used parts of Slurm's commands: `sbatch`, `srun`, `squeue`, `scancel`, `sinfo`, `sacct` and `scontrol`.
-//! `ff` runs them when it is invoked under these names, or as `ff sbatch …`.
+//! The most used parts of Slurm's commands: `sbatch`, `srun`, `salloc`, `squeue`, `scancel`, `sinfo`, `sacct`, `scontrol`,
+//! `sacctmgr` and `sshare`. `ff` runs them when it is invoked under these names, or as `ff sbatch …`.
 
+mod accounts;
+mod attached;
+mod clusters;
 mod columns;
+mod dependencies;
+mod environment;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 mod gpus;
 mod hosts;
 mod ignored;
 mod jobs;
+mod json;
 mod options;
 mod sacct;
+mod salloc;
 mod scancel;
+mod scontrol;
 mod script;
 mod signals;
 mod sinfo;
 mod squeue;
+mod srun;
+mod steps;
 mod submit;
 mod times;
 
 use anyhow::Result;
 use clap::Parser;
-use firefly_context::{Authenticated, Global, Usage, sentence};
+use firefly_context::{Authenticated, Global, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{ListNodesRequest, Node};
 use std::ffi::OsString;
@@ -42,13 +52,29 @@ pub enum Tool {
     Sinfo,
     /// Shows accounting data.
     Sacct,
-    /// Expands host lists.
+    /// Shows and changes jobs and nodes.
     Scontrol,
+    /// Lists accounts.
+    Sacctmgr,
+    /// Lists the shares of accounts.
+    Sshare,
+    /// Allocates nodes for a local command.
+    Salloc,
 }
 
 impl Tool {
-    const ALL: [Self; 7] =
-        [Self::Sbatch, Self::Srun, Self::Squeue, Self::Scancel, Self::Sinfo, Self::Sacct, Self::Scontrol];
+    const ALL: [Self; 10] = [
+        Self::Sbatch,
+        Self::Srun,
+        Self::Squeue,
+        Self::Scancel,
+        Self::Sinfo,
+        Self::Sacct,
+        Self::Scontrol,
+        Self::Sacctmgr,
+        Self::Sshare,
+        Self::Salloc,
+    ];
 
     /// The command's name.
     pub fn name(self) -> &'static str {
@@ -60,6 +86,9 @@ impl Tool {
             Self::Sinfo => "sinfo",
             Self::Sacct => "sacct",
             Self::Scontrol => "scontrol",
+            Self::Sacctmgr => "sacctmgr",
+            Self::Sshare => "sshare",
+            Self::Salloc => "salloc",
         }
     }
 
@@ -90,12 +119,15 @@ pub async fn run(tool: Tool, arguments: Vec<OsString>) -> Result<ExitCode> {
     }
     match tool {
         Tool::Sbatch => submit::sbatch(arguments, &global).await,
-        Tool::Srun => submit::srun(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
+        Tool::Srun => srun::srun(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
         Tool::Squeue => squeue::squeue(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
         Tool::Sinfo => sinfo::sinfo(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
         Tool::Sacct => sacct::sacct(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
         Tool::Scancel => scancel::scancel(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
-        Tool::Scontrol => scontrol(&parse(arguments).unwrap_or_else(|e| e.exit())),
+        Tool::Scontrol => scontrol::scontrol(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
+        Tool::Sacctmgr => accounts::sacctmgr(&parse(arguments).unwrap_or_else(|e| e.exit())),
+        Tool::Salloc => salloc::salloc(parse(arguments).unwrap_or_else(|e| e.exit()), &global).await,
+        Tool::Sshare => Ok(accounts::sshare(&parse(arguments).unwrap_or_else(|e| e.exit()))),
     }
 }
 
@@ -112,43 +144,16 @@ fn command<T: Parser>() -> clap::Command {
 pub fn commands() -> impl Iterator<Item = clap::Command> {
     Tool::ALL.into_iter().map(|tool| match tool {
         Tool::Sbatch => command::<submit::Sbatch>(),
-        Tool::Srun => command::<submit::Srun>(),
+        Tool::Srun => command::<srun::Srun>(),
         Tool::Squeue => command::<squeue::Squeue>(),
         Tool::Scancel => command::<scancel::Scancel>(),
         Tool::Sinfo => command::<sinfo::Sinfo>(),
         Tool::Sacct => command::<sacct::Sacct>(),
-        Tool::Scontrol => command::<Scontrol>(),
+        Tool::Scontrol => command::<scontrol::Scontrol>(),
+        Tool::Sacctmgr => command::<accounts::Sacctmgr>(),
+        Tool::Salloc => command::<salloc::Salloc>(),
+        Tool::Sshare => command::<accounts::Sshare>(),
     })
-}
-
-/// Expand a host list, one host per line: `scontrol show hostnames`
-///
-/// For other operations, see `ff job` and `ff node`: `hold`, `resume`, `rerun`, `priority`, `status`, `drain`.
-#[derive(Parser, Debug)]
-#[command(name = "scontrol")]
-struct Scontrol {
-    /// `show hostnames`, optionally followed by a list such as gpu[01-04],login [default: the job's nodes]
-    #[arg(required = true)]
-    words: Vec<String>,
-}
-
-fn scontrol(args: &Scontrol) -> Result<ExitCode> {
-    let words: Vec<&str> = args.words.iter().map(String::as_str).collect();
-    let ["show", "hostnames" | "hostname", rest @ ..] = &words[..] else {
-        let ours = match words[..] {
-            ["hold", ..] => "ff job hold",
-            ["release", ..] => "ff job resume",
-            ["requeue", ..] => "ff job rerun",
-            ["show", "job", ..] => "ff job status",
-            ["show", "node" | "nodes", ..] => "ff node ls",
-            _ => "ff job …` or `ff node …",
-        };
-        return Err(Usage(format!("`scontrol {}` is not supported; use `{ours}`", words.join(" "))).into());
-    };
-    let own = std::env::var("SLURM_JOB_NODELIST").unwrap_or_default();
-    let list = rest.first().copied().unwrap_or(&own);
-    list.parse::<hosts::Hosts>().map_err(Usage)?.0.iter().for_each(|host| println!("{host}"));
-    Ok(ExitCode::SUCCESS)
 }
 
 async fn all_nodes(scheduler: &mut SchedulerClient<Authenticated>) -> Result<Vec<Node>> {

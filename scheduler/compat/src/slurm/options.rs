@@ -1,5 +1,7 @@
 //! Options of `sbatch` and `srun`, and their translation into a job specification.
 
+use super::clusters::Clusters;
+use super::dependencies::Dependencies;
 use super::gpus::GpuOptions;
 use super::hosts::Hosts;
 use super::ignored::Ignored;
@@ -9,7 +11,8 @@ use super::times;
 use anyhow::Result;
 use firefly_context::Usage;
 use firefly_proto::scheduler::{JobSpec, Node};
-use scheduler_client::{Nodes, Predecessor, clock};
+use scheduler_client::{Given, Nodes, clock};
+use std::collections::BTreeSet;
 
 /// Options common to `sbatch` and `srun`, on the command line and in `#SBATCH` lines.
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -31,7 +34,7 @@ pub(super) struct JobOptions {
     ntasks_per_gpu: Option<u32>,
     /// CPU cores per task
     #[arg(short = 'c', long)]
-    cpus_per_task: Option<u32>,
+    pub(super) cpus_per_task: Option<u32>,
     /// CPU cores per GPU
     #[arg(long)]
     cpus_per_gpu: Option<u32>,
@@ -40,10 +43,10 @@ pub(super) struct JobOptions {
     mincpus: Option<u32>,
     /// Memory per node, in MiB or with a suffix K, M, G or T
     #[arg(long)]
-    mem: Option<String>,
+    pub(super) mem: Option<String>,
     /// Memory per CPU core
     #[arg(long)]
-    mem_per_cpu: Option<String>,
+    pub(super) mem_per_cpu: Option<String>,
     /// Memory per GPU
     #[arg(long)]
     mem_per_gpu: Option<String>,
@@ -52,7 +55,7 @@ pub(super) struct JobOptions {
     tmp: Option<String>,
     /// Time limit: minutes, MM:SS, HH:MM:SS, D-HH or D-HH:MM:SS
     #[arg(short = 't', long)]
-    time: Option<String>,
+    pub(super) time: Option<String>,
     /// Send SIGNAL to the job steps (with B:, to the batch script) SECONDS before the time limit [default: 60 seconds]
     #[arg(long, value_name = "[B:]SIGNAL[@SECONDS]")]
     pub(super) signal: Option<Warning>,
@@ -72,10 +75,11 @@ pub(super) struct JobOptions {
     pub(super) error: Option<String>,
     /// Whether to append to the output and error files or truncate them
     #[arg(long, value_parser = ["append", "truncate"])]
-    open_mode: Option<String>,
-    /// Comma-separated dependencies: afterok:ID[:ID…], afterany:ID[:ID…], afternotok:ID[:ID…] or singleton
-    #[arg(short = 'd', long)]
-    dependency: Option<String>,
+    pub(super) open_mode: Option<String>,
+    /// Dependencies: after:ID[+MINUTES], afterok:ID, afterany:ID, afternotok:ID, aftercorr:ID or singleton. With `,`
+    /// between them all must be satisfied, with `?` one
+    #[arg(short = 'd', long, default_value = "", hide_default_value = true)]
+    pub(super) dependency: Dependencies,
     /// Run only on these nodes: gpu[01-04],gpu07
     #[arg(short = 'w', long, default_value = "", hide_default_value = true)]
     pub(super) nodelist: Hosts,
@@ -91,12 +95,52 @@ pub(super) struct JobOptions {
     /// Environment variables to pass: ALL, NONE, or a list of NAME and NAME=VALUE
     #[arg(long, default_value = "ALL")]
     pub(super) export: String,
-    /// Submit the job in the held state; release it with `ff job resume`
+    /// Submit the job in the held state; release it with `scontrol release`
     #[arg(short = 'H', long)]
     hold: bool,
-    /// No effect: jobs always restart after a node failure
-    #[arg(long)]
+    /// Allow the job to be requeued and to restart after a node failure, which is the default
+    #[arg(long, overrides_with = "no_requeue")]
     requeue: bool,
+    /// Let the job fail after a node failure, and refuse `scontrol requeue`
+    #[arg(long)]
+    no_requeue: bool,
+    /// Send a notification at these events: BEGIN, END, FAIL, REQUEUE, ALL or NONE
+    #[arg(long, value_delimiter = ',', value_name = "EVENTS")]
+    mail_type: Vec<String>,
+    /// Recipient of notifications [default: your user name]
+    #[arg(long, value_name = "ADDRESS")]
+    mail_user: Option<String>,
+    /// Account to record with the job; any name is accepted
+    #[arg(short = 'A', long)]
+    account: Option<String>,
+    /// Comment to record with the job
+    #[arg(long)]
+    comment: Option<String>,
+    /// Workload key to record with the job
+    #[arg(long)]
+    wckey: Option<String>,
+    /// QOS to record with the job; it has no effect
+    #[arg(short = 'q', long)]
+    qos: Option<String>,
+    /// Check the job without submitting it
+    #[arg(long)]
+    pub(super) test_only: bool,
+    /// Do not print informational messages
+    #[arg(short = 'Q', long)]
+    pub(super) quiet: bool,
+    /// Always the case: the job starts when all of its nodes are ready
+    #[arg(long, hide = true)]
+    wait_all_nodes: Option<String>,
+    /// Always the case: a step gets only what it requests
+    #[arg(long, hide = true)]
+    exact: bool,
+    /// Always the case: output is forwarded as it arrives
+    #[arg(short = 'u', long, hide = true)]
+    unbuffered: bool,
+    #[command(flatten)]
+    clusters: Clusters,
+    #[command(flatten)]
+    pub(super) given: Given,
     #[command(flatten)]
     pub(super) ignored: Ignored,
 }
@@ -111,6 +155,7 @@ impl JobOptions {
         spec.slurm = true;
         spec.group = group(self.partition.as_deref().unwrap_or_default(), known);
         (spec.nodes, spec.ranks_per_node) = self.shape(known, &spec.group)?;
+        spec.tasks = self.ntasks.filter(|tasks| tasks % spec.nodes != 0).unwrap_or(0);
         if let (Some(nodes), None) = (self.range()?, self.ntasks) {
             nodes.apply(spec);
         }
@@ -120,7 +165,9 @@ impl JobOptions {
         self.gpus.apply(spec)?;
         let gpus = spec.gpus_per_node;
         let times = |each: Option<u32>, count: u32| each.unwrap_or(0).saturating_mul(count);
-        spec.ranks_per_node = spec.ranks_per_node.max(times(self.ntasks_per_gpu, gpus));
+        if times(self.ntasks_per_gpu, gpus) > spec.ranks_per_node {
+            (spec.ranks_per_node, spec.tasks) = (times(self.ntasks_per_gpu, gpus), 0);
+        }
         let ranks = spec.ranks_per_node;
         spec.cores_per_node =
             times(self.cpus_per_task, ranks).max(times(self.cpus_per_gpu, gpus)).max(times(self.mincpus, 1));
@@ -143,7 +190,35 @@ impl JobOptions {
             }
         }
         spec.begin_unix_ms = self.begin.unwrap_or(0);
-        spec.after = self.dependency.as_deref().map(dependencies).transpose()?.unwrap_or_default();
+        (spec.after, spec.any_dependency) = (self.dependency.after.clone(), self.dependency.any);
+        spec.no_requeue = self.no_requeue;
+        spec.notify = self.events();
+        // Templates leave a placeholder here, which does not matter without --mail-type.
+        spec.mail_address = self.mail_user.clone().filter(|_| !spec.notify.is_empty()).unwrap_or_default();
+        if !spec.mail_address.is_empty() && !scheduler_core::is_mail_address(&spec.mail_address) {
+            eprintln!(
+                "ff: ignoring --mail-type and --mail-user: {:?} is not a mail address",
+                spec.mail_address
+            );
+            (spec.notify, spec.mail_address) = Default::default();
+        }
+        let labels = [
+            ("account", &self.account),
+            ("comment", &self.comment),
+            ("wckey", &self.wckey),
+            ("qos", &self.qos),
+        ];
+        spec.labels
+            .extend(labels.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value.clone()?))));
+        let per_cpu = self.mem_per_cpu.as_deref().map(mebibytes).transpose()?.map(|size| size.to_string());
+        let variables = [
+            ("SLURM_JOB_ACCOUNT", &self.account),
+            ("SLURM_JOB_QOS", &self.qos),
+            ("SLURM_MEM_PER_CPU", &per_cpu),
+        ];
+        spec.env.extend(
+            variables.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value.clone()?))),
+        );
         spec.only_nodes.clone_from(&self.nodelist.0);
         spec.without_nodes.clone_from(&self.exclude.0);
         spec.append = self.open_mode.as_deref() == Some("append");
@@ -158,9 +233,34 @@ impl JobOptions {
         Ok(())
     }
 
-    /// Whether the job waits for all earlier jobs with the same name and user.
-    pub(super) fn is_singleton(&self) -> bool {
-        self.dependency.as_deref().is_some_and(|text| text.split(',').any(|part| part == "singleton"))
+    /// Reports the options that have no effect.
+    pub(super) fn warn(&self, tool: &str) {
+        let mut ignored = self.ignored.clone();
+        ignored.0.extend(self.qos.as_ref().map(|_| "qos"));
+        ignored.warn(tool);
+        self.clusters.warn(tool);
+    }
+
+    /// Whether the number of tasks was requested.
+    pub(super) fn has_task_count(&self) -> bool {
+        self.ntasks.or(self.ntasks_per_node).or(self.ntasks_per_gpu).is_some()
+    }
+
+    /// The events of `--mail-type`.
+    fn events(&self) -> Vec<String> {
+        let mut events = BTreeSet::new();
+        for name in &self.mail_type {
+            match name.to_ascii_uppercase().as_str() {
+                "NONE" => events.clear(),
+                "ALL" => events.extend(scheduler_core::NOTIFY_EVENTS),
+                "BEGIN" => events.extend(["start"]),
+                "END" => events.extend(["end"]),
+                "FAIL" | "TIME_LIMIT" | "INVALID_DEPEND" => events.extend(["fail"]),
+                "REQUEUE" => events.extend(["requeue"]),
+                _ => eprintln!("ff: ignoring unsupported --mail-type={name}"),
+            }
+        }
+        events.into_iter().map(str::to_owned).collect()
     }
 
     /// The requested node count: `2`, or `2-4` for any number from 2 to 4.
@@ -177,30 +277,47 @@ impl JobOptions {
         Ok(self.range()?.map(Nodes::min))
     }
 
-    /// The number of nodes, and of tasks per node.
+    /// The number of nodes, and the largest number of tasks on one of them.
     fn shape(&self, known: &[Node], group: &str) -> Result<(u32, u32)> {
-        let nodes = self.nodes()?;
-        match (nodes, self.ntasks, self.ntasks_per_node) {
-            (nodes, None, each) => {
-                let named = u32::try_from(self.nodelist.0.len()).unwrap_or(u32::MAX);
-                Ok((nodes.unwrap_or(named.max(1)), each.unwrap_or(1)))
-            }
-            (Some(nodes), Some(tasks), _) if tasks % nodes == 0 && tasks > 0 => Ok((nodes, tasks / nodes)),
-            (None, Some(tasks), Some(each)) if each > 0 && tasks > 0 && tasks % each == 0 => {
-                Ok((tasks / each, each))
-            }
-            // Use the fewest nodes that have enough slots.
-            (None, Some(tasks), None) if tasks > 0 => {
-                let slots =
-                    known.iter().filter(|n| n.group == group).map(|n| n.slots).max().unwrap_or(tasks).max(1);
-                let each = (1..=slots.min(tasks)).rev().find(|each| tasks % each == 0).unwrap_or(1);
-                Ok((tasks / each, each))
-            }
-            (_, Some(tasks), _) => Err(usage_error(format!(
-                "cannot distribute {tasks} tasks evenly: every node must run the same number; adjust \
-                 --ntasks, --nodes or --ntasks-per-node"
-            ))),
+        let named = u32::try_from(self.nodelist.0.len()).unwrap_or(u32::MAX);
+        let Some(tasks) = self.ntasks else {
+            return Ok((self.nodes()?.unwrap_or(named.max(1)), self.ntasks_per_node.unwrap_or(1)));
+        };
+        if tasks == 0 || self.ntasks_per_node == Some(0) {
+            return Err(usage_error(
+                "a job needs at least one task: adjust --ntasks or --ntasks-per-node".into(),
+            ));
         }
+        let fitting = known.iter().filter(|node| node.group == group).map(|node| self.tasks_that_fit(node));
+        let fitting = fitting.collect::<Result<Vec<_>>>()?.into_iter().max().unwrap_or(tasks).max(1);
+        let fewest = tasks.div_ceil(self.ntasks_per_node.unwrap_or(fitting));
+        let nodes = match self.range()? {
+            Some(range) => fewest.clamp(range.min(), range.max()),
+            None => fewest.max(named.min(tasks)),
+        };
+        if nodes > tasks {
+            eprintln!("ff: cannot run {tasks} tasks on {nodes} nodes; using {tasks}");
+        }
+        let nodes = nodes.min(tasks);
+        if self.ntasks_per_node.is_some() && nodes < fewest {
+            let what = format!(
+                "cannot place {tasks} tasks on {nodes} nodes: adjust --ntasks, --nodes or --ntasks-per-node"
+            );
+            return Err(usage_error(what));
+        }
+        Ok((nodes, tasks.div_ceil(nodes)))
+    }
+
+    /// The number of tasks for which a node has the slots, cores, memory and GPUs.
+    fn tasks_that_fit(&self, node: &Node) -> Result<u32> {
+        let per_cpu = self.mem_per_cpu.as_deref().map(mebibytes).transpose()?.unwrap_or(0);
+        let memory = per_cpu.saturating_mul(self.cpus_per_task.unwrap_or(1).into());
+        let by_memory = (node.memory_bytes >> 20)
+            .checked_div(memory)
+            .map(|tasks| u32::try_from(tasks).unwrap_or(u32::MAX));
+        let by_cores = node.cores.checked_div(self.cpus_per_task.unwrap_or(0));
+        let by_gpus = node.gpus.checked_div(self.gpus.per_task());
+        Ok([by_memory, by_cores, by_gpus].into_iter().flatten().fold(node.slots, u32::min))
     }
 }
 
@@ -212,7 +329,7 @@ fn group(partitions: &str, known: &[Node]) -> String {
 }
 
 /// Slurm's sizes: MiB unless a unit is named.
-fn mebibytes(text: &str) -> Result<u64> {
+pub(super) fn mebibytes(text: &str) -> Result<u64> {
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let number: Option<u64> = text[..digits].parse().ok();
     let factor = match text[digits..].to_ascii_uppercase().trim_end_matches('B') {
@@ -228,7 +345,7 @@ fn mebibytes(text: &str) -> Result<u64> {
 }
 
 /// Parses a time limit into seconds, with 0 for no limit. A bare number is minutes.
-fn time_limit_seconds(text: &str) -> Result<u64> {
+pub(super) fn time_limit_seconds(text: &str) -> Result<u64> {
     if ["unlimited", "infinite"].contains(&text.to_ascii_lowercase().as_str()) {
         return Ok(0);
     }
@@ -239,27 +356,6 @@ fn time_limit_seconds(text: &str) -> Result<u64> {
             "invalid time limit {text:?}: use minutes, or a form such as 01:30:00 or 1-12:00:00"
         ))
     })
-}
-
-fn dependencies(text: &str) -> Result<Vec<firefly_proto::scheduler::Dependency>> {
-    let mut all = Vec::new();
-    for part in text.split(',').filter(|part| *part != "singleton") {
-        let (kind, jobs) = part.split_once(':').unwrap_or(("afterany", part));
-        let end = match kind {
-            "afterok" => "",
-            "afternotok" => ":fail",
-            "afterany" if jobs.starts_with(|c: char| c.is_ascii_digit()) || part != jobs => ":end",
-            _ => {
-                return Err(usage_error(format!(
-                    "--dependency={part}: only afterok:ID, afterany:ID, afternotok:ID and singleton are supported"
-                )));
-            }
-        };
-        for job in jobs.split(':') {
-            all.push(format!("{job}{end}").parse::<Predecessor>().map_err(usage_error)?.0);
-        }
-    }
-    Ok(all)
 }
 
 #[cfg(test)]
@@ -275,17 +371,23 @@ mod tests {
     fn spec(line: &str) -> Result<JobSpec, String> {
         let line = crate::slurm::parse::<Line>(format!("x {line}").split(' ')).map_err(|e| e.to_string())?;
         let mut spec = JobSpec { working_directory: "/w".into(), ..JobSpec::default() };
-        let node = Node { slots: 8, ..Node::default() };
+        let node = Node { slots: 8, cores: 32, ..Node::default() };
         line.options.apply(&mut spec, &[node]).map_err(|e| e.to_string())?;
         Ok(spec)
     }
 
-    /// A search through all node counts would take billions of steps for the large prime.
     #[test]
-    fn a_task_count_gets_the_fewest_nodes_that_divide_it() {
-        let shape = |tasks: u32| spec(&format!("-n {tasks}")).map(|s| (s.nodes, s.ranks_per_node)).unwrap();
-        assert_eq!([8, 9, 11, 14].map(shape), [(1, 8), (3, 3), (11, 1), (2, 7)]);
-        assert_eq!(shape(4_294_967_291), (4_294_967_291, 1));
+    fn a_task_count_gets_the_fewest_nodes_that_can_hold_it() {
+        let shape = |line: &str| spec(line).map(|s| (s.nodes, s.ranks_per_node, s.tasks)).unwrap();
+        assert_eq!(
+            ["-n 8", "-n 9", "-n 14", "-n 3 -N 2"].map(shape),
+            [(1, 8, 0), (2, 5, 9), (2, 7, 0), (2, 2, 3)]
+        );
+        assert_eq!(
+            ["-n 4 -c 16", "-n 1 -N 2", "-n 5 --ntasks-per-node=2"].map(shape),
+            [(2, 2, 0), (1, 1, 0), (3, 2, 5)]
+        );
+        assert_eq!(shape("-n 4294967291").0, 536_870_912);
     }
 
     #[test]
@@ -325,13 +427,12 @@ mod tests {
         assert_eq!(gpus("--gres=gpu:4,tmpfs:10 -p a100,default"), Ok((4, String::new())));
         assert_eq!(gpus("--gres=none -p a100"), Ok((0, "a100".into())));
         for (line, expected) in [
-            ("-N 2 -n 3", "evenly"),
+            ("-N 2 -n 5 --ntasks-per-node=2", "cannot place"),
             ("-N 8-2", "2-8"),
             ("-N 2-", "2-8"),
             ("-N 0-4", "2-8"),
-            ("-d aftercorr:3", "afterok"),
             ("-d later", "afterok"),
-            ("-n 0 --ntasks-per-node=2", "evenly"),
+            ("-n 0 --ntasks-per-node=2", "at least one task"),
             ("-w n[3-1]", "gpu[01-04"),
             ("--begin=soon", "now+2hours"),
             ("--container=/image", "--container"),

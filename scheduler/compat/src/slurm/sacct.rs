@@ -1,7 +1,9 @@
 //! `sacct`: job accounting in Slurm's format.
 
+use super::clusters::{CLUSTER, Clusters};
 use super::hosts::Hosts;
 use super::jobs::{Filter, Ids, JobRow, State, size};
+use super::json;
 use super::times::{self, date, full_span};
 use anyhow::Result;
 use clap::Parser;
@@ -50,18 +52,22 @@ pub(super) struct Sacct {
     /// No effect: job steps are never listed
     #[arg(short = 'X', long)]
     allocations: bool,
-    /// Do not print the header
-    #[arg(short = 'n', long)]
-    noheader: bool,
-    /// Separate columns with |
-    #[arg(short = 'P', long)]
-    parsable2: bool,
-    /// End every column with |
-    #[arg(short = 'p', long)]
-    parsable: bool,
-    /// Delimiter to use instead of |
-    #[arg(long, default_value = "|", hide_default_value = true)]
-    delimiter: String,
+    #[command(flatten)]
+    style: TableStyle,
+    /// Print JSON in the format of Slurm's data parser v0.0.40
+    #[arg(long)]
+    json: bool,
+    /// No effect: only a job's last run is listed
+    #[arg(short = 'D', long, hide = true)]
+    duplicates: bool,
+    /// No effect: there is one cluster
+    #[arg(short = 'L', long, hide = true)]
+    allclusters: bool,
+    /// No effect: every job of an array has its own line
+    #[arg(long, hide = true)]
+    array: bool,
+    #[command(flatten)]
+    clusters: Clusters,
     /// Unit of MaxRSS
     #[arg(long, default_value = "K", value_parser = ["K", "M", "G", "T"])]
     units: String,
@@ -76,6 +82,23 @@ pub(super) struct Sacct {
     format: Option<String>,
 }
 
+/// The output options of Slurm's accounting commands.
+#[derive(clap::Args, Debug)]
+pub(super) struct TableStyle {
+    /// Do not print the header
+    #[arg(short = 'n', long)]
+    noheader: bool,
+    /// Separate columns with |
+    #[arg(short = 'P', long)]
+    parsable2: bool,
+    /// End every column with |
+    #[arg(short = 'p', long)]
+    parsable: bool,
+    /// Delimiter to use instead of |
+    #[arg(long, default_value = "|", hide_default_value = true)]
+    delimiter: String,
+}
+
 /// A column's title, default width (negative: left-aligned) and text.
 type Field = (&'static str, i16, fn(&JobRow, &Sacct) -> String);
 
@@ -86,10 +109,7 @@ const FIELDS: &[Field] = &[
     ("Partition", 10, |s, _| s.partition()),
     ("User", 9, |s, _| s.spec.user.clone()),
     ("State", 10, |s, _| s.long_state()),
-    ("ExitCode", 8, |s, _| match s.job.exit_code.unwrap_or(0) {
-        code if code > 128 => format!("0:{}", code - 128),
-        code => format!("{code}:0"),
-    }),
+    ("ExitCode", 8, |s, _| format!("{}:{}", s.exit().0, s.exit().1)),
     ("Reason", 22, |s, _| s.job.reason.clone()),
     ("Submit", 19, |s, _| timestamp(s.job.submitted_unix_ms)),
     ("Start", 19, |s, _| timestamp(s.started_unix_ms())),
@@ -99,14 +119,14 @@ const FIELDS: &[Field] = &[
     ("Timelimit", 10, |s, _| s.limit().map_or_else(|| "UNLIMITED".to_owned(), full_span)),
     ("NNodes", 8, |s, _| s.nodes().to_string()),
     ("AllocNodes", 10, |s, _| s.nodes().to_string()),
-    ("NTasks", 8, |s, _| (s.nodes() * s.spec.ranks_per_node).to_string()),
-    ("NodeList", 15, |s, _| s.host_list()),
+    ("NTasks", 8, |s, _| s.tasks().to_string()),
+    ("NodeList", 15, |s, _| if s.hosts.is_empty() { "None assigned".into() } else { s.host_list() }),
     ("AllocCPUS", 10, |s, _| s.cores().to_string()),
     ("NCPUS", 10, |s, _| s.cores().to_string()),
     ("ReqCPUS", 8, |s, _| s.cores().to_string()),
-    ("ReqMem", 10, |s, _| size(memory(s))),
-    ("AllocTRES", 10, |s, _| resources(s)),
-    ("ReqTRES", 10, |s, _| resources(s)),
+    ("ReqMem", 10, |s, _| size(s.memory_bytes())),
+    ("AllocTRES", 10, |s, _| s.resources()),
+    ("ReqTRES", 10, |s, _| s.resources()),
     ("CPUTime", 10, |s, _| full_span(s.seconds().saturating_mul(s.cores()))),
     ("TotalCPU", 10, |s, _| full_span(used(s).map(|used| used.cpu_ms).sum::<u64>() / 1_000)),
     ("MaxRSS", 10, |s, args| {
@@ -114,9 +134,19 @@ const FIELDS: &[Field] = &[
     }),
     ("Priority", 10, |s, _| s.job.priority.to_string()),
     ("WorkDir", 20, |s, _| s.spec.working_directory.clone()),
+    ("Account", 10, |s, _| s.label("account").unwrap_or_default()),
+    ("QOS", 10, |s, _| s.label("qos").unwrap_or_default()),
+    ("Comment", 14, |s, _| s.label("comment").unwrap_or_default()),
+    ("WCKey", 10, |s, _| s.label("wckey").unwrap_or_default()),
+    ("Cluster", 10, |_, _| CLUSTER.to_owned()),
+    ("UID", 6, |s, _| s.spec.uid.to_string()),
+    ("GID", 6, |s, _| s.spec.gid.to_string()),
+    ("Restarts", 8, |s, _| s.job.restarts.to_string()),
+    ("TimelimitRaw", 10, |s, _| {
+        s.limit().map_or_else(|| "UNLIMITED".to_owned(), |s| s.div_ceil(60).to_string())
+    }),
+    ("CPUTimeRAW", 10, |s, _| s.seconds().saturating_mul(s.cores()).to_string()),
     // Common in users' aliases, but always empty in Firefly.
-    ("Account", 10, |_, _| String::new()),
-    ("QOS", 10, |_, _| String::new()),
     ("MaxVMSize", 10, |_, _| String::new()),
 ];
 
@@ -135,17 +165,6 @@ fn used(row: &JobRow) -> impl Iterator<Item = &Used> {
         .into_iter()
         .flat_map(|attempt| &attempt.ranks)
         .filter_map(|rank| rank.used.as_ref())
-}
-
-fn memory(row: &JobRow) -> u64 {
-    row.spec.memory_per_node_bytes.saturating_mul(row.nodes().into())
-}
-
-fn resources(row: &JobRow) -> String {
-    let (gpus, memory) = (row.spec.gpus_per_node * row.nodes(), memory(row));
-    let gpus = if gpus > 0 { format!(",gres/gpu={gpus}") } else { String::new() };
-    let memory = if memory > 0 { format!(",mem={}", size(memory)) } else { String::new() };
-    format!("cpu={}{gpus}{memory},node={}", row.cores(), row.nodes())
 }
 
 fn in_units(bytes: u64, unit: &str) -> String {
@@ -190,6 +209,7 @@ pub(super) async fn sacct(args: Sacct, global: &Global) -> Result<ExitCode> {
         DEFAULT
     };
     let columns = columns(args.format.as_deref().unwrap_or(default_format))?;
+    args.clusters.warn("sacct");
     let others = args.allusers
         || !args.user.is_empty()
         || !args.jobs.is_empty()
@@ -211,24 +231,48 @@ pub(super) async fn sacct(args: Sacct, global: &Global) -> Result<ExitCode> {
         s.job.submitted_unix_ms <= until && (s.job.ended_unix_ms == 0 || s.job.ended_unix_ms >= from)
     });
 
-    let is_parsable = args.parsable || args.parsable2;
-    let print = |text: &dyn Fn(&Field) -> String| {
-        let cells = columns.iter().map(|field| (visible(&text(field)).into_owned(), field.1));
+    if args.json {
+        json::print("jobs", jobs.iter().map(json::accounted_job));
+    } else {
+        let titles: Vec<_> = columns.iter().map(|field| (field.0.to_owned(), field.1)).collect();
+        let cells = |row| columns.iter().map(|field| field.2(row, &args)).collect();
+        print_table(&args.style, &titles, jobs.iter().map(cells));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Prints rows under columns, each with a title and a width.
+pub(super) fn print_table(
+    style: &TableStyle,
+    columns: &[(String, i16)],
+    rows: impl IntoIterator<Item = Vec<String>>,
+) {
+    let is_parsable = style.parsable || style.parsable2;
+    let print = |cells: Vec<String>| {
+        let cells = cells.iter().map(|text| visible(text).into_owned());
         if is_parsable {
-            let last = args.parsable.then(String::new);
-            println!("{}", cells.map(|(text, _)| text).chain(last).collect::<Vec<_>>().join(&args.delimiter));
+            println!(
+                "{}",
+                cells.chain(style.parsable.then(String::new)).collect::<Vec<_>>().join(&style.delimiter)
+            );
         } else {
-            println!("{}", cells.map(|(text, width)| fitted(&text, width)).collect::<Vec<_>>().join(" "));
+            println!(
+                "{}",
+                cells
+                    .zip(columns)
+                    .map(|(text, (_, width))| fitted(&text, *width))
+                    .collect::<Vec<_>>()
+                    .join(" ")
+            );
         }
     };
-    if !args.noheader {
-        print(&|field| field.0.to_owned());
+    if !style.noheader {
+        print(columns.iter().map(|(title, _)| title.clone()).collect());
     }
-    if !args.noheader && !is_parsable {
-        print(&|field| "-".repeat(field.1.unsigned_abs().into()));
+    if !style.noheader && !is_parsable {
+        print(columns.iter().map(|(_, width)| "-".repeat(width.unsigned_abs().into())).collect());
     }
-    jobs.iter().for_each(|row| print(&|field| field.2(row, &args)));
-    Ok(ExitCode::SUCCESS)
+    rows.into_iter().for_each(print);
 }
 
 #[cfg(test)]

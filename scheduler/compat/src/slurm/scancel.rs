@@ -1,14 +1,16 @@
 //! `scancel`.
 
-use super::hosts::Hosts;
+use super::clusters::Clusters;
+use super::hosts::{Hosts, items};
 use super::jobs::{Filter, Ids, State};
 use super::signals;
 use anyhow::Result;
 use clap::Parser;
-use firefly_context::{Global, Usage, sentence};
-use firefly_proto::scheduler::{Receivers, SignalJobRequest, StopJobRequest};
-use firefly_types::JobId;
-use scheduler_client::label;
+use firefly_context::{Context, Global, Usage, sentence};
+use firefly_proto::scheduler::{GetJobRequest, Receivers, SignalJobRequest, StopJobRequest};
+use firefly_proto::status::from_status;
+use firefly_types::{ErrorKind, JobId};
+use scheduler_client::{RemoteJob, label};
 use scheduler_core::Numbers;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -20,8 +22,8 @@ const MAX_INDICES_PER_REQUEST: usize = 90;
 #[derive(Parser, Debug)]
 #[command(name = "scancel")]
 pub(super) struct Scancel {
-    /// Jobs: 12, 12_3 or 12_[0-7]
-    jobs: Vec<Ids>,
+    /// Jobs: 12, 12_3 or 12_[0-7]; or steps, which get SIGKILL by default: 12.0
+    jobs: Vec<String>,
     /// Jobs of this user
     #[arg(short = 'u', long)]
     user: Option<String>,
@@ -49,9 +51,29 @@ pub(super) struct Scancel {
     /// Signal the batch script and all its child processes
     #[arg(short = 'f', long)]
     full: bool,
+    /// Do not report jobs that do not exist or are not running
+    #[arg(short = 'Q', long)]
+    quiet: bool,
+    #[command(flatten)]
+    clusters: Clusters,
+    /// For `srun`: act only if standard input closes without data
+    #[arg(long, hide = true)]
+    at_end_of_input: bool,
 }
 
 pub(super) async fn scancel(args: Scancel, global: &Global) -> Result<ExitCode> {
+    if args.at_end_of_input && std::io::Read::read_exact(&mut std::io::stdin(), &mut [0]).is_ok() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    args.clusters.warn("scancel");
+    let (mut jobs, mut steps) = (Vec::<Ids>::new(), Vec::new());
+    for item in args.jobs.iter().flat_map(|list| items(list)) {
+        let ids = item.parse().map_err(|cause| Usage(format!("invalid job {item:?}: {cause}")))?;
+        match item.split_once('.').and_then(|(job, step)| Some((job, step.parse::<u64>().ok()?))) {
+            Some(step) => steps.push(step),
+            None => jobs.push(ids),
+        }
+    }
     let signal = args.signal.filter(|signal| signal.cast_signed() != libc::SIGKILL);
     let receivers = match (args.full, args.batch) {
         (true, _) => Receivers::ScriptAndChildren,
@@ -64,16 +86,31 @@ pub(super) async fn scancel(args: Scancel, global: &Global) -> Result<ExitCode> 
         || args.partition.is_some()
         || args.nodelist.is_some()
         || !args.state.is_empty();
+    if has_filter && !steps.is_empty() {
+        return Err(Usage("a step cannot be combined with a filter: give only its ID".into()).into());
+    }
     if args.jobs.is_empty() && !has_filter {
         return Err(Usage("no jobs selected: give job IDs, --me, --user, --name or --state".into()).into());
     }
-    let mut scheduler = global.open()?.scheduler().await?;
+    let context = global.open()?;
+    let mut scheduler = context.scheduler().await?;
+    let mut code = ExitCode::SUCCESS;
+    for (job, step) in steps {
+        let reply = scheduler.get_job(GetJobRequest { job: job.to_owned() }).await;
+        // The command of a job without a script is its only step.
+        if step == 0 && reply.is_ok_and(|job| job.get_ref().spec.as_ref().is_some_and(|spec| !spec.batch)) {
+            jobs.push(job.parse().map_err(Usage)?);
+        } else if let Err(error) = signal_step(&context, job, step, args.signal).await {
+            eprintln!("scancel: {error:#}");
+            code = ExitCode::FAILURE;
+        }
+    }
     let mut selected = Vec::new();
     if has_filter {
         let filter = Filter {
             // Administrators can cancel any job, so a mistake must not select other users' jobs.
             own: args.me || (args.jobs.is_empty() && args.user.is_none()),
-            ids: args.jobs,
+            ids: jobs,
             users: args.user.into_iter().collect(),
             names: args.name.into_iter().collect(),
             partitions: args.partition.into_iter().collect(),
@@ -100,10 +137,9 @@ pub(super) async fn scancel(args: Scancel, global: &Global) -> Result<ExitCode> 
         selected.sort_by_key(|(id, _)| std::cmp::Reverse(*id));
     } else {
         selected.extend(
-            args.jobs.iter().flat_map(|ids| &ids.0).map(|(id, numbers)| (*id, named(*id, numbers.as_ref()))),
+            jobs.iter().flat_map(|ids| &ids.0).map(|(id, numbers)| (*id, named(*id, numbers.as_ref()))),
         );
     }
-    let mut code = ExitCode::SUCCESS;
     for (_, job) in selected {
         let done = match signal {
             Some(signal) => {
@@ -112,12 +148,25 @@ pub(super) async fn scancel(args: Scancel, global: &Global) -> Result<ExitCode> 
             }
             None => scheduler.stop_job(StopJobRequest { job, reason: "cancelled".into() }).await,
         };
-        if let Err(status) = done {
+        let is_absent = |status: &tonic::Status| {
+            matches!(from_status(status).kind, ErrorKind::NotFound | ErrorKind::Unsupported)
+        };
+        if let Some(status) = done.err().filter(|status| !(args.quiet && is_absent(status))) {
             eprintln!("scancel: {:#}", sentence(&status));
             code = ExitCode::FAILURE;
         }
     }
     Ok(code)
+}
+
+async fn signal_step(context: &Context, job: &str, step: u64, signal: Option<u32>) -> Result<()> {
+    let signal = signal.map_or(libc::SIGKILL, u32::cast_signed);
+    let is_running = RemoteJob::open(context, job).await?.job.signal(step, signal).await?;
+    anyhow::ensure!(
+        is_running,
+        "no signal was sent: step {job}.{step} is not running; `squeue --steps` lists the steps"
+    );
+    Ok(())
 }
 
 /// The name of a job, an array or a part of an array in a request.

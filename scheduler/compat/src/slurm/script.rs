@@ -1,8 +1,9 @@
 //! Batch scripts: their `#SBATCH` lines, and how they are run.
 
 use anyhow::{Context as _, Result};
+use firefly_agent::BatchCommand;
 use firefly_context::Usage;
-use firefly_types::text::decode;
+use firefly_types::text::{decode, is_invisible};
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
@@ -13,9 +14,12 @@ const MAX_SCRIPT_BYTES: u64 = 1 << 20;
 /// A script's contents at submission. Later changes to the file have no effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Script {
-    /// Options of its `#SBATCH` lines.
-    pub(super) options: Vec<String>,
-    /// The interpreter, its options and the script's text.
+    /// The number and the words of each `#SBATCH` line.
+    pub(super) directives: Vec<(usize, Vec<String>)>,
+    /// The numbers of the `#SBATCH` lines after the first command, which have no effect.
+    pub(super) late_lines: Vec<usize>,
+    pub(super) text: String,
+    /// The job's command; see [`BatchCommand`].
     pub(super) command: Vec<String>,
 }
 
@@ -35,24 +39,18 @@ impl Script {
             return Err("this is a program, not a script: start it with `srun` or `ff run`".into());
         }
         let text = decode(bytes).map_err(|e| e.to_string())?;
-        let text = text.trim_start_matches(['\n', ' ', '\t']);
-        let first = text.lines().next().unwrap_or_default();
-        let interpreter = first
-            .strip_prefix("#!")
-            .ok_or("a batch script must begin with an interpreter line, such as #!/bin/bash")?;
-        let mut command: Vec<String> = interpreter.split_whitespace().map(str::to_owned).collect();
-        let base = |word: &String| word.rsplit('/').next().unwrap_or(word).to_owned();
-        let program = command.iter().map(base).find(|word| word != "env" && !word.starts_with('-'));
-        let program = program.unwrap_or_default();
-        let shell = ["sh", "bash", "zsh", "ksh", "dash"].contains(&program.as_str());
-        if !shell && !program.starts_with("python") {
-            return Err(format!("unsupported interpreter {program:?}: use a shell or Python"));
-        }
-        command.extend(["-c".to_owned(), text.to_owned()]);
-        // A shell's next argument is the script's own name.
-        command.extend(shell.then(|| name.to_owned()));
-        command.extend(arguments.iter().cloned());
-        Ok(Self { options: directives(text)?, command })
+        let (directives, late_lines) = directives(&text)?;
+        let script = BatchCommand { text: text.trim_start().to_owned(), arguments: arguments.to_vec() };
+        let command = script
+            .to_command(name)
+            .ok_or("line 1: a batch script must begin with an interpreter line, such as #!/bin/bash")?;
+        Ok(Self { directives, late_lines, text: script.text, command })
+    }
+
+    /// The words of all `#SBATCH` lines.
+    #[cfg(any(test, fuzzing))]
+    pub(super) fn options(&self) -> impl Iterator<Item = &String> {
+        self.directives.iter().flat_map(|(_, words)| words)
     }
 }
 
@@ -62,24 +60,58 @@ pub(super) fn is_for_slurm(path: &Path) -> bool {
     let text = is_file.then(|| std::fs::read(path).ok()).flatten().and_then(|bytes| decode(&bytes).ok());
     text.is_some_and(|text| {
         let text = text.trim_start();
-        text.starts_with("#!") && directives(text).map_or(true, |options| !options.is_empty())
+        text.starts_with("#!") && directives(text).map_or(true, |(lines, _)| !lines.is_empty())
     })
 }
 
-/// Options of the lines before the first command.
-fn directives(text: &str) -> Result<Vec<String>, String> {
-    let mut options = Vec::new();
-    for (number, line) in text.lines().enumerate() {
-        let line = line.trim();
-        if !line.is_empty() && !line.starts_with('#') {
-            break;
+type Directives = (Vec<(usize, Vec<String>)>, Vec<usize>);
+
+/// The `#SBATCH` lines before the first command, and the numbers of those after it.
+fn directives(text: &str) -> Result<Directives, String> {
+    let (mut directives, mut late_lines, mut has_commands) = (Vec::new(), Vec::new(), false);
+    for (number, line) in (1..).zip(text.lines()) {
+        let line = line.trim_matches(|c: char| c.is_whitespace() || is_zero_width(c));
+        has_commands |= !line.is_empty() && !line.starts_with('#');
+        let rest = line
+            .strip_prefix("#SBATCH")
+            .filter(|rest| !rest.starts_with(|c: char| c.is_alphanumeric() || c == '_'));
+        match rest {
+            Some(_) if has_commands => late_lines.push(number),
+            Some(rest) => {
+                let words = words(rest).ok_or_else(|| format!("line {number}: unterminated quote"))?;
+                words
+                    .iter()
+                    .try_for_each(|word| check_characters(word))
+                    .map_err(|e| format!("line {number}: {e}"))?;
+                directives.push((number, words));
+            }
+            None => {}
         }
-        let Some(rest) = line.strip_prefix("#SBATCH").filter(|rest| rest.starts_with([' ', '\t'])) else {
-            continue;
-        };
-        options.extend(words(rest).ok_or_else(|| format!("line {}: unterminated quote", number + 1))?);
     }
-    Ok(options)
+    Ok((directives, late_lines))
+}
+
+fn is_zero_width(c: char) -> bool {
+    matches!(c, '\u{ad}' | '\u{200b}' | '\u{2060}' | '\u{feff}')
+}
+
+/// Rejects the characters that word processors and web pages put in place of ASCII ones.
+fn check_characters(word: &str) -> Result<(), String> {
+    let is_dash = |c: char| matches!(c, '\u{2010}'..='\u{2015}' | '\u{2212}');
+    let (option, value) = word.split_once('=').unwrap_or((word, word));
+    if word.starts_with(is_dash) || (word.starts_with('-') && option.contains(is_dash)) {
+        return Err(format!("{word:?} has a typographic dash: type it again with `-` or `--`"));
+    }
+    if value.starts_with(['“', '”', '„', '‘', '’']) {
+        return Err(format!("{word:?} has a typographic quotation mark: type it again with `\"`"));
+    }
+    match word.chars().find(|c| is_zero_width(*c) || (is_invisible(*c) && !c.is_whitespace())) {
+        Some(c) => Err(format!(
+            "the invisible character U+{:04X} is in an option: type the line again",
+            u32::from(c)
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Splits a line into words as a shell does. `#` starts a comment.
@@ -111,16 +143,21 @@ mod tests {
     fn sbatch_lines_are_parsed_in_any_encoding() {
         let parse = |bytes: &[u8]| Script::parse(bytes, "/d/job.sh", &["a b".into()]).unwrap();
         let plain = parse(TEXT.as_bytes());
-        assert_eq!(plain.options, ["--job-name=my job", "-N", "2"]);
+        assert_eq!(plain.options().collect::<Vec<_>>(), ["--job-name=my job", "-N", "2"]);
+        assert_eq!(plain.late_lines, [8]);
+        assert_eq!(
+            parse(TEXT.replace("#SBATCH\t-N ", "#SBATCH\u{a0}-N\u{a0}").as_bytes()).directives,
+            plain.directives
+        );
         assert_eq!(plain.command, ["/bin/bash", "-l", "-c", TEXT, "/d/job.sh", "a b"]);
         let dos = TEXT.replace('\n', "\r\n");
         let wide: Vec<u8> =
             [0xfeff].into_iter().chain(dos.encode_utf16()).flat_map(u16::to_le_bytes).collect();
-        for saved in
-            [dos.as_bytes(), format!("\u{feff}{TEXT}").as_bytes(), &wide, format!("\n{TEXT}").as_bytes()]
-        {
+        for saved in [dos.as_bytes(), format!("\u{feff}{TEXT}").as_bytes(), &wide] {
             assert_eq!(parse(saved), plain);
         }
+        let indented = parse(format!("\n{TEXT}").as_bytes());
+        assert!(indented.command == plain.command && indented.options().eq(plain.options()));
         let python = Script::parse(b"#!/usr/bin/env python3\nprint()", "x", &["a".into()]).unwrap();
         assert_eq!(python.command, ["/usr/bin/env", "python3", "-c", "#!/usr/bin/env python3\nprint()", "a"]);
     }
@@ -130,7 +167,10 @@ mod tests {
         for (text, expected) in [
             (&b"echo hi"[..], "#!/bin/bash"),
             (b"", "#!/bin/bash"),
-            (b"#!/usr/bin/perl\n", "perl"),
+            ("#!/bin/sh\n\n#SBATCH –nodes=2".as_bytes(), "line 3"),
+            ("#!/bin/sh\n#SBATCH --job‑name=a".as_bytes(), "typographic dash"),
+            ("#!/bin/sh\n#SBATCH -J “a”".as_bytes(), "quotation mark"),
+            ("#!/bin/sh\n#SBATCH -J a\u{200b}b".as_bytes(), "U+200B"),
             (b"#!/bin/sh\n#SBATCH -J 'a\n", "line 2"),
             (b"\x7fELF\0\0", "a program"),
             (b"#!/bin/sh\n# caf\xe9\n", "UTF-8"),

@@ -1,9 +1,10 @@
 //! `sinfo`: nodes in Slurm's columns.
 
-use super::all_nodes;
+use super::clusters::Clusters;
 use super::columns::{Columns, Field, legend};
 use super::hosts::{self, Hosts, Names};
 use super::jobs::partition;
+use super::{all_nodes, json};
 use anyhow::Result;
 use clap::Parser;
 use firefly_context::Global;
@@ -52,6 +53,11 @@ pub(super) struct Sinfo {
     /// No effect: nodes that differ are never grouped
     #[arg(short = 'e', long, hide = true)]
     exact: bool,
+    /// Print the nodes as JSON in the format of Slurm's data parser v0.0.40
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    clusters: Clusters,
     /// Print help
     #[arg(long, action = clap::ArgAction::Help)]
     help: Option<bool>,
@@ -82,9 +88,7 @@ const FIELDS: &[Field<[Named]>] = &[
     Field::new('c', "CPUs", "CPUS", |n| n[0].0.cores.to_string()),
     Field::new('m', "Memory", "MEMORY", |n| (n[0].0.memory_bytes >> 20).to_string()),
     Field::new('d', "Disk", "TMP_DISK", |n| (n[0].0.tmp_bytes >> 20).to_string()),
-    Field::new('G', "Gres", "GRES", |n| {
-        if n[0].0.gpus == 0 { "(null)".to_owned() } else { format!("gpu:{}", n[0].0.gpus) }
-    }),
+    Field::new('G', "Gres", "GRES", |n| gres(&n[0].0).unwrap_or_else(|| "(null)".to_owned())),
     Field::new('+', "GresUsed", "GRES_USED", |n| format!("gpu:{}", n[0].0.gpus_used)),
     Field::new('f', "Features", "AVAIL_FEATURES", |_| "(null)".to_owned()),
     Field::new('E', "Reason", "REASON", |n| reason(&n[0].0)),
@@ -137,8 +141,52 @@ fn shares(nodes: &[Named], count: usize, part: fn(&Node) -> (u32, u32)) -> Strin
 
 pub(super) async fn sinfo(args: Sinfo, global: &Global) -> Result<ExitCode> {
     let nodes = all_nodes(&mut global.open()?.scheduler().await?).await?;
+    args.clusters.warn("sinfo");
+    if args.json {
+        let names = Names::new(&nodes);
+        let selected = nodes.iter().filter(|node| args.selects(node, &names));
+        json::print("nodes", selected.map(|node| json::node(node, &names)));
+        return Ok(ExitCode::SUCCESS);
+    }
+    if !args.noheader {
+        args.clusters.print_heading();
+    }
     lines(&args, nodes)?.iter().for_each(|line| println!("{line}"));
     Ok(ExitCode::SUCCESS)
+}
+
+impl Sinfo {
+    fn selects(&self, node: &Node, names: &Names) -> bool {
+        let (short, long) = state(node);
+        // `drain` is both those that are drained and those that are draining.
+        let is_in =
+            |state: &String| short.eq_ignore_ascii_case(state) || long.starts_with(&state.to_lowercase());
+        (self.partition.is_empty() || self.partition.iter().any(|one| one == partition(&node.group)))
+            && (self.states.is_empty() || self.states.iter().any(is_in))
+            && self.nodes.as_ref().is_none_or(|hosts| names.is_in(node.node_id, hosts))
+            && !(self.list_reasons && is_schedulable(node))
+    }
+}
+
+/// The node's base state and its flags, as `scontrol` shows them.
+pub(super) fn state_flags(node: &Node) -> Vec<&'static str> {
+    let base = match node.slots_used {
+        _ if node.state == "lost" => return vec!["DOWN", "NOT_RESPONDING"],
+        0 => "IDLE",
+        used if used >= node.slots => "ALLOCATED",
+        _ => "MIXED",
+    };
+    [base].into_iter().chain((node.state == "cordoned").then_some("DRAIN")).collect()
+}
+
+/// The allocated CPUs. A task that requests none counts as one.
+pub(super) fn cores_used(node: &Node) -> u32 {
+    node.cores_used.max(node.slots_used).min(node.cores)
+}
+
+/// The node's generic resources. `None` if it has none.
+pub(super) fn gres(node: &Node) -> Option<String> {
+    (node.gpus > 0).then(|| format!("gpu:{}", node.gpus))
 }
 
 fn lines(args: &Sinfo, nodes: Vec<Node>) -> Result<Vec<String>> {
@@ -150,23 +198,11 @@ fn lines(args: &Sinfo, nodes: Vec<Node>) -> Result<Vec<String>> {
         Sinfo { long: true, .. } => "%#P %.5a %.10l %.6D %.11T %N",
         _ => "%#P %.5a %.10l %.6D %.6t %N",
     };
-    let columns = match &args.by_names {
-        Some(names) => Columns::by_names(names, FIELDS)?,
-        None => Columns::by_codes(args.format.as_deref().unwrap_or(default_format), FIELDS)?,
-    };
+    let columns =
+        Columns::new(args.by_names.as_deref(), args.format.as_deref().unwrap_or(default_format), FIELDS)?;
     let names = Names::new(&nodes);
-    let is_selected = |node: &Node| {
-        let (short, long) = state(node);
-        // `drain` is both those that are drained and those that are draining.
-        let is_in =
-            |state: &String| short.eq_ignore_ascii_case(state) || long.starts_with(&state.to_lowercase());
-        (args.partition.is_empty() || args.partition.iter().any(|one| one == partition(&node.group)))
-            && (args.states.is_empty() || args.states.iter().any(is_in))
-            && args.nodes.as_ref().is_none_or(|hosts| names.is_in(node.node_id, hosts))
-            && !(args.list_reasons && is_schedulable(node))
-    };
     let mut lines: BTreeMap<_, Vec<Named>> = BTreeMap::new();
-    for node in nodes.into_iter().filter(is_selected) {
+    for node in nodes.into_iter().filter(|node| args.selects(node, &names)) {
         let (apart, name) = (args.each.then_some(node.node_id), names.of(node.node_id));
         let single = [(node, name)];
         let own: Vec<String> =

@@ -1,15 +1,16 @@
 //! `squeue`: the queue in Slurm's columns.
 
+use super::clusters::Clusters;
 use super::columns::{Columns, Field, legend};
 use super::hosts::Hosts;
-use super::jobs::{Filter, Ids, JobRow, State, size};
+use super::jobs::{Filter, Ids, JobRow, State, group_pending, size};
+use super::steps::{self, StepRow};
 use super::times::{date, span};
+use super::{dependencies, json};
 use anyhow::Result;
 use clap::Parser;
 use firefly_context::{Global, Usage};
-use firefly_proto::scheduler::Dependency;
 use scheduler_client::Nodes;
-use std::collections::HashMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -45,6 +46,9 @@ pub(super) struct Squeue {
     /// One line per array job, including pending ones
     #[arg(short = 'r', long)]
     array: bool,
+    /// List running job steps instead of jobs
+    #[arg(short = 's', long, conflicts_with = "json")]
+    steps: bool,
     /// Also show time limits
     #[arg(short = 'l', long)]
     long: bool,
@@ -69,6 +73,14 @@ pub(super) struct Squeue {
     /// No effect: there are no hidden partitions
     #[arg(short = 'a', long, hide = true)]
     all: bool,
+    /// No effect: a query by job ID is always cheap
+    #[arg(long, hide = true)]
+    only_job_state: bool,
+    /// Print JSON in the format of Slurm's data parser v0.0.40
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    clusters: Clusters,
     /// Print help
     #[arg(long, action = clap::ArgAction::Help)]
     help: Option<bool>,
@@ -89,12 +101,12 @@ const FIELDS: &[Field<JobRow>] = &[
     Field::new('T', "State", "STATE", JobRow::long_state),
     Field::new('M', "TimeUsed", "TIME", |s| span(s.seconds())),
     Field::new('l', "TimeLimit", "TIME_LIMIT", |s| limited(s.limit())),
-    Field::new('L', "TimeLeft", "TIME_LEFT", |s| limited(seconds_left(s))),
+    Field::new('L', "TimeLeft", "TIME_LEFT", |s| limited(s.seconds_left())),
     Field::new('V', "SubmitTime", "SUBMIT_TIME", |s| or_not_available(date(s.job.submitted_unix_ms))),
     Field::new('S', "StartTime", "START_TIME", |s| {
         or_not_available(date(s.started_unix_ms().max(s.spec.begin_unix_ms)))
     }),
-    Field::new('e', "EndTime", "END_TIME", |s| or_not_available(end(s).and_then(date))),
+    Field::new('e', "EndTime", "END_TIME", |s| or_not_available(date(s.end_unix_ms()))),
     Field::new('D', "NumNodes", "NODES", node_count),
     Field::new('C', "NumCPUs", "CPUS", |s| s.cores().to_string()),
     Field::new('c', "MinCpus", "MIN_CPUS", |s| s.cores_per_node().to_string()),
@@ -102,18 +114,38 @@ const FIELDS: &[Field<JobRow>] = &[
     Field::new('b', "tres-per-node", "TRES_PER_NODE", gpus),
     Field::new('N', "NodeList", "NODELIST", JobRow::host_list),
     Field::new('B', "BatchHost", "EXEC_HOST", |s| or_not_available(s.first_host())),
-    Field::new('r', "Reason", "REASON", reason),
+    Field::new('r', "Reason", "REASON", |s| s.reason().to_owned()),
     Field::new('R', "ReasonList", "NODELIST(REASON)", hosts_or_reason),
-    Field::new('E', "Dependency", "DEPENDENCY", dependencies),
+    Field::new('E', "Dependency", "DEPENDENCY", |s| or_none(dependencies::list(&s.spec))),
     Field::new('Q', "PriorityLong", "PRIORITY", |s| s.job.priority.to_string()),
     Field::new('p', "Priority", "PRIORITY", |s| s.job.priority.to_string()),
     Field::new('Z', "WorkDir", "WORK_DIR", |s| s.spec.working_directory.clone()),
+    Field::new('o', "Command", "COMMAND", |s| or_none(s.label("script"))),
+    Field::new('a', "Account", "ACCOUNT", |s| or_none(s.label("account"))),
+    Field::new('q', "QOS", "QOS", |s| or_none(s.label("qos"))),
+    Field::new('k', "Comment", "COMMENT", |s| or_none(s.label("comment"))),
+    Field::new('w', "WCKey", "WCKEY", |s| or_none(s.label("wckey"))),
+    Field::new('+', "NumTasks", "TASKS", |s| s.tasks().to_string()),
+    Field::new('+', "RestartCnt", "RESTART_COUNT", |s| s.job.restarts.to_string()),
+    Field::new('+', "tres-alloc", "TRES_ALLOC", JobRow::resources),
+    Field::new('+', "StdOut", "STDOUT", |s| s.spec.output.clone()),
     // Common in users' aliases, but always empty in Firefly.
-    Field::new('a', "Account", "ACCOUNT", |_| NONE.to_owned()),
-    Field::new('q', "QOS", "QOS", |_| NONE.to_owned()),
-    Field::new('k', "Comment", "COMMENT", |_| NONE.to_owned()),
     Field::new('f', "Feature", "FEATURES", |_| NONE.to_owned()),
     Field::new('Y', "SchedNodes", "SCHEDNODES", |_| NONE.to_owned()),
+];
+
+const STEPS: &str = "%.15i %.8j %.9P %.8u %.9M %N";
+const STEP_FIELDS: &[Field<StepRow>] = &[
+    Field::new('i', "StepID", "STEPID", |s| s.id.clone()),
+    Field::new('j', "StepName", "NAME", |s| s.name.clone()),
+    Field::new('P', "Partition", "PARTITION", |s| s.partition.clone()),
+    Field::new('u', "UserName", "USER", |s| s.user.clone()),
+    Field::new('M', "TimeUsed", "TIME", |s| {
+        span(scheduler_client::now_ms().saturating_sub(s.started_unix_ms) / 1_000)
+    }),
+    Field::new('S', "StartTime", "START_TIME", |s| or_not_available(date(s.started_unix_ms))),
+    Field::new('N', "Nodes", "NODELIST", |s| s.host_list.clone()),
+    Field::new('A', "NumTasks", "TASKS", |s| s.tasks.to_string()),
 ];
 
 const NONE: &str = "(null)";
@@ -124,18 +156,6 @@ fn or_not_available(text: Option<String>) -> String {
 
 fn limited(seconds: Option<u64>) -> String {
     seconds.map_or_else(|| "UNLIMITED".to_owned(), span)
-}
-
-fn seconds_left(row: &JobRow) -> Option<u64> {
-    Some(row.limit()?.saturating_sub(row.seconds()))
-}
-
-/// The job's end time, or the latest possible one while it runs.
-fn end(row: &JobRow) -> Option<u64> {
-    if row.state() != "R" {
-        return Some(row.job.ended_unix_ms);
-    }
-    seconds_left(row)?.checked_mul(1_000)?.checked_add(scheduler_client::now_ms())
 }
 
 /// As in Slurm, a range while the job waits.
@@ -150,27 +170,16 @@ fn gpus(row: &JobRow) -> String {
     or_not_available((row.spec.gpus_per_node > 0).then(|| format!("gres:gpu:{}", row.spec.gpus_per_node)))
 }
 
-fn reason(row: &JobRow) -> String {
-    match (row.state(), row.job.waits_for.as_str()) {
-        ("PD", "") => "its turn",
-        ("PD", reason) => reason,
-        _ => "None",
-    }
-    .to_owned()
-}
-
 fn hosts_or_reason(row: &JobRow) -> String {
-    if row.state() == "PD" { format!("({})", reason(row)) } else { row.host_list() }
+    if ["PD", "F", "TO", "OOM"].contains(&row.state()) {
+        format!("({})", row.reason())
+    } else {
+        row.host_list()
+    }
 }
 
-fn dependencies(row: &JobRow) -> String {
-    let kind = |d: &Dependency| match d.any_end {
-        true if d.failure => "afternotok",
-        true => "afterany",
-        false => "afterok",
-    };
-    let all: Vec<String> = row.spec.after.iter().map(|d| format!("{}:{}", kind(d), d.job_id)).collect();
-    if all.is_empty() { NONE.to_owned() } else { all.join(",") }
+fn or_none(text: Option<String>) -> String {
+    text.unwrap_or_else(|| NONE.to_owned())
 }
 
 pub(super) async fn squeue(args: Squeue, global: &Global) -> Result<ExitCode> {
@@ -181,10 +190,12 @@ pub(super) async fn squeue(args: Squeue, global: &Global) -> Result<ExitCode> {
     } else {
         DEFAULT
     };
-    let columns = match &args.by_names {
-        Some(names) => Columns::by_names(names, FIELDS)?,
-        None => Columns::by_codes(args.format.as_deref().unwrap_or(default_format), FIELDS)?,
-    };
+    let (names, codes) = (args.by_names.as_deref(), args.format.as_deref());
+    let step_columns =
+        args.steps.then(|| Columns::new(names, codes.unwrap_or(STEPS), STEP_FIELDS)).transpose()?;
+    let (names, codes) = if args.steps { (None, None) } else { (names, codes) };
+    let columns = Columns::new(names, codes.unwrap_or(default_format), FIELDS)?;
+    args.clusters.warn("squeue");
     let filter = Filter {
         ids: args.jobs,
         users: args.user,
@@ -195,31 +206,27 @@ pub(super) async fn squeue(args: Squeue, global: &Global) -> Result<ExitCode> {
         ended: !args.states.is_empty(),
         states: if args.start && args.states.is_empty() { vec![State(Some("PD"))] } else { args.states },
     };
-    let mut scheduler = global.open()?.scheduler().await?;
+    let context = global.open()?;
+    let mut scheduler = context.scheduler().await?;
     loop {
         let jobs = filter.list(&mut scheduler).await?;
         let mut jobs = if args.array { jobs } else { group_pending(jobs) };
         sort(&mut jobs, &args.sort)?;
-        columns.lines(&jobs, !args.noheader).iter().for_each(|line| println!("{line}"));
+        if let Some(columns) = &step_columns {
+            let steps = steps::running(&context, &jobs).await;
+            columns.lines(&steps, !args.noheader).iter().for_each(|line| println!("{line}"));
+        } else if args.json {
+            json::print("jobs", jobs.iter().map(json::queued_job));
+        } else {
+            if !args.noheader {
+                args.clusters.print_heading();
+            }
+            columns.lines(&jobs, !args.noheader).iter().for_each(|line| println!("{line}"));
+        }
         let Some(seconds) = args.iterate else { return Ok(ExitCode::SUCCESS) };
         tokio::time::sleep(Duration::from_secs(seconds)).await;
         println!("");
     }
-}
-
-/// Groups an array's pending jobs on one line, and its held jobs on another.
-fn group_pending(jobs: Vec<JobRow>) -> Vec<JobRow> {
-    let (mut lines, mut positions) = (Vec::<JobRow>::new(), HashMap::new());
-    for row in jobs {
-        let array = row.job.array_job_id.filter(|_| row.state() == "PD");
-        let position =
-            array.map_or(lines.len(), |id| *positions.entry((id, row.job.state)).or_insert(lines.len()));
-        match lines.get_mut(position) {
-            Some(line) => line.numbers.extend(row.numbers),
-            None => lines.push(row),
-        }
-    }
-    lines
 }
 
 fn sort(jobs: &mut [JobRow], keys: &[String]) -> Result<(), Usage> {
@@ -235,7 +242,7 @@ fn sort(jobs: &mut [JobRow], keys: &[String]) -> Result<(), Usage> {
                 'i' => i64::try_from(row.job.job_id).ok(),
                 'M' => i64::try_from(row.seconds()).ok(),
                 'l' => Some(row.limit().and_then(|s| s.try_into().ok()).unwrap_or(i64::MAX)),
-                'L' => Some(seconds_left(row).and_then(|s| s.try_into().ok()).unwrap_or(i64::MAX)),
+                'L' => Some(row.seconds_left().and_then(|s| s.try_into().ok()).unwrap_or(i64::MAX)),
                 'm' => i64::try_from(row.spec.memory_per_node_bytes).ok(),
                 'D' => Some(row.nodes().into()),
                 _ => (field.text)(row).parse().ok(),

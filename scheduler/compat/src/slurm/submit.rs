@@ -1,27 +1,25 @@
-//! `sbatch` and `srun`.
+//! `sbatch`, and the job specification that it shares with `srun`.
 
+use super::environment::{exported, sbatch_options, unset_in_script};
+use super::jobs::partition;
 use super::options::JobOptions;
 use super::script::Script;
-use super::{all_nodes, parse};
-use anyhow::{Context as _, Result};
+use super::{all_nodes, command, parse};
+use anyhow::Result;
 use clap::Parser;
-use firefly_agent::{STEPS, Step, Want};
 use firefly_context::{Context, Global, Usage, sentence};
-use firefly_proto::scheduler::{Dependency, JobSpec, ListJobsRequest};
-use scheduler_client::{
-    Array, FollowOptions, has_input_to_forward, is_final, is_own, next_change, plain, submit,
-    submit_and_follow,
-};
-use std::collections::HashMap;
+use firefly_proto::scheduler::{Dependency, JobSpec, JobState, ListJobsRequest};
+use firefly_types::JobId;
+use scheduler_client::{Array, exit_code, is_final, plain, submit, wait_until};
 use std::ffi::OsString;
 use std::io::IsTerminal;
-use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 /// Submit a batch script
 ///
-/// Options on the command line override the script's `#SBATCH` lines. The script runs once, on the job's first node.
+/// Options on the command line override `SBATCH_` variables, which override the script's `#SBATCH` lines. The script
+/// runs once, on the job's first node.
 /// `srun` in the script runs a command on all of the job's tasks, or on as many as it requests.
 #[derive(Parser, Debug)]
 #[command(name = "sbatch")]
@@ -31,12 +29,15 @@ pub(super) struct Sbatch {
     /// Submit a job array with these indices: 0-99, 0-99:4, 1,3,7; with %M, at most M run at a time
     #[arg(short = 'a', long)]
     array: Option<String>,
-    /// Wait for the job to finish, and exit with its exit code
+    /// Wait for the job to finish, and exit with its exit code; for an array, with the highest
     #[arg(short = 'W', long)]
     wait: bool,
     /// Print only the job ID
     #[arg(long)]
     parsable: bool,
+    /// File for the script's standard input
+    #[arg(short = 'i', long, value_name = "FILE")]
+    input: Option<String>,
     /// Run this shell command instead of a script
     #[arg(long, conflicts_with = "script")]
     wrap: Option<String>,
@@ -45,63 +46,25 @@ pub(super) struct Sbatch {
     script: Vec<String>,
 }
 
-/// Run a command as a job and follow its output; in a batch script, run it as a job step
-///
-/// In a script, `srun` returns when all tasks of the step have exited, with the highest exit code. Concurrent steps
-/// (`&` and `wait`) get separate tasks, and wait until enough are free.
-#[derive(Parser, Debug)]
-#[command(name = "srun")]
-pub(super) struct Srun {
-    #[command(flatten)]
-    options: JobOptions,
-    /// Connect task 0 to this terminal
-    #[arg(long)]
-    pty: bool,
-    /// Prefix each output line with the task number
-    #[arg(short = 'l', long)]
-    label: bool,
-    /// In a script: kill all tasks when one exits with a non-zero code, not only when a signal kills one
-    #[arg(short = 'K', long, num_args = 0..=1, require_equals = true, default_missing_value = "1", default_value_t = 0)]
-    kill_on_bad_exit: u8,
-    /// `-K1` and `-K0`: clap reads the digit as an option of its own
-    #[arg(short = '1', hide = true, requires = "kill_on_bad_exit")]
-    one: bool,
-    #[arg(short = '0', hide = true, requires = "kill_on_bad_exit")]
-    zero: bool,
-    /// In a script: allow sharing tasks with other steps
-    #[arg(long)]
-    overlap: bool,
-    /// In a script: the ID of the script's own job, which is the default
-    #[arg(long, hide = true)]
-    jobid: Option<String>,
-    /// Ignored
-    #[arg(short = 'W', long, hide = true)]
-    wait: Option<String>,
-    /// The command
-    #[arg(trailing_var_arg = true, required = true)]
-    command: Vec<String>,
-}
-
 pub(super) async fn sbatch(arguments: Vec<OsString>, global: &Global) -> Result<ExitCode> {
     let args: Sbatch = parse(&arguments).unwrap_or_else(|e| e.exit());
+    let line = &arguments[1..];
     let batch = match (&args.wrap, args.script.split_first()) {
-        (Some(line), _) => {
-            let command = vec!["/bin/sh".to_owned(), "-c".to_owned(), line.clone()];
-            BatchScript { name: "wrap".into(), command, args: Box::new(args) }
+        (Some(command), _) => {
+            let script =
+                Script::parse(format!("#!/bin/sh\n{command}\n").as_bytes(), "wrap", &[]).map_err(Usage)?;
+            BatchScript::new(Script { directives: Vec::new(), ..script }, "wrap", line)?
         }
-        (None, Some((path, rest))) => BatchScript::read(path, rest, &arguments[1..])?,
+        (None, Some((path, rest))) => BatchScript::read(path, rest, line)?,
         (None, None) if std::io::stdin().is_terminal() => {
             return Err(Usage(
                 "missing batch script: name a file, use --wrap, or pipe the script to standard input".into(),
             )
             .into());
         }
-        (None, None) => {
-            let line = [&arguments[1..], &["/dev/stdin".into()]].concat();
-            BatchScript { name: "sbatch".into(), ..BatchScript::read("/dev/stdin", &[], &line)? }
-        }
+        (None, None) => BatchScript::new(Script::read("/dev/stdin".as_ref(), &[])?, "sbatch", line)?,
     };
-    batch.args.options.ignored.warn("sbatch");
+    batch.warn("sbatch");
     let context = global.open()?;
     let mut spec = batch.spec(&context).await?;
     let args = batch.args;
@@ -109,45 +72,86 @@ pub(super) async fn sbatch(arguments: Vec<OsString>, global: &Global) -> Result<
         let name = if args.array.is_some() { "slurm-%A_%a.out" } else { "slurm-%j.out" };
         spec.output = format!("{}/{name}", spec.working_directory.replace('%', "%%"));
     }
+    if args.options.test_only {
+        return test_only("sbatch", &context, spec).await;
+    }
     let id = submit(&context, spec).await?;
-    println!("{}{}", if args.parsable { "" } else { "Submitted batch job " }, id.0);
-    if !args.wait {
-        return Ok(ExitCode::SUCCESS);
+    if args.parsable || !args.options.quiet {
+        println!("{}{}", if args.parsable { "" } else { "Submitted batch job " }, id.0);
     }
+    if args.wait { wait(&context, id).await } else { Ok(ExitCode::SUCCESS) }
+}
+
+/// Waits for a job or an array, and returns the highest exit code.
+async fn wait(context: &Context, id: JobId) -> Result<ExitCode> {
     let mut scheduler = context.scheduler().await?;
-    let mut known_version = 0;
-    loop {
-        let job = next_change(&mut scheduler, id.to_string(), known_version).await?;
-        if is_final(&job) {
-            return Ok(scheduler_client::exit_code(&job));
-        }
-        known_version = job.version;
+    let job = wait_until(&mut scheduler, &id.to_string(), is_final).await?;
+    if job.parts.is_empty() || job.state() == JobState::Succeeded {
+        return Ok(exit_code(&job));
     }
+    let request =
+        ListJobsRequest { all: true, brief: true, job_ids: vec![id.0], ..ListJobsRequest::default() };
+    let jobs = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
+    let members =
+        jobs.iter().filter(|job| job.array_job_id == Some(id.0) && job.state() != JobState::Succeeded);
+    Ok(exit_code(members.max_by_key(|job| job.exit_code).unwrap_or(&job)))
+}
+
+pub(super) async fn test_only(tool: &str, context: &Context, spec: JobSpec) -> Result<ExitCode> {
+    let cores = u64::from(spec.nodes) * u64::from(spec.cores_per_node.max(spec.ranks_per_node));
+    let request = format!(
+        "{cores} processors on {} in partition {}",
+        scheduler_core::counted(spec.nodes, "node"),
+        partition(&spec.group)
+    );
+    scheduler_client::check(context, spec).await?;
+    eprintln!("{tool}: Job would be accepted, using {request}");
+    Ok(ExitCode::SUCCESS)
 }
 
 /// A batch script with the options in it.
 pub struct BatchScript {
-    /// The default job name.
-    name: String,
-    command: Vec<String>,
+    /// The script's path, or what stands for it in messages and in the default job name.
+    path: String,
+    script: Script,
     args: Box<Sbatch>,
 }
 
 impl BatchScript {
-    /// `line` is the command line of `sbatch`, which ends with the script. Its options are parsed last, so they win.
     fn read(path: &str, arguments: &[String], line: &[OsString]) -> Result<Self> {
-        let Script { options: directives, command } = Script::read(&PathBuf::from(path), arguments)?;
-        let own = ["sbatch".to_owned()].into_iter().chain(directives).map(OsString::from);
-        let invalid = |what: &str| Usage(format!("{path}: in its #SBATCH lines: {}", what.trim_end()));
-        let args: Sbatch =
-            parse(own.chain(line.iter().cloned())).map_err(|e| invalid(&e.render().to_string()))?;
-        // Everything after such a word would be treated as the script's arguments.
-        if let Some(word) = args.script.first().filter(|_| args.script.len() > arguments.len() + 1) {
-            return Err(
-                invalid(&format!("{word:?} is not an option; a value with spaces needs quotes")).into()
-            );
+        Self::new(Script::read(&PathBuf::from(path), arguments)?, path, line)
+    }
+
+    /// `line` is the command line of `sbatch`. Its options are parsed last, so they win.
+    fn new(script: Script, path: &str, line: &[OsString]) -> Result<Self> {
+        let lines =
+            script.directives.iter().map(|(number, words)| (format!("{path}: line {number}"), words.clone()));
+        let variables =
+            sbatch_options(&command::<Sbatch>()).into_iter().map(|(name, option)| (name, vec![option]));
+        let mut words = vec![OsString::from("sbatch")];
+        for (source, options) in lines.chain(variables) {
+            let invalid =
+                |what: &str| Usage(format!("{source}: {}", what.trim_start_matches("error: ").trim_end()));
+            let own = parse::<Sbatch>(["sbatch"].into_iter().chain(options.iter().map(String::as_str)));
+            // Everything after such a word would be treated as the script's arguments.
+            if let Some(word) = own.map_err(|e| invalid(&e.render().to_string()))?.script.first() {
+                return Err(
+                    invalid(&format!("{word:?} is not an option; a value with spaces needs quotes")).into()
+                );
+            }
+            words.extend(options.into_iter().map(OsString::from));
         }
-        Ok(Self { name: path.rsplit('/').next().unwrap_or(path).to_owned(), command, args: Box::new(args) })
+        let args = parse(words.iter().chain(line)).map_err(|e| Usage(format!("{path}: {}", e.render())))?;
+        Ok(Self { path: path.to_owned(), script, args: Box::new(args) })
+    }
+
+    /// Reports the options that have no effect.
+    fn warn(&self, tool: &str) {
+        self.args.options.warn(tool);
+        // Scripts that write other scripts have such lines on purpose, so this is not an error.
+        if let Some(first) = self.script.late_lines.first() {
+            eprintln!("{tool}: {}: line {first}: ignoring #SBATCH lines after the first command", self.path);
+        }
     }
 
     /// Parses the command's first word as a batch script, if it has `#SBATCH` lines.
@@ -158,15 +162,24 @@ impl BatchScript {
         }
         let line: Vec<OsString> = command.iter().map(OsString::from).collect();
         let found = Self::read(path, arguments, &line)?;
-        found.args.options.ignored.warn("ff");
+        if found.args.options.test_only {
+            return Err(Usage(format!("{path} has the option --test-only: check it with `sbatch`")).into());
+        }
+        found.warn("ff");
         Ok(Some(found))
     }
 
     /// Builds the job specification.
     pub async fn spec(&self, context: &Context) -> Result<JobSpec> {
-        let mut spec =
-            build_spec(context, &self.args.options, self.command.clone(), Some(&self.name)).await?;
+        let (options, name) = (&self.args.options, self.path.rsplit('/').next());
+        let mut spec = build_spec(context, options, self.script.command.clone(), name).await?;
         spec.batch = true;
+        let unset = unset_in_script(&self.script.text, options.has_task_count());
+        spec.env.insert(firefly_agent::UNSET_VARIABLES.into(), unset.join(","));
+        spec.env.extend(self.args.input.clone().map(|file| (firefly_agent::INPUT_FILE.into(), file)));
+        if let Some(path) = self.args.script.first() {
+            spec.labels.insert("script".into(), std::path::absolute(path)?.display().to_string());
+        }
         if let Some(text) = &self.args.array {
             array(text).map_err(Usage)?.apply(&mut spec);
             spec.array_parallel = spec.array_parallel.min(spec.array);
@@ -183,113 +196,8 @@ pub(super) fn array(text: &str) -> Result<Array, String> {
     format!("{numbers}{last}{limit}").parse()
 }
 
-pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
-    if args.jobid.is_some() && args.jobid != std::env::var("SLURM_JOB_ID").ok() {
-        return Err(Usage("--jobid: only a job's own batch script can start steps in it".into()).into());
-    }
-    args.options.ignored.0.extend(args.wait.as_ref().map(|_| "wait"));
-    let is_in_script = std::env::var_os(STEPS).is_some();
-    args.options.ignored.0.extend(args.options.signal.filter(|_| is_in_script).map(|_| "signal"));
-    args.options.ignored.warn("srun");
-    if is_in_script {
-        let step = in_script(&args)?;
-        let code = firefly_agent::run_step(step).await.map_err(|e| match e.kind() {
-            std::io::ErrorKind::InvalidInput => Usage(e.to_string()).into(),
-            _ => anyhow::Error::from(e),
-        })?;
-        return Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)));
-    }
-    let number = |name: &str| std::env::var(name).ok().and_then(|n| n.parse::<u32>().ok());
-    if let (Some(rank), Some(ranks), Some(_)) = (number("RANK"), number("WORLD_SIZE"), number("SLURM_JOB_ID"))
-    {
-        return step(&args, rank, ranks);
-    }
-    let context = global.open()?;
-    let spec = build_spec(&context, &args.options, args.command, None).await?;
-    let follow_options = FollowOptions { json: false, quiet: true, prefix: args.label, pty: args.pty };
-    submit_and_follow(&context, spec, follow_options).await
-}
-
-/// The job step for an `srun` in a batch script.
-fn in_script(args: &Srun) -> Result<Step> {
-    let hosts = std::env::var("SLURM_JOB_NODELIST").unwrap_or_default();
-    let numbers = |names: &[String]| {
-        let mut all = Vec::new();
-        for name in names {
-            let known =
-                (0..).zip(hosts.split(',')).filter(|(_, host)| *host == name.as_str()).map(|(n, _)| n);
-            let before = all.len();
-            all.extend(known);
-            if all.len() == before {
-                return Err(Usage(format!("node {name} is not allocated to this job, which has {hosts}")));
-            }
-        }
-        Ok(all)
-    };
-    let options = &args.options;
-    let want = Want {
-        tasks: options.ntasks,
-        nodes: options.nodes()?,
-        tasks_per_node: options.ntasks_per_node,
-        only: numbers(&options.nodelist.0)?,
-        without: numbers(&options.exclude.0)?,
-        overlap: args.overlap,
-        gpus: options.gpus.for_step(|name| std::env::var(name).ok())?,
-    };
-    // The job's own variables are always passed on.
-    let mut env: HashMap<String, String> = std::env::vars().filter(|(name, _)| is_own(name)).collect();
-    env.extend(environment(&options.export)?);
-    if let Ok(path) = std::env::var("PATH") {
-        env.entry("PATH".to_owned()).or_insert(path);
-    }
-    let here = std::env::current_dir().context("cannot read the current directory")?;
-    let directory = options.chdir.as_ref().map_or(here.clone(), |dir| here.join(dir));
-    Ok(Step {
-        command: args.command.clone(),
-        directory: directory.display().to_string(),
-        env: env.into_iter().collect(),
-        want,
-        label: args.label,
-        kill_on_bad_exit: args.kill_on_bad_exit > 0 && !args.zero,
-        input: has_input_to_forward(false),
-        output: options.output.clone(),
-        error: options.error.clone(),
-    })
-}
-
-/// Runs `srun` inside a rank, by replacing this process with the command.
-fn step(args: &Srun, rank: u32, ranks: u32) -> Result<ExitCode> {
-    let tasks = args.options.ntasks.unwrap_or(ranks);
-    if tasks > ranks {
-        return Err(Usage(format!("cannot run {tasks} tasks: the job has only {ranks}")).into());
-    }
-    if rank >= tasks {
-        return Ok(ExitCode::SUCCESS);
-    }
-    let (program, arguments) = args.command.split_first().context("missing command to run")?;
-    let mut command = std::process::Command::new(program);
-    if let Some(dir) = &args.options.chdir {
-        command.current_dir(dir);
-    }
-    let node = std::env::var("SLURM_NODEID").ok().and_then(|n| n.parse().ok()).unwrap_or(0);
-    let file = |pattern: &Option<String>| {
-        let Some(pattern) = pattern else { return Ok(None) };
-        let path = firefly_agent::output_name(pattern, rank, node, "");
-        let file =
-            std::fs::File::create(&path).with_context(|| format!("cannot write to {}", path.display()))?;
-        Ok::<_, anyhow::Error>(Some(file))
-    };
-    if let Some(output) = file(&args.options.output)? {
-        command.stderr(output.try_clone()?).stdout(output);
-    }
-    if let Some(errors) = file(&args.options.error)? {
-        command.stderr(errors);
-    }
-    Err(command.args(arguments).exec()).with_context(|| format!("cannot run {program}"))
-}
-
 /// `name` is the default job name. Without it, the default is the program's name.
-async fn build_spec(
+pub(super) async fn build_spec(
     context: &Context,
     options: &JobOptions,
     command: Vec<String>,
@@ -297,43 +205,31 @@ async fn build_spec(
 ) -> Result<JobSpec> {
     let mut spec = plain(command, options.chdir.as_ref().map(PathBuf::from))?;
     spec.name = name.map_or(spec.name, str::to_owned);
-    spec.env = environment(&options.export)?;
+    spec.env = exported(&options.export)?;
+    if let Ok(directory) = std::env::current_dir() {
+        spec.env.insert("SLURM_SUBMIT_DIR".into(), directory.display().to_string());
+    }
+    if let Ok(host) = std::fs::read_to_string("/proc/sys/kernel/hostname") {
+        spec.env.insert("SLURM_SUBMIT_HOST".into(), host.trim().to_owned());
+    }
     let mut scheduler = context.scheduler().await?;
     options.apply(&mut spec, &all_nodes(&mut scheduler).await?)?;
-    if options.is_singleton() {
-        let request =
-            ListJobsRequest { all: false, user: spec.user.clone(), arrays: true, brief: true, own: true };
+    if options.dependency.singleton {
+        let request = ListJobsRequest {
+            user: spec.user.clone(),
+            arrays: true,
+            brief: true,
+            own: true,
+            ..Default::default()
+        };
         let own = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
         let before =
             own.iter().filter(|job| !is_final(job) && job.spec.as_ref().is_some_and(|s| s.name == spec.name));
         spec.after.extend(before.map(|job| Dependency {
             job_id: job.job_id,
             any_end: true,
-            failure: false,
-            job: String::new(),
+            ..Default::default()
         }));
     }
     Ok(spec)
-}
-
-/// The variables that `--export` selects. As in Slurm, the default is all of them, except those of an enclosing job.
-fn environment(export: &str) -> Result<HashMap<String, String>> {
-    let mut env = HashMap::new();
-    for item in export.split(',').filter(|item| !item.is_empty()) {
-        match item.split_once('=') {
-            Some((name, value)) => drop(env.insert(name.to_owned(), value.to_owned())),
-            None if item == "ALL" => {
-                let all = std::env::vars_os()
-                    .filter_map(|(n, v)| Some((n.into_string().ok()?, v.into_string().ok()?)));
-                env.extend(all.filter(|(name, _)| !is_own(name)));
-            }
-            None if item == "NONE" || item == "NIL" => {}
-            None => {
-                let value = std::env::var(item)
-                    .map_err(|_| Usage(format!("--export: the variable {item} is not set")))?;
-                env.insert(item.to_owned(), value);
-            }
-        }
-    }
-    Ok(env)
 }

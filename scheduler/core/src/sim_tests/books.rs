@@ -13,7 +13,20 @@ pub(crate) struct Books {
     /// Jobs that people hold, with the newest attempt at that time: it goes on.
     pub(super) held: BTreeMap<JobId, AttemptEpoch>,
     pub(super) finals: BTreeMap<JobId, JobState>,
-    dependencies: BTreeMap<JobId, Vec<Dependency>>,
+    /// The job whose requeue request is being processed.
+    pub(super) requeue_asked: Option<JobId>,
+    /// Requeued jobs, with the attempt that the request ended.
+    pub(super) requeue_promised: BTreeMap<JobId, AttemptEpoch>,
+    /// Every final state that a job has had. A requeued job may have several.
+    outcomes: BTreeMap<JobId, Vec<JobState>>,
+    /// Jobs that have run.
+    started: BTreeSet<JobId>,
+    /// Each job's dependencies, and whether one of them is enough.
+    dependencies: BTreeMap<JobId, (Vec<Dependency>, bool)>,
+    /// Each array job's index.
+    indices: BTreeMap<JobId, u32>,
+    /// Each job's run time when it was last requeued.
+    time_used: BTreeMap<JobId, (AttemptEpoch, u64)>,
     /// Jobs of each array, by the first of them.
     arrays: BTreeMap<JobId, BTreeSet<JobId>>,
     /// Newest attempt that the books know of each job.
@@ -219,15 +232,21 @@ impl Books {
 
     /// A record became durable.
     pub(super) fn durable(&mut self, job: &Job, seen: &mut Seen) -> Check {
-        self.dependencies.entry(job.id).or_insert_with(|| job.spec.after.clone());
-        if let Some((first, _)) = job.array {
+        self.dependencies.entry(job.id).or_insert_with(|| (job.spec.after.clone(), job.spec.any_dependency));
+        if let Some((first, index)) = job.array {
             self.arrays.entry(first).or_default().insert(job.id);
+            self.indices.insert(job.id, index);
         }
+        if job.attempts.iter().any(|attempt| attempt.running_unix_ms > 0) {
+            self.started.insert(job.id);
+        }
+        self.requeues(job)?;
         if let Some(before) = self.finals.get(&job.id).filter(|s| **s != job.state) {
             return Err(format!("{} was {before:?} and became {:?}", job.id, job.state));
         }
         let mut see = |what| *seen.entry(what).or_default() += 1;
         if job.state.is_final() && self.finals.insert(job.id, job.state).is_none() {
+            self.outcomes.entry(job.id).or_default().push(job.state);
             see(match job.state {
                 JobState::Succeeded => "successes",
                 JobState::Failed => "failures",
@@ -261,6 +280,58 @@ impl Books {
         Ok(())
     }
 
+    /// A requeued job runs again, with its whole time limit. Only a requeue reopens a finished job.
+    fn requeues(&mut self, job: &Job) -> Check {
+        if self.requeue_asked == Some(job.id)
+            && !job.state.is_final()
+            && self.finals.remove(&job.id).is_some()
+        {
+            self.stop_promised.remove(&job.id);
+            self.held.remove(&job.id);
+        }
+        let has_ended_by_itself =
+            matches!(job.state, JobState::Succeeded | JobState::Failed) && !job.dependency_failed;
+        let is_promised = self.requeue_promised.get(&job.id) == Some(&job.epoch());
+        if is_promised
+            && (has_ended_by_itself
+                || (job.attempt().is_some() && !job.requeue && job.requeued.is_none() && job.stop.is_none()))
+        {
+            return Err(format!("{} was requeued and is {:?} without a new attempt", job.id, job.state));
+        }
+        if let Some((epoch, _)) = job.requeued.filter(|(epoch, _)| *epoch == job.epoch()) {
+            self.time_used.insert(job.id, (epoch, job.ran_ms));
+        }
+        let timed_out = job.attempt().is_some_and(|attempt| attempt.cause == Some(EndCause::TimeLimit));
+        if let Some((epoch, before)) = self.time_used.get(&job.id).filter(|_| timed_out && !job.requeue)
+            && job.epoch() > *epoch
+            && job.ran_ms - before < job.spec.time_limit_ms
+        {
+            return Err(format!("{} timed out {} ms after it was requeued", job.id, job.ran_ms - before));
+        }
+        Ok(())
+    }
+
+    /// Whether a dependency of `job` has been satisfied at some time.
+    fn is_satisfied(&self, job: JobId, d: &Dependency) -> bool {
+        let named = BTreeSet::from([d.job]);
+        let all = self.arrays.get(&d.job).filter(|_| !d.only).unwrap_or(&named);
+        let index =
+            self.indices.get(&job).filter(|_| d.corresponding && !d.only && self.arrays.contains_key(&d.job));
+        let partner = all.iter().find(|other| index.is_some() && self.indices.get(*other) == index);
+        let others: Vec<&JobId> = partner.map_or_else(|| all.iter().collect(), |partner| vec![partner]);
+        let had = |other: &JobId, is: &dyn Fn(JobState) -> bool| {
+            self.outcomes.get(other).is_some_and(|states| states.iter().copied().any(is))
+        };
+        let is_decided = |other: &&JobId| match d.after {
+            After::Success => had(other, &|state| state == JobState::Succeeded),
+            After::End => {
+                had(other, &|_| true) || (d.start_delay_ms.is_some() && self.started.contains(*other))
+            }
+        };
+        others.iter().all(is_decided)
+            && (!d.failure || others.iter().any(|other| had(other, &|state| state != JobState::Succeeded)))
+    }
+
     /// A rank of this job is ordered to prepare.
     pub(super) fn prepared(&self, key: RankKey) -> Check {
         let job = key.job;
@@ -270,21 +341,10 @@ impl Books {
         if self.held.get(&job).is_some_and(|epoch| key.epoch > *epoch) {
             return Err(format!("{job} is prepared although it is held"));
         }
-        for d in self.dependencies.get(&job).into_iter().flatten() {
-            let named = BTreeSet::from([d.job]);
-            let others = self.arrays.get(&d.job).filter(|_| !d.only).unwrap_or(&named);
-            if d.failure && others.iter().all(|other| self.finals.get(other) == Some(&JobState::Succeeded)) {
-                return Err(format!("{job} is prepared although {} has not failed", d.job));
-            }
-            for other in others {
-                match self.finals.get(other) {
-                    None => return Err(format!("{job} is prepared before the end of {other}")),
-                    Some(JobState::Succeeded) => {}
-                    Some(state) if d.after == After::Success => {
-                        return Err(format!("{job} is prepared although {other} is {state:?}"));
-                    }
-                    Some(_) => {}
-                }
+        if let Some((all, any)) = self.dependencies.get(&job).filter(|(all, _)| !all.is_empty()) {
+            let satisfied = all.iter().filter(|d| self.is_satisfied(job, d)).count();
+            if satisfied < if *any { 1 } else { all.len() } {
+                return Err(format!("{job} is prepared although it depends on {all:?}"));
             }
         }
         Ok(())

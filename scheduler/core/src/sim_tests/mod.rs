@@ -106,6 +106,9 @@ fn no_history_breaks_a_promise() {
         "elastic jobs on few nodes",
         "elastic jobs that gathered nodes",
         "failed dependencies",
+        "alternative dependencies",
+        "requeued jobs",
+        "updated jobs",
         "no-progress breakers",
         "lost ranks stopped later",
     ] {
@@ -139,6 +142,8 @@ fn every_planted_bug_is_found() {
         Planted::IndexMissesRelease,
         Planted::HeadOvertaken,
         Planted::FreedRoomUnnoticed,
+        Planted::RequeueForgotten,
+        Planted::RequeueKeepsTimeUsed,
     ];
     let mut unnoticed = Vec::new();
     for bug in bugs {

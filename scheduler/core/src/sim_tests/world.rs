@@ -647,7 +647,22 @@ impl World {
     fn person(&mut self) -> Check {
         let Some(job) = self.pick_job() else { return Ok(()) };
         let reason = "because".to_owned();
-        match self.rng.random_range(0..8) {
+        match self.rng.random_range(0..10) {
+            8 => {
+                let epoch = self.core.job(job).map_or(AttemptEpoch(0), Job::epoch);
+                self.books.requeue_asked = Some(job);
+                let answer = self.step(Event::Requeue { job, reason, hold: false }, true)?;
+                self.books.requeue_asked = None;
+                if answer == Some(Answer::Job(job)) {
+                    self.books.requeue_promised.insert(job, epoch);
+                }
+            }
+            9 => {
+                let time_limit_ms = Some(self.rng.random_range(6_000..60_000));
+                let update =
+                    JobUpdate { time_limit_ms, is_privileged: job.0 % 2 == 0, ..JobUpdate::default() };
+                self.step(Event::Update { job, update: Box::new(update) }, true)?;
+            }
             0..2 => {
                 if self.step(Event::Stop { job, reason }, true)? == Some(Answer::Job(job)) {
                     self.books.stop_promised.insert(job);
@@ -770,8 +785,17 @@ impl World {
         {
             let after = if self.rng.random_bool(0.5) { After::Success } else { After::End };
             let failure = after == After::End && job.0 % 4 == 0;
-            spec.after = vec![Dependency { job, after, only: job.0 % 3 == 0, failure }];
+            let starts = after == After::End && job.0 % 4 == 1;
+            let start_delay_ms = starts.then(|| self.rng.random_range(0..2) * 3_000);
+            let corresponding = after == After::Success && job.0 % 2 == 0;
+            spec.after =
+                vec![Dependency { job, after, only: job.0 % 3 == 0, failure, start_delay_ms, corresponding }];
+            if let Some(other) = self.pick_job().filter(|other| other.0 % 2 == 0) {
+                spec.after.push(Dependency::on(other, After::Success));
+                spec.any_dependency = self.rng.random_bool(0.5);
+            }
         }
+        spec.no_requeue = self.rng.random_ratio(1, 10);
         // Some submits repeat an earlier key, as a client does that has seen no answer.
         let key = format!("k{}", self.rng.random_range(0..200));
         let answer = self.step(Event::Submit { spec, key: key.clone() }, true)?;

@@ -41,6 +41,11 @@ impl Caller {
         !self.only_own() || owner == self.user
     }
 
+    /// Whether it is the owner of the jobs of `owner`. Clients of release 0.1.0 have the secret and name no user.
+    pub(crate) fn owns(&self, owner: &str) -> bool {
+        owner == self.user || (self.token.is_none() && (self.user.is_empty() || owner.is_empty()))
+    }
+
     /// Whether it may read an audit entry. A user sees their own actions, and actions on their
     /// jobs.
     pub(crate) fn sees_act(&self, act: &AuditEntry) -> bool {
@@ -80,7 +85,10 @@ impl Caller {
         AuditEntry {
             user: self.user.clone(),
             token: self.proof(),
-            from: self.from.clone(),
+            from: match self.token.as_ref().filter(|token| token.kind == Kind::Job) {
+                Some(token) => format!("{} on {}", token.made_by, self.from),
+                None => self.from.clone(),
+            },
             did: did.into(),
             to: to.to_string(),
             detail: detail.to_string(),

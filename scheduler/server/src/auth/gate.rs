@@ -1,7 +1,7 @@
 //! Authentication and authorisation of every request to the scheduler.
 
-use super::rights::{NODE_METHODS, may};
-use super::{Caller, Keys, Kind, Refused, Role, Token, Tokens, hash_of};
+use super::rights::{NODE_METHODS, NOT_FOR_JOBS, may};
+use super::{Caller, JobTokens, Keys, Kind, Refused, Role, Token, Tokens, hash_of};
 use crate::convert::status;
 use firefly_control::{
     AddToken, CheckToken, Sender, USER_HEADER, USER_TOKEN_PREFIX, split_token, token_of, with_server_key,
@@ -20,6 +20,9 @@ use tonic::codegen::http::{Extensions, Request, Response};
 use tonic::metadata::MetadataMap;
 use tower::{Layer, Service};
 
+/// How often a stream checks that the attempt behind its job token still runs.
+const JOB_TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Verifies the cluster secret and user tokens.
 #[derive(Clone)]
 pub(crate) struct Gate {
@@ -28,6 +31,7 @@ pub(crate) struct Gate {
     /// The credentials that the inner services expect.
     passed: AddToken,
     people: watch::Receiver<Arc<Tokens>>,
+    jobs: JobTokens,
     /// `None` in a cluster without a file system.
     keys: Option<Arc<Keys>>,
 }
@@ -46,10 +50,21 @@ impl Gate {
     pub(crate) fn new(
         secret: &ClusterSecret,
         people: watch::Receiver<Arc<Tokens>>,
+        jobs: JobTokens,
         keys: Option<Arc<Keys>>,
     ) -> Self {
         let (members, passed) = (CheckToken::new(secret), AddToken::member(secret));
-        Self { secret: secret.clone(), members, passed, people, keys }
+        Self { secret: secret.clone(), members, passed, people, jobs, keys }
+    }
+
+    pub(crate) fn secret(&self) -> &ClusterSecret {
+        &self.secret
+    }
+
+    fn job_token(&self, attempt: &str) -> Result<Arc<Token>, Status> {
+        let ended =
+            || status(ErrorKind::Unauthenticated, "this job token has expired: its attempt has ended");
+        self.jobs.find(attempt).ok_or_else(ended)
     }
 
     pub(crate) fn keys(&self) -> Result<&Arc<Keys>, Status> {
@@ -86,14 +101,22 @@ impl Gate {
     /// Authenticates a request and checks that its sender may call `path`.
     fn admit(&self, headers: &mut MetadataMap, path: &str, from: String) -> Result<Caller, Status> {
         let presented = token_of(headers).filter(|token| token.starts_with(USER_TOKEN_PREFIX));
-        let Some(token) = presented.map(|presented| self.token(presented)).transpose()? else {
+        let find = |presented| match JobTokens::verify(presented, &self.secret) {
+            Some(attempt) => self.job_token(&attempt),
+            None => self.token(presented),
+        };
+        let Some(token) = presented.map(find).transpose()? else {
             self.members.check(headers)?;
             let user = headers.get(USER_HEADER).and_then(|user| user.to_str().ok()).unwrap_or_default();
             return Ok(Caller { user: user.to_owned(), token: None, from });
         };
         // Session cookies and login links are not valid for gRPC.
-        if token.kind != Kind::Person {
+        if matches!(token.kind, Kind::Entry | Kind::Login) {
             return Err(status(ErrorKind::Unauthenticated, "this token is only valid for the web UI"));
+        }
+        if token.kind == Kind::Job && NOT_FOR_JOBS.contains(&path) {
+            let what = "permission denied: a job token covers only jobs; use the mount, or a user token";
+            return Err(status(ErrorKind::PermissionDenied, what));
         }
         let caller = Caller { user: token.user.clone(), token: Some(token), from };
         allowed(caller.role(), path)?;
@@ -105,6 +128,14 @@ impl Gate {
     /// cluster members.
     pub(crate) async fn ended(&self, caller: &Caller) -> Status {
         let Some(token) = &caller.token else { return std::future::pending().await };
+        if token.kind == Kind::Job {
+            loop {
+                match self.job_token(&token.hash) {
+                    Ok(_) => tokio::time::sleep(JOB_TOKEN_CHECK_INTERVAL).await,
+                    Err(ended) => return ended,
+                }
+            }
+        }
         let mut people = self.people.clone();
         loop {
             people.mark_unchanged();

@@ -16,6 +16,7 @@
 mod audit;
 mod caller;
 mod gate;
+mod job_tokens;
 mod keys;
 mod rights;
 mod tokens;
@@ -23,6 +24,7 @@ mod tokens;
 pub(crate) use audit::{Audit, AuditEntry};
 pub(crate) use caller::Caller;
 pub(crate) use gate::{Gate, Guard, allowed, sender};
+pub(crate) use job_tokens::{JobTokens, job_token};
 pub(crate) use keys::Keys;
 pub(crate) use rights::Role;
 #[cfg(test)]

@@ -58,6 +58,11 @@ const RIGHTS: &[(&str, &[(&str, Right)])] = &[
         "firefly.scheduler.v1.Scheduler",
         &[
             ("Submit", AtLeast(User)),
+            ("CheckJob", AtLeast(User)),
+            ("RequeueJob", AtLeast(User)),
+            ("UpdateJob", AtLeast(User)),
+            ("GetStepAccess", AtLeast(User)),
+            ("RelaySteps", AtLeast(User)),
             ("ListJobs", AtLeast(User)),
             ("GetJob", AtLeast(User)),
             ("WatchJob", AtLeast(User)),
@@ -98,6 +103,10 @@ const RIGHTS: &[(&str, &[(&str, Right)])] = &[
 /// The calls that a node's access key permits.
 pub(super) const NODE_METHODS: [&str; 2] =
     ["/firefly.scheduler.v1.AgentGateway/Attach", "/firefly.store.v1.Directory/ListServers"];
+
+/// The calls that a job token does not permit, because their results would outlive the job.
+pub(super) const NOT_FOR_JOBS: [&str; 2] =
+    ["/firefly.scheduler.v1.Scheduler/OpenPage", "/firefly.scheduler.v1.Scheduler/GetFileKey"];
 
 /// The reason for denying a call, or `None` if it is allowed. `path` is "/package.Service/Method".
 /// `role` is `None` for a cluster member.

@@ -33,6 +33,8 @@ pub(crate) enum Kind {
     Entry,
     /// A web session cookie.
     Login,
+    /// The token of a running job. It is never stored.
+    Job,
 }
 
 /// A stored token.
@@ -190,7 +192,7 @@ impl Tokens {
                         self.end(presented.id, unix_ms, &mut changes);
                         presented.opened_by
                     }
-                    Kind::Login => {
+                    Kind::Login | Kind::Job => {
                         return Err(Refused(
                             ErrorKind::Unauthenticated,
                             "cannot log in with a session cookie: use a user token".into(),

@@ -1,0 +1,83 @@
+//! A batch script in a job's command, and the private file from which it runs.
+//!
+//! The command has the form `INTERPRETER… -c TEXT [NAME] ARGUMENTS…`, which agents of release 0.2.0 run as it is.
+//! Newer agents run the text from a file, so that it is not visible in the process list and knows its own path.
+
+use crate::sys::Credentials;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+/// The parts of a batch job's command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BatchCommand {
+    /// The script. Its first line names the interpreter.
+    pub text: String,
+    pub arguments: Vec<String>,
+}
+
+/// The words of a script's `#!` line.
+fn interpreter(text: &str) -> Vec<String> {
+    let line = text.lines().next().and_then(|line| line.strip_prefix("#!")).unwrap_or_default();
+    line.split_whitespace().map(str::to_owned).collect()
+}
+
+/// Whether the argument after `-c TEXT` is the script's name. For Python, it is the first argument.
+fn takes_name(interpreter: &[String]) -> bool {
+    let names = interpreter.iter().filter_map(|word| word.rsplit('/').next());
+    !names
+        .into_iter()
+        .find(|name| *name != "env" && !name.starts_with('-'))
+        .is_some_and(|name| name.starts_with("python"))
+}
+
+impl BatchCommand {
+    /// The job's command for a script at the path `name`. `None` if the script names no interpreter.
+    pub fn to_command(&self, name: &str) -> Option<Vec<String>> {
+        let mut command = Some(interpreter(&self.text)).filter(|words| !words.is_empty())?;
+        let name = takes_name(&command).then(|| name.to_owned());
+        command.extend(["-c".to_owned(), self.text.clone()].into_iter().chain(name));
+        command.extend(self.arguments.iter().cloned());
+        Some(command)
+    }
+
+    /// The script in a job's command, if there is one.
+    pub fn from_command(command: &[String]) -> Option<Self> {
+        let at = command.windows(2).position(|pair| pair[0] == "-c" && pair[1].starts_with("#!"))?;
+        let text = command[at + 1].clone();
+        let arguments = command.iter().skip(at + 2 + usize::from(takes_name(&command[..at])));
+        (interpreter(&text) == command[..at]).then(|| Self { text, arguments: arguments.cloned().collect() })
+    }
+
+    /// Writes the script to a file in `dir` that only `owner` can read, and returns the command that runs it.
+    pub(crate) fn install(&self, dir: &Path, owner: Option<&Credentials>) -> io::Result<Vec<String>> {
+        let path = dir.join("slurm_script");
+        let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o700).open(&path)?;
+        file.write_all(self.text.as_bytes())?;
+        // The job's umask may have removed the owner's rights.
+        file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
+        if let Some(owner) = owner {
+            std::os::unix::fs::fchown(&file, Some(owner.uid), Some(owner.gid))?;
+        }
+        // Naming the interpreter also works on a file system mounted with `noexec`.
+        Ok([interpreter(&self.text), vec![path.display().to_string()], self.arguments.clone()].concat())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_script_and_its_arguments_survive_the_command() {
+        for line in ["/bin/bash -l", "/usr/bin/env python3", "/usr/bin/env -S uv run", "/usr/bin/perl -w"] {
+            let script =
+                BatchCommand { text: format!("#!{line}\nx\n"), arguments: vec!["-c".into(), "#!a".into()] };
+            assert_eq!(BatchCommand::from_command(&script.to_command("/job.sh").unwrap()), Some(script));
+        }
+        let command = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+        assert_eq!(BatchCommand::from_command(&command(&["/bin/sh", "-c", "echo"])), None);
+        assert_eq!(BatchCommand::from_command(&command(&["/bin/sh", "-c", "#!/usr/bin/perl"])), None);
+        assert_eq!(BatchCommand { text: "#!\n".into(), arguments: Vec::new() }.to_command("x"), None);
+    }
+}

@@ -1,0 +1,54 @@
+//! A running batch job, as `srun`, `squeue` and `scancel` see it.
+
+use super::wire::{self, Frame, Message, StepInfo};
+use super::{HOSTS, JobContext, Settings, Step, client};
+use firefly_types::ClusterSecret;
+use std::io;
+
+/// The way to a batch job's hub.
+#[derive(Clone, Debug)]
+pub struct BatchJob(JobContext);
+
+impl BatchJob {
+    /// The job that this process belongs to.
+    pub fn enclosing() -> io::Result<Self> {
+        JobContext::from_env().map(Self)
+    }
+
+    /// A job whose hub is reached at `address`, from outside.
+    pub fn at(address: String, secret: ClusterSecret, hosts: &[String]) -> Self {
+        let own = [(HOSTS.to_owned(), hosts.join(","))].into();
+        Self(JobContext { settings: Settings::default(), hub: address, secret, own })
+    }
+
+    /// The host name of each of the job's nodes.
+    pub fn hosts(&self) -> Vec<&str> {
+        self.0.hosts()
+    }
+
+    /// Runs a step, and returns the highest exit code of its tasks.
+    pub async fn run(&self, step: Step) -> io::Result<i32> {
+        client::run_step(self.0.clone(), step).await
+    }
+
+    /// The steps that are running.
+    pub async fn steps(&self) -> io::Result<Vec<StepInfo>> {
+        self.request(Message::List).await
+    }
+
+    /// Sends a signal to a step's tasks. Returns false if the step is not running.
+    pub async fn signal(&self, step: u64, signal: i32) -> io::Result<bool> {
+        Ok(self.request(Message::SignalStep(step, signal)).await?.iter().any(|info| info.step == step))
+    }
+
+    async fn request(&self, request: Message) -> io::Result<Vec<StepInfo>> {
+        let mut hub = wire::connect(&self.0.hub, &self.0.secret).await?;
+        wire::write(&mut hub, &request.into()).await?;
+        if let Some(Frame::Message(reply)) = wire::read(&mut hub).await?
+            && let Message::Steps(steps) = *reply
+        {
+            return Ok(steps);
+        }
+        Err(io::Error::other("the job did not list its steps: it has ended, or was started by release 0.2.0"))
+    }
+}

@@ -1,0 +1,111 @@
+//! The variables that `sbatch` and `srun` read as options, and those that they pass to a job.
+
+use anyhow::Result;
+use firefly_context::Usage;
+use scheduler_client::is_own;
+use std::collections::HashMap;
+
+/// The names after `SBATCH_` that differ from their option's.
+const RENAMED: [(&str, &str); 8] = [
+    ("TIMELIMIT", "time"),
+    ("MEM_PER_NODE", "mem"),
+    ("ARRAY_INX", "array"),
+    ("DEBUG", "verbose"),
+    ("CPU_FREQ_REQ", "cpu-freq"),
+    ("REQ_SWITCH", "switches"),
+    ("USE_MIN_NODES", "use-min-nodes"),
+    ("NO_REQUEUE", "no-requeue"),
+];
+
+/// The options that `SBATCH_` variables set, each with its variable. They override a script's `#SBATCH` lines.
+pub(super) fn sbatch_options(command: &clap::Command) -> Vec<(String, String)> {
+    let mut options = Vec::new();
+    for (name, value) in variables().filter(|(_, value)| !value.is_empty()) {
+        let Some(suffix) = name.strip_prefix("SBATCH_") else { continue };
+        let renamed =
+            RENAMED.iter().find(|(variable, _)| *variable == suffix).map(|(_, option)| (*option).to_owned());
+        let long = renamed.unwrap_or_else(|| suffix.to_ascii_lowercase().replace('_', "-"));
+        // Sites also use the prefix for variables of their own, which Slurm does not read.
+        let Some(option) = command.get_arguments().find(|option| option.get_long() == Some(&long)) else {
+            continue;
+        };
+        let is_flag = !option.get_action().takes_values() || option.is_require_equals_set();
+        match value.as_str() {
+            _ if ["wrap", "help", "version"].contains(&long.as_str()) => {}
+            "0" | "no" if is_flag => {}
+            _ if is_flag => options.push((name, format!("--{long}"))),
+            _ => options.push((name, format!("--{long}={value}"))),
+        }
+    }
+    options
+}
+
+fn variables() -> impl Iterator<Item = (String, String)> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+}
+
+/// The variables that `--export` selects. As in Slurm, the default is all of them, except those of an enclosing job.
+pub(super) fn exported(export: &str) -> Result<HashMap<String, String>> {
+    let is_in_job = std::env::var_os("FIREFLY_JOB_ID").is_some();
+    let is_passed =
+        |name: &str| !is_own(name) || (!is_in_job && scheduler_core::SLURM_SETTABLE.contains(&name));
+    let mut env = HashMap::new();
+    for item in export.split(',').filter(|item| !item.is_empty()) {
+        match item.split_once('=') {
+            Some((name, value)) => drop(env.insert(name.to_owned(), value.to_owned())),
+            None if item.eq_ignore_ascii_case("ALL") => {
+                for (name, value) in variables().filter(|(name, _)| is_passed(name)) {
+                    env.entry(name).or_insert(value);
+                }
+            }
+            None if item.eq_ignore_ascii_case("NONE") || item == "NIL" => {}
+            None => {
+                let value = std::env::var(item)
+                    .map_err(|_| Usage(format!("--export: the variable {item} is not set")))?;
+                env.insert(item.to_owned(), value);
+            }
+        }
+    }
+    Ok(env)
+}
+
+/// The variables that a batch script does not get. Release 0.2.0 set them all, so a script that mentions one keeps it.
+pub(super) fn unset_in_script(text: &str, has_task_count: bool) -> Vec<&'static str> {
+    // Lightning takes either as proof that its processes have been started for it.
+    let mut names = vec!["LOCAL_RANK"];
+    if !has_task_count {
+        names.extend(["SLURM_NTASKS", "SLURM_NPROCS"]);
+    }
+    let mentions =
+        |name: &str| text.match_indices(name).any(|(at, _)| !text[at + name.len()..].starts_with('_'));
+    names.retain(|name| !mentions(name));
+    // `srun` replaces the value that the launcher has set, and could not tell it from an equal one of the script's.
+    let first_use = text.lines().find(|line| line.contains("WORLD_SIZE")).map(str::trim_start);
+    if first_use
+        .and_then(|line| line.strip_prefix("export WORLD_SIZE="))
+        .is_some_and(|value| !value.contains("WORLD_SIZE"))
+    {
+        names.push("WORLD_SIZE");
+    }
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_script_keeps_the_variables_that_it_reads() {
+        assert_eq!(
+            unset_in_script("train $SLURM_NTASKS_PER_NODE", false),
+            ["LOCAL_RANK", "SLURM_NTASKS", "SLURM_NPROCS"]
+        );
+        assert_eq!(unset_in_script("echo $LOCAL_RANK ${SLURM_NTASKS}", false), ["SLURM_NPROCS"]);
+        assert_eq!(
+            unset_in_script("export WORLD_SIZE=2\necho $WORLD_SIZE", true),
+            ["LOCAL_RANK", "WORLD_SIZE"]
+        );
+        assert_eq!(unset_in_script("export WORLD_SIZE=$((WORLD_SIZE * 8))", true), ["LOCAL_RANK"]);
+    }
+}

@@ -1,0 +1,109 @@
+//! `salloc`: a batch job that only waits, and a local command whose `srun` starts steps in it.
+
+use super::attached::AttachedJob;
+use super::options::JobOptions;
+use super::submit::{build_spec, test_only};
+use anyhow::{Context as _, Result, bail};
+use clap::Parser;
+use firefly_context::{Global, sentence};
+use firefly_proto::scheduler::{JobSpec, JobState, Receivers, SignalJobRequest};
+use scheduler_client::{ALLOCATION, RemoteJob, is_final, nodes, wait_until};
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitCode;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// The job's script. It succeeds at SIGUSR1.
+const SCRIPT: &str = "trap 'exit 0' USR1; while :; do sleep 86400 & wait; done";
+
+/// Allocate nodes, and run a command on this machine in which `srun` uses them
+///
+/// The allocation ends with the command.
+#[derive(Parser, Debug)]
+#[command(name = "salloc")]
+pub(super) struct Salloc {
+    #[command(flatten)]
+    options: JobOptions,
+    /// Give up if the job has not started within this time [default: 1]
+    #[arg(short = 'I', long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
+    immediate: Option<u32>,
+    /// Return once the nodes are allocated; use them with `srun --jobid`, and free them with `scancel`
+    #[arg(long, conflicts_with = "command")]
+    no_shell: bool,
+    /// The command [default: $SHELL]
+    #[arg(trailing_var_arg = true)]
+    command: Vec<String>,
+}
+
+pub(super) async fn salloc(args: Salloc, global: &Global) -> Result<ExitCode> {
+    args.options.warn("salloc");
+    let context = global.open()?;
+    let script = ["/bin/sh", "-c", SCRIPT].map(str::to_owned).into();
+    let name = args.command.first().and_then(|program| program.rsplit('/').next()).unwrap_or("interactive");
+    let spec = build_spec(&context, &args.options, script, Some(name)).await?;
+    // The command would not learn of a restart on other nodes.
+    let spec = JobSpec { batch: true, no_requeue: true, ..spec };
+    if args.options.test_only {
+        return test_only("salloc", &context, spec).await;
+    }
+    let attached = AttachedJob::submit(&context, spec).await?;
+    let (id, name) = (attached.id.0, attached.id.to_string());
+    let say = |text: &str| {
+        if !args.options.quiet {
+            eprintln!("salloc: {text} job allocation {id}");
+        }
+    };
+    say("Pending");
+    let mut scheduler = context.scheduler().await?;
+    let job = tokio::select! {
+        job = wait_until(&mut scheduler, &name, |job| job.state() == JobState::Running || is_final(job)) => job?,
+        () = attached.has_not_started(args.immediate) => {
+            attached.cancel("it could not start immediately").await?;
+            bail!("cannot allocate the nodes immediately: try again later, or leave out --immediate");
+        }
+    };
+    if is_final(&job) {
+        bail!("job {id} ended before it could be used: {}", job.reason);
+    }
+    let remote = RemoteJob::open(&context, &name).await?;
+    // Waits until the job accepts steps.
+    remote.job.steps().await.with_context(|| format!("cannot reach job {id}"))?;
+    say("Granted");
+    if args.no_shell {
+        attached.release();
+        return Ok(ExitCode::SUCCESS);
+    }
+    let spec = job.spec.clone().unwrap_or_default();
+    let count = nodes::current(&job, &spec);
+    let tasks = if spec.tasks > 0 { spec.tasks } else { count * spec.ranks_per_node };
+    let shell = [std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".into())];
+    let words = if args.command.is_empty() { &shell[..] } else { &args.command };
+    let mut command = tokio::process::Command::new(&words[0]);
+    for (names, value) in [
+        (&[ALLOCATION, "SLURM_JOB_ID", "SLURM_JOBID"][..], id.to_string()),
+        (&["SLURM_JOB_NAME"], spec.name),
+        (&["SLURM_JOB_NODELIST", "SLURM_NODELIST"], remote.job.hosts().join(",")),
+        (&["SLURM_JOB_NUM_NODES", "SLURM_NNODES"], count.to_string()),
+        (&["SLURM_NTASKS", "SLURM_NPROCS"], tasks.to_string()),
+    ] {
+        command.envs(names.iter().map(|name| (name, &value)));
+    }
+    command.envs(spec.env.iter().filter(|(name, _)| name.starts_with("SLURM_")));
+    // Ctrl-C is meant for the command.
+    let _interrupt = signal(SignalKind::interrupt())?;
+    let status =
+        command.args(&words[1..]).status().await.with_context(|| format!("cannot run {}", words[0]))?;
+    say("Relinquishing");
+    let request = SignalJobRequest {
+        job: name.clone(),
+        signal: libc::SIGUSR1.cast_unsigned(),
+        receivers: Receivers::Script.into(),
+        key: 0,
+    };
+    match scheduler.signal_job(request).await.map_err(|status| sentence(&status)) {
+        Ok(_) => drop(wait_until(&mut scheduler, &name, is_final).await?),
+        // The job has already ended, or one of its nodes is unreachable.
+        Err(_) => attached.cancel("its command has ended").await?,
+    }
+    let code = status.code().or(status.signal().map(|signal| 128 + signal));
+    Ok(ExitCode::from(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)))
+}

@@ -1,0 +1,307 @@
+//! `srun`: a job of its own, or a step of a batch job.
+
+use super::attached::AttachedJob;
+use super::environment::exported;
+use super::options::{JobOptions, mebibytes, time_limit_seconds};
+use super::submit::{build_spec, test_only};
+use anyhow::{Context as _, Result};
+use clap::Parser;
+use firefly_agent::{BatchJob, OPEN_MODE, STEPS, Step, TaskLayout, Want};
+use firefly_context::{Context, Global, Usage};
+use firefly_proto::scheduler::Job;
+use scheduler_client::{
+    ALLOCATION, FollowOptions, Raw, RemoteJob, follow_to_end, has_input_to_forward, is_own, with_input,
+};
+use std::collections::HashMap;
+use std::os::fd::AsRawFd;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitCode};
+use std::time::Duration;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// The options that apply to a job but not to a step: their ids and their names.
+const JOB_ONLY: [(&str, &str); 17] = [
+    ("account", "account"),
+    ("begin", "begin"),
+    ("comment", "comment"),
+    ("cpus_per_gpu", "cpus-per-gpu"),
+    ("dependency", "dependency"),
+    ("hold", "hold"),
+    ("immediate", "immediate"),
+    ("mail_type", "mail-type"),
+    ("mail_user", "mail-user"),
+    ("mem_per_gpu", "mem-per-gpu"),
+    ("mincpus", "mincpus"),
+    ("no_requeue", "no-requeue"),
+    ("ntasks_per_gpu", "ntasks-per-gpu"),
+    ("partition", "partition"),
+    ("signal", "signal"),
+    ("tmp", "tmp"),
+    ("wckey", "wckey"),
+];
+
+/// Run a command as a job and follow its output; in a batch script, run it as a job step
+///
+/// In a script, `srun` returns when all tasks of the step have exited, with the highest exit code. Concurrent steps
+/// (`&` and `wait`) get separate CPUs, and wait until enough are free. Outside a script, the job ends with `srun`.
+#[derive(Parser, Debug)]
+#[command(name = "srun")]
+pub(super) struct Srun {
+    #[command(flatten)]
+    options: JobOptions,
+    /// Connect task 0 to this terminal
+    #[arg(long)]
+    pty: bool,
+    /// Prefix each output line with the task number
+    #[arg(short = 'l', long)]
+    label: bool,
+    /// In a script: kill all tasks when one exits with a non-zero code, not only when a signal kills one
+    #[arg(short = 'K', long, num_args = 0..=1, require_equals = true, default_missing_value = "1", default_value_t = 0)]
+    kill_on_bad_exit: u8,
+    /// `-K1` and `-K0`: clap reads the digit as an option of its own
+    #[arg(short = '1', hide = true, requires = "kill_on_bad_exit")]
+    one: bool,
+    #[arg(short = '0', hide = true, requires = "kill_on_bad_exit")]
+    zero: bool,
+    /// In a script: allow sharing CPUs with other steps
+    #[arg(long)]
+    overlap: bool,
+    /// Standard input of the tasks: all (that of `srun`), none, or a file
+    #[arg(short = 'i', long, value_name = "FILE")]
+    input: Option<String>,
+    /// Run a step in this running batch job of yours; add --overlap to share CPUs with its other steps
+    #[arg(long, value_name = "ID")]
+    jobid: Option<String>,
+    /// Cancel the job if it has not started within this time [default: 1]
+    #[arg(short = 'I', long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
+    immediate: Option<u32>,
+    /// Ignored
+    #[arg(short = 'W', long, hide = true)]
+    wait: Option<String>,
+    /// The command
+    #[arg(trailing_var_arg = true, required = true)]
+    command: Vec<String>,
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok()
+}
+
+pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
+    let own_job = variable("FIREFLY_JOB_ID");
+    let remote =
+        args.jobid.clone().or_else(|| variable(ALLOCATION)).filter(|job| Some(job) != own_job.as_ref());
+    let number = |name: &str| variable(name)?.parse::<u32>().ok();
+    let task = number("SLURM_PROCID").zip(number("SLURM_NTASKS")).filter(|_| own_job.is_some());
+    let is_step = remote.is_some() || variable(STEPS).is_some();
+    let options = &mut args.options;
+    options.ignored.0.extend(args.wait.as_ref().map(|_| "wait"));
+    if is_step || task.is_some() {
+        let limits = [
+            ("job_name", "job-name"),
+            ("pty", "pty"),
+            ("time", "time"),
+            ("mem", "mem"),
+            ("mem_per_cpu", "mem-per-cpu"),
+            ("cpus_per_task", "cpus-per-task"),
+        ];
+        let unsupported = JOB_ONLY.iter().chain(limits.iter().filter(|_| !is_step));
+        options
+            .ignored
+            .0
+            .extend(unsupported.filter(|(id, _)| options.given.contains(id)).map(|(_, name)| *name));
+        if options.test_only {
+            return Err(
+                Usage("--test-only applies to a job, not to a step: use it outside the job".into()).into()
+            );
+        }
+    }
+    options.warn("srun");
+    match args.input.as_deref() {
+        None | Some("all") => {}
+        Some(task) if task.parse::<u32>().is_ok() => {
+            return Err(Usage("--input=TASK is not supported: use all, none or a file".into()).into());
+        }
+        Some(path) => {
+            let path = if path == "none" { "/dev/null" } else { path };
+            let file =
+                std::fs::File::open(path).with_context(|| format!("cannot read the input file {path}"))?;
+            // SAFETY: the call takes only descriptors, and nothing has read standard input yet.
+            let result = unsafe { libc::dup2(file.as_raw_fd(), libc::STDIN_FILENO) };
+            anyhow::ensure!(result >= 0, "cannot redirect standard input");
+        }
+    }
+    match (remote, task) {
+        (Some(job), _) => run_step(&args, &RemoteJob::open(&global.open()?, &job).await?.job, true).await,
+        (None, _) if is_step => run_step(&args, &BatchJob::enclosing()?, false).await,
+        (None, Some((task, tasks))) => replace_task(&args, task, tasks),
+        (None, None) => run_job(args, &global.open()?).await,
+    }
+}
+
+async fn run_step(args: &Srun, job: &BatchJob, is_remote: bool) -> Result<ExitCode> {
+    let mut step = step(args, is_remote)?;
+    let (options, hosts) = (&args.options, job.hosts());
+    let indices = |names: &[String]| {
+        let mut all = Vec::new();
+        for name in names {
+            let before = all.len();
+            all.extend((0..).zip(&hosts).filter(|(_, host)| *host == name).map(|(index, _)| index));
+            if all.len() == before {
+                return Err(Usage(format!(
+                    "node {name} is not allocated to this job, which has {}",
+                    hosts.join(",")
+                )));
+            }
+        }
+        Ok(all)
+    };
+    (step.want.only, step.want.without) = (indices(&options.nodelist.0)?, indices(&options.exclude.0)?);
+    let _raw = args.pty.then(Raw::enter);
+    let code = job.run(step).await.map_err(|e| match e.kind() {
+        std::io::ErrorKind::InvalidInput => Usage(e.to_string()).into(),
+        _ => anyhow::Error::from(e),
+    })?;
+    Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
+}
+
+/// Submits a job and follows it. The job is cancelled if this process ends first.
+async fn run_job(args: Srun, context: &Context) -> Result<ExitCode> {
+    let spec = with_input(build_spec(context, &args.options, args.command, None).await?, args.pty);
+    if args.options.test_only {
+        return test_only("srun", context, spec).await;
+    }
+    let tasks =
+        args.label.then(|| TaskLayout::new(spec.nodes.max(spec.most_nodes), spec.ranks_per_node, spec.tasks));
+    let omits = [!spec.output.is_empty(), !(spec.output.is_empty() && spec.error.is_empty())];
+    let (options, has_input) =
+        (FollowOptions { quiet: true, tasks, omits, pty: args.pty, ..Default::default() }, spec.input);
+    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let attached = AttachedJob::submit(context, spec).await?;
+    let mut following = std::pin::pin!(follow_to_end(context, attached.id, has_input, options));
+    let (reason, code) = tokio::select! {
+        job = &mut following => {
+            let job = job?;
+            attached.release();
+            return Ok(exit_code(job));
+        }
+        _ = interrupt.recv() => ("its srun was interrupted", 128 + libc::SIGINT),
+        _ = terminate.recv() => ("its srun was terminated", 128 + libc::SIGTERM),
+        () = attached.has_not_started(args.immediate) => ("it could not start immediately", 1),
+    };
+    attached.cancel(reason).await?;
+    // The job's last output follows, unless the user insists.
+    tokio::select! {
+        _ = following => {}
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
+    }
+    Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
+}
+
+/// As in Slurm, a cancellation or a time limit shows as the signal that ended the tasks.
+fn exit_code(job: Job) -> ExitCode {
+    let mut ranks = job.attempts.last().into_iter().flat_map(|attempt| &attempt.ranks);
+    let exit_code = job.exit_code.or_else(|| ranks.find_map(|rank| Some(128 + rank.signal?)));
+    scheduler_client::exit_code(&Job { exit_code, ..job })
+}
+
+/// The job step for an `srun`, without its nodes. `is_remote`: this process does not belong to the job.
+fn step(args: &Srun, is_remote: bool) -> Result<Step> {
+    let options = &args.options;
+    let program = args.command.first().and_then(|program| program.rsplit('/').next()).unwrap_or_default();
+    let want = Want {
+        name: options.job_name.clone().unwrap_or_else(|| program.to_owned()),
+        tasks: options.ntasks,
+        nodes: options.nodes()?,
+        tasks_per_node: options.ntasks_per_node,
+        overlap: args.overlap,
+        gpus: options.gpus.for_step(variable)?,
+        cores_per_task: options.cpus_per_task.or_else(|| variable("SRUN_CPUS_PER_TASK")?.parse().ok()),
+        ..Want::default()
+    };
+    // The job's own variables are always passed on.
+    let mut env: HashMap<String, String> =
+        std::env::vars().filter(|(name, _)| is_own(name) && !is_remote).collect();
+    env.extend(exported(&options.export)?);
+    env.extend(want.cores_per_task.map(|cores| ("SLURM_CPUS_PER_TASK".to_owned(), cores.to_string())));
+    if let Some(path) = variable("PATH").filter(|_| !is_remote) {
+        env.entry("PATH".to_owned()).or_insert(path);
+    }
+    let here = std::env::current_dir().context("cannot read the current directory")?;
+    let directory = options.chdir.as_ref().map_or(here.clone(), |dir| here.join(dir));
+    let seconds = options.time.as_deref().map(time_limit_seconds).transpose()?;
+    let size = || {
+        let size = scheduler_client::terminal();
+        (size.rows, size.columns)
+    };
+    Ok(Step {
+        command: args.command.clone(),
+        directory: directory.display().to_string(),
+        memory_limit: memory_limit(
+            options,
+            env.get("SLURM_CPUS_PER_TASK").and_then(|cores| cores.parse().ok()),
+        )?,
+        env: env.into_iter().collect(),
+        want,
+        label: args.label,
+        kill_on_bad_exit: args.kill_on_bad_exit > 0 && !args.zero,
+        input: has_input_to_forward(args.pty),
+        output: options.output.clone(),
+        error: options.error.clone(),
+        append: options
+            .open_mode
+            .as_ref()
+            .map_or(variable(OPEN_MODE).as_deref() == Some("a"), |mode| mode == "append"),
+        time_limit: seconds.filter(|seconds| *seconds > 0).map(Duration::from_secs),
+        terminal: args.pty.then_some(size),
+        inherits_job_env: is_remote,
+    })
+}
+
+/// A step's memory limit in bytes for each node and for each task. `--mem=0` means all of the job's memory.
+fn memory_limit(options: &JobOptions, cores_per_task: Option<u64>) -> Result<Option<(u64, u64)>> {
+    let size = |text: &Option<String>| {
+        Ok::<_, anyhow::Error>(text.as_deref().map(mebibytes).transpose()?.unwrap_or(0))
+    };
+    let (per_node, per_task) =
+        (size(&options.mem)?, size(&options.mem_per_cpu)?.saturating_mul(cores_per_task.unwrap_or(1)));
+    if let Some(job) = variable("SLURM_MEM_PER_NODE").and_then(|size| size.parse::<u64>().ok())
+        && per_node.max(per_task) > job
+    {
+        let message = format!(
+            "cannot run this step: it requests more memory than the job's {job} MiB per node; request less"
+        );
+        return Err(Usage(message).into());
+    }
+    Ok((per_node > 0 || per_task > 0)
+        .then(|| (per_node.saturating_mul(1 << 20), per_task.saturating_mul(1 << 20))))
+}
+
+/// Runs `srun` in a task of a job without a batch script, by replacing this process with the command.
+fn replace_task(args: &Srun, task: u32, job_tasks: u32) -> Result<ExitCode> {
+    let tasks = args.options.ntasks.unwrap_or(job_tasks);
+    if tasks > job_tasks {
+        return Err(Usage(format!("cannot run {tasks} tasks: the job has only {job_tasks}")).into());
+    }
+    if task >= tasks {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let step = step(args, false)?;
+    let (program, arguments) = args.command.split_first().context("missing command to run")?;
+    let mut command = Command::new(program);
+    command.current_dir(&step.directory);
+    let node = variable("SLURM_NODEID").and_then(|n| n.parse().ok()).unwrap_or(0);
+    let file = |pattern: &Option<String>| {
+        let Some(pattern) = pattern else { return Ok(None) };
+        let path = firefly_agent::output_name(pattern, task, node, "");
+        step.open(&path).map(Some).with_context(|| format!("cannot write to {}", path.display()))
+    };
+    if let Some(output) = file(&step.output)? {
+        command.stderr(output.try_clone()?).stdout(output);
+    }
+    if let Some(errors) = file(&step.error)? {
+        command.stderr(errors);
+    }
+    Err(command.args(arguments).exec()).with_context(|| format!("cannot run {program}"))
+}

@@ -1,0 +1,276 @@
+//! Requeuing a job, and changing its specification after submission.
+
+use crate::event::{Answer, Now, Refusal};
+use crate::job::{EndCause, JobState, Stage};
+use crate::machine::{Core, Out, planted, reached};
+use crate::spec::{Dependency, JobSpec};
+use crate::text::duration;
+use firefly_types::JobId;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Changes to a job. `None` leaves a value unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct JobUpdate {
+    /// 0 means unlimited.
+    pub time_limit_ms: Option<u64>,
+    pub name: Option<String>,
+    pub begin_unix_ms: Option<u64>,
+    pub array_parallel: Option<u32>,
+    /// Added to the job's labels.
+    pub labels: BTreeMap<String, String>,
+    /// The new dependencies, and whether one of them is enough.
+    pub dependencies: Option<(Vec<Dependency>, bool)>,
+    /// The time limit may be raised even if that delays another job.
+    pub is_privileged: bool,
+}
+
+impl JobUpdate {
+    fn applied_to(&self, spec: &JobSpec) -> JobSpec {
+        let mut spec = spec.clone();
+        spec.time_limit_ms = self.time_limit_ms.unwrap_or(spec.time_limit_ms);
+        spec.name = self.name.clone().unwrap_or(spec.name);
+        spec.begin_unix_ms = self.begin_unix_ms.unwrap_or(spec.begin_unix_ms);
+        spec.array_parallel = self.array_parallel.map_or(spec.array_parallel, |limit| limit.min(spec.array));
+        spec.labels.extend(self.labels.clone());
+        if let Some(dependencies) = &self.dependencies {
+            (spec.after, spec.any_dependency) = dependencies.clone();
+        }
+        spec
+    }
+}
+
+impl Core {
+    pub(crate) fn requeue(&mut self, id: JobId, reason: String, hold: bool, now: Now, out: &mut Out) {
+        let Some(job) = self.jobs.get(&id) else { return out.refuse(Refusal::NoJob(id)) };
+        let obstacle = match job.state {
+            _ if job.spec.no_requeue => Some("it was submitted with --no-requeue"),
+            _ if job.spec.input || job.spec.terminal.is_some() => {
+                Some("its standard input cannot be read again")
+            }
+            // A handler of SIGTERM must not undo a cancellation.
+            JobState::Stopping => Some("it is being cancelled"),
+            _ if job.dependency_failed => Some("its dependencies failed; submit it again"),
+            _ => None,
+        };
+        if let Some(obstacle) = obstacle {
+            return out.refuse(Refusal::NotNow(format!("cannot requeue {}: {obstacle}", job.label())));
+        }
+        let state = job.state;
+        if state.is_final() {
+            // A job that was cancelled while it waited must not skip its dependencies.
+            if job.attempts.is_empty() && !job.spec.after.is_empty() {
+                let what = format!("cannot requeue {}: it never started; submit it again", job.label());
+                return out.refuse(Refusal::NotNow(what));
+            }
+            self.note_reopened(id);
+        }
+        let Some(job) = self.jobs.get_mut(&id) else { return };
+        out.answer = Some(Answer::Job(id));
+        out.dirty_jobs.insert(id);
+        job.version += 1;
+        if hold {
+            job.hold = Some(reason.clone());
+        }
+        match state {
+            JobState::Pending | JobState::Held if job.attempts.is_empty() => self.enqueue(id, now, out),
+            JobState::Starting | JobState::Running | JobState::Suspending => {
+                job.requeue = true;
+                // Not a cause of its own, which release 0.2.0 could not read.
+                self.begin_end(id, EndCause::Suspended, reason, now, out);
+            }
+            _ => {
+                if !job.attempts.is_empty() {
+                    // The baseline has finished with this job.
+                    job.by_age_ms.get_or_insert(job.waited_ms);
+                }
+                (job.stop, job.ended_unix_ms) = (None, 0);
+                self.return_to_queue(id, now, out);
+            }
+        }
+    }
+
+    /// Makes a job without a live attempt pending, with its whole time limit and all of its restarts.
+    pub(crate) fn return_to_queue(&mut self, id: JobId, now: Now, out: &mut Out) {
+        reached!(self, "requeued jobs");
+        let keeps_time_used = planted!(self, RequeueKeepsTimeUsed);
+        let Some(job) = self.jobs.get_mut(&id) else { return };
+        job.requeued = Some((job.epoch(), if keeps_time_used { 0 } else { job.ran_ms }));
+        (job.failures, job.unstable, job.no_progress, job.recovering) = (0, 0, 0, false);
+        job.state = JobState::Pending;
+        job.reason = "requeued".into();
+        // The delay limits the load from a script that requeues itself at once.
+        job.delay_ms = self.policy.restart_initial_ms;
+        job.not_before =
+            now.mono.after(Duration::from_millis(job.delay_ms).max(job.spec.too_early_by(now.unix_ms)));
+        out.notes.push((id, job.epoch(), format!("job {} was requeued", job.label())));
+        self.settle(id);
+        self.enqueue(id, now, out);
+    }
+
+    pub(crate) fn update(&mut self, id: JobId, update: JobUpdate, now: Now, out: &mut Out) {
+        let spec = match self.updated_spec(id, &update, now) {
+            Ok(spec) => spec,
+            Err(refusal) => return out.refuse(refusal),
+        };
+        reached!(self, "updated jobs");
+        let Some(job) = self.jobs.get_mut(&id) else { return };
+        if spec.time_limit_ms != job.spec.time_limit_ms {
+            let limit =
+                if spec.time_limit_ms == 0 { "unlimited".into() } else { duration(spec.time_limit_ms) };
+            out.notes.push((id, job.epoch(), format!("its time limit was changed to {limit}")));
+        }
+        if update.begin_unix_ms.is_some() {
+            job.not_before = now.mono.after(spec.too_early_by(now.unix_ms));
+        }
+        let index = job.array.map(|(_, index)| index);
+        job.spec = spec;
+        job.version += 1;
+        out.dirty_jobs.insert(id);
+        if let Some((after, _)) = &update.dependencies {
+            self.set_dependencies(id, self.corresponding_jobs(after).resolve(after, index));
+            if self.review_dependencies(id, None, now, out) {
+                self.review_dependents(id, now, out);
+            }
+        }
+        self.enqueue(id, now, out);
+        self.watch_attempt(id, now);
+        // Time limits decide when reserved nodes come free, and which jobs may backfill them.
+        self.reservations.values_mut().for_each(|reservation| reservation.stale = true);
+        self.forget_tries();
+        out.answer = Some(Answer::Job(id));
+    }
+
+    fn updated_spec(&self, id: JobId, update: &JobUpdate, now: Now) -> Result<JobSpec, Refusal> {
+        let job = self.jobs.get(&id).ok_or(Refusal::NoJob(id))?;
+        let refuse = |why: &str| Err(Refusal::NotNow(format!("cannot update {}: {why}", job.label())));
+        if job.state.is_final() {
+            return refuse("it has already ended");
+        }
+        let is_waiting = matches!(job.state, JobState::Pending | JobState::Held);
+        if !is_waiting && (update.dependencies.is_some() || update.begin_unix_ms.is_some()) {
+            return refuse("only a pending job can get a new start time or new dependencies");
+        }
+        let spec = update.applied_to(&job.spec);
+        spec.validate()?;
+        if let Some((after, any)) = &update.dependencies {
+            if after.iter().any(|d| d.job >= job.array.map_or(id, |(first, _)| first)) {
+                return refuse("a job can depend only on older jobs");
+            }
+            self.check_dependencies(after, *any)?;
+        }
+        let Some(attempt) = job.attempt().filter(|_| !is_waiting && update.time_limit_ms.is_some()) else {
+            return Ok(spec);
+        };
+        if attempt.stage == Stage::Ending {
+            return refuse("its attempt is already being ended");
+        }
+        let (old, new) = (job.spec.time_limit_ms, spec.time_limit_ms);
+        if old > 0 && (new == 0 || new > old) && !update.is_privileged && !job.spec.suspendable {
+            // Otherwise a short limit would win a backfill slot, and a longer one would keep it.
+            let end = if new == 0 { u64::MAX } else { now.unix_ms.saturating_add(new - old) };
+            let end = end.saturating_add(job.time_limit_ms().saturating_sub(job.ran(now.mono)));
+            for node in attempt.seats_held().filter_map(|seat| self.nodes.get(&seat.node)) {
+                let id = node.record.id;
+                if node.held_for.or(node.claimed_by).is_some() {
+                    return refuse(&format!(
+                        "{id} is reserved for a waiting job; ask an operator to raise the limit"
+                    ));
+                }
+                if self.windows.values().any(|window| window.nodes.contains(&id) && window.from_unix_ms < end)
+                {
+                    return refuse(&format!(
+                        "the new limit reaches into maintenance of {id}; ask an operator"
+                    ));
+                }
+            }
+        }
+        Ok(spec)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::unit_tests::{Bench, exit, spec};
+    use crate::{After, Decision, Event, Policy};
+
+    fn limited(seconds: u64) -> JobSpec {
+        JobSpec { time_limit_ms: seconds * 1_000, exclusive: true, ..spec(1, 1, 0, 0) }
+    }
+
+    fn requeue(job: JobId) -> Event {
+        Event::Requeue { job, reason: "requeued by ann".into(), hold: false }
+    }
+
+    fn refusal(decisions: &[Decision]) -> Option<String> {
+        decisions.iter().find_map(|decision| match decision {
+            Decision::Answer(Answer::Refused(refusal)) => Some(refusal.to_string()),
+            _ => None,
+        })
+    }
+
+    fn stage(b: &Bench, job: JobId) -> Stage {
+        b.core.job(job).unwrap().attempt().unwrap().stage
+    }
+
+    #[test]
+    fn a_requeued_job_gets_its_whole_time_limit_and_keeps_its_dependents_waiting() {
+        // Before the limit, and in the grace period after it.
+        for seconds in [8, 11] {
+            let mut b = Bench::with(Policy::default(), &[8]);
+            let job = b.submit_spec(limited(10));
+            let next = b.submit_spec(JobSpec { after: vec![Dependency::on(job, After::End)], ..limited(10) });
+            b.run(job);
+            b.pass(Duration::from_secs(seconds), &[1]);
+            b.step(requeue(job));
+            b.say(job, 0, exit(0));
+            assert_eq!((b.state(job), b.state(next)), (JobState::Pending, JobState::Pending));
+            b.pass(Duration::from_secs(2), &[1]);
+            b.run(job);
+            b.pass(Duration::from_secs(9), &[1]);
+            assert_eq!(stage(&b, job), Stage::Running);
+            b.pass(Duration::from_secs(2), &[1]);
+            assert_eq!(stage(&b, job), Stage::Ending);
+        }
+    }
+
+    #[test]
+    fn a_finished_job_can_be_requeued_but_not_one_that_is_being_cancelled() {
+        let mut b = Bench::with(Policy { finished_retention_ms: 5_000, ..Policy::default() }, &[8]);
+        let job = b.submit_spec(limited(100));
+        b.run(job);
+        b.step(Event::Stop { job, reason: String::new() });
+        assert!(refusal(&b.step(requeue(job))).unwrap().contains("being cancelled"));
+        b.say(job, 0, exit(1));
+        assert_eq!(refusal(&b.step(requeue(job))), None);
+        b.pass(Duration::from_secs(10), &[1]);
+        b.run(job);
+        b.say(job, 0, exit(0));
+        assert_eq!(b.state(job), JobState::Succeeded);
+        let once = b.submit_spec(JobSpec { no_requeue: true, ..limited(100) });
+        assert!(refusal(&b.step(requeue(once))).unwrap().contains("--no-requeue"));
+    }
+
+    #[test]
+    fn a_time_limit_can_be_changed_unless_a_user_would_delay_a_waiting_job() {
+        let mut b = Bench::with(Policy::default(), &[8]);
+        let job = b.submit_spec(limited(10));
+        b.run(job);
+        let limit = |seconds: u64, is_privileged| {
+            let update =
+                JobUpdate { time_limit_ms: Some(seconds * 1_000), is_privileged, ..JobUpdate::default() };
+            Event::Update { job, update: Box::new(update) }
+        };
+        assert_eq!(refusal(&b.step(limit(20, false))), None);
+        b.submit_spec(limited(10));
+        assert!(refusal(&b.step(limit(30, false))).unwrap().contains("reserved for a waiting job"));
+        assert_eq!(refusal(&b.step(limit(30, true))), None);
+        b.pass(Duration::from_secs(25), &[1]);
+        assert_eq!(stage(&b, job), Stage::Running);
+        b.step(limit(5, false));
+        assert_eq!(stage(&b, job), Stage::Ending);
+    }
+}
