@@ -9,12 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const HOUR: u64 = 3_600_000;
 
-/// EASY backfill, naively: by age; the first that does not fit gets the nodes that are free the soonest by the
-/// declared limits; others take what it does not wait for, or what they give back in time.
+/// Backfill on unreserved nodes, naively: by age; the first that does not fit gets the nodes that are free the
+/// soonest by the declared limits; others take what it does not wait for. `preset_tests.rs` tests EASY backfill.
 #[derive(Default)]
-struct Easy {
-    /// Whether jobs may use the head's nodes as long as they are over in time.
-    in_time: bool,
+struct Naive {
     idle: BTreeSet<NodeId>,
     /// By age: nodes wanted, hours declared.
     waiting: BTreeMap<JobId, (usize, u64)>,
@@ -28,11 +26,9 @@ struct Head {
     nodes: BTreeSet<NodeId>,
     /// Whose end it waits for.
     waits: BTreeSet<JobId>,
-    /// When all of them have ended.
-    shadow: u64,
 }
 
-impl Easy {
+impl Naive {
     fn start(&mut self, job: JobId, from: &BTreeSet<NodeId>) -> bool {
         let (want, hours) = self.waiting[&job];
         if from.len() < want {
@@ -68,15 +64,6 @@ impl Easy {
         for job in &behind {
             self.start(*job, &self.open());
         }
-        let shadow = self.head.as_ref().map_or(0, |h| h.shadow);
-        for job in &behind {
-            if self.in_time
-                && self.waiting.get(job).is_some_and(|(_, hours)| *hours <= shadow)
-                && !self.start(*job, &self.open())
-            {
-                self.start(*job, &self.idle.clone());
-            }
-        }
     }
 
     /// Time stands still in these tests: who declared less is over sooner.
@@ -99,7 +86,6 @@ impl Easy {
             job,
             nodes: self.idle.iter().chain(theirs).copied().take(self.waiting[&job].0).collect(),
             waits: soonest.iter().map(|(_, id)| *id).collect(),
-            shadow: soonest.last().map_or(0, |(hours, _)| *hours),
         }
     }
 
@@ -128,35 +114,35 @@ enum Op {
     EndYoungest,
 }
 
-fn easy_agrees(nodes: u32, in_time: bool, ops: &[Op]) -> Result<(), String> {
+fn naive_agrees(nodes: u32, ops: &[Op]) -> Result<(), String> {
     let policy = Policy {
         order: vec![OrderBy::Age],
-        backfill: if in_time { Backfill::Easy } else { Backfill::Unreserved },
+        backfill: Backfill::Unreserved,
         preemption: Vec::new(),
         packing: Packing::FirstFit,
         overdue_after_ms: 0,
         ..Policy::default()
     };
     let mut bench = Bench::with(policy, &vec![1; nodes as usize]);
-    let mut easy = Easy { in_time, idle: (1..=nodes).map(NodeId).collect(), ..Easy::default() };
+    let mut naive = Naive { idle: (1..=nodes).map(NodeId).collect(), ..Naive::default() };
     for (i, op) in ops.iter().enumerate() {
         match *op {
             Op::Submit(want, hours) => {
                 let limited = JobSpec { exclusive: true, time_limit_ms: hours * HOUR, ..spec(want, 1, 0, 0) };
                 let id = bench.submit_spec(limited);
-                easy.waiting.insert(id, (want as usize, hours));
-                easy.serve();
+                naive.waiting.insert(id, (want as usize, hours));
+                naive.serve();
             }
             Op::EndOldest | Op::EndYoungest => {
-                let mut running = easy.running.keys();
+                let mut running = naive.running.keys();
                 let job = if matches!(op, Op::EndOldest) { running.next() } else { running.next_back() };
                 let Some(job) = job.copied() else { continue };
                 if bench.state(job) == JobState::Starting {
                     bench.run(job);
                 }
-                for (rank, node) in (0..).zip(easy.running[&job].1.clone()) {
+                for (rank, node) in (0..).zip(naive.running[&job].1.clone()) {
                     bench.say(job, rank, exit(0));
-                    easy.leave(job, node);
+                    naive.leave(job, node);
                 }
             }
         }
@@ -164,7 +150,7 @@ fn easy_agrees(nodes: u32, in_time: bool, ops: &[Op]) -> Result<(), String> {
         let seats = active.filter_map(|j| Some((j.id, j.attempt()?.seats.iter().map(|s| s.node).collect())));
         let placed: BTreeMap<JobId, Vec<NodeId>> = seats.collect();
         let expected: BTreeMap<JobId, Vec<NodeId>> =
-            easy.running.iter().map(|(id, (_, nodes))| (*id, nodes.clone())).collect();
+            naive.running.iter().map(|(id, (_, nodes))| (*id, nodes.clone())).collect();
         if placed != expected {
             return Err(format!("after {i} of {ops:?}: {placed:?}, expected {expected:?}"));
         }
@@ -185,10 +171,8 @@ fn every_short_backfill_is_the_naive_one() {
     let ops = [Op::Submit(1, 1), Op::Submit(1, 3), Op::Submit(2, 2), Op::Submit(3, 1), Op::EndOldest];
     let mut count = 0;
     for history in histories(&ops, 5) {
-        for in_time in [true, false] {
-            easy_agrees(3, in_time, &history).unwrap();
-            count += 1;
-        }
+        naive_agrees(3, &history).unwrap();
+        count += 1;
     }
     println!("{count} histories");
 }
@@ -279,7 +263,6 @@ proptest! {
     #[test]
     fn long_backfills_are_the_naive_ones(
         nodes in 3..8u32,
-        in_time in any::<bool>(),
         ops in prop::collection::vec(
             prop_oneof![
                 4 => (1..4u32, 1..20u64).prop_map(|(nodes, hours)| Op::Submit(nodes, hours)),
@@ -289,6 +272,6 @@ proptest! {
             1..60,
         ),
     ) {
-        prop_assert_eq!(easy_agrees(nodes, in_time, &ops), Ok(()));
+        prop_assert_eq!(naive_agrees(nodes, &ops), Ok(()));
     }
 }

@@ -158,6 +158,7 @@ mod pass;
 mod policy;
 mod preempt;
 mod presence;
+mod preset;
 mod queue;
 mod quota;
 mod replay;
@@ -186,6 +187,8 @@ mod input_tests;
 #[cfg(test)]
 mod policy_tests;
 #[cfg(test)]
+mod preset_tests;
+#[cfg(test)]
 mod reference_tests;
 #[cfg(test)]
 mod scale_tests;
@@ -213,6 +216,7 @@ pub use order::OrderBy;
 pub use overview::{Pool, Share};
 pub use policy::{Backfill, Demotion, GroupPolicy, Packing, Policy, Team};
 pub use preempt::Displace;
+pub use preset::Preset;
 pub use quota::Quota;
 pub use replay::{Difference, Entry, LOG_VERSION, Outcome, Replay, Start};
 pub use retention::SKIPPED;

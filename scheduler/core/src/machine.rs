@@ -137,6 +137,7 @@ pub(crate) enum Planted {
     FreedRoomUnnoticed,
     RequeueForgotten,
     RequeueKeepsTimeUsed,
+    ReservationOutdated,
 }
 
 /// Whether a test planted this fault; always false outside tests.
@@ -186,7 +187,7 @@ impl Core {
         Self {
             users: Users::new(&policy),
             limits: Limits::new(&policy.quotas),
-            policy,
+            policy: policy.resolved(),
             jobs: Jobs::default(),
             nodes: BTreeMap::new(),
             census: Census::default(),
@@ -440,6 +441,9 @@ impl Core {
             }
         }
         if let Some(group) = group {
+            if moves {
+                self.expire_easy_reservation(&group);
+            }
             self.wake(&group, moves);
         }
     }

@@ -2,6 +2,7 @@
 
 use crate::order::OrderBy;
 use crate::preempt::Displace;
+use crate::preset::Preset;
 use crate::quota::Quota;
 use crate::spec::is_default;
 use firefly_types::Backoff;
@@ -58,6 +59,11 @@ pub struct Policy {
     #[serde(rename = "finished_jobs_kept", alias = "max_finished_jobs")]
     pub max_finished_jobs: usize,
 
+    /// Scheduling preset: default, easy, easy-fair-share or fifo. It sets `order`, `backfill`,
+    /// `preemption` and `borrow`. Default: none, so these four keys apply.
+    // Omitted if unset, because earlier releases reject unknown keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub preset: Option<Preset>,
     /// Rules that order the queue. The first rule that distinguishes two jobs decides. Default:
     /// overdue, priority, recovering, due, time-slice, fair-share, user-rank, age.
     pub order: Vec<OrderBy>,
@@ -248,6 +254,7 @@ impl Default for Policy {
             max_unstable_attempts: 20,
             finished_retention_ms: 30 * 86_400_000,
             max_finished_jobs: 10_000,
+            preset: None,
             order: vec![
                 OrderBy::Overdue,
                 OrderBy::Priority,
@@ -306,6 +313,9 @@ impl Default for Policy {
 impl Policy {
     /// Why this policy makes no sense, if so.
     pub fn validate(&self) -> Result<(), String> {
+        if let Some(preset) = self.preset {
+            preset.check_conflicts(self)?;
+        }
         let mut seen = std::collections::BTreeSet::new();
         if let Some(twice) = self.order.iter().find(|piece| !seen.insert(format!("{piece:?}"))) {
             return Err(format!("`order` lists the rule {twice:?} twice: remove one"));

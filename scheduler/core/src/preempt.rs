@@ -16,6 +16,7 @@ use crate::job::{Attempt, Job, Stage, millis};
 use crate::jobs::Holder;
 use crate::machine::{Core, planted};
 use crate::order::{self, Urgency};
+use crate::policy::Backfill;
 use crate::run_times::Slices;
 use firefly_types::JobId;
 use serde::{Deserialize, Serialize};
@@ -127,7 +128,7 @@ impl Core {
             let cost = match grip {
                 Grip::Leaving => 0,
                 Grip::Loose => self.lost_work(holder, now),
-                Grip::Firm => stays(holder, now),
+                Grip::Firm => stays(holder, self.policy.backfill, now),
             };
             let price = if grip == Grip::Loose { price(cost, holder.milli, wanted) } else { cost };
             all.push(Occupant { grip, price, cost, job: holder.job });
@@ -253,8 +254,10 @@ fn price(cost: u64, milli: u64, wanted: u64) -> u64 {
 }
 
 /// How long a job will stay: what is left of its limit, or as long again as it has run.
-fn stays(holder: &Holder, now: Now) -> u64 {
+fn stays(holder: &Holder, backfill: Backfill, now: Now) -> u64 {
     match holder.time_limit_ms {
+        // EASY backfill relies on limits alone, so a job without one ends after all others.
+        0 if backfill == Backfill::Easy => u64::MAX - holder.ran(now.mono),
         0 => millis(now.mono.since(holder.running_since)),
         limit => limit.saturating_sub(holder.ran(now.mono)),
     }

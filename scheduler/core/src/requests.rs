@@ -498,7 +498,7 @@ impl Core {
             return out.refuse(Refusal::Invalid(what));
         }
         self.limits = Limits::new(&policy.quotas);
-        let old = std::mem::replace(&mut self.policy, policy);
+        let old = std::mem::replace(&mut self.policy, policy.resolved());
         let new = &self.policy;
         self.users.reconfigure(new, now.mono);
         // Of a waiting job's place these decide, and nothing else.

@@ -6,6 +6,9 @@
 //! to be free as early and as cheaply as possible, and is kept until the head starts or a node of
 //! it fails: a head that changed its mind with every event could wait for ever.
 //!
+//! EASY backfill is the exception. Its reservation is recomputed from the time limits whenever
+//! resources are released, as in Slurm. The reserved start time then only moves earlier.
+//!
 //! If displacing alone makes the whole set free, the victims are asked to give way at once. If
 //! not, nobody is: preemption that does not let the head start would be loss without gain.
 
@@ -15,6 +18,7 @@ use crate::event::Now;
 use crate::fit::Span;
 use crate::job::{EndCause, Job, Stage};
 use crate::machine::{Core, Out, planted, reached};
+use crate::policy::Backfill;
 use crate::preempt::{Grip, Occupant};
 use crate::quota::{Held, Owner};
 use firefly_types::{JobId, Nanos, NodeId};
@@ -100,8 +104,10 @@ impl Plan {
         self.occupants.iter().map(|o| o.grip).max()
     }
 
-    fn cost(&self) -> u64 {
-        self.occupants.iter().fold(0, |sum, o| sum.saturating_add(o.cost))
+    /// Under EASY backfill only the start time counts, which the last job to leave determines.
+    fn cost(&self, backfill: Backfill) -> u64 {
+        let costs = self.occupants.iter().map(|o| o.cost);
+        if backfill == Backfill::Easy { costs.max().unwrap_or(0) } else { costs.fold(0, u64::saturating_add) }
     }
 }
 
@@ -217,6 +223,17 @@ impl Core {
         idle + self.displaceable(job, now) >= job.spec.nodes as usize
     }
 
+    /// Makes the next pass recompute the group's EASY reservation. A job that ends before its time
+    /// limit lets the head start earlier, and backfill must respect the earlier time.
+    pub(crate) fn expire_easy_reservation(&mut self, group: &str) {
+        if self.policy.backfill != Backfill::Easy || planted!(self, ReservationOutdated) {
+            return;
+        }
+        if let Some(reservation) = self.reservations.get_mut(group).filter(|r| !r.waits.is_empty()) {
+            reservation.stale = true;
+        }
+    }
+
     /// A job has left a node that a head waits for.
     pub(crate) fn vacated(&mut self, group: &str, head: JobId, job: JobId) {
         let Some(reservation) = self.reservations.get_mut(group).filter(|r| r.job == head) else { return };
@@ -236,7 +253,8 @@ impl Core {
     /// `leads`: the job is before the head, which is looked at next. Without a claim to all of its nodes, what comes free
     /// would go to jobs behind it.
     pub(crate) fn overrun(&mut self, group: &str, id: JobId, nodes: &[NodeId], leads: bool) {
-        let looks = leads && self.census.nodes(group) <= LOOKS_AT_ONCE;
+        let easy = self.policy.backfill == Backfill::Easy;
+        let looks = leads && (easy || self.census.nodes(group) <= LOOKS_AT_ONCE);
         for node in nodes {
             let Some(n) = self.nodes.get_mut(node) else { continue };
             let Some(head) = n.held_for.filter(|head| *head != id) else { continue };
@@ -258,7 +276,7 @@ impl Core {
     /// Entitled jobs on a head's nodes that were not there when it chose them.
     pub(crate) fn intruders(&self, reservation: &Reservation) -> Vec<JobId> {
         let jobs = reservation.nodes.iter().filter_map(|n| self.nodes.get(n)).flat_map(|n| n.jobs());
-        let easy = self.policy.backfill == crate::policy::Backfill::Easy;
+        let easy = self.policy.backfill == Backfill::Easy;
         jobs.filter(|j| !easy && !reservation.present.contains(j) && !self.opportunistic.contains(j))
             .collect()
     }
@@ -365,7 +383,9 @@ impl Core {
             Span::Crossing => search(None),
             Span::OneZone => {
                 let large = zones.values().enumerate().filter(|(_, n)| **n >= want);
-                large.filter_map(|(z, _)| search(Some(z))).min_by_key(|p| (p.worst(), p.cost()))
+                large
+                    .filter_map(|(z, _)| search(Some(z)))
+                    .min_by_key(|p| (p.worst(), p.cost(self.policy.backfill)))
             }
         }
     }
@@ -441,8 +461,16 @@ impl Core {
         if freed < need {
             return None;
         }
+        // Under EASY backfill, the head reserves busy nodes before idle ones. Idle nodes that it will
+        // not need at its start time are then open to jobs of any length.
+        let busy_first = self.policy.backfill == Backfill::Easy
+            && chosen.iter().all(|(occupant, ..)| occupant.grip != Grip::Loose)
+            && chosen.iter().any(|(occupant, ..)| occupant.grip == Grip::Firm);
+        if busy_first {
+            chosen.retain(|(_, whole, nodes)| *whole || nodes.iter().any(|n| left.get(n) == Some(&0)));
+        }
         // The dearest that are not needed after all stay.
-        let mut i = chosen.len();
+        let mut i = if busy_first { 0 } else { chosen.len() };
         while i > 0 && chosen.len() <= TRIMMED {
             i -= 1;
             let (_, whole, nodes) = &chosen[i];
@@ -458,7 +486,8 @@ impl Core {
         let theirs = chosen
             .iter()
             .flat_map(|(_, whole, nodes)| nodes.iter().filter(|n| *whole || left.get(n) == Some(&0)));
-        let nodes = idle.iter().chain(theirs).copied();
+        let (before, after): (&[NodeId], &[NodeId]) = if busy_first { (&[], idle) } else { (idle, &[]) };
+        let nodes = before.iter().chain(theirs).chain(after).copied();
         // A shared node is named by each of its jobs.
         let mut seen = BTreeSet::new();
         let nodes = nodes.filter(|n| left.is_empty() || seen.insert(*n)).take(free).collect();

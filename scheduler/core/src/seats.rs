@@ -86,6 +86,7 @@ impl Core {
         if let Some(head) = self.nodes.get(&node).and_then(|n| n.held_for) {
             self.vacated(&group, head, id);
         }
+        self.expire_easy_reservation(&group);
         if !miss {
             self.reindex(node);
         }

@@ -60,14 +60,18 @@ fn policy(variant: u64) -> Policy {
         )]
         .into();
     }
-    match variant / 8 % 5 {
+    match variant / 8 % 10 {
         0 => policy.backfill = Backfill::Unreserved,
-        1 => (policy.backfill, policy.preemption) = (Backfill::Easy, Vec::new()),
+        1 => policy.backfill = Backfill::Easy,
         2 => {
             policy.backfill = Backfill::None;
             policy.order = vec![OrderBy::Overdue, OrderBy::Age];
             policy.borrow = false;
         }
+        3 => policy.preset = Some(Preset::Easy),
+        4 => policy.preset = Some(Preset::EasyFairShare),
+        5 => policy.preset = Some(Preset::Fifo),
+        6 => policy.preset = Some(Preset::Default),
         _ => {}
     }
     policy
