@@ -104,6 +104,8 @@ pub enum Trace {
     Firefly,
     /// Alibaba's openb trace; copies of it are overlaid to reach --load
     Openb,
+    /// Jobs exported by Slurm's `sacct --parsable2`; nodes in Firefly's CSV format
+    Sacct,
 }
 
 /// Options of `ff sim replay`.
@@ -115,10 +117,13 @@ pub struct ReplayArgs {
     /// Format of --jobs and --nodes
     #[arg(long, value_enum, default_value = "firefly")]
     trace: Trace,
+    /// With --trace sacct, assume that all jobs save checkpoints and can be preempted
+    #[arg(long)]
+    suspendable: bool,
     #[command(flatten)]
     workload: Workload,
-    /// Policies to compare: fifo, easy (EASY backfill), las (least attained service), oracle (shortest
-    /// remaining time), ours (Firefly's)
+    /// Policies to compare: the presets default, easy (EASY backfill), easy-fair-share and fifo, las (least
+    /// attained service), oracle (shortest remaining time), ours (the site's policy)
     #[arg(long, value_delimiter = ',', default_value = "fifo,easy,las,oracle,ours")]
     policies: Vec<Named>,
     /// Scheduling policy file (TOML) with quotas, teams, groups and timings. `ours` also uses its rules
@@ -221,7 +226,7 @@ impl Workload {
         };
         let (file, name) = read(path)?;
         Ok(match trace {
-            Trace::Firefly => {
+            Trace::Firefly | Trace::Sacct => {
                 tell_unused(&name, &scheduler_sim::unused_in_nodes(&file));
                 scheduler_sim::read_nodes(&*file, &name)?
             }
@@ -240,11 +245,22 @@ impl ReplayArgs {
                 Usage("--window must be greater than 0; fractions of a day are allowed".into()).into()
             );
         }
+        if self.suspendable && self.trace != Trace::Sacct {
+            return Err(Usage("--suspendable needs --trace sacct".into()).into());
+        }
         let file_name =
             |p: &Path| p.file_name().map_or_else(String::new, |n| n.to_string_lossy().into_owned());
         let (tasks, source) = match (&self.jobs, self.trace) {
             (None, Trace::Openb) => {
                 return Err(Usage("--trace openb needs --nodes FILE and --jobs FILE".into()).into());
+            }
+            (None, Trace::Sacct) => return Err(Usage("--trace sacct needs --jobs FILE".into()).into()),
+            (Some(path), Trace::Sacct) => {
+                let (file, name) = read(path)?;
+                let tasks = scheduler_sim::read_sacct_jobs(&file, &name, &cluster, self.suspendable)?;
+                let span = tasks.last().map_or(0, |task| task.submit_s) as f64 / 86_400.0;
+                let source = format!("{}, {} jobs over {span:.1} days", file_name(path), tasks.len());
+                (tasks, source)
             }
             (None, Trace::Firefly) => {
                 let load = Load { offered: w.load, days };

@@ -61,6 +61,8 @@ fn color(policy: Named) -> &'static str {
     match policy {
         Named::Fifo => "#9aa3ad",
         Named::Easy => "#3b76b5",
+        Named::EasyFairShare => "#2aa5b0",
+        Named::Default => "#c9971c",
         Named::Las => "#9a6fb0",
         Named::Oracle => "#4f9d69",
         Named::Ours => "#e0592a",

@@ -1,6 +1,9 @@
 //! Fuzzing entry points for workload traces, and for the trace files and status pages that ranks write.
 
-use crate::{Cluster, read_jobs, read_nodes, read_openb_jobs, read_openb_nodes, unused_in_jobs, write_jobs};
+use crate::{
+    Cluster, read_jobs, read_nodes, read_openb_jobs, read_openb_nodes, read_sacct_jobs, unused_in_jobs,
+    write_jobs,
+};
 use firefly_types::fuzzing::{Decoder, round_trip};
 use firefly_types::rank_status::RankStatus;
 use firefly_types::trace;
@@ -16,6 +19,8 @@ const NODES: &str = "group\tleaf\tgpus\tcores\tmemory_mib\na\tl1\t8\t64\t1024\n"
 const OPENB_NODES: &str = "sn,cpu_milli,memory_mib,gpu\na,64000,1024,2\n";
 const OPENB_JOBS: &str = "cpu_milli,memory_mib,num_gpu,creation_time,deletion_time,scheduled_time\n\
                           1000,64,1,10,100,10\n1000,64,2,20.5,2e3,21\n1000,64,1,30,40,\n";
+const SACCT: &str = "JobID|User|Submit|Elapsed|Timelimit|State|AllocTRES\n\
+                     7|ann|2024-02-29T23:59:00|01:00:20|1-00:00:00|FAILED|cpu=8,gres/gpu=2,mem=1.5G,node=2\n";
 
 /// The parsers of this crate, and the decoders of [`firefly_types`].
 pub const DECODERS: &[Decoder] = &[
@@ -31,6 +36,11 @@ pub const DECODERS: &[Decoder] = &[
         seeds: || vec![OPENB_NODES.into()],
     },
     Decoder { name: "openb jobs", check: openb_jobs, seeds: || vec![OPENB_JOBS.into()] },
+    Decoder {
+        name: "sacct export",
+        check: |bytes| read_sacct_jobs(bytes, "", &Cluster::uniform(1, 1), false).is_ok(),
+        seeds: || vec![SACCT.into()],
+    },
     Decoder { name: "rank trace", check: rank_trace, seeds: || vec![rank_trace_seed()] },
     Decoder {
         name: "rank status",

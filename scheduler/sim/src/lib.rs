@@ -2,7 +2,7 @@
 //! that the daemon drives.
 //!
 //! ```text
-//! workload (generator, CSV, openb) --+
+//! workload (generator or trace) -----+
 //! cluster (nodes in a tree) ---------+--> world --- events ---> Core
 //! faults (drawn beforehand) ---------+      ^ ---- decisions ----+
 //!                                           +--> books --> report --> table, JSON, HTML
@@ -28,6 +28,7 @@ mod policies;
 mod random;
 mod report;
 mod run;
+mod sacct;
 mod table;
 mod task;
 mod trace;
@@ -44,6 +45,7 @@ pub use log::{LogError, Replayed, describe, describe_event, replay_log};
 pub use policies::Named;
 pub use report::{Jobs, PolicyReport, Report, SizeReport, Speed, Spread};
 pub use run::{Broken, Plan, Watch, compare, simulate};
+pub use sacct::read_sacct_jobs;
 pub use task::{End, Size, Task};
 pub use trace::{
     TraceError, read_jobs, read_nodes, read_openb_jobs, read_openb_nodes, unused_in_jobs, unused_in_nodes,

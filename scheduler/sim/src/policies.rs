@@ -2,7 +2,7 @@
 //! two columns of a report is what a site could write into its own configuration.
 
 use crate::cluster::Cluster;
-use scheduler_core::{Backfill, Displace, GroupPolicy, OrderBy, Policy};
+use scheduler_core::{Displace, OrderBy, Policy, Preset};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -10,21 +10,24 @@ use std::collections::BTreeMap;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Named {
-    /// First come, first served; nothing passes a job that waits. What HAI's open code does.
+    /// The `fifo` preset.
     Fifo,
-    /// Age order, a reservation for the first job that waits, and past it whatever ends in time by
-    /// its declared limit. What Slurm's backfill does.
+    /// The `easy` preset.
     Easy,
+    /// The `easy-fair-share` preset.
+    EasyFairShare,
+    /// The `default` preset, whatever rules the site has.
+    Default,
     /// Least attained service first, after Tiresias; gives way as ours does.
     Las,
     /// Shortest remaining time first, with the true times: nobody can have this one.
     Oracle,
-    /// The defaults of this scheduler.
+    /// The site's own policy.
     Ours,
 }
 
 impl Named {
-    /// All, in the order of reports.
+    /// The policies that are compared by default, in the order of reports.
     pub const ALL: [Named; 5] = [Named::Fifo, Named::Easy, Named::Las, Named::Oracle, Named::Ours];
 
     /// For people.
@@ -32,6 +35,8 @@ impl Named {
         match self {
             Named::Fifo => "FIFO",
             Named::Easy => "EASY backfill",
+            Named::EasyFairShare => "EASY with fair share",
+            Named::Default => "default preset",
             Named::Las => "least attained service",
             Named::Oracle => "shortest remaining (oracle)",
             Named::Ours => "Firefly",
@@ -40,27 +45,23 @@ impl Named {
 
     /// Its configuration on top of a site's own (quotas, teams, groups, times).
     pub fn on(self, site: &Policy) -> Policy {
-        let rigid = |backfill, site: &Policy| Policy {
-            order: vec![OrderBy::Age],
-            backfill,
-            preemption: Vec::new(),
-            borrow: false,
-            // Nodes that stand by would only be idle where nothing fills them.
-            groups: site
-                .groups
-                .iter()
-                .map(|(n, g)| (n.clone(), GroupPolicy { standbys: 0, ..g.clone() }))
-                .collect(),
-            ..site.clone()
+        let without_preemption = |preset: Preset| {
+            let mut policy = preset.apply(site.clone());
+            // Standbys would mostly be idle, because no preemptible job can use them meanwhile.
+            policy.groups.values_mut().for_each(|group| group.standbys = 0);
+            policy
         };
         let first = |rule, site: &Policy| Policy {
             order: vec![OrderBy::Overdue, rule, OrderBy::Age],
             preemption: vec![Displace::Opportunistic, Displace::Overdue],
+            preset: None,
             ..site.clone()
         };
         match self {
-            Named::Fifo => rigid(Backfill::None, site),
-            Named::Easy => rigid(Backfill::Easy, site),
+            Named::Fifo => without_preemption(Preset::Fifo),
+            Named::Easy => without_preemption(Preset::Easy),
+            Named::EasyFairShare => without_preemption(Preset::EasyFairShare),
+            Named::Default => Preset::Default.apply(site.clone()),
             Named::Las => first(OrderBy::Attained, site),
             Named::Oracle => first(OrderBy::Shortest, site),
             Named::Ours => site.clone(),
@@ -75,12 +76,16 @@ impl std::str::FromStr for Named {
         let all = [
             ("fifo", Named::Fifo),
             ("easy", Named::Easy),
+            ("easy-fair-share", Named::EasyFairShare),
+            ("default", Named::Default),
             ("las", Named::Las),
             ("oracle", Named::Oracle),
             ("ours", Named::Ours),
         ];
         let found = all.iter().find(|(n, _)| *n == name).map(|(_, p)| *p);
-        found.ok_or_else(|| format!("unknown policy {name:?}: use fifo, easy, las, oracle or ours"))
+        found.ok_or_else(|| {
+            format!("unknown policy {name:?}: use default, easy, easy-fair-share, fifo, las, oracle or ours")
+        })
     }
 }
 

@@ -1,10 +1,10 @@
 //! What a simulation promises: the same arguments give the same report, nothing gets lost, a run that
 //! is stopped reports what it has.
 
-use scheduler_core::{GroupPolicy, Policy};
+use scheduler_core::{GroupPolicy, Policy, Preset};
 use scheduler_sim::{
     Cluster, FaultRate, Habit, Load, Mix, Named, Plan, PolicyReport, Report, Size, Use, Watch, compare,
-    figures, generate, page, simulate,
+    figures, generate, page, read_sacct_jobs, simulate,
 };
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -148,4 +148,30 @@ fn no_size_waits_longer_than_by_age_alone() {
     for (size, most) in &easy {
         assert!(ours[size] <= *most, "{size:?}: {:.0} s, under EASY {most:.0} s", ours[size]);
     }
+}
+
+#[test]
+fn presets_are_compared_on_a_sacct_export() {
+    // On two nodes, job 2 needs both and waits for job 1. Only backfill lets job 3 start at once.
+    let export = "\
+JobID|User|Submit|Elapsed|Timelimit|State|AllocTRES
+1|ann|2025-01-01T00:00:00|04:00:00|05:00:00|COMPLETED|cpu=8,gres/gpu=8,mem=8G,node=1
+2|bob|2025-01-01T00:01:00|01:00:00|02:00:00|COMPLETED|cpu=16,gres/gpu=16,mem=16G,node=2
+3|eve|2025-01-01T00:02:00|00:30:00|01:00:00|COMPLETED|cpu=1,gres/gpu=1,mem=1G,node=1
+";
+    let cluster = Cluster::uniform(2, 1);
+    let tasks = read_sacct_jobs(export.as_bytes(), "jobs.txt", &cluster, false).unwrap();
+    let (faults, site) = (FaultRate(0.0), Policy::default());
+    let plan = Plan { cluster, tasks, faults, site, warm_up_days: 0.0, ..plan(1) };
+    let watch = Watch { hour: &|| (), stop: &AtomicBool::new(false) };
+    for preset in Preset::ALL {
+        let report = simulate(&plan, preset.name().parse().unwrap(), watch).unwrap();
+        let hours = |size| (report.sizes[&size].wait_s.mean / 3_600.0).round() as u64;
+        let small_job = if preset == Preset::Fifo { 5 } else { 0 };
+        assert_eq!((report.jobs.succeeded, hours(Size::Small), hours(Size::Gpu)), (3, 4, small_job));
+        // A site selects the same rules under the same name.
+        let site: Policy = serde_json::from_value(serde_json::json!({"preset": preset.name()})).unwrap();
+        assert_eq!(site.resolved(), report.policy.on(&Policy::default()));
+    }
+    assert!(serde_json::to_value(Policy::default()).unwrap().get("preset").is_none());
 }
