@@ -462,9 +462,9 @@ impl Lateness {
         Self { size: size(&job.spec) as u8, waited_ms: job.waited_ms }
     }
 
-    /// The job's lateness in steps after waiting another `more_ms`.
-    pub(crate) fn steps_late(&self, bounds: &Bounds, more_ms: u64) -> u32 {
-        lateness(bounds[usize::from(self.size)], self.waited_ms.saturating_add(more_ms)).0
+    /// The job's lateness in steps.
+    pub(crate) fn steps_late(&self, bounds: &Bounds) -> u32 {
+        lateness(bounds[usize::from(self.size)], self.waited_ms).0
     }
 }
 

@@ -46,7 +46,7 @@ pub(crate) struct Sides<'a> {
     pub(crate) running: &'a Holder,
     /// Time slices that both have used up.
     pub(crate) slices: (u32, u32),
-    /// Where both stand; the running one as it would after giving way.
+    /// The urgency of the waiting job and of the running job.
     pub(crate) urgency: (Urgency, Urgency),
 }
 
@@ -108,16 +108,12 @@ pub(crate) struct Occupant {
     pub(crate) job: JobId,
 }
 
-/// Nodes up to which others count that wait for as little as the head: after a gang has gone in or out, many
-/// small jobs may wait at a time, and one larger victim serves them all.
-const MOST_WANTED: u64 = 64;
-
 impl Core {
     /// Every active job of the waiting one's group, the cheapest to displace first. `behind`: the waiting one
     /// is behind the head, for which alone others may have to leave because they fill; those who stay are left out.
     pub(crate) fn occupants(&self, waiting: JobId, behind: bool, now: Now) -> Vec<Occupant> {
         let Some(job) = self.jobs.get(&waiting) else { return Vec::new() };
-        let wanted = self.queue.wanted_with(waiting, MOST_WANTED).max(job.spec.nodes.max(1).into());
+        let wanted = u64::from(job.spec.nodes.max(1));
         let asks = self.asks(job, behind);
         let mut all = Vec::new();
         for holder in self.jobs.holders(&job.spec.group) {
@@ -176,9 +172,8 @@ impl Core {
         let size = running.lateness.size.into();
         let used =
             order::slices(asks.slices.first(size, running.nodes), running.nodes, running.had(now.mono));
-        // Who gives way waits for a quantum at least: it must not be the later of the two by then.
         let urgency = asks.bounds.as_ref().map_or(Urgency::Patient, |bounds| {
-            Urgency::of(size, used, || running.lateness.steps_late(bounds, policy.quantum_ms))
+            Urgency::of(size, used, || running.lateness.steps_late(bounds))
         });
         let sides = Sides { waiting, running, slices: (asks.used, used), urgency: (asks.urgency, urgency) };
         let mut rules = policy.preemption.iter().filter(|r| **r != Displace::Opportunistic || !asks.behind);

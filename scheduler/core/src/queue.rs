@@ -303,26 +303,6 @@ impl Queue {
         self.groups.get(group)?.keys().next().copied()
     }
 
-    /// Whole nodes that the job and others in its lane want which are no larger, `most` at most.
-    pub(crate) fn wanted_with(&self, id: JobId, most: u64) -> u64 {
-        let Some(members) = self.class_of(id).and_then(|class| self.classes.get(&class)) else { return 0 };
-        let Some(own) = self.shape(members.class.shape) else { return 0 };
-        let alike = self.shapes(&own.group).filter(|(_, s)| s.whole && s.nodes <= own.nodes);
-        let lines = alike.filter_map(|(id, s)| Some((self.shapes.get(&id)?, u64::from(s.nodes))));
-        let classes = lines.flat_map(|(shaped, nodes)| {
-            let firsts = shaped.line.get(&members.class.lane).into_iter().flat_map(|users| users.values());
-            firsts.flatten().filter_map(move |(.., class)| Some((self.classes.get(class)?.jobs.len(), nodes)))
-        });
-        let mut wanted = 0;
-        for (jobs, nodes) in classes {
-            wanted += jobs as u64 * nodes;
-            if wanted >= most {
-                return most;
-            }
-        }
-        wanted
-    }
-
     /// The lane that a job waits in.
     pub(crate) fn lane_of(&self, id: JobId) -> Option<Key> {
         self.classes.get(&self.class_of(id)?).map(|m| m.class.lane)
