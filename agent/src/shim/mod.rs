@@ -312,7 +312,8 @@ impl Shim {
                 (self.ear, self.meter) = (child.ear, child.meter);
                 match child.output {
                     Output::Pipes(stdout, stderr) => {
-                        self.stdout = Some(Pipe::new(stdout, false, self.copies[0].clone())?);
+                        let is_single_srun = self.prepare.slurm && !self.prepare.batch && self.prepare.world_size == 1;
+                        self.stdout = Some(Pipe::new(stdout, false, self.copies[0].clone())?.exact(is_single_srun));
                         self.stderr = stderr
                             .map(|stderr| Pipe::new(stderr, true, self.copies[1].clone()))
                             .transpose()?;

@@ -22,13 +22,19 @@ pub(crate) struct Pipe {
     copy: Option<OutputFile>,
     /// It is a terminal: somebody reads along, and every byte matters.
     raw: bool,
+    /// The log must reproduce the bytes exactly, because `srun` may be part of a pipeline.
+    exact: bool,
 }
 
 impl Pipe {
     /// `copy`: also gets all of it.
     pub(crate) fn new(fd: OwnedFd, stderr: bool, copy: Option<OutputFile>) -> io::Result<Self> {
         sys::set_nonblocking(&fd)?;
-        Ok(Self { file: fd.into(), stderr, partial: Vec::new(), since: Instant::now(), copy, raw: false })
+        Ok(Self { file: fd.into(), stderr, partial: Vec::new(), since: Instant::now(), copy, raw: false, exact: false })
+    }
+
+    pub(crate) fn exact(self, exact: bool) -> Self {
+        Self { exact, ..self }
     }
 
     /// The other end of a rank's terminal.
@@ -68,6 +74,9 @@ impl Pipe {
                             bytes: bytes.to_vec(),
                         };
                         lines.extend(buffer[..n].chunks(MOST_LINE_BYTES).map(piece));
+                    } else if self.exact {
+                        let pieces = buffer[..n].split_inclusive(|byte| *byte == b'\n');
+                        lines.extend(pieces.flat_map(|piece| piece.chunks(MOST_LINE_BYTES)).map(exact_line));
                     } else {
                         self.take(&buffer[..n], lines);
                     }
@@ -121,6 +130,12 @@ impl Pipe {
             self.since = Instant::now();
         }
     }
+}
+
+/// A piece of standard output as an ordinary line if that loses nothing, and otherwise as raw bytes.
+fn exact_line(piece: &[u8]) -> Line {
+    let line = piece.strip_suffix(b"\n").filter(|line| !line.contains(&b'\r'));
+    Line { stderr: false, raw: line.is_none(), unix_ms: sys::unix_ms(), bytes: line.unwrap_or(piece).to_vec() }
 }
 
 /// One line, or several if it is longer than allowed. Of pictures drawn over each other with

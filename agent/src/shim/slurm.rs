@@ -71,7 +71,10 @@ pub(crate) fn variables(prepare: &Prepare, start: &Start) -> Vec<(&'static str, 
     all.extend(start.hosts.get(prepare.node_rank as usize).map(|host| ("SLURMD_NODENAME", host.clone())));
     // Programs use this variable to detect `srun`. In a batch script, the script's `srun` sets it.
     if !prepare.batch {
+        let first = task.saturating_sub(prepare.local_rank);
+        let here: Vec<String> = (first..first + layout.tasks_on(prepare.node_rank)).map(|task| task.to_string()).collect();
         all.extend([
+            ("SLURM_GTIDS", here.join(",")),
             ("SLURM_STEP_NODELIST", start.hosts.join(",")),
             ("SLURM_STEP_ID", "0".into()),
             ("SLURM_STEPID", "0".into()),

@@ -317,7 +317,7 @@ fn why_json(job: &str, reply: &WhyReply) -> serde_json::Value {
 fn check_policy(path: &Path, json: bool) -> Result<()> {
     let policy = scheduler_server::load_policy(path, None).map_err(anyhow::Error::msg)?;
     if json {
-        println!("{}", serde_json::to_string_pretty(&policy)?);
+        println!("{}", serde_json::to_string_pretty(&policy.resolved())?);
     } else {
         println!("{}: the policy is valid", path.display());
     }

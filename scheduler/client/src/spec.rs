@@ -74,6 +74,10 @@ const PRIORITIES: [(&str, i32); 7] = [
 /// What a job asks for; shared by `ff run` and `ff job submit`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct SpecArgs {
+    // First, because the other fields take their options out of the matches.
+    #[command(flatten)]
+    pub given: Given,
+
     /// Number of nodes, allocated all at once [default: 1]
     ///
     /// A multi-node job gets whole nodes. A single-node job shares its node unless --exclusive is given.
@@ -273,10 +277,6 @@ pub struct SpecArgs {
     /// Working directory, the same on every node [default: the current directory]
     #[arg(short = 'w', long, value_name = "DIR")]
     pub workdir: Option<std::path::PathBuf>,
-
-    /// The options that were on the command line.
-    #[command(flatten)]
-    pub given: Given,
 }
 
 fn secret_name(text: &str) -> Result<String, String> {

@@ -21,6 +21,11 @@ impl Clusters {
         }
     }
 
+    /// Whether the list names this cluster itself. `sbatch` then adds the name to the job's ID.
+    pub(super) fn names_this(&self) -> bool {
+        self.clusters.iter().any(|name| name == CLUSTER)
+    }
+
     /// Prints the heading that precedes a cluster's part of a listing.
     pub(super) fn print_heading(&self) {
         if !self.clusters.is_empty() {

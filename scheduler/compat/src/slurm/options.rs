@@ -17,6 +17,9 @@ use std::collections::BTreeSet;
 /// Options common to `sbatch` and `srun`, on the command line and in `#SBATCH` lines.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub(super) struct JobOptions {
+    // First, because the other fields take their options out of the matches.
+    #[command(flatten)]
+    pub(super) given: Given,
     /// Name of the job
     #[arg(short = 'J', long)]
     pub(super) job_name: Option<String>,
@@ -102,8 +105,8 @@ pub(super) struct JobOptions {
     #[arg(long, overrides_with = "no_requeue")]
     requeue: bool,
     /// Let the job fail after a node failure, and refuse `scontrol requeue`
-    #[arg(long)]
-    no_requeue: bool,
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "", value_name = "IGNORED")]
+    no_requeue: Option<String>,
     /// Send a notification at these events: BEGIN, END, FAIL, REQUEUE, ALL or NONE
     #[arg(long, value_delimiter = ',', value_name = "EVENTS")]
     mail_type: Vec<String>,
@@ -126,21 +129,19 @@ pub(super) struct JobOptions {
     #[arg(long)]
     pub(super) test_only: bool,
     /// Do not print informational messages
-    #[arg(short = 'Q', long)]
-    pub(super) quiet: bool,
+    #[arg(short = 'Q', long, num_args = 0..=1, require_equals = true, default_missing_value = "", value_name = "IGNORED")]
+    pub(super) quiet: Option<String>,
     /// Always the case: the job starts when all of its nodes are ready
     #[arg(long, hide = true)]
     wait_all_nodes: Option<String>,
     /// Always the case: a step gets only what it requests
-    #[arg(long, hide = true)]
-    exact: bool,
+    #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "")]
+    exact: Option<String>,
     /// Always the case: output is forwarded as it arrives
-    #[arg(short = 'u', long, hide = true)]
-    unbuffered: bool,
+    #[arg(short = 'u', long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "")]
+    unbuffered: Option<String>,
     #[command(flatten)]
-    clusters: Clusters,
-    #[command(flatten)]
-    pub(super) given: Given,
+    pub(super) clusters: Clusters,
     #[command(flatten)]
     pub(super) ignored: Ignored,
 }
@@ -191,7 +192,7 @@ impl JobOptions {
         }
         spec.begin_unix_ms = self.begin.unwrap_or(0);
         (spec.after, spec.any_dependency) = (self.dependency.after.clone(), self.dependency.any);
-        spec.no_requeue = self.no_requeue;
+        spec.no_requeue = self.no_requeue.is_some();
         spec.notify = self.events();
         // Templates leave a placeholder here, which does not matter without --mail-type.
         spec.mail_address = self.mail_user.clone().filter(|_| !spec.notify.is_empty()).unwrap_or_default();

@@ -48,7 +48,7 @@ pub(super) async fn salloc(args: Salloc, global: &Global) -> Result<ExitCode> {
     let attached = AttachedJob::submit(&context, spec).await?;
     let (id, name) = (attached.id.0, attached.id.to_string());
     let say = |text: &str| {
-        if !args.options.quiet {
+        if args.options.quiet.is_none() {
             eprintln!("salloc: {text} job allocation {id}");
         }
     };

@@ -194,7 +194,7 @@ fn lines(args: &Sinfo, nodes: Vec<Node>) -> Result<Vec<String>> {
         Sinfo { list_reasons: true, .. } => "%#E %6t %N",
         Sinfo { summarize: true, .. } => "%#P %.5a %.10l %.16F %N",
         Sinfo { each: true, long: true, .. } => "%#N %.6D %#P %.11T %.4c %.8m %.8d %#G %E",
-        Sinfo { each: true, .. } => "%#N %.6D %#P %6t",
+        Sinfo { each: true, .. } => "%#N %.7D %.#P %6t",
         Sinfo { long: true, .. } => "%#P %.5a %.10l %.6D %.11T %N",
         _ => "%#P %.5a %.10l %.6D %.6t %N",
     };

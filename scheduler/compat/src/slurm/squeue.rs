@@ -73,7 +73,7 @@ pub(super) struct Squeue {
     /// No effect: there are no hidden partitions
     #[arg(short = 'a', long, hide = true)]
     all: bool,
-    /// No effect: a query by job ID is always cheap
+    /// An unknown job ID is not an error
     #[arg(long, hide = true)]
     only_job_state: bool,
     /// Print JSON in the format of Slurm's data parser v0.0.40
@@ -210,6 +210,15 @@ pub(super) async fn squeue(args: Squeue, global: &Global) -> Result<ExitCode> {
     let mut scheduler = context.scheduler().await?;
     loop {
         let jobs = filter.list(&mut scheduler).await?;
+        if let [Ids(ids)] = &filter.ids[..]
+            && let [(id, _)] = ids[..]
+            && jobs.is_empty()
+            && !args.only_job_state
+        {
+            // As in Slurm, so that a loop that waits for the job ends.
+            let known = Filter { ids: filter.ids.clone(), ended: true, ..Filter::default() }.list(&mut scheduler).await?;
+            anyhow::ensure!(!known.is_empty(), "Invalid job id specified: there is no job {id}; `sacct` lists the jobs");
+        }
         let mut jobs = if args.array { jobs } else { group_pending(jobs) };
         sort(&mut jobs, &args.sort)?;
         if let Some(columns) = &step_columns {

@@ -1,5 +1,6 @@
 //! `sbatch`, and the job specification that it shares with `srun`.
 
+use super::clusters::CLUSTER;
 use super::environment::{exported, sbatch_options, unset_in_script};
 use super::jobs::partition;
 use super::options::JobOptions;
@@ -76,8 +77,11 @@ pub(super) async fn sbatch(arguments: Vec<OsString>, global: &Global) -> Result<
         return test_only("sbatch", &context, spec).await;
     }
     let id = submit(&context, spec).await?;
-    if args.parsable || !args.options.quiet {
-        println!("{}{}", if args.parsable { "" } else { "Submitted batch job " }, id.0);
+    let cluster = |prefix: &str| if args.options.clusters.names_this() { format!("{prefix}{CLUSTER}") } else { String::new() };
+    if args.parsable {
+        println!("{}{}", id.0, cluster(";"));
+    } else if args.options.quiet.is_none() {
+        println!("Submitted batch job {}{}", id.0, cluster(" on cluster "));
     }
     if args.wait { wait(&context, id).await } else { Ok(ExitCode::SUCCESS) }
 }

@@ -184,7 +184,12 @@ async fn jobs_belong_to_the_tokens_user_and_revocation_is_immediate() {
     assert_eq!(ann.submit(request).await.unwrap_err().code(), Code::PermissionDenied);
     let listed =
         ann.list_jobs(wire::ListJobsRequest { all: true, ..Default::default() }).await.unwrap().into_inner();
-    assert_eq!(listed.jobs.iter().map(|job| job.job_id).collect::<Vec<_>>(), [own]);
+    let visible =
+        |job: &wire::Job| (job.job_id, job.redacted, !job.spec.as_ref().unwrap().command.is_empty());
+    assert_eq!(
+        listed.jobs.iter().map(visible).collect::<Vec<_>>(),
+        [(roots, true, false), (own, false, true)]
+    );
     let others = wire::AccountsRequest { user: "root".into(), ..Default::default() };
     assert_eq!(ann.accounts(others).await.unwrap_err().code(), Code::PermissionDenied);
 

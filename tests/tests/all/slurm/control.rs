@@ -50,7 +50,7 @@ fn queries_of_workflow_managers_are_answered() {
     std::fs::write(work_dir.join("job.sh"), "#!/bin/sh\nsleep 600\n").unwrap();
     assert!(run("sbatch --test-only job.sh").err.contains("would be accepted"));
     run("sbatch --test-only -c 100000 job.sh").fails(2, "no node has");
-    assert_eq!(run("sbatch --parsable -M firefly -A lab --comment=rule -t 10 -o %x-%j job.sh").ok(), "1\n");
+    assert_eq!(run("sbatch --parsable -M firefly -A lab --comment=rule -t 10 -o %x-%j job.sh").ok(), "1;firefly\n");
     // No state in between, which submitit would take for the end.
     eventually("it runs", || match run("sacct -nP -j 1 -o State,Account").ok().as_str() {
         "RUNNING|lab\n" => true,
@@ -63,6 +63,7 @@ fn queries_of_workflow_managers_are_answered() {
     for field in ["JobName=other", "JobState=RUNNING", "TimeLimit=00:15:00", "Comment=rule", &script] {
         assert!(shown.split([' ', '\n']).any(|word| word == field), "{field}: {shown}");
     }
+    run("squeue -j 99").fails(1, "Invalid job id specified");
     run("scontrol show job 99").fails(1, "Invalid job id specified");
     let queue: Value = serde_json::from_str(&run("squeue --json").ok()).unwrap();
     assert_eq!(
@@ -144,4 +145,7 @@ fn the_owner_runs_lists_and_signals_steps_from_outside() {
         run(&["salloc", "-N2", "sh", "-c", "srun sh -c 'echo $SLURM_JOB_ID $SLURM_NODEID' | sort; exit 3"]);
     assert_eq!((allocated.code, allocated.out.as_str()), (3, "2 0\n2 1\n"), "{allocated:?}");
     assert_eq!(run(&["sacct", "-nP", "-j", "2", "-o", "State"]).ok(), "COMPLETED\n");
+    // The output of a job of its own passes through the job log.
+    let copied = tool_command(&cluster, &work_dir, &["srun", "-i", "data", "cat"]).output().unwrap();
+    assert!(copied.status.success() && copied.stdout == data, "{}", String::from_utf8_lossy(&copied.stderr));
 }
