@@ -144,6 +144,7 @@ mod event;
 mod fair;
 mod faults;
 mod fit;
+mod forecast;
 mod gpu_type;
 mod health;
 mod invariants;
