@@ -1,9 +1,10 @@
 // Routing, login and the polling loop, including retries while the scheduler is unreachable.
 
-import { ask, duration, edition, el, fill, moment, ApiError } from "./parts.js";
+import { ask, closeSession, duration, edition, el, fill, moment, openSession, ApiError } from "./parts.js";
 import { overview } from "./overview.js";
 import { jobs } from "./jobs.js";
 import { job } from "./job.js";
+import { compare } from "./metrics.js";
 import { queue } from "./queue.js";
 import { nodes } from "./nodes.js";
 import { files } from "./files.js";
@@ -43,6 +44,7 @@ const PAGES = [
   [/^\/$/, overview],
   [/^\/jobs$/, jobs],
   [/^\/jobs\/([^/]+)$/, job],
+  [/^\/compare$/, compare],
   [/^\/queue$/, queue],
   [/^\/nodes$/, nodes],
   [/^\/files$/, files],
@@ -158,7 +160,7 @@ function showUser() {
   const left = duration(me.expires - Date.now());
   const text = el("span", { class: "quiet", title: `Session expires ${moment(me.expires)}, in ${left}` }, `${me.user} (${me.role})`);
   const leave = async () => {
-    await ask("/api/session", { method: "DELETE" }).catch(() => null);
+    await closeSession();
     me = null;
     await show();
   };
@@ -170,6 +172,7 @@ function showUser() {
  * @param {string} why
  */
 function logIn(why) {
+  life.abort();
   me = null;
   showUser();
   title("Log in");
@@ -179,7 +182,7 @@ function logIn(why) {
   const enter = async (/** @type {Event} */ event) => {
     event.preventDefault();
     try {
-      await ask("/api/session", { send: { token: field.value } });
+      await openSession(field.value);
       await show();
     } catch (error) {
       fill(said, error instanceof ApiError ? error.message : String(error));
@@ -203,7 +206,7 @@ async function enterByLink() {
   if (!entry.startsWith("fft_")) return;
   history.replaceState(null, "", location.pathname + location.search);
   try {
-    await ask("/api/session", { send: { token: entry } });
+    await openSession(entry);
   } catch (error) {
     const why = error instanceof ApiError && error.status !== 401 ? error.message : "This login link has expired or was already used.";
     fill(news, `${why} \`ff dashboard\` prints a new one.`);

@@ -1,8 +1,12 @@
 // The list of jobs.
 
-import { ago, ask, choices, count, duration, el, searchField, jobLink, pager, query, state, table } from "./parts.js";
+import { ago, ask, choices, count, duration, el, searchField, jobLink, ownerChoices, pager, query, state, table, withJobLinks, withQuery } from "./parts.js";
 
-const KINDS = /** @type {const} */ ([["", "active"], ["running", "running"], ["waiting", "waiting"], ["ended", "finished"], ["all", "all"]]);
+const KINDS = /** @type {const} */ ([["", "active"], ["running", "running"], ["waiting", "waiting"], ["ended", "finished"], ["failed", "failed"], ["all", "all"]]);
+const PERIODS = /** @type {const} */ ([["", "any time"], ["1", "last hour"], ["24", "last 24 h"], ["168", "last 7 days"]]);
+
+/** The jobs that are selected for comparison. The selection outlasts changes of the filters. @type {Set<string>} */
+const selected = new Set();
 
 /**
  * A job's state, or an array's job counts by state.
@@ -12,45 +16,50 @@ export const stateBadge = (job) => job.parts.length === 0
   ? state(job.state)
   : job.parts.map((/** @type {[string, number]} */ [name, jobs]) => el("div", {}, state(name, `${count(jobs)} ${name}`)));
 
-/**
- * How long a job has been running or waiting.
- * @param {any} job
- */
-export function lasted(job) {
-  if (job.ended) return ago(job.ended);
-  return duration(Date.now() - (job.running || job.submitted));
-}
-
 /** @type {import("./app.js").Page} */
 export const jobs = {
   title: "Jobs",
   every: 3000,
-  load: ({ query: asked, signal }) =>
-    ask(`/api/jobs${query({ find: asked.get("find"), state: asked.get("state"), from: asked.get("from") })}`, { signal }),
-  show: (list, { query: asked, me, narrow }) => {
-    const find = asked.get("find") ?? "";
-    const kind = asked.get("state") ?? "";
-    const { running, waiting, ended } = list.counts;
-    const many = { "": running + waiting, running, waiting, ended, all: running + waiting + ended };
+  load: ({ query: asked, signal }) => ask(`/api/jobs${query(Object.fromEntries(asked))}`, { signal }),
+  show: (list, { query: asked, me, narrow, again }) => {
+    const { running, waiting, ended, failed } = list.counts;
+    const many = { "": running + waiting, running, waiting, ended, failed, all: running + waiting + ended };
+    const hasCharts = (/** @type {any} */ job) => job.parts.length === 0 && job.run_time > 0;
+    const checkbox = (/** @type {any} */ job) => hasCharts(job) && el("input", {
+      type: "checkbox", "aria-label": `Compare ${job.name} (${job.job})`, checked: selected.has(job.job),
+      onchange: () => {
+        if (!selected.delete(job.job)) selected.add(job.job);
+        again();
+      },
+    });
+    const isFiltered = ["find", "state", "mine", "hours"].some((name) => asked.has(name));
     return [
       el("h1", {}, me.only_own ? "Your jobs" : "Jobs"),
       el("div", { class: "tools" },
-        searchField("Search by name, user, group or state", find, (text) => narrow(`/jobs${query({ find: text, state: new URLSearchParams(location.search).get("state") })}`)),
-        choices("State", KINDS.map(([name, text]) =>
-          [`${text} ${count(many[name])}`, `/jobs${query({ find, state: name })}`, name === kind]))),
+        searchField("Search by name, user, group or state", asked.get("find") ?? "", (text) => narrow(withQuery({ find: text }))),
+        choices("State", "state", KINDS.map(([name, text]) => [name, `${text} ${count(many[name])}`]))),
+      el("div", { class: "tools" },
+        ownerChoices(),
+        choices("Submitted or finished", "hours", PERIODS),
+        selected.size > 0 && el("a", { href: `/compare${query({ jobs: [...selected].join(" ") })}` }, `Compare ${[...selected].join(", ")}`)),
       list.jobs.length === 0
-        ? el("p", {}, find ? "No jobs match." : "No jobs. ", !find && el("code", {}, "ff run -- COMMAND"), !find && " starts one.")
+        ? el("p", {}, isFiltered ? "No jobs match." : ["No active jobs. ", el("code", {}, "ff run -- COMMAND"), " starts one."])
         : table("Jobs", [
-          ["job", (job) => jobLink(job.id, job.job), "short wide"],
-          ["name", (job) => [jobLink(job.id, job.name), el("span", { class: "quiet narrow" }, job.job)], "name"],
-          ["user", (job) => job.user, "wide"],
-          ["state", stateBadge, "short"],
-          ["nodes", (job) => count(job.nodes), "number"],
-          ["GPUs", (job) => (job.gpus ? count(job.gpus) : ""), "number wide"],
-          ["time", lasted, "short wide"],
-          ["reason", (job) => job.why, "wide"],
+          ["", checkbox, "short wide"],
+          ["job", (job) => jobLink(job.id, job.job), "short wide", "-job"],
+          ["name", (job) => [jobLink(job.id, job.name), el("span", { class: "quiet narrow" }, job.job)], "name", "name"],
+          ["user", (job) => job.user, "short wide", "user"],
+          ["state", stateBadge, "short", "state"],
+          ["nodes", (job) => count(job.nodes), "number widest", "-nodes"],
+          ["GPUs", (job) => (job.gpus ? count(job.gpus) : ""), "number wide", "-gpus"],
+          ["submitted", (job) => ago(job.submitted), "short wide", "-submitted"],
+          ["run time", (job) => (job.run_time ? duration(job.run_time) : ""), "short", "-run_time"],
+          ...(list.jobs.some((/** @type {any} */ job) => job.ended)
+            ? [/** @type {import("./parts.js").Column} */ (["finished", (/** @type {any} */ job) => ago(job.ended), "short widest", "-ended"])] : []),
+          ["reason", (job) => job.state !== "succeeded" && withJobLinks(job.why), "wide"],
+          ["", (job) => hasCharts(job) && el("a", { href: `/jobs/${encodeURIComponent(job.job)}?tab=charts`, "aria-label": `Charts of ${job.name} (${job.job})` }, "charts"), "short widest"],
         ], list.jobs),
-      pager(list, (from) => `/jobs${query({ find, state: kind, from })}`),
+      pager(list),
     ];
   },
 };

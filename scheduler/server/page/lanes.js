@@ -1,6 +1,6 @@
-// A job's trace, with one track per kind of event on a shared time axis.
+// A job's timeline: its attempts, and its trace with one track per kind of event on a shared time axis.
 
-import { ask, bytes, count, duration, el, fill, query, ApiError, svg } from "./parts.js";
+import { ask, bytes, clock, count, day, duration, el, fill, moment, query, ApiError, svg, tabVisible, table, widget, withJobLinks } from "./parts.js";
 
 /** The selectable time ranges in milliseconds. 0 is the whole job. */
 const LENGTHS = /** @type {const} */ ([["all", 0], ["1 h", 3_600_000], ["10 min", 600_000], ["1 min", 60_000], ["10 s", 10_000]]);
@@ -30,96 +30,85 @@ function lane(name, parts, bars) {
       bars.map((each, i) => svg("rect", { class: i % 2 ? "runs other" : "runs", x: each[0], y: 10 - height(each), width: each[1], height: height(each) }, svg("title", {}, text(each))))));
 }
 
-/** @param {number} value */
-const short = (value) => (Math.abs(value) >= 1e6 || (value !== 0 && Math.abs(value) < 1e-3) ? value.toExponential(2) : value.toLocaleString("en", { maximumSignificantDigits: 4 }));
+const PHASES = /** @type {const} */ ([["kept", "waiting"], ["turns", "starting"], ["runs", "running"]]);
 
 /**
- * A line chart of a value that the program reports.
- * @param {string} name
- * @param {number} parts
- * @param {[part: number, value: number | null][]} points
- */
-function curve(name, parts, points) {
-  const values = points.map(([, value]) => value).filter((value) => value !== null);
-  const least = Math.min(...values);
-  const most = Math.max(...values);
-  const last = points[points.length - 1][1];
-  const height = (/** @type {number} */ value) => (most > least ? 38 - (36 * (value - least)) / (most - least) : 20);
-  /** @type {string[][]} */
-  const lines = [[]];
-  for (const [part, value] of points) {
-    if (value === null) lines.push([]);
-    else lines[lines.length - 1].push(`${part},${height(value).toFixed(1)}`);
-  }
-  const now = last === null ? "not a number" : short(last);
-  const range = values.length ? `${short(least)} to ${short(most)}` : "";
-  return el("div", { class: "lane curve" },
-    el("span", { title: name }, name, el("br"), el("strong", {}, now), " ", range),
-    svg("svg", { class: "bar", viewBox: `0 0 ${parts} 40`, preserveAspectRatio: "none", role: "img", "aria-label": `${name}: ${now} now, ${range}` },
-      // A single point is a short line.
-      lines.filter((line) => line.length).map((line) => svg("polyline", { points: line.length > 1 ? line.join(" ") : `${line[0]} ${line[0].replace(/^\d+/, (part) => String(Number(part) + 2))}` }))));
-}
-
-/**
- * The attempts within the visible time range.
+ * The job's phases on the time axis of the tracks, and the total time in each.
  * @param {any} job
  * @param {number} from
  * @param {number} until
- * @param {number} parts
  */
-function attempts(job, from, until, parts) {
-  const place = (/** @type {number} */ time) => ((Math.min(Math.max(time, from), until) - from) / (until - from)) * parts;
-  const bars = job.attempts.filter((/** @type {any} */ each) => each.running).map((/** @type {any} */ each) => {
-    const begin = place(each.running);
-    const end = place(each.ended || until);
-    return [begin, end - begin, `attempt ${each.number}`, 1, ((each.ended || until) - each.running) * 1000, 0];
-  });
-  return lane("attempts", parts, bars.filter((/** @type {any} */ [, length]) => length > 0));
+function phases(job, from, until) {
+  /** @type {[kind: string, begin: number, end: number][]} */
+  const spans = [];
+  let at = job.submitted;
+  const add = (/** @type {string} */ kind, /** @type {number} */ end) => {
+    if (end > at) spans.push([kind, at, (at = end)]);
+  };
+  for (const attempt of job.attempts) {
+    add("kept", attempt.placed);
+    add("turns", attempt.running || attempt.ended || until);
+    if (attempt.running) add("runs", attempt.ended || until);
+  }
+  add("kept", until);
+  const total = (/** @type {string} */ kind) => spans.reduce((sum, [name, begin, end]) => sum + (name === kind ? end - begin : 0), 0);
+  const totals = PHASES.filter(([kind]) => total(kind) >= 1000).map(([kind, word]) => [kind, `${word} ${duration(total(kind))}`]);
+  const x = (/** @type {number} */ time) => (1000 * (Math.max(time, from) - from)) / (until - from || 1);
+  const label = (/** @type {number} */ time) => (until - from > 86_400_000 ? `${day(time)} ${clock(time)}` : clock(time));
+  return [
+    el("ul", { class: "legend" }, totals.map(([kind, text]) =>
+      el("li", {}, svg("svg", { viewBox: "0 0 1 1", "aria-hidden": "true" }, svg("rect", { class: kind, width: 1, height: 1 })), text))),
+    el("div", { class: "lane" }, el("span"), el("div", { class: "scale" }, [0, 1, 2, 3, 4].map((i) =>
+      el("span", { class: i % 2 ? "wide" : "" }, label(from + (i * (until - from)) / 4))))),
+    el("div", { class: "lane" }, el("span", {}, "job"),
+      svg("svg", { class: "bar", viewBox: "0 0 1000 10", preserveAspectRatio: "none", role: "img", "aria-label": totals.map(([, text]) => text).join(", ") || "no phases" },
+        spans.map(([kind, begin, end]) => svg("rect", { class: kind, x: x(begin), width: x(end) - x(begin), height: 10 })))),
+  ];
 }
 
-/** The latest state of the job. @type {any} */
-let job = null;
+/** @param {any} job */
+const attempts = (job) => table("Attempts", [
+  ["attempt", (attempt) => attempt.number, "short"],
+  ["started", (attempt) => moment(attempt.placed), "short wide"],
+  ["run time", (attempt) => (attempt.running ? duration((attempt.ended || job.now) - attempt.running) : ""), "short"],
+  ["nodes", (attempt) => attempt.nodes || "", "number"],
+  ["step", (attempt) => (attempt.step ? count(attempt.step) : ""), "number wide"],
+  ["outcome", (attempt) => withJobLinks(attempt.why || (attempt.suspend ? `suspending: ${attempt.suspend}` : attempt.gives_way ? "on idle nodes: can be preempted at any time" : ""))],
+], [...job.attempts].reverse());
 
-/**
- * The tracks of a job. They refresh themselves until the user leaves the page.
- * @param {any} now
- * @param {AbortSignal} signal
- */
-export function lanes(now, signal) {
-  job = now;
-  if (document.getElementById("lanes")) return el("section", { id: "lanes", "data-own": true });
-  const place = el("section", { id: "lanes", "data-own": true });
-  const ran = (job.ended || job.now) - job.submitted;
-  let length = ran > 600_000 ? 600_000 : 0;
+/** @type {import("./job.js").LiveTab} */
+export function lanes(latest, signal) {
+  const section = widget(el("section", { "aria-label": "Timeline" }));
+  let length = (latest().ended || latest().now) - latest().submitted > 600_000 ? 600_000 : 0;
   let timer = 0;
-  const look = async () => {
-    clearTimeout(timer);
+  const refresh = async () => {
+    await tabVisible(signal);
+    const job = latest();
     const until = job.ended || job.now;
-    const all = until - job.submitted;
     const from = length ? until - length : job.submitted;
     try {
       const { parts, ranks } = await ask(`/api/jobs/${encodeURIComponent(job.job)}/trace${query({ from, until })}`, { signal });
-      const shown = ranks.filter((/** @type {any} */ rank) => rank.lanes.length + rank.curves.length > 0);
+      const shown = ranks.filter((/** @type {any} */ rank) => rank.lanes.length > 0);
       const missing = new Set(ranks.flatMap((/** @type {any} */ rank) => rank.missing));
-      fill(place,
-        el("h2", {}, "Activity"),
-        el("div", { class: "tools" }, el("ul", { class: "choices", "aria-label": "Time range" }, LENGTHS.filter(([, ms]) => ms < all).map(([text, ms]) =>
-          el("li", {}, el("button", { "aria-pressed": String(ms === length), onclick: () => { length = ms; void look(); } }, ms ? `last ${text}` : text))))),
-        attempts(job, from, until, parts),
+      fill(section,
+        el("div", { class: "tools" }, el("ul", { class: "choices", "aria-label": "Time range" }, LENGTHS.filter(([, ms]) => ms < until - job.submitted).map(([text, ms]) =>
+          el("li", {}, el("button", { "aria-pressed": String(ms === length), onclick: () => { length = ms; void refresh(); } }, ms ? `last ${text}` : text))))),
+        phases(job, from, until),
         shown.map((/** @type {any} */ rank) => [
-          el("h3", {}, `Rank ${rank.rank}`, el("span", { class: "quiet" }, ` on ${rank.nodes.join(", ")}`)),
-          rank.curves.map((/** @type {any} */ each) => curve(each.name, parts, each.points)),
+          el("h2", {}, `Rank ${rank.rank}`, el("span", { class: "quiet" }, ` on ${rank.nodes.join(", ")}`)),
           rank.lanes.map((/** @type {any} */ each) => lane(each.name, parts, each.bars))]),
         shown.length === 0 && el("p", { class: "quiet" }, "No activity recorded."),
         missing.size > 0 && el("p", { class: "quiet" }, `Some traces are missing: ${[...missing].join("; ")}.`),
-        el("p", { class: "quiet" }, "For individual events, run ", el("code", {}, `ff job trace ${job.job}`)));
+        el("p", { class: "quiet" }, "For individual events, run ", el("code", {}, `ff job trace ${job.job}`)),
+        job.attempts.length > 0 && [el("h2", {}, "Attempts"), attempts(job)]);
     } catch (error) {
       if (signal.aborted) return;
-      fill(place, el("p", { class: "quiet" }, error instanceof ApiError ? error.message : String(error)));
+      fill(section, el("p", { class: "quiet" }, error instanceof ApiError ? error.message : String(error)));
     }
-    if (!job.ended && !signal.aborted) timer = window.setTimeout(look, POLL_INTERVAL);
+    clearTimeout(timer);
+    if (!job.ended && !signal.aborted) timer = window.setTimeout(refresh, POLL_INTERVAL);
   };
   signal.addEventListener("abort", () => clearTimeout(timer));
-  void look();
-  return place;
+  void refresh();
+  return section;
 }

@@ -1,6 +1,6 @@
 // The node list: resources, jobs, and reasons for being out of service.
 
-import { ask, showDialog, bar, bytes, choices, count, counted, duration, el, searchField, jobLink, pager, query, ApiError, state, table } from "./parts.js";
+import { ask, showDialog, bar, bytes, choices, count, duration, el, searchField, jobLink, pager, query, ApiError, state, table, withQuery } from "./parts.js";
 
 const KINDS = /** @type {const} */ ([["", "all"], ["busy", "busy"], ["idle", "idle"], ["cordoned", "cordoned"], ["lost", "lost"]]);
 const COLOURS = /** @type {const} */ ([["busy", "runs"], ["idle", "free"], ["cordoned", "aside"], ["lost", "away"]]);
@@ -78,19 +78,18 @@ export const nodes = {
   title: "Nodes",
   every: 3000,
   load: ({ query: asked, signal }) =>
-    ask(`/api/nodes${query({ find: asked.get("find"), state: asked.get("state"), from: asked.get("from") })}`, { signal }),
+    ask(`/api/nodes${query(Object.fromEntries(asked))}`, { signal }),
   show: (list, place) => {
     const { query: asked, me, narrow } = place;
     const find = asked.get("find") ?? "";
-    const kind = asked.get("state") ?? "";
     const { busy, idle, cordoned, lost } = list.counts;
     const many = { "": busy + idle + cordoned + lost, busy, idle, cordoned, lost };
     const used = (/** @type {[number, number]} */ [some, all]) => (all ? `${some} / ${all}` : "");
     return [
       el("h1", {}, "Nodes"),
       el("div", { class: "tools" },
-        searchField("Search by name, location, group or reason", find, (text) => narrow(`/nodes${query({ find: text, state: new URLSearchParams(location.search).get("state") })}`)),
-        choices("State", KINDS.map(([name, text]) => [`${text} ${count(many[name])}`, `/nodes${query({ find, state: name })}`, name === kind]))),
+        searchField("Search by name, location, group or reason", find, (text) => narrow(withQuery({ find: text }))),
+        choices("State", "state", KINDS.map(([name, text]) => [name, `${text} ${count(many[name])}`]))),
       list.places.length > 0 && el("details", { open: list.places.length <= 24 },
         el("summary", {}, `Locations: ${count(list.places.length)}`),
         el("ul", { class: "places" }, list.places.map((/** @type {[string, Record<string, number>]} */ [name, kinds]) =>
@@ -98,19 +97,21 @@ export const nodes = {
             bar(COLOURS.map(([state]) => `${kinds[state] ?? 0} ${state}`).join(", "), COLOURS.map(([state, colour]) => [colour, kinds[state] ?? 0]), "thin")))))),
       el("p", { id: "said", class: "bad", role: "alert", "data-own": true }),
       list.nodes.length === 0 ? el("p", {}, find ? "No nodes match." : "No nodes.") : table("Nodes", [
-        ["node", (node) => node.node, "short"],
-        ["host", (node) => node.host, "wide"],
-        ["state", (node) => state(node.state), "short"],
-        ["GPUs", (node) => used(node.gpus), "number wide"],
-        ["slots", (node) => used(node.slots), "number wide"],
-        ["resources", (node) => `${counted(node.cores, "core")}, ${bytes(node.memory)}`, "wide"],
-        ["location", (node) => [node.group, node.group && node.place && " · ", node.place], "wide"],
+        ["node", (node) => node.node, "short", "node"],
+        ["host", (node) => [node.host, el("div", { class: "quiet" }, node.place)], "wide", "host"],
+        ["group", (node) => node.group, "short wide", "group"],
+        ["state", (node) => state(node.state), "short", "state"],
+        ["GPUs allocated", (node) => used(node.gpus), "number wide", "-gpus"],
+        ["slots allocated", (node) => used(node.slots), "number widest"],
+        ["GPU use", (node) => (typeof node.usage?.gpu_percent === "number" ? `${Math.round(node.usage.gpu_percent)} %` : ""), "number wide"],
+        ["cores in use", (node) => `${(node.usage?.cores ?? 0).toFixed(1)} / ${node.cores}`, "number widest"],
+        ["memory in use", (node) => `${bytes(node.usage?.memory ?? 0)} / ${bytes(node.memory)}`, "number widest"],
         ["jobs", (node) => [node.jobs.map((/** @type {string} */ job) => [jobLink(job), " "]), node.others > 0 && `${node.others} ${node.jobs.length ? "more" : "of other users"}`]],
         ["reason", (node) => node.reason || (node.silent > 0 ? `no heartbeat for ${duration(node.silent)}` : "")],
         ...(me.steers_nodes ? [/** @type {import("./parts.js").Column} */ (["", (/** @type {any} */ node) => actions(node, place), "short"])] : []),
       ], list.nodes),
       planned(list.windows, place),
-      pager(list, (from) => `/nodes${query({ find, state: kind, from })}`),
+      pager(list),
     ];
   },
 };

@@ -1,15 +1,18 @@
 // The log viewer. It shows the tail first, loads earlier lines on demand, and follows new output.
 
-import { ask, counted, duration, el, moment, query, ApiError } from "./parts.js";
+import { ask, clock, counted, day, duration, el, moment, query, request, tabVisible, widget, ApiError } from "./parts.js";
+import { Redraws, STREAMS, withoutRedraws } from "./redraw.js";
 
 /** The maximum number of lines in the document. The oldest are dropped. */
 const MAX_LINES = 5000;
 /** Lines rendered per batch. Larger batches would make a phone unresponsive. */
 const RENDER_BATCH = 200;
-/** Terminal escape sequences. */
-const ESCAPES = /\u001b(?:\[[0-9;?]*[ -/]*[@-~]|\][^\u0007]*\u0007|.)/g;
+/** A piece of the log may hold only the redraws of one progress bar, so several are loaded to fill the view. */
+const MIN_LINES = 100;
+const MAX_PIECES = 20;
 
-/** @typedef {[at: number, attempt: number, rank: number, stream: number, text: string]} Line */
+/** @typedef {import("./redraw.js").Line} Line */
+/** @typedef {import("./redraw.js").Row} Row */
 
 /**
  * @param {string} text
@@ -29,71 +32,100 @@ function marked(text, find) {
 }
 
 /**
- * Resolves once the tab is visible. Browsers limit connections per server, so long polls in many
- * hidden tabs would block all other requests.
- * @param {AbortSignal} signal
+ * Saves a response as a file. A plain link cannot, because it would not send the session token.
+ * @param {string} path
+ * @param {string} name
  */
-const seen = (signal) => new Promise((resolve) => {
-  const look = () => {
-    if (document.hidden && !signal.aborted) return;
-    document.removeEventListener("visibilitychange", look);
-    resolve(null);
-  };
-  document.addEventListener("visibilitychange", look);
-  signal.addEventListener("abort", look);
-  look();
-});
+async function download(path, name) {
+  const href = URL.createObjectURL(await (await request(path, {})).blob());
+  el("a", { href, download: name }).click();
+  setTimeout(() => URL.revokeObjectURL(href), 60_000);
+}
 
-/**
- * The log of a job. It updates itself until the user leaves the page.
- * @param {any} job
- * @param {AbortSignal} signal
- */
-export function output(job, signal) {
-  if (document.getElementById("output")) return el("section", { id: "output", "data-own": true });
+/** @type {import("./job.js").LiveTab} */
+export function output(latest, signal) {
+  const job = latest();
   const path = `/api/jobs/${encodeURIComponent(job.job)}/output`;
-  const several = job.nodes * job.ranks_per_node > 1;
+  const several = job.nodes_wanted[1] * job.ranks_per_node > 1;
   const lines = el("div", { class: "log", role: "log", tabindex: "0", "aria-label": "Output", "aria-live": "off" });
   const find = el("input", { type: "search", "aria-label": "Search the output", placeholder: "Search the output", spellcheck: "false" });
   const rank = el("input", { type: "number", min: "0", id: "rank", placeholder: "all" });
-  const more = el("button", { type: "button" }, "Earlier lines");
+  const times = el("input", { type: "checkbox", checked: matchMedia("(min-width: 46rem)").matches });
+  const more = el("button", { type: "button", hidden: true }, "Earlier lines");
+  const save = el("button", { type: "button" }, "Download");
   const said = el("span", { class: "quiet", role: "status" });
   /** @type {string | null} */
   let from = null;
   let life = new AbortController();
   signal.addEventListener("abort", () => life.abort());
+  let redraws = new Redraws();
+  /** The elements of the rows that may be redrawn. @type {WeakMap<Row, Element>} */
+  const elements = new WeakMap();
+  /** The first lines in the view, which may redraw the end of an earlier piece. @type {Line[]} */
+  let firstLines = [];
 
   const wanted = () => ({ find: find.value.trim(), rank: rank.value });
-  const line = (/** @type {Line} */ [at, attempt, of, stream, text]) => {
-    // A progress bar overwrites its line, so keep only the last version.
-    const plain = text.replace(ESCAPES, "").replace(/\r+$/, "").split("\r").pop() ?? "";
-    const who = several && stream !== 2 && el("span", { class: "from" }, of);
-    return el("p", { class: ["", "error", "system"][stream], title: `${moment(at)}, attempt ${attempt}` },
-      who, marked(plain, find.value.trim().toLowerCase()));
+  const render = (/** @type {Row} */ row) => {
+    const [at, attempt, of, stream] = row.line;
+    const element = el("p", { class: `${STREAMS[stream]}${row.key ? " progress" : ""}` },
+      el("time", { title: `${moment(at)}, attempt ${attempt}` }, `${day(at)} ${clock(at)}`),
+      several && el("span", { class: "from" }, STREAMS[stream] === "system" ? "" : of),
+      el("span", {}, marked(row.text, wanted().find.toLowerCase())));
+    if (row.key) elements.set(row, element);
+    return element;
   };
   const isAtEnd = () => lines.scrollTop + lines.clientHeight >= lines.scrollHeight - 30;
 
-  /** Prepends earlier lines. */
+  /** @param {Line[]} fresh */
+  function append(fresh) {
+    for (const row of fresh.flatMap((line) => redraws.add(line))) {
+      const old = row.replaces && elements.get(row.replaces);
+      row.replaces = undefined;
+      let next = old?.nextElementSibling;
+      while (next?.classList.contains("progress")) next = next.nextElementSibling;
+      // A bar keeps its place among other bars, but moves below ordinary output to stay in view.
+      if (old?.isConnected && !next) {
+        old.replaceWith(render(row));
+      } else {
+        old?.remove();
+        lines.append(render(row));
+      }
+    }
+  }
+
+  /** Prepends earlier lines, and returns the cursor of their end. */
   async function earlier() {
     const { signal: ends } = life;
+    const isTail = from === null;
     more.disabled = true;
     said.textContent = wanted().find ? "Searching …" : "";
     try {
-      const piece = await ask(`${path}${query({ ...wanted(), before: from })}`, { signal: ends });
-      for (let end = piece.lines.length; end > 0; end -= RENDER_BATCH) {
+      let until = null;
+      let before = from;
+      /** @type {Line[]} */
+      let loaded = [];
+      for (let pieces = 0; pieces < MAX_PIECES; pieces += 1) {
+        const piece = await ask(`${path}${query({ ...wanted(), before })}`, { signal: ends });
+        until ??= piece.until;
+        before = piece.from;
+        loaded = [...piece.lines, ...loaded];
+        if (before === null || wanted().find || withoutRedraws(loaded, new Redraws()).length >= MIN_LINES) break;
+      }
+      const rows = withoutRedraws(loaded, isTail ? redraws : new Redraws(Boolean(wanted().find)), firstLines);
+      firstLines = [...loaded, ...firstLines].slice(0, MIN_LINES);
+      for (let end = rows.length; end > 0; end -= RENDER_BATCH) {
         const height = lines.scrollHeight;
-        lines.prepend(...piece.lines.slice(Math.max(0, end - RENDER_BATCH), end).map(line));
+        lines.prepend(...rows.slice(Math.max(0, end - RENDER_BATCH), end).map(render));
         lines.scrollTop += lines.scrollHeight - height;
         await new Promise((resolve) => setTimeout(resolve));
         // Stop if another search has started.
         ends.throwIfAborted();
       }
-      from = piece.from;
+      from = before;
       more.hidden = from === null;
-      const first = piece.lines[0]?.[0];
-      const back = from !== null && first ? `, back to ${duration(Date.now() - first)} ago` : "";
+      const back = from !== null && loaded.length ? `, back to ${duration(Date.now() - loaded[0][0])} ago` : "";
       said.textContent = wanted().find ? `${counted(lines.childElementCount, "line")} found${back}` : "";
-      return piece.until;
+      return until;
     } finally {
       more.disabled = false;
     }
@@ -102,10 +134,12 @@ export function output(job, signal) {
   /** Shows the tail of the log and follows it. */
   async function follow() {
     life.abort();
+    if (signal.aborted) return;
     life = new AbortController();
     const { signal: ends } = life;
     lines.replaceChildren();
-    from = null;
+    // A search shows every matching line, including each redraw.
+    [from, firstLines, redraws] = [null, [], new Redraws(Boolean(wanted().find))];
     /** @type {string | null} */
     let until = null;
     for (let failures = 0; !ends.aborted;) {
@@ -115,12 +149,12 @@ export function output(job, signal) {
           lines.scrollTop = lines.scrollHeight;
           continue;
         }
-        await seen(ends);
+        await tabVisible(ends);
         const piece = await ask(`${path}${query({ ...wanted(), after: until })}`, { signal: ends });
         until = piece.until;
         failures = 0;
         const stays = isAtEnd();
-        lines.append(...piece.lines.map(line));
+        append(piece.lines);
         while (stays && lines.childElementCount > MAX_LINES) lines.firstElementChild.remove();
         if (stays) lines.scrollTop = lines.scrollHeight;
         if (piece.over) return;
@@ -138,14 +172,25 @@ export function output(job, signal) {
   }
 
   more.onclick = () => earlier().catch((error) => (said.textContent = error.message));
+  save.onclick = async () => {
+    save.disabled = true;
+    await download(`${path}.txt${query({ rank: rank.value, times: Number(times.checked) })}`, `${job.job}.log`)
+      .catch((error) => (said.textContent = `Cannot download the log: ${error.message}`));
+    save.disabled = false;
+  };
+  times.onchange = () => {
+    const stays = isAtEnd();
+    lines.classList.toggle("untimed", !times.checked);
+    if (stays) lines.scrollTop = lines.scrollHeight;
+  };
+  times.onchange();
   let timer = 0;
   find.oninput = rank.oninput = () => {
     clearTimeout(timer);
     timer = window.setTimeout(follow, 250);
   };
   void follow();
-  return el("section", { id: "output", "data-own": true },
-    el("h2", {}, "Output"),
-    el("div", { class: "tools" }, find, several && el("label", { for: "rank" }, "Rank", rank), more, said),
-    lines);
+  return widget(el("section", { "aria-label": "Logs" },
+    el("div", { class: "tools" }, find, several && el("label", { for: "rank" }, "Rank", rank), el("label", {}, times, "Timestamps"), save, more, said),
+    lines));
 }

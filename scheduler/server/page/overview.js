@@ -1,6 +1,6 @@
 // The cluster overview.
 
-import { ago, ask, bar, count, counted, duration, el, jobLink, state, svg, table } from "./parts.js";
+import { ago, ask, bar, count, counted, duration, el, jobLink, state, svg, table, withJobLinks } from "./parts.js";
 
 /** The usage categories of a node group, in the API's order. */
 const PARTS = /** @type {const} */ ([
@@ -27,9 +27,9 @@ function poolOf(pool) {
       PARTS.map(([kind], i) => [kind, pool.parts[i]])),
     el("ul", { class: "legend" }, legend),
     (pool.idle.length > 0 || next) && el("ul", { class: "because" },
-      pool.idle.map((/** @type {string} */ line) => el("li", {}, line)),
+      pool.idle.map((/** @type {string} */ line) => el("li", {}, withJobLinks(line))),
       next && el("li", {}, "Next in the queue is ", next.seen ? jobLink(next.job) : next.job,
-        ` on ${counted(next.nodes, "node")}. It is waiting for ${next.waits_for || "its turn"}`)));
+        ` on ${counted(next.nodes, "node")}. It is waiting for `, withJobLinks(next.waits_for || "its turn"), ".")));
 }
 
 /** @type {import("./app.js").Page} */

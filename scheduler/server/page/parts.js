@@ -47,24 +47,41 @@ export const el = (name, attributes = {}, ...children) => withContent(document.c
  */
 export const svg = (name, attributes = {}, ...children) => withContent(document.createElementNS(SVG, name), attributes, children);
 
+/** @type {WeakSet<Element>} */
+const widgets = new WeakSet();
+
+/**
+ * Marks an element that updates itself, such as a log. `fill` keeps it or replaces it, but never patches it.
+ * Pass it directly to `fill`: putting it into a new parent would reset its scroll position.
+ * @template {Element} T
+ * @param {T} element
+ */
+export function widget(element) {
+  widgets.add(element);
+  return element;
+}
+
 /**
  * Patches `old` to match `fresh`. Unchanged nodes stay, which preserves focus, selection and scroll positions.
  * @param {ChildNode} old
  * @param {Node} fresh
  */
 function patch(old, fresh) {
+  if (old === fresh) return;
   if (old instanceof Text && fresh instanceof Text) {
     if (old.data !== fresh.data) old.data = fresh.data;
     return;
   }
-  if (!(old instanceof Element) || !(fresh instanceof Element) || old.nodeName !== fresh.nodeName || old.id !== fresh.id) {
+  if (!(old instanceof Element) || !(fresh instanceof Element) || old.nodeName !== fresh.nodeName || old.id !== fresh.id
+    || widgets.has(old) || widgets.has(fresh)) {
     old.replaceWith(fresh);
     return;
   }
-  // These elements update themselves, such as a log or an input field.
+  // These elements update themselves, such as an input field.
   if (old.hasAttribute("data-own")) return;
   for (const { name, value } of fresh.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   for (const { name } of [...old.attributes]) if (!fresh.hasAttribute(name) && name !== "open") old.removeAttribute(name);
+  if (old instanceof HTMLInputElement && old.type === "checkbox") old.checked = fresh.hasAttribute("checked");
   for (const name of HANDLERS) Reflect.set(old, name, Reflect.get(fresh, name));
   fill(old, ...fresh.childNodes);
 }
@@ -102,33 +119,84 @@ const REQUEST_TIMEOUT = 30_000;
 /** The version of the web UI at load time, and the one that the scheduler serves now. */
 export const edition = { first: "", now: "" };
 
+/** The key of the session token in `localStorage`, which other ports of the host cannot read. */
+const SESSION = "firefly-session";
+
 /**
- * Sends an API request.
+ * Exchanges a user token or the token of a login link for a session.
+ * @param {string} token
+ */
+export async function openSession(token) {
+  localStorage.setItem(SESSION, (await ask("/api/session", { send: { token } })).session);
+}
+
+export async function closeSession() {
+  await ask("/api/session", { method: "DELETE" }).catch(() => null);
+  localStorage.removeItem(SESSION);
+}
+
+/**
+ * Sends a request with the session token. Throws an `ApiError` unless it succeeds.
+ * @param {string} path
+ * @param {RequestInit} options
+ */
+export async function request(path, options) {
+  const session = localStorage.getItem(SESSION);
+  let response;
+  try {
+    response = await fetch(path, { ...options, headers: session ? { [SESSION]: session } : {}, cache: "no-store" });
+  } catch {
+    throw new ApiError(0, "The scheduler is not responding.");
+  }
+  edition.now = response.headers.get("firefly-page") ?? edition.now;
+  edition.first ||= edition.now;
+  if (response.ok) return response;
+  const { error } = await response.json().catch(() => ({}));
+  throw new ApiError(response.status, error ?? `The scheduler returned HTTP status ${response.status}.`);
+}
+
+/**
+ * Sends an API request, and parses the JSON response.
  * @param {string} path
  * @param {{ method?: string, send?: object, signal?: AbortSignal }} [options]
  * @returns {Promise<any>}
  */
 export async function ask(path, { method, send, signal } = {}) {
-  let response;
   // A suspended server accepts connections but never responds.
   const timeout = AbortSignal.timeout(REQUEST_TIMEOUT);
-  try {
-    response = await fetch(path, {
-      method: method ?? (send ? "POST" : "GET"),
-      body: send ? JSON.stringify(send) : null,
-      signal: signal ? AbortSignal.any([signal, timeout]) : timeout,
-      cache: "no-store",
-    });
-  } catch (error) {
-    if (signal?.aborted) throw error;
-    throw new ApiError(0, "The scheduler is not responding.");
-  }
-  edition.now = response.headers.get("firefly-page") ?? edition.now;
-  edition.first ||= edition.now;
-  const answer = await response.json().catch(() => ({}));
-  if (!response.ok) throw new ApiError(response.status, answer.error ?? `The scheduler returned HTTP status ${response.status}.`);
-  return answer;
+  const response = await request(path, {
+    method: method ?? (send ? "POST" : "GET"),
+    body: send ? JSON.stringify(send) : null,
+    signal: signal ? AbortSignal.any([signal, timeout]) : timeout,
+  });
+  return response.json().catch(() => {
+    throw new ApiError(0, "The scheduler's response was incomplete.");
+  });
 }
+
+/**
+ * Resolves once the tab is visible. Browsers limit connections per server, so polls in many
+ * hidden tabs would block all other requests.
+ * @param {AbortSignal} signal
+ */
+export const tabVisible = (signal) => new Promise((resolve) => {
+  const check = () => {
+    if (document.hidden && !signal.aborted) return;
+    document.removeEventListener("visibilitychange", check);
+    signal.removeEventListener("abort", check);
+    resolve(null);
+  };
+  document.addEventListener("visibilitychange", check);
+  signal.addEventListener("abort", check);
+  check();
+});
+
+/**
+ * The current URL with some parameters changed. It leads to the first page of a list, unless `from` is given.
+ * @param {Record<string, string | number>} changes
+ */
+export const withQuery = (changes) =>
+  location.pathname + query({ ...Object.fromEntries(new URLSearchParams(location.search)), from: 0, ...changes });
 
 /**
  * Builds a query string, leaving out empty values.
@@ -164,13 +232,39 @@ const TIMES = new Intl.DateTimeFormat([], { dateStyle: "medium", timeStyle: "med
  */
 export const moment = (ms) => TIMES.format(ms);
 
+const CLOCK = new Intl.DateTimeFormat([], { hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" });
+const DAYS = new Intl.DateTimeFormat([], { month: "short", day: "numeric" });
+
+/** "14:05:09". @param {number} ms */
+export const clock = (ms) => CLOCK.format(ms);
+
+/** "Mar 7". @param {number} ms */
+export const day = (ms) => DAYS.format(ms);
+
 /**
- * A relative time.
+ * A job's expected start.
+ * @param {number | null} ms
+ */
+export function expectedStart(ms) {
+  if (!ms) return el("span", { class: "quiet", title: "It waits for a job without a time limit, for a quota or for more nodes, or it is too far back in the queue." }, "unknown");
+  // Dates end long before the largest time limit does.
+  if (ms - Date.now() > 31_536_000_000) return "in over a year";
+  return el("time", { datetime: new Date(ms).toISOString(), title: moment(ms) }, ms - Date.now() < 1000 ? "now" : `in ${duration(ms - Date.now())}`);
+}
+
+/** The names that `ff run --priority` accepts. */
+const PRIORITIES = new Map([[50, "extreme"], [40, "very-high"], [30, "high"], [20, "above-normal"], [10, "normal"], [5, "below-normal"], [0, "low"]]);
+
+/** @param {number} priority */
+export const priorityName = (priority) => PRIORITIES.get(priority) ?? String(priority);
+
+/**
+ * A relative time, in its largest unit.
  * @param {number} ms
  */
 export function ago(ms) {
   if (!ms) return "";
-  return el("time", { datetime: new Date(ms).toISOString(), title: moment(ms) }, `${duration(Date.now() - ms)} ago`);
+  return el("time", { datetime: new Date(ms).toISOString(), title: moment(ms) }, `${duration(Date.now() - ms).split(" ", 2).join(" ")} ago`);
 }
 
 /**
@@ -209,8 +303,25 @@ export const state = (name, text) => el("span", { class: `state ${name}` }, text
 export const jobLink = (label, text) => el("a", { href: `/jobs/${encodeURIComponent(label)}` }, text || label);
 
 /**
- * @typedef {[title: string, cell: (row: any, index: number) => Child, kind?: string]} Column `kind`: classes of its cells
+ * A message in which job ids are links.
+ * @param {string} text
  */
+export const withJobLinks = (text) =>
+  text.split(/(?<![\w/.-])(j\d+(?:\[\d+\])?)(?![\w/-])/).map((piece, i) => (i % 2 ? jobLink(piece) : piece));
+
+/**
+ * @typedef {[title: string, cell: (row: any, index: number) => Child, kind?: string, sort?: string]} Column
+ * `kind` has the classes of its cells. `sort` is the API's sort key for the first click; a leading "-" means descending.
+ */
+
+/** @param {Column} column */
+function columnHeader([title, , kind, sort]) {
+  if (!sort) return el("th", { scope: "col", class: kind }, title || el("span", { class: "skip" }, "Actions"));
+  const key = sort.replace("-", "");
+  const current = new URLSearchParams(location.search).get("sort");
+  const [direction, next] = current === key ? ["ascending", `-${key}`] : current === `-${key}` ? ["descending", key] : [null, sort];
+  return el("th", { scope: "col", class: kind, "aria-sort": direction }, el("a", { href: withQuery({ sort: next }) }, title));
+}
 
 /**
  * A table with a row for each of `rows`.
@@ -219,34 +330,37 @@ export const jobLink = (label, text) => el("a", { href: `/jobs/${encodeURICompon
  * @param {any[]} rows
  */
 export function table(caption, columns, rows) {
-  const head = columns.map(([title, , kind]) => el("th", { scope: "col", class: kind }, title || el("span", { class: "skip" }, "Actions")));
   const line = (/** @type {any} */ row, /** @type {number} */ i) =>
     el("tr", {}, columns.map(([, cell, kind]) => el("td", { class: kind }, cell(row, i))));
-  return el("table", { "aria-label": caption }, el("thead", {}, el("tr", {}, head)), el("tbody", {}, rows.map(line)));
+  return el("table", { "aria-label": caption }, el("thead", {}, el("tr", {}, columns.map(columnHeader))), el("tbody", {}, rows.map(line)));
 }
 
 /**
  * Pagination links.
  * @param {{ from: number, page: number, found: number }} list
- * @param {(from: number) => string} address
  */
-export function pager({ from, page, found }, address) {
+export function pager({ from, page, found }) {
   if (found <= page && from === 0) return null;
   const last = Math.min(from + page, found);
   return el("nav", { class: "tools", "aria-label": "Pagination" },
-    from > 0 && el("a", { href: address(Math.max(0, from - page)) }, "← previous"),
+    from > 0 && el("a", { href: withQuery({ from: Math.max(0, from - page) }) }, "← previous"),
     el("span", { class: "quiet" }, found > from ? `${count(from + 1)} to ${count(last)} of ${count(found)}` : `${count(found)} in total`),
-    last < found && el("a", { href: address(last) }, "next →"));
+    last < found && el("a", { href: withQuery({ from: last }) }, "next →"));
 }
 
 /**
- * Filter links, one of which is selected.
+ * Links that set one parameter of the URL. One of them is selected.
  * @param {string} label
- * @param {[text: Child, address: string, chosen: boolean][]} all
+ * @param {string} parameter
+ * @param {readonly (readonly [value: string | number, text: string])[]} options
+ * @param {string | number} [selected] by default the parameter's value
  */
-export const choices = (label, all) =>
-  el("ul", { class: "choices", "aria-label": label },
-    all.map(([text, address, chosen]) => el("li", {}, el("a", { href: address, "aria-current": chosen && "true" }, text))));
+export const choices = (label, parameter, options, selected = new URLSearchParams(location.search).get(parameter) ?? "") =>
+  el("ul", { class: "choices", "aria-label": label }, options.map(([value, text]) =>
+    el("li", {}, el("a", { href: withQuery({ [parameter]: value }), "aria-current": value === selected && "true" }, text))));
+
+/** The filter for the user's own jobs. */
+export const ownerChoices = () => choices("Owner", "mine", [["", "everyone"], ["1", "mine"]]);
 
 /**
  * A search field that filters a list as the user types.

@@ -1,6 +1,6 @@
 // The queue, with controls to reorder one user's jobs.
 
-import { ask, count, duration, el, jobLink, pager, query, ApiError, state, table } from "./parts.js";
+import { ask, count, duration, el, expectedStart, jobLink, ownerChoices, pager, priorityName, query, ApiError, state, table, withJobLinks } from "./parts.js";
 
 /**
  * Moves a job before another one of its owner.
@@ -38,14 +38,16 @@ function line(group, place) {
   return [
     el("h2", {}, group.group || "Nodes without a group", " ", el("span", { class: "quiet" }, `${count(group.waiting)} waiting for resources`)),
     table(`Queue of ${group.group || "nodes without a group"}`, [
-      ["position", ([at]) => count(at), "number"],
+      ["position", ([at]) => count(at), "short widest"],
       ["job", ([, job]) => jobLink(job.id, job.job), "short wide"],
       ["name", ([, job]) => jobLink(job.id, job.name), "name"],
       ["user", ([, job]) => job.user, "wide"],
-      ["nodes", ([, job]) => count(job.nodes), "number"],
-      ["priority", ([, job]) => job.priority, "number wide"],
-      ["wait time", ([, job]) => duration(Date.now() - job.submitted), "short wide"],
-      ["waiting for", ([, job]) => job.why, "wide"],
+      ["nodes", ([, job]) => count(job.nodes), "number wide"],
+      ["GPUs", ([, job]) => count(job.gpus), "number"],
+      ["priority", ([, job]) => priorityName(job.priority), "short widest"],
+      ["wait time", ([, job]) => duration(Date.now() - job.submitted), "short widest"],
+      ["expected start", ([, , start]) => expectedStart(start), "short"],
+      ["waiting for", ([, job]) => withJobLinks(job.why), "wide"],
       ["", arrows, "short"],
     ], group.jobs),
   ];
@@ -55,11 +57,13 @@ function line(group, place) {
 export const queue = {
   title: "Queue",
   every: 3000,
-  load: ({ query: asked, signal }) => ask(`/api/queue${query({ from: asked.get("from") })}`, { signal }),
+  load: ({ query: asked, signal }) => ask(`/api/queue${query(Object.fromEntries(asked))}`, { signal }),
   show: (found, place) => [
     el("h1", {}, "Queue"),
     el("p", { class: "quiet" },
-      "Jobs are ordered by the scheduling policy. Fair share breaks ties, so positions can change whenever a job starts. Use the arrows to reorder one user's jobs."),
+      "Jobs are ordered by the scheduling policy. Fair share breaks ties, so positions can change whenever a job starts. ",
+      "The expected start assumes this order, and that jobs run until their time limits. Use the arrows to reorder one user's jobs."),
+    el("div", { class: "tools" }, ownerChoices()),
     el("p", { id: "said", role: "status", "data-own": true }),
     found.groups.length === 0 && el("p", {}, "No jobs are waiting for resources."),
     found.groups.map((/** @type {any} */ group) => line(group, place)),
@@ -70,9 +74,9 @@ export const queue = {
         ["name", (job) => jobLink(job.id, job.name), "name"],
         ["user", (job) => job.user, "wide"],
         ["state", (job) => state(job.state), "short"],
-        ["waiting for", (job) => job.why],
+        ["GPUs", (job) => count(job.gpus), "number wide"],
+        ["waiting for", (job) => withJobLinks(job.why)],
       ], found.others)],
-    pager({ ...found, found: Math.max(found.others_found, ...found.groups.map((/** @type {any} */ group) => group.found)) },
-      (from) => `/queue${query({ from })}`),
+    pager({ ...found, found: Math.max(found.others_found, ...found.groups.map((/** @type {any} */ group) => group.found)) }),
   ],
 };

@@ -28,8 +28,8 @@ export const accounts = {
       el("h1", {}, "Usage"),
       el("p", { class: "quiet" }, "Allocated resources multiplied by run time. Days are in UTC."),
       el("div", { class: "tools" },
-        choices("Group by", BY.map(([name, text]) => [text, `/accounts${query({ by: name, days })}`, name === by])),
-        choices("Period", DAYS.map(([many, text]) => [text, `/accounts${query({ by, days: many })}`, many === days]))),
+        choices("Group by", "by", BY, by),
+        choices("Period", "days", DAYS, days)),
       lines.length === 0 ? el("p", {}, "No usage in this period.") : table("Usage", [
         [by, key, by === "job" ? "name" : ""],
         ["share", share, "wide"],

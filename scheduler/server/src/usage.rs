@@ -11,6 +11,8 @@ pub(crate) struct LiveUsage(HashMap<JobId, (u32, HashMap<u32, Use>)>);
 struct Use {
     now: Used,
     flow: IoStats,
+    /// Busy cores between the last two samples.
+    cores: Option<f64>,
 }
 
 /// I/O totals and rates.
@@ -54,13 +56,22 @@ impl LiveUsage {
             *known = (report.epoch, HashMap::new());
         }
         if known.0 == report.epoch {
-            let flow = IoStats::between(known.1.get(&report.rank).map(|last| &last.now), &now);
-            known.1.insert(report.rank, Use { now, flow });
+            let then = known.1.get(&report.rank).map(|last| &last.now);
+            let flow = IoStats::between(then, &now);
+            let cores = then.filter(|then| then.seen_unix_ms < now.seen_unix_ms).map(|then| {
+                now.cpu_ms.saturating_sub(then.cpu_ms) as f64 / (now.seen_unix_ms - then.seen_unix_ms) as f64
+            });
+            known.1.insert(report.rank, Use { now, flow, cores });
         }
     }
 
     pub(crate) fn of(&self, job: JobId, epoch: u32, rank: u32) -> Option<Used> {
         Some(self.0.get(&job).filter(|(of, _)| *of == epoch)?.1.get(&rank)?.now)
+    }
+
+    /// The number of cores that a rank keeps busy. `None` before its second sample.
+    pub(crate) fn cores(&self, job: JobId, epoch: u32, rank: u32) -> Option<f64> {
+        self.0.get(&job).filter(|(of, _)| *of == epoch)?.1.get(&rank)?.cores
     }
 
     /// The I/O of all ranks of a job.
@@ -77,6 +88,17 @@ impl LiveUsage {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn busy_cores_are_measured_between_samples_of_one_attempt() {
+        let mut uses = LiveUsage::default();
+        let mut see = |epoch, seen_unix_ms, cpu_ms| {
+            let used = Some(Used { seen_unix_ms, cpu_ms, ..Used::default() });
+            uses.set(RankReport { job_id: 1, epoch, used, ..RankReport::default() });
+            uses.cores(JobId(1), epoch, 0)
+        };
+        assert_eq!([see(1, 1_000, 900), see(1, 3_000, 3_900), see(2, 5_000, 10)], [None, Some(1.5), None]);
+    }
 
     #[test]
     fn io_rates_sum_over_ranks_between_samples() {

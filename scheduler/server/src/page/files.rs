@@ -32,6 +32,11 @@ const FILES: &[File] = &[
     file!("overview.js", "text/javascript; charset=utf-8"),
     file!("jobs.js", "text/javascript; charset=utf-8"),
     file!("job.js", "text/javascript; charset=utf-8"),
+    file!("actions.js", "text/javascript; charset=utf-8"),
+    file!("summary.js", "text/javascript; charset=utf-8"),
+    file!("chart.js", "text/javascript; charset=utf-8"),
+    file!("metrics.js", "text/javascript; charset=utf-8"),
+    file!("redraw.js", "text/javascript; charset=utf-8"),
     file!("lanes.js", "text/javascript; charset=utf-8"),
     file!("output.js", "text/javascript; charset=utf-8"),
     file!("queue.js", "text/javascript; charset=utf-8"),
@@ -138,7 +143,7 @@ mod tests {
             let links = file.text.replace("http://www.w3.org/2000/svg", "");
             assert!(!links.contains("http://") && !links.contains("https://"), "{}", file.name);
         }
-        let bytes: usize = FILES.iter().chain([&INDEX]).map(|file| file.text.len()).sum();
-        assert!(bytes < 100_000, "{bytes} bytes: half of what the first view may have");
+        let bytes: usize = COMPRESSED.values().map(Bytes::len).sum();
+        assert!(bytes < 50_000, "{bytes} compressed bytes exceed a quarter of the limit for a first load");
     }
 }

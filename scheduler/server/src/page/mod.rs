@@ -2,10 +2,10 @@
 //!
 //! ```text
 //! browser ──▶ listener: for the life of the process ──▶ site: while this scheduler is the leader
-//!               │ static files (`files`)                  │ session cookie (`session`)
+//!               │ static files (`files`)                  │ session token (`session`)
 //!               ▼                                         ▼
 //!             public                                    the gRPC service, or a view of the
-//!                                                       state (`views`, `queue`, `output`)
+//!                                                       state (`jobs`, `queue`, `output`, …)
 //! ```
 //!
 //! * Everything except the static files needs a login, and uses the same permissions as gRPC (`auth::may`).
@@ -14,12 +14,18 @@
 
 mod certificate;
 mod files;
+mod filter;
+mod job;
+mod jobs;
 mod leader;
+mod metrics;
+mod nodes;
 mod output;
 mod queue;
 mod routes;
 mod session;
 mod tracks;
+mod utilization;
 mod views;
 mod volume;
 

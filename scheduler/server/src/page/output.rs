@@ -6,15 +6,21 @@ use super::session::{ApiError, WebSession};
 use crate::convert::status;
 use crate::logs::{Cursor, JobLog};
 use crate::select::Selection;
+use axum::body::Body;
+use axum::http::{HeaderValue, header};
+use axum::response::Response;
 use firefly_proto::scheduler::LogChunk;
 use firefly_types::ErrorKind;
 use serde_json::{Value, json};
+use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 
 /// Approximate log bytes per response.
 const CHUNK_BYTES: u64 = 48 << 10;
+/// Approximate log bytes per read of a download.
+const DOWNLOAD_CHUNK_BYTES: u64 = 4 << 20;
 /// Log bytes scanned per search request.
 const MAX_SEARCH_BYTES: u64 = 8 << 20;
 /// Maximum matching lines per search response.
@@ -41,15 +47,17 @@ impl Filter {
     }
 }
 
-/// A line as time, attempt, rank, stream and text.
+/// A line as time, attempt, rank, stream and text. The streams are 0 for standard output, 1 for
+/// standard error, 2 for the scheduler and 3 for a terminal.
 fn line(chunk: &LogChunk) -> Value {
     let text = String::from_utf8_lossy(&chunk.line);
-    let text = match text.char_indices().nth(MAX_LINE_CHARS) {
+    let text = match text.char_indices().nth(MAX_LINE_CHARS).filter(|_| !chunk.is_raw) {
         Some((end, _)) => format!("{} … and {} more bytes", &text[..end], text.len() - end),
         None => text.into_owned(),
     };
     let stream = match (chunk.is_system, chunk.is_stderr) {
         (true, _) => 2,
+        (false, _) if chunk.is_raw => 3,
         (false, stderr) => i32::from(stderr),
     };
     json!([chunk.unix_ms, chunk.epoch, chunk.rank, stream, text])
@@ -68,18 +76,84 @@ async fn on_disk<T: Send + 'static>(
         .map_err(|error| disk(&error))
 }
 
+/// The log of a job, and its state.
+struct OpenLog {
+    log: Arc<JobLog>,
+    is_over: bool,
+    has_several_ranks: bool,
+}
+
+async fn open(session: &WebSession, job: String) -> Result<OpenLog, ApiError> {
+    let caller = session.caller.clone();
+    let find = move |view: crate::actor::View<'_>| {
+        let Selection::One(id) = Selection::find(view.core, &job, &caller)? else {
+            return Err(status(
+                ErrorKind::InvalidArgument,
+                "an array has no combined log: select one of its jobs",
+            ));
+        };
+        let job = view.core.job(id);
+        let several = job.is_some_and(|job| job.attempts.iter().any(|attempt| attempt.ranks.len() > 1));
+        Ok((id, job.is_none_or(|job| job.state.is_final()), several))
+    };
+    let (id, is_over, has_several_ranks) = session.site.actor.query(find).await??;
+    let log = session.site.logs.job(id).map_err(|error| disk(&error))?;
+    Ok(OpenLog { log, is_over, has_several_ranks })
+}
+
+/// The whole log as text. `rank` filters the lines, and `times` adds timestamps.
+pub(super) async fn download(session: &WebSession, job: String, query: &Query) -> Result<Response, ApiError> {
+    let OpenLog { log, has_several_ranks, .. } = open(session, job).await?;
+    let filter = Filter { rank: query.number("rank"), find: String::new() };
+    let (times, ranks) = (!query.text("times").is_empty(), has_several_ranks && filter.rank.is_none());
+    // The end is fixed now, or the download of a running job's log might never finish.
+    let tail = log.clone();
+    let end = on_disk(move || tail.read_back(None, 1)).await?.until;
+    let pieces = futures::stream::try_unfold(Some(Cursor::default()), move |cursor| {
+        let (log, filter) = (log.clone(), filter.clone());
+        async move {
+            let Some(cursor) = cursor else { return Ok(None) };
+            let read = move || {
+                let (chunks, next) = log.read(cursor, DOWNLOAD_CHUNK_BYTES)?;
+                let mut text = Vec::new();
+                for chunk in chunks.iter().filter(|chunk| filter.wants(chunk)) {
+                    write_line(&mut text, chunk, times, ranks)?;
+                }
+                Ok(Some((text, (cursor < next && next < end).then_some(next))))
+            };
+            on_disk(read).await.map_err(|ApiError(status)| status)
+        }
+    });
+    let mut response = Response::new(Body::from_stream(pieces));
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    Ok(response)
+}
+
+fn write_line(text: &mut Vec<u8>, chunk: &LogChunk, times: bool, ranks: bool) -> std::io::Result<()> {
+    // A terminal's output is not split at line ends, so a prefix could land inside a line.
+    if chunk.is_raw {
+        return text.write_all(&chunk.line);
+    }
+    if times {
+        let time =
+            i64::try_from(chunk.unix_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+        write!(text, "{:.3} ", time.unwrap_or_default())?;
+    }
+    if chunk.is_system {
+        write!(text, "[firefly] ")?;
+    } else if ranks {
+        write!(text, "[{}] ", chunk.rank)?;
+    }
+    text.write_all(&chunk.line)?;
+    writeln!(text)
+}
+
 /// Returns the lines before the cursor `before`, waits for lines after the cursor `after`, or with
 /// neither returns the tail. `rank` and `find` filter the lines.
 pub(super) async fn answer(session: &WebSession, job: String, query: &Query) -> Result<Value, ApiError> {
-    let caller = session.caller.clone();
-    let find = move |view: crate::actor::View<'_>| match Selection::find(view.core, &job, &caller)? {
-        Selection::One(id) => Ok((id, view.core.job(id).is_none_or(|job| job.state.is_final()))),
-        Selection::Of { .. } => {
-            Err(status(ErrorKind::InvalidArgument, "an array has no combined log: select one of its jobs"))
-        }
-    };
-    let (id, is_over) = session.site.actor.query(find).await??;
-    let log = session.site.logs.job(id).map_err(|error| disk(&error))?;
+    let OpenLog { log, is_over, .. } = open(session, job).await?;
     let filter = Filter { rank: query.number("rank"), find: query.text("find").to_lowercase() };
     if let Some(after) = query.number::<Cursor>("after") {
         return follow(session, log, after, filter, is_over).await;

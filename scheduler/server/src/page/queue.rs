@@ -1,5 +1,6 @@
 //! The queue page, and reordering of a user's own jobs.
 
+use super::filter::{ListFilter, PAGE_ROWS};
 use super::session::{ApiError, WebSession};
 use super::views::row;
 use crate::actor::View;
@@ -11,10 +12,8 @@ use firefly_types::{ErrorKind, JobId};
 use scheduler_core::{Answer, Core, Event, Job, JobState};
 use serde_json::{Value, json};
 use std::collections::HashSet;
+use std::time::Duration;
 use tonic::Status;
-
-/// Rows per page.
-const PAGE_ROWS: usize = 50;
 
 /// A movable entry: a job, or the waiting jobs of an array.
 type Entry = (JobId, Vec<JobId>);
@@ -40,8 +39,15 @@ fn entries(core: &Core, line: &[JobId], sees: impl Fn(&Job) -> bool) -> Vec<(usi
     entries
 }
 
-/// All queues, and the jobs that wait for something other than resources. `from` is the row offset.
-pub(super) fn all(view: View<'_>, from: usize, caller: &Caller) -> Value {
+/// The end of a wait in Unix milliseconds.
+pub(super) fn start_time(wait: Duration, view: View<'_>) -> u64 {
+    view.now.unix_ms.saturating_add(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX))
+}
+
+/// All queues, and the jobs that wait for something other than resources.
+pub(super) fn all(view: View<'_>, wanted: &ListFilter, caller: &Caller) -> Value {
+    let from = wanted.from;
+    let is_shown = |job: &Job| caller.sees(&job.spec.user) && (!wanted.mine || job.spec.user == caller.user);
     let mut reasons = Reasons::few();
     let mut line = |array: JobId, jobs: Vec<JobId>| {
         let array_of = jobs.first().and_then(|id| view.core.job(*id)).and_then(|job| job.array);
@@ -49,25 +55,27 @@ pub(super) fn all(view: View<'_>, from: usize, caller: &Caller) -> Value {
             Some(_) => Selection::Of { array, jobs },
             None => Selection::One(array),
         };
-        selected_to(&selected, view, false, &mut reasons).map(|job| row(&job))
+        selected_to(&selected, view, false, &mut reasons).map(|job| row(&job, view.now.unix_ms))
     };
     let (mut groups, mut queued) = (Vec::new(), HashSet::new());
     for (name, pool) in view.core.overview() {
         let all = view.core.queue_order(&name, view.now);
         queued.extend(all.iter().copied());
-        let entries = entries(view.core, &all, |job| caller.sees(&job.spec.user));
+        let entries = entries(view.core, &all, is_shown);
         let found = entries.len();
         let shown = entries.into_iter().skip(from).take(PAGE_ROWS);
-        let jobs: Vec<Value> =
-            shown.filter_map(|(place, (first, jobs))| Some(json!([place, line(first, jobs)?]))).collect();
+        let waits = view.core.expected_waits(&all, view.now);
+        let entry = |(place, (first, jobs)): (usize, Entry)| {
+            let start = jobs.first().and_then(|id| waits.get(id)).map(|wait| start_time(*wait, view));
+            Some(json!([place, line(first, jobs)?, start]))
+        };
+        let jobs: Vec<Value> = shown.filter_map(entry).collect();
         if pool.waiting > 0 || !jobs.is_empty() {
             groups.push(json!({ "group": name, "waiting": all.len(), "found": found, "jobs": jobs }));
         }
     }
     let waits = |job: &&Job| {
-        matches!(job.state, JobState::Pending | JobState::Held)
-            && !queued.contains(&job.id)
-            && caller.sees(&job.spec.user)
+        matches!(job.state, JobState::Pending | JobState::Held) && !queued.contains(&job.id) && is_shown(job)
     };
     let mut seen = HashSet::new();
     let others = view

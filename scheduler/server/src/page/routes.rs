@@ -2,8 +2,9 @@
 //! [`WebSession`].
 
 use super::files::{ASSET_VERSION, POLICY, at, with_status};
+use super::filter::ListFilter;
 use super::session::{ApiError, WebSession, as_json, body, log_in, log_out};
-use super::{Page, output, queue, tracks, views, volume};
+use super::{Page, job, jobs, metrics, nodes, output, queue, tracks, views, volume};
 use crate::convert::{once_more, status};
 use axum::Router;
 use axum::body::Body;
@@ -32,6 +33,8 @@ pub(super) fn all(page: Page) -> Router {
         .route("/api/jobs", get(jobs))
         .route("/api/jobs/{job}", get(job))
         .route("/api/jobs/{job}/output", get(log))
+        .route("/api/jobs/{job}/output.txt", get(download_log))
+        .route("/api/jobs/{job}/metrics", get(metrics))
         .route("/api/jobs/{job}/trace", get(trace))
         .route("/api/jobs/{job}/{action}", post(job_action))
         .route("/api/queue", get(queue))
@@ -142,20 +145,30 @@ async fn overview(session: WebSession) -> Answer {
 
 async fn jobs(session: WebSession, query: RawQuery) -> Answer {
     session.may("ListJobs")?;
-    let (wanted, caller) = (views::ListFilter::of(&Query::of(query)), session.caller.clone());
-    found(&session.site.actor.query(move |view| views::jobs(view, &wanted, &caller)).await?)
+    let (wanted, caller) = (ListFilter::of(&Query::of(query)), session.caller.clone());
+    found(&session.site.actor.query(move |view| jobs::list(view, &wanted, &caller)).await?)
 }
 
 async fn job(session: WebSession, Path(job): Path<String>) -> Answer {
     session.may("GetJob")?;
     session.may("WhyJob")?;
     let caller = session.caller.clone();
-    found(&session.site.actor.query(move |view| views::job(view, &job, &caller)).await??)
+    found(&session.site.actor.query(move |view| job::details(view, &job, &caller)).await??)
 }
 
 async fn log(session: WebSession, Path(job): Path<String>, query: RawQuery) -> Answer {
     session.may("Logs")?;
     found(&output::answer(&session, job, &Query::of(query)).await?)
+}
+
+async fn download_log(session: WebSession, Path(job): Path<String>, query: RawQuery) -> Answer {
+    session.may("Logs")?;
+    output::download(&session, job, &Query::of(query)).await
+}
+
+async fn metrics(session: WebSession, Path(job): Path<String>, query: RawQuery) -> Answer {
+    let ranks = Query::of(query).number("rank").into_iter().collect();
+    found(&metrics::series(&tracks::fetch(&session, job, ranks).await?))
 }
 
 async fn trace(session: WebSession, Path(job): Path<String>, query: RawQuery) -> Answer {
@@ -215,6 +228,11 @@ async fn job_action(session: WebSession, Path((job, action)): Path<(String, Stri
 async fn resubmit(session: &WebSession, job: String, idempotency_key: String) -> Answer {
     let service = &session.site.service;
     let old = service.get_job(session.ask("GetJob", wire::GetJobRequest { job })?).await?.into_inner();
+    if !old.spec.as_ref().is_some_and(|spec| job::is_owner(&session.caller, spec)) {
+        let what =
+            format!("cannot run {} again: it belongs to another user; ask its owner to rerun it", old.label);
+        return Err(ApiError(status(ErrorKind::PermissionDenied, what)));
+    }
     let request = wire::SubmitRequest { spec: once_more(old), idempotency_key };
     let new = service.submit(session.ask("Submit", request)?).await?.into_inner();
     found(&json!({ "job": JobId(new.job_id).to_string() }))
@@ -222,14 +240,14 @@ async fn resubmit(session: &WebSession, job: String, idempotency_key: String) ->
 
 async fn queue(session: WebSession, query: RawQuery) -> Answer {
     session.may("ListJobs")?;
-    let (from, caller) = (Query::of(query).number("from").unwrap_or(0), session.caller.clone());
-    found(&session.site.actor.query(move |view| queue::all(view, from, &caller)).await?)
+    let (wanted, caller) = (ListFilter::of(&Query::of(query)), session.caller.clone());
+    found(&session.site.actor.query(move |view| queue::all(view, &wanted, &caller)).await?)
 }
 
 async fn nodes(session: WebSession, query: RawQuery) -> Answer {
     session.may("ListNodes")?;
-    let (wanted, caller) = (views::ListFilter::of(&Query::of(query)), session.caller.clone());
-    found(&session.site.actor.query(move |view| views::nodes(view, &wanted, &caller)).await?)
+    let (wanted, caller) = (ListFilter::of(&Query::of(query)), session.caller.clone());
+    found(&session.site.actor.query(move |view| nodes::nodes(view, &wanted, &caller)).await?)
 }
 
 async fn files(session: WebSession) -> Answer {

@@ -1,4 +1,7 @@
-//! Web sessions: login, cookies and origin checks.
+//! Web sessions: login, session tokens and origin checks.
+//!
+//! The browser keeps its session token in `localStorage` and sends it in a header. A cookie would
+//! also reach every other port of the host, such as another user's TensorBoard.
 
 use super::files::with_status;
 use super::{Page, Site};
@@ -7,7 +10,7 @@ use crate::convert::status;
 use axum::body::{Body, to_bytes};
 use axum::extract::{FromRequestParts, Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use firefly_types::{ErrorKind, lock};
 use serde::Deserialize;
@@ -15,6 +18,8 @@ use serde_json::json;
 use std::sync::Arc;
 use tonic::{Code, Status};
 
+/// The header with the session token. A reverse proxy may need `Authorization` for its own login.
+const SESSION_HEADER: &str = "firefly-session";
 /// The maximum size of a request body.
 const MAX_BODY_BYTES: usize = 64 << 10;
 
@@ -83,16 +88,10 @@ fn host(parts: &Parts) -> String {
     named.or(parts.uri.authority().map(|it| it.as_str())).unwrap_or_default().to_owned()
 }
 
-/// Browsers send cookies to all ports of a host, so the name includes the port.
-fn cookie_name(host: &str) -> String {
-    let port = host.rsplit_once(':').map_or("80", |(_, port)| port);
-    format!("firefly-{}", port.chars().filter(char::is_ascii_digit).collect::<String>())
-}
-
-fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    let cookies = headers.get_all(header::COOKIE).iter().filter_map(|value| value.to_str().ok());
-    let pairs = cookies.flat_map(|all| all.split(';')).filter_map(|pair| pair.trim().split_once('='));
-    pairs.into_iter().find(|(key, _)| *key == name).map(|(_, value)| value)
+/// The text whose hash is stored for a session token. The suffix invalidates the session cookies of
+/// release 0.2.0, which browsers keep sending to other ports.
+fn stored_form(session_token: &str) -> String {
+    format!("{session_token}.header")
 }
 
 /// Rejects cross-site requests. Browsers send `Origin` with every request that can change state.
@@ -127,9 +126,12 @@ impl FromRequestParts<Page> for WebSession {
     async fn from_request_parts(parts: &mut Parts, page: &Page) -> Result<Self, ApiError> {
         check_origin(parts)?;
         let site = leader_site(page)?;
-        let presented = cookie(&parts.headers, &cookie_name(&host(parts)))
+        let presented = parts
+            .headers
+            .get(SESSION_HEADER)
+            .and_then(|value| value.to_str().ok())
             .ok_or_else(|| ApiError(status(ErrorKind::Unauthenticated, "log in first")))?;
-        let token = site.gate.token(presented)?;
+        let token = site.gate.token(&stored_form(presented))?;
         if token.kind != Kind::Login {
             return Err(ApiError(status(ErrorKind::Unauthenticated, "log in first")));
         }
@@ -151,7 +153,7 @@ struct LoginBody {
     token: String,
 }
 
-/// Exchanges a token for a session cookie.
+/// Exchanges a user token or a login link for a session token.
 pub(super) async fn log_in(State(page): State<Page>, request: Request) -> Result<Response, ApiError> {
     let (parts, sent) = request.into_parts();
     check_origin(&parts)?;
@@ -161,22 +163,12 @@ pub(super) async fn log_in(State(page): State<Page>, request: Request) -> Result
     let token = site.gate.token(presented)?;
     let caller = Caller { user: token.user.clone(), token: Some(token), from: sender(&parts.extensions) };
     let login = fresh();
-    let token_request =
-        TokenRequest::LogIn { presented: site.gate.hash(presented), hash: site.gate.hash(&login) };
+    let token_request = TokenRequest::LogIn {
+        presented: site.gate.hash(presented),
+        hash: site.gate.hash(&stored_form(&login)),
+    };
     let token = site.actor.people(token_request, caller.act("log in", "page", "")).await?;
-    let lasts = token.expires_unix_ms.saturating_sub(token.made_unix_ms) / 1_000;
-    let host = host(&parts);
-    let is_secure =
-        parts.headers.get(header::ORIGIN).is_some_and(|it| it.as_bytes().starts_with(b"https://"));
-    let secure = if is_secure { "; Secure" } else { "" };
-    let name = cookie_name(&host);
-    let cookie = format!("{name}={login}; Path=/; HttpOnly; SameSite=Strict; Max-Age={lasts}{secure}");
-    let mut response = as_json(StatusCode::OK, &json!({ "user": token.user }));
-    if let Ok(mut value) = HeaderValue::from_str(&cookie) {
-        value.set_sensitive(true);
-        response.headers_mut().insert(header::SET_COOKIE, value);
-    }
-    Ok(response)
+    Ok(as_json(StatusCode::OK, &json!({ "user": token.user, "session": login })))
 }
 
 pub(super) async fn log_out(session: WebSession) -> Result<Response, ApiError> {
@@ -212,13 +204,5 @@ mod tests {
             assert!(!pass("POST", &[own, ("origin", origin)]), "{origin:?}");
         }
         assert!(!pass("POST", &[own]) && !pass("PUT", &[]) && !pass("POST", &[("origin", "http://")]));
-    }
-
-    #[test]
-    fn cookies_are_per_port() {
-        let one = parts("GET", &[("cookie", "x=1; firefly-7501=a; firefly-7601=b")]);
-        assert_eq!(cookie(&one.headers, &cookie_name("127.0.0.1:7501")), Some("a"));
-        assert_eq!(cookie(&one.headers, &cookie_name("127.0.0.1:7601")), Some("b"));
-        assert_eq!(cookie(&one.headers, &cookie_name("firefly.site")), None);
     }
 }

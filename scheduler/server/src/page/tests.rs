@@ -26,6 +26,8 @@ use tonic::transport::Channel;
 
 type Client = SchedulerClient<InterceptedService<Channel, AddToken>>;
 
+const SESSION: &str = "Firefly-Session";
+
 struct Bench {
     secret: ClusterSecret,
     running: Running,
@@ -96,21 +98,20 @@ impl Bench {
         (status, head.to_lowercase(), serde_json::from_str(body).unwrap_or_default())
     }
 
-    /// Logs in; returns the cookie.
+    /// Logs in, and returns the session token.
     async fn log_in(&self, token: &str) -> String {
-        let (status, head, _) = self.post("/api/session", "", &format!("{{\"token\":\"{token}\"}}")).await;
+        let (status, head, body) = self.post("/api/session", "", &format!("{{\"token\":\"{token}\"}}")).await;
         assert_eq!(status, 200, "{head}");
-        let cookie = head.lines().find_map(|line| line.strip_prefix("set-cookie: ")).unwrap();
-        assert!(cookie.contains("httponly; samesite=strict"), "{cookie}");
-        cookie.split(';').next().unwrap().to_owned()
+        assert!(!head.contains("set-cookie"), "a cookie would reach the host's other ports: {head}");
+        body["session"].as_str().unwrap().to_owned()
     }
 
-    async fn post(&self, path: &str, cookie: &str, body: &str) -> (u16, String, Value) {
-        self.http("POST", path, &[("Origin", &self.page.address()), ("Cookie", cookie)], body).await
+    async fn post(&self, path: &str, session: &str, body: &str) -> (u16, String, Value) {
+        self.http("POST", path, &[("Origin", &self.page.address()), (SESSION, session)], body).await
     }
 
-    async fn get(&self, path: &str, cookie: &str) -> (u16, Value) {
-        let (status, _, body) = self.http("GET", path, &[("Cookie", cookie)], "").await;
+    async fn get(&self, path: &str, session: &str) -> (u16, Value) {
+        let (status, _, body) = self.http("GET", path, &[(SESSION, session)], "").await;
         (status, body)
     }
 }
@@ -264,48 +265,49 @@ async fn the_web_ui_requires_a_login_and_its_own_origin() {
         "/api/jobs",
         "/api/jobs/j1",
         "/api/jobs/j1/output",
+        "/api/jobs/j1/output.txt",
+        "/api/jobs/j1/metrics",
         "/api/queue",
         "/api/nodes",
         "/api/accounts",
         "/api/audit",
     ] {
-        for cookie in ["", "firefly-1=x", "firefly-80"] {
-            assert_eq!(bench.get(path, cookie).await.0, 401, "{path}");
+        for session in ["", "x", "fft_00"] {
+            assert_eq!(bench.get(path, session).await.0, 401, "{path}");
         }
     }
     assert_eq!(bench.get("/api/none", "").await.0, 404);
 
     let (id, token) = bench.token("ann", Role::User).await;
-    let cookie = bench.log_in(&token).await;
-    assert!(!cookie.contains(&token), "the browser keeps a token of its own");
-    assert_eq!(bench.get("/api/me", &cookie).await.1["user"], "ann");
-    // A user token is not accepted as a cookie, because the two expire separately.
-    let (name, _) = cookie.split_once('=').unwrap();
-    assert_eq!(bench.get("/api/me", &format!("{name}={token}")).await.0, 401);
+    let session = bench.log_in(&token).await;
+    assert!(!session.contains(&token), "the browser keeps a token of its own");
+    assert_eq!(bench.get("/api/me", &session).await.1["user"], "ann");
+    // A user token is not accepted as a session token, because the two expire separately.
+    assert_eq!(bench.get("/api/me", &token).await.0, 401);
 
     let markup = "<img src=x onerror=alert(1)>";
     let (mut ann, mut member) = (bench.person(&token), bench.member());
     let own = submit(&mut ann, wire::JobSpec { hold: true, ..job(markup, "") }, "").await;
     let others = submit(&mut member, job("secret", "bob"), "").await;
-    let (_, list) = bench.get("/api/jobs?find=IMG%20ann", &cookie).await;
+    let (_, list) = bench.get("/api/jobs?find=IMG%20ann", &session).await;
     assert_eq!((&list["jobs"][0]["name"], &list["found"]), (&markup.into(), &1.into()), "{list}");
-    let (status, refused) = bench.get(&format!("/api/jobs/j{others}"), &cookie).await;
+    let (status, refused) = bench.get(&format!("/api/jobs/j{others}"), &session).await;
     assert!(status == 403 && !refused.to_string().contains("secret"), "{refused}");
 
     let resume = format!("/api/jobs/j{own}/resume");
     for origin in [vec![], vec![("Origin", "http://evil.example")], vec![("Origin", "null")]] {
-        let headers = [&[("Cookie", cookie.as_str())], &origin[..]].concat();
+        let headers = [&[(SESSION, session.as_str())], &origin[..]].concat();
         assert_eq!(bench.http("POST", &resume, &headers, "{}").await.0, 403, "{origin:?}");
     }
     assert_eq!(bench.post(&resume, "", "{}").await.0, 401);
-    assert_eq!(bench.post(&resume, &cookie, "{}").await.0, 200);
-    assert_eq!(bench.post(&resume, &cookie, "{}").await.0, 409, "it is not held any more");
-    assert_eq!(bench.post(&resume, &cookie, "no JSON").await.0, 400);
-    assert_eq!(bench.post("/api/nodes/n1/cordon", &cookie, "{}").await.0, 403);
-    assert_eq!(bench.post(&format!("/api/jobs/j{own}/dance"), &cookie, "{}").await.0, 404);
-    let (_, job) = bench.get(&format!("/api/jobs/j{own}"), &cookie).await;
+    assert_eq!(bench.post(&resume, &session, "{}").await.0, 200);
+    assert_eq!(bench.post(&resume, &session, "{}").await.0, 409, "it is not held any more");
+    assert_eq!(bench.post(&resume, &session, "no JSON").await.0, 400);
+    assert_eq!(bench.post("/api/nodes/n1/cordon", &session, "{}").await.0, 403);
+    assert_eq!(bench.post(&format!("/api/jobs/j{own}/dance"), &session, "{}").await.0, 404);
+    let (_, job) = bench.get(&format!("/api/jobs/j{own}"), &session).await;
     assert!(job["explained"]["lines"].as_array().is_some_and(|lines| !lines.is_empty()), "{job:#}");
-    let (status, log) = bench.get(&format!("/api/jobs/j{own}/output"), &cookie).await;
+    let (status, log) = bench.get(&format!("/api/jobs/j{own}/output"), &session).await;
     assert_eq!((status, &log["from"]), (200, &Value::Null), "{log}");
 
     // A link from `ff dashboard` works once. Revoking a token ends the sessions opened with it.
@@ -317,22 +319,64 @@ async fn the_web_ui_requires_a_login_and_its_own_origin() {
     assert_eq!(bench.get("/api/me", &second).await.1["role"], "user");
     assert_eq!(bench.post("/api/session", "", &format!("{{\"token\":\"{entry}\"}}")).await.0, 401);
     member.revoke_token(wire::RevokeTokenRequest { id }).await.unwrap();
-    assert_eq!((bench.get("/api/me", &second).await.0, bench.get("/api/me", &cookie).await.0), (401, 401));
+    assert_eq!((bench.get("/api/me", &second).await.0, bench.get("/api/me", &session).await.0), (401, 401));
 
     // The cluster secret grants the admin role. Logging out ends the session.
     let entry = member.open_page(wire::OpenPageRequest { enter: true }).await.unwrap().into_inner().entry;
     let admin = bench.log_in(&entry[2..]).await;
     assert_eq!(bench.get("/api/me", &admin).await.1["role"], "admin");
     let own = bench.page.address();
-    assert_eq!(
-        bench.http("DELETE", "/api/session", &[("Origin", &own), ("Cookie", &admin)], "").await.0,
-        200
-    );
+    assert_eq!(bench.http("DELETE", "/api/session", &[("Origin", &own), (SESSION, &admin)], "").await.0, 200);
     assert_eq!(bench.get("/api/me", &admin).await.0, 401);
     // A follower reports that it is not the leader.
     bench.page.show(None);
     let (status, said) = bench.get("/api/me", &admin).await;
     assert!(status == 503 && said["error"].as_str().unwrap().contains("is not the leader"), "{said}");
+    bench.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_owner_can_run_a_job_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let bench = Bench::start(dir.path(), Policy::default()).await;
+    let id = submit(&mut bench.member(), job("train", "ann"), "").await;
+    for (user, role, code) in
+        [("bob", Role::Admin, 403), ("bob", Role::Operator, 403), ("ann", Role::User, 200)]
+    {
+        let session = bench.log_in(&bench.token(user, role).await.1).await;
+        assert_eq!(bench.get(&format!("/api/jobs/j{id}"), &session).await.1["can_rerun"], code == 200);
+        let (status, _, body) = bench.post(&format!("/api/jobs/j{id}/again"), &session, "{}").await;
+        assert_eq!(status, code, "{role:?}: {body}");
+    }
+    bench.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_job_list_is_filtered_and_sorted_before_it_is_paginated() {
+    let dir = tempfile::tempdir().unwrap();
+    let bench = Bench::start(dir.path(), Policy::default()).await;
+    let mut member = bench.member();
+    for (name, user) in [("b", "ann"), ("c", "bob"), ("a", "ann")] {
+        submit(&mut member, job(name, user), "").await;
+    }
+    member.stop_job(wire::StopJobRequest { job: "c".into(), reason: String::new() }).await.unwrap();
+    let session = bench.log_in(&bench.token("ann", Role::Operator).await.1).await;
+    for (query, expected) in [
+        ("", "ab"),
+        ("state=all", "acb"),
+        ("state=ended", "c"),
+        ("state=failed", ""),
+        ("state=all&mine=1", "ab"),
+        ("state=all&sort=name", "abc"),
+        ("state=all&sort=-name&from=1", "ba"),
+        ("state=all&sort=-user&hours=1", "cab"),
+        ("state=all&hours=0", ""),
+        ("state=all&sort=none&hours=18446744073709551615", "bca"),
+    ] {
+        let (_, list) = bench.get(&format!("/api/jobs?{query}"), &session).await;
+        let names = list["jobs"].as_array().unwrap().iter().map(|job| job["name"].as_str().unwrap());
+        assert_eq!(names.collect::<String>(), expected, "{query}");
+    }
     bench.end().await;
 }
 
@@ -460,18 +504,19 @@ async fn a_large_site_is_shown_in_small_pieces() {
     fill(&bench, size("FIREFLY_PAGE_NODES", 10_000), size("FIREFLY_PAGE_JOBS", 50_000)).await;
     println!("filled in {:.1} s", began.elapsed().as_secs_f64());
     let entry = bench.member().open_page(wire::OpenPageRequest { enter: true }).await.unwrap().into_inner();
-    let cookie = bench.log_in(&entry.entry[2..]).await;
+    let session = bench.log_in(&entry.entry[2..]).await;
     let mut costs = BTreeMap::new();
     for path in [
         "/api/overview",
         "/api/jobs",
         "/api/jobs?find=ann%20eval&state=all",
+        "/api/jobs?sort=name&state=all",
         "/api/queue",
         "/api/nodes",
         "/api/accounts",
     ] {
         let began = Instant::now();
-        let (status, _, body) = bench.http("GET", path, &[("Cookie", &cookie)], "").await;
+        let (status, _, body) = bench.http("GET", path, &[(SESSION, &session)], "").await;
         assert_eq!(status, 200, "{body}");
         costs.insert(path, (began.elapsed(), body.to_string().len()));
     }

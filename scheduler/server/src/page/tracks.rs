@@ -2,14 +2,12 @@
 
 use super::routes::Query;
 use super::session::{ApiError, WebSession};
-use crate::service::Service;
 use firefly_proto::scheduler as wire;
 use firefly_proto::scheduler::scheduler_server::Scheduler;
 use firefly_types::NodeId;
 use firefly_types::trace::VALUE;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use tokio_stream::StreamExt;
 
 /// The number of buckets in the visible time range.
@@ -17,20 +15,26 @@ const BUCKETS: u64 = 500;
 /// The number of ranks shown. `ff job trace` shows the others.
 const MAX_RANKS: u32 = 8;
 
+/// The traces of the given ranks in all attempts. An empty list selects the first ranks.
+pub(super) async fn fetch(
+    session: &WebSession,
+    job: String,
+    ranks: Vec<u32>,
+) -> Result<Vec<wire::RankTrace>, ApiError> {
+    let request = session.ask("Trace", wire::TraceRequest { job, ranks })?;
+    let replies = session.site.service.trace(request).await?.into_inner();
+    let shown = replies.filter(|reply| reply.as_ref().map_or(true, |trace| trace.rank < MAX_RANKS));
+    Ok(shown.collect::<Result<_, _>>().await?)
+}
+
 /// The trace between `from` and `until`, in Unix milliseconds.
 pub(super) async fn answer(session: &WebSession, job: String, query: &Query) -> Result<Value, ApiError> {
     let (from, until) = (query.number("from").unwrap_or(0u64), query.number("until").unwrap_or(0u64));
     let ns = |ms: u64| ms.saturating_mul(1_000_000);
     let window = (ns(from), ns(until.max(from.saturating_add(1))));
-    let request = session.ask("Trace", wire::TraceRequest { job, ranks: Vec::new() })?;
-    let service: &Arc<Service> = &session.site.service;
-    let mut answers = service.trace(request).await?.into_inner();
     let mut ranks: BTreeMap<u32, Rank> = BTreeMap::new();
-    while let Some(trace) = answers.next().await {
-        let trace = trace?;
-        if trace.rank < MAX_RANKS {
-            ranks.entry(trace.rank).or_default().take(trace);
-        }
+    for trace in fetch(session, job, Vec::new()).await? {
+        ranks.entry(trace.rank).or_default().take(trace);
     }
     let ranks: Vec<Value> = ranks.into_iter().map(|(number, rank)| rank.into_json(number, window)).collect();
     Ok(json!({ "parts": BUCKETS, "ranks": ranks }))
@@ -48,20 +52,14 @@ impl Rank {
     fn take(&mut self, trace: wire::RankTrace) {
         self.nodes.insert(trace.node_id);
         self.missing.extend(Some(trace.missing).filter(|missing| !missing.is_empty()));
-        for lane in trace.lanes {
+        for lane in trace.lanes.into_iter().filter(|lane| !lane.name.starts_with(VALUE)) {
             self.lanes.entry(lane.name).or_default().extend(lane.events);
         }
     }
 
     fn into_json(self, number: u32, window: (u64, u64)) -> Value {
         let bar = |b: Bar| json!([b.from, b.until - b.from, b.name, b.events, b.ns / 1_000, b.bytes]);
-        let (curves, lanes): (Vec<_>, Vec<_>) =
-            self.lanes.into_iter().partition(|(name, _)| name.starts_with(VALUE));
-        let curves = curves.into_iter().filter_map(|(name, events)| {
-            let points = points(&events, window);
-            (!points.is_empty()).then(|| json!({ "name": &name[VALUE.len()..], "points": points }))
-        });
-        let lanes = lanes.into_iter().filter_map(|(name, events)| {
+        let lanes = self.lanes.into_iter().filter_map(|(name, events)| {
             let bars = bars(&events, window);
             let bars: Vec<Value> = bars.into_iter().map(bar).collect();
             (!bars.is_empty()).then(|| json!({ "name": name, "bars": bars }))
@@ -71,22 +69,8 @@ impl Rank {
             "nodes": self.nodes.into_iter().map(|node| NodeId(node).to_string()).collect::<Vec<_>>(),
             "missing": self.missing,
             "lanes": lanes.collect::<Vec<_>>(),
-            "curves": curves.collect::<Vec<_>>(),
         })
     }
-}
-
-/// The points of a curve: each bucket with the mean of its values. `None` if that is not finite.
-fn points(events: &[wire::TraceEvent], (from, until): (u64, u64)) -> Vec<(u64, Option<f64>)> {
-    let length = u128::from(until.saturating_sub(from).max(1));
-    let mut parts: BTreeMap<u64, (f64, f64)> = BTreeMap::new();
-    for event in events.iter().filter(|event| (from..until).contains(&event.begin_unix_ns)) {
-        let part = u128::from(event.begin_unix_ns - from) * u128::from(BUCKETS) / length;
-        let (sum, count) = parts.entry(u64::try_from(part).unwrap_or(0)).or_default();
-        (*sum, *count) = (*sum + f64::from_bits(event.bytes), *count + 1.0);
-    }
-    let mean = |(sum, count): (f64, f64)| Some(sum / count).filter(|mean| mean.is_finite());
-    parts.into_iter().map(|(part, all)| (part, mean(all))).collect()
 }
 
 /// Events that overlap on the screen, merged into one.
@@ -132,19 +116,6 @@ fn bars(events: &[wire::TraceEvent], (from, until): (u64, u64)) -> Vec<Bar> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn curves_are_downsampled_and_nan_becomes_null() {
-        let point = |begin_unix_ns, value: f64| wire::TraceEvent {
-            begin_unix_ns,
-            bytes: value.to_bits(),
-            ..wire::TraceEvent::default()
-        };
-        let events =
-            [point(0, 9.0), point(1_000, 3.0), point(1_009, 4.0), point(3_500, f64::NAN), point(5_999, -1.0)];
-        let wanted = [(0, Some(3.5)), (250, None), (499, Some(-1.0))];
-        assert_eq!(points(&events, (1_000, 6_000)), wanted);
-    }
 
     #[test]
     fn overlapping_events_merge_into_one_bar() {

@@ -1,0 +1,57 @@
+// The buttons of a job's page.
+
+import { ask, confirmAction, el, jobLink, showDialog, ApiError } from "./parts.js";
+import { ENDED } from "./summary.js";
+
+/**
+ * The buttons for the actions that the job's state allows.
+ * @param {any} job
+ * @param {import("./app.js").PageContext} place
+ */
+export function actions(job, place) {
+  const states = job.parts.length ? job.parts.map((/** @type {[string]} */ [name]) => name) : [job.state];
+  const some = (/** @type {string[]} */ ...wanted) => states.some((/** @type {string} */ name) => wanted.includes(name));
+  const act = (/** @type {string} */ verb, /** @type {object} */ send) => async () => {
+    const said = /** @type {HTMLElement} */ (document.getElementById("said"));
+    try {
+      await ask(`/api/jobs/${encodeURIComponent(job.job)}/${verb}`, { send });
+      said.textContent = "";
+    } catch (error) {
+      said.textContent = error instanceof ApiError ? error.message : String(error);
+    }
+    place.again();
+  };
+  const stop = async () => {
+    const saved = job.saved[0] > 0 ? ` Progress since the checkpoint at step ${job.saved[0]} will be lost.` : "";
+    const busy = some("running", "starting", "suspending");
+    const what = busy ? `The job's processes will be terminated, and it will not restart.${saved}` : "The job will be removed from the queue.";
+    const reason = await confirmAction(`Stop ${job.name} (${job.job})?`, what, "Stop job");
+    if (reason !== null) await act("stop", { reason })();
+  };
+  const rank = async () => {
+    const field = el("input", { name: "priority", type: "number", required: true, value: job.priority });
+    const said = await showDialog(`Priority of ${job.name} (${job.job})`, el("label", {}, "Priority (higher runs first)", field), "Set priority", "main");
+    if (said) await act("priority", { priority: Number(said.priority) })();
+  };
+  // An idempotency key, so that repeated clicks submit only one job.
+  const key = `page ${job.job} ${Math.random()}`;
+  const again = async () => {
+    const said = /** @type {HTMLElement} */ (document.getElementById("said"));
+    try {
+      const { job: fresh } = await ask(`/api/jobs/${encodeURIComponent(job.job)}/again`, { send: { key } });
+      said.replaceChildren("Submitted as ", jobLink(fresh), ".");
+    } catch (error) {
+      said.textContent = error instanceof ApiError ? error.message : String(error);
+    }
+  };
+  const over = states.every((/** @type {string} */ name) => ENDED.includes(name));
+  return el("div", {},
+    el("div", { class: "tools" },
+      some("held") && el("button", { class: "main", onclick: act("resume", {}) }, "Resume"),
+      job.suspendable && some("running") && el("button", { onclick: act("suspend", {}), title: "Save a checkpoint, release the nodes and hold the job until it is resumed" }, "Suspend"),
+      some("pending") && el("button", { onclick: act("hold", {}), title: "Keep the job from starting until it is resumed" }, "Hold"),
+      some("pending", "held") && el("button", { onclick: rank }, "Priority …"),
+      over && job.can_rerun && el("button", { onclick: again, title: "Submit a new job with the same settings" }, "Run again"),
+      !over && !states.every((/** @type {string} */ name) => name === "stopping") && el("button", { class: "ends", onclick: stop }, "Stop …")),
+    el("p", { id: "said", class: "bad", role: "alert", "data-own": true }));
+}

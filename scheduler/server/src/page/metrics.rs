@@ -1,0 +1,122 @@
+//! The values that a job reports with `firefly.job.report`, as series for charts.
+
+use firefly_proto::scheduler as wire;
+use firefly_types::trace::VALUE;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The limits on points per response and per series. Longer series are averaged.
+const MAX_POINTS: usize = 30_000;
+const MAX_SERIES_POINTS: usize = 3_000;
+/// The track that `firefly.job.report_progress` writes, with events named `step N`.
+const STEPS_TRACK: &str = "steps";
+
+/// Unix milliseconds, the value if it is finite, and the training step if it is known.
+type Point = (u64, Option<f64>, Option<u64>);
+
+/// One series for each metric, rank and attempt, and the reasons for missing traces.
+pub(super) fn series(traces: &[wire::RankTrace]) -> Value {
+    let mut samples: BTreeMap<(&str, u32, u32), Vec<&wire::TraceEvent>> = BTreeMap::new();
+    let mut steps: BTreeMap<u32, Vec<Step>> = BTreeMap::new();
+    for trace in traces {
+        for lane in &trace.lanes {
+            if let Some(name) = lane.name.strip_prefix(VALUE) {
+                samples.entry((name, trace.rank, trace.epoch)).or_default().extend(&lane.events);
+            } else if lane.name == STEPS_TRACK {
+                steps.entry(trace.epoch).or_default().extend(lane.events.iter().filter_map(Step::of));
+            }
+        }
+    }
+    steps.values_mut().for_each(|steps| steps.sort_unstable_by_key(|step| step.end_ns));
+    let limit = (MAX_POINTS / samples.len().max(1)).clamp(1, MAX_SERIES_POINTS);
+    let series = samples.into_iter().map(|((name, rank, attempt), mut events)| {
+        events.sort_by_key(|event| event.begin_unix_ns);
+        let points = points(&events, steps.get(&attempt).map_or(&[], Vec::as_slice), limit);
+        json!({ "name": name, "rank": rank, "attempt": attempt, "points": points })
+    });
+    let missing: BTreeSet<&str> =
+        traces.iter().map(|t| t.missing.as_str()).filter(|m| !m.is_empty()).collect();
+    json!({ "series": series.collect::<Vec<_>>(), "missing": missing })
+}
+
+struct Step {
+    begin_ns: u64,
+    end_ns: u64,
+    number: u64,
+}
+
+impl Step {
+    fn of(event: &wire::TraceEvent) -> Option<Self> {
+        let number = event.name.strip_prefix("step ")?.parse().ok()?;
+        let end_ns = event.begin_unix_ns.saturating_add(event.duration_ns);
+        Some(Self { begin_ns: event.begin_unix_ns, end_ns, number })
+    }
+}
+
+/// The step that ended closest to a time, because a program may report a value just before or just
+/// after its step. `None` before the oldest step that the trace still has.
+fn step_at(steps: &[Step], ns: u64) -> Option<u64> {
+    let oldest = steps.first().filter(|oldest| ns >= oldest.begin_ns)?;
+    let next = steps.partition_point(|step| step.end_ns < ns);
+    // No event ends at the first report, which only starts the clock.
+    if next == 0 && ns - oldest.begin_ns < oldest.end_ns - ns {
+        return None;
+    }
+    let neighbours = steps[next.saturating_sub(1)..].iter().take(2);
+    neighbours.min_by_key(|step| step.end_ns.abs_diff(ns)).map(|step| step.number)
+}
+
+/// At most `limit` points, each the mean of consecutive samples.
+fn points(samples: &[&wire::TraceEvent], steps: &[Step], limit: usize) -> Vec<Point> {
+    let point = |group: &[&wire::TraceEvent]| {
+        let mean = group.iter().map(|sample| f64::from_bits(sample.bytes)).sum::<f64>() / group.len() as f64;
+        let ns = group[group.len() / 2].begin_unix_ns;
+        (ns / 1_000_000, mean.is_finite().then_some(mean), step_at(steps, ns))
+    };
+    samples.chunks(samples.len().div_ceil(limit).max(1)).map(point).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: u64 = 1_000_000;
+
+    fn sample(ms: u64, value: f64) -> wire::TraceEvent {
+        wire::TraceEvent { begin_unix_ns: ms * MS, bytes: value.to_bits(), ..Default::default() }
+    }
+
+    fn trace(epoch: u32, lanes: Vec<(&str, Vec<wire::TraceEvent>)>) -> wire::RankTrace {
+        let lane = |(name, events): (&str, _)| wire::TraceLane { name: name.into(), pid: 1, events };
+        wire::RankTrace { epoch, lanes: lanes.into_iter().map(lane).collect(), ..Default::default() }
+    }
+
+    #[test]
+    fn each_attempt_is_a_series_and_values_get_the_nearest_step() {
+        let step = |number: u64| wire::TraceEvent {
+            name: format!("step {number}"),
+            begin_unix_ns: (number - 1) * 100 * MS,
+            duration_ns: 100 * MS,
+            bytes: 0,
+        };
+        let losses = vec![sample(50, 4.0), sample(101, 3.0), sample(199, 2.0), sample(301, f64::NAN)];
+        let traces = [
+            trace(2, vec![("value: loss", vec![sample(900, 1.0)])]),
+            trace(1, vec![("value: loss", losses), ("steps", vec![step(2), step(3), step(4)])]),
+        ];
+        let first = json!([[50, 4.0, null], [101, 3.0, null], [199, 2.0, 2], [301, null, 3]]);
+        let expected = json!([
+            { "name": "loss", "rank": 0, "attempt": 1, "points": first },
+            { "name": "loss", "rank": 0, "attempt": 2, "points": [[900, 1.0, null]] },
+        ]);
+        assert_eq!(series(&traces)["series"], expected);
+    }
+
+    #[test]
+    fn long_series_are_averaged() {
+        let samples = [sample(1, 1.0), sample(2, 2.0), sample(3, 6.0), sample(4, 5.0), sample(5, 6.0)];
+        let samples: Vec<_> = samples.iter().collect();
+        assert_eq!(points(&samples, &[], 2), [(2, Some(3.0), None), (5, Some(5.5), None)]);
+        assert_eq!(points(&[], &[], 2), []);
+    }
+}
