@@ -12,6 +12,7 @@ import { existsSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { delimiter, join } from "node:path";
 import { scores } from "./scores.mjs";
+import { watch } from "./watch.mjs";
 
 const [, , ff, state, screenshots, largeSite] = process.argv;
 const require = createRequire(new URL("../../.cache/page/", import.meta.url));
@@ -99,12 +100,15 @@ async function work() {
   writeFileSync(lane, events("<b>lane</b>", "<img src=x onerror=alert(1)>"));
   run("run", "-d", "--suspendable", "--name", MARKUP, "--", "sh", "-c",
     `cp ${lane} $FIREFLY_TRACE/; ` + "i=0; while [ $i -lt 5000 ]; do i=$((i+1)); echo line $i \"<b>bold</b>\"; done; while sleep 0.2; do i=$((i+1)); echo now $i; done");
-  await page.getByRole("link", { name: MARKUP }).click();
+  await page.getByRole("link", { name: MARKUP, exact: true }).click();
   const log = page.getByRole("log", { name: "Output" });
   await log.getByText("now 5005").waitFor();
+  assert.equal(await page.locator("main img, main b").count(), 0, "user text was rendered as markup");
+  await page.getByRole("link", { name: "Timeline" }).click();
   await page.getByText("<b>lane</b>").waitFor();
   assert.equal(await page.getByRole("img", { name: "<b>lane</b>" }).locator("title").innerHTML().then((text) => text.includes("&lt;img src=x")), true);
   assert.equal(await page.locator("main img, main b").count(), 0, "user text was rendered as markup");
+  await page.getByRole("link", { name: "Logs" }).click();
   await page.getByLabel("Search the output").fill("LINE 17 <B");
   await log.getByText("line 17 <b>").waitFor();
   assert.equal(await log.locator("p").count(), 1);
@@ -131,6 +135,8 @@ async function work() {
   await page.getByRole("button", { name: "Stop job" }).click();
   await page.locator(".title .stopped").waitFor();
 
+  const jobPaths = await watch(page, run, state);
+
   // Reorder the user's own jobs in the queue.
   for (const name of ["first", "second", "third"]) run("job", "submit", "-n", "2", "--exclusive", "--name", name, "--", "sleep", "600");
   run("job", "submit", "--hold", "--name", "held", "--", "true");
@@ -146,7 +152,9 @@ async function work() {
 
   run("node", "cordon", "n2", "--reason", "fan");
   await questions(address);
-  const paths = ["/", "/files", "/jobs", "/jobs?state=all", "/jobs/j1", "/jobs/j2", "/jobs/j3", "/queue", "/nodes", "/accounts", "/accounts?by=job", "/audit", "/none"];
+  // This job keeps a core busy, which would slow the browser and lower the Lighthouse scores.
+  run("job", "stop", "busy-disk");
+  const paths = ["/", "/files", "/jobs", "/jobs?state=all", "/jobs/j1", "/jobs/j2", "/jobs/waits-long", ...jobPaths, "/queue", "/nodes", "/accounts", "/accounts?by=job", "/audit", "/none"];
   let found = 0;
   for (const [name, view] of Object.entries(VIEWS)) {
     const look = await browser.newContext({ ...view, bypassCSP: true });
@@ -156,15 +164,13 @@ async function work() {
     await look.close();
   }
   console.log(`axe-core: ${found} findings on ${paths.length + 1} pages in ${Object.keys(VIEWS).length} views`);
-  // This job keeps a core busy, which would lower the Lighthouse scores.
-  run("job", "stop", "busy-disk");
   faults.push(...await scores(chromium, options, run("page"), ["/jobs?find=log-in", ...paths], screenshots));
 }
 
 /** Common questions, the clicks from the overview to the answer, and the expected text. */
 const QUESTIONS = [
   ["Where is the output of my job?", ["Jobs", "train"], ["log", /loss is 2/]],
-  ["Does it learn?", ["Jobs", "train"], ["img", /^loss: /]],
+  ["Does it learn?", ["Jobs", /^Charts of train/], ["img", /^loss: /]],
   ["Why does my job wait?", ["Queue"], ["row", /waits-long.*node.* of sufficient size/]],
   ["What would start it?", ["Queue", "waits-long"], ["paragraph", /^To start it: /]],
   ["Who is next?", ["Queue"], ["row", /waits-long/]],
@@ -207,7 +213,7 @@ async function measure(link) {
   await first.getByRole("button", { name: "Log out" }).waitFor();
   console.log("first view with 10,000 nodes and 50,000 jobs:");
   for (const path of ["/", "/jobs", "/queue", "/nodes", "/accounts"]) {
-    // An empty cache, with only the login cookie.
+    // An empty cache, with only the session token.
     const fresh = await browser.newContext({ ...VIEWS.light, storageState: await context.storageState() });
     const page = await open(fresh);
     const meter = await fresh.newCDPSession(page);

@@ -48,8 +48,11 @@ export async function scores(chromium, options, link, paths, screenshots) {
     const page = await context.newPage();
     await page.goto(link);
     await page.getByRole("button", { name: "Log out" }).waitFor();
-    await page.close();
+    await page.goto("about:blank");
     for (const path of pages) await look(path);
+    // If Lighthouse had cleared the session, all scores would be those of the login form.
+    await page.goto(new URL("/", link).href);
+    await page.getByRole("button", { name: "Log out" }).waitFor();
   } finally {
     await context.close();
     rmSync(folder, { recursive: true, force: true });
