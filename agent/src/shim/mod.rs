@@ -312,8 +312,10 @@ impl Shim {
                 (self.ear, self.meter) = (child.ear, child.meter);
                 match child.output {
                     Output::Pipes(stdout, stderr) => {
-                        let is_single_srun = self.prepare.slurm && !self.prepare.batch && self.prepare.world_size == 1;
-                        self.stdout = Some(Pipe::new(stdout, false, self.copies[0].clone())?.exact(is_single_srun));
+                        let is_single_srun =
+                            self.prepare.slurm && !self.prepare.batch && self.prepare.world_size == 1;
+                        self.stdout =
+                            Some(Pipe::new(stdout, false, self.copies[0].clone())?.exact(is_single_srun));
                         self.stderr = stderr
                             .map(|stderr| Pipe::new(stderr, true, self.copies[1].clone()))
                             .transpose()?;

@@ -30,7 +30,15 @@ impl Pipe {
     /// `copy`: also gets all of it.
     pub(crate) fn new(fd: OwnedFd, stderr: bool, copy: Option<OutputFile>) -> io::Result<Self> {
         sys::set_nonblocking(&fd)?;
-        Ok(Self { file: fd.into(), stderr, partial: Vec::new(), since: Instant::now(), copy, raw: false, exact: false })
+        Ok(Self {
+            file: fd.into(),
+            stderr,
+            partial: Vec::new(),
+            since: Instant::now(),
+            copy,
+            raw: false,
+            exact: false,
+        })
     }
 
     pub(crate) fn exact(self, exact: bool) -> Self {
@@ -135,7 +143,12 @@ impl Pipe {
 /// A piece of standard output as an ordinary line if that loses nothing, and otherwise as raw bytes.
 fn exact_line(piece: &[u8]) -> Line {
     let line = piece.strip_suffix(b"\n").filter(|line| !line.contains(&b'\r'));
-    Line { stderr: false, raw: line.is_none(), unix_ms: sys::unix_ms(), bytes: line.unwrap_or(piece).to_vec() }
+    Line {
+        stderr: false,
+        raw: line.is_none(),
+        unix_ms: sys::unix_ms(),
+        bytes: line.unwrap_or(piece).to_vec(),
+    }
 }
 
 /// One line, or several if it is longer than allowed. Of pictures drawn over each other with

@@ -72,7 +72,8 @@ pub(crate) fn variables(prepare: &Prepare, start: &Start) -> Vec<(&'static str, 
     // Programs use this variable to detect `srun`. In a batch script, the script's `srun` sets it.
     if !prepare.batch {
         let first = task.saturating_sub(prepare.local_rank);
-        let here: Vec<String> = (first..first + layout.tasks_on(prepare.node_rank)).map(|task| task.to_string()).collect();
+        let here: Vec<String> =
+            (first..first + layout.tasks_on(prepare.node_rank)).map(|task| task.to_string()).collect();
         all.extend([
             ("SLURM_GTIDS", here.join(",")),
             ("SLURM_STEP_NODELIST", start.hosts.join(",")),

@@ -62,7 +62,7 @@ impl Profile<'_> {
 
 /// How long a job can still hold its nodes once it has them.
 fn remaining_ms(job: &Job, now: Now) -> u64 {
-    let ms = match (job.attempt().map(|attempt| attempt.stage), job.spec.time_limit_ms) {
+    let ms = match (job.attempt().map(|attempt| attempt.stage), job.time_limit_ms()) {
         (Some(Stage::Suspending | Stage::Ending), _) => job.spec.grace_ms.into(),
         (_, 0) => UNKNOWN,
         (_, limit) => limit.saturating_sub(job.ran(now.mono)),

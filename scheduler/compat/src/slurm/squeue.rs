@@ -216,8 +216,13 @@ pub(super) async fn squeue(args: Squeue, global: &Global) -> Result<ExitCode> {
             && !args.only_job_state
         {
             // As in Slurm, so that a loop that waits for the job ends.
-            let known = Filter { ids: filter.ids.clone(), ended: true, ..Filter::default() }.list(&mut scheduler).await?;
-            anyhow::ensure!(!known.is_empty(), "Invalid job id specified: there is no job {id}; `sacct` lists the jobs");
+            let known = Filter { ids: filter.ids.clone(), ended: true, ..Filter::default() }
+                .list(&mut scheduler)
+                .await?;
+            anyhow::ensure!(
+                !known.is_empty(),
+                "Invalid job id specified: there is no job {id}; `sacct` lists the jobs"
+            );
         }
         let mut jobs = if args.array { jobs } else { group_pending(jobs) };
         sort(&mut jobs, &args.sort)?;

@@ -77,7 +77,9 @@ pub(super) async fn sbatch(arguments: Vec<OsString>, global: &Global) -> Result<
         return test_only("sbatch", &context, spec).await;
     }
     let id = submit(&context, spec).await?;
-    let cluster = |prefix: &str| if args.options.clusters.names_this() { format!("{prefix}{CLUSTER}") } else { String::new() };
+    let cluster = |prefix: &str| {
+        if args.options.clusters.names_this() { format!("{prefix}{CLUSTER}") } else { String::new() }
+    };
     if args.parsable {
         println!("{}{}", id.0, cluster(";"));
     } else if args.options.quiet.is_none() {

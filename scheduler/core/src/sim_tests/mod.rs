@@ -18,6 +18,8 @@ fn seeds() -> std::ops::Range<u64> {
 }
 
 const STEPS: usize = 1_000;
+/// Visits "claims passed", as about one seed in a hundred does.
+const RARE_SEED: u64 = 405;
 
 /// A seed, and what its world came to: the hash of its history and what was seen, or the promise
 /// that was broken.
@@ -51,7 +53,8 @@ fn run_all(seeds: std::ops::Range<u64>, planted: Option<Planted>) -> Vec<Outcome
 #[test]
 fn no_history_breaks_a_promise() {
     let (mut reached, mut count) = (Seen::new(), 0);
-    for (seed, outcome) in run_all(seeds(), None) {
+    let rare = std::env::var("FIREFLY_SEED").is_err().then(|| run_all(RARE_SEED..RARE_SEED + 1, None));
+    for (seed, outcome) in run_all(seeds(), None).into_iter().chain(rare.into_iter().flatten()) {
         let (_, seen) = outcome.unwrap_or_else(|e| panic!("FIREFLY_SEED={seed} replays it: {e}"));
         for (what, n) in seen {
             *reached.entry(what).or_default() += n;

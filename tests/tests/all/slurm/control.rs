@@ -50,7 +50,10 @@ fn queries_of_workflow_managers_are_answered() {
     std::fs::write(work_dir.join("job.sh"), "#!/bin/sh\nsleep 600\n").unwrap();
     assert!(run("sbatch --test-only job.sh").err.contains("would be accepted"));
     run("sbatch --test-only -c 100000 job.sh").fails(2, "no node has");
-    assert_eq!(run("sbatch --parsable -M firefly -A lab --comment=rule -t 10 -o %x-%j job.sh").ok(), "1;firefly\n");
+    assert_eq!(
+        run("sbatch --parsable -M firefly -A lab --comment=rule -t 10 -o %x-%j job.sh").ok(),
+        "1;firefly\n"
+    );
     // No state in between, which submitit would take for the end.
     eventually("it runs", || match run("sacct -nP -j 1 -o State,Account").ok().as_str() {
         "RUNNING|lab\n" => true,
