@@ -12,6 +12,7 @@ use firefly_proto::scheduler::{
 use firefly_types::{Backoff, ErrorKind, JobId};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
+use tonic::Code;
 
 /// The exit code after Ctrl-C, as in shells. The job continues.
 const EXIT_DETACHED: u8 = 130;
@@ -136,6 +137,12 @@ fn request(context: &Context, mut spec: JobSpec) -> SubmitRequest {
     SubmitRequest { spec: Some(spec), idempotency_key: format!("{:032x}", rand::random::<u128>()) }
 }
 
+/// Whether a scheduler of release 0.2.0, which ignores unknown fields, would run the job wrongly or expose a secret.
+fn needs_current_scheduler(spec: &JobSpec) -> bool {
+    let has_new_dependency = spec.any_dependency || spec.after.iter().any(|d| d.start || d.corresponding);
+    has_new_dependency || spec.tasks > 0 || !spec.secret_env.is_empty()
+}
+
 /// Prints a reply's warnings, and returns its job.
 fn accepted(reply: SubmitReply) -> JobId {
     reply.warnings.iter().for_each(|warning| eprintln!("ff: {warning}"));
@@ -161,6 +168,16 @@ pub async fn check(context: &Context, spec: JobSpec) -> Result<()> {
 pub async fn submit(context: &Context, spec: JobSpec) -> Result<JobId> {
     let mut scheduler = context.scheduler().await?;
     let request = request(context, spec);
+    if request.spec.as_ref().is_some_and(needs_current_scheduler) {
+        // An empty request is invalid. Release 0.2.0 does not know the call, and refuses it to tokens.
+        let reply = scheduler.check_job(SubmitRequest::default()).await;
+        if reply.is_err_and(|status| matches!(status.code(), Code::Unimplemented | Code::PermissionDenied)) {
+            anyhow::bail!(
+                "cannot submit the job: the scheduler does not support secret variables, uneven task counts \
+                 or this kind of dependency; upgrade it, or leave those out"
+            );
+        }
+    }
     let started = Instant::now();
     let mut tries = 0;
     loop {

@@ -3,6 +3,13 @@
 import { ask, count, duration, el, expectedStart, jobLink, ownerChoices, pager, priorityName, query, ApiError, state, table, withJobLinks } from "./parts.js";
 
 /**
+ * Another user's job has no page that this user could open.
+ * @param {any} job
+ * @param {string} text
+ */
+const link = (job, text) => (job.redacted ? text : jobLink(job.id, text));
+
+/**
  * Moves a job before another one of its owner.
  * @param {import("./app.js").PageContext} place
  * @param {string} job
@@ -39,8 +46,8 @@ function line(group, place) {
     el("h2", {}, group.group || "Nodes without a group", " ", el("span", { class: "quiet" }, `${count(group.waiting)} waiting for resources`)),
     table(`Queue of ${group.group || "nodes without a group"}`, [
       ["position", ([at]) => count(at), "short widest"],
-      ["job", ([, job]) => jobLink(job.id, job.job), "short wide"],
-      ["name", ([, job]) => jobLink(job.id, job.name), "name"],
+      ["job", ([, job]) => link(job, job.job), "short wide"],
+      ["name", ([, job]) => link(job, job.name), "name"],
       ["user", ([, job]) => job.user, "wide"],
       ["nodes", ([, job]) => count(job.nodes), "number wide"],
       ["GPUs", ([, job]) => count(job.gpus), "number"],
@@ -70,8 +77,8 @@ export const queue = {
     found.others.length > 0 && [
       el("h2", {}, "Held and blocked jobs ", el("span", { class: "quiet" }, count(found.others_found))),
       table("Held and blocked jobs", [
-        ["job", (job) => jobLink(job.id, job.job), "short wide"],
-        ["name", (job) => jobLink(job.id, job.name), "name"],
+        ["job", (job) => link(job, job.job), "short wide"],
+        ["name", (job) => link(job, job.name), "name"],
         ["user", (job) => job.user, "wide"],
         ["state", (job) => state(job.state), "short"],
         ["GPUs", (job) => count(job.gpus), "number wide"],

@@ -5,15 +5,18 @@ use super::options::JobOptions;
 use super::submit::{build_spec, test_only};
 use anyhow::{Context as _, Result, bail};
 use clap::Parser;
-use firefly_context::{Global, sentence};
+use firefly_context::Global;
 use firefly_proto::scheduler::{JobSpec, JobState, Receivers, SignalJobRequest};
 use scheduler_client::{ALLOCATION, RemoteJob, is_final, nodes, wait_until};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitCode;
+use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The job's script. It succeeds at SIGUSR1.
-const SCRIPT: &str = "trap 'exit 0' USR1; while :; do sleep 86400 & wait; done";
+/// The job's script. It succeeds at SIGURG, which does no harm before the trap is set.
+const SCRIPT: &str = "trap 'exit 0' URG; while :; do sleep 86400 & wait; done";
+
+const SIGNAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Allocate nodes, and run a command on this machine in which `srun` uses them
 ///
@@ -93,17 +96,15 @@ pub(super) async fn salloc(args: Salloc, global: &Global) -> Result<ExitCode> {
     let status =
         command.args(&words[1..]).status().await.with_context(|| format!("cannot run {}", words[0]))?;
     say("Relinquishing");
-    let request = SignalJobRequest {
-        job: name.clone(),
-        signal: libc::SIGUSR1.cast_unsigned(),
-        receivers: Receivers::Script.into(),
-        key: 0,
-    };
-    match scheduler.signal_job(request).await.map_err(|status| sentence(&status)) {
-        Ok(_) => drop(wait_until(&mut scheduler, &name, is_final).await?),
-        // The job has already ended, or one of its nodes is unreachable.
-        Err(_) => attached.cancel("its command has ended").await?,
+    let receivers = Receivers::Script.into();
+    let request =
+        SignalJobRequest { job: name.clone(), signal: libc::SIGURG.cast_unsigned(), receivers, key: 0 };
+    // The request fails once the job has ended, or if one of its nodes is unreachable.
+    while scheduler.signal_job(request.clone()).await.is_ok()
+        && tokio::time::timeout(SIGNAL_INTERVAL, wait_until(&mut scheduler, &name, is_final)).await.is_err()
+    {
     }
+    attached.cancel("its command has ended").await?;
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
     Ok(ExitCode::from(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)))
 }

@@ -6,6 +6,7 @@ use super::views::row;
 use crate::actor::View;
 use crate::arrays::selected_to;
 use crate::auth::{AuditEntry, Caller};
+use crate::privacy::redact;
 use crate::select::Selection;
 use crate::waiting::Reasons;
 use firefly_types::{ErrorKind, JobId};
@@ -47,7 +48,10 @@ pub(super) fn start_time(wait: Duration, view: View<'_>) -> u64 {
 /// All queues, and the jobs that wait for something other than resources.
 pub(super) fn all(view: View<'_>, wanted: &ListFilter, caller: &Caller) -> Value {
     let from = wanted.from;
-    let is_shown = |job: &Job| caller.sees(&job.spec.user) && (!wanted.mine || job.spec.user == caller.user);
+    let is_public = !view.core.policy().private_queue;
+    let is_shown = |job: &Job| {
+        (is_public || caller.sees(&job.spec.user)) && (!wanted.mine || job.spec.user == caller.user)
+    };
     let mut reasons = Reasons::few();
     let mut line = |array: JobId, jobs: Vec<JobId>| {
         let array_of = jobs.first().and_then(|id| view.core.job(*id)).and_then(|job| job.array);
@@ -55,7 +59,8 @@ pub(super) fn all(view: View<'_>, wanted: &ListFilter, caller: &Caller) -> Value
             Some(_) => Selection::Of { array, jobs },
             None => Selection::One(array),
         };
-        selected_to(&selected, view, false, &mut reasons).map(|job| row(&job, view.now.unix_ms))
+        selected_to(&selected, view, false, &mut reasons)
+            .map(|job| row(&redact(job, caller), view.now.unix_ms))
     };
     let (mut groups, mut queued) = (Vec::new(), HashSet::new());
     for (name, pool) in view.core.overview() {

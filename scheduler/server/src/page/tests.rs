@@ -294,6 +294,10 @@ async fn the_web_ui_requires_a_login_and_its_own_origin() {
     let (status, refused) = bench.get(&format!("/api/jobs/j{others}"), &session).await;
     assert!(status == 403 && !refused.to_string().contains("secret"), "{refused}");
 
+    let (_, queue) = bench.get("/api/queue", &session).await;
+    let entry = &queue["groups"][0]["jobs"][0][1];
+    assert_eq!((&entry["user"], &entry["redacted"]), (&"bob".into(), &true.into()), "{queue}");
+
     let resume = format!("/api/jobs/j{own}/resume");
     for origin in [vec![], vec![("Origin", "http://evil.example")], vec![("Origin", "null")]] {
         let headers = [&[(SESSION, session.as_str())], &origin[..]].concat();

@@ -63,9 +63,10 @@ pub(super) fn row(job: &wire::Job, now: u64) -> Value {
         "priority": job.priority,
         "submitted": job.submitted_unix_ms,
         "ended": job.ended_unix_ms,
-        "run_time": job.attempts.iter().map(|a| run_time(a.running_unix_ms, a.ended_unix_ms, now)).sum::<u64>(),
+        "run_time": job.attempts.iter().filter(|a| a.epoch > job.requeued_epoch).map(|a| run_time(a.running_unix_ms, a.ended_unix_ms, now)).sum::<u64>(),
         "time_limit": spec.time_limit_ms,
         "restarts": job.restarts,
+        "redacted": job.redacted,
         "why": if job.waits_for.is_empty() { &job.reason } else { &job.waits_for },
     })
 }
