@@ -15,6 +15,8 @@
 #   deploy/setup.sh rdma     what the virtual machines of tests/rdma-vm need   (half a minute)
 #   deploy/setup.sh kubernetes  Kubernetes, containerd and network plugins, in .cache (a minute)
 #   deploy/setup.sh systemd  a minimal Debian with systemd, in .cache          (a minute)
+#   deploy/setup.sh slurm    Debian's Slurm and MariaDB, unpacked in .cache    (seconds)
+#   deploy/setup.sh clients  submitit, Lightning, Snakemake, Ray, ..., in .cache (two minutes)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -173,6 +175,40 @@ for part in "$@"; do
                 mmdebstrap --quiet --variant=apt --include=systemd,systemd-container,libpam-systemd,dbus,adduser,procps \
                     "$(. /etc/os-release && echo "$VERSION_CODENAME")" .cache/systemd/partial.tar
                 mv .cache/systemd/partial.tar .cache/systemd/root.tar
+            fi
+            ;;
+        slurm)
+            need ip iproute2
+            need jq jq
+            install_missing
+            if [ ! -e .cache/slurm/complete ]; then
+                say "fetching Slurm and MariaDB into .cache/slurm"
+                rm -rf .cache/slurm
+                mkdir -p .cache/slurm
+                # Unpacked, because installing them would start their services and put `sbatch` in PATH.
+                (
+                    cd .cache/slurm
+                    fetch=(apt-get -qq -o APT::Sandbox::User=root download slurmctld slurmd slurmdbd slurm-client
+                        slurm-wlm-basic-plugins slurm-wlm-mysql-plugin munge libmunge2 mariadb-server-core libmariadb3
+                        libaio1 liburing2 libnuma1 libhwloc15 libjson-c5 libyaml-0-2)
+                    "${fetch[@]}" || { apt-get update -qq && "${fetch[@]}"; }
+                    for package in *.deb; do dpkg-deb -x "$package" . && rm "$package"; done
+                    # The packages make these links with update-alternatives.
+                    for program in usr/sbin/*-wlm; do ln -s "${program##*/}" "${program%-wlm}"; done
+                    touch complete
+                )
+            fi
+            ;;
+        clients)
+            if ! cmp -s tests/slurm/clients/requirements.txt .cache/clients/requirements.txt; then
+                say "fetching Slurm's clients into .cache/clients"
+                .venv/bin/python -m venv --without-pip .cache/clients
+                # The clients use the torch and pip of .venv, and leave its packages unchanged.
+                packages='import site; print(site.getsitepackages()[0])'
+                .venv/bin/python -c "$packages" >"$(.cache/clients/bin/python -c "$packages")/project.pth"
+                .cache/clients/bin/python -m pip install --quiet --disable-pip-version-check \
+                    -r tests/slurm/clients/requirements.txt
+                cp tests/slurm/clients/requirements.txt .cache/clients
             fi
             ;;
         page)
