@@ -4,7 +4,8 @@
 #   tests/slurm/cluster.sh DIR slurm         needs `deploy/setup.sh slurm`
 #   tests/slurm/cluster.sh DIR firefly FF
 #
-# It needs root, and runs until it gets SIGTERM. When DIR/ready exists, `DIR/enter COMMAND` runs a command on login.
+# It needs root, and runs until it gets SIGTERM. Logs are in DIR.
+# When DIR/ready exists, `DIR/enter COMMAND` runs a command on login.
 # The hosts are namespaces without a route to this machine's network. They share its files.
 set -euo pipefail
 here=$(dirname "$(realpath "$0")")
@@ -35,5 +36,5 @@ cpus=$(python3 -c 'import os; print(*sorted(os.sched_getaffinity(0))[:2], sep=",
     for cgroup in "${cgroups[@]}"; do mkdir "$cgroup" && echo "$BASHPID" >"$cgroup/cgroup.procs"; done
     exec env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin taskset -c "$cpus" \
         unshare --pid --kill-child --mount --net --uts --ipc --cgroup "$here/hosts.sh" "$dir" "$cpus" "${@:2}"
-) &
+) 2>"$dir/hosts.log" &
 wait "$!"

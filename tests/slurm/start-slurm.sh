@@ -31,9 +31,11 @@ SlurmdSpoolDir=$dir/spool-%n
 SlurmdPidFile=/run/slurmd-%n.pid
 MailProg=/bin/true
 MpiDefault=none
+FirstJobId=1101
 SelectType=select/cons_tres
 SelectTypeParameters=CR_CPU_Memory
 DefMemPerCPU=2048
+EnforcePartLimits=ALL
 GresTypes=gpu
 AccountingStorageType=accounting_storage/slurmdbd
 AccountingStorageHost=login
@@ -65,3 +67,4 @@ await slurmdbd sacctmgr -i add cluster firefly
 slurmctld -D 2>slurmctld.log &
 await slurmctld scontrol show partition
 for n in 1 2; do on_node "$n" slurmd -D 2>"slurmd-$n.log" & done
+await "the accounting of the nodes" sh -c 'sacctmgr -nP show cluster format=TRES | grep -q cpu=4'
