@@ -163,6 +163,16 @@ systemd-test: release ## The Debian package and its units under a real systemd; 
 	@deploy/setup.sh deb systemd
 	tests/systemd/run.sh $(FF)
 
+.PHONY: slurm-test
+slurm-test: torch release ## The same scripts and commands on real Slurm and on Firefly, compared; needs root
+	@deploy/setup.sh slurm
+	$(PYTHON) -m pytest -q tests/slurm/test_corpus.py --binary=$(FF) $(ARGS)
+
+.PHONY: clients-test
+clients-test: torch release ## submitit, Hydra, Lightning, Snakemake, Dask, Parsl, Ray and Accelerate; needs root
+	@deploy/setup.sh slurm clients
+	$(PYTHON) -m pytest -q tests/slurm/test_clients.py --binary=$(FF) $(ARGS)
+
 .PHONY: torch-suite
 torch-suite: torch release python ## torch's own distributed tests on ffreduce, at 2, 3 and 4 ranks, twice
 	$(PYTHON) python/suite/torch_suite.py $(ARGS)
@@ -185,7 +195,7 @@ test-oldest-torch: setup-build ## The Python tests on the oldest supported torch
 	tests/oldest-torch.sh
 
 .PHONY: test-all
-test-all: test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-test kill-matrix torch-suite ## The long runs too
+test-all: test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-test slurm-test clients-test kill-matrix torch-suite ## The long runs too
 
 .PHONY: bench
 bench: setup-build digits ## Figures, as ratios against peers in the same run
