@@ -46,7 +46,7 @@ cat >job.sh <<'END'
 #!/bin/bash
 #SBATCH --nodes=2 --ntasks-per-node=1 --cpus-per-task=2 --mem=4G --output=out
 export RAY_AUTH_MODE=token RAY_AUTH_TOKEN=$(od -An -N16 -tx1 /dev/urandom | tr -d ' ') RAY_USAGE_STATS_ENABLED=0
-export RAY_TMPDIR=/run
+export RAY_TMPDIR=/run RAY_raylet_start_wait_time_s=180
 # With 0, Ray does not look up the route to a public name server. The command that adds a node requires 1 at import.
 export RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0
 worker=(env RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=1 python -c 'import os; from ray.scripts.scripts import main
