@@ -23,9 +23,9 @@ def read_cases(pattern: str) -> dict[str, str]:
 
 
 def documented_differences() -> set[str]:
-    """The case names in the last column of the page's tables."""
-    rows = (line for line in DIFFERENCES_PAGE.read_text().splitlines() if line.startswith("|"))
-    return {name for row in rows for name in re.findall(r"`([^`]+)`", row.split("|")[-2])}
+    """The case names in the fourth column of the page's tables."""
+    cells = re.findall(r"^(?:\|[^|\n]*){3}\|([^|\n]+)\|$", DIFFERENCES_PAGE.read_text(), re.MULTILINE)
+    return {name for cell in cells for name in re.findall(r"`([^`]+)`", cell)}
 
 
 def normalise(result: Result) -> str:
