@@ -32,10 +32,10 @@ class WebSession:
         body = json.dumps({"token": token}).encode()
         request = urllib.request.Request(f"{self.address}/api/session", body, {"Origin": self.address})
         with urllib.request.urlopen(request) as response:
-            self.cookie = response.headers["Set-Cookie"].split(";")[0]
+            self.headers = {"Firefly-Session": json.load(response)["session"]}
 
     def get(self, path: str) -> dict[str, object]:
-        request = urllib.request.Request(f"{self.address}/api/{path}", headers={"Cookie": self.cookie})
+        request = urllib.request.Request(f"{self.address}/api/{path}", headers=self.headers)
         with urllib.request.urlopen(request, timeout=60) as response:
             reply: dict[str, object] = json.load(response)
             return reply
