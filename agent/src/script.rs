@@ -24,9 +24,8 @@ fn interpreter(text: &str) -> Vec<String> {
 
 /// Whether the argument after `-c TEXT` is the script's name. For Python, it is the first argument.
 fn takes_name(interpreter: &[String]) -> bool {
-    let names = interpreter.iter().filter_map(|word| word.rsplit('/').next());
+    let mut names = interpreter.iter().filter_map(|word| word.rsplit('/').next());
     !names
-        .into_iter()
         .find(|name| *name != "env" && !name.starts_with('-'))
         .is_some_and(|name| name.starts_with("python"))
 }

@@ -160,11 +160,13 @@ fn split_grant(text: &str) -> Option<(KeyGrant, &str)> {
     Some((KeyGrant::decode(&from_hex(grant, MAX_GRANT_BYTES)?)?, rest))
 }
 
-pub(crate) fn to_hex(bytes: &[u8]) -> String {
+/// The bytes as lower-case hexadecimal digits.
+pub fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
-fn from_hex(text: &str, max_bytes: usize) -> Option<Vec<u8>> {
+/// Parses hexadecimal digits. `None` if they are invalid, or amount to more than `max_bytes`.
+pub fn from_hex(text: &str, max_bytes: usize) -> Option<Vec<u8>> {
     let (pairs, []) = text.as_bytes().as_chunks::<2>() else { return None };
     let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
     let bytes = pairs.iter().map(|[high, low]| Some(digit(*high)? << 4 | digit(*low)?));

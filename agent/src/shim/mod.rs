@@ -28,6 +28,7 @@ pub use output_file::OutputNames;
 pub(crate) use output_file::file_name;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, Signal, WaitOptions, wait};
+pub(crate) use slurm::cancellation_notice;
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read};

@@ -14,10 +14,13 @@ pub(super) fn stop_notice(prepare: &Prepare, host: &str, cause: &str) -> Option<
         "node-failure" => " DUE TO NODE FAILURE",
         _ => return None,
     };
-    let (job, time) = (prepare.job, jiff::ZonedDateTime::now().strftime("%Y-%m-%dT%H:%M:%S").to_string());
-    prepare
-        .slurm
-        .then(|| format!("slurmstepd: error: *** JOB {job} ON {host} CANCELLED AT {time}{due_to} ***"))
+    prepare.slurm.then(|| cancellation_notice(&format!("JOB {}", prepare.job), host, due_to))
+}
+
+/// Slurm's message that it is ending a job or a step now.
+pub(crate) fn cancellation_notice(subject: &str, host: &str, due_to: &str) -> String {
+    let time = jiff::ZonedDateTime::now().strftime("%Y-%m-%dT%H:%M:%S").to_string();
+    format!("slurmstepd: error: *** {subject} ON {host} CANCELLED AT {time}{due_to} ***")
 }
 
 /// The line for a job's error file after the kernel has killed one of its processes.

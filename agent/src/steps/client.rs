@@ -4,7 +4,7 @@
 use super::wire::{self, Ended, Frame, Granted, Message, Run};
 use super::{JobContext, STEP_ID, Want, environment};
 use crate::files::Prepare;
-use crate::shim::file_name;
+use crate::shim::{cancellation_notice, file_name};
 use firefly_types::ByteSize;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
@@ -239,11 +239,8 @@ async fn follow(
             }
             () = sleep_until(timer.unwrap_or_else(Instant::now)), if timer.is_some() => {
                 if !ending {
-                    let time = jiff::ZonedDateTime::now().strftime("%Y-%m-%dT%H:%M:%S").to_string();
-                    firefly_types::eprintln!(
-                        "slurmstepd: error: *** STEP {id} ON {} CANCELLED AT {time} DUE TO TIME LIMIT ***",
-                        console.host(0)
-                    );
+                    let notice = cancellation_notice(&format!("STEP {id}"), console.host(0), " DUE TO TIME LIMIT");
+                    firefly_types::eprintln!("{notice}");
                 }
                 broadcast(Message::Signal(if ending { libc::SIGKILL } else { libc::SIGTERM }));
                 timer = (!ending).then(|| Instant::now() + context.grace());

@@ -224,8 +224,7 @@ pub async fn run(command: JobCommand, global: &Global) -> Result<ExitCode> {
             steer::all(&mut scheduler, jobs, &Wish::Requeue { hold }, global.json).await
         }
         JobCommand::Update { job, time_limit, name } => {
-            let time_limit_ms =
-                time_limit.map(|limit| u64::try_from(limit.0.as_millis()).unwrap_or(u64::MAX));
+            let time_limit_ms = time_limit.map(Span::millis);
             let update = UpdateJobRequest { time_limit_ms, name, ..UpdateJobRequest::default() };
             steer::all(&mut scheduler, vec![job], &Wish::Update(Box::new(update)), global.json).await
         }

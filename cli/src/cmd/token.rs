@@ -118,7 +118,7 @@ pub async fn run(command: TokenCommand, global: &Global) -> Result<()> {
             let request = CreateTokenRequest {
                 user: name,
                 role: role.into(),
-                lasts_ms: u64::try_from(expires.0.as_millis()).unwrap_or(u64::MAX),
+                lasts_ms: expires.millis(),
                 runs_as: Some(RunsAs { uid, gid }),
             };
             let created = scheduler.create_token(request).await.map_err(|s| sentence(&s))?.into_inner();

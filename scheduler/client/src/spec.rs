@@ -307,6 +307,13 @@ pub fn priority_name(priority: i32) -> String {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Span(pub Duration);
 
+impl Span {
+    /// The time in milliseconds, saturating.
+    pub fn millis(self) -> u64 {
+        u64::try_from(self.0.as_millis()).unwrap_or(u64::MAX)
+    }
+}
+
 impl FromStr for Span {
     type Err = String;
 
@@ -382,7 +389,7 @@ impl FromStr for Predecessor {
             Some((job, "each")) => (job, Dependency { corresponding: true, ..Dependency::default() }),
             Some((job, "start")) => (job, Dependency { start: true, ..ends }),
             Some((job, other)) if other.starts_with("start+") => {
-                let delay_ms = millis(Some(other["start+".len()..].parse()?));
+                let delay_ms = other["start+".len()..].parse::<Span>()?.millis();
                 (job, Dependency { start: true, delay_ms, ..ends })
             }
             Some((job, other)) if job.parse::<JobId>().is_ok() => {
@@ -455,7 +462,7 @@ impl FromStr for Array {
 }
 
 fn millis(span: Option<Span>) -> u64 {
-    span.map_or(0, |s| u64::try_from(s.0.as_millis()).unwrap_or(u64::MAX))
+    span.map_or(0, Span::millis)
 }
 
 impl SpecArgs {

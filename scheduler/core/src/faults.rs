@@ -342,7 +342,7 @@ impl Core {
         let mut closing = BTreeSet::new();
         for window in self.windows.values() {
             let near = now.unix_ms.saturating_add(self.policy.maintenance_lead_ms) >= window.from_unix_ms;
-            let left = job.time_limit_ms().saturating_sub(job.ran_ms);
+            let left = job.unused_limit_ms();
             let in_time =
                 job.spec.time_limit_ms > 0 && now.unix_ms.saturating_add(left) <= window.from_unix_ms;
             if near && !in_time {

@@ -159,6 +159,16 @@ pub struct Job {
 }
 
 impl Job {
+    /// The id of the job's array, or the job's own id if it belongs to none.
+    pub fn array_or_id(&self) -> JobId {
+        self.array.map_or(self.id, |(first, _)| first)
+    }
+
+    /// The part of the time limit that finished attempts have not used. 0 without a limit.
+    pub fn unused_limit_ms(&self) -> u64 {
+        self.time_limit_ms().saturating_sub(self.ran_ms)
+    }
+
     /// The total run time at which the job is ended. 0 means unlimited.
     pub fn time_limit_ms(&self) -> u64 {
         match (self.spec.time_limit_ms, self.requeued) {

@@ -403,7 +403,7 @@ impl Core {
     /// Whether a job is over before the head's nodes are free.
     fn ends_in_time(&self, id: JobId, now: Now) -> bool {
         let Some(job) = self.jobs.get(&id) else { return false };
-        let left = job.time_limit_ms().saturating_sub(job.ran_ms);
+        let left = job.unused_limit_ms();
         let ends = now.mono.after(Duration::from_millis(left));
         let shadow = self.reservations.get(&job.spec.group).and_then(|r| r.shadow);
         job.spec.time_limit_ms > 0 && shadow.is_some_and(|s| ends <= s)

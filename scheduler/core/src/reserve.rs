@@ -293,7 +293,7 @@ impl Core {
         let ends = waits.iter().map(|id| {
             let job = self.jobs.get(id).filter(|j| j.spec.time_limit_ms > 0)?;
             let attempt = job.attempt()?;
-            let left = job.time_limit_ms().saturating_sub(job.ran_ms);
+            let left = job.unused_limit_ms();
             Some(attempt.running_since.after(Duration::from_millis(left)))
         });
         ends.collect::<Option<Vec<Nanos>>>()?.into_iter().max()

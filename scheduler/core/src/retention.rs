@@ -57,7 +57,7 @@ impl Core {
     /// last job ends.
     pub(crate) fn note_finished(&mut self, id: JobId) {
         let Some(job) = self.jobs.get(&id) else { return };
-        let (user, first) = (job.spec.user.clone(), job.array.map_or(id, |(first, _)| first));
+        let (user, first) = (job.spec.user.clone(), job.array_or_id());
         if let Some((ended, jobs)) = self.ended(first) {
             self.finished.insert(&user, ended, first, jobs);
         }
@@ -66,7 +66,7 @@ impl Core {
     /// Takes a finished job, or its array, off the list of removable jobs. Call it before the job is reopened.
     pub(crate) fn note_reopened(&mut self, id: JobId) {
         let Some(job) = self.jobs.get(&id) else { return };
-        let (user, first) = (job.spec.user.clone(), job.array.map_or(id, |(first, _)| first));
+        let (user, first) = (job.spec.user.clone(), job.array_or_id());
         if let Some((ended, jobs)) = self.ended(first) {
             self.finished.remove(&user, ended, first, jobs);
         }
@@ -153,7 +153,7 @@ impl Core {
 
 /// Checks that the job's state agrees with the index of finished jobs.
 pub(crate) fn check(core: &Core, job: &Job) -> Result<(), String> {
-    let first = job.array.map_or(job.id, |(first, _)| first);
+    let first = job.array_or_id();
     if first != job.id {
         // Check each array only once, or the check would be quadratic.
         return Ok(());

@@ -82,7 +82,7 @@ pub struct Dependency {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_delay_ms: Option<u64>,
     /// Each job of an array waits only for the job with the same index.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub corresponding: bool,
 }
 

@@ -160,7 +160,7 @@ impl Core {
             }
             Stage::Running | Stage::Suspending => {
                 if job.spec.time_limit_ms > 0 {
-                    let left = job.time_limit_ms().saturating_sub(job.ran_ms);
+                    let left = job.unused_limit_ms();
                     set(attempt.running_since.after(ms(left)), Timer::Limit(id, epoch));
                 }
                 if job.spec.progress_timeout_ms > 0 {

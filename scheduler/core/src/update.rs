@@ -156,7 +156,7 @@ impl Core {
         let spec = update.applied_to(&job.spec);
         spec.validate()?;
         if let Some((after, any)) = &update.dependencies {
-            if after.iter().any(|d| d.job >= job.array.map_or(id, |(first, _)| first)) {
+            if after.iter().any(|d| d.job >= job.array_or_id()) {
                 return refuse("a job can depend only on older jobs");
             }
             self.check_dependencies(after, *any)?;

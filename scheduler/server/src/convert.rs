@@ -542,7 +542,7 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
                     cores: job.spec.cores_per_node,
                     memory_bytes: job.spec.memory_per_node_bytes,
                 }),
-                time_left_ms: job.time_limit_ms().saturating_sub(job.ran_ms),
+                time_left_ms: job.unused_limit_ms(),
                 job_token: job_token(job, secret).unwrap_or_default(),
             })
         }

@@ -52,7 +52,7 @@ pub use config::{SchedulerConfig, load_policy, policy_over};
 pub use convert::once_more;
 pub use error::SchedulerError;
 pub use journal::skip_numbers;
+pub use notify::WEBHOOK;
 pub use page::{Certificate, Page};
-pub use privacy::HIDDEN_ENV;
 pub use scheduler_core::{GroupPolicy, Policy};
 pub use server::{Running, serve, serve_on};

@@ -5,7 +5,7 @@ use firefly_proto::scheduler as wire;
 
 /// Stands for the variables that a reply leaves out. Its value is the job's id. A submission that contains it gets
 /// those variables back, so that a job that is submitted again never silently lacks them.
-pub const HIDDEN_ENV: &str = "FIREFLY_HIDDEN_ENV";
+pub(crate) const HIDDEN_ENV: &str = "FIREFLY_HIDDEN_ENV";
 
 /// Removes from a job what the caller may not see.
 pub(crate) fn redact(mut job: wire::Job, caller: &Caller) -> wire::Job {

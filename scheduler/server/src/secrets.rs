@@ -2,6 +2,7 @@
 //! ciphertext.
 
 use firefly_types::ClusterSecret;
+use firefly_types::secret::{from_hex, to_hex};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use scheduler_core::JobSpec;
 
@@ -27,16 +28,8 @@ pub(crate) fn encrypt(secret: &ClusterSecret, user: &str, name: &str, value: &st
 pub(crate) fn decrypt(secret: &ClusterSecret, spec: &JobSpec, name: &str) -> Option<String> {
     let (salt, hex) = spec.encrypted_env.get(name)?.split_at_checked(SALT_DIGITS)?;
     let (key, nonce) = key(secret, salt, &spec.user, name)?;
-    let mut bytes = from_hex(hex)?;
+    let mut bytes = from_hex(hex, usize::MAX)?;
     String::from_utf8(key.open_in_place(nonce, Aad::empty(), &mut bytes).ok()?.to_vec()).ok()
-}
-
-pub(crate) fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-pub(crate) fn from_hex(text: &str) -> Option<Vec<u8>> {
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
 }
 
 #[cfg(test)]

@@ -56,10 +56,7 @@ impl Selection {
                 Err(status(ErrorKind::NotFound, what))
             }
             [id] => Ok(Self::One(id)),
-            ref some => Ok(Self::Of {
-                array: jobs[0].array.map_or(jobs[0].id, |(first, _)| first),
-                jobs: some.into(),
-            }),
+            ref some => Ok(Self::Of { array: jobs[0].array_or_id(), jobs: some.into() }),
         }
     }
 
@@ -68,7 +65,7 @@ impl Selection {
             Ok(id) => id,
             Err(_) => {
                 let newest = caller.job_named(core, wanted).filter(|_| !wanted.is_empty())?;
-                newest.array.map_or(newest.id, |(first, _)| first)
+                newest.array_or_id()
             }
         };
         let jobs: Vec<&Job> = core.members(id).collect();

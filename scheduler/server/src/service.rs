@@ -193,14 +193,15 @@ impl Scheduler for Service {
     ) -> Result<Response<wire::Job>, Status> {
         let caller = Caller::of(&request)?;
         let request = request.into_inner();
-        let asker = caller.clone();
-        let resolve = move |view: View<'_>| {
-            let resolved =
-                |new: wire::Dependencies| Ok((dependencies(view.core, new.after, &asker)?, new.any));
-            request.dependencies.map(resolved).transpose().map_err(|status: Status| status)
+        let dependencies = match request.dependencies {
+            Some(wire::Dependencies { after, any }) => {
+                let caller = caller.clone();
+                Some((self.actor.query(move |view| dependencies(view.core, after, &caller)).await??, any))
+            }
+            None => None,
         };
         let update = JobUpdate {
-            dependencies: self.actor.query(resolve).await??,
+            dependencies,
             time_limit_ms: request.time_limit_ms,
             name: request.name,
             begin_unix_ms: request.begin_unix_ms,

@@ -54,7 +54,7 @@ pub(crate) fn orders(
 /// The order that times a rank's warning signal by the job's current limit. `None` if no signal is to come.
 pub(crate) fn time_left_order(job: &Job, rank: Rank) -> Option<wire::AgentOrder> {
     let attempt = job.attempt().filter(|attempt| !matches!(attempt.stage, Stage::Ending | Stage::Ended))?;
-    let time_left_ms = job.time_limit_ms().saturating_sub(job.ran_ms);
+    let time_left_ms = job.unused_limit_ms();
     let order = wire::SetTimeLeft { job_id: job.id.0, epoch: attempt.epoch.0, rank: rank.0, time_left_ms };
     (job.spec.warn_signal > 0)
         .then_some(wire::AgentOrder { order: Some(wire::agent_order::Order::TimeLeft(order)) })

@@ -4,6 +4,7 @@ use crate::cluster::Cluster;
 use crate::table;
 use crate::task::{End, Task};
 use crate::trace::TraceError;
+use jiff::civil::Date;
 use serde::Deserialize;
 
 /// The checkpoint interval, save time and load time of suspendable jobs, in seconds. `sacct` does
@@ -185,14 +186,9 @@ fn parse_duration(text: &str) -> Option<u64> {
 fn parse_time(text: &str) -> Option<u64> {
     let (date, clock) = text.split_once(['T', ' '])?;
     let [year, month, day] = parse_triple(date, '-')?;
-    let is_leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
-    let month_days = [31, 28 + u64::from(is_leap), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
-    let (years, months) = (year.checked_sub(1)?, usize::try_from(month.checked_sub(1)?).ok()?);
-    if !(1..=*month_days.get(months)?).contains(&day) {
-        return None;
-    }
-    let days = years * 365 + years / 4 - years / 100 + years / 400 + month_days[..months].iter().sum::<u64>();
-    Some((days + day - 1) * DAY_S + parse_duration(clock).filter(|seconds| *seconds < DAY_S)?)
+    let date = Date::new(year.try_into().ok()?, month.try_into().ok()?, day.try_into().ok()?).ok()?;
+    let midnight = u64::try_from(date.duration_since(Date::constant(1, 1, 1)).as_secs()).ok()?;
+    Some(midnight + parse_duration(clock).filter(|seconds| *seconds < DAY_S)?)
 }
 
 #[cfg(test)]

@@ -171,7 +171,7 @@ pub(super) fn to_submit(spec: &SpecArgs, file: Option<&PathBuf>, command: &[Stri
     // Whose job it is, is who submits it, not who wrote the file.
     let mine = scheduler_client::plain(file.command.clone(), None)?;
     let mut file = file.into_spec().map_err(|e| Usage(format!("{}: {e}", path.display())))?;
-    let webhook = (!file.notify.is_empty()).then_some("FIREFLY_WEBHOOK");
+    let webhook = (!file.notify.is_empty()).then_some(scheduler_server::WEBHOOK);
     for name in file.secret_env.iter().map(String::as_str).chain(webhook) {
         if let Ok(value) = std::env::var(name) {
             file.env.entry(name.to_owned()).or_insert(value);
@@ -258,8 +258,7 @@ impl JobFile {
     fn into_spec(self) -> Result<JobSpec, String> {
         let after: Result<Vec<_>, String> =
             self.after.iter().map(|a| a.parse::<Predecessor>().map(|p| p.0)).collect();
-        let millis = |span: Span| u64::try_from(span.0.as_millis()).unwrap_or(u64::MAX);
-        let short_millis = |span: Span| u32::try_from(millis(span)).unwrap_or(u32::MAX);
+        let short_millis = |span: Span| u32::try_from(span.millis()).unwrap_or(u32::MAX);
         let (suspendable, suspend_grace_ms) = match &self.suspendable {
             OrText::Plain(suspendable) => (*suspendable, self.suspend_grace_ms),
             OrText::Text(time) => {
@@ -295,9 +294,9 @@ impl JobFile {
             one_zone: self.one_zone,
             suspendable,
             suspend_grace_ms,
-            time_limit_ms: self.time_limit.map_or(self.time_limit_ms, millis),
-            progress_timeout_ms: self.progress_timeout.map_or(self.progress_timeout_ms, millis),
-            expected_ms: self.expect.map_or(self.expected_ms, millis),
+            time_limit_ms: self.time_limit.map_or(self.time_limit_ms, Span::millis),
+            progress_timeout_ms: self.progress_timeout.map_or(self.progress_timeout_ms, Span::millis),
+            expected_ms: self.expect.map_or(self.expected_ms, Span::millis),
             array: 0,
             array_numbers: self.array_numbers,
             array_parallel: self.array_parallel,

@@ -3,6 +3,7 @@
 use super::all_nodes;
 use super::hosts::{self, Hosts, Names};
 use anyhow::Result;
+use firefly_agent::TaskLayout;
 use firefly_context::{Authenticated, caller, sentence};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
 use firefly_proto::scheduler::{Job, JobSpec, JobState, ListJobsRequest};
@@ -165,7 +166,7 @@ impl JobRow {
     }
 
     pub(super) fn tasks(&self) -> u32 {
-        if self.spec.tasks > 0 { self.spec.tasks } else { self.nodes() * self.spec.ranks_per_node }
+        TaskLayout::new(self.nodes(), self.spec.ranks_per_node, self.spec.tasks).tasks
     }
 
     /// The requested CPUs, GPUs, memory and nodes, as a list of trackable resources.
@@ -226,6 +227,11 @@ impl JobRow {
             Some(left) => left.saturating_mul(1_000).saturating_add(scheduler_client::now_ms()),
             None => self.job.ended_unix_ms,
         }
+    }
+
+    /// The time limit in a record of `sacct` or `scontrol`.
+    pub(super) fn limit_text(&self) -> String {
+        self.limit().map_or_else(|| "UNLIMITED".to_owned(), super::times::full_span)
     }
 
     pub(super) fn seconds_left(&self) -> Option<u64> {

@@ -4,7 +4,7 @@ use super::clusters::{CLUSTER, Clusters};
 use super::hosts::Hosts;
 use super::jobs::{Filter, Ids, JobRow, State, size};
 use super::json;
-use super::times::{self, date, full_span};
+use super::times::{self, date_or_unknown, full_span};
 use anyhow::Result;
 use clap::Parser;
 use firefly_context::{Global, Usage};
@@ -111,12 +111,12 @@ const FIELDS: &[Field] = &[
     ("State", 10, |s, _| s.long_state()),
     ("ExitCode", 8, |s, _| format!("{}:{}", s.exit().0, s.exit().1)),
     ("Reason", 22, |s, _| s.job.reason.clone()),
-    ("Submit", 19, |s, _| timestamp(s.job.submitted_unix_ms)),
-    ("Start", 19, |s, _| timestamp(s.started_unix_ms())),
-    ("End", 19, |s, _| timestamp(s.job.ended_unix_ms)),
+    ("Submit", 19, |s, _| date_or_unknown(s.job.submitted_unix_ms)),
+    ("Start", 19, |s, _| date_or_unknown(s.started_unix_ms())),
+    ("End", 19, |s, _| date_or_unknown(s.job.ended_unix_ms)),
     ("Elapsed", 10, |s, _| full_span(s.seconds())),
     ("ElapsedRaw", 10, |s, _| s.seconds().to_string()),
-    ("Timelimit", 10, |s, _| s.limit().map_or_else(|| "UNLIMITED".to_owned(), full_span)),
+    ("Timelimit", 10, |s, _| s.limit_text()),
     ("NNodes", 8, |s, _| s.nodes().to_string()),
     ("AllocNodes", 10, |s, _| s.nodes().to_string()),
     ("NTasks", 8, |s, _| s.tasks().to_string()),
@@ -152,10 +152,6 @@ const FIELDS: &[Field] = &[
 
 fn all_names() -> String {
     FIELDS.iter().map(|field| field.0).collect::<Vec<_>>().join(", ")
-}
-
-fn timestamp(unix_ms: u64) -> String {
-    date(unix_ms).unwrap_or_else(|| "Unknown".to_owned())
 }
 
 fn used(row: &JobRow) -> impl Iterator<Item = &Used> {

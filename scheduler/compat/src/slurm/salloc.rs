@@ -5,6 +5,7 @@ use super::options::JobOptions;
 use super::submit::{build_spec, test_only};
 use anyhow::{Context as _, Result, bail};
 use clap::Parser;
+use firefly_agent::TaskLayout;
 use firefly_context::Global;
 use firefly_proto::scheduler::{JobSpec, JobState, Receivers, SignalJobRequest};
 use scheduler_client::{ALLOCATION, RemoteJob, is_final, nodes, wait_until};
@@ -77,7 +78,7 @@ pub(super) async fn salloc(args: Salloc, global: &Global) -> Result<ExitCode> {
     }
     let spec = job.spec.clone().unwrap_or_default();
     let count = nodes::current(&job, &spec);
-    let tasks = if spec.tasks > 0 { spec.tasks } else { count * spec.ranks_per_node };
+    let tasks = TaskLayout::new(count, spec.ranks_per_node, spec.tasks).tasks;
     let shell = [std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".into())];
     let words = if args.command.is_empty() { &shell[..] } else { &args.command };
     let mut command = tokio::process::Command::new(&words[0]);

@@ -77,6 +77,11 @@ pub(super) fn date(unix_ms: u64) -> Option<String> {
     Some(TimeZone::system().to_datetime(timestamp).strftime("%Y-%m-%dT%H:%M:%S").to_string())
 }
 
+/// The date in a record of `sacct` or `scontrol`.
+pub(super) fn date_or_unknown(unix_ms: u64) -> String {
+    date(unix_ms).unwrap_or_else(|| "Unknown".to_owned())
+}
+
 /// `5:03`, `1:00:00`, `2-00:00:00`.
 pub(super) fn span(seconds: u64) -> String {
     match (seconds / 3_600, seconds / 60 % 60, seconds % 60) {

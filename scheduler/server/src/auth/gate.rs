@@ -110,7 +110,7 @@ impl Gate {
             let user = headers.get(USER_HEADER).and_then(|user| user.to_str().ok()).unwrap_or_default();
             return Ok(Caller { user: user.to_owned(), token: None, from });
         };
-        // Session cookies and login links are not valid for gRPC.
+        // Session tokens and login links are not valid for gRPC.
         if matches!(token.kind, Kind::Entry | Kind::Login) {
             return Err(status(ErrorKind::Unauthenticated, "this token is only valid for the web UI"));
         }

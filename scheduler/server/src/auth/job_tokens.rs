@@ -3,8 +3,8 @@
 //! A token names an attempt and carries a MAC, so nothing is stored. It is valid until that attempt has ended.
 
 use super::{Kind, Role, Token};
-use crate::secrets::{from_hex, to_hex};
 use firefly_control::USER_TOKEN_PREFIX;
+use firefly_types::secret::{from_hex, to_hex};
 use firefly_types::{ClusterSecret, JobId, lock};
 use scheduler_core::{Core, Job, Stage};
 use std::collections::HashMap;
@@ -61,7 +61,7 @@ impl JobTokens {
 
     /// The attempt that a presented token proves, as in [`Token::hash`]. `None` if it is not a job token.
     pub(crate) fn verify(presented: &str, secret: &ClusterSecret) -> Option<String> {
-        let bytes = from_hex(presented.strip_prefix(USER_TOKEN_PREFIX)?)?;
+        let bytes = from_hex(presented.strip_prefix(USER_TOKEN_PREFIX)?, usize::MAX)?;
         let (id, proof) = bytes.split_last_chunk::<32>()?;
         (!id.is_empty() && secret.verify(&[DOMAIN, id], proof)).then(|| to_hex(id))
     }

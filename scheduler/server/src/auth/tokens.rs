@@ -31,7 +31,7 @@ pub(crate) enum Kind {
     Person,
     /// A one-time login link for the web UI.
     Entry,
-    /// A web session cookie.
+    /// The token of a web session.
     Login,
     /// The token of a running job. It is never stored.
     Job,

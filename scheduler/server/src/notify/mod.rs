@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 /// The job's variable that holds the URL of its webhook.
-pub(crate) const WEBHOOK: &str = "FIREFLY_WEBHOOK";
+pub const WEBHOOK: &str = "FIREFLY_WEBHOOK";
 /// The maximum number of undelivered notifications of one user.
 const MAX_QUEUED: usize = 1_000;
 
@@ -64,10 +64,6 @@ pub(crate) struct Notifier {
     secret: ClusterSecret,
 }
 
-fn first_of(job: &Job) -> JobId {
-    job.array.map_or(job.id, |(first, _)| first)
-}
-
 impl Notifier {
     /// Starts from the existing jobs, whose earlier events a previous leader has announced.
     pub(crate) fn new(core: &Core, logs: Arc<JobLogs>, secret: ClusterSecret) -> Self {
@@ -84,8 +80,8 @@ impl Notifier {
 
     /// Records a job's state, and returns the event that it amounts to.
     fn advance(&mut self, core: &Core, job: &Job) -> Option<&'static str> {
-        let members = || core.members(first_of(job));
-        let progress = self.progress.entry(first_of(job)).or_default();
+        let members = || core.members(job.array_or_id());
+        let progress = self.progress.entry(job.array_or_id()).or_default();
         let before = *progress;
         let requeued_after = job.requeued.map(|(epoch, _)| epoch);
         let is_requeued = requeued_after == Some(job.epoch()) && !job.state.is_final();
@@ -112,7 +108,7 @@ impl Notifier {
             return;
         }
         let failed = |job: &&Job| event == "fail" && job.state != JobState::Succeeded;
-        let subject = core.members(first_of(job)).find(failed).unwrap_or(job);
+        let subject = core.members(job.array_or_id()).find(failed).unwrap_or(job);
         let notification = self.notification(event, subject, core.policy());
         let queue = self.queues.entry(job.spec.user.clone()).or_insert_with(|| {
             let (queue, notifications) = mpsc::channel(MAX_QUEUED);
@@ -127,7 +123,7 @@ impl Notifier {
     }
 
     fn notification(&self, event: &str, job: &Job, policy: &Policy) -> Notification {
-        let (id, spec) = (first_of(job), &job.spec);
+        let (id, spec) = (job.array_or_id(), &job.spec);
         let verb = match event {
             "start" => "started",
             "requeue" => "was requeued",

@@ -23,7 +23,7 @@ pub(super) fn list(view: View<'_>, wanted: &ListFilter, caller: &Caller) -> Valu
     let mut found: Vec<&Job> = Vec::new();
     let mut arrays: HashSet<JobId> = HashSet::new();
     for job in caller.jobs(view.core).rev() {
-        let (spec, id) = (&job.spec, row_id(job));
+        let (spec, id) = (&job.spec, job.array_or_id());
         if (wanted.mine && spec.user != caller.user) || job.submitted_unix_ms.max(job.ended_unix_ms) <= since
         {
             continue;
@@ -61,15 +61,10 @@ pub(super) fn list(view: View<'_>, wanted: &ListFilter, caller: &Caller) -> Valu
     json!({ "jobs": lines, "counts": counts, "found": found.len(), "from": wanted.from, "page": PAGE_ROWS })
 }
 
-/// The id of a job, or of its array.
-fn row_id(job: &Job) -> JobId {
-    job.array.map_or(job.id, |(first, _)| first)
-}
-
 fn sort(jobs: &mut [&Job], wanted: &ListFilter, view: View<'_>) {
     // An array's row shows the attempts of its first job.
     let attempts = |job: &Job| {
-        let first = view.core.members(row_id(job)).next();
+        let first = view.core.members(job.array_or_id()).next();
         first.map_or(&[][..], |first| &first.attempts)
     };
     let nodes = |job: &Job| (job.attempt().map_or(0, |a| a.seats.len()) as u64).max(job.spec.nodes.into());
@@ -86,6 +81,6 @@ fn sort(jobs: &mut [&Job], wanted: &ListFilter, view: View<'_>) {
         }),
         "ended" => wanted.sort_by_key(jobs, |job| job.ended_unix_ms),
         // Ids are in the order of submission.
-        _ => wanted.sort_by_key(jobs, |job| row_id(job)),
+        _ => wanted.sort_by_key(jobs, |job| job.array_or_id()),
     }
 }

@@ -25,7 +25,7 @@ fn entries(core: &Core, line: &[JobId], sees: impl Fn(&Job) -> bool) -> Vec<(usi
     let mut at = std::collections::HashMap::new();
     for (place, id) in line.iter().copied().enumerate() {
         let Some(job) = core.job(id).filter(|job| sees(job)) else { continue };
-        let first = job.array.map_or(id, |(first, _)| first);
+        let first = job.array_or_id();
         match at.get(&first) {
             Some(known) => {
                 let known: &mut (usize, Entry) = &mut entries[*known];
@@ -83,12 +83,8 @@ pub(super) fn all(view: View<'_>, wanted: &ListFilter, caller: &Caller) -> Value
         matches!(job.state, JobState::Pending | JobState::Held) && !queued.contains(&job.id) && is_shown(job)
     };
     let mut seen = HashSet::new();
-    let others = view
-        .core
-        .jobs()
-        .filter(waits)
-        .filter(|job| seen.insert(job.array.map_or(job.id, |(first, _)| first)));
-    let others: Vec<JobId> = others.map(|job| job.array.map_or(job.id, |(first, _)| first)).collect();
+    let others = view.core.jobs().filter(waits).filter(|job| seen.insert(job.array_or_id()));
+    let others: Vec<JobId> = others.map(Job::array_or_id).collect();
     let shown = others.iter().skip(from).take(PAGE_ROWS);
     let rows: Vec<Value> =
         shown.filter_map(|first| line(*first, view.core.members(*first).map(|j| j.id).collect())).collect();

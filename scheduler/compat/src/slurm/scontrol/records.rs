@@ -5,20 +5,12 @@ use crate::slurm::hosts::{self, Names};
 use crate::slurm::jobs::{JobRow, partition, size};
 use crate::slurm::sinfo::{cores_used, gres, state_flags};
 use crate::slurm::steps::StepRow;
-use crate::slurm::times::{date, full_span};
+use crate::slurm::times::{date_or_unknown, full_span};
 use firefly_agent::OutputNames;
 use firefly_proto::scheduler::Node;
 
 fn or_null(text: Option<String>) -> String {
     text.filter(|text| !text.is_empty()).unwrap_or_else(|| "(null)".to_owned())
-}
-
-fn time(unix_ms: u64) -> String {
-    date(unix_ms).unwrap_or_else(|| "Unknown".to_owned())
-}
-
-fn limit(row: &JobRow) -> String {
-    row.limit().map_or_else(|| "UNLIMITED".to_owned(), full_span)
 }
 
 pub(super) fn job(row: &JobRow) -> Vec<String> {
@@ -54,13 +46,17 @@ pub(super) fn job(row: &JobRow) -> Vec<String> {
             job.restarts,
             u8::from(spec.batch)
         ),
-        format!("RunTime={} TimeLimit={}", full_span(row.seconds()), limit(row)),
+        format!("RunTime={} TimeLimit={}", full_span(row.seconds()), row.limit_text()),
         format!(
             "SubmitTime={} EligibleTime={}",
-            time(job.submitted_unix_ms),
-            time(job.submitted_unix_ms.max(spec.begin_unix_ms))
+            date_or_unknown(job.submitted_unix_ms),
+            date_or_unknown(job.submitted_unix_ms.max(spec.begin_unix_ms))
         ),
-        format!("StartTime={} EndTime={}", time(row.started_unix_ms()), time(row.end_unix_ms())),
+        format!(
+            "StartTime={} EndTime={}",
+            date_or_unknown(row.started_unix_ms()),
+            date_or_unknown(row.end_unix_ms())
+        ),
         format!("Partition={}", row.partition()),
         format!("ReqNodeList={} ExcNodeList={}", listed(&spec.only_nodes), listed(&spec.without_nodes)),
         format!("NodeList={}", row.host_list()),
@@ -108,7 +104,7 @@ pub(super) fn job(row: &JobRow) -> Vec<String> {
 
 pub(super) fn step(step: &StepRow) -> Vec<String> {
     vec![
-        format!("StepId={} UserId={} StartTime={}", step.id, step.uid, time(step.started_unix_ms)),
+        format!("StepId={} UserId={} StartTime={}", step.id, step.uid, date_or_unknown(step.started_unix_ms)),
         format!("State=RUNNING Partition={} NodeList={}", step.partition, step.host_list),
         format!("Nodes={} Tasks={} Name={}", step.nodes, step.tasks, step.name),
     ]
