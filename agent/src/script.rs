@@ -13,6 +13,8 @@ use std::path::Path;
 pub struct BatchCommand {
     /// The script. Its first line names the interpreter.
     pub text: String,
+    /// The path of the submitted file. A Python script has none.
+    pub name: Option<String>,
     pub arguments: Vec<String>,
 }
 
@@ -22,19 +24,22 @@ fn interpreter(text: &str) -> Vec<String> {
     line.split_whitespace().map(str::to_owned).collect()
 }
 
+/// The file name of an interpreter's program.
+fn program(interpreter: &[String]) -> &str {
+    let mut names = interpreter.iter().filter_map(|word| word.rsplit('/').next());
+    names.find(|name| *name != "env" && !name.starts_with('-')).unwrap_or_default()
+}
+
 /// Whether the argument after `-c TEXT` is the script's name. For Python, it is the first argument.
 fn takes_name(interpreter: &[String]) -> bool {
-    let mut names = interpreter.iter().filter_map(|word| word.rsplit('/').next());
-    !names
-        .find(|name| *name != "env" && !name.starts_with('-'))
-        .is_some_and(|name| name.starts_with("python"))
+    !program(interpreter).starts_with("python")
 }
 
 impl BatchCommand {
-    /// The job's command for a script at the path `name`. `None` if the script names no interpreter.
-    pub fn to_command(&self, name: &str) -> Option<Vec<String>> {
+    /// The job's command. `None` if the script names no interpreter.
+    pub fn to_command(&self) -> Option<Vec<String>> {
         let mut command = Some(interpreter(&self.text)).filter(|words| !words.is_empty())?;
-        let name = takes_name(&command).then(|| name.to_owned());
+        let name = takes_name(&command).then(|| self.name.clone().unwrap_or_default());
         command.extend(["-c".to_owned(), self.text.clone()].into_iter().chain(name));
         command.extend(self.arguments.iter().cloned());
         Some(command)
@@ -44,8 +49,21 @@ impl BatchCommand {
     pub fn from_command(command: &[String]) -> Option<Self> {
         let at = command.windows(2).position(|pair| pair[0] == "-c" && pair[1].starts_with("#!"))?;
         let text = command[at + 1].clone();
-        let arguments = command.iter().skip(at + 2 + usize::from(takes_name(&command[..at])));
-        (interpreter(&text) == command[..at]).then(|| Self { text, arguments: arguments.cloned().collect() })
+        let mut rest = command[at + 2..].iter().cloned();
+        let name = if takes_name(&command[..at]) { rest.next() } else { None };
+        (interpreter(&text) == command[..at]).then(|| Self { text, name, arguments: rest.collect() })
+    }
+
+    /// The submitted file, if the script needs it in `$0`. Scripts for release 0.2.0 find their directory that way.
+    /// A script that uses `BASH_SOURCE` may compare the two, so it gets the copy in both.
+    fn original_name(&self) -> Option<&String> {
+        let is_shell = ["sh", "bash", "dash", "ksh", "zsh"].contains(&program(&interpreter(&self.text)));
+        let uses_name = self.text.contains("$0") || self.text.contains("${0");
+        let is_file = |name: &&String| name.starts_with('/') && !name.starts_with("/dev/");
+        self.name
+            .as_ref()
+            .filter(is_file)
+            .filter(|_| is_shell && uses_name && !self.text.contains("BASH_SOURCE"))
     }
 
     /// Writes the script to a file in `dir` that only `owner` can read, and returns the command that runs it.
@@ -59,7 +77,16 @@ impl BatchCommand {
             std::os::unix::fs::fchown(&file, Some(owner.uid), Some(owner.gid))?;
         }
         // Naming the interpreter also works on a file system mounted with `noexec`.
-        Ok([interpreter(&self.text), vec![path.display().to_string()], self.arguments.clone()].concat())
+        let path = path.display().to_string();
+        let script = match self.original_name() {
+            // zsh would change `$0` in a sourced file.
+            Some(name) => {
+                let run = format!("eval \"$(command -p cat '{}')\"", path.replace('\'', r"'\''"));
+                vec!["-c".to_owned(), run, name.clone()]
+            }
+            None => vec![path],
+        };
+        Ok([interpreter(&self.text), script, self.arguments.clone()].concat())
     }
 }
 
@@ -70,13 +97,20 @@ mod tests {
     #[test]
     fn a_script_and_its_arguments_survive_the_command() {
         for line in ["/bin/bash -l", "/usr/bin/env python3", "/usr/bin/env -S uv run", "/usr/bin/perl -w"] {
-            let script =
-                BatchCommand { text: format!("#!{line}\nx\n"), arguments: vec!["-c".into(), "#!a".into()] };
-            assert_eq!(BatchCommand::from_command(&script.to_command("/job.sh").unwrap()), Some(script));
+            let name = (!line.contains("python")).then(|| "/job.sh".to_owned());
+            let script = BatchCommand {
+                text: format!("#!{line}\nx\n"),
+                name,
+                arguments: vec!["-c".into(), "#!a".into()],
+            };
+            assert_eq!(BatchCommand::from_command(&script.to_command().unwrap()), Some(script));
         }
         let command = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
         assert_eq!(BatchCommand::from_command(&command(&["/bin/sh", "-c", "echo"])), None);
         assert_eq!(BatchCommand::from_command(&command(&["/bin/sh", "-c", "#!/usr/bin/perl"])), None);
-        assert_eq!(BatchCommand { text: "#!\n".into(), arguments: Vec::new() }.to_command("x"), None);
+        assert_eq!(
+            BatchCommand { text: "#!\n".into(), name: None, arguments: Vec::new() }.to_command(),
+            None
+        );
     }
 }

@@ -66,6 +66,7 @@ fi
 "$ff" up --port-base 0 >/dev/null
 "$python" "$here/submit.py" --ff "$ff" --json "$out/submit.json"
 "$python" "$here/page_log.py" --ff "$ff" --json "$out/page-log.json"
+"$python" "$here/queries.py" --ff "$ff" --json "$out/queries.json"
 cargo bench --workspace --bench crowd -- --dir "$work" | tee "$out/crowd.txt"
 if "$ff" fs mount "$work/mnt" >/dev/null; then
     mkdir "$work/local"

@@ -144,7 +144,7 @@ fn needs_current_scheduler(spec: &JobSpec) -> bool {
 }
 
 /// Prints a reply's warnings, and returns its job.
-fn accepted(reply: SubmitReply) -> JobId {
+fn accepted(reply: &SubmitReply) -> JobId {
     reply.warnings.iter().for_each(|warning| eprintln!("ff: {warning}"));
     JobId(reply.job_id)
 }
@@ -158,10 +158,11 @@ fn refusal(status: &tonic::Status) -> anyhow::Error {
 }
 
 /// Fails if the scheduler would refuse the job. Submits nothing.
-pub async fn check(context: &Context, spec: JobSpec) -> Result<()> {
+pub async fn check(context: &Context, spec: JobSpec) -> Result<SubmitReply> {
     let reply = context.scheduler().await?.check_job(request(context, spec)).await;
-    accepted(reply.map_err(|status| refusal(&status))?.into_inner());
-    Ok(())
+    let reply = reply.map_err(|status| refusal(&status))?.into_inner();
+    accepted(&reply);
+    Ok(reply)
 }
 
 /// Submits a job. Retries during a scheduler outage use one idempotency key, so only one job is created.
@@ -182,7 +183,7 @@ pub async fn submit(context: &Context, spec: JobSpec) -> Result<JobId> {
     let mut tries = 0;
     loop {
         match scheduler.submit(request.clone()).await {
-            Ok(reply) => return Ok(accepted(reply.into_inner())),
+            Ok(reply) => return Ok(accepted(reply.get_ref())),
             Err(status) => {
                 let kind = firefly_proto::status::from_status(&status).kind;
                 tries += 1;

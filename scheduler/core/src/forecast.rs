@@ -10,8 +10,9 @@ use crate::job::{Job, Stage, millis};
 use crate::machine::Core;
 use crate::node::Node;
 use crate::policy::Backfill;
-use firefly_types::JobId;
-use std::collections::BTreeMap;
+use crate::spec::JobSpec;
+use firefly_types::{JobId, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The end of a job without a time limit.
@@ -19,6 +20,17 @@ const UNKNOWN: u64 = u64::MAX;
 /// The limits on jobs, and on the profile steps visited. The forecast blocks scheduling while it runs.
 const MAX_JOBS: usize = 500;
 const MAX_VISITS: usize = 1_000_000;
+
+/// When and where a job is expected to start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExpectedStart {
+    /// The job, or the id that a new job would get.
+    pub job: JobId,
+    /// The time from now.
+    pub wait: Duration,
+    /// The nodes that are free first.
+    pub nodes: BTreeSet<NodeId>,
+}
 
 /// The future allocation of one node. Times are milliseconds from now.
 struct Profile<'a> {
@@ -104,13 +116,31 @@ impl Core {
     /// A job is left out if it waits for a job without a time limit, for a quota, for its array or
     /// for more nodes.
     pub fn expected_waits(&self, queue: &[JobId], now: Now) -> BTreeMap<JobId, Duration> {
-        let mut waits = BTreeMap::new();
-        let Some(first) = queue.first().and_then(|id| self.jobs.get(id)) else { return waits };
+        let starts = self.forecast(queue.iter().filter_map(|id| self.jobs.get(id)), now);
+        starts.into_iter().map(|start| (start.job, start.wait)).collect()
+    }
+
+    /// The expected start of a job if it were submitted now, behind the queued jobs of its priority.
+    pub fn expected_start_of_new(&self, spec: &JobSpec, now: Now) -> Option<ExpectedStart> {
+        if spec.hold || !spec.after.is_empty() {
+            return None;
+        }
+        let new = Job::new(JobId(self.next_job), spec.clone(), now);
+        let queue = self.queue_order(&spec.group, now);
+        let ahead =
+            queue.iter().filter_map(|id| self.jobs.get(id)).filter(|job| job.priority >= new.priority);
+        let start = self.forecast(ahead.chain([&new]), now).pop().filter(|start| start.job == new.id)?;
+        Some(ExpectedStart { wait: start.wait.max(spec.too_early_by(now.unix_ms)), ..start })
+    }
+
+    fn forecast<'a>(&self, queue: impl Iterator<Item = &'a Job>, now: Now) -> Vec<ExpectedStart> {
+        let (mut starts, mut queue) = (Vec::new(), queue.take(MAX_JOBS).peekable());
+        let Some(&first) = queue.peek() else { return starts };
         let usable = |node: &&Node| node.in_service() && node.record.info.group == first.spec.group;
         let profiles = self.nodes.values().filter(usable).map(|node| self.profile(node, now)).collect();
         let mut forecast = Forecast { profiles, visits: 0, now };
         let backfills = !matches!(self.policy.backfill, Backfill::None | Backfill::Unreserved);
-        for job in queue.iter().take(MAX_JOBS).filter_map(|id| self.jobs.get(id)) {
+        for job in queue {
             let placement = self.expected_placement(job, &mut forecast);
             if forecast.visits >= MAX_VISITS {
                 break;
@@ -123,7 +153,7 @@ impl Core {
             }
             // Nothing can be backfilled before a start that is unknown.
             let reserved_from = if backfills && start != UNKNOWN { start } else { 0 };
-            for index in nodes {
+            for &index in &nodes {
                 forecast.profiles[index].book(
                     job,
                     reserved_from,
@@ -131,10 +161,11 @@ impl Core {
                 );
             }
             if start != UNKNOWN {
-                waits.insert(job.id, Duration::from_millis(start));
+                let nodes = nodes.iter().map(|&index| forecast.profiles[index].node.record.id).collect();
+                starts.push(ExpectedStart { job: job.id, wait: Duration::from_millis(start), nodes });
             }
         }
-        waits
+        starts
     }
 
     fn profile<'a>(&self, node: &'a Node, now: Now) -> Profile<'a> {
@@ -199,6 +230,24 @@ mod tests {
             assert_eq!(hours(&b, [gang, a, c, d, e, short])[5], Some(short_wait));
             assert_eq!(hours(&b, [a, gang]), [Some(1), Some(5)]);
         }
+    }
+
+    #[test]
+    fn a_new_job_is_expected_behind_the_jobs_of_its_priority() {
+        let mut b = Bench::with(Policy::default(), &[1, 1]);
+        let running = submit(&mut b, 2, 1, 1);
+        b.run(running);
+        let queued = submit(&mut b, 2, 1, 2);
+        let expected = |spec: JobSpec| {
+            let start = b.core.expected_start_of_new(&spec, b.now)?;
+            Some((start.job.0 - queued.0, start.wait.as_secs() / 3_600, start.nodes.len()))
+        };
+        assert_eq!(expected(spec(2, 1, 0, 0)), Some((1, 3, 2)));
+        assert_eq!(expected(spec(1, 1, 5, 0)), Some((1, 1, 1)));
+        let begin_unix_ms = b.now.unix_ms + 7 * 3_600_000;
+        assert_eq!(expected(JobSpec { begin_unix_ms, ..spec(1, 1, 0, 0) }), Some((1, 7, 1)));
+        assert_eq!(expected(JobSpec { hold: true, ..spec(1, 1, 0, 0) }), None);
+        assert_eq!(expected(spec(3, 1, 0, 0)), None);
     }
 
     #[test]

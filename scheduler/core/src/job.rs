@@ -159,6 +159,51 @@ pub struct Job {
 }
 
 impl Job {
+    /// A job that has just been submitted, outside an array and without dependencies.
+    pub(crate) fn new(id: JobId, spec: JobSpec, now: Now) -> Self {
+        Self {
+            id,
+            key: String::new(),
+            state: JobState::Pending,
+            attempts: Vec::new(),
+            failures: 0,
+            unstable: 0,
+            submitted_unix_ms: now.unix_ms,
+            ended_unix_ms: 0,
+            reason: String::new(),
+            stop: None,
+            hold: spec.hold.then(|| "submitted on hold".to_owned()),
+            version: 1,
+            delay_ms: 0,
+            not_before: now.mono.after(spec.too_early_by(now.unix_ms)),
+            priority: spec.priority,
+            waits_for: Vec::new(),
+            array: None,
+            days: Days::default(),
+            ran_ms: 0,
+            extra_node_ms: 0,
+            waiting_unix_ms: 0,
+            waited_ms: 0,
+            by_age_ms: None,
+            recovering: false,
+            suspensions: 0,
+            suspended_unix_ms: Vec::new(),
+            suspend_cost_ms: 0,
+            saved_step: 0,
+            no_progress: 0,
+            avoid: BTreeMap::new(),
+            requeue: false,
+            requeued: None,
+            dependency_failed: false,
+            overdue_since: None,
+            due_since: None,
+            steps_late: 0,
+            next_step: Default::default(),
+            half_cost_ms: None,
+            spec,
+        }
+    }
+
     /// The id of the job's array, or the job's own id if it belongs to none.
     pub fn array_or_id(&self) -> JobId {
         self.array.map_or(self.id, |(first, _)| first)

@@ -207,6 +207,7 @@ pub use event::{
     AccountRecord, Answer, Decision, Event, Now, Order, RankKey, RankReport, Record, Refusal, Reported,
 };
 pub use faults::{Fault, Maintenance};
+pub use forecast::ExpectedStart;
 pub use job::{
     Attempt, EndCause, Exit, Job, JobState, Opportunistic, RankSlot, RankState, Seat, Stage, Suspend,
     signal_name,

@@ -276,6 +276,7 @@ pub(crate) fn listed_to(job: &Job, view: View<'_>, full: bool, reasons: &mut Rea
         failure: failure(job).into(),
         requeued_epoch: job.requeued.map_or(0, |(epoch, _)| epoch.0),
         redacted: false,
+        expected_start_unix_ms: 0,
         priority: job.priority,
         saved_step: saved.map_or(job.saved_step, |s| s.step),
         saved_path: saved.map(|s| s.path.clone()).unwrap_or_default(),

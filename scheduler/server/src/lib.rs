@@ -28,6 +28,7 @@ mod convert;
 mod error;
 mod events;
 mod follow;
+mod forecast;
 mod gateway;
 mod input;
 mod journal;

@@ -5,6 +5,7 @@ use crate::arrays::{self, array_to, selected_to};
 use crate::auth::{AuditEntry, Caller, Gate, Kind, New, Role, TokenRequest, fresh};
 use crate::convert::{self, listed_to, nodes_to, window_to};
 use crate::follow::Follow;
+use crate::forecast::{add_expected_starts, start_time};
 use crate::input::{Feed, Inputs};
 use crate::logs::JobLogs;
 use crate::page::Page;
@@ -158,7 +159,9 @@ impl Scheduler for Service {
         let act = AuditEntry { owner: spec.user.clone(), ..caller.act("submit", "", &spec.name) };
         let event = Event::Submit { spec, key };
         match self.answered(event, act).await? {
-            Answer::Job(id) => Ok(Response::new(wire::SubmitReply { job_id: id.0, warnings })),
+            Answer::Job(id) => {
+                Ok(Response::new(wire::SubmitReply { job_id: id.0, warnings, ..Default::default() }))
+            }
             _ => {
                 Err(convert::status(ErrorKind::Internal, "internal error: the submission returned no job id"))
             }
@@ -171,9 +174,18 @@ impl Scheduler for Service {
     ) -> Result<Response<wire::SubmitReply>, Status> {
         let caller = Caller::of(&request)?;
         let Submission { spec, warnings, .. } = self.submission(request.into_inner(), &caller).await?;
-        let checked = self.actor.query(move |view| view.core.check_submission(&spec, view.now)).await?;
-        checked.map_err(|refusal| convert::status(refusal.kind(), refusal.to_string()))?;
-        Ok(Response::new(wire::SubmitReply { job_id: 0, warnings }))
+        let check = move |view: View<'_>| {
+            let checked = view.core.check_submission(&spec, view.now);
+            checked.map_err(|refusal| convert::status(refusal.kind(), refusal.to_string()))?;
+            let mut reply = wire::SubmitReply { warnings, ..Default::default() };
+            if let Some(start) = view.core.expected_start_of_new(&spec, view.now) {
+                reply.job_id = start.job.0;
+                reply.expected_start_unix_ms = start_time(start.wait, view);
+                reply.expected_node_ids = start.nodes.iter().map(|node| node.0).collect();
+            }
+            Ok(Response::new(reply))
+        };
+        self.actor.query(check).await?
     }
 
     async fn requeue_job(
@@ -265,7 +277,8 @@ impl Scheduler for Service {
         request: Request<wire::ListJobsRequest>,
     ) -> Result<Response<wire::ListJobsReply>, Status> {
         let caller = Caller::of(&request)?;
-        let wire::ListJobsRequest { all, user, arrays, brief, own, job_ids } = request.into_inner();
+        let wire::ListJobsRequest { all, user, arrays, brief, own, job_ids, expected_starts } =
+            request.into_inner();
         let user = if own && caller.token.is_some() { caller.user.clone() } else { user };
         let jobs = self
             .actor
@@ -283,10 +296,14 @@ impl Scheduler for Service {
                     job
                 };
                 if !arrays {
-                    return users
+                    let mut jobs: Vec<_> = users
                         .filter(recent)
                         .map(|j| short(listed_to(j, view, false, &mut reasons)))
                         .collect();
+                    if expected_starts {
+                        add_expected_starts(&mut jobs, view);
+                    }
+                    return jobs;
                 }
                 let groups = arrays::grouped(users).into_iter();
                 // Of an array all is shown, or nothing.

@@ -145,7 +145,7 @@ fn longest_waits(policy: Named) -> std::collections::BTreeMap<Size, f64> {
 /// The limits are the results, on the same workloads, of EASY backfill that keeps its first reservation. The preset
 /// `easy` recomputes the reservation, and has shorter tails than the default for some sizes.
 #[test]
-fn no_size_waits_longer_than_by_age_alone() {
+fn tails_stay_below_those_of_easy_with_a_fixed_reservation() {
     let ours = longest_waits(Named::Ours);
     for (size, limit) in [
         (Size::Gpu, 277_941.0),

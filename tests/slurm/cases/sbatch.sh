@@ -175,9 +175,12 @@ END
 #### script-is-private
 batch <<'END'
 # secret-marker
-stat -L -c %A "$0" | cut -c 5-
+stat -L -c %A "${BASH_SOURCE[0]}" | cut -c 5-
 grep -lsa 'secret-[m]arker' /proc/[0-9]*/cmdline | wc -l
 END
+
+#### script-name
+batch <<<'basename "$0"'
 
 #### script-is-copied
 printf '#!/bin/sh\necho original\n' >job.sh

@@ -48,6 +48,11 @@ pub const DECODERS: &[Decoder] = &[
         seeds: || samples(&["afterok:1:2_3,singleton", "after:1+5?aftercorr:2"]),
     },
     Decoder {
+        name: "multi-prog file",
+        check: |bytes| from_utf8(bytes).is_ok_and(|text| super::multi_prog::dispatcher(text).is_ok()),
+        seeds: || samples(&["# roles\n0 server 'a b'\n1-3,7 worker %t %o\n* idle\n"]),
+    },
+    Decoder {
         name: "signal",
         check: |bytes| from_utf8(bytes).is_ok_and(|text| text.parse::<Warning>().is_ok()),
         seeds: || samples(&["B:SIGUSR1@90", "10"]),

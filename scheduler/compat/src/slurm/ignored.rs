@@ -1,6 +1,6 @@
 //! Options of `sbatch` and `srun` that are accepted and ignored.
 //!
-//! Options such as `--container` and `--multi-prog` are not listed, because ignoring them would change what the job does.
+//! Options such as `--container` are not listed, because ignoring them would change what the job does.
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 

@@ -11,6 +11,7 @@ use firefly_types::JobId;
 use scheduler_client::{is_final, nodes, ran};
 use scheduler_core::Numbers;
 use std::collections::{BTreeSet, HashMap};
+use std::process::ExitCode;
 use std::str::FromStr;
 
 /// Short and long names of Slurm's states. Firefly never reports the last ones, but scripts filter by them.
@@ -255,6 +256,11 @@ impl JobRow {
         (self.spec.time_limit_ms > 0).then_some(self.spec.time_limit_ms / 1_000)
     }
 
+    /// The start time, or the expected one while the job waits. 0 if it is unknown.
+    pub(super) fn start_or_forecast_unix_ms(&self) -> u64 {
+        self.started_unix_ms().max(self.spec.begin_unix_ms).max(self.job.expected_start_unix_ms)
+    }
+
     /// 0 if it has not started.
     pub(super) fn started_unix_ms(&self) -> u64 {
         let mut attempts = self.job.attempts.iter();
@@ -262,6 +268,12 @@ impl JobRow {
             .find(|attempt| attempt.epoch > self.job.requeued_epoch)
             .map_or(0, |attempt| attempt.started_unix_ms)
     }
+}
+
+/// Reports an unknown job in Slurm's exact words, because clients compare them.
+pub(super) fn report_unknown_job() -> ExitCode {
+    eprintln!("slurm_load_jobs error: Invalid job id specified");
+    ExitCode::FAILURE
 }
 
 /// Groups an array's pending jobs on one line, and its held jobs on another.
@@ -311,6 +323,8 @@ pub(super) struct Filter {
     pub(super) hosts: Option<Hosts>,
     /// Includes finished jobs.
     pub(super) ended: bool,
+    /// Requests the forecast, which costs the scheduler time.
+    pub(super) expected_starts: bool,
 }
 
 impl Filter {
@@ -321,8 +335,15 @@ impl Filter {
             _ => String::new(),
         };
         let job_ids = self.ids.iter().flat_map(|ids| &ids.0).map(|(id, _)| *id).collect();
-        let request =
-            ListJobsRequest { all: self.ended, user, arrays: false, brief: true, own: self.own, job_ids };
+        let request = ListJobsRequest {
+            all: self.ended,
+            user,
+            arrays: false,
+            brief: true,
+            own: self.own,
+            job_ids,
+            expected_starts: self.expected_starts,
+        };
         let jobs = scheduler.list_jobs(request).await.map_err(|s| sentence(&s))?.into_inner().jobs;
         let has_nodes = jobs.iter().any(|job| !job.attempts.is_empty());
         let names = if has_nodes { Names::new(&all_nodes(scheduler).await?) } else { Names::default() };

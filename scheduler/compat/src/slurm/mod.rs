@@ -14,6 +14,7 @@ mod hosts;
 mod ignored;
 mod jobs;
 mod json;
+mod multi_prog;
 mod options;
 mod sacct;
 mod salloc;

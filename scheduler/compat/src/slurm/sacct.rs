@@ -219,6 +219,7 @@ pub(super) async fn sacct(args: Sacct, global: &Global) -> Result<ExitCode> {
         states: args.state.clone(),
         hosts: args.nodelist.clone(),
         ended: true,
+        expected_starts: false,
     };
     let today = || times::past("today").ok().filter(|_| args.jobs.is_empty() && args.state.is_empty());
     let (from, until) = (args.starttime.or_else(today).unwrap_or(0), args.endtime.unwrap_or(u64::MAX));

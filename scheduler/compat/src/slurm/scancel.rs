@@ -116,7 +116,7 @@ pub(super) async fn scancel(args: Scancel, global: &Global) -> Result<ExitCode> 
             partitions: args.partition.into_iter().collect(),
             states: args.state,
             hosts: args.nodelist,
-            ended: false,
+            ..Filter::default()
         };
         let mut arrays: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
         // Cancel the newest first, so that no selected job starts on the nodes that a cancelled one has freed.

@@ -25,9 +25,7 @@ pub(super) struct Script {
 
 impl Script {
     pub(super) fn read(path: &Path, arguments: &[String]) -> Result<Self> {
-        let mut bytes = Vec::new();
-        let read = File::open(path).and_then(|file| file.take(MAX_SCRIPT_BYTES).read_to_end(&mut bytes));
-        read.with_context(|| format!("cannot read {}", path.display()))?;
+        let bytes = read_bounded(path)?;
         let absolute = std::path::absolute(path)?.display().to_string();
         Self::parse(&bytes, &absolute, arguments)
             .map_err(|e| Usage(format!("{}: {e}", path.display())).into())
@@ -40,9 +38,13 @@ impl Script {
         }
         let text = decode(bytes).map_err(|e| e.to_string())?;
         let (directives, late_lines) = directives(&text)?;
-        let script = BatchCommand { text: text.trim_start().to_owned(), arguments: arguments.to_vec() };
+        let script = BatchCommand {
+            text: text.trim_start().to_owned(),
+            name: Some(name.to_owned()),
+            arguments: arguments.to_vec(),
+        };
         let command = script
-            .to_command(name)
+            .to_command()
             .ok_or("line 1: a batch script must begin with an interpreter line, such as #!/bin/bash")?;
         Ok(Self { directives, late_lines, text: script.text, command })
     }
@@ -52,6 +54,18 @@ impl Script {
     pub(super) fn options(&self) -> impl Iterator<Item = &String> {
         self.directives.iter().flat_map(|(_, words)| words)
     }
+}
+
+/// Reads a script or a similar file.
+pub(super) fn read_bounded(path: &Path) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(MAX_SCRIPT_BYTES + 1).read_to_end(&mut bytes));
+    read.with_context(|| format!("cannot read {}", path.display()))?;
+    if bytes.len() as u64 > MAX_SCRIPT_BYTES {
+        let message = format!("cannot read {}: it is larger than 1 MiB; name a script", path.display());
+        return Err(Usage(message).into());
+    }
+    Ok(bytes)
 }
 
 /// Whether a file is a script with `#SBATCH` lines.
@@ -115,7 +129,7 @@ fn check_characters(word: &str) -> Result<(), String> {
 }
 
 /// Splits a line into words as a shell does. `#` starts a comment.
-fn words(line: &str) -> Option<Vec<String>> {
+pub(super) fn words(line: &str) -> Option<Vec<String>> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
     for c in line.chars() {
         match (quote, c) {

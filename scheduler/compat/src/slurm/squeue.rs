@@ -3,7 +3,7 @@
 use super::clusters::Clusters;
 use super::columns::{Columns, Field, legend};
 use super::hosts::Hosts;
-use super::jobs::{Filter, Ids, JobRow, State, group_pending, size};
+use super::jobs::{Filter, Ids, JobRow, State, group_pending, report_unknown_job, size};
 use super::steps::{self, StepRow};
 use super::times::{date, span};
 use super::{dependencies, json};
@@ -52,7 +52,7 @@ pub(super) struct Squeue {
     /// Also show time limits
     #[arg(short = 'l', long)]
     long: bool,
-    /// Only pending jobs. Start times are not estimated; `ff job why` shows what a job is waiting for
+    /// Only pending jobs, with their expected start times; `ff job why` shows what a job is waiting for
     #[arg(long)]
     start: bool,
     /// Do not print the header
@@ -103,9 +103,7 @@ const FIELDS: &[Field<JobRow>] = &[
     Field::new('l', "TimeLimit", "TIME_LIMIT", |s| limited(s.limit())),
     Field::new('L', "TimeLeft", "TIME_LEFT", |s| limited(s.seconds_left())),
     Field::new('V', "SubmitTime", "SUBMIT_TIME", |s| or_not_available(date(s.job.submitted_unix_ms))),
-    Field::new('S', "StartTime", "START_TIME", |s| {
-        or_not_available(date(s.started_unix_ms().max(s.spec.begin_unix_ms)))
-    }),
+    Field::new('S', "StartTime", "START_TIME", |s| or_not_available(date(s.start_or_forecast_unix_ms()))),
     Field::new('e', "EndTime", "END_TIME", |s| or_not_available(date(s.end_unix_ms()))),
     Field::new('D', "NumNodes", "NODES", node_count),
     Field::new('C', "NumCPUs", "CPUS", |s| s.cores().to_string()),
@@ -204,6 +202,7 @@ pub(super) async fn squeue(args: Squeue, global: &Global) -> Result<ExitCode> {
         partitions: args.partition,
         hosts: args.nodelist,
         ended: !args.states.is_empty(),
+        expected_starts: columns.fields().any(|field| field.code == 'S'),
         states: if args.start && args.states.is_empty() { vec![State(Some("PD"))] } else { args.states },
     };
     let context = global.open()?;
@@ -211,7 +210,7 @@ pub(super) async fn squeue(args: Squeue, global: &Global) -> Result<ExitCode> {
     loop {
         let jobs = filter.list(&mut scheduler).await?;
         if let [Ids(ids)] = &filter.ids[..]
-            && let [(id, _)] = ids[..]
+            && ids.len() == 1
             && jobs.is_empty()
             && !args.only_job_state
         {
@@ -219,10 +218,9 @@ pub(super) async fn squeue(args: Squeue, global: &Global) -> Result<ExitCode> {
             let known = Filter { ids: filter.ids.clone(), ended: true, ..Filter::default() }
                 .list(&mut scheduler)
                 .await?;
-            anyhow::ensure!(
-                !known.is_empty(),
-                "Invalid job id specified: there is no job {id}; `sacct` lists the jobs"
-            );
+            if known.is_empty() {
+                return Ok(report_unknown_job());
+            }
         }
         let mut jobs = if args.array { jobs } else { group_pending(jobs) };
         sort(&mut jobs, &args.sort)?;

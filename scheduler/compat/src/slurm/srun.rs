@@ -2,6 +2,7 @@
 
 use super::attached::AttachedJob;
 use super::environment::exported;
+use super::multi_prog;
 use super::options::{JobOptions, mebibytes, time_limit_seconds};
 use super::submit::{build_spec, test_only};
 use anyhow::{Context as _, Result};
@@ -75,6 +76,9 @@ pub(super) struct Srun {
     /// Cancel the job if it has not started within this time [default: 1]
     #[arg(short = 'I', long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
     immediate: Option<u32>,
+    /// The command is a file whose lines assign programs to tasks, such as `0 server` and `1-7 worker %t`
+    #[arg(long)]
+    multi_prog: bool,
     /// Ignored
     #[arg(short = 'W', long, hide = true)]
     wait: Option<String>,
@@ -117,6 +121,9 @@ pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
         }
     }
     options.warn("srun");
+    if args.multi_prog {
+        args.command = multi_prog::command(&args.command)?;
+    }
     match args.input.as_deref() {
         None | Some("all") => {}
         Some(task) if task.parse::<u32>().is_ok() => {

@@ -2,9 +2,11 @@
 
 use super::clusters::CLUSTER;
 use super::environment::{exported, sbatch_options, unset_in_script};
+use super::hosts::{self, Names};
 use super::jobs::partition;
 use super::options::JobOptions;
 use super::script::Script;
+use super::times::date;
 use super::{all_nodes, command, parse};
 use anyhow::Result;
 use clap::Parser;
@@ -105,13 +107,21 @@ async fn wait(context: &Context, id: JobId) -> Result<ExitCode> {
 
 pub(super) async fn test_only(tool: &str, context: &Context, spec: JobSpec) -> Result<ExitCode> {
     let cores = u64::from(spec.nodes) * u64::from(spec.cores_per_node.max(spec.ranks_per_node));
-    let request = format!(
-        "{cores} processors on {} in partition {}",
-        scheduler_core::counted(spec.nodes, "node"),
-        partition(&spec.group)
-    );
-    scheduler_client::check(context, spec).await?;
-    eprintln!("{tool}: Job would be accepted, using {request}");
+    let (nodes, partition) = (scheduler_core::counted(spec.nodes, "node"), partition(&spec.group).to_owned());
+    let reply = scheduler_client::check(context, spec).await?;
+    if let Some(start) = date(reply.expected_start_unix_ms) {
+        let names = Names::new(&all_nodes(&mut context.scheduler().await?).await?);
+        let names: Vec<String> = reply.expected_node_ids.iter().map(|node| names.of(*node)).collect();
+        let (id, nodes) = (reply.job_id, hosts::list(names.iter().map(String::as_str)));
+        eprintln!(
+            "{tool}: Job {id} to start at {start} using {cores} processors on nodes {nodes} in partition {partition}"
+        );
+    } else {
+        eprintln!(
+            "{tool}: Job would be accepted, using {cores} processors on {nodes} in partition {partition}; its start \
+             time is unknown"
+        );
+    }
     Ok(ExitCode::SUCCESS)
 }
 

@@ -129,7 +129,7 @@ fn expected_start(id: JobId, view: View<'_>) -> Option<u64> {
     let queue = view.core.queue_order(&job.spec.group, view.now);
     let position = queue.iter().position(|other| *other == id)?;
     let wait = view.core.expected_waits(&queue[..=position], view.now).remove(&id)?;
-    Some(super::queue::start_time(wait, view))
+    Some(crate::forecast::start_time(wait, view))
 }
 
 fn attempt(attempt: &wire::Attempt) -> Value {

@@ -6,6 +6,7 @@ use super::views::row;
 use crate::actor::View;
 use crate::arrays::selected_to;
 use crate::auth::{AuditEntry, Caller};
+use crate::forecast::start_time;
 use crate::privacy::redact;
 use crate::select::Selection;
 use crate::waiting::Reasons;
@@ -13,7 +14,6 @@ use firefly_types::{ErrorKind, JobId};
 use scheduler_core::{Answer, Core, Event, Job, JobState};
 use serde_json::{Value, json};
 use std::collections::HashSet;
-use std::time::Duration;
 use tonic::Status;
 
 /// A movable entry: a job, or the waiting jobs of an array.
@@ -38,11 +38,6 @@ fn entries(core: &Core, line: &[JobId], sees: impl Fn(&Job) -> bool) -> Vec<(usi
         }
     }
     entries
-}
-
-/// The end of a wait in Unix milliseconds.
-pub(super) fn start_time(wait: Duration, view: View<'_>) -> u64 {
-    view.now.unix_ms.saturating_add(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// All queues, and the jobs that wait for something other than resources.

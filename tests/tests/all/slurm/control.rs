@@ -44,11 +44,27 @@ fn a_job_requeues_itself_when_a_shortened_time_limit_brings_its_warning() {
 }
 
 #[test]
+fn a_queued_job_is_expected_at_the_time_limit_of_the_job_ahead() {
+    let (cluster, work_dir) = start();
+    let run = |line: &[&str]| tool(&cluster, &work_dir, line);
+    for _ in 0..2 {
+        run(&["sbatch", "-N2", "-t", "2-0", "--wrap", "sleep 600"]).ok();
+    }
+    eventually("the first runs", || run(&["squeue", "-h", "-j", "1", "-o", "%t"]).ok() == "R\n");
+    // Both times advance while the job starts, so they may fall into different minutes.
+    eventually("the forecast is the first job's end", || {
+        let end = run(&["squeue", "-h", "-j", "1", "-o", "%.16e"]).ok();
+        end.starts_with("20") && run(&["squeue", "-h", "--start", "-o", "%.16S"]).ok() == end
+    });
+}
+
+#[test]
 fn queries_of_workflow_managers_are_answered() {
     let (cluster, work_dir) = start();
     let run = |line: &str| tool(&cluster, &work_dir, &line.split(' ').collect::<Vec<_>>());
     std::fs::write(work_dir.join("job.sh"), "#!/bin/sh\nsleep 600\n").unwrap();
-    assert!(run("sbatch --test-only job.sh").err.contains("would be accepted"));
+    assert!(run("sbatch --test-only job.sh").err.starts_with("sbatch: Job 1 to start at 20"));
+    assert!(run("sbatch --test-only -H job.sh").err.contains("would be accepted"));
     run("sbatch --test-only -c 100000 job.sh").fails(2, "no node has");
     assert_eq!(
         run("sbatch --parsable -M firefly -A lab --comment=rule -t 10 -o %x-%j job.sh").ok(),

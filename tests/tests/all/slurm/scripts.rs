@@ -33,6 +33,29 @@ fn a_script_runs_from_a_private_file_with_any_interpreter() {
     run(&["sbatch", "bad.sh"]).fails(2, "bad.sh: line 3");
 }
 
+#[test]
+fn a_script_finds_its_directory_by_its_name_and_stays_private() {
+    let (cluster, work_dir) = start();
+    std::fs::create_dir(work_dir.join("it's")).unwrap();
+    std::fs::write(work_dir.join("it's/settings"), "found\n").unwrap();
+    let script = "#!/bin/sh -e\n# marker-in-the-text\ncat \"$(dirname \"$0\")/settings\"\n\
+                  echo $1 $(cat /proc/$$/cmdline /proc/$PPID/cmdline | grep -ac 'marker-in-the-tex[t]')\nexit 3\n";
+    std::fs::write(work_dir.join("it's/job.sh"), script).unwrap();
+    assert_eq!(tool(&cluster, &work_dir, &["sbatch", "-W", "it's/job.sh", "x"]).code, 3);
+    assert_eq!(read(work_dir.join("slurm-1.out")), "found\nx 0\n");
+}
+
+#[test]
+fn multi_prog_gives_each_task_its_program() {
+    let (cluster, work_dir) = start();
+    std::fs::write(work_dir.join("programs"), "0 echo server\n* echo worker %t\n").unwrap();
+    let script = "srun --multi-prog programs x | sort";
+    tool(&cluster, &work_dir, &["sbatch", "-W", "-N2", "--wrap", script]).ok();
+    assert_eq!(read(work_dir.join("slurm-1.out")), "server x\nworker 1 x\n");
+    let output = tool(&cluster, &work_dir, &["srun", "-N2", "--multi-prog", "programs"]).ok();
+    assert!(output.contains("server\n") && output.contains("worker 1\n"), "{output}");
+}
+
 const ENVIRONMENT: &str = r#"#!/bin/bash
 #SBATCH -N 2 -n 3 -D sub -o ../out --open-mode=append
 echo "script ${TORCHELASTIC_RUN_ID-unset} $RANK $MASTER_PORT $SLURM_TASKS_PER_NODE $(basename $SLURM_SUBMIT_DIR)"

@@ -50,7 +50,7 @@ pub(super) async fn scontrol(args: Scontrol, global: &Global) -> Result<ExitCode
     let words: Vec<&str> = args.words.iter().map(String::as_str).collect();
     let Some((command, rest)) = words.split_first() else { return Err(unsupported(&words)) };
     match command.to_ascii_lowercase().as_str() {
-        "show" => show::show(rest, &args, global).await?,
+        "show" => return show::show(rest, &args, global).await,
         "update" => update::update(rest, global).await?,
         "write" if rest.first() == Some(&"batch_script") => show::batch_script(&rest[1..], global).await?,
         "ping" => {

@@ -3,7 +3,7 @@
 use super::{Scontrol, job_name, records, unsupported};
 use crate::slurm::clusters::CLUSTER;
 use crate::slurm::hosts::{self, Hosts, Names};
-use crate::slurm::jobs::{Filter, JobRow, group_pending, partition};
+use crate::slurm::jobs::{Filter, JobRow, group_pending, partition, report_unknown_job};
 use crate::slurm::{all_nodes, json, steps, times};
 use anyhow::{Context as _, Result, bail};
 use firefly_agent::BatchCommand;
@@ -11,6 +11,7 @@ use firefly_context::{Global, Usage, sentence};
 use firefly_proto::scheduler::{GetJobRequest, Node};
 use firefly_types::text::visible;
 use std::collections::BTreeMap;
+use std::process::ExitCode;
 
 /// The settings that clients read, with the values that describe Firefly's behaviour.
 const CONFIG: [(&str, &str); 10] = [
@@ -26,7 +27,7 @@ const CONFIG: [(&str, &str); 10] = [
     ("SelectTypeParameters", "CR_CPU_MEMORY"),
 ];
 
-pub(super) async fn show(words: &[&str], args: &Scontrol, global: &Global) -> Result<()> {
+pub(super) async fn show(words: &[&str], args: &Scontrol, global: &Global) -> Result<ExitCode> {
     let (entity, name) = match words {
         [word] => word.split_once('=').map_or((*word, None), |(entity, name)| (entity, Some(name))),
         [entity, name] => (*entity, Some(*name)),
@@ -56,7 +57,9 @@ pub(super) async fn show(words: &[&str], args: &Scontrol, global: &Global) -> Re
         println!("Configuration data as of {}", times::date(scheduler_client::now_ms()).unwrap_or_default());
         CONFIG.iter().for_each(|(key, value)| println!("{key:23} = {value}"));
     } else if is("jobs", 1) || is("jobid", 1) {
-        let jobs = group_pending(jobs(name, global).await?);
+        let Some(jobs) = jobs(name, global).await?.map(group_pending) else {
+            return Ok(report_unknown_job());
+        };
         if args.json {
             json::print("jobs", jobs.iter().map(json::queued_job));
         } else if jobs.is_empty() {
@@ -65,7 +68,8 @@ pub(super) async fn show(words: &[&str], args: &Scontrol, global: &Global) -> Re
             jobs.iter().map(records::job).for_each(print);
         }
     } else if is("steps", 2) {
-        let steps = steps::running(&global.open()?, &jobs(name, global).await?).await;
+        let Some(jobs) = jobs(name, global).await? else { return Ok(report_unknown_job()) };
+        let steps = steps::running(&global.open()?, &jobs).await;
         let wanted = name.and_then(|name| name.find('.').map(|at| &name[at..])).unwrap_or_default();
         steps.iter().filter(|step| step.id.ends_with(wanted)).map(records::step).for_each(print);
     } else if is("nodes", 1) || is("nodename", 1) {
@@ -94,19 +98,15 @@ pub(super) async fn show(words: &[&str], args: &Scontrol, global: &Global) -> Re
     } else {
         return Err(unsupported(&[&["show"], words].concat()));
     }
-    Ok(())
+    Ok(ExitCode::SUCCESS)
 }
 
-/// The named job, or all that have not finished.
-async fn jobs(id: Option<&str>, global: &Global) -> Result<Vec<JobRow>> {
+/// The named job, or all that have not finished. `None` if the named job is unknown.
+async fn jobs(id: Option<&str>, global: &Global) -> Result<Option<Vec<JobRow>>> {
     let ids = id.map(|id| job_name(id).parse().map_err(Usage)).transpose()?;
     let filter = Filter { ended: ids.is_some(), ids: ids.into_iter().collect(), ..Filter::default() };
     let jobs = filter.list(&mut global.open()?.scheduler().await?).await?;
-    // Clients look for the first words.
-    if let Some(id) = id.filter(|_| jobs.is_empty()) {
-        bail!("Invalid job id specified: there is no job {id}; `sacct` lists the jobs");
-    }
-    Ok(jobs)
+    Ok(Some(jobs).filter(|jobs| id.is_none() || !jobs.is_empty()))
 }
 
 pub(super) fn named_nodes<'a>(list: &str, nodes: &'a [Node], names: &Names) -> Result<Vec<&'a Node>> {
