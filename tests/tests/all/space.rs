@@ -62,22 +62,23 @@ fn on_full_disks_write_fails_df_agrees_and_deleted_space_is_usable_at_once() {
     let up = SmallCluster::new(300 * MIB);
     let big = up.at().join("big");
     fill(&big);
-    let mut refused_in_a_row = 0;
-    for name in (0..).map(|number: u32| number.to_string()) {
-        let mut file = File::create(up.at().join(name)).unwrap();
-        match file.write_all(&[1; 64_000]) {
-            Ok(()) => refused_in_a_row = 0,
-            Err(error) => {
-                assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-                refused_in_a_row += 1;
+    let mut names = (0..).map(|number: u32| number.to_string());
+    // Reservations expire, so space that was refused a moment ago may have become free.
+    eventually("writes fail, and df shows no free space", || {
+        let mut refused_in_a_row = 0;
+        while refused_in_a_row < 50 {
+            let mut file = File::create(up.at().join(names.next().unwrap())).unwrap();
+            match file.write_all(&[1; 64_000]) {
+                Ok(()) => refused_in_a_row = 0,
+                Err(error) => {
+                    assert_eq!(error.kind(), io::ErrorKind::StorageFull);
+                    refused_in_a_row += 1;
+                }
             }
+            file.sync_all().expect("no error is left for fsync or close");
         }
-        file.sync_all().expect("no error is left for fsync or close");
-        if refused_in_a_row == 50 {
-            break;
-        }
-    }
-    eventually("df shows no free space", || df(&up.at()).1 < MIB);
+        df(&up.at()).1 < MIB
+    });
     fs::remove_file(big).unwrap();
     let mut next = File::create(up.at().join("next")).unwrap();
     next.write_all(&vec![1; 4 << 20]).and_then(|()| next.sync_all()).unwrap();
