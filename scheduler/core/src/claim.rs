@@ -117,6 +117,11 @@ impl Core {
                 self.reindex(node);
             }
         }
+        // Its nodes may count as standbys again. The capacity index does not track that.
+        if self.policy.standbys(&claim.group) > 0 {
+            self.tried.clear();
+            self.wake(&claim.group, false);
+        }
     }
 
     /// It has lasted too long.

@@ -125,7 +125,9 @@ impl Core {
                     }
                     // An elastic job may have taken more than its owner may hold.
                     Ok(nodes) => match self.within_quota(job, nodes.iter()) {
-                        fewer if fewer >= spec.nodes as usize && fewer < nodes.len() => most = fewer,
+                        fewer if fewer >= spec.nodes as usize && fewer < nodes.len().min(most) => {
+                            most = fewer
+                        }
                         _ => return Err(Block::Quota),
                     },
                     Err(b) => {
