@@ -183,7 +183,7 @@ kill-matrix: setup-build ## Deaths and stops of ranks before, in and after every
 
 .PHONY: test-slow
 test-slow: test ## make test, then the slow Rust and Python tests, packaging among them
-	@deploy/setup.sh deb
+	@deploy/setup.sh deb notebooks
 	cargo build -p firefly-cli
 	cargo nextest run --profile slow --run-ignored only --workspace
 	$(PYTHON) -m pytest -q -m slow python/tests
@@ -199,7 +199,7 @@ test-all: test-slow test-oldest-torch sim faults rdma kubernetes-test systemd-te
 
 .PHONY: bench
 bench: setup-build digits ## Figures, as ratios against peers in the same run
-	@deploy/setup.sh bench torch checks
+	@deploy/setup.sh bench containers torch checks
 	cargo build --release --workspace --lib --bins --bench '*'
 	$(MAKE) python
 	tests/bench/run.sh $(FF) $(PYTHON)

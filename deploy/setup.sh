@@ -9,8 +9,10 @@
 #   deploy/setup.sh fuzz     cargo-fuzz, and a C++ compiler for libFuzzer      (a minute)
 #   deploy/setup.sh deb      what makes a Debian package                       (seconds)
 #   deploy/setup.sh digits   pip, which fetches the digits                     (seconds)
-#   deploy/setup.sh bench    fio, iperf3, tc, Open MPI                         (a minute)
+#   deploy/setup.sh bench    fio, iperf3, tc, Open MPI, podman                 (a minute)
 #   deploy/setup.sh servers  an S3 server, rclone and etcd, in .cache          (half a minute)
+#   deploy/setup.sh containers  OCI runtimes and image tools; a registry and sshd, unpacked in .cache (half a minute)
+#   deploy/setup.sh notebooks  JupyterLab and TensorBoard, in .cache           (a minute)
 #   deploy/setup.sh page     Chromium, Node.js and, in .cache, what drives them (a minute)
 #   deploy/setup.sh rdma     what the virtual machines of tests/rdma-vm need   (half a minute)
 #   deploy/setup.sh kubernetes  Kubernetes, containerd and network plugins, in .cache (a minute)
@@ -48,6 +50,21 @@ install_missing() {
     apt-get update -qq
     apt-get install -y -qq -o DPkg::Lock::Timeout=300 --no-install-recommends "${missing[@]}" >/dev/null
     missing=()
+}
+
+# unpack NAME PACKAGE...: unpacks packages in .cache/NAME. Installing them would start their services.
+unpack() {
+    [ ! -e ".cache/$1/complete" ] || return 0
+    say "fetching $2 and other packages into .cache/$1"
+    rm -rf ".cache/$1"
+    mkdir -p ".cache/$1"
+    (
+        cd ".cache/$1"
+        fetch=(apt-get -qq -o APT::Sandbox::User=root download "${@:2}")
+        "${fetch[@]}" || { apt-get update -qq && "${fetch[@]}"; }
+        for package in *.deb; do dpkg-deb -x "$package" . && rm "$package"; done
+        touch complete
+    )
 }
 
 python_for_venv() {
@@ -96,6 +113,8 @@ for part in "$@"; do
             need fio fio
             need iperf3 iperf3
             need tc iproute2
+            need podman podman
+            need mmdebstrap mmdebstrap
             need mpirun openmpi-bin
             need mpicc libopenmpi-dev
             need /usr/include/isa-l.h libisal-dev
@@ -181,23 +200,22 @@ for part in "$@"; do
             need ip iproute2
             need jq jq
             install_missing
-            if [ ! -e .cache/slurm/complete ]; then
-                say "fetching Slurm and MariaDB into .cache/slurm"
-                rm -rf .cache/slurm
-                mkdir -p .cache/slurm
-                # Unpacked, because installing them would start their services and put `sbatch` in PATH.
-                (
-                    cd .cache/slurm
-                    fetch=(apt-get -qq -o APT::Sandbox::User=root download slurmctld slurmd slurmdbd slurm-client
-                        slurm-wlm-basic-plugins slurm-wlm-mysql-plugin munge libmunge2 mariadb-server-core libmariadb3
-                        libaio1 liburing2 libnuma1 libhwloc15 libjson-c5 libyaml-0-2)
-                    "${fetch[@]}" || { apt-get update -qq && "${fetch[@]}"; }
-                    for package in *.deb; do dpkg-deb -x "$package" . && rm "$package"; done
-                    # The packages make these links with update-alternatives.
-                    for program in usr/sbin/*-wlm; do ln -s "${program##*/}" "${program%-wlm}"; done
-                    touch complete
-                )
-            fi
+            unpack slurm slurmctld slurmd slurmdbd slurm-client slurm-wlm-basic-plugins slurm-wlm-mysql-plugin munge \
+                libmunge2 mariadb-server-core libmariadb3 libaio1 liburing2 libnuma1 libhwloc15 libjson-c5 libyaml-0-2
+            # The packages make these links with update-alternatives.
+            for program in .cache/slurm/usr/sbin/*-wlm; do ln -sf "${program##*/}" "${program%-wlm}"; done
+            ;;
+        containers)
+            need crun crun
+            need runc runc
+            need skopeo skopeo
+            need umoci umoci
+            need mksquashfs squashfs-tools
+            need ssh openssh-client
+            need rsync rsync
+            need /usr/share/doc/libwrap0 libwrap0
+            install_missing
+            unpack containers docker-registry openssh-server openssh-sftp-server
             ;;
         clients)
             if ! cmp -s tests/slurm/clients/requirements.txt .cache/clients/requirements.txt; then
@@ -209,6 +227,13 @@ for part in "$@"; do
                 .cache/clients/bin/python -m pip install --quiet --disable-pip-version-check \
                     -r tests/slurm/clients/requirements.txt
                 cp tests/slurm/clients/requirements.txt .cache/clients
+            fi
+            ;;
+        notebooks)
+            if [ ! -x .cache/notebooks/bin/tensorboard ]; then
+                say "fetching JupyterLab and TensorBoard into .cache/notebooks"
+                .venv/bin/python -m venv .cache/notebooks
+                .cache/notebooks/bin/python -m pip install --quiet --disable-pip-version-check jupyterlab tensorboard
             fi
             ;;
         page)

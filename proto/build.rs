@@ -3,6 +3,10 @@
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = ["fs3_mgmtd", "fs3_meta", "fs3_locks", "fs3_storage", "scheduler", "store"]
         .map(|name| format!("proto/firefly/{name}.proto"));
-    tonic_prost_build::configure().compile_protos(&files, &["proto".to_owned()])?;
+    // A container is also part of job files, and of what agents tell their shims.
+    let serde = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default, deny_unknown_fields)]";
+    tonic_prost_build::configure()
+        .type_attribute(".firefly.scheduler.v1.Container", serde)
+        .compile_protos(&files, &["proto".to_owned()])?;
     Ok(())
 }

@@ -14,7 +14,7 @@ export RUSTC_WORKSPACE_WRAPPER=$PWD/tests/rustc-and-clippy.sh
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
 downloads() {
-    deploy/setup.sh servers torch checks
+    deploy/setup.sh servers containers torch checks
     PYTHON=.venv/bin/python deploy/digits/fetch.sh .cache
 }
 

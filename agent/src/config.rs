@@ -40,6 +40,10 @@ pub struct JobLimits {
     /// `data_dir`.
     #[serde(rename = "tmp_folder", alias = "tmp_dir")]
     pub tmp_dir: Option<PathBuf>,
+    /// Total size of the images that a user without the cluster secret may import through this node. 0 leaves imports
+    /// to administrators. Default: 200 GiB.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub images_per_user: Option<ByteSize>,
 }
 
 /// Keeps a key out of written files while it has its default, because 0.2.0 rejects unknown keys.
@@ -56,6 +60,7 @@ impl Default for JobLimits {
             tmp: None,
             tmp_capacity: None,
             tmp_dir: None,
+            images_per_user: None,
         }
     }
 }
@@ -143,6 +148,8 @@ pub struct AgentConfig {
     pub checks: CheckSettings,
     /// What mounts of the cluster's file system are called in the table of mounts; empty: it is not known.
     pub mount_source: String,
+    /// The directory with this node's `secret` and `cluster.toml`, for imports of images. Empty: there is none.
+    pub cluster_dir: PathBuf,
     /// Where the machine mounts that file system when it starts. An agent without ranks takes none before these are there.
     pub boot_mounts: Vec<PathBuf>,
     /// The directory whose `dev`, `proc` and `sys` describe the GPUs. It is `/` except in tests.
@@ -165,6 +172,7 @@ impl AgentConfig {
             limits: JobLimits::default(),
             checks: CheckSettings::default(),
             mount_source: String::new(),
+            cluster_dir: PathBuf::new(),
             boot_mounts: Vec::new(),
             gpu_root: "/".into(),
         }

@@ -8,6 +8,7 @@
 //!   lease               boot-time clock of the last sign of life of the scheduler
 //!   gpus.json           the GPU inventory since boot; see `gpu::inventory`
 //!   ended.json          job -> newest attempt that is over here: older orders are refused
+//!   containers/j3.a1/   the attempt's writable layers; see `container`
 //!   ranks/j3.a1.r0/
 //!     lock              held by the shim for its life
 //!     prepare.json      agent -> shim: what to run (mode 0600: holds the job's secret)
@@ -25,11 +26,14 @@
 //!     control/          FIREFLY_CONTROL of the rank: the door between user code and scheduler
 //!       suspend         agent -> rank: exists once the rank shall save and exit; see [`Suspend`]
 //!       say             fifo, rank -> shim, its user's alone; see `shim::ear`
+//!       session         socket on which the shim starts sessions; see `shim::sessions`
 //! ```
 
 use crate::cgroup::RankCgroup;
+use crate::container::Imports;
 use crate::gpu::{Device, positions};
 use crate::tasks::TaskLayout;
+use firefly_proto::scheduler::Container;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -138,6 +142,22 @@ pub(crate) struct Prepare {
     /// The names of the variables that the shim gets in its environment; see `crate::secrets`.
     #[serde(default)]
     pub(crate) secret_names: Vec<String>,
+    #[serde(default)]
+    pub(crate) container: Option<Container>,
+    /// The source of the cluster's file system in the mount table.
+    #[serde(default)]
+    pub(crate) mount_source: String,
+    #[serde(default)]
+    pub(crate) imports: Imports,
+    /// These four are as in `JobSpec` and `PrepareRank`.
+    #[serde(default)]
+    pub(crate) ports: Vec<String>,
+    #[serde(default)]
+    pub(crate) idle_timeout_ms: u64,
+    #[serde(default)]
+    pub(crate) snapshot: String,
+    #[serde(default)]
+    pub(crate) submitted_unix_ms: u64,
 }
 
 impl Prepare {

@@ -22,18 +22,21 @@
 //!   that only the rank's user can open up; neither needs the agent to be alive at that moment;
 //! * no descendant of a rank outlives its shim in ordinary ends (the shim is their reaper);
 //! * a batch script runs once, in rank 0; the other ranks run what its `srun` gives them ([`steps_main`]);
+//! * a job's container is only a mount namespace (`container`), so all of the above holds inside it;
 //! * a job keeps to its part of the node and to its GPUs, where the agent may use the kernel's cgroups.
 
 mod agent;
 mod cgroup;
 mod checks;
 mod config;
+mod container;
 mod error;
 mod files;
 mod gpu;
 mod key;
 mod logs;
 mod memory_checkpoints;
+mod mounts;
 mod rank;
 mod script;
 mod secrets;
@@ -47,19 +50,24 @@ mod steps;
 mod stream;
 mod sys;
 mod tasks;
+mod terminal;
 mod tmp;
 mod trace;
+mod tunnel;
 mod user;
 
 pub use agent::{Running, serve};
 pub use config::{AgentConfig, CheckSettings, JobLimits, Place};
+pub use container::{Mount, own_program, store};
 pub use error::AgentError;
 pub use gpu::{GPU_BIND, GPUS_PER_TASK, VISIBLE_DEVICES, validate_gpus};
+pub use mounts::{MOUNT_SOURCE, mount_points};
 pub use script::BatchCommand;
 pub use secrets::SECRET_NAMES;
-pub use shim::{OutputNames, shim_main};
+pub use shim::{OutputNames, PORT_PREFIX, shim_main};
 pub use steps::{
     BatchJob, INPUT_FILE, OPEN_MODE, STEP_VARIABLES, STEPS, Step, StepGpus, StepInfo, Want, output_name,
-    steps_main,
+    session_client, steps_main,
 };
 pub use tasks::{TaskLayout, UNSET_VARIABLES};
+pub use terminal::{Raw, terminal_size};

@@ -3,6 +3,7 @@
 use crate::cgroup::{self, JobCgroups, RankCgroup};
 use crate::checks::{CheckResult, HealthReporter};
 use crate::config::AgentConfig;
+use crate::container::Imports;
 use crate::error::AgentError;
 use crate::files::{self, Phase, Prepare, Said, Start, State, Status, Stop, Suspend};
 use crate::gpu::{EXPECTED_VARIABLE, GpuTracker, of_rank, positions};
@@ -230,6 +231,8 @@ pub(crate) struct Ranks {
     pub(crate) tmp: Tmp,
     gpus: GpuTracker,
     numa_binding: bool,
+    mount_source: String,
+    imports: Imports,
     cores: u32,
 }
 
@@ -274,6 +277,8 @@ impl Ranks {
             tmp,
             gpus: GpuTracker::open(state_dir, config),
             numa_binding: config.limits.numa_binding,
+            mount_source: config.mount_source.clone(),
+            imports: Imports::of(config),
             cores: cgroup::cores(),
         };
         let entries = fs::read_dir(&root).map_err(AgentError::state(format!("list {}", root.display())))?;
@@ -335,9 +340,9 @@ impl Ranks {
             if let Err(e) = refresh(rank) {
                 tracing::warn!(rank = %rank.key, error = %e, "cannot refresh the rank's status");
             }
-            let running = rank.status.as_ref().filter(|s| s.state == State::Running).and_then(|s| s.process);
-            match running {
-                Some(process) if pages => rank.stall = stall::look(process, rank.stall.take()),
+            let running = rank.status.as_ref().filter(|s| s.state == State::Running);
+            match running.and_then(|s| Some((s.process?, s.shim))) {
+                Some((process, shim)) if pages => rank.stall = stall::look(process, shim, rank.stall.take()),
                 Some(_) => {}
                 None => rank.stall = None,
             }
@@ -470,6 +475,7 @@ impl Ranks {
         if !order.job_token.is_empty() {
             secrets.0.insert(JOB_TOKEN.into(), order.job_token);
             spec.env.insert(JOB_SCHEDULER.into(), schedulers.join(","));
+            spec.env.insert(crate::MOUNT_SOURCE.into(), self.mount_source.clone());
         }
         let tmp = self.tmp.make(&key.attempt(), ByteSize(spec.tmp_per_node_bytes))?;
         let prepare = Prepare {
@@ -522,6 +528,13 @@ impl Ranks {
             tasks: spec.tasks,
             exclusive_cores: if spec.exclusive { self.cores } else { 0 },
             secret_names: spec.secret_env,
+            container: spec.container,
+            mount_source: self.mount_source.clone(),
+            imports: self.imports.clone(),
+            ports: spec.ports,
+            idle_timeout_ms: spec.idle_timeout_ms,
+            snapshot: spec.snapshot,
+            submitted_unix_ms: order.submitted_unix_ms,
         };
         let root = self.state_dir.join("ranks");
         let (dir, making) = (root.join(key.to_string()), root.join(format!("{key}.new")));
@@ -651,6 +664,12 @@ impl Ranks {
             Err(e) => tracing::warn!(rank = %key, error = %e, "cannot store the rank's input"),
         }
         None
+    }
+
+    /// The control directory of a running rank.
+    pub(crate) fn control_dir(&self, order: &wire::OpenTunnel) -> Option<PathBuf> {
+        let rank = self.map.get(&Key { job: order.job_id, epoch: order.epoch, rank: order.rank })?;
+        (!rank.is_over()).then(|| files::of_user(&rank.dir).join("control"))
     }
 
     /// What a rank did.
@@ -791,7 +810,9 @@ impl Ranks {
     }
 
     fn sweep_tmp(&self) {
-        self.tmp.sweep(|attempt| self.map.keys().any(|key| key.attempt() == attempt));
+        let is_known = |attempt: &str| self.map.keys().any(|key| key.attempt() == attempt);
+        self.tmp.sweep(is_known);
+        crate::container::sweep(&self.state_dir, is_known);
     }
 }
 

@@ -13,12 +13,15 @@ use std::time::Duration;
 const STALLED: Duration = Duration::from_secs(5);
 
 /// The oldest stall of a rank; `known`, the one told before, stays as it is while it lasts.
-pub(crate) fn look(process: Process, known: Option<wire::Stall>) -> Option<wire::Stall> {
+pub(crate) fn look(process: Process, shim: Process, known: Option<wire::Stall>) -> Option<wire::Stall> {
     let pid = u32::try_from(process.pid).ok()?;
     let mut pages = of_process(pid).unwrap_or_default();
     if pages.is_empty() {
-        // A launcher or a shell: the trainer is below it.
-        pages = sys::descendants(pid).into_iter().flat_map(|p| of_process(p).unwrap_or_default()).collect();
+        // A launcher or a shell: the trainer is below it. The shim itself starts steps in containers.
+        pages = sys::descendants(shim.pid.cast_unsigned())
+            .into_iter()
+            .flat_map(|p| of_process(p).unwrap_or_default())
+            .collect();
     }
     choose(pages, sys::boottime(), sys::unix_ms(), known)
 }

@@ -2,7 +2,7 @@
 
 use crate::config::AgentConfig;
 use crate::rank::Ranks;
-use crate::{files, logs, sys};
+use crate::{files, logs, sys, tunnel};
 use firefly_control::Link;
 use firefly_proto::scheduler as wire;
 use firefly_proto::scheduler::agent_order::Order;
@@ -80,6 +80,8 @@ pub(crate) async fn attach(
         spine: config.place.spine.clone(),
         leaf: config.place.leaf.clone(),
         can_suspend: true,
+        can_run_images: crate::container::is_supported(),
+        has_sessions: true,
         tmp_bytes: ranks.tmp.capacity(),
         last_job_id: ranks.last_job(),
     };
@@ -111,6 +113,7 @@ pub(crate) async fn attach(
                         Some(Order::Suspend(o)) => ranks.suspend(&o),
                         Some(Order::Signal(o)) => { ranks.signal(&o); None }
                         Some(Order::TimeLeft(o)) => { ranks.set_time_left(&o); None }
+                        Some(Order::Tunnel(o)) => { tunnel::open(config, o.tunnel, ranks.control_dir(&o)); None }
                         Some(Order::Forget(o)) => { ranks.forget(&o); None }
                         Some(Order::LogAck(o)) => { ranks.log_ack(&o); None }
                         Some(Order::Input(o)) => {

@@ -215,7 +215,7 @@ fn is_mounted(mount_point: &Path) -> bool {
     disk(mount_point).is_some_and(|own| mount_point.parent().and_then(disk) != Some(own))
 }
 
-fn names(dir: &Path) -> Vec<String> {
+pub(crate) fn names(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }

@@ -6,7 +6,8 @@ mod compatibility;
 mod reference;
 
 use crate::cmd::{
-    audit, csi, dashboard, down, fs, init, job, node, reduce, run, sim, status, store, token, up, upgrade,
+    audit, csi, dashboard, down, fs, image, init, job, node, reduce, run, sim, status, store, token, up,
+    upgrade,
 };
 use clap::{Parser, Subcommand};
 use firefly_context::Global;
@@ -51,6 +52,9 @@ pub enum Command {
     /// Submit, monitor and stop jobs
     #[command(subcommand)]
     Job(job::JobCommand),
+    /// Import, list and remove container images
+    #[command(subcommand)]
+    Image(image::ImageCommand),
     /// List, cordon, drain and validate compute nodes
     #[command(subcommand)]
     Node(node::NodeCommand),
@@ -133,6 +137,7 @@ impl Command {
                     | JobCommand::Acct { .. }
                     | JobCommand::Top { .. }
             ),
+            Self::Image(command) => matches!(command, image::ImageCommand::Ls),
             Self::Node(command) => matches!(command, node::NodeCommand::Steer(node::Steer::Ls)),
             Self::Store(command) => matches!(command, store::StoreCommand::Status { .. }),
             Self::Upgrade(command) => matches!(command, upgrade::UpgradeCommand::Status),

@@ -3,7 +3,8 @@
 use clap::{CommandFactory, Parser};
 use firefly_cli::args::{Cli, Command};
 use firefly_cli::cmd::{
-    audit, csi, dashboard, down, fs, init, job, node, reduce, run, sim, status, store, token, up, upgrade,
+    audit, csi, dashboard, down, fs, image, init, job, node, reduce, run, sim, status, store, token, up,
+    upgrade,
 };
 use firefly_console::out;
 use firefly_context::{Global, Usage};
@@ -153,6 +154,7 @@ async fn run_async(command: Command, global: &Global) -> anyhow::Result<ExitCode
         Command::Fs(command) => fs::run(command, global).await?,
         Command::Run(args) => return run::run(*args, global).await,
         Command::Job(command) => return job::run(command, global).await,
+        Command::Image(command) => image::run(command, global).await?,
         Command::Node(command) => return node::run(command, global).await,
         Command::Store(command) => store::run(command, global).await?,
         Command::Csi(args) => csi::run(args, global).await?,

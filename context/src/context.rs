@@ -52,6 +52,10 @@ pub struct ClusterDescription {
     /// which has the same cluster ID.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub copy: String,
+    /// Take a code snapshot for each `ff run` and `ff job submit` in a git repository, unless `--no-snapshot` is
+    /// given. Default: false.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub snapshot_code: bool,
 }
 
 impl ClusterDescription {

@@ -81,6 +81,7 @@ fn with_token(
             net: NetOptions::default(),
             metrics: MetricsSettings::default(),
             copy: String::new(),
+            snapshot_code: false,
         },
         None if description.exists() => firefly_types::config::load(&description)?,
         None => bail!(

@@ -32,6 +32,7 @@ mod session;
 mod space;
 mod timed;
 pub mod times;
+pub mod tunnel;
 mod wire;
 
 pub use address::{host_of, is_any, own_address, parse_address};

@@ -187,6 +187,7 @@ impl LocalCluster {
             net: NetOptions::default(),
             metrics: MetricsSettings::default(),
             copy: String::new(),
+            snapshot_code: false,
         };
         self.record_location()?;
         // Last: its presence says that the layout is complete.

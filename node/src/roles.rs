@@ -23,6 +23,8 @@ use tokio_util::sync::CancellationToken;
 pub(crate) struct Node {
     pub(crate) cluster: ClusterId,
     pub(crate) secret: ClusterSecret,
+    /// The directory of the secret's file.
+    pub(crate) cluster_dir: std::path::PathBuf,
     pub(crate) site: Option<Site>,
     pub(crate) backups: Option<BackupPlace>,
     pub(crate) stop: CancellationToken,
@@ -226,6 +228,7 @@ impl Node {
         config.group = section.group;
         (config.limits, config.checks) = (section.limits, section.checks);
         config.mount_source = format!("{SOURCE_PREFIX}{}", self.cluster);
+        config.cluster_dir.clone_from(&self.cluster_dir);
         config.boot_mounts = fs3_mount::mounts_at_boot(&config.mount_source);
         config.place = firefly_agent::Place { zone: section.zone, spine: section.spine, leaf: section.leaf };
         let running = firefly_agent::serve(config, self.stop.clone()).await?;

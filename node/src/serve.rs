@@ -134,7 +134,8 @@ async fn start(config: NodeConfig, file: &Path, stop: &CancellationToken) -> Res
     let site = etcd::open(config.etcd.as_ref(), &config.cluster_id, config.upstream_addresses())?;
     let backups = config.all_backups();
     Fabric::install(config.net).map_err(anyhow::Error::msg)?;
-    let node = Node { cluster, secret, site, backups, stop: stop.clone() };
+    let cluster_dir = std::path::absolute(config.secret_file.with_file_name("."))?;
+    let node = Node { cluster, secret, cluster_dir, site, backups, stop: stop.clone() };
     let mut endings: Vec<RoleTask> = Vec::new();
     if let Some(section) = config.manager {
         endings.push(node.manager(section).await?);

@@ -96,13 +96,15 @@ pub static MANAGER: [&str; 11] = [
 ];
 
 /// What schedulers answer by gRPC.
-pub static SCHEDULER: [&str; 35] = [
+pub static SCHEDULER: [&str; 38] = [
     "Submit",
     "CheckJob",
     "RequeueJob",
     "UpdateJob",
     "GetStepAccess",
     "RelaySteps",
+    "EnterJob",
+    "GetCaller",
     "ListJobs",
     "GetJob",
     "WatchJob",
@@ -132,6 +134,7 @@ pub static SCHEDULER: [&str; 35] = [
     "OpenPage",
     "GetFileKey",
     "Attach",
+    "Tunnel",
 ];
 
 /// The name of a method of the meta server.

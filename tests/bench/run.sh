@@ -75,6 +75,7 @@ if "$ff" fs mount "$work/mnt" >/dev/null; then
     "$python" "$here/everyday.py" --ff "$ff" --local "$work/local" "fs3=$work/mnt" "relaxed=$work/relaxed" \
         --json "$out/everyday.json"
     "$ff" fs umount "$work/relaxed" >/dev/null
+    "$python" "$here/containers.py" --ff "$ff" --mount "$work/mnt" --local "$work/local" --json "$out/containers.json"
     "$python" "$here/records.py" --mount "$work/mnt" --json "$out/records.json"
     "$ff" fs mount "$work/second" >/dev/null
     "$python" "$here/nodes.py" --of "fs3=$work/mnt" --against "local=$work/local" --second "$work/second" \

@@ -4,6 +4,7 @@ use super::ear::Ear;
 use super::meter::IoMeter;
 use super::{Child, Output, gpus};
 use crate::cgroup::{self, RankCgroup};
+use crate::container::{self, Namespace};
 use crate::files::{self, Prepare, Start};
 use crate::gpu::numa::Binding;
 use crate::secrets::Secrets;
@@ -11,11 +12,12 @@ use crate::steps::{HOSTS, SETTINGS, Settings};
 use crate::tasks::{RENDEZVOUS_VARIABLES, UNSET_VARIABLES, select_torch_variables};
 use crate::{BatchCommand, memory_checkpoints, sys, user};
 use firefly_types::STATE;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::fs;
 use std::io::Read;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -142,6 +144,7 @@ pub(crate) fn spawn(
     secrets: &Secrets,
     start: &Start,
     dir: &Path,
+    namespace: Option<&Namespace>,
 ) -> Result<Child, Failure> {
     let fail = |code, message: String| Failure { code, message };
     let credentials = user::credentials(prepare).map_err(|e| fail(126, e))?;
@@ -180,20 +183,15 @@ pub(crate) fn spawn(
         env.insert(firefly_types::trace::DIR_VARIABLE.to_owned(), folder.display().to_string());
         meter
     });
-    let directory = match prepare.working_directory.as_str() {
-        "" => env.get("HOME").map_or("/", String::as_str),
-        directory => directory,
-    };
-    let place =
-        CString::new(directory).map_err(|_| fail(126, "the working directory contains a NUL".into()))?;
+    let directory = &directory(prepare, &env, namespace);
     let (Some(program), arguments) = (prepare.command.first(), prepare.command.get(1..).unwrap_or(&[]))
     else {
         return Err(fail(127, "the command is empty".into()));
     };
     let mut command = if prepare.batch {
         // This very program: the script in rank 0, and what waits for its `srun` in the others.
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0("ff").arg("steps");
+        let mut command = container::program(namespace.is_some());
+        command.arg("steps");
         if prepare.rank == 0 {
             let script = BatchCommand::from_command(&prepare.command);
             let installed = script.map(|script| script.install(&theirs, credentials.as_ref())).transpose();
@@ -228,26 +226,16 @@ pub(crate) fn spawn(
             command.stdout(Stdio::piped()).stderr(Stdio::piped());
         }
     }
-    let procs_files = prepare.cell.as_ref().map(RankCgroup::procs_files).transpose();
-    let procs_files =
-        procs_files.map_err(|e| fail(126, format!("cannot open the job's cgroup: {e}")))?.unwrap_or_default();
-    let tmp = prepare.tmp.as_ref().map(|folder| CString::new(folder.as_os_str().as_encoded_bytes()));
-    let tmp = tmp.transpose().map_err(|_| fail(126, "the name of the job's /tmp contains a NUL".into()))?;
-    let binding = gpus::numa_node(prepare).and_then(|(node, min_cpus)| Binding::new(node, min_cpus));
-    // SAFETY: all make only async-signal-safe system calls, on memory prepared before the fork.
-    unsafe {
-        command.pre_exec(move || {
-            cgroup::enter(&procs_files)?;
-            binding.iter().for_each(Binding::apply);
-            if let Some(tmp) = &tmp {
-                sys::show_as_tmp(tmp)?;
-            }
-            sys::become_rank(credentials.as_ref(), &place)?;
-            if has_terminal { sys::take_terminal() } else { Ok(()) }
-        });
+    confine(&mut command, prepare, directory, namespace).map_err(|e| fail(126, e))?;
+    if has_terminal {
+        // SAFETY: the function makes one system call.
+        unsafe { command.pre_exec(sys::take_terminal) };
     }
     let child = command.spawn().map_err(|e| {
         let code = if e.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 };
+        if let Some(container) = &prepare.container {
+            return fail(code, format!("cannot run {program:?} in the image {}: {e}", container.image));
+        }
         if code == 127 && !Path::new(directory).exists() {
             return fail(code, format!("the working directory {directory} does not exist on this node"));
         }
@@ -256,12 +244,58 @@ pub(crate) fn spawn(
     let pid = i32::try_from(child.id()).unwrap_or(0);
     if let Some((ours, _)) = terminal {
         let input = ours.try_clone().map_err(no_terminal)?;
-        return Ok(Child { pid, ear, meter, input: Some(input), output: Output::Terminal(ours) });
+        return Ok(Child { pid, env, ear, meter, input: Some(input), output: Output::Terminal(ours) });
     }
     let stdout = together.map(OwnedFd::from).or(child.stdout.map(Into::into));
     let Some(stdout) = stdout else { return Err(no_pipes(std::io::ErrorKind::NotFound.into())) };
     let output = Output::Pipes(stdout, child.stderr.map(Into::into));
-    Ok(Child { pid, ear, meter, input: child.stdin.map(Into::into), output })
+    Ok(Child { pid, env, ear, meter, input: child.stdin.map(Into::into), output })
+}
+
+/// The directory in which a rank's commands start.
+pub(super) fn directory(
+    prepare: &Prepare,
+    env: &BTreeMap<String, String>,
+    namespace: Option<&Namespace>,
+) -> String {
+    match (namespace, prepare.working_directory.as_str()) {
+        (Some(namespace), _) => namespace.directory.clone(),
+        (None, "") => env.get("HOME").cloned().unwrap_or_else(|| "/".into()),
+        (None, directory) => directory.to_owned(),
+    }
+}
+
+/// Makes a command start as the job's user, within the job's limits, and in its container.
+pub(super) fn confine(
+    command: &mut Command,
+    prepare: &Prepare,
+    directory: &str,
+    namespace: Option<&Namespace>,
+) -> Result<(), String> {
+    let credentials = user::credentials(prepare)?;
+    let place = CString::new(directory).map_err(|_| "the working directory contains a NUL")?;
+    let procs_files = prepare.cell.as_ref().map(RankCgroup::procs_files).transpose();
+    let procs_files =
+        procs_files.map_err(|e| format!("cannot open the job's cgroup: {e}"))?.unwrap_or_default();
+    let tmp = prepare.tmp.as_ref().map(|folder| CString::new(folder.as_os_str().as_encoded_bytes()));
+    let tmp = tmp.transpose().map_err(|_| "the name of the job's /tmp contains a NUL")?;
+    let namespace = namespace.map(|namespace| namespace.file.try_clone()).transpose();
+    let namespace = namespace.map_err(|e| format!("cannot enter the container: {e}"))?;
+    let binding = gpus::numa_node(prepare).and_then(|(node, min_cpus)| Binding::new(node, min_cpus));
+    // SAFETY: all make only async-signal-safe system calls, on memory prepared before the fork.
+    unsafe {
+        command.pre_exec(move || {
+            cgroup::enter(&procs_files)?;
+            binding.iter().for_each(Binding::apply);
+            if let Some(namespace) = &namespace {
+                move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
+            } else if let Some(tmp) = &tmp {
+                sys::show_as_tmp(tmp)?;
+            }
+            sys::become_rank(credentials.as_ref(), &place)
+        });
+    }
+    Ok(())
 }
 
 /// What the rank left in its error file (the format of torch's elastic agent), in one line.

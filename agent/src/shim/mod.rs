@@ -1,24 +1,29 @@
 //! The shim: one small process per rank, in a session of its own. It holds the rank at the
 //! barrier, runs it, keeps its output and records its end. One thread, one poll loop.
 
+mod code;
 mod ear;
 mod gpus;
+mod idle;
 pub(crate) mod input;
 mod launch;
 mod meter;
 mod output;
 mod output_file;
 pub(crate) mod port;
+mod sessions;
 mod slurm;
 mod termination;
 
 use crate::cgroup::RankCgroup;
+use crate::container::{self, Namespace, Pending};
 use crate::files::{self, Prepare, Start, State, Status, Stop};
 use crate::secrets::Secrets;
 use crate::spool::{Line, Writer};
 use crate::{signals, sys, user};
 use ear::Ear;
 use firefly_proto::scheduler::Receivers;
+use idle::IdleWatch;
 pub(crate) use launch::error_in;
 use meter::IoMeter;
 pub(crate) use meter::io_counters;
@@ -28,7 +33,10 @@ pub use output_file::OutputNames;
 pub(crate) use output_file::file_name;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, Signal, WaitOptions, wait};
+use sessions::Sessions;
+pub(crate) use sessions::{Entry, with_socket_path};
 pub(crate) use slurm::cancellation_notice;
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read};
@@ -37,6 +45,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use termination::Termination;
+
+/// The start of the variables that hold a job's named ports.
+pub const PORT_PREFIX: &str = "FIREFLY_PORT_";
 
 /// How often leases and deadlines are looked at.
 const TICK: Duration = Duration::from_millis(250);
@@ -54,6 +65,7 @@ pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> ! {
     let mut arguments = arguments.into_iter();
     let dir = match (arguments.next(), arguments.next(), arguments.next()) {
         (Some(flag), Some(dir), None) if flag == "--dir" => PathBuf::from(dir),
+        (Some(flag), None, None) if flag == "--container" => container::helper_main(),
         (Some(flag), None, None) if flag == "--stop-all" => {
             crate::shutdown::stop_ranks();
             std::process::exit(0);
@@ -97,7 +109,15 @@ struct Shim {
     stderr: Option<Pipe>,
     /// Files of the job's own for both.
     copies: [Option<OutputFile>; 2],
-    claim: Option<port::Claim>,
+    /// The rendezvous port of rank 0, and the job's named ports.
+    claims: Vec<port::Claim>,
+    /// The rank's container, while it is being built and afterwards.
+    building: Option<Pending>,
+    namespace: Option<Namespace>,
+    sessions: Sessions,
+    /// The environment with which the command was started.
+    env: BTreeMap<String, String>,
+    idle: Option<IdleWatch>,
     ear: Option<Ear>,
     meter: Option<IoMeter>,
     feed: Option<input::InputForwarder>,
@@ -157,7 +177,12 @@ impl Shim {
             stdout: None,
             stderr: None,
             copies: [None, None],
-            claim: None,
+            claims: Vec::new(),
+            building: None,
+            namespace: None,
+            sessions: Sessions::open(dir),
+            env: BTreeMap::new(),
+            idle: None,
             ear: None,
             meter: None,
             feed: None,
@@ -178,12 +203,17 @@ impl Shim {
         if self.prepare.rank == 0 {
             let claim = port::claim(self.prepare.job, self.prepare.epoch, self.prepare.batch)?;
             self.status.master_port = claim.port();
-            self.claim = Some(claim);
+            self.claims.push(claim);
         }
-        if let Err(message) = self.open_copies() {
-            self.log.append(&now_lines(&message, true));
-            self.status.exit_code = Some(126);
-            self.finish(None, message);
+        for name in &self.prepare.ports {
+            let claim = port::claim(self.prepare.job, self.prepare.epoch, false)?;
+            self.prepare
+                .env
+                .insert(format!("{PORT_PREFIX}{}", name.to_uppercase()), claim.port().to_string());
+            self.claims.push(claim);
+        }
+        if let Err(message) = self.open_copies().and_then(|()| self.prepare_files()) {
+            self.fail(126, message);
             return Ok(());
         }
         self.publish()?;
@@ -213,14 +243,24 @@ impl Shim {
             if self.status.state == State::Prepared {
                 if let Some(detail) = self.stop_detail.take() {
                     let detail = if detail.is_empty() { "stopped before it started".into() } else { detail };
+                    self.kill_all();
                     self.finish(None, detail);
                     return Ok(());
                 }
-                if let Some(start) = files::read::<Start>(&self.dir.join("start.json"))?
+                if let Err(cause) = self.poll_container() {
+                    self.fail(126, format!("cannot start the container: {cause}"));
+                    return Ok(());
+                }
+                if self.building.is_none()
+                    && let Some(start) = files::read::<Start>(&self.dir.join("start.json"))?
                     && !self.launch(&start)?
                 {
                     return Ok(());
                 }
+            }
+            if self.status.state == State::Running {
+                self.sessions.serve(&self.prepare, &self.env, self.namespace.as_ref());
+                self.check_idle();
             }
             exit = self.reap()?.or(exit);
             if let Some(exit) = exit.filter(|_| !self.waits_for_descendants()) {
@@ -236,6 +276,50 @@ impl Shim {
                 self.kill();
             }
         }
+    }
+
+    /// Finds the job's snapshot, and begins to build its container.
+    fn prepare_files(&mut self) -> Result<(), String> {
+        code::use_snapshot(&mut self.prepare)?;
+        if let Some(container) = &self.prepare.container {
+            let started = Pending::start(&self.dir, container, &self.prepare.working_directory);
+            self.building = Some(started.map_err(|cause| format!("cannot start the container: {cause}"))?);
+        }
+        Ok(())
+    }
+
+    fn poll_container(&mut self) -> Result<(), String> {
+        let built = self.building.as_mut().and_then(|helper| helper.poll(&mut self.sessions.bases));
+        if let Some((namespace, container)) = built.transpose()?.zip(self.prepare.container.as_ref()) {
+            namespace.add_variables(&mut self.prepare.env, container, self.prepare.slurm);
+            (self.building, self.namespace) = (None, Some(namespace));
+        }
+        Ok(())
+    }
+
+    fn check_idle(&mut self) {
+        let Some(idle) = self.idle.as_mut().filter(|idle| idle.is_due(Instant::now())) else { return };
+        let shim = std::process::id();
+        let (cpu_ms, _) = sys::used_below(shim, &sys::descendants(shim));
+        if idle.has_expired(Instant::now(), self.sessions.was_used(), self.log.end(), cpu_ms) {
+            self.idle = None;
+            let seconds = Duration::from_millis(self.prepare.idle_timeout_ms).as_secs_f64();
+            let detail = format!("it was ended after {seconds} s without activity (--idle-timeout)");
+            self.log.append(&now_lines(&detail, true));
+            self.stop(self.prepare.grace_ms, detail);
+        }
+    }
+
+    /// Ends a rank whose command cannot be started.
+    fn fail(&mut self, code: i32, message: String) {
+        self.kill_all();
+        self.log.append(&now_lines(&message, true));
+        if let Some(file) = &self.copies[1] {
+            file.write(format!("{message}\n").as_bytes());
+            file.flush(COPY);
+        }
+        self.status.exit_code = Some(code);
+        self.finish(None, message);
     }
 
     /// Whether processes that outlive the command still have part of the grace period. A shell dies of SIGTERM at once,
@@ -283,6 +367,10 @@ impl Shim {
             fds.push(PollFd::new(pipe.file(), PollFlags::IN));
         }
         fds.extend(self.ear.iter().map(|ear| PollFd::new(ear.file(), PollFlags::IN)));
+        fds.extend(self.building.iter().map(|helper| PollFd::new(&helper.output, PollFlags::IN)));
+        if self.status.state == State::Running {
+            fds.extend(self.sessions.descriptors().map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)));
+        }
         let feed = self.feed.as_ref().and_then(input::InputForwarder::blocked);
         fds.extend(feed.map(|program| PollFd::new(program, PollFlags::OUT)));
         let timeout = rustix::event::Timespec { tv_sec: 0, tv_nsec: TICK.subsec_nanos().into() };
@@ -296,16 +384,21 @@ impl Shim {
     /// Opens the barrier. False if the command could not be run.
     fn launch(&mut self, start: &Start) -> io::Result<bool> {
         // From here on the port is the rank's; the claim on its number stays.
-        if let Some(claim) = &mut self.claim {
-            claim.release_socket();
-        }
+        self.claims.iter_mut().for_each(port::Claim::release_socket);
         if self.prepare.layout().task_of(self.prepare.rank).is_none() {
             self.finish(Some((Some(0), None)), String::new());
             return Ok(false);
         }
         self.host = start.hosts.get(self.prepare.node_rank as usize).cloned().unwrap_or_default();
-        match launch::spawn(&self.prepare, &self.secrets, start, &self.dir) {
+        self.sessions.admit(&self.prepare);
+        if let Some(warning) = code::change_warning(&self.prepare) {
+            self.log.append(&now_lines(&warning, true));
+        }
+        match launch::spawn(&self.prepare, &self.secrets, start, &self.dir, self.namespace.as_ref()) {
             Ok(child) => {
+                self.env = child.env;
+                self.idle =
+                    IdleWatch::new(Duration::from_millis(self.prepare.idle_timeout_ms), Instant::now());
                 self.status.state = State::Running;
                 self.status.process = Some(sys::identify(child.pid));
                 self.started = Some(Instant::now());
@@ -332,9 +425,7 @@ impl Shim {
                 Ok(true)
             }
             Err(failure) => {
-                self.log.append(&now_lines(&failure.message, true));
-                self.status.exit_code = Some(failure.code);
-                self.finish(None, failure.message);
+                self.fail(failure.code, failure.message);
                 Ok(false)
             }
         }
@@ -486,11 +577,12 @@ impl Shim {
     }
 
     fn kill(&self) {
-        let Some(process) = self.status.process else { return };
-        if let Some(cell) = &self.prepare.cell {
-            cell.kill();
+        if let Some(process) = self.status.process {
+            if let Some(cell) = &self.prepare.cell {
+                cell.kill();
+            }
+            sys::signal_group(process.pid, Signal::KILL);
         }
-        sys::signal_group(process.pid, Signal::KILL);
         // Those that made sessions of their own: direct children now, deeper ones as they fall
         // to us when their parents die.
         for pid in sys::children().into_iter().filter_map(Pid::from_raw) {
@@ -574,6 +666,7 @@ fn name(signal: i32) -> &'static str {
 /// What the launcher hands over.
 pub(crate) struct Child {
     pid: i32,
+    env: BTreeMap<String, String>,
     ear: Option<Ear>,
     meter: Option<IoMeter>,
     input: Option<OwnedFd>,

@@ -25,7 +25,7 @@ const MAX_QUEUED_FRAMES: usize = 64;
 /// An unterminated line (a prompt or a progress bar) is shown after this time.
 const PARTIAL_LINE_DELAY: Duration = Duration::from_millis(500);
 /// The shell's exit code for a program killed by SIGPIPE.
-const BROKEN_PIPE: i32 = 128 + libc::SIGPIPE;
+pub(super) const BROKEN_PIPE: i32 = 128 + libc::SIGPIPE;
 
 /// A command to run on ranks of the current job.
 #[derive(Clone, Debug, Default)]
@@ -345,10 +345,10 @@ async fn relay(
 }
 
 /// The signals that are forwarded: those of this process, and those that the hub requests.
-struct Signals([(i32, tokio::signal::unix::Signal); 5], mpsc::Receiver<i32>);
+pub(super) struct Signals([(i32, tokio::signal::unix::Signal); 5], mpsc::Receiver<i32>);
 
 impl Signals {
-    fn new(requested: mpsc::Receiver<i32>) -> io::Result<Self> {
+    pub(super) fn new(requested: mpsc::Receiver<i32>) -> io::Result<Self> {
         let one = |number| Ok::<_, io::Error>((number, signal(SignalKind::from_raw(number))?));
         let own = [
             one(libc::SIGTERM)?,
@@ -360,7 +360,7 @@ impl Signals {
         Ok(Self(own, requested))
     }
 
-    async fn next(&mut self) -> i32 {
+    pub(super) async fn next(&mut self) -> i32 {
         let [a, b, c, d, e] = &mut self.0;
         tokio::select! {
             _ = a.1.recv() => a.0,
@@ -374,15 +374,15 @@ impl Signals {
 }
 
 /// Standard input, which is sent to all tasks.
-struct Input {
+pub(super) struct Input {
     source: mpsc::Receiver<Vec<u8>>,
     sent: u64,
-    read: Vec<u64>,
+    pub(super) read: Vec<u64>,
     open: bool,
 }
 
 impl Input {
-    fn new(open: bool, processes: usize) -> Self {
+    pub(super) fn new(open: bool, processes: usize) -> Self {
         let (pieces, source) = mpsc::channel(1);
         if open {
             // A blocking read cannot be cancelled, so it runs on a detached thread.
@@ -403,7 +403,7 @@ impl Input {
 
     /// The next block, once every task has read enough. Returns `None` once at end of input, and
     /// never completes afterwards.
-    async fn next(&mut self) -> Option<Vec<u8>> {
+    pub(super) async fn next(&mut self) -> Option<Vec<u8>> {
         let slowest = self.read.iter().min().copied().unwrap_or(0);
         if !self.open || self.sent.saturating_sub(slowest) >= MAX_UNREAD_INPUT {
             return std::future::pending().await;

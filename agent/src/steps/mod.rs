@@ -18,11 +18,15 @@
 mod allocator;
 mod batch_job;
 mod client;
+mod command;
 mod environment;
 mod gpus;
 mod host;
 mod hub;
 mod memory;
+pub(crate) mod session;
+pub mod session_client;
+mod ssh;
 mod wire;
 
 pub use allocator::Want;
@@ -42,8 +46,14 @@ use std::time::Duration;
 /// The variable that holds the hub's `address:port`, for `srun` and hosts.
 pub const STEPS: &str = "FIREFLY_STEPS";
 /// The Slurm commands that this program implements.
-const COMMANDS: [&str; 10] =
+pub(crate) const COMMANDS: [&str; 10] =
     ["srun", "sbatch", "salloc", "squeue", "scancel", "sinfo", "sacct", "scontrol", "sacctmgr", "sshare"];
+/// The first arguments that select other modes of [`steps_main`]. No interpreter is named like this.
+pub(crate) const SESSION: &str = "@session";
+const CONTAINER: &str = "@container";
+const LOGIN: &str = "@login";
+/// The variable that tells a session its task's NUMA node and minimum number of CPUs, as `NODE:CPUS`.
+const NUMA_BINDING: &str = "FIREFLY_NUMA_BINDING";
 /// The variable that holds [`Settings`], as JSON.
 pub(crate) const SETTINGS: &str = "FIREFLY_STEP_SETTINGS";
 /// The variable that holds the job's host names. Workflow managers unset Slurm's.
@@ -119,25 +129,28 @@ impl JobContext {
     /// may have been replaced.
     fn commands(&self) -> Option<String> {
         let dir = environment::commands(self.own.get("FIREFLY_STATUS")?);
-        let program = format!("/proc/{}/exe", std::process::id());
         std::fs::create_dir(&dir).ok()?;
-        let link = |name: &&str| std::os::unix::fs::symlink(&program, format!("{dir}/{name}"));
+        let link = |name: &&str| {
+            std::os::unix::fs::symlink(crate::container::command_path(name), format!("{dir}/{name}"))
+        };
         COMMANDS.iter().try_for_each(link).ok()?;
         let path = self.own.get("PATH").map(String::as_str).unwrap_or_default();
         Some(format!("{dir}:{path}"))
     }
 }
 
-/// Runs the hub with `script`, or a host if `script` is empty, until the job's script ends.
+/// Runs the hub with `script`, or a host if `script` is empty, until the job's script ends. Sessions start
+/// here too.
 pub fn steps_main(script: Vec<OsString>) -> ! {
     let run = || {
-        let context = JobContext::from_env()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let code = runtime.block_on(async {
-            if script.is_empty() {
-                host::wait_for_steps(context).await
-            } else {
-                hub::run(context, script).await
+            match script.first().map(|first| first.to_str()) {
+                None => host::wait_for_steps(JobContext::from_env()?).await,
+                Some(Some(SESSION)) => session::serve().await,
+                Some(Some(CONTAINER)) => session_client::run_in_container(&script[1..]).await,
+                Some(Some(LOGIN)) => Err(ssh::login(&script[1..])),
+                Some(_) => hub::run(JobContext::from_env()?, script).await,
             }
         });
         runtime.shutdown_background();

@@ -55,6 +55,12 @@ pub(crate) enum Message {
     Ended(Ended),
     /// Hub to host: the script has ended.
     Over,
+    /// Session to client: it has started, or it has connected and bytes follow instead of frames.
+    Ready,
+    /// Client to session: connect to this port of the node, given by name or number.
+    Connect(String),
+    /// Client to session: run an SSH server that accepts this public key.
+    Ssh(String),
 }
 
 /// A running step.
@@ -137,6 +143,10 @@ impl From<Message> for Frame {
 }
 
 pub(crate) async fn write(to: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> io::Result<()> {
+    to.write_all(&encode(frame)?).await
+}
+
+pub(crate) fn encode(frame: &Frame) -> io::Result<Vec<u8>> {
     let json;
     let (kind, bytes) = match frame {
         Frame::Message(message) => {
@@ -154,7 +164,7 @@ pub(crate) async fn write(to: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> 
     encoded.push(kind);
     encoded.extend_from_slice(&length.to_le_bytes());
     encoded.extend_from_slice(bytes);
-    to.write_all(&encoded).await
+    Ok(encoded)
 }
 
 /// Reads the next frame. Returns `None` when the connection closes.

@@ -130,6 +130,7 @@ pub fn run(args: &InitArgs, global: &Global) -> Result<()> {
         net: NetOptions::default(),
         metrics: MetricsSettings::default(),
         copy: String::new(),
+        snapshot_code: false,
     };
     write(&dir.join("cluster.toml"), &description)?;
     let mut next_steps = vec![format!("ff --state {} status --wait", dir.display())];
@@ -443,6 +444,7 @@ mod tests {
             net: NetOptions::default(),
             metrics: MetricsSettings::default(),
             copy: String::new(),
+            snapshot_code: false,
         };
         let more = |line: &str| {
             let line = Line::try_parse_from(["init", "--add", "dir"].into_iter().chain(line.split(' ')));

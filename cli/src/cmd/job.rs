@@ -1,6 +1,7 @@
 //! `ff job`: submit, watch and stop jobs.
 
 mod acct;
+mod enter;
 mod file;
 mod show;
 mod steer;
@@ -81,6 +82,9 @@ pub enum JobCommand {
     ///
     /// Exit code: 0 if all succeeded, 124 after --timeout, and otherwise as for `ff run`.
     Wait(wait::WaitArgs),
+    Exec(enter::ExecArgs),
+    Forward(enter::ForwardArgs),
+    Ssh(enter::SshArgs),
     /// Stop jobs: send SIGTERM to every rank, and SIGKILL after the job's grace period
     Stop {
         /// Job IDs or names
@@ -219,6 +223,9 @@ pub async fn run(command: JobCommand, global: &Global) -> Result<ExitCode> {
     let context = global.open()?;
     let mut scheduler = context.scheduler().await?;
     let done = match command {
+        JobCommand::Exec(args) => return enter::exec(&context, args).await,
+        JobCommand::Forward(args) => enter::forward(&context, args).await,
+        JobCommand::Ssh(args) => enter::ssh(&context, args, global).await,
         JobCommand::Wait(args) => return wait::run(&mut scheduler, args, global.json).await,
         JobCommand::Requeue { jobs, hold } => {
             steer::all(&mut scheduler, jobs, &Wish::Requeue { hold }, global.json).await

@@ -6,7 +6,7 @@ use anyhow::Result;
 use firefly_context::{Context, Global};
 use firefly_proto::scheduler::JobSpec;
 use firefly_types::JobId;
-use scheduler_client::{FollowOptions, Nodes, SpecArgs, submit, submit_and_follow};
+use scheduler_client::{FollowOptions, NEW_SNAPSHOT, Nodes, SpecArgs, submit, submit_and_follow};
 use scheduler_compat::hai::HaiJob;
 use scheduler_compat::slurm::BatchScript;
 use std::io::IsTerminal;
@@ -107,11 +107,16 @@ impl Wanted {
     }
 
     pub(crate) async fn into_spec(self, spec: &SpecArgs, context: &Context) -> Result<JobSpec> {
-        match self {
-            Self::Command(spec) => Ok(*spec),
-            Self::Script(script) => spec.over_script(script.spec(context).await?),
-            Self::Hai(job) => job.into_spec(spec, context).await,
+        let mut job = match self {
+            Self::Command(spec) => *spec,
+            Self::Script(script) => spec.over_script(script.spec(context).await?)?,
+            Self::Hai(job) => job.into_spec(spec, context).await?,
+        };
+        let is_default = context.cluster.snapshot_code && !spec.no_snapshot && job.snapshot.is_empty();
+        if is_default && scheduler_files::is_in_repository(job.working_directory.as_ref()) {
+            job.snapshot = NEW_SNAPSHOT.into();
         }
+        Ok(job)
     }
 }
 

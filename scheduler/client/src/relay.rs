@@ -1,16 +1,20 @@
-//! Access to a batch job's steps from outside the job, relayed by the scheduler.
+//! Access to a running job from outside, relayed by the scheduler.
 
 use anyhow::{Context as _, Result};
 use firefly_agent::BatchJob;
 use firefly_context::{Authenticated, Context, sentence};
+use firefly_control::tunnel::{MAX_QUEUED_MESSAGES, pump};
 use firefly_proto::scheduler::scheduler_client::SchedulerClient;
-use firefly_proto::scheduler::{GetJobRequest, RelayData};
+use firefly_proto::scheduler::{EnterJobData, GetJobRequest, RelayData};
 use firefly_types::ClusterSecret;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::DuplexStream;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
+
+const BUFFER_BYTES: usize = 128 << 10;
 
 /// The variable in which `salloc` names the job that `srun` uses.
 pub const ALLOCATION: &str = "FIREFLY_ALLOCATION";
@@ -56,19 +60,30 @@ async fn forward(
 ) -> Result<(), tonic::Status> {
     // Only latency suffers if this fails.
     let _ = stream.set_nodelay(true);
-    let (mut from_local, mut to_local) = stream.into_split();
-    let (upstream, messages) = mpsc::channel(4);
+    let (requests, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
+    // The channel is empty, and its receiver is here.
+    let _ = requests.try_send(first);
+    let replies = scheduler.relay_steps(ReceiverStream::new(messages)).await?.into_inner();
+    let request = |data| RelayData { data, ..RelayData::default() };
+    pump(stream, requests, request, replies.map(|reply| Ok(reply?.data))).await
+}
+
+/// Opens a connection to the shim of a running job's rank, for a session. `purpose` goes to the audit log.
+pub async fn enter(context: &Context, job: &str, rank: u32, purpose: &str) -> Result<DuplexStream> {
+    let (requests, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
+    requests.send(EnterJobData { job: job.into(), rank, purpose: purpose.into(), data: Vec::new() }).await?;
+    // A connection of its own, so that a session that is not read cannot stall others.
+    let mut scheduler = context.scheduler().await?;
+    let replies =
+        scheduler.enter_job(ReceiverStream::new(messages)).await.map_err(|status| sentence(&status))?;
+    let (near, far) = tokio::io::duplex(BUFFER_BYTES);
     tokio::spawn(async move {
-        let (mut next, mut buffer) = (first, vec![0; 64 << 10]);
-        while upstream.send(next).await.is_ok()
-            && let Ok(length @ 1..) = from_local.read(&mut buffer).await
-        {
-            next = RelayData { data: buffer[..length].to_vec(), ..RelayData::default() };
+        let request = |data| EnterJobData { data, ..EnterJobData::default() };
+        let replies = replies.into_inner().map(|reply| reply.map(|reply| reply.data));
+        if let Err(status) = pump(far, requests, request, replies).await {
+            eprintln!("ff: the connection to the job ended: {}", status.message());
         }
+        drop(scheduler);
     });
-    let mut downstream = scheduler.relay_steps(ReceiverStream::new(messages)).await?.into_inner();
-    while let Some(message) = downstream.message().await?
-        && to_local.write_all(&message.data).await.is_ok()
-    {}
-    Ok(())
+    Ok(near)
 }

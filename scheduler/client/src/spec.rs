@@ -3,8 +3,9 @@
 use crate::Nodes;
 use crate::given::Given;
 use anyhow::{Context as _, Result};
+use firefly_agent::Mount;
 use firefly_context::{Usage, caller};
-use firefly_proto::scheduler::{Dependency, JobSpec};
+use firefly_proto::scheduler::{Container, Dependency, JobSpec};
 use firefly_types::{ByteSize, JobId};
 use scheduler_core::Numbers;
 use std::collections::{BTreeSet, HashMap};
@@ -33,7 +34,9 @@ const PASSED: [&str; 15] = [
 ];
 const PASSED_PREFIXES: [&str; 5] = ["FIREFLY_", "TORCH_", "NCCL_", "OMP_", "CUDA_"];
 /// Of those, what belongs to this command and not to the job: the launcher sets some itself.
-const KEPT_BACK: [&str; 21] = [
+const KEPT_BACK: [&str; 23] = [
+    firefly_agent::MOUNT_SOURCE,
+    "FIREFLY_SUBMIT_DIR",
     // It names GPUs of the submitting machine.
     firefly_agent::VISIBLE_DEVICES,
     firefly_context::STATE_VARIABLE,
@@ -56,6 +59,20 @@ const KEPT_BACK: [&str; 21] = [
     firefly_agent::UNSET_VARIABLES,
     firefly_control::JOB_TOKEN,
     firefly_control::JOB_SCHEDULER,
+];
+
+/// The passed variables that describe software on the submitting machine, which an image replaces.
+const HOST_PATHS: [&str; 10] = [
+    "PATH",
+    "LD_LIBRARY_PATH",
+    "PYTHONPATH",
+    "PYTHONHOME",
+    "VIRTUAL_ENV",
+    "CONDA_PREFIX",
+    "CONDA_DEFAULT_ENV",
+    "CUDA_HOME",
+    "CUDA_PATH",
+    "CUDA_VERSION",
 ];
 
 /// The priority of who says nothing.
@@ -277,6 +294,35 @@ pub struct SpecArgs {
     /// Working directory, the same on every node [default: the current directory]
     #[arg(short = 'w', long, value_name = "DIR")]
     pub workdir: Option<std::path::PathBuf>,
+
+    /// Run in this container image, as listed by `ff image ls`
+    ///
+    /// The container has the cluster's mounts, /tmp and the working directory. The job gets the image's variables
+    /// instead of your PATH, LD_LIBRARY_PATH and Python environment. See docs/containers.md.
+    #[arg(long, value_name = "NAME", help_heading = "Environment")]
+    pub image: Option<String>,
+
+    /// Mount a file or directory of the node in the container. May be repeated
+    #[arg(long, value_name = "SOURCE[:TARGET[:ro]]", help_heading = "Environment")]
+    pub mount: Vec<Mount>,
+
+    /// Run in a copy of the working directory, so that later edits do not affect the job
+    ///
+    /// Files that .gitignore excludes are not copied. See docs/code-snapshots.md.
+    #[arg(long, overrides_with = "no_snapshot", help_heading = "Environment")]
+    pub snapshot: bool,
+
+    /// Run in the working directory itself, even if the site takes snapshots by default
+    #[arg(long, help_heading = "Environment")]
+    pub no_snapshot: bool,
+
+    /// Reserve a free port, which the job finds in FIREFLY_PORT_<NAME>, for `ff job forward`. May be repeated
+    #[arg(long, value_name = "NAME", help_heading = "Interactive jobs")]
+    pub port: Vec<String>,
+
+    /// End the job after this long without a connection, output or CPU use
+    #[arg(long, value_name = "TIME", help_heading = "Interactive jobs")]
+    pub idle_timeout: Option<Span>,
 }
 
 fn secret_name(text: &str) -> Result<String, String> {
@@ -468,6 +514,31 @@ fn millis(span: Option<Span>) -> u64 {
 impl SpecArgs {
     /// The wire's form; checks what only the caller's side can know.
     pub fn to_spec(&self, command: Vec<String>) -> Result<JobSpec> {
+        let mut spec = self.without_container(command, self.image.is_some())?;
+        self.apply_container(&mut spec)?;
+        Ok(spec)
+    }
+
+    /// Applies `--image` and `--mount`. A file's other options for the container stay.
+    fn apply_container(&self, spec: &mut JobSpec) -> Result<()> {
+        if let Some(image) = &self.image {
+            let rest = spec.container.take().unwrap_or_default();
+            spec.container = Some(Container { image: image.clone(), digest: String::new(), ..rest });
+        }
+        match &mut spec.container {
+            Some(container) => {
+                container.mounts.extend(self.mount.iter().map(Mount::to_string));
+                if spec.slurm {
+                    container.keep_env.extend(self.named_variables()?.into_iter().map(|(name, _)| name));
+                }
+            }
+            None if !self.mount.is_empty() => return Err(Usage("--mount requires --image".into()).into()),
+            None => {}
+        }
+        Ok(())
+    }
+
+    fn without_container(&self, command: Vec<String>, has_image: bool) -> Result<JobSpec> {
         if command.first().is_none_or(String::is_empty) {
             return Err(Usage("missing command to run".into()).into());
         }
@@ -493,6 +564,9 @@ impl SpecArgs {
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
             .filter(|(name, _)| is_passed(name))
             .collect();
+        if has_image {
+            env.retain(|name, _| !HOST_PATHS.contains(&name.as_str()));
+        }
         env.extend(self.named_variables()?);
         let array = self.array.clone().unwrap_or_default();
         let working_directory = working_directory
@@ -549,6 +623,9 @@ impl SpecArgs {
             secret_env: self.secret_env.clone(),
             notify: self.notify.iter().cloned().collect::<BTreeSet<_>>().into_iter().collect(),
             mail_address: self.mail_user.clone().unwrap_or_default(),
+            ports: self.port.clone(),
+            idle_timeout_ms: millis(self.idle_timeout),
+            snapshot: if self.snapshot { crate::NEW_SNAPSHOT.into() } else { String::new() },
             ..JobSpec::default()
         };
         self.nodes.unwrap_or_default().apply(&mut spec);
@@ -574,7 +651,8 @@ impl SpecArgs {
 
     /// A batch script's specification, overridden by these options. It gets the environment of `ff run`.
     pub fn over_script(&self, mut script: JobSpec) -> Result<JobSpec> {
-        let env = self.to_spec(script.command.clone())?.env;
+        let has_image = self.image.is_some() || script.container.is_some();
+        let env = self.without_container(script.command.clone(), has_image)?.env;
         // These variables carry options of the script.
         script.env.retain(|name, _| {
             name.starts_with("SLURM_")
@@ -590,7 +668,7 @@ impl SpecArgs {
             .workdir
             .clone()
             .or((!spec.working_directory.is_empty()).then(|| spec.working_directory.clone().into()));
-        let given = Self { workdir, ..self.clone() }.to_spec(spec.command.clone())?;
+        let given = Self { workdir, ..self.clone() }.without_container(spec.command.clone(), false)?;
         macro_rules! over {
             ($($option:ident: $($field:ident)+,)*) => {
                 $(if self.given.contains(stringify!($option)) {
@@ -628,7 +706,13 @@ impl SpecArgs {
             not_on: without_nodes,
             notify: notify,
             mail_user: mail_address,
+            port: ports,
+            idle_timeout: idle_timeout_ms,
         );
+        if self.snapshot || self.no_snapshot {
+            spec.snapshot = given.snapshot;
+        }
+        self.apply_container(&mut spec)?;
         if self.ranks_per_node.is_some() {
             spec.env.remove(firefly_agent::UNSET_VARIABLES);
         }
@@ -694,6 +778,7 @@ pub fn is_own(name: &str) -> bool {
     KEPT_BACK.contains(&name)
         || firefly_agent::STEP_VARIABLES.contains(&name)
         || scheduler_core::RESERVED.contains(&name)
+        || name.starts_with(firefly_agent::PORT_PREFIX)
         || name.starts_with("SLURM_")
         || name == "SLURMD_NODENAME"
 }

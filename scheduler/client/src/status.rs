@@ -104,6 +104,11 @@ pub fn to_json(job: &Job) -> serde_json::Value {
         "ended_unix_ms": job.ended_unix_ms,
         "attempts": job.attempts.iter().map(attempt).collect::<Vec<_>>(),
         "array": array_json(job),
+        "image": spec.container.as_ref().map(|container| &container.image),
+        "image_digest": spec.container.as_ref().map(|container| &container.digest),
+        "snapshot": Some(&spec.snapshot).filter(|path| !path.is_empty()).map(|path| format!("/{path}")),
+        "git_commit": spec.labels.get("git_commit"),
+        "ports": spec.ports,
     })
 }
 

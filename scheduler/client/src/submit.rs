@@ -10,6 +10,7 @@ use firefly_proto::scheduler::{
     GetJobRequest, Job, JobSpec, JobState, LogsRequest, SubmitReply, SubmitRequest,
 };
 use firefly_types::{Backoff, ErrorKind, JobId};
+use scheduler_files::{NEW_SNAPSHOT, Snapshot};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use tonic::Code;
@@ -73,7 +74,7 @@ pub async fn follow_to_end(
     let FollowOptions { json, quiet, prefix, tasks, omits, pty } = options;
     let mut printer = Printer::new(json, prefix);
     (printer.quiet, printer.tasks, printer.omits) = (quiet, tasks, omits);
-    let raw = pty.then(input::Raw::enter);
+    let raw = pty.then(firefly_agent::Raw::enter);
     let forwarding = async {
         if has_input {
             input::forward(context, id, pty).await;
@@ -140,7 +141,11 @@ fn request(context: &Context, mut spec: JobSpec) -> SubmitRequest {
 /// Whether a scheduler of release 0.2.0, which ignores unknown fields, would run the job wrongly or expose a secret.
 fn needs_current_scheduler(spec: &JobSpec) -> bool {
     let has_new_dependency = spec.any_dependency || spec.after.iter().any(|d| d.start || d.corresponding);
-    has_new_dependency || spec.tasks > 0 || !spec.secret_env.is_empty()
+    let has_new_feature = spec.container.is_some()
+        || !spec.snapshot.is_empty()
+        || !spec.ports.is_empty()
+        || spec.idle_timeout_ms > 0;
+    has_new_dependency || has_new_feature || spec.tasks > 0 || !spec.secret_env.is_empty()
 }
 
 /// Prints a reply's warnings, and returns its job.
@@ -158,15 +163,40 @@ fn refusal(status: &tonic::Status) -> anyhow::Error {
 }
 
 /// Fails if the scheduler would refuse the job. Submits nothing.
-pub async fn check(context: &Context, spec: JobSpec) -> Result<SubmitReply> {
+pub async fn check(context: &Context, mut spec: JobSpec) -> Result<SubmitReply> {
+    resolve_image(context, &mut spec).await?;
     let reply = context.scheduler().await?.check_job(request(context, spec)).await;
     let reply = reply.map_err(|status| refusal(&status))?.into_inner();
     accepted(&reply);
     Ok(reply)
 }
 
-/// Submits a job. Retries during a scheduler outage use one idempotency key, so only one job is created.
-pub async fn submit(context: &Context, spec: JobSpec) -> Result<JobId> {
+/// Pins the job's image, so that every attempt uses the same one.
+async fn resolve_image(context: &Context, spec: &mut JobSpec) -> Result<()> {
+    match &mut spec.container {
+        // Boxed, so that the futures of all submitting commands do not contain a file system client.
+        Some(container) => Box::pin(scheduler_files::resolve(context, container)).await,
+        None => Ok(()),
+    }
+}
+
+/// Submits a job, after taking its snapshot if it asks for one.
+pub async fn submit(context: &Context, mut spec: JobSpec) -> Result<JobId> {
+    resolve_image(context, &mut spec).await?;
+    if spec.snapshot != NEW_SNAPSHOT {
+        return send(context, spec).await;
+    }
+    let (snapshot, user) = (Box::pin(Snapshot::take(context, &mut spec)).await?, spec.user.clone());
+    let sent = send(context, spec).await;
+    match &sent {
+        Ok(job) => Box::pin(snapshot.keep(context, *job, &user)).await,
+        Err(_) => Box::pin(snapshot.discard()).await,
+    }
+    sent
+}
+
+/// Retries during a scheduler outage use one idempotency key, so only one job is created.
+async fn send(context: &Context, spec: JobSpec) -> Result<JobId> {
     let mut scheduler = context.scheduler().await?;
     let request = request(context, spec);
     if request.spec.as_ref().is_some_and(needs_current_scheduler) {
@@ -174,8 +204,8 @@ pub async fn submit(context: &Context, spec: JobSpec) -> Result<JobId> {
         let reply = scheduler.check_job(SubmitRequest::default()).await;
         if reply.is_err_and(|status| matches!(status.code(), Code::Unimplemented | Code::PermissionDenied)) {
             anyhow::bail!(
-                "cannot submit the job: the scheduler does not support secret variables, uneven task counts \
-                 or this kind of dependency; upgrade it, or leave those out"
+                "cannot submit the job: the scheduler does not support images, snapshots, ports, idle timeouts, \
+                 secret variables, uneven task counts or this kind of dependency; upgrade it, or leave those out"
             );
         }
     }

@@ -63,6 +63,8 @@ fn info(id: u32, nodes: u32) -> NodeInfo {
             leaf: format!("leaf{}", id / 64),
         },
         can_suspend: true,
+        can_run_images: true,
+        has_sessions: true,
     }
 }
 

@@ -355,10 +355,10 @@ impl Core {
         closing
     }
 
-    /// Nodes that a job must not get: maintenance comes, or it has named others.
+    /// Nodes that a job must not get: maintenance comes, it has named others, or they lack a feature.
     pub(crate) fn barred_nodes(&self, job: &Job, now: Now) -> BTreeSet<NodeId> {
         let mut barred = self.closing_nodes(job, now);
-        if job.spec.names_nodes() {
+        if job.spec.names_nodes() || crate::features::Features::of(&job.spec).any() {
             barred.extend(self.nodes.values().filter(|n| !job.spec.wants(n)).map(|n| n.record.id));
         }
         barred

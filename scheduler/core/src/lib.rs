@@ -143,6 +143,7 @@ mod elastic;
 mod event;
 mod fair;
 mod faults;
+mod features;
 mod fit;
 mod forecast;
 mod gpu_type;
@@ -207,6 +208,7 @@ pub use event::{
     AccountRecord, Answer, Decision, Event, Now, Order, RankKey, RankReport, Record, Refusal, Reported,
 };
 pub use faults::{Fault, Maintenance};
+pub use features::Container;
 pub use forecast::ExpectedStart;
 pub use job::{
     Attempt, EndCause, Exit, Job, JobState, Opportunistic, RankSlot, RankState, Seat, Stage, Suspend,

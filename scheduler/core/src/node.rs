@@ -50,6 +50,12 @@ pub struct NodeInfo {
     /// Whether its agent carries out the suspend handshake. What it cannot do is never decided.
     #[serde(default)]
     pub can_suspend: bool,
+    /// Whether its agent can run containers.
+    #[serde(default, skip_serializing_if = "crate::spec::is_default")]
+    pub can_run_images: bool,
+    /// Whether its agent supports sessions, ports, idle timeouts and snapshots.
+    #[serde(default, skip_serializing_if = "crate::spec::is_default")]
+    pub has_sessions: bool,
 }
 
 impl NodeInfo {

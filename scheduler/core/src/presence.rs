@@ -160,6 +160,8 @@ impl Core {
                 self.unable.insert(id);
             }
             out.dirty_nodes.insert(id);
+            // A new GPU type or feature may suit a waiting job, although no capacity was added.
+            self.wake(&slices[1].1, true);
             if slices.iter().any(|(slice, group)| self.time_slices(group) != *slice) {
                 self.line_up_again(now);
             }

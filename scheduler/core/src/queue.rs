@@ -13,6 +13,7 @@
 //! comes free, a pass asks which shapes fit, and looks at the classes of those only.
 
 use crate::amount::Amount;
+use crate::features::Features;
 use crate::job::Job;
 use crate::order::{self, Key};
 use crate::policy::Policy;
@@ -38,6 +39,7 @@ pub(crate) struct Shape {
     pub(crate) each: Amount,
     pub(crate) suspendable: bool,
     one_zone: bool,
+    features: Features,
     recovering: bool,
     /// Jobs with memories of their own (nodes to avoid, lost rights) share with nobody.
     alone: Option<JobId>,
@@ -190,6 +192,7 @@ impl Queue {
             each: spec.request(),
             suspendable: spec.suspendable,
             one_zone: spec.one_zone,
+            features: Features::of(spec),
             recovering: job.recovering,
             alone: alone.then_some(job.id),
         };
@@ -429,6 +432,7 @@ impl Shape {
             each: Amount::default(),
             suspendable: false,
             one_zone: false,
+            features: Features::default(),
             recovering: false,
             alone: None,
         }

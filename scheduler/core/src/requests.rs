@@ -3,6 +3,7 @@
 use crate::accounts::AccountKey;
 use crate::amount::Amount;
 use crate::event::{AccountRecord, Answer, Now, Record, Refusal};
+use crate::features::Features;
 use crate::job::{EndCause, Job, JobState, Stage};
 use crate::machine::{Core, Out, planted};
 use crate::order;
@@ -104,6 +105,7 @@ impl Core {
             self.large_enough(spec)?;
         }
         self.has_gpu_type(spec, grows)?;
+        self.has_features(spec, grows)?;
         if spec.names_nodes() {
             let mut names = spec.only_nodes.iter().chain(&spec.without_nodes);
             if let Some(name) = names.find(|name| !self.nodes.values().any(|n| n.is_called(name))) {
@@ -156,6 +158,25 @@ impl Core {
             counted(spec.nodes, "node"),
             spec.gpu_type
         )))
+    }
+
+    /// Refuses a job that needs a feature which too few nodes of its group have.
+    fn has_features(&self, spec: &JobSpec, grows: bool) -> Result<(), Refusal> {
+        let features = Features::of(spec);
+        if !features.any() {
+            return Ok(());
+        }
+        let of_group = || self.nodes.values().map(|n| &n.record.info).filter(|info| info.group == spec.group);
+        let able = of_group().filter(|info| features.missing_on(info).is_none()).count();
+        match of_group().find_map(|info| features.missing_on(info)) {
+            Some(missing) if able < if grows { 1 } else { spec.nodes as usize } => {
+                Err(Refusal::Invalid(format!(
+                    "the job requests {}, but its group has {able} that can run it: {missing}",
+                    counted(spec.nodes, "node")
+                )))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Refuses what too few nodes have, in the words of whoever asks.

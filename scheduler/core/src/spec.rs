@@ -2,6 +2,7 @@
 
 use crate::amount::Amount;
 use crate::event::Refusal;
+use crate::features::{Container, Features};
 use crate::node::Node;
 use firefly_types::JobId;
 use firefly_types::text::is_invisible;
@@ -214,6 +215,18 @@ pub struct JobSpec {
     /// The recipient of notifications by mail. Empty: the job's user.
     #[serde(skip_serializing_if = "is_default")]
     pub mail_address: String,
+    /// The container in which the ranks run.
+    #[serde(skip_serializing_if = "is_default")]
+    pub container: Option<Box<Container>>,
+    /// The names of the free ports that each rank gets.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ports: Vec<String>,
+    /// The job is ended after so many milliseconds without activity. 0: never.
+    #[serde(skip_serializing_if = "is_default")]
+    pub idle_timeout_ms: u64,
+    /// The snapshot of the working directory in which the job runs, as a path from the root of fs3.
+    #[serde(skip_serializing_if = "is_default")]
+    pub snapshot: String,
 }
 
 /// Leaves unused options out of stored records, which earlier releases must be able to read.
@@ -259,12 +272,13 @@ impl JobSpec {
         !self.only_nodes.is_empty() || !self.without_nodes.is_empty() || !self.gpu_type.is_empty()
     }
 
-    /// Whether it may run on a node, by the names and the GPU type that it gives.
+    /// Whether it may run on a node, by the names, the GPU type and the features that it needs.
     pub(crate) fn wants(&self, node: &Node) -> bool {
         let among = |names: &[String]| names.iter().any(|name| node.is_called(name));
         (self.only_nodes.is_empty() || among(&self.only_nodes))
             && !among(&self.without_nodes)
             && self.accepts_gpus_of(node)
+            && Features::of(self).missing_on(&node.record.info).is_none()
     }
 
     /// Whether a node has the requested type of GPU.
@@ -355,6 +369,7 @@ impl JobSpec {
             ));
         }
         self.validate_annotations()?;
+        crate::features::validate(self)?;
         self.validate_policy()
     }
 

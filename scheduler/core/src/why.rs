@@ -375,6 +375,12 @@ impl Core {
         let (want, each) = (job.spec.nodes, job.spec.request());
         self.describe_nodes(job, now, lines);
         let mut zones = self.capacity.large_enough(&job.spec.group, &each);
+        for node in self.nodes.values().filter(|node| node.in_service() && !job.spec.wants(node)) {
+            let info = &node.record.info;
+            if info.group == job.spec.group && each.fits(&info.amount()) {
+                zones.entry(&info.place.zone).and_modify(|n| *n = n.saturating_sub(1));
+            }
+        }
         let mut after = zones.clone();
         let maintained = self.maintained(job, now);
         for node in maintained.iter().filter_map(|n| self.nodes.get(n)) {
@@ -517,7 +523,7 @@ impl Core {
             self.nodes.get(n).is_some_and(|n| {
                 let info = &n.record.info;
                 let present = n.cordon_reason().is_none() && n.connected && n.heard;
-                present && info.group == *group && each.fits(&info.amount())
+                present && info.group == *group && each.fits(&info.amount()) && job.spec.wants(n)
             })
         });
         nodes
@@ -558,6 +564,12 @@ impl Core {
                     };
                     let not_for_it = match job.avoid.get(&id) {
                         _ if !job.spec.accepts_gpus_of(node) => "; it does not have the requested GPU type",
+                        _ if crate::features::Features::of(&job.spec)
+                            .missing_on(&node.record.info)
+                            .is_some() =>
+                        {
+                            "; its agent does not support the job's image, ports or snapshot"
+                        }
                         _ if !job.spec.wants(node) => "; excluded by the job's node list",
                         _ if closing.contains(&id) => "; its maintenance begins before this job would end",
                         Some(until) if *until > now.unix_ms => {

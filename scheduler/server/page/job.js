@@ -80,7 +80,19 @@ function settings(job) {
     ["Last checkpoint", job.saved[0] && `step ${count(job.saved[0])}${job.saved[1] ? `: ${job.saved[1]}` : ""}`],
     ["Dependent jobs", job.follows.length && job.follows.map((/** @type {string} */ label) => [jobLink(label), " "])],
     ["Working directory", job.folder],
+    ["Code snapshot", job.snapshot],
+    ["Image", job.image],
   ]);
+}
+
+/** The commands that enter a running job. @param {any} job */
+function access(job) {
+  const id = shellWord(job.job);
+  const forwards = job.ports.map((/** @type {string} */ name) => `ff job forward ${id} ${name}`);
+  return [
+    el("h2", {}, "Connect"),
+    el("pre", { class: "command", id: "connect", tabindex: "0" }, [`ff job exec ${id}`, ...forwards, `ff job ssh --config ${id}`].join("\n")),
+  ];
 }
 
 /** Quotes a word so that the command can be pasted into a shell. @param {string} word */
@@ -92,6 +104,7 @@ const details = (job) => [
   el("h2", {}, "Command"),
   el("pre", { class: "command", tabindex: "0" }, job.command.map(shellWord).join(" ")),
   job.script && [el("h2", {}, "Batch script"), el("pre", { class: "command", id: "script", tabindex: "0" }, job.script)],
+  job.can_enter && access(job),
   ranks(job),
 ];
 

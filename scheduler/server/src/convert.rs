@@ -107,7 +107,26 @@ macro_rules! wishes {
             labels: $spec.labels.into_iter().collect(),
             notify: $spec.notify,
             mail_address: $spec.mail_address,
+            ports: $spec.ports,
+            idle_timeout_ms: $spec.idle_timeout_ms,
+            snapshot: $spec.snapshot,
             $($rest)*
+        }
+    };
+}
+
+/// A container, converted to the wire's type or to the core's.
+macro_rules! container {
+    ($($to:ident)::+, $from:ident) => {
+        $($to)::+ {
+            image: $from.image,
+            digest: $from.digest,
+            mounts: $from.mounts,
+            workdir: $from.workdir,
+            keep_env: $from.keep_env,
+            read_only: $from.read_only,
+            mount_home: $from.mount_home,
+            name: $from.name,
         }
     };
 }
@@ -115,7 +134,8 @@ macro_rules! wishes {
 pub(crate) fn spec_from(spec: wire::JobSpec) -> JobSpec {
     let after = spec.after.into_iter().map(dependency_from).collect();
     let terminal = spec.terminal.map(|t| (t.rows, t.columns));
-    wishes!(JobSpec, spec, { after, terminal, hint_ms: spec.expected_ms, encrypted_env: BTreeMap::new() })
+    let container = spec.container.map(|from| Box::new(container!(scheduler_core::Container, from)));
+    wishes!(JobSpec, spec, { after, terminal, container, hint_ms: spec.expected_ms, encrypted_env: BTreeMap::new() })
 }
 
 /// What it names by `job` is found by whoever knows the jobs.
@@ -143,7 +163,8 @@ fn spec_to(spec: &JobSpec, core: &Core) -> wire::JobSpec {
     let after = spec.after.iter().map(dependency).collect();
     let terminal = spec.terminal.map(|(rows, columns)| wire::Terminal { rows, columns });
     let secret_env = spec.encrypted_env.keys().cloned().collect();
-    wishes!(wire::JobSpec, spec, { after, terminal, secret_env, expected_ms: spec.hint_ms })
+    let container = spec.container.map(|from| container!(wire::Container, from));
+    wishes!(wire::JobSpec, spec, { after, terminal, container, secret_env, expected_ms: spec.hint_ms })
 }
 
 pub(crate) fn state_to(state: JobState) -> wire::JobState {
@@ -443,6 +464,8 @@ pub(crate) fn info_from(hello: &wire::AgentHello) -> NodeInfo {
         place: Place { zone: name(&hello.zone), spine: name(&hello.spine), leaf: name(&hello.leaf) },
         // Agents of the release before do not take part in the suspend handshake.
         can_suspend: hello.can_suspend,
+        can_run_images: hello.can_run_images,
+        has_sessions: hello.has_sessions,
     }
 }
 
@@ -544,6 +567,7 @@ pub(crate) fn order_to(order: Order, view: View<'_>, secret: &ClusterSecret) -> 
                     memory_bytes: job.spec.memory_per_node_bytes,
                 }),
                 time_left_ms: job.unused_limit_ms(),
+                submitted_unix_ms: job.submitted_unix_ms,
                 job_token: job_token(job, secret).unwrap_or_default(),
             })
         }
@@ -691,6 +715,19 @@ mod tests {
             secret_env: Vec::new(),
             notify: vec!["end".into()],
             mail_address: "i".into(),
+            container: Some(wire::Container {
+                image: "j".into(),
+                digest: "k".into(),
+                mounts: vec!["/l".into()],
+                workdir: "/m".into(),
+                keep_env: vec!["N".into()],
+                read_only: true,
+                mount_home: true,
+                name: "o".into(),
+            }),
+            ports: vec!["p".into()],
+            idle_timeout_ms: 28,
+            snapshot: "q".into(),
             terminal: Some(wire::Terminal { rows: 20, columns: 21 }),
         };
         let core = Core::new(scheduler_core::Policy::default());

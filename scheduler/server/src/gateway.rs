@@ -6,6 +6,7 @@ use crate::input::Inputs;
 use crate::logs::JobLogs;
 use crate::metrics::Counts;
 use crate::traces::Traces;
+use crate::tunnels::Tunnels;
 use firefly_proto::scheduler as wire;
 use firefly_proto::scheduler::agent_gateway_server::AgentGateway;
 use firefly_proto::scheduler::agent_report::Report;
@@ -29,6 +30,7 @@ pub(crate) struct Gateway {
     pub(crate) counts: Arc<Counts>,
     pub(crate) inputs: Inputs,
     pub(crate) traces: Traces,
+    pub(crate) tunnels: Tunnels,
     pub(crate) actor: Handle,
     pub(crate) logs: Arc<JobLogs>,
     pub(crate) stop: CancellationToken,
@@ -62,6 +64,14 @@ type OrderStream = Pin<Box<dyn Stream<Item = Result<wire::AgentOrder, Status>> +
 #[tonic::async_trait]
 impl AgentGateway for Gateway {
     type AttachStream = OrderStream;
+    type TunnelStream = ReceiverStream<Result<wire::RelayData, Status>>;
+
+    async fn tunnel(
+        &self,
+        request: Request<Streaming<wire::TunnelData>>,
+    ) -> Result<Response<Self::TunnelStream>, Status> {
+        Ok(Response::new(ReceiverStream::new(self.tunnels.accept(request.into_inner()).await?)))
+    }
 
     async fn attach(
         &self,

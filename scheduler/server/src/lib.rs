@@ -46,6 +46,7 @@ mod signals;
 mod stalls;
 mod submission;
 mod traces;
+mod tunnels;
 mod usage;
 mod waiting;
 

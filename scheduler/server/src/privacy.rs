@@ -50,6 +50,8 @@ fn public_fields(job: wire::Job) -> wire::Job {
         array: spec.array,
         array_parallel: spec.array_parallel,
         batch: spec.batch,
+        // Everybody can list the images, and an image's owner must know whether it is in use.
+        container: spec.container.map(|own| wire::Container { digest: own.digest, ..Default::default() }),
         ..wire::JobSpec::default()
     };
     let rank = |rank: wire::RankStatus| wire::RankStatus {

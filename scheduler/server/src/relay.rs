@@ -5,13 +5,14 @@ use crate::actor::{Handle, View};
 use crate::auth::Caller;
 use crate::convert::{hosts, job_secret, status};
 use crate::select::Selection;
+use crate::tunnels::Replies;
+use firefly_control::tunnel::pump;
 use firefly_proto::scheduler as wire;
 use firefly_types::{ClusterSecret, ErrorKind, JobId};
 use scheduler_core::{Attempt, Core, Job, Stage};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::mpsc;
+use tokio_stream::StreamExt;
 use tonic::{Status, Streaming};
 
 /// A job counts as running shortly before it listens.
@@ -55,7 +56,7 @@ pub(crate) async fn run(
     actor: &Handle,
     caller: &Caller,
     mut from_client: Streaming<wire::RelayData>,
-    to_client: &mpsc::Sender<Result<wire::RelayData, Status>>,
+    to_client: Replies,
 ) -> Result<(), Status> {
     let Some(first) = from_client.message().await? else { return Ok(()) };
     let (id, caller) = (JobId(first.job_id), caller.clone());
@@ -84,30 +85,6 @@ pub(crate) async fn run(
     })?;
     // Only latency suffers if this fails.
     let _ = stream.set_nodelay(true);
-    let (mut from_job, mut to_job) = stream.into_split();
-    let upstream = async {
-        let mut next = Some(first.data);
-        while let Some(data) = next
-            && to_job.write_all(&data).await.is_ok()
-        {
-            next = from_client.message().await.ok().flatten().map(|message| message.data);
-        }
-        // The job then closes its side, after the output that is still in flight.
-        let _ = to_job.shutdown().await;
-        std::future::pending().await
-    };
-    let downstream = async {
-        let mut buffer = vec![0; 64 << 10];
-        while let Ok(length @ 1..) = from_job.read(&mut buffer).await
-            && to_client
-                .send(Ok(wire::RelayData { data: buffer[..length].to_vec(), ..Default::default() }))
-                .await
-                .is_ok()
-        {}
-    };
-    tokio::select! {
-        () = upstream => {}
-        () = downstream => {}
-    }
-    Ok(())
+    let reply = |data| Ok(wire::RelayData { data, ..Default::default() });
+    pump(stream, to_client, reply, from_client.map(|message| Ok(message?.data))).await
 }

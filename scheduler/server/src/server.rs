@@ -15,6 +15,7 @@ use crate::page::Site;
 use crate::service::Service;
 use crate::stalls::Stalls;
 use crate::traces::Traces;
+use crate::tunnels::Tunnels;
 use crate::usage::LiveUsage;
 use firefly_control::{Directory, Link, Timed, directory};
 use firefly_metrics::names::LOGS_KEPT;
@@ -113,10 +114,11 @@ pub async fn serve_on(
     };
     let (handle, actor) = actor::spawn(state, stop.clone());
     tokio::spawn(sweep_logs(handle.clone(), logs.clone(), config.log_bytes_per_user, stop.clone()));
-    let (inputs, traces) = (Inputs::default(), Traces::default());
+    let (inputs, traces, tunnels) = (Inputs::default(), Traces::default(), Tunnels::default());
     let service = Arc::new(Service {
         inputs: inputs.clone(),
         traces: traces.clone(),
+        tunnels: tunnels.clone(),
         actor: handle.clone(),
         logs: logs.clone(),
         policy_file: config.policy_file.clone(),
@@ -158,6 +160,7 @@ pub async fn serve_on(
         counts,
         inputs,
         traces,
+        tunnels,
         actor: handle,
         logs,
         stop: stop.clone(),

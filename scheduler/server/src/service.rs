@@ -15,7 +15,9 @@ use crate::select::Selection;
 use crate::signals;
 use crate::submission::{Submission, check_priority, dependencies};
 use crate::traces::Traces;
+use crate::tunnels::{Replies, Tunnels};
 use crate::waiting::Reasons;
+use firefly_control::tunnel::MAX_QUEUED_MESSAGES;
 use firefly_proto::scheduler as wire;
 use firefly_proto::scheduler::scheduler_server::Scheduler;
 use firefly_types::{ErrorKind, JobId, NodeId};
@@ -41,6 +43,7 @@ const MOST_ACTS: u32 = 1_000;
 pub(crate) struct Service {
     pub(crate) inputs: Inputs,
     pub(crate) traces: Traces,
+    pub(crate) tunnels: Tunnels,
     pub(crate) actor: Handle,
     pub(crate) logs: Arc<JobLogs>,
     pub(crate) policy_file: Option<PathBuf>,
@@ -71,6 +74,28 @@ impl Service {
     async fn submission(&self, request: wire::SubmitRequest, caller: &Caller) -> Result<Submission, Status> {
         let (caller, secret) = (caller.clone(), self.gate.secret().clone());
         self.actor.query(move |view| Submission::new(request, &caller, view.core, &secret)).await?
+    }
+
+    /// Runs a relay until it ends, the caller disconnects or loses access, or the scheduler stops.
+    fn relay<F>(&self, caller: Caller, run: impl FnOnce(Replies) -> F) -> Response<Flow<wire::RelayData>>
+    where
+        F: Future<Output = Result<(), Status>> + Send + 'static,
+    {
+        let (replies, stream) = mpsc::channel(MAX_QUEUED_MESSAGES);
+        let (running, stop, gate) = (run(replies.clone()), self.stop.clone(), self.gate.clone());
+        tokio::spawn(async move {
+            let result = tokio::select! {
+                () = stop.cancelled() => Ok(()),
+                () = replies.closed() => Ok(()),
+                ended = gate.ended(&caller) => Err(ended),
+                result = running => result,
+            };
+            if let Err(status) = result {
+                // The client may have gone.
+                let _ = replies.send(Err(status)).await;
+            }
+        });
+        Response::new(Box::pin(ReceiverStream::new(stream)))
     }
 
     /// Something that is done to jobs, with their name and owner.
@@ -254,22 +279,32 @@ impl Scheduler for Service {
         &self,
         request: Request<Streaming<wire::RelayData>>,
     ) -> Result<Response<Self::RelayStepsStream>, Status> {
-        let (flow, stream) = mpsc::channel(4);
-        let caller = Caller::of(&request)?;
-        let (actor, stop, gate) = (self.actor.clone(), self.stop.clone(), self.gate.clone());
-        tokio::spawn(async move {
-            let result = tokio::select! {
-                () = stop.cancelled() => Ok(()),
-                () = flow.closed() => Ok(()),
-                ended = gate.ended(&caller) => Err(ended),
-                result = relay::run(&actor, &caller, request.into_inner(), &flow) => result,
-            };
-            if let Err(status) = result {
-                // The client may have gone.
-                let _ = flow.send(Err(status)).await;
-            }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+        let (actor, caller) = (self.actor.clone(), Caller::of(&request)?);
+        Ok(self.relay(caller.clone(), |replies| async move {
+            relay::run(&actor, &caller, request.into_inner(), replies).await
+        }))
+    }
+
+    type EnterJobStream = Flow<wire::RelayData>;
+
+    async fn enter_job(
+        &self,
+        request: Request<Streaming<wire::EnterJobData>>,
+    ) -> Result<Response<Self::EnterJobStream>, Status> {
+        let (caller, mut requests) = (Caller::of(&request)?, request.into_inner());
+        let first = requests.message().await?.unwrap_or_default();
+        let agent = self.tunnels.open(&self.actor, &caller, first).await?;
+        Ok(self.relay(caller, |replies| async move {
+            agent.join(requests, &replies).await;
+            Ok(())
+        }))
+    }
+
+    async fn get_caller(
+        &self,
+        request: Request<wire::GetCallerRequest>,
+    ) -> Result<Response<wire::GetCallerReply>, Status> {
+        Ok(Response::new(wire::GetCallerReply { user: Caller::of(&request)?.user }))
     }
 
     async fn list_jobs(

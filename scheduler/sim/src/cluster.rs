@@ -47,6 +47,8 @@ impl Machine {
             group: self.group.clone(),
             place: Place { zone: self.zone.clone(), spine: self.spine.clone(), leaf: self.leaf.clone() },
             can_suspend: true,
+            can_run_images: true,
+            has_sessions: true,
             tmp_bytes: 0,
         }
     }

@@ -170,6 +170,9 @@ fn tokens_and_node_keys_work_over_tls_and_after_a_restart() {
     let is_up = || cluster.ff(&["--json", "node", "ls"]).ok().matches("\"ready\"").count();
     cluster.ff(&["node", "cordon", "n2"]).ok();
     assert_eq!(cluster.ff(&["run", "--", "echo", "ran"]).ok(), "ran\n");
+    let job = cluster.ff(&["job", "submit", "sleep", "600"]).ok();
+    eventually("the job can be entered", || cluster.ff(&["job", "exec", job.trim(), "true"]).code == 0);
+    cluster.ff(&["job", "stop", "--wait", job.trim()]).ok();
     ff_in(&node, &["fs", "ls", "/other"]).ok();
     ff_in(&node, &["node", "cordon", "n1"]).fails(1, "requires the cluster's secret");
     let before = is_up();

@@ -13,12 +13,12 @@ fn train(cluster: &Cluster, python: &str, options: &[&str], trainer: &[&str]) {
     cluster.ff(&all).ok();
 }
 
-fn status(cluster: &Cluster, job: &str) -> Value {
+pub(crate) fn status(cluster: &Cluster, job: &str) -> Value {
     serde_json::from_str(&cluster.ff(&["--json", "job", "status", job]).ok()).unwrap()
 }
 
 /// Waits until the job's log contains `what`. Returns the whole log.
-fn await_log(cluster: &Cluster, job: &str, what: &str) -> String {
+pub(crate) fn await_log(cluster: &Cluster, job: &str, what: &str) -> String {
     let mut logs = String::new();
     // Training takes minutes on a busy machine.
     eventually_within(HANG, what, || {

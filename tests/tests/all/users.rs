@@ -8,11 +8,11 @@ use std::path::Path;
 use std::process::Command;
 
 /// Runs `ff` as a user who has only a token.
-fn with_token(cluster: &Cluster, home: &Path, token: &str, args: &[&str]) -> Ran {
+pub(crate) fn with_token(cluster: &Cluster, home: &Path, token: &str, args: &[&str]) -> Ran {
     ran(token_command(cluster, home, token, args))
 }
 
-fn token_command(cluster: &Cluster, home: &Path, token: &str, args: &[&str]) -> Command {
+pub(crate) fn token_command(cluster: &Cluster, home: &Path, token: &str, args: &[&str]) -> Command {
     let mut command = Command::new(ff());
     let schedulers = cluster.local.context().expect("the cluster").cluster.scheduler;
     command.env_remove("FIREFLY_STATE").env_remove("XDG_STATE_HOME").env("HOME", home).current_dir("/");
@@ -20,7 +20,7 @@ fn token_command(cluster: &Cluster, home: &Path, token: &str, args: &[&str]) -> 
     command
 }
 
-fn create_token(cluster: &Cluster, args: &[&str]) -> String {
+pub(crate) fn create_token(cluster: &Cluster, args: &[&str]) -> String {
     let printed = cluster.ff(&[&["--json", "token", "create"], args].concat()).ok();
     serde_json::from_str::<Value>(&printed).unwrap()["token"].as_str().unwrap().to_owned()
 }

@@ -2,14 +2,14 @@
 
 use super::{connect, print};
 use crate::cmd::plural::plural;
+use crate::cmd::progress::progress_bar;
 use anyhow::{Context as _, Result, bail};
 use firefly_context::{Global, Usage};
 use firefly_types::ByteSize;
 use fs3_vfs::copy::{self, Request, Summary};
 use fs3_vfs::{FileKind, Vfs};
-use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
-use std::io::{ErrorKind, IsTerminal};
+use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -121,17 +121,6 @@ async fn request(
         request.paths.push((source.clone(), if into { to.join(name) } else { to.clone() }));
     }
     Ok(request)
-}
-
-fn progress_bar(verb: &'static str, global: &Global) -> ProgressBar {
-    if global.json || !std::io::stderr().is_terminal() {
-        return ProgressBar::hidden();
-    }
-    let bar = ProgressBar::new(0).with_message(verb);
-    match ProgressStyle::with_template("{msg} {bar:32} {bytes}/{total_bytes} {bytes_per_sec} {eta}") {
-        Ok(style) => bar.with_style(style),
-        Err(_) => bar,
-    }
 }
 
 fn report(summary: Summary, seconds: f64, global: &Global) -> Result<()> {

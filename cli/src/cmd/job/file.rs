@@ -5,9 +5,9 @@ mod values;
 use crate::cmd::run::Wanted;
 use anyhow::{Context as _, Result};
 use firefly_context::{STATE_VARIABLE, Usage};
-use firefly_proto::scheduler::JobSpec;
+use firefly_proto::scheduler::{Container, JobSpec};
 use firefly_types::ByteSize;
-use scheduler_client::{Array, Nodes, Predecessor, Span, SpecArgs};
+use scheduler_client::{Array, NEW_SNAPSHOT, Nodes, Predecessor, Span, SpecArgs};
 use scheduler_compat::hai::HaiJob;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -110,6 +110,18 @@ pub(super) struct JobFile {
     /// Their values come from the environment of `ff job submit`.
     #[serde(default, skip_serializing_if = "is_default", alias = "secret-env")]
     secret_env: Vec<String>,
+    #[serde(default, skip_serializing_if = "is_default", alias = "port")]
+    ports: Vec<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    idle_timeout_ms: u64,
+    /// `true` for a new snapshot, or the path of an existing one.
+    #[serde(default, skip_serializing_if = "is_default")]
+    snapshot: OrText<bool>,
+    // These two are short for keys of `container`.
+    #[serde(default, skip_serializing)]
+    image: Option<String>,
+    #[serde(default, skip_serializing, alias = "mount")]
+    mounts: Vec<String>,
     // These keys take units, and replace the keys that end in `_ms` and `_bytes`.
     #[serde(default, skip_serializing, deserialize_with = "values::parsed")]
     memory: Option<ByteSize>,
@@ -123,6 +135,10 @@ pub(super) struct JobFile {
     expect: Option<Span>,
     #[serde(default, skip_serializing, deserialize_with = "values::parsed")]
     grace: Option<Span>,
+    #[serde(default, skip_serializing, deserialize_with = "values::parsed", alias = "idle-timeout")]
+    idle_timeout: Option<Span>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    container: Option<Container>,
     #[serde(default, skip_serializing_if = "is_default")]
     labels: BTreeMap<String, String>,
     #[serde(default)]
@@ -188,6 +204,9 @@ pub(super) fn to_submit(spec: &SpecArgs, file: Option<&PathBuf>, command: &[Stri
     {
         *path = format!("{}/{path}", directory.replace('%', "%%"));
     }
+    if file.snapshot == NEW_SNAPSHOT && file.working_directory.is_empty() {
+        file.working_directory = mine.working_directory;
+    }
     let name = if file.name.trim().is_empty() { mine.name } else { file.name };
     let file = JobSpec { name, uid: mine.uid, gid: mine.gid, user: mine.user, umask: mine.umask, ..file };
     Ok(Wanted::Command(Box::new(spec.over(file)?)))
@@ -249,6 +268,17 @@ impl From<JobSpec> for JobFile {
             progress_timeout: None,
             expect: None,
             grace: None,
+            idle_timeout: None,
+            ports: spec.ports,
+            idle_timeout_ms: spec.idle_timeout_ms,
+            snapshot: if spec.snapshot.is_empty() {
+                OrText::Plain(false)
+            } else {
+                OrText::Text(spec.snapshot)
+            },
+            image: None,
+            mounts: Vec::new(),
+            container: spec.container,
             env: spec.env.into_iter().filter(|(name, _)| name != STATE_VARIABLE).collect(),
         }
     }
@@ -265,8 +295,26 @@ impl JobFile {
                 (true, short_millis(time.parse().map_err(|e| format!("suspendable: {e}"))?))
             }
         };
+        let mut container = match self.image {
+            Some(image) => {
+                Some(Container { image, digest: String::new(), ..self.container.unwrap_or_default() })
+            }
+            None => self.container,
+        };
+        for mount in &self.mounts {
+            let mount = mount.parse::<firefly_agent::Mount>()?.to_string();
+            container.as_mut().ok_or("`mounts` requires `image`")?.mounts.push(mount);
+        }
         let mut spec = JobSpec {
             after: after?,
+            container,
+            ports: self.ports,
+            idle_timeout_ms: self.idle_timeout.map_or(self.idle_timeout_ms, Span::millis),
+            snapshot: match self.snapshot {
+                OrText::Plain(false) => String::new(),
+                OrText::Plain(true) => NEW_SNAPSHOT.into(),
+                OrText::Text(path) => path,
+            },
             tasks: self.tasks,
             no_requeue: self.no_requeue,
             any_dependency: self.any_dependency,
@@ -434,6 +482,14 @@ mod tests {
             any_dependency: true,
             notify: vec!["end".into()],
             mail_address: "a@example.org".into(),
+            container: Some(Container {
+                image: "i:1".into(),
+                mounts: vec!["/a:/b".into()],
+                ..Container::default()
+            }),
+            ports: vec!["jupyter".into()],
+            idle_timeout_ms: 32,
+            snapshot: ".firefly/snapshots/1".into(),
             secret_env: vec!["B".into()],
             labels: [("comment".to_owned(), "c".to_owned())].into(),
             uid: 0,

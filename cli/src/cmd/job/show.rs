@@ -121,6 +121,16 @@ pub(super) fn print_status(job: &Job) {
         println!("  saved     step {} {}", job.saved_step, visible(&job.saved_path));
     }
     println!("  user      {} in {}", spec.user, visible(&spec.working_directory));
+    if let Some(container) = &spec.container {
+        println!("  image     {} ({})", visible(&container.image), visible(&container.digest));
+    }
+    if !spec.snapshot.is_empty() {
+        let commit = spec.labels.get("git_commit").map(|commit| format!(", commit {}", visible(commit)));
+        println!("  snapshot  /{} on fs3{}", visible(&spec.snapshot), commit.unwrap_or_default());
+    }
+    if !spec.ports.is_empty() {
+        println!("  ports     {} (see `ff job forward`)", spec.ports.join(", "));
+    }
     println!("  restarts  {} so far, limit {} (node failures do not count)", job.restarts, spec.max_restarts);
     println!("  ran       {}", duration(ran(job)));
     println!("  submitted {} ago", duration(ms(now_ms().saturating_sub(job.submitted_unix_ms))));

@@ -87,6 +87,7 @@ pub(super) struct Request {
     pub(super) environments: Vec<(String, String)>,
     pub(super) is_program: bool,
     pub(super) nodes: u32,
+    pub(super) image: Option<String>,
     /// Empty: HAI's default.
     pub(super) group: String,
     /// A job that requests GPUs or cores shares its node.
@@ -137,7 +138,6 @@ pub(super) fn parse(text: &str) -> Result<Request, String> {
         ));
     }
     let image = non_empty(resource.image).filter(|image| !image.eq_ignore_ascii_case("default"));
-    ignored.extend(image.map(|_| "resource.image (the job runs without a container)".to_owned()));
     let group = non_empty(resource.group).filter(|group| !group.eq_ignore_ascii_case("default"));
     let group = group.unwrap_or_default();
     let (group, zone) = group.split_once('#').unwrap_or((&group, ""));
@@ -179,6 +179,7 @@ pub(super) fn parse(text: &str) -> Result<Request, String> {
         environments: variables(spec.environments.unwrap_or_default())?,
         is_program: spec.entrypoint_executable.unwrap_or_default(),
         nodes,
+        image,
         group: group.to_owned(),
         gpus: number("resource.gpu", resource.gpu.as_deref())?.unwrap_or(0),
         cores: number("resource.cpu", resource.cpu.as_deref())?.unwrap_or(0),
@@ -278,16 +279,17 @@ options:
             parameters: "--config 'a b.yml' --lr 1e-3".into(),
             environments: vec![("A".into(), "1.10".into()), ("B".into(), "x y".into())],
             nodes: 4,
+            image: Some("registry/hfai/ubuntu:1".into()),
             group: "jd_a100".into(),
             life_state: 7,
             ignored: got.ignored.clone(),
             ..Request::default()
         };
         assert_eq!(got, request);
-        for expected in ["resource.image", "#A", "services", "options.py_venv"] {
+        for expected in ["#A", "services", "options.py_venv"] {
             assert!(ignored.contains(expected), "{expected} is not in: {ignored}");
         }
-        assert_eq!(got.ignored.len(), 4, "{ignored}");
+        assert_eq!(got.ignored.len(), 3, "{ignored}");
         // Numbers as text, and what is empty.
         let same = TEXT.replace("node_count: 4", "node_count: \"4\"").replace("version: 2", "version: '2'");
         assert_eq!(parse(&same), Ok(request));

@@ -7,7 +7,7 @@ pub mod fuzzing;
 use anyhow::{Context as _, Result};
 use clap::Parser;
 use firefly_context::{Context, Usage, sentence};
-use firefly_proto::scheduler::{JobSpec, ListNodesRequest};
+use firefly_proto::scheduler::{Container, JobSpec, ListNodesRequest};
 use scheduler_client::{SpecArgs, plain};
 use std::path::{Path, PathBuf};
 
@@ -74,11 +74,17 @@ impl HaiJob {
             Some(workdir) => workdir,
             None => self.workdir()?,
         };
+        let image = match all.iter().rev().find_map(|args| args.image.clone()) {
+            Some(image) => Some(image),
+            None => self.imported_image(context).await?,
+        };
+        self.request.image = image;
         let request = &self.request;
         let mut spec =
             plain(vec!["/bin/bash".into(), "-c".into(), script(request, &overridden)], Some(workdir))?;
         spec.name.clone_from(&request.name);
         spec.nodes = request.nodes;
+        spec.container = request.image.clone().map(|image| Container { image, ..Container::default() });
         spec.priority = request.priority.unwrap_or(spec.priority);
         (spec.gpus_per_node, spec.cores_per_node) = (request.gpus, request.cores);
         spec.exclusive = request.gpus == 0 && request.cores == 0;
@@ -99,6 +105,17 @@ impl HaiJob {
         }
         self.print_summary(&spec);
         Ok(spec)
+    }
+
+    /// The file's image, unless the cluster has no images at all. Release 0.2.0 ran such jobs on the host, and sites
+    /// without images rely on that.
+    async fn imported_image(&mut self, context: &Context) -> Result<Option<String>> {
+        let Some(image) = self.request.image.take() else { return Ok(None) };
+        if Box::pin(scheduler_files::has_images(context)).await? {
+            return Ok(Some(image));
+        }
+        self.request.ignored.insert(0, "resource.image (the job runs without a container)".into());
+        Ok(None)
     }
 
     /// The file's workspace or, if that does not exist, the job file's directory if it contains the program.
@@ -171,6 +188,7 @@ fn script(request: &file::Request, overridden: &[&str]) -> String {
     let with = match extension {
         _ if request.is_program => "",
         Some("sh") => "bash ",
+        _ if request.image.is_some() => "\"$(command -v python || echo python3)\" ",
         _ if is_in_path("python") => "python ",
         _ => "python3 ",
     };

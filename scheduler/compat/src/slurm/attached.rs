@@ -6,7 +6,7 @@ use firefly_proto::scheduler::{JobSpec, StopJobRequest};
 use firefly_types::JobId;
 use std::io::Write;
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 /// A job that is cancelled when this process ends, also by SIGKILL, unless it has been released.
@@ -20,9 +20,9 @@ pub(super) struct AttachedJob<'a> {
 impl<'a> AttachedJob<'a> {
     pub(super) async fn submit(context: &'a Context, spec: JobSpec) -> Result<Self> {
         let id = scheduler_client::submit(context, spec).await?;
-        let mut command = Command::new("/proc/self/exe");
+        let mut command = firefly_agent::own_program();
         // Its own process group keeps it from the terminal's signals.
-        command.arg0("scancel").args(["--at-end-of-input", &id.to_string()]).process_group(0);
+        command.args(["scancel", "--at-end-of-input", &id.to_string()]).process_group(0);
         match command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
             Ok(watchdog) => Ok(Self { id, context, watchdog }),
             Err(error) => {

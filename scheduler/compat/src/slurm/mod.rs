@@ -5,6 +5,7 @@ mod accounts;
 mod attached;
 mod clusters;
 mod columns;
+mod containers;
 mod dependencies;
 mod environment;
 #[cfg(any(test, fuzzing))]

@@ -1,6 +1,7 @@
 //! Options of `sbatch` and `srun`, and their translation into a job specification.
 
 use super::clusters::Clusters;
+use super::containers::ContainerOptions;
 use super::dependencies::Dependencies;
 use super::gpus::GpuOptions;
 use super::hosts::Hosts;
@@ -141,6 +142,8 @@ pub(super) struct JobOptions {
     #[arg(short = 'u', long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "")]
     unbuffered: Option<String>,
     #[command(flatten)]
+    pub(super) containers: ContainerOptions,
+    #[command(flatten)]
     pub(super) clusters: Clusters,
     #[command(flatten)]
     pub(super) ignored: Ignored,
@@ -225,6 +228,7 @@ impl JobOptions {
         spec.append = self.open_mode.as_deref() == Some("append");
         spec.exclusive = self.exclusive.is_some();
         spec.hold = self.hold;
+        spec.container = self.containers.container(false)?;
         let escaped_dir = spec.working_directory.replace('%', "%%");
         let file = |name: &str| {
             if name.starts_with('/') { name.to_owned() } else { format!("{escaped_dir}/{name}") }
@@ -238,6 +242,7 @@ impl JobOptions {
     pub(super) fn warn(&self, tool: &str) {
         let mut ignored = self.ignored.clone();
         ignored.0.extend(self.qos.as_ref().map(|_| "qos"));
+        ignored.0.extend(self.containers.container_remap_root.then_some("container-remap-root"));
         ignored.warn(tool);
         self.clusters.warn(tool);
     }

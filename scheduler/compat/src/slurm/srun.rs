@@ -7,7 +7,7 @@ use super::options::{JobOptions, mebibytes, time_limit_seconds};
 use super::submit::{build_spec, test_only};
 use anyhow::{Context as _, Result};
 use clap::Parser;
-use firefly_agent::{BatchJob, OPEN_MODE, STEPS, Step, TaskLayout, Want};
+use firefly_agent::{BatchJob, OPEN_MODE, STEPS, Step, TaskLayout, Want, session_client};
 use firefly_context::{Context, Global, Usage};
 use firefly_proto::scheduler::Job;
 use scheduler_client::{
@@ -16,7 +16,7 @@ use scheduler_client::{
 use std::collections::HashMap;
 use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -109,7 +109,10 @@ pub(super) async fn srun(mut args: Srun, global: &Global) -> Result<ExitCode> {
             ("mem_per_cpu", "mem-per-cpu"),
             ("cpus_per_task", "cpus-per-task"),
         ];
-        let unsupported = JOB_ONLY.iter().chain(limits.iter().filter(|_| !is_step));
+        // The memory of a step in a container is not measured.
+        let has_container = options.containers.container(true)?.is_some();
+        let is_ignored = |id: &str| !is_step || (has_container && id.starts_with("mem"));
+        let unsupported = JOB_ONLY.iter().chain(limits.iter().filter(|(id, _)| is_ignored(id)));
         options
             .ignored
             .0
@@ -242,13 +245,16 @@ fn step(args: &Srun, is_remote: bool) -> Result<Step> {
         let size = scheduler_client::terminal();
         (size.rows, size.columns)
     };
+    let command = match options.containers.container(true)? {
+        Some(container) => session_client::in_container(&container, args.command.clone()),
+        None => args.command.clone(),
+    };
+    let cores_per_task = env.get("SLURM_CPUS_PER_TASK").and_then(|cores| cores.parse().ok());
+    let memory_limit = memory_limit(options, cores_per_task)?.filter(|_| command == args.command);
     Ok(Step {
-        command: args.command.clone(),
+        command,
         directory: directory.display().to_string(),
-        memory_limit: memory_limit(
-            options,
-            env.get("SLURM_CPUS_PER_TASK").and_then(|cores| cores.parse().ok()),
-        )?,
+        memory_limit,
         env: env.into_iter().collect(),
         want,
         label: args.label,
@@ -295,8 +301,8 @@ fn replace_task(args: &Srun, task: u32, job_tasks: u32) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let step = step(args, false)?;
-    let (program, arguments) = args.command.split_first().context("missing command to run")?;
-    let mut command = Command::new(program);
+    let program = args.command.first().context("missing command to run")?;
+    let mut command = session_client::command(&step.command);
     command.current_dir(&step.directory);
     let node = variable("SLURM_NODEID").and_then(|n| n.parse().ok()).unwrap_or(0);
     let file = |pattern: &Option<String>| {
@@ -310,5 +316,5 @@ fn replace_task(args: &Srun, task: u32, job_tasks: u32) -> Result<ExitCode> {
     if let Some(errors) = file(&step.error)? {
         command.stderr(errors);
     }
-    Err(command.args(arguments).exec()).with_context(|| format!("cannot run {program}"))
+    Err(command.exec()).with_context(|| format!("cannot run {program}"))
 }

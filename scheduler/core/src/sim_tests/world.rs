@@ -99,6 +99,9 @@ impl SimRank {
     }
 }
 
+/// The node that cannot run images.
+const NODE_WITHOUT_RUNTIME: NodeId = NodeId(2);
+
 #[derive(Default)]
 struct SimNode {
     linked: bool,
@@ -296,6 +299,10 @@ impl World {
                 if self.ever_exited.contains(&key) && self.ever_started.contains(&key) {
                     return Err(format!("{key} is ordered again after its end"));
                 }
+                let has_image = self.on_disk(key.job).is_some_and(|job| job.spec.container.is_some());
+                if has_image && node == NODE_WITHOUT_RUNTIME {
+                    return Err(format!("{key} needs an image, but is placed on a node without a runtime"));
+                }
                 self.books.prepared(key)?;
                 self.sized(key)?;
             }
@@ -389,6 +396,7 @@ impl World {
             gpus: GPUS,
             place: Place { zone: place(id.0 / 4), spine: String::new(), leaf: place(id.0 / 2) },
             can_suspend: node.can_suspend,
+            can_run_images: id != NODE_WITHOUT_RUNTIME,
             ..NodeInfo::default()
         };
         self.step(Event::Hello { node: id, info, inventory }, true).map(|_| ())
@@ -784,6 +792,10 @@ impl World {
             array_parallel: array.min(2),
             ..JobSpec::default()
         };
+        if spec.max_restarts == 1 && spec.priority % 2 == 1 && nodes < NODES {
+            spec.container =
+                Some(Box::new(crate::Container { digest: "sha256:0".into(), ..Default::default() }));
+        }
         if self.rng.random_ratio(1, 6)
             && let Some(job) = self.pick_job()
         {

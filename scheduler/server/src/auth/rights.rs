@@ -63,6 +63,8 @@ const RIGHTS: &[(&str, &[(&str, Right)])] = &[
             ("UpdateJob", AtLeast(User)),
             ("GetStepAccess", AtLeast(User)),
             ("RelaySteps", AtLeast(User)),
+            ("EnterJob", AtLeast(User)),
+            ("GetCaller", AtLeast(User)),
             ("ListJobs", AtLeast(User)),
             ("GetJob", AtLeast(User)),
             ("WatchJob", AtLeast(User)),
@@ -94,15 +96,18 @@ const RIGHTS: &[(&str, &[(&str, Right)])] = &[
             ("RevokeToken", AtLeast(Admin)),
         ],
     ),
-    ("firefly.scheduler.v1.AgentGateway", &[("Attach", Members)]),
+    ("firefly.scheduler.v1.AgentGateway", &[("Attach", Members), ("Tunnel", Members)]),
     ("firefly.store.v1.Backups", &[("GetBackup", Members)]),
     // Every client needs this to find the leader.
     ("firefly.store.v1.Directory", &[("ListServers", AtLeast(User))]),
 ];
 
 /// The calls that a node's access key permits.
-pub(super) const NODE_METHODS: [&str; 2] =
-    ["/firefly.scheduler.v1.AgentGateway/Attach", "/firefly.store.v1.Directory/ListServers"];
+pub(super) const NODE_METHODS: [&str; 3] = [
+    "/firefly.scheduler.v1.AgentGateway/Attach",
+    "/firefly.scheduler.v1.AgentGateway/Tunnel",
+    "/firefly.store.v1.Directory/ListServers",
+];
 
 /// The calls that a job token does not permit, because their results would outlive the job.
 pub(super) const NOT_FOR_JOBS: [&str; 2] =
@@ -179,7 +184,7 @@ pub(crate) mod tests {
             let paths = rpcs().into_iter().filter(|path| may(Some(role), path).is_some());
             paths.map(|path| path.rsplit('/').next().unwrap().to_owned()).collect()
         };
-        let admin = ["Attach", "GetBackup"];
+        let admin = ["Attach", "Tunnel", "GetBackup"];
         let operator = ["Close", "Policy", "CreateToken", "ListTokens", "RevokeToken"];
         let user = ["CordonNode", "RemoveNode", "Maintain", "CancelMaintenance"];
         let sorted = |lists: &[&[&str]]| {

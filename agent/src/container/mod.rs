@@ -1,0 +1,156 @@
+//! Containers. A container is a mount namespace, and nothing else differs from a job on the host.
+//!
+//! ```text
+//! image on fs3 -> loop device -> squashfs --+-> overlay -> OCI runtime -> base namespace
+//!                 writable layer on disk ---+                                  | copy, add the bind mounts
+//!                                                                       namespace of a rank or step
+//! ```
+//!
+//! A helper process of the shim ([`helper_main`]) builds the namespaces as root. The ranks of an attempt on one node
+//! share the base. The shim holds them open and starts commands in them. No mount is visible on the host, so
+//! everything but the writable layer vanishes with the last process.
+
+mod binds;
+mod cdi;
+mod helper;
+mod imports;
+mod layer;
+mod mount;
+mod runtime;
+pub mod store;
+mod syscalls;
+
+pub(crate) use helper::{Pending, helper_main};
+pub(crate) use imports::Imports;
+pub use mount::Mount;
+
+use crate::tmp::names;
+use firefly_proto::scheduler::Container;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// Inside a container: `ff` with the host's loader and libraries, which an image may lack.
+const LIBRARIES: &str = "/.firefly/lib";
+const LOADER: &str = "/.firefly/lib/ld.so";
+const PROGRAM: &str = "/.firefly/lib/ff";
+/// Inside a container: the scripts that run `ff` and the Slurm commands.
+const COMMANDS: &str = "/.firefly/bin";
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// A container that commands can be started in.
+pub(crate) struct Namespace {
+    pub(crate) file: File,
+    pub(crate) directory: String,
+    /// The variables of the image and of the GPU driver.
+    env: BTreeMap<String, String>,
+}
+
+impl Namespace {
+    /// Adds the image's variables to a job's. As with pyxis, the image overrides a Slurm job, which brings the
+    /// submitter's whole environment.
+    pub(crate) fn add_variables(
+        &self,
+        env: &mut BTreeMap<String, String>,
+        container: &Container,
+        is_slurm: bool,
+    ) {
+        let mut image = self.env.clone();
+        image.entry("PATH".into()).or_insert_with(|| DEFAULT_PATH.into());
+        for (name, value) in image {
+            let is_kept = env.contains_key(&name) && (!is_slurm || container.keep_env.contains(&name));
+            if !is_kept {
+                env.insert(name, value);
+            }
+        }
+        env.insert("PWD".into(), self.directory.clone());
+        env.entry("PATH".into()).and_modify(|path| *path += &format!(":{COMMANDS}"));
+    }
+}
+
+/// Whether this node can run containers.
+pub(crate) fn is_supported() -> bool {
+    rustix::process::geteuid().is_root() && runtime::find().is_some()
+}
+
+fn is_inside() -> bool {
+    std::env::current_exe().is_ok_and(|path| path == Path::new(LOADER))
+}
+
+/// A command that runs this program, even if its file has been replaced or this process is in a container.
+pub fn own_program() -> Command {
+    program(is_inside())
+}
+
+/// A command that runs this program in a container or on the host.
+pub(crate) fn program(in_container: bool) -> Command {
+    let mut command = Command::new(if in_container { LOADER } else { "/proc/self/exe" });
+    if in_container {
+        command.args(["--library-path", LIBRARIES, PROGRAM]);
+    } else {
+        command.arg0("ff");
+    }
+    command
+}
+
+/// A path by which other processes of the job can run `ff`, or the Slurm command `name`, while this process lives.
+pub(crate) fn command_path(name: &str) -> String {
+    if is_inside() { format!("{COMMANDS}/{name}") } else { format!("/proc/{}/exe", std::process::id()) }
+}
+
+fn layers_dir(state_dir: &Path) -> PathBuf {
+    state_dir.join("containers")
+}
+
+/// Removes the writable layers of the attempts that are no longer known.
+pub(crate) fn sweep(state_dir: &Path, is_known: impl Fn(&str) -> bool) {
+    let root = layers_dir(state_dir);
+    let gone: Vec<_> =
+        names(&root).iter().filter(|name| !is_known(name)).map(|name| root.join(name)).collect();
+    if gone.is_empty() {
+        return;
+    }
+    // A layer may have many files, and must not delay heartbeats.
+    std::thread::spawn(move || {
+        for dir in gone {
+            if let Err(error) = std::fs::remove_dir_all(&dir)
+                && error.kind() != std::io::ErrorKind::NotFound
+            {
+                tracing::warn!(directory = %dir.display(), %error, "cannot remove a container's writable layer");
+            }
+        }
+    });
+}
+
+/// Adds the failed operation to an error.
+trait Context<T> {
+    fn context(self, operation: impl std::fmt::Display) -> Result<T, String>;
+}
+
+impl<T, E: std::fmt::Display> Context<T> for Result<T, E> {
+    fn context(self, operation: impl std::fmt::Display) -> Result<T, String> {
+        self.map_err(|error| format!("cannot {operation}: {error}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_image_overrides_only_the_variables_of_slurm_jobs() {
+        let map = |value: &str| ["A", "B", "PATH"].map(|name| (name.to_owned(), value.to_owned())).into();
+        let namespace =
+            Namespace { file: tempfile::tempfile().unwrap(), directory: "/".into(), env: map("image") };
+        let container = Container { keep_env: vec!["B".into()], ..Container::default() };
+        let values = |is_slurm| {
+            let mut env = map("job");
+            namespace.add_variables(&mut env, &container, is_slurm);
+            env.into_values().collect::<Vec<_>>()
+        };
+        assert_eq!(values(false), ["job", "job", "job:/.firefly/bin", "/"]);
+        assert_eq!(values(true), ["image", "job", "image:/.firefly/bin", "/"]);
+    }
+}

@@ -1,0 +1,212 @@
+//! The layout of the image store on fs3, and access to it through a mount.
+//!
+//! ```text
+//! /.firefly/images/
+//!   DIGITS.squashfs     the file system
+//!   DIGITS.json         its `Manifest`; written last, so the image exists once this file does
+//!   names/NAME          the digest that a name stands for
+//! ```
+
+use rustix::fs::{Mode, OFlags, openat};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// The store, from the root of fs3.
+pub const IMAGES: &str = ".firefly/images";
+/// The directory of names.
+pub const NAMES: &str = ".firefly/images/names";
+
+const DIGEST_PREFIX: &str = "sha256:";
+const MAX_FILE_NAME_BYTES: usize = 255;
+const MAX_MANIFEST_BYTES: u64 = 1 << 20;
+
+/// What the store knows about an image.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Manifest {
+    /// The image's `ENV`.
+    pub env: BTreeMap<String, String>,
+    /// The image's `WORKDIR`. May be empty.
+    pub workdir: String,
+    /// The size of the squashfs file.
+    pub bytes: u64,
+    pub imported_unix_ms: u64,
+    /// The user who imported it. Empty for an administrator.
+    pub owner: String,
+}
+
+/// The SHA-256 of an image's configuration, which covers its layers, or of an imported squashfs file.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Digest(String);
+
+impl TryFrom<String> for Digest {
+    type Error = &'static str;
+
+    fn try_from(digits: String) -> Result<Self, Self::Error> {
+        Self::from_digits(&digits).ok_or("invalid digest")
+    }
+}
+
+impl Digest {
+    /// Parses `sha256:` and 64 digits.
+    pub fn parse(text: &str) -> Option<Self> {
+        Self::from_digits(text.strip_prefix(DIGEST_PREFIX)?)
+    }
+
+    /// Parses 64 hexadecimal digits.
+    pub fn from_digits(digits: &str) -> Option<Self> {
+        let is_valid = digits.len() == 64 && digits.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+        is_valid.then(|| Self(digits.to_owned()))
+    }
+
+    /// The digits without the prefix.
+    pub fn digits(&self) -> &str {
+        &self.0
+    }
+
+    /// The path of one of the image's files.
+    pub fn path(&self, extension: &str) -> PathBuf {
+        format!("{IMAGES}/{}.{extension}", self.0).into()
+    }
+}
+
+impl std::fmt::Display for Digest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{DIGEST_PREFIX}{}", self.0)
+    }
+}
+
+/// The one spelling of an image's name. It accepts those of Docker and pyxis, and the path of an imported file.
+pub fn normalise(name: &str) -> String {
+    if name.starts_with('/') || Digest::parse(name).is_some() {
+        return name.to_owned();
+    }
+    let name = name.strip_prefix("docker://").unwrap_or(name).replacen('#', "/", 1);
+    let name = name.strip_prefix("docker.io/").unwrap_or(&name);
+    let name = name.strip_prefix("library/").unwrap_or(name);
+    let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
+    if has_tag { name.to_owned() } else { format!("{name}:latest") }
+}
+
+/// The name that a user's import gets. Users cannot take shared names, because others would run their images.
+pub fn personal(user: &str, name: &str) -> String {
+    let prefix = format!("@{user}/");
+    if name.starts_with(&prefix) { name.to_owned() } else { prefix + name }
+}
+
+/// The file that holds the digest of a normalised name.
+pub fn name_path(name: &str) -> Result<PathBuf, String> {
+    let file = name.replace('%', "%25").replace('/', "%2F");
+    let is_valid = !file.starts_with(['.', ':', '-']) && !file.chars().any(firefly_types::text::is_invisible);
+    if !is_valid || file.is_empty() || file.len() > MAX_FILE_NAME_BYTES {
+        return Err(format!(
+            "invalid image name {name:?}: use a form such as nvcr.io/nvidia/pytorch:25.01-py3"
+        ));
+    }
+    Ok(Path::new(NAMES).join(file))
+}
+
+/// The name that a file in [`NAMES`] stands for.
+pub fn name_of(file: &str) -> String {
+    file.replace("%2F", "/").replace("%25", "%")
+}
+
+/// The error for a name that is not in the store.
+pub fn unknown(name: &str) -> String {
+    format!("no image {name}: `ff image ls` lists the images, and `ff image import` adds one")
+}
+
+/// Opens a path below `root` that no user can alter. The kernel must not parse a file system that a user has written.
+fn open_trusted(root: &Path, path: &Path) -> io::Result<File> {
+    let mut file = File::open(root)?;
+    for name in path {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        file = openat(&file, name, flags, Mode::empty())?.into();
+        let metadata = file.metadata()?;
+        // An ACL that lets somebody write shows in the group's bits.
+        if metadata.uid() != 0 || metadata.mode() & 0o022 != 0 {
+            let cause = format!("{} must belong to root, and be writable only by root", name.display());
+            return Err(io::Error::other(cause));
+        }
+    }
+    Ok(file)
+}
+
+/// The store on a mount.
+pub struct Store(PathBuf);
+
+impl Store {
+    /// The store on the first of these mounts that has one. A mount of a subdirectory has none.
+    pub fn find(mount_points: Vec<PathBuf>) -> Option<Self> {
+        mount_points
+            .into_iter()
+            .find(|root| root.join(IMAGES).is_dir() && open_trusted(root, ".firefly".as_ref()).is_ok())
+            .map(Self)
+    }
+
+    fn open(&self, path: &Path, image: &str) -> Result<File, String> {
+        open_trusted(&self.0, path).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => unknown(image),
+            _ => format!("cannot open {}: {error}", self.0.join(path).display()),
+        })
+    }
+
+    fn read(&self, path: &Path, image: &str) -> Result<String, String> {
+        io::read_to_string(self.open(path, image)?.take(MAX_MANIFEST_BYTES))
+            .map_err(|error| format!("cannot read {}: {error}", self.0.join(path).display()))
+    }
+
+    /// The image that a normalised name or a digest stands for. The user's own names come first.
+    pub fn resolve(&self, name: &str, user: &str) -> Result<(Digest, Manifest), String> {
+        let damaged = || format!("the record of the image {name} is damaged: import it again");
+        let own = name_path(&personal(user, name)).ok().filter(|path| self.0.join(path).exists());
+        let digest = match Digest::parse(name) {
+            Some(digest) => digest,
+            None => Digest::parse(&self.read(&own.map_or_else(|| name_path(name), Ok)?, name)?)
+                .ok_or_else(damaged)?,
+        };
+        let manifest =
+            serde_json::from_str(&self.read(&digest.path("json"), name)?).map_err(|_| damaged())?;
+        Ok((digest, manifest))
+    }
+
+    pub(super) fn open_image(&self, digest: &Digest) -> Result<File, String> {
+        self.open(&digest.path("squashfs"), &digest.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spellings_of_one_image_have_one_name() {
+        for (text, name) in [
+            ("ubuntu", "ubuntu:latest"),
+            ("docker://docker.io/library/ubuntu:24.04", "ubuntu:24.04"),
+            ("nvcr.io#nvidia/pytorch:25.01", "nvcr.io/nvidia/pytorch:25.01"),
+            ("localhost:5000/a", "localhost:5000/a:latest"),
+            ("/images/a#b.sqsh", "/images/a#b.sqsh"),
+        ] {
+            assert_eq!(normalise(text), name);
+        }
+        for name in ["", "..", ":latest", "a\n", &"a".repeat(256)] {
+            assert!(name_path(name).is_err(), "{name}");
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn a_name_is_one_file_and_comes_back(name in "[a/.%2F5]{1,10}") {
+            if let Ok(path) = name_path(&name) {
+                proptest::prop_assert_eq!(path.parent(), Some(Path::new(NAMES)));
+                proptest::prop_assert_eq!(name_of(path.file_name().unwrap().to_str().unwrap()), name);
+            }
+        }
+    }
+}

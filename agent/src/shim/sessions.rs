@@ -1,0 +1,220 @@
+//! The socket on which a shim starts further processes in its rank: for `ff job exec`, `forward` and `ssh`, and for
+//! steps that run in a container.
+//!
+//! A client sends one line, an [`Entry`]. The shim starts a session process as the job's user and hands it the
+//! connection (`crate::steps::session`). Only root and the job's user can connect.
+
+use super::launch;
+use crate::container::{self, Namespace, Pending};
+use crate::files::{self, Prepare, Process};
+use crate::{VISIBLE_DEVICES, steps, sys};
+use firefly_proto::scheduler::Container;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+const SOCKET: &str = "session";
+/// Clients that have no session yet. Further ones wait in the socket's backlog.
+const MAX_WAITING: usize = 16;
+const MAX_ENTRY_BYTES: u64 = 4 << 20;
+const ENTRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Each costs a mount and a loop device, outside the job's limits.
+const MAX_CONTAINERS: usize = 32;
+
+/// A client's request for a session.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Entry {
+    /// A container other than the rank's own. With one, `env` is the whole environment, and otherwise an addition.
+    pub(crate) container: Option<Container>,
+    pub(crate) env: BTreeMap<String, String>,
+    /// The client wants to change its user's images instead.
+    pub(crate) changes_images: bool,
+}
+
+/// Calls `action` with a path of the socket in `control`. The real path may exceed the limit of 108 bytes.
+pub(crate) fn with_socket_path<T>(
+    control: &Path,
+    action: impl FnOnce(&Path) -> io::Result<T>,
+) -> io::Result<T> {
+    let dir = File::options().read(true).custom_flags(libc::O_PATH).open(control)?;
+    action(format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd()).as_ref())
+}
+
+struct Client {
+    stream: UnixStream,
+    connected: Instant,
+    line: Vec<u8>,
+    /// The entry, and the helper that builds its container.
+    building: Option<(Entry, Pending)>,
+}
+
+#[derive(Default)]
+pub(super) struct Sessions {
+    rank_dir: PathBuf,
+    /// `None` if the socket cannot be created. The rank runs without it.
+    listener: Option<UnixListener>,
+    waiting: Vec<Client>,
+    started: Vec<Process>,
+    has_started_one: bool,
+    image_server: Option<Process>,
+    /// The base namespaces of the rank's containers, by directory.
+    pub(super) bases: BTreeMap<PathBuf, File>,
+}
+
+impl Sessions {
+    pub(super) fn open(rank_dir: &Path) -> Self {
+        let control = files::of_user(rank_dir).join("control");
+        // The socket must not be open to others even for a moment. The shim has one thread here.
+        let umask = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o177));
+        let listener = with_socket_path(&control, |path| UnixListener::bind(path));
+        rustix::process::umask(umask);
+        let listener = listener
+            .and_then(|listener| listener.set_nonblocking(true).map(|()| listener))
+            .inspect_err(|error| firefly_types::eprintln!("cannot create the socket for sessions: {error}"));
+        Self { rank_dir: rank_dir.to_owned(), listener: listener.ok(), ..Self::default() }
+    }
+
+    /// Lets the job's user connect.
+    pub(super) fn admit(&self, prepare: &Prepare) {
+        let path = files::of_user(&self.rank_dir).join("control").join(SOCKET);
+        let uid = Some(prepare.uid).filter(|_| !prepare.user.is_empty());
+        // After a failure, steps in containers report that they cannot connect.
+        let _ = std::os::unix::fs::chown(path, uid, None);
+    }
+
+    /// The descriptors that become readable when there is work for [`Sessions::serve`].
+    pub(super) fn descriptors(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        let clients = self.waiting.iter().map(|client| match &client.building {
+            Some((_, helper)) => helper.output.as_fd(),
+            None => client.stream.as_fd(),
+        });
+        clients.chain(self.listener.iter().filter(|_| self.waiting.len() < MAX_WAITING).map(AsFd::as_fd))
+    }
+
+    /// Whether a session has been open since the last call.
+    pub(super) fn was_used(&mut self) -> bool {
+        self.started.retain(|process| sys::exists(*process));
+        std::mem::take(&mut self.has_started_one) || !self.started.is_empty()
+    }
+
+    /// Accepts clients, and starts the sessions that are ready. Never blocks on a client.
+    pub(super) fn serve(
+        &mut self,
+        prepare: &Prepare,
+        env: &BTreeMap<String, String>,
+        own: Option<&Namespace>,
+    ) {
+        while self.waiting.len() < MAX_WAITING
+            && let Some(Ok((stream, _))) = self.listener.as_ref().map(UnixListener::accept)
+            && stream.set_nonblocking(true).is_ok()
+        {
+            self.waiting.push(Client { stream, connected: Instant::now(), line: Vec::new(), building: None });
+        }
+        for mut client in std::mem::take(&mut self.waiting) {
+            match self.advance(&mut client, prepare, env, own) {
+                Ok(None) => self.waiting.push(client),
+                Ok(Some(process)) => {
+                    self.started.retain(|process| sys::exists(*process));
+                    self.started.push(process);
+                    self.has_started_one = true;
+                }
+                // The client may have gone.
+                Err(cause) => drop(client.stream.write_all(&steps::session::refusal(cause))),
+            }
+        }
+    }
+
+    /// The client's session process, once it can be started.
+    fn advance(
+        &mut self,
+        client: &mut Client,
+        prepare: &Prepare,
+        env: &BTreeMap<String, String>,
+        own: Option<&Namespace>,
+    ) -> Result<Option<Process>, String> {
+        let no_container = |cause| format!("cannot start the container: {cause}");
+        if let Some((Entry { container: Some(container), env, .. }, helper)) = &mut client.building {
+            let Some(namespace) = helper.poll(&mut self.bases).transpose().map_err(no_container)? else {
+                return Ok(None);
+            };
+            container.keep_env.push(VISIBLE_DEVICES.into());
+            namespace.add_variables(env, container, true);
+            return spawn(&client.stream, prepare, env, Some(&namespace)).map(Some);
+        }
+        let Some(entry) = client.read_entry()? else { return Ok(None) };
+        if entry.changes_images {
+            return self
+                .serve_images(&client.stream, prepare)
+                .map(Some)
+                .map_err(|e| format!("cannot change images: {e}"));
+        }
+        let Some(container) = &entry.container else {
+            let env = env.clone().into_iter().chain(entry.env).collect();
+            return spawn(&client.stream, prepare, &env, own).map(Some);
+        };
+        if self.bases.len() > MAX_CONTAINERS {
+            return Err(no_container(format!(
+                "the job has exceeded the limit of {MAX_CONTAINERS} on this node"
+            )));
+        }
+        let helper =
+            Pending::start(&self.rank_dir, container, &prepare.working_directory).map_err(no_container)?;
+        client.building = Some((entry, helper));
+        Ok(None)
+    }
+
+    fn serve_images(&mut self, mut stream: &UnixStream, prepare: &Prepare) -> io::Result<Process> {
+        // Each has scratch files outside the job's limits.
+        if self.image_server.is_some_and(sys::exists) {
+            return Err(io::Error::other("this job is already changing one"));
+        }
+        let mut command = prepare.imports.command(prepare, stream)?;
+        stream.write_all(&steps::session::acceptance())?;
+        stream.set_nonblocking(false)?;
+        let started = command.spawn();
+        if started.is_err() {
+            stream.set_nonblocking(true)?;
+        }
+        Ok(*self.image_server.insert(sys::identify(started?.id().cast_signed())))
+    }
+}
+
+impl Client {
+    /// The entry, once it is complete. The client sends nothing after it until the session has replied.
+    fn read_entry(&mut self) -> Result<Option<Entry>, String> {
+        let allowed = MAX_ENTRY_BYTES.saturating_sub(self.line.len() as u64);
+        let read = (&self.stream).take(allowed).read_to_end(&mut self.line);
+        let may_continue = read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+        if !self.line.ends_with(b"\n") && may_continue && self.connected.elapsed() < ENTRY_TIMEOUT {
+            return Ok(None);
+        }
+        serde_json::from_slice(&self.line)
+            .map(Some)
+            .map_err(|error| format!("invalid session request: {error}"))
+    }
+}
+
+fn spawn(
+    stream: &UnixStream,
+    prepare: &Prepare,
+    env: &BTreeMap<String, String>,
+    namespace: Option<&Namespace>,
+) -> Result<Process, String> {
+    let failed = |error: io::Error| format!("cannot start a process in the job: {error}");
+    let mut command = container::program(namespace.is_some());
+    command.args(["steps", steps::SESSION]).env_clear().envs(env);
+    command
+        .stdin(OwnedFd::from(stream.try_clone().map_err(failed)?))
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    launch::confine(&mut command, prepare, &launch::directory(prepare, env, namespace), namespace)?;
+    Ok(sys::identify(command.spawn().map_err(failed)?.id().cast_signed()))
+}

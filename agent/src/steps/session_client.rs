@@ -1,0 +1,172 @@
+//! The client of a session, on a connection to a rank's shim.
+
+use super::CONTAINER;
+use super::client::{BROKEN_PIPE, Input, Signals};
+use super::wire::{self, Ended, Frame, Message, Run};
+use crate::shim::{Entry, with_socket_path};
+use crate::{Raw, own_program, sys, terminal_size};
+use firefly_proto::scheduler::Container;
+use std::ffi::OsString;
+use std::io::{self, IsTerminal, Write};
+use std::path::Path;
+use std::process::Command;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::sync::mpsc;
+
+/// A connection to a shim.
+pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Connection for T {}
+
+fn closed() -> io::Error {
+    io::Error::other(
+        "the connection to the job has closed: the job has ended, or its agent or the scheduler restarted",
+    )
+}
+
+async fn ready(stream: &mut impl Connection) -> io::Result<()> {
+    match wire::read(stream).await? {
+        Some(Frame::Message(message)) => match *message {
+            Message::Ready => Ok(()),
+            Message::Refused(cause) => Err(io::Error::other(cause)),
+            _ => Err(closed()),
+        },
+        _ => Err(closed()),
+    }
+}
+
+async fn enter(stream: &mut impl Connection, entry: &Entry) -> io::Result<()> {
+    stream.write_all((serde_json::to_string(entry)? + "\n").as_bytes()).await?;
+    ready(stream).await
+}
+
+async fn open(stream: &mut impl Connection, entry: &Entry, request: Message) -> io::Result<()> {
+    enter(stream, entry).await?;
+    wire::write(stream, &request.into()).await
+}
+
+/// Turns the stream into a connection to `ff image serve`.
+pub async fn change_images(stream: &mut impl Connection) -> io::Result<()> {
+    enter(stream, &Entry { changes_images: true, ..Entry::default() }).await
+}
+
+/// Turns the stream into a connection to a port in the job, given by name or number.
+pub async fn connect(stream: &mut impl Connection, port: &str) -> io::Result<()> {
+    open(stream, &Entry::default(), Message::Connect(port.to_owned())).await?;
+    ready(stream).await
+}
+
+/// Turns the stream into a connection to an SSH server in the job, which accepts this key.
+pub async fn start_ssh(stream: &mut impl Connection, public_key: &str) -> io::Result<()> {
+    open(stream, &Entry::default(), Message::Ssh(public_key.to_owned())).await?;
+    ready(stream).await
+}
+
+/// Runs a command in the job with this process's input, output and signals, and returns its exit code. An empty
+/// command is a shell.
+pub async fn execute(stream: impl Connection, command: Vec<String>, has_terminal: bool) -> io::Result<i32> {
+    let term = std::env::var("TERM").ok().filter(|_| has_terminal);
+    let entry =
+        Entry { env: term.map(|term| ("TERM".to_owned(), term)).into_iter().collect(), ..Entry::default() };
+    Ok(run(stream, &entry, command, has_terminal).await?.code)
+}
+
+async fn run(
+    mut stream: impl Connection,
+    entry: &Entry,
+    command: Vec<String>,
+    has_terminal: bool,
+) -> io::Result<Ended> {
+    // Reading a terminal would stop a command that runs in the background.
+    let has_input = has_terminal || !io::stdin().is_terminal();
+    let run = Run { command, input: has_input, terminal: has_terminal.then(terminal_size), ..Run::default() };
+    open(&mut stream, entry, Message::Run(run)).await?;
+    let _raw = has_terminal.then(Raw::enter);
+    let (mut signals, mut input) = (Signals::new(mpsc::channel(1).1)?, Input::new(has_input, 1));
+    let (mut from, mut to) = tokio::io::split(stream);
+    // Tasks of their own, because a frame must not be cancelled halfway.
+    let ((received, mut frames), (orders, mut unsent)) =
+        (mpsc::channel(8), mpsc::unbounded_channel::<Frame>());
+    tokio::spawn(async move {
+        while let Ok(Some(frame)) = wire::read(&mut from).await
+            && received.send(frame).await.is_ok()
+        {}
+    });
+    tokio::spawn(async move {
+        while let Some(frame) = unsent.recv().await
+            && wire::write(&mut to, &frame).await.is_ok()
+        {}
+    });
+    loop {
+        let order = tokio::select! {
+            frame = frames.recv() => {
+                let written = match frame.ok_or_else(closed)? {
+                    Frame::Output(bytes) => io::stdout().write_all(&bytes).and_then(|()| io::stdout().flush()),
+                    Frame::Errors(bytes) => io::stderr().write_all(&bytes),
+                    Frame::Message(message) => match *message {
+                        Message::Read(read) => {
+                            input.read[0] = read;
+                            Ok(())
+                        }
+                        Message::Ended(ended) if ended.detail.is_empty() => return Ok(ended),
+                        Message::Ended(ended) => return writeln!(io::stderr(), "ff: {}\r", ended.detail).map(|()| ended),
+                        _ => Ok(()),
+                    },
+                    Frame::Input(_) => Ok(()),
+                };
+                match written {
+                    Err(e) if e.kind() == io::ErrorKind::BrokenPipe => return Ok(Ended { code: BROKEN_PIPE, ..Ended::default() }),
+                    other => other?,
+                }
+                continue;
+            }
+            number = signals.next() => match (number, terminal_size()) {
+                (libc::SIGWINCH, (rows, columns)) => Message::Resize(rows, columns).into(),
+                _ => Message::Signal(number).into(),
+            },
+            bytes = input.next() => bytes.map_or(Message::InputEnd.into(), Frame::Input),
+        };
+        // A closed connection shows when the next frame is read.
+        let _ = orders.send(order);
+    }
+}
+
+/// The words of a step's command that runs `command` in a container. Hosts of release 0.2.0 fail to run them, instead
+/// of running the command on the host.
+pub fn in_container(container: &Container, command: Vec<String>) -> Vec<String> {
+    [CONTAINER.to_owned(), serde_json::to_string(container).unwrap_or_default()]
+        .into_iter()
+        .chain(command)
+        .collect()
+}
+
+/// The process for a step's command, which may come from [`in_container`].
+pub fn command(words: &[String]) -> Command {
+    let (program, arguments) = words.split_first().map_or(("", words), |(first, rest)| (first, rest));
+    let mut command = if program == CONTAINER { own_program() } else { Command::new(program) };
+    if program == CONTAINER {
+        command.args(["steps", CONTAINER]);
+    }
+    command.args(arguments);
+    command
+}
+
+/// Stands in for a task that runs in a container. Only the shim can start a process there.
+pub(super) async fn run_in_container(arguments: &[OsString]) -> io::Result<i32> {
+    let mut words = arguments.iter().map(|word| word.to_string_lossy().into_owned());
+    let container = serde_json::from_str(&words.next().unwrap_or_default())?;
+    let env = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    let entry = Entry { container: Some(container), env: env.collect(), changes_images: false };
+    let control = Path::new(entry.env.get("FIREFLY_CONTROL").map_or("", String::as_str));
+    let stream =
+        with_socket_path(control, |path| std::os::unix::net::UnixStream::connect(path)).map_err(|e| {
+            io::Error::other(format!("cannot start the container: the rank's shim is unreachable: {e}"))
+        })?;
+    stream.set_nonblocking(true)?;
+    let ended =
+        run(tokio::net::UnixStream::from_std(stream)?, &entry, words.collect(), io::stdin().is_terminal())
+            .await?;
+    ended.signal.into_iter().for_each(sys::end_by);
+    Ok(ended.code)
+}

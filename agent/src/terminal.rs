@@ -1,0 +1,40 @@
+//! The terminal of this process.
+
+/// The rows and columns of the terminal on standard output, or 24 by 80.
+pub fn terminal_size() -> (u32, u32) {
+    // SAFETY: the call fills in a local value.
+    let size = unsafe {
+        let mut size = std::mem::zeroed::<libc::winsize>();
+        (libc::ioctl(libc::STDOUT_FILENO, libc::TIOCGWINSZ, &raw mut size) == 0).then_some(size)
+    };
+    size.map_or((24, 80), |size| (size.ws_row.into(), size.ws_col.into()))
+}
+
+/// Keeps the terminal in raw mode until dropped, so that every key goes to the job.
+pub struct Raw(Option<libc::termios>);
+
+impl Raw {
+    /// Does nothing if standard input is not a terminal.
+    pub fn enter() -> Self {
+        // SAFETY: both calls read or write a local value.
+        let saved = unsafe {
+            let mut saved = std::mem::zeroed::<libc::termios>();
+            (libc::tcgetattr(libc::STDIN_FILENO, &raw mut saved) == 0).then(|| {
+                let mut raw = saved;
+                libc::cfmakeraw(&raw mut raw);
+                libc::tcsetattr(libc::STDIN_FILENO, libc::TCSANOW, &raw const raw);
+                saved
+            })
+        };
+        Self(saved)
+    }
+}
+
+impl Drop for Raw {
+    fn drop(&mut self) {
+        if let Some(saved) = &self.0 {
+            // SAFETY: the call reads a local value.
+            unsafe { libc::tcsetattr(libc::STDIN_FILENO, libc::TCSANOW, saved) };
+        }
+    }
+}

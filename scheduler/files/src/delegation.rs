@@ -1,0 +1,209 @@
+//! Imports and removals by users, who cannot write to the store. A node does them as root (`ff image serve`).
+//!
+//! The user downloads the layers with their own credentials, and sends them. The node verifies and converts them, so
+//! the kernel never mounts a file that a user has made. The request and each reply are one line of JSON. The node's
+//! other lines are messages for the user.
+
+use crate::convert::Source;
+use crate::scratch::{Scratch, interruptible};
+use crate::tools::{UID, finish, spawn, tool};
+use crate::{Image, Images, ImportOptions, image_name};
+use anyhow::{Context as _, Result, bail, ensure};
+use firefly_agent::session_client::Connection;
+use firefly_agent::store::{Digest, Manifest, personal};
+use firefly_console::out::with_causes;
+use firefly_context::Context;
+use firefly_types::ByteSize;
+use serde::{Deserialize, Serialize};
+use std::io::{BufRead, Read};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+
+const MAX_REQUEST_BYTES: u64 = 4096;
+/// Each name is a file that belongs to root.
+const MAX_NAMES_PER_USER: usize = 1000;
+/// The tools run with this user id plus the process id. Accounts do not use this range.
+const FIRST_TOOL_UID: u32 = 0x7100_0000;
+
+#[derive(Serialize, Deserialize)]
+enum Request {
+    Import { name: String, digest: Digest, max_bytes: u64 },
+    Remove(String),
+}
+
+#[derive(Serialize, Deserialize)]
+enum Reply {
+    /// The store lacks the image. The user sends a tar archive of skopeo's `dir:` format, and ends the input.
+    SendLayers,
+    Imported(Image),
+    Removed,
+    Failed(String),
+}
+
+async fn send(stream: &mut impl Connection, request: &Request) -> Result<()> {
+    Ok(stream.write_all((serde_json::to_string(request)? + "\n").as_bytes()).await?)
+}
+
+/// The next reply. Messages before it are printed.
+async fn receive(stream: &mut (impl tokio::io::AsyncBufRead + Unpin)) -> Result<Reply> {
+    let mut lines = stream.lines();
+    while let Some(line) = lines.next_line().await? {
+        match serde_json::from_str(&line) {
+            Ok(Reply::Failed(cause)) => bail!(cause),
+            Ok(reply) => return Ok(reply),
+            Err(_) => eprintln!("{line}"),
+        }
+    }
+    bail!("the node has closed the connection")
+}
+
+/// Asks a node to remove a name or an image of the user.
+pub async fn request_removal(mut node: impl Connection, wanted: &str) -> Result<()> {
+    send(&mut node, &Request::Remove(wanted.into())).await?;
+    receive(&mut BufReader::new(node)).await.map(drop)
+}
+
+/// A user's import whose source has been inspected.
+pub struct PreparedImport<'a> {
+    options: &'a ImportOptions,
+    source: Source,
+    scratch: Scratch,
+}
+
+impl<'a> PreparedImport<'a> {
+    pub async fn new(options: &'a ImportOptions) -> Result<Self> {
+        let scratch = Scratch::create()?;
+        let source = interruptible(Source::inspect(options, scratch.path())).await?;
+        ensure!(
+            !source.is_squashfs(),
+            "permission denied: nodes would mount a squashfs file as it is, so an administrator must import it"
+        );
+        Ok(Self { options, source, scratch })
+    }
+
+    /// Runs the import on the node that `connect` reaches.
+    pub async fn run<C: Connection>(self, connect: impl Future<Output = Result<C>>) -> Result<Image> {
+        let Self { options, source, scratch } = &self;
+        let request = Request::Import {
+            name: source.name(options),
+            digest: source.digest.clone(),
+            max_bytes: options.max_size.0,
+        };
+        interruptible(async {
+            let mut node = connect.await?;
+            send(&mut node, &request).await?;
+            let (from_node, mut to_node) = tokio::io::split(node);
+            let (mut from_node, layers) = (BufReader::new(from_node), scratch.path().join("layers"));
+            let mut reply = receive(&mut from_node).await?;
+            if matches!(reply, Reply::SendLayers) {
+                source.save(&layers, options, scratch.path()).await?;
+                eprintln!("ff: sending the layers");
+                let mut tar = spawn(tool("tar").arg("-C").arg(&layers).args(["-cf", "-", "."]))?;
+                let mut archive = tar.stdout.take().context("tar has no output")?;
+                // If the node stops reading, its reply has the cause.
+                let sending = async {
+                    let _ = tokio::io::copy(&mut archive, &mut to_node).await;
+                    let _ = to_node.shutdown().await;
+                    std::future::pending().await
+                };
+                reply = tokio::select! {
+                    reply = receive(&mut from_node) => reply?,
+                    reply = sending => reply,
+                };
+            }
+            match reply {
+                Reply::Imported(image) => Ok(image),
+                _ => bail!("the node has sent an unexpected reply"),
+            }
+        })
+        .await
+    }
+}
+
+fn reply(reply: &Reply) {
+    println!("{}", serde_json::to_string(reply).unwrap_or_default());
+}
+
+/// Serves one request of `user` on standard input and output. `quota` limits the total size of the user's images.
+pub async fn serve(context: Result<Context>, user: &str, quota: ByteSize) {
+    let served = async {
+        ensure!(!user.is_empty() && !user.contains('/'), "the user name {user:?} cannot own images");
+        let mut line = String::new();
+        std::io::stdin().lock().take(MAX_REQUEST_BYTES).read_line(&mut line)?;
+        let request = serde_json::from_str(&line).context("invalid request")?;
+        let images = Images::open_as_root(&context.context("the node has no access to fs3")?).await?;
+        let done = match request {
+            Request::Import { name, digest, max_bytes } => {
+                import(&images, user, &name, &digest, max_bytes, quota).await.map(Reply::Imported)
+            }
+            Request::Remove(wanted) => {
+                async {
+                    images
+                        .remove(&images.begin_removal(&wanted, Some(user)).await?)
+                        .await
+                        .map(|()| Reply::Removed)
+                }
+                .await
+            }
+        };
+        images.close().await.and(done)
+    };
+    reply(&served.await.unwrap_or_else(|error| Reply::Failed(with_causes(&error))));
+}
+
+/// Fails if the user's images would exceed their limits with `more` bytes and one more name.
+async fn check_quota(images: &Images, user: &str, more: u64, quota: ByteSize) -> Result<()> {
+    let all = images.list().await?;
+    let used: u64 =
+        all.iter().filter(|image| image.manifest.owner == user).map(|image| image.manifest.bytes).sum();
+    let names =
+        all.iter().flat_map(|image| &image.names).filter(|name| personal(user, name) == **name).count();
+    ensure!(
+        used.saturating_add(more) <= quota.0 && names < MAX_NAMES_PER_USER,
+        "your images would exceed the limit of {quota} or {MAX_NAMES_PER_USER} names: remove some with `ff image rm`"
+    );
+    Ok(())
+}
+
+async fn import(
+    images: &Images,
+    user: &str,
+    name: &str,
+    digest: &Digest,
+    max_bytes: u64,
+    quota: ByteSize,
+) -> Result<Image> {
+    check_quota(images, user, 0, quota).await?;
+    // The tools parse the user's data. Their user id owns nothing else, and the job cannot touch their files.
+    UID.get_or_init(|| FIRST_TOOL_UID + std::process::id());
+    let scratch = Scratch::create()?;
+    let max_size = ByteSize(max_bytes.min(quota.0));
+    let options =
+        ImportOptions { source: name.into(), name: None, insecure: false, max_size, timeout: Duration::MAX };
+    let convert = async {
+        reply(&Reply::SendLayers);
+        let layers = receive_layers(scratch.path(), max_size).await?;
+        let source =
+            Source::of_layers(format!("dir:{}", layers.display()), String::new(), &options, scratch.path())
+                .await?;
+        ensure!(source.digest == *digest, "its digest is {}, not {digest}", source.digest);
+        let (file, manifest) = source.to_squashfs(&options, scratch.path()).await?;
+        check_quota(images, user, manifest.bytes, quota).await?;
+        Ok((file, Manifest { owner: user.into(), ..manifest }))
+    };
+    images.tidy_after(images.add(digest, personal(user, &image_name(name)), convert, &|_, _| {})).await
+}
+
+async fn receive_layers(scratch: &Path, max_size: ByteSize) -> Result<PathBuf> {
+    let (mut tar, (archive, mut sink)) = (tool("tar"), std::io::pipe()?);
+    tar.arg("-C").arg(scratch).args(["--one-top-level=layers", "-xf", "-"]).stdin(archive);
+    let child = spawn(&mut tar)?;
+    // Otherwise the pipe would stay open after tar has failed.
+    tar.stdin(Stdio::null());
+    // A blocking read cannot be cancelled, so it runs on a detached thread.
+    std::thread::spawn(move || std::io::copy(&mut std::io::stdin().lock().take(max_size.0), &mut sink));
+    finish(&tar, child).await.with_context(|| format!("the layers are incomplete, or exceed {max_size}"))?;
+    Ok(scratch.join("layers"))
+}

@@ -1,0 +1,224 @@
+//! Code snapshots. A job runs in a copy of its working directory, so that restarts do not see later edits.
+//!
+//! ```text
+//! /.firefly/snapshots/ID/        the copy, and whatever the job writes to relative paths
+//! /.firefly/snapshots/ID.json    the job's id, and the identity of each copied file
+//! ```
+
+use crate::worktree::{Worktree, commit};
+use crate::{SNAPSHOTS, create_layout, has_cluster_secret, list_jobs, optional};
+use anyhow::{Context as _, Result, bail};
+use firefly_agent::mount_points;
+use firefly_context::Context;
+use firefly_proto::scheduler::{GetJobRequest, JobSpec, ListJobsRequest};
+use firefly_proto::status::from_status;
+use firefly_types::{ByteSize, ErrorKind, JobId};
+use fs3_vfs::copy::{self, Request};
+use fs3_vfs::{FileKind, Metadata, Vfs};
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// The value of `JobSpec.snapshot` that asks the submission to take one.
+pub const NEW_SNAPSHOT: &str = "new";
+
+const MAX_CLONES_IN_FLIGHT: usize = 32;
+/// Python's cache belongs to the code beside it.
+const BYTECODE: &str = "__pycache__";
+
+/// A file's inode, size and modification time.
+type Identity = (u64, u64, i128);
+
+fn identity(file: &Metadata) -> Identity {
+    (file.inode, file.size, file.mtime_ns)
+}
+
+#[derive(Serialize, Deserialize)]
+struct Record {
+    job: u64,
+    files: BTreeSet<Identity>,
+}
+
+/// A snapshot whose job is being submitted.
+pub struct Snapshot {
+    fs: Vfs,
+    path: PathBuf,
+    files: BTreeSet<Identity>,
+    summary: String,
+}
+
+impl Snapshot {
+    /// Copies the job's working directory, and makes the job run in the copy.
+    pub async fn take(context: &Context, spec: &mut JobSpec) -> Result<Self> {
+        let source = PathBuf::from(&spec.working_directory);
+        let failed = || format!("cannot take a snapshot of {}", source.display());
+        let tree = Worktree::list(&source).await.with_context(failed)?;
+        let fs = Vfs::connect(Some(&context.state), "ff run").await.with_context(failed)?;
+        let path = Path::new(SNAPSHOTS).join(format!("{:016x}", rand::random::<u64>()));
+        let summary = format!("{} files, {}", tree.files.len(), ByteSize(tree.bytes));
+        let mut snapshot = Self { fs, path, files: BTreeSet::new(), summary };
+        if let Err(error) = snapshot.fill(context, &source, &tree).await {
+            snapshot.discard().await;
+            return Err(error.context(failed()));
+        }
+        spec.snapshot = snapshot.path.display().to_string();
+        spec.labels.extend(commit(&source).await.map(|commit| ("git_commit".to_owned(), commit)));
+        make_relative(spec, &source, &tree);
+        Ok(snapshot)
+    }
+
+    async fn fill(&mut self, context: &Context, source: &Path, tree: &Worktree) -> Result<()> {
+        let (fs, path) = (&self.fs, &self.path);
+        match optional(fs.metadata(SNAPSHOTS).await)? {
+            Some(_) => {}
+            None if has_cluster_secret(context) => create_layout(fs, &[]).await?,
+            None => bail!(
+                "/{SNAPSHOTS} does not exist on fs3: ask an administrator to create it (docs/code-snapshots.md)"
+            ),
+        }
+        let original = path_on_fs3(fs, context, source).await;
+        let mut links = Vec::new();
+        for link in &tree.links {
+            links.push((link, std::fs::read_link(source.join(link))?));
+        }
+        // git also lists a directory that only has ignored files, and then those files.
+        let ignored: BTreeSet<&Path> = tree.ignored.iter().map(PathBuf::as_path).collect();
+        let is_linked = |name: &&PathBuf| {
+            original.is_some()
+                && !name.ends_with(BYTECODE)
+                && !name.ancestors().skip(1).any(|dir| ignored.contains(dir))
+        };
+        links.extend(tree.ignored.iter().filter(is_linked).map(|name| (name, source.join(name))));
+        fs.client().defer_changes();
+        fs.create_dir(path, 0o700).await?;
+        let names = tree.files.iter().chain(links.iter().map(|(name, _)| *name));
+        for dir in names.filter_map(|name| name.parent()).collect::<BTreeSet<_>>() {
+            fs.create_dir_all(path.join(dir), 0o755).await?;
+        }
+        for (name, target) in links {
+            fs.symlink(target, path.join(name)).await?;
+        }
+        if let Some(original) = &original {
+            let clones = stream::iter(&tree.files).map(async |name| {
+                let (from, to) = (original.join(name), path.join(name));
+                fs.copy_file(&from, &to).await?;
+                fs.set_mode(&to, fs.metadata(&from).await?.mode & 0o777).await
+            });
+            clones.buffer_unordered(MAX_CLONES_IN_FLIGHT).try_collect::<()>().await?;
+        } else {
+            let paths = tree.files.iter().map(|name| (source.join(name), path.join(name))).collect();
+            copy::put(fs, &Request { paths, resume: false }, &|_, _| {}).await?;
+        }
+        fs.client().sync_directories().await?;
+        self.files = walk(fs, path).await?.iter().map(|(_, file)| identity(file)).collect();
+        Ok(())
+    }
+
+    /// Removes the snapshot of a job that was not submitted.
+    pub async fn discard(self) {
+        // The submission's error matters more.
+        let _ = self.fs.remove_all(&self.path).await;
+        let _ = self.fs.shutdown().await;
+    }
+
+    /// Records the snapshot's job, and removes the user's snapshots whose jobs are no longer kept.
+    pub async fn keep(self, context: &Context, job: JobId, user: &str) {
+        let Self { fs, path, files, summary } = self;
+        eprintln!(
+            "ff: {job} runs in a snapshot ({summary}); files that it writes to relative paths go to /{} on fs3",
+            path.display()
+        );
+        let tidy = async {
+            fs.write(path.with_extension("json"), &serde_json::to_vec(&Record { job: job.0, files })?)
+                .await?;
+            remove_expired(&fs, context, user, fs.metadata(&path).await?.uid).await
+        };
+        if let Err(error) = tidy.await.and(fs.shutdown().await.map_err(Into::into)) {
+            eprintln!("ff: cannot remove old snapshots: {error:#}");
+        }
+    }
+}
+
+/// The path on fs3 of a local directory, if it is on a mount of the root.
+async fn path_on_fs3(fs: &Vfs, context: &Context, dir: &Path) -> Option<PathBuf> {
+    let dir = dir.canonicalize().ok()?;
+    let roots = mount_points(&context.cluster.mount_source());
+    let path = Path::new("/").join(roots.iter().find_map(|root| dir.strip_prefix(root).ok())?);
+    (fs.metadata(&path).await.ok()?.inode == dir.metadata().ok()?.ino()).then_some(path)
+}
+
+/// Makes the command and `PYTHONPATH` refer to the snapshot where they name copied code by its absolute path.
+fn make_relative(spec: &mut JobSpec, source: &Path, tree: &Worktree) {
+    let relative = |text: &str, is_copied: &dyn Fn(&Path) -> bool| {
+        let path = Path::new(text).strip_prefix(source).ok().filter(|path| is_copied(path));
+        path.map_or_else(|| text.to_owned(), |path| format!("./{}", path.display()))
+    };
+    let is_program = |path: &Path| {
+        path.extension().is_none_or(|extension| extension == "py" || extension == "sh")
+            && tree.files.iter().any(|file| file == path)
+    };
+    spec.command.iter_mut().for_each(|word| *word = relative(word, &is_program));
+    if let Some(list) = spec.env.get_mut("PYTHONPATH") {
+        let has_files = |dir: &Path| tree.files.iter().any(|file| file.starts_with(dir));
+        *list = list.split(':').map(|dir| relative(dir, &has_files)).collect::<Vec<_>>().join(":");
+    }
+}
+
+/// Everything below a directory, each directory before its contents.
+async fn walk(fs: &Vfs, root: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
+    let (mut found, mut dirs) = (Vec::new(), vec![root.to_owned()]);
+    while let Some(dir) = dirs.pop() {
+        for entry in fs.read_dir(&dir).await? {
+            let path = dir.join(entry.name);
+            dirs.extend((entry.metadata.kind == FileKind::Directory).then(|| path.clone()));
+            found.push((path, entry.metadata));
+        }
+    }
+    Ok(found)
+}
+
+async fn remove_expired(fs: &Vfs, context: &Context, user: &str, uid: u32) -> Result<()> {
+    // Listed before the jobs, so that the job of each record has been submitted by then.
+    let entries = fs.read_dir(SNAPSHOTS).await?;
+    let request =
+        ListJobsRequest { all: true, own: true, arrays: true, user: user.into(), ..Default::default() };
+    let jobs = list_jobs(context, request).await?;
+    // A rerun uses the snapshot of its original.
+    let used: BTreeSet<PathBuf> =
+        jobs.into_iter().filter_map(|job| Some(job.spec?.snapshot.into())).collect();
+    for entry in entries.into_iter().filter(|entry| entry.metadata.uid == uid) {
+        let path = Path::new(SNAPSHOTS).join(entry.name);
+        let dir = path.with_extension("");
+        if path.extension().is_none_or(|extension| extension != "json") || used.contains(&dir) {
+            continue;
+        }
+        let Some(record) = optional(fs.read(&path).await)? else { continue };
+        let record: Record = serde_json::from_slice(&record)?;
+        // Another user name may have the same uid.
+        let job =
+            context.scheduler().await?.get_job(GetJobRequest { job: JobId(record.job).to_string() }).await;
+        if job.is_err_and(|status| from_status(&status).kind == ErrorKind::NotFound) {
+            remove_copies(fs, &dir, &record.files).await?;
+            optional(fs.remove_file(&path).await)?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the copied files of a snapshot. Files that the job has written or changed stay.
+async fn remove_copies(fs: &Vfs, dir: &Path, copied: &BTreeSet<Identity>) -> Result<()> {
+    let Some(root) = optional(fs.symlink_metadata(dir).await)? else { return Ok(()) };
+    for (path, file) in walk(fs, dir).await?.into_iter().rev().chain([(dir.to_owned(), root)]) {
+        if file.kind == FileKind::Directory {
+            // This fails for a directory with results.
+            let _ = fs.remove_dir(&path).await;
+        } else if copied.contains(&identity(&file))
+            || path.parent().is_some_and(|dir| dir.ends_with(BYTECODE))
+        {
+            optional(fs.remove_file(&path).await)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,89 @@
+//! The files of a working directory, as git sees them.
+
+use crate::tools::{output, tool};
+use anyhow::{Context as _, Result, ensure};
+use firefly_types::ByteSize;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+const MAX_FILES: usize = 20_000;
+const MAX_BYTES: u64 = 1 << 30;
+
+/// What a snapshot consists of. Paths are relative.
+#[derive(Debug, Default)]
+pub(crate) struct Worktree {
+    pub(crate) files: Vec<PathBuf>,
+    pub(crate) links: Vec<PathBuf>,
+    /// The ignored files, and the top of each ignored directory.
+    pub(crate) ignored: Vec<PathBuf>,
+    pub(crate) bytes: u64,
+}
+
+/// Whether a directory is inside a git repository.
+pub fn is_in_repository(dir: &Path) -> bool {
+    dir.ancestors().any(|dir| dir.join(".git").exists())
+}
+
+/// The commit that is checked out, with `-dirty` if tracked files differ from it.
+pub(crate) async fn commit(dir: &Path) -> Option<String> {
+    let arguments = ["--no-optional-locks", "describe", "--always", "--dirty", "--abbrev=40", "--exclude=*"];
+    let text = output(tool("git").current_dir(dir).args(arguments)).await.ok()?;
+    Some(String::from_utf8_lossy(&text).trim().to_owned())
+}
+
+impl Worktree {
+    /// Lists the files that `.gitignore` does not exclude, also in submodules and outside a repository.
+    pub(crate) async fn list(root: &Path) -> Result<Self> {
+        // git reads .gitignore files only for a repository.
+        let empty = (!is_in_repository(root)).then(tempfile::tempdir).transpose()?;
+        if let Some(empty) = &empty {
+            output(tool("git").args(["init", "--quiet", "--bare"]).arg(empty.path())).await?;
+        }
+        let (mut tree, mut repositories) = (Self::default(), vec![PathBuf::new()]);
+        while let Some(prefix) = repositories.pop() {
+            let list = async |options: [&str; 2]| {
+                let mut git = tool("git");
+                if let Some(empty) = empty.as_ref().filter(|_| prefix.as_os_str().is_empty()) {
+                    git.arg("--git-dir").arg(empty.path()).arg("--work-tree=.");
+                }
+                git.current_dir(root.join(&prefix)).args([
+                    "ls-files",
+                    "-z",
+                    "--others",
+                    "--exclude-standard",
+                ]);
+                let names = output(git.args(options)).await?;
+                let names = names.split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != b"./");
+                anyhow::Ok(
+                    names.map(|name| prefix.join(OsStr::from_bytes(name)).components().collect()).collect(),
+                )
+            };
+            let paths: Vec<PathBuf> = list(["--cached", "--deduplicate"]).await?;
+            for path in paths {
+                match root.join(&path).symlink_metadata() {
+                    // A tracked file has been deleted.
+                    Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                    Err(error) => {
+                        return Err(error).with_context(|| format!("cannot read {}", path.display()));
+                    }
+                    Ok(found) if found.is_symlink() => tree.links.push(path),
+                    Ok(found) if found.is_file() => {
+                        tree.bytes += found.len();
+                        tree.files.push(path);
+                    }
+                    Ok(_) => repositories.extend(root.join(&path).join(".git").exists().then_some(path)),
+                }
+                ensure!(
+                    tree.bytes <= MAX_BYTES && tree.files.len() + tree.links.len() <= MAX_FILES,
+                    "it exceeds the limit of {MAX_FILES} files or {}: list data and outputs in .gitignore, or pass \
+                     --no-snapshot",
+                    ByteSize(MAX_BYTES)
+                );
+            }
+            tree.ignored.extend(list(["--ignored", "--directory"]).await?);
+        }
+        ensure!(!tree.files.is_empty(), "it has no files that .gitignore allows");
+        Ok(tree)
+    }
+}

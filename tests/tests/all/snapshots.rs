@@ -1,0 +1,72 @@
+//! Code snapshots.
+
+use crate::containers::script;
+use crate::training::status;
+use firefly_tests::eventually;
+use firefly_tests::images::{is_supported, mounted_cluster};
+
+const PROJECT: &str = "mkdir -p lib data; echo 'echo old' > lib/code.sh; echo large > data/set; echo data > .gitignore
+    printf '#!/bin/sh\\n. lib/link.sh; cat data/set 2>/dev/null; echo result > result\\n' > run.sh; chmod +x run.sh
+    ln -s code.sh lib/link.sh";
+
+#[test]
+fn a_job_runs_the_code_of_its_submission() {
+    if !is_supported() {
+        return;
+    }
+    let (cluster, mount) = mounted_cluster();
+    let finish =
+        "echo 'echo new' > lib/code.sh; ff job resume run.sh >&2; ff job wait run.sh >&2; ff job logs run.sh";
+    // A repository on fs3 is cloned, and its ignored files stay reachable.
+    let git = "git init -q; git add -A; git -c user.name=a -c user.email=a@example.org commit -qm a";
+    let text =
+        format!("mkdir a; cd a; {PROJECT}; {git}; ff job submit --hold --snapshot $PWD/run.sh >&2; {finish}");
+    assert_eq!(script(&cluster, &mount, &text).ok(), "old\nlarge\n");
+    let (job, commit) = (status(&cluster, "j1"), script(&cluster, &mount, "git -C a rev-parse HEAD").ok());
+    assert_eq!(job["git_commit"], commit.trim());
+    let first = mount.join(&job["snapshot"].as_str().unwrap()[1..]);
+    assert!(first.join("result").exists() && !first.join(".git").exists());
+
+    // Any other directory is uploaded.
+    let text = format!("mkdir b; cd b; {PROJECT}; ff job submit --hold --snapshot ./run.sh >&2; {finish}");
+    assert_eq!(script(&cluster, cluster.dir(), &text).ok(), "old\n");
+    let rerun = "job=$(ff job rerun j2); ff job wait $job >&2; ff job logs $job";
+    assert_eq!(script(&cluster, cluster.dir(), rerun).ok(), "old\n");
+
+    let count = || std::fs::read_dir(mount.join(".firefly/snapshots")).unwrap().count();
+    let (before, local) = (count(), cluster.dir().join("b"));
+    script(&cluster, &local, "ff run --snapshot --on n9 true").fails(2, "no node");
+    script(&cluster, &local, "truncate -s 2G big; ff run --snapshot true").fails(1, ".gitignore");
+    assert_eq!(count(), before);
+
+    // The site's default applies to repositories.
+    cluster.configure_commands(|description| description.snapshot_code = true);
+    let directory =
+        |dir: &std::path::Path, options: &str| script(&cluster, dir, &format!("ff run {options} pwd")).ok();
+    assert!(directory(&mount.join("a"), "").contains(".firefly/snapshots"));
+    assert!(!directory(&mount.join("a"), "--no-snapshot").contains(".firefly/snapshots"));
+    assert!(!directory(&local, "").contains(".firefly/snapshots"));
+
+    // Once the job is forgotten, its code goes, and its results stay.
+    let policy = "printf '\\n[scheduler.policy]\\nmax_finished_jobs = 1\\n' >> conf/scheduler.toml; ff job policy --reload";
+    script(&cluster, cluster.local.state(), policy).ok();
+    eventually("the code is removed", || {
+        directory(&mount.join("a"), "");
+        !first.join("run.sh").exists()
+    });
+    assert_eq!(script(&cluster, &first, "ls -A").ok(), "result\n");
+    assert!(mount.join("a/data/set").exists());
+}
+
+#[test]
+fn a_restart_without_a_snapshot_warns_if_the_program_has_changed() {
+    let cluster = firefly_tests::Cluster::start();
+    let restarted = |program: &str| {
+        let text = format!("echo '{program}' > train.sh; ff run --max-restarts 1 sh train.sh");
+        script(&cluster, cluster.dir(), &text)
+            .err
+            .contains("train.sh has changed since the job was submitted")
+    };
+    assert!(!restarted("exit 1"));
+    assert!(restarted("sleep 0.1; echo true > train.sh; exit 1"));
+}
