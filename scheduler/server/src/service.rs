@@ -312,7 +312,7 @@ impl Scheduler for Service {
         request: Request<wire::ListJobsRequest>,
     ) -> Result<Response<wire::ListJobsReply>, Status> {
         let caller = Caller::of(&request)?;
-        let wire::ListJobsRequest { all, user, arrays, brief, own, job_ids, expected_starts } =
+        let wire::ListJobsRequest { all, user, arrays, brief, own, job_ids, expected_starts, array_indices } =
             request.into_inner();
         let user = if own && caller.token.is_some() { caller.user.clone() } else { user };
         let jobs = self
@@ -320,7 +320,10 @@ impl Scheduler for Service {
             .query(move |view| {
                 let mut reasons = Reasons::default();
                 let since = view.now.unix_ms.saturating_sub(RECENT_MS);
-                let users = listable(view.core, &user, &job_ids, &caller);
+                let indices = BTreeSet::from_iter(array_indices);
+                let has_index =
+                    |j: &&Job| indices.is_empty() || j.array.is_some_and(|(_, n)| indices.contains(&n));
+                let users = listable(view.core, &user, &job_ids, &caller).filter(has_index);
                 let recent = |j: &&Job| all || j.ended_unix_ms == 0 || j.ended_unix_ms > since;
                 let short = |job: wire::Job| {
                     let mut job = redact(job, &caller);

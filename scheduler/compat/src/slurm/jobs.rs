@@ -336,6 +336,7 @@ impl Filter {
         };
         let job_ids = self.ids.iter().flat_map(|ids| &ids.0).map(|(id, _)| *id).collect();
         let request = ListJobsRequest {
+            array_indices: self.array_indices().unwrap_or_default(),
             all: self.ended,
             user,
             arrays: false,
@@ -352,6 +353,19 @@ impl Filter {
             .map(|job| JobRow::new(job, &names))
             .filter(|job| self.matches(job, &names))
             .collect())
+    }
+
+    /// The selected indices, if only a few jobs of arrays are selected. The scheduler then leaves out the rest.
+    fn array_indices(&self) -> Option<Vec<u32>> {
+        const MAX_INDICES: usize = 1_000;
+        let mut indices = Vec::new();
+        for (_, numbers) in self.ids.iter().flat_map(|ids| &ids.0) {
+            indices.extend(numbers.as_ref()?.iter().take(MAX_INDICES + 1));
+            if indices.len() > MAX_INDICES {
+                return None;
+            }
+        }
+        Some(indices)
     }
 
     fn matches(&self, row: &JobRow, names: &Names) -> bool {
@@ -409,6 +423,12 @@ mod tests {
         }
         assert!(["13", "12_3", "14_2"].iter().all(|ids| !matches(ids, "all", "ann")));
         assert!(["sweep", "12_", "12_[x]"].iter().all(|invalid| invalid.parse::<Ids>().is_err()));
+        let indices =
+            |ids: &str| Filter { ids: vec![ids.parse().unwrap()], ..Filter::default() }.array_indices();
+        assert_eq!(
+            ["12_2,13_[4-5]", "12_2,13", "12_[0-2000]"].map(indices),
+            [Some(vec![2, 4, 5]), None, None]
+        );
         assert!("PENDNG".parse::<State>().is_err());
     }
 }
