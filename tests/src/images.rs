@@ -56,7 +56,7 @@ impl Tree {
             "mkdir -p root/{{bin,etc,work,usr/sbin,usr/lib/openssh}}; echo {version} > root/version
              for name in {PROGRAMS}; do cp $(type -P $name) root/bin; done
              cp {0}/usr/sbin/sshd root/usr/sbin; cp {0}/usr/lib/openssh/sftp-server root/usr/lib/openssh
-             echo 'sshd:*:100:100::/:/bin/false' > root/etc/passwd
+             echo 'sshd:*:100:100::/:/bin/false' > root/etc/passwd; echo tty:x:4321: > root/etc/group
              ldd root/bin/* root/usr/sbin/sshd {1} | grep -oE '[[:space:]]/(usr/)?lib[^ ]+' | sort -u |
                  xargs cp --parents -t root",
             unpacked().display(),

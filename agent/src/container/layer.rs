@@ -85,11 +85,14 @@ pub(super) fn populate(account: &Account<'_>) -> io::Result<()> {
         format!("{name}:*:{uid}:{gid}::{home}:{shell}\n{}", read("etc/passwd")).as_bytes(),
         0o644,
     )?;
+    // sshd gives terminals to the group `tty` if there is one. It fails if that has another number on the host.
     let groups = read("etc/group");
-    if !groups.lines().any(|line| line.split(':').nth(2) == Some(&gid.to_string())) {
-        replace("etc/group", format!("{name}:x:{gid}:\n{groups}").as_bytes(), 0o644)?;
+    let mut groups: Vec<&str> = groups.lines().filter(|line| !line.starts_with("tty:")).collect();
+    let own = format!("{name}:x:{gid}:");
+    if !groups.iter().any(|line| line.split(':').nth(2) == Some(&gid.to_string())) {
+        groups.insert(0, &own);
     }
-    Ok(())
+    replace("etc/group", (groups.join("\n") + "\n").as_bytes(), 0o644)
 }
 
 /// Opens a file of the image. Its links cannot lead out of it.

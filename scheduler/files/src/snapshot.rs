@@ -57,7 +57,7 @@ impl Snapshot {
         let tree = Worktree::list(&source).await.with_context(failed)?;
         let fs = Vfs::connect(Some(&context.state), "ff run").await.with_context(failed)?;
         let path = Path::new(SNAPSHOTS).join(format!("{:016x}", rand::random::<u64>()));
-        let summary = format!("{} files, {}", tree.files.len(), ByteSize(tree.bytes));
+        let summary = format!("files: {}, size: {}", tree.files.len(), ByteSize(tree.bytes));
         let mut snapshot = Self { fs, path, files: BTreeSet::new(), summary };
         if let Err(error) = snapshot.fill(context, &source, &tree).await {
             snapshot.discard().await;
