@@ -76,7 +76,7 @@ impl HaiJob {
         };
         let image = match all.iter().rev().find_map(|args| args.image.clone()) {
             Some(image) => Some(image),
-            None => self.imported_image(context).await?,
+            None => self.imported_image(context).await,
         };
         self.request.image = image;
         let request = &self.request;
@@ -107,15 +107,17 @@ impl HaiJob {
         Ok(spec)
     }
 
-    /// The file's image, unless the cluster has no images at all. Release 0.2.0 ran such jobs on the host, and sites
-    /// without images rely on that.
-    async fn imported_image(&mut self, context: &Context) -> Result<Option<String>> {
-        let Some(image) = self.request.image.take() else { return Ok(None) };
-        if Box::pin(scheduler_files::has_images(context)).await? {
-            return Ok(Some(image));
-        }
-        self.request.ignored.insert(0, "resource.image (the job runs without a container)".into());
-        Ok(None)
+    /// The file's image, unless no images can be found in the cluster. Release 0.2.0 ran such jobs on the host, and
+    /// sites without images rely on that.
+    async fn imported_image(&mut self, context: &Context) -> Option<String> {
+        let image = self.request.image.take()?;
+        let cause = match Box::pin(scheduler_files::has_images(context)).await {
+            Ok(true) => return Some(image),
+            Ok(false) => String::new(),
+            Err(error) => format!(": {error:#}"),
+        };
+        self.request.ignored.insert(0, format!("resource.image (the job runs without a container{cause})"));
+        None
     }
 
     /// The file's workspace or, if that does not exist, the job file's directory if it contains the program.
