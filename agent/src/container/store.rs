@@ -121,6 +121,11 @@ pub fn unknown(name: &str) -> String {
     format!("no image {name}: `ff image ls` lists the images, and `ff image import` adds one")
 }
 
+/// The error for a record that cannot be parsed.
+pub fn damaged(name: &str) -> String {
+    format!("the record of the image {name} is damaged: import it again")
+}
+
 /// Opens a path below `root` that no user can alter. The kernel must not parse a file system that a user has written.
 fn open_trusted(root: &Path, path: &Path) -> io::Result<File> {
     let mut file = File::open(root)?;
@@ -163,8 +168,12 @@ impl Store {
 
     /// The image that a normalised name or a digest stands for. The user's own names come first.
     pub fn resolve(&self, name: &str, user: &str) -> Result<(Digest, Manifest), String> {
-        let damaged = || format!("the record of the image {name} is damaged: import it again");
-        let own = name_path(&personal(user, name)).ok().filter(|path| self.0.join(path).exists());
+        let damaged = || damaged(name);
+        // After any other error, the shared name could stand for another image than the user means.
+        let is_absent = |path: &PathBuf| {
+            self.0.join(path).symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+        };
+        let own = name_path(&personal(user, name)).ok().filter(|path| !is_absent(path));
         let digest = match Digest::parse(name) {
             Some(digest) => digest,
             None => Digest::parse(&self.read(&own.map_or_else(|| name_path(name), Ok)?, name)?)

@@ -211,9 +211,9 @@ fn with_unit(text: &str) -> Result<Span, String> {
 }
 
 /// Runs `ff job …`.
-pub async fn run(command: JobCommand, global: &Global) -> Result<ExitCode> {
+pub async fn run(mut command: JobCommand, global: &Global) -> Result<ExitCode> {
     // What is wrong with the call itself is said before looking for a cluster.
-    let submitted = match &command {
+    let submitted = match &mut command {
         JobCommand::Submit { spec, file, command } => Some(file::to_submit(spec, file.as_ref(), command)?),
         JobCommand::Policy { check: Some(path), .. } => {
             return check_policy(path, global.json).map(|()| ExitCode::SUCCESS);

@@ -154,6 +154,16 @@ fn accepted(reply: &SubmitReply) -> JobId {
     JobId(reply.job_id)
 }
 
+/// The scheduler may have accepted a request whose reply was lost.
+#[derive(Debug)]
+struct UnknownOutcome;
+
+impl std::fmt::Display for UnknownOutcome {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the scheduler did not confirm the job; check `ff job ls` before you submit it again")
+    }
+}
+
 fn refusal(status: &tonic::Status) -> anyhow::Error {
     match firefly_proto::status::from_status(status).kind {
         // An invalid specification is a usage error.
@@ -190,6 +200,7 @@ pub async fn submit(context: &Context, mut spec: JobSpec) -> Result<JobId> {
     let sent = send(context, spec).await;
     match &sent {
         Ok(job) => Box::pin(snapshot.keep(context, *job, &user)).await,
+        Err(error) if error.is::<UnknownOutcome>() => Box::pin(snapshot.leave()).await,
         Err(_) => Box::pin(snapshot.discard()).await,
     }
     sent
@@ -220,6 +231,7 @@ async fn send(context: &Context, spec: JobSpec) -> Result<JobId> {
                 let delay = Backoff::CLUSTER.delay(tries, started.elapsed(), rand::random());
                 match delay.filter(|_| kind.is_retryable()) {
                     Some(delay) => tokio::time::sleep(delay).await,
+                    None if kind.is_retryable() => return Err(sentence(&status).context(UnknownOutcome)),
                     None => return Err(refusal(&status)),
                 }
             }

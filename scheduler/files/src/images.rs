@@ -4,7 +4,7 @@ use crate::{as_root, optional, user_of};
 use anyhow::{Context as _, Result, anyhow};
 use firefly_agent::mount_points;
 use firefly_agent::store::{
-    Digest, IMAGES, Manifest, NAMES, Store, name_of, name_path, normalise, personal, unknown,
+    Digest, IMAGES, Manifest, NAMES, Store, damaged, name_of, name_path, normalise, personal, unknown,
 };
 use firefly_context::Context;
 use firefly_proto::scheduler::Container;
@@ -28,6 +28,10 @@ pub struct Images {
 pub fn image_name(text: &str) -> String {
     let path = std::path::absolute(text).ok().filter(|_| text.starts_with("./") || text.starts_with("../"));
     path.map_or_else(|| normalise(text), |path| path.display().to_string())
+}
+
+fn parse_digest(text: &[u8]) -> Option<Digest> {
+    Digest::parse(std::str::from_utf8(text).ok()?)
 }
 
 /// The store on a mount of this machine. A job's token gives no access to files, but the job has its node's mount.
@@ -99,7 +103,7 @@ impl Images {
 
     async fn digest_of(&self, name: &str) -> Result<Option<Digest>> {
         let text = optional(self.fs.read(name_path(name).map_err(anyhow::Error::msg)?).await)?;
-        Ok(text.and_then(|text| Digest::parse(std::str::from_utf8(&text).ok()?)))
+        Ok(text.and_then(|text| parse_digest(&text)))
     }
 
     pub(crate) async fn manifest(&self, digest: &Digest) -> Result<Option<Manifest>> {
@@ -114,10 +118,16 @@ impl Images {
     async fn find(&self, name: &str, user: &str) -> Result<Digest> {
         let digest = match Digest::parse(name) {
             Some(digest) => Some(digest),
-            None => match self.digest_of(&personal(user, name)).await {
-                Ok(Some(own)) => Some(own),
-                _ => self.digest_of(name).await?,
-            },
+            None => {
+                let own = match name_path(&personal(user, name)) {
+                    Ok(path) => optional(self.fs.read(path).await)?,
+                    Err(_) => None,
+                };
+                match own {
+                    Some(text) => Some(parse_digest(&text).with_context(|| damaged(name))?),
+                    None => self.digest_of(name).await?,
+                }
+            }
         };
         match digest {
             Some(digest) if self.manifest(&digest).await?.is_some() => Ok(digest),
@@ -139,6 +149,7 @@ impl Images {
             .file_names(NAMES)
             .await?
             .iter()
+            // An interrupted import can leave a temporary file.
             .filter(|file| !file.starts_with('.'))
             .map(|file| name_of(file))
         {

@@ -52,6 +52,10 @@ pub struct Snapshot {
 impl Snapshot {
     /// Copies the job's working directory, and makes the job run in the copy.
     pub async fn take(context: &Context, spec: &mut JobSpec) -> Result<Self> {
+        // A job file need not name a directory.
+        if spec.working_directory.is_empty() {
+            spec.working_directory = std::env::current_dir()?.display().to_string();
+        }
         let source = PathBuf::from(&spec.working_directory);
         let failed = || format!("cannot take a snapshot of {}", source.display());
         let tree = Worktree::list(&source).await.with_context(failed)?;
@@ -123,6 +127,13 @@ impl Snapshot {
         let _ = self.fs.shutdown().await;
     }
 
+    /// Keeps the snapshot of a job that may exist.
+    pub async fn leave(self) {
+        eprintln!("ff: if the job does not exist, remove its snapshot /{} on fs3", self.path.display());
+        // The submission's error matters more.
+        let _ = self.fs.shutdown().await;
+    }
+
     /// Records the snapshot's job, and removes the user's snapshots whose jobs are no longer kept.
     pub async fn keep(self, context: &Context, job: JobId, user: &str) {
         let Self { fs, path, files, summary } = self;
@@ -188,6 +199,7 @@ async fn remove_expired(fs: &Vfs, context: &Context, user: &str, uid: u32) -> Re
     // A rerun uses the snapshot of its original.
     let used: BTreeSet<PathBuf> =
         jobs.into_iter().filter_map(|job| Some(job.spec?.snapshot.into())).collect();
+    let mut scheduler = context.scheduler().await?;
     for entry in entries.into_iter().filter(|entry| entry.metadata.uid == uid) {
         let path = Path::new(SNAPSHOTS).join(entry.name);
         let dir = path.with_extension("");
@@ -197,8 +209,7 @@ async fn remove_expired(fs: &Vfs, context: &Context, user: &str, uid: u32) -> Re
         let Some(record) = optional(fs.read(&path).await)? else { continue };
         let record: Record = serde_json::from_slice(&record)?;
         // Another user name may have the same uid.
-        let job =
-            context.scheduler().await?.get_job(GetJobRequest { job: JobId(record.job).to_string() }).await;
+        let job = scheduler.get_job(GetJobRequest { job: JobId(record.job).to_string() }).await;
         if job.is_err_and(|status| from_status(&status).kind == ErrorKind::NotFound) {
             remove_copies(fs, &dir, &record.files).await?;
             optional(fs.remove_file(&path).await)?;

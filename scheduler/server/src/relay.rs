@@ -59,10 +59,10 @@ pub(crate) async fn run(
     to_client: Replies,
 ) -> Result<(), Status> {
     let Some(first) = from_client.message().await? else { return Ok(()) };
-    let (id, caller) = (JobId(first.job_id), caller.clone());
+    let (id, epoch, caller) = (JobId(first.job_id), first.epoch, caller.clone());
     let find = move |view: View<'_>| {
         let (_, attempt) = running_attempt(view.core, id, &caller)?;
-        let node = view.core.node(attempt.master()).filter(|_| attempt.epoch.0 == first.epoch);
+        let node = view.core.node(attempt.master()).filter(|_| attempt.epoch.0 == epoch);
         let node =
             node.ok_or_else(|| status(ErrorKind::Unsupported, format!("{id} has restarted: try again")))?;
         // The agent gives the steps the port before that of the rendezvous.
@@ -86,5 +86,6 @@ pub(crate) async fn run(
     // Only latency suffers if this fails.
     let _ = stream.set_nodelay(true);
     let reply = |data| Ok(wire::RelayData { data, ..Default::default() });
-    pump(stream, to_client, reply, from_client.map(|message| Ok(message?.data))).await
+    let early = tokio_stream::iter((!first.data.is_empty()).then_some(Ok(first.data)));
+    pump(stream, to_client, reply, early.chain(from_client.map(|message| Ok(message?.data)))).await
 }

@@ -171,6 +171,12 @@ fn users_import_and_remove_their_own_images_through_a_node() {
     assert!(user(&ann, &["image", "import", &oci, "train"]).ok().starts_with("@ann/train:latest"));
     assert_eq!([version(&ann, "train"), version(&bob, "train")], ["own\n", "shared\n"]);
     assert_eq!(version(&bob, "@ann/train"), "own\n");
+    // The shared image does not replace an own one whose name cannot be read.
+    let name = mount.join(".firefly/images/names/@ann%2Ftrain:latest");
+    std::fs::rename(&name, mount.join("name")).unwrap();
+    std::os::unix::fs::symlink(name.file_name().unwrap(), &name).unwrap();
+    user(&ann, &["run", "--image", "train", "true"]).fails(1, "symbolic links");
+    std::fs::rename(mount.join("name"), &name).unwrap();
     let again = user(&bob, &["image", "import", &oci, "@ann/other"]);
     assert!(again.out.starts_with("@bob/") && !again.err.contains("downloading"), "{again:?}");
     user(&bob, &["image", "rm", "@ann/train"]).fails(1, "permission denied");

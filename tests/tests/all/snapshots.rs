@@ -46,6 +46,14 @@ fn a_job_runs_the_code_of_its_submission() {
     assert!(directory(&mount.join("a"), "").contains(".firefly/snapshots"));
     assert!(!directory(&mount.join("a"), "--no-snapshot").contains(".firefly/snapshots"));
     assert!(!directory(&local, "").contains(".firefly/snapshots"));
+    let has_snapshot = |keys: &str, options: &str| {
+        let text = format!(
+            "printf 'command = [\"true\"]\n{keys}' > ../job.toml; ff job submit {options} -f ../job.toml"
+        );
+        status(&cluster, script(&cluster, &mount.join("a"), &text).ok().trim())["snapshot"].is_string()
+    };
+    assert!(has_snapshot("workdir = \".\"", "") && has_snapshot("snapshot = false", "--snapshot"));
+    assert!(!has_snapshot("workdir = \".\"\nsnapshot = false", ""));
 
     // Once the job is forgotten, its code goes, and its results stay.
     let policy = "printf '\\n[scheduler.policy]\\nmax_finished_jobs = 1\\n' >> conf/scheduler.toml; ff job policy --reload";

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use firefly_agent::session_client;
-use firefly_context::{Context, Global, caller};
+use firefly_context::{Context, Global};
 use firefly_proto::scheduler::JobSpec;
 use scheduler_client::{enter, label};
 use std::io::{IsTerminal, Read, Write};
@@ -104,6 +104,7 @@ pub(super) async fn forward(context: &Context, args: ForwardArgs) -> Result<()> 
     );
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.local)).await;
     let listener = listener
+        .and_then(firefly_types::listen::with_max_backlog)
         .with_context(|| format!("cannot listen on port {}: choose another with --local", args.local))?;
     let address = listener.local_addr()?;
     if context.json {
@@ -158,7 +159,7 @@ fn job_and_rank(host: &str) -> (&str, u32) {
 async fn print_ssh_config(context: &Context, job: Option<&str>, key: &std::path::Path) -> Result<()> {
     let user = match job {
         Some(job) => find(context, job).await?.1.user,
-        None => caller(),
+        None => scheduler_files::user_of(context).await?,
     };
     let quoted = |path: &std::path::Path| {
         format!("'{}'", path.display().to_string().replace('\'', r"'\''").replace('%', "%%"))

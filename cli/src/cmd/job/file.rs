@@ -116,7 +116,7 @@ pub(super) struct JobFile {
     idle_timeout_ms: u64,
     /// `true` for a new snapshot, or the path of an existing one.
     #[serde(default, skip_serializing_if = "is_default")]
-    snapshot: OrText<bool>,
+    snapshot: Option<OrText<bool>>,
     // These two are short for keys of `container`.
     #[serde(default, skip_serializing)]
     image: Option<String>,
@@ -162,7 +162,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 /// What `ff job submit` submits: from its options, or from a file.
-pub(super) fn to_submit(spec: &SpecArgs, file: Option<&PathBuf>, command: &[String]) -> Result<Wanted> {
+pub(super) fn to_submit(spec: &mut SpecArgs, file: Option<&PathBuf>, command: &[String]) -> Result<Wanted> {
     let Some(path) = file else {
         if command.is_empty() {
             return Err(
@@ -184,6 +184,7 @@ pub(super) fn to_submit(spec: &SpecArgs, file: Option<&PathBuf>, command: &[Stri
     if file.command.is_empty() {
         return Err(wrong("missing field `command`: add it, or give a command after `--`".into()));
     }
+    spec.no_snapshot |= !spec.snapshot && file.snapshot == Some(OrText::Plain(false));
     // Whose job it is, is who submits it, not who wrote the file.
     let mine = scheduler_client::plain(file.command.clone(), None)?;
     let mut file = file.into_spec().map_err(|e| Usage(format!("{}: {e}", path.display())))?;
@@ -203,9 +204,6 @@ pub(super) fn to_submit(spec: &SpecArgs, file: Option<&PathBuf>, command: &[Stri
         .filter(|path| !path.is_empty() && !path.starts_with('/'))
     {
         *path = format!("{}/{path}", directory.replace('%', "%%"));
-    }
-    if file.snapshot == NEW_SNAPSHOT && file.working_directory.is_empty() {
-        file.working_directory = mine.working_directory;
     }
     let name = if file.name.trim().is_empty() { mine.name } else { file.name };
     let file = JobSpec { name, uid: mine.uid, gid: mine.gid, user: mine.user, umask: mine.umask, ..file };
@@ -271,11 +269,7 @@ impl From<JobSpec> for JobFile {
             idle_timeout: None,
             ports: spec.ports,
             idle_timeout_ms: spec.idle_timeout_ms,
-            snapshot: if spec.snapshot.is_empty() {
-                OrText::Plain(false)
-            } else {
-                OrText::Text(spec.snapshot)
-            },
+            snapshot: (!spec.snapshot.is_empty()).then_some(OrText::Text(spec.snapshot)),
             image: None,
             mounts: Vec::new(),
             container: spec.container,
@@ -310,7 +304,7 @@ impl JobFile {
             container,
             ports: self.ports,
             idle_timeout_ms: self.idle_timeout.map_or(self.idle_timeout_ms, Span::millis),
-            snapshot: match self.snapshot {
+            snapshot: match self.snapshot.unwrap_or_default() {
                 OrText::Plain(false) => String::new(),
                 OrText::Plain(true) => NEW_SNAPSHOT.into(),
                 OrText::Text(path) => path,
@@ -395,8 +389,8 @@ mod tests {
         let path = dir.path().join("job.toml");
         let read = |text: &str, line: &str| {
             std::fs::write(&path, text).unwrap();
-            let line: Line = clap::Parser::parse_from(line.split(' '));
-            match to_submit(&line.spec, Some(&path), &[]).map_err(|e| e.to_string())? {
+            let mut line: Line = clap::Parser::parse_from(line.split(' '));
+            match to_submit(&mut line.spec, Some(&path), &[]).map_err(|e| e.to_string())? {
                 Wanted::Command(spec) => Ok::<_, String>(spec),
                 _ => unreachable!(),
             }
