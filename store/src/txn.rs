@@ -48,6 +48,7 @@ pub struct Txn {
     /// The first misuse; reported by the next call that can.
     error: Option<StoreError>,
     conflicted: bool,
+    is_read_only: bool,
 }
 
 impl Txn {
@@ -60,7 +61,12 @@ impl Txn {
             Err(error) => (Err(error), 0),
         };
         let record = TxnRecord { read_version, ..Default::default() };
-        Self { snapshot, committer, record, error: None, conflicted: false }
+        Self { snapshot, committer, record, error: None, conflicted: false, is_read_only: false }
+    }
+
+    /// Stops recording reads, which makes them cheaper. A commit with writes then fails.
+    pub fn read_only(self) -> Self {
+        Self { is_read_only: true, ..self }
     }
 
     /// The version of the snapshot.
@@ -76,7 +82,7 @@ impl Txn {
             return Ok(own.clone());
         }
         let value = self.snapshot()?.get(key)?;
-        if !self.record.keys.contains(key) {
+        if !self.is_read_only && !self.record.keys.contains(key) {
             self.record.keys.insert(key.to_vec());
         }
         Ok(value)
@@ -99,7 +105,7 @@ impl Txn {
     pub fn range(&mut self, from: &[u8], to: &[u8], limit: usize) -> Result<Pairs, StoreError> {
         self.check_age()?;
         let (pairs, seen_to) = self.merge(from, to, limit)?;
-        if from < seen_to.as_slice() {
+        if !self.is_read_only && from < seen_to.as_slice() {
             self.record.ranges.insert((from.to_vec(), seen_to));
         }
         Ok(pairs)
@@ -129,7 +135,7 @@ impl Txn {
     /// be run again. A transaction without writes always succeeds: it saw one consistent state.
     /// If the future is dropped, the transaction may still commit.
     pub async fn commit(self) -> Result<u64, StoreError> {
-        let Self { snapshot, committer, record, error, .. } = self;
+        let Self { snapshot, committer, record, error, is_read_only, .. } = self;
         snapshot.map(drop)?;
         if let Some(error) = error {
             return Err(error);
@@ -137,6 +143,9 @@ impl Txn {
         if record.writes.is_empty() {
             // The log, which judges those that write, never hears of it.
             return if committer.leads() { Ok(record.read_version) } else { Err(StoreError::NotLeading) };
+        }
+        if is_read_only {
+            return Err(StoreError::Failed("cannot commit the writes of a read-only transaction".into()));
         }
         record.check_size()?;
         committer.commit(record).await

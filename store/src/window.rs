@@ -16,6 +16,9 @@ pub(crate) const WINDOW_INDICES: u64 = 16_384;
 /// Key bytes that the window holds at most. Format, not a knob.
 pub(crate) const WINDOW_KEY_BYTES: usize = 4 << 20;
 
+/// Up to this many writes after a snapshot are checked one by one. The verdict does not depend on it.
+const MAX_SCANNED_KEYS: usize = 16;
+
 const VERSION: u8 = 1;
 
 type Key = Arc<[u8]>;
@@ -38,6 +41,14 @@ impl Window {
         }
         if txn.read_version < self.floor {
             return false;
+        }
+        // Few writes follow most snapshots, and searching for those in the reads avoids the large tree.
+        let later = self.order.iter().rev().take_while(|(index, _)| *index > txn.read_version);
+        let mut later = later.flat_map(|(_, keys)| keys).map(|key| &**key);
+        if later.clone().nth(MAX_SCANNED_KEYS).is_none() {
+            let is_in_range =
+                |key: &[u8]| txn.ranges.iter().any(|(from, to)| (&from[..]..&to[..]).contains(&key));
+            return !later.any(|key| txn.keys.contains(key) || is_in_range(key));
         }
         let newer = |index: &u64| *index > txn.read_version;
         if txn.keys.iter().any(|k| self.newest.get(k.as_slice()).is_some_and(newer)) {
