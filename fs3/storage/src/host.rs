@@ -608,7 +608,8 @@ impl<D: Disk + 'static> Host<D> {
                     let crc = plan.crc(offset, length).unwrap_or_else(|| payload_crc(&buffer));
                     return Ok(Read { bytes: buffer.freeze(), crc, repairs: mended.len() as u64 });
                 }
-                Err(error) => self.mend(plan, error, &mut mended).await?,
+                // Boxed, because every read would carry this large future.
+                Err(error) => Box::pin(self.mend(plan, error, &mut mended)).await?,
             }
         }
     }
@@ -722,15 +723,16 @@ impl<D: Disk + 'static> Host<D> {
         &self,
         admitted: Admitted,
         pool: &BufPool,
-        landing: impl FnOnce(usize) -> Option<Landing>,
+        landing: impl Fn(usize) -> Option<Landing>,
     ) -> Result<Option<(Payload, u32)>, WireError> {
         let Admitted { length, read: Some((mut plan, offset)), .. } = admitted else { return Ok(None) };
         if plan.is_handed_over()
-            && let Some(landing) = landing(length)
+            && let Some(blocks) = landing(length.next_multiple_of(BLOCK_BYTES))
             // Errors are met again below, and dealt with there.
-            && let Ok(Some(Unseen(landing))) =
-                self.metered(length, self.engine.read_unseen(&mut plan, offset, length, Unseen(landing))).await
+            && let Ok(Some(_)) =
+                self.metered(length, self.engine.read_unseen(&mut plan, offset, length, Unseen(blocks))).await
             && let Some(crc) = plan.crc(offset, length)
+            && let Some(landing) = landing(length)
         {
             return Ok(Some((Payload::Landed(landing), crc)));
         }
@@ -743,14 +745,16 @@ impl<D: Disk + 'static> Host<D> {
         let Some((mut plan, offset)) = admitted.read else { return Ok(0) };
         let mut mended = Vec::new();
         while let Err(error) = self.metered(out.len(), self.engine.read(&mut plan, offset, out)).await {
-            self.mend(&mut plan, error, &mut mended).await.map_err(|error| self.unreadable(&error))?;
+            Box::pin(self.mend(&mut plan, error, &mut mended))
+                .await
+                .map_err(|error| self.unreadable(&error))?;
         }
         Ok(plan.crc(offset, out.len()).unwrap_or_else(|| payload_crc(out)))
     }
 
-    async fn metered<T>(&self, bytes: usize, read: impl Future<Output = T>) -> T {
-        let _metered = self.around.meter().begin(bytes);
-        read.await
+    fn metered<T>(&self, bytes: usize, read: impl Future<Output = T>) -> impl Future<Output = T> {
+        let metered = self.around.meter().begin(bytes);
+        futures::FutureExt::inspect(read, move |_| drop(metered))
     }
 
     fn unreadable(&self, error: &EngineError) -> WireError {

@@ -84,10 +84,15 @@ impl Service for StorageService {
     }
 
     fn handle<'a>(&'a self, request: Request) -> BoxFuture<'a, Result<Reply, WireError>> {
+        if let Err(refusal) = access::check(&self.server, &request) {
+            return Box::pin(std::future::ready(Err(refusal)));
+        }
+        // The commonest call has its own future, which is much smaller.
+        if request.method == method::READ {
+            return Box::pin(self.read(request));
+        }
         Box::pin(async move {
-            access::check(&self.server, &request)?;
             match request.method {
-                method::READ => self.read(request).await,
                 method::READ_BATCH => batch::read(&self.server, &request).await,
                 method::REMOVE_RANGE => self.remove_range(&request).await,
                 method::REMOVE_FILES => removal::remove_files(&self.server, &request).await,

@@ -55,6 +55,7 @@ mod leaf;
 mod log;
 mod lossy_disk;
 mod mem_disk;
+mod padding;
 mod pieces;
 mod plan;
 mod read;

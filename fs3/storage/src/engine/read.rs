@@ -193,7 +193,9 @@ impl ReadPlan {
     /// Leaves it to who gets the bytes to compare them with [`ReadPlan::crc`]. Parts of blocks, which
     /// have none, are verified here all the same.
     pub fn hand_over(&mut self, offset: usize, length: usize) {
-        self.handed_over = is_whole(offset, length);
+        // The last block is padded with zeros, so its checksum also gives that of its bytes alone.
+        let is_tail = offset.is_multiple_of(BLOCK_BYTES) && offset + length == self.meta.length as usize;
+        self.handed_over = is_tail || is_whole(offset, length);
     }
 
     /// Whether it was left to them.
@@ -209,20 +211,20 @@ impl ReadPlan {
     }
 
     /// CRC-32C of whole blocks that were read, out of those in the map; `None` if a part of a block
-    /// is asked for.
+    /// is asked for and was not handed over.
     pub fn crc(&self, offset: usize, length: usize) -> Option<u32> {
         // Blocks that vouch for themselves (a planted bug) vouch for themselves to the client, too.
         if self.believe {
             return None;
         }
-        if !is_whole(offset, length) {
+        if !self.handed_over && !is_whole(offset, length) {
             return None;
         }
         let mut digest = Digest::default();
-        for index in offset / BLOCK_BYTES..(offset + length) / BLOCK_BYTES {
+        for index in offset / BLOCK_BYTES..(offset + length).div_ceil(BLOCK_BYTES) {
             digest.push(plain_crc(self.id, index as u32, self.pointer(index as u32)));
         }
-        Some(digest.finish())
+        Some(super::padding::remove_zeros(digest.finish(), length.next_multiple_of(BLOCK_BYTES) - length))
     }
 
     /// Checks what was fetched and puts it where it belongs in `out`, which begins at `offset` of the
