@@ -45,7 +45,7 @@ pub(crate) fn lock(path: &Path) -> io::Result<Option<File>> {
 
 /// Start time of a process, in ticks since boot.
 pub(crate) fn start_time(pid: i32) -> Option<u64> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let stat = firefly_types::procfs::read(&format!("/proc/{pid}/stat")).ok()?;
     // The command name may contain anything; fields are counted after its closing bracket.
     stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
 }
@@ -221,7 +221,7 @@ pub(crate) fn used_below(root: u32, processes: &[u32]) -> (u64, u64) {
         (1_000 / u64::try_from(ticks_per_s).unwrap_or(100).max(1), u64::try_from(page).unwrap_or(4096));
     let (mut ticks, mut pages) = (0, 0);
     for pid in processes.iter().chain([&root]) {
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+        let stat = firefly_types::procfs::read(&format!("/proc/{pid}/stat")).unwrap_or_default();
         // The name before it may contain anything. Numbers count from the state, which is field 3.
         let fields: Vec<u64> = stat
             .rsplit(')')

@@ -39,7 +39,7 @@ fn place() -> Option<(String, u64)> {
 /// Start time of a process in ticks since boot; `None` when there is no such process or it is a
 /// zombie.
 pub fn start_ticks(pid: i32) -> Option<u64> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let stat = firefly_types::procfs::read(&format!("/proc/{pid}/stat")).ok()?;
     // The second field is the command in parentheses and may itself hold spaces and parentheses.
     let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
     if matches!(fields.next()?, "Z" | "X") {

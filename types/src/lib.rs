@@ -20,6 +20,7 @@ pub mod ids;
 pub mod key;
 pub mod left;
 pub mod listen;
+pub mod procfs;
 pub mod rank_status;
 pub mod secret;
 pub mod sync;

@@ -319,7 +319,7 @@ fn unkillable(jobs: &str) -> BTreeMap<(u32, String), bool> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let stuck = |pid: u32| {
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        let status = firefly_types::procfs::read(&format!("/proc/{pid}/status")).ok()?;
         let process = (pid, super::clean(readings::unkillable(&status)?));
         let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
         Some((process, groups.contains(jobs)))

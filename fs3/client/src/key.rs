@@ -19,6 +19,11 @@ impl Fs3 {
         }
     }
 
+    /// Whether the key replaces the credentials of every user, so that their groups do not matter.
+    pub fn has_fixed_user(&self) -> bool {
+        self.grant().is_some_and(|grant| matches!(grant.users, KeyUsers::One { .. }))
+    }
+
     /// The credentials that `who` has under the client's key. Pass these to operations.
     pub fn effective(&self, mut who: Credentials) -> Credentials {
         match self.grant().map(|grant| &grant.users) {

@@ -47,14 +47,18 @@ impl Caller {
 
     /// With supplementary groups, which root does not need.
     pub(crate) fn credentials(self, fs: &Fs3) -> Credentials {
-        let groups = if self.uid == 0 || self.pid == 0 { Vec::new() } else { groups_of(self.pid) };
+        let groups = if self.uid == 0 || self.pid == 0 || fs.has_fixed_user() {
+            Vec::new()
+        } else {
+            groups_of(self.pid)
+        };
         fs.effective(Credentials { uid: self.uid, gid: self.gid, groups, umask: self.umask })
     }
 }
 
 fn groups_of(pid: u32) -> Vec<u32> {
     // A process that is gone or hidden has no groups that could grant it anything.
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let status = firefly_types::procfs::read(&format!("/proc/{pid}/status")).unwrap_or_default();
     parse_groups(&status)
 }
 
@@ -69,6 +73,21 @@ fn parse_groups(status: &str) -> Vec<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_program_whose_name_is_not_utf8_keeps_its_groups() {
+        let groups = std::thread::spawn(|| {
+            std::fs::write("/proc/thread-self/comm", b"caf\xc3").unwrap();
+            // SAFETY: the kernel reads one group id. The raw call affects only this thread.
+            let is_set = unsafe { libc::syscall(libc::SYS_setgroups, 1, &4242_u32) } == 0;
+            // SAFETY: it takes no arguments.
+            is_set.then(|| groups_of(unsafe { libc::gettid() } as u32))
+        });
+        match groups.join().unwrap() {
+            Some(groups) => assert_eq!(groups, [4242]),
+            None => firefly_types::testing::skip("needs root"),
+        }
+    }
 
     #[test]
     fn groups_are_read_from_the_status_text() {

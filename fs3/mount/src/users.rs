@@ -21,7 +21,7 @@ pub fn users(mountpoint: &Path) -> Vec<User> {
     let mut users: Vec<User> = pids
         .filter(|pid| uses(*pid, mountpoint))
         .map(|pid| {
-            let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+            let name = firefly_types::procfs::read(&format!("/proc/{pid}/comm")).unwrap_or_default();
             User { pid, name: name.trim_end().to_owned() }
         })
         .collect();

@@ -31,7 +31,7 @@ pub fn process_credentials() -> Result<Credentials> {
 
 /// umask(2) cannot read the mask without changing it for other threads.
 fn process_umask() -> Option<u32> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let status = firefly_types::procfs::read("/proc/self/status").ok()?;
     u32::from_str_radix(status.lines().find_map(|line| line.strip_prefix("Umask:"))?.trim(), 8).ok()
 }
 

@@ -1,7 +1,5 @@
 //! Detection of killed and interrupted threads through /proc.
 
-use std::fs;
-
 /// Signals whose default action is to ignore them, or to stop or continue the program.
 const HARMLESS: [i32; 8] = [
     libc::SIGCHLD,
@@ -75,7 +73,7 @@ pub(crate) enum ThreadState {
 }
 
 pub(crate) fn thread_state(thread: u32) -> ThreadState {
-    let read = |file| fs::read_to_string(format!("/proc/{thread}/{file}")).unwrap_or_default();
+    let read = |file| firefly_types::procfs::read(&format!("/proc/{thread}/{file}")).unwrap_or_default();
     // 0: there is no calling thread, or this process cannot see it.
     match exit_status(&if thread == 0 { String::new() } else { read("stat") }) {
         Some(status) if libc::WIFSIGNALED(status) => ThreadState::Killed,
