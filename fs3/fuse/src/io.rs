@@ -131,7 +131,14 @@ impl Core {
                     self.drop_pages(id).await;
                     FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES
                 } else {
-                    self.opened(&inode, &file, flags)
+                    let answer = self.opened(&inode, &file, flags);
+                    // Otherwise the first read's `getattr` would drop the pages. The kernel would then discard that
+                    // reply, and read up to a size that may be outdated.
+                    if self.known.hides_change(&inode) {
+                        self.drop_pages(id).await;
+                        self.known.pages_dropped(&inode);
+                    }
+                    answer
                 };
                 reply.opened(FileHandle(self.files.add(Opened::new(file, flags))), answer);
             }

@@ -224,6 +224,13 @@ impl Known {
             })
     }
 
+    /// Records that the kernel has no pages from before this version.
+    pub(crate) fn pages_dropped(&self, inode: &Inode) {
+        self.with(inode.inode_id, |entry| {
+            entry.attributes.iter_mut().for_each(|(seen, _)| *seen = Seen::of(inode))
+        });
+    }
+
     /// A directory that is gone, as programs that still have it open see it.
     pub(crate) fn removed_directory(&self, id: u64) -> Option<Inode> {
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
