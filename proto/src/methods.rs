@@ -2,7 +2,7 @@
 //! logs and metrics.
 
 /// Of the namespace and file locks, by the lower byte of the number. Empty: nobody uses it.
-pub static META: [&str; 0x34] = [
+pub static META: [&str; 0x35] = [
     "",
     "lookup",
     "getattr",
@@ -55,6 +55,7 @@ pub static META: [&str; 0x34] = [
     "pendingfree",
     "batch",
     "readinline",
+    "stagingslots",
 ];
 
 /// Of chunks.
@@ -193,6 +194,8 @@ pub mod meta {
     pub const BATCH: u16 = 0x0132;
     /// Reads the inline data of several files.
     pub const READ_INLINE: u16 = 0x0133;
+    /// Allocates data ids for files that are written before they are created.
+    pub const STAGING_SLOTS: u16 = 0x0134;
 }
 
 /// File locks.
@@ -246,6 +249,7 @@ mod tests {
             (meta::PENDING_FREE, "pendingfree"),
             (meta::BATCH, "batch"),
             (meta::READ_INLINE, "readinline"),
+            (meta::STAGING_SLOTS, "stagingslots"),
             (0x0100 + META.len() as u16, "unknown method"),
         ] {
             assert_eq!(meta_name(number), name);

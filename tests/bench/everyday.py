@@ -120,6 +120,11 @@ def tree_rows(top: Path, archive: Path, files: int) -> Iterator[tuple[str, Sampl
         run("tar", "-xf", archive, "-C", tree, "--no-same-owner")
         make_durable(top)
 
+    def extract() -> None:
+        """Unlike tar, it sets each file's attributes after the close, as pip and rsync do."""
+        run(sys.executable, "-m", "tarfile", "--extract", archive, tree)
+        make_durable(top)
+
     def remove() -> None:
         run("rm", "-r", tree)
         run("sync", top)
@@ -134,6 +139,7 @@ def tree_rows(top: Path, archive: Path, files: int) -> Iterator[tuple[str, Sampl
         time.sleep(PAUSE_SECONDS)
         yield f"{name}, again", timed(operations, work)
     yield "rm -r", timed(files, remove)
+    yield "extract with tarfile", timed(files, extract)
 
 
 def image_rows(top: Path) -> Iterator[tuple[str, Sample]]:

@@ -102,6 +102,38 @@ async fn many_clients(cluster: &Cluster, writer: &Fs3, meta: i32) {
     }
 }
 
+/// Each client writes small files durably, as the ranks of a job write their logs or checkpoint shards.
+async fn many_writers(cluster: &Cluster, meta: i32) {
+    const FILES: usize = 200;
+    let clients: Vec<Arc<Fs3>> = stream::iter(0..BUSY_CLIENTS).then(|_| cluster.client()).collect().await;
+    let shared = clients[0].mkdir(WHO, ROOT, b"shared", 0o755).await.expect("a directory").inode_id;
+    for (place, shared) in [("a directory each", None), ("one directory", Some(shared))] {
+        let write = async |fs: &Arc<Fs3>| {
+            fs.defer_changes();
+            let dir = match shared {
+                Some(dir) => dir,
+                None => create_tree(fs, &fs.client_id().to_string(), (0, 1), 0).await,
+            };
+            for name in (0..FILES).map(|nth| format!("{}-{nth}", fs.client_id())) {
+                let (_, file) =
+                    fs.create(WHO, dir, name.as_bytes(), 0o644, true, WRITE).await.expect("a file");
+                file.write_at(0, &[1; 5000], Durability::Buffered).await.expect("a write");
+                file.close().await.expect("a close");
+            }
+        };
+        let (cpu, began, files) = (cpu_seconds(meta), Instant::now(), (BUSY_CLIENTS * FILES) as f64);
+        futures::future::join_all(clients.iter().map(write)).await;
+        println!(
+            "{BUSY_CLIENTS} clients create files in {place}: {:.0} per second, {:.0} CPU us each on the server",
+            files / began.elapsed().as_secs_f64(),
+            (cpu_seconds(meta) - cpu) / files * 1e6,
+        );
+    }
+    for client in clients {
+        client.shutdown().await.expect("a shutdown");
+    }
+}
+
 async fn many_files(cluster: &Cluster, writer: &Fs3, meta: i32) {
     let (shape, own) = ((option("--scanned", 10_000_000), SCANNED_FANOUT), std::process::id() as i32);
     writer.set_metadata_cache_bytes(CACHE_BYTES / 16);
@@ -130,6 +162,7 @@ fn main() {
         writer.defer_changes();
         // First, because the other part leaves freed memory in this process.
         many_files(&cluster, &writer, meta).await;
+        many_writers(&cluster, meta).await;
         many_clients(&cluster, &writer, meta).await;
         writer.shutdown().await.expect("a shutdown");
     });

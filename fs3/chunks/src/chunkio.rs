@@ -219,24 +219,29 @@ impl ChunkIo {
 
     /// Bytes `offset .. offset + length` of a chunk as far as it has any: a shorter answer means
     /// that the chunk ends there, an empty one that it does not exist.
-    pub async fn read(&self, wanted: &Wanted) -> Result<Buf, FsError> {
-        if let Some(coded) = &wanted.coded {
-            return self.read_coded(wanted, coded).await;
+    pub fn read<'a>(&'a self, wanted: &'a Wanted) -> BoxFuture<'a, Result<Buf, FsError>> {
+        // Boxed, because each caller's future would otherwise contain and copy both.
+        match &wanted.coded {
+            Some(coded) => Box::pin(self.read_coded(wanted, coded)),
+            None => Box::pin(self.read_replicated(wanted)),
         }
-        let chain_id = wanted.chain;
+    }
+
+    async fn read_replicated(&self, wanted: &Wanted) -> Result<Buf, FsError> {
+        let (chain_id, unknown) = (wanted.chain, Chain::default());
         let what = What { verb: "read", chunk: wanted.chunk, chain: chain_id };
         let _permit = self.reads.acquire().await.expect("the semaphore is never closed");
         let mut retry = Retry::new(&what, &self.stats, &self.session);
         loop {
             let routing = self.routing.current();
             let version = routing.version();
-            let chain = routing.chain(chain_id).cloned().unwrap_or_default();
-            let mut round = self.round(&routing, &chain, self.turn());
+            let chain = routing.chain(chain_id).unwrap_or(&unknown);
+            let mut round = self.round(&routing, chain, self.turn());
             let mut next = round.next();
             let mut failure = None;
             while let Next::Ask(place) = next {
                 let replica = &chain.serving[place];
-                let (what, chain) = (&what, &chain);
+                let what = &what;
                 let ask = |place: usize| async move {
                     let (replica, context) = (&chain.serving[place], Some(self.context((0, 0))));
                     self.read_once(
@@ -254,7 +259,12 @@ impl ChunkIo {
                     }))
                 };
                 let outcome = self
-                    .hedged(routing.node_of(replica.target), Kind::of(wanted.length), ask(place), hedge)
+                    .hedged(
+                        routing.node_of(replica.target),
+                        Kind::of(wanted.length),
+                        std::pin::pin!(ask(place)),
+                        hedge,
+                    )
                     .await;
                 let (answer, error) = match outcome {
                     Ok(ReadOutcome::Clean(data)) => {
@@ -389,8 +399,12 @@ impl ChunkIo {
     }
 
     /// One update, exactly once however often it is sent.
-    pub async fn update(&self, update: Update, payload: Option<Buf>) -> Result<UpdateReply, FsError> {
-        self.change(update, Content::Payload(payload)).await
+    pub fn update(
+        &self,
+        update: Update,
+        payload: Option<Buf>,
+    ) -> BoxFuture<'_, Result<UpdateReply, FsError>> {
+        Box::pin(self.change(update, Content::Payload(payload)))
     }
 
     pub(crate) async fn change(&self, update: Update, content: Content) -> Result<UpdateReply, FsError> {

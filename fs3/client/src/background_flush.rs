@@ -8,7 +8,6 @@ use crate::shared::Shared;
 use crate::{File, FsError};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Waker};
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -35,11 +34,8 @@ impl File {
             return self.flush().await;
         };
         inode.background_flushes.fetch_add(1, Ordering::AcqRel);
-        let mut flush = Box::pin(flush(inode.clone(), permit));
         // The first poll puts a pending create into the journal, before the program's next operation.
-        if flush.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-            shared.runtime.spawn(flush);
-        }
+        crate::spawn_eagerly(&shared.runtime, Box::pin(flush(inode.clone(), permit)));
         Ok(())
     }
 }

@@ -10,14 +10,13 @@ use crate::cache::Slot;
 use crate::cache::changes::{Edit, Pinned};
 use crate::delegation::{Directories, Held, Intent};
 use crate::file::File;
-use crate::fs::{NewNode, OpenMode, SetAttr, SetTime, is_plain_name, setattr_request, shown};
+use crate::fs::{NewNode, OpenMode, is_plain_name, setattr_request, shown};
 use crate::hold::Hold;
 use crate::inode::OpenInode;
-use crate::journal::{Step, StepKind};
 use crate::lease::{self, Lease};
 use crate::reservations::{Resource, Scope};
 use crate::shared::Shared;
-use crate::state::{self, DirtyAttrs};
+use crate::state::DirtyAttrs;
 use crate::{Credentials, FsError};
 use firefly_proto::meta::{
     BatchStep, Inode, InodeKind, Layout, NewFileRequest, RenameRequest, Time, UnlinkRequest,
@@ -32,7 +31,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-const PERMISSION_BITS: u32 = 0o777;
+pub(crate) const PERMISSION_BITS: u32 = 0o777;
 const MODE_BITS: u32 = 0o7777;
 /// The server refuses longer targets of symbolic links.
 const MAX_TARGET_BYTES: usize = 4095;
@@ -44,7 +43,7 @@ const MAX_DRAIN_TIME: Duration = Duration::from_millis(20);
 /// A file's create that was acknowledged to the program and is not committed.
 #[derive(Debug)]
 pub(crate) struct PendingCreate {
-    who: Credentials,
+    pub(crate) who: Credentials,
     parent: u64,
     pub(crate) name: Vec<u8>,
     mode: u32,
@@ -56,8 +55,14 @@ pub(crate) struct PendingCreate {
     pinned: Arc<Pinned>,
 }
 
-fn step(method: u16, request: &impl Message, session: u64, time: Time) -> BatchStep {
-    BatchStep { method: method.into(), request: request.encode_to_vec(), session, time: Some(time) }
+pub(crate) fn step(method: u16, request: &impl Message, session: u64, time: Time) -> BatchStep {
+    BatchStep {
+        method: method.into(),
+        request: request.encode_to_vec(),
+        session,
+        time: Some(time),
+        ..BatchStep::default()
+    }
 }
 
 /// A new inode in the directory, as the server will create it.
@@ -80,39 +85,6 @@ fn new_inode(edit: &Edit<'_>, who: &Credentials, inode_id: u64, kind: InodeKind,
         quota_id: dir.quota_id,
         ..Inode::default()
     }
-}
-
-/// Applies a change to `attr`, if the server is certain to accept it and has nothing more to do. Returns the
-/// change with explicit times.
-fn apply(
-    shared: &Shared,
-    who: &Credentials,
-    attr: &mut Inode,
-    change: &SetAttr,
-    now: Time,
-) -> Option<SetAttr> {
-    let keeps_owner = change.uid.is_none_or(|uid| uid == attr.uid);
-    let is_allowed = who.uid == 0
-        || (who.uid == attr.uid
-            && keeps_owner
-            && change.gid.is_none_or(|gid| gid == attr.gid || who.is_in(gid)));
-    let has_special_bits = (attr.mode | change.mode.unwrap_or(0)) & !PERMISSION_BITS != 0;
-    let changes_rights = change.mode.is_some() || change.uid.is_some() || change.gid.is_some();
-    let explicit = |time: Option<SetTime>| time.map(|time| if let SetTime::At(at) = time { at } else { now });
-    let (atime, mtime) = (explicit(change.atime), explicit(change.mtime));
-    if !is_allowed
-        || change.length.is_some()
-        || (changes_rights && (has_special_bits || attr.has_access_list))
-        || (!keeps_owner && shared.reservations.has_quotas())
-        || [change.uid, change.gid].contains(&Some(u32::MAX))
-        || [atime, mtime].iter().flatten().any(|time| time.nanos >= 1_000_000_000)
-    {
-        return None;
-    }
-    attr.mode = change.mode.unwrap_or(attr.mode);
-    (attr.uid, attr.gid) = (change.uid.unwrap_or(attr.uid), change.gid.unwrap_or(attr.gid));
-    (attr.atime, attr.mtime, attr.ctime) = (atime.or(attr.atime), mtime.or(attr.mtime), Some(now));
-    Some(SetAttr { atime: atime.map(SetTime::At), mtime: mtime.map(SetTime::At), ..change.clone() })
 }
 
 impl Shared {
@@ -167,9 +139,8 @@ impl Shared {
         (is_valid && is_simple).then_some((held, edit))
     }
 
-    fn append(self: &Arc<Self>, edit: Edit<'_>, request: BatchStep, what: String) {
-        let step = Step { request, pinned: Arc::new(edit.finish()), kind: StepKind::Other(what) };
-        self.meta.journal.push(self, step);
+    pub(crate) fn append(self: &Arc<Self>, edit: Edit<'_>, request: BatchStep, what: String) {
+        self.meta.journal.push(self, request, edit.finish(), what);
         self.meta.delegations.note_use();
     }
 
@@ -199,6 +170,7 @@ impl Shared {
         // Lookups wait for the cache, and must find the file complete.
         let mut state = inode.state();
         edit.set_entry(name, Slot::Entry(id, InodeKind::File));
+        edit.add_file(id, held.session);
         delegations.add_pending_create(parent, &inode);
         let (who, name, made) = (who.clone(), name.to_vec(), edit.time);
         let pinned = Arc::new(edit.finish());
@@ -314,133 +286,106 @@ impl Shared {
         Some(())
     }
 
-    /// Renames something other than a directory within its directory.
+    /// Renames an entry. The server must check a directory that changes its parent or replaces another.
     pub(crate) fn rename_locally(
         self: &Arc<Self>,
         who: &Credentials,
-        parent: u64,
-        (name, new_name): (&[u8], &[u8]),
+        (parent, name): (u64, &[u8]),
+        (new_parent, new_name): (u64, &[u8]),
         flags: u32,
     ) -> Option<()> {
         let mut dirs = self.meta.delegations.lock();
+        let new_held =
+            dirs.held(self, new_parent).filter(|_| is_plain_name(new_name) && flags & !NO_REPLACE == 0)?;
         let (held, mut edit) = self.edit_entries(&mut dirs, who, parent)?;
-        let removable =
-            |name| self.removable(&edit, held, who, name).filter(|(_, kind)| *kind != InodeKind::Directory);
-        let (id, kind) = removable(name).filter(|_| is_plain_name(new_name) && flags & !NO_REPLACE == 0)?;
-        if edit.entry(new_name) != Slot::Absent {
-            removable(new_name).filter(|(target, _)| *target != id && flags == 0)?;
+        let (id, kind) = self.removable(&edit, held, who, name)?;
+        let is_file = kind != InodeKind::Directory;
+        if new_parent != parent {
+            let quota_id = edit.dir.quota_id;
+            edit.add_directory(who, new_parent).filter(|()| is_file && edit.dir.quota_id == quota_id)?;
         }
-        edit.set_entry(name, Slot::Absent);
+        if edit.entry(new_name) != Slot::Absent {
+            let (target, target_kind) = self.removable(&edit, new_held, who, new_name)?;
+            (is_file && target_kind != InodeKind::Directory && target != id && flags == 0).then_some(())?;
+        }
         edit.set_entry(new_name, Slot::Entry(id, kind));
+        edit.swap_directories();
+        edit.set_entry(name, Slot::Absent);
         let request = RenameRequest {
             caller: Some(self.meta.step_caller(who)),
             parent,
             name: name.to_vec(),
-            new_parent: parent,
+            new_parent,
             new_name: new_name.to_vec(),
             flags,
         };
-        let request = step(method::RENAME, &request, held.session, edit.time);
+        let request = BatchStep {
+            new_session: new_held.session,
+            ..step(method::RENAME, &request, held.session, edit.time)
+        };
         let what = format!("the rename of {:?} to {:?} in directory {parent}", shown(name), shown(new_name));
         self.append(edit, request, what);
         Some(())
     }
-
-    /// Changes the attributes of a delegated directory, or of a file whose create is pending.
-    pub(crate) fn setattr_locally(
-        self: &Arc<Self>,
-        who: &Credentials,
-        id: u64,
-        change: &SetAttr,
-    ) -> Option<Inode> {
-        if let Some(open) = self.find(id) {
-            return open.amend_create(who, change);
-        }
-        let delegations = &self.meta.delegations;
-        let mut dirs = delegations.lock();
-        let held = dirs.held(self, id).filter(|_| self.defers_changes.load(Ordering::Relaxed))?;
-        if self.meta.journal.is_full() || delegations.has_unqueued_creates(id) {
-            return None;
-        }
-        let mut edit = self.meta.cache.edit(who, id, 0).filter(Edit::has_current_times)?;
-        let change = apply(self, who, &mut edit.dir, change, edit.time)?;
-        let request = setattr_request(self.meta.step_caller(who), id, &change);
-        let (request, attr) = (step(method::SET_ATTR, &request, held.session, edit.time), edit.dir.clone());
-        self.append(edit, request, format!("the attributes of directory {id}"));
-        Some(self.meta.cache.attributes(id).unwrap_or(Inode { lease_ms: 0, ..attr }))
-    }
 }
 
 impl OpenInode {
-    /// Adds a change of attributes to the pending create.
-    fn amend_create(&self, who: &Credentials, change: &SetAttr) -> Option<Inode> {
-        let _not_in_flight = self.publishing.try_lock().ok()?;
-        let mut state = self.state();
-        // The server applies the change with the creator's rights. A create that was sent may exist already.
-        let creator = &state.pending_create.as_ref().filter(|_| state.commits.0 == 0)?.who;
-        let is_creator = (creator.uid, creator.gid, &creator.groups) == (who.uid, who.gid, &who.groups);
-        if !is_creator || !self.shared.leases.is_active() {
-            return None;
-        }
-        let change = apply(&self.shared, who, &mut state.attr, change, state::now())?;
-        if let Some(SetTime::At(mtime)) = change.mtime {
-            state.dirty_mtime = Some(mtime);
-            state.dirty_serial += 1;
-        }
-        let before = state.pending_attributes.take().unwrap_or_default();
-        state.pending_attributes = Some(SetAttr {
-            mode: change.mode.or(before.mode),
-            uid: change.uid.or(before.uid),
-            gid: change.gid.or(before.gid),
-            atime: change.atime.or(before.atime),
-            ..SetAttr::default()
-        });
-        Some(state.view())
-    }
-
-    /// Commits the create, with the file's contents if they are inline.
+    /// Commits the create, with the file's contents if they are inline or `may_stage` lets them be staged. Also returns
+    /// whether the file has got staged contents.
     pub(crate) async fn send_create(
         &self,
         pending: &PendingCreate,
         news: &DirtyAttrs,
-    ) -> Result<Inode, FsError> {
+        may_stage: bool,
+    ) -> Result<(Inode, bool), FsError> {
         let (shared, meta) = (&self.shared, &self.shared.meta);
         shared.leases.wait_active().await?;
-        let (chunk_bytes, attributes) = {
-            let state = self.state();
-            (state.layout().chunk_bytes(), state.pending_attributes.clone())
-        };
-        let request = NewFileRequest {
-            caller: Some(meta.step_caller(&pending.who)),
-            parent: pending.parent,
-            name: pending.name.clone(),
-            mode: pending.mode & !pending.who.umask,
-            asked_mode: pending.mode,
-            inode_id: self.id,
-            session: pending.session,
-            ticket: pending.ticket,
-            chunk_bytes,
-            made: Some(pending.made),
-            mtime: news.mtime,
-            small: news.small(),
-            reserved: true,
-            attributes: attributes.map(|change| setattr_request(Default::default(), self.id, &change)),
-            ..NewFileRequest::default()
-        };
-        let _hurry = (!self.is_flushing_in_background()).then(|| meta.journal.hurry());
+        let hurry = (!self.is_flushing_in_background()).then(|| meta.journal.hurry());
         let (sender, created) = oneshot::channel();
-        let request = step(method::NEW_FILE, &request, 0, pending.made);
-        meta.journal.push(
-            shared,
-            Step { request, pinned: pending.pinned.clone(), kind: StepKind::File(Some(sender)) },
-        );
+        let (mut queued, is_first, has_data) = {
+            let mut state = self.state();
+            let request = Box::new(NewFileRequest {
+                caller: Some(meta.step_caller(&pending.who)),
+                parent: pending.parent,
+                name: pending.name.clone(),
+                mode: pending.mode & !pending.who.umask,
+                asked_mode: pending.mode,
+                inode_id: self.id,
+                session: pending.session,
+                ticket: pending.ticket,
+                chunk_bytes: state.layout().chunk_bytes(),
+                made: Some(pending.made),
+                mtime: news.mtime,
+                small: news.small(),
+                reserved: true,
+                attributes: state
+                    .pending_attributes
+                    .as_ref()
+                    .map(|change| setattr_request(Default::default(), self.id, change)),
+                ..NewFileRequest::default()
+            });
+            let queued = meta.journal.push_create(shared, request, pending.pinned.clone(), sender);
+            // After an earlier attempt, the file may exist already.
+            let is_first = state.commits.0 == 1;
+            state.journal_position = is_first.then_some(queued.position);
+            (queued, is_first, news.small.is_none() && state.has_unsent())
+        };
         meta.delegations.set_queued(self.id, true);
+        if may_stage && is_first && has_data {
+            if hurry.is_none() {
+                // The program's `close` returns before the data are copied and sent.
+                tokio::task::yield_now().await;
+            }
+            queued.staged = self.stage().await;
+        }
+        let staged = queued.staged;
+        queued.send();
         let stopped = || {
             FsError::invalid(ErrorKind::Cancelled, "cannot commit a deferred create: the client has stopped")
         };
-        created
-            .await
-            .unwrap_or_else(|_| Err(stopped()))
-            .inspect_err(|_| meta.delegations.set_queued(self.id, false))
+        let created = created.await.unwrap_or_else(|_| Err(stopped()));
+        let attr = created.inspect_err(|_| meta.delegations.set_queued(self.id, false))?;
+        let is_staged = staged.is_some_and(|staged| staged.data_id == attr.data_id);
+        Ok((attr, is_staged))
     }
 }

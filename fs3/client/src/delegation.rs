@@ -33,6 +33,9 @@ const RECALL_BACKOFF: Duration = Duration::from_secs(10);
 /// A delegation without changes for this long is returned.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Delegations that a recursive delete acquires ahead of its need.
+const MAX_PREFETCH: usize = 64;
+
 /// More ids are preallocated when this many are left.
 const ID_REFILL_THRESHOLD: u64 = 256;
 
@@ -97,7 +100,13 @@ pub(crate) struct Held {
 
 /// The state of each directory that this client has changed recently.
 #[derive(Default)]
-pub(crate) struct Directories(HashMap<u64, Dir>);
+pub(crate) struct Directories {
+    states: HashMap<u64, Dir>,
+    /// When another node last had this client flush an inode. Its request can outlast a delegation.
+    observed: HashMap<u64, Nanos>,
+    /// Directories removed in the current burst, and when the last one was.
+    removed: (usize, Nanos),
+}
 
 impl Held {
     fn is_valid(&self, shared: &Shared) -> bool {
@@ -108,19 +117,46 @@ impl Held {
 impl Directories {
     /// The directory's delegation, if this client may use it.
     pub(crate) fn held(&mut self, shared: &Shared, id: u64) -> Option<Held> {
-        let Some(Dir::Held(held)) = self.0.get_mut(&id) else { return None };
+        let Some(Dir::Held(held)) = self.states.get_mut(&id) else { return None };
         held.last_used = lease::now();
         Some(*held).filter(|held| held.is_valid(shared))
     }
 
-    /// Adds the delegation of a new subdirectory.
-    pub(crate) fn inherit(&mut self, parent: Held, id: u64, session: u64) {
-        self.0.insert(id, Dir::Held(Held { session, removes_from: Nanos::ZERO, ..parent }));
+    /// Whether another node may know files that were created under the directory's delegation.
+    pub(crate) fn is_observed(&self, id: u64) -> bool {
+        self.observed.contains_key(&id)
     }
 
-    /// Stops using a delegation. Recalls still commit its pending operations.
+    /// Counts an `rmdir`. Several in a row indicate a recursive delete.
+    pub(crate) fn count_removal(&mut self) {
+        let now = lease::now();
+        self.removed = (self.recent_removals(now) + 1, now);
+    }
+
+    fn recent_removals(&self, now: Nanos) -> usize {
+        if now.since(self.removed.1) < BURST_WINDOW { self.removed.0 } else { 0 }
+    }
+
+    /// The directories that a recursive delete is likely to enter after `id`. They are marked as being acquired.
+    fn plan_prefetch(&mut self, shared: &Shared, id: u64, now: Nanos) -> Vec<u64> {
+        let (cache, limit) = (&shared.meta.cache, (2 * self.recent_removals(now)).min(MAX_PREFETCH));
+        let parent = |dir: &u64| Some(cache.attributes(*dir)?.parent).filter(|parent| parent != dir);
+        let delegated_parent =
+            |dir: &u64| parent(dir).filter(|dir| matches!(self.states.get(dir), Some(Dir::Held(_))));
+        let top = std::iter::successors(Some(id), delegated_parent).take(MAX_PREFETCH).last().unwrap_or(id);
+        let next = cache.descendants(top, limit, |dir| !self.states.contains_key(&dir));
+        self.states.extend(next.iter().map(|dir| (*dir, Dir::Acquiring)));
+        next
+    }
+
+    /// Adds the delegation of a new subdirectory.
+    pub(crate) fn inherit(&mut self, parent: Held, id: u64, session: u64) {
+        self.states.insert(id, Dir::Held(Held { session, removes_from: Nanos::ZERO, ..parent }));
+    }
+
+    /// Stops using the delegation of a removed directory. Recalls still commit its pending operations.
     pub(crate) fn end(&mut self, id: u64) {
-        if let Some(Dir::Held(held)) = self.0.get_mut(&id) {
+        if let Some(Dir::Held(held)) = self.states.get_mut(&id) {
             held.is_ending = true;
         }
     }
@@ -207,7 +243,7 @@ impl Delegations {
 
     /// Stops deferred creates in a directory whose settings change, because new files inherit them.
     pub(crate) fn invalidate_defaults(&self, id: u64) {
-        match self.lock().0.get_mut(&id) {
+        match self.lock().states.get_mut(&id) {
             Some(Dir::Held(held)) => held.chunk_bytes = 0,
             Some(dir @ Dir::Acquiring) => *dir = Dir::Backoff { until: lease::now().after(BURST_WINDOW) },
             _ => {}
@@ -217,7 +253,8 @@ impl Delegations {
     /// Counts a change that could not be deferred, and requests a delegation after enough of them.
     pub(crate) fn count(&self, shared: &Arc<Shared>, id: u64, intent: Intent) {
         let (mut dirs, now) = (self.lock(), lease::now());
-        let dir = dirs.0.entry(id).or_insert(Dir::Counting { since: now, changed: 0 });
+        let is_deleting_tree = dirs.recent_removals(now) >= MIN_CHANGES_IN_BURST as usize;
+        let dir = dirs.states.entry(id).or_insert(Dir::Counting { since: now, changed: 0 });
         let (since, changed) = match *dir {
             Dir::Counting { since, changed } if now.since(since) < BURST_WINDOW => (since, changed + 1),
             Dir::Counting { .. } => (now, 1),
@@ -226,14 +263,16 @@ impl Delegations {
         };
         let last_used = Nanos(self.last_used.load(Ordering::Relaxed));
         let threshold = match (last_used > Nanos::ZERO && now.since(last_used) < BURST_WINDOW, intent) {
-            (true, Intent::Remove) => 1,
+            (is_burst, Intent::Remove) if is_burst || is_deleting_tree => 1,
             (true, Intent::Create) => shared.options.holds_after.min(MIN_CHANGES_IN_BURST),
-            (false, _) => shared.options.holds_after,
+            _ => shared.options.holds_after,
         };
         *dir = Dir::Counting { since, changed };
         if changed >= threshold && self.is_enabled.load(Ordering::Relaxed) && shared.leases.is_active() {
             *dir = Dir::Acquiring;
-            shared.runtime.spawn(acquire(shared.clone(), id));
+            let prefetch =
+                if intent == Intent::Remove { dirs.plan_prefetch(shared, id, now) } else { Vec::new() };
+            shared.runtime.spawn(acquire(shared.clone(), id, prefetch));
             if intent == Intent::Create {
                 drop(self.refill_ids(shared));
             }
@@ -244,7 +283,7 @@ impl Delegations {
     pub(crate) async fn wait(&self, shared: &Shared, id: u64) -> bool {
         loop {
             let acquired = self.acquired.notified();
-            match self.lock().0.get(&id) {
+            match self.lock().states.get(&id) {
                 Some(Dir::Acquiring) => {}
                 dir => return matches!(dir, Some(Dir::Held(held)) if held.is_valid(shared)),
             }
@@ -254,7 +293,8 @@ impl Delegations {
 
     /// Commits the directory's pending operations, because another node needs it.
     pub(crate) async fn flush_directory(&self, shared: &Shared, id: u64) {
-        if !matches!(self.lock().0.get(&id), Some(Dir::Held(_))) || !shared.meta.cache.has_deferred(id) {
+        self.lock().observed.insert(id, lease::now());
+        if !matches!(self.lock().states.get(&id), Some(Dir::Held(_))) || !shared.meta.cache.has_deferred(id) {
             return;
         }
         if let Some(commits) = self.commit_creates(Some(id)) {
@@ -267,14 +307,14 @@ impl Delegations {
     /// Commits and returns the delegation, because another node is about to change the directory.
     pub(crate) async fn recall(&self, shared: &Arc<Shared>, id: u64) {
         let until = lease::now().after(RECALL_BACKOFF);
-        match self.lock().0.get_mut(&id) {
+        match self.lock().states.get_mut(&id) {
             Some(Dir::Held(held)) => held.is_ending = true,
             // An acquisition in flight sees this and returns the delegation.
             Some(dir @ (Dir::Acquiring | Dir::Counting { .. })) => *dir = Dir::Backoff { until },
             _ => return,
         }
         self.flush_directory(shared, id).await;
-        let before = self.lock().0.insert(id, Dir::Backoff { until });
+        let before = self.lock().states.insert(id, Dir::Backoff { until });
         if let Some(Dir::Held(held)) = before {
             release(shared, id, held.session);
         }
@@ -282,7 +322,7 @@ impl Delegations {
 
     /// Whether no delegation is held or being acquired.
     pub(crate) fn is_empty(&self) -> bool {
-        !self.lock().0.values().any(|dir| matches!(dir, Dir::Held(_) | Dir::Acquiring))
+        !self.lock().states.values().any(|dir| matches!(dir, Dir::Held(_) | Dir::Acquiring))
     }
 
     /// Returns the delegations that have been unused for `idle`.
@@ -297,7 +337,11 @@ impl Delegations {
             Dir::Backoff { until } => now >= *until,
             Dir::Acquiring => false,
         };
-        let finished: BTreeMap<u64, Dir> = self.lock().0.extract_if(is_finished).collect();
+        let finished: BTreeMap<u64, Dir> = {
+            let Directories { states, observed, .. } = &mut *self.lock();
+            observed.retain(|id, at| states.contains_key(id) || now.since(*at) < RECALL_BACKOFF);
+            states.extract_if(is_finished).collect()
+        };
         for (id, dir) in finished {
             if let Dir::Held(held) = dir {
                 release(shared, id, held.session);
@@ -323,9 +367,10 @@ async fn preallocate_ids(shared: Arc<Shared>) {
     }
 }
 
-async fn acquire(shared: Arc<Shared>, id: u64) {
+async fn acquire(shared: Arc<Shared>, id: u64, prefetch: Vec<u64>) {
     let (delegations, expiries) = (&shared.meta.delegations, shared.leases.expiries());
-    let request = |caller| HoldNamesRequest { caller: Some(caller), inode_id: id };
+    let request =
+        |caller| HoldNamesRequest { caller: Some(caller), inode_id: id, prefetch: prefetch.clone() };
     let what = "acquiring a directory delegation";
     let reply: Result<HoldNamesReply, FsError> =
         shared.meta.change(what, method::HOLD_NAMES, (&Credentials::ROOT, Scope::Nothing), request).await;
@@ -334,25 +379,42 @@ async fn acquire(shared: Arc<Shared>, id: u64) {
     }
     let now = lease::now();
     let mut dirs = delegations.lock();
-    match (reply, dirs.0.get_mut(&id)) {
-        (Ok(reply), Some(dir @ Dir::Acquiring)) => {
-            let wait = Duration::from_millis(if reply.is_unvisited { 0 } else { reply.wait_ms.into() });
-            *dir = Dir::Held(Held {
-                session: reply.session,
-                chunk_bytes: reply.chunk_bytes,
-                removes_from: now.after(wait),
-                expiries,
-                last_used: now,
-                is_ending: false,
-            });
+    let granted = match reply {
+        Ok(mut reply) => {
+            let others = std::mem::take(&mut reply.prefetched).into_iter();
+            others
+                .filter_map(|other| Some((other.inode.as_ref()?.inode_id, other)))
+                .chain([(id, reply)])
+                .collect()
         }
-        // It was recalled in the meantime.
-        (Ok(reply), _) => release(&shared, id, reply.session),
-        (Err(error), _) => {
+        Err(error) => {
             tracing::debug!(inode = id, %error, "cannot acquire a directory delegation; changes stay synchronous");
-            dirs.0.insert(id, Dir::Backoff { until: now.after(RECALL_BACKOFF) });
+            dirs.states.insert(id, Dir::Backoff { until: now.after(RECALL_BACKOFF) });
+            Vec::new()
+        }
+    };
+    for (id, reply) in granted {
+        let Some(dir @ Dir::Acquiring) = dirs.states.get_mut(&id) else {
+            // It was recalled in the meantime.
+            release(&shared, id, reply.session);
+            continue;
+        };
+        let wait = Duration::from_millis(if reply.is_unvisited { 0 } else { reply.wait_ms.into() });
+        *dir = Dir::Held(Held {
+            session: reply.session,
+            chunk_bytes: reply.chunk_bytes,
+            removes_from: now.after(wait),
+            expiries,
+            last_used: now,
+            is_ending: false,
+        });
+    }
+    for refused in prefetch {
+        if let Some(dir @ Dir::Acquiring) = dirs.states.get_mut(&refused) {
+            *dir = Dir::Counting { since: now, changed: 0 };
         }
     }
+    drop(dirs);
     delegations.acquired.notify_waiters();
 }
 

@@ -293,8 +293,13 @@ impl Fs3 {
         let what = format!("setting attributes of inode {id}");
         let Some(length) = change.length else {
             let open = self.shared.find(id);
-            if let Some(open) = &open {
+            if let Some(open) = open.as_ref().filter(|open| open.is_unborn()) {
+                let hurry = self.shared.meta.journal.hurry();
                 open.be_born().await?;
+                drop(hurry);
+                if let Some(attr) = self.shared.setattr_locally(who, id, change) {
+                    return Ok(attr);
+                }
             }
             // A time that a write has left, and that is on its way to the server, must not come after this one.
             let _one = match &open {
@@ -527,6 +532,7 @@ impl Fs3 {
     ) -> Result<(Inode, File), FsError> {
         let what = format!("opening inode {id}");
         let brief = !mode.write && !mode.truncate;
+        self.shared.meta.cache.end_privacy(id);
         let (ids, stamp) = ([id], self.shared.meta.cache.stamp());
         let scope = if brief { Scope::Nothing } else { Scope::Inodes(&ids) };
         // A brief open changes nothing, but servers of the release before do not know it.
@@ -637,6 +643,9 @@ impl Fs3 {
         directory: bool,
     ) -> Result<(), FsError> {
         check_name(name)?;
+        if directory {
+            self.shared.meta.delegations.lock().count_removal();
+        }
         let locally = || self.shared.unlink_locally(who, (parent, name), directory);
         if self.shared.defer((parent, &[name]), Intent::Remove, locally).await.is_some() {
             return Ok(());
@@ -668,11 +677,16 @@ impl Fs3 {
             _ => None,
         };
         self.shared.finish_background_flushes(source).await?;
-        let locally = || self.shared.rename_locally(who, parent, (name, new_name), flags);
-        if parent == new_parent
-            && self.shared.defer((parent, &[name, new_name]), Intent::Create, locally).await.is_some()
-        {
-            return Ok(());
+        let locally = || self.shared.rename_locally(who, (parent, name), (new_parent, new_name), flags);
+        let names = [name, new_name];
+        let dirs: &[_] = match parent == new_parent {
+            true => &[(parent, &names[..])],
+            false => &[(parent, &names[..1]), (new_parent, &names[1..])],
+        };
+        for dir in dirs {
+            if self.shared.defer(*dir, Intent::Create, locally).await.is_some() {
+                return Ok(());
+            }
         }
         let _: RenameReply = self
             .shared

@@ -18,6 +18,7 @@ use firefly_proto::meta::{Chunks, GetAttrRequest, HoldRequest, Inode, InodeReply
 use firefly_proto::methods::meta as method;
 use firefly_types::ErrorKind;
 use fs3_core::target::payload_crc;
+use futures::future::BoxFuture;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, RwLock, RwLockReadGuard};
@@ -315,6 +316,16 @@ impl OpenInode {
 
     /// As [`OpenInode::publish`]; `release` ends our hold with that serial, also where there is no news.
     pub(crate) async fn publish_and(&self, release: Option<u64>) -> Result<(), FsError> {
+        self.commit(release, false).await
+    }
+
+    /// `may_stage`: a pending create waits for data that belong on the chains. Boxed, because the future is large and
+    /// most requests that contain it never reach it.
+    fn commit(&self, release: Option<u64>, may_stage: bool) -> BoxFuture<'_, Result<(), FsError>> {
+        Box::pin(self.commit_changes(release, may_stage))
+    }
+
+    async fn commit_changes(&self, release: Option<u64>, may_stage: bool) -> Result<(), FsError> {
         let (begun_before, _) = self.state().commits;
         let _one = self.publishing.lock().await;
         // Many that write at once wait for each other here. One publication that began since is enough for all of them.
@@ -335,11 +346,15 @@ impl OpenInode {
             }
             let asked = self.shared.leases.stamp();
             if let Some(pending_create) = pending_create {
-                match self.send_create(&pending_create, &news).await {
-                    Ok(attr) => drop(self.published(Some(&attr), &news, asked)?),
-                    Err(error) => self.create_failed(&pending_create, &news, error).await?,
-                }
-                self.born(&pending_create);
+                let is_staged = match self.send_create(&pending_create, &news, may_stage).await {
+                    Ok((attr, is_staged)) => {
+                        self.published(Some(&attr), &news, asked)?;
+                        self.shared.meta.cache.insert_created(attr);
+                        is_staged
+                    }
+                    Err(error) => self.create_failed(&pending_create, &news, error).await.map(|()| false)?,
+                };
+                self.born(&pending_create, is_staged.then_some(news.serial));
                 continue;
             }
             let is_only_time = news.length.is_none() && DirtyAttrs { mtime: None, ..news.clone() }.is_empty();
@@ -415,7 +430,7 @@ impl OpenInode {
             kind,
             format!("the deferred create of {name:?} failed, and its data are lost: {error}"),
         );
-        self.born(pending_create);
+        self.born(pending_create, None);
         self.drop_waiting();
         let known = self.state().attr.clone();
         self.reset(&known);
@@ -423,9 +438,13 @@ impl OpenInode {
         Err(lost)
     }
 
-    /// The create is no longer pending.
-    fn born(&self, pending_create: &PendingCreate) {
+    /// The create is no longer pending. `staged`: it has committed the write buffer as of this serial.
+    fn born(&self, pending_create: &PendingCreate, staged: Option<u64>) {
         let mut state = self.state();
+        // Not earlier: reads use only the buffer while the create is pending.
+        if staged == Some(state.dirty_serial) {
+            self.shared.budget.give(state.drop_unsent());
+        }
         state.pending_create = None;
         state.lease.end_unlimited();
         drop(state);
@@ -596,7 +615,7 @@ impl OpenInode {
     pub(crate) async fn flush(&self) -> Result<(), FsError> {
         loop {
             let waits = self.flush_data().await;
-            let published = self.publish().await;
+            let published = self.commit(None, true).await;
             if !waits || !self.state().is_on_chains() {
                 return published;
             }

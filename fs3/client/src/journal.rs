@@ -5,10 +5,12 @@
 
 use crate::FsError;
 use crate::cache::changes::Pinned;
+use crate::deferred::step;
 use crate::shared::Shared;
-use firefly_proto::meta::{BatchRequest, BatchStep, Inode};
+use firefly_proto::meta::{BatchRequest, BatchStep, Inode, NewFileRequest, StagedData};
 use firefly_proto::methods::meta as method;
 use firefly_types::{ErrorKind, lock};
+use prost::Message;
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -32,17 +34,77 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) type Created = oneshot::Sender<Result<Inode, FsError>>;
 
 /// One operation.
-pub(crate) struct Step {
-    pub(crate) request: BatchStep,
-    pub(crate) pinned: Arc<Pinned>,
-    pub(crate) kind: StepKind,
+struct Step {
+    pinned: Arc<Pinned>,
+    kind: StepKind,
 }
 
-pub(crate) enum StepKind {
-    /// Its file reports a failure. `None`: it was told of one already.
-    File(Option<Created>),
-    /// A description, for the report of a failure.
-    Other(String),
+enum StepKind {
+    /// A file's create. It can be amended until it is sent.
+    File {
+        request: Box<NewFileRequest>,
+        /// It and all later steps wait for the file's data.
+        is_staging: bool,
+        /// The file reports a failure. `None`: it has received one already.
+        created: Option<Created>,
+    },
+    /// Any other request, with a description for the report of a failure.
+    Other(BatchStep, String),
+}
+
+impl Step {
+    fn request(&self) -> BatchStep {
+        match &self.kind {
+            StepKind::File { request, .. } => {
+                step(method::NEW_FILE, &**request, 0, request.made.unwrap_or_default())
+            }
+            StepKind::Other(request, _) => request.clone(),
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        match &self.kind {
+            StepKind::File { request, .. } => request.encoded_len(),
+            StepKind::Other(request, _) => request.request.len(),
+        }
+    }
+
+    fn is_ready(&self) -> bool {
+        !matches!(self.kind, StepKind::File { is_staging: true, .. })
+    }
+}
+
+/// A create in the journal. It is sent once this is dropped.
+pub(crate) struct QueuedCreate<'a> {
+    shared: &'a Arc<Shared>,
+    /// For [`Journal::amend_create`].
+    pub(crate) position: u64,
+    pub(crate) staged: Option<StagedData>,
+}
+
+impl QueuedCreate<'_> {
+    fn mark_ready(&self) -> bool {
+        let mut queue = lock(&self.shared.meta.journal.queue);
+        if let Some(StepKind::File { request, is_staging, .. }) = queue.unsent(self.position) {
+            (request.staged, *is_staging) = (self.staged, false);
+        }
+        queue.start_sending()
+    }
+
+    /// As a drop, but the request may leave from this thread. The caller must hold no mutex.
+    pub(crate) fn send(self) {
+        if self.mark_ready() {
+            crate::spawn_eagerly(&self.shared.runtime, Box::pin(send_batches(self.shared.clone())));
+        }
+    }
+}
+
+impl Drop for QueuedCreate<'_> {
+    fn drop(&mut self) {
+        if self.mark_ready() {
+            self.shared.runtime.spawn(send_batches(self.shared.clone()));
+        }
+    }
 }
 
 #[derive(Default)]
@@ -67,6 +129,18 @@ struct Queue {
     outages: (u64, Option<FsError>),
     /// The first loss that no sync has reported.
     loss: Option<FsError>,
+}
+
+impl Queue {
+    fn unsent(&mut self, position: u64) -> Option<&mut StepKind> {
+        let index = position.checked_sub(self.added - self.steps.len() as u64)?;
+        self.steps.get_mut(index as usize).map(|step| &mut step.kind)
+    }
+
+    /// Whether the caller must start the task that sends batches.
+    fn start_sending(&mut self) -> bool {
+        self.steps.front().is_some_and(Step::is_ready) && !std::mem::replace(&mut self.is_sending, true)
+    }
 }
 
 /// Batches are sent without delay while this exists.
@@ -94,14 +168,38 @@ impl Journal {
         lock(&self.queue).acknowledged
     }
 
-    pub(crate) fn push(&self, shared: &Arc<Shared>, step: Step) {
+    /// Adds an operation other than a file's create.
+    pub(crate) fn push(&self, shared: &Arc<Shared>, request: BatchStep, pinned: Pinned, what: String) {
         let mut queue = lock(&self.queue);
-        queue.acknowledged += usize::from(matches!(step.kind, StepKind::Other(_)));
-        queue.steps.push_back(step);
-        queue.added += 1;
-        if !std::mem::replace(&mut queue.is_sending, true) {
+        queue.steps.push_back(Step { pinned: Arc::new(pinned), kind: StepKind::Other(request, what) });
+        (queue.added, queue.acknowledged) = (queue.added + 1, queue.acknowledged + 1);
+        if queue.start_sending() {
             shared.runtime.spawn(send_batches(shared.clone()));
         }
+    }
+
+    pub(crate) fn push_create<'a>(
+        &self,
+        shared: &'a Arc<Shared>,
+        request: Box<NewFileRequest>,
+        pinned: Arc<Pinned>,
+        created: Created,
+    ) -> QueuedCreate<'a> {
+        let mut queue = lock(&self.queue);
+        queue.steps.push_back(Step {
+            pinned,
+            kind: StepKind::File { request, is_staging: true, created: Some(created) },
+        });
+        queue.added += 1;
+        QueuedCreate { shared, position: queue.added - 1, staged: None }
+    }
+
+    /// Changes a create. `None`: it has been sent.
+    pub(crate) fn amend_create(&self, position: u64, change: impl FnOnce(&mut NewFileRequest)) -> Option<()> {
+        let mut queue = lock(&self.queue);
+        let StepKind::File { request, .. } = queue.unsent(position)? else { return None };
+        change(request);
+        Some(())
     }
 
     pub(crate) fn hurry(&self) -> Hurry<'_> {
@@ -144,8 +242,8 @@ impl Journal {
         let (mut queue, mut bytes) = (lock(&self.queue), 0);
         let fits = |step: &&Step| {
             let before = bytes;
-            bytes += step.request.request.len();
-            before < MAX_BATCH_BYTES
+            bytes += step.bytes();
+            before < MAX_BATCH_BYTES && step.is_ready()
         };
         let count = queue.steps.iter().take(MAX_BATCH_STEPS).take_while(fits).count();
         queue.steps.drain(..count).collect()
@@ -156,7 +254,7 @@ impl Journal {
         let mut queue = lock(&self.queue);
         queue.outages = (queue.outages.0 + 1, Some(error.clone()));
         for step in batch.iter_mut().chain(&mut queue.steps) {
-            if let StepKind::File(created) = &mut step.kind
+            if let StepKind::File { created, .. } = &mut step.kind
                 && let Some(created) = created.take()
             {
                 let _ = created.send(Err(error.clone()));
@@ -168,12 +266,12 @@ impl Journal {
 
     fn finish(&self, batch: Vec<Step>, result: Result<Vec<Inode>, FsError>) {
         let count = batch.len() as u64;
-        let acknowledged = batch.iter().filter(|step| matches!(step.kind, StepKind::Other(_))).count();
+        let acknowledged = batch.iter().filter(|step| matches!(step.kind, StepKind::Other(..))).count();
         let mut files = result.map(Vec::into_iter);
         for Step { kind, pinned, .. } in batch {
             drop(pinned);
             match (kind, &mut files) {
-                (StepKind::File(created), files) => {
+                (StepKind::File { created, .. }, files) => {
                     let missing =
                         || FsError::protocol(&"committing a deferred create", "the reply has no inode");
                     let file = files.as_mut().map_err(|error| error.clone());
@@ -181,8 +279,8 @@ impl Journal {
                     // Nobody listens if the caller was cancelled.
                     created.into_iter().zip([file]).for_each(|(created, file)| drop(created.send(file)));
                 }
-                (StepKind::Other(what), Err(error)) => self.record_loss(&what, error),
-                (StepKind::Other(_), Ok(_)) => {}
+                (StepKind::Other(_, what), Err(error)) => self.record_loss(&what, error),
+                (StepKind::Other(..), Ok(_)) => {}
             }
         }
         let mut queue = lock(&self.queue);
@@ -192,7 +290,7 @@ impl Journal {
     }
 }
 
-/// Commits batches until the journal is empty.
+/// Commits batches until the journal is empty or waits for data.
 async fn send_batches(shared: Arc<Shared>) {
     let journal = &shared.meta.journal;
     loop {
@@ -214,7 +312,7 @@ async fn send_batches(shared: Arc<Shared>) {
             result => journal.finish(batch, result),
         }
         let mut queue = lock(&journal.queue);
-        queue.is_sending = !queue.steps.is_empty();
+        queue.is_sending = queue.steps.front().is_some_and(Step::is_ready);
         if !queue.is_sending {
             return;
         }
@@ -224,11 +322,11 @@ async fn send_batches(shared: Arc<Shared>) {
 /// Sends a batch until the server answers. It keeps its lane, because a rename must not run twice.
 async fn commit(shared: &Shared, batch: &mut [Step]) -> Result<Vec<Inode>, FsError> {
     let meta = &shared.meta;
-    let steps: Vec<BatchStep> = batch.iter().map(|step| step.request.clone()).collect();
     let _awake = meta.gate.read().await;
     let lane = meta.lanes.take().await;
     loop {
-        let request = |caller| BatchRequest { caller: Some(caller), steps: steps.clone() };
+        let request =
+            |caller| BatchRequest { caller: Some(caller), steps: batch.iter().map(Step::request).collect() };
         let sent = meta.send_change(&lane, "committing deferred changes", method::BATCH, request).await;
         match sent {
             Err(error @ FsError::GaveUp { .. }) if !shared.stop.is_cancelled() => {

@@ -27,8 +27,10 @@ mod budget;
 mod cache;
 mod clone;
 mod deferred;
+mod deferred_attrs;
 mod deferred_close;
 mod delegation;
+mod eager;
 mod extents;
 mod fallocate;
 mod file;
@@ -56,6 +58,7 @@ mod reservations;
 mod shared;
 mod space;
 mod space_grant;
+mod staging;
 mod state;
 mod torn_reads;
 mod trash;
@@ -64,6 +67,8 @@ mod writeback;
 use fs3_chunks::{chunkio, coding, lanes, options, parallel, retry, stats};
 
 pub use clone::Cloned;
+#[doc(hidden)]
+pub use eager::spawn_eagerly;
 pub use file::{Durability, File};
 pub use firefly_proto::meta::{Entry, Inode, InodeKind, Name, Quota, Time};
 pub use fs::{Fs3, NAME_MAX, NewNode, OpenMode, Page, ROOT, SetAttr, SetTime, symlink_target};

@@ -19,11 +19,23 @@ const DEFAULT_PAGE_ENTRIES: usize = 1024;
 const MAX_PREFETCHES: u32 = 2;
 
 impl Shared {
-    async fn fetch_page(&self, who: &Credentials, request: ReadDirRequest) -> Result<ReadDirReply, FsError> {
+    async fn fetch_page(
+        &self,
+        who: &Credentials,
+        mut request: ReadDirRequest,
+    ) -> Result<ReadDirReply, FsError> {
+        if request.with_attributes {
+            request.prefetch = self.meta.cache.plan_directories(request.inode_id);
+        }
         let (what, stamp) = (format!("listing inode {}", request.inode_id), self.meta.cache.stamp());
         let message = |caller| ReadDirRequest { caller: Some(caller), ..request.clone() };
         let limit = self.options.call_timeout;
-        let page = self.meta.ask_within(limit, &what, method::READ_DIR, who, message).await?;
+        let page: ReadDirReply = self.meta.ask_within(limit, &what, method::READ_DIR, who, message).await?;
+        for (other, dir) in
+            page.prefetched.iter().filter_map(|other| Some((other, other.directory.as_ref()?)))
+        {
+            self.meta.cache.insert_page((dir.inode_id, &[]), other, stamp);
+        }
         self.meta.cache.insert_page((request.inode_id, &request.cursor), &page, stamp);
         Ok(page)
     }
@@ -38,7 +50,8 @@ impl Shared {
         {
             return Some(Err(error));
         }
-        let request = ReadDirRequest { caller: None, inode_id: dir, cursor, limit, with_attributes: true };
+        let request =
+            ReadDirRequest { inode_id: dir, cursor, limit, with_attributes: true, ..Default::default() };
         let page = self.fetch_page(&Credentials::ROOT, request).await;
         let is_leased = |page: &&ReadDirReply| page.directory.as_ref().is_some_and(|dir| dir.lease_ms > 0);
         let entries = page.as_ref().ok().filter(is_leased).map(|page| page.entries.len());
@@ -193,7 +206,7 @@ impl Fs3 {
                     meta.flush_deferred().await?;
                     let cursor = cursor.to_vec();
                     let request =
-                        ReadDirRequest { caller: None, inode_id: id, cursor, limit, with_attributes };
+                        ReadDirRequest { inode_id: id, cursor, limit, with_attributes, ..Default::default() };
                     self.shared.fetch_page(who, request).await?
                 }
             };

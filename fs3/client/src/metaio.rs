@@ -19,6 +19,7 @@ use firefly_net::Call;
 use firefly_proto::meta::{Caller, ChangeTrailer, Inode, RecalledReply, RecalledRequest};
 use firefly_proto::methods::meta as method;
 use firefly_types::lock;
+use futures::future::BoxFuture;
 use prost::Message;
 use prost::bytes::Bytes;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -202,7 +203,7 @@ impl MetaIo {
         what: &str,
         method: u16,
         who: &Credentials,
-        request: impl Fn(Caller) -> Q,
+        request: impl Fn(Caller) -> Q + Sync,
     ) -> Result<R, FsError> {
         if follows_names(method) {
             self.flush_deferred().await?;
@@ -217,10 +218,10 @@ impl MetaIo {
         what: &str,
         method: u16,
         who: &Credentials,
-        request: impl Fn(Caller) -> Q,
+        request: impl Fn(Caller) -> Q + Sync,
     ) -> Result<R, FsError> {
         let head =
-            self.call(limit, what, method, || request(self.caller(who, (0, 0))).encode_to_vec()).await?;
+            self.call(limit, what, method, &|| request(self.caller(who, (0, 0))).encode_to_vec()).await?;
         decode(&what, &head)
     }
 
@@ -230,7 +231,7 @@ impl MetaIo {
         what: &str,
         method: u16,
         who: (&Credentials, Scope<'_>),
-        request: impl Fn(Caller) -> Q,
+        request: impl Fn(Caller) -> Q + Sync,
     ) -> Result<R, FsError> {
         self.change_within(self.timeout, what, method, who, request).await
     }
@@ -242,12 +243,15 @@ impl MetaIo {
         what: &str,
         method: u16,
         (who, scope): (&Credentials, Scope<'_>),
-        request: impl Fn(Caller) -> Q,
+        request: impl Fn(Caller) -> Q + Sync,
     ) -> Result<R, FsError> {
         // First, so that no deferred change of the same entries can follow the flush.
         let in_flight = self.cache.begin_change(scope);
         if follows_names(method) {
             self.flush_deferred().await?;
+        } else if matches!(scope, Scope::Inodes(&[id]) if self.cache.has_deferred(id)) {
+            // A deferred change of the file's times must not overwrite those of a later write.
+            self.journal.flush().await?;
         }
         for open in in_flight.iter().flat_map(|in_flight| in_flight.open.chunks(MAX_ACKNOWLEDGED)) {
             self.acknowledge(&[], open).await?;
@@ -259,7 +263,7 @@ impl MetaIo {
         let _awake = self.gate.read().await;
         let lane = self.lanes.take().await;
         let head = || request(self.caller(who, (lane.channel(), lane.sequence()))).encode_to_vec();
-        let result = self.call(limit, what, method, head).await.and_then(|head| decode_change(what, &head));
+        let result = self.call(limit, what, method, &head).await.and_then(|head| decode_change(what, &head));
         match &result {
             Err(FsError::GaveUp { .. }) => drop(lane),
             _ => lane.answered(),
@@ -280,11 +284,11 @@ impl MetaIo {
         lane: &Lane<'_>,
         what: &str,
         method: u16,
-        request: impl Fn(Caller) -> Q,
+        request: impl Fn(Caller) -> Q + Sync,
     ) -> Result<(R, Option<Vec<u64>>), FsError> {
         let head =
             || request(self.caller(&Credentials::ROOT, (lane.channel(), lane.sequence()))).encode_to_vec();
-        decode_change(what, &self.call(self.timeout, what, method, head).await?)
+        decode_change(what, &self.call(self.timeout, what, method, &head).await?)
     }
 
     /// The server to ask at the `nth` try of a round: the one that answered last, then the others.
@@ -298,12 +302,23 @@ impl MetaIo {
         servers.get((start.unwrap_or(0) + nth) % servers.len().max(1))
     }
 
-    async fn call(
+    /// Boxed, because the future is large and operations that the cache answers would copy it too.
+    fn call<'a>(
+        &'a self,
+        limit: Duration,
+        what: &'a str,
+        method: u16,
+        head: &'a (dyn Fn() -> Vec<u8> + Sync),
+    ) -> BoxFuture<'a, Result<Bytes, FsError>> {
+        Box::pin(self.call_with_retries(limit, what, method, head))
+    }
+
+    async fn call_with_retries(
         &self,
         limit: Duration,
         what: &str,
         method: u16,
-        head: impl Fn() -> Vec<u8>,
+        head: &(dyn Fn() -> Vec<u8> + Sync),
     ) -> Result<Bytes, FsError> {
         let (mut retry, mut nth) = (Retry::new(&what, &self.stats, &self.session), 0);
         let missing =

@@ -162,7 +162,8 @@ impl File {
         let ahead =
             if plan.offset == 0 { 0 } else { (shared.options.readahead_per_file as u64 / block).max(1) };
         for number in first..=(last + ahead).min((length - 1) / block) {
-            let part = Part { start: number * block, bytes };
+            // A small file takes a small buffer.
+            let part = Part { start: number * block, bytes: block.min(length.next_power_of_two()) as u32 };
             match blocks.get(part, &shared.readahead) {
                 Some((cell, _)) if number <= last => plan.blocks.push((part, cell)),
                 Some((cell, true)) => plan.ahead.push((part, cell)),

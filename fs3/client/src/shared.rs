@@ -15,6 +15,7 @@ use crate::reservations::Reservations;
 use crate::routing::RoutingCache;
 use crate::space::SpaceCache;
 use crate::space_grant::SpaceGrant;
+use crate::staging::Slots;
 use crate::stats::Stats;
 use crate::transport::Transport;
 use firefly_control::Session;
@@ -48,6 +49,7 @@ pub(crate) struct Shared {
     pub(crate) space: SpaceCache,
     pub(crate) space_grant: SpaceGrant,
     pub(crate) reservations: Reservations,
+    pub(crate) staging: Slots,
     pub(crate) leases: Leases,
     pub(crate) locks: Arc<Locks>,
     pub(crate) runtime: tokio::runtime::Handle,
@@ -81,6 +83,7 @@ impl Shared {
             space: SpaceCache::default(),
             space_grant: SpaceGrant::default(),
             reservations: Reservations::default(),
+            staging: Slots::default(),
             leases: Leases::default(),
             locks: Arc::default(),
             options,

@@ -40,6 +40,8 @@ pub(crate) struct State {
     pub(crate) pending_create: Option<Arc<PendingCreate>>,
     /// Attributes that the pending create sets in addition.
     pub(crate) pending_attributes: Option<SetAttr>,
+    /// The position of the pending create in the journal, if it is its first attempt.
+    pub(crate) journal_position: Option<u64>,
     /// The committed inline data, and their inode version.
     inline_data: Option<(u64, Arc<[u8]>)>,
     /// Writes go to the chains, even if none of them is committed yet.
@@ -160,6 +162,7 @@ impl State {
             tickets,
             pending_create: None,
             pending_attributes: None,
+            journal_position: None,
             inline_data: None,
             goes_to_chains: false,
             stored_end: None,

@@ -32,6 +32,9 @@ pub const LEASE: Duration = Duration::from_millis(1500);
 /// returns.
 pub const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The server deletes a staging slot that no file has taken after this time.
+pub const STAGING_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// A position in the sequence of changes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Mark(u64);
@@ -240,6 +243,16 @@ impl Leases {
     pub fn has_other_visitors(&self, client: ClientId, dir: InodeId) -> bool {
         let is_other = |segment: &Segment| segment.visitors.get(&dir).is_some_and(|one| *one != Some(client));
         is_other(&self.young) || is_other(&self.old)
+    }
+
+    /// Whether another client may hold a lease on the inode.
+    pub fn has_other_holders(&self, client: ClientId, inode: InodeId) -> bool {
+        let timed = [&self.young, &self.old].into_iter().filter_map(|segment| segment.held.get(&inode));
+        timed
+            .flat_map(BTreeMap::keys)
+            .copied()
+            .chain(self.renewed.holders(inode))
+            .any(|holder| holder != client)
     }
 
     /// Starts a change.

@@ -19,13 +19,13 @@ use crate::ring_listener::Rings;
 use crate::stale_retry::StaleRetries;
 use fs3_client::{Fs3, OpenMode};
 use fs3ring::layout::Address;
+use futures::future::BoxFuture;
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Waker};
 
 /// Largest read or write, bytes: what this kernel's limit of pages per request allows, and one
 /// read-ahead block.
@@ -131,6 +131,11 @@ impl Core {
 
     /// Runs an operation on the runtime.
     pub(crate) fn run(self: &Arc<Self>, operation: impl Future<Output = ()> + Send + 'static) {
+        self.runtime.spawn(self.counted(Box::pin(operation)));
+    }
+
+    /// Counts the operation as running until it ends.
+    fn counted(self: &Arc<Self>, operation: BoxFuture<'static, ()>) -> impl Future<Output = ()> + use<> {
         struct Running(Arc<Core>);
         impl Drop for Running {
             fn drop(&mut self) {
@@ -139,23 +144,16 @@ impl Core {
         }
         self.running.fetch_add(1, Ordering::AcqRel);
         let running = Running(self.clone());
-        self.runtime.spawn(async move {
+        async move {
             let _running = running;
             operation.await;
-        });
+        }
     }
 
     /// As [`Core::run`], for what takes little time until it is answered or asks a server: begun here, so that no other thread
     /// has to wake up for it.
     pub(crate) fn run_here(self: &Arc<Self>, operation: impl Future<Output = ()> + Send + 'static) {
-        let mut operation = Box::pin(operation);
-        let begun = {
-            let _runtime = self.runtime.enter();
-            operation.as_mut().poll(&mut Context::from_waker(Waker::noop()))
-        };
-        if begun.is_pending() {
-            self.run(operation);
-        }
+        fs3_client::spawn_eagerly(&self.runtime, Box::pin(self.counted(Box::pin(operation))));
     }
 
     pub(crate) fn notifier(&self) -> Option<&Notifier> {

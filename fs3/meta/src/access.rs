@@ -276,9 +276,9 @@ pub(crate) fn check_change(op: &mut Op<'_>, change: &Change) -> Result<(), MetaE
             return Err(administration());
         }
         // These touch only the client's own sessions, or omit what the key does not reach.
-        Change::Batch(_) | Change::EndSessions(_) | Change::Accessed(_) => &[],
+        Change::Batch(_) | Change::EndSessions(_) | Change::Accessed(_) | Change::StagingSlots(_) => &[],
         Change::SetAttr { inode, .. }
-        | Change::HoldNames { inode }
+        | Change::HoldNames { inode, .. }
         | Change::Close { inode, .. }
         | Change::Sync { inode, .. }
         | Change::SetXattr { inode, .. }

@@ -87,26 +87,32 @@ impl Meta {
     ) -> Result<bool, MetaError> {
         let corrupt =
             |error: prost::DecodeError| MetaError::Corrupt { what: "reply", why: error.to_string() };
-        let (parent, entries) = match question {
+        let entries = match question {
             Question::Lookup { parent, name } => {
                 let inode = wire::InodeReply::decode(reply).map_err(corrupt)?.inode.unwrap_or_default();
-                (*parent, vec![(name.clone(), inode.inode_id, inode.kind)])
+                vec![(*parent, name.clone(), inode.inode_id, inode.kind)]
             }
             Question::ReadDir(request) => {
-                let entries = wire::ReadDirReply::decode(reply).map_err(corrupt)?.entries.into_iter();
-                (
-                    InodeId(request.inode_id),
-                    entries.map(|entry| (entry.name, entry.inode_id, entry.kind)).collect(),
-                )
+                let first = wire::ReadDirReply::decode(reply).map_err(corrupt)?;
+                let others = first
+                    .prefetched
+                    .into_iter()
+                    .filter_map(|page| Some((page.directory?.inode_id, page.entries)));
+                let of_page = |(dir, entries): (u64, Vec<wire::Entry>)| {
+                    entries
+                        .into_iter()
+                        .map(move |entry| (InodeId(dir), entry.name, entry.inode_id, entry.kind))
+                };
+                others.chain([(request.inode_id, first.entries)]).flat_map(of_page).collect()
             }
             _ => return Ok(true),
         };
         let (tx, mut missing) = (self.kv.begin(), Vec::new());
-        for (name, id, kind) in entries {
+        for (parent, name, id, kind) in entries {
             if kind != i32::from(wire::InodeKind::Directory)
                 && tx.snapshot_get(&keys::backlink(InodeId(id), parent, &name))?.is_none()
             {
-                missing.push((name, InodeId(id)));
+                missing.push((parent, name, InodeId(id)));
             }
         }
         drop(tx);
@@ -115,9 +121,9 @@ impl Meta {
         }
         let record = |op: &mut Op<'_>| {
             let mut is_current = true;
-            for (name, id) in &missing {
-                match op.entry(parent, name)? {
-                    Some(entry) if entry.inode == *id => op.put_backlink(*id, parent, name),
+            for (parent, name, id) in &missing {
+                match op.entry(*parent, name)? {
+                    Some(entry) if entry.inode == *id => op.put_backlink(*id, *parent, name),
                     _ => is_current = false,
                 }
             }

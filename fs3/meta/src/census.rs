@@ -191,7 +191,7 @@ impl Meta {
     }
 
     async fn begin_census(&self) -> Result<Census, MetaError> {
-        let horizon = self.ids.data_horizon();
+        let horizon = self.data_horizon()?;
         transact(self.kv.as_ref(), |tx| seal(tx, horizon)).await?;
         let mut snapshot = self.kv.begin();
         Ok(Census {

@@ -94,7 +94,10 @@ pub(crate) enum Change {
     /// The client begins to answer for removals of names in a directory.
     HoldNames {
         inode: InodeId,
+        prefetch: Vec<InodeId>,
     },
+    /// Allocates this many staging slots.
+    StagingSlots(usize),
     /// Removals that it has answered for.
     RemoveNames(wire::RemoveNamesRequest),
     Batch(batch::Batch),
@@ -142,7 +145,14 @@ pub(crate) enum Change {
 impl Change {
     /// Whether it only makes the namespace larger: refused while the store's disk is nearly full.
     pub(crate) fn adds(&self) -> bool {
-        matches!(self, Self::Create(_) | Self::Clone(_) | Self::Link { .. } | Self::SetXattr { .. })
+        matches!(
+            self,
+            Self::Create(_)
+                | Self::Clone(_)
+                | Self::Link { .. }
+                | Self::SetXattr { .. }
+                | Self::StagingSlots(_)
+        )
     }
 
     /// Whether it empties an existing file, which may then need a new data id.
@@ -372,7 +382,14 @@ pub(crate) fn look(number: u16, head: &[u8], key: Option<&Arc<VerifiedKey>>) -> 
         }
         method::HOLD_NAMES => {
             let r: wire::HoldNamesRequest = decode(head)?;
-            change(r.caller, Change::HoldNames { inode: InodeId(r.inode_id) })
+            check_number("a directory count", r.prefetch.len())?;
+            let prefetch = r.prefetch.into_iter().map(InodeId).collect();
+            change(r.caller, Change::HoldNames { inode: InodeId(r.inode_id), prefetch })
+        }
+        method::STAGING_SLOTS => {
+            let r: wire::StagingSlotsRequest = decode(head)?;
+            check_number("a slot count", r.count as usize)?;
+            change(r.caller, Change::StagingSlots(r.count as usize))
         }
         method::REMOVE_NAMES => {
             let mut r: wire::RemoveNamesRequest = decode(head)?;

@@ -494,6 +494,7 @@ pub async fn run(
         let mut has_more = false;
         let work = async {
             meta.end_brief_sessions().await?;
+            meta.expire_staging_slots().await?;
             meta.forget_absent().await?;
             meta.cut_tails().await?;
             meta.remove_dropped(chunks.as_ref(), min_age).await?;

@@ -6,7 +6,7 @@ use crate::caller::Caller;
 use crate::census::CensusSlot;
 use crate::clients::LastSeen;
 use crate::clock::{Clock, stamp};
-use crate::door::{self, Change, Question};
+use crate::door::{self, Change};
 use crate::error::MetaError;
 use crate::garbage::ChunkRemover;
 use crate::gate;
@@ -18,19 +18,16 @@ use crate::layout::ClusterLayout;
 use crate::lease_holders::LeaseHolders;
 use crate::locks::Locks;
 use crate::op::{ANSWERS, Fresh, Op, ROOT};
-use crate::ops::inventory;
 use crate::ops::tree::{self, Survey};
-use crate::ops::{
-    attr, batch, clone, create, delegation, inline, link, names, open, orphan, quota, readdir, rename,
-    sharing, statfs, trash, xattr,
-};
+use crate::ops::{attr, batch, clone, create, delegation, link, open, orphan, quota, rename, trash, xattr};
 use crate::perm::Cred;
 use crate::quotas::{Proposal, Quotas, Taken};
 use crate::readers::{Leaving, Readers};
-use crate::recalls::{Claim, Liveness, Recaller};
+use crate::recalls::{Claim, Recaller};
 use crate::retention::Retention;
 use crate::schema::{InodeRecord, Kind, LaneReply, QuotaRecord, Tally, Usage, keys};
 use crate::space::DiskSpace;
+use crate::staging;
 use firefly_proto::meta as wire;
 use firefly_proto::methods::meta as method;
 use firefly_proto::mgmtd::RoutingTable;
@@ -90,14 +87,6 @@ pub struct Meta {
     pub(crate) checks_orphans: AtomicBool,
     /// The version and the access keys of the newest routing table.
     pub(crate) valid_keys: watch::Sender<RoutingTable>,
-}
-
-/// Clients that have files open for writing, and the state of each file but for what they may have written to it.
-type Writers = Vec<(ClientId, wire::Inode)>;
-
-fn unwritten(inode: &wire::Inode) -> wire::Inode {
-    let (length, version, has_holes, hole_map) = Default::default();
-    wire::Inode { length, version, has_holes, hole_map, mtime: None, ctime: None, ..inode.clone() }
 }
 
 /// After its start a server waits so long for the manager, before it has its clients ask again.
@@ -261,7 +250,7 @@ impl Meta {
         if Locks::serves(number) || is_newer {
             self.need_format(format::SECOND).await?;
         }
-        if number == method::BATCH {
+        if matches!(number, method::BATCH | method::STAGING_SLOTS) {
             self.need_format(format::NEWEST).await?;
         }
         if Locks::serves(number) {
@@ -297,211 +286,7 @@ impl Meta {
         }
     }
 
-    /// Answers a question; what others have written to the file that it is about, and not published, comes first.
-    pub(crate) async fn question(&self, caller: &Caller, question: &Question) -> Result<Vec<u8>, MetaError> {
-        self.hear(caller);
-        match question {
-            // Before the look whether it is there.
-            Question::OpenBriefly(request) => {
-                self.readers.enter(InodeId(request.inode_id), self.clock.monotonic()).await;
-            }
-            Question::GetAttr { inode, settled: true, read_only, .. } => {
-                self.settle_data(caller, *inode, *read_only).await?;
-            }
-            Question::StatFs { .. } | Question::ListQuotas => self.discount_unlinked().await?,
-            Question::Room { inode, length } => self.prepare_max_length(caller, *inode, *length).await?,
-            _ => {}
-        }
-        let has_others = self.recaller.has_others(caller.client);
-        let mut looked = Writers::new();
-        loop {
-            let (reply, mut writers) = match self.answer(caller, question, has_others) {
-                Err(MetaError::Small(id)) => {
-                    self.to_chains(id, &mut self.recaller.claim(caller.client)).await?;
-                    continue;
-                }
-                Err(MetaError::Shared(id, need)) => {
-                    self.unshare(id, need, &mut self.recaller.claim(caller.client)).await?;
-                    continue;
-                }
-                answer => answer?,
-            };
-            // Where more has changed meanwhile, the name may lead to another file, and what was written before that change
-            // must show with it.
-            writers.retain(|writer| !looked.contains(writer));
-            if writers.is_empty() {
-                // A writer may have fallen silent while it was waited for.
-                match question {
-                    Question::GetAttr { inode, settled: true, read_only: false, .. }
-                        if self.has_dead_writer(*inode, caller.client)? =>
-                    {
-                        self.settle_data(caller, *inode, false).await?;
-                        continue;
-                    }
-                    _ => return reply,
-                }
-            }
-            if !self.recaller.flush_writers(&writers).await {
-                let why = "another node is still flushing its writes to this file: try again";
-                return Err(MetaError::Unavailable(why.into()));
-            }
-            looked.append(&mut writers);
-        }
-    }
-
-    /// Answers from one snapshot, which holds everything acknowledged before. Also returns who may have written to
-    /// the file without having published that.
-    fn answer(
-        &self,
-        caller: &Caller,
-        question: &Question,
-        has_others: bool,
-    ) -> Result<(Result<Vec<u8>, MetaError>, Writers), MetaError> {
-        // Who has answered for removals in a directory carries them out before anybody else looks at it.
-        let dir = match question {
-            Question::Lookup { parent, .. } => Some(*parent),
-            Question::ReadDir(request) => Some(InodeId(request.inode_id)),
-            Question::ListTrash(request) => Some(InodeId(request.inode_id)),
-            _ => None,
-        };
-        if let Some(dir) = dir {
-            self.recaller.visit(caller.client, dir);
-        }
-        let since = self.recaller.mark();
-        let mut tx = self.kv.begin();
-        gate::pass(&mut tx, caller, false)?;
-        let now = self.clock.monotonic();
-        self.seen.note(caller.client, now);
-        let (mut leaving, mut claim) = (self.readers.leaving(now), self.recaller.claim(caller.client));
-        let asker = (caller.client, caller.epoch);
-        let mut op = running(&mut tx, (&caller.cred, &self.quotas), asker, 0, &mut leaving, &mut claim);
-        let op = &mut op;
-        op.knows_shares = caller.knows_shares;
-        if let Some(reply) = access::check_question(op, question)? {
-            return Ok((Ok(reply), Writers::new()));
-        }
-        let holders = match dir.filter(|_| has_others) {
-            Some(dir) => self.other_holders(op, dir)?,
-            None => Vec::new(),
-        };
-        let mut writers = Writers::new();
-        let mut tell = |op: &mut Op<'_>, inode: &mut wire::Inode| -> Result<(), MetaError> {
-            let id = InodeId(inode.inode_id);
-            let others = if has_others { self.other_writers(op, id, inode.kind())? } else { Vec::new() };
-            let may_read = caller.knows_shares || inode.shares.is_empty();
-            if others.is_empty() && holders.is_empty() && caller.answers && may_read {
-                match caller.renews {
-                    true => self.recaller.grant_renewed(caller.client, inode, since),
-                    false => inode.lease_ms = self.recaller.grant(caller.client, id, since),
-                }
-            }
-            inode.shared = !others.is_empty() && inode.kind() == wire::InodeKind::File;
-            writers.extend(others.into_iter().map(|client| (client, unwritten(inode))));
-            Ok(())
-        };
-        let reply = match question {
-            Question::Lookup { parent, name } => {
-                let inode = match names::lookup(op, *parent, name) {
-                    // Who answers for names there may have made it.
-                    Err(missing @ MetaError::NoEntry { .. }) => return Ok((Err(missing), holders)),
-                    found => found?,
-                };
-                let mut inode = op.show(&inode);
-                tell(op, &mut inode)?;
-                if has_others && inode.lease_ms == 0 && inode.kind() == wire::InodeKind::File {
-                    self.readers.found(InodeId(inode.inode_id), now);
-                }
-                wire::InodeReply { inode: Some(inode) }.encode_to_vec()
-            }
-            Question::GetAttr { inode, settled, with_small, on_chains, need, .. } => {
-                let record = op.inode(*inode)?;
-                if *on_chains {
-                    inline::need_none(&record)?;
-                }
-                if *settled {
-                    sharing::need_known(op, &record)?;
-                }
-                if let Some(need) = need.filter(|need| record.shares.next(*need, 1).is_some()) {
-                    return Err(MetaError::Shared(record.id, need));
-                }
-                let mut inode = op.show(&record);
-                tell(op, &mut inode)?;
-                if *with_small && (*settled || op.data_rights(&record).0) {
-                    inode.small = inline::show(op, &record)?;
-                }
-                wire::InodeReply { inode: Some(inode) }.encode_to_vec()
-            }
-            Question::OpenBriefly(request) => {
-                let mut reply = open::open_briefly(op, request, caller.answers)?;
-                if let Some(inode) = &mut reply.inode {
-                    tell(op, inode)?;
-                }
-                reply.encode_to_vec()
-            }
-            Question::ReadDir(request) => {
-                let mut reply = readdir::read(op, request, caller.renews)?;
-                let children = reply.entries.iter_mut().filter_map(|entry| entry.inode.as_mut());
-                for inode in children.chain(&mut reply.directory) {
-                    tell(op, inode)?;
-                }
-                // A file that somebody writes comes without a lease: whoever wants to know its length asks for it.
-                writers.clear();
-                reply.encode_to_vec()
-            }
-            Question::ReadInline(ids) => inline::read_many(op, ids)?.encode_to_vec(),
-            Question::StatFs { inode } => statfs::statfs(op, *inode)?.encode_to_vec(),
-            Question::ListQuotas => quota::list(op)?.encode_to_vec(),
-            Question::Room { inode, length } => {
-                wire::RoomReply { length: quota::max_length(op, *inode, *length)? }.encode_to_vec()
-            }
-            Question::ListPending { after } => {
-                orphan::list_pending(op, after, self.ids.data_horizon())?.encode_to_vec()
-            }
-            Question::ListTrash(request) => trash::list(op, request)?.encode_to_vec(),
-            Question::ListFiles(request) => inventory::files(op, request)?.encode_to_vec(),
-            Question::ListNames(request) => inventory::names(op, &request.cursor)?.encode_to_vec(),
-            Question::FindReferenced(request) => inventory::referenced(op, &request.data)?.encode_to_vec(),
-            Question::GetXattr { inode, name } => {
-                wire::GetXattrReply { value: xattr::get(op, *inode, name)? }.encode_to_vec()
-            }
-            Question::ListXattr { inode } => {
-                wire::ListXattrReply { names: xattr::list(op, *inode)? }.encode_to_vec()
-            }
-        };
-        writers.extend(holders);
-        Ok((Ok(reply), writers))
-    }
-
-    /// Other clients that may answer for removals of names in `dir`.
-    fn other_holders(&self, op: &mut Op<'_>, dir: InodeId) -> Result<Writers, MetaError> {
-        let clients = self.other_writers(op, dir, wire::InodeKind::Directory)?;
-        let inode = wire::Inode { inode_id: dir.0, ..wire::Inode::default() };
-        Ok(clients.into_iter().map(|client| (client, inode.clone())).collect())
-    }
-
-    /// Other clients that have the file open for writing and still live.
-    fn other_writers(
-        &self,
-        op: &mut Op<'_>,
-        id: InodeId,
-        kind: wire::InodeKind,
-    ) -> Result<Vec<ClientId>, MetaError> {
-        if !matches!(kind, wire::InodeKind::File | wire::InodeKind::Directory) {
-            return Ok(Vec::new());
-        }
-        let mut others: Vec<ClientId> = op
-            .sessions(id)?
-            .into_iter()
-            .filter(|(_, session)| session.write && session.client != op.client)
-            .map(|(_, session)| session.client)
-            .filter(|client| self.recaller.liveness(*client) != Liveness::Dead)
-            .collect();
-        others.sort_unstable();
-        others.dedup();
-        Ok(others)
-    }
-
-    fn hear(&self, caller: &Caller) {
+    pub(crate) fn hear(&self, caller: &Caller) {
         if !caller.answers {
             self.recaller.note_legacy(caller.client);
         }
@@ -669,13 +454,16 @@ impl Meta {
                     // Reservations were granted under the old limits. A client that answers late still gets the recall.
                     self.recaller.recall_quotas(wire::QuotaRecall::default()).await;
                 }
+                if let Change::HoldNames { .. } = change {
+                    // After the commit, no other client gets a lease on a name in the directory.
+                    let mut granted = door::decode(&reply)?;
+                    delegation::mark_unvisited(&mut granted, &|dir| {
+                        self.recaller.is_unvisited(caller.client, dir)
+                    });
+                    reply = granted.encode_to_vec();
+                }
                 if caller.renews {
                     reply.extend(claim.trailer().encode_to_vec());
-                }
-                if let Change::HoldNames { inode } = change {
-                    // After the commit, no other client gets a lease on a name in the directory.
-                    let is_unvisited = self.recaller.is_unvisited(caller.client, *inode);
-                    reply.extend(wire::HoldNamesReply { is_unvisited, ..Default::default() }.encode_to_vec());
                 }
                 let lease_ms = claim.committed(told.filter(|_| caller.answers && !is_shared));
                 if lease_ms > 0 || told_small.is_some() {
@@ -690,14 +478,20 @@ impl Meta {
         }
     }
 
-    /// The numbers for the steps of a batch.
+    /// The numbers for the steps of a request that has several.
     async fn step_ids(&self, change: &Change) -> Result<Vec<batch::StepIds>, MetaError> {
-        let Change::Batch(batch) = change else { return Ok(Vec::new()) };
-        let mut ids = Vec::new();
-        for change in batch.changes() {
-            let is_file = matches!(change, Change::Create(new) if new.kind == Kind::File);
-            let data = if is_file { self.ids.for_data(self.kv.as_ref()).await? } else { DataId(0) };
-            ids.push(batch::StepIds { data, tick: self.clock.tick() });
+        let is_file = |change: &Change| matches!(change, Change::Create(new) if new.kind == Kind::File);
+        let (needs_data, needs_session): (Vec<bool>, bool) = match change {
+            Change::Batch(batch) => (batch.changes().map(is_file).collect(), false),
+            Change::StagingSlots(count) => (vec![true; *count], false),
+            Change::HoldNames { prefetch, .. } => (vec![false; prefetch.len()], true),
+            _ => return Ok(Vec::new()),
+        };
+        let (kv, mut ids) = (self.kv.as_ref(), Vec::new());
+        for needs_data in needs_data {
+            let data = if needs_data { self.ids.for_data(kv).await? } else { DataId(0) };
+            let session = if needs_session { self.ids.for_session(kv).await? | ANSWERS } else { 0 };
+            ids.push(batch::StepIds { data, session, tick: self.clock.tick() });
         }
         Ok(ids)
     }
@@ -826,7 +620,12 @@ fn run<'a>(
             let survey = survey.as_ref().map_err(Clone::clone)?;
             plain(wire::RemoveTreeReply { removed: tree::detach(op, *parent, name, survey)? })
         }
-        Change::HoldNames { inode } => plain(delegation::open(op, *inode, fresh.session, layout)?),
+        Change::HoldNames { inode, prefetch } => {
+            let first = delegation::open(op, *inode, fresh.session, layout)?;
+            let others = prefetch.iter().zip(step_ids).map(|(dir, ids)| (*dir, ids.session));
+            plain(wire::HoldNamesReply { prefetched: delegation::open_unused(op, others, layout)?, ..first })
+        }
+        Change::StagingSlots(_) => plain(staging::allocate(op, step_ids.iter().map(|ids| ids.data), layout)?),
         Change::RemoveNames(request) => plain(delegation::remove(op, request)?),
         Change::Batch(steps) => plain(batch::run(op, steps, step_ids, layout)?),
         Change::Restore(wanted) => plain(wire::RestoreReply { done: trash::restore(op, wanted)? }),

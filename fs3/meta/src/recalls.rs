@@ -474,6 +474,11 @@ impl Claim {
         }
     }
 
+    /// Whether a change of `inode` would recall another client's lease.
+    pub(crate) fn has_other_holders(&self, inode: InodeId) -> bool {
+        self.recaller.lock().leases.has_other_holders(self.by, inode)
+    }
+
     /// Whether another client had cached a name of `inode`.
     pub(crate) fn was_known(&self, inode: InodeId) -> bool {
         self.unnamed.contains_key(&inode)

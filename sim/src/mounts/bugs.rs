@@ -83,6 +83,12 @@ pub enum Bug {
     LeakyRemoval,
     /// A new metadata leader does not fence the storage requests of the old one. It has a directed test.
     UnfencedLeader,
+    /// A client is not told that its staging slot has expired. It has a directed test.
+    ExpiredSlot,
+    /// A client does not learn that another node reads its delegated directory. It has a directed test.
+    HiddenObserver,
+    /// A prefetch lists a directory without the changes under another node's delegation. It has a directed test.
+    DelegatedPrefetch,
 }
 
 /// The bugs that runs with [`super::Options::recovery`] must find, each by this rule.
@@ -177,11 +183,12 @@ pub(super) async fn answer(
         (Some(Bug::LongLength), method::CLOSE) => {
             meta.handle(method, &modified(head, |close: &mut CloseRequest| longer(&mut close.length))).await
         }
-        (Some(Bug::LostRecall), method::WATCH) => {
+        (Some(Bug::LostRecall | Bug::HiddenObserver), method::WATCH) => {
             let reply = meta.handle(method, head).await?;
             let mut ids = Vec::new();
             let reply = modified(&reply, |reply: &mut WatchReply| {
-                ids.extend(reply.recalls.drain(..).map(|recall| recall.id));
+                let is_lost = |recall: &mut Recall| recall.look || bug == Some(Bug::LostRecall);
+                ids.extend(reply.recalls.extract_if(.., is_lost).map(|recall| recall.id));
             });
             let caller = WatchRequest::decode(head).expect("a valid message").caller;
             meta.handle(method::RECALLED, &RecalledRequest { open: Vec::new(), caller, ids }.encode_to_vec())
@@ -220,6 +227,32 @@ pub(super) async fn answer(
             };
             reply.extend(ChangeTrailer { touched: Some(TouchedInodes::default()) }.encode_to_vec());
             Ok(reply)
+        }
+        (Some(Bug::ExpiredSlot), method::BATCH) => {
+            let steps = BatchRequest::decode(head).expect("a valid message").steps;
+            let creates = steps.iter().filter_map(|step| NewFileRequest::decode(&step.request[..]).ok());
+            Ok(modified(&meta.handle(method, head).await?, |reply: &mut BatchReply| {
+                for (id, staged) in creates.filter_map(|create| Some((create.inode_id, create.staged?))) {
+                    reply
+                        .files
+                        .iter_mut()
+                        .filter(|file| file.inode_id == id)
+                        .for_each(|file| file.data_id = staged.data_id);
+                }
+            }))
+        }
+        (Some(Bug::DelegatedPrefetch), method::READ_DIR) => {
+            let wanted = ReadDirRequest::decode(head).expect("a valid message").prefetch;
+            Ok(modified(&meta.handle(method, head).await?, |reply: &mut ReadDirReply| {
+                // Earlier pages of the reply take precedence.
+                let directories =
+                    wanted.into_iter().map(|inode_id| Some(Inode { inode_id, ..reply.directory.clone()? }));
+                reply.prefetched.extend(directories.map(|directory| ReadDirReply {
+                    directory,
+                    end: true,
+                    ..Default::default()
+                }));
+            }))
         }
         (Some(Bug::ReorderedBatch), method::BATCH) => {
             meta.handle(method, &modified(head, |batch: &mut BatchRequest| batch.steps.reverse())).await

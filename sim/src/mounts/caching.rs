@@ -12,19 +12,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-const ADMIN: &Credentials = &Credentials::ROOT;
-const WRITE: OpenMode = OpenMode { write: true, read: true, execute: false, truncate: false };
+pub(super) const ADMIN: &Credentials = &Credentials::ROOT;
+pub(super) const WRITE: OpenMode = OpenMode { write: true, read: true, execute: false, truncate: false };
 
 /// After this time, an inode that another node changed gets leases again, and a new server knows all readers.
-const QUIET: Duration = Duration::from_secs(11);
+pub(super) const QUIET: Duration = Duration::from_secs(11);
 
-struct Setup {
-    cluster: Arc<Cluster>,
-    a: Arc<Fs3>,
-    b: Arc<Fs3>,
+pub(super) struct Setup {
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) a: Arc<Fs3>,
+    pub(super) b: Arc<Fs3>,
 }
 
-fn run<T>(seed: u64, bug: Option<Bug>, test: impl AsyncFnOnce(&Setup) -> T) -> T {
+pub(super) fn run<T>(seed: u64, bug: Option<Bug>, test: impl AsyncFnOnce(&Setup) -> T) -> T {
     run_in_simulated_time(async {
         let cluster = Cluster::new(seed, Options { bug, ..Options::default() }).await;
         cluster.network.calm();
@@ -34,18 +34,18 @@ fn run<T>(seed: u64, bug: Option<Bug>, test: impl AsyncFnOnce(&Setup) -> T) -> T
 }
 
 impl Setup {
-    fn count(&self, what: &str) -> u64 {
+    pub(super) fn count(&self, what: &str) -> u64 {
         self.cluster.counts.all().get(what).copied().unwrap_or(0)
     }
 
-    async fn requests(&self, work: impl Future<Output = ()>) -> u64 {
+    pub(super) async fn requests(&self, work: impl Future<Output = ()>) -> u64 {
         let before = self.count("metadata requests");
         work.await;
         self.count("metadata requests") - before
     }
 
     /// Gives client `a` a delegation for the root directory that it may use for everything.
-    async fn delegate(&self) {
+    pub(super) async fn delegate(&self) {
         self.a.defer_changes();
         for _ in 0..30 {
             put(&self.a, ROOT, "scratch", b"").await;
@@ -55,21 +55,21 @@ impl Setup {
     }
 }
 
-async fn put(fs: &Fs3, dir: u64, name: &str, data: &[u8]) -> u64 {
+pub(super) async fn put(fs: &Fs3, dir: u64, name: &str, data: &[u8]) -> u64 {
     let (attr, file) = fs.create(ADMIN, dir, name.as_bytes(), 0o644, false, WRITE).await.unwrap();
     file.write_at(0, data, Durability::Buffered).await.unwrap();
     file.close().await.unwrap();
     attr.inode_id
 }
 
-async fn get(fs: &Fs3, who: &Credentials, path: &str) -> Result<Vec<u8>, FsError> {
+pub(super) async fn get(fs: &Fs3, who: &Credentials, path: &str) -> Result<Vec<u8>, FsError> {
     let id = fs.stat_path(who, path, true).await?.inode_id;
     let (_, file) = fs.open(who, id, OpenMode::default()).await?;
     let data = file.read_at(0, 1 << 20, false).await?.to_vec();
     file.close().await.map(|()| data)
 }
 
-async fn names(fs: &Fs3, dir: u64) -> Vec<String> {
+pub(super) async fn names(fs: &Fs3, dir: u64) -> Vec<String> {
     let entries = fs.list_inode(ADMIN, dir).await.unwrap();
     entries.into_iter().map(|entry| String::from_utf8(entry.name).unwrap()).collect()
 }
@@ -282,7 +282,7 @@ fn concurrent_writers_in_one_directory_defer_their_creates() {
                 }
             };
             futures::future::join_all((0..16).map(writer)).await;
-            let deferred = setup.count("deferred creates");
+            let deferred = setup.count("deferred creates") + setup.count("creates with staged data");
             assert!(deferred >= 600, "seed {seed}: {deferred} of 800");
             assert_eq!(names(&setup.b, ROOT).await.len(), 800);
         });

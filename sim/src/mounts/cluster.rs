@@ -320,12 +320,15 @@ impl Cluster {
     fn count_steps(&self, batch: &[u8]) {
         self.counts.add("batches");
         for step in BatchRequest::decode(batch).expect("a valid message").steps {
-            let is_file = || NewFileRequest::decode(&step.request[..]).expect("a valid message").kind == 0;
+            let create = || NewFileRequest::decode(&step.request[..]).expect("a valid message");
             self.counts.add(match step.method as u16 {
-                method::NEW_FILE if is_file() => "deferred creates",
+                method::NEW_FILE if create().staged.is_some() => "creates with staged data",
+                method::NEW_FILE if create().kind == 0 => "deferred creates",
                 method::NEW_FILE => "deferred directories and symbolic links",
                 method::UNLINK => "deferred unlinks",
+                method::RENAME if step.new_session != step.session => "deferred renames between directories",
                 method::RENAME => "deferred renames",
+                _ if step.directory != 0 => "deferred attribute changes of files",
                 _ => "deferred attribute changes",
             });
         }

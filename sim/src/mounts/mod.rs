@@ -8,6 +8,8 @@
 //! A run is deterministic if the test binary takes the clock from [`now`] and random numbers from the seed
 //! (`sim/tests/all/deterministic.rs`).
 
+#[cfg(test)]
+mod batching;
 mod bugs;
 #[cfg(test)]
 mod caching;

@@ -13,6 +13,8 @@ const REACHED: &[&str] = &[
     "deferred creates",
     "deferred directories and symbolic links",
     "deferred renames",
+    "deferred renames between directories",
+    "creates with staged data",
     "storage requests with a ticket",
     "deferred unlinks",
     "short partitions",
@@ -121,8 +123,9 @@ fn all_hold(outcomes: &[(u64, Outcome)], wanted: &[&str]) {
 /// Regression seeds: each exposed a bug in the client or the server.
 #[test]
 fn promises_hold_for_regression_seeds() {
-    for seed in [14, 63, 716, 735, 1092, 2086, 2989, 4774, 22180, 22790, 31152, 38132] {
-        let violation = simulate(Options { seed, ..Options::default() }).violation;
+    let plain = [14, 63, 716, 735, 1092, 2086, 2989, 4774, 22180, 22790, 31152, 38132];
+    for (seed, clones) in plain.map(|seed| (seed, false)).into_iter().chain([(39, true)]) {
+        let violation = simulate(Options { seed, clones, ..Options::default() }).violation;
         assert!(violation.is_none(), "seed {seed}: {}", violation.unwrap_or_default());
     }
 }

@@ -85,6 +85,8 @@ impl Drop for InFlight {
 pub(crate) struct Pinned {
     cache: MetaCache,
     ids: Vec<u64>,
+    /// A file whose cached attributes lack the version that the commit gives it.
+    edited_file: Option<u64>,
 }
 
 impl Pinned {
@@ -103,6 +105,7 @@ impl Drop for Pinned {
     fn drop(&mut self) {
         let mut state = lock(&self.cache.0);
         self.ids.iter().for_each(|id| state.unpin(*id, |pins| &mut pins.deferred));
+        self.edited_file.into_iter().for_each(|id| state.remove(id));
     }
 }
 
@@ -118,7 +121,7 @@ impl State {
 
     fn drop_attributes(&mut self, id: u64) {
         self.note_change(id);
-        self.table.update(id, |node| (node.attr, node.inline_data) = (None, None));
+        self.table.update(id, |node| (node.attr, node.inline_data, node.private_to) = (None, None, None));
     }
 
     fn drop_name(&mut self, dir: u64, name: &[u8]) {
@@ -206,6 +209,25 @@ impl MetaCache {
         lock(&self.0).drop_attributes(id);
     }
 
+    /// Caches a file whose deferred create was just committed, unless anything has happened to it since.
+    pub(crate) fn insert_created(&self, attr: Inode) {
+        lock(&self.0).table.update(attr.inode_id, |node| {
+            if node.private_to.is_some() && attr.lease_ms > 0 {
+                node.attr = Some(attr);
+            }
+        });
+    }
+
+    /// The directory and the delegation of a file that may be [private](crate::deferred_attrs).
+    pub(crate) fn private_to(&self, id: u64) -> Option<(u64, u64)> {
+        lock(&self.0).node(id, lease::now())?.private_to
+    }
+
+    /// Call it before a file is opened, because the new handle could miss a deferred change.
+    pub(crate) fn end_privacy(&self, id: u64) {
+        lock(&self.0).table.update(id, |node| node.private_to = None);
+    }
+
     /// Whether the inode has a deferred change that is not committed.
     pub(crate) fn has_deferred(&self, id: u64) -> bool {
         lock(&self.0).pins.get(&id).is_some_and(|pins| pins.deferred > 0)
@@ -215,21 +237,34 @@ impl MetaCache {
     pub(crate) fn edit(&self, who: &Credentials, dir: u64, rights: u32) -> Option<Edit<'_>> {
         let (mut state, now) = (lock(&self.0), lease::now());
         let attr = state.directory(who, dir, rights, now)?.attr.clone()?;
-        // Clocks differ, and a directory's times must not go backwards.
-        let time = [attr.ctime.unwrap_or_default(), state::now()]
-            .into_iter()
-            .max_by_key(|t| (t.seconds, t.nanos))?;
-        Some(Edit { cache: self, state, now, dir: attr, time, pinned: Vec::new() })
+        let time = time_of_change(&attr, state::now());
+        Some(Edit {
+            cache: self,
+            state,
+            now,
+            dir: attr,
+            other_dir: None,
+            edited_file: None,
+            time,
+            pinned: Vec::new(),
+        })
     }
 }
 
-/// A deferred change of one directory. The cache is locked meanwhile.
+/// Clocks differ, and a directory's times must not go backwards.
+fn time_of_change(dir: &Inode, now: Time) -> Time {
+    std::cmp::max_by_key(dir.ctime.unwrap_or_default(), now, |time| (time.seconds, time.nanos))
+}
+
+/// A deferred change in one or two directories. The cache is locked meanwhile.
 pub(crate) struct Edit<'a> {
     cache: &'a MetaCache,
     state: MutexGuard<'a, State>,
     now: Nanos,
     /// The directory's attributes. [`Edit::finish`] stores them.
     pub(crate) dir: Inode,
+    other_dir: Option<Inode>,
+    edited_file: Option<u64>,
     /// The time of the change.
     pub(crate) time: Time,
     pinned: Vec<u64>,
@@ -288,12 +323,48 @@ impl Edit<'_> {
         self.state.table.insert(attr.inode_id, Box::new(node));
     }
 
+    /// Records a new file. A recall removes the record, so [`MetaCache::insert_created`] misses none.
+    pub(crate) fn add_file(&mut self, inode_id: u64, session: u64) {
+        self.add_inode(&Inode { inode_id, ..Inode::default() });
+        let private_to = Some((self.dir.inode_id, session));
+        self.state.table.update(inode_id, |node| (node.attr, node.private_to) = (None, private_to));
+    }
+
+    /// The attributes of a file that is still private.
+    pub(crate) fn private_file(&mut self, id: u64) -> Option<Inode> {
+        self.state.table.peek(id, self.now)?.private_to?;
+        self.state.attributes(id, self.now)
+    }
+
+    /// Changes the attributes of a private file.
+    pub(crate) fn set_file(&mut self, attr: Inode) {
+        self.pinned.push(attr.inode_id);
+        self.edited_file = Some(attr.inode_id);
+        self.state.table.update(attr.inode_id, |node| node.attr = Some(attr));
+    }
+
+    /// Continues in a second directory, whose entries `who` may certainly change.
+    pub(crate) fn add_directory(&mut self, who: &Credentials, id: u64) -> Option<()> {
+        let rights = Credentials::WRITE | Credentials::EXECUTE;
+        let dir = self.state.directory(who, id, rights, self.now)?.attr.clone()?;
+        self.time = time_of_change(&dir, self.time);
+        self.other_dir = Some(std::mem::replace(&mut self.dir, dir));
+        Some(())
+    }
+
+    /// Continues in the other directory, if there are two.
+    pub(crate) fn swap_directories(&mut self) {
+        self.other_dir.iter_mut().for_each(|other| std::mem::swap(&mut self.dir, other));
+    }
+
     /// Ends the change. Keep the result until the change is committed.
     pub(crate) fn finish(self) -> Pinned {
-        let Self { cache, mut state, dir, mut pinned, .. } = self;
-        pinned.push(dir.inode_id);
-        state.table.update(dir.inode_id, |node| node.attr = Some(dir));
+        let Self { cache, mut state, dir, other_dir, edited_file, mut pinned, .. } = self;
+        for dir in other_dir.into_iter().chain([dir]) {
+            pinned.push(dir.inode_id);
+            state.table.update(dir.inode_id, |node| node.attr = Some(dir));
+        }
         pinned.iter().for_each(|id| state.pins.entry(*id).or_default().deferred += 1);
-        Pinned { cache: cache.clone(), ids: pinned }
+        Pinned { cache: cache.clone(), ids: pinned, edited_file }
     }
 }

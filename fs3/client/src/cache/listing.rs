@@ -19,6 +19,12 @@ pub(crate) enum Slot {
     Unknown,
 }
 
+impl Slot {
+    pub(super) fn directory(self) -> Option<u64> {
+        if let Self::Entry(id, InodeKind::Directory) = self { Some(id) } else { None }
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Listing {
     /// [`Slot::Absent`] is never stored, and [`Slot::Unknown`] only inside a range.
@@ -118,6 +124,12 @@ impl Listing {
     /// The known names from `name` on, without regard to gaps.
     pub(super) fn from<'a>(&'a self, name: &[u8]) -> impl Iterator<Item = Slot> + use<'a> {
         self.names.range::<[u8], _>((Included(name), Unbounded)).map(|(_, slot)| *slot)
+    }
+
+    /// The known names after `name`, and then those before it.
+    pub(super) fn around<'a>(&'a self, name: &[u8]) -> impl Iterator<Item = Slot> + use<'a> {
+        let halves = [(Excluded(name), Unbounded), (Unbounded, Excluded(name))];
+        halves.map(|half| self.names.range::<[u8], _>(half)).into_iter().flatten().map(|(_, slot)| *slot)
     }
 
     /// Up to `limit` entries after `cursor`, and whether they are the last. `None`: the next one is not known.

@@ -262,7 +262,7 @@ impl MetaCache {
         for entry in entries.iter_mut().filter(|_| with_attributes) {
             entry.inode = Some(state.attributes(entry.inode_id, now)?);
         }
-        Some(ReadDirReply { entries, end, parent, directory: None })
+        Some(ReadDirReply { entries, end, parent, ..ReadDirReply::default() })
     }
 
     /// The attributes of a file that `who` may certainly open with these rights, and its inline data if they
@@ -274,8 +274,12 @@ impl MetaCache {
         let mut attr = state.attributes(id, now).filter(|attr| is_usable(attr) && who.may(attr, rights))?;
         let node = state.table.peek(id, now)?;
         attr.small.clone_from(&node.inline_data);
+        let is_private = node.private_to.is_some();
         if let Some(dir) = node.listed_as.as_ref().map(|(dir, _)| *dir) {
             state.prefetch.note_open(dir, attr.length);
+        }
+        if is_private {
+            state.table.update(id, |node| node.private_to = None);
         }
         *state.open.entry(id).or_default() += 1;
         Some((attr, OpenUnderLease { cache: self.clone(), id }))
@@ -296,7 +300,7 @@ impl MetaCache {
         let (mut state, now) = (lock(&self.0), lease::now());
         for (entry, attr) in page.entries.iter().filter_map(|entry| Some((entry, entry.inode.as_ref()?))) {
             state.insert(attr, stamp, now);
-            if attr.is_small {
+            if attr.is_small || attr.kind() == InodeKind::Directory {
                 state.table.update(attr.inode_id, |node| node.listed_as = Some((dir, entry.name.clone())));
             }
         }
@@ -330,6 +334,33 @@ impl MetaCache {
         Some((listing::cursor_before(name), missing.map_or(limit, |count| limit.min(count as u32))))
     }
 
+    /// The unlisted directories that follow this one in its parent, as far as they are worth fetching with it.
+    pub(crate) fn plan_directories(&self, dir: u64) -> Vec<u64> {
+        let (state, now) = (&mut *lock(&self.0), lease::now());
+        let is_unlisted = |id| state.table.peek(id, now).is_none_or(|node| node.listing.bytes() == 0);
+        let Some((parent, siblings)) = state.table.siblings(dir, now).filter(|_| is_unlisted(dir)) else {
+            return Vec::new();
+        };
+        let wanted = siblings
+            .filter_map(Slot::directory)
+            .filter(|id| is_unlisted(*id) && !state.pins.contains_key(id));
+        wanted.take(state.prefetch.directories(parent)).collect()
+    }
+
+    /// Up to `limit` directories below `top` that `is_wanted` accepts, in the order of a recursive delete.
+    pub(crate) fn descendants(&self, top: u64, limit: usize, is_wanted: impl Fn(u64) -> bool) -> Vec<u64> {
+        let (state, now) = (lock(&self.0), lease::now());
+        let mut stack = vec![top];
+        let walk = std::iter::from_fn(|| {
+            let (dir, first) = (stack.pop()?, stack.len());
+            let entries = state.table.peek(dir, now).into_iter().flat_map(|node| node.listing.from(&[]));
+            stack.extend(entries.take(MAX_SIBLINGS).filter_map(Slot::directory));
+            stack[first..].reverse();
+            Some(dir)
+        });
+        walk.take(4 * limit).filter(|id| is_wanted(*id)).take(limit).collect()
+    }
+
     /// Records the outcome of a planned page. `None`: it did not answer the lookup.
     pub(crate) fn note_prefetch(&self, dir: u64, entries: Option<usize>) {
         let prefetch = &mut lock(&self.0).prefetch;
@@ -349,12 +380,9 @@ impl MetaCache {
     /// The inline files that follow this one in its directory, as far as their data are worth fetching.
     pub(crate) fn plan_inline_data(&self, id: u64) -> Vec<u64> {
         let (state, now) = (&mut *lock(&self.0), lease::now());
-        let Some((dir, name)) = state.table.peek(id, now).and_then(|node| node.listed_as.as_ref()) else {
-            return Vec::new();
-        };
-        let Some(directory) = state.table.peek(*dir, now) else { return Vec::new() };
-        let (limit, mut bytes, mut ids) = (state.prefetch.data_bytes(*dir), 0, Vec::new());
-        for slot in directory.listing.from(name).chain(directory.listing.from(&[])).take(MAX_SIBLINGS) {
+        let Some((dir, siblings)) = state.table.siblings(id, now) else { return Vec::new() };
+        let (limit, mut bytes, mut ids) = (state.prefetch.data_bytes(dir), 0, Vec::new());
+        for slot in siblings {
             let Slot::Entry(sibling, InodeKind::File) = slot else { continue };
             let node = state.table.peek(sibling, now).filter(|node| node.inline_data.is_none());
             let attr = node.and_then(|node| node.attr.as_ref()).filter(|attr| attr.is_small);
@@ -365,7 +393,7 @@ impl MetaCache {
             bytes += attr.length;
             ids.push(sibling);
         }
-        state.prefetch.charge_data(*dir, bytes);
+        state.prefetch.charge_data(dir, bytes);
         ids
     }
 

@@ -17,6 +17,10 @@ const DATA_FACTOR: u64 = 3;
 const FIRST_WINDOW_BYTES: u64 = 32 << 10;
 const MAX_WINDOW_BYTES: u64 = 192 << 10;
 
+/// Subdirectories that can be fetched ahead of their use.
+const INITIAL_SUBDIRECTORIES: u32 = 512;
+const MAX_WINDOW_SUBDIRECTORIES: u32 = 63;
+
 /// Misses without prefetch after a page that came without leases.
 const BACKOFF_MISSES: u32 = 32;
 
@@ -27,6 +31,8 @@ struct Credit {
     entries: u32,
     data_bytes: u64,
     window_bytes: u64,
+    subdirectories: u32,
+    window_subdirectories: u32,
     skip: u32,
 }
 
@@ -42,6 +48,8 @@ impl Prefetch {
             entries: INITIAL_ENTRIES,
             data_bytes: INITIAL_DATA_BYTES,
             window_bytes: FIRST_WINDOW_BYTES,
+            subdirectories: INITIAL_SUBDIRECTORIES,
+            window_subdirectories: 0,
             skip: 0,
         })
     }
@@ -49,6 +57,7 @@ impl Prefetch {
     pub(super) fn note_lookup(&mut self, dir: u64) {
         let credit = self.credit(dir);
         credit.entries = (credit.entries + ENTRIES_PER_LOOKUP).min(INITIAL_ENTRIES);
+        credit.subdirectories = (credit.subdirectories + 1).min(INITIAL_SUBDIRECTORIES);
     }
 
     pub(super) fn note_open(&mut self, dir: u64, bytes: u64) {
@@ -73,6 +82,15 @@ impl Prefetch {
 
     pub(super) fn back_off(&mut self, dir: u64) {
         self.credit(dir).skip = BACKOFF_MISSES;
+    }
+
+    /// The other subdirectories that a miss in one of them may fetch. The first miss may be the only one.
+    pub(super) fn directories(&mut self, parent: u64) -> usize {
+        let credit = self.credit(parent);
+        let count = credit.window_subdirectories.min(credit.subdirectories);
+        credit.subdirectories -= count;
+        credit.window_subdirectories = (2 * credit.window_subdirectories + 3).min(MAX_WINDOW_SUBDIRECTORIES);
+        count as usize
     }
 
     /// The inline data that a miss may fetch.

@@ -1,6 +1,7 @@
 //! The cached inodes, their leases and the memory limit.
 
-use super::listing::Listing;
+use super::MAX_SIBLINGS;
+use super::listing::{Listing, Slot};
 use firefly_proto::meta::{Inode, Small};
 use firefly_types::Nanos;
 use prost::Message;
@@ -20,8 +21,11 @@ pub(super) struct Node {
     /// This client has changed an entry of the directory on the server. Owner and mode still hold.
     pub(super) has_stale_times: bool,
     pub(super) inline_data: Option<Small>,
-    /// The directory and the name under which an inline file was listed.
+    /// The directory and the name under which an inline file or a directory was listed.
     pub(super) listed_as: Option<(u64, Vec<u8>)>,
+    /// The directory and the delegation under which this client created the file, until it is opened again or changed on
+    /// the server.
+    pub(super) private_to: Option<(u64, u64)>,
     pub(super) listing: Listing,
     /// The cache's clock when the listing last lost a name. Older pages must not be merged.
     pub(super) listed_since: u64,
@@ -36,6 +40,7 @@ impl Node {
             has_stale_times: false,
             inline_data: None,
             listed_as: None,
+            private_to: None,
             listing: Listing::default(),
             listed_since,
         }
@@ -90,6 +95,12 @@ impl Table {
     pub(super) fn peek(&self, id: u64, now: Nanos) -> Option<&Node> {
         let node = self.young.get(&id).or_else(|| self.old.get(&id))?;
         (now < self.renewal.end(node)).then_some(node)
+    }
+
+    /// The directory in which the inode was listed, and the other entries from there on, wrapping around.
+    pub(super) fn siblings(&self, id: u64, now: Nanos) -> Option<(u64, impl Iterator<Item = Slot>)> {
+        let (dir, name) = self.peek(id, now)?.listed_as.as_ref()?;
+        Some((*dir, self.peek(*dir, now)?.listing.around(name).take(MAX_SIBLINGS)))
     }
 
     /// As [`Table::peek`], and counts as a use.

@@ -18,7 +18,13 @@ fn page(files: &[u64]) -> ReadDirReply {
         inode: Some(inode(*id, InodeKind::File)),
     };
     let directory = Some(inode(DIR, InodeKind::Directory));
-    ReadDirReply { entries: files.iter().map(entry).collect(), end: true, parent: DIR, directory }
+    ReadDirReply {
+        entries: files.iter().map(entry).collect(),
+        end: true,
+        parent: DIR,
+        directory,
+        prefetched: Vec::new(),
+    }
 }
 
 fn poll(cache: &MetaCache, oldest_generation: u64, recalled: &[u64]) {

@@ -30,7 +30,7 @@ impl<'a> Metadata<'a> {
         &self,
         what: &str,
         method: u16,
-        request: impl Fn(Caller) -> Q,
+        request: impl Fn(Caller) -> Q + Sync,
     ) -> Result<R, FsError> {
         self.io.ask(what, method, self.who, request).await.map_err(|error| match error.kind() {
             ErrorKind::Unsupported => {

@@ -13,8 +13,8 @@ use crate::perm::Cred;
 use crate::schema::{Kind, Stamp};
 use firefly_proto::meta::{BatchReply, BatchStep};
 use firefly_proto::methods::meta as method;
-use firefly_types::DataId;
 use firefly_types::key::VerifiedKey;
+use firefly_types::{DataId, InodeId};
 use std::sync::Arc;
 
 /// Size limit of a request.
@@ -29,13 +29,16 @@ struct Step {
     cred: Cred,
     change: Change,
     session: u64,
+    directory: Option<InodeId>,
+    new_session: u64,
     time: Stamp,
 }
 
-/// The numbers that one step may use.
+/// The numbers that one step of a request may use.
 #[derive(Clone, Copy)]
 pub(crate) struct StepIds {
     pub(crate) data: DataId,
+    pub(crate) session: u64,
     /// Tells two removals of one name apart in the trash.
     pub(crate) tick: u64,
 }
@@ -60,7 +63,15 @@ impl Batch {
                 return Err(unsupported());
             };
             let time = Stamp::from_wire(step.time.unwrap_or_default())?;
-            Ok(Step { cred: caller.cred, change, session: step.session, time })
+            let directory = (step.directory != 0).then_some(InodeId(step.directory));
+            Ok(Step {
+                cred: caller.cred,
+                change,
+                session: step.session,
+                directory,
+                new_session: step.new_session,
+                time,
+            })
         };
         steps.into_iter().map(step).collect::<Result<_, _>>().map(Self)
     }
@@ -97,13 +108,17 @@ pub(crate) fn run<'a>(
                 if *directory { link::rmdir(op, *parent, name) } else { link::unlink(op, *parent, name) }?;
                 op.touch_directory_at(*parent, step.time);
             }
-            Change::Rename(wanted) if wanted.parent == wanted.new_parent => {
+            Change::Rename(wanted) => {
                 delegation::need(op, wanted.parent, step.session)?;
+                if wanted.new_parent != wanted.parent {
+                    delegation::need(op, wanted.new_parent, step.new_session)?;
+                }
                 rename::rename(op, wanted)?;
                 op.touch_directory_at(wanted.parent, step.time);
+                op.touch_directory_at(wanted.new_parent, step.time);
             }
             Change::SetAttr { inode, change } if change.length.is_none() => {
-                delegation::need(op, *inode, step.session)?;
+                delegation::need(op, step.directory.unwrap_or(*inode), step.session)?;
                 attr::set(op, *inode, change)?;
             }
             _ => return Err(unsupported()),

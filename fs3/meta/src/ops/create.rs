@@ -39,6 +39,7 @@ pub(crate) struct Born {
     made: Stamp,
     mtime: Stamp,
     pub(crate) small: Option<SmallRecord>,
+    staged: Option<wire::StagedData>,
     /// The client has reserved quota for it.
     pub(crate) is_reserved: bool,
     /// Attributes that the creator has set since.
@@ -105,13 +106,16 @@ impl New {
             made,
             mtime: if request.mtime.is_some() { stamp(request.mtime)? } else { made },
             small: request.small.map(inline::check).transpose()?,
+            staged: request.staged,
             is_reserved: request.reserved,
             attributes: request.attributes.as_ref().map(attr::Change::from_wire).transpose()?,
             ticket: request.ticket.unwrap_or_default(),
         };
         let kind = if request.kind == 0 { Kind::File } else { Kind::from_wire(request.kind)? };
         let sets_length = born.attributes.as_ref().is_some_and(|change| change.length.is_some());
-        if sets_length || (kind != Kind::File && born.small.is_some()) {
+        let contents = usize::from(born.small.is_some()) + usize::from(born.staged.is_some());
+        let exceeds_chunk = born.staged.is_some_and(|staged| staged.length > born.chunk_bytes);
+        if sets_length || exceeds_chunk || contents > usize::from(kind == Kind::File) {
             return Err(MetaError::Invalid("a deferred create has a length or data that do not fit".into()));
         }
         if born.inode.0 == 0 || born.session == 0 || Layout::new(born.chunk_bytes, vec![ChainId(0)]).is_err()
@@ -224,7 +228,7 @@ fn take_over(op: &mut Op<'_>, inode: &mut InodeRecord, born: &Born) -> Result<()
         inline::put(op, inode, small)?;
         inode.length = small.data.len() as u64;
     }
-    Ok(())
+    born.staged.map_or(Ok(()), |staged| crate::staging::take(op, inode, staged))
 }
 
 fn existing(op: &mut Op<'_>, new: &New, id: InodeId, session: u64) -> Result<CreateReply, MetaError> {

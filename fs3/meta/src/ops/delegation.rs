@@ -37,7 +37,39 @@ pub(crate) fn open(
     op.open_session(&dir, session, true);
     let wait_ms = if op.has_others { LEASE.as_millis() as u32 } else { 0 };
     let chunk_bytes = cluster.chunk_bytes_in(&dir.layout);
-    Ok(HoldNamesReply { inode: Some(dir.to_wire()), session, wait_ms, chunk_bytes, is_unvisited: false })
+    Ok(HoldNamesReply {
+        inode: Some(dir.to_wire()),
+        session,
+        wait_ms,
+        chunk_bytes,
+        ..HoldNamesReply::default()
+    })
+}
+
+/// Grants delegations for those of the directories that no other client uses. Each comes with a session number.
+pub(crate) fn open_unused(
+    op: &mut Op<'_>,
+    dirs: impl Iterator<Item = (InodeId, u64)>,
+    cluster: &ClusterLayout,
+) -> Result<Vec<HoldNamesReply>, MetaError> {
+    let mut granted = Vec::new();
+    for (id, session) in dirs {
+        let client = op.client;
+        if op.directory(id).is_ok()
+            && op.reaches(id)?
+            && !op.claim.has_other_holders(id)
+            && op.sessions(id)?.iter().all(|(_, session)| session.client == client)
+        {
+            granted.push(open(op, id, session, cluster)?);
+        }
+    }
+    Ok(granted)
+}
+
+/// Marks the directories of a committed grant in which no other client has cached names.
+pub(crate) fn mark_unvisited(reply: &mut HoldNamesReply, is_unvisited: &impl Fn(InodeId) -> bool) {
+    reply.is_unvisited = reply.inode.as_ref().is_some_and(|dir| is_unvisited(InodeId(dir.inode_id)));
+    reply.prefetched.iter_mut().for_each(|reply| mark_unvisited(reply, is_unvisited));
 }
 
 /// Fails unless the client still has this delegation. Otherwise another client has changed the directory.

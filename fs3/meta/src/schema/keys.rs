@@ -37,6 +37,7 @@ mod tag {
     pub(super) const CLEANED: u8 = b'a';
     pub(super) const BACKLINK: u8 = b'b';
     pub(super) const LAST_DIRECTORY: u8 = b'l';
+    pub(super) const STAGING: u8 = b'g';
 }
 
 /// Half-open range of keys.
@@ -121,6 +122,21 @@ pub fn entry_parent(key: &[u8]) -> Result<InodeId, MetaError> {
 /// The name in a dentry's key.
 pub fn dentry_name(key: &[u8]) -> Result<&[u8], MetaError> {
     key.get(10..).filter(|name| !name.is_empty()).ok_or_else(|| short("directory entry key"))
+}
+
+/// A client's staging slot.
+pub fn staging_slot(data: DataId, client: ClientId) -> Vec<u8> {
+    key(tag::STAGING, &[&data.0.to_be_bytes(), &client.0.to_be_bytes()])
+}
+
+/// All staging slots, by data id.
+pub fn staging_slots() -> KeyRange {
+    under(key(tag::STAGING, &[]))
+}
+
+/// The data id in a key of [`staging_slots`].
+pub fn staging_data(key: &[u8]) -> Result<DataId, MetaError> {
+    number(key, 2, "staging slot key").map(DataId)
 }
 
 /// An entry of a file, by inode.

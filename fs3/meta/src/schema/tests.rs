@@ -267,3 +267,10 @@ proptest! {
         let _ = InodeRecord::decode(InodeId(9), &bytes);
     }
 }
+
+#[test]
+fn a_staging_slot_has_its_documented_key() {
+    let key = keys::staging_slot(DataId(0x0102), ClientId(3));
+    assert_eq!(key, b"mg\0\0\0\0\0\0\x01\x02\0\0\0\0\0\0\0\x03");
+    assert_eq!(keys::staging_data(&key).unwrap(), DataId(0x0102));
+}

@@ -409,3 +409,64 @@ async fn a_known_file_is_reachable_exactly_while_it_has_a_name_inside() {
         assert_eq!(backlink_records(&kv), 0, "seed {seed}");
     }
 }
+
+#[tokio::test]
+async fn prefetches_stay_inside_the_directory_of_the_key() {
+    let (_, meta) = in_memory().await;
+    let mut admin = Client::new(1, 1, 0);
+    let own = place(&meta, &mut admin, ROOT, b"own").await;
+    let inside = place(&meta, &mut admin, own.dir, b"inside").await;
+    let other = place(&meta, &mut admin, ROOT, b"other").await;
+    let (server, mut client) = keyed(&meta, own.dir, KeyUsers::All, false);
+    let (inode_id, prefetch) = (own.dir, vec![ROOT, other.dir, own.file, u64::MAX, inside.dir]);
+
+    let caller = client.same().map(|caller| Caller { leases: true, renews: true, ..caller });
+    let request = ReadDirRequest { caller, inode_id, prefetch: prefetch.clone(), ..Default::default() };
+    let reply: ReadDirReply = call(&server, method::READ_DIR, &request).await.unwrap();
+    let listed = reply.prefetched.iter().flat_map(|page| &page.entries).map(|entry| entry.inode_id);
+    assert_eq!(Vec::from_iter(listed), [inside.file]);
+    let request = GetAttrRequest { caller: client.same(), inode_id: inside.file, ..Default::default() };
+    call::<_, InodeReply>(&server, method::GET_ATTR, &request).await.expect("the file has a backlink");
+
+    let request = HoldNamesRequest { caller: client.next(), inode_id, prefetch };
+    let reply: HoldNamesReply = call(&server, method::HOLD_NAMES, &request).await.unwrap();
+    assert_eq!(
+        Vec::from_iter(reply.prefetched.into_iter().map(|held| held.inode.unwrap().inode_id)),
+        [inside.dir]
+    );
+}
+
+#[tokio::test]
+async fn a_staging_slot_serves_one_file_of_its_own_client_until_a_restore() {
+    let (kv, meta) = in_memory().await;
+    let (server, mut reader) = keyed(&meta, ROOT, KeyUsers::All, true);
+    let request = StagingSlotsRequest { caller: reader.next(), count: 1 };
+    assert!(is_denied(&call::<_, StagingSlotsReply>(&server, method::STAGING_SLOTS, &request).await));
+
+    let (mut owner, mut other) = (Client::new(1, 1, 0), Client::new(2, 1, 0));
+    let request = StagingSlotsRequest { caller: owner.next(), count: 2 };
+    let StagingSlotsReply { slots } = call(&meta, method::STAGING_SLOTS, &request).await.unwrap();
+    let mut inode_id = 1 << 40;
+    let mut create = async |client: &mut Client, slot: &StagingSlot, length| {
+        inode_id += 1;
+        let request = NewFileRequest {
+            caller: client.next(),
+            parent: ROOT,
+            name: format!("{inode_id}").into_bytes(),
+            inode_id,
+            session: inode_id,
+            chunk_bytes: 65536,
+            made: Some(Time::default()),
+            staged: Some(StagedData { data_id: slot.data_id, length }),
+            ..Default::default()
+        };
+        let file = call::<_, CreateReply>(&meta, method::NEW_FILE, &request).await.ok()?.inode?;
+        Some(((file.data_id, file.layout?.chains[0]) == (slot.data_id, slot.chain_id), file.length))
+    };
+    assert_eq!(create(&mut other, &slots[0], 9).await, Some((false, 0)));
+    assert_eq!(create(&mut owner, &slots[0], 65537).await, None);
+    assert_eq!(create(&mut owner, &slots[0], 9).await, Some((true, 9)));
+    assert_eq!(create(&mut owner, &slots[0], 9).await, Some((false, 0)));
+    fs3_meta::skip_numbers(kv.as_ref()).await.unwrap();
+    assert_eq!(create(&mut owner, &slots[1], 9).await, Some((false, 0)));
+}

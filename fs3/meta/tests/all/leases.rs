@@ -264,7 +264,7 @@ async fn a_delegation_is_recalled_before_other_clients_read_or_change() {
     for name in ["x", "y", "z"] {
         a.create(name, false).await;
     }
-    let hold = HoldNamesRequest { caller: a.next(), inode_id: 1 };
+    let hold = HoldNamesRequest { caller: a.next(), inode_id: 1, prefetch: Vec::new() };
     let held: HoldNamesReply = call(&meta, method::HOLD_NAMES, &hold).await.unwrap();
     assert!(held.wait_ms > 0, "b may still have cached entries");
     let remove = async |names: &[&str]| -> Result<u32, MetaError> {
@@ -300,7 +300,7 @@ async fn a_delegation_is_recalled_before_other_clients_read_or_change() {
 async fn a_change_of_the_default_acl_recalls_the_delegation() {
     let meta = server().await;
     let (a, b) = (Client::start(&meta, 1).await, Client::start(&meta, 2).await);
-    let hold = HoldNamesRequest { caller: a.next(), inode_id: 1 };
+    let hold = HoldNamesRequest { caller: a.next(), inode_id: 1, prefetch: Vec::new() };
     let _: HoldNamesReply = call(&meta, method::HOLD_NAMES, &hold).await.unwrap();
     // The lease of a on the directory itself has expired.
     tokio::time::sleep(Duration::from_secs(2)).await;

@@ -469,6 +469,7 @@ async fn a_listing_keeps_its_place_while_names_come_and_go() {
     let (mut cursor, mut seen, mut end) = (Vec::new(), Vec::new(), false);
     while !end {
         let request = ReadDirRequest {
+            prefetch: Vec::new(),
             caller: root.same(),
             inode_id: ROOT,
             cursor: cursor.clone(),

@@ -43,6 +43,33 @@ fn a_tree_is_the_same_on_every_mount_and_survives_a_crash_after_a_sync() {
 }
 
 #[test]
+fn attributes_and_renames_after_a_close_reach_other_mounts() {
+    // Both set attributes by path after the close. rsync then renames each file out of another directory.
+    const COPIES: [&str; 2] = [
+        "python3 -c 'import shutil, sys; shutil.copytree(sys.argv[1], \"tree\", symlinks=True)' $source",
+        "mkdir tmp; rsync -a --temp-dir=$PWD/tmp $source/ new; mv new tree; rmdir tmp",
+    ];
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cluster = cluster();
+    let (local, reader) = (cluster.dir().join("local"), cluster.mount());
+    fs::create_dir(&local).unwrap();
+    let expected = shell(
+        &local,
+        &format!("{CREATE_TREE}; rm -r tree/??; chmod 404 tree/*/1?; touch -d @5 tree; {DESCRIBE_TREE}"),
+    );
+    for relaxed_close in [false, true] {
+        let writer = cluster.mount_as(How { relaxed_close, ..How::default() });
+        for copy in COPIES {
+            shell(&writer, &format!("source={}/tree; {copy}", local.display()));
+            for mount in [&reader, &writer] {
+                assert_eq!(shell(mount, DESCRIBE_TREE), expected, "{copy}, relaxed_close={relaxed_close}");
+            }
+            shell(&writer, "rm -r tree; sync .");
+        }
+    }
+}
+
+#[test]
 fn a_mount_sees_each_change_of_a_tree_that_it_has_cached() {
     let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let mut cluster = cluster();

@@ -411,7 +411,7 @@ impl MetaState {
                 }
                 let end = all.len() <= q.limit as usize;
                 all.truncate(q.limit as usize);
-                ReadDirReply { directory: None, entries: all, end, parent: 1 }.encode_to_vec()
+                ReadDirReply { entries: all, end, parent: 1, ..Default::default() }.encode_to_vec()
             }
             other => return Err(WireError::new(ErrorKind::Unsupported, format!("method {other}"))),
         })

@@ -343,7 +343,7 @@ impl Client {
         let mut cursor = Vec::new();
         loop {
             let request =
-                ReadDirRequest { caller: self.same(), inode_id, cursor, limit, with_attributes: false };
+                ReadDirRequest { caller: self.same(), inode_id, cursor, limit, ..Default::default() };
             let page: ReadDirReply = call(meta, method::READ_DIR, &request).await?;
             names.extend(page.entries.iter().map(|e| (e.name.clone(), e.inode_id)));
             match page.entries.last() {

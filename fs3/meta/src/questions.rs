@@ -1,0 +1,241 @@
+//! Read-only requests: their replies, the leases in them, and the flushes of other clients that must come first.
+
+use crate::caller::Caller;
+use crate::door::Question;
+use crate::error::MetaError;
+use crate::meta::{Meta, running};
+use crate::op::Op;
+use crate::ops::{inline, inventory, names, open, orphan, quota, readdir, sharing, statfs, trash, xattr};
+use crate::recalls::Liveness;
+use crate::{access, gate};
+use firefly_proto::meta as wire;
+use firefly_types::{ClientId, InodeId};
+use prost::Message;
+
+/// Clients that have files open for writing, each with the attributes that its writes cannot change.
+type Writers = Vec<(ClientId, wire::Inode)>;
+
+fn unwritten(inode: &wire::Inode) -> wire::Inode {
+    let (length, version, has_holes, hole_map) = Default::default();
+    wire::Inode { length, version, has_holes, hole_map, mtime: None, ctime: None, ..inode.clone() }
+}
+
+impl Meta {
+    /// Answers a request, after other clients have flushed their changes to its inode.
+    pub(crate) async fn question(&self, caller: &Caller, question: &Question) -> Result<Vec<u8>, MetaError> {
+        self.hear(caller);
+        match question {
+            // Before the inode is read, so that a concurrent unlink keeps it.
+            Question::OpenBriefly(request) => {
+                self.readers.enter(InodeId(request.inode_id), self.clock.monotonic()).await;
+            }
+            Question::GetAttr { inode, settled: true, read_only, .. } => {
+                self.settle_data(caller, *inode, *read_only).await?;
+            }
+            Question::StatFs { .. } | Question::ListQuotas => self.discount_unlinked().await?,
+            Question::Room { inode, length } => self.prepare_max_length(caller, *inode, *length).await?,
+            _ => {}
+        }
+        let has_others = self.recaller.has_others(caller.client);
+        let mut looked = Writers::new();
+        loop {
+            let (reply, mut writers) = match self.answer(caller, question, has_others) {
+                Err(MetaError::Small(id)) => {
+                    self.to_chains(id, &mut self.recaller.claim(caller.client)).await?;
+                    continue;
+                }
+                Err(MetaError::Shared(id, need)) => {
+                    self.unshare(id, need, &mut self.recaller.claim(caller.client)).await?;
+                    continue;
+                }
+                answer => answer?,
+            };
+            // Where more has changed meanwhile, the name may lead to another file, and what was written before that change
+            // must show with it.
+            writers.retain(|writer| !looked.contains(writer));
+            if writers.is_empty() {
+                // A writer may have fallen silent while it was waited for.
+                match question {
+                    Question::GetAttr { inode, settled: true, read_only: false, .. }
+                        if self.has_dead_writer(*inode, caller.client)? =>
+                    {
+                        self.settle_data(caller, *inode, false).await?;
+                        continue;
+                    }
+                    _ => return reply,
+                }
+            }
+            if !self.recaller.flush_writers(&writers).await {
+                let why = "another node is still flushing its writes to this file: try again";
+                return Err(MetaError::Unavailable(why.into()));
+            }
+            looked.append(&mut writers);
+        }
+    }
+
+    /// Answers from one snapshot, which holds everything acknowledged before. Also returns who may have written to
+    /// the file without having published that.
+    fn answer(
+        &self,
+        caller: &Caller,
+        question: &Question,
+        has_others: bool,
+    ) -> Result<(Result<Vec<u8>, MetaError>, Writers), MetaError> {
+        // The holder of a delegation commits before another client reads the directory.
+        let dir = match question {
+            Question::Lookup { parent, .. } => Some(*parent),
+            Question::ReadDir(request) => Some(InodeId(request.inode_id)),
+            Question::ListTrash(request) => Some(InodeId(request.inode_id)),
+            _ => None,
+        };
+        let prefetch = match question {
+            Question::ReadDir(request) if caller.renews => &request.prefetch[..],
+            _ => &[],
+        };
+        for dir in prefetch.iter().copied().map(InodeId).chain(dir) {
+            self.recaller.visit(caller.client, dir);
+        }
+        let since = self.recaller.mark();
+        let mut tx = self.kv.begin().read_only();
+        gate::pass(&mut tx, caller, false)?;
+        let now = self.clock.monotonic();
+        self.seen.note(caller.client, now);
+        let (mut leaving, mut claim) = (self.readers.leaving(now), self.recaller.claim(caller.client));
+        let asker = (caller.client, caller.epoch);
+        let mut op = running(&mut tx, (&caller.cred, &self.quotas), asker, 0, &mut leaving, &mut claim);
+        let op = &mut op;
+        op.knows_shares = caller.knows_shares;
+        if let Some(reply) = access::check_question(op, question)? {
+            return Ok((Ok(reply), Writers::new()));
+        }
+        let holders = match dir.filter(|_| has_others) {
+            Some(dir) => self.other_holders(op, dir)?,
+            None => Vec::new(),
+        };
+        let mut writers = Writers::new();
+        let mut tell =
+            |op: &mut Op<'_>, inode: &mut wire::Inode, may_be_open: bool| -> Result<(), MetaError> {
+                let id = InodeId(inode.inode_id);
+                let others = if may_be_open { self.other_writers(op, id, inode.kind())? } else { Vec::new() };
+                let may_read = caller.knows_shares || inode.shares.is_empty();
+                if others.is_empty() && holders.is_empty() && caller.answers && may_read {
+                    match caller.renews {
+                        true => self.recaller.grant_renewed(caller.client, inode, since),
+                        false => inode.lease_ms = self.recaller.grant(caller.client, id, since),
+                    }
+                }
+                inode.shared = !others.is_empty() && inode.kind() == wire::InodeKind::File;
+                writers.extend(others.into_iter().map(|client| (client, unwritten(inode))));
+                Ok(())
+            };
+        let reply = match question {
+            Question::Lookup { parent, name } => {
+                let inode = match names::lookup(op, *parent, name) {
+                    // The holder of a delegation may have created it.
+                    Err(missing @ MetaError::NoEntry { .. }) => return Ok((Err(missing), holders)),
+                    found => found?,
+                };
+                let mut inode = op.show(&inode);
+                tell(op, &mut inode, has_others)?;
+                if has_others && inode.lease_ms == 0 && inode.kind() == wire::InodeKind::File {
+                    self.readers.found(InodeId(inode.inode_id), now);
+                }
+                wire::InodeReply { inode: Some(inode) }.encode_to_vec()
+            }
+            Question::GetAttr { inode, settled, with_small, on_chains, need, .. } => {
+                let record = op.inode(*inode)?;
+                if *on_chains {
+                    inline::need_none(&record)?;
+                }
+                if *settled {
+                    sharing::need_known(op, &record)?;
+                }
+                if let Some(need) = need.filter(|need| record.shares.next(*need, 1).is_some()) {
+                    return Err(MetaError::Shared(record.id, need));
+                }
+                let mut inode = op.show(&record);
+                tell(op, &mut inode, has_others)?;
+                if *with_small && (*settled || op.data_rights(&record).0) {
+                    inode.small = inline::show(op, &record)?;
+                }
+                wire::InodeReply { inode: Some(inode) }.encode_to_vec()
+            }
+            Question::OpenBriefly(request) => {
+                let mut reply = open::open_briefly(op, request, caller.answers)?;
+                if let Some(inode) = &mut reply.inode {
+                    tell(op, inode, has_others)?;
+                }
+                reply.encode_to_vec()
+            }
+            Question::ReadDir(request) => {
+                let mut reply = readdir::read(op, request, caller.renews)?;
+                if holders.is_empty() && !prefetch.is_empty() {
+                    readdir::prefetch(op, prefetch, &mut reply)?;
+                }
+                let mut grant = |page: &mut wire::ReadDirReply| {
+                    let may_be_open = has_others && readdir::may_have_sessions(op, page)?;
+                    for inode in page.entries.iter_mut().filter_map(|entry| entry.inode.as_mut()) {
+                        tell(op, inode, may_be_open)?;
+                    }
+                    // Its delegations were checked above.
+                    page.directory.as_mut().map_or(Ok(()), |dir| tell(op, dir, false))
+                };
+                grant(&mut reply)?;
+                reply.prefetched.iter_mut().try_for_each(grant)?;
+                // A file that somebody writes comes without a lease: whoever wants to know its length asks for it.
+                writers.clear();
+                reply.encode_to_vec()
+            }
+            Question::ReadInline(ids) => inline::read_many(op, ids)?.encode_to_vec(),
+            Question::StatFs { inode } => statfs::statfs(op, *inode)?.encode_to_vec(),
+            Question::ListQuotas => quota::list(op)?.encode_to_vec(),
+            Question::Room { inode, length } => {
+                wire::RoomReply { length: quota::max_length(op, *inode, *length)? }.encode_to_vec()
+            }
+            Question::ListPending { after } => {
+                orphan::list_pending(op, after, self.data_horizon()?)?.encode_to_vec()
+            }
+            Question::ListTrash(request) => trash::list(op, request)?.encode_to_vec(),
+            Question::ListFiles(request) => inventory::files(op, request)?.encode_to_vec(),
+            Question::ListNames(request) => inventory::names(op, &request.cursor)?.encode_to_vec(),
+            Question::FindReferenced(request) => inventory::referenced(op, &request.data)?.encode_to_vec(),
+            Question::GetXattr { inode, name } => {
+                wire::GetXattrReply { value: xattr::get(op, *inode, name)? }.encode_to_vec()
+            }
+            Question::ListXattr { inode } => {
+                wire::ListXattrReply { names: xattr::list(op, *inode)? }.encode_to_vec()
+            }
+        };
+        writers.extend(holders);
+        Ok((Ok(reply), writers))
+    }
+
+    /// Other clients that hold a delegation for `dir`.
+    fn other_holders(&self, op: &mut Op<'_>, dir: InodeId) -> Result<Writers, MetaError> {
+        let clients = self.other_writers(op, dir, wire::InodeKind::Directory)?;
+        let inode = wire::Inode { inode_id: dir.0, ..wire::Inode::default() };
+        Ok(clients.into_iter().map(|client| (client, inode.clone())).collect())
+    }
+
+    /// Other clients that have the file open for writing and still live.
+    pub(crate) fn other_writers(
+        &self,
+        op: &mut Op<'_>,
+        id: InodeId,
+        kind: wire::InodeKind,
+    ) -> Result<Vec<ClientId>, MetaError> {
+        if !matches!(kind, wire::InodeKind::File | wire::InodeKind::Directory) {
+            return Ok(Vec::new());
+        }
+        let mut others: Vec<ClientId> = op
+            .sessions(id)?
+            .into_iter()
+            .filter(|(_, session)| session.write && session.client != op.client)
+            .map(|(_, session)| session.client)
+            .filter(|client| self.recaller.liveness(*client) != Liveness::Dead)
+            .collect();
+        others.sort_unstable();
+        others.dedup();
+        Ok(others)
+    }
+}
