@@ -158,13 +158,22 @@ fn replay() {
 }
 
 const FIRST_SEEDS: &[(&str, u64)] = &[
-    ("StaleInode", 57),
-    ("OneNumber", 438),
-    ("EarlyRecall", 1286),
-    ("LongBelief", 170),
-    ("SharedLock", 13),
-    ("LostName", 9),
-    ("SoleHolder", 300),
+    ("StaleName", 11),
+    ("StaleInode", 72),
+    ("OneNumber", 559),
+    ("EarlyRecall", 1423),
+    ("OldEnd", 119),
+    ("LateCut", 289),
+    ("ChangeTwice", 7),
+    ("LongBelief", 180),
+    ("SharedLock", 20),
+    ("FullHole", 10),
+    ("LostName", 12),
+    ("EndlessRenewal", 16),
+    ("SilentOwnChange", 27),
+    ("ReorderedBatch", 17),
+    ("InPlace", 14),
+    ("SoleHolder", 314),
 ];
 
 /// docs/simulation.md describes these bugs.
